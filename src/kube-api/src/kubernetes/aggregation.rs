@@ -1,4 +1,4 @@
-//! Passes the requests for the group and version of an APIService on to its server.
+//! API aggregation: passes the requests for the group and version of an APIService on to the server that it names.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,20 +18,21 @@ use crate::kubernetes::forward::{self, answer_of, rest_of};
 use crate::outbound::aggregation::{ApiService, is_open};
 use crate::outbound::unreachable;
 
-/// How long an adapter may take to answer an autoscaler.
+/// How long a metrics adapter may take to answer an autoscaler.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The APIService of a group and version, as far as this replica knows.
+/// Returns the APIService of a group and version, from this replica's own state.
 pub(crate) fn find(request: &ClusterRequest, group: &str, version: &str) -> Option<ApiService> {
     let replica = &request.api.replica;
     if !is_open(replica, group, version) {
         return None;
     }
-    // Whoever may not see the cluster gets the same refusal as for any other path.
+
+    // An error is ignored, so that a client who may not see the cluster gets the same refusal as for any other path.
     ApiService::find(replica, &replica.own_view(), request.cluster.id.as_str(), group, version).ok()?
 }
 
-/// Serves a request for a resource.
+/// Passes a request for objects on to the server of `service`.
 pub(crate) async fn serve(
     request: ClusterRequest,
     service: &ApiService,
@@ -40,15 +41,17 @@ pub(crate) async fn serve(
     body: Body,
 ) -> Result<Response<Body>, Problem> {
     let target = format!("{}{}", service.path(), rest_of(&request, uri, 3));
-    // The server would read another path than the one that is authorized.
+
+    // With dot segments, the server would read another path than the one that was authorized.
     let is_dots = |segment: &str| matches!(&*segment.to_ascii_lowercase().replace("%2e", "."), "." | "..");
     if uri.path().split('/').any(is_dots) {
         return request.refuse(Problem::bad_request("the path may not have the segments '.' and '..'")).await;
     }
+
     pass_on(request, service, method, &target, body, None).await
 }
 
-/// Serves the discovery or the OpenAPI document of an APIService. `None` if `target` is none of them.
+/// Serves the discovery or the OpenAPI document of an APIService. Returns `None` if `target` is neither.
 pub(crate) async fn document(request: &ClusterRequest, target: &Target) -> Result<Option<Response<Body>>, Problem> {
     let (group, version) = match target {
         Target::Resources { group, version } => (group.as_str(), version.as_str()),
@@ -58,25 +61,29 @@ pub(crate) async fn document(request: &ClusterRequest, target: &Target) -> Resul
         },
         _ => return Ok(None),
     };
+
     let replica = &request.api.replica;
     if !is_open(replica, group, version) {
         return Ok(None);
     }
+
     let view = request.newest_view().await?;
     let Some(service) = ApiService::find(replica, &view, request.cluster.id.as_str(), group, version)? else {
         return Ok(None);
     };
+
     let (path, identity) = match target {
         Target::Resources { .. } => (service.path(), None),
         _ if service.discovery(&view)?["hash"].is_null() => return Ok(None),
-        // As in upstream, the schemas are the same for all who may read them here.
+        // As in upstream, the schemas are the same for all who may read them here, so the control plane asks for them.
         _ => (format!("/openapi/v3{}", service.path()), Some(Identity::control_plane())),
     };
     drop(view);
+
     pass_on(request.clone(), &service, &Method::GET, &path, Body::empty(), identity.as_ref()).await.map(Some)
 }
 
-/// Sends the request in the name of `identity`, or else of its client.
+/// Sends the request to the server in the name of `identity`, or else in the name of its client.
 async fn pass_on(
     request: ClusterRequest,
     service: &ApiService,
@@ -86,14 +93,16 @@ async fn pass_on(
     identity: Option<&Identity>,
 ) -> Result<Response<Body>, Problem> {
     let answer = |mut forward: forward::Forward| async move {
-        // The replica has caught up for the authorization.
+        // The APIService is looked up again, because the replica has caught up for the authorization.
         let current = find(&forward.request, &service.extension.group, &service.extension.version);
         let current = current.filter(ApiService::is_available);
         let current = current.ok_or_else(|| unreachable("service unavailable".into()))?;
+
         let outgoing = forward.outgoing(target)?;
         let identity = identity.unwrap_or(&forward.authorized.identity);
         let answer = answer_of(current.send(&forward.request.api.writer.outbound, identity, outgoing)).await?;
-        // A client would follow it with its credentials.
+
+        // A client would follow a redirect with its credentials.
         if answer.status().is_redirection() && answer.headers().contains_key(LOCATION) {
             let text = "the backend attempted to redirect this request, which is not permitted";
             return Ok(quilt_streams::refusal(StatusCode::BAD_GATEWAY, text).map(Body::new));
@@ -107,24 +116,31 @@ impl Api {
     /// Reads `path` below the preferred version of `group`, for an autoscaler of `cluster`.
     ///
     /// # Errors
-    /// The text for the conditions of the autoscaler.
+    /// The message for the conditions of the autoscaler.
     pub async fn read_metrics(self: Arc<Self>, cluster: String, group: &str, path: String) -> Result<Value, String> {
         let mut found = Vec::new();
         for version in ["v1beta2", "v1beta1"] {
             let service = ApiService::find(&self.replica, &self.replica.own_view(), &cluster, group, version);
-            found.extend(service.map_err(|error| error.to_string())?);
+            if let Some(service) = service.map_err(|error| error.to_string())? {
+                found.push(service);
+            }
         }
+
         let kind = group.split('.').next().unwrap_or_default();
         let service = match found.iter().position(ApiService::is_available) {
             Some(at) => found.swap_remove(at),
             None if found.is_empty() => return Err(format!("no {kind} metrics API ({group}) registered")),
             None => return Err("the server is currently unable to handle the request".to_owned()),
         };
+
         let path = format!("{}{path}", service.path());
         let answer = tokio::time::timeout(METRICS_TIMEOUT, Box::pin(service.get(&self.writer.outbound, &path))).await;
         let (status, body) = answer.map_err(|_| "context deadline exceeded")??;
+        if status.is_success() {
+            return Ok(body);
+        }
+
         match field::text(&body, &["message"]) {
-            _ if status.is_success() => Ok(body),
             Some(message) => Err(message.chars().take(1 << 10).collect()),
             None => Err(format!("the server responded with the status code {}", status.as_u16())),
         }

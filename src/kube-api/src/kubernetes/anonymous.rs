@@ -1,8 +1,10 @@
-//! Requests without a credential. They reach only what a client needs before it has one: `cluster-info`, and the documents
-//! by which other services verify tokens. There roles decide, for the user `system:anonymous`.
+//! Requests without a credential.
 //!
-//! So no binding opens anything else, not even one that was made when such requests were all refused. Every refusal is the
-//! same 401, whether the cluster exists or not.
+//! They can reach only what a client needs before it has a credential: the ConfigMap `cluster-info`, and the OpenID
+//! documents with which other services verify tokens. For these paths, RBAC decides for the user `system:anonymous`.
+//!
+//! No role binding opens any other path, not even a binding from the time when all such requests were refused. Every
+//! refusal is the same 401, whether the cluster exists or not.
 
 use axum::body::Body;
 use http::header::HOST;
@@ -46,44 +48,50 @@ pub(crate) fn may_ask(api: &Api, method: &Method, target: &Target) -> bool {
         }
         _ => false,
     };
+
     is_public && method == Method::GET && api.replica.is_active(Feature::ClusterInfo)
 }
 
-/// Replaces an error that would say something about the cluster.
+/// Replaces an error that would reveal something about the cluster with a 401.
 pub(crate) fn hide(problem: Problem) -> Problem {
     if matches!(problem.code(), 403 | 404) { Problem::unauthorized() } else { problem }
 }
 
-/// The host and port by which the client has reached this replica.
+/// Returns the host and port by which the client has reached this replica.
 pub(crate) fn address(request: &Parts) -> Option<Authority> {
     let header = || request.headers.get(HOST)?.to_str().ok()?.parse().ok();
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-:[]".contains(&byte);
     request.uri.authority().cloned().or_else(header).filter(|address| address.as_str().bytes().all(is_plain))
 }
 
-/// `cluster-info` with the address that the client has used, because `kubeadm join` passes that on to the kubelet. The CA
-/// in it is the same for every address, so nobody can direct a node to another server with it.
+/// Serves `cluster-info` with the address that the client has used, because `kubeadm join` passes that address on to
+/// the kubelet. The CA in it is the same for every address, so an attacker cannot use it to direct a node to another
+/// server.
 pub(crate) async fn cluster_info(request: &KubeRequest, address: Option<Authority>) -> Result<Response<Body>, Problem> {
     let api = &request.api;
     let (_, name) = CLUSTER_INFO;
     let form = accept(&request.headers, Shapes::All)?;
     let include_object = include(request.query.get("includeObject"))?;
+
     let view = request.view(ReadAt::Latest).await?;
     let record = view.get(&request.key(name)?)?.ok_or_else(Problem::unauthorized)?;
     let mut map = records::parse(&api.options.root_key, &request.kind, &record)?;
+
     let cluster = request.cluster.id.as_str();
     let address = address.as_ref().map_or(cluster_info::PROXY, Authority::as_str);
     let tokens = cluster_info::tokens(&api.writer, &view, cluster)?;
     let now = Timestamp(api.replica.wall_ms());
     cluster_info::renew(&mut map, cluster, address, &api.options.serving_ca.get(), &tokens, now);
+
     // A tenant's cluster shows that it exists only while a node could join it.
     if request.cluster.id != ClusterId::built_in() && !cluster_info::is_signed(&map) {
         return Err(Problem::unauthorized());
     }
+
     respond_value(StatusCode::OK, form.encoding, &Renderer::new(request, form, include_object).value(&map))
 }
 
-/// The warning for a binding that names clients without a credential.
+/// Returns the warning for a role binding whose subjects include clients without a credential.
 pub(crate) fn warning(kind: &Kind, object: &Value) -> Option<String> {
     let subjects = if kind.group == authz::GROUP { field::items(object, &["subjects"]) } else { &[] };
     let mut names = subjects.iter().map(|subject| field::text_or_empty(subject, &["name"]));

@@ -1,4 +1,5 @@
-//! Decoding of request bodies: JSON, YAML and protobuf become the same validated document.
+//! Decodes request bodies. JSON, YAML and protobuf all become the same JSON value, checked against the type of its
+//! kind.
 
 use bytes::Bytes;
 use quilt_objects::codec::decode::{self, Decoded};
@@ -30,17 +31,20 @@ pub(crate) fn decode(request: &ClusterRequest, bytes: &Bytes, target: Target<'_>
         BodyType::Protobuf if target.custom.is_some() => return Err(unsupported()),
         BodyType::Protobuf => decode::protobuf(registry(), target, bytes)?,
     };
+
     request.credentials.audit_event().decoded(&decoded.object);
     Ok(decoded)
 }
 
-/// Decodes the body of a DELETE. Clients send `DeleteOptions` in the group and version of the deleted resource.
+/// Decodes the body of a DELETE. Clients send `DeleteOptions` with various `apiVersion`s, such as that of the deleted
+/// resource, so several are tried. If none fits, the first error is returned.
 pub(crate) fn delete_options(request: &ClusterRequest, kind: Option<&Kind>, bytes: &Bytes) -> Result<Value, Problem> {
     let target = registry().delete_options();
     let first = match decode(request, bytes, target) {
         Ok(decoded) => return Ok(decoded.object),
         Err(problem) => problem,
     };
+
     let mut others = kind.map(|kind| (&*kind.group, &*kind.version)).into_iter().chain([("meta.k8s.io", "v1")]);
     others
         .find_map(|(group, version)| decode(request, bytes, Target { group, version, ..target }).ok())

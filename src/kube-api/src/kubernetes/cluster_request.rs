@@ -1,4 +1,8 @@
-//! [`ClusterRequest`]: one request on a Kubernetes path, whatever it is about, with the ways it reads state.
+//! [`ClusterRequest`]: one request on a path of the Kubernetes API, for objects or for a document, with the methods by
+//! which it reads the state.
+//!
+//! A *view* is a consistent snapshot of the state. A replica's own view may lag behind the leader; a linearizable view
+//! does not.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -27,7 +31,8 @@ use crate::write::object_key;
 
 const BODY_BYTES_MAX: usize = 3 << 20;
 
-/// The longest a read of a newer resourceVersion waits for this replica to catch up, and discovery for a leader.
+/// How long a read of a newer resourceVersion waits for this replica to catch up, and how long discovery waits for a
+/// leader.
 const CATCH_UP: Duration = Duration::from_secs(3);
 
 #[derive(Clone)]
@@ -36,29 +41,29 @@ pub(crate) struct ClusterRequest {
     pub(crate) cluster: ClusterPath,
     /// The CRD of the kind that the path names. `None` for built-in kinds, and for other paths.
     pub(crate) definition: Option<DefinitionVersion>,
-    /// Empty if the path names none.
+    /// Empty if the path names no namespace.
     pub(crate) namespace: String,
     /// Empty if the path names no object.
     pub(crate) name: String,
     pub(crate) query: Query,
     pub(crate) headers: HeaderMap,
-    /// Whether the answer is sent as protobuf. The headers then ask for the JSON from which it is made.
+    /// Whether the answer is sent as protobuf. `headers` then asks for JSON, which is converted afterwards.
     pub(crate) wants_protobuf: bool,
     pub(crate) credentials: Credentials,
-    /// What authorization decides on.
+    /// The verb, resource and name that authorization decides on.
     pub(crate) attributes: Arc<Attributes>,
-    /// Who sent the request and in which cluster, once it was authorized. A write can be planned on it, because its
-    /// transaction requires that the credential has not changed.
+    /// The sender and the cluster, once the request has been authorized. A write can be planned with this, even from an
+    /// old state, because its transaction requires that the credential has not changed.
     pub(crate) authorized: Option<Arc<Authorized>>,
     /// How long the request may wait for the replicas.
     pub(crate) deadline: Duration,
-    /// The connection, if the client asks for another protocol on it.
+    /// The connection, if the client asks to upgrade it to another protocol.
     pub(crate) upgrade: Option<OnUpgrade>,
     pub(crate) in_progress: Weak<InProgress>,
 }
 
 impl ClusterRequest {
-    /// The same request, about objects of `kind`.
+    /// Turns this into a request for objects of `kind`.
     pub(crate) const fn with_kind(self, kind: Arc<Kind>) -> KubeRequest {
         KubeRequest { common: self, kind }
     }
@@ -78,12 +83,12 @@ impl ClusterRequest {
         Ok(self.check_definition(&view).is_ok())
     }
 
-    /// Whether it is a server-side apply.
+    /// Whether the request is a server-side apply.
     pub(crate) fn is_apply(&self) -> bool {
         self.attributes.verb == "patch" && patch_type(&self.headers) == Ok(PatchType::Apply)
     }
 
-    /// The key of an object of any kind in this request's cluster.
+    /// Returns the key of an object of any kind in this request's cluster.
     pub(crate) fn key_of(&self, kind: &Kind, namespace: &str, name: &str) -> Result<Key, Problem> {
         object_key(self.cluster.id.as_str(), kind, namespace, name)
     }
@@ -96,7 +101,7 @@ impl ClusterRequest {
         Ok(self.api.replica.read(Consistency::Linearizable, self.deadline).await?)
     }
 
-    /// A view at `version` or newer; waits a little for this replica to get there.
+    /// Returns a view at `version` or newer. Waits briefly for this replica to get there.
     async fn view_not_older_than(&self, version: u64) -> Result<View, Problem> {
         let wait = self.deadline.min(CATCH_UP);
         match self.api.replica.read(Consistency::AtLeast(version.into()), wait).await {
@@ -106,7 +111,7 @@ impl ClusterRequest {
         }
     }
 
-    /// The latest state, or that of this replica while there is no leader.
+    /// Authorizes the request and returns the latest state, or this replica's own state while there is no leader.
     pub(crate) async fn newest_view(&self) -> Result<View, Problem> {
         match self.api.replica.read(Consistency::Linearizable, self.deadline.min(CATCH_UP)).await {
             Ok(view) => {
@@ -118,27 +123,29 @@ impl ClusterRequest {
         }
     }
 
-    /// The view that a read asks for, once the request is authorized.
+    /// Authorizes the request, and returns the view that `at` asks for.
     pub(crate) async fn view(&self, at: ReadAt) -> Result<View, Problem> {
         Ok(self.authorized_view(at).await?.0)
     }
 
-    /// As [`ClusterRequest::view`], with the authorized client. A refusal that depends on state is only returned from a
-    /// linearizable view.
+    /// Returns the view that `at` asks for, and the authorized client. A refusal that depends on the state is first
+    /// confirmed on a linearizable view.
     pub(crate) async fn authorized_view(&self, at: ReadAt) -> Result<(View, Authorized), Problem> {
         let view = match at {
             ReadAt::Latest => self.linearizable_view().await?,
             ReadAt::Any => self.stale_view().await?,
             ReadAt::NotOlderThan(version) | ReadAt::Exact(version) => self.view_not_older_than(version).await?,
         };
+
         let check = |view: &View| {
             let authorized = self.authorize(view)?;
-            // The kind is from a state of this replica, which is sufficient for a read of any state.
+            // The kind was found in a state of this replica, which is good enough for a read that accepts any state.
             if at != ReadAt::Any {
                 self.check_definition(view)?;
             }
             Ok::<_, Problem>(authorized)
         };
+
         let (authorized, view) = match check(&view) {
             Ok(authorized) => (authorized, view),
             Err(refusal) if at == ReadAt::Latest || !refusal.rests_on_state() => return Err(refusal),
@@ -147,8 +154,10 @@ impl ClusterRequest {
                 (check(&latest)?, latest)
             }
         };
+
         let ReadAt::Exact(version) = at else { return Ok((view, authorized)) };
-        // The past is read with the permissions of the present.
+        // An earlier revision is read with the permissions of the present. If the namespace has been created again
+        // since, its roles do not cover the old one, so the client needs the permission in all namespaces.
         let Authorized { identity, cluster } = &authorized;
         if let Some(created) = find_later_creation(&view, &cluster.id, &self.attributes.namespace, version.into())? {
             let everywhere = Attributes { namespace: String::new(), ..Attributes::clone(&self.attributes) };
@@ -156,10 +165,11 @@ impl ClusterRequest {
                 return Err(Status::too_old(version, created.get()).into());
             }
         }
+
         Ok((view.at(version.into())?, authorized))
     }
 
-    /// Refuses the request with `problem`, unless it is unauthorized: then that is the error.
+    /// Refuses the request with `problem`. If the request is not authorized, it gets that error instead.
     pub(crate) async fn refuse<T>(&self, problem: Problem) -> Result<T, Problem> {
         self.view(ReadAt::Any).await?;
         Err(problem)
@@ -169,11 +179,12 @@ impl ClusterRequest {
         Ok(self.api.read_body(body, BODY_BYTES_MAX).await?)
     }
 
-    /// How the history names the sender, who acts as `identity`.
+    /// Returns the name under which the history records the sender, who acts as `identity`.
     pub(crate) fn author(&self, view: &View, identity: &Identity) -> Result<String, Problem> {
         if !self.credentials.is_impersonating() {
             return Ok(identity.author());
         }
+
         let sender = self.credentials.identify(view)?.ok_or_else(Problem::unauthorized)?;
         Ok(format!("{} as {}", sender.author(), identity.author()))
     }

@@ -62,23 +62,24 @@ pub struct ApiOptions {
     pub advertise: Option<std::net::SocketAddr>,
     pub bodies: BodyLimits,
     pub resources: Resources,
-    /// Its blocking threads do long work. Without it the threads that serve connections do that.
+    /// The runtime whose blocking threads do long work, such as parsing. Without it, the threads that serve connections
+    /// do that work.
     pub parsers: Option<Handle>,
-    /// Where webhooks may be, besides the Pods of the built-in cluster.
+    /// The addresses at which webhooks may be called, besides the Pods of the built-in cluster.
     pub webhook_allow: Vec<WebhookAllow>,
-    /// The networks in which nodes are connected to. If it is empty, a new control plane reaches only the nodes of the
-    /// built-in cluster.
+    /// The networks in which a replica may connect to nodes. If this is empty, a new control plane reaches only the
+    /// nodes of the built-in cluster.
     pub node_allow: Vec<ipnet::IpNet>,
-    /// Services that issue or review tokens.
+    /// External services that issue or review tokens.
     pub external: Option<Arc<ExternalLogins>>,
     /// Reviews the writes of clients in place of their cluster's webhooks and policies.
     pub reviewer: Option<Arc<dyn Reviewer>>,
-    /// Records requests. Without it nothing is recorded.
+    /// The audit log. Without it no request is recorded.
     pub audit: Option<Arc<Audit>>,
 }
 
 impl ApiOptions {
-    /// Options with the documented defaults.
+    /// Returns options with the documented defaults.
     #[must_use]
     pub fn new(version: &str, root_key: RootKey) -> Self {
         Self {
@@ -104,7 +105,7 @@ impl ApiOptions {
 
 pub struct Api {
     pub replica: Replica,
-    /// Tells this control plane from others, also from those that are restored from its backups.
+    /// Distinguishes this control plane from others, including those that are restored from its backups.
     pub id_and_epoch: String,
     pub options: ApiOptions,
     pub store: Arc<Store>,
@@ -137,6 +138,7 @@ impl Api {
         let mut store = Store::new(replica.clone(), options.root_key.clone(), options.deadline, parsers);
         store.api_only.clone_from(&options.api_only);
         let store = Arc::new(store);
+
         let reach = Reach::new(
             options.webhook_allow.clone(),
             options.node_allow.clone(),
@@ -150,6 +152,7 @@ impl Api {
             reach,
             options.reviewer.clone(),
         );
+
         let status = replica.status();
         Arc::new(Self {
             limits: Arc::new(Limits::new(replica.clone(), Arc::clone(&gate))),
@@ -188,7 +191,7 @@ impl Api {
         self.draining.send_replace(true);
     }
 
-    /// Becomes true when [`Api::drain`] is called.
+    /// Returns a receiver whose value becomes true when [`Api::drain`] is called.
     #[must_use]
     pub fn draining(&self) -> watch::Receiver<bool> {
         self.draining.subscribe()

@@ -1,5 +1,5 @@
-//! [`Forward`]: a request that a server in the cluster answers, for `proxy` and for aggregated APIs. Responses stream, and
-//! connections can switch their protocol. The credentials of the client stay here.
+//! [`Forward`]: passes a request on to a server in the cluster, for the subresource `proxy` and for aggregated APIs.
+//! Responses are streamed, and connections can switch their protocol. The client's credentials are never passed on.
 
 use std::time::Duration;
 
@@ -39,25 +39,27 @@ pub(crate) const PROXIED: PoolSpec = PoolSpec {
 /// How long a server may take to start its response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Headers that are about one connection.
-const OF_CONNECTION: [&str; 8] =
+/// The headers that apply to a single connection, which no proxy passes on.
+const HOP_BY_HOP_HEADERS: [&str; 8] =
     ["connection", "keep-alive", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade", "expect"];
-/// Credentials, and what the replica sets itself.
-const OF_CLIENT: [&str; 6] =
+/// The client's credentials, and the headers that the replica sets itself.
+const WITHHELD_HEADERS: [&str; 6] =
     ["authorization", "proxy-authorization", API_KEY_HEADER, ADMIN_KEY_HEADER, "host", "content-length"];
 
 /// A request that is authorized and within the limits of its sender.
 pub(crate) struct Forward {
     pub request: ClusterRequest,
     pub authorized: Authorized,
+    /// The revision at which the request was authorized.
     at: Revision,
     method: Method,
     body: Bytes,
+    /// The request's place in the pool [`PROXIED`].
     open: Claim,
 }
 
-/// Receives the body of a request, and passes the request to `answer`. It takes no seat in the replica's queue:
-/// a slow server would keep other requests of its tenant waiting.
+/// Authorizes a request, receives its body, and passes it to `answer`. The request does not count among those that the
+/// replica works on at once, because a slow server would then keep the tenant's other requests waiting.
 pub(crate) async fn serve<F: Future<Output = Result<Response<Body>, Problem>>>(
     request: ClusterRequest,
     method: &Method,
@@ -71,7 +73,8 @@ pub(crate) async fn serve<F: Future<Output = Result<Response<Body>, Problem>>>(
     Box::pin(answer(forward)).await
 }
 
-/// What follows the first `count` segments of a path in its cluster, as the client has written it, with the query.
+/// Returns the path after its first `count` segments and the cluster's prefix, exactly as the client has written it,
+/// with the query.
 pub(crate) fn rest_of(request: &ClusterRequest, uri: &Uri, count: usize) -> String {
     let mut rest = uri.path();
     for _ in 0..count + request.cluster.prefix().matches('/').count() {
@@ -85,20 +88,23 @@ impl Forward {
         let (view, authorized) = request.authorized_view(ReadAt::Latest).await?;
         let at = view.revision();
         drop(view);
+
         let open = request.api.proxied.try_take(&gate::holder(), 1)?;
         let body = request.read_body(body).await?;
         Ok(Self { request, authorized, at, method: method.clone(), body, open })
     }
 
-    /// The request for the server, with `target` as its path and query. It lacks the header `Host`.
+    /// Builds the request for the server, with `target` as its path and query. It has no header `Host` yet.
     pub(crate) fn outgoing(&mut self, target: &str) -> Result<Request<Bytes>, Problem> {
         let outgoing = Request::builder().method(&self.method).uri(target).body(std::mem::take(&mut self.body));
         let mut outgoing = outgoing.map_err(|error| Problem::bad_request(error.to_string()))?;
+
         let headers = end_to_end(&self.request.headers, self.request.upgrade.is_some());
         for (name, value) in &headers {
             let text = name.as_str();
-            let is_own = OF_CLIENT.contains(&text) || text.starts_with(REMOTE_PREFIX) || text.starts_with(IMPERSONATE);
-            if let Some(value) = without_token(value).filter(|_| !is_own) {
+            let is_withheld =
+                WITHHELD_HEADERS.contains(&text) || text.starts_with(REMOTE_PREFIX) || text.starts_with(IMPERSONATE);
+            if !is_withheld && let Some(value) = without_token(value) {
                 outgoing.headers_mut().append(name, value);
             }
         }
@@ -111,6 +117,7 @@ impl Forward {
         let client = request.upgrade.take();
         let unavailable = request.api.unavailable();
         let is_watch = request.attributes.verb == "watch";
+
         let end = Box::pin(async move {
             let _open = open;
             tokio::select! {
@@ -118,6 +125,7 @@ impl Forward {
                 () = unavailable, if is_watch => {}
             }
         });
+
         let status = answer.status();
         let headers = end_to_end(answer.headers(), status == StatusCode::SWITCHING_PROTOCOLS);
         let body = if status == StatusCode::SWITCHING_PROTOCOLS {
@@ -134,8 +142,10 @@ impl Forward {
         } else {
             Body::from_stream(Body::new(answer.into_body()).into_data_stream().take_until(end))
         };
+
         let mut response = Response::new(body);
-        (*response.status_mut(), *response.headers_mut()) = (status, headers);
+        *response.status_mut() = status;
+        *response.headers_mut() = headers;
         Ok(response)
     }
 }
@@ -150,14 +160,15 @@ pub(crate) async fn answer_of(
     }
 }
 
-/// The headers that a proxy passes on.
+/// Returns the end-to-end headers, which a proxy passes on.
 fn end_to_end(headers: &HeaderMap, is_upgrade: bool) -> HeaderMap {
     let mut passed = headers.clone();
     let named = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
-    for name in named.flat_map(|names| names.split(',')).map(str::trim).chain(OF_CONNECTION) {
+    for name in named.flat_map(|names| names.split(',')).map(str::trim).chain(HOP_BY_HOP_HEADERS) {
         passed.remove(name);
     }
-    if let Some(protocol) = headers.get(UPGRADE).filter(|_| is_upgrade) {
+
+    if is_upgrade && let Some(protocol) = headers.get(UPGRADE) {
         passed.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
         passed.insert(UPGRADE, protocol.clone());
     }

@@ -1,5 +1,5 @@
-//! `/healthz`, `/livez` and `/readyz`. They need no credential, and read only local state: a probe must not wait for a
-//! leader.
+//! Serves `/healthz`, `/livez` and `/readyz`. They need no credential, and read only local state, because a probe must
+//! not wait for a leader.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::http::query::Query;
 use crate::http::route::Endpoint;
 use crate::kubernetes::context::Api;
 
-/// A local read only waits while the replica catches up after its start.
+/// The deadline of a local read, which only waits while the replica catches up after its start.
 const LOCAL_READ_DEADLINE: std::time::Duration = std::time::Duration::from_millis(100);
 
 struct Check {
@@ -32,11 +32,13 @@ pub(super) struct HealthMetrics {
     total: Family<[(&'static str, &'static str); 3], Counter>,
 }
 
-/// Runs all checks first: nothing else may probe this replica.
+/// Returns the metrics of the health checks. It runs all checks first, since there may be no other probe of this
+/// replica.
 pub(super) async fn collect_metrics(api: &Arc<Api>) -> Registry {
     for endpoint in [Endpoint::Healthz, Endpoint::Livez, Endpoint::Readyz] {
         check(api, endpoint).await;
     }
+
     let mut registry = Registry::default();
     registry.register("kubernetes_healthcheck", "Whether a health check passes", api.health.latest.clone());
     registry.register("kubernetes_healthchecks", "Results of a health check", api.health.total.clone());
@@ -69,6 +71,7 @@ async fn check(api: &Arc<Api>, endpoint: Endpoint) -> Vec<Check> {
         let failure = api.draining().borrow().then(|| "this replica is shutting down".to_owned());
         checks.push(Check { name: "shutdown", failure });
     }
+
     for check in &checks {
         let name = ("name", check.name);
         let kind = ("type", name_of(endpoint));
@@ -76,6 +79,7 @@ async fn check(api: &Arc<Api>, endpoint: Endpoint) -> Vec<Check> {
         api.health.latest.get_or_create(&[name, kind]).set(passes.into());
         api.health.total.get_or_create(&[name, ("status", if passes { "success" } else { "error" }), kind]).inc();
     }
+
     checks
 }
 
@@ -93,11 +97,14 @@ pub(crate) async fn serve(
             return Err(Problem::no_such_path());
         }
     }
+
     let excluded: Vec<&str> = query.all("exclude").collect();
     checks.retain(|check| !excluded.contains(&check.name));
+
     let name = name_of(endpoint);
     let failed = checks.iter().any(|check| check.failure.is_some());
     let body = if failed || query.has("verbose") { report(name, &checks, failed) } else { "ok".to_owned() };
+
     let mut response = Response::new(Body::from(body));
     if failed {
         *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
@@ -109,12 +116,13 @@ pub(crate) async fn serve(
     Ok(response)
 }
 
-/// A replica whose state is not readable yet must not receive requests.
+/// Fails while the replica's state is not readable yet, since it must not receive requests then.
 async fn state_failure(api: &Arc<Api>) -> Option<String> {
     api.replica.read(Consistency::Stale, LOCAL_READ_DEADLINE).await.err().map(|error| error.to_string())
 }
 
-/// Only readiness depends on it: a restart cures no network partition.
+/// Fails if the replica cannot work with a leader. Only readiness depends on this, because a restart does not cure a
+/// network partition.
 const fn leader_failure(contact: Contact) -> Option<&'static str> {
     match contact {
         Contact::Held => None,
@@ -125,9 +133,9 @@ const fn leader_failure(contact: Contact) -> Option<&'static str> {
     }
 }
 
-/// Until the first objects exist, every credential is unknown.
+/// Fails until the control plane's first objects exist, since every credential is unknown before.
 async fn bootstrap_failure(api: &Arc<Api>) -> Option<String> {
-    // A probe must not wait for a disk that hangs. The check of the leader fails then.
+    // A probe must not wait for a disk that hangs. The check `leader` fails in that case.
     if api.replica.contact() == Contact::Hung {
         return None;
     }
@@ -150,6 +158,7 @@ fn report(name: &str, checks: &[Check], failed: bool) -> String {
             Some(why) => text.push_str(&format!("[-]{} failed: {why}\n", check.name)),
         }
     }
+
     text.push_str(&format!("{name} check {}\n", if failed { "failed" } else { "passed" }));
     text
 }

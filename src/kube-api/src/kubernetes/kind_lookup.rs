@@ -13,10 +13,10 @@ use crate::http::route::ResourcePath;
 use crate::store::cluster_kinds::{find_custom, is_built_in};
 
 impl ClusterRequest {
-    /// The kind that `path` addresses. The request remembers its CRD.
+    /// Returns the kind that `path` addresses. For a custom kind, the request remembers the version of its CRD.
     ///
     /// # Errors
-    /// 404 if it is not served or does not have the scope that the path implies.
+    /// 404 if the kind is not served, or does not have the scope that the path implies.
     pub(crate) async fn find_kind(&mut self, path: &ResourcePath) -> Result<Arc<Kind>, Problem> {
         let found = match registry().resource(&path.group, &path.version, &path.resource) {
             Some(kind) => Some((Arc::clone(kind), None)),
@@ -28,17 +28,13 @@ impl ClusterRequest {
                     Some(found) => Some(found),
                     // This replica may not have applied the definition yet.
                     None => {
-                        Box::pin(find_custom(
-                            &self.api.store,
-                            self.cluster.id.as_str(),
-                            path,
-                            &self.view(ReadAt::Latest).await?,
-                        ))
-                        .await?
+                        let latest = self.view(ReadAt::Latest).await?;
+                        Box::pin(find_custom(&self.api.store, self.cluster.id.as_str(), path, &latest)).await?
                     }
                 }
             }
         };
+
         let Some((kind, definition)) = found.filter(|(kind, _)| has_scope(kind, path)) else {
             return self.refuse(Problem::no_such_path()).await;
         };
@@ -59,6 +55,7 @@ impl KubeRequest {
             name: part(&self.name),
             ..ResourcePath::default()
         };
+
         self.definition = None;
         self.kind = self.find_kind(&path).await?;
         Ok(())

@@ -1,4 +1,5 @@
-//! `/metrics` and `/metrics/slis` of this replica, for those whom the roles of the built-in cluster allow the path.
+//! Serves this replica's Prometheus metrics at `/metrics` and `/metrics/slis`, to clients that the roles of the
+//! built-in cluster allow these paths.
 
 use axum::body::Body;
 use http::header::CONTENT_TYPE;
@@ -13,15 +14,18 @@ use super::health;
 use crate::http::problem::Problem;
 use crate::http::route::Target;
 
-/// Registers metrics. It is called for every scrape, so it may register current values as constants.
+/// A function that registers metrics. It is called for every scrape, so it may register current values as constants.
 pub(super) type MetricSource = Box<dyn Fn(&mut Registry) + Send + Sync>;
 
-/// The metrics are needed most without a leader, so the permission in the state of this replica is enough.
+/// Serves a scrape. The permission in this replica's own state is enough, because the metrics are needed most when
+/// there is no leader.
 pub(crate) async fn serve(request: &ClusterRequest, target: &Target) -> Result<Response<Body>, Problem> {
-    // The metrics are about all tenants, and each decides on the roles in its own clusters.
+    // Only the built-in cluster serves them: the metrics cover all tenants, and a tenant controls the roles of its own
+    // clusters.
     if request.cluster.id != ClusterId::built_in() {
         return request.refuse(Problem::no_such_path()).await;
     }
+
     if matches!(target, Target::HealthMetrics) {
         return Ok(respond(&health::collect_metrics(&request.api).await));
     }
@@ -34,7 +38,7 @@ impl Api {
         self.metric_sources.write().push(Box::new(source));
     }
 
-    /// Returns the estimated bytes in each of its large caches, by the name that the metrics give it.
+    /// Returns the estimated bytes in each of the API's large caches, with the name that the metrics give that cache.
     #[must_use]
     pub fn measure_caches(&self) -> [(&'static str, u64); 4] {
         [
@@ -45,7 +49,7 @@ impl Api {
         ]
     }
 
-    /// A response with all metrics, for a client that is authorized.
+    /// Returns a response with all metrics. The caller must have authorized the client.
     #[must_use]
     pub fn scrape(&self) -> Response<Body> {
         respond(&self.collect_metrics())
@@ -57,6 +61,7 @@ impl Api {
         for source in self.metric_sources.read().iter() {
             source(&mut registry);
         }
+
         self.replica.register_metrics(&mut registry);
         self.requests.register(&mut registry);
         crate::gate::register_metrics(self.replica.pools(), &mut registry);
@@ -74,6 +79,7 @@ fn respond(registry: &Registry) -> Response<Body> {
     let mut text = String::new();
     // Writing to a string does not fail.
     let _ = prometheus_text::encode(&mut text, registry);
+
     let mut response = Response::new(Body::from(text));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(prometheus_text::CONTENT_TYPE));
     response

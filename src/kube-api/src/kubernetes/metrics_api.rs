@@ -1,5 +1,6 @@
-//! `metrics.k8s.io`: what nodes and Pods use of CPU and memory, as metrics-server serves it. The leader has the values in
-//! its memory, and every replica asks it. Names and labels are those of the Node or Pod.
+//! Serves the group `metrics.k8s.io`: the CPU and memory usage of nodes and Pods, in the format of metrics-server. The
+//! leader keeps the values in memory, and every replica asks it for them. Names and labels come from the stored Node or
+//! Pod.
 
 use axum::body::Body;
 use http::{Response, StatusCode};
@@ -23,15 +24,15 @@ use crate::store::leader::{leader_failed, request_leader};
 use crate::store::{NODES, PAGE, PODS, ResourceKind, corrupt};
 
 const GROUP: &str = "metrics.k8s.io";
-/// Nodes or Pods in one request to the leader.
+/// The most Nodes or Pods in one request to the leader.
 const ASKED_MAX: usize = 5_000;
 
-/// Whether the kind is served from here: its objects are not stored.
+/// Whether this module serves the kind. Its objects are not stored.
 pub(crate) fn is_metrics(kind: &Kind) -> bool {
     kind.group == GROUP
 }
 
-/// The part of a Node or Pod that its metrics need.
+/// The fields of a measured Node or Pod that its metrics need.
 #[derive(Debug, Deserialize)]
 struct Subject {
     metadata: Metadata,
@@ -65,14 +66,16 @@ impl Subject {
 pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem> {
     let form = accept(&request.headers, Shapes::All)?;
     let renderer = Renderer::new(request, form, include(request.query.get("includeObject"))?);
+
     let view = request.view(ReadAt::Latest).await?;
-    let key = source(&request.kind).key(request.cluster.id.as_str(), &request.namespace, &request.name);
+    let key = measured_kind(&request.kind).key(request.cluster.id.as_str(), &request.namespace, &request.name);
     let subject = match key {
         Some(key) => view.get(&key)?.map(|record| Subject::read(&key, &record)).transpose()?,
         None => None,
     };
+
     let subjects: Vec<Subject> = subject.into_iter().collect();
-    let found = metrics(request, &subjects).await?.pop().ok_or_else(|| not_found(request))?;
+    let found = fetch_metrics(request, &subjects).await?.pop().ok_or_else(|| not_found(request))?;
     respond_value(StatusCode::OK, form.encoding, &renderer.value(&found))
 }
 
@@ -80,15 +83,17 @@ pub(crate) async fn list(request: &KubeRequest) -> Result<Response<Body>, Proble
     let form = accept(&request.headers, Shapes::All)?;
     let renderer = Renderer::new(request, form, include(request.query.get("includeObject"))?);
     let selection = Selection::parse(&request.kind, &ListOptions::for_list(&request.query)?)?;
+
     let view = request.view(ReadAt::Latest).await?;
     let cluster = request.cluster.id.as_str();
-    let ResourceKind { group, resource, .. } = source(&request.kind);
+    let ResourceKind { group, resource, .. } = measured_kind(&request.kind);
     let prefix = if request.namespace.is_empty() {
         KeyPrefix::resource(cluster, group, resource)
     } else {
         KeyPrefix::namespace(cluster, group, resource, &request.namespace)
     };
     let prefix = prefix.map_err(|error| Problem::bad_request(error.to_string()))?;
+
     let mut candidates = selection.candidates(request, view, prefix);
     let mut subjects = Vec::new();
     let mut after = None;
@@ -103,18 +108,19 @@ pub(crate) async fn list(request: &KubeRequest) -> Result<Response<Body>, Proble
             Some((key, _)) if page.more => after = Some(key.clone()),
             _ => break,
         }
-        // Other requests of this thread get their turn too.
+        // Yield, so that a long list does not hold up the other requests on this thread.
         tokio::task::yield_now().await;
     }
-    respond(StatusCode::OK, form.encoding, renderer.list_of(metrics(request, &subjects).await?))
+
+    respond(StatusCode::OK, form.encoding, renderer.list_of(fetch_metrics(request, &subjects).await?))
 }
 
-/// The kind of the objects that are measured.
-fn source(kind: &Kind) -> ResourceKind {
+/// Returns the kind of the objects that a kind of metrics is about.
+fn measured_kind(kind: &Kind) -> ResourceKind {
     if kind.is_namespaced() { PODS } else { NODES }
 }
 
-/// As metrics-server names it.
+/// Returns a 404 that names the object as metrics-server does.
 fn not_found(request: &KubeRequest) -> Problem {
     let kind = &request.kind;
     let namespace = &request.namespace;
@@ -127,41 +133,44 @@ fn not_found(request: &KubeRequest) -> Problem {
     Status::not_found(Resource { group: GROUP, plural, kind: &kind.kind }, &name).into()
 }
 
-/// The metrics of those that have any.
-async fn metrics(request: &KubeRequest, subjects: &[Subject]) -> Result<Vec<Value>, Problem> {
+/// Returns the metrics of those subjects for which the leader has values.
+async fn fetch_metrics(request: &KubeRequest, subjects: &[Subject]) -> Result<Vec<Value>, Problem> {
     let now = Timestamp(request.api.replica.wall_ms()).rfc3339();
     let mut found = Vec::new();
     let mut rest = subjects;
+
     while !rest.is_empty() {
         let asked = rest.get(..ASKED_MAX).unwrap_or(rest);
-        let reply = ask(request, asked).await?;
+        let reply = ask_leader(request, asked).await?;
         let answered = if request.kind.is_namespaced() {
             let pods = asked.iter().zip(&reply.pods);
             found.extend(pods.filter_map(|(pod, measured)| {
-                let Measured { at_ms, window_ms, usage } = measured.as_ref()?;
-                let containers = usage.containers.iter().map(|container| {
-                    json!({"name": container.name, "usage": amounts(container.cpu_nano, container.memory_kib)})
+                let measured = measured.as_ref()?;
+                let containers = measured.usage.containers.iter().map(|container| {
+                json!({"name": container.name, "usage": amounts(container.cpu_nano, container.memory_kib)})
                 });
                 let containers = containers.collect::<Vec<_>>();
-                Some(object(request, pod, &now, (*at_ms, *window_ms), ("containers", containers.into())))
+                Some(render_metrics(request, pod, &now, measured, "containers", &containers.into()))
             }));
             reply.pods.len()
         } else {
             let nodes = asked.iter().zip(&reply.nodes);
             found.extend(nodes.filter_map(|(node, measured)| {
-                let Measured { at_ms, window_ms, usage } = measured.as_ref()?;
-                let amounts = amounts(usage.cpu_nano, usage.memory_kib);
-                Some(object(request, node, &now, (*at_ms, *window_ms), ("usage", amounts)))
+                let measured = measured.as_ref()?;
+                let amounts = amounts(measured.usage.cpu_nano, measured.usage.memory_kib);
+                Some(render_metrics(request, node, &now, measured, "usage", &amounts))
             }));
             reply.nodes.len()
         };
+
         // A leader of an earlier release has no values at all.
         rest = if answered == 0 { &[] } else { rest.get(answered..).unwrap_or_default() };
     }
+
     Ok(found)
 }
 
-async fn ask(request: &KubeRequest, subjects: &[Subject]) -> Result<UsageReply, Problem> {
+async fn ask_leader(request: &KubeRequest, subjects: &[Subject]) -> Result<UsageReply, Problem> {
     let mut question = UsageRequest { cluster: request.cluster.id.as_str().to_owned(), ..UsageRequest::default() };
     if request.kind.is_namespaced() {
         let pod = |pod: &Subject| PodOnNode { node: pod.spec.node_name.clone(), uid: pod.metadata.uid.clone() };
@@ -169,20 +178,25 @@ async fn ask(request: &KubeRequest, subjects: &[Subject]) -> Result<UsageReply, 
     } else {
         question.nodes = subjects.iter().map(|node| node.metadata.name.clone()).collect();
     }
+
     match request_leader(&request.api.replica, &question, request.deadline).await {
         Err(AskError::Unknown(_)) => Ok(UsageReply::default()),
         answer => answer.map_err(leader_failed),
     }
 }
 
-fn object(
+/// Builds a NodeMetrics or PodMetrics with the times of `measured`, and with `values` in its member `field`.
+fn render_metrics<T>(
     request: &KubeRequest,
     subject: &Subject,
     now: &str,
-    (at_ms, window_ms): (u64, u64),
-    (field, values): (&str, Value),
+    measured: &Measured<T>,
+    field: &str,
+    values: &Value,
 ) -> Value {
+    let Measured { at_ms, window_ms, .. } = *measured;
     let Metadata { name, namespace, labels, .. } = &subject.metadata;
+
     let mut metadata = json!({"name": name, "creationTimestamp": now});
     if let Some(map) = metadata.as_object_mut() {
         if !namespace.is_empty() {
@@ -192,6 +206,7 @@ fn object(
             map.insert("labels".to_owned(), json!(labels));
         }
     }
+
     let window = duration::format(i64::try_from(window_ms.saturating_mul(1_000_000)).unwrap_or(i64::MAX));
     json!({
         "kind": &*request.kind.kind, "apiVersion": request.kind.api_version(), "metadata": metadata,

@@ -1,4 +1,7 @@
-//! The Kubernetes API: routes a request to the verb or document that answers it.
+//! The Kubernetes API: routes a request to the verb, the subresource or the document that answers it.
+//!
+//! A request for objects goes through [`Objects::find`], which looks up its kind, and [`dispatch`], which receives its
+//! body and runs its verb. A *document* is any other path, such as discovery, OpenAPI, health or the version.
 
 mod aggregation;
 pub(crate) mod anonymous;
@@ -59,7 +62,7 @@ use crate::store::cluster_kinds;
 use crate::write::admission::Part;
 use crate::write::admission::reviews::InProgress;
 
-/// Subresources that are served. The table of kinds has more.
+/// The subresources that are served. The table of kinds lists more.
 pub const SUBRESOURCES: [&str; 14] = [
     "approval",
     "attach",
@@ -77,14 +80,15 @@ pub const SUBRESOURCES: [&str; 14] = [
     "token",
 ];
 
-/// Whether a kind is served: its objects are stored, or code of its own answers requests. Discovery lists only these.
+/// Whether a kind is served: either its objects are stored, or it has a handler of its own, as the reviews do.
+/// Discovery lists only these kinds.
 #[must_use]
 pub fn serves(kind: &Kind) -> bool {
     let is_answered = || kind.kind == "Binding" || review::is_review(kind) || token_review::is_token_review(kind);
     kind.allows(Verb::Get) || is_answered()
 }
 
-/// Discovery, OpenAPI, health and version of a cluster.
+/// Serves discovery, OpenAPI, health or the version of a cluster.
 pub(crate) async fn serve_document(
     request: &ClusterRequest,
     method: &Method,
@@ -96,12 +100,13 @@ pub(crate) async fn serve_document(
     document(request, target).await.or_else(|problem| refuse_document(request, problem))
 }
 
-/// Clients of aggregated discovery only show the message of an error that is plain text.
+/// Refuses a request for a document. Clients of aggregated discovery get plain text, because they show the message of
+/// no other error.
 pub(crate) fn refuse_document(request: &ClusterRequest, problem: Problem) -> Result<Response<Body>, Problem> {
     if accepts_aggregated_discovery(&request.headers) { Ok(problem.as_text()) } else { Err(problem) }
 }
 
-/// Completes the labels of a request for objects.
+/// Adds the resource, the verb and the dry-run flag of a request for objects to its labels for the metrics.
 pub(crate) fn describe_request(
     request: &ClusterRequest,
     path: &ResourcePath,
@@ -112,9 +117,11 @@ pub(crate) fn describe_request(
     labels.is_dry_run = !method.is_safe() && request.query.dry_run().is_ok_and(|dry_run| dry_run == DryRun::All);
 }
 
-/// What a request for objects is about.
+/// The server that answers a request for objects.
 pub(crate) enum Objects {
+    /// This replica serves the kind.
     Own(Arc<Kind>, ResourcePath),
+    /// The server of an APIService serves the kind.
     Aggregated(Box<ApiService>),
 }
 
@@ -126,9 +133,10 @@ impl Objects {
         if let Some(aggregated) = find_service(request) {
             return Ok(aggregated);
         }
+
         let kind = match request.find_kind(&path).await {
             Ok(kind) => kind,
-            // This replica has caught up in search of the kind.
+            // The search for the kind has brought this replica up to date, so it may know an APIService now.
             Err(unknown) => return find_service(request).ok_or(unknown),
         };
 
@@ -145,15 +153,16 @@ impl Objects {
         }
     }
 
-    /// `feed` is set if the response has to be sent over a WebSocket.
+    /// Serves the request. Sets `feed` if the response has to be sent over a WebSocket.
     pub(crate) async fn serve(
         self,
         request: ClusterRequest,
-        Parts { method, uri, .. }: &Parts,
+        parts: &Parts,
         body: Body,
         permit: &Permit,
         feed: &mut Option<Box<Feed>>,
     ) -> Result<Response<Body>, Problem> {
+        let Parts { method, uri, .. } = parts;
         match self {
             Self::Aggregated(service) => Box::pin(aggregation::serve(request, &service, method, uri, body)).await,
             Self::Own(kind, path) if proxy::is_asked(&kind, &path) => {
@@ -184,9 +193,11 @@ pub(crate) async fn serve_anonymous(
 async fn document(request: &ClusterRequest, target: Target) -> Result<Response<Body>, Problem> {
     // The documents are the same for everyone, but the cluster must be visible to the client.
     request.view(ReadAt::Any).await?;
+
     if let Some(response) = Box::pin(aggregation::document(request, &target)).await? {
         return Ok(response);
     }
+
     match target {
         Target::Health { endpoint, check } => {
             health::serve(&request.api, endpoint, check.as_deref(), &request.query).await
@@ -213,6 +224,7 @@ async fn document(request: &ClusterRequest, target: Target) -> Result<Response<B
     }
 }
 
+/// Serves a request for objects of a kind that this replica serves, and adds its warnings to the response.
 async fn dispatch(
     mut request: KubeRequest,
     mut path: ResourcePath,
@@ -225,20 +237,24 @@ async fn dispatch(
     let subresource = path.subresource.take().unwrap_or_default();
     let verb = authz::verb(method, !request.name.is_empty(), watches)
         .ok_or_else(|| Problem::method_not_allowed(Some(&request.kind), method.as_str()))?;
+
     let in_progress = Arc::<InProgress>::default();
     request.in_progress = Arc::downgrade(&in_progress);
     *feed = Feed::requested(&mut request, method, verb, &subresource);
-    // That of a custom kind can change while the request is served.
-    let deprecation = request.kind.deprecation().filter(|_| request.kind.custom.is_none()).map(str::to_owned);
-    let response = Box::pin(admitted(request, &path, subresource, verb, method, body, permit)).await;
+
+    // A custom kind can change while the request is served, so its warning is added later.
+    let deprecation = if request.kind.custom.is_none() { request.kind.deprecation().map(str::to_owned) } else { None };
+
+    let response = Box::pin(receive_and_run(request, &path, subresource, verb, method, body, permit)).await;
     let mut response = response.unwrap_or_else(|problem| problem.response());
     warn(&mut response, deprecation.as_slice());
     warn(&mut response, &in_progress.warnings.lock());
     Ok(response)
 }
 
-/// Serves a request that is within the limits of its user.
-async fn admitted(
+/// Receives the body, waits for the request's turn, and runs its verb. If the definition of a custom kind changes
+/// meanwhile, starts again with the new kind.
+async fn receive_and_run(
     mut request: KubeRequest,
     path: &ResourcePath,
     subresource: String,
@@ -249,23 +265,26 @@ async fn admitted(
 ) -> Result<Response<Body>, Problem> {
     let reads = matches!(*method, Method::GET | Method::HEAD);
     // The old `/watch/` paths are only for watching objects.
-    if path.rest.is_some() || path.watch && !subresource.is_empty() {
+    if path.rest.is_some() || (path.watch && !subresource.is_empty()) {
         return request.refuse(Problem::no_such_path()).await;
     }
     if path.watch && !reads {
         return request.refuse(Problem::method_not_allowed(Some(&request.kind), verb)).await;
     }
+
     let body = if reads { Bytes::new() } else { request.read_body(body).await? };
     request.credentials.audit_event().received(&body);
     let seat = permit.begin().await?;
     if let Some(in_progress) = request.in_progress.upgrade() {
         *in_progress.seat.lock() = seat;
     }
+
     let mut starts = 1;
     loop {
         // Only the definition of a custom kind can change while a request is served.
         let again = request.definition.is_some().then(|| request.clone());
-        match (run(request, subresource.clone(), verb, method.clone(), body.clone()).await, again) {
+        let response = run_verb(request, subresource.clone(), verb, method.clone(), body.clone()).await;
+        match (response, again) {
             (Err(problem), Some(mut again)) if is_refusal(&problem) && starts < STARTS_MAX => {
                 // The client may have seen a newer definition on another replica, under which the request is valid.
                 match Box::pin(again.has_current_kind()).await {
@@ -273,6 +292,7 @@ async fn admitted(
                     Err(unknown) => return Err(if problem.rests_on_state() { unknown } else { problem }),
                     Ok(_) => {}
                 }
+
                 Box::pin(again.renew_kind()).await?;
                 request = again;
                 starts += 1;
@@ -291,15 +311,15 @@ fn is_refusal(problem: &Problem) -> bool {
 /// Maximum number of attempts when the definition of the kind changes during a request.
 const STARTS_MAX: u32 = 8;
 
-/// About how much work a request makes, as the length of a body that makes as much.
-fn weight(request: &KubeRequest, method: &Method, body: &Bytes) -> usize {
+/// Estimates the work of a request, as the length of a body that takes as much work.
+fn estimate_work(request: &KubeRequest, method: &Method, body: &Bytes) -> usize {
     let is_definition = request.kind.group == cluster_kinds::GROUP && request.kind.plural == cluster_kinds::RESOURCE;
     let is_write = !matches!(*method, Method::GET | Method::HEAD);
     // However short the body is, the write may run a large schema with all its rules.
     if is_write && (is_definition || request.definition.is_some()) { usize::MAX } else { body.len() }
 }
 
-async fn run(
+async fn run_verb(
     request: KubeRequest,
     subresource: String,
     verb: &'static str,
@@ -309,13 +329,14 @@ async fn run(
     if matches!(verb, "create" | "update" | "patch") {
         options::check(&request, verb)?;
     }
-    let weight = weight(&request, &method, &body);
-    let place = request.api.store.parsers.place(Some(request.cluster.id.as_str()), weight);
+
+    let work = estimate_work(&request, &method, &body);
+    let place = request.api.store.parsers.place(Some(request.cluster.id.as_str()), work);
     let response = place.run(Box::pin(async move {
         if subresource.is_empty() {
-            main_resource(request, verb, body).await
+            serve_main_resource(request, verb, body).await
         } else {
-            sub_resource(request, &subresource, &method, body).await
+            serve_subresource(request, &subresource, &method, body).await
         }
     }));
     response.await.unwrap_or_else(|| Err(Problem::unknown_outcome()))
@@ -330,9 +351,10 @@ fn with_deprecation(kind: &Kind, response: Result<Response<Body>, Problem>) -> R
     response
 }
 
-async fn main_resource(request: KubeRequest, verb: &str, body: Bytes) -> Result<Response<Body>, Problem> {
+async fn serve_main_resource(request: KubeRequest, verb: &str, body: Bytes) -> Result<Response<Body>, Problem> {
     let kind = &*request.kind;
     let served = serves(kind) && Verb::parse(verb).is_some_and(|verb| kind.allows(verb));
+
     // Objects of namespaced kinds are created in a namespace, and only a named object can be changed.
     let has_target = match verb {
         "create" => request.name.is_empty() && (!kind.is_namespaced() || !request.namespace.is_empty()),
@@ -344,6 +366,7 @@ async fn main_resource(request: KubeRequest, verb: &str, body: Bytes) -> Result<
     if !served || !has_target {
         return request.refuse(Problem::method_not_allowed(Some(kind), verb)).await;
     }
+
     match verb {
         "get" if metrics_api::is_metrics(kind) => Box::pin(metrics_api::get(&request)).await,
         "list" if metrics_api::is_metrics(kind) => Box::pin(metrics_api::list(&request)).await,
@@ -369,7 +392,7 @@ async fn main_resource(request: KubeRequest, verb: &str, body: Bytes) -> Result<
     }
 }
 
-async fn sub_resource(
+async fn serve_subresource(
     request: KubeRequest,
     subresource: &str,
     method: &Method,
@@ -378,6 +401,7 @@ async fn sub_resource(
     if request.kind.subresource(subresource).is_none() {
         return request.refuse(Problem::no_such_path()).await;
     }
+
     match (subresource, method.as_str()) {
         ("status" | "approval" | "ephemeralcontainers" | "resize", "GET" | "HEAD") => get::get(&request).await,
         ("status", "PUT") => update::update(&request, body, Part::Status).await,

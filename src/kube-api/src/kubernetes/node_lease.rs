@@ -1,5 +1,5 @@
-//! The Lease of an agent's node, which `kubectl describe node` reads. Heartbeats of agents are not writes, so it is not
-//! stored: a GET makes it from the last heartbeat that the leader has received.
+//! Makes up the Lease of an agent's node, which `kubectl describe node` reads. The heartbeats of agents are not writes,
+//! so that Lease is not stored: a GET builds it from the last heartbeat that the leader has received.
 
 use quilt_raft::View;
 use quilt_values::timestamp::Timestamp;
@@ -12,8 +12,9 @@ use crate::kubernetes::request::KubeRequest;
 use crate::store::leader::{last_heartbeats, stored_heartbeat};
 use crate::store::{NODES, directory};
 
-/// `None` unless the request is for the Lease of an agent's node. A kubelet has to find out that its own is missing.
-pub(crate) async fn of_agent(request: &KubeRequest, view: &View) -> Result<Option<Value>, Problem> {
+/// Returns the Lease if the request asks for that of an agent's node. A kubelet's node gets none, because the kubelet
+/// has to notice that its Lease is missing, and create it.
+pub(crate) async fn build_agent_lease(request: &KubeRequest, view: &View) -> Result<Option<Value>, Problem> {
     let api = &request.api;
     let kind = &request.kind;
     let namespace = &request.namespace;
@@ -21,16 +22,19 @@ pub(crate) async fn of_agent(request: &KubeRequest, view: &View) -> Result<Optio
     if namespace != LEASES || kind.group != "coordination.k8s.io" || kind.kind != "Lease" {
         return Ok(None);
     }
+
     let cluster = request.cluster.id.as_str();
-    let (Some(node), Some(entry)) = (NODES.get(view, cluster, "", name)?, directory::find(view, cluster)?) else {
-        return Ok(None);
-    };
+    let node = NODES.get(view, cluster, "", name)?;
+    let entry = directory::find(view, cluster)?;
+    let (Some(node), Some(entry)) = (node, entry) else { return Ok(None) };
     if field::text(&node.value, &["metadata", "labels", well_known::AGENT]) != Some("true") {
         return Ok(None);
     }
+
     let received = last_heartbeats(&api.replica, cluster, std::slice::from_ref(name), request.deadline).await;
     let renewed = stored_heartbeat(&node).max(received.unwrap_or_default().remove(name));
     let renewed = Timestamp(0).plus_secs(renewed.unwrap_or_else(|| node.created_at())).rfc3339();
+
     Ok(Some(json!({
         "apiVersion": kind.api_version(),
         "kind": "Lease",

@@ -1,4 +1,4 @@
-//! The query parameters of a create, an update or a patch, with the errors of Kubernetes.
+//! Validates the query parameters of a create, an update or a patch, with the same errors as Kubernetes.
 
 use quilt_objects::codec::decode::FieldValidation;
 use quilt_values::field_error::{FieldError, Path};
@@ -21,12 +21,17 @@ pub(super) fn check(request: &ClusterRequest, verb: &str) -> Result<(), Problem>
             &["", "Ignore", "Strict", "Warn"],
         ));
     }
+
     refuse_invalid(verb, &errors)
 }
 
+/// Fails with a 422 about the options of `verb`, unless there are no `errors`.
 pub(super) fn refuse_invalid(verb: &str, errors: &[FieldError]) -> Result<(), Problem> {
+    if errors.is_empty() {
+        return Ok(());
+    }
+
     let (plural, kind) = match verb {
-        _ if errors.is_empty() => return Ok(()),
         "create" => ("createoptions", "CreateOptions"),
         "update" => ("updateoptions", "UpdateOptions"),
         _ => ("patchoptions", "PatchOptions"),

@@ -1,5 +1,5 @@
-//! [`lost`]: notices when a client may not continue what it has begun. A watch lasts for up to an hour, and meanwhile its
-//! credential can be revoked or expire, and its roles can change.
+//! [`lost`]: notices when a client loses the permission for a long request, such as a watch or an `exec`. A watch lasts
+//! for up to an hour, and meanwhile its credential can be revoked or expire, and its roles can change.
 
 use std::time::Duration;
 
@@ -16,29 +16,36 @@ use crate::http::problem::Problem;
 use crate::http::query::ReadAt;
 use crate::kubernetes::cluster_request::ClusterRequest;
 
-/// How often the permission is checked if nothing that it rests on has changed: credentials also expire.
+/// How often the permission is checked even if none of its records has changed, because credentials also expire.
 const CHECK_EVERY: Duration = Duration::from_secs(30);
-/// The same when the credential is about to expire, and after a check that had no result.
+/// The shorter pause when the credential is about to expire, and after a check that had no result.
 const SOON: Duration = Duration::from_secs(1);
 
-/// Returns the refusal once the client of `request` may not send it any more. `authorized` is what has allowed it in the
-/// state at revision `at`.
+/// Waits until the client may no longer send `request`, and returns the refusal. `authorized` is the result of its
+/// authorization at the revision `at`.
 pub(crate) async fn lost(request: ClusterRequest, authorized: Authorized, mut at: Revision) -> Problem {
-    let text = bearer(&request.headers).filter(|_| request.credentials.is_reviewed());
-    let ends_at = text.and_then(external::ends_at);
-    // It waits for long, and authorization needs no headers.
+    let reviewed_token = if request.credentials.is_reviewed() { bearer(&request.headers) } else { None };
+    let ends_at = reviewed_token.and_then(external::ends_at);
+
+    // The request is kept for a long time, so the parts that authorization does not need are dropped.
     let mut request = ClusterRequest { headers: HeaderMap::new(), authorized: None, upgrade: None, ..request };
     let mut guards = authorized.identity.guards;
+
     loop {
         let pause = if is_valid_after(&request, ends_at, CHECK_EVERY) { CHECK_EVERY } else { SOON };
         let changed = first_change(&request.api.replica, &guards, at);
         let _is_changed = tokio::time::timeout(pause, changed).await;
+
         if !is_valid_after(&request, ends_at, Duration::ZERO) {
             return Problem::unauthorized();
         }
+
         request.credentials = request.credentials.clone().now(&request.api.replica);
         match Box::pin(request.authorized_view(ReadAt::Any)).await {
-            Ok((view, authorized)) => (at, guards) = (view.revision(), authorized.identity.guards),
+            Ok((view, authorized)) => {
+                at = view.revision();
+                guards = authorized.identity.guards;
+            }
             Err(refusal) if matches!(refusal.code(), 401 | 403 | 404) => return refusal,
             // Without a leader the client continues.
             Err(_) => tokio::time::sleep(SOON).await,
@@ -46,18 +53,19 @@ pub(crate) async fn lost(request: ClusterRequest, authorized: Authorized, mut at
     }
 }
 
-/// Whether the credential will be valid in a while, as far as this replica knows. `ends_at` is when another service ends
-/// it, in Unix seconds.
+/// Whether the credential will still be valid after `time`, as far as this replica knows. `ends_at` is the expiry of a
+/// token from an external service, in Unix seconds.
 fn is_valid_after(request: &ClusterRequest, ends_at: Option<u64>, time: Duration) -> bool {
     let replica = &request.api.replica;
     if ends_at.is_some_and(|end| end <= replica.wall_ms() / 1000 + time.as_secs()) {
         return false;
     }
+
     let credentials = request.credentials.clone().after(&request.api.replica, time);
     !matches!(credentials.identify(&replica.own_view()), Ok(None))
 }
 
-/// Returns when one of the records that a permission rests on was written after revision `at`.
+/// Completes when one of the records that a permission depends on is written after the revision `at`.
 async fn first_change(replica: &Replica, guards: &[Compare], at: Revision) {
     let keys = guards.iter().filter_map(|guard| Key::from_bytes(guard.key.clone()).ok());
     let changes = keys.map(|key| {
@@ -65,6 +73,7 @@ async fn first_change(replica: &Replica, guards: &[Compare], at: Revision) {
         // An error also means that the permission has to be checked.
         async move { changes.next().await.is_ok() }
     });
+
     if changes.collect::<FuturesUnordered<_>>().next().await.is_none() {
         std::future::pending::<()>().await;
     }

@@ -1,4 +1,5 @@
-//! `proxy` of Pods, Services and nodes: passes any request on to `[scheme:]name[:port]`.
+//! The subresource `proxy` of Pods, Services and Nodes: passes any HTTP request on to the target that the path names as
+//! `[scheme:]name[:port]`.
 
 use std::sync::Arc;
 
@@ -28,15 +29,15 @@ pub(crate) fn is_asked(kind: &Kind, path: &ResourcePath) -> bool {
     path.subresource.as_deref() == Some("proxy") && !path.watch && kind.subresource("proxy").is_some()
 }
 
-/// The name in the path.
-struct Named<'a> {
+/// The `[scheme:]name[:port]` in the path.
+struct ProxyTarget<'a> {
     is_https: bool,
     name: &'a str,
-    /// A number, or the name of a Service's port. May be empty.
+    /// A number, or the name of a Service's port. Empty if the path names no port.
     port: &'a str,
 }
 
-impl<'a> Named<'a> {
+impl<'a> ProxyTarget<'a> {
     fn parse(text: &'a str) -> Option<Self> {
         let (scheme, name, port) = match text.split(':').collect::<Vec<_>>()[..] {
             [name] => ("", name, ""),
@@ -56,24 +57,30 @@ pub(crate) async fn serve(
 ) -> Result<Response<Body>, Problem> {
     let text = std::mem::take(&mut request.name);
     let rest = rest_of(&request, uri, if request.namespace.is_empty() { 5 } else { 7 });
+
     // The path up to `proxy`, as the client has written it.
     let whole = uri.path_and_query().map_or("", |whole| whole.as_str());
     let prefix = whole.strip_suffix(&rest).unwrap_or_default();
+
     let kind = &request.kind;
     let text = text.as_str();
     let rest = rest.as_str();
     let answer = |forward: Forward| async move {
         let mut response = pass_on(forward, kind, text, prefix, rest, method).await?;
+        // A redirect to a path on the same server has to lead through the proxy too.
         let location = response.headers().get(LOCATION).and_then(|location| location.to_str().ok());
         let own = location.filter(|location| location.starts_with('/') && !location.starts_with("//"));
         if let Some(Ok(location)) = own.map(|location| HeaderValue::try_from(format!("{prefix}{location}"))) {
             response.headers_mut().insert(LOCATION, location);
         }
+
         Ok(links::rewrite(response, prefix).await)
     };
     forward::serve(request.common, method, body, answer).await
 }
 
+/// Sends the request to its target. `text` is the target as the path names it, `prefix` the path up to `proxy`, and
+/// `rest` what follows, with the query.
 async fn pass_on(
     mut forward: Forward,
     kind: &Arc<Kind>,
@@ -83,25 +90,30 @@ async fn pass_on(
     method: &Method,
 ) -> Result<Response<Body>, Problem> {
     let invalid = || Problem::bad_request(format!("invalid {} request {text:?}", kind.singular));
-    let named = Named::parse(text).ok_or_else(invalid)?;
+    let named = ProxyTarget::parse(text).ok_or_else(invalid)?;
+
     let path = rest.split('?').next().unwrap_or_default();
     forward.request.name = named.name.to_owned();
     let options = json!({"kind": format!("{}ProxyOptions", kind.kind), "apiVersion": "v1", "path": path});
     let request = forward.request.clone().with_kind(Arc::clone(kind));
     request.review(Operation::Connect, DryRun::Off, options).await?;
+
     let api = forward.request.api.clone();
     let view = api.replica.own_view();
     let record = view.get(&request.key(named.name)?)?.ok_or_else(|| Problem::not_found(kind, named.name))?;
     let object = records::parse(&api.options.root_key, kind, &record)?;
+
     let target = if rest.starts_with('/') { rest.to_owned() } else { format!("/{rest}") };
-    // Relative links of a page need the slash.
+    // A request without a slash after `proxy` is redirected, because the relative links of a page need that slash.
     if target != rest && matches!(*method, Method::GET | Method::HEAD) && forward.request.upgrade.is_none() {
         let moved = Response::builder().status(StatusCode::MOVED_PERMANENTLY).header(LOCATION, target);
         return moved.body(Body::empty()).map_err(|_| invalid());
     }
+
     let mut outgoing = forward.outgoing(&target)?;
     let header = |text: &str| HeaderValue::try_from(text).map_err(|_| invalid());
     outgoing.headers_mut().insert("x-forwarded-uri", header(&format!("{prefix}{path}"))?);
+
     if kind.kind == "Node" {
         let node = KubeletEndpoint::of(&view, &forward.request.cluster.id, &object)?;
         drop(view);
@@ -113,6 +125,7 @@ async fn pass_on(
         request.headers_mut().ok_or_else(invalid)?.extend(parts.headers);
         return forward.respond(answer_of(node.exchange(&api.writer.outbound, request, body)).await?);
     }
+
     drop(view);
     let namespace = forward.request.namespace.clone();
     let (place, host) = if kind.kind == "Pod" {
@@ -124,8 +137,9 @@ async fn pass_on(
         let host = format!("{}.{}.svc:{}", service.name, service.namespace, service.port);
         (Place::Service(service), host)
     };
+
     outgoing.headers_mut().insert(HOST, header(&host)?);
-    // As in upstream, nothing says which certificate the server should have.
+    // As in upstream, the server's certificate is not verified, since nothing says which one it should have.
     let tls = named.is_https.then(|| Tls { name: "localhost".to_owned(), authorities: None, identity: None });
     let destination = Destination { cluster: forward.request.cluster.id.as_str(), place: &place, tls: tls.as_ref() };
     let delivery = Delivery::of(&outgoing);
@@ -133,14 +147,22 @@ async fn pass_on(
     forward.respond(answer)
 }
 
-/// Only a certificate of the cluster shows that a node is its own. Any tenant can name the agent of another in a Node, and
-/// ask it for the logs of a Pod by its name. So the path for the metrics of an agent, which this returns, names the cluster:
-/// the agents of other clusters do not have it.
-fn check_node(node: &KubeletEndpoint, named: &Named<'_>, cluster: &str, path: &str) -> Result<Option<String>, Problem> {
+/// Checks that a request to a node may be passed on. Returns the path to use instead, if it has to change.
+///
+/// Only a certificate of the cluster proves that a node belongs to it. Any tenant can put the address of another
+/// tenant's agent into a Node, and could ask it for the logs of a Pod. So a node without such a certificate serves only
+/// a few paths, and these are prefixed with the cluster, which the agents of other clusters do not accept.
+fn check_node(
+    node: &KubeletEndpoint,
+    named: &ProxyTarget<'_>,
+    cluster: &str,
+    path: &str,
+) -> Result<Option<String>, Problem> {
     // Clients name the usual port of kubelets without asking the Node.
     if !["", "10250"].contains(&named.port) && named.port.parse() != Ok(node.port()) {
         return Err(Problem::bad_request(format!("only port {} of node {:?} is served", node.port(), named.name)));
     }
+
     if !node.is_pinned() || path == "/healthz" {
         return Ok(None);
     }
@@ -149,14 +171,17 @@ fn check_node(node: &KubeletEndpoint, named: &Named<'_>, cluster: &str, path: &s
             agents, and only /healthz of kubelets without a certificate of their cluster";
         return Err(Status::new(Reason::NotFound, message).into());
     }
+
     Ok(Some(format!("/clusters/{cluster}{path}")))
 }
 
-/// Without a number it is the first port of the containers, or else that of the scheme.
-fn pod_port(pod: &Value, named: &Named<'_>) -> Option<u16> {
+/// Returns the port that the path names, or else the first port of the containers, or else the default port of the
+/// scheme.
+fn pod_port(pod: &Value, named: &ProxyTarget<'_>) -> Option<u16> {
     if !named.port.is_empty() {
         return named.port.parse().ok().filter(|port| *port > 0);
     }
+
     let containers = field::items(pod, &["spec", "containers"]);
     match containers.iter().find_map(|container| field::items(container, &["ports"]).first()) {
         Some(first) => field::int(first, &["containerPort"])?.try_into().ok(),
@@ -164,14 +189,17 @@ fn pod_port(pod: &Value, named: &Named<'_>) -> Option<u16> {
     }
 }
 
-fn service_port(service: &Value, named: &Named<'_>) -> Result<u16, Problem> {
-    // Its host is allowed for webhooks, and not for any request.
-    let has_endpoints = field::text(service, &["spec", "type"]) != Some("ExternalName");
+fn service_port(service: &Value, named: &ProxyTarget<'_>) -> Result<u16, Problem> {
+    let no_endpoints = || unreachable(format!("no endpoints available for service {:?}", named.name));
+    // The host of an ExternalName may be allowed for webhooks, but must not be reached by arbitrary requests.
+    if field::text(service, &["spec", "type"]) == Some("ExternalName") {
+        return Err(no_endpoints());
+    }
+
     let by_name = || {
         let mut ports = field::items(service, &["spec", "ports"]).iter();
         let port = ports.find(|port| field::text_or_empty(port, &["name"]) == named.port)?;
         field::int(port, &["port"])?.try_into().ok()
     };
-    let port = named.port.parse().ok().or_else(by_name).filter(|_| has_endpoints);
-    port.ok_or_else(|| unreachable(format!("no endpoints available for service {:?}", named.name)))
+    named.port.parse().ok().or_else(by_name).ok_or_else(no_endpoints)
 }

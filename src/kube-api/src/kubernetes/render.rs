@@ -1,7 +1,8 @@
-//! Renders stored records as objects, Tables or metadata only, in JSON, YAML or protobuf.
+//! [`Renderer`]: turns stored records into responses. A record is rendered as the whole object, as a row of a Table or
+//! as metadata only, and encoded as JSON, YAML or protobuf.
 //!
-//! Objects of a kind without sensitive fields are sent as JSON without parsing them: a constant prefix, then the stored
-//! bytes. Their other forms are written from those bytes too, without a document.
+//! The common case parses nothing. An object without encrypted fields is sent as a constant prefix with its
+//! `apiVersion` and `kind`, followed by the stored bytes. Its other shapes are also written directly from those bytes.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -37,19 +38,22 @@ pub(crate) struct Renderer {
     root_key: RootKey,
     include: IncludeObject,
     now_ms: u64,
-    /// For custom resources: those that requests wrote after this revision are stored as the present schema makes them.
+    /// For custom resources: an object that was written after this revision already conforms to the current schema, and
+    /// can be sent as it is stored.
     schema_since: u64,
+    /// Recognises stored objects that lack a field which responses always have.
     missing: &'static Missing,
-    /// Only for Tables.
+    /// Builds the rows of a Table from stored bytes. `None` for other shapes.
     projection: Option<Arc<Projection>>,
 }
 
-/// Parses `?includeObject=`.
+/// Parses the query parameter `includeObject`.
 pub(crate) fn include(text: Option<&str>) -> Result<IncludeObject, Problem> {
     let word = text.unwrap_or_default();
     if word.is_empty() {
         return Ok(IncludeObject::default());
     }
+
     IncludeObject::parse(word).ok_or_else(|| {
         Problem::bad_request(format!("query parameter includeObject is {word:?}, expected None, Metadata or Object"))
     })
@@ -64,12 +68,13 @@ impl Renderer {
         let now_ms = api.replica.wall_ms();
         let schema_since = request.definition.as_ref().map_or(u64::MAX, |definition| definition.schema_since().get());
         let missing = Missing::of(&kind);
-        let projection = (form.shape == Shape::Table).then(|| Projection::new(&kind, include, form.meta));
-        let projection = projection.flatten().map(Arc::new);
+        let projection =
+            if form.shape == Shape::Table { Projection::new(&kind, include, form.meta).map(Arc::new) } else { None };
+
         Self { kind, form, prefix, root_key, include, now_ms, schema_since, missing, projection }
     }
 
-    /// A renderer with the same form for the current kind of the request.
+    /// Returns a renderer with the same form for the current kind of the request.
     pub(crate) fn renewed(&self, request: &KubeRequest) -> Self {
         Self::new(request, self.form, self.include)
     }
@@ -78,8 +83,8 @@ impl Renderer {
         self.form
     }
 
-    /// This renderer for a list or a watch. Their items and events are protobuf if the client wants that; all other
-    /// answers are transcoded as a whole.
+    /// Adapts this renderer to a list or a watch, whose items and events are rendered as protobuf if the client wants
+    /// that. All other answers are transcoded as a whole.
     pub(crate) fn streaming(mut self, request: &KubeRequest) -> Self {
         if request.wants_protobuf {
             self.form.encoding = Encoding::Protobuf;
@@ -96,7 +101,7 @@ impl Renderer {
         }
     }
 
-    /// What is between two items of a list.
+    /// Returns the bytes between two items of a list.
     pub(crate) fn separator(&self) -> &'static [u8] {
         if self.form.encoding == Encoding::Protobuf { b"" } else { b"," }
     }
@@ -106,6 +111,7 @@ impl Renderer {
         if self.form.encoding == Encoding::Protobuf {
             return self.transcode(record, |json| protobuf::encode_item(self.kind.node(), json), out);
         }
+
         match self.form.shape {
             // As in upstream, items of built-in kinds have no `apiVersion` and `kind` in a list, and custom resources
             // do.
@@ -125,7 +131,7 @@ impl Renderer {
         }
     }
 
-    /// The `Content-Type` of a watch.
+    /// Returns the `Content-Type` of a watch.
     pub(crate) fn watch_media_type(&self) -> &'static str {
         match self.form.encoding {
             Encoding::Protobuf => "application/vnd.kubernetes.protobuf;stream=watch",
@@ -140,6 +146,7 @@ impl Renderer {
             out.extend_from_slice(object);
             return;
         }
+
         for part in [&b"{\"type\":\""[..], event_type.as_bytes(), b"\",\"object\":", object, b"}\n"] {
             out.extend_from_slice(part);
         }
@@ -178,12 +185,13 @@ impl Renderer {
         Ok(())
     }
 
-    /// A Table of one row.
+    /// Appends a record as a Table with one row.
     fn stored_table(&self, record: &Record, columns: Definitions, out: &mut BytesMut) -> Result<(), Problem> {
         let version = scan::find(&record.value, &["metadata", "resourceVersion"]).and_then(scan::text);
         let metadata = json!({"resourceVersion": version.unwrap_or_default()});
         let empty = table::table(&self.kind, columns, metadata, Vec::new(), self.form.meta).to_string();
-        // The rows come last.
+
+        // `rows` is the last member of the empty Table, so the row goes before its closing brackets.
         out.extend_from_slice(empty.strip_suffix("]}").unwrap_or_default().as_bytes());
         self.stored_row(record, out)?;
         out.extend_from_slice(b"]}");
@@ -195,6 +203,7 @@ impl Renderer {
         if let (Some(annotations), Some(map)) = (annotations, metadata.as_object_mut()) {
             map.insert("annotations".into(), annotations.clone());
         }
+
         match self.form.shape {
             Shape::Object => {
                 json!({"kind": &*self.kind.kind, "apiVersion": self.kind.api_version(), "metadata": metadata})
@@ -219,20 +228,21 @@ impl Renderer {
         }
     }
 
-    /// What comes before the items of a list in protobuf, which have `items_bytes` together.
+    /// Returns the bytes before the items of a list in protobuf. `items_bytes` is the size of all items.
     pub(crate) fn protobuf_list_head(&self, metadata: &Value, items_bytes: u64) -> Result<Bytes, Problem> {
         let (kind, api_version) = self.list_type();
         let head = protobuf::encode_list_head(&api_version, &kind, metadata.to_string().as_bytes(), items_bytes);
         head.map(Bytes::from).ok_or_else(|| Problem::internal(&format!("{kind} has no protobuf form")))
     }
 
-    /// What comes before the items of a list, with `metadata` if it is known already.
+    /// Returns the JSON before the items of a list, with `metadata` if that is known already.
     pub(crate) fn list_head(&self, metadata: Option<&Value>) -> String {
         let (kind, api_version) = self.list_type();
         let mut head = format!("{{\"kind\":{},\"apiVersion\":{}", json!(kind), json!(api_version));
         if let Some(metadata) = metadata {
             head.push_str(&format!(",\"metadata\":{metadata}"));
         }
+
         if self.form.shape == Shape::Table {
             head.push_str(&format!(",\"columnDefinitions\":{},\"rows\":[", table::columns(&self.kind)));
         } else {
@@ -241,12 +251,12 @@ impl Renderer {
         head
     }
 
-    /// What comes after the items of a list, with `metadata` if it was not in the head.
+    /// Returns the JSON after the items of a list, with `metadata` if that was not in the head.
     pub(crate) fn list_tail(metadata: Option<&Value>) -> String {
         metadata.map_or_else(|| "]}\n".to_owned(), |metadata| format!("],\"metadata\":{metadata}}}\n"))
     }
 
-    /// A list of objects that were not read from records.
+    /// Renders a list of objects that were not read from records.
     pub(crate) fn list_of(&self, objects: Vec<Value>) -> Bytes {
         let mut out = BytesMut::from(self.list_head(Some(&json!({}))).as_bytes());
         for (at, mut object) in objects.into_iter().enumerate() {
@@ -265,10 +275,12 @@ impl Renderer {
                 Shape::Table => append(&mut out, &self.row(&object)),
             }
         }
+
         out.extend_from_slice(Self::list_tail(None).as_bytes());
         out.freeze()
     }
 
+    /// Appends a record as a whole object.
     fn whole(&self, record: &Record, typed: Typed, out: &mut BytesMut) -> Result<(), Problem> {
         if let Some((head, tail)) = self.as_stored(record) {
             match typed {
@@ -280,6 +292,7 @@ impl Renderer {
             }
             return Ok(());
         }
+
         let mut object = self.document(record)?;
         if let (Typed::No, Some(map)) = (typed, object.as_object_mut()) {
             map.remove("apiVersion");
@@ -289,22 +302,27 @@ impl Renderer {
         Ok(())
     }
 
-    /// The two parts of the object, if it is served as it is stored.
+    /// Returns the object's JSON in two slices, if it can be sent as it is stored.
     fn as_stored<'a>(&'a self, record: &'a Record) -> Option<(&'a [u8], &'a [u8])> {
         let is_complete = match Conversion::of(&self.kind) {
             Conversion::None => !self.missing.is_in(&record.value),
             Conversion::Custom => record.mod_revision > self.schema_since,
             Conversion::Event | Conversion::Autoscaler => false,
         };
-        self.prefix.serve(&record.value).filter(|_| is_complete && record.sealed.is_empty())
+        if !is_complete || !record.sealed.is_empty() {
+            return None;
+        }
+
+        self.prefix.serve(&record.value)
     }
 
     fn metadata(&self, record: &Record, out: &mut BytesMut) -> Result<(), Problem> {
-        // Part of the metadata may be sealed.
+        // Part of the metadata may be encrypted.
         if !record.sealed.is_empty() {
             append(out, &table::partial_metadata(&self.document(record)?, self.form.meta));
             return Ok(());
         }
+
         let metadata = scan::member(&record.value, "metadata").ok_or_else(|| self.corrupt())?;
         out.extend_from_slice(br#"{"kind":"PartialObjectMetadata","apiVersion":""#);
         out.extend_from_slice(self.form.meta.api_version().as_bytes());
@@ -318,7 +336,7 @@ impl Renderer {
         records::parse(&self.root_key, &self.kind, record)
     }
 
-    /// An object that was not read from a record, in the negotiated shape.
+    /// Returns an object that was not read from a record, in the negotiated shape.
     pub(crate) fn value<'a>(&self, object: &'a Value) -> Cow<'a, Value> {
         match self.form.shape {
             Shape::Object => Cow::Borrowed(object),
@@ -337,7 +355,7 @@ impl Renderer {
     }
 }
 
-/// Whether an object has `apiVersion` and `kind`.
+/// Whether an object is rendered with its `apiVersion` and `kind`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Typed {
     Yes,
@@ -348,7 +366,7 @@ fn append(out: &mut BytesMut, value: &Value) {
     out.extend_from_slice(value.to_string().as_bytes());
 }
 
-/// A response with this JSON, converted if the client negotiated YAML.
+/// Returns a response with this JSON, converted to `encoding`.
 pub(crate) fn respond(code: StatusCode, encoding: Encoding, json: Bytes) -> Result<Response<Body>, Problem> {
     quilt_shares::allowance::charge()?;
 
@@ -363,6 +381,7 @@ pub(crate) fn respond(code: StatusCode, encoding: Encoding, json: Bytes) -> Resu
             Body::from(quilt_values::manifest::yaml::document(&value))
         }
     };
+
     let mut response = Response::new(body);
     *response.status_mut() = code;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(encoding.media_type()));

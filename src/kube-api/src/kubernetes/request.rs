@@ -1,4 +1,4 @@
-//! [`KubeRequest`]: a request about objects of one kind, with the way it writes them.
+//! [`KubeRequest`]: a request about objects of one kind. [`KubeRequest::write`] is how every verb commits its changes.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -46,14 +46,14 @@ impl DerefMut for KubeRequest {
 }
 
 impl KubeRequest {
-    /// `None` if no webhook converts the objects of this kind.
+    /// Returns the conversion webhook of this kind, if it has one.
     pub(crate) fn conversion_hook(&self) -> Option<Hook> {
         let cluster = self.cluster.id.as_str();
         let timeout = Hook::timeout_of(&self.query);
         Hook::new(&self.api.writer, cluster, &self.kind, self.definition.as_ref()?, timeout)
     }
 
-    /// The record of an object, in the version of this request.
+    /// Converts the record of an object to the API version of this request, if a webhook has to do that.
     pub(crate) async fn converted(&self, key: Key, record: Record) -> Result<Record, Problem> {
         let Some(hook) = self.conversion_hook() else { return Ok(record) };
         let mut records = [(key, record)];
@@ -62,12 +62,12 @@ impl KubeRequest {
         Ok(record)
     }
 
-    /// The key of object `name` of this request's kind and namespace.
+    /// Returns the key of the object `name` in this request's kind and namespace.
     pub(crate) fn key(&self, name: &str) -> Result<Key, Problem> {
         self.key_of(&self.kind, &self.namespace, name)
     }
 
-    /// The prefix of this request's collection.
+    /// Returns the key prefix of this request's collection.
     pub(crate) fn prefix(&self) -> Result<KeyPrefix, Problem> {
         let cluster = self.cluster.id.as_str();
         let group = &self.kind.storage_group;
@@ -80,28 +80,33 @@ impl KubeRequest {
         .map_err(|error| Problem::bad_request(error.to_string()))
     }
 
-    /// Commits what `plan` decides. The first plan uses the authorization from before the body was read. It is repeated
-    /// on every later view, and the transaction requires that the credential is still valid.
+    /// Plans a write with `plan`, and commits it.
+    ///
+    /// The first plan uses the authorization from before the body was read. Every later plan authorizes the request
+    /// again, and the transaction requires that the credential is still valid.
     pub(crate) async fn write<T: Send>(
         &self,
         dry_run: DryRun,
         mut plan: impl FnMut(&ObjectWrite<'_>, &View) -> Result<WritePlan<T>, Problem> + Send,
     ) -> Result<WriteOutcome<T>, Problem> {
         let until = Instant::now() + self.deadline;
-        let turn = Mutex::new(self.turn(until).await);
+        let turn = Mutex::new(self.take_quota_turn(until).await);
         let attempts = Attempts::of_request(&self.api.writer, self.credentials.audit_event().clone(), self.sent());
-        // Whether an apply is a conflict depends on the owners of the fields.
+        // An apply needs the owners of the fields, because they decide whether it is a conflict.
         let converted = self.conversion_hook().map(|hook| attempts.converted_kind(hook, self.is_apply()));
+
         let mut known = self.authorized.clone();
         let mut authorized_plan = |view: &View| {
             let authorized = match known.take() {
                 Some(known) => known,
                 None => Arc::new(self.authorize(view)?),
             };
+
             let Authorized { identity, cluster } = &*authorized;
             let author = self.author(view, identity)?;
-            let names_runs = self.api.replica.is_active(Feature::Commands);
-            attempts.set_author(|| if names_runs { author::of_request(author, &self.headers) } else { author });
+            let records_commands = self.api.replica.is_active(Feature::Commands);
+            attempts.set_author(|| if records_commands { author::of_request(author, &self.headers) } else { author });
+
             self.check_definition(view)?;
             let write = ObjectWrite {
                 writer: &self.api.writer,
@@ -111,15 +116,20 @@ impl KubeRequest {
                 kind: converted.as_ref().unwrap_or(&self.kind),
                 namespace: &self.namespace,
                 name: &self.name,
-                field_manager: Some(field_manager::of(self)?),
+                field_manager: Some(field_manager::for_request(self)?),
                 dry_run,
             };
             let definition = self.definition.iter().map(DefinitionVersion::unchanged).collect();
+
             let planned = plan(&write, view);
-            // Nobody waits for the webhooks of another request.
-            attempts.require_complete().inspect_err(|_| *turn.lock() = None)?;
+            if let Err(unanswered) = attempts.require_complete() {
+                // The turn is given up, so that other requests do not wait for this one's webhooks.
+                *turn.lock() = None;
+                return Err(unanswered);
+            }
             Ok(planned?.with_compares(identity.guards.clone()).with_compares(definition))
         };
+
         let outcome = loop {
             let was_contended = AtomicBool::new(false);
             let contended = || {
@@ -130,10 +140,13 @@ impl KubeRequest {
             if outcome.is_ok() || !was_contended.into_inner() || turn.lock().is_some() {
                 break outcome;
             }
-            // Others have charged the same quota, and the next ones take turns.
-            let Some(taken) = self.turn(attempts.extend(until)).await else { break outcome };
+
+            // Other writers came first every time. If that is because they charge the same quota, try again in turn
+            // with them.
+            let Some(taken) = self.take_quota_turn(attempts.extend(until)).await else { break outcome };
             *turn.lock() = Some(taken);
         };
+
         if let Some(request) = self.in_progress.upgrade() {
             request.warnings.lock().extend(attempts.take_warnings());
         }
@@ -151,19 +164,21 @@ impl KubeRequest {
         }
     }
 
-    /// Has webhooks and policies review the body of a request to a subresource. Returns it with their changes.
+    /// Submits the body of a request to a subresource to admission webhooks and policies. Returns it with their
+    /// changes.
     pub(crate) async fn review(&self, operation: Operation, dry_run: DryRun, body: Value) -> Result<Value, Problem> {
         if configured::in_force(&self.api.writer, self.cluster.id.as_str())?.is_none() {
             return Ok(body);
         }
+
         let reviewed = self
             .write(dry_run, |write, view| review_body(write, view, operation, body.clone()).map(WritePlan::Unchanged));
         Ok(Box::pin(reviewed).await?.answer)
     }
 
-    /// Waits for this request's turn, if it may create an object in a namespace with quotas. One that names its object
-    /// seldom competes with others.
-    async fn turn(&self, until: Instant) -> Option<OwnedMutexGuard<()>> {
+    /// Waits for this request's turn, if it may create an object in a namespace with quotas. A request that names its
+    /// object seldom competes with others, and takes no turn.
+    async fn take_quota_turn(&self, until: Instant) -> Option<OwnedMutexGuard<()>> {
         if !self.name.is_empty() {
             return None;
         }

@@ -1,5 +1,6 @@
-//! `GET /quilt/scheduling?namespace=N&pod=NAME`: why each node does not take a pending Pod. The Pod's condition only counts
-//! the reasons. The answer names nodes, so it needs the rights to get the Pod and to list Nodes.
+//! `GET /quilt/scheduling?namespace=N&pod=NAME`: asks the scheduler why each node does not take a pending Pod. The
+//! Pod's condition only counts the reasons. The answer names nodes, so the caller needs the permissions to get the Pod
+//! and to list Nodes.
 
 use axum::body::Body;
 use http::{Response, StatusCode};
@@ -25,9 +26,11 @@ async fn ask_scheduler(request: &ClusterRequest) -> Result<RejectionsReply, Prob
     let namespace = request.query.get("namespace").unwrap_or("default");
     let missing = || Problem::bad_request("query parameter pod is missing, expected the name of a Pod");
     let name = request.query.get("pod").ok_or_else(missing)?;
+
     let reading = Attributes::object("get", kind, namespace, name);
     authz::check(&request.api.writer.authorizer, &view, &authorized.cluster, &authorized.identity, &reading)
         .inspect_err(|_| request.credentials.audit_event().forbidden())?;
+
     let key = request.key_of(kind, namespace, name)?;
     let record = view.get(&key)?.ok_or_else(|| Problem::not_found(kind, name))?;
     let question = RejectionsRequest {
@@ -35,6 +38,7 @@ async fn ask_scheduler(request: &ClusterRequest) -> Result<RejectionsReply, Prob
         pod: parse(&key, &record)?.uid().to_owned(),
         revision: record.mod_revision,
     };
+
     request_leader(&request.api.replica, &question, request.deadline).await.map_err(|error| match error {
         AskError::Unknown(_) => Problem::unavailable("the leader runs no scheduler, or one of an earlier release"),
         error => leader_failed(error),

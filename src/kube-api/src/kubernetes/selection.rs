@@ -1,5 +1,5 @@
-//! [`Selection`]: the label and field selectors of a list or watch. They are applied to the stored bytes of records; only
-//! custom resources whose selected field comes from a default or a webhook are parsed.
+//! [`Selection`]: the label and field selectors of a list or a watch. They are applied to the stored bytes of records.
+//! A record is parsed only if it is a custom resource whose selected field comes from a default or a webhook.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ pub(crate) struct Selection {
     kind: Arc<Kind>,
     labels: LabelSelector,
     fields: FieldSelector,
-    /// For each term of `fields`, where its value is stored.
+    /// For each term of `fields`, where its value is in a stored object.
     attributes: Vec<Attribute>,
     terms: Vec<Term>,
 }
@@ -38,16 +38,19 @@ impl Selection {
             LabelSelector::parse(&options.label_selector).map_err(|error| Problem::bad_request(error.to_string()))?;
         let fields = FieldSelector::parse(&options.field_selector, kind)
             .map_err(|error| Problem::bad_request(error.to_string()))?;
+
         let attributes: Vec<_> = fields.terms().iter().map(|term| Attribute::field(kind, &term.field)).collect();
-        let of_fields = (fields.terms().iter().zip(&attributes))
+        let field_terms = (fields.terms().iter().zip(&attributes))
             .filter(|(term, _)| term.operator == Operator::Equal && term.field != NAMESPACE)
             .map(|(term, attribute)| Term { attribute: attribute.clone(), values: Some(vec![term.value.clone()]) });
-        let of_labels = labels.requirements().iter().filter_map(|requirement| Term::of_label(kind, requirement));
-        let terms = of_fields.chain(of_labels).collect();
+        let label_terms = labels.requirements().iter().filter_map(|requirement| Term::of_label(kind, requirement));
+        let terms = field_terms.chain(label_terms).collect();
+
         Ok(Self { kind: Arc::clone(kind), labels, fields, attributes, terms })
     }
 
-    /// Conditions that every selected object fulfils: first those on fields, then those on labels.
+    /// Returns the conditions that every selected object fulfils, for use with indexes: first those on fields, then
+    /// those on labels.
     pub(crate) fn terms(&self) -> &[Term] {
         &self.terms
     }
@@ -74,41 +77,49 @@ impl Selection {
         Err(Problem::bad_request("fieldSelector metadata.name doesn't match requested name"))
     }
 
-    /// The prefix of all keys that can match. It is a single key if the path or a selector names the object.
+    /// Returns the prefix of all keys that can match. It is a single key if the path or a selector names the object.
     pub(crate) fn prefix(&self, request: &KubeRequest) -> Result<KeyPrefix, Problem> {
         if !request.name.is_empty() {
             return Ok(KeyPrefix::exact(&request.key(&request.name)?));
         }
+
         if let Some(name) = self.fields.required(NAME)
             && (!request.kind.is_namespaced() || !request.namespace.is_empty())
         {
             return Ok(KeyPrefix::exact(&request.key(name)?));
         }
+
         let cluster = request.cluster.id.as_str();
         let kind = &request.kind;
-        let namespace = self.fields.required(NAMESPACE).filter(|_| request.namespace.is_empty());
-        namespace
-            .and_then(|namespace| KeyPrefix::namespace(cluster, &kind.storage_group, &kind.plural, namespace).ok())
-            .map_or_else(|| request.prefix(), Ok)
+        if request.namespace.is_empty()
+            && let Some(namespace) = self.fields.required(NAMESPACE)
+            && let Ok(prefix) = KeyPrefix::namespace(cluster, &kind.storage_group, &kind.plural, namespace)
+        {
+            return Ok(prefix);
+        }
+
+        request.prefix()
     }
 
-    /// Whether the selectors match a record. One that is not an object is an error, so that it is not silently left out.
+    /// Whether the selectors match a record. A corrupt record is an error, so that it is not silently left out.
     pub(crate) fn matches(&self, key: &Key, record: &Record) -> Result<bool, Problem> {
         charge_scan(&record.value)?;
         if let Some(matches) = self.matches_stored(key, &record.value) {
             return Ok(matches);
         }
+
         let mut object: Value = quilt_values::stored_json::parse(&record.value)
             .map_err(|error| Problem::internal(&format!("stored object {key:?} is corrupt: {error}")))?;
         convert::to_served(&self.kind, &mut object)?;
         Ok(self.labels.matches_object(&object) && self.fields.matches(&object))
     }
 
-    /// `None` if the stored bytes do not tell.
+    /// Matches the stored bytes without parsing them. Returns `None` if they are not enough to decide.
     fn matches_stored(&self, key: &Key, stored: &[u8]) -> Option<bool> {
         if !self.labels.is_everything() && !has_labels(&self.labels, stored)? {
             return Some(false);
         }
+
         for (term, attribute) in self.fields.terms().iter().zip(&self.attributes) {
             charge_scan(stored).ok()?;
             let is_equal = match term.field.as_str() {
@@ -123,11 +134,12 @@ impl Selection {
                 return Some(false);
             }
         }
+
         Some(true)
     }
 }
 
-/// Each term of a selector may scan the whole object.
+/// Charges one scan of an object to the request's allowance of time. Each term of a selector may scan the whole object.
 fn charge_scan(stored: &[u8]) -> Result<(), Exceeded> {
     const LARGE_BYTES: usize = 16 << 10;
     if stored.len() > LARGE_BYTES { allowance::charge() } else { allowance::charge_step() }

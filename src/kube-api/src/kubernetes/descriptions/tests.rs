@@ -1,4 +1,4 @@
-//! Every served type has its description, and the texts are those of Kubernetes.
+//! Tests that every served type has a description, and that `texts.json` has the descriptions of Kubernetes.
 
 use std::collections::BTreeMap;
 
@@ -16,9 +16,11 @@ use super::{Texts, describe};
 fn types_are_described() {
     let replicas = describe("io.k8s.api.apps.v1.DeploymentSpec", Some("replicas")).expect("described");
     assert!(replicas.starts_with("Number of desired pods."), "{replicas}");
+
     for definition in ["io.k8s.api.core.v1.PodSpec", "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"] {
         assert!(describe(definition, None).is_some(), "{definition}");
     }
+
     assert_eq!(describe("no.such.Type", None), None);
 }
 
@@ -29,8 +31,10 @@ fn every_served_definition_has_a_description() {
     let mut definitions = Vec::new();
     let mut part = PartWriters { paths: &mut paths, definitions: &mut definitions };
     write_built_in(&all, all.kinds(), Format::V2, &describe, &mut part).expect("written");
+
     let definitions = format!("{{{}}}", String::from_utf8(definitions).expect("text"));
     let definitions: BTreeMap<String, Value> = serde_json::from_str(&definitions).expect("JSON");
+
     let undescribed = definitions.iter().filter(|(_, definition)| definition.get("description").is_none());
     assert_eq!(undescribed.map(|(name, _)| name).collect::<Vec<_>>(), Vec::<&String>::new());
     assert!(definitions.len() > 500);
@@ -55,6 +59,7 @@ fn collect_texts() -> Texts {
             }
         }
     }
+
     texts
 }
 

@@ -1,4 +1,7 @@
-//! [`Cache`] keeps values that are expensive to make, up to a number of bytes.
+//! [`Cache`]: keeps generated documents and their parts, up to a number of bytes.
+//!
+//! Each value has a *stamp*, which identifies the data that it was made from. A value with another stamp than the
+//! wanted one is made again.
 
 use std::sync::Arc;
 
@@ -22,11 +25,11 @@ pub(crate) const DOCUMENTS: PoolSpec = PoolSpec {
 type Name = (String, String);
 
 pub(super) struct Cache<V> {
-    /// Each with its stamp, which identifies the data that it was made from, and its size.
+    /// Each value with its stamp and its size.
     values: cache::Cache<Name, (u64, V, usize)>,
-    /// The size of a value.
+    /// Returns the size of a value.
     bytes: fn(&V) -> usize,
-    /// A tenant makes one value at a time, which limits the use of CPUs and memory.
+    /// The permits to make a value. A tenant makes one at a time, which limits its use of CPUs and memory.
     turns: Arc<Pool>,
 }
 
@@ -56,11 +59,13 @@ impl<V: Clone + Send + Sync + 'static> Cache<V> {
         if let Some(value) = self.find(&name, stamp) {
             return Ok(value);
         }
+
         let turn = self.turns.take(&crate::gate::holder(), 1).await;
         // Another request may have made it in the meantime.
         if let Some(value) = self.find(&name, stamp) {
             return Ok(value);
         }
+
         let cache = Arc::clone(self);
         let made = tokio::task::spawn_blocking(move || {
             let _turn = turn;
@@ -94,8 +99,12 @@ mod tests {
                 cache.get("c", "name", stamp, make).await.expect("made")
             }
         };
+
         assert_eq!(futures::future::join_all((0..9).map(|_| ask(1))).await, [1; 9]);
-        assert_eq!((ask(2).await, made.load(Ordering::Relaxed)), (2, 2));
+
+        assert_eq!(ask(2).await, 2);
+        assert_eq!(made.load(Ordering::Relaxed), 2);
+
         let failed = cache.get("c", "other", 1, || Err(Problem::internal("broken"))).await;
         assert!(failed.is_err());
         assert_eq!(cache.get("c", "other", 1, || Ok(3)).await.expect("an error is not kept"), 3);
@@ -110,6 +119,7 @@ mod tests {
             assert_eq!(cache.get("c", "used", 1, || Ok("used")).await.expect("made"), "used");
             assert!(cache.values.len() <= 10);
         }
+
         assert_eq!(cache.get("c", "used", 1, || Ok("made again")).await.expect("known"), "used");
     }
 }

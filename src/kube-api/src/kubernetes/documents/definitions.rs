@@ -1,4 +1,5 @@
-//! The kinds that documents describe: the built-in ones that are served, and those of the definitions of a cluster.
+//! [`ServedKinds`]: the kinds that discovery and OpenAPI describe. They are the built-in kinds, and the kinds of the
+//! cluster's CustomResourceDefinitions, here called *definitions*.
 //!
 //! A schema can be one megabyte large, and a cluster can have hundreds of them. So the kinds in the cache have no
 //! schemas, and only one definition at a time is parsed for OpenAPI documents.
@@ -34,22 +35,25 @@ pub(super) struct ServedKinds {
 pub(super) struct Definition {
     pub(super) key: Key,
     pub(super) revision: Revision,
-    /// One for each served version, without schemas. Empty unless the definition is established.
+    /// One kind for each served version, without its schema. Empty unless the definition is established.
     pub(super) kinds: Arc<[Arc<Kind>]>,
 }
 
 impl ServedKinds {
     pub(super) async fn read(request: &ClusterRequest) -> Result<Self, Problem> {
-        // A client may have seen on another replica that a definition is established.
+        // The newest view is needed, because a client may have seen on another replica that a definition is
+        // established.
         let view = request.newest_view().await?;
         let cluster = request.cluster.id.as_str();
         let prefix =
             KeyPrefix::resource(cluster, GROUP, RESOURCE).map_err(|error| Problem::bad_request(error.to_string()))?;
+
         let mut definitions = Vec::new();
         for (key, revision) in view.revisions(&prefix)? {
             let kinds = bare_kinds(&request.api.documents, cluster, &view, &key, revision).await?;
             definitions.push(Definition { key, revision, kinds });
         }
+
         Ok(Self { view, definitions: definitions.into() })
     }
 
@@ -58,11 +62,12 @@ impl ServedKinds {
         served_built_in().with(custom.map(|kind| &**kind))
     }
 
-    /// A hash that changes with every change of a definition. 0 without definitions.
+    /// Returns a hash that changes with every change of a definition, or 0 if there are none.
     pub(super) fn stamp(&self) -> u64 {
         if self.definitions.is_empty() {
             return 0;
         }
+
         let mut hasher = DefaultHasher::new();
         for definition in &*self.definitions {
             (definition.key.bytes(), definition.revision.get()).hash(&mut hasher);
@@ -71,6 +76,7 @@ impl ServedKinds {
     }
 }
 
+/// Returns the kinds of a definition without their schemas, from the cache if possible.
 async fn bare_kinds(
     documents: &Documents,
     cluster: &str,
@@ -79,21 +85,22 @@ async fn bare_kinds(
     revision: Revision,
 ) -> Result<Arc<[Arc<Kind>]>, Problem> {
     let name = key.parts().name.to_owned();
-    let read = (view.clone(), key.clone());
+    let view = view.clone();
+    let key = key.clone();
     let make = move || {
-        let definition: Bare = read_definition(&read.0, &read.1)?;
+        let definition: Bare = read_definition(&view, &key)?;
         let definition = serde_json::to_value(definition).map_err(|error| Problem::internal(&error.to_string()))?;
         Ok(served(&definition).iter().map(|kind| without_types(kind)).collect())
     };
     documents.kinds.get(cluster, &name, revision.get(), make).await
 }
 
-/// The kinds of a definition, with their schemas.
+/// Returns the kinds of a definition, with their schemas.
 pub(super) fn whole_kinds(view: &View, key: &Key) -> Result<Vec<Arc<Kind>>, Problem> {
     Ok(served(&read_definition::<Value>(view, key)?))
 }
 
-/// A corrupt definition defines nothing. Reading it as an object reports the corruption.
+/// Parses a definition. A corrupt one counts as empty here; a request for the object itself reports the corruption.
 fn read_definition<T: for<'a> Deserialize<'a> + Default>(view: &View, key: &Key) -> Result<T, Problem> {
     let record = view.get(key)?;
     Ok(record.and_then(|record| serde_json::from_slice(&record.value).ok()).unwrap_or_default())
@@ -103,6 +110,7 @@ fn served(definition: &Value) -> Vec<Arc<Kind>> {
     if !is_established(definition) {
         return Vec::new();
     }
+
     let mut kinds = kinds(definition);
     kinds.retain(|kind| !is_built_in(&kind.group, &kind.version));
     kinds
@@ -154,12 +162,14 @@ mod tests {
                 "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema, "subresources": {"status": {}}}]},
             "status": {"conditions": [{"type": "Established", "status": "True"}]},
         });
+
         let bare: Bare = serde_json::from_str(&definition.to_string()).expect("a definition");
         let bare = serde_json::to_value(bare).expect("JSON");
         assert_eq!(
             bare["spec"]["versions"],
             json!([{"name": "v1", "served": true, "storage": true, "subresources": {"status": {}}}])
         );
+
         let bare = served(&bare);
         let whole = served(&definition);
         let shown = |kinds: &[Arc<Kind>]| {

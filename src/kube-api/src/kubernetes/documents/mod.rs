@@ -1,6 +1,9 @@
-//! The documents that tell clients what is served: version, discovery in both formats, and OpenAPI in both versions.
+//! The documents that describe the API to clients: the version, discovery in its legacy and aggregated formats, and
+//! OpenAPI v2 and v3.
 //!
-//! They are generated from the kinds of a cluster on request, have an ETag, and are cached in compressed form.
+//! They are generated on request from the kinds of a cluster, have an ETag, and are cached in compressed form. An
+//! OpenAPI document is joined from *parts*: one for the built-in kinds, and one for each CustomResourceDefinition, here
+//! called a *definition*.
 
 mod cache;
 mod definitions;
@@ -44,7 +47,7 @@ const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGrou
 /// Content type of OpenAPI v2 as protobuf. Clients may request it in other spellings.
 const OPEN_API_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
-/// Maximum memory for the compressed parts of OpenAPI documents. Those of built-in kinds take about one MiB.
+/// The most memory for the compressed parts of OpenAPI documents. The parts for built-in kinds take about one MiB.
 const PARTS_BYTES_MAX: usize = 32 << 20;
 const DOCUMENTS_BYTES_MAX: usize = 4 << 20;
 /// Maximum memory for the custom kinds of all clusters, without schemas.
@@ -76,7 +79,7 @@ impl Documents {
     }
 }
 
-/// A part of an OpenAPI document.
+/// The paths and the schemas that some kinds contribute to an OpenAPI document.
 #[derive(Clone)]
 struct OpenApiPart {
     paths: Document,
@@ -89,12 +92,13 @@ impl OpenApiPart {
         let mut definitions = Packer::buffered();
         write(&mut openapi::PartWriters { paths: &mut paths, definitions: &mut definitions })
             .map_err(|error| internal(&error))?;
+
         let document = |packer| Document::finish(packer).map_err(|error| internal(&error));
         Ok(Self { paths: document(paths)?, definitions: document(definitions)? })
     }
 }
 
-/// Puts a document together.
+/// Joins parts into a whole OpenAPI document.
 fn join(format: Format, parts: &[OpenApiPart]) -> Document {
     let paths = Document::join(parts.iter().map(|part| &part.paths));
     let definitions = Document::join(parts.iter().map(|part| &part.definitions));
@@ -103,27 +107,28 @@ fn join(format: Format, parts: &[OpenApiPart]) -> Document {
     Document::join([&head, &paths, &middle, &definitions, &tail])
 }
 
-/// The kinds that documents describe: those of the cluster of a request.
-struct Subject<'r> {
+/// Builds or looks up the documents for the kinds of one request's cluster.
+struct ClusterDocuments<'r> {
     request: &'r ClusterRequest,
     kinds: ServedKinds,
 }
 
-impl<'r> Subject<'r> {
-    async fn of(request: &'r ClusterRequest) -> Result<Self, Problem> {
+impl<'r> ClusterDocuments<'r> {
+    async fn read(request: &'r ClusterRequest) -> Result<Self, Problem> {
         Ok(Self { request, kinds: ServedKinds::read(request).await? })
     }
 
-    fn documents(&self) -> &'r Documents {
+    fn caches(&self) -> &'r Documents {
         &self.request.api.documents
     }
 
-    /// The cluster that a document belongs to. Empty for clusters without definitions, which share their documents.
+    /// Returns the cluster under which a document is cached. It is empty for clusters without definitions, which all
+    /// share their documents.
     fn cluster(&self) -> &'r str {
         if self.kinds.definitions.is_empty() { "" } else { self.request.cluster.id.as_str() }
     }
 
-    /// A discovery document.
+    /// Returns the discovery document `name` from the cache, or builds it with `make`.
     async fn discovery(
         &self,
         name: &str,
@@ -131,13 +136,14 @@ impl<'r> Subject<'r> {
     ) -> Result<Document, Problem> {
         let kinds = self.kinds.clone();
         let pack = move || pack(&make(&kinds.catalogue()));
-        self.documents().discovery.get(self.cluster(), name, self.kinds.stamp(), pack).await
+        self.caches().discovery.get(self.cluster(), name, self.kinds.stamp(), pack).await
     }
 
-    /// The part with the built-in kinds, all or those of one group and version.
+    /// Returns the OpenAPI part for the built-in kinds: all of them, or `only` those of one group and version.
     async fn built_in(&self, format: Format, only: Option<(&str, &str)>) -> Result<OpenApiPart, Problem> {
         let name = only.map_or_else(String::new, |(group, version)| api_version(group, version));
         let only = only.map(|(group, version)| (group.to_owned(), version.to_owned()));
+
         let write = move || {
             let catalogue = served_built_in();
             let kinds = match &only {
@@ -146,10 +152,10 @@ impl<'r> Subject<'r> {
             };
             OpenApiPart::pack(|part| openapi::write_built_in(&catalogue, &kinds, format, &describe, part))
         };
-        self.documents().parts.get("", &format!("{format:?} {name}"), 0, write).await
+        self.caches().parts.get("", &format!("{format:?} {name}"), 0, write).await
     }
 
-    /// The part with the kinds of one definition, in all versions or in one.
+    /// Returns the OpenAPI part for one definition: all of its versions, or `only` one.
     async fn custom(
         &self,
         definition: &Definition,
@@ -160,6 +166,7 @@ impl<'r> Subject<'r> {
         let view = self.kinds.view.clone();
         let key = definition.key.clone();
         let only = only.map(str::to_owned);
+
         let write = move || {
             let mut kinds = whole_kinds(&view, &key)?;
             kinds.retain(|kind| only.as_ref().is_none_or(|only| *kind.version == **only));
@@ -167,39 +174,43 @@ impl<'r> Subject<'r> {
                 kinds.iter().try_for_each(|kind| openapi::write_custom(kind, format, &describe, part))
             })
         };
+
         let cluster = self.request.cluster.id.as_str();
-        self.documents().parts.get(cluster, &name, definition.revision.get(), write).await
+        self.caches().parts.get(cluster, &name, definition.revision.get(), write).await
     }
 
-    /// The definitions with a kind in this group and version.
+    /// Returns the definitions that have a kind in this group and version.
     fn definitions_of(&self, group: &str, version: &str) -> Vec<&Definition> {
-        let is_of = |kind: &Arc<Kind>| kind.group == group && kind.version == version;
-        self.kinds.definitions.iter().filter(|definition| definition.kinds.iter().any(is_of)).collect()
+        let is_in_version = |kind: &Arc<Kind>| kind.group == group && kind.version == version;
+        self.kinds.definitions.iter().filter(|definition| definition.kinds.iter().any(is_in_version)).collect()
     }
 
-    /// The OpenAPI v3 document of one group and version.
+    /// Returns the OpenAPI v3 document of one group and version.
     async fn open_api(&self, group: &str, version: &str) -> Result<Document, Problem> {
         let definitions = self.definitions_of(group, version);
         if definitions.is_empty() {
             return Ok(join(Format::V3, &[self.built_in(Format::V3, Some((group, version))).await?]));
         }
-        let own = (group.to_owned(), version.to_owned());
-        let base = move || OpenApiPart::pack(|part| openapi::write_base(&own.0, &own.1, &describe, part));
+
+        let owned_group = group.to_owned();
+        let owned_version = version.to_owned();
+        let base = move || OpenApiPart::pack(|part| openapi::write_base(&owned_group, &owned_version, &describe, part));
         let name = format!("base of {group}/{version}");
-        let mut parts = vec![self.documents().parts.get(self.cluster(), &name, 0, base).await?];
+        let mut parts = vec![self.caches().parts.get(self.cluster(), &name, 0, base).await?];
         for definition in definitions {
             parts.push(self.custom(definition, Format::V3, Some(version)).await?);
         }
         Ok(join(Format::V3, &parts))
     }
 
-    /// The hash in the URL of an OpenAPI v3 document, which changes with the document. For custom kinds it is
+    /// Returns the hash in the URL of an OpenAPI v3 document, which changes with the document. For custom kinds it is
     /// calculated without building the document.
     async fn hash(&self, group: &str, version: &str) -> Result<Arc<str>, Problem> {
         let definitions = self.definitions_of(group, version);
         if definitions.is_empty() {
             return Ok(self.open_api(group, version).await?.digest().clone());
         }
+
         let mut digest = Context::new(&SHA256);
         digest.update(self.request.api.options.version.as_bytes());
         for definition in definitions {
@@ -209,7 +220,7 @@ impl<'r> Subject<'r> {
         Ok(hex::encode_upper(digest.finish()).into())
     }
 
-    /// The OpenAPI v2 document.
+    /// Returns the OpenAPI v2 document.
     async fn open_api_v2(&self, format: Format) -> Result<Document, Problem> {
         let mut parts = vec![self.built_in(format, None).await?];
         for definition in self.kinds.definitions.iter().filter(|definition| !definition.kinds.is_empty()) {
@@ -219,7 +230,7 @@ impl<'r> Subject<'r> {
     }
 }
 
-/// The built-in kinds that are served.
+/// Returns the built-in kinds that are served.
 fn served_built_in() -> Catalogue<'static> {
     Catalogue::from(registry()).only(kubernetes::serves, |_, sub| SUBRESOURCES.contains(&&*sub.name))
 }
@@ -230,7 +241,7 @@ fn pack(value: &Value) -> Result<Document, Problem> {
     Document::finish(packer).map_err(|error| internal(&error))
 }
 
-/// `/version`.
+/// Serves `/version`.
 pub(crate) fn version(api: &Api) -> Result<Response<Body>, Problem> {
     let (major, minor) = KUBERNETES_VERSION;
     let value = json!({
@@ -251,11 +262,11 @@ pub(crate) fn version(api: &Api) -> Result<Response<Body>, Problem> {
     respond_value(StatusCode::OK, Encoding::Json, &value)
 }
 
-/// `/`.
+/// Serves `/`, the list of paths.
 pub(crate) async fn paths(request: &ClusterRequest) -> Result<Response<Body>, Problem> {
-    let subject = Subject::of(request).await?;
+    let documents = ClusterDocuments::read(request).await?;
     let mut paths = vec!["/api".to_owned(), "/api/v1".to_owned(), "/apis".to_owned()];
-    let versions = subject.kinds.catalogue().group_versions();
+    let versions = documents.kinds.catalogue().group_versions();
     for (group, version) in versions.into_iter().filter(|(group, _)| !group.is_empty()) {
         let group_path = format!("/apis/{group}");
         if !paths.contains(&group_path) {
@@ -263,6 +274,7 @@ pub(crate) async fn paths(request: &ClusterRequest) -> Result<Response<Body>, Pr
         }
         paths.push(format!("/apis/{group}/{version}"));
     }
+
     let others = [
         "/healthz",
         "/livez",
@@ -276,73 +288,80 @@ pub(crate) async fn paths(request: &ClusterRequest) -> Result<Response<Body>, Pr
     ];
     paths.extend(others.map(str::to_owned));
     paths.insert(0, "/.well-known/openid-configuration".to_owned());
+
     respond_value(StatusCode::OK, Encoding::Json, &json!({"paths": paths}))
 }
 
-/// `/api`.
+/// Serves `/api`.
 pub(crate) async fn core_versions(request: &ClusterRequest) -> Result<Response<Body>, Problem> {
-    let subject = Subject::of(request).await?;
+    let documents = ClusterDocuments::read(request).await?;
     match accept_discovery(&request.headers)? {
         DiscoveryForm::Aggregated => {
-            let document = subject.discovery("aggregated core", discovery::aggregated_core).await?;
+            let document = documents.discovery("aggregated core", discovery::aggregated_core).await?;
             respond_document(request, &document, AGGREGATED)
         }
-        DiscoveryForm::Legacy => plain(request, &subject.discovery("core", |_| discovery::core_versions()).await?),
+        DiscoveryForm::Legacy => plain(request, &documents.discovery("core", |_| discovery::core_versions()).await?),
     }
 }
 
-/// `/apis`.
+/// Serves `/apis`.
 pub(crate) async fn groups(request: &ClusterRequest) -> Result<Response<Body>, Problem> {
-    let subject = Subject::of(request).await?;
-    if let Some(response) = extensions::groups(&subject).await? {
+    let documents = ClusterDocuments::read(request).await?;
+    if let Some(response) = extensions::groups(&documents).await? {
         return Ok(response);
     }
+
     match accept_discovery(&request.headers)? {
         DiscoveryForm::Aggregated => {
-            let document = subject.discovery("aggregated groups", discovery::aggregated_groups).await?;
+            let document = documents.discovery("aggregated groups", discovery::aggregated_groups).await?;
             respond_document(request, &document, AGGREGATED)
         }
-        DiscoveryForm::Legacy => plain(request, &subject.discovery("groups", discovery::groups).await?),
+        DiscoveryForm::Legacy => plain(request, &documents.discovery("groups", discovery::groups).await?),
     }
 }
 
-/// `/apis/{group}`.
+/// Serves `/apis/{group}`.
 pub(crate) async fn group(request: &ClusterRequest, group: &str) -> Result<Response<Body>, Problem> {
-    let subject = Subject::of(request).await?;
-    let value = extensions::group(&subject, group)?.or_else(|| discovery::group(&subject.kinds.catalogue(), group));
+    let documents = ClusterDocuments::read(request).await?;
+    let value = extensions::group(&documents, group)?.or_else(|| discovery::group(&documents.kinds.catalogue(), group));
     let value = value.ok_or_else(Problem::no_such_path)?;
     plain(request, &pack(&value)?)
 }
 
-/// `/apis/{group}/{version}`.
+/// Serves `/apis/{group}/{version}`.
 pub(crate) async fn resources(request: &ClusterRequest, group: &str, version: &str) -> Result<Response<Body>, Problem> {
-    let subject = Subject::of(request).await?;
-    let value = discovery::resources(&subject.kinds.catalogue(), group, version).ok_or_else(Problem::no_such_path)?;
+    let documents = ClusterDocuments::read(request).await?;
+    let value = discovery::resources(&documents.kinds.catalogue(), group, version).ok_or_else(Problem::no_such_path)?;
     plain(request, &pack(&value)?)
 }
 
-/// `/openapi/v3`.
+/// Serves `/openapi/v3`, the index of the OpenAPI v3 documents.
 pub(crate) async fn open_api_index(request: &ClusterRequest) -> Result<Response<Body>, Problem> {
-    let subject = Subject::of(request).await?;
-    let mut documents = Vec::new();
-    for (group, version) in subject.kinds.catalogue().group_versions() {
-        documents.push((group, version, subject.hash(group, version).await?));
+    let documents = ClusterDocuments::read(request).await?;
+    let mut entries = Vec::new();
+    for (group, version) in documents.kinds.catalogue().group_versions() {
+        entries.push((group, version, documents.hash(group, version).await?));
     }
-    let passed_on = extensions::open_api(&subject)?;
-    documents.extend(passed_on.iter().map(|(of, hash)| (of.group.as_str(), of.version.as_str(), Arc::clone(hash))));
-    let documents = documents.iter().map(|(group, version, hash)| (*group, *version, &**hash));
-    plain(request, &pack(&openapi::index(&request.cluster.prefix(), documents))?)
+
+    let passed_on = extensions::open_api(&documents)?;
+    for (extension, hash) in &passed_on {
+        entries.push((extension.group.as_str(), extension.version.as_str(), Arc::clone(hash)));
+    }
+
+    let entries = entries.iter().map(|(group, version, hash)| (*group, *version, &**hash));
+    plain(request, &pack(&openapi::index(&request.cluster.prefix(), entries))?)
 }
 
-/// `/openapi/v3/{name}`.
+/// Serves `/openapi/v3/{name}`. A request with an outdated hash is redirected to the current one.
 pub(crate) async fn open_api(request: &ClusterRequest, name: &str) -> Result<Response<Body>, Problem> {
-    let subject = Subject::of(request).await?;
-    let all = subject.kinds.catalogue().group_versions();
+    let documents = ClusterDocuments::read(request).await?;
+    let all = documents.kinds.catalogue().group_versions();
     let found = all.into_iter().find(|(group, version)| openapi::document_name(group, version) == name);
     let (group, version) = found.ok_or_else(Problem::no_such_path)?;
+
     let wanted = request.query.get("hash");
     if let Some(wanted) = wanted {
-        let hash = subject.hash(group, version).await?;
+        let hash = documents.hash(group, version).await?;
         if *wanted != *hash {
             let mut response = Response::new(Body::empty());
             *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
@@ -351,7 +370,8 @@ pub(crate) async fn open_api(request: &ClusterRequest, name: &str) -> Result<Res
             return Ok(response);
         }
     }
-    let mut response = plain(request, &subject.open_api(group, version).await?)?;
+
+    let mut response = plain(request, &documents.open_api(group, version).await?)?;
     if wanted.is_some() {
         // A document that is addressed by its hash never changes.
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("public, immutable"));
@@ -360,10 +380,10 @@ pub(crate) async fn open_api(request: &ClusterRequest, name: &str) -> Result<Res
     Ok(response)
 }
 
-/// `/openapi/v2`.
+/// Serves `/openapi/v2`.
 pub(crate) async fn open_api_v2(request: &ClusterRequest) -> Result<Response<Body>, Problem> {
     let format = accept_open_api(&request.headers)?;
-    let document = Subject::of(request).await?.open_api_v2(format).await?;
+    let document = ClusterDocuments::read(request).await?.open_api_v2(format).await?;
     let is_protobuf = format == Format::V2Protobuf;
     respond_document(request, &document, if is_protobuf { OPEN_API_PROTOBUF } else { Encoding::Json.media_type() })
 }
@@ -376,12 +396,13 @@ fn header(text: &str) -> Result<HeaderValue, Problem> {
     HeaderValue::from_str(text).map_err(|error| Problem::internal(&error.to_string()))
 }
 
-/// A JSON document, which is also served as YAML.
+/// Responds with a JSON document, converted to YAML if the client asks for that.
 fn plain(request: &ClusterRequest, document: &Document) -> Result<Response<Body>, Problem> {
     let encoding = accept(&request.headers, Shapes::ObjectOnly).map_or(Encoding::Json, |form| form.encoding);
     if encoding == Encoding::Json {
         return respond_document(request, document, encoding.media_type());
     }
+
     let json = document.plain().collect::<io::Result<Vec<Bytes>>>().map_err(|error| internal(&error))?.concat();
     let mut response = respond(StatusCode::OK, encoding, json.into())?;
     add_etag(&request.headers, document, &mut response)?;
@@ -399,6 +420,7 @@ fn respond_document(
         Some(pieces) => Body::from_stream(futures::stream::iter(pieces.clone().into_iter().map(Ok::<_, io::Error>))),
         None => Body::from_stream(futures::stream::iter(document.plain())),
     };
+
     let mut response = Response::new(body);
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
@@ -406,11 +428,12 @@ fn respond_document(
     if gzip.is_some() {
         headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     }
+
     add_etag(&request.headers, document, &mut response)?;
     Ok(response)
 }
 
-/// Adds the ETag, and makes it a 304 if the client has this version already.
+/// Adds the ETag, and turns the response into a 304 if the client has this version already.
 fn add_etag(headers: &HeaderMap, document: &Document, response: &mut Response<Body>) -> Result<(), Problem> {
     let tag = format!("\"{}\"", document.digest());
     let known = headers.get(IF_NONE_MATCH).and_then(|value| value.to_str().ok());
@@ -420,6 +443,7 @@ fn add_etag(headers: &HeaderMap, document: &Document, response: &mut Response<Bo
         response.headers_mut().remove(CONTENT_LENGTH);
         response.headers_mut().remove(CONTENT_ENCODING);
     }
+
     response.headers_mut().insert(ETAG, header(&tag)?);
     response.headers_mut().insert(VARY, HeaderValue::from_static("Accept, Accept-Encoding"));
     Ok(())

@@ -1,4 +1,5 @@
-//! OpenID Connect discovery: with these two documents other services verify the service-account tokens of a cluster.
+//! OpenID Connect discovery: the two documents with which other services verify the service account tokens of a
+//! cluster.
 
 use std::sync::Arc;
 
@@ -21,22 +22,25 @@ use crate::kubernetes::cluster_request::ClusterRequest;
 use crate::kubernetes::render::respond_value;
 
 const KEYS_PATH: &str = "/openid/v1/jwks";
-/// As in upstream, clients may keep both documents for an hour. A token with an unknown key makes them look again.
+/// As in upstream, clients may cache both documents for an hour. A token with an unknown key makes them fetch the keys
+/// again.
 const CACHED: &str = "public, max-age=3600";
 
-/// `/.well-known/openid-configuration`.
+/// Serves `/.well-known/openid-configuration`.
 pub(crate) async fn configuration(request: &ClusterRequest) -> Result<Response<Body>, Problem> {
     let keys = keys(request).await?;
     let own = issuer(request.cluster.id.as_str());
     let issuer = keys.iter().find(|key| key.signs).map_or(&own, |key| &key.issuer);
-    // Unlike the issuer, the address of a replica is also known outside of the cluster.
-    // But a Pod does not reach the loopback of its host.
+
+    // The URL of the keys names this replica's address, which unlike the issuer is also known outside of the cluster. A
+    // Pod cannot reach a loopback address of its host, so it gets the issuer then.
     let is_pod = request.authorized.as_ref().is_some_and(|it| matches!(it.identity.kind, IdentityKind::ServiceAccount));
     let reachable = request.api.options.advertise.filter(|address| !(is_pod && address.ip().is_loopback()));
     let base = reachable.map(|address| {
         let path = issuer.strip_prefix(API_ISSUER).unwrap_or_default();
         format!("https://{address}{path}")
     });
+
     let document = json!({
         "issuer": issuer,
         "jwks_uri": format!("{}{KEYS_PATH}", base.as_ref().unwrap_or(issuer)),
@@ -47,7 +51,7 @@ pub(crate) async fn configuration(request: &ClusterRequest) -> Result<Response<B
     respond(&document, "application/json")
 }
 
-/// `/openid/v1/jwks`.
+/// Serves `/openid/v1/jwks`.
 pub(crate) async fn key_set(request: &ClusterRequest) -> Result<Response<Body>, Problem> {
     let keys = keys(request).await?;
     let keys: Vec<Value> = keys.iter().filter_map(|key| json_web_key(&key.id, &key.public_key)).collect();
@@ -56,13 +60,14 @@ pub(crate) async fn key_set(request: &ClusterRequest) -> Result<Response<Body>, 
 
 async fn keys(request: &ClusterRequest) -> Result<Vec<PublicKey>, Problem> {
     let cluster = request.cluster.id.as_str();
-    // The first key is made when someone needs it.
+    // The cluster's first signing key is created on first use, which may be now.
     let accounts = registry().resource("", "v1", "serviceaccounts").expect("the kinds table has it");
     request
         .clone()
         .with_kind(Arc::clone(accounts))
         .write(DryRun::Off, |_, view| Ok(TokenIssuer::new(&request.api.store, view, cluster)?.plan(())))
         .await?;
+
     let view = request.view(ReadAt::Latest).await?;
     Ok(Issuer::service_accounts(cluster).keys(&view)?)
 }

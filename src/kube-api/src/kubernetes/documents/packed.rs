@@ -1,4 +1,4 @@
-//! [`Document`]: a document in compressed parts.
+//! [`Document`]: a discovery or OpenAPI document, held as separately compressed parts.
 //!
 //! The parts can be concatenated to one gzip stream. So documents can share parts, and a change requires compressing
 //! only the changed part.
@@ -16,16 +16,16 @@ const GZIP: &[u8] = &[0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
 const END: [u8; 2] = [3, 0];
 const BUFFER_BYTES: usize = 32 << 10;
 
-/// Consecutive bytes of a document, compressed.
+/// One compressed part of a document.
 pub(super) struct Packed {
     deflated: Bytes,
     crc: Crc,
-    /// Before compression.
+    /// The size before compression.
     length: usize,
     digest: ring::digest::Digest,
 }
 
-/// Compresses what is written to it.
+/// A writer that compresses its input into one part.
 pub(super) struct Packer {
     compress: Compress,
     deflated: Vec<u8>,
@@ -35,7 +35,7 @@ pub(super) struct Packer {
 }
 
 impl Packer {
-    /// JSON is written in very small pieces, hence the buffer.
+    /// Returns a packer behind a buffer, because JSON is written in very small pieces.
     pub(super) fn buffered() -> BufWriter<Self> {
         let packer = Self {
             compress: Compress::new(Compression::default(), false),
@@ -54,6 +54,7 @@ impl Packer {
             self.compress.compress_vec(input, &mut self.deflated, flush)?;
             let read = usize::try_from(self.compress.total_in() - before).unwrap_or(usize::MAX);
             input = input.get(read..).unwrap_or_default();
+
             // If the buffer is full, there may be more output.
             if input.is_empty() && self.deflated.len() < self.deflated.capacity() {
                 return Ok(());
@@ -66,6 +67,7 @@ impl Packer {
         // to earlier data.
         self.deflate(&[], FlushCompress::Full)?;
         self.deflated.shrink_to_fit();
+
         let Self { deflated, crc, length, digest, .. } = self;
         Ok(Packed { deflated: deflated.into(), crc, length, digest: digest.finish() })
     }
@@ -88,17 +90,17 @@ impl Write for Packer {
 #[derive(Clone)]
 pub(super) struct Document {
     parts: Arc<[Arc<Packed>]>,
-    /// In hexadecimal: the ETag, and OpenAPI's `hash`.
+    /// The SHA-256 in hexadecimal, which serves as the ETag and as OpenAPI's `hash`.
     digest: Arc<str>,
 }
 
 impl Document {
     pub(super) fn finish(packer: BufWriter<Packer>) -> io::Result<Self> {
         let packer = packer.into_inner().map_err(io::IntoInnerError::into_error)?;
-        Ok(Self::of(vec![Arc::new(packer.finish()?)]))
+        Ok(Self::from_parts(vec![Arc::new(packer.finish()?)]))
     }
 
-    /// A short text, which is not worth compressing.
+    /// Returns a document with a short text that is not worth compressing, in deflate's *stored* blocks.
     pub(super) fn stored(text: &[u8]) -> Self {
         let mut deflated = Vec::with_capacity(text.len() + 8);
         for block in text.chunks(usize::from(u16::MAX)) {
@@ -108,23 +110,26 @@ impl Document {
             deflated.extend((!length).to_le_bytes());
             deflated.extend(block);
         }
+
         let mut crc = Crc::new();
         crc.update(text);
         let digest = ring::digest::digest(&SHA256, text);
-        Self::of(vec![Arc::new(Packed { deflated: deflated.into(), crc, length: text.len(), digest })])
+        Self::from_parts(vec![Arc::new(Packed { deflated: deflated.into(), crc, length: text.len(), digest })])
     }
 
     /// Concatenates documents.
     pub(super) fn join<'a>(documents: impl IntoIterator<Item = &'a Self>) -> Self {
-        Self::of(documents.into_iter().flat_map(|document| document.parts.iter().cloned()).collect())
+        Self::from_parts(documents.into_iter().flat_map(|document| document.parts.iter().cloned()).collect())
     }
 
-    fn of(parts: Vec<Arc<Packed>>) -> Self {
+    fn from_parts(parts: Vec<Arc<Packed>>) -> Self {
         let digest = match parts.as_slice() {
             [only] => only.digest,
             several => {
                 let mut digest = Context::new(&SHA256);
-                several.iter().for_each(|part| digest.update(part.digest.as_ref()));
+                for part in several {
+                    digest.update(part.digest.as_ref());
+                }
                 digest.finish()
             }
         };
@@ -145,7 +150,7 @@ impl Document {
         self.parts.iter().map(|part| part.deflated.len()).sum()
     }
 
-    /// The document as a gzip file, in pieces.
+    /// Returns the document as a gzip file, in pieces.
     pub(super) fn gzip(&self) -> Vec<Bytes> {
         let mut crc = Crc::new();
         let mut pieces = vec![Bytes::from_static(GZIP)];
@@ -153,47 +158,53 @@ impl Document {
             crc.combine(&part.crc);
             pieces.push(part.deflated.clone());
         }
+
         let tail = [&END[..], &crc.sum().to_le_bytes(), &crc.amount().to_le_bytes()].concat();
         pieces.push(tail.into());
         pieces
     }
 
-    /// The document without compression, as an iterator of pieces.
-    pub(super) fn plain(&self) -> Plain {
-        Plain { document: self.clone(), part: 0, read: 0, decompress: Decompress::new(false) }
+    /// Returns an iterator that decompresses the document piece by piece.
+    pub(super) fn plain(&self) -> PlainPieces {
+        PlainPieces { document: self.clone(), part: 0, read: 0, decompress: Decompress::new(false) }
     }
 }
 
-pub(super) struct Plain {
+pub(super) struct PlainPieces {
     document: Document,
+    /// The index of the part that is being decompressed.
     part: usize,
-    /// How much of the part was read.
+    /// The compressed bytes of that part that have been read.
     read: usize,
     decompress: Decompress,
 }
 
-impl Iterator for Plain {
+impl Iterator for PlainPieces {
     type Item = io::Result<Bytes>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let mut out = Vec::with_capacity(2 * BUFFER_BYTES);
         while out.len() < out.capacity() {
             let Some(part) = self.document.parts.get(self.part) else { break };
-            let before = (self.decompress.total_in(), out.len());
+            let total_in_before = self.decompress.total_in();
+            let length_before = out.len();
             let input = part.deflated.get(self.read..).unwrap_or_default();
             if let Err(error) = self.decompress.decompress_vec(input, &mut out, FlushDecompress::None) {
                 self.part = usize::MAX;
                 return Some(Err(error.into()));
             }
-            let read = usize::try_from(self.decompress.total_in() - before.0).unwrap_or(usize::MAX);
+            let read = usize::try_from(self.decompress.total_in() - total_in_before).unwrap_or(usize::MAX);
+
             self.read += read;
             if self.read >= part.deflated.len() && out.len() < out.capacity() {
-                (self.part, self.read) = (self.part + 1, 0);
-            } else if read == 0 && out.len() == before.1 {
+                self.part += 1;
+                self.read = 0;
+            } else if read == 0 && out.len() == length_before {
                 self.part = usize::MAX;
                 return Some(Err(io::Error::other("a compressed document ends early")));
             }
         }
+
         (!out.is_empty()).then(|| Ok(out.into()))
     }
 }
@@ -224,9 +235,11 @@ mod tests {
         packed.push(Document::stored(b""));
         let joined = Document::join(&packed);
         let whole = [&*texts[0], &texts[1], &stored, &texts[2], &texts[3], &texts[4]].concat();
+
         assert_eq!(joined.length(), whole.len());
         let plain: Vec<u8> = joined.plain().flat_map(|piece| piece.expect("unpacked")).collect();
         assert!(plain == whole.as_bytes());
+
         let gzip = joined.gzip().concat();
         assert!(gzip.len() < whole.len() / 2);
         let mut read = String::new();

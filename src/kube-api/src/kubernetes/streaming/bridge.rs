@@ -1,8 +1,8 @@
-//! [`Bridge`]: what happens between the connection of a client and that of a node.
+//! [`Bridge`]: how a replica connects a client to a node for `exec`, `attach` or port forwarding.
 //!
-//! A kubelet passes connections on to its container runtime, and those know neither of the two subprotocols of WebSocket
-//! that `kubectl` uses. As upstream's API server does, the replica ends the WebSocket itself and speaks SPDY to the
-//! kubelet. Agents know all protocols.
+//! A kubelet passes connections on to its container runtime, and runtimes know neither of the two WebSocket
+//! subprotocols that `kubectl` uses. So, like upstream's API server, the replica terminates the WebSocket itself and
+//! speaks SPDY to the kubelet. Agents know all protocols.
 
 use http::HeaderMap;
 use quilt_streams::{IDLE_TIMEOUT, Wanted, relay, spdy, translate, websocket};
@@ -10,19 +10,20 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Bridge {
-    /// Both speak the same protocol.
+    /// The client and the node speak the same protocol, so bytes are relayed.
     Bytes,
-    /// The channels of a command become streams.
+    /// The WebSocket channels of a command are translated to SPDY streams.
     Command(Wanted),
     /// The client speaks SPDY inside its WebSocket.
     Tunnel,
 }
 
 impl Bridge {
-    /// For a request with these headers. `wanted` is `None` for port forwarding.
+    /// Chooses the bridge to a kubelet for a request with these headers. `wanted` is `None` for port forwarding.
     pub(super) fn to_kubelet(headers: &HeaderMap, wanted: Option<Wanted>) -> Self {
         let bridge = wanted.map_or(Self::Tunnel, Self::Command);
-        let is_offered = |(of_client, _): (&str, &str)| websocket::offered(headers).any(|offered| offered == of_client);
+        let is_offered =
+            |(client_protocol, _): (&str, &str)| websocket::offered(headers).any(|offered| offered == client_protocol);
         if websocket::is_requested(headers) && bridge.protocols().is_some_and(is_offered) {
             bridge
         } else {
@@ -30,8 +31,8 @@ impl Bridge {
         }
     }
 
-    /// The subprotocol of the client's WebSocket, and the protocol in the node's SPDY. `None` if they agree on one
-    /// themselves.
+    /// Returns the subprotocol of the client's WebSocket, and the protocol inside the node's SPDY. Returns `None` if
+    /// the two negotiate a protocol themselves.
     pub(super) const fn protocols(self) -> Option<(&'static str, &'static str)> {
         match self {
             Self::Bytes => None,
@@ -40,7 +41,7 @@ impl Bridge {
         }
     }
 
-    /// Returns when both connections have ended.
+    /// Carries the traffic until both connections have ended.
     pub(super) async fn run(
         self,
         client: impl AsyncRead + AsyncWrite + Send,

@@ -6,7 +6,7 @@ use http::{Response, StatusCode};
 use quilt_objects::admission::review::Operation;
 use quilt_objects::kinds::registry::registry;
 use quilt_objects::kinds::{Kind, Target};
-use quilt_proto::{Compare, KeyPrefix, Op, Revision};
+use quilt_proto::{Compare, Key, KeyPrefix, Op, Revision};
 use quilt_raft::View;
 use quilt_values::disruption::Disruption;
 use quilt_values::label_selector::LabelSelector;
@@ -26,7 +26,8 @@ use crate::store::{PAGE, records};
 use crate::write::delete::{self, DeleteOptions};
 use crate::write::{ObjectWrite, metadata};
 
-/// `Retry-After` while the status of a budget is about an earlier spec. Budgets are updated within milliseconds here.
+/// The `Retry-After` while the status of a budget is still about an earlier spec. Budgets are updated within
+/// milliseconds here.
 const RETRY_SECONDS: u32 = 1;
 /// A budget with more entries in `disruptedPods` allows no eviction until its controller has caught up.
 const DISRUPTED_PODS_MAX: usize = 2_000;
@@ -40,7 +41,7 @@ fn budgets() -> &'static Kind {
     kind.expect("the kinds table has disruption budgets: a test checks it")
 }
 
-/// Older clients that drain nodes send `policy/v1beta1`, which has the same fields.
+/// Decodes an Eviction. Older clients that drain nodes send `policy/v1beta1`, which has the same fields.
 fn decode(request: &ClusterRequest, bytes: &Bytes) -> Result<Value, Problem> {
     let as_beta = |first| body::decode(request, bytes, Target { version: "v1beta1", ..target() }).map_err(|_| first);
     let mut eviction = body::decode(request, bytes, target()).or_else(as_beta)?.object;
@@ -48,13 +49,14 @@ fn decode(request: &ClusterRequest, bytes: &Bytes) -> Result<Value, Problem> {
     Ok(eviction)
 }
 
-/// The options of the deletion in an Eviction.
+/// Returns the `DeleteOptions` inside an Eviction.
 pub(crate) fn parse_options(request: &ClusterRequest, bytes: &Bytes) -> Result<DeleteOptions, Problem> {
     let eviction = decode(request, bytes)?;
     let named = field::text_or_empty(&eviction, &["metadata", "name"]);
     if !named.is_empty() && named != request.name {
         return Err(Problem::bad_request(format!("name in URL does not match name in Eviction object: {named:?}")));
     }
+
     let document = field::get(&eviction, &["deleteOptions"]).cloned().unwrap_or_default();
     DeleteOptions::from_document(&document)
 }
@@ -64,6 +66,7 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     let dry_run = if request.query.dry_run()? == DryRun::All { DryRun::All } else { options.dry_run() };
     let eviction = request.review(Operation::Create, dry_run, decode(request, &bytes)?).await?;
     let options = DeleteOptions::from_document(field::get(&eviction, &["deleteOptions"]).unwrap_or(&Value::Null))?;
+
     let now = request.api.store.now();
     request
         .write(dry_run, |write, view| {
@@ -89,27 +92,9 @@ fn spend_budget(write: &ObjectWrite<'_>, view: &View, now: &str) -> Result<Optio
     if matches!(phase, "Pending" | "") || phase::terminal(phase).is_some() || metadata::is_deleting(&pod) {
         return Ok(None);
     }
-    let kind = budgets();
-    let prefix = KeyPrefix::namespace(&write.cluster.id, &kind.storage_group, &kind.plural, write.namespace)
-        .map_err(|error| Problem::bad_request(error.to_string()))?;
-    let mut covering = Vec::new();
-    let mut after = None;
-    loop {
-        let page = view.scan(&prefix, after.as_ref(), PAGE)?;
-        for (key, record) in &page.records {
-            let budget = records::parse(root_key, kind, record)?;
-            let selector = LabelSelector::from_object(field::get(&budget, &["spec", "selector"]))
-                .map_err(|error| Problem::internal(&error.to_string()))?;
-            if field::get(&budget, &["spec", "selector"]).is_some() && selector.matches_object(&pod) {
-                covering.push((key.clone(), record.mod_revision, budget));
-            }
-        }
-        match page.records.last() {
-            Some((key, _)) if page.more => after = Some(key.clone()),
-            _ => break,
-        }
-    }
-    let (key, revision, mut budget): (_, _, Value) = match covering.len() {
+
+    let mut covering = find_covering_budgets(write, view, &pod)?;
+    let (key, revision, mut budget) = match covering.len() {
         0 => return Ok(None),
         1 => covering.remove(0),
         _ => {
@@ -118,11 +103,40 @@ fn spend_budget(write: &ObjectWrite<'_>, view: &View, now: &str) -> Result<Optio
             return Err(Status::new(Reason::InternalError, message).into());
         }
     };
+
     if !condition::is_true(&pod, "Ready") && allows_unready(&budget) {
         return Ok(None);
     }
+
     take_disruption(&mut budget, write.name, now)?;
-    Ok(Some((Compare::at(&key, Revision::new(revision)), records::put(write.store(), kind, &key, &budget)?)))
+    let put = records::put(write.store(), budgets(), &key, &budget)?;
+    Ok(Some((Compare::at(&key, Revision::new(revision)), put)))
+}
+
+/// Returns the key, the revision and the object of each PodDisruptionBudget that selects the Pod.
+fn find_covering_budgets(write: &ObjectWrite<'_>, view: &View, pod: &Value) -> Result<Vec<(Key, u64, Value)>, Problem> {
+    let kind = budgets();
+    let prefix = KeyPrefix::namespace(&write.cluster.id, &kind.storage_group, &kind.plural, write.namespace)
+        .map_err(|error| Problem::bad_request(error.to_string()))?;
+
+    let mut covering = Vec::new();
+    let mut after = None;
+    loop {
+        let page = view.scan(&prefix, after.as_ref(), PAGE)?;
+        for (key, record) in &page.records {
+            let budget = records::parse(&write.store().root_key, kind, record)?;
+            let selector = LabelSelector::from_object(field::get(&budget, &["spec", "selector"]))
+                .map_err(|error| Problem::internal(&error.to_string()))?;
+            if field::get(&budget, &["spec", "selector"]).is_some() && selector.matches_object(pod) {
+                covering.push((key.clone(), record.mod_revision, budget));
+            }
+        }
+
+        match page.records.last() {
+            Some((key, _)) if page.more => after = Some(key.clone()),
+            _ => return Ok(covering),
+        }
+    }
 }
 
 /// Counts the eviction of a Pod in the status of a budget, if the budget allows it.
@@ -147,7 +161,7 @@ fn take_disruption(budget: &mut Value, pod: &str, now: &str) -> Result<(), Statu
                 format!("needs {} healthy pods and has {} currently", count("desiredHealthy"), count("currentHealthy"))
             }
         };
-        // With `Retry-After`, a client would try ten times before it tells its user.
+        // The refusal loses its `Retry-After`, with which a client would try ten times before it informs its user.
         let refusal = Status { details: None, ..refusal };
         return Err(refusal.with_cause("DisruptionBudget", format!("The disruption budget {name} {why}"), ""));
     }

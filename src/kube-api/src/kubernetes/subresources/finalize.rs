@@ -1,4 +1,5 @@
-//! `namespaces/{name}/finalize`: removes a finalizer from `spec.finalizers` once its part of the namespace is empty.
+//! `namespaces/{name}/finalize`: replaces the `spec.finalizers` of a Namespace. A controller removes its finalizer this
+//! way once it has deleted its objects in the namespace.
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -19,6 +20,7 @@ pub(crate) async fn update(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     let dry_run = request.query.dry_run()?;
     let decoded = body::decode(request, &bytes, request.kind.target())?;
     check_place(request, &decoded.object)?;
+
     let with_finalizers = |old: &Value| {
         let mut new = old.clone();
         for field in ["uid", "resourceVersion"] {
@@ -29,6 +31,7 @@ pub(crate) async fn update(request: &KubeRequest, bytes: Bytes) -> Result<Respon
         field::keep(&mut new, &decoded.object, &["spec", "finalizers"]);
         Ok(new)
     };
+
     let outcome = request
         .write(dry_run, |write, view| write::update::plan(write, view, Part::Subresource, &with_finalizers))
         .await?;

@@ -13,8 +13,9 @@ use crate::http::query::ReadAt;
 use crate::kubernetes::request::KubeRequest;
 use crate::kubernetes::{permission, pod_location};
 
-/// Query parameters that are forwarded to the node.
+/// The boolean query parameters that are forwarded to the node.
 const FLAGS: [&str; 3] = ["follow", "previous", "timestamps"];
+/// The numeric query parameters that are forwarded to the node.
 const NUMBERS: [&str; 3] = ["tailLines", "sinceSeconds", "limitBytes"];
 
 pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem> {
@@ -23,18 +24,21 @@ pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem
     let pod = pod_location::pod(request, &view)?;
     let container = pod_location::container(request, &pod)?;
     let node = pod_location::node(request, &view, &pod)?;
-    // A node ignores parameters that it does not know. Ours have the Pod only if it has this uid: the Node may be one that
-    // a user has made, with the address of another cluster's node.
+
+    // An agent serves the log only if the Pod has this uid, and a kubelet ignores the parameter. This matters because a
+    // user may have made the Node with the address of another cluster's node.
     let uid = field::text_or_empty(&pod, &["metadata", "uid"]);
     let path = format!("/containerLogs/{}/{}/{container}?uid={uid}{query}", request.namespace, request.name);
     let (parts, body) = node.send(&request.api.writer.outbound, Request::get(path)).await?.into_parts();
+
     if parts.status == StatusCode::OK {
-        // It may be followed for days.
+        // A log may be followed for days, so it ends when the client loses its permission.
         let refused = Box::pin(permission::lost(request.common.clone(), authorized, view.revision()));
         let mut response = Response::new(Body::from_stream(Body::new(body).into_data_stream().take_until(refused)));
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
         return Ok(response);
     }
+
     let text = axum::body::to_bytes(Body::new(body), 64 << 10).await.unwrap_or_default();
     let text = String::from_utf8_lossy(&text).trim().to_owned();
     Err(match parts.status {
@@ -51,6 +55,7 @@ fn log_query(request: &KubeRequest) -> Result<String, Problem> {
         let error = FieldError::forbidden(&Path::new("stream"), "may not be specified");
         return Err(Status::invalid(options, &request.name, &[error]).into());
     }
+
     let mut parts = Vec::new();
     for name in FLAGS {
         if request.query.flag(name)? {
@@ -65,6 +70,7 @@ fn log_query(request: &KubeRequest) -> Result<String, Problem> {
             parts.push(format!("{name}={number}"));
         }
     }
+
     if let Some(time) = request.query.get("sinceTime") {
         let parsed: jiff::Timestamp = time
             .parse()
@@ -74,5 +80,6 @@ fn log_query(request: &KubeRequest) -> Result<String, Problem> {
         }
         parts.push(format!("sinceTime={parsed}"));
     }
+
     Ok(parts.iter().map(|part| format!("&{part}")).collect())
 }

@@ -1,4 +1,5 @@
-//! Subresources that are more than a part of their object, and kinds that can be created but are never stored.
+//! The subresources that need a handler of their own, such as `scale` and `eviction`, and the reviews, which can be
+//! created but are never stored.
 
 pub(crate) mod binding;
 pub(crate) mod eviction;

@@ -25,7 +25,7 @@ use crate::kubernetes::{body, field_manager};
 use crate::write::admission::Part;
 
 /// Computes the status of a review.
-type Reviewer = fn(&Question<'_>) -> Result<Value, Problem>;
+type Reviewer = fn(&SentReview<'_>) -> Result<Value, Problem>;
 
 const REVIEWS: [(&str, &str, Reviewer); 5] = [
     ("authorization.k8s.io", "selfsubjectaccessreviews", self_access),
@@ -35,11 +35,11 @@ const REVIEWS: [(&str, &str, Reviewer); 5] = [
     ("authentication.k8s.io", "selfsubjectreviews", self_user),
 ];
 
-/// A review, and the state that answers it.
-struct Question<'a> {
+/// A review that a client has sent, and the state that answers it.
+struct SentReview<'a> {
     request: &'a KubeRequest,
     view: &'a View,
-    /// Who asks.
+    /// The client that asks.
     authorized: &'a Authorized,
     review: &'a Value,
 }
@@ -59,11 +59,13 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     if negotiate::accept_protobuf(&request.headers).is_none() {
         negotiate::accept(&request.headers, Shapes::ObjectOnly)?;
     }
+
     let mut review = body::decode(request, &bytes, request.kind.target())?.object;
     let (view, authorized) = request.authorized_view(ReadAt::Latest).await?;
-    let status = reviewer(&Question { request, view: &view, authorized: &authorized, review: &review })?;
+    let status = reviewer(&SentReview { request, view: &view, authorized: &authorized, review: &review })?;
+
     let now = request.api.store.now();
-    field_manager::of(request)?.track(&request.kind, Part::Main, None, &mut review, &now);
+    field_manager::for_request(request)?.track(&request.kind, Part::Main, None, &mut review, &now);
     if request.kind.kind == "SelfSubjectReview" {
         field::set(&mut review, &["metadata"], json!({"creationTimestamp": now}));
     }
@@ -73,54 +75,60 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     } else if field::get(&review, &["metadata"]).is_none() {
         field::set(&mut review, &["metadata"], json!({}));
     }
+
     respond_value(StatusCode::CREATED, Encoding::Json, &review)
 }
 
-fn self_access(question: &Question<'_>) -> Result<Value, Problem> {
-    question.check(None)?;
-    question.decide(&question.authorized.identity)
+fn self_access(sent: &SentReview<'_>) -> Result<Value, Problem> {
+    sent.check(None)?;
+    sent.decide(&sent.authorized.identity)
 }
 
-fn subject_access(question: &Question<'_>) -> Result<Value, Problem> {
-    question.check(None)?;
-    let subject = question.subject();
-    if kubelet_rights::is_for_other_cluster(&subject, &question.authorized.cluster.id) {
+fn subject_access(sent: &SentReview<'_>) -> Result<Value, Problem> {
+    sent.check(None)?;
+
+    let subject = sent.subject();
+    if kubelet_rights::is_for_other_cluster(&subject, &sent.authorized.cluster.id) {
         let reason = "this certificate of the control plane is for the nodes of another cluster";
         return Ok(json!({"allowed": false, "denied": true, "reason": reason}));
     }
-    if kubelet_rights::is_own_request(&subject, &question.attributes()) {
+    if kubelet_rights::is_own_request(&subject, &sent.attributes()) {
         return Ok(json!({"allowed": true, "reason": "the control plane may call the kubelets of its clusters"}));
     }
-    question.decide(&subject)
+
+    sent.decide(&subject)
 }
 
-fn local_subject_access(question: &Question<'_>) -> Result<Value, Problem> {
-    let attributes = field::get(question.review, &["spec", "resourceAttributes"]);
+fn local_subject_access(sent: &SentReview<'_>) -> Result<Value, Problem> {
+    let attributes = field::get(sent.review, &["spec", "resourceAttributes"]);
     let namespace = attributes.map(|attributes| field::text_or_empty(attributes, &["namespace"]));
-    question.check(namespace.filter(|namespace| *namespace != question.request.namespace).map(|namespace| {
+    let mismatch = namespace.filter(|namespace| *namespace != sent.request.namespace).map(|namespace| {
         let path = Path::new("spec.resourceAttributes.namespace");
         FieldError::invalid(&path, &json!(namespace), "must match metadata.namespace")
-    }))?;
-    question.decide(&question.subject())
+    });
+
+    sent.check(mismatch)?;
+    sent.decide(&sent.subject())
 }
 
-fn self_rules(question: &Question<'_>) -> Result<Value, Problem> {
-    let namespace = question.text(&["spec", "namespace"]);
+fn self_rules(sent: &SentReview<'_>) -> Result<Value, Problem> {
+    let namespace = sent.text(&["spec", "namespace"]);
     if namespace.is_empty() {
         return Err(Problem::bad_request("no namespace on request"));
     }
-    let Authorized { identity, cluster } = question.authorized;
-    let rules = authz::rules(&question.request.api.writer.authorizer, question.view, cluster, identity, namespace)?;
-    let of_paths = rules.iter().filter(|rule| !rule.urls.is_empty()).map(authz::Rule::to_json);
-    let of_resources = rules.iter().filter(|rule| !rule.resources.is_empty()).map(authz::Rule::to_json);
+
+    let Authorized { identity, cluster } = sent.authorized;
+    let rules = authz::rules(&sent.request.api.writer.authorizer, sent.view, cluster, identity, namespace)?;
+    let path_rules = rules.iter().filter(|rule| !rule.urls.is_empty()).map(authz::Rule::to_json);
+    let resource_rules = rules.iter().filter(|rule| !rule.resources.is_empty()).map(authz::Rule::to_json);
     Ok(json!({
-        "resourceRules": of_resources.collect::<Vec<_>>(), "nonResourceRules": of_paths.collect::<Vec<_>>(),
+        "resourceRules": resource_rules.collect::<Vec<_>>(), "nonResourceRules": path_rules.collect::<Vec<_>>(),
         "incomplete": false,
     }))
 }
 
-fn self_user(question: &Question<'_>) -> Result<Value, Problem> {
-    let Identity { user, uid, groups, extra, .. } = &question.authorized.identity;
+fn self_user(sent: &SentReview<'_>) -> Result<Value, Problem> {
+    let Identity { user, uid, groups, extra, .. } = &sent.authorized.identity;
     let mut info = Map::from_iter([("username".to_owned(), json!(user)), ("groups".to_owned(), json!(groups))]);
     if !uid.is_empty() {
         info.insert("uid".to_owned(), json!(uid));
@@ -131,21 +139,25 @@ fn self_user(question: &Question<'_>) -> Result<Value, Problem> {
     Ok(json!({ "userInfo": info }))
 }
 
-impl Question<'_> {
+impl SentReview<'_> {
     fn text(&self, path: &[&str]) -> &str {
         field::text_or_empty(self.review, path)
     }
 
+    /// Validates the review. `further` is an error that the caller has found.
     fn check(&self, further: Option<FieldError>) -> Result<(), Problem> {
         let rules = Rules::at(self.request.api.replica.feature_level());
         let mut errors = validate::check_review(&self.request.kind, self.review, rules);
-        errors.extend(further);
-        // Kubernetes names no kind here.
+        if let Some(further) = further {
+            errors.push(further);
+        }
+
+        // Kubernetes names no kind in this error.
         let resource = Resource { group: &self.request.kind.group, plural: "", kind: "" };
         if errors.is_empty() { Ok(()) } else { Err(Status::invalid(resource, "", &errors).into()) }
     }
 
-    /// The user that the review asks about.
+    /// Returns the user that the review asks about.
     fn subject(&self) -> Identity {
         let texts = |values: &[Value]| values.iter().filter_map(Value::as_str).map(str::to_owned).collect::<Vec<_>>();
         let user = self.text(&["spec", "user"]).to_owned();
@@ -153,6 +165,7 @@ impl Question<'_> {
         let tenant = user.strip_prefix("quilt:tenant:").map(str::to_owned);
         let kind = if tenant.is_some() { IdentityKind::Tenant } else { IdentityKind::User };
         let scope = tenant.map_or_else(|| Scope::Cluster(self.authorized.cluster.id.clone()), Scope::Tenant);
+
         let extra = field::map(self.review, &["spec", "extra"]).into_iter().flatten();
         let extra = extra.map(|(key, values)| (key.clone(), texts(values.as_array().map_or(&[][..], Vec::as_slice))));
         Identity {
@@ -167,7 +180,7 @@ impl Question<'_> {
         }
     }
 
-    /// The request that the review asks about.
+    /// Returns the request that the review asks about.
     fn attributes(&self) -> Attributes {
         if field::get(self.review, &["spec", "nonResourceAttributes"]).is_some() {
             let attribute = |field: &str| self.text(&["spec", "nonResourceAttributes", field]);

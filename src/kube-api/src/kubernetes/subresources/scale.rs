@@ -35,6 +35,7 @@ pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem
     let view = request.view(ReadAt::Latest).await?;
     let key = request.key(&request.name)?;
     let record = view.get(&key)?.ok_or_else(|| Problem::not_found(&request.kind, &request.name))?;
+
     let record = request.converted(key, record).await?;
     let object = records::parse(&request.api.options.root_key, &request.kind, &record)?;
     respond(request, form, &object)
@@ -50,6 +51,7 @@ pub(crate) async fn patch(request: &KubeRequest, bytes: Bytes) -> Result<Respons
     if patch_type(&request.headers) == Ok(PatchType::Apply) {
         return apply(request, &bytes).await;
     }
+
     let validation = request.query.field_validation()?;
     let patch = Patch::parse(request, bytes)?;
     change(request, &[], &|old| {
@@ -58,7 +60,7 @@ pub(crate) async fn patch(request: &KubeRequest, bytes: Bytes) -> Result<Respons
     .await
 }
 
-/// Server-side apply of a Scale. Its manager becomes the owner of the replicas of the object.
+/// Handles a server-side apply of a Scale. Its field manager becomes the owner of the object's number of replicas.
 async fn apply(request: &KubeRequest, bytes: &Bytes) -> Result<Response<Body>, Problem> {
     let form = accept(&request.headers, Shapes::All)?;
     let dry_run = request.query.dry_run()?;
@@ -67,17 +69,20 @@ async fn apply(request: &KubeRequest, bytes: &Bytes) -> Result<Response<Body>, P
     if !field::text_or_empty(&sent, &["metadata", "name"]).is_empty() {
         check_place(request, &sent)?;
     }
+
     let force = patch::force(request)?;
     let mut wanted = json!({"apiVersion": request.kind.api_version(), "kind": request.kind.kind, "metadata": {}});
     if field::get(&sent, &["spec", "replicas"]).is_some() {
         scale::write(&request.kind, &mut wanted, &sent)?;
     }
+
     let outcome = request
         .write(dry_run, |write, view| {
             let tracked = ObjectWrite { field_manager: None, ..*write };
             update::plan(&tracked, view, Part::Main, &|old| applied(write, Some(old), &wanted, force))
         })
         .await?;
+
     let object = with_revision(outcome);
     let mut response = respond(request, form, &object)?;
     warn(&mut response, &warnings);
@@ -98,6 +103,7 @@ fn respond(request: &KubeRequest, form: Form, object: &Value) -> Result<Response
     respond_value(StatusCode::OK, form.encoding, &answer)
 }
 
+/// Writes the Scale that `make` derives from the stored object into that object.
 async fn change(
     request: &KubeRequest,
     warnings: &[String],
@@ -105,6 +111,7 @@ async fn change(
 ) -> Result<Response<Body>, Problem> {
     let form = accept(&request.headers, Shapes::All)?;
     let dry_run = request.query.dry_run()?;
+
     let scaled = |old: &Value| {
         let wanted = make(old)?;
         let mut new = old.clone();
@@ -115,7 +122,9 @@ async fn change(
         scale::write(&request.kind, &mut new, &wanted)?;
         Ok(new)
     };
+
     let outcome = request.write(dry_run, |write, view| update::plan(write, view, Part::Main, &scaled)).await?;
+
     let object = with_revision(outcome);
     let mut response = respond(request, form, &object)?;
     warn(&mut response, warnings);

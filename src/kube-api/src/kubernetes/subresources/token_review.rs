@@ -1,4 +1,4 @@
-//! `TokenReview`: a service asks whom a token belongs to, and whether it is meant for that service.
+//! `TokenReview`: a service asks whose a token is, and whether the token is meant for that service.
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -37,21 +37,24 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     if token.is_empty() {
         return Err(Problem::bad_request("token is required for TokenReview in authentication"));
     }
+
     let audiences = field::items(&review, &["spec", "audiences"]);
     let audiences: Vec<String> = audiences.iter().filter_map(Value::as_str).map(str::to_owned).collect();
     let (view, authorized) = request.authorized_view(ReadAt::Latest).await?;
-    let token = Presented::new(&request.api, &authorized.cluster, token).await;
+    let token = PresentedToken::new(&request.api, &authorized.cluster, token).await;
     let status = match token.identify(&view, &authorized.cluster, audiences)? {
         Some((identity, audiences)) => {
             let Identity { user, uid, mut groups, extra, .. } = identity;
-            // A webhook may name any group, and a kubelet would take this one for the control plane.
+            // An authentication webhook may name any group, and a kubelet would take a member of this one for the
+            // control plane.
             groups.retain(|group| group != CONTROL_PLANE);
             let user = json!({"username": user, "uid": uid, "groups": groups, "extra": extra});
             json!({"authenticated": true, "user": user, "audiences": audiences})
         }
         None => json!({"user": {}, "error": "invalid bearer token"}),
     };
-    field_manager::of(request)?.track(&request.kind, Part::Main, None, &mut review, &request.api.store.now());
+
+    field_manager::for_request(request)?.track(&request.kind, Part::Main, None, &mut review, &request.api.store.now());
     field::set(&mut review, &["status"], status);
     if field::get(&review, &["metadata"]).is_none() {
         field::set(&mut review, &["metadata"], json!({}));
@@ -60,7 +63,8 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
 }
 
 impl Api {
-    /// What a kubelet finds out with a `TokenReview` and a `SubjectAccessReview`, for an agent and its own node.
+    /// Decides whether a token gives access to a subresource of an agent's own node. It answers in one call what a
+    /// kubelet asks with a `TokenReview` and a `SubjectAccessReview`.
     ///
     /// # Errors
     /// The latest state cannot be read.
@@ -70,39 +74,39 @@ impl Api {
         node: &str,
         review: AccessReview,
     ) -> Result<AccessDecision, Problem> {
-        let token = Presented::new(self, cluster, &review.token).await;
+        let token = PresentedToken::new(self, cluster, &review.token).await;
         let view = self.replica.read(Consistency::Linearizable, self.options.deadline).await?;
         let Some((identity, _)) = token.identify(&view, cluster, Vec::new())? else {
             return Ok(AccessDecision::default());
         };
+
         let allows = |subresource: &str| {
-            let verb = "get".into();
-            let resource = "nodes".into();
             let attributes = Attributes {
-                verb,
-                resource,
+                verb: "get".into(),
+                resource: "nodes".into(),
                 subresource: subresource.into(),
                 name: node.into(),
                 ..Attributes::default()
             };
             authz::allows(&self.writer.authorizer, &view, cluster, &identity, &attributes).map(|grant| grant.is_some())
         };
-        // Roles from before these two subresources name `proxy` for them.
-        let allowed =
-            allows(&review.subresource)? || matches!(&*review.subresource, "pods" | "configz") && allows("proxy")?;
+
+        // Roles that predate the subresources `pods` and `configz` grant them through `proxy`.
+        let is_covered_by_proxy = matches!(&*review.subresource, "pods" | "configz");
+        let allowed = allows(&review.subresource)? || (is_covered_by_proxy && allows("proxy")?);
         Ok(AccessDecision { user: Some(identity.user), allowed })
     }
 }
 
-/// A token to review, in each form that it may have.
-struct Presented {
+/// A token to review, parsed as each type of credential that it may be.
+struct PresentedToken {
     service_account: Option<ServiceAccountToken>,
     other: PresentedKeys,
-    /// Whom another service says that it belongs to.
+    /// The owner of the token according to an external service.
     reviewed: Option<Identity>,
 }
 
-impl Presented {
+impl PresentedToken {
     async fn new(api: &Api, cluster: &Cluster, token: &str) -> Self {
         let now_ms = api.replica.cluster_time_ms();
         let reviewed = match &api.options.external {
@@ -120,8 +124,8 @@ impl Presented {
         }
     }
 
-    /// Whom the token belongs to in `cluster`, and those of `audiences` that it is for. Without audiences it has to be for
-    /// the API.
+    /// Returns the owner of the token in `cluster`, and those of `audiences` that the token is valid for. If
+    /// `audiences` is empty, the token has to be valid for the API.
     fn identify(
         self,
         view: &View,
@@ -132,6 +136,7 @@ impl Presented {
         if audiences.is_empty() {
             audiences.clone_from(&api);
         }
+
         let found = if let Some(token) = self.service_account {
             let reviewed = token.review(view, &audiences)?;
             reviewed.map(|ReviewedToken { authenticated, audiences, .. }| (Some(authenticated), audiences))
@@ -140,9 +145,10 @@ impl Presented {
             audiences.retain(|wanted| api.contains(wanted));
             if audiences.is_empty() { None } else { Some((self.other.authenticate(view, |_| true)?, audiences)) }
         };
+
         let Some((authenticated, audiences)) = found else { return Ok(None) };
         let own = authenticated.map(|authenticated| access::identity(authenticated.principal, Vec::new()));
-        // A credential of another cluster looks like none.
+        // A credential of another cluster is treated as unknown.
         let identity = own.or(self.reviewed).filter(|identity| identity.scope.covers(cluster));
         Ok(identity.map(|identity| (identity, audiences)))
     }

@@ -1,4 +1,4 @@
-//! DELETE of one object and of a collection.
+//! The verbs `delete` and `deletecollection`.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ use crate::write::delete::{DeleteOptions, Deleted, plan};
 use crate::write::delete_options::add_query;
 use crate::write::lifecycle;
 
-/// Objects of one collection that are deleted at the same time.
+/// The most objects of one collection that are deleted at the same time.
 const CONCURRENT_DELETIONS: usize = 16;
 
 pub(crate) async fn delete(request: &KubeRequest, bytes: Bytes) -> Result<Response<Body>, Problem> {
@@ -40,18 +40,21 @@ pub(crate) async fn delete(request: &KubeRequest, bytes: Bytes) -> Result<Respon
             "query parameter {selector} chooses objects of a collection and cannot limit the deletion of one object by name"
         )));
     }
+
     let options = parse_options(request, Some(&request.kind), &bytes)?;
     let WriteOutcome { answer, first, last } =
         request.write(options.dry_run(), |write, view| plan(write, view, &options)).await?;
+
     let returns_object = request.kind.returns_deleted && names_a_type(&request.headers, Shapes::All);
-    // Nothing is converted for the answer either: the object may have been deleted because its webhook is gone.
+    // The object is not converted for the answer, because it may have been deleted for the very reason that its
+    // conversion webhook is gone.
     let is_unconverted = |object: &Value| records::is_unconverted(&request.kind, object);
     let object = match answer {
         Deleted::Removed(object) | Deleted::Marked(object) if is_unconverted(&object) => {
-            return deleted(request, form, &object);
+            return respond_with_status(request, form, &object);
         }
-        Deleted::Removed(object) if !returns_object => return deleted(request, form, &object),
-        // In Kubernetes a Pod is always marked before it is removed.
+        Deleted::Removed(object) if !returns_object => return respond_with_status(request, form, &object),
+        // In Kubernetes a Pod is always marked as deleted before it is removed, so the answer shows it marked.
         Deleted::Removed(mut pod) if request.kind.kind == "Pod" && !crate::write::metadata::is_deleting(&pod) => {
             mark_deleted(&mut pod, Timestamp(request.api.replica.wall_ms()), 0);
             pod
@@ -61,8 +64,8 @@ pub(crate) async fn delete(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     respond_with_object(request, form, StatusCode::OK, WriteOutcome { answer: object, first, last }, &[])
 }
 
-/// The Status that answers a deletion.
-fn deleted(request: &KubeRequest, form: Form, object: &Value) -> Result<Response<Body>, Problem> {
+/// Answers a deletion with a Status instead of the object.
+fn respond_with_status(request: &KubeRequest, form: Form, object: &Value) -> Result<Response<Body>, Problem> {
     let removed_kind = lifecycle::for_kind(&request.kind).removed_kind;
     let kind = if removed_kind.is_empty() { &*request.kind.plural } else { removed_kind };
     let uid = field::text_or_empty(object, &["metadata", "uid"]);
@@ -70,27 +73,33 @@ fn deleted(request: &KubeRequest, form: Form, object: &Value) -> Result<Response
     respond_value(StatusCode::OK, form.encoding, &status)
 }
 
-/// Deletes every object that the selectors match, each in a transaction of its own. The response lists them as they were
-/// before, or is a Status if the client names no media type.
+/// Deletes every object that the selectors match, each in a transaction of its own. The response lists them as they
+/// were before, or is a Status if the client names no media type.
 pub(crate) async fn delete_collection(request: &KubeRequest, bytes: Bytes) -> Result<Response<Body>, Problem> {
     let form = accept(&request.headers, Shapes::All).unwrap_or(Form::JSON);
     let include_object = include(request.query.get("includeObject"))?;
     let options = parse_options(request, Some(&request.kind), &bytes)?;
+
     let mut list = ListOptions::for_list(&request.query)?;
     if list.read_at == ReadAt::Any {
         // An older state may lack some of the objects.
         list.read_at = ReadAt::Latest;
     }
+
     let selection = Selection::parse(&request.kind, &list)?;
     let start = list::start(request, &list).await?;
     let mut candidates = selection.candidates(request, start.view.clone(), selection.prefix(request)?);
     let mut after = start.after.clone();
     let mut left = if list.limit == 0 { u64::MAX } else { list.limit };
+
     loop {
         let mut page = candidates.page(after.as_ref(), PAGE).await?;
-        if let Some(hook) = request.conversion_hook().filter(|_| selection.needs_document()) {
+        if let Some(hook) = request.conversion_hook()
+            && selection.needs_document()
+        {
             Box::pin(hook.records(&mut page.records)).await?;
         }
+
         let mut matching = Vec::new();
         for (key, record) in &page.records {
             if left > 0 && selection.matches(key, record)? {
@@ -103,15 +112,19 @@ pub(crate) async fn delete_collection(request: &KubeRequest, bytes: Bytes) -> Re
                 );
             }
         }
+
         futures::stream::iter(matching.into_iter().map(Ok::<_, Problem>))
             .try_for_each_concurrent(CONCURRENT_DELETIONS, |one| delete_if_present(one, &options))
             .await?;
+
         match page.records.last() {
             Some((key, _)) if page.more && left > 0 => after = Some(key.clone()),
             _ => break,
         }
     }
-    // A list could need a webhook, which must not make a finished deletion fail.
+
+    // A kind with a conversion webhook gets no list, because a failure of that webhook must not make a finished
+    // deletion fail.
     if names_a_type(&request.headers, Shapes::All) && !request.kind.has_webhook() {
         let renderer = Renderer::new(request, form, include_object);
         match list::respond_with_list(request, renderer, selection, start, list.limit).await {
@@ -120,6 +133,7 @@ pub(crate) async fn delete_collection(request: &KubeRequest, bytes: Bytes) -> Re
             answer => return answer,
         }
     }
+
     let details =
         Details { group: request.kind.group.to_string(), kind: request.kind.plural.to_string(), ..Details::default() };
     let status = Status { details: Some(details), ..Status::success() };
@@ -133,13 +147,14 @@ async fn delete_if_present(request: KubeRequest, options: &DeleteOptions) -> Res
     }
 }
 
+/// Reads the `DeleteOptions` from the body and the query.
 pub(crate) fn parse_options(
     request: &ClusterRequest,
     kind: Option<&Kind>,
     bytes: &Bytes,
 ) -> Result<DeleteOptions, Problem> {
     let mut document = if bytes.is_empty() { json!({}) } else { body::delete_options(request, kind, bytes)? };
-    // On a collection `resourceVersion` selects the state to list.
+    // On a collection, `resourceVersion` selects the state to list, and is no precondition.
     let preconditions: &[&str] = if request.name.is_empty() { &["uid"] } else { &["uid", "resourceVersion"] };
     add_query(&mut document, &request.query, preconditions)?;
     DeleteOptions::from_document(&document)

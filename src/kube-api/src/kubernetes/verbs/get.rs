@@ -1,4 +1,4 @@
-//! GET of one object.
+//! The verb `get`: a GET of one object.
 
 use axum::body::Body;
 use bytes::BytesMut;
@@ -21,6 +21,7 @@ pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem
         Some(0) => ReadAt::Any,
         Some(version) => ReadAt::NotOlderThan(version),
     };
+
     let key = request.key(&request.name)?;
     let mut view = request.view(at).await?;
     let mut record = view.get(&key)?;
@@ -29,8 +30,10 @@ pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem
         view = request.linearizable_view().await?;
         record = view.get(&key)?;
     }
+
     let Some(record) = record.filter(|record| !is_hidden(request, &key, record)) else {
-        let lease = Box::pin(node_lease::of_agent(request, &view)).await?;
+        // The Lease of an agent's node is not stored, but made up on request.
+        let lease = Box::pin(node_lease::build_agent_lease(request, &view)).await?;
         let lease = lease.ok_or_else(|| Problem::not_found(&request.kind, &request.name))?;
         return respond_value(
             StatusCode::OK,
@@ -38,6 +41,7 @@ pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem
             &Renderer::new(request, form, include_object).value(&lease),
         );
     };
+
     let record = request.converted(key, record).await?;
     let renderer = Renderer::new(request, form, include_object);
     let mut json = BytesMut::with_capacity(record.value.len() + 128);
@@ -46,7 +50,8 @@ pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem
     respond(StatusCode::OK, form.encoding, json.freeze())
 }
 
-/// Helm refuses to install an object that exists and is not its own, so it does not see one that it may replace.
+/// Whether the object is hidden from this client. Helm refuses to install an object that exists and is not its own, so
+/// it must not see the placeholder APIService that an installation of metrics-server replaces.
 fn is_hidden(request: &KubeRequest, key: &Key, record: &Record) -> bool {
     let parts = key.parts();
     let is_helm = |agent: &HeaderValue| agent.to_str().is_ok_and(|agent| agent.to_ascii_lowercase().contains("helm"));

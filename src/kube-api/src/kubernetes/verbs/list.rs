@@ -1,4 +1,7 @@
-//! GET of a collection: pages of one snapshot, streamed from the stored bytes. The list is never in memory as a whole.
+//! The verb `list`: a GET of a collection.
+//!
+//! All pages of a list show one snapshot of the state. The response is streamed from the stored bytes, one read at a
+//! time, so a list in JSON is never in memory as a whole.
 
 mod protobuf;
 
@@ -25,19 +28,22 @@ use crate::kubernetes::selection::Selection;
 use crate::store::candidates::Candidates;
 use crate::write::conversion::Hook;
 
-/// Most records and bytes of one read. It blocks its thread, and stays in memory until the client has received it.
+/// The most records and bytes of one read. A read blocks its thread, and stays in memory until the client has received
+/// it.
 pub(crate) const PAGE: Limit = Limit { records: 500, bytes: 64 << 10 };
 
 /// The first read of a list is shorter, so that the response begins soon.
 const FIRST_PAGE: Limit = Limit { records: 50, ..PAGE };
 
-/// Most bytes that are read to compute `remainingItemCount`, which is optional: a longer rest is not counted.
+/// The most bytes that are read to compute `remainingItemCount`. That field is optional, so a longer rest is not
+/// counted.
 const COUNT_BYTES_MAX: usize = 16 << 20;
 
 /// A list as YAML has to be in memory as a whole; larger ones are served as JSON only.
 const YAML_BYTES_MAX: usize = 32 << 20;
 
-/// So long after the request for its page a token expires, as in Kubernetes, although the history reaches further back.
+/// How long a `continue` token is valid after the request that returned it. This is as in Kubernetes, although the
+/// history reaches further back.
 const TOKEN_MS: u64 = 300_000;
 
 /// The `continue` token: where the next page starts.
@@ -45,14 +51,16 @@ const TOKEN_MS: u64 = 300_000;
 struct Token {
     /// Version of the format.
     v: u32,
-    /// Revision of the snapshot that all pages show. 0 is the latest state, once that snapshot was compacted.
+    /// The revision of the snapshot that all pages show. 0 stands for the latest state, in a token that is issued after
+    /// the snapshot has expired.
     rv: u64,
     /// Namespace and name of the last object sent.
     start: (String, String),
     /// How many objects follow. The first page counts them, so that later ones need not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     left: Option<u64>,
-    /// The cluster time at which its snapshot expires. The wall clocks of replicas may differ or jump.
+    /// The cluster time at which the snapshot expires. Wall clocks are not used, since those of replicas may differ or
+    /// jump.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     until: Option<u64>,
 }
@@ -73,23 +81,24 @@ impl Token {
     }
 }
 
-/// The state of one response.
+/// Reads and renders the objects of one response, a chunk at a time.
 #[derive(Clone)]
-struct Pages {
+struct ListReader {
     view: View,
     prefix: KeyPrefix,
     candidates: Candidates,
     selection: Selection,
     renderer: Renderer,
     hook: Option<Hook>,
+    /// The key of the last object that was read.
     after: Option<Key>,
-    /// How many objects follow in all.
+    /// How many objects follow in the whole collection.
     remaining: Remaining,
-    /// Objects left of `limit`; `None` without one.
+    /// How many more objects the request's `limit` allows. `None` if there is no limit.
     left: Option<u64>,
     /// Whether an item was written already, so that the next one needs a comma.
-    begun: bool,
-    state: Reading,
+    has_items: bool,
+    state: ReadState,
     /// The cluster time at which the token for the next page expires.
     until: u64,
 }
@@ -105,7 +114,7 @@ enum Remaining {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Reading {
+enum ReadState {
     /// There may be more to read.
     More,
     /// The end of the collection was reached.
@@ -119,6 +128,7 @@ pub(crate) async fn list(request: &KubeRequest) -> Result<Response<Body>, Proble
     let include_object = include(request.query.get("includeObject"))?;
     let options = ListOptions::for_list(&request.query)?;
     let selection = Selection::parse(&request.kind, &options)?;
+
     let start = start(request, &options).await?;
     respond_with_list(request, Renderer::new(request, form, include_object), selection, start, options.limit).await
 }
@@ -128,36 +138,51 @@ pub(super) async fn respond_with_list(
     request: &KubeRequest,
     renderer: Renderer,
     selection: Selection,
-    start: Start,
+    start: ListStart,
     limit: u64,
 ) -> Result<Response<Body>, Problem> {
     let prefix = selection.prefix(request)?;
-    let Start { view, after, remaining } = start;
+    let ListStart { view, after, remaining } = start;
     let renderer = renderer.streaming(request);
     let encoding = renderer.form().encoding;
     let left = (limit > 0).then_some(limit);
     let hook = request.conversion_hook();
-    let begun = false;
-    let state = Reading::More;
+
     let candidates = selection.candidates(request, view.clone(), prefix.clone());
     let until = request.api.replica.cluster_time_ms() + TOKEN_MS;
-    let mut pages =
-        Pages { view, prefix, candidates, selection, renderer, hook, after, remaining, left, begun, state, until };
+    let mut pages = ListReader {
+        view,
+        prefix,
+        candidates,
+        selection,
+        renderer,
+        hook,
+        after,
+        remaining,
+        left,
+        has_items: false,
+        state: ReadState::More,
+        until,
+    };
+
     if encoding == Encoding::Protobuf {
         return Box::pin(protobuf::respond(pages, &request.api.gate)).await;
     }
-    // Once the response has begun its status is sent, so errors of the first read are found before.
-    let mut first = BytesMut::from(pages.step(FIRST_PAGE).await?);
-    // Only large responses are compressed, which may not show yet.
-    if pages.state == Reading::More && first.len() <= LARGE_BYTES && accepts_gzip(&request.headers) {
-        first.extend_from_slice(&pages.step(Limit { bytes: LARGE_BYTES, ..PAGE }).await?);
+
+    // The first read happens before the response begins, so that its errors can still become the status code.
+    let mut first = BytesMut::from(pages.read_chunk(FIRST_PAGE).await?);
+    // Only large responses are compressed, so more is read if it is not clear yet whether this one is large.
+    if pages.state == ReadState::More && first.len() <= LARGE_BYTES && accepts_gzip(&request.headers) {
+        first.extend_from_slice(&pages.read_chunk(Limit { bytes: LARGE_BYTES, ..PAGE }).await?);
     }
-    let is_large = first.len() > LARGE_BYTES || pages.state == Reading::More;
-    let body = body(pages, first.freeze());
+    let is_large = first.len() > LARGE_BYTES || pages.state == ReadState::More;
+
+    let body = stream_body(pages, first.freeze());
     if encoding == Encoding::Yaml {
         let json = collect(body).await?;
         return respond(StatusCode::OK, encoding, json);
     }
+
     let mut response = Response::new(Body::from_stream(body));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(encoding.media_type()));
     if is_large {
@@ -168,82 +193,94 @@ pub(super) async fn respond_with_list(
 
 /// The snapshot to list, and where to start in it.
 #[derive(Clone)]
-pub(super) struct Start {
+pub(super) struct ListStart {
     pub(super) view: View,
     /// Objects up to this key were on earlier pages.
     pub(super) after: Option<Key>,
     remaining: Remaining,
 }
 
-pub(super) async fn start(request: &KubeRequest, options: &ListOptions) -> Result<Start, Problem> {
+/// Authorizes the request, and finds its snapshot: the one in its `continue` token, or else the one that `options` ask
+/// for.
+pub(super) async fn start(request: &KubeRequest, options: &ListOptions) -> Result<ListStart, Problem> {
     let Some(text) = &options.continue_token else {
         let view = request.view(options.read_at).await?;
-        return Ok(Start { view, after: None, remaining: Remaining::Uncounted });
+        return Ok(ListStart { view, after: None, remaining: Remaining::Uncounted });
     };
+
     let token = Token::decode(text)?;
     let (namespace, name) = &token.start;
     if !request.namespace.is_empty() && *namespace != request.namespace {
         return Err(Problem::bad_request("continue key is not valid: it belongs to another collection"));
     }
+
     let after = Some(request.key_of(&request.kind, namespace, name)?);
     let remaining = token.left.map_or(Remaining::Unknown, Remaining::Known);
     if token.rv == 0 {
-        return Ok(Start { view: request.view(ReadAt::Latest).await?, after, remaining });
+        return Ok(ListStart { view: request.view(ReadAt::Latest).await?, after, remaining });
     }
+
     if token.until.is_some_and(|until| until < request.api.replica.cluster_time_ms()) {
         return Err(Status::list_expired(Token { rv: 0, until: None, ..token }.encode()).into());
     }
-    Ok(Start { view: request.view(ReadAt::Exact(token.rv)).await?, after, remaining })
+    Ok(ListStart { view: request.view(ReadAt::Exact(token.rv)).await?, after, remaining })
 }
 
-/// The token of a page that starts after the key `after`.
+/// Returns the token of a page that starts after the key `after`.
 fn continue_after(after: &Key, rv: u64, left: Option<u64>) -> Token {
     let parts = after.parts();
     Token { v: Token::VERSION, rv, start: (parts.namespace.to_owned(), parts.name.to_owned()), left, until: None }
 }
 
-impl Pages {
-    /// Reads and renders up to `limit`. Defaults can make objects larger than they are stored, so both are limited.
-    async fn step(&mut self, limit: Limit) -> Result<Bytes, Problem> {
+impl ListReader {
+    /// Reads and renders the next objects. `limit` applies both to the stored and to the rendered bytes, since defaults
+    /// can make objects larger.
+    async fn read_chunk(&mut self, limit: Limit) -> Result<Bytes, Problem> {
         let page = self.candidates.page(self.after.as_ref(), limit).await;
         let mut page = page.map_err(|error| self.read_error(error))?;
         let last = page.records.len();
+
         if let Some(hook) = &self.hook {
-            // Without selectors, the first records are those that are sent.
-            let left = self.left.filter(|_| self.selection.is_everything());
+            // Without selectors the first records are the ones that are sent, so only those are converted.
+            let left = if self.selection.is_everything() { self.left } else { None };
             let count = left.and_then(|left| usize::try_from(left).ok()).map_or(last, |left| left.min(last));
             Box::pin(hook.records(&mut page.records[..count])).await?;
         }
-        // Growing step by step would copy the page several times.
+
+        // The buffer is allocated at once, because growing it would copy the page several times.
         let mut out = BytesMut::with_capacity(page.records.iter().map(|(_, record)| record.value.len() + 1).sum());
         for (at, (key, record)) in page.records.iter().enumerate() {
             if self.selection.matches(key, record)? {
                 self.write(record, &mut out)?;
                 self.left = self.left.map(|left| left - 1);
             }
+
             self.after = Some(key.clone());
             if let Remaining::Known(count) = &mut self.remaining {
                 // A list that continues on a later state may find more objects than were counted.
                 *count = count.saturating_sub(1);
             }
+
             if self.left == Some(0) {
                 // Whether there is a next page must not depend on an index, which only some replicas have.
                 let more = if at + 1 < last { Ok(true) } else { self.candidates.has_records_after(key) };
-                self.state = if more.map_err(|error| self.read_error(error))? { Reading::Full } else { Reading::End };
+                let more = more.map_err(|error| self.read_error(error))?;
+                self.state = if more { ReadState::Full } else { ReadState::End };
                 return Ok(out.freeze());
             }
             if out.len() > limit.bytes {
                 return Ok(out.freeze());
             }
         }
+
         if !page.more {
-            self.state = Reading::End;
+            self.state = ReadState::End;
         }
         Ok(out.freeze())
     }
 
-    /// Where the snapshot was compacted in the middle of a list, the error has a token that continues on the latest
-    /// state.
+    /// Converts the error of a read. If the snapshot was compacted in the middle of a list, the 410 has a token that
+    /// continues on the latest state.
     fn read_error(&self, error: ReadError) -> Problem {
         match (error, &self.after) {
             (ReadError::Compacted { .. }, Some(after)) => {
@@ -258,17 +295,18 @@ impl Pages {
     }
 
     fn write(&mut self, record: &Record, out: &mut BytesMut) -> Result<(), Problem> {
-        if self.begun {
+        if self.has_items {
             out.extend_from_slice(self.renderer.separator());
         }
-        self.begun = true;
+        self.has_items = true;
         self.renderer.item(record, out)
     }
 
     fn metadata(&self) -> Result<Value, Problem> {
         let revision = self.view.revision().get();
         let mut metadata = json!({"resourceVersion": revision.to_string()});
-        if let (Reading::Full, Some(after), Some(map)) = (self.state, &self.after, metadata.as_object_mut()) {
+
+        if let (ReadState::Full, Some(after), Some(map)) = (self.state, &self.after, metadata.as_object_mut()) {
             let left = self.count_remaining()?;
             let token = Token { until: Some(self.until), ..continue_after(after, revision, left) };
             map.insert("continue".into(), token.encode().into());
@@ -279,17 +317,19 @@ impl Pages {
         Ok(metadata)
     }
 
-    /// `remainingItemCount`. Only the first page reads the rest of the collection for it. As in upstream, there is none
-    /// with selectors.
+    /// Returns the value of `remainingItemCount`. Only the first page reads the rest of the collection for it. As in
+    /// upstream, a list with selectors has none.
     fn count_remaining(&self) -> Result<Option<u64>, Problem> {
         if !self.selection.is_everything() {
             return Ok(None);
         }
+
         match self.remaining {
             Remaining::Known(count) => return Ok(Some(count)),
             Remaining::Unknown => return Ok(None),
             Remaining::Uncounted => {}
         }
+
         let mut count = 0;
         let mut bytes = 0;
         let mut after = self.after.clone();
@@ -306,51 +346,57 @@ impl Pages {
     }
 }
 
-/// What the response sends next.
-enum Next {
-    Head(Box<Pages>, Bytes),
-    Items(Box<Pages>),
+/// The part of the response that is sent next.
+enum NextChunk {
+    Head(Box<ListReader>, Bytes),
+    Items(Box<ListReader>),
     Done,
 }
 
-/// List metadata comes before the items when it is known by then, and after them when it has a `continue` token.
-fn body(pages: Pages, first: Bytes) -> impl futures::Stream<Item = Result<Bytes, Problem>> + Send + 'static {
-    futures::stream::unfold(Next::Head(Box::new(pages), first), |next| async move {
-        let step = match next {
-            Next::Head(pages, first) => head(pages, &first),
-            Next::Items(pages) => items(pages).await,
-            Next::Done => return None,
+/// Returns the JSON of the response as a stream. The list's metadata comes before the items, unless the request has a
+/// `limit`: then it may need a `continue` token, which is known only after the items.
+fn stream_body(
+    pages: ListReader,
+    first: Bytes,
+) -> impl futures::Stream<Item = Result<Bytes, Problem>> + Send + 'static {
+    futures::stream::unfold(NextChunk::Head(Box::new(pages), first), |next| async move {
+        let rendered = match next {
+            NextChunk::Head(pages, first) => render_head(pages, &first),
+            NextChunk::Items(pages) => render_items(pages).await,
+            NextChunk::Done => return None,
         };
-        Some(match step {
+        Some(match rendered {
             Ok((chunk, next)) => (Ok(chunk), next),
-            Err(problem) => (Err(problem), Next::Done),
+            Err(problem) => (Err(problem), NextChunk::Done),
         })
     })
     .filter(|chunk| std::future::ready(!matches!(chunk, Ok(bytes) if bytes.is_empty())))
 }
 
-fn head(pages: Box<Pages>, first: &Bytes) -> Result<(Bytes, Next), Problem> {
+fn render_head(pages: Box<ListReader>, first: &Bytes) -> Result<(Bytes, NextChunk), Problem> {
     let metadata = if pages.left.is_none() { Some(pages.metadata()?) } else { None };
     let mut chunk = BytesMut::from(pages.renderer.list_head(metadata.as_ref()).as_bytes());
     chunk.extend_from_slice(first);
     finish(pages, chunk)
 }
 
-async fn items(mut pages: Box<Pages>) -> Result<(Bytes, Next), Problem> {
-    // The connection sends what it has only when there is nothing more to take at the moment. Other requests of this
-    // thread get their turn too.
+async fn render_items(mut pages: Box<ListReader>) -> Result<(Bytes, NextChunk), Problem> {
+    // Yield, because the connection sends its buffered bytes only while the body has nothing ready. This also lets the
+    // other requests on this thread run.
     tokio::task::yield_now().await;
-    let chunk = BytesMut::from(pages.step(PAGE).await?);
+    let chunk = BytesMut::from(pages.read_chunk(PAGE).await?);
     finish(pages, chunk)
 }
 
-fn finish(pages: Box<Pages>, mut chunk: BytesMut) -> Result<(Bytes, Next), Problem> {
-    if pages.state == Reading::More {
-        return Ok((chunk.freeze(), Next::Items(pages)));
+/// Appends the end of the list to `chunk` if there is nothing more to read.
+fn finish(pages: Box<ListReader>, mut chunk: BytesMut) -> Result<(Bytes, NextChunk), Problem> {
+    if pages.state == ReadState::More {
+        return Ok((chunk.freeze(), NextChunk::Items(pages)));
     }
+
     let metadata = if pages.left.is_some() { Some(pages.metadata()?) } else { None };
     chunk.extend_from_slice(Renderer::list_tail(metadata.as_ref()).as_bytes());
-    Ok((chunk.freeze(), Next::Done))
+    Ok((chunk.freeze(), NextChunk::Done))
 }
 
 async fn collect(body: impl futures::Stream<Item = Result<Bytes, Problem>> + Send) -> Result<Bytes, Problem> {
@@ -375,8 +421,10 @@ mod tests {
     fn continue_tokens() {
         let token = Token { v: 1, rv: 42, start: ("ns".into(), "name".into()), left: Some(7), until: Some(9) };
         assert_eq!(Token::decode(&token.encode()).expect("a token"), token);
+
         let older = URL_SAFE_NO_PAD.encode(r#"{"v":1,"rv":42,"start":["ns","name"]}"#);
         assert_eq!(Token::decode(&older).expect("a token"), Token { left: None, until: None, ..token });
+
         for bad in [
             "",
             "xyz",

@@ -1,4 +1,4 @@
-//! The verbs, one implementation each, for every kind.
+//! The verbs of the Kubernetes API. Each has one implementation, which serves every kind.
 
 pub(crate) mod create;
 pub(crate) mod delete;

@@ -1,4 +1,5 @@
-//! PATCH with its four patch types. Server-side apply may also create the object.
+//! The verb `patch`, with its four types: JSON patch, merge patch, strategic merge patch, and server-side apply. An
+//! apply may also create the object.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -27,7 +28,7 @@ const MEDIA_TYPES: [&str; 4] = [
     "application/strategic-merge-patch+json",
     "application/apply-patch+yaml",
 ];
-/// A strategic merge patch needs types that custom resources do not have.
+/// The patch types of custom resources. A strategic merge patch needs merge keys, which only built-in types have.
 const CUSTOM_MEDIA_TYPES: [&str; 3] =
     ["application/json-patch+json", "application/merge-patch+json", "application/apply-patch+yaml"];
 
@@ -67,39 +68,52 @@ pub(crate) async fn patch(request: &KubeRequest, bytes: Bytes, part: Part) -> Re
     if patch_type(&request.headers) == Ok(PatchType::Apply) {
         return apply(request, bytes, part).await;
     }
+
     let form = accept(&request.headers, Shapes::All)?;
     let dry_run = request.query.dry_run()?;
     let validation = request.query.field_validation()?;
     let patch = Patch::parse(request, bytes)?;
-    let of_decoding = parking_lot::Mutex::new(Vec::new());
+
+    let decode_warnings = parking_lot::Mutex::new(Vec::new());
     let (outcome, warnings) = update::write_object(request, dry_run, part, |write, view| {
         write::update::plan(write, view, part, &|old| {
             let decoded = patch.apply(old, request.kind.target(), validation)?;
             check_name(request, &decoded.object)?;
+
             let uid = |object| field::text(object, &["metadata", "uid"]);
             if let Some(other) = uid(&decoded.object).filter(|new| Some(*new) != uid(old)) {
                 let error = FieldError::invalid(&Path::new("metadata.uid"), &other.into(), "field is immutable");
                 return Err(Problem::invalid(&request.kind, &request.name, &[error]));
             }
-            *of_decoding.lock() = decoded.warnings;
+
+            *decode_warnings.lock() = decoded.warnings;
             Ok(decoded.object)
         })
     })
     .await?;
-    update::respond_with_object(request, form, StatusCode::OK, outcome, &[of_decoding.into_inner(), warnings].concat())
+
+    update::respond_with_object(
+        request,
+        form,
+        StatusCode::OK,
+        outcome,
+        &[decode_warnings.into_inner(), warnings].concat(),
+    )
 }
 
-/// Server-side apply.
+/// Handles a server-side apply.
 pub(crate) async fn apply(request: &KubeRequest, bytes: Bytes, part: Part) -> Result<Response<Body>, Problem> {
     let form = accept(&request.headers, Shapes::All)?;
     let dry_run = request.query.dry_run()?;
     let decoded = decode_applied(request, &bytes)?;
     let mut wanted = decoded.object;
+
     if field::text_or_empty(&wanted, &["metadata", "name"]).is_empty() {
         field::set(&mut wanted, &["metadata", "name"], request.name.as_str());
     }
     update::check_place(request, &wanted)?;
     let force = force(request)?;
+
     let created = AtomicBool::new(false);
     let (outcome, warnings) = update::write_object(request, dry_run, part, |write, view| {
         let (plan, exists) = write::apply::plan(write, view, part, &wanted, force)?;
@@ -107,6 +121,7 @@ pub(crate) async fn apply(request: &KubeRequest, bytes: Bytes, part: Part) -> Re
         Ok(plan)
     })
     .await?;
+
     let code = if created.into_inner() { StatusCode::CREATED } else { StatusCode::OK };
     update::respond_with_object(request, form, code, outcome, &[decoded.warnings, warnings].concat())
 }
@@ -114,10 +129,12 @@ pub(crate) async fn apply(request: &KubeRequest, bytes: Bytes, part: Part) -> Re
 fn decode_applied(request: &KubeRequest, bytes: &[u8]) -> Result<Decoded, Problem> {
     let document = document::yaml(bytes)?;
     let validation = request.query.field_validation()?;
+
     // A body without unknown or duplicate fields is decoded only once.
     if let Ok(decoded) = apply::decode(&*request.kind, document, FieldValidation::Strict) {
         return Ok(decoded);
     }
+
     let document = document::yaml(bytes)?;
     if request.api.replica.is_active(Feature::UpstreamRules) {
         refuse_undeclared(request, &document.value)?;
@@ -125,13 +142,14 @@ fn decode_applied(request: &KubeRequest, bytes: &[u8]) -> Result<Decoded, Proble
     Ok(apply::decode(&*request.kind, document, validation)?)
 }
 
-/// An apply cannot own an unknown field, whatever `fieldValidation` says.
+/// Refuses an unknown field whatever `fieldValidation` says, because an apply cannot own such a field.
 fn refuse_undeclared(request: &KubeRequest, document: &Value) -> Result<(), Problem> {
     let Err(DecodeError::Strict { problems, .. }) =
         decode::value(&*request.kind, document.clone(), FieldValidation::Strict)
     else {
         return Ok(());
     };
+
     let field = problems.first().and_then(|problem| problem.split('"').nth(1)).unwrap_or_default();
     let kind = &request.kind;
     let namespace = &request.namespace;
@@ -142,12 +160,12 @@ fn refuse_undeclared(request: &KubeRequest, document: &Value) -> Result<(), Prob
     )))
 }
 
-/// `?force=`: whether an apply takes fields from their owners.
+/// Reads the query parameter `force`: whether an apply takes fields from their owners.
 pub(crate) fn force(request: &KubeRequest) -> Result<Force, Problem> {
     Ok(if request.query.flag("force")? { Force::Take } else { Force::Refuse })
 }
 
-/// A patch cannot rename an object.
+/// Refuses a patch that renames the object.
 fn check_name(request: &KubeRequest, object: &Value) -> Result<(), Problem> {
     let name = field::text_or_empty(object, &["metadata", "name"]);
     if name != request.name {

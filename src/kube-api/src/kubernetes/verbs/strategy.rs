@@ -1,8 +1,9 @@
-//! How a PUT differs by kind in Kubernetes.
+//! The two ways in which a PUT differs by kind in Kubernetes: whether it may create an object, and whether it needs a
+//! resourceVersion.
 
 use quilt_objects::kinds::{Kind, Origin};
 
-/// A PUT creates an object that does not exist.
+/// The kinds for which a PUT creates an object that does not exist.
 const CREATED_BY_UPDATE: [&str; 10] = [
     "ClusterRole",
     "ClusterRoleBinding",
@@ -16,7 +17,8 @@ const CREATED_BY_UPDATE: [&str; 10] = [
     "Service",
 ];
 
-/// A PUT must name the resourceVersion that it replaces, as for every custom kind.
+/// The built-in kinds for which a PUT must name the resourceVersion that it replaces. All custom kinds require that
+/// too.
 const UPDATED_BY_VERSION: [&str; 15] = [
     "APIService",
     "CSIDriver",

@@ -1,4 +1,5 @@
-//! PUT of an object, and the response to every write.
+//! The verb `update`, a PUT of an object. It also has the steps that all writes of an object share: the check of its
+//! name, the warnings, and the response.
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -29,6 +30,7 @@ pub(crate) async fn update(request: &KubeRequest, bytes: Bytes, part: Part) -> R
     let decoded = body::decode(request, &bytes, request.kind.target())?;
     let object = decoded.object;
     check_place(request, &object)?;
+
     let mut code = StatusCode::OK;
     let (outcome, warnings) = write_object(request, dry_run, part, |write, view| {
         let may_create = part == Part::Main && strategy::is_created_by_update(write.kind);
@@ -36,10 +38,12 @@ pub(crate) async fn update(request: &KubeRequest, bytes: Bytes, part: Part) -> R
             code = StatusCode::CREATED;
             return create::plan_in_place(write, view, object.clone());
         }
+
         code = StatusCode::OK;
         plan(write, view, part, &|_| require_version(request, &object).map(|()| object.clone()))
     })
     .await?;
+
     respond_with_object(request, form, code, outcome, &[decoded.warnings, warnings].concat())
 }
 
@@ -49,6 +53,7 @@ fn require_version(request: &KubeRequest, object: &Value) -> Result<(), Problem>
     {
         return Ok(());
     }
+
     let error =
         FieldError::invalid(&Path::new("metadata.resourceVersion"), &0.into(), "must be specified for an update");
     let resource = Resource { kind: &request.kind.plural, ..Resource::from(&*request.kind) };
@@ -64,9 +69,13 @@ pub(super) async fn write_object(
     mut plan: impl FnMut(&ObjectWrite<'_>, &View) -> Result<WritePlan<Value>, Problem> + Send,
 ) -> Result<(WriteOutcome<Value>, Vec<String>), Problem> {
     let mut warnings = Vec::new();
-    let outcome = request
-        .write(dry_run, |write, view| plan(write, view).inspect(|_| warnings = write.attempts.take_warnings()))
-        .await?;
+    let plan_with_warnings = |write: &ObjectWrite<'_>, view: &View| {
+        let planned = plan(write, view)?;
+        warnings = write.attempts.take_warnings();
+        Ok(planned)
+    };
+    let outcome = request.write(dry_run, plan_with_warnings).await?;
+
     if part == Part::Main {
         warnings.extend(unsupported::warnings(&request.kind, &outcome.answer));
         warnings.extend(apply::warnings(&request.kind, &outcome.answer));
@@ -86,6 +95,7 @@ pub(crate) fn check_place(request: &KubeRequest, object: &Value) -> Result<(), P
         };
         return Err(Problem::bad_request(message));
     }
+
     let namespace = field::text_or_empty(object, &["metadata", "namespace"]);
     if request.kind.is_namespaced() && !namespace.is_empty() && namespace != request.namespace {
         let message = format!(

@@ -1,9 +1,10 @@
-//! Watches: the current state if the client asks for it, then every change, each a line of JSON or a frame
-//! of protobuf.
+//! The verb `watch`: sends the current objects if the client asks for them, and then every change. Each event is a line
+//! of JSON or a frame of protobuf.
 //!
-//! A watcher is a cursor over the replica's history. Watchers of one prefix that are current share a feed, which matches
-//! and encodes each event once. Nothing can be dropped: a slow watcher reads on with its cursor, from history if need be,
-//! and gets a 410 in the stream once that was compacted.
+//! A watcher is a cursor over the replica's history. The watchers of one key prefix that have caught up share a *feed*,
+//! which matches each event against their selectors once, and passes it on as a [`Delivery`]; they share its encoding
+//! too. No event is ever dropped: a slow watcher reads on with its own cursor, from the history on disk if need be, and
+//! gets a 410 in the stream once that has been compacted.
 
 mod backlog;
 mod change;
@@ -34,10 +35,10 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, Sleep};
 
 pub(crate) use self::backlog::WATCH_EVENTS;
-use self::change::{Change, Delivery, EventType, Style};
+use self::change::{Change, Delivery, EncodingStyle, EventType};
 pub(crate) use self::feed::Feeds;
 use self::routes::Interest;
-use self::source::{Found, Source};
+use self::source::{ChangeSource, NewChanges};
 use crate::http::negotiate::{Encoding, Shape, Shapes, accept};
 use crate::http::problem::Problem;
 use crate::http::query::{ReadAt, WatchOptions, WatchStart};
@@ -53,9 +54,9 @@ const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
 const BOOKMARK_BEFORE_END: Duration = Duration::from_secs(2);
 /// How often a watch checks whether it has sent all events, once its kind is no longer served.
 const REMOVED_EVERY: Duration = Duration::from_millis(20);
-/// Without `timeoutSeconds` a watch lasts a random time between this and twice this, as upstream.
+/// Without `timeoutSeconds`, a watch lasts a random time between this and twice this, as in upstream.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-/// Shared events that are ready are joined into chunks of about this size, since each chunk is a frame of its own.
+/// Events that are ready are joined into chunks of about this size, since each chunk is an HTTP frame of its own.
 const CHUNK_BYTES: usize = 64 << 10;
 /// A bookmark is left out if the events before it take more than this.
 const SETTLED_BYTES_MAX: usize = 2 * mailbox::BYTES_MAX;
@@ -65,11 +66,13 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
     if form.encoding != Encoding::Json {
         return Err(Status::not_acceptable(&["application/json", "application/json;stream=watch"]).into());
     }
+
     let include_object = include(request.query.get("includeObject"))?;
     let options = WatchOptions::parse(&request.query)?;
     let interest = Interest::parse(&request.kind, &options.list)?;
     interest.selection.agrees_with_name(&request.name)?;
     let prefix = interest.selection.prefix(request)?;
+
     let ((view, authorized), initial) = match options.start {
         WatchStart::State { at, .. } => (request.authorized_view(at).await?, true),
         WatchStart::After(0) => (request.authorized_view(ReadAt::Latest).await?, false),
@@ -78,42 +81,47 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
         WatchStart::After(version) => match request.authorized_view(ReadAt::Exact(version)).await {
             Err(expired) if expired.code() == 410 => {
                 let renderer = Renderer::new(request, form, include_object).streaming(request);
-                let mut event = BytesMut::new();
-                renderer.frame_json("ERROR", expired.to_json().as_bytes(), &mut event);
-                let mut response = Response::new(Body::from(event.freeze()));
-                response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(renderer.watch_media_type()));
-                return Ok(response);
+                return Ok(respond_with_error_event(&renderer, &expired));
             }
             found => (found?, false),
         },
     };
+
     if !request.api.replica.has_contact() {
         return Err(ReadError::NoLeader.into());
     }
+
     let from = view.revision();
     let now = Instant::now();
     let end = now + options.timeout.unwrap_or_else(default_timeout);
     let replica = &request.api.replica;
     let feed = request.api.feeds.open(replica, &prefix, &request.kind, &authorized.cluster.tenant_id);
     let candidates = initial.then(|| interest.selection.candidates(request, view, prefix));
-    let mut source = Source::new(feed, interest, from);
+    let mut source = ChangeSource::new(feed, interest, from);
+
     let hook = request.conversion_hook();
-    // Selectors apply to what the webhook returns.
+    // With a conversion webhook, the selectors apply to what it returns, so the feed cannot match the events.
     if hook.is_some() {
         source.leave_feed();
     }
+
     let renderer = Renderer::new(request, form, include_object).streaming(request);
     let form = renderer.form();
     let media_type = renderer.watch_media_type();
     let watcher = Watcher {
         source,
         ready: VecDeque::new(),
-        definition: request.definition.as_ref().map(|of| of.changes(replica, from)),
+        definition: request.definition.as_ref().map(|definition| definition.changes(replica, from)),
         request: (request.definition.is_some() || form.shape == Shape::Table).then(|| Box::new(request.clone())),
         removed_at: None,
-        initial: candidates.map(|candidates| Box::new(Initial { candidates, after: None })),
+        initial: candidates.map(|candidates| Box::new(InitialState { candidates, after: None })),
         renderer,
-        style: Style { kind: Arc::clone(&request.kind), form, include: include_object, columns: Definitions::Shown },
+        style: EncodingStyle {
+            kind: Arc::clone(&request.kind),
+            form,
+            include: include_object,
+            columns: Definitions::Shown,
+        },
         hook,
         mark_initial_end: matches!(options.start, WatchStart::State { mark_end: true, .. }),
         bookmark_at: options.bookmarks.then(|| next_bookmark(now, end)),
@@ -123,10 +131,21 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
         refused: Box::pin(permission::lost(request.common.clone(), authorized, from)),
         state: StreamState::Open,
     };
+
     let mut response = Response::new(Body::from_stream(watcher.stream()));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(media_type));
     response.extensions_mut().insert(crate::gate::Lasting);
     Ok(response)
+}
+
+/// Returns a watch whose only event is an error.
+fn respond_with_error_event(renderer: &Renderer, problem: &Problem) -> Response<Body> {
+    let mut event = BytesMut::new();
+    renderer.frame_json("ERROR", problem.to_json().as_bytes(), &mut event);
+
+    let mut response = Response::new(Body::from(event.freeze()));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(renderer.watch_media_type()));
+    response
 }
 
 fn default_timeout() -> Duration {
@@ -136,15 +155,15 @@ fn default_timeout() -> Duration {
     DEFAULT_TIMEOUT + DEFAULT_TIMEOUT * u32::from(byte[0]) / 256
 }
 
-/// One bookmark every minute, and a last one shortly before the end.
+/// Returns when the next bookmark is due. There is one every minute, and a last one shortly before the end.
 fn next_bookmark(now: Instant, end: Instant) -> Instant {
     let last = end.checked_sub(BOOKMARK_BEFORE_END).unwrap_or(end);
     let next = now + BOOKMARK_EVERY;
     if last > now { next.min(last) } else { next }
 }
 
-/// What is left to send of the initial state.
-struct Initial {
+/// The existing objects that are still to be sent before the first change.
+struct InitialState {
     candidates: Candidates,
     after: Option<Key>,
 }
@@ -155,9 +174,9 @@ enum StreamState {
     Ended,
 }
 
-/// What a watch waits for.
+/// The reason why a waiting watch wakes up.
 enum Wakeup {
-    Changes(Result<Found, WatchError>),
+    Changes(Result<NewChanges, WatchError>),
     Timer,
     Unavailable,
     /// The client may not watch any more.
@@ -166,8 +185,8 @@ enum Wakeup {
     Redefined(Revision),
 }
 
-/// Returns when the definition of a custom kind has changed. Never returns for a built-in kind.
-async fn redefined(definition: &mut Option<EventStream>) -> Revision {
+/// Waits for a change of a custom kind's definition, and returns its revision. Never completes for a built-in kind.
+async fn wait_for_redefinition(definition: &mut Option<EventStream>) -> Revision {
     match definition {
         Some(changes) => match changes.next().await {
             Ok(batch) => batch.upto,
@@ -177,25 +196,27 @@ async fn redefined(definition: &mut Option<EventStream>) -> Revision {
     }
 }
 
+/// The state of one watch, which produces the body of its response.
 struct Watcher {
-    source: Source,
-    /// What the source has returned and is not sent yet.
+    source: ChangeSource,
+    /// The changes that the source has returned and that are not sent yet.
     ready: VecDeque<Delivery>,
     /// The changes of a custom kind's definition.
     definition: Option<EventStream>,
-    /// Only kept to find a custom kind again, and for the present time in Tables.
+    /// The request. It is kept only to look up a custom kind again, and to get the current time for Tables.
     request: Option<Box<KubeRequest>>,
     /// The revision at which the kind ceased to be served. The watch ends after the events up to it.
     removed_at: Option<Revision>,
-    initial: Option<Box<Initial>>,
+    initial: Option<Box<InitialState>>,
     renderer: Renderer,
-    /// What `renderer` makes.
-    style: Style,
+    /// Identifies the output of `renderer`, so that watchers with the same style can share encodings.
+    style: EncodingStyle,
     hook: Option<Hook>,
     mark_initial_end: bool,
     bookmark_at: Option<Instant>,
     end: Instant,
-    /// It stays registered from one event to the next.
+    /// The timer for the next bookmark or the end. It is reused, so that it stays registered from one event to the
+    /// next.
     timer: Pin<Box<Sleep>>,
     unavailable: Pin<Box<dyn Future<Output = ()> + Send>>,
     refused: Pin<Box<dyn Future<Output = Problem> + Send>>,
@@ -228,11 +249,12 @@ impl Watcher {
         })
     }
 
-    /// The next lines; `None` when the watch has ended.
+    /// Returns the next bytes of the stream, or `None` when the watch has ended.
     async fn next(&mut self) -> Option<Bytes> {
         if self.state == StreamState::Ended {
             return None;
         }
+
         let mut out = Chunk::default();
         while out.bytes == 0 && self.state == StreamState::Open {
             if let Err(problem) = self.advance(&mut out).await {
@@ -243,6 +265,7 @@ impl Watcher {
         out.join()
     }
 
+    /// Takes one step: adds to `out` what is ready to be sent, or else waits for the next [`Wakeup`] and handles it.
     async fn advance(&mut self, out: &mut Chunk) -> Result<(), Problem> {
         if let Some(initial) = self.initial.take() {
             return Box::pin(self.send_initial(initial, out)).await;
@@ -250,6 +273,7 @@ impl Watcher {
         if !self.ready.is_empty() {
             return self.send_ready(CHUNK_BYTES, out);
         }
+
         let mut wake = self.bookmark_at.map_or(self.end, |at| at.min(self.end));
         if let Some(removed_at) = self.removed_at {
             if self.source.position() >= removed_at {
@@ -258,25 +282,28 @@ impl Watcher {
             }
             wake = wake.min(Instant::now() + REMOVED_EVERY);
         }
+
         if self.timer.deadline() != wake {
             self.timer.as_mut().reset(wake);
         }
+
         let wakeup = tokio::select! {
             found = self.source.next() => Wakeup::Changes(found),
             () = &mut self.timer => Wakeup::Timer,
             () = &mut self.unavailable => Wakeup::Unavailable,
             refusal = &mut self.refused => Wakeup::Refused(refusal),
-            revision = redefined(&mut self.definition) => Wakeup::Redefined(revision),
+            revision = wait_for_redefinition(&mut self.definition) => Wakeup::Redefined(revision),
         };
+
         match wakeup {
-            Wakeup::Changes(Ok(Found::Events(events))) => self.send_events(events, out).await?,
-            Wakeup::Changes(Ok(Found::Deliveries(deliveries))) => self.receive(deliveries, out).await?,
+            Wakeup::Changes(Ok(NewChanges::Events(events))) => self.send_events(events, out).await?,
+            Wakeup::Changes(Ok(NewChanges::Deliveries(deliveries))) => self.receive(deliveries, out).await?,
             Wakeup::Changes(Err(WatchError::Compacted { floor })) => {
                 return Err(Status::too_old(self.source.position().get(), floor.get()).into());
             }
             Wakeup::Changes(Err(WatchError::Storage(why))) => return Err(Problem::internal(&why)),
             Wakeup::Refused(refusal) if refusal.code() != 404 => return Err(refusal),
-            // The cluster was deleted, or the replica stops. The client learns which by its next request.
+            // The cluster was deleted, or the replica is stopping. The client's next request shows which.
             Wakeup::Refused(_) | Wakeup::Changes(Err(WatchError::Dropped | WatchError::Stopped)) => {
                 self.state = StreamState::Ended;
             }
@@ -292,7 +319,7 @@ impl Watcher {
                 }
             }
             Wakeup::Unavailable => {
-                // Its future must not be polled again.
+                // A completed future must not be polled again.
                 self.unavailable = Box::pin(std::future::ready(()));
                 if self.bookmark_at.is_some() {
                     Box::pin(self.send_position(out)).await?;
@@ -303,35 +330,40 @@ impl Watcher {
         Ok(())
     }
 
-    /// Follows a change of the definition at `revision`.
+    /// Looks up the custom kind again, after its definition has changed at `revision`.
     async fn renew_kind(&mut self, revision: Revision) {
         let Some(request) = &mut self.request else { return };
         match request.renew_kind().await {
             Ok(()) => {
-                (self.renderer, self.hook) = (self.renderer.renewed(request), request.conversion_hook());
+                self.renderer = self.renderer.renewed(request);
+                self.hook = request.conversion_hook();
                 self.style.kind = Arc::clone(&request.kind);
             }
-            Err(problem) if problem.code() == 404 => (self.removed_at, self.definition) = (Some(revision), None),
-            // Continues with the kind that the watch began with.
+            Err(problem) if problem.code() == 404 => {
+                self.removed_at = Some(revision);
+                self.definition = None;
+            }
+            // After any other error, the watch continues with the kind that it has.
             Err(_) => {}
         }
+
         if self.hook.is_some() || self.removed_at.is_some() {
             self.source.leave_feed();
         }
     }
 
-    /// Takes over what the feed has matched.
+    /// Queues the changes that the feed has matched for this watch.
     async fn receive(&mut self, deliveries: VecDeque<Delivery>, out: &mut Chunk) -> Result<(), Problem> {
         if self.hook.is_none() {
             self.ready = deliveries;
             return Ok(());
         }
-        // They were on their way when the kind got a webhook.
+        // These were already on their way when the kind got a webhook, so they have to be converted and matched again.
         let events = deliveries.iter().map(|delivery| Arc::clone(&delivery.change.event)).collect();
         Box::pin(self.send_events(events, out)).await
     }
 
-    /// Sends deliveries until the chunk has `bytes`.
+    /// Sends queued changes until the chunk has `bytes`.
     fn send_ready(&mut self, bytes: usize, out: &mut Chunk) -> Result<(), Problem> {
         while out.bytes < bytes
             && let Some(delivery) = self.ready.pop_front()
@@ -339,28 +371,30 @@ impl Watcher {
             out.push(delivery.encode_once(&self.style, |event, event_type| self.encode(event, event_type))?);
             self.omit_columns();
         }
-        // An idle watcher does not keep the room of its largest burst.
+
+        // Free the queue, so that an idle watcher does not keep the memory of its largest burst.
         if self.ready.is_empty() {
             self.ready = VecDeque::new();
         }
         Ok(())
     }
 
-    /// Sends changes that no feed has matched, as the selectors see them.
+    /// Matches events from the watcher's own cursor against its selectors, and sends or queues them.
     async fn send_events(&mut self, events: Vec<Arc<Event>>, out: &mut Chunk) -> Result<(), Problem> {
-        let Some(events) = self.converted(events).await? else {
+        let Some(events) = self.convert_events(events).await? else {
             self.state = StreamState::Ended;
             return Ok(());
         };
         // Defaults can make an object far larger than its record, so a batch is not encoded at once.
         for event in events {
-            let Some(event_type) = EventType::of(&event, &self.source.interest.selection)? else { continue };
+            let Some(event_type) = EventType::classify(&event, &self.source.interest.selection)? else { continue };
             if out.bytes < CHUNK_BYTES {
                 self.ready.push_back(Delivery { change: Change::new(event, None), event_type });
                 self.send_ready(CHUNK_BYTES, out)?;
                 continue;
             }
 
+            // If the tenant has no room to keep the event, the watcher reads it again later.
             let Some(change) = self.source.feed.backlog.keep(&event) else {
                 self.source.rewind_to(&event);
                 break;
@@ -370,8 +404,9 @@ impl Watcher {
         Ok(())
     }
 
-    /// The events in the version of the request. `None` if the watch ends before the webhook has answered.
-    async fn converted(&mut self, events: Vec<Arc<Event>>) -> Result<Option<Vec<Arc<Event>>>, Problem> {
+    /// Converts the events to the API version of the request. Returns `None` if the watch has to end before the webhook
+    /// has answered.
+    async fn convert_events(&mut self, events: Vec<Arc<Event>>) -> Result<Option<Vec<Arc<Event>>>, Problem> {
         let Some(hook) = &self.hook else { return Ok(Some(events)) };
         let is_everything = self.source.interest.selection.is_everything();
         let needs_previous = |event: &Event| event.record.is_none() || !is_everything;
@@ -382,12 +417,13 @@ impl Watcher {
     }
 
     /// Sends one page of the initial state, and after the last one the bookmark that ends it.
-    async fn send_initial(&mut self, mut initial: Box<Initial>, out: &mut Chunk) -> Result<(), Problem> {
-        let Initial { candidates, after } = &mut *initial;
+    async fn send_initial(&mut self, mut initial: Box<InitialState>, out: &mut Chunk) -> Result<(), Problem> {
+        let InitialState { candidates, after } = &mut *initial;
         let mut page = candidates.page(after.as_ref(), PAGE).await?;
         if let Some(hook) = &self.hook {
             Box::pin(hook.records(&mut page.records)).await?;
         }
+
         for (key, record) in &page.records {
             if self.source.interest.selection.matches(key, record)? {
                 out.push(render(&self.renderer, EventType::Added, record, self.style.columns)?);
@@ -400,6 +436,7 @@ impl Watcher {
                 return Ok(());
             }
         }
+
         match page.records.last() {
             Some((key, _)) if page.more => {
                 initial.after = Some(key.clone());
@@ -412,13 +449,16 @@ impl Watcher {
     }
 
     fn encode(&self, event: &Event, event_type: EventType) -> Result<Bytes, Problem> {
-        // Ages in a row are those at the time of the event, whenever the watch began.
-        let request = self.request.as_ref().filter(|_| self.style.form.shape == Shape::Table);
-        let renewed = request.map(|request| self.renderer.renewed(request));
+        // The ages in a Table's row are relative to the time of the event, not to the start of the watch.
+        let renewed = match &self.request {
+            Some(request) if self.style.form.shape == Shape::Table => Some(self.renderer.renewed(request)),
+            _ => None,
+        };
         let renderer = renewed.as_ref().unwrap_or(&self.renderer);
+
         match (event_type, &event.previous, &event.record) {
             (EventType::Deleted, Some(previous), _) => {
-                render(renderer, event_type, &at_revision(previous, event.revision)?, self.style.columns)
+                render(renderer, event_type, &with_deletion_revision(previous, event.revision)?, self.style.columns)
             }
             (EventType::Added | EventType::Modified, _, Some(record)) => {
                 render(renderer, event_type, record, self.style.columns)
@@ -427,20 +467,21 @@ impl Watcher {
         }
     }
 
-    /// Only the first event of a Table has column definitions.
+    /// Leaves the column definitions out from now on. Only the first event of a Table has them.
     fn omit_columns(&mut self) {
         if self.style.form.shape == Shape::Table {
             self.style.columns = Definitions::Omitted;
         }
     }
 
-    /// Sends all that the feed has for this watch, and then the revision that it has reached.
+    /// Sends all changes that the feed has for this watch, and then a bookmark with the revision that it has reached.
     async fn send_position(&mut self, out: &mut Chunk) -> Result<(), Problem> {
         let deliveries = self.source.settle().await;
         if !deliveries.is_empty() {
             self.receive(deliveries, out).await?;
             self.send_ready(SETTLED_BYTES_MAX, out)?;
         }
+
         if self.state == StreamState::Open && self.ready.is_empty() {
             out.push(self.bookmark(None));
         }
@@ -467,9 +508,9 @@ fn render(renderer: &Renderer, event_type: EventType, record: &Record, columns: 
     Ok(frame.freeze())
 }
 
-/// The last version of an object, with the resourceVersion of its deletion. The record keeps its own revision, which shows
-/// under which schema it was written.
-fn at_revision(previous: &Record, revision: Revision) -> Result<Record, Problem> {
+/// Returns the last version of an object, with the resourceVersion of its deletion. The record keeps its own
+/// `mod_revision`, which shows under which schema it was written.
+fn with_deletion_revision(previous: &Record, revision: Revision) -> Result<Record, Problem> {
     let value = canonical::resplice(&previous.value, previous.splice_at, previous.mod_revision, revision.get())
         .map_err(|error| Problem::internal(&error.to_string()))?;
     Ok(Record { value, ..previous.clone() })

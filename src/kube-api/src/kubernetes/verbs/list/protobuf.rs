@@ -1,6 +1,8 @@
-//! Lists in protobuf. The length of the whole list comes before its items, so they are rendered before the response
-//! begins. They are kept as long as there is room. The others are only measured, and rendered again from the same snapshot
-//! while they are sent.
+//! Streams a list in protobuf.
+//!
+//! Protobuf has the length of the whole list before its items, so all items are rendered before the response begins.
+//! The first ones are kept in memory, as long as there is room. The others are only measured, and are rendered again
+//! from the same snapshot while they are sent.
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -8,32 +10,36 @@ use futures::{Stream, StreamExt, stream};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response};
 
-use super::{PAGE, Pages, Reading};
+use super::{ListReader, PAGE, ReadState};
 use crate::gate::Gate;
 use crate::http::compress::{LARGE_BYTES, Large};
 use crate::http::negotiate::Encoding;
 use crate::http::problem::Problem;
 
-/// What each list may keep: enough for the pages of 500 objects that client-go asks for.
+/// The rendered bytes that each list may keep: enough for the pages of 500 objects that client-go asks for.
 const OWN_BYTES_MAX: u64 = 4 << 20;
-/// What it may keep while the replica has memory to spare.
+/// The rendered bytes that a list may keep while the replica has memory to spare.
 const SPARE_BYTES_MAX: u64 = 32 << 20;
 
-pub(super) async fn respond(mut pages: Pages, gate: &Gate) -> Result<Response<Body>, Problem> {
+pub(super) async fn respond(mut pages: ListReader, gate: &Gate) -> Result<Response<Body>, Problem> {
     let mut kept = Vec::new();
     let mut kept_bytes = 0;
     let mut has_room = true;
-    while pages.state == Reading::More && has_room {
+    while pages.state == ReadState::More && has_room {
         let chunk = render_next(&mut pages).await?;
         kept_bytes += chunk.len() as u64;
-        has_room = kept_bytes <= OWN_BYTES_MAX || kept_bytes <= SPARE_BYTES_MAX && gate.has_spare_memory();
-        kept.extend((!chunk.is_empty()).then_some(chunk));
+        has_room = kept_bytes <= OWN_BYTES_MAX || (kept_bytes <= SPARE_BYTES_MAX && gate.has_spare_memory());
+        if !chunk.is_empty() {
+            kept.push(chunk);
+        }
     }
+
     let rest = Box::new(pages.clone());
     let mut rest_bytes = 0;
-    while pages.state == Reading::More {
+    while pages.state == ReadState::More {
         rest_bytes += render_next(&mut pages).await?.len() as u64;
     }
+
     let head = pages.renderer.protobuf_list_head(&pages.metadata()?, kept_bytes + rest_bytes)?;
     let first = stream::iter(std::iter::once(head).chain(kept)).map(Ok);
     let mut response = Response::new(Body::from_stream(first.chain(render_again(rest, rest_bytes))));
@@ -44,19 +50,20 @@ pub(super) async fn respond(mut pages: Pages, gate: &Gate) -> Result<Response<Bo
     Ok(response)
 }
 
-async fn render_next(pages: &mut Pages) -> Result<Bytes, Problem> {
-    let chunk = pages.step(PAGE).await?;
-    if pages.state == Reading::More {
-        // Other requests of this thread get their turn.
+async fn render_next(pages: &mut ListReader) -> Result<Bytes, Problem> {
+    let chunk = pages.read_chunk(PAGE).await?;
+    if pages.state == ReadState::More {
+        // Yield, so that the other requests on this thread can run.
         tokio::task::yield_now().await;
     }
     Ok(chunk)
 }
 
-fn render_again(pages: Box<Pages>, bytes: u64) -> impl Stream<Item = Result<Bytes, Problem>> + Send + 'static {
+/// Streams the items that were only measured. Fails unless they take exactly `bytes` again.
+fn render_again(pages: Box<ListReader>, bytes: u64) -> impl Stream<Item = Result<Bytes, Problem>> + Send + 'static {
     stream::try_unfold((pages, bytes), |(mut pages, left)| async move {
         let changed = || Problem::internal("a list has changed while it was sent");
-        while pages.state == Reading::More {
+        while pages.state == ReadState::More {
             let chunk = render_next(&mut pages).await?;
             if !chunk.is_empty() {
                 let left = left.checked_sub(chunk.len() as u64).ok_or_else(changed)?;

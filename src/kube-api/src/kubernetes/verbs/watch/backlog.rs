@@ -1,5 +1,5 @@
-//! [`Backlog`]: the events that the watchers of a tenant keep in memory until their clients read them. A watcher whose tenant
-//! has no room keeps only its position, and reads the events again later.
+//! [`Backlog`]: limits the memory of the events that a tenant's watchers keep until their clients read them. If the
+//! tenant has no room, a watcher keeps only its position, and reads the events again later.
 
 use std::sync::Arc;
 
@@ -24,7 +24,8 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    /// Returns `None` if the tenant has no room for the event.
+    /// Reserves memory for an event, which is held as long as the returned change. Returns `None` if the tenant has no
+    /// room.
     pub(super) fn keep(&self, event: &Arc<Event>) -> Option<Arc<Change>> {
         let claim = self.pool.take_if_free(&self.tenant, weigh(event))?;
         Some(Change::new(Arc::clone(event), Some(claim)))

@@ -1,4 +1,5 @@
-//! [`Change`]: an event that several watchers receive, with the bytes that any of them has made of it.
+//! [`Change`]: an event that several watchers receive, with a cache of its encodings, so that it is encoded once for
+//! each [`EncodingStyle`].
 
 use std::sync::Arc;
 
@@ -17,7 +18,8 @@ use crate::kubernetes::selection::Selection;
 /// An encoding is shared only if it takes at most this many times the memory of its event.
 const KEPT_MULTIPLE_MAX: usize = 8;
 
-/// What a change is for one selection: an object that stops matching is deleted for its watchers.
+/// The type of a watch event. It depends on the watcher's selectors: an object that stops matching them counts as
+/// deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum EventType {
     Added,
@@ -26,10 +28,11 @@ pub(super) enum EventType {
 }
 
 impl EventType {
-    /// `None` if the object matches neither before nor after.
-    pub(super) fn of(event: &Event, selection: &Selection) -> Result<Option<Self>, Problem> {
+    /// Returns the type that an event has for a selection, or `None` if the object matches neither before nor after.
+    pub(super) fn classify(event: &Event, selection: &Selection) -> Result<Option<Self>, Problem> {
         #[cfg(test)]
         super::tests::count_match();
+
         let matches = |record: &Option<Arc<Record>>| match record {
             Some(record) => selection.matches(&event.key, record),
             None => Ok(false),
@@ -51,28 +54,28 @@ impl EventType {
     }
 }
 
-/// All that the bytes of an event depend on, besides the event and its type.
+/// Everything that the bytes of an event depend on, besides the event and its type.
 #[derive(Clone)]
-pub(super) struct Style {
-    /// A served version under one state of its definition.
+pub(super) struct EncodingStyle {
+    /// The kind, in one API version and under one version of its definition. It is compared by address.
     pub(super) kind: Arc<Kind>,
     pub(super) form: Form,
     pub(super) include: IncludeObject,
     pub(super) columns: Definitions,
 }
 
-impl PartialEq for Style {
+impl PartialEq for EncodingStyle {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.kind, &other.kind)
             && (self.form, self.include, self.columns) == (other.form, other.include, other.columns)
     }
 }
 
-/// It is freed, with its encodings, when the last watcher has sent it.
+/// An event with its encodings. It is freed when the last watcher has sent it.
 pub(super) struct Change {
     pub(super) event: Arc<Event>,
-    encoded: Mutex<Vec<(Style, EventType, Bytes)>>,
-    /// A change that is sent at once needs none.
+    encoded: Mutex<Vec<(EncodingStyle, EventType, Bytes)>>,
+    /// The event's share of its tenant's memory for watch events. `None` for a change that is sent at once.
     _claim: Option<Claim>,
 }
 
@@ -89,10 +92,10 @@ pub(super) struct Delivery {
 }
 
 impl Delivery {
-    /// The bytes to send. Only the first watcher with this style calls `encode`.
+    /// Returns the bytes to send. Only the first watcher with this style calls `encode`.
     pub(super) fn encode_once(
         &self,
-        style: &Style,
+        style: &EncodingStyle,
         encode: impl FnOnce(&Event, EventType) -> Result<Bytes, Problem>,
     ) -> Result<Bytes, Problem> {
         let mut encoded = crate::gate::lock(&self.change.encoded)?;
@@ -100,8 +103,10 @@ impl Delivery {
         if let Some((.., bytes)) = known {
             return Ok(bytes.clone());
         }
+
         let bytes = quilt_shares::allowance::exempt(|| encode(&self.change.event, self.event_type))?;
-        // A watcher that stalls keeps what others have encoded, and its mailbox counts only the records.
+        // A large encoding is not cached: a stalled watcher keeps the encodings of others alive, and its queue counts
+        // only the size of the records.
         if bytes.len() <= KEPT_MULTIPLE_MAX * weigh(&self.change.event) {
             encoded.push((style.clone(), self.event_type, bytes.clone()));
         }

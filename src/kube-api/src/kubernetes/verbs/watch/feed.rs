@@ -1,4 +1,7 @@
-//! [`Feed`]: one task that reads the events under a prefix for all its watchers, and wakes those that want them.
+//! [`Feed`]: one task that reads the events under a key prefix for all watchers of that prefix.
+//!
+//! A watcher subscribes with a [`Mailbox`]. The task puts each event into the mailboxes whose selectors match it, and
+//! wakes their watchers. A watcher whose mailbox is closed reads on with a cursor of its own.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -17,17 +20,17 @@ use super::mailbox::{Mailbox, Member};
 use super::routes::{Interest, Routes};
 use crate::gate::Gate;
 
-/// After so many events and comparisons, the watchers are woken and other tasks run.
+/// After this many events and comparisons, the feed wakes its watchers and yields to other tasks.
 const STEPS_PER_TURN: usize = 64;
 
-/// A wake-up costs a frame, a TLS record and a system call, whether it is for one event or for ten. So a feed pauses this
-/// long for each watcher that it has woken, and what happens meanwhile is sent together.
+/// A wake-up costs a frame, a TLS record and a system call, whether it is for one event or for ten. So a feed pauses
+/// this long for each watcher that it has woken, and the events of that pause are sent together.
 const PAUSE_PER_WATCHER: Duration = Duration::from_micros(150);
-/// Timers cannot be shorter. Up to 6 woken watchers cause no pause.
+/// The shortest pause, since timers cannot be shorter. Up to 6 woken watchers thus cause no pause.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(25);
 
-/// A prefix, and the address of the kind that selectors are applied to.
+/// A key prefix, and the memory address of the kind that selectors are applied to.
 type FeedKey = (KeyPrefix, usize);
 
 /// The feeds of a replica. Each exists as long as it has a watcher.
@@ -43,12 +46,14 @@ impl Feeds {
         Self { open: Arc::default(), gate, events }
     }
 
+    /// Returns the feed of a prefix and a kind, and creates it if there is none.
     pub(super) fn open(&self, replica: &Replica, prefix: &KeyPrefix, kind: &Arc<Kind>, tenant: &str) -> Arc<Feed> {
         let mut feeds = self.open.lock();
         let entry = feeds.entry(key_of(prefix, kind)).or_default();
         if let Some(feed) = entry.upgrade() {
             return feed;
         }
+
         let feed = Arc::new(Feed {
             feeds: self.clone(),
             backlog: Backlog { pool: Arc::clone(&self.events), tenant: Holder::tenant(tenant) },
@@ -76,19 +81,21 @@ pub(super) struct Feed {
     pub(super) backlog: Backlog,
     replica: Replica,
     prefix: KeyPrefix,
-    /// Kept, so that no other kind gets its address.
+    /// The kind is kept alive, so that no other kind gets the address in the feed's key.
     kind: Arc<Kind>,
-    /// The task starts with the first subscription. A watcher has at most one command of each sort on its way.
-    task: Mutex<Option<UnboundedSender<Command>>>,
+    /// The channel to the task, which starts with the first subscription. It can be unbounded, because a watcher has at
+    /// most one command of each sort on its way.
+    task: Mutex<Option<UnboundedSender<FeedCommand>>>,
 }
 
 impl Feed {
-    /// A cursor over the events of this feed after `from`.
+    /// Returns a cursor over the events of this feed's prefix after `from`.
     pub(super) fn read(&self, from: Revision) -> EventStream {
         self.replica.watch(self.prefix.clone(), from)
     }
 
-    /// Asks for the changes after revision `after`. The mailbox is closed at once if the feed has passed any of them.
+    /// Subscribes to the changes after the revision `after`. The mailbox is closed at once if the feed has already
+    /// passed any of them.
     pub(super) fn subscribe(&self, interest: Arc<Interest>, after: Revision) -> Subscription {
         let mut task = self.task.lock();
         let commands = task.take().filter(|commands| !commands.is_closed()).unwrap_or_else(|| {
@@ -97,9 +104,10 @@ impl Feed {
             self.feeds.gate.spawn(&self.backlog.tenant, Box::pin(running));
             commands
         });
+
         let mailbox = Arc::new(Mailbox::new(interest, after));
-        // A command that is not received drops its member, which closes the mailbox.
-        drop(commands.send(Command::Join(Member(Arc::clone(&mailbox)))));
+        // If the command is never received, its `Member` is dropped, which closes the mailbox.
+        drop(commands.send(FeedCommand::Join(Member(Arc::clone(&mailbox)))));
         *task = Some(commands.clone());
         Subscription { mailbox, commands }
     }
@@ -107,7 +115,9 @@ impl Feed {
 
 impl Drop for Feed {
     fn drop(&mut self) {
-        let (mut feeds, key) = (self.feeds.open.lock(), key_of(&self.prefix, &self.kind));
+        let mut feeds = self.feeds.open.lock();
+        let key = key_of(&self.prefix, &self.kind);
+
         // A new watcher may have replaced this feed already.
         if feeds.get(&key).is_some_and(|feed| feed.strong_count() == 0) {
             feeds.remove(&key);
@@ -115,7 +125,7 @@ impl Drop for Feed {
     }
 }
 
-enum Command {
+enum FeedCommand {
     Join(Member),
     /// Advances a mailbox to the position of the feed.
     Advance(Arc<Mailbox>, oneshot::Sender<()>),
@@ -125,21 +135,21 @@ enum Command {
 /// The watcher's end of a mailbox.
 pub(super) struct Subscription {
     pub(super) mailbox: Arc<Mailbox>,
-    commands: UnboundedSender<Command>,
+    commands: UnboundedSender<FeedCommand>,
 }
 
 impl Subscription {
-    /// Returns when the mailbox knows how far the feed has come. Events for others do not tell it.
+    /// Waits until the mailbox has the feed's current position. Events for other watchers do not update it.
     pub(super) async fn advance(&self) {
         let (done, advanced) = oneshot::channel();
-        drop(self.commands.send(Command::Advance(Arc::clone(&self.mailbox), done)));
+        drop(self.commands.send(FeedCommand::Advance(Arc::clone(&self.mailbox), done)));
         // A feed that has ended has advanced all its mailboxes.
         let _ended = advanced.await;
     }
 
     /// Makes the feed close the mailbox.
     pub(super) fn cancel(&self) {
-        drop(self.commands.send(Command::Leave(Arc::clone(&self.mailbox))));
+        drop(self.commands.send(FeedCommand::Leave(Arc::clone(&self.mailbox))));
     }
 }
 
@@ -149,31 +159,34 @@ impl Drop for Subscription {
     }
 }
 
-/// Runs until there is no watcher, or the events end. Then each watcher learns the reason from a cursor of its own.
-/// `passed` is the revision of the last event that a new member cannot get any more.
+/// The task of a feed. It runs until there is no watcher, or until the events end; each watcher then learns the reason
+/// from its own cursor.
+///
+/// `passed` is the revision of the last event that a new member can no longer get.
 async fn run(
     mut events: EventStream,
     mut passed: Revision,
-    mut commands: UnboundedReceiver<Command>,
+    mut commands: UnboundedReceiver<FeedCommand>,
     backlog: Backlog,
 ) {
     let mut routes = Routes::default();
+
     loop {
         tokio::select! {
             // A watcher that has just caught up must join before the next events pass.
             biased;
             command = commands.recv() => match command {
                 None => return,
-                Some(Command::Join(member)) => {
+                Some(FeedCommand::Join(member)) => {
                     if member.0.reached() >= passed {
                         routes.add(member);
                     }
                 }
-                Some(Command::Advance(mailbox, done)) => {
+                Some(FeedCommand::Advance(mailbox, done)) => {
                     mailbox.advance(events.position());
                     let _ended = done.send(());
                 }
-                Some(Command::Leave(mailbox)) => {
+                Some(FeedCommand::Leave(mailbox)) => {
                     mailbox.advance(events.position());
                     routes.remove(&mailbox);
                 }
@@ -184,34 +197,41 @@ async fn run(
                 let is_current = events.position() >= events.head();
                 let woken = u32::try_from(deliver(&routes, &backlog, batch.events).await).unwrap_or(u32::MAX);
                 let pause = PAUSE_PER_WATCHER.saturating_mul(woken).min(PAUSE_MAX);
-                // A feed that is behind has its batches already.
+                // A feed that is behind does not pause, since its events already come in batches.
                 if pause >= PAUSE_MIN && is_current {
                     tokio::time::sleep(pause).await;
                 }
             }
         }
     }
+
     commands.close();
     routes.advance(events.position());
 }
 
-/// Returns the number of wake-ups.
+/// Puts the events into the mailboxes that want them, and wakes their watchers. Returns the number of wake-ups.
 async fn deliver(routes: &Routes, backlog: &Backlog, events: Vec<Arc<Event>>) -> usize {
     let mut filled = Vec::new();
     let mut steps = 0;
     let mut woken = 0;
-    let mut wake = |filled: &mut Vec<Arc<Mailbox>>| {
-        woken += filled.len();
-        filled.drain(..).for_each(|mailbox| mailbox.wake());
-    };
+
     for event in events {
         steps += 1 + routes.deliver(&event, backlog, &mut filled);
         if steps >= STEPS_PER_TURN {
             steps = 0;
-            wake(&mut filled);
+            woken += wake_all(&mut filled);
             tokio::task::yield_now().await;
         }
     }
-    wake(&mut filled);
-    woken
+
+    woken + wake_all(&mut filled)
+}
+
+/// Wakes the watchers of the mailboxes, and empties the list. Returns how many there were.
+fn wake_all(filled: &mut Vec<Arc<Mailbox>>) -> usize {
+    let count = filled.len();
+    for mailbox in filled.drain(..) {
+        mailbox.wake();
+    }
+    count
 }

@@ -1,4 +1,7 @@
-//! [`Mailbox`]: the changes that a feed has matched for one watcher. It is bounded, and closes instead of dropping any.
+//! [`Mailbox`]: the queue between a *feed*, the task that matches events for many watchers, and one watcher.
+//!
+//! The queue is bounded. When it is full it closes instead of dropping a change, and the watcher reads on from the
+//! history by itself.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,13 +13,14 @@ use tokio::sync::Notify;
 use super::change::Delivery;
 use super::routes::Interest;
 
-/// The records that a mailbox keeps alive, unless a single change has more. They are shared with the ring and with other
-/// mailboxes.
+/// The most bytes of records that a mailbox keeps alive, unless a single change has more. The records are shared with
+/// the replica's ring of recent events and with other mailboxes.
 pub(super) const BYTES_MAX: usize = 2 << 20;
 
 /// Estimated memory of a change besides its records.
 const CHANGE_OVERHEAD_BYTES: usize = 512;
 
+/// The contents of a mailbox.
 #[derive(Default)]
 pub(super) struct Mail {
     pub(super) deliveries: VecDeque<Delivery>,
@@ -34,7 +38,7 @@ pub(super) struct Mailbox {
 }
 
 impl Mailbox {
-    /// For the changes after revision `after`.
+    /// Creates a mailbox for the changes after the revision `after`.
     pub(super) fn new(interest: Arc<Interest>, after: Revision) -> Self {
         Self { interest, mail: Mutex::new(Mail { reached: after, ..Mail::default() }), filled: Notify::new() }
     }
@@ -48,15 +52,19 @@ impl Mailbox {
         let event = &delivery.change.event;
         let revision = event.revision;
         let bytes = weigh(event);
+
         let mut mail = self.mail.lock();
         if mail.is_closed || revision <= mail.reached {
             return false;
         }
+
         let was_empty = mail.deliveries.is_empty();
         if !was_empty && mail.bytes + bytes > BYTES_MAX {
-            (mail.reached, mail.is_closed) = (before(revision), true);
+            mail.reached = before(revision);
+            mail.is_closed = true;
             return false;
         }
+
         mail.deliveries.push_back(delivery);
         mail.bytes += bytes;
         mail.reached = revision;
@@ -71,7 +79,7 @@ impl Mailbox {
         }
     }
 
-    /// Leaves this event and all later ones to the watcher.
+    /// Closes the mailbox, so that the watcher reads this event and all later ones itself.
     pub(super) fn close_before(&self, event: &Event) {
         self.advance(before(event.revision));
         self.close();
@@ -102,12 +110,14 @@ pub(super) fn before(revision: Revision) -> Revision {
     Revision::new(revision.get().saturating_sub(1))
 }
 
+/// Estimates the memory that an event keeps alive.
 pub(super) fn weigh(event: &Event) -> usize {
     let records = event.record.iter().chain(&event.previous);
     CHANGE_OVERHEAD_BYTES + records.map(|record| record.value.len() + record.sealed.len()).sum::<usize>()
 }
 
-/// The feed's end of a mailbox. However the feed lets go of it, the watcher learns of that.
+/// The feed's end of a mailbox. Dropping it closes the mailbox, so the watcher notices however the feed has let go of
+/// it.
 pub(super) struct Member(pub(super) Arc<Mailbox>);
 
 impl Drop for Member {

@@ -1,5 +1,8 @@
-//! [`Routes`]: the watchers of a feed, grouped by their selectors. Groups are indexed by a term that every matching object
-//! has, so an event is compared only with the selectors that can match it, and with each of them once.
+//! [`Routes`]: finds the watchers that want an event, among all watchers of one key prefix.
+//!
+//! Watchers with the same selectors form a *group*. An inverted index maps *terms*, such as the label `app=web`, to
+//! groups. Each group is indexed by a term that all of its matching objects have. So an event is compared only with the
+//! selectors that can match it, and with each of them once.
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
@@ -23,22 +26,23 @@ use crate::kubernetes::selection::Selection;
 const NAME: &str = "metadata.name";
 const NAMESPACE: &str = "metadata.namespace";
 
-/// How many groups of a term are counted in order to choose the least used one.
+/// When the least used term is chosen for a new group, a term's groups are counted only up to this number.
 const COUNTED_GROUPS_MAX: usize = 16;
 
-/// What an object can be found by.
+/// A property of an object under which groups are indexed.
 #[derive(Hash)]
 enum Term<'a> {
-    /// Every object has it. It stands for selectors without an equality.
+    /// The term that every object has. Groups whose selectors have no equality are indexed by it.
     Any,
+    /// The name and the value of a field.
     Field(&'a str, &'a str),
-    /// The stored bytes do not tell the value of this field, so it may have any.
+    /// A field whose value cannot be read from the stored bytes, so that it may have any value.
     Unknown(&'a str),
-    /// Names of labels need no escapes, so they are compared as they are stored.
+    /// The name and the value of a label. Names need no JSON escapes, so they are compared as they are stored.
     Label(&'a [u8], &'a str),
 }
 
-/// What a watcher wants of the objects under its prefix.
+/// The selectors of one watcher.
 pub(super) struct Interest {
     pub(super) selection: Selection,
     /// The label selector and the field selector, as the client wrote them.
@@ -55,29 +59,32 @@ impl Interest {
         })
     }
 
-    /// One for each equality of the selectors.
+    /// Returns the ways in which this interest could be indexed: one for each equality in its selectors.
     fn list_lookups(&self, hasher: &RandomState) -> Vec<Lookup> {
         let labels = LabelSelector::parse(&self.selectors.0).unwrap_or_default();
         let fields = FieldSelector::parse_any(&self.selectors.1).unwrap_or_default();
+
         let by_field = fields.terms().iter().filter(|term| term.operator == Operator::Equal).map(|term| Lookup {
             terms: vec![hasher.hash_one(Term::Field(&term.field, &term.value))],
             field: Some(term.field.clone()),
         });
+
         let by_label = labels.requirements().iter().filter_map(|requirement| {
             let Test::In(values) = &requirement.test else { return None };
             let terms = values.iter().map(|value| hasher.hash_one(Term::Label(requirement.key.as_bytes(), value)));
             Some(Lookup { terms: terms.collect(), field: None })
         });
+
         by_field.chain(by_label).collect()
     }
 }
 
-/// A way to find all objects that a selection matches: each has one of the terms.
+/// A way to index a group: every object that its selectors match has one of the terms.
 #[derive(Default)]
 struct Lookup {
-    /// Hashed.
+    /// The hashes of the terms.
     terms: Vec<u64>,
-    /// `None` for a label.
+    /// The field that the terms are about, or `None` for a label.
     field: Option<String>,
 }
 
@@ -85,7 +92,7 @@ struct Lookup {
 struct Group {
     interest: Arc<Interest>,
     lookup: Lookup,
-    /// By the address of the mailbox.
+    /// Keyed by the memory address of the mailbox.
     members: HashMap<usize, Member>,
 }
 
@@ -93,11 +100,12 @@ struct Group {
 pub(super) struct Routes {
     groups: HashMap<u64, Group>,
     by_selectors: HashMap<(String, String), u64>,
-    /// The hash of a term, and a group. A collision only adds a comparison.
+    /// Pairs of the hash of a term and the id of a group. A hash collision only adds a comparison.
     index: BTreeSet<(u64, u64)>,
     hasher: RandomState,
     last_id: u64,
-    /// The fields that groups are indexed by, and by how many. No others are read from events.
+    /// The fields by which groups are indexed, each with the number of those groups. No other fields are read from
+    /// events.
     fields: HashMap<String, (Attribute, usize)>,
     /// How many groups are indexed by a label.
     by_label: usize,
@@ -111,7 +119,10 @@ impl Routes {
     pub(super) fn add(&mut self, member: Member) {
         let interest = &member.0.interest;
         let known = self.by_selectors.get(&interest.selectors).copied();
-        let id = known.unwrap_or_else(|| self.add_group(interest));
+        let id = match known {
+            Some(id) => id,
+            None => self.add_group(interest),
+        };
         if let Some(group) = self.groups.get_mut(&id) {
             group.members.insert(address(&member.0), member);
         }
@@ -120,25 +131,31 @@ impl Routes {
     fn add_group(&mut self, interest: &Arc<Interest>) -> u64 {
         self.last_id += 1;
         let id = self.last_id;
-        // Selectors often share one term, such as `tier=web`, and differ in another.
+
+        // The least used terms are chosen, because selectors often share one term, such as `tier=web`, and differ in
+        // another.
         let users =
             |lookup: &Lookup| lookup.terms.iter().flat_map(|term| self.find(*term)).take(COUNTED_GROUPS_MAX).count();
         let mut lookup = interest.list_lookups(&self.hasher).into_iter().min_by_key(users).unwrap_or_default();
+
         if let Some(field) = &lookup.field {
             lookup.terms.push(self.hasher.hash_one(Term::Unknown(field)));
-            self.fields.entry(field.clone()).or_insert_with(|| (Attribute::field(&interest.kind, field), 0)).1 += 1;
+            let (_, groups) =
+                self.fields.entry(field.clone()).or_insert_with(|| (Attribute::field(&interest.kind, field), 0));
+            *groups += 1;
         } else if lookup.terms.is_empty() {
             self.index.insert((self.hasher.hash_one(Term::Any), id));
         } else {
             self.by_label += 1;
         }
+
         self.index.extend(lookup.terms.iter().map(|term| (*term, id)));
         self.by_selectors.insert(interest.selectors.clone(), id);
         self.groups.insert(id, Group { interest: Arc::clone(interest), lookup, members: HashMap::new() });
         id
     }
 
-    /// Closes the mailbox.
+    /// Removes a watcher, which closes its mailbox. The last member's group is removed too.
     pub(super) fn remove(&mut self, mailbox: &Arc<Mailbox>) {
         let selectors = &mailbox.interest.selectors;
         let Some(&id) = self.by_selectors.get(selectors) else { return };
@@ -147,6 +164,7 @@ impl Routes {
         if !group.members.is_empty() {
             return;
         }
+
         if let Some(field) = &group.lookup.field {
             self.fields.retain(|name, (_, groups)| {
                 *groups -= usize::from(name == field);
@@ -155,6 +173,7 @@ impl Routes {
         } else if !group.lookup.terms.is_empty() {
             self.by_label -= 1;
         }
+
         for term in group.lookup.terms.iter().copied().chain([self.hasher.hash_one(Term::Any)]) {
             self.index.remove(&(term, id));
         }
@@ -162,33 +181,41 @@ impl Routes {
         self.by_selectors.remove(selectors);
     }
 
-    /// Tells every watcher that it has all its changes up to `revision`.
+    /// Records in every mailbox that it has all its changes up to `revision`.
     pub(super) fn advance(&self, revision: Revision) {
         for member in self.groups.values().flat_map(|group| group.members.values()) {
             member.0.advance(revision);
         }
     }
 
-    /// Puts an event into the mailboxes that want it, and adds those that have to be woken to `filled`. Returns with how
-    /// many selectors it was compared.
+    /// Puts an event into the mailboxes that want it, and adds those whose watchers have to be woken to `filled`.
+    /// Returns the number of groups with which the event was compared.
     pub(super) fn deliver(&self, event: &Arc<Event>, backlog: &Backlog, filled: &mut Vec<Arc<Mailbox>>) -> usize {
         let candidates = self.find_candidates(event);
         let change = backlog.keep(event);
+
         for group in candidates.iter().filter_map(|id| self.groups.get(id)) {
             let mailboxes = group.members.values().map(|member| &member.0);
-            match (EventType::of(event, &group.interest.selection), &change) {
+            match (EventType::classify(event, &group.interest.selection), &change) {
                 (Ok(None), _) => {}
                 (Ok(Some(event_type)), Some(change)) => {
                     for mailbox in mailboxes {
-                        if mailbox.push(Delivery { change: Arc::clone(change), event_type }) {
+                        let needs_wake = mailbox.push(Delivery { change: Arc::clone(change), event_type });
+                        if needs_wake {
                             filled.push(Arc::clone(mailbox));
                         }
                     }
                 }
-                // Each watcher reads the event or meets the error itself, after the events before it.
-                (Err(_), _) | (_, None) => mailboxes.for_each(|mailbox| mailbox.close_before(event)),
+                // Matching has failed, or the tenant has no room for the event. Each watcher then reads the event
+                // itself, and so meets the error only after the earlier events.
+                (Err(_), _) | (_, None) => {
+                    for mailbox in mailboxes {
+                        mailbox.close_before(event);
+                    }
+                }
             }
         }
+
         candidates.len()
     }
 
@@ -196,11 +223,12 @@ impl Routes {
         self.index.range((term, 0)..=(term, u64::MAX)).map(|(_, id)| *id)
     }
 
-    /// The groups with a term of the object before or after the event, each once.
+    /// Returns the groups that are indexed by a term of the object before or after the event, each once.
     fn find_candidates(&self, event: &Event) -> Vec<u64> {
         let mut candidates = Vec::new();
         let mut look_up = |term: Term<'_>| candidates.extend(self.find(self.hasher.hash_one(term)));
         look_up(Term::Any);
+
         for record in event.previous.iter().chain(&event.record) {
             for (field, (attribute, _)) in &self.fields {
                 match field.as_str() {
@@ -212,6 +240,7 @@ impl Routes {
                     },
                 }
             }
+
             if self.by_label > 0
                 && let Some(labels) = scan::find(&record.value, &["metadata", "labels"])
             {
@@ -220,6 +249,7 @@ impl Routes {
                 }
             }
         }
+
         candidates.sort_unstable();
         candidates.dedup();
         candidates

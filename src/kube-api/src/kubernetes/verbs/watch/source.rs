@@ -1,5 +1,8 @@
-//! [`Source`]: where a watcher gets its changes. It reads with a cursor of its own while it is behind or alone, and
-//! subscribes to the feed of its prefix once it is current.
+//! [`ChangeSource`]: where a watcher gets its changes from.
+//!
+//! While the watcher is behind, or is the only one of its key prefix, it reads with a cursor of its own. Once it has
+//! caught up, it subscribes to the *feed* of that prefix, a task that matches the events for all its watchers and puts
+//! them into their mailboxes.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,33 +16,34 @@ use super::feed::{Feed, Subscription};
 use super::mailbox::before;
 use super::routes::Interest;
 
-pub(super) enum Found {
+pub(super) enum NewChanges {
     /// All events under the prefix. The watcher applies its selectors.
     Events(Vec<Arc<Event>>),
-    /// What the feed has matched.
+    /// The changes that the feed has matched for the watcher.
     Deliveries(VecDeque<Delivery>),
 }
 
-pub(super) struct Source {
+pub(super) struct ChangeSource {
     pub(super) interest: Arc<Interest>,
-    /// It rests during a subscription. It is kept, so that the hub remembers for it that the cluster was deleted.
+    /// The watcher's own cursor. It is unused during a subscription, but is kept, so that the replica's watch hub
+    /// remembers for it that the cluster was deleted.
     cursor: EventStream,
     pub(super) feed: Arc<Feed>,
     subscription: Option<Subscription>,
     may_subscribe: bool,
-    /// How far subscriptions have brought it.
+    /// The revision up to which subscriptions have delivered the changes.
     reached: Revision,
 }
 
-impl Source {
-    /// The changes after revision `from`.
+impl ChangeSource {
+    /// Creates a source of the changes after the revision `from`.
     pub(super) fn new(feed: Arc<Feed>, interest: Interest, from: Revision) -> Self {
         let interest = Arc::new(interest);
         let cursor = feed.read(from);
         Self { interest, cursor, feed, subscription: None, may_subscribe: true, reached: from }
     }
 
-    /// Every change up to this revision has been returned.
+    /// Returns the revision up to which every change has been returned.
     pub(super) fn position(&self) -> Revision {
         self.cursor.position().max(self.reached)
     }
@@ -59,27 +63,35 @@ impl Source {
         self.cursor = self.feed.read(self.reached);
     }
 
-    /// The next changes. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Result<Found, WatchError> {
+    /// Waits for the next changes. Cancel-safe.
+    pub(super) async fn next(&mut self) -> Result<NewChanges, WatchError> {
         loop {
             let deliveries = self.take();
             if !deliveries.is_empty() {
-                return Ok(Found::Deliveries(deliveries));
+                return Ok(NewChanges::Deliveries(deliveries));
             }
+
             if let Some(subscription) = &self.subscription {
                 subscription.mailbox.filled().await;
                 continue;
             }
-            // The first look also checks that the start has not been compacted.
+
+            // The cursor is polled before subscribing, which also checks that the start has not been compacted.
             let ready = self.cursor.next().now_or_never();
             let batch = match ready {
                 Some(batch) => batch?,
-                None if self.subscribe() => continue,
-                None => self.cursor.next().await?,
+                None => {
+                    let is_subscribed = self.subscribe();
+                    if is_subscribed {
+                        continue;
+                    }
+                    self.cursor.next().await?
+                }
             };
-            // Under load a cursor never finds nothing.
+
+            // Under load the cursor always has events ready, so the watcher also tries to subscribe after each batch.
             self.subscribe();
-            return Ok(Found::Events(batch.events));
+            return Ok(NewChanges::Events(batch.events));
         }
     }
 
@@ -91,11 +103,13 @@ impl Source {
         self.take()
     }
 
-    /// Subscribes if the cursor is current. For a lone watcher the feed would only be a detour.
+    /// Subscribes to the feed if the cursor has caught up, and returns whether there is a subscription. A lone watcher
+    /// does not subscribe, since the feed would only be a detour.
     fn subscribe(&mut self) -> bool {
         if !self.may_subscribe || Arc::strong_count(&self.feed) == 1 {
             return false;
         }
+
         let head = self.cursor.head();
         let position = self.cursor.position();
         if position >= head {
@@ -104,11 +118,12 @@ impl Source {
         self.subscription.is_some()
     }
 
-    /// Empties the mailbox. If that was closed, the cursor continues where it ends.
+    /// Empties the mailbox. If the mailbox was closed, the cursor continues where it ended.
     fn take(&mut self) -> VecDeque<Delivery> {
         let Some(subscription) = &self.subscription else { return VecDeque::new() };
         let mail = subscription.mailbox.take();
         self.reached = mail.reached;
+
         if mail.is_closed {
             self.subscription = None;
             if self.cursor.position() < mail.reached {

@@ -1,4 +1,5 @@
-//! Watchers that share a feed get what a plain filter over all history gives, and cost what they select.
+//! Tests of watchers that share a feed. Each must get exactly the events that a plain filter over the whole history
+//! gives, and must cost work only for the events that it may select.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -22,7 +23,7 @@ use super::change::EventType;
 use super::feed::Feeds;
 use super::mailbox::{BYTES_MAX, Mailbox, Member};
 use super::routes::{Interest, Routes};
-use super::source::{Found, Source};
+use super::source::{ChangeSource, NewChanges};
 use crate::gate::Gate;
 use crate::http::query::{Query, WatchOptions};
 
@@ -51,7 +52,8 @@ fn pods() -> Arc<Kind> {
 
 fn interest(labels: &str, fields: &str) -> Interest {
     let mut options = WatchOptions::parse(&Query::default()).expect("valid").list;
-    (options.label_selector, options.field_selector) = (labels.into(), fields.into());
+    options.label_selector = labels.into();
+    options.field_selector = fields.into();
     Interest::parse(&pods(), &options).expect("valid")
 }
 
@@ -60,7 +62,7 @@ fn pod(namespace: &str, name: &str, labels: &Value, node: Option<&str>) -> Value
     json!({"metadata": {"name": name, "namespace": namespace, "labels": labels}, "spec": spec})
 }
 
-/// A replica whose ring holds a few events, and all that was written to it.
+/// A replica whose ring of recent events holds only a few, and a model of all that was written to it.
 struct World {
     replica: Replica,
     feeds: Feeds,
@@ -74,12 +76,14 @@ impl World {
         let options = Options { event_ring_bytes: 4 << 10, ..Options::new(ReplicaId(1), "memory") };
         let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
         replica.admin().initialize([(ReplicaId(1), String::new())].into()).await.expect("it has no data");
+
         let mut world = Self {
             replica,
             feeds: Feeds::new(Gate::for_test(None), Pool::new(WATCH_EVENTS)),
             objects: HashMap::new(),
             history: Vec::new(),
         };
+
         world.write("n0", "first", Some(pod("n0", "first", &json!({}), None))).await;
         world
     }
@@ -88,14 +92,17 @@ impl World {
         self.history.last().expect("written").0
     }
 
-    /// Returns when watchers can see the change.
+    /// Writes a Pod, or deletes it if `object` is `None`. Returns when watchers can see the change.
     async fn write(&mut self, namespace: &str, name: &str, object: Option<Value>) {
         let key = Key::new("default", "", "pods", namespace, name).expect("valid");
         let before = self.objects.remove(&key);
-        self.objects.extend(object.clone().map(|object| (key.clone(), object)));
+        if let Some(object) = &object {
+            self.objects.insert(key.clone(), object.clone());
+        }
         if before == object {
             return;
         }
+
         let op = object.as_ref().map_or_else(|| Op::delete(&key), |object| Op::put(&key, object.to_string()));
         let mut written = self.replica.watch(KeyPrefix::exact(&key), self.replica.own_view().revision());
         self.replica.propose(Txn::new(Vec::new(), vec![op]), Duration::from_secs(10)).await.expect("stored");
@@ -108,9 +115,10 @@ impl World {
             None => KeyPrefix::resource("default", "", "pods"),
         };
         let feed = self.feeds.open(&self.replica, &prefix.expect("valid"), &pods(), "t");
+
         let in_namespace = namespace.map(|namespace| format!(",metadata.namespace={namespace}")).unwrap_or_default();
         Client {
-            source: Source::new(feed, interest(labels, fields), from),
+            source: ChangeSource::new(feed, interest(labels, fields), from),
             labels: LabelSelector::parse(labels).expect("valid"),
             fields: FieldSelector::parse_any(&format!("{fields}{in_namespace}")).expect("valid"),
             from,
@@ -123,6 +131,7 @@ impl World {
         let matches = |object: &Option<Value>| {
             object.as_ref().is_some_and(|object| client.labels.matches_object(object) && client.fields.matches(object))
         };
+
         let changes = self.history.iter().filter(|(at, ..)| client.from < *at && *at <= position);
         let expected = changes.filter_map(|(at, before, after)| match (matches(before), matches(after)) {
             (false, false) => None,
@@ -130,6 +139,7 @@ impl World {
             (true, true) => Some((*at, EventType::Modified)),
             (true, false) => Some((*at, EventType::Deleted)),
         });
+
         assert_eq!(client.seen, expected.collect::<Vec<_>>(), "{} and {:?}", client.labels, client.fields);
     }
 
@@ -146,7 +156,7 @@ impl World {
 }
 
 struct Client {
-    source: Source,
+    source: ChangeSource,
     labels: LabelSelector,
     fields: FieldSelector,
     from: Revision,
@@ -154,7 +164,7 @@ struct Client {
 }
 
 impl Client {
-    /// Takes what is ready, and gives up waiting otherwise.
+    /// Takes the changes that are ready, without waiting for any.
     fn read(&mut self) -> Result<(), WatchError> {
         if let Some(found) = self.source.next().now_or_never() {
             self.note(found?);
@@ -164,31 +174,34 @@ impl Client {
 
     async fn bookmark(&mut self) -> Revision {
         let deliveries = self.source.settle().await;
-        self.note(Found::Deliveries(deliveries));
+        self.note(NewChanges::Deliveries(deliveries));
         self.source.position()
     }
 
-    fn note(&mut self, found: Found) {
+    fn note(&mut self, found: NewChanges) {
         let selection = &self.source.interest.selection;
         match found {
-            Found::Events(events) => self.seen.extend(
-                events
-                    .iter()
-                    .filter_map(|event| Some((event.revision, EventType::of(event, selection).expect("readable")?))),
-            ),
-            Found::Deliveries(deliveries) => {
+            NewChanges::Events(events) => {
+                self.seen.extend(events.iter().filter_map(|event| {
+                    Some((event.revision, EventType::classify(event, selection).expect("readable")?))
+                }));
+            }
+            NewChanges::Deliveries(deliveries) => {
                 self.seen.extend(deliveries.iter().map(|one| (one.change.event.revision, one.event_type)));
             }
         }
     }
 }
 
-/// Does one thing to the world or its clients. The numbers choose what.
-async fn step(world: &mut World, clients: &mut Vec<Client>, [action, a, b, c, d]: [usize; 5]) {
+/// Takes one random action: writes or deletes a Pod, or lets clients begin, read, ask for a bookmark or leave. The
+/// numbers choose the action and its arguments.
+async fn step(world: &mut World, clients: &mut Vec<Client>, numbers: [usize; 5]) {
+    let [action, a, b, c, d] = numbers;
     let value = |choice: usize| [None, Some("a"), Some("b")][choice % 3];
     let namespace = ["n0", "n1"][a % 2];
     let name = ["p0", "p1"][a / 2 % 2];
     let chosen = a % clients.len().max(1);
+
     match (action % 16, clients.get_mut(chosen)) {
         (0..=5, _) => {
             let labels = [("app", value(b)), ("tier", value(c))].into_iter();
@@ -225,7 +238,8 @@ proptest! {
         ..ProptestConfig::default()
     })]
 
-    /// Whenever watchers begin, read, ask for bookmarks or leave, and whatever they select.
+    /// Watches are complete and exact, whenever watchers begin, read, ask for bookmarks or leave, and whatever they
+    /// select.
     #[test]
     fn watches_equal_a_filter_over_history(steps in prop::collection::vec(prop::array::uniform5(0..5040_usize), 150)) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -261,6 +275,7 @@ async fn an_event_is_compared_only_with_selectors_that_can_match() {
     let by_label = (0..200).map(|_| world.watch(None, "app=a", "", world.head()));
     let mut clients: Vec<_> = by_node.chain(by_label).collect();
     subscribe(&mut clients).await;
+
     for (app, node, comparisons) in [("b", "other", 0), ("b", "n7", 1), ("a", "n7", 2), ("b", "n8", 3)] {
         MATCHES.set(0);
         world.write("n0", "p", Some(pod("n0", "p", &json!({"app": app}), Some(node)))).await;
@@ -277,13 +292,16 @@ async fn a_quiet_watcher_outlives_ring_and_history() {
     let mut world = World::start().await;
     let mut clients = ["app=a", "app=b"].map(|labels| world.watch(None, labels, "", world.head()));
     subscribe(&mut clients).await;
+
     for count in 0..30 {
         world.write("n0", "p", Some(pod("n0", "p", &json!({"app": "b", "count": count.to_string()}), None))).await;
     }
     world.finish(&mut clients[1]).await;
+
     world.replica.admin().compact(&ClusterId::built_in(), world.head()).await.expect("compacted");
     world.write("n0", "p", Some(pod("n0", "p", &json!({"app": "a"}), None))).await;
     world.finish(&mut clients[0]).await;
+
     assert_eq!(clients[0].seen, [(world.head(), EventType::Added)]);
 }
 
@@ -294,14 +312,18 @@ async fn a_slow_watcher_reads_on_from_history() {
     let mut clients = ["app=a", "app=a"].map(|labels| world.watch(None, labels, "", world.head()));
     subscribe(&mut clients).await;
     let [slow, fast] = &mut clients;
+
     for count in 0..6 {
         let mut object = pod("n0", "p", &json!({"app": "a"}), None);
         object["spec"]["padding"] = "x".repeat(BYTES_MAX / 5).into();
         world.write("n0", &format!("p{count}"), Some(object)).await;
         world.finish(fast).await;
     }
+
     slow.read().expect("not ended");
-    assert_eq!((slow.seen.len(), slow.source.is_subscribed()), (4, false));
+    assert_eq!(slow.seen.len(), 4);
+    assert!(!slow.source.is_subscribed());
+
     world.finish(slow).await;
     subscribe(&mut clients).await;
 }
@@ -313,9 +335,11 @@ fn routes_forget_watchers_that_have_left() {
     let mailboxes: Vec<_> = selectors
         .map(|(labels, fields)| Arc::new(Mailbox::new(Arc::new(interest(labels, fields)), Revision::ZERO)))
         .collect();
+
     for mailbox in &mailboxes {
         routes.add(Member(Arc::clone(mailbox)));
     }
+
     for mailbox in &mailboxes {
         assert!(!mailbox.take().is_closed);
         routes.remove(mailbox);
