@@ -11,25 +11,29 @@ use http_body::Body as _;
 
 /// Smaller responses are not compressed, as in kube-apiserver.
 pub(crate) const LARGE_BYTES: usize = 128 << 10;
-/// The size of the pieces that are compressed at a time. Between them the thread serves other requests.
+/// The size of the pieces that are compressed at a time. Between two pieces the thread serves other requests.
 const PIECE_BYTES: usize = 128 << 10;
 
-/// Marks a response of unknown length as large.
+/// A response extension that marks a response of unknown length as large enough to compress.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Large;
 
 /// Whether the client accepts gzip.
 pub fn accepts_gzip(headers: &HeaderMap) -> bool {
-    let accepted = headers.get_all(ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
-    accepted.flat_map(|value| value.split(',')).any(|entry| {
-        let mut parts = entry.split(';').map(str::trim);
-        let is_gzip = parts.next().is_some_and(|name| name.eq_ignore_ascii_case("gzip"));
-        let is_refused = |part: &str| {
-            let quality = part.strip_prefix("q=").and_then(|quality| quality.parse::<f32>().ok());
-            quality.is_some_and(|quality| quality <= 0.0)
-        };
-        is_gzip && !parts.any(is_refused)
-    })
+    let values = headers.get_all(ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
+    values.flat_map(|value| value.split(',')).any(allows_gzip)
+}
+
+/// Whether one entry of an `Accept-Encoding` header names gzip and does not refuse it with `q=0`.
+fn allows_gzip(entry: &str) -> bool {
+    let mut parts = entry.split(';').map(str::trim);
+    let is_gzip = parts.next().is_some_and(|name| name.eq_ignore_ascii_case("gzip"));
+    is_gzip && !parts.any(is_zero_quality)
+}
+
+fn is_zero_quality(parameter: &str) -> bool {
+    let quality = parameter.strip_prefix("q=").and_then(|quality| quality.parse::<f32>().ok());
+    quality.is_some_and(|quality| quality <= 0.0)
 }
 
 /// Compresses a response if it is large and not compressed already. The client can decompress each piece as soon as it
@@ -41,11 +45,13 @@ pub(crate) fn compress(response: Response<Body>) -> Response<Body> {
     if !(is_large || is_marked) || response.headers().contains_key(CONTENT_ENCODING) {
         return response;
     }
+
     let mut response = response.map(|body| Body::from_stream(gzip(body.into_data_stream())));
     let headers = response.headers_mut();
     headers.remove(CONTENT_LENGTH);
     headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     headers.append(VARY, HeaderValue::from_static("Accept-Encoding"));
+
     response
 }
 
@@ -54,16 +60,17 @@ fn gzip(
 ) -> impl Stream<Item = Result<Bytes, axum::Error>> + Send + 'static {
     let pieces = chunks.flat_map(|chunk| {
         let pieces = match chunk {
-            Ok(bytes) => pieces(bytes).into_iter().map(Ok).collect(),
+            Ok(bytes) => split_into_pieces(bytes).into_iter().map(Ok).collect(),
             Err(error) => vec![Err(error)],
         };
         futures::stream::iter(pieces)
     });
+
     let encoder = GzEncoder::new(Vec::new(), Compression::fast());
     futures::stream::unfold(Some((Box::pin(pieces), encoder)), |state| async move {
         let (mut pieces, mut encoder) = state?;
         Some(match pieces.next().await {
-            Some(Ok(piece)) => match write(&mut encoder, &piece) {
+            Some(Ok(piece)) => match compress_piece(&mut encoder, &piece) {
                 Ok(bytes) => (Ok(bytes), Some((pieces, encoder))),
                 Err(error) => (Err(axum::Error::new(error)), None),
             },
@@ -73,17 +80,18 @@ fn gzip(
     })
 }
 
-fn pieces(mut bytes: Bytes) -> Vec<Bytes> {
+fn split_into_pieces(mut bytes: Bytes) -> Vec<Bytes> {
     let mut pieces = Vec::with_capacity(bytes.len() / PIECE_BYTES + 1);
     while bytes.len() > PIECE_BYTES {
         pieces.push(bytes.split_to(PIECE_BYTES));
     }
+
     pieces.push(bytes);
     pieces
 }
 
 /// Compresses a piece so that it can be decompressed without the next one.
-fn write(encoder: &mut GzEncoder<Vec<u8>>, piece: &[u8]) -> std::io::Result<Bytes> {
+fn compress_piece(encoder: &mut GzEncoder<Vec<u8>>, piece: &[u8]) -> std::io::Result<Bytes> {
     use std::io::Write;
 
     encoder.write_all(piece)?;
@@ -122,15 +130,15 @@ mod tests {
         let text = "Kubernetes ".repeat(LARGE_BYTES);
         let small = compress(Response::new(Body::from("small")));
         assert!(!small.headers().contains_key(CONTENT_ENCODING));
+
         let mut ready = Response::new(Body::from(text.clone()));
         ready.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("br"));
         assert_eq!(compress(ready).headers()[CONTENT_ENCODING], "br");
 
         let large = compress(Response::new(Body::from(text.clone())));
-        assert_eq!(
-            (&large.headers()[CONTENT_ENCODING], &large.headers()[VARY]),
-            (&"gzip".parse().expect("a value"), &"Accept-Encoding".parse().expect("a value"))
-        );
+        assert_eq!(large.headers()[CONTENT_ENCODING], "gzip");
+        assert_eq!(large.headers()[VARY], "Accept-Encoding");
+
         let sent = large.into_body().collect().await.expect("a body").to_bytes();
         let mut read = String::new();
         flate2::read::GzDecoder::new(&*sent).read_to_string(&mut read).expect("gzip");
@@ -144,8 +152,10 @@ mod tests {
         let mut response = Response::new(Body::from_stream(tokio_stream::wrappers::ReceiverStream::new(receiver)));
         response.extensions_mut().insert(Large);
         let mut body = compress(response).into_body().into_data_stream();
+
         sender.send(Ok(Bytes::from_static(b"first"))).await.expect("open");
         let sent = body.next().await.expect("a piece").expect("compressed");
+
         let mut read = [0; 5];
         flate2::read::GzDecoder::new(&*sent).read_exact(&mut read).expect("complete");
         assert_eq!(&read, b"first");

@@ -6,12 +6,12 @@ use quilt_raft::TraceId;
 
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
-/// The id that the client has given its request, or else the one that the server has given it.
+/// Returns the id that the client has given its request, or else the id that the server has assigned.
 pub fn request_id(headers: &HeaderMap) -> String {
     headers.get(&REQUEST_ID).and_then(parse_id).map_or_else(current_request_id, str::to_owned)
 }
 
-/// The id under which the request of this task is logged. Outside of a request it is a new one.
+/// Returns the id under which the request of the current task is logged. Outside of a request, returns a new id.
 #[must_use]
 pub fn current_request_id() -> String {
     TraceId::current().map_or_else(|| uuid::Uuid::new_v4().to_string(), String::from)
@@ -23,13 +23,13 @@ pub(crate) fn parse_id(value: &HeaderValue) -> Option<&str> {
     (1..=TraceId::BYTES_MAX).contains(&id.len()).then_some(id)
 }
 
-/// Keeps a value that no other response has out of the connection's HPACK table, which remembers the latest values. With
-/// thousands of connections, ids of old responses would take megabytes.
+/// Keeps a header value that is unique to one response out of the connection's HPACK table, which remembers the latest
+/// values. With thousands of connections, the ids of old responses would take megabytes there.
 pub fn mark_unique(value: &mut HeaderValue) {
     value.set_sensitive(true);
 }
 
-/// Further warnings are dropped, so that the header stays small enough for clients.
+/// The most warnings in one response. Further warnings are dropped, so that the header stays small enough for clients.
 const WARNINGS_MAX: usize = 50;
 const WARNING_CHARS_MAX: usize = 4_096;
 

@@ -1,4 +1,5 @@
-//! The lowest layer: HTTP without state. Errors, paths, query parameters, media types and bodies.
+//! The lowest layer of the crate: the parts of HTTP that need no stored state, such as errors, paths, query parameters,
+//! media types and bodies.
 
 pub(crate) mod compress;
 pub(crate) mod connection;

@@ -1,4 +1,5 @@
-//! Content negotiation: `Accept` and `Content-Type`.
+//! Content negotiation: chooses the form of a response from the `Accept` header, and recognizes the format of a request
+//! body from its `Content-Type`.
 
 use http::HeaderMap;
 use http::header::{ACCEPT, CONTENT_TYPE};
@@ -10,7 +11,7 @@ use quilt_objects::views::table::MetaVersion;
 pub enum Encoding {
     Json,
     Yaml,
-    /// Never the result of [`accept`]: see [`accept_protobuf`].
+    /// [`accept`] never chooses this encoding. Only [`accept_protobuf`] does.
     Protobuf,
 }
 
@@ -61,42 +62,50 @@ pub enum Shapes {
     All,
 }
 
-/// Whether the entry that [`accept`] chooses names a media type instead of `*/*`. Client libraries do.
+/// Whether the entry that [`accept`] chooses names a media type, as client libraries do, instead of a wildcard like
+/// `*/*`.
 #[must_use]
 pub fn names_a_type(headers: &HeaderMap, shapes: Shapes) -> bool {
     let entries = entries(headers).unwrap_or_default();
-    entries.iter().find(|entry| form_of(entry, shapes).is_some()).is_some_and(|entry| !entry.media.ends_with("/*"))
+    let chosen = entries.iter().find(|entry| find_served_form(entry, shapes).is_some());
+    chosen.is_some_and(|entry| !entry.media.ends_with("/*"))
 }
 
-/// Chooses the form of a response: the supported entry of the Accept header with the highest quality, or the first of
-/// those.
+/// Chooses the form of a response: the supported entry of the Accept header with the highest quality. Among entries of
+/// equal quality, the first wins.
 ///
 /// # Errors
 /// [`NotAcceptable`] when nothing in the header can be served.
 pub fn accept(headers: &HeaderMap, shapes: Shapes) -> Result<Form, NotAcceptable> {
     let Some(entries) = entries(headers) else { return Ok(Form::JSON) };
-    entries.iter().find_map(|entry| form_of(entry, shapes)).ok_or(NotAcceptable)
+    entries.iter().find_map(|entry| find_served_form(entry, shapes)).ok_or(NotAcceptable)
 }
 
-/// The shape that the client wants as protobuf, if it prefers that to all that [`accept`] supports. As in Kubernetes,
-/// Tables have no such form.
+/// Returns the shape to send as protobuf, if the client prefers protobuf to every form that [`accept`] supports. As in
+/// Kubernetes, a Table is never sent as protobuf.
 #[must_use]
 pub fn accept_protobuf(headers: &HeaderMap) -> Option<Shape> {
     for mut entry in entries(headers)? {
-        if form_of(&entry, Shapes::All).is_some() {
+        if find_served_form(&entry, Shapes::All).is_some() {
             return None;
         }
+
         if entry.media == Encoding::Protobuf.media_type() {
+            // The parameters mean the same as for JSON, so the entry is interpreted as a JSON entry.
             Encoding::Json.media_type().clone_into(&mut entry.media);
-            let form = form_of(&entry, Shapes::All);
-            if let Some(form) = form.filter(|form| form.shape != Shape::Table && form.meta == MetaVersion::V1) {
+            if let Some(form) = find_served_form(&entry, Shapes::All)
+                && form.shape != Shape::Table
+                && form.meta == MetaVersion::V1
+            {
                 return Some(form.shape);
             }
         }
     }
+
     None
 }
 
+/// The form of a discovery response, which lists API groups and resources.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiscoveryForm {
     /// `APIGroupDiscoveryList` of apidiscovery.k8s.io/v2.
@@ -111,6 +120,7 @@ pub enum DiscoveryForm {
 /// [`NotAcceptable`] when nothing in the header can be served.
 pub fn accept_discovery(headers: &HeaderMap) -> Result<DiscoveryForm, NotAcceptable> {
     let Some(entries) = entries(headers) else { return Ok(DiscoveryForm::Legacy) };
+
     entries
         .iter()
         .find_map(|entry| {
@@ -136,36 +146,43 @@ pub fn accept_discovery(headers: &HeaderMap) -> Result<DiscoveryForm, NotAccepta
 /// [`NotAcceptable`] when nothing in the header can be served.
 pub fn accept_open_api(headers: &HeaderMap) -> Result<Format, NotAcceptable> {
     let Some(entries) = entries(headers) else { return Ok(Format::V2) };
+
     let format = |entry: &MediaRange| {
         if entry.is_json() {
             return Some(Format::V2);
         }
+
         let version = entry.media.strip_prefix("application/com.github.proto-openapi.spec.v2")?;
         matches!(version, "@v1.0+protobuf" | ".v1.0+protobuf" | "@v1+protobuf" | ".v1+protobuf")
             .then_some(Format::V2Protobuf)
     };
+
     entries.iter().find_map(format).ok_or(NotAcceptable)
 }
 
+/// The format of a request body that holds an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BodyType {
-    /// Also without a Content-Type.
+    /// JSON, which is also assumed without a Content-Type.
     Json,
     Yaml,
     Protobuf,
 }
 
+/// The format of the body of a PATCH request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PatchType {
-    /// RFC 6902.
+    /// JSON Patch (RFC 6902).
     Json,
-    /// RFC 7386. Also without a Content-Type, or with `application/json`.
+    /// JSON Merge Patch (RFC 7386), which is also assumed without a Content-Type, or with `application/json`.
     Merge,
     Strategic,
     /// Server-side apply. The body is YAML, which includes JSON.
     Apply,
 }
 
+/// Returns the format of a request body according to its Content-Type.
+///
 /// # Errors
 /// The media type, when it is not supported.
 pub fn body_type(headers: &HeaderMap) -> Result<BodyType, String> {
@@ -179,6 +196,8 @@ pub fn body_type(headers: &HeaderMap) -> Result<BodyType, String> {
     }
 }
 
+/// Returns the format of a patch according to its Content-Type.
+///
 /// # Errors
 /// The media type, when it is not supported.
 pub fn patch_type(headers: &HeaderMap) -> Result<PatchType, String> {
@@ -201,6 +220,7 @@ fn content_type(headers: &HeaderMap) -> String {
 struct MediaRange {
     media: String,
     parameters: Vec<(String, String)>,
+    /// The `q` parameter, in thousandths.
     quality: u32,
 }
 
@@ -214,10 +234,10 @@ impl MediaRange {
     }
 }
 
-/// Further entries are ignored. No real client sends as many.
+/// The most entries of an Accept header that are read. No real client sends as many.
 const ENTRIES_MAX: usize = 64;
 
-/// The acceptable entries, highest quality first; `None` when the client sent none.
+/// Returns the acceptable entries of the Accept header, highest quality first, or `None` if the client sent no entry.
 fn entries(headers: &HeaderMap) -> Option<Vec<MediaRange>> {
     let mut entries: Vec<MediaRange> = headers
         .get_all(ACCEPT)
@@ -227,35 +247,38 @@ fn entries(headers: &HeaderMap) -> Option<Vec<MediaRange>> {
         .map(str::trim)
         .filter(|entry| !entry.is_empty())
         .take(ENTRIES_MAX)
-        .map(entry)
+        .map(parse_entry)
         .collect();
     if entries.is_empty() {
         return None;
     }
+
     entries.retain(|entry| entry.quality > 0);
     entries.sort_by_key(|entry| std::cmp::Reverse(entry.quality));
     Some(entries)
 }
 
-fn entry(text: &str) -> MediaRange {
+fn parse_entry(text: &str) -> MediaRange {
     let mut parts = text.split(';').map(str::trim);
     let media = parts.next().unwrap_or_default().to_ascii_lowercase();
     let mut parameters = Vec::new();
     let mut quality = 1000;
+
     for part in parts {
         let (name, value) = part.split_once('=').unwrap_or((part, ""));
         let value = value.trim().trim_matches('"');
         if name.trim().eq_ignore_ascii_case("q") {
-            quality = thousandths(value);
+            quality = parse_quality(value);
         } else {
             parameters.push((name.trim().to_ascii_lowercase(), value.to_owned()));
         }
     }
+
     MediaRange { media, parameters, quality }
 }
 
-/// Parses a quality: `0.8` is 800. An invalid one is 1000.
-fn thousandths(text: &str) -> u32 {
+/// Parses a quality into thousandths: `0.8` is 800. An invalid quality counts as 1000.
+fn parse_quality(text: &str) -> u32 {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let digits: String = fraction.chars().chain("000".chars()).take(3).collect();
     match (whole.parse::<u32>(), digits.parse::<u32>()) {
@@ -264,21 +287,25 @@ fn thousandths(text: &str) -> u32 {
     }
 }
 
-fn form_of(entry: &MediaRange, shapes: Shapes) -> Option<Form> {
+/// Returns the form that an entry asks for, if an endpoint with these `shapes` can serve it.
+fn find_served_form(entry: &MediaRange, shapes: Shapes) -> Option<Form> {
     let encoding = match entry.media.as_str() {
         "*/*" | "application/*" | "application/json" => Encoding::Json,
         "application/yaml" => Encoding::Yaml,
         _ => return None,
     };
+
     let shape = match entry.parameter("as") {
         None => Shape::Object,
         Some("Table") => Shape::Table,
         Some("PartialObjectMetadata" | "PartialObjectMetadataList") => Shape::Metadata,
         Some(_) => return None,
     };
+
     if shape == Shape::Object {
         return Some(Form { encoding, ..Form::JSON });
     }
+
     let meta = entry.parameter("v").and_then(MetaVersion::parse)?;
     let served = shapes == Shapes::All && entry.parameter("g") == Some("meta.k8s.io");
     served.then_some(Form { encoding, shape, meta })
@@ -320,10 +347,12 @@ mod tests {
             ("text/html", None),
             ("application/json;q=0", None),
         ];
+
         for (value, expected) in cases {
             let found = accept(&headers(ACCEPT, value), Shapes::All).ok();
             assert_eq!(found, expected, "{value}");
         }
+
         let only_table = headers(ACCEPT, "application/json;as=Table;v=v1;g=meta.k8s.io");
         assert_eq!(accept(&only_table, Shapes::ObjectOnly), Err(NotAcceptable));
         assert_eq!(accept(&HeaderMap::new(), Shapes::All), Ok(json));
@@ -369,8 +398,10 @@ mod tests {
     fn discovery_headers() {
         let kubectl = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList,application/json";
         assert_eq!(accept_discovery(&headers(ACCEPT, kubectl)), Ok(DiscoveryForm::Aggregated));
+
         let with_profile = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList;profile=nopeer";
         assert_eq!(accept_discovery(&headers(ACCEPT, with_profile)), Ok(DiscoveryForm::Aggregated));
+
         let old = "application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList,application/json";
         assert_eq!(accept_discovery(&headers(ACCEPT, old)), Ok(DiscoveryForm::Legacy));
         assert_eq!(accept_discovery(&HeaderMap::new()), Ok(DiscoveryForm::Legacy));
@@ -384,7 +415,9 @@ mod tests {
             let media = format!("application/com.github.proto-openapi.spec.v2{kubectl}+protobuf");
             assert_eq!(format(&media), Some(Format::V2Protobuf), "{media}");
         }
-        assert_eq!((format("*/*"), format("text/html")), (Some(Format::V2), None));
+
+        assert_eq!(format("*/*"), Some(Format::V2));
+        assert_eq!(format("text/html"), None);
         assert_eq!(accept_open_api(&HeaderMap::new()), Ok(Format::V2));
     }
 
@@ -394,6 +427,7 @@ mod tests {
         assert_eq!(body_type(&HeaderMap::new()), Ok(BodyType::Json));
         assert_eq!(body_type(&headers(CONTENT_TYPE, "application/json; charset=utf-8")), Ok(BodyType::Json));
         assert_eq!(body_type(&headers(CONTENT_TYPE, "application/cbor")), Err("application/cbor".into()));
+
         assert_eq!(patch_type(&HeaderMap::new()), Ok(PatchType::Merge));
         assert_eq!(
             patch_type(&headers(CONTENT_TYPE, "application/strategic-merge-patch+json")),

@@ -1,4 +1,5 @@
-//! [`ObservedBody`]: a body whose frames an [`Observer`] sees, and what is left of it when it is dropped.
+//! [`ObservedBody`]: wraps an HTTP body, so that an [`Observer`] sees each frame and gets the unread rest when the body
+//! is dropped.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -7,13 +8,14 @@ use axum::body::Body;
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 
+/// The result of polling a body for its next frame.
 pub(crate) type Polled = Poll<Option<Result<Frame<Bytes>, axum::Error>>>;
 
 pub(crate) trait Observer: Send + Unpin + 'static {
     /// Called after each attempt to read.
     fn polled(&mut self, polled: &Polled);
 
-    /// Called when the body is dropped. `rest` may have ended.
+    /// Called when the body is dropped. `rest` is the unread part, which may be empty.
     fn dropped(&mut self, rest: &mut Body);
 }
 

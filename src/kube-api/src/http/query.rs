@@ -9,21 +9,23 @@ use quilt_values::duration;
 use crate::http::problem::Problem;
 use crate::http::route::percent_decode;
 
-/// Decoded pairs, in the order sent.
+/// The decoded names and values of a query, in the order sent.
 #[derive(Clone, Debug, Default)]
 pub struct Query(Vec<(String, String)>);
 
-/// More parameters than any real client sends. `exec` has one for each argument of its command.
+/// The most parameters in a query, which is more than any real client sends. `exec` has one for each argument of its
+/// command.
 const PAIRS_MAX: usize = 4_096;
 
 impl Query {
-    /// Stray `&` are ignored.
+    /// Parses a query string. Stray `&` are ignored.
     pub fn parse(raw: Option<&str>) -> Result<Self, Problem> {
         let mut pairs = Vec::new();
         for pair in raw.unwrap_or_default().trim_start_matches('?').split('&').filter(|pair| !pair.is_empty()) {
             if pairs.len() == PAIRS_MAX {
                 return Err(Problem::bad_request(format!("the query has more than {PAIRS_MAX} parameters")));
             }
+
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let decode = |text| {
                 percent_decode(text, true).ok_or_else(|| {
@@ -32,10 +34,11 @@ impl Query {
             };
             pairs.push((decode(name)?, decode(value)?));
         }
+
         Ok(Self(pairs))
     }
 
-    /// The first value that is not empty.
+    /// Returns the first value of the parameter that is not empty.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.iter().find(|(key, value)| key == name && !value.is_empty()).map(|(_, value)| value.as_str())
     }
@@ -49,7 +52,7 @@ impl Query {
         self.0.iter().any(|(key, _)| key == name)
     }
 
-    /// A boolean as Go spells them. `?watch` without a value is true.
+    /// Parses a boolean in any spelling that Go accepts. `?watch` without a value is true.
     pub fn flag(&self, name: &str) -> Result<bool, Problem> {
         match self.get(name) {
             None => Ok(self.has(name) && name == "watch"),
@@ -67,7 +70,7 @@ impl Query {
         self.get(name).map(|text| text.parse::<i64>().map_err(|_| invalid(name, text, "an integer"))).transpose()
     }
 
-    /// `dryRun=All`; anything else is refused.
+    /// Parses `dryRun`, whose only valid value is `All`.
     pub fn dry_run(&self) -> Result<DryRun, Problem> {
         let mut dry_run = DryRun::Off;
         for value in self.all("dryRun").filter(|value| !value.is_empty()) {
@@ -79,13 +82,13 @@ impl Query {
         Ok(dry_run)
     }
 
-    /// `fieldValidation`, `Warn` when absent.
+    /// Parses `fieldValidation`, which defaults to `Warn`.
     pub(crate) fn field_validation(&self) -> Result<FieldValidation, Problem> {
         let text = self.get("fieldValidation").unwrap_or_default();
         FieldValidation::parse(text).ok_or_else(|| invalid("fieldValidation", text, "Ignore, Warn or Strict"))
     }
 
-    /// `?timeout=`, but no more than `max`.
+    /// Returns the time that the request may take: its `timeout` parameter, but no more than `max`.
     pub fn deadline(&self, max: Duration) -> Result<Duration, Problem> {
         let Some(text) = self.get("timeout") else { return Ok(max) };
         let timeout =
@@ -105,7 +108,7 @@ pub enum DryRun {
     All,
 }
 
-/// `resourceVersionMatch`.
+/// The value of the parameter `resourceVersionMatch`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum VersionMatch {
     Unset,
@@ -158,15 +161,18 @@ fn version_match(query: &Query) -> Result<VersionMatch, Problem> {
 }
 
 impl ListOptions {
-    /// The options of a list, where resourceVersion, resourceVersionMatch, limit and continue depend on each other.
+    /// Parses the options of a list, where resourceVersion, resourceVersionMatch, limit and continue depend on each
+    /// other.
     pub(crate) fn for_list(query: &Query) -> Result<Self, Problem> {
         if query.get("sendInitialEvents").is_some() {
             return Err(Problem::invalid_option("sendInitialEvents", "sendInitialEvents is forbidden for list"));
         }
+
         let version = resource_version(query)?;
         let version_match = version_match(query)?;
         let limit = query.integer("limit")?.map_or(0, |limit| u64::try_from(limit).unwrap_or(0));
         let continue_token = query.get("continue").map(str::to_owned);
+
         let read_at = if continue_token.is_some() {
             if version_match != VersionMatch::Unset {
                 let message = "resourceVersionMatch is forbidden when continue is provided";
@@ -195,6 +201,7 @@ impl ListOptions {
                 }
             }
         };
+
         Ok(Self { limit, continue_token, read_at, ..Self::selectors(query) })
     }
 
@@ -209,7 +216,7 @@ impl ListOptions {
     }
 }
 
-/// The longest `timeoutSeconds` of a watch. A clock cannot tell every time that a client can name.
+/// The longest `timeoutSeconds` of a watch. A client could otherwise name a time that overflows the clock.
 const WATCH_SECS_MAX: u64 = 86_400;
 
 /// What a watch starts with.
@@ -227,7 +234,7 @@ pub(crate) enum WatchStart {
 
 #[derive(Clone, Debug)]
 pub(crate) struct WatchOptions {
-    /// Of these only the selectors count.
+    /// The list options, of which a watch uses only the selectors.
     pub list: ListOptions,
     pub start: WatchStart,
     pub(crate) bookmarks: bool,
@@ -235,16 +242,17 @@ pub(crate) struct WatchOptions {
 }
 
 impl WatchOptions {
-    /// The options of a watch, with upstream's rules for `sendInitialEvents`.
+    /// Parses the options of a watch, with upstream's rules for `sendInitialEvents`.
     pub(crate) fn parse(query: &Query) -> Result<Self, Problem> {
         let version = resource_version(query)?;
         let version_match = version_match(query)?;
         let bookmarks = query.flag("allowWatchBookmarks")?;
-        let initial = match query.get("sendInitialEvents") {
+        let send_initial_events = match query.get("sendInitialEvents") {
             None => None,
             Some(_) => Some(query.flag("sendInitialEvents")?),
         };
-        match (initial, version_match) {
+
+        match (send_initial_events, version_match) {
             (Some(_), VersionMatch::NotOlderThan) | (None, VersionMatch::Unset) => {}
             (Some(_), _) => {
                 let message = "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan";
@@ -255,17 +263,19 @@ impl WatchOptions {
                 return Err(Problem::invalid_option("resourceVersionMatch", message));
             }
         }
+
         let at = match version {
             None => ReadAt::Latest,
             Some(0) => ReadAt::Any,
             Some(version) => ReadAt::NotOlderThan(version),
         };
-        let start = match (initial, version) {
+        let start = match (send_initial_events, version) {
             (Some(true), _) => WatchStart::State { at, mark_end: bookmarks },
-            (_, None | Some(0)) if initial.is_none() => WatchStart::State { at, mark_end: false },
+            (_, None | Some(0)) if send_initial_events.is_none() => WatchStart::State { at, mark_end: false },
             // Without initial events and without a version: every change from now on.
             (_, version) => WatchStart::After(version.unwrap_or(0)),
         };
+
         let timeout = query.number("timeoutSeconds")?.filter(|seconds| *seconds > 0);
         let timeout = timeout.map(|seconds| Duration::from_secs(seconds.min(WATCH_SECS_MAX)));
         Ok(Self { list: ListOptions::selectors(query), start, bookmarks, timeout })
@@ -310,12 +320,13 @@ mod tests {
             WatchOptions::parse(&query).map(|options| options.start).map_err(|problem| problem.code())
         };
         let state = |at, mark_end| Ok(WatchStart::State { at, mark_end });
+
         assert_eq!(start("watch=1"), state(ReadAt::Latest, false));
         assert_eq!(start("resourceVersion=0"), state(ReadAt::Any, false));
         assert_eq!(start("resourceVersion=9"), Ok(WatchStart::After(9)));
-        let initial = "sendInitialEvents=true&allowWatchBookmarks=true&resourceVersionMatch=NotOlderThan";
-        assert_eq!(start(initial), state(ReadAt::Latest, true));
-        assert_eq!(start(&format!("{initial}&resourceVersion=9")), state(ReadAt::NotOlderThan(9), true));
+        let send_initial_events = "sendInitialEvents=true&allowWatchBookmarks=true&resourceVersionMatch=NotOlderThan";
+        assert_eq!(start(send_initial_events), state(ReadAt::Latest, true));
+        assert_eq!(start(&format!("{send_initial_events}&resourceVersion=9")), state(ReadAt::NotOlderThan(9), true));
         assert_eq!(start("sendInitialEvents=true"), Err(422));
         assert_eq!(start("resourceVersionMatch=NotOlderThan&resourceVersion=3"), Err(422));
         assert_eq!(start("sendInitialEvents=maybe&resourceVersionMatch=NotOlderThan"), Err(400));

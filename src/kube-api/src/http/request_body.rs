@@ -1,5 +1,5 @@
-//! Receives request bodies within a time limit, a size limit, and the share of their tenant. The
-//! part that a handler does not read is discarded.
+//! Receives request bodies within a time limit, a size limit, and their tenant's share of the memory pool for bodies.
+//! Also discards the part of a body that a handler does not read, so that the connection stays usable.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -20,7 +20,8 @@ use crate::http::observed_body::{ObservedBody, Observer, Polled};
 /// sent the whole body, and closing the connection earlier would reset it before they see the response.
 const DISCARDED_BYTES_MAX: u64 = 64 << 20;
 
-/// A body gets a second more for so many bytes that have arrived, so that a large one can cross a slow link.
+/// The time limit of a body grows by a second whenever this many bytes have arrived, so that a large body can cross a
+/// slow link.
 const BYTES_PER_SECOND: usize = 128 << 10;
 
 pub(crate) const BODIES: PoolSpec = PoolSpec {
@@ -37,7 +38,8 @@ pub struct BodyLimits {
     pub pause: Duration,
     /// Longest time for the whole of a short body.
     pub whole: Duration,
-    /// The common part of the pool of bodies. The other parts grow with it.
+    /// The size of the common part of the pool of bodies, which tenants use beyond their own shares. The other parts of
+    /// the pool are scaled with it.
     pub total_bytes: usize,
 }
 
@@ -72,7 +74,8 @@ impl BodyReader {
         Self { limits, pool: pools.open(PoolSpec { size, ..BODIES }) }
     }
 
-    /// Receives a body of at most `bytes_max`. It counts against `holder` until its last clone is dropped.
+    /// Receives a body of at most `bytes_max`. Its memory counts against `holder` until the last clone of the result is
+    /// dropped.
     pub(crate) async fn read(&self, mut body: Body, bytes_max: usize, holder: &Holder) -> Result<Bytes, BodyError> {
         let _stage = Stage::Receive.enter();
         let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
@@ -84,29 +87,33 @@ impl BodyReader {
         let mut received = Received { bytes: Vec::new(), claim: self.pool.begin_claim(holder) };
         let began = Instant::now();
         loop {
-            let until =
-                began + self.limits.whole + Duration::from_secs((received.bytes.len() / BYTES_PER_SECOND) as u64);
+            let extra_time = Duration::from_secs((received.bytes.len() / BYTES_PER_SECOND) as u64);
+            let until = began + self.limits.whole + extra_time;
             let next = until.min(Instant::now() + self.limits.pause);
             let frame = tokio::time::timeout_at(next, body.frame()).await;
             let Some(frame) = frame.map_err(|_| BodyError::TimedOut(self.limits))? else { break };
             let frame = frame.map_err(|error| BodyError::Broken(error.to_string()))?;
             let Ok(data) = frame.into_data() else { continue };
+
             let length = received.bytes.len() + data.len();
             if length > bytes_max {
                 return Err(BodyError::TooLarge { bytes_max });
             }
             if length > received.bytes.capacity() {
-                // The announced length costs a client nothing, so only what has arrived is a reason to grow.
+                // Announcing a length costs a client nothing, so the buffer grows only with the bytes that have
+                // arrived.
                 let grown = length.max(expected.min(length + length / 2));
                 received.claim.grow(grown - received.claim.amount())?;
                 received.bytes.reserve_exact(grown - received.bytes.len());
             }
             received.bytes.extend_from_slice(&data);
         }
+
         Ok(Bytes::from_owner(received))
     }
 }
 
+/// A received body, with the claim that counts its memory in the pool.
 struct Received {
     bytes: Vec<u8>,
     claim: Claim,
@@ -123,13 +130,13 @@ impl AsRef<[u8]> for Received {
 pub(crate) struct UnreadBody(Arc<Mutex<Option<Body>>>);
 
 impl UnreadBody {
-    /// Wraps `body` so that its rest ends up here. After `Expect: 100-continue` the client only sends the body once it
-    /// is read, so a body that no handler started to read has no rest.
+    /// Wraps `body` so that its unread rest is stored here when it is dropped. After `Expect: 100-continue` the client
+    /// sends the body only once the server reads it, so a body that no handler started to read has no rest.
     pub(crate) fn capture(&self, body: Body, expects_continue: bool) -> Body {
         if body.is_end_stream() {
             return body;
         }
-        ObservedBody::wrap(body, Capture { ended: expects_continue, unread: self.clone() })
+        ObservedBody::wrap(body, RestCapture { ended: expects_continue, unread: self.clone() })
     }
 
     pub(crate) fn take(&self) -> Option<Body> {
@@ -137,29 +144,44 @@ impl UnreadBody {
     }
 }
 
-/// While the response waits for the rest of the body: the longest pause of the client, and the longest time for all of
-/// it.
-const BEFORE_RESPONSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
-/// The same once the response is being sent.
-const AFTER_RESPONSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(10));
+/// How long the unread rest of a body is waited for.
+#[derive(Clone, Copy)]
+struct DiscardTimeouts {
+    /// The longest pause of the client.
+    pause: Duration,
+    /// The longest time for the whole rest.
+    whole: Duration,
+}
+
+/// The timeouts while the response is held back.
+const BEFORE_RESPONSE: DiscardTimeouts =
+    DiscardTimeouts { pause: Duration::from_millis(50), whole: Duration::from_secs(1) };
+/// The timeouts once the response is being sent.
+const AFTER_RESPONSE: DiscardTimeouts =
+    DiscardTimeouts { pause: Duration::from_secs(2), whole: Duration::from_secs(10) };
 
 /// Receives and discards what a handler did not read, so that the client gets its response and can reuse the
 /// connection. Returns true when the rest is too long for that: the connection has to be closed after the response.
 ///
-/// Most clients send the whole body before they read, so the response waits a moment for them. A slower client gets it
-/// while it is still sending.
+/// Most clients send the whole body before they read, so the response is held back for a moment. A slower client gets
+/// the response while it is still sending.
 pub(crate) async fn discard(mut body: Body) -> bool {
     let mut left = DISCARDED_BYTES_MAX;
     let must_close = body.size_hint().lower() > left;
-    if must_close || !discard_within(&mut body, &mut left, BEFORE_RESPONSE).await {
+
+    let has_ended = !must_close && discard_within(&mut body, &mut left, BEFORE_RESPONSE).await;
+    if !has_ended {
         tokio::spawn(async move { discard_within(&mut body, &mut left, AFTER_RESPONSE).await });
     }
+
     must_close
 }
 
-/// Returns whether the body has ended.
-async fn discard_within(body: &mut Body, left: &mut u64, (pause, whole): (Duration, Duration)) -> bool {
+/// Discards at most `left` bytes of the body, and counts `left` down. Returns whether the body has ended.
+async fn discard_within(body: &mut Body, left: &mut u64, timeouts: DiscardTimeouts) -> bool {
+    let DiscardTimeouts { pause, whole } = timeouts;
     let until = Instant::now() + whole;
+
     while *left > 0 {
         match tokio::time::timeout_at(until.min(Instant::now() + pause), body.frame()).await {
             Ok(Some(Ok(frame))) => {
@@ -173,14 +195,14 @@ async fn discard_within(body: &mut Body, left: &mut u64, (pause, whole): (Durati
     false
 }
 
-/// Puts the rest of a body into `unread`.
-struct Capture {
+/// An observer that puts the rest of a dropped body into `unread`.
+struct RestCapture {
     /// Whether there is no rest to discard.
     ended: bool,
     unread: UnreadBody,
 }
 
-impl Observer for Capture {
+impl Observer for RestCapture {
     fn polled(&mut self, polled: &Polled) {
         self.ended = matches!(polled, Poll::Ready(None | Some(Err(_))));
     }
@@ -212,12 +234,13 @@ mod tests {
         Ok(Bytes::from(vec![b'x'; bytes]))
     }
 
-    /// A body that stalls is refused after the longest pause, and one that trickles in after the longest time for all
-    /// of it.
+    /// A body that stalls is refused after the longest pause, and a body that trickles in is refused after the time
+    /// limit for the whole body.
     #[tokio::test]
     async fn slow_bodies_time_out() {
         let stalled = Body::from_stream(stream::iter([part(100)]).chain(stream::pending()));
         assert!(matches!(reader(1 << 20).read(stalled, 1000, &rude()).await, Err(BodyError::TimedOut(_))));
+
         let trickle = stream::unfold((), |()| async {
             tokio::time::sleep(Duration::from_millis(2)).await;
             Some((part(1), ()))
@@ -231,17 +254,22 @@ mod tests {
     async fn bodies_share_a_pool() {
         let reader = reader(10 << 10);
         let held = reader.read(Body::from(vec![0; 6 << 10]), 8 << 10, &rude()).await.expect("room");
+
         let unannounced = || Body::from_stream(stream::iter((0..6).map(|_| part(1 << 10))));
         for second in [Body::from(vec![0; 6 << 10]), unannounced()] {
             let refusal = reader.read(second, 8 << 10, &rude()).await.expect_err("no room");
             assert!(refusal.to_string().contains("the pool 'bodies'"), "{refusal}");
         }
+
         let small = reader.read(Body::from("small"), 8 << 10, &rude()).await.expect("room");
         assert_eq!(small, "small");
+
         drop(held);
         assert_eq!(reader.read(unannounced(), 8 << 10, &rude()).await.expect("room again").len(), 6 << 10);
+
         let refusal = reader.read(unannounced(), 5 << 10, &rude()).await.expect_err("over its own limit");
         assert!(matches!(refusal, BodyError::TooLarge { bytes_max: 5120 }));
+
         drop(small);
         assert_eq!(reader.pool.measure().used, 0, "refused bodies hold nothing");
     }

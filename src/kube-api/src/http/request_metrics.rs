@@ -1,4 +1,5 @@
-//! [`RequestMetrics`]: counts and times the requests of both APIs, and logs their ends and the stages of slow ones.
+//! [`RequestMetrics`]: counts and times the requests of both APIs. Also logs the end of each request, and where a slow
+//! request has spent its time.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -21,32 +22,33 @@ use tracing::Span;
 use super::observed_body::{ObservedBody, Observer, Polled};
 use super::request_labels::RequestLabels;
 
+/// A request that takes longer is logged as slow.
 const SLOW: Duration = Duration::from_secs(1);
-/// When all requests are slow or fail, only so many are logged in a second.
+/// The most lines of one kind that are logged in a second, in case all requests are slow or fail.
 const LOGGED_MAX: u32 = 10;
-/// The client chooses path and audit id.
+/// The longest logged text that a client chooses, such as a path or an audit id.
 const TEXT_BYTES_MAX: usize = 400;
-/// As in nginx, for a request whose client has left before the response.
+/// The status code of a request whose client has left before the response, as in nginx.
 const CLIENT_LEFT: u16 = 499;
 
-/// Those of kube-apiserver, which rules name by their bounds, and one below them.
+/// The histogram buckets of kube-apiserver, whose bounds appear in Prometheus rules, and one smaller bucket.
 const BUCKETS: [f64; 24] = [
     0.001, 0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.25, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 15.0, 20.0,
     30.0, 45.0, 60.0,
 ];
 
-type Code = [(&'static str, u16); 1];
-type Pairs = Vec<(&'static str, &'static str)>;
+type CodeLabel = [(&'static str, u16); 1];
+type LabelPairs = Vec<(&'static str, &'static str)>;
 
 #[derive(Default)]
 pub(crate) struct RequestMetrics {
-    kubernetes: OfApi,
-    quilt: OfApi,
+    kubernetes: ApiMetrics,
+    quilt: ApiMetrics,
     mutating: Gauge,
     read_only: Gauge,
-    long_running: Family<Pairs, Gauge>,
+    long_running: Family<LabelPairs, Gauge>,
     slow: Counter,
-    /// For the charts of the console.
+    /// Totals of requests, errors and latency for the charts of the console.
     pub(crate) traffic: Mutex<Traffic>,
     /// The start of the current second, and the slow requests since.
     logged: Mutex<Option<(Instant, u32)>>,
@@ -61,9 +63,11 @@ impl RequestMetrics {
             registry.register(total, "Requests that have ended, by the code of their response", api.total.clone());
             registry.register(duration, "Time from a request to the end of its response", api.duration.clone());
         }
+
         let sli = "apiserver_request_sli_duration_seconds";
         let help = "The same durations, for the rules about availability";
         registry.register(sli, help, self.kubernetes.duration.clone());
+
         let (major, minor) = quilt_values::well_known::KUBERNETES_VERSION;
         let build = [
             ("major", major.to_string()),
@@ -71,6 +75,7 @@ impl RequestMetrics {
             ("git_version", format!("v{major}.{minor}.0")),
         ];
         registry.register("kubernetes_build", "The version of Kubernetes that is served", Info::new(build));
+
         let in_flight = Family::<_, Gauge>::default();
         for (kind, gauge) in [("mutating", &self.mutating), ("readOnly", &self.read_only)] {
             in_flight.get_or_create(&[("request_kind", kind)]).set(gauge.get());
@@ -80,17 +85,22 @@ impl RequestMetrics {
             "Requests under way that are not long-running",
             in_flight,
         );
+
         registry.register("apiserver_longrunning_requests", "Open watches and streams", self.long_running.clone());
         registry.register("quiltd_slow_requests", "Requests that took more than a second", self.slow.clone());
     }
 
     fn add_traffic(&self, code: u16, took: Duration) {
-        let (micros, mut traffic) = (u64::try_from(took.as_micros()).unwrap_or(u64::MAX), self.traffic.lock());
+        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+
+        let mut traffic = self.traffic.lock();
         traffic.requests += 1;
         traffic.errors += u64::from(code == 429 || code >= 500);
         traffic.total_us = traffic.total_us.saturating_add(micros);
+
         let last = traffic.latency.len() - 1;
-        traffic.latency[(0..last).find(|bucket| micros < 128_u64 << bucket).unwrap_or(last)] += 1;
+        let bucket = (0..last).find(|bucket| micros < 128_u64 << bucket).unwrap_or(last);
+        traffic.latency[bucket] += 1;
     }
 
     fn may_log(&self, now: Instant) -> bool {
@@ -98,7 +108,8 @@ impl RequestMetrics {
     }
 }
 
-/// Whether the log has room for another line of a kind. `logged` has the start of the current second, and the lines since.
+/// Counts a log line against a rate limit with a fixed window, and returns whether the line may be logged. `logged` has
+/// the start of the current second, and the lines since.
 pub(crate) fn admit_line(logged: &Mutex<Option<(Instant, u32)>>, now: Instant) -> bool {
     let mut logged = logged.lock();
     let (since, count) = logged.filter(|(since, _)| now < *since + SLOW).unwrap_or((now, 0));
@@ -106,9 +117,10 @@ pub(crate) fn admit_line(logged: &Mutex<Option<(Instant, u32)>>, now: Instant) -
     count < LOGGED_MAX
 }
 
-struct OfApi {
-    total: Family<(Code, Pairs), Counter>,
-    duration: Family<Pairs, Histogram>,
+/// The request counters and histograms of one of the two APIs.
+struct ApiMetrics {
+    total: Family<(CodeLabel, LabelPairs), Counter>,
+    duration: Family<LabelPairs, Histogram>,
     /// The series of both families, so that a request costs one lookup and no allocation.
     series: Mutex<HashMap<RequestLabels, Series>>,
 }
@@ -118,7 +130,7 @@ struct Series {
     by_code: BTreeMap<u16, Counter>,
 }
 
-impl Default for OfApi {
+impl Default for ApiMetrics {
     fn default() -> Self {
         Self {
             total: Family::default(),
@@ -128,45 +140,53 @@ impl Default for OfApi {
     }
 }
 
-impl OfApi {
+impl ApiMetrics {
     fn count(&self, labels: &RequestLabels, code: u16, took: Duration) {
-        let pairs = || {
-            let dry_run = labels.routes.is_none().then_some(("dry_run", if labels.is_dry_run { "All" } else { "" }));
-            let mut pairs: Pairs = labels.pairs().into_iter().chain(dry_run).collect();
-            pairs.sort_unstable();
-            pairs
-        };
         let mut all = self.series.lock();
-        let new = || Series { duration: self.duration.get_or_create_owned(&pairs()), by_code: BTreeMap::new() };
-        let series = all.entry(*labels).or_insert_with(new);
+        let series = all.entry(*labels).or_insert_with(|| Series {
+            duration: self.duration.get_or_create_owned(&sorted_pairs(labels)),
+            by_code: BTreeMap::new(),
+        });
         series.duration.observe(took.as_secs_f64());
-        series
+
+        let counter = series
             .by_code
             .entry(code)
-            .or_insert_with(|| self.total.get_or_create_owned(&([("code", code)], pairs())))
-            .inc();
+            .or_insert_with(|| self.total.get_or_create_owned(&([("code", code)], sorted_pairs(labels))));
+        counter.inc();
     }
 }
 
-/// Counts in a gauge until it is dropped.
-struct Open(Gauge);
+/// Returns all labels of a series, sorted by name. Only the Kubernetes API has `dry_run`.
+fn sorted_pairs(labels: &RequestLabels) -> LabelPairs {
+    let mut pairs = labels.pairs();
+    if labels.routes.is_none() {
+        pairs.push(("dry_run", if labels.is_dry_run { "All" } else { "" }));
+    }
 
-impl Open {
+    pairs.sort_unstable();
+    pairs
+}
+
+/// Adds one to a gauge until it is dropped.
+struct GaugeGuard(Gauge);
+
+impl GaugeGuard {
     fn count_in(gauge: Gauge) -> Self {
         gauge.inc();
         Self(gauge)
     }
 }
 
-impl Drop for Open {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
         self.0.dec();
     }
 }
 
-/// A request under way. It is counted when this is dropped, so also if its client leaves.
+/// A request under way. It is counted when this value is dropped, so a request whose client leaves is counted too.
 pub(crate) struct MeasuredRequest {
-    /// The request completes them, on any thread.
+    /// The labels, which the handler completes as it learns more, on any thread.
     pub(crate) labels: Arc<Mutex<RequestLabels>>,
     pub(crate) stopwatch: Stopwatch,
     pub(crate) code: u16,
@@ -174,7 +194,7 @@ pub(crate) struct MeasuredRequest {
     uri: Uri,
     audit_id: Option<HeaderValue>,
     span: Span,
-    open: Option<Open>,
+    open: Option<GaugeGuard>,
     sending: Option<StageGuard>,
 }
 
@@ -186,11 +206,14 @@ impl MeasuredRequest {
         audit_id: Option<HeaderValue>,
         span: Span,
     ) -> Self {
-        let mut labels = RequestLabels::of(request.method());
+        let mut labels = RequestLabels::from_method(request.method());
         if is_quilt {
             labels.name_quilt_route(request.uri());
         }
+
         let in_flight = if request.method().is_safe() { &metrics.read_only } else { &metrics.mutating };
+        let open = if is_quilt { None } else { Some(GaugeGuard::count_in(in_flight.clone())) };
+
         Self {
             labels: Arc::new(Mutex::new(labels)),
             stopwatch: Stopwatch::start(),
@@ -199,23 +222,26 @@ impl MeasuredRequest {
             uri: request.uri().clone(),
             audit_id,
             span,
-            open: (!is_quilt).then(|| Open::count_in(in_flight.clone())),
+            open,
             sending: None,
         }
     }
 
-    /// A response that is streamed is measured to its end.
+    /// Records the status of the response. A streamed response is measured until its body is dropped.
     pub(crate) fn finish(mut self, response: Response<Body>) -> Response<Body> {
         self.code = response.status().as_u16();
         if !response.status().is_success() || response.body().size_hint().exact().is_some() {
             return response;
         }
+
         let labels = *self.labels.lock();
         if labels.is_long_running() && labels.routes.is_none() {
-            self.open = Some(Open::count_in(self.metrics.long_running.get_or_create_owned(&labels.pairs())));
-            // They would keep the buffer of the connection that they were read into.
-            (self.uri, self.audit_id) = (Uri::default(), None);
+            self.open = Some(GaugeGuard::count_in(self.metrics.long_running.get_or_create_owned(&labels.pairs())));
+            // The URI and the audit id would keep alive the connection's buffer, into which they were read.
+            self.uri = Uri::default();
+            self.audit_id = None;
         }
+
         self.sending = self.stopwatch.clone().enter(Stage::Send);
         response.map(|body| ObservedBody::wrap(body, self))
     }
@@ -266,6 +292,7 @@ impl Drop for MeasuredRequest {
         let labels = if StatusCode::UNAUTHORIZED == self.code { labels.without_resource() } else { labels };
         let api = if labels.routes.is_some() { &metrics.quilt } else { &metrics.kubernetes };
         api.count(&labels, self.code, took);
+
         let is_observer =
             ["/api/admin/", "/api/console/", "/readyz"].iter().any(|path| self.uri.path().starts_with(path));
         // A heartbeat waits for its batch on purpose, which would look like a spike of latency every ten seconds.

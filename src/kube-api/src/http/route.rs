@@ -1,5 +1,5 @@
-//! Parses all Kubernetes paths, at the root and under `/clusters/{id}`. Whether a resource exists is up to the kinds
-//! table.
+//! Parses the paths of the Kubernetes API, at the root and under `/clusters/{id}`. Parsing does not check whether a
+//! resource exists: the table of kinds decides that later.
 
 use std::borrow::Cow;
 
@@ -9,7 +9,7 @@ use crate::http::problem::Problem;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
-    /// `None` for root paths, which address the built-in cluster.
+    /// The id of the cluster. `None` for root paths, which address the built-in cluster.
     pub cluster: Option<String>,
     pub target: Target,
 }
@@ -87,7 +87,7 @@ pub struct ResourcePath {
     pub subresource: Option<String>,
     /// What follows the subresource (`proxy/…`), without the leading slash.
     pub rest: Option<String>,
-    /// Whether it is one of the old `/watch/` paths.
+    /// Whether the path is one of the deprecated `/watch/` paths.
     pub watch: bool,
 }
 
@@ -100,12 +100,13 @@ pub enum RouteError {
     Encoding(String),
 }
 
-/// Makes a target of all segments of a path, which match the pattern beside it.
+/// Builds a target from all segments of a path, which is known to match the function's pattern in [`PATHS`].
 type BuildTarget = fn(&[&str]) -> Result<Target, RouteError>;
 
 /// All paths in a cluster, the most frequent first. `{name}` is any segment, and `{name...}` is one or more.
 ///
-/// `cluster-tests/neighbours/paths.txt` is generated from it, and the test of noisy neighbours needs a case for each.
+/// `cluster-tests/neighbours/paths.txt` is generated from this table, and the test of noisy neighbours needs a case for
+/// each path.
 const PATHS: &[(&[&str], BuildTarget)] = &[
     (&["api", "{version}", "{resource...}"], |path| parse_resource("", path[1], &path[2..])),
     (&["apis", "{group}", "{version}", "{resource...}"], |path| parse_resource(path[1], path[2], &path[3..])),
@@ -145,6 +146,7 @@ const PATHS: &[(&[&str], BuildTarget)] = &[
 pub fn parse(path: &str) -> Result<Route, RouteError> {
     let segments =
         path.split('/').filter(|segment| !segment.is_empty()).map(decode_segment).collect::<Result<Vec<_>, _>>()?;
+
     let mut segments: &[String] = &segments;
     let mut cluster = None;
     if let [first, id, rest @ ..] = segments
@@ -153,22 +155,24 @@ pub fn parse(path: &str) -> Result<Route, RouteError> {
         cluster = Some(id.clone());
         segments = rest;
     }
-    Ok(Route { cluster, target: target(segments)? })
+
+    Ok(Route { cluster, target: parse_target(segments)? })
 }
 
-/// The path without its cluster, decoded, and without empty segments: what roles name in `nonResourceURLs`.
+/// Returns the path as roles name it in `nonResourceURLs`: without its cluster, decoded, and without empty segments.
 #[must_use]
 pub(crate) fn in_cluster(path: &str) -> String {
     let segments: Result<Vec<String>, RouteError> =
         path.split('/').filter(|segment| !segment.is_empty()).map(decode_segment).collect();
     let Ok(segments) = segments else { return path.to_owned() };
+
     match segments.as_slice() {
         [first, _, rest @ ..] if first == "clusters" => format!("/{}", rest.join("/")),
         all => format!("/{}", all.join("/")),
     }
 }
 
-fn target(segments: &[String]) -> Result<Target, RouteError> {
+fn parse_target(segments: &[String]) -> Result<Target, RouteError> {
     let text: Vec<&str> = segments.iter().map(String::as_str).collect();
     let (_, build) = PATHS.iter().find(|(pattern, _)| matches_pattern(pattern, &text)).ok_or(RouteError::NotFound)?;
     build(&text)
@@ -190,6 +194,7 @@ fn parse_resource(group: &str, version: &str, rest: &[&str]) -> Result<Target, R
         _ => (false, rest),
     };
     let mut path = ResourcePath { group: group.into(), version: version.into(), watch, ..ResourcePath::default() };
+
     // `namespaces/{ns}/{resource}` is a resource in a namespace, unless it is a subresource of the Namespace itself.
     let rest = match rest {
         ["namespaces", namespace, resource, tail @ ..]
@@ -205,6 +210,7 @@ fn parse_resource(group: &str, version: &str, rest: &[&str]) -> Result<Target, R
         }
         [] => return Err(RouteError::NotFound),
     };
+
     let mut parts = rest.iter();
     path.name = parts.next().map(|part| (*part).into());
     path.subresource = parts.next().map(|part| (*part).into());
@@ -224,12 +230,13 @@ fn decode_segment(segment: &str) -> Result<String, RouteError> {
 /// Decodes `%XX`, and in queries `+` as a space. Returns `None` when an escape is invalid or the result is not UTF-8.
 #[must_use]
 pub(crate) fn percent_decode(text: &str, plus_is_space: bool) -> Option<String> {
-    // The library leaves an invalid escape as it is.
+    // The library leaves an invalid escape as it is, so escapes are checked here.
     let is_escape =
         |rest: &str| rest.as_bytes().get(..2).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit));
     if !text.split('%').skip(1).all(is_escape) {
         return None;
     }
+
     let text = if plus_is_space && text.contains('+') { Cow::Owned(text.replace('+', " ")) } else { text.into() };
     percent_decode_str(&text).decode_utf8().ok().map(Cow::into_owned)
 }
@@ -346,7 +353,8 @@ mod tests {
         for path in ["/apis/apps", "/apis/apps/", "//apis//apps", "/%61pis/apps", "/clusters/c/apis/apps"] {
             assert_eq!(in_cluster(path), "/apis/apps", "{path}");
         }
-        assert_eq!((in_cluster("/"), in_cluster("/clusters/c")), ("/".into(), "/".into()));
+        assert_eq!(in_cluster("/"), "/");
+        assert_eq!(in_cluster("/clusters/c"), "/");
         assert_eq!(in_cluster("/a%2Fb"), "/a%2Fb", "no route decodes it");
     }
 }

@@ -1,4 +1,5 @@
-//! TLS to webhooks and login services. Only the CAs that are configured for one are trusted.
+//! TLS settings for connections to webhooks and login services. Each connection trusts only the CAs that are configured
+//! for its server.
 
 use std::sync::Arc;
 
@@ -12,36 +13,43 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::oid_registry::{OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA};
 use x509_parser::parse_x509_certificate;
 
-/// `authorities` are DER-encoded certificates.
+/// Returns a client configuration that trusts `authorities`, which are DER-encoded certificates.
 pub(crate) fn config(authorities: &[Vec<u8>]) -> Result<ClientConfig, String> {
     let bundle = Arc::new(read_bundle(authorities)?);
     Ok(quilt_tls::tls_client_with(bundle).map_err(|error| error.to_string())?.with_no_client_auth())
 }
 
-fn read_bundle(authorities: &[Vec<u8>]) -> Result<Bundle, String> {
+fn read_bundle(authorities: &[Vec<u8>]) -> Result<CaBundle, String> {
     let provider = Arc::new(quilt_tls::crypto_provider());
     let own: Vec<_> = authorities.iter().map(|der| CertificateDer::from(der.clone())).collect();
+
     let mut roots = RootCertStore::empty();
-    if roots.add_parsable_certificates(own.clone()).0 == 0 {
+    let (added, _ignored) = roots.add_parsable_certificates(own.clone());
+    if added == 0 {
         return Err("unable to load root certificates: no valid certificate authority data seen".to_owned());
     }
+
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider);
     let signed = verifier.build().map_err(|error| error.to_string())?;
-    Ok(Bundle { own, signed })
+    Ok(CaBundle { own, signed })
 }
 
-/// Accepts certificates that the bundle has signed. Like Go, and unlike rustls, it also accepts a certificate of the bundle
-/// itself, whoever has signed it, and one that may sign others: `openssl req -x509` makes such ones.
+/// A CA bundle, which accepts the server certificates that it has signed. Like Go, and unlike rustls, it also accepts a
+/// certificate that is itself in the bundle, whoever has signed it, and a server certificate that is marked as a CA, as
+/// `openssl req -x509` makes them.
 #[derive(Debug)]
-struct Bundle {
+struct CaBundle {
+    /// The certificates in the bundle.
     own: Vec<CertificateDer<'static>>,
+    /// The verifier of rustls, with the bundle as its roots.
     signed: Arc<WebPkiServerVerifier>,
 }
 
-impl Bundle {
-    /// Whether Go accepts a certificate that rustls has refused, apart from its names.
+impl CaBundle {
+    /// Whether Go accepts a certificate that rustls has refused. The names in the certificate are not checked here.
     fn vouches_for(&self, der: &CertificateDer<'_>, now: UnixTime) -> bool {
         let Ok((_, server)) = parse_x509_certificate(der) else { return false };
+
         let has_signed = |own: &CertificateDer<'_>| {
             parse_x509_certificate(own).is_ok_and(|(_, authority)| {
                 authority.is_ca()
@@ -51,6 +59,7 @@ impl Bundle {
                     && server.verify_signature(Some(authority.public_key())).is_ok()
             })
         };
+
         // ring verifies SHA-1, which neither Go nor rustls accept.
         let is_sha1 = [OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA].contains(&server.signature_algorithm.algorithm);
         let is_own = self.own.iter().any(|own| own[..] == der[..]);
@@ -58,7 +67,7 @@ impl Bundle {
     }
 }
 
-/// Whether its dates and purposes allow a certificate for a server.
+/// Whether the validity period and the extended key usages of a certificate allow its use for a server.
 fn is_usable(certificate: &X509Certificate<'_>, now: UnixTime) -> bool {
     let validity = certificate.validity();
     let purposes = certificate.extended_key_usage();
@@ -66,7 +75,7 @@ fn is_usable(certificate: &X509Certificate<'_>, now: UnixTime) -> bool {
         && purposes.is_ok_and(|purposes| purposes.is_none_or(|it| it.value.server_auth || it.value.any))
 }
 
-impl ServerTrust for Bundle {
+impl ServerTrust for CaBundle {
     fn check(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -99,6 +108,7 @@ mod tests {
         };
         let (ca, issuer) = authority();
         let (other, _) = authority();
+
         let issue = |change: fn(&mut CertificateParams)| {
             let mut params = CertificateParams::new(["hook".to_owned()]).expect("a name");
             change(&mut params);
@@ -108,6 +118,7 @@ mod tests {
         let signing = issue(|params| params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained));
         let expired = issue(|params| params.not_after = rcgen::date_time_ymd(2000, 1, 1));
         let client = issue(|params| params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth));
+
         for (what, trusted, server, name, is_accepted) in [
             ("signed", &ca, &plain, "hook", true),
             ("its own", &plain, &plain, "hook", true),

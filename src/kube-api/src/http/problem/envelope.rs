@@ -1,4 +1,4 @@
-//! [`Envelope`]: the error body of the Quilt API, and how a `metav1.Status` of the object layer maps to one.
+//! [`Envelope`]: the error body of the Quilt API, and its conversion from and to the `metav1.Status` of Kubernetes.
 
 use axum::body::Body;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
@@ -7,7 +7,7 @@ use quilt_values::status::{Cause, Reason, Status};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-/// Marks an answer that was given before to the same request.
+/// The header that marks a response as the stored answer to an earlier request with the same idempotency key.
 pub const REPLAYED: HeaderName = HeaderName::from_static("idempotency-replayed");
 
 /// The error codes of the Quilt API.
@@ -18,11 +18,11 @@ pub enum Code {
     /// The type is right, but the value is out of range.
     ValidationFailed,
     Unauthorized,
-    /// The key of the request has a lower role, or nobody may do this.
+    /// The role of the request's key is too low, or no role allows the action.
     Forbidden,
     /// The budget of the tenant has no room for the write.
     BudgetExceeded,
-    /// It does not exist, or belongs to another tenant.
+    /// The object does not exist, or belongs to another tenant.
     NotFound,
     MethodNotAllowed,
     /// The body did not arrive in time.
@@ -77,7 +77,7 @@ impl Code {
         self.parts().0
     }
 
-    /// The value of `error_code`.
+    /// Returns the value of `error_code` in the error body.
     pub const fn word(self) -> &'static str {
         self.parts().1
     }
@@ -108,18 +108,19 @@ impl Code {
     }
 }
 
+/// An error of the Quilt API, with all that its response needs.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Envelope {
     pub code: Code,
     pub message: String,
     pub details: Option<ErrorDetails>,
-    /// In seconds.
+    /// The seconds after which the client should try again.
     pub retry_after: Option<u64>,
-    /// What the client can do about it.
+    /// Advice on what the client can do about the error.
     pub hint: Option<String>,
     /// The methods that the route allows, for a 405.
     pub allow: Option<String>,
-    /// Whether it is the stored answer to an earlier request with the same idempotency key.
+    /// Whether this error is the stored answer to an earlier request with the same idempotency key.
     pub replayed: bool,
 }
 
@@ -136,30 +137,35 @@ impl Envelope {
         }
     }
 
-    /// The same for everything that does not exist, was deleted or belongs to another tenant.
+    /// Returns the error for a missing object. It does not reveal whether the object never existed, was deleted or
+    /// belongs to another tenant.
     pub fn not_found(what: &str) -> Self {
         Self::new(Code::NotFound, format!("{what} not found"))
     }
 
-    /// What is stored with an idempotency key. [`Envelope::recorded`] reads it.
+    /// Returns the JSON that is stored with an idempotency key. [`Envelope::recorded`] reads it.
     pub fn record(&self) -> Value {
         json!({"code": self.code.word(), "message": self.message, "details": self.details, "hint": self.hint})
     }
 
+    /// Restores an error from the JSON that [`Envelope::record`] has made.
     pub fn recorded(kept: &Map<String, Value>) -> Option<Self> {
         let word = kept.get("code")?.as_str()?;
         let code = Code::RECORDED.into_iter().find(|code| code.word() == word)?;
+
         let hint = kept.get("hint").and_then(Value::as_str).map(str::to_owned);
         let details = kept.get("details").and_then(|details| ErrorDetails::deserialize(details).ok());
         Some(Self { details, hint, replayed: true, ..Self::new(code, kept.get("message")?.as_str()?) })
     }
 
-    pub fn of(status: &Status) -> Self {
+    /// Translates a Status of Kubernetes into an error of the Quilt API. The cause of an internal error is logged.
+    pub fn from_status(status: &Status) -> Self {
         if status.reason == Some(Reason::WebhookFailed) {
             super::log_shown_cause(status);
-            // Unlike other internal errors, this one is for the user, whose webhook it is.
+            // Unlike other internal errors, this one is shown to the user, who owns the webhook.
             return Self::new(Code::Internal, status.message.clone());
         }
+
         let cause = status.details.as_ref().and_then(|details| details.causes.first());
         let code = match status.reason {
             // Admission forbids an object. The client of a Quilt route only sent a value that led to it.
@@ -181,22 +187,24 @@ impl Envelope {
             super::log_cause(status);
             return Self::new(code, "internal error; the server's log has the cause under this request id");
         }
+
         let message = match &status.details {
             Some(details) if status.reason == Some(Reason::Invalid) && !details.causes.is_empty() => {
-                details.causes.iter().map(sentence).collect::<Vec<_>>().join("; ")
+                details.causes.iter().map(describe_cause).collect::<Vec<_>>().join("; ")
             }
             _ => status.message.clone(),
         };
-        let retries = matches!(code, Code::NoLeader | Code::RateLimited);
+        let is_retryable = matches!(code, Code::NoLeader | Code::RateLimited);
+
         Self {
-            details: cause.and_then(details_of),
-            retry_after: retries.then(|| status.retry_after_seconds().map_or(1, u64::from)),
-            hint: retries.then(|| "send the request again".to_owned()),
+            details: cause.and_then(to_details),
+            retry_after: is_retryable.then(|| status.retry_after_seconds().map_or(1, u64::from)),
+            hint: is_retryable.then(|| "send the request again".to_owned()),
             ..Self::new(code, message)
         }
     }
 
-    /// A Status with the same meaning.
+    /// Returns a Status of Kubernetes with the same meaning.
     pub fn status(&self) -> Status {
         let reason = match self.code {
             Code::BadRequest => Reason::BadRequest,
@@ -232,8 +240,10 @@ impl Envelope {
             retry_after: self.retry_after,
             hint: self.hint,
         });
+
         let mut response = Response::new(Body::from(envelope.to_string()));
         *response.status_mut() = status;
+
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         if let Some(seconds) = self.retry_after {
@@ -245,22 +255,24 @@ impl Envelope {
         if let Some(Ok(allow)) = self.allow.map(|allow| HeaderValue::from_str(&allow)) {
             headers.insert(header::ALLOW, allow);
         }
+
         response
     }
 }
 
-/// The field that a cause names, without `spec.`: that is where the fields of Quilt's bodies are in the object.
-fn field_of(cause: &Cause) -> &str {
+/// Returns the field that a cause names, without `spec.`: the fields of a request body of the Quilt API are stored
+/// under `spec`.
+fn body_field(cause: &Cause) -> &str {
     cause.field.strip_prefix("spec.").unwrap_or(&cause.field)
 }
 
-fn sentence(cause: &Cause) -> String {
-    if cause.field.is_empty() { cause.message.clone() } else { format!("{}: {}", field_of(cause), cause.message) }
+fn describe_cause(cause: &Cause) -> String {
+    if cause.field.is_empty() { cause.message.clone() } else { format!("{}: {}", body_field(cause), cause.message) }
 }
 
-/// A cause as `details`, which name only the top-level field of the body.
-fn details_of(cause: &Cause) -> Option<ErrorDetails> {
-    let path = field_of(cause);
+/// Converts a cause into `details`, which name only the top-level field of the request body.
+fn to_details(cause: &Cause) -> Option<ErrorDetails> {
+    let path = body_field(cause);
     let field = path.split_once('[').map_or(path, |(field, _index)| field);
     (!field.is_empty()).then(|| ErrorDetails::new(field, &[&cause.message]))
 }
@@ -288,12 +300,14 @@ mod tests {
             (Problem::unavailable("no leader"), "NO_LEADER", ""),
             (Problem::conflict(kind, "w", "busy"), "RATE_LIMITED", ""),
         ];
+
         for (problem, code, field) in cases {
             let envelope = problem.envelope();
             assert_eq!(envelope.code.word(), code, "{problem}");
             assert_eq!(envelope.details.unwrap_or_default().field, field, "{problem}");
             assert_eq!(envelope.retry_after.is_some(), envelope.hint.is_some());
         }
+
         let internal = Problem::internal("the secret cause").envelope();
         assert_eq!(internal.code, Code::Internal);
         assert!(!internal.message.contains("secret"));

@@ -25,9 +25,10 @@ use crate::http::request_metrics::{admit_line, clip};
 
 pub use envelope::{Code, Envelope, REPLAYED};
 
-/// An error that a planned write ends with.
+/// An error with which the planning or the commit of a write can end.
 pub trait Refusal: From<ReadError> + From<ProposeError> {
-    /// Whether a newer state could lead to another answer. Such a refusal is only given from a linearizable view.
+    /// Whether a newer state could lead to another answer. The state of a replica may lag, so such a refusal is only
+    /// sent after the check was repeated on a linearizable view.
     fn rests_on_state(&self) -> bool {
         true
     }
@@ -37,9 +38,10 @@ pub trait Refusal: From<ReadError> + From<ProposeError> {
 pub struct Problem {
     status: Box<Status>,
     answerable: Answerable,
-    /// Only where it says more than can be derived from the Status.
+    /// The error body for the Quilt API. It is set only if it says more than can be derived from the Status.
     envelope: Option<Box<Envelope>>,
-    /// The field of its first cause is valid, but names an address or a port that is not free.
+    /// Whether the field in the first cause of the Status is valid, but names an address or a port that is already
+    /// taken.
     pub(crate) is_not_free: bool,
 }
 
@@ -49,7 +51,7 @@ enum Answerable {
     Yes,
     /// The write may or may not take effect, so any response could be wrong. The connection is closed instead.
     No,
-    /// Only if the request still fails after it was started again.
+    /// The request is started again first. The client gets the response only if the request still fails.
     AfterRetries,
 }
 
@@ -75,7 +77,7 @@ impl From<Status> for Problem {
 impl Refusal for Problem {
     fn rests_on_state(&self) -> bool {
         match &self.envelope {
-            // The webhook or the policy may have been deleted.
+            // A webhook or an admission policy has refused the request, and may have been deleted since.
             None if self.status.decided.is_some() => true,
             // Quilt routes validate ranges (400) after they looked up the objects in the path.
             Some(envelope) => envelope.code.rests_on_state(),
@@ -98,16 +100,17 @@ impl Problem {
         self.answerable != Answerable::No
     }
 
-    /// Whether to start the request again instead of sending this.
+    /// Whether to start the request again instead of sending this error.
     pub fn is_retried(&self) -> bool {
         self.answerable == Answerable::AfterRetries
     }
 
+    /// Returns the error body for the Quilt API.
     pub fn envelope(&self) -> Envelope {
-        self.envelope.as_deref().cloned().unwrap_or_else(|| Envelope::of(&self.status))
+        self.envelope.as_deref().cloned().unwrap_or_else(|| Envelope::from_status(&self.status))
     }
 
-    /// Sets what the Quilt API responds.
+    /// Sets the error body for the Quilt API.
     pub fn with_envelope(mut self, envelope: Envelope) -> Self {
         self.envelope = Some(Box::new(envelope));
         self
@@ -118,17 +121,17 @@ impl Problem {
         self
     }
 
-    /// 400.
+    /// 400 Bad Request.
     pub(crate) fn bad_request(message: impl Into<String>) -> Self {
         Status::bad_request(message).into()
     }
 
-    /// 401.
+    /// 401 Unauthorized.
     pub fn unauthorized() -> Self {
         Status::unauthorized().into()
     }
 
-    /// 403.
+    /// 403 Forbidden.
     pub(crate) fn forbidden(kind: &Kind, name: &str, why: &str) -> Self {
         Status::forbidden(kind.into(), name, why).into()
     }
@@ -138,19 +141,19 @@ impl Problem {
         Status::not_found(kind.into(), name).into()
     }
 
-    /// 404 for a path, resource or version that does not exist, and for another tenant's cluster, with one message for
-    /// all.
+    /// 404 for a path, resource or version that does not exist, and for another tenant's cluster. All these cases have
+    /// the same message.
     pub(crate) fn no_such_path() -> Self {
         Status::no_resource().into()
     }
 
-    /// 405.
+    /// 405 Method Not Allowed.
     pub fn method_not_allowed(kind: Option<&Kind>, verb: &str) -> Self {
         let resource = kind.map_or(Resource { group: "", plural: "", kind: "" }, Resource::from);
         Status::method_not_allowed(resource, verb).into()
     }
 
-    /// 409.
+    /// 409 Conflict.
     pub(crate) fn conflict(kind: &Kind, name: &str, why: &str) -> Self {
         Status::conflict(kind.into(), name, why).into()
     }
@@ -171,18 +174,18 @@ impl Problem {
         Status::expired(message).into()
     }
 
-    /// 413.
+    /// 413 for content that exceeds a size limit.
     pub fn too_large(what: &str, bytes_max: usize) -> Self {
         Status::too_large(&format!("{what} is larger than the limit of {bytes_max} bytes")).into()
     }
 
-    /// 431.
+    /// 431 for a request header that exceeds the size limit.
     pub(crate) fn header_too_large(bytes_max: usize) -> Self {
         let message = format!("the header of the request is larger than the limit of {bytes_max} bytes");
         Status::new(Reason::HeaderTooLarge, message).into()
     }
 
-    /// 415.
+    /// 415 Unsupported Media Type.
     pub(crate) fn unsupported_media_type(accepted: &[&str]) -> Self {
         Status::unsupported_media_type(accepted).into()
     }
@@ -214,28 +217,32 @@ impl Problem {
         Status::too_many_requests(format!("the control plane is busy: limit {limit} is reached"), 1).into()
     }
 
-    /// 429. The Kubernetes API sends no `Retry-After`, with which kubectl would try ten times before it shows the cause.
+    /// 429 for a nearly full disk. The Kubernetes API sends no `Retry-After`, because kubectl would then try ten times
+    /// before it shows the cause.
     fn disk_full() -> Self {
         let message = format!(
             "the disk of a replica is nearly full: its last {} MiB, or two thirds of a small disk, are kept for deletions \
              and recovery, and writes are refused until there is room again (limit {DISK_RESERVE})",
             DISK_RESERVE_BYTES >> 20
         );
+
         let status = Status::new(Reason::TooManyRequests, message);
-        let envelope = Envelope { retry_after: Some(30), ..Envelope::of(&status) };
+        let envelope = Envelope { retry_after: Some(30), ..Envelope::from_status(&status) };
         Self::from(status).with_envelope(envelope)
     }
 
-    /// 429 if waiting helps, otherwise 403 as for a quota.
-    fn over_budget(OverBudget { message, retry_after_secs }: OverBudget) -> Self {
+    /// The error for a write that exceeds its tenant's budget: 429 if waiting helps, otherwise 403, as for a quota.
+    fn over_budget(refusal: OverBudget) -> Self {
+        let OverBudget { message, retry_after_secs } = refusal;
         if let Some(seconds) = retry_after_secs {
             return Status::too_many_requests(message, seconds).into();
         }
+
         let envelope = Envelope::new(Code::BudgetExceeded, message);
         Self::from(envelope.status()).with_envelope(envelope)
     }
 
-    /// 503.
+    /// 503 Service Unavailable.
     pub fn unavailable(message: impl Into<String>) -> Self {
         Status::unavailable(message).into()
     }
@@ -245,18 +252,18 @@ impl Problem {
         Status::version_ahead(asked, current).into()
     }
 
-    /// A write that may or may not take effect, so that there is no response.
+    /// The error for a write that may or may not take effect. The client gets no response.
     pub fn unknown_outcome() -> Self {
         let status = Status::new(Reason::ServiceUnavailable, "the outcome of the write is unknown");
         Self { status: Box::new(status), answerable: Answerable::No, envelope: None, is_not_free: false }
     }
 
-    /// The `metav1.Status`.
+    /// Returns the `metav1.Status` as JSON.
     pub fn to_json(&self) -> String {
         self.status.to_json()
     }
 
-    /// A response with only the message, as plain text.
+    /// Returns a response with only the message, as plain text.
     pub(crate) fn as_text(&self) -> Response<Body> {
         let mut response = self.response();
         *response.body_mut() = Body::from(format!("{}\n", self.status.message));
@@ -264,7 +271,7 @@ impl Problem {
         response
     }
 
-    /// The response of the Kubernetes API. The cause of a 500 is also logged.
+    /// Returns the response of the Kubernetes API. Also logs the cause of a 500.
     pub fn response(&self) -> Response<Body> {
         if self.code() == StatusCode::INTERNAL_SERVER_ERROR {
             log_shown_cause(&self.status);
@@ -276,6 +283,7 @@ impl Problem {
         if let Some(seconds) = self.status.retry_after_seconds() {
             response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(seconds));
         }
+
         if !self.is_answerable() {
             response.extensions_mut().insert(Abandon);
         }
@@ -283,7 +291,8 @@ impl Problem {
     }
 }
 
-/// Logs a cause that the client gets too. A tenant can bring these about at will, so only some are logged in a second.
+/// Logs the cause of a 500 that is also shown to the client. A tenant can provoke such errors at will, so the lines per
+/// second are limited.
 fn log_shown_cause(status: &Status) {
     static LOGGED: Mutex<Option<(Instant, u32)>> = Mutex::new(None);
 
@@ -294,7 +303,8 @@ fn log_shown_cause(status: &Status) {
 
 /// Logs why a request gets a 500. The span of the request adds its id.
 fn log_cause(status: &Status) {
-    // The error follows from the refusal of the request, which the client gets instead.
+    // If the request has exceeded its allowance, this error is only a consequence, and the client gets that refusal
+    // instead.
     if quilt_shares::allowance::charge().is_err() {
         return;
     }
@@ -312,7 +322,7 @@ fn log_cause(status: &Status) {
     }
 }
 
-/// Reads and writes convert objects before. So clients never see this.
+/// Reads and writes call conversion webhooks before they need the result, so clients never see this error.
 impl From<Unanswered> for Problem {
     fn from(error: Unanswered) -> Self {
         Self::unavailable(error.to_string())
@@ -396,13 +406,13 @@ impl From<crate::http::negotiate::NotAcceptable> for Problem {
 }
 
 impl Problem {
-    /// Sets the details.
+    /// Sets the details in the error body of the Quilt API.
     pub fn details(self, details: ErrorDetails) -> Self {
         let envelope = Envelope { details: Some(details), ..self.envelope() };
         self.with_envelope(envelope)
     }
 
-    /// Sets the hint.
+    /// Sets the hint in the error body of the Quilt API.
     pub fn hint(self, hint: impl Into<String>) -> Self {
         let envelope = Envelope { hint: Some(hint.into()), ..self.envelope() };
         self.with_envelope(envelope)
@@ -418,20 +428,21 @@ mod tests {
     #[test]
     fn writes_that_were_not_committed() {
         let lost = Problem::from(ProposeError::NotApplied).response();
-        assert_eq!(
-            (lost.status(), lost.extensions().get::<Abandon>().is_some()),
-            (StatusCode::SERVICE_UNAVAILABLE, false)
-        );
+        assert_eq!(lost.status(), StatusCode::SERVICE_UNAVAILABLE);
+        assert!(lost.extensions().get::<Abandon>().is_none());
+
         let busy = Problem::from(ProposeError::Overloaded { limit: "requests" }).response();
-        assert_eq!(
-            (busy.status(), &busy.headers()[RETRY_AFTER]),
-            (StatusCode::TOO_MANY_REQUESTS, &HeaderValue::from(1))
-        );
+        assert_eq!(busy.status(), StatusCode::TOO_MANY_REQUESTS);
+        assert_eq!(busy.headers()[RETRY_AFTER], HeaderValue::from(1));
+
         let full = Problem::from(ProposeError::Overloaded { limit: DISK_RESERVE });
-        assert_eq!((full.code(), full.envelope().retry_after), (429, Some(30)));
+        assert_eq!(full.code(), 429);
+        assert_eq!(full.envelope().retry_after, Some(30));
         assert!(!full.response().headers().contains_key(RETRY_AFTER), "kubectl would wait in silence");
+
         let large = Problem::from(ProposeError::Invalid("the transaction is too large".into())).response();
         assert_eq!(large.status(), StatusCode::PAYLOAD_TOO_LARGE);
+
         for unknown in [ProposeError::Unknown, ProposeError::Stopped] {
             assert!(Problem::from(unknown).response().extensions().get::<Abandon>().is_some());
         }
@@ -445,11 +456,10 @@ mod tests {
         let write = Problem::from(ProposeError::Overloaded { limit: "READS_MAX" });
         assert_eq!(read.to_json(), write.to_json());
         assert_eq!(read.envelope(), write.envelope());
+
         let response = read.response();
-        assert_eq!(
-            (response.status(), &response.headers()[RETRY_AFTER]),
-            (StatusCode::TOO_MANY_REQUESTS, &HeaderValue::from(1))
-        );
+        assert_eq!(response.status(), StatusCode::TOO_MANY_REQUESTS);
+        assert_eq!(response.headers()[RETRY_AFTER], HeaderValue::from(1));
         assert!(read.to_string().contains("limit READS_MAX"), "{read}");
         assert_eq!(Problem::from(ReadError::NoLeader).code(), 503);
     }
