@@ -1,14 +1,15 @@
-//! What the current thread has used: memory by the counters of the allocator, and CPU time.
+//! Measures the memory and the CPU time that the current thread has used.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// Reading the CPU time takes a system call, so shorter spans count with the time that has passed.
+/// Reading the CPU time takes a system call, so a span shorter than this is measured in wall-clock time.
 pub(super) const CPU_RESOLUTION: Duration = Duration::from_millis(1);
 
 thread_local! {
+    /// When this thread last read its CPU time, and the value that it read.
     static LAST_READING: Cell<Option<(Instant, Duration)>> = const { Cell::new(None) };
 }
 
@@ -34,13 +35,15 @@ impl CpuSpan {
         self.began.elapsed()
     }
 
-    /// The CPU time since the span began. It is too high by [`CPU_RESOLUTION`] at most.
+    /// Returns the CPU time since the span began. The result is too high by [`CPU_RESOLUTION`] at most.
     pub(super) fn measure(self) -> Duration {
         let elapsed = self.elapsed();
         if elapsed < CPU_RESOLUTION {
             return elapsed;
         }
-        elapsed.min(read_cpu_time(self.began + elapsed).saturating_sub(self.cpu_before))
+
+        let cpu = read_cpu_time(self.began + elapsed).saturating_sub(self.cpu_before);
+        elapsed.min(cpu)
     }
 }
 

@@ -1,5 +1,6 @@
-//! Polls the future of a request under its [`Allowance`]. Each poll runs either on the thread that serves the connection or on
-//! a worker, so a request can move between the two at any `await`.
+//! Polls the future of a request under its [`Allowance`], which measures and limits its memory and CPU time. Each poll
+//! runs either on the thread that serves the connection or on a worker thread, so a request can move between the two at
+//! any `await`.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -22,7 +23,7 @@ where
 {
     loop {
         let lane = allowance.choose_lane();
-        let woken = (lane != Lane::Serving).then(Arc::<Woken>::default);
+        let woken = if lane == Lane::Serving { None } else { Some(Arc::<StoredWakeUp>::default()) };
         let polled = if let Some(woken) = &woken {
             let (returned, polled) = Box::pin(poll_on_worker(allowance, lane, work, Arc::clone(woken).into())).await?;
             work = returned;
@@ -42,6 +43,8 @@ where
     }
 }
 
+/// Waits for a free worker and polls `work` once there. Returns the future with the result of the poll, or `None` if
+/// the request was abandoned or the poll did not finish.
 async fn poll_on_worker<F>(
     allowance: &Arc<Allowance>,
     lane: Lane,
@@ -61,19 +64,20 @@ where
         if own.is_abandoned() {
             return None;
         }
+
         // The tasks and timers that the request creates belong to the runtime of its connection.
         let _entered = serving.enter();
-        let polled = own.measure(Turn::of_worker(worker, lane), || work.poll_unpin(&mut Context::from_waker(&waker)));
+        let polled = own.measure(Turn::for_worker(worker, lane), || work.poll_unpin(&mut Context::from_waker(&waker)));
         Some((work, polled))
     });
 
-    let mut departure = Departure(Some(allowance));
+    let mut departure = DepartureGuard(Some(allowance));
     let polled = polling.await;
     departure.0 = None;
     polled.ok()?
 }
 
-/// Continues on a worker if the request needs one now.
+/// Yields once if the request now needs a worker, so that [`drive`] polls it there next.
 pub(super) async fn move_if_needed(allowance: &Allowance) {
     if allowance.choose_lane() <= allowance.find_lane() {
         return;
@@ -85,10 +89,10 @@ pub(super) async fn move_if_needed(allowance: &Allowance) {
     futures::pending!();
 }
 
-/// Tells the worker that nobody waits for its result any more.
-struct Departure<'a>(Option<&'a Allowance>);
+/// A guard that notifies the worker if the request is dropped while it waits for the worker's result.
+struct DepartureGuard<'a>(Option<&'a Allowance>);
 
-impl Drop for Departure<'_> {
+impl Drop for DepartureGuard<'_> {
     fn drop(&mut self) {
         if let Some(allowance) = self.0 {
             allowance.has_client_left.store(true, Ordering::Relaxed);
@@ -96,11 +100,11 @@ impl Drop for Departure<'_> {
     }
 }
 
-/// Keeps a wake-up that comes while the worker still has the future.
+/// A waker that remembers a wake-up that comes while the worker still has the future.
 #[derive(Default)]
-struct Woken(Notify);
+struct StoredWakeUp(Notify);
 
-impl Wake for Woken {
+impl Wake for StoredWakeUp {
     fn wake(self: Arc<Self>) {
         self.0.notify_one();
     }

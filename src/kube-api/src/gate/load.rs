@@ -1,23 +1,26 @@
-//! [`Load`]: which tenants keep the threads that serve connections from other tenants.
+//! [`Load`]: finds the *heavy* tenants, whose long work would keep the threads that serve connections from other
+//! tenants.
 //!
-//! No route can tell in advance what a request costs: a short patch of a large object takes long. So the replica measures it.
-//! While a tenant causes much long work and others use the replica too, all of its requests run on workers.
+//! No route knows in advance what a request costs: a short patch of a large object takes long. So the replica measures
+//! the cost. While a tenant causes much long work and other tenants use the replica too, all of its requests run on
+//! worker threads.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// For how long after its last request a tenant counts as using the replica.
+/// The time after its last request during which a tenant counts as using the replica.
 const RECENTLY: Duration = Duration::from_secs(10);
-/// A tenant's long work fills a leaky bucket, which drains at this fraction of a core.
+/// A tenant's long work fills a leaky bucket, which drains at the rate of one core divided by this number.
 const DRAIN_DIVISOR: u32 = 8;
 /// A tenant is heavy while its bucket needs longer than this to drain.
 const HEAVY: Duration = Duration::from_millis(100);
+/// The capacity of a bucket, as the time that it needs to drain.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(super) struct Load {
-    /// The tenant of the last request, and when that came.
+    /// The tenant of the last request, and when that request came.
     last: Option<(Arc<str>, Instant)>,
     /// When the last request of any other tenant came.
     other: Option<Instant>,
@@ -28,7 +31,9 @@ pub(super) struct Load {
 impl Load {
     pub(super) fn note_request(&mut self, tenant: &Arc<str>, now: Instant) {
         let before = self.last.replace((Arc::clone(tenant), now));
-        if let Some((_, at)) = before.filter(|(last, _)| last != tenant) {
+        if let Some((last, at)) = before
+            && last != *tenant
+        {
             self.other = Some(at);
         }
     }
@@ -40,7 +45,7 @@ impl Load {
         *drained_at = (*drained_at + cpu * DRAIN_DIVISOR).min(now + DRAIN_MAX);
     }
 
-    /// Whether `tenant` causes much long work while another one uses the replica.
+    /// Whether `tenant` causes much long work while another tenant uses the replica.
     pub(super) fn is_heavy(&self, tenant: &str, now: Instant) -> bool {
         self.is_shared(tenant, now) && self.drained_at.get(tenant).is_some_and(|at| *at > now + HEAVY)
     }

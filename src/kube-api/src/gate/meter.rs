@@ -1,5 +1,8 @@
-//! [`Allowance`]: what one request has used, and whether it may go on. The shared primitives reach it through
-//! [`quilt_shares::allowance`].
+//! [`Allowance`]: measures the memory and CPU time of one request, and decides whether the request may go on.
+//!
+//! A *step* is one poll of the request's future. Code that reads, parses or renders calls [`quilt_shares::allowance`]
+//! to *charge* the request, which ends up here. The request's memory is covered by a *claim* in the memory pool that
+//! all tenants share. *Exempt* work, such as updating a shared cache, is not charged.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -17,11 +20,11 @@ use super::turn::{Lane, Turn};
 use super::{Entry, Gate};
 use crate::http::problem::Problem;
 
-/// So much memory comes with a place in the pool of requests.
+/// The memory that a request may use without a claim in the memory pool.
 const FREE_BYTES: usize = 64 << 10;
 /// A claim grows by multiples of this, so that most charges need not ask the pool.
 const STEP_BYTES: usize = 128 << 10;
-/// After so much time, work lets other work have its thread.
+/// After this time on a thread, a request lets other work have the thread.
 const TIME_SLICE: Duration = Duration::from_millis(10);
 /// A request that has used more CPU time counts as long work.
 const QUICK_CPU_MAX: Duration = Duration::from_millis(50);
@@ -31,10 +34,11 @@ thread_local! {
     static CURRENT: RefCell<Option<Arc<Allowance>>> = const { RefCell::new(None) };
 }
 
-/// How much work may use.
+/// The limits that apply to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Bounds {
-    /// The sender is unknown, or its tenant is disabled. It gets no more than a share.
+    /// The sender is unknown, or its tenant is disabled. The request gets no more than one tenant's share of the memory
+    /// pool.
     Small,
     Usual,
     /// The control plane's own work takes turns, but is never refused.
@@ -52,13 +56,13 @@ pub(super) enum Effect {
 pub(super) struct Allowance {
     pub(super) gate: Arc<Gate>,
     pub(super) has_client_left: AtomicBool,
-    /// How many parts of the request have asked for a worker and have not ended.
+    /// The number of parts of the request that have asked for a worker thread and have not ended.
     pub(super) long_parts: AtomicUsize,
     pub(super) usage: Mutex<Usage>,
 }
 
 pub(super) struct Usage {
-    /// Its holder is that of the request.
+    /// The claim in the memory pool. Its holder is the party that the request counts against.
     pub(super) memory: Claim,
     pub(super) entry: Entry,
     pub(super) bounds: Bounds,
@@ -67,12 +71,13 @@ pub(super) struct Usage {
     pub(super) effect: Effect,
     pub(super) output: Output,
     pub(super) refusal: Option<Exceeded>,
-    /// What the request has allocated and not freed.
+    /// The bytes that the request has allocated and not freed.
     pub(super) bytes: usize,
     peak_bytes: usize,
     cpu: Duration,
     /// How long the request has waited for memory in all.
     waited: Duration,
+    /// The number of exempt sections that the request is in. While it is above zero, nothing is charged.
     exemptions: u32,
     step: Option<Step>,
 }
@@ -131,10 +136,11 @@ impl Allowance {
         output
     }
 
-    /// Charges what the request keeps while it waits. That stops a route even if it calls no shared primitive.
+    /// Charges the memory that the request keeps while it waits. This stops a route even if its code never charges.
     ///
     /// # Errors
-    /// The request can be dropped. One that has proposed a write goes on, because it has to learn the outcome.
+    /// The request is refused and can be dropped. A request that has proposed a write is never refused here, because it
+    /// has to learn the outcome.
     pub(super) fn settle(&self) -> Result<(), Exceeded> {
         let mut usage = self.usage.lock();
         if usage.is_long_lived {
@@ -154,6 +160,7 @@ impl Allowance {
         if usage.effect == Effect::None {
             return self.check(&mut usage, 0);
         }
+
         let lacking = kept - usage.memory.amount();
         if lacking > 0 {
             usage.memory.overdraw(lacking);
@@ -161,12 +168,12 @@ impl Allowance {
         Ok(())
     }
 
-    /// Where the current step began.
+    /// Returns the kind of thread on which the current step began.
     pub(super) fn find_lane(&self) -> Lane {
         self.usage.lock().step.as_ref().map_or(Lane::Serving, |step| step.turn.lane)
     }
 
-    /// Where the next step belongs.
+    /// Chooses the kind of thread for the next step.
     pub(super) fn choose_lane(&self) -> Lane {
         if self.gate.threads.is_none() {
             return Lane::Serving;
@@ -186,10 +193,15 @@ impl Allowance {
         self.has_client_left.load(Ordering::Relaxed) || self.gate.is_stopped.load(Ordering::SeqCst)
     }
 
-    /// Stops the request if its tenant `is_disabled`. Polls and heartbeats go on, as they do for such a tenant.
+    /// Stops the request if its tenant `is_disabled`, and returns whether it did. Polls and heartbeats are not stopped,
+    /// since a disabled tenant may still send them.
     pub(super) fn stop_if(&self, is_disabled: impl Fn(&str) -> bool) -> bool {
-        // A step that runs on a worker now may be about to write.
-        let Some(mut usage) = self.usage.try_lock().filter(|usage| usage.step.is_none()) else { return false };
+        // A step that runs on a worker now may be about to write, so the request is only stopped between steps.
+        let Some(mut usage) = self.usage.try_lock() else { return false };
+        if usage.step.is_some() {
+            return false;
+        }
+
         let holder = usage.memory.holder();
         let is_ordinary = usage.bounds == Bounds::Usual && !usage.is_long_lived && !holder.has_reserve();
         if !is_ordinary || usage.effect != Effect::None || !is_disabled(holder.name()) {
@@ -200,24 +212,26 @@ impl Allowance {
         true
     }
 
-    /// The response to a request that was stopped.
+    /// Returns the error for the client if the request was stopped.
     pub(super) fn describe_refusal(&self) -> Option<Problem> {
         let usage = self.usage.lock();
         let exceeded = usage.refusal?;
         if usage.effect < Effect::Applied {
             return Some(exceeded.into());
         }
-        // A client repeats a request after a 429, and takes a 413 to mean that nothing has happened.
-        Some(
-            Status::timeout(&format!("the request may have taken effect, but could not be finished: {exceeded}"))
-                .into(),
-        )
+
+        // The usual codes would mislead: a client repeats a request after a 429, and takes a 413 to mean that nothing
+        // has happened.
+        let message = format!("the request may have taken effect, but could not be finished: {exceeded}");
+        Some(Status::timeout(&message).into())
     }
 
+    /// Checks whether the request may go on and allocate `bytes_ahead` more. A refusal is final.
     fn check(&self, usage: &mut Usage, bytes_ahead: usize) -> Result<(), Exceeded> {
         if usage.bounds == Bounds::None || usage.exemptions > 0 {
             return Ok(());
         }
+
         if usage.refusal.is_none() {
             usage.refusal = if self.is_abandoned() {
                 Some(Exceeded::ClientLeft)
@@ -253,7 +267,7 @@ impl Usage {
         }
     }
 
-    /// Checks the limits, and makes the claim as large as the memory.
+    /// Checks the limits of CPU time and memory, and grows the claim to cover the memory in use and `bytes_ahead`.
     fn cover(&mut self, gate: &Gate, bytes_ahead: usize) -> Result<(), Exceeded> {
         if self.cpu > gate.resources.cpu_time_max {
             return Err(Exceeded::Time { seconds_max: gate.resources.cpu_time_max.as_secs() });
@@ -263,6 +277,7 @@ impl Usage {
         if needed <= self.memory.amount() {
             return Ok(());
         }
+
         let size = gate.memory.spec().size;
         let bytes_max = if self.bounds == Bounds::Small { size.share } else { size.most() };
         if needed > bytes_max {
@@ -276,7 +291,7 @@ impl Usage {
         let wanted = needed.next_multiple_of(STEP_BYTES).min(bytes_max);
         let lacking = wanted - self.memory.amount();
         if self.effect == Effect::Applied && wanted <= self.peak_bytes + STEP_BYTES {
-            // A write that has taken effect should get its response, which takes no more than its plan did.
+            // A write that has taken effect should get its response, which takes no more memory than its planning did.
             self.memory.overdraw(lacking);
         } else {
             self.take_memory(gate, lacking)?;
@@ -288,15 +303,16 @@ impl Usage {
     fn take_memory(&mut self, gate: &Gate, bytes: usize) -> Result<(), Full> {
         while !self.memory.grow_if_free(bytes) {
             if !self.wait_for_memory(gate) {
-                // This tenant may hold most only because another one has just returned its memory.
+                // One last attempt: this tenant may be the largest holder only because another tenant has just returned
+                // its memory.
                 return self.memory.grow(bytes);
             }
         }
         Ok(())
     }
 
-    /// Waits a moment and returns true, if another tenant holds more. That one is refused as soon as it needs more, so the common
-    /// part goes to the tenants with less.
+    /// Sleeps for a moment and returns true if another tenant holds more memory than this one. The largest holder is
+    /// refused as soon as it needs more, so the common part of the pool goes to the tenants that hold less.
     fn wait_for_memory(&mut self, gate: &Gate) -> bool {
         let Some(step) = &mut self.step else { return false };
         let holder = self.memory.holder();
@@ -311,18 +327,22 @@ impl Usage {
         has_slept
     }
 
+    /// Lets other work go first after a step has used up its time slice.
     fn end_time_slice(&mut self, gate: &Gate) {
         self.count_cpu(gate);
         let Some(step) = &mut self.step else { return };
 
-        // Exempt work has locks that others wait for. And large requests that all grew in turns would run out of memory.
+        // Exempt work does not pause, because it holds locks that other requests wait for. Nor does a request whose
+        // tenant has other large requests: if they all grew in turns, they would run out of memory.
         let holder = self.memory.holder();
         let held_by_others = gate.memory.held_by(holder) - self.memory.amount();
         let can_pause = self.exemptions == 0 && held_by_others < gate.memory.spec().size.most() / 8;
+
         step.turn.free_serving_thread(gate, holder);
         if can_pause && (step.turn.lane == Lane::Long || self.cpu >= TIME_SLICE) {
             step.turn.let_others_go_first(gate, holder);
         }
+
         step.span = CpuSpan::begin();
     }
 }

@@ -1,4 +1,4 @@
-//! The metrics and the alarms of all pools of a replica.
+//! The Prometheus metrics and the alarms of a replica's pools, which are the resources that its tenants share.
 
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
@@ -9,9 +9,9 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use quilt_shares::{Holder, PoolUsage, Pools};
 
-/// So many holders of a pool have series of their own: those that hold most.
+/// The number of a pool's largest holders that have series of their own.
 const HOLDERS_MAX: usize = 10;
-/// An alarm ends so long after the last refusal.
+/// An alarm ends this long after the pool's last refusal.
 const ALARM_LASTS: Duration = Duration::from_secs(30);
 
 type Gauges<L> = Family<L, Gauge<u64, AtomicU64>>;
@@ -43,24 +43,27 @@ pub(crate) fn register_metrics(pools: &Pools, registry: &mut Registry) {
     registry.register("quiltd_pool_refusals", "Requests for which a pool had no room", refusals);
 }
 
-/// Some clients are known only by their address, of which there are too many for a label.
+/// Whether a holder is a client that is known only by its IP address. There are too many addresses for a label.
 fn is_address(holder: &str) -> bool {
     holder.starts_with('(') && holder.contains(['.', ':'])
 }
 
 /// Returns an alarm for each pool that has refused a request shortly before `now`.
 pub fn list_alarms(pools: &Pools, now: Instant) -> Vec<String> {
-    let describe = |PoolUsage { spec, last_shortage, .. }| {
-        let shortage = last_shortage.filter(|shortage| now - shortage.at < ALARM_LASTS)?;
-        let holder = Holder::tenant(shortage.largest_holder);
-        Some(format!(
-            "the pool '{}' is full: {}{} held {} of it, and a share is {}",
-            spec.name,
-            if holder.is_tenant() { "tenant " } else { "" },
-            holder.name(),
-            spec.unit.describe(shortage.held),
-            spec.unit.describe(spec.size.share),
-        ))
-    };
-    pools.measure().into_iter().filter_map(describe).collect()
+    pools.measure().into_iter().filter_map(|usage| describe_alarm(usage, now)).collect()
+}
+
+fn describe_alarm(usage: PoolUsage, now: Instant) -> Option<String> {
+    let PoolUsage { spec, last_shortage, .. } = usage;
+    let shortage = last_shortage.filter(|shortage| now - shortage.at < ALARM_LASTS)?;
+
+    let holder = Holder::tenant(shortage.largest_holder);
+    Some(format!(
+        "the pool '{}' is full: {}{} held {} of it, and a share is {}",
+        spec.name,
+        if holder.is_tenant() { "tenant " } else { "" },
+        holder.name(),
+        spec.unit.describe(shortage.held),
+        spec.unit.describe(spec.size.share),
+    ))
 }

@@ -1,9 +1,14 @@
-//! [`Gate`]: every request of both APIs runs here, under an allowance of memory and CPU time (decision 80).
+//! [`Gate`]: runs every request of both APIs under an *allowance*, which is a limit on its memory and CPU time.
 //!
-//! A request begins as that of an anonymous client, with a small allowance. Once its sender is known, [`identify`] counts it
-//! against the pools of its tenant, and gives it the usual allowance. So a route that skips that step gets less, never more.
+//! A *pool* is a resource that tenants share, such as memory or threads. A *claim* is an amount taken from a pool, and
+//! its *holder* is the tenant or other party that it counts against. A *worker* is a thread for long work, as opposed
+//! to the threads that serve connections.
 //!
-//! Read `meter` for what is measured, `drive` and `turn` for where work runs, and `response` for what outlasts a request.
+//! A request begins as anonymous, with a small allowance. Once its sender is known, [`identify`] counts it against the
+//! pools of its tenant, and gives it the usual allowance. So a route that skips that step gets less, never more.
+//!
+//! Read `meter` for what is measured, `drive` and `turn` for where work runs, and `response` for the accounting of
+//! responses that outlast their request. Decision 80 in `docs/decisions/` gives the reasons.
 
 mod counters;
 mod drive;
@@ -57,7 +62,7 @@ const SMALL_BODY_BYTES: usize = 256 << 10;
 /// Larger headers count against the pool of bodies.
 const SMALL_HEADER_BYTES: usize = 16 << 10;
 
-/// What the gate has to know of its process.
+/// The facts about the process that the gate needs: its memory, and functions of its allocator.
 #[derive(Clone, Copy, Debug)]
 pub struct Resources {
     /// The memory of the host or the cgroup.
@@ -72,7 +77,8 @@ pub struct Resources {
 }
 
 impl Default for Resources {
-    /// Without the counters of an allocator, only what work announces in advance is charged as memory.
+    /// Returns resources without the counters of an allocator. Only memory that a request announces in advance is then
+    /// charged.
     fn default() -> Self {
         Self {
             memory_bytes: (USUAL_MEMORY_MIB as u64) << 20,
@@ -86,7 +92,7 @@ impl Default for Resources {
 
 pub struct Gate {
     resources: Resources,
-    /// The workers are the blocking threads of this runtime. Without it, all work stays where it is.
+    /// The runtime whose blocking threads are the workers. Without it, all work stays on the thread of its connection.
     threads: Option<Handle>,
     requests: Arc<Pool>,
     bodies: Arc<Pool>,
@@ -101,22 +107,23 @@ pub struct Gate {
     is_stopped: AtomicBool,
 }
 
-/// What a request has until its response is sent.
+/// The claims and connection handles that a request keeps until its response is sent.
 #[derive(Default)]
 struct Entry {
-    /// Its place in the pool of requests, once its sender is known.
+    /// The request's claim in the pool of open requests, once its sender is known.
     open: Option<Claim>,
     header_bytes: usize,
+    /// The claim for a large header in the pool of bodies.
     header: Option<Claim>,
-    /// What a [`Lasting`] response keeps.
+    /// The claim for the memory that a [`Lasting`] response keeps.
     memory: Option<Claim>,
     connection: Option<ClientConnection>,
     disconnect: Option<Disconnect>,
 }
 
 impl Entry {
-    /// Counts a large header against `holder`. That happens only when the sender is known or the request waits, so that
-    /// anonymous clients cannot get others refused.
+    /// Counts a large header against `holder`. This is called only when the sender is known or the request waits, so
+    /// that anonymous clients cannot cause the refusal of other clients.
     fn count_header(&mut self, gate: &Gate, holder: &Holder) -> Result<(), Full> {
         if self.header_bytes > SMALL_HEADER_BYTES && self.header.as_ref().map(Claim::holder) != Some(holder) {
             self.header = Some(gate.bodies.try_take(holder, self.header_bytes)?);
@@ -129,17 +136,19 @@ impl Entry {
 #[derive(Clone, Copy)]
 pub(crate) struct Lasting;
 
-/// Marks a response whose stream calls [`wait_for_room`] itself, because it must not be paused while it has a seat.
+/// Marks a response whose stream calls [`wait_for_room`] itself, because it must not be paused while it occupies a
+/// seat, which is one of its tenant's slots for concurrent requests.
 #[derive(Clone, Copy)]
 pub(crate) struct PausesItself;
 
-/// A request that has not begun yet.
+/// A request that the gate has received, and whose work has not begun yet.
 pub(crate) struct Arrival(Arc<Allowance>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TenantState {
     Active,
-    /// Only its nodes are still authenticated. Their Pods go on, but they keep the small allowance.
+    /// Only the tenant's nodes are still authenticated. Their Pods go on running, but their requests keep the small
+    /// allowance.
     Disabled,
 }
 
@@ -153,7 +162,7 @@ impl Gate {
         let own_mib = resources.configured_memory_bytes.map_or_else(|| host_mib.min(USUAL_MEMORY_MIB), to_mib);
         let scale = |size: Size| size.scale(own_mib.max(USUAL_MEMORY_MIB / 2), USUAL_MEMORY_MIB);
 
-        // One tenant leaves half of the cores to connections.
+        // The workers of one tenant leave half of the cores to the threads that serve connections.
         let common = std::thread::available_parallelism().map_or(1, NonZero::get).div_ceil(2) - 1;
         let workers = Size { total: WORKERS.size.total + common, common, ..WORKERS.size };
 
@@ -162,8 +171,8 @@ impl Gate {
             threads,
             requests: open(REQUESTS, REQUESTS.size.scale(host_mib.max(USUAL_MEMORY_MIB), USUAL_MEMORY_MIB)),
             bodies,
-            // Each tenant has its own threads, on which its controllers load the large objects that it writes. And its requests
-            // exceed their claims by a step.
+            // This pool needs headroom: each tenant has its own threads, on which its controllers load the large
+            // objects that it writes, and a request can exceed its claim until its next check.
             memory: pools.open_with_headroom(PoolSpec { size: scale(MEMORY.size), ..MEMORY }),
             responses: open(RESPONSES, scale(RESPONSES.size)),
             workers: open(WORKERS, workers),
@@ -181,7 +190,7 @@ impl Gate {
         Self::new(&Pools::default(), Pool::new(crate::http::request_body::BODIES), threads, Resources::default())
     }
 
-    /// Takes in a request whose header has so many bytes.
+    /// Takes in a request as anonymous, with the small allowance.
     pub(crate) fn receive(self: &Arc<Self>, header_bytes: usize, extensions: &Extensions) -> Arrival {
         let allowance = Allowance::new(self, &Holder::anonymous(), Bounds::Small);
         allowance.usage.lock().entry = Entry {
@@ -193,7 +202,8 @@ impl Gate {
         Arrival(allowance)
     }
 
-    /// Starts a task that serves several requests of `holder`. It takes turns as they do, but is never refused.
+    /// Starts a task that serves several requests of `holder`. It takes turns on the workers like a request, but is
+    /// never refused.
     pub(crate) fn spawn(self: &Arc<Self>, holder: &Holder, work: BoxFuture<'static, ()>) {
         let allowance = Allowance::new(self, holder, Bounds::None);
         allowance.usage.lock().is_long_lived = true;
@@ -216,6 +226,7 @@ impl Gate {
         self.memory.measure().used + self.responses.measure().used < self.memory.spec().size.share
     }
 
+    /// Whether another tenant has recently used this replica.
     pub(crate) fn is_shared(&self, tenant: &Holder) -> bool {
         self.load.lock().is_shared(tenant.name(), Instant::now())
     }
@@ -230,10 +241,10 @@ impl Gate {
 }
 
 impl Arrival {
-    /// Runs all that is done for the request.
+    /// Runs `work`, which is the whole handling of the request, under the request's allowance.
     ///
     /// # Errors
-    /// The request has exceeded its allowance, or its tenant was disabled. Whatever `work` has made of that is dropped.
+    /// The request has exceeded its allowance, or its tenant was disabled. Any response of `work` is then dropped.
     pub(crate) async fn serve(
         self,
         work: BoxFuture<'static, Response<Body>>,
@@ -250,16 +261,18 @@ impl Arrival {
         if is_abandoned || allowance.is_abandoned() {
             return Err(Problem::unknown_outcome());
         }
+
         if let Some(refusal) = allowance.describe_refusal() {
             return Err(refusal);
         }
+
         let response = response.ok_or_else(Problem::unknown_outcome)?;
         Ok(response::count(&allowance, response)?)
     }
 }
 
-/// Completes when the tenant of a request that has changed nothing was disabled meanwhile. It has no timer, but looks when the
-/// request wakes up: one that makes no progress ends by itself.
+/// Completes with a refusal when the tenant of a request that has changed nothing is disabled meanwhile. The future has
+/// no timer, and checks only when the request wakes up: a request that makes no progress ends by itself.
 fn notice_disabling(allowance: &Allowance, is_disabled: impl Fn(&str) -> bool) -> impl Future<Output = Problem> {
     let mut checked = Instant::now();
     poll_fn(move |_| {
@@ -271,7 +284,7 @@ fn notice_disabling(allowance: &Allowance, is_disabled: impl Fn(&str) -> bool) -
         if !allowance.stop_if(&is_disabled) {
             return Poll::Pending;
         }
-        // An agent of release 0.4.0 would take a 401 for its removal.
+        // The code is 403, because an agent of release 0.4.0 would take a 401 to mean that its node was removed.
         Poll::Ready(Status::new(Reason::Forbidden, "the tenant was disabled while the request was served").into())
     })
 }
@@ -308,7 +321,7 @@ pub async fn identify(holder: &Holder, state: TenantState) -> Result<(), Full> {
     Ok(())
 }
 
-/// Whom the current work counts against. Outside of a request, that is the control plane itself.
+/// Returns the holder that the current work counts against. Outside of a request, that is the control plane itself.
 pub fn holder() -> Holder {
     allowance::holder().unwrap_or_else(Holder::operators)
 }
@@ -320,20 +333,22 @@ pub fn mark_long_lived() {
     }
 }
 
-/// Notes that the current request may take effect without a transaction of its own, so that no refusal denies it.
+/// Notes that the current request may take effect without a transaction of its own, so that a later refusal does not
+/// claim that nothing has happened.
 pub fn note_effect() {
     if let Some(allowance) = Allowance::current() {
         allowance.usage.lock().effect = Effect::Applied;
     }
 }
 
-/// As [`allowance::exempt`], for work that waits in between.
+/// Runs a future without charging it to the current request. This is the asynchronous form of [`allowance::exempt`].
 pub async fn exempt<T>(work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     poll_fn(|context| allowance::exempt(|| work.as_mut().poll(context))).await
 }
 
-/// Waits for a lock that exempt work may hold for long. Meanwhile another thread takes the other requests of this one.
+/// Waits for a lock that exempt work may hold for long. The wait is charged, so that another thread takes over the
+/// other requests of this thread.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> Result<MutexGuard<'_, T>, Exceeded> {
     loop {
         match mutex.try_lock_for(Duration::from_millis(5)) {
@@ -343,18 +358,19 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> Result<MutexGuard<'_, T>, Exceeded> {
     }
 }
 
-/// The largest body that the current request may have, on a route that takes `bytes_max`.
+/// Returns the largest body that the current request may have, on a route that accepts `bytes_max`.
 pub(crate) fn limit_body(bytes_max: usize) -> usize {
     let is_small = Allowance::current().is_some_and(|allowance| allowance.usage.lock().bounds == Bounds::Small);
     if is_small { bytes_max.min(SMALL_BODY_BYTES) } else { bytes_max }
 }
 
-/// Whether the clients of the current request's tenant have read enough for it to go on.
+/// Whether the tenant of the current request has so few unread responses that the request may produce more.
 pub(crate) fn has_room() -> bool {
     Allowance::current().is_none_or(|allowance| response::has_room(&allowance))
 }
 
-/// Waits until they have. The response to a write cannot be refused afterwards.
+/// Waits until the tenant of the current request has room for more unread responses. A write waits beforehand, because
+/// its response cannot be refused afterwards.
 ///
 /// Another request can take the room first. The timeout counts from `since`, so that repeated waits have one deadline.
 pub(crate) async fn wait_for_room(since: tokio::time::Instant) -> Result<Option<Claim>, Full> {

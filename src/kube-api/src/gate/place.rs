@@ -1,5 +1,5 @@
-//! [`Parsers`]: work that is known to be long, such as parsing a large body, goes to a worker before it delays the other
-//! requests of a thread that serves connections.
+//! [`Parsers`]: moves work that is known to be long, such as parsing a large body, to a worker thread, before it delays
+//! the other requests on a thread that serves connections.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,7 +27,7 @@ pub struct Parsers {
 pub enum Place {
     /// On the thread of its caller.
     Here,
-    /// On a worker, in the turns of `holder`.
+    /// On a worker thread, taking turns with the other long work of `holder`.
     Apart { gate: Arc<Gate>, holder: Holder },
 }
 
@@ -36,8 +36,8 @@ impl Parsers {
         Self { gate, replica }
     }
 
-    /// The place for work that takes about as long as parsing `bytes`. It counts against the sender of the current request,
-    /// or else against the tenant of `cluster`.
+    /// Chooses the place for work that takes about as long as parsing `bytes`. The work counts against the sender of
+    /// the current request, or else against the tenant of `cluster`.
     pub fn place(&self, cluster: Option<&str>, bytes: usize) -> Place {
         if bytes <= INLINE_BYTES_MAX || self.gate.threads.is_none() {
             return Place::Here;
@@ -48,7 +48,7 @@ impl Parsers {
 }
 
 impl Place {
-    /// Runs `work` there. Returns `None` when the process is stopping. Dropping the future cancels it.
+    /// Runs `work` in this place. Returns `None` when the process is stopping. Dropping the future cancels the work.
     pub async fn run<T: Send + 'static>(self, work: impl Future<Output = T> + Send + 'static) -> Option<T> {
         let Self::Apart { gate, holder } = self else { return Some(work.await) };
 
@@ -65,7 +65,8 @@ impl Place {
     }
 }
 
-/// Lets the requests that have begun finish first. If a burst of large ones all began, they would get each other refused.
+/// Waits while the tenant's other requests hold much memory. If a burst of large requests all began at once, they would
+/// cause each other's refusal.
 async fn wait_for_memory(allowance: &Allowance) {
     let holder = allowance.holder();
     let memory = &allowance.gate.memory;
@@ -78,7 +79,7 @@ async fn wait_for_memory(allowance: &Allowance) {
     }
 }
 
-/// Keeps a request on workers until it is dropped.
+/// A guard that keeps a request on worker threads until it is dropped.
 struct LongPart(Arc<Allowance>);
 
 impl LongPart {

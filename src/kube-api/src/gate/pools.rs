@@ -1,4 +1,7 @@
-//! The pools that any request can use. Their sizes are those of a replica with two cores and 2 GiB.
+//! The pools that any request can use. A pool is a resource that tenants share: each tenant has a `share` of its own,
+//! and takes anything beyond that from the `common` part.
+//!
+//! The sizes are given for a replica with two cores and 2 GiB.
 
 use quilt_shares::{PoolSpec, Size, Unit};
 
@@ -50,7 +53,7 @@ pub(crate) const QUICK_WORKERS: PoolSpec = PoolSpec {
     ..WORKERS
 };
 
-/// With the workers it has to stay far below the 512 blocking threads of a runtime.
+/// This pool and the pools of workers together have to stay far below the 512 blocking threads of a Tokio runtime.
 pub(crate) const PAUSED: PoolSpec = PoolSpec {
     name: "paused_work",
     holds: "threads of long work that lets other work go first",

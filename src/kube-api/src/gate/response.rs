@@ -1,5 +1,5 @@
-//! Counts a response against its tenant until the client has read it. A response that is made while it is sent, such as a
-//! list or a watch, stays under an allowance, and pauses while its tenant has too much that is unread.
+//! Counts the memory of a response against its tenant until the client has read it. A streamed response, such as a list
+//! or a watch, stays under an allowance of memory and CPU time, and pauses while its tenant has too many unread bytes.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -24,22 +24,26 @@ use crate::http::problem::Problem;
 
 /// A shorter chunk takes less memory than its stream, and is not counted.
 const SHORT_BYTES: usize = 4 << 10;
-/// The room that a stream needs for its next chunk. It is more than a page, so that streams leave some to other requests.
+/// The room that a stream needs for its next chunk. It is more than a page of a list, so that streams leave some room
+/// to other requests.
 const ROOM_BYTES: usize = 4 << 20;
-/// A paused stream notices neither its timeout nor a revocation, so it ends after so many waits of [`WAIT_MAX`].
+/// A paused stream notices neither its timeout nor a revocation, so it ends after this many waits of [`WAIT_MAX`].
 const WAITS_MAX: u32 = 6;
-/// An allocator's counters cannot tell so little from what the request has left in caches.
+/// The allocator's counters cannot distinguish less kept memory than this from what the request has left in caches.
 const KEPT_BYTES_MIN: usize = 64 << 10;
 
 /// What the next step of a request adds to the unread responses.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Output {
+    /// A whole response.
     Response,
+    /// A chunk of a stream that has yet to be produced.
     NewChunk,
-    /// It passes on a chunk that counts already.
+    /// A chunk that is in memory and is counted already.
     KeptChunk,
 }
 
+/// Whether the tenant's unread responses leave room for the next output of the request.
 pub(super) fn has_room(allowance: &Allowance) -> bool {
     let usage = allowance.usage.lock();
     let bytes = match usage.output {
@@ -53,7 +57,8 @@ pub(super) fn has_room(allowance: &Allowance) -> bool {
     pool.held_by(holder) < pool.spec().size.share / 2 || pool.take_if_free(holder, bytes).is_some()
 }
 
-/// The room stays claimed until the result is dropped, so that those who wait do not all go on at once.
+/// Waits for room in the pool of responses. The room stays claimed until the result is dropped, so that the waiting
+/// requests do not all go on at once.
 pub(super) async fn wait_for_room(allowance: Arc<Allowance>, since: Instant) -> Result<Claim, Full> {
     let gate = &allowance.gate;
     let output = allowance.usage.lock().output;
@@ -71,10 +76,10 @@ pub(super) async fn wait_for_room(allowance: Arc<Allowance>, since: Instant) -> 
     gate.responses.take_until(&allowance.holder(), bytes, timeout).await
 }
 
-/// Takes over the body of a request that has ended.
+/// Takes over the response of a request that has ended, and counts its body against the tenant.
 ///
 /// # Errors
-/// The tenant has no room for it, and the request has changed nothing.
+/// The tenant has no room for the response, and the request has changed nothing.
 pub(super) fn count(request: &Allowance, response: Response<Body>) -> Result<Response<Body>, Full> {
     let (parts, body) = response.into_parts();
     if parts.extensions.get::<Lasting>().is_some() {
@@ -108,6 +113,7 @@ fn count_body(request: &Allowance, body: Body, extensions: &Extensions) -> Resul
     let mut usage = request.usage.lock();
     let holder = usage.memory.holder().clone();
     let kept_bytes = length.unwrap_or_else(|| usage.bytes.saturating_sub(KEPT_BYTES_MIN));
+
     let mut kept = gate.responses.begin_claim(&holder);
     if kept_bytes > 0 && usage.effect == Effect::None {
         kept.grow(kept_bytes.min(gate.responses.spec().size.common))?;
@@ -124,12 +130,14 @@ fn count_body(request: &Allowance, body: Body, extensions: &Extensions) -> Resul
         pause: None,
         entry: std::mem::take(&mut usage.entry),
     };
+
     if length.is_some() {
         return Ok(Body::new(counted));
     }
     Ok(Body::from_stream(produce_chunks(allowance, Body::new(counted))))
 }
 
+/// Produces each chunk of a streamed body under `allowance`.
 fn produce_chunks(allowance: Arc<Allowance>, body: Body) -> impl Stream<Item = Result<Bytes, axum::Error>> {
     futures::stream::try_unfold((allowance, body.into_data_stream()), |(allowance, chunks)| async move {
         let next = drive(&allowance, chunks.into_future()).await;
@@ -140,10 +148,11 @@ fn produce_chunks(allowance: Arc<Allowance>, body: Body) -> impl Stream<Item = R
     })
 }
 
+/// A response body whose unread chunks count against its tenant.
 struct CountedBody {
     body: Body,
     allowance: Arc<Allowance>,
-    /// What the body had in memory when its request ended, and has not passed on yet.
+    /// The claim for the bytes that the body had in memory when its request ended, and has not passed on yet.
     kept: Claim,
     may_pause: bool,
     pause: Option<BoxFuture<'static, Result<Claim, Full>>>,

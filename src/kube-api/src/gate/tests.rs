@@ -1,4 +1,5 @@
-//! The gate with stand-ins for routes and for the allocator.
+//! Tests the gate's limits on memory, CPU time, threads and unread responses, with stand-ins for routes and for the
+//! allocator.
 
 use std::cell::Cell;
 use std::sync::mpsc;
@@ -22,13 +23,13 @@ fn allocate(bytes: usize) {
     ALLOCATED.set(ALLOCATED.get() + bytes as u64);
 }
 
-fn open_with(pools: &Pools, resources: Resources) -> Arc<Gate> {
+fn open_gate_with(pools: &Pools, resources: Resources) -> Arc<Gate> {
     let resources = Resources { thread_memory: || ALLOCATED.get(), ..resources };
     Gate::new(pools, pools.open(BODIES), Some(Handle::current()), resources)
 }
 
-fn open() -> Arc<Gate> {
-    open_with(&Pools::default(), Resources::default())
+fn open_gate() -> Arc<Gate> {
+    open_gate_with(&Pools::default(), Resources::default())
 }
 
 /// Serves a request of `tenant`. An empty name stands for a route that does not identify its sender.
@@ -50,7 +51,7 @@ fn code(served: Result<Response<Body>, Problem>) -> u16 {
     served.map_or_else(|problem| problem.code(), |response| response.status().as_u16())
 }
 
-/// The route ignores the error, as careless code would.
+/// Allocates and charges memory. It ignores a refusal, as a careless route would.
 async fn use_memory(bytes: usize) {
     allocate(bytes);
     let _ignored = allowance::charge();
@@ -72,7 +73,7 @@ fn spin() -> Exceeded {
 
 #[tokio::test]
 async fn a_refusal_replaces_the_response() {
-    let gate = open();
+    let gate = open_gate();
 
     assert_eq!(code(serve(&gate, "a", use_memory(700 * MIB)).await), 200);
     assert_eq!(code(serve(&gate, "a", use_memory(800 * MIB)).await), 413);
@@ -81,7 +82,7 @@ async fn a_refusal_replaces_the_response() {
 
 #[tokio::test]
 async fn a_route_that_identifies_nobody_gets_less() {
-    assert_eq!(code(serve(&open(), "", use_memory(33 * MIB)).await), 413);
+    assert_eq!(code(serve(&open_gate(), "", use_memory(33 * MIB)).await), 413);
 }
 
 #[tokio::test]
@@ -91,7 +92,7 @@ async fn a_route_that_charges_nothing_is_stopped_when_it_waits() {
         std::future::pending::<()>().await;
     };
 
-    assert_eq!(code(serve(&open(), "a", work).await), 413);
+    assert_eq!(code(serve(&open_gate(), "a", work).await), 413);
 }
 
 #[tokio::test]
@@ -101,7 +102,7 @@ async fn exempt_work_is_not_charged() {
         use_memory(1).await;
     };
 
-    assert_eq!(code(serve(&open(), "a", work).await), 200);
+    assert_eq!(code(serve(&open_gate(), "a", work).await), 200);
 }
 
 #[tokio::test]
@@ -111,13 +112,13 @@ async fn a_refusal_does_not_deny_a_write() {
         use_memory(800 * MIB).await;
     };
 
-    assert_eq!(code(serve(&open(), "a", work).await), 504);
+    assert_eq!(code(serve(&open_gate(), "a", work).await), 504);
 }
 
 #[tokio::test]
 async fn a_tenant_keeps_its_share_and_the_alarm_names_the_other() {
     let pools = Pools::default();
-    let gate = open_with(&pools, Resources::default());
+    let gate = open_gate_with(&pools, Resources::default());
     let mut rude = serve(&gate, "rude", use_memory(736 * MIB).then(|()| std::future::pending::<()>()));
     assert!((&mut rude).now_or_never().is_none());
 
@@ -131,7 +132,7 @@ async fn a_tenant_keeps_its_share_and_the_alarm_names_the_other() {
 
 #[tokio::test]
 async fn endless_work_is_refused() {
-    let gate = open_with(&Pools::default(), Resources { cpu_time_max: Duration::ZERO, ..Resources::default() });
+    let gate = open_gate_with(&Pools::default(), Resources { cpu_time_max: Duration::ZERO, ..Resources::default() });
 
     let refusal = serve(&gate, "a", async { _ = spin() }).await.expect_err("refused");
 
@@ -141,7 +142,7 @@ async fn endless_work_is_refused() {
 /// The work takes all workers of its tenant, and would never end.
 #[tokio::test]
 async fn long_work_yields_and_stops_when_its_client_leaves() {
-    let gate = open();
+    let gate = open_gate();
     let _others = gate.workers.take(&Holder::tenant("a"), gate.workers.spec().size.common).await;
     let (begin, begun) = oneshot::channel();
     let (end, ended) = oneshot::channel();
@@ -160,7 +161,7 @@ async fn long_work_yields_and_stops_when_its_client_leaves() {
 
 #[tokio::test]
 async fn work_that_never_yields_delays_no_other_tenant() {
-    let gate = open();
+    let gate = open_gate();
     let mut releases = Vec::new();
     for _ in 0..200 {
         let (release, released) = mpsc::channel::<()>();
@@ -177,7 +178,7 @@ async fn work_that_never_yields_delays_no_other_tenant() {
 /// The route does not ask for a worker, and the runtime has one thread.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn unexpected_long_work_frees_the_serving_thread() {
-    let gate = open();
+    let gate = open_gate();
     let (begin, begun) = oneshot::channel();
     let (end, ended) = oneshot::channel();
     tokio::spawn(serve(&gate, "rude", async move {
@@ -193,7 +194,7 @@ async fn unexpected_long_work_frees_the_serving_thread() {
 
 #[tokio::test]
 async fn unread_responses_stop_only_their_tenant() {
-    let gate = open();
+    let gate = open_gate();
     let pages = futures::stream::repeat_with(|| Ok::<_, Problem>(vec![0; MIB]));
     let list = serve(&gate, "rude", async { Body::from_stream(pages) }).await.expect("served");
     let mut chunks = list.into_body().into_data_stream();
@@ -214,7 +215,7 @@ async fn unread_responses_stop_only_their_tenant() {
 
 #[tokio::test]
 async fn only_overdue_connections_of_large_holders_are_closed() {
-    let gate = open();
+    let gate = open_gate();
     let closed = Arc::new(Mutex::new(Vec::new()));
     let send = |tenant: &'static str, bytes| {
         let closed = Arc::clone(&closed);
@@ -235,7 +236,7 @@ async fn only_overdue_connections_of_large_holders_are_closed() {
 
 #[tokio::test]
 async fn a_chunk_for_many_clients_counts_once() {
-    let gate = open();
+    let gate = open_gate();
     let event = Bytes::from(vec![0; MIB]);
     let send =
         |_| UnreadChunks::follow(&gate.unread, event.clone(), gate.responses.begin_claim(&Holder::tenant("a")), None);
@@ -249,23 +250,23 @@ async fn a_chunk_for_many_clients_counts_once() {
 
 #[tokio::test]
 async fn anonymous_clients_with_large_headers_get_only_each_other_refused() {
-    let gate = open();
+    let gate = open_gate();
     let send = |work| gate.receive(MIB, &Extensions::new()).serve(work, |_| false).boxed();
     let mut waiting = Vec::from_iter((0..100).map(|_| send(std::future::pending().boxed())));
 
     let refused = waiting.iter_mut().filter_map(FutureExt::now_or_never).count();
     assert_eq!(refused, 100 - BODIES.size.share / MIB);
 
-    let of_tenant = async {
+    let tenant_request = async {
         identify(&Holder::tenant("a"), TenantState::Active).await.expect("room");
         Response::default()
     };
-    assert_eq!(code(send(of_tenant.boxed()).await), 200);
+    assert_eq!(code(send(tenant_request.boxed()).await), 200);
 }
 
 #[tokio::test]
 async fn a_full_pool_of_memory_refuses_the_tenant_with_most_and_lets_another_wait() {
-    let gate = open();
+    let gate = open_gate();
     let held = gate.memory.try_take(&Holder::tenant("rude"), MEMORY.size.most()).expect("room");
     let (begin, begun) = oneshot::channel();
     let work = on_worker(&gate, move || {
@@ -283,7 +284,7 @@ async fn a_full_pool_of_memory_refuses_the_tenant_with_most_and_lets_another_wai
 
 #[tokio::test]
 async fn several_tenants_together_get_less_memory_than_one() {
-    let gate = open();
+    let gate = open_gate();
     let _held = ["a", "b", "c"].map(|tenant| gate.memory.try_take(&Holder::tenant(tenant), 132 * MIB).expect("room"));
 
     assert_eq!(code(serve(&gate, "d", use_memory(132 * MIB)).await), 200);

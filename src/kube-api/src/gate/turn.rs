@@ -1,5 +1,6 @@
-//! [`Turn`]: the right of a step to use its thread. Long work yields here, although it is not asynchronous: its thread sleeps
-//! while another one has the turn.
+//! [`Turn`]: the right of a step, which is one poll of a request's future, to use its thread.
+//!
+//! Long work takes turns even though it is not asynchronous: its thread sleeps while another thread has the turn.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,44 +14,52 @@ use tokio::task::block_in_place;
 
 use super::Gate;
 
-/// Paused work goes on after this time even without a turn. It may have a lock that the work with the turn waits for.
+/// Paused work goes on after this time even without a turn, because it may hold a lock that the running work waits for.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// The runtime gives a thread its tasks back unless another thread has taken them by then.
+/// How long to block so that another thread takes over this thread's tasks. Tokio gives them back if no thread has
+/// taken them.
 const HANDOVER: Duration = Duration::from_micros(500);
 
 /// The kinds of threads that a step can run on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Lane {
-    /// The thread that serves its connection.
+    /// The thread that serves the request's connection.
     #[default]
     Serving,
-    /// A worker for the requests of a heavy tenant that may well be short. They do not wait for its long work.
+    /// A worker for the probably short requests of a tenant that has much long work. They do not wait for that work.
     Quick,
+    /// A worker for long work.
     Long,
 }
 
-/// The default is that of a step on a thread that serves connections.
+/// The claims of a step on its thread. The default is for a step on a thread that serves connections.
 #[derive(Default)]
 pub(super) struct Turn {
     worker: Option<Claim>,
     /// Where the step began.
     pub(super) lane: Lane,
-    /// Lets the step keep a thread while another one does the work of that thread.
+    /// A claim that lets the step keep its thread while another thread takes over that thread's other work.
     spare_thread: Option<Claim>,
 }
 
 impl Turn {
-    pub(super) const fn of_worker(worker: Claim, lane: Lane) -> Self {
+    pub(super) const fn for_worker(worker: Claim, lane: Lane) -> Self {
         Self { worker: Some(worker), lane, spare_thread: None }
     }
 
-    /// Gives the other tasks of a thread that serves connections to a new thread. This one then counts as a worker.
+    /// Gives the other tasks of a thread that serves connections to a new thread. The current thread then counts as a
+    /// worker.
     pub(super) fn free_serving_thread(&mut self, gate: &Gate, holder: &Holder) {
         if self.lane != Lane::Serving || gate.threads.is_none() {
             return;
         }
+
         let flavor = Handle::try_current().map(|runtime| runtime.runtime_flavor());
-        if !matches!(flavor, Ok(RuntimeFlavor::MultiThread)) || !self.take_spare_thread(gate, holder) {
+        if !matches!(flavor, Ok(RuntimeFlavor::MultiThread)) {
+            return;
+        }
+        let has_spare_thread = self.take_spare_thread(gate, holder);
+        if !has_spare_thread {
             return;
         }
 
@@ -61,7 +70,11 @@ impl Turn {
     /// Goes to the end of the queue for long work, if other work may need the turn.
     pub(super) fn let_others_go_first(&mut self, gate: &Gate, holder: &Holder) {
         let is_awaited = gate.workers.is_awaited() || self.lane == Lane::Quick;
-        if self.worker.is_none() || !is_awaited || !self.take_spare_thread(gate, holder) {
+        if self.worker.is_none() || !is_awaited {
+            return;
+        }
+        let has_spare_thread = self.take_spare_thread(gate, holder);
+        if !has_spare_thread {
             return;
         }
 
@@ -70,7 +83,8 @@ impl Turn {
         self.worker = Some(worker.unwrap_or_else(|| overdraw_worker(gate, holder)));
     }
 
-    /// Returns false at once if sleeping would keep the requests of other tenants waiting.
+    /// Sleeps for `time` and returns true. Returns false at once if sleeping would keep the requests of other tenants
+    /// waiting.
     pub(super) fn try_sleep(&mut self, gate: &Gate, holder: &Holder, time: Duration) -> bool {
         self.free_serving_thread(gate, holder);
         if self.worker.is_none() {
@@ -89,6 +103,7 @@ impl Turn {
     }
 }
 
+/// Claims a worker even if none is free.
 fn overdraw_worker(gate: &Gate, holder: &Holder) -> Claim {
     let mut worker = gate.workers.begin_claim(holder);
     worker.overdraw(1);

@@ -1,5 +1,5 @@
-//! [`UnreadChunks`]: the parts of responses that connections still have. Only closing a connection frees them, so that is what
-//! happens to a client which has stopped reading while others lack the room.
+//! [`UnreadChunks`]: tracks the parts of responses that are still buffered in connections. Only closing a connection
+//! frees them, so a client that has stopped reading is disconnected when other requests lack room.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quilt_shares::{Claim, Holder, Pool};
 
-/// A client has this long for a chunk, and a second more for each [`BYTES_PER_SECOND`].
+/// A client has this long to read a chunk, and a second more for each [`BYTES_PER_SECOND`].
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 const BYTES_PER_SECOND: u64 = 128 << 10;
 
@@ -20,19 +20,21 @@ pub struct Disconnect(pub Arc<dyn Fn() + Send + Sync>);
 /// When a chunk should have been read, and a number that makes the key unique.
 type Due = (Instant, u64);
 
-/// Whom bytes count against, their address and their length.
+/// Identifies a buffer in memory: the holder that it counts against, its address and its length.
 type Buffer = (Holder, usize, usize);
 
 #[derive(Default)]
 pub(super) struct UnreadChunks {
     chunks: BTreeMap<Due, (Holder, Disconnect)>,
     count: u64,
-    /// The claim for each buffer, and how many connections have it. An event is in memory once for all its watchers.
+    /// The claim for each buffer, and the number of connections that share it. A watch event is in memory once for all
+    /// its watchers.
     buffers: BTreeMap<Buffer, (Claim, usize)>,
 }
 
 impl UnreadChunks {
-    /// Returns the same bytes, which count in the empty `claim` until the connection has dropped the last of them.
+    /// Wraps `bytes`, so that they count in `claim`, which starts empty, until the connection has dropped the last of
+    /// them.
     pub(super) fn follow(all: &Arc<Mutex<Self>>, bytes: Bytes, claim: Claim, connection: Option<Disconnect>) -> Bytes {
         let time = READ_TIMEOUT + Duration::from_secs(bytes.len() as u64 / BYTES_PER_SECOND);
 
@@ -49,10 +51,11 @@ impl UnreadChunks {
             claim.overdraw(bytes.len());
         }
         *connections += 1;
+
         Bytes::from_owner(Chunk { bytes, all: Arc::clone(all), due, buffer })
     }
 
-    /// Closes the connections with overdue chunks, of the tenants that hold more than half of their share of `pool`.
+    /// Closes each connection that has an overdue chunk, if its tenant holds more than half of its share of `pool`.
     pub(super) fn close_stalled(&mut self, pool: &Pool, now: Instant) {
         let is_large = |holder: &Holder| pool.held_by(holder) > pool.spec().size.share / 2;
         for (_, (_, connection)) in self.chunks.extract_if(..(now, 0), |_, (holder, _)| is_large(holder)) {
@@ -61,6 +64,7 @@ impl UnreadChunks {
     }
 }
 
+/// A chunk of a response that unregisters itself when the connection drops it.
 struct Chunk {
     bytes: Bytes,
     all: Arc<Mutex<UnreadChunks>>,
