@@ -1,4 +1,5 @@
-//! [`AgentNetworks`]: which agents of a cluster carry the traffic of Services and enforce network policies.
+//! [`AgentNetworks`]: an index of which agents in a cluster have a Pod network, and so carry the traffic of Services
+//! and enforce network policies.
 
 use std::collections::HashSet;
 
@@ -9,16 +10,17 @@ use quilt_values::well_known::{AGENT, POD_NETWORK};
 use crate::store::index::Index;
 use crate::store::{NODES, Store, contains};
 
-/// The nodes of agents.
+/// The keys of the Nodes that agents run, by whether they have a Pod network.
 #[derive(Debug, Default)]
 pub(super) struct AgentNetworks {
     with_network: HashSet<Key>,
     without_network: HashSet<Key>,
 }
 
-/// How many agents have a Pod network, and how many run Pods without one.
+/// Returns the number of agents that have a Pod network, and the number that run Pods without one.
 pub(crate) fn count(store: &Store, view: &View, cluster: &str) -> Result<(usize, usize), ReadError> {
-    // All requests share the index, so it must not see what the earlier parts of a manifest are to write.
+    // All requests share the index, so it must not see uncommitted writes in `view`, such as the earlier parts of a
+    // manifest.
     let committed = view.at(view.revision())?;
     store.agent_networks.newest(&committed, cluster, |nodes| (nodes.with_network.len(), nodes.without_network.len()))
 }
@@ -31,13 +33,15 @@ impl Index for AgentNetworks {
     fn put(&mut self, key: Key, record: Option<&Record>) -> Result<(), ReadError> {
         self.with_network.remove(&key);
         self.without_network.remove(&key);
-        // Only the control plane writes these names, so the Node need not be parsed.
+
+        // Only the control plane writes these names, so searching the bytes is enough and the Node need not be parsed.
         let has = |name| record.is_some_and(|record| contains(&record.value, format!(r#""{name}":"true""#).as_bytes()));
         if has(POD_NETWORK) {
             self.with_network.insert(key);
         } else if has(AGENT) {
             self.without_network.insert(key);
         }
+
         Ok(())
     }
 }

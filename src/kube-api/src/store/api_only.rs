@@ -4,7 +4,7 @@
 /// and no subnet to a Node, puts no token into a Secret, and signs no certificate. Tests do that themselves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ApiOnly {
-    /// Those of [`ApiOnly::PLUGINS`] that are off.
+    /// The plugins of [`ApiOnly::PLUGINS`] that are turned off.
     pub disabled_plugins: Vec<String>,
     /// Whether containers may be privileged.
     pub allow_privileged: bool,

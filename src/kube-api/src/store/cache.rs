@@ -1,4 +1,5 @@
-//! [`Cache`]: the one bounded cache. A flood of entries that are used once does not displace those that are in use.
+//! [`Cache`]: the bounded cache that this crate uses everywhere. It is scan-resistant: a flood of entries that are used
+//! once does not displace the entries in use.
 
 use std::hash::Hash;
 use std::ops::Deref;
@@ -12,7 +13,7 @@ const ENTRY_BYTES: usize = 4 << 10;
 #[derive(Debug)]
 pub struct Cache<K, V>(sync::Cache<K, V, Size<K, V>>);
 
-/// What an entry counts against the limit.
+/// The function that computes how much an entry counts against the limit.
 #[derive(Clone)]
 pub struct Size<K, V>(fn(&K, &V) -> usize);
 
@@ -23,13 +24,13 @@ impl<K, V> Weighter<K, V> for Size<K, V> {
 }
 
 impl<K: Clone + Eq + Hash, V: Clone> Cache<K, V> {
-    /// Keeps at most `max` entries.
+    /// Returns a cache that keeps at most `max` entries.
     #[must_use]
     pub fn of_entries(max: usize) -> Self {
         Self::new(max, max, |_, _| 1)
     }
 
-    /// Keeps entries of at most `max` bytes together.
+    /// Returns a cache whose entries have at most `max` bytes together.
     pub(crate) fn of_bytes(max: usize, bytes: fn(&K, &V) -> usize) -> Self {
         Self::new(max.div_ceil(ENTRY_BYTES), max, bytes)
     }
@@ -55,14 +56,15 @@ impl<K, V> Deref for Cache<K, V> {
 mod tests {
     use super::*;
 
-    /// However many others there are, the limit holds, and both an entry in use and the newest one are kept.
+    /// However many entries are added, the limit holds, and both an entry in use and the newest entry are kept.
     #[test]
     fn entries_in_use_stay() {
         for cache in [Cache::of_entries(8), Cache::of_bytes(8_000, |_, _| 1_000)] {
             cache.insert(0_u32, 7_u32);
             for number in 1..100 {
                 cache.insert(number, number);
-                assert_eq!((cache.get(&0), cache.peek(&number)), (Some(7), Some(number)));
+                assert_eq!(cache.get(&0), Some(7));
+                assert_eq!(cache.peek(&number), Some(number));
                 assert!(cache.len() <= 8);
             }
         }

@@ -4,7 +4,8 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
 
-/// The prefix lengths of a range for Services. The smallest one has room beside the addresses of the API and of DNS.
+/// The valid prefix lengths of a range for Services. The smallest range still has room beside the addresses of the API
+/// and of DNS.
 pub const SERVICE_PREFIXES: RangeInclusive<u8> = 12..=27;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +27,7 @@ const SPECIAL: [Ipv4Block; 5] = [
 pub enum CidrError {
     #[error("not an IPv4 CIDR such as 10.42.0.0/16")]
     Malformed,
-    /// Has the network that was probably meant.
+    /// The address is not that of a network. Has the network that was probably meant.
     #[error("has host bits set; the network is {0}")]
     HostBits(Ipv4Block),
 }
@@ -36,11 +37,17 @@ impl Ipv4Block {
     pub fn parse(text: &str) -> Result<Self, CidrError> {
         let (address, prefix) = text.split_once('/').ok_or(CidrError::Malformed)?;
         let address: Ipv4Addr = address.parse().map_err(|_| CidrError::Malformed)?;
-        let plain = !prefix.is_empty() && prefix.bytes().all(|byte| byte.is_ascii_digit()) && prefix.len() <= 2;
-        let prefix: u8 = if plain { prefix.parse().map_err(|_| CidrError::Malformed)? } else { 33 };
+
+        let is_plain_number =
+            !prefix.is_empty() && prefix.bytes().all(|byte| byte.is_ascii_digit()) && prefix.len() <= 2;
+        if !is_plain_number {
+            return Err(CidrError::Malformed);
+        }
+        let prefix: u8 = prefix.parse().map_err(|_| CidrError::Malformed)?;
         if prefix > 32 {
             return Err(CidrError::Malformed);
         }
+
         let base = u32::from(address) & mask(prefix);
         let block = Self { base, prefix };
         if base == u32::from(address) { Ok(block) } else { Err(CidrError::HostBits(block)) }
@@ -61,7 +68,7 @@ impl Ipv4Block {
         }
     }
 
-    /// As Kubernetes reads the CIDRs in objects: host bits and spaces around it are ignored.
+    /// Parses a CIDR as Kubernetes reads it in objects: host bits and surrounding spaces are ignored.
     pub fn parse_leniently(text: &str) -> Option<Self> {
         match Self::parse(text.trim()) {
             Ok(block) | Err(CidrError::HostBits(block)) => Some(block),
@@ -83,6 +90,7 @@ impl Ipv4Block {
         if index >= self.subnets(prefix) {
             return None;
         }
+
         let offset = index.checked_shl(u32::from(32 - prefix))?;
         Some(Self { base: self.base + u32::try_from(offset).ok()?, prefix })
     }
@@ -121,8 +129,8 @@ impl fmt::Display for Ipv4Block {
     }
 }
 
-/// An IPv4 address to which traffic may be sent. Loopback and link-local ones would lead to the sender's own services, or
-/// to the metadata service of its cloud.
+/// Parses an IPv4 address, and returns it if traffic may be sent there. Loopback and link-local addresses would lead to
+/// the sender's own services, or to the metadata service of its cloud.
 pub fn routable(text: &str) -> Option<Ipv4Addr> {
     text.parse().ok().filter(|address| !SPECIAL.iter().any(|special| special.contains(*address)))
 }
@@ -143,16 +151,21 @@ mod tests {
         assert_eq!(block.subnet(24, 255).map(|subnet| subnet.to_string()), Some("10.42.255.0/24".into()));
         assert_eq!(block.subnet(24, 256), None);
         assert_eq!(block.subnets(8), 0);
+
         let tiny = Ipv4Block::parse("10.0.0.4/30").expect("valid");
         assert_eq!(tiny.subnets(30), 1);
         assert_eq!(tiny.subnet(30, 0), Some(tiny));
+
         assert_eq!(
             Ipv4Block::parse("10.42.0.1/16").expect_err("host").to_string(),
             "has host bits set; the network is 10.42.0.0/16"
         );
-        assert_eq!((block.size(), block.address(257).to_string()), (65_536, "10.42.1.1".into()));
+
+        assert_eq!(block.size(), 65_536);
+        assert_eq!(block.address(257).to_string(), "10.42.1.1");
         assert!(block.contains(block.address(65_535)));
         assert!(!block.contains(block.address(65_536)));
+
         for bad in ["", "10.0.0.0", "10.0.0.0/", "10.0.0.0/33", "::1/64", "10.0.0.0/+8", "10.0.0/8", "10.0.0.0/008"] {
             assert_eq!(Ipv4Block::parse(bad), Err(CidrError::Malformed), "{bad}");
         }

@@ -1,4 +1,5 @@
-//! The kinds that a cluster serves: the built-in ones, and those of its established `CustomResourceDefinitions`.
+//! Finds the kinds that a cluster serves besides the built-in ones: those of its established
+//! `CustomResourceDefinitions`, called *definitions* here.
 //!
 //! A request looks up its kind in the state that it reads. So once a client has seen that a definition is established,
 //! it can create objects on any replica. Parsing a definition is expensive and happens once per change: later requests
@@ -36,7 +37,7 @@ const OVERHEAD_BYTES: usize = 16 << 10;
 const NODE_BYTES: usize = 1000;
 
 /// Estimates the memory of the kinds of a definition. Each node of a schema is a JSON object.
-fn memory(definition: &[u8]) -> usize {
+fn estimate_memory(definition: &[u8]) -> usize {
     definition.len() + definition.iter().filter(|byte| **byte == b'{').count() * NODE_BYTES
 }
 
@@ -58,17 +59,17 @@ impl DefinitionVersion {
         }
     }
 
-    /// A condition for a write: the definition has not changed.
+    /// Returns the precondition for a write that the definition has not changed.
     pub fn unchanged(&self) -> Compare {
         Compare::at(&self.key, self.revision)
     }
 
-    /// Objects written after this revision were written under the current schema.
+    /// Returns the revision after which all objects were written under the current schema.
     pub(crate) const fn schema_since(&self) -> Revision {
         self.schema_since
     }
 
-    /// The changes of the definition after `from`.
+    /// Watches the changes of the definition after the revision `from`.
     pub fn changes(&self, replica: &Replica, from: Revision) -> EventStream {
         replica.watch(KeyPrefix::exact(&self.key), from.max(self.revision))
     }
@@ -77,9 +78,9 @@ impl DefinitionVersion {
 /// A kind and the definition that it was made from.
 pub type CustomKind = (Arc<Kind>, Option<DefinitionVersion>);
 
-/// The kinds of one version of a definition. Empty unless it is established.
+/// The kinds of one version of a definition. There are none unless the definition is established.
 #[derive(Debug)]
-struct Parsed {
+struct ParsedDefinition {
     revision: Revision,
     spec: SpecVersion,
     kinds: Vec<Arc<Kind>>,
@@ -90,22 +91,25 @@ struct Parsed {
 struct SpecVersion {
     uid: String,
     generation: i64,
+    /// The first revision at which this spec was seen.
     since: Revision,
 }
 
-impl Parsed {
-    /// The request pays for parsing, but not for what the cache keeps.
+impl ParsedDefinition {
+    /// Parses a definition for the cache. The request is charged for parsing, but not for the memory that the cache
+    /// keeps.
     fn for_cache(record: &Record, before: Option<SpecVersion>) -> Result<Arc<Self>, Problem> {
         allowance::charge_ahead(parsed_bytes(&record.value))?;
         Ok(allowance::exempt(|| Arc::new(Self::new(record, before))))
     }
 
-    /// `before` is the spec of the version that was parsed before this one.
+    /// Parses a definition. `before` is the spec of the version that was parsed before this one.
     fn new(record: &Record, before: Option<SpecVersion>) -> Self {
         // A definition that cannot be read serves nothing. Reading it as an object reports the corruption.
         let definition: Value = serde_json::from_slice(&record.value).unwrap_or_default();
         let established = custom::kind::is_established(&definition);
         let kinds = if established { custom::kind::kinds(&definition) } else { Vec::new() };
+
         let revision = Revision::new(record.mod_revision);
         let uid = field::text_or_empty(&definition, &["metadata", "uid"]).to_owned();
         let generation = field::int(&definition, &["metadata", "generation"]).unwrap_or_default();
@@ -114,14 +118,15 @@ impl Parsed {
     }
 }
 
-type Cell = Arc<OnceCell<Arc<Parsed>>>;
+type DefinitionCell = Arc<OnceCell<Arc<ParsedDefinition>>>;
 
 #[derive(Clone)]
 struct CachedDefinition {
     revision: Revision,
     bytes: usize,
     /// Empty while the first request parses the definition.
-    parsed: Cell,
+    parsed: DefinitionCell,
+    /// The spec of the version that was parsed before this one.
     before: Option<SpecVersion>,
 }
 
@@ -139,19 +144,20 @@ impl ParsedDefinitions {
         self.0.lock().weight()
     }
 
-    /// The cell for the parsed definition at `revision` or newer. Whoever finds it empty fills it.
-    fn cell(&self, key: &Key, revision: Revision) -> Cell {
+    /// Returns the cell for the parsed definition at `revision` or newer. A caller that finds the cell empty fills it.
+    fn cell(&self, key: &Key, revision: Revision) -> DefinitionCell {
         let cache = self.0.lock();
         let before = match cache.get(key) {
             Some(old) if old.revision == revision || (old.revision > revision && old.parsed.initialized()) => {
                 return old.parsed;
             }
             // Another request is parsing a newer version, which this one has not read.
-            Some(old) if old.revision > revision => return Cell::default(),
+            Some(old) if old.revision > revision => return DefinitionCell::default(),
             Some(old) => old.parsed.get().map(|parsed| parsed.spec.clone()).or(old.before),
             None => None,
         };
-        let parsed = Cell::default();
+
+        let parsed = DefinitionCell::default();
         cache.insert(
             key.clone(),
             CachedDefinition { revision, bytes: OVERHEAD_BYTES, parsed: Arc::clone(&parsed), before },
@@ -159,12 +165,13 @@ impl ParsedDefinitions {
         parsed
     }
 
-    fn before(&self, key: &Key, cell: &Cell) -> Option<SpecVersion> {
+    fn find_previous_spec(&self, key: &Key, cell: &DefinitionCell) -> Option<SpecVersion> {
         self.0.lock().peek(key).filter(|cached| Arc::ptr_eq(&cached.parsed, cell))?.before
     }
 
-    /// Records the size of a definition that was just parsed, which drops others if the limit is exceeded.
-    fn account(&self, key: &Key, cell: &Cell, bytes: usize) {
+    /// Records the size of a definition that was just parsed. The cache evicts other definitions if the limit is
+    /// exceeded.
+    fn account(&self, key: &Key, cell: &DefinitionCell, bytes: usize) {
         let cache = self.0.lock();
         if let Some(cached) = cache.peek(key).filter(|cached| Arc::ptr_eq(&cached.parsed, cell)) {
             // Even the largest definition is kept: parsing it for each request would be worse.
@@ -173,57 +180,69 @@ impl ParsedDefinitions {
         }
     }
 
-    /// The definition at `key`, which `view` has at `revision`.
-    async fn parsed(&self, store: &Store, view: &View, key: &Key, revision: Revision) -> Result<Arc<Parsed>, Problem> {
+    /// Returns the parsed definition at `key`, which `view` has at `revision`. A large definition is parsed on a worker
+    /// thread.
+    async fn parsed(
+        &self,
+        store: &Store,
+        view: &View,
+        key: &Key,
+        revision: Revision,
+    ) -> Result<Arc<ParsedDefinition>, Problem> {
         let cell = self.cell(key, revision);
         let parse = async {
             let record = view.get(key)?.ok_or_else(Problem::no_such_path)?;
             let bytes = record.value.len();
-            let memory = memory(&record.value);
-            let before = self.before(key, &cell);
-            let parse = async move { Parsed::for_cache(&record, before) };
+            let memory_bytes = estimate_memory(&record.value);
+            let before = self.find_previous_spec(key, &cell);
+            let parse = async move { ParsedDefinition::for_cache(&record, before) };
             let parsed = store.parsers.place(Some(key.cluster()), bytes).run(parse);
             let parsed = parsed.await.ok_or_else(|| Problem::internal("a definition could not be parsed"))??;
-            self.account(key, &cell, memory);
+            self.account(key, &cell, memory_bytes);
             Ok::<_, Problem>(parsed)
         };
         cell.get_or_try_init(|| parse).await.cloned()
     }
 
-    /// As [`Self::parsed`], on this thread.
-    fn parsed_here(&self, view: &View, key: &Key, revision: Revision) -> Result<Arc<Parsed>, Problem> {
+    /// Returns the parsed definition like [`Self::parsed`], but always parses on the current thread.
+    fn parsed_here(&self, view: &View, key: &Key, revision: Revision) -> Result<Arc<ParsedDefinition>, Problem> {
         let cell = self.cell(key, revision);
         if let Some(parsed) = cell.get() {
             return Ok(Arc::clone(parsed));
         }
+
         let record = view.get(key)?.ok_or_else(Problem::no_such_path)?;
-        let parsed = Parsed::for_cache(&record, self.before(key, &cell))?;
+        let parsed = ParsedDefinition::for_cache(&record, self.find_previous_spec(key, &cell))?;
+
         // Another request may have been faster.
-        if cell.set(Arc::clone(&parsed)).is_ok() {
-            self.account(key, &cell, memory(&record.value));
+        let was_empty = cell.set(Arc::clone(&parsed)).is_ok();
+        if was_empty {
+            self.account(key, &cell, estimate_memory(&record.value));
         }
         Ok(parsed)
     }
 }
 
-/// The custom kinds of an API group in `view`. The definition of a kind is `None` if the view shows a version that is not
-/// committed yet.
+/// Returns the custom kinds of an API group in `view`. The definition of a kind is `None` if the view shows a version
+/// that is not committed yet.
 ///
-/// Parses definitions at once, so it is for callers on threads that may work for long.
+/// Parses definitions on the current thread, so the caller must be on a thread that may work for long.
 pub fn kinds_of_group(store: &Store, view: &View, cluster: &str, group: &str) -> Result<Vec<CustomKind>, Problem> {
     let mut found = Vec::new();
     let Ok(prefix) = KeyPrefix::resource(cluster, GROUP, RESOURCE) else { return Ok(found) };
     for (key, revision) in view.revisions(&prefix)? {
-        if key.parts().name.split_once('.').is_none_or(|(_, of)| of != group) {
+        if key.parts().name.split_once('.').is_none_or(|(_, own_group)| own_group != group) {
             continue;
         }
+
         let is_pending = view.is_pending(&key);
         let parsed = if is_pending {
             let record = view.get(&key)?.ok_or_else(Problem::no_such_path)?;
-            Arc::new(Parsed::new(&record, None))
+            Arc::new(ParsedDefinition::new(&record, None))
         } else {
             store.definitions.parsed_here(view, &key, revision)?
         };
+
         let definition = DefinitionVersion { key, revision: parsed.revision, schema_since: parsed.spec.since };
         let definition = (!is_pending).then_some(definition);
         found.extend(parsed.kinds.iter().map(|kind| (Arc::clone(kind), definition.clone())));
@@ -254,12 +273,13 @@ fn is_at(kind: &Kind, group: &str, version: &str, plural: &str) -> bool {
     kind.group == group && kind.version == version && kind.plural == plural
 }
 
-/// Whether the kinds table has this group and version. Definitions cannot add kinds to it.
+/// Whether the table of built-in kinds has this group and version. Definitions cannot add kinds to such a group and
+/// version.
 pub fn is_built_in(group: &str, version: &str) -> bool {
     group.is_empty() || registry().kinds_of(group, version).next().is_some()
 }
 
-/// The custom kind that `path` addresses.
+/// Returns the custom kind that `path` addresses.
 pub(crate) async fn find_custom(
     store: &Store,
     cluster: &str,
@@ -281,25 +301,28 @@ mod tests {
         Key::new("c", GROUP, RESOURCE, "", name).expect("valid")
     }
 
-    fn parsed(revision: u64) -> Arc<Parsed> {
+    fn parsed(revision: u64) -> Arc<ParsedDefinition> {
         let record = Record { mod_revision: revision, value: "{}".into(), ..Record::default() };
-        Arc::new(Parsed::new(&record, None))
+        Arc::new(ParsedDefinition::new(&record, None))
     }
 
     /// Only a change of the spec outdates stored objects; a change of the status does not.
     #[test]
     fn only_a_new_spec_outdates_objects() {
-        let parse = |revision: u64, generation: u64, before: &Parsed| {
+        let parse = |revision: u64, generation: u64, before: &ParsedDefinition| {
             let value = format!(r#"{{"metadata":{{"generation":{generation}}}}}"#);
-            Parsed::new(
+            ParsedDefinition::new(
                 &Record { mod_revision: revision, value: value.into(), ..Record::default() },
                 Some(before.spec.clone()),
             )
         };
+
         let first = parse(3, 1, &parsed(1));
         assert_eq!(first.spec.since, Revision::new(3));
+
         let status = parse(5, 1, &first);
-        assert_eq!((status.revision, status.spec.since), (Revision::new(5), Revision::new(3)));
+        assert_eq!(status.revision, Revision::new(5));
+        assert_eq!(status.spec.since, Revision::new(3));
         assert_eq!(parse(7, 2, &status).spec.since, Revision::new(7));
     }
 
@@ -309,12 +332,15 @@ mod tests {
     fn versions_are_parsed_once() {
         let definitions = ParsedDefinitions::default();
         let cell = |revision| definitions.cell(&key("a"), Revision::new(revision));
+
         let old = cell(5);
         assert!(Arc::ptr_eq(&old, &cell(5)));
+
         let new = cell(7);
         assert!(!Arc::ptr_eq(&old, &new));
         assert!(!Arc::ptr_eq(&new, &cell(5)), "the new version is not parsed yet");
         assert!(Arc::ptr_eq(&new, &cell(7)));
+
         new.set(parsed(7)).expect("it is empty");
         assert!(Arc::ptr_eq(&new, &cell(5)));
     }
@@ -328,6 +354,7 @@ mod tests {
             cell.set(parsed(1)).expect("it is empty");
             definitions.account(&key(name), &cell, BYTES_MAX / 4);
         };
+
         add("used");
         for n in 0..20 {
             add(&format!("other{n}"));

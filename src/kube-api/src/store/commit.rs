@@ -1,5 +1,8 @@
 //! The path of every write: plan it on a local view, commit the plan as one compare-and-set transaction, and plan again
-//! when another write came first. A refusal is only returned after it was repeated on a linearizable view.
+//! if another write came first (optimistic concurrency).
+//!
+//! The local view may lag, so a refusal is only returned after it was repeated on a linearizable view. The *compares*
+//! of a transaction are its preconditions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -65,13 +68,14 @@ pub struct Compares {
 }
 
 impl Compares {
-    /// Adds compares of a change that was planned on `view`. What the transaction itself writes is not compared, and
-    /// nothing is compared twice.
+    /// Adds the compares of a change that was planned on `view`. Keys that the transaction itself writes are not
+    /// compared, and no compare is added twice.
     pub fn add(&mut self, view: &View, compares: Vec<Compare>) {
         for compare in compares {
             if Key::from_bytes(compare.key.clone()).is_ok_and(|key| view.is_pending(&key)) {
                 continue;
             }
+
             let known = self.by_key.entry(compare.key.clone()).or_default();
             if !known.contains(&compare) {
                 known.push(compare);
@@ -89,7 +93,7 @@ impl Compares {
     }
 }
 
-/// The size of what an operation stores.
+/// Returns the number of bytes that an operation stores.
 pub fn op_bytes(op: &Op) -> usize {
     match &op.kind {
         Some(op::Kind::Put(put)) => put.value.len() + put.sealed.len(),
@@ -100,7 +104,7 @@ pub fn op_bytes(op: &Op) -> usize {
 /// The result of a write that was not refused.
 #[derive(Debug)]
 pub struct WriteOutcome<T> {
-    /// From the plan that was committed.
+    /// The answer of the plan that was committed.
     pub answer: T,
     /// Revision of the change's first operation; `None` when nothing was stored.
     pub first: Option<Revision>,
@@ -114,7 +118,7 @@ impl<T> WriteOutcome<T> {
     }
 }
 
-/// Plans made for one request before it gives up because other writers keep coming first.
+/// The most plans that are made for one request before it gives up because other writers keep coming first.
 const PLANS_MAX: usize = 64;
 
 /// A request whose deadline has passed may still read for this long, to find out what the write that came first did.
@@ -132,7 +136,7 @@ pub async fn plan_and_commit<T, E: Refusal>(
     plan_and_commit_with(|txn| txn, replica, until, dry_run, plan, contended).await
 }
 
-/// As [`plan_and_commit`]. `complete` sets the other fields of the transaction that was planned.
+/// Works like [`plan_and_commit`], but `complete` sets the other fields of each planned transaction.
 pub(crate) async fn plan_and_commit_with<T, E: Refusal>(
     complete: impl Fn(Txn) -> Txn,
     replica: &Replica,
@@ -141,25 +145,27 @@ pub(crate) async fn plan_and_commit_with<T, E: Refusal>(
     mut plan: impl FnMut(&View) -> Result<WritePlan<T>, E>,
     contended: impl FnOnce() -> E,
 ) -> Result<WriteOutcome<T>, E> {
-    let left = || until.saturating_duration_since(Instant::now());
-    let mut view = replica.read(Consistency::Stale, left()).await?;
+    let time_left = || until.saturating_duration_since(Instant::now());
+    let mut view = replica.read(Consistency::Stale, time_left()).await?;
     let mut linearizable = false;
     let mut was_invalid = false;
+
     for _ in 0..PLANS_MAX {
         match Stage::Admission.measure(|| plan(&view)) {
             Ok(WritePlan::Commit(change)) if dry_run == DryRun::All => {
+                // A dry run has no compares to catch a stale view, so its plan counts only on a linearizable one.
                 if linearizable {
                     return Ok(WriteOutcome::unchanged(change.answer));
                 }
             }
             Ok(WritePlan::Commit(change)) => {
                 let txn = complete(Txn::new(change.compares, change.ops));
-                match replica.propose(txn, left()).await {
+                match replica.propose(txn, time_left()).await {
                     Ok(Decision::Applied { first, last, .. }) => {
                         return Ok(WriteOutcome { answer: change.answer, first: Some(first), last: Some(last) });
                     }
                     // Another write came first. Planning again decides what that means for this request.
-                    Ok(Decision::Rejected { .. }) if left().is_zero() => break,
+                    Ok(Decision::Rejected { .. }) if time_left().is_zero() => break,
                     Ok(Decision::Rejected { .. }) => {}
                     // The cluster may have been deleted in the meantime; a newer view shows it.
                     Err(ProposeError::Invalid(_)) if !was_invalid => was_invalid = true,
@@ -171,14 +177,17 @@ pub(crate) async fn plan_and_commit_with<T, E: Refusal>(
             Err(refusal) if linearizable || !refusal.rests_on_state() => return Err(refusal),
             Ok(WritePlan::Unchanged(_)) | Err(_) => {}
         }
-        view = replica.read(Consistency::Linearizable, left()).await?;
+
+        view = replica.read(Consistency::Linearizable, time_left()).await?;
         linearizable = true;
     }
+
     // No time or no attempt is left. What the other writers did may still answer this request: the object is deleted,
     // or exists already. Nothing of this request was applied, so any refusal is accurate.
-    let Ok(view) = replica.read(Consistency::Linearizable, left().max(LAST_READ)).await else {
+    let Ok(view) = replica.read(Consistency::Linearizable, time_left().max(LAST_READ)).await else {
         return Err(contended());
     };
+
     match plan(&view) {
         Ok(WritePlan::Commit(_)) => Err(contended()),
         Ok(WritePlan::Unchanged(answer)) => Ok(WriteOutcome::unchanged(answer)),

@@ -1,4 +1,5 @@
-//! The directory of clusters: their records in the tenant range.
+//! The directory of clusters: one record for each cluster, with its tenant, name and settings. These records are stored
+//! outside of all clusters.
 //!
 //! Another tenant's cluster is looked up as one that does not exist, so no caller can distinguish the two by mistake.
 
@@ -16,7 +17,8 @@ use serde::{Deserialize, Serialize};
 use crate::store::visit;
 use crate::store::{TENANT_RANGE_GROUP, tenant_range};
 
-/// Resource of the records of deleted clusters that can be undeleted. Their namespace is the tenant.
+/// The resource name of the records of deleted clusters that can be undeleted. The namespace of such a record is its
+/// tenant.
 pub const DELETED_CLUSTERS: &str = "deletedclusters";
 
 /// A cluster, as stored.
@@ -33,17 +35,18 @@ pub struct Cluster {
     pub node_cidr_prefix: u8,
     /// A node without heartbeats for this long becomes `not_ready`.
     pub node_timeout_secs: u32,
-    /// After this much longer its placements move to other nodes.
+    /// After this much more time, the placements of such a node move to other nodes.
     pub placement_grace_secs: u32,
-    /// The same for Kubernetes Pods without tolerations of their own. Clusters of earlier releases have none.
+    /// The grace period for Kubernetes Pods without tolerations of their own. Clusters of earlier releases have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod_toleration_secs: Option<u32>,
-    /// Its Pods must meet this level, whatever their namespaces say. A copy from the policy of its tenant.
+    /// The level that the cluster's Pods must meet, whatever their namespaces say. It is copied from the policy of the
+    /// tenant.
     #[serde(default)]
     pub pod_security_floor: PodSecurityLevel,
     pub service_cidr: String,
     pub load_balancer_cidr: String,
-    /// Unix seconds.
+    /// The time of creation, in Unix seconds.
     pub created_at: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expiry: Option<Expiry>,
@@ -52,13 +55,14 @@ pub struct Cluster {
 /// When a cluster with a time to live is deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expiry {
+    /// The deadline in the replicated cluster time, in milliseconds.
     pub cluster_ms: u64,
-    /// For people to read.
+    /// The deadline in wall time, for display.
     pub unix_secs: u64,
 }
 
 impl Cluster {
-    /// For how long new Kubernetes Pods tolerate a node that is not ready.
+    /// Returns for how long new Kubernetes Pods tolerate a node that is not ready.
     pub fn toleration_secs(&self) -> u32 {
         self.pod_toleration_secs.unwrap_or(self.placement_grace_secs)
     }
@@ -68,14 +72,16 @@ impl Cluster {
 pub const POD_CIDR: &str = "10.244.0.0/16";
 pub const LOAD_BALANCER_CIDR: &str = "203.0.113.0/24";
 
-/// How many ranges for Services there may be besides the default one: of one tenant, and of all.
+/// The most ranges for Services that one tenant may have, besides the default range.
 pub const SERVICE_RANGES_EACH_MAX: usize = 16;
+/// The most ranges for Services that all tenants together may have, besides the default range.
 pub const SERVICE_RANGES_MAX: usize = 256;
 
 /// Takes pairs of a tenant and a range for Services, and returns the first ranges that are within the limits.
 pub fn limit_service_ranges<'a>(ranges: impl Iterator<Item = (&'a str, &'a str)>) -> BTreeSet<&'a str> {
     let mut all = BTreeSet::new();
     let mut by_tenant = BTreeMap::<_, BTreeSet<_>>::new();
+
     for (tenant, range) in ranges.filter(|(_, range)| *range != SERVICE_CIDR) {
         let own = by_tenant.entry(tenant).or_default();
         if own.len() < SERVICE_RANGES_EACH_MAX && all.len() < SERVICE_RANGES_MAX {
@@ -83,9 +89,11 @@ pub fn limit_service_ranges<'a>(ranges: impl Iterator<Item = (&'a str, &'a str)>
             all.insert(range);
         }
     }
+
     all
 }
 
+/// A cluster with the key and the revision of its record.
 #[derive(Clone, Debug)]
 pub struct Entry {
     pub cluster: Cluster,
@@ -94,13 +102,15 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Precondition of a write: the cluster still exists.
+    /// Returns the precondition for a write that the cluster still exists.
     #[must_use]
     pub fn exists(&self) -> Compare {
         Compare::exists(&self.key)
     }
 }
 
+/// Returns the cluster with this id, whichever tenant owns it.
+///
 /// # Errors
 /// When `view` cannot be read.
 pub fn find(view: &View, id: &str) -> Result<Option<Entry>, ReadError> {
@@ -110,7 +120,7 @@ pub fn find(view: &View, id: &str) -> Result<Option<Entry>, ReadError> {
     Ok(Some(Entry { cluster, revision: Revision::new(record.mod_revision), key }))
 }
 
-/// The prefix of the records of all clusters.
+/// Returns the key prefix of the records of all clusters.
 pub fn prefix() -> Option<KeyPrefix> {
     KeyPrefix::resource("", TENANT_RANGE_GROUP, "clusters").ok()
 }
@@ -125,7 +135,8 @@ pub fn all(view: &View) -> Result<Vec<Cluster>, ReadError> {
     Ok(found)
 }
 
-/// The ids of all clusters whose objects may be read again: those in the directory, and those that can be undeleted.
+/// Returns the ids of all clusters whose objects may be read again: the clusters in the directory, and those that can
+/// be undeleted.
 pub(crate) fn stored_ids(view: &View) -> Result<Vec<String>, ReadError> {
     let mut ids = Vec::new();
     for prefix in prefix().into_iter().chain(KeyPrefix::resource("", TENANT_RANGE_GROUP, DELETED_CLUSTERS)) {
@@ -138,16 +149,17 @@ fn parse(key: &Key, stored: &[u8]) -> Result<Cluster, ReadError> {
     serde_json::from_slice(stored).map_err(|error| ReadError::Storage(format!("{key:?} is not a cluster: {error}")))
 }
 
-/// The cluster `id` if it belongs to `tenant`.
+/// Returns the cluster `id` if it belongs to `tenant`.
 ///
 /// # Errors
-/// As [`find`].
+/// When `view` cannot be read.
 pub fn find_owned(view: &View, id: &str, tenant: &str) -> Result<Option<Entry>, ReadError> {
     Ok(find(view, id)?.filter(|entry| entry.cluster.tenant_id == tenant))
 }
 
-/// Where a new control plane records that it connects to nodes of tenants only in networks that an operator has named.
-/// One that an earlier release has created has no such record, and keeps reaching its nodes.
+/// Returns the key of the record with which a new control plane notes that it connects to tenants' nodes only in
+/// networks that an operator has named. A control plane that an earlier release has created has no such record, and
+/// keeps reaching its nodes.
 pub fn restriction_key() -> Option<Key> {
     tenant_range("settings", "", "restricted-node-networks")
 }

@@ -18,29 +18,29 @@ use tokio::time::Instant;
 use crate::gate::Place;
 use crate::store::visit;
 
-/// Changes that are read at a time.
+/// The number of changes that are read at a time.
 const CHANGES: usize = 4096;
 /// Indexes that have not been used for this long are deleted when another one is created, as are those of dropped clusters.
 const KEPT_FOR: Duration = Duration::from_secs(600);
 
-/// What one index knows of the records of a cluster.
+/// An index over some records of one cluster.
 pub trait Index: Default {
-    /// The records that it covers.
+    /// Returns the key prefixes of the records that the index covers.
     fn prefixes(cluster: &str) -> impl IntoIterator<Item = KeyPrefix>;
 
-    /// Replaces what it knows of `key` by `record`, which is `None` if there is none any more.
+    /// Replaces the index's entry for `key`. `record` is `None` if the record was deleted.
     fn put(&mut self, key: Key, record: Option<&Record>) -> Result<(), ReadError>;
 }
 
 /// The indexes of all clusters that are used on this replica.
 #[derive(Debug)]
 pub struct Indexes<I> {
-    clusters: Mutex<HashMap<String, Arc<OfCluster<I>>>>,
+    clusters: Mutex<HashMap<String, Arc<ClusterIndex<I>>>>,
 }
 
 #[derive(Debug)]
-struct OfCluster<I> {
-    followed: Mutex<Followed<I>>,
+struct ClusterIndex<I> {
+    followed: Mutex<VersionedIndex<I>>,
     /// Held while the index is built for requests that wait for it.
     building: tokio::sync::Mutex<()>,
 }
@@ -52,7 +52,7 @@ impl<I> Default for Indexes<I> {
 }
 
 #[derive(Debug)]
-struct Followed<I> {
+struct VersionedIndex<I> {
     /// Revision of the index; `None` before it is built.
     reached: Option<Revision>,
     last_used: Instant,
@@ -60,10 +60,11 @@ struct Followed<I> {
 }
 
 impl<I: Index + Send + 'static> Indexes<I> {
-    /// Builds the index of `cluster` at `place`, unless it is built. In a large cluster that takes a second or more,
-    /// in which a thread that serves connections would answer nothing else. An error is returned by the next read.
+    /// Builds the index of `cluster` at `place`, usually a worker thread, unless it is built already. In a large
+    /// cluster that takes a second or more, in which a thread that serves connections would answer nothing else. An
+    /// error is returned by the next read.
     pub async fn build(self: &Arc<Self>, place: Place, view: &View, cluster: &str) {
-        let index = self.of(view, cluster);
+        let index = self.get_or_create(view, cluster);
         let _building = index.building.lock().await;
         if !self.is_built(cluster) {
             let own = Arc::clone(self);
@@ -76,12 +77,13 @@ impl<I: Index + Send + 'static> Indexes<I> {
 }
 
 impl<I: Index> Indexes<I> {
-    /// Creates nothing, so it may be called for a cluster that a request only names.
+    /// Whether the index of `cluster` is built. This creates no entry, so it may be called for a cluster that a request
+    /// only names.
     pub fn is_built(&self, cluster: &str) -> bool {
         let index = self.clusters.lock().get(cluster).map(Arc::clone);
         index.is_some_and(|index| match index.followed.try_lock() {
             Some(index) => index.reached.is_some(),
-            // It is being read, or just being built.
+            // The index is locked, so it is being read, or just being built.
             None => index.building.try_lock().is_ok(),
         })
     }
@@ -89,49 +91,54 @@ impl<I: Index> Indexes<I> {
     /// Reads the index of `cluster`. Also returns the view that it matches: `view`, or a newer one if the index is
     /// already ahead of it.
     pub fn read<T>(&self, view: &View, cluster: &str, read: impl FnOnce(&I) -> T) -> Result<(View, T), ReadError> {
-        self.of(view, cluster).visit(|followed| {
+        self.get_or_create(view, cluster).visit(|followed| {
             let view = followed.reach(view, cluster)?;
             Ok((view, read(&followed.index)))
         })
     }
 
-    /// As [`Indexes::read`], for readers that need nothing else of the state: the index may be newer than `view`.
+    /// Reads the index of `cluster` for a caller that needs nothing else of the state. The index may be newer than
+    /// `view`.
     pub fn newest<T>(&self, view: &View, cluster: &str, read: impl FnOnce(&I) -> T) -> Result<T, ReadError> {
         self.update(view, cluster, |index| read(index))
     }
 
-    /// As [`Indexes::newest`], for an index that computes some of its parts only when they are read.
+    /// Works like [`Indexes::newest`], but with mutable access, for an index that computes some parts only when they
+    /// are read.
     pub fn update<T>(&self, view: &View, cluster: &str, read: impl FnOnce(&mut I) -> T) -> Result<T, ReadError> {
-        self.of(view, cluster).visit(|followed| {
+        self.get_or_create(view, cluster).visit(|followed| {
             followed.catch_up(view, cluster)?;
             Ok(read(&mut followed.index))
         })
     }
 
-    fn of(&self, view: &View, cluster: &str) -> Arc<OfCluster<I>> {
+    fn get_or_create(&self, view: &View, cluster: &str) -> Arc<ClusterIndex<I>> {
         let mut clusters = self.clusters.lock();
         if let Some(index) = clusters.get(cluster) {
             return Arc::clone(index);
         }
+
         allowance::exempt(|| clusters.retain(|id, _| view.check_readable(id) != Err(ReadError::Dropped)));
         clusters.retain(|_, index| index.followed.try_lock().is_none_or(|index| index.last_used.elapsed() < KEPT_FOR));
-        let index = Followed { reached: None, last_used: Instant::now(), index: I::default() };
-        let index = Arc::new(OfCluster { followed: Mutex::new(index), building: tokio::sync::Mutex::default() });
+
+        let index = VersionedIndex { reached: None, last_used: Instant::now(), index: I::default() };
+        let index = Arc::new(ClusterIndex { followed: Mutex::new(index), building: tokio::sync::Mutex::default() });
         clusters.insert(cluster.to_owned(), Arc::clone(&index));
         index
     }
 }
 
-impl<I> OfCluster<I> {
-    /// The index serves all requests of its cluster, so the allowance of one of them does not interrupt `work`.
-    fn visit<T>(&self, work: impl FnOnce(&mut Followed<I>) -> Result<T, ReadError>) -> Result<T, ReadError> {
+impl<I> ClusterIndex<I> {
+    /// Runs `work` on the locked index. The index serves all requests of its cluster, so the work is not charged to the
+    /// current request, whose limits cannot interrupt it.
+    fn visit<T>(&self, work: impl FnOnce(&mut VersionedIndex<I>) -> Result<T, ReadError>) -> Result<T, ReadError> {
         let mut followed = crate::gate::lock(&self.followed)?;
         followed.last_used = Instant::now();
         allowance::exempt(|| work(&mut followed))
     }
 }
 
-impl<I: Index> Followed<I> {
+impl<I: Index> VersionedIndex<I> {
     /// Brings the index up to date with `view`. Returns the view that it matches then.
     fn reach(&mut self, view: &View, cluster: &str) -> Result<View, ReadError> {
         self.catch_up(view, cluster)?;
@@ -149,18 +156,20 @@ impl<I: Index> Followed<I> {
                 Ok(())
             }
             Some(reached) => match self.follow(view, cluster, reached) {
-                Err(ReadError::Compacted { .. }) => self.start_over(view, cluster),
+                Err(ReadError::Compacted { .. }) => self.rebuild(view, cluster),
                 followed => followed,
             },
-            None => self.start_over(view, cluster),
+            None => self.rebuild(view, cluster),
         }
     }
 
+    /// Applies the changes after the revision `reached` from the history.
     fn follow(&mut self, view: &View, cluster: &str, mut reached: Revision) -> Result<(), ReadError> {
         let prefixes: Vec<KeyPrefix> = I::prefixes(cluster).into_iter().collect();
         // The history is read once, whatever the number of kinds.
         let common = if let [only] = prefixes.as_slice() { Ok(only.clone()) } else { KeyPrefix::cluster(cluster) };
         let Ok(prefix) = common else { return Ok(()) };
+
         while reached < view.revision() {
             let (keys, upto) = view.changed_keys(&prefix, reached, CHANGES)?;
             for key in keys.into_iter().filter(|key| prefixes.iter().any(|prefix| prefix.contains(key))) {
@@ -173,14 +182,17 @@ impl<I: Index> Followed<I> {
         Ok(())
     }
 
-    fn start_over(&mut self, view: &View, cluster: &str) -> Result<(), ReadError> {
-        (self.reached, self.index) = (None, I::default());
+    fn rebuild(&mut self, view: &View, cluster: &str) -> Result<(), ReadError> {
+        self.reached = None;
+        self.index = I::default();
+
         for prefix in I::prefixes(cluster) {
             visit(view, &prefix, |key, record| {
                 self.index.put(key.clone(), Some(record))?;
                 Ok(ControlFlow::Continue(()))
             })?;
         }
+
         self.reached = Some(view.revision());
         Ok(())
     }
@@ -206,11 +218,11 @@ mod tests {
 
     type Everything = BTreeMap<String, Vec<(Key, String)>>;
 
-    fn everything(index: &Followed<PodsByNode>) -> Everything {
+    fn everything(index: &VersionedIndex<PodsByNode>) -> Everything {
         index.index.nodes().map(|node| (node.to_owned(), index.index.on(node))).collect()
     }
 
-    /// An index that is updated from history is equal to one that is rebuilt, and to the Pods themselves. Requests with
+    /// An index that is updated from history is equal to a rebuilt index, and to the Pods themselves. Requests with
     /// an older view in between do not affect it.
     #[tokio::test]
     async fn an_updated_index_equals_a_rebuilt_one() {
@@ -218,6 +230,7 @@ mod tests {
         let cluster = "c".to_owned();
         let bound = Indexes::<PodsByNode>::default();
         let before = replica.read(Consistency::Linearizable, LONG).await.expect("a view");
+
         for step in 0..120_u64 {
             // Twelve Pods that are created, bound to one of three nodes, and deleted.
             let name = format!("p{}", step * 7 % 12);
@@ -232,21 +245,25 @@ mod tests {
                 pod["metadata"]["annotations"] = json!({"quilt.sh/placement-id": format!("slot{step}")});
                 pod["metadata"]["ownerReferences"] = owner;
             }
+
             let op = if step % 5 == 4 { Op::delete(&key) } else { put(&key, &pod) };
             replica.propose(Txn::new(vec![], vec![op]), LONG).await.expect("proposed");
             if step % 6 != 0 {
                 continue;
             }
+
             let view = replica.read(Consistency::Linearizable, LONG).await.expect("a view");
             let (at, _) = bound.read(&view, &cluster, |pods| pods.on(&node)).expect("read");
             assert_eq!(at.revision(), view.revision());
             let (later, pods) = bound.read(&before, &cluster, |pods| pods.on(&node)).expect("read");
             assert_eq!(later.revision(), view.revision(), "an index does not go back");
-            let index = bound.of(&replica.own_view(), &cluster);
+
+            let index = bound.get_or_create(&replica.own_view(), &cluster);
             let followed = everything(&index.followed.lock());
             assert_eq!(followed.get(&node).cloned().unwrap_or_default(), pods);
-            index.followed.lock().start_over(&view, &cluster).expect("read");
+            index.followed.lock().rebuild(&view, &cluster).expect("read");
             assert_eq!(everything(&index.followed.lock()), followed);
+
             let mut expected = Everything::new();
             for pod in PODS.list(&view, &cluster, |_| true).expect("read") {
                 let slot = pod.annotation("quilt.sh/placement-id").unwrap_or_else(|| pod.uid()).to_owned();
@@ -268,18 +285,22 @@ mod tests {
             let key = PODS.key(&cluster, "default", &format!("p{number}")).expect("a key");
             put(&key, &json!({"metadata": {"name": format!("p{number}"), "uid": "u"}, "spec": {"nodeName": "n"}}))
         };
+
         replica.propose(Txn::new(vec![], (0..30).map(pod).collect()), LONG).await.expect("proposed");
         let view = replica.read(Consistency::Linearizable, LONG).await.expect("a view");
         let bound = Arc::new(Indexes::<PodsByNode>::default());
         assert!(!bound.is_built(&cluster));
         assert!(bound.clusters.lock().is_empty());
+
         crate::store::parsed_objects::take();
         let parsers = Parsers::new(Gate::for_test(Some(Handle::current())), replica.clone());
         let place = || parsers.place(None, usize::MAX);
         tokio::join!(bound.build(place(), &view, &cluster), bound.build(place(), &view, &cluster));
+
         assert!(bound.is_built(&cluster));
         let (_, pods) = bound.read(&view, &cluster, |pods| pods.on("n")).expect("read");
-        assert_eq!((pods.len(), crate::store::parsed_objects::take()), (30, 0));
+        assert_eq!(pods.len(), 30);
+        assert_eq!(crate::store::parsed_objects::take(), 0);
     }
 
     #[tokio::test]
@@ -289,6 +310,7 @@ mod tests {
         let build = |cluster| indexes.newest(&replica.own_view(), cluster, |_| ()).expect("readable");
         build("gone");
         build("kept");
+
         replica.admin().drop_cluster(quilt_proto::ClusterId("gone".into())).await.expect("dropped");
         build("next");
         assert_eq!(["gone", "kept"].map(|cluster| indexes.is_built(cluster)), [false, true]);

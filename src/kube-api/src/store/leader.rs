@@ -1,5 +1,5 @@
-//! Sends requests to the leader, and retries them while leadership changes: a new leader may not have started the
-//! service yet.
+//! Sends requests to services that run only on the leader, such as the record of node heartbeats. Retries them while
+//! leadership changes, since a new leader may not have started the service yet.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,14 +34,14 @@ pub async fn request_leader<Q: LeaderRequest>(
     }
 }
 
-/// The last heartbeat that changed a Node, in Unix seconds.
+/// Returns the time of the last heartbeat that changed a Node, in Unix seconds.
 pub fn stored_heartbeat(node: &StoredObject) -> Option<u64> {
     let ready = condition::get(&node.value, "Ready")?;
     Timestamp::parse(ready["lastHeartbeatTime"].as_str()?).map(Timestamp::unix_secs)
 }
 
-/// The last heartbeats of nodes, by node name, in Unix seconds. Nodes from which the leader has received none are left
-/// out.
+/// Asks the leader for the last heartbeat of each node, in Unix seconds. Nodes from which the leader has received none
+/// are left out.
 pub async fn last_heartbeats(
     replica: &Replica,
     cluster: &str,
@@ -51,17 +51,19 @@ pub async fn last_heartbeats(
     if nodes.is_empty() {
         return Ok(BTreeMap::new());
     }
+
     let last = nodes.iter().map(|node| NodeName { cluster: cluster.to_owned(), node: node.clone() }).collect();
     let reply = request_leader(replica, &HeartbeatsRequest { last, ..HeartbeatsRequest::default() }, deadline).await?;
     Ok(nodes.iter().cloned().zip(reply.last).filter_map(|(node, at)| Some((node, at?))).collect())
 }
 
-/// There was no leader before the deadline, so nothing was applied.
+/// Returns the error for a request that found no leader before its deadline, so that nothing was applied.
 pub fn no_leader() -> Problem {
     Problem::unavailable("no leader responded in time; nothing was changed")
 }
 
-/// The leader did not execute a request in time. While leadership changes this is expected, so the client should retry.
+/// Returns the error for a request that the leader did not execute. While leadership changes this is expected, so the
+/// client should retry.
 pub fn leader_failed(error: AskError) -> Problem {
     match error {
         AskError::NoLeader | AskError::Stopped => no_leader(),
@@ -84,6 +86,7 @@ mod tests {
         assert_eq!(code(AskError::Stopped), 503);
         assert_eq!(code(AskError::Unknown("reconcile".into())), 500);
         assert_eq!(code(AskError::TooLarge { bytes: 2, limit: 1 }), 500);
+
         let failed = leader_failed(AskError::Failed("the controllers are not running".into()));
         assert_eq!(failed.code(), 503);
         assert!(failed.to_string().contains("not running"), "{failed}");

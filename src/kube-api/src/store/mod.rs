@@ -1,4 +1,11 @@
-//! [`Store`]: the replicated state as objects and records. Reading, sealing, indexes, and the one way to commit a change.
+//! [`Store`]: reads the replicated state as Kubernetes objects and as the control plane's own records, and commits
+//! changes to it.
+//!
+//! Each tenant's cluster has its own range of keys. Records that belong to no cluster, such as the tenants and the
+//! directory of clusters, are in the *tenant range*, whose keys have an empty cluster id.
+//!
+//! Read `objects` and [`records`] for reading, [`commit`] for writing, and [`seal`] for the encryption of sensitive
+//! fields. Most other modules are indexes and caches in memory.
 
 pub(crate) mod agent_networks;
 pub(crate) mod api_addresses;
@@ -40,9 +47,10 @@ use crate::gate::Parsers;
 /// How long a request waits for a feature: the feature level rises about a second after the first start.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The API group in the keys of the tenant range.
 pub(crate) const TENANT_RANGE_GROUP: &str = "quilt.sh";
 
-/// The state of one replica, and what is kept in memory about it.
+/// The replicated state as one replica sees it, with the indexes and caches that the replica keeps in memory.
 pub struct Store {
     pub replica: Replica,
     pub root_key: RootKey,
@@ -74,26 +82,27 @@ impl Store {
         }
     }
 
-    /// Whether a feature is active, after waiting for it a moment.
+    /// Whether a feature is active. If it is not yet, waits a moment for its activation.
     pub async fn has_feature(&self, feature: Feature) -> bool {
         self.replica.is_active(feature)
             || tokio::time::timeout(ACTIVATION_TIMEOUT, self.replica.activation(feature)).await.is_ok()
     }
 
-    /// Waits a moment for a new control plane to get its feature level. A credential from before that would outlive the one
-    /// that has asked for it.
+    /// Waits a moment for a new control plane to get its feature level. A credential that is issued before then would
+    /// outlive the credential that has asked for it.
     pub async fn wait_for_first_level(&self) {
         self.has_feature(Feature::LevelInData).await;
     }
 
-    /// The wall time of this replica as a `metav1.Time`.
+    /// Returns the wall time of this replica as a `metav1.Time`.
     #[must_use]
     pub fn now(&self) -> String {
         Timestamp(self.replica.wall_ms()).rfc3339()
     }
 }
 
-/// The key of a record in the tenant range; `None` when a part cannot be in a key, so that there is no such record.
+/// Returns the key of a record in the tenant range. Returns `None` if a part is not valid in a key, in which case no
+/// such record exists.
 #[must_use]
 pub fn tenant_range(resource: &str, namespace: &str, name: &str) -> Option<Key> {
     Key::new("", TENANT_RANGE_GROUP, resource, namespace, name).ok()

@@ -1,7 +1,8 @@
-//! [`StoredObject`]: Kubernetes objects as the Quilt API and the control plane itself read and write them.
+//! Reads and writes Kubernetes objects, and the control plane's own records, for the Quilt API and for the control
+//! plane itself.
 //!
-//! They are stored in the same canonical form as by the Kubernetes API, so nobody can tell which of them wrote an
-//! object.
+//! Objects are stored in the same canonical form as by the Kubernetes API, so the stored bytes do not depend on which
+//! API wrote them.
 
 use std::ops::ControlFlow;
 
@@ -67,7 +68,7 @@ pub fn kind_of(api_version: &str, kind: &str) -> Option<&'static Kind> {
     registry().kind(group, version, kind)
 }
 
-/// Most records and bytes of one read: it blocks its thread.
+/// The most records and bytes of one read, which blocks its thread.
 pub(crate) const PAGE: Limit = Limit { records: 500, bytes: 1 << 20 };
 
 impl ResourceKind {
@@ -75,12 +76,13 @@ impl ResourceKind {
         kind_of(self.api_version, self.kind).expect("the kinds table has every kind named here: a test checks it")
     }
 
-    /// The key of an object; `None` when a part cannot be in a key, so that there is no such object.
+    /// Returns the key of an object. Returns `None` if a part is not valid in a key, in which case no such object
+    /// exists.
     pub fn key(&self, cluster: &str, namespace: &str, name: &str) -> Option<Key> {
         Key::new(cluster, self.group, self.resource, namespace, name).ok()
     }
 
-    /// The prefix of all objects of the kind; `None` as for [`ResourceKind::key`].
+    /// Returns the key prefix of all objects of the kind, or `None` if `cluster` is not valid in a key.
     pub fn prefix(&self, cluster: &str) -> Option<KeyPrefix> {
         KeyPrefix::resource(cluster, self.group, self.resource).ok()
     }
@@ -96,7 +98,7 @@ impl ResourceKind {
         view.get(&key)?.map(|record| parse(&key, &record)).transpose()
     }
 
-    /// All objects whose records `filter` accepts. Only those are parsed.
+    /// Returns all objects whose records `filter` accepts. Only these records are parsed.
     pub fn list(
         &self,
         view: &View,
@@ -115,10 +117,12 @@ impl ResourceKind {
         })
     }
 
-    /// The object with `metadata.uid` equal to `uid`. Looks at all of them: see [`crate::store::uids`] for an index.
+    /// Finds the object whose `metadata.uid` is `uid`, by scanning all objects of the kind. [`crate::store::uids`] has
+    /// an index.
     pub fn by_uid(&self, view: &View, cluster: &str, uid: &str) -> Result<Option<StoredObject>, ReadError> {
         let mut found = None;
         let Some(prefix) = self.prefix(cluster) else { return Ok(found) };
+
         let needle = format!("\"uid\":{}", Value::from(uid));
         visit(view, &prefix, |key, record| {
             if !contains(&record.value, needle.as_bytes()) {
@@ -135,17 +139,22 @@ impl ResourceKind {
     }
 }
 
-/// The objects under `prefix` whose records `filter` accepts. There are none without a prefix.
+/// Returns the objects under `prefix` whose records `filter` accepts. Without a prefix there are none.
 pub(crate) fn list(
     view: &View,
     prefix: Option<KeyPrefix>,
     filter: impl Fn(&Record) -> bool,
 ) -> Result<Vec<StoredObject>, ReadError> {
-    let (Some(prefix), mut found) = (prefix, Vec::new()) else { return Ok(Vec::new()) };
+    let Some(prefix) = prefix else { return Ok(Vec::new()) };
+
+    let mut found = Vec::new();
     visit(view, &prefix, |key, record| {
-        found.extend(filter(record).then(|| (key.clone(), record.clone())));
+        if filter(record) {
+            found.push((key.clone(), record.clone()));
+        }
         Ok(ControlFlow::Continue(()))
     })?;
+
     if !document::fit_when_parsed(found.iter().map(|(_, record)| &record.value[..])) {
         return Err(ReadError::Overloaded { limit: document::TOO_MANY_VALUES });
     }
@@ -156,6 +165,7 @@ pub(crate) fn list(
 pub fn contains(bytes: &[u8], needle: &[u8]) -> bool {
     let Some(first) = needle.first() else { return true };
     let mut rest = bytes;
+
     while let Some(at) = rest.iter().position(|byte| byte == first) {
         rest = &rest[at..];
         if rest.starts_with(needle) {
@@ -180,6 +190,7 @@ pub fn visit(
                 return Ok(());
             }
         }
+
         match page.records.last() {
             Some((key, _)) if page.more => after = Some(key.clone()),
             _ => return Ok(()),
@@ -187,19 +198,20 @@ pub fn visit(
     }
 }
 
-/// The records under `prefix`, in the order of their creation. Their timestamps cannot tell it within a second, or after a
-/// clock was set back.
+/// Returns the records under `prefix` in the order of their creation. Timestamps cannot give that order within a
+/// second, or after a clock was set back, so revisions are used.
 pub fn read_oldest_first(view: &View, prefix: &KeyPrefix) -> Result<Vec<(Key, Record)>, ReadError> {
     let mut records = Vec::new();
     visit(view, prefix, |key, record| {
         records.push((key.clone(), record.clone()));
         Ok(ControlFlow::Continue(()))
     })?;
+
     records.sort_by_key(|(_, record)| record.create_revision);
     Ok(records)
 }
 
-/// The error for a record that is not an object. Such a record is never skipped.
+/// Returns the error for a record that is not an object. Such a record is never skipped.
 pub(crate) fn corrupt(key: &Key, error: &serde_json::Error) -> ReadError {
     ReadError::Storage(format!("{key:?} is not a stored object: {error}"))
 }
@@ -215,7 +227,7 @@ pub mod parsed_objects {
         COUNT.set(COUNT.get() + 1);
     }
 
-    /// The number since the last call.
+    /// Returns the number of objects that were parsed since the last call.
     pub fn take() -> usize {
         COUNT.replace(0)
     }
@@ -226,18 +238,20 @@ pub mod parsed_objects {
 #[serde(rename_all = "camelCase", default)]
 pub struct Head {
     pub uid: String,
-    /// Only kinds with a spec have one.
+    /// The generation, which only kinds with a spec have.
     pub generation: Option<u64>,
     pub(crate) deletion_timestamp: Option<String>,
 }
 
 impl Head {
-    /// A status can be long, so if the metadata comes first, nothing after it is parsed.
+    /// Reads the head of a stored object. A status can be long, so if the metadata comes first, nothing after it is
+    /// parsed.
     pub fn read(key: &Key, record: &Record) -> Result<Self, ReadError> {
         #[derive(Deserialize)]
         struct Whole {
             metadata: Head,
         }
+
         let first = record.value.strip_prefix(br#"{"metadata":"#);
         let read = match first.and_then(|metadata| serde_json::Deserializer::from_slice(metadata).into_iter().next()) {
             Some(head) => head,
@@ -253,17 +267,18 @@ pub fn parse(key: &Key, record: &Record) -> Result<StoredObject, ReadError> {
     StoredObject::parse(key.clone(), record).map_err(|error| corrupt(key, &error))
 }
 
-/// Stores an object of a kind without sensitive fields.
+/// Returns the operation that stores an object of a kind without sensitive fields.
 pub fn put(key: &Key, value: &Value) -> Op {
     record::put(key, value, Bytes::new()).into()
 }
 
-/// Stores one of the control plane's own records. Unlike an object it does not contain its revision.
+/// Returns the operation that stores one of the control plane's own records. Unlike an object, such a record does not
+/// contain its revision.
 pub fn put_record(key: &Key, value: &Value) -> Op {
     Op::put(key, value.to_string())
 }
 
-/// As [`put_record`], for a record that expires after `ttl_ms` of cluster time.
+/// Works like [`put_record`], for a record that expires after `ttl_ms` of cluster time.
 pub fn put_expiring_record(key: &Key, value: &Value, ttl_ms: u64) -> Op {
     Op::from(Put { key: key.bytes().clone(), value: value.to_string().into(), ttl_ms, ..Put::default() })
 }
@@ -273,16 +288,18 @@ pub fn record(view: &View, key: &Key) -> Result<Option<(Value, Revision)>, ReadE
     typed_record(view, key)
 }
 
-/// As [`record()`], with its type.
+/// Reads one of the control plane's own records as a `T`, with its revision.
 pub fn typed_record<T: DeserializeOwned>(view: &View, key: &Key) -> Result<Option<(T, Revision)>, ReadError> {
     view.get(key)?.map(|record| parse_record(key, &record)).transpose()
 }
 
-/// As [`record()`], for records that most requests read.
+/// Works like [`record()`], but through the replica's cache, for records that most requests read.
 pub(crate) fn cached_record(view: &View, key: &Key) -> Result<Option<(Value, Revision)>, ReadError> {
     view.get_cached(key)?.map(|record| parse_record(key, &record)).transpose()
 }
 
+/// Parses one of the control plane's own records, and returns it with its revision.
+///
 /// # Errors
 /// The record does not have this type.
 pub fn parse_record<T: DeserializeOwned>(key: &Key, record: &Record) -> Result<(T, Revision), ReadError> {
@@ -299,7 +316,8 @@ mod tests {
     fn resource_kinds_match_the_kinds_table() {
         for resource in RESOURCE_KINDS {
             let kind = resource.kind();
-            assert_eq!((&*kind.storage_group, &*kind.plural), (resource.group, resource.resource), "{resource:?}");
+            assert_eq!(&*kind.storage_group, resource.group, "{resource:?}");
+            assert_eq!(&*kind.plural, resource.resource, "{resource:?}");
         }
     }
 }

@@ -1,5 +1,8 @@
 //! [`PodsByNode`]: an index of Pods by node, so that the cost of a request about one node depends only on the Pods of
 //! that node.
+//!
+//! The index also has each Pod's *placement id*, by which the Quilt API names it: the id in an annotation for a Pod of
+//! a Workload, and otherwise the uid of the Pod.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -16,8 +19,8 @@ use crate::store::{PODS, WORKLOADS, corrupt};
 /// The Pods of one node, with their placement ids.
 pub type OnNode = Vec<(Key, String)>;
 
-/// Differs between two states in which the Pods of a node differ: a new or changed Pod raises `written`, and without one
-/// a deleted Pod lowers `count`.
+/// A version that changes whenever the Pods of a node change: a new or changed Pod raises `written`, and otherwise a
+/// deleted Pod lowers `count`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PodsVersion {
     count: usize,
@@ -27,13 +30,14 @@ pub struct PodsVersion {
 #[derive(Debug, Default)]
 struct NodePods {
     placements: BTreeMap<Arc<Key>, Text>,
-    /// None of them was written later.
+    /// A revision after which none of these Pods was written.
     written: Revision,
 }
 
 #[derive(Debug, Default)]
 pub struct PodsByNode {
     nodes: HashMap<Arc<str>, NodePods>,
+    /// The node of each bound Pod.
     places: HashMap<Arc<Key>, Arc<str>>,
 }
 
@@ -61,7 +65,8 @@ impl Index for PodsByNode {
     }
 
     fn put(&mut self, key: Key, record: Option<&Record>) -> Result<(), ReadError> {
-        let place = record.map(|record| Place::read(&key, record)).transpose()?;
+        let place = record.map(|record| PodBinding::read(&key, record)).transpose()?;
+
         if let Some(node) = self.places.remove(&key)
             && let Some(pods) = self.nodes.get_mut(&node)
         {
@@ -70,7 +75,8 @@ impl Index for PodsByNode {
                 self.nodes.remove(&node);
             }
         }
-        let Some(Place { key, node, placement }) = place.flatten() else { return Ok(()) };
+
+        let Some(PodBinding { key, node, placement }) = place.flatten() else { return Ok(()) };
         let node = self.nodes.get_key_value(node.as_str()).map_or(node.0, |(known, _)| Arc::clone(known));
         let pods = self.nodes.entry(Arc::clone(&node)).or_default();
         pods.placements.insert(Arc::clone(&key), placement);
@@ -80,28 +86,34 @@ impl Index for PodsByNode {
     }
 }
 
-/// Where a Pod is bound.
-struct Place {
+/// The node that a Pod is bound to, and the Pod's placement id.
+struct PodBinding {
     key: Arc<Key>,
     node: Text,
     placement: Text,
 }
 
-impl Place {
-    /// Controllers and scheduler may have parsed the Pod. Otherwise its summary would be more than is needed.
+impl PodBinding {
+    /// Reads the binding from the Pod's summary if controllers or the scheduler have made one. Otherwise parses only
+    /// the needed fields, which is cheaper than making a summary.
     fn read(key: &Key, record: &Record) -> Result<Option<Self>, ReadError> {
         match PodFacts::find(key, Revision::new(record.mod_revision), &record.value) {
-            Some(summary) => Ok(Self::of(&summary)),
+            Some(summary) => Ok(Self::from_summary(&summary)),
             None => Ok(Pod::read(key, record)?.place(key)),
         }
     }
 
-    fn of(pod: &Summary<PodFacts>) -> Option<Self> {
+    fn from_summary(pod: &Summary<PodFacts>) -> Option<Self> {
+        if pod.node.is_empty() {
+            return None;
+        }
+
         let meta = &pod.meta;
-        let fills_a_slot = meta.controller().is_some_and(|owner| is_workload(&owner.api_version, &owner.kind));
-        let placement = meta.shared_annotation(PLACEMENT_ID).filter(|_| fills_a_slot).unwrap_or(&meta.uid);
-        let place = || Self { key: Arc::clone(&meta.handle), node: pod.node.clone(), placement: placement.clone() };
-        (!pod.node.is_empty()).then(place)
+        let belongs_to_workload = meta.controller().is_some_and(|owner| is_workload(&owner.api_version, &owner.kind));
+        let slot = if belongs_to_workload { meta.shared_annotation(PLACEMENT_ID) } else { None };
+        let placement = slot.unwrap_or(&meta.uid);
+
+        Some(Self { key: Arc::clone(&meta.handle), node: pod.node.clone(), placement: placement.clone() })
     }
 }
 
@@ -151,17 +163,23 @@ impl Pod {
         serde_json::from_slice(&record.value).map_err(|error| corrupt(key, &error))
     }
 
-    /// `None` while the Pod is not bound.
-    fn place(self, key: &Key) -> Option<Place> {
+    /// Returns the binding of the Pod, or `None` while the Pod is not bound.
+    fn place(self, key: &Key) -> Option<PodBinding> {
         let node = self.spec?.node_name.filter(|node| !node.is_empty())?;
-        let fills_a_slot = self
+
+        let belongs_to_workload = self
             .metadata
             .owner_references
             .into_iter()
             .flatten()
             .any(|owner| owner.controller == Some(true) && is_workload(&owner.api_version, &owner.kind));
-        let slot = self.metadata.annotations.and_then(|annotations| annotations.placement).filter(|_| fills_a_slot);
-        Some(Place {
+        let slot = if belongs_to_workload {
+            self.metadata.annotations.and_then(|annotations| annotations.placement)
+        } else {
+            None
+        };
+
+        Some(PodBinding {
             key: Arc::new(key.clone()),
             node: node.into(),
             placement: slot.unwrap_or(self.metadata.uid).into(),
@@ -176,7 +194,8 @@ mod tests {
     use super::*;
     use crate::store::parsed_objects;
 
-    /// Every sequence of four writes and deletions of two Pods on two nodes, also for an index that is built later.
+    /// Tries every sequence of four writes and deletions of two Pods on two nodes, also with an index that is built
+    /// later.
     #[test]
     fn equal_versions_mean_equal_pods() {
         let put = |index: &mut PodsByNode, name: &str, pod: Option<(&str, u64)>| {
@@ -186,6 +205,7 @@ mod tests {
             });
             index.put(PODS.key("c", "default", name).expect("a key"), record.as_ref()).expect("read");
         };
+
         for sequence in 0..6_usize.pow(4) {
             let mut index = PodsByNode::default();
             let mut pods = BTreeMap::new();
@@ -198,8 +218,11 @@ mod tests {
                 put(&mut index, name, pod);
                 pods.insert(name, pod);
                 pods.retain(|_, pod| pod.is_some_and(|(node, _)| node == "n"));
+
                 let mut rebuilt = PodsByNode::default();
-                pods.iter().for_each(|(name, pod)| put(&mut rebuilt, name, *pod));
+                for (name, pod) in &pods {
+                    put(&mut rebuilt, name, *pod);
+                }
                 for version in [index.version_on("n"), rebuilt.version_on("n")] {
                     assert!(seen.iter().all(|(other, were)| *other != version || *were == pods), "{sequence}");
                     seen.push((version, pods.clone()));
@@ -218,12 +241,14 @@ mod tests {
             let metadata = json!({"uid": "u", "annotations": {PLACEMENT_ID: "slot"}, "ownerReferences": [owner]});
             let value = json!({"metadata": metadata, "spec": {"nodeName": node}}).to_string().into();
             let record = Record { mod_revision: 3, value, ..Record::default() };
+
             let indexed = || {
                 let mut index = PodsByNode::default();
                 parsed_objects::take();
                 index.put(key.clone(), Some(&record)).expect("read");
                 (index.on(node).pop().map(|(_, placement)| placement), parsed_objects::take())
             };
+
             let placement = placement.map(str::to_owned);
             let held = PodFacts::read(&key, Revision::new(3), &record.value).expect("a pod");
             assert_eq!(indexed(), (placement.clone(), 0));

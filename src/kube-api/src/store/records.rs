@@ -1,4 +1,5 @@
-//! Converts between stored records and objects. Sensitive fields, as marked in the kinds table, are stored encrypted.
+//! Converts between stored records and Kubernetes objects. The fields that the table of kinds marks as sensitive, such
+//! as the data of a Secret, are *sealed*: stored encrypted, beside the rest of the object.
 
 use bytes::Bytes;
 use quilt_objects::codec::always_written;
@@ -20,17 +21,17 @@ pub const OBJECT_BYTES_MAX: usize = 3 << 19;
 
 /// Parses a record into the served form of `kind` and decrypts its sensitive fields.
 pub fn parse(root: &RootKey, kind: &Kind, record: &Record) -> Result<Value, Problem> {
-    read(root, kind, record, decode(kind, record)?)
+    to_served(root, kind, record, decode(kind, record)?)
 }
 
-/// As [`parse`], but an object that a webhook would have to convert stays in the version that it is stored in, so that a
+/// Works like [`parse`], but an object that a webhook would have to convert stays in its stored version, so that a
 /// broken webhook does not prevent its deletion.
 pub fn parse_any_version(root: &RootKey, kind: &Kind, record: &Record) -> Result<Value, Problem> {
     let object = decode(kind, record)?;
-    if is_unconverted(kind, &object) { Ok(object) } else { read(root, kind, record, object) }
+    if is_unconverted(kind, &object) { Ok(object) } else { to_served(root, kind, record, object) }
 }
 
-/// As [`put`], but without converting the object if that takes a webhook.
+/// Works like [`put`], but does not convert the object if that would take a webhook.
 pub(crate) fn put_any_version(store: &Store, kind: &Kind, key: &Key, object: &Value) -> Result<Op, Problem> {
     if kind.has_webhook() {
         Ok(put_back(&StoredObject::new(key.clone(), object.clone())).into())
@@ -44,8 +45,8 @@ pub(crate) fn is_unconverted(kind: &Kind, object: &Value) -> bool {
     convert::is_for_webhook(kind, object, &kind.api_version())
 }
 
-/// Whether a record is in the version in which new objects are stored. If not, even an update without a change writes it:
-/// that is how clients migrate objects to another version.
+/// Whether a record is in the version in which new objects are stored. If not, even an update without a change writes
+/// the record: that is how clients migrate objects to another version.
 pub(crate) fn is_in_storage_version(kind: &Kind, record: &Record) -> bool {
     kind.custom.is_none()
         || canonical::is_in_version(&record.value, &api_version(&kind.storage_group, &kind.storage_version))
@@ -59,69 +60,90 @@ fn decode(kind: &Kind, record: &Record) -> Result<Value, Problem> {
     kind.parse_stored(&record.value).map_err(|error| corrupt(kind, &error))
 }
 
-fn read(root: &RootKey, kind: &Kind, record: &Record, mut object: Value) -> Result<Value, Problem> {
+fn to_served(root: &RootKey, kind: &Kind, record: &Record, mut object: Value) -> Result<Value, Problem> {
     convert::to_served(kind, &mut object)?;
     if !record.sealed.is_empty() {
-        let plain = seal::open(root, &bound_to(kind, &object), &record.sealed)
-            .map_err(|error| Problem::internal(&error.to_string()))?;
-        let mut fields: Map<String, Value> = serde_json::from_slice(&plain).map_err(|error| corrupt(kind, &error))?;
-        if let Some(metadata) = fields.remove("metadata") {
-            for path in SENSITIVE_METADATA {
-                if let Some(value) = field::get(&metadata, path) {
-                    field::set(&mut object, &with_metadata(path), value.clone());
-                }
-            }
-        }
-        if let Some(map) = object.as_object_mut() {
-            map.extend(fields);
-        }
+        unseal_into(root, kind, &record.sealed, &mut object)?;
     }
     always_written::fill(kind, &mut object);
+
     Ok(object)
 }
 
-/// The operation that stores `object` under `key`.
+/// Decrypts the sensitive fields and puts them back into `object`.
+fn unseal_into(root: &RootKey, kind: &Kind, sealed: &[u8], object: &mut Value) -> Result<(), Problem> {
+    let plain =
+        seal::open(root, &bound_to(kind, object), sealed).map_err(|error| Problem::internal(&error.to_string()))?;
+    let mut fields: Map<String, Value> = serde_json::from_slice(&plain).map_err(|error| corrupt(kind, &error))?;
+
+    if let Some(metadata) = fields.remove("metadata") {
+        for path in SENSITIVE_METADATA {
+            if let Some(value) = field::get(&metadata, path) {
+                field::set(object, &with_metadata(path), value.clone());
+            }
+        }
+    }
+
+    if let Some(map) = object.as_object_mut() {
+        map.extend(fields);
+    }
+    Ok(())
+}
+
+/// Returns the operation that stores `object` under `key`, in its storage version and with its sensitive fields
+/// sealed.
 pub fn put(store: &Store, kind: &Kind, key: &Key, object: &Value) -> Result<Op, Problem> {
     let names = sensitive(kind);
-    let nothing_sensitive = names.is_empty();
-    let put = if nothing_sensitive && Conversion::of(kind) == Conversion::None {
+    let put = if names.is_empty() && Conversion::of(kind) == Conversion::None {
         record::put(key, object, Bytes::new())
     } else {
         let mut plain = object.clone();
         convert::to_stored(kind, &mut plain)?;
-        let mut fields = Map::new();
-        if let Some(map) = plain.as_object_mut() {
-            fields.extend(names.into_iter().filter_map(|name| map.remove_entry(name)));
-        }
-        let mut metadata = json!({});
-        for path in SENSITIVE_METADATA {
-            if nothing_sensitive {
-                continue;
-            }
-            let path_in_object = with_metadata(path);
-            if let Some(value) = field::get(&plain, &path_in_object) {
-                field::set(&mut metadata, path, value.clone());
-                field::remove(&mut plain, &path_in_object);
-            }
-        }
-        if metadata != json!({}) {
-            fields.insert("metadata".into(), metadata);
-        }
+
+        let fields = take_sensitive_fields(&mut plain, names);
         let mut sealed = Vec::new();
         if !fields.is_empty() {
             let text = Value::Object(fields).to_string();
             sealed = seal::seal(&store.root_key, &bound_to(kind, object), text.as_bytes())
                 .map_err(|error| Problem::internal(&error.to_string()))?;
         }
+
         record::put(key, &plain, sealed.into())
     };
+
     if put.value.len() + put.sealed.len() > OBJECT_BYTES_MAX {
         return Err(Problem::too_large("the object", OBJECT_BYTES_MAX));
     }
     Ok(put.into())
 }
 
-/// The sensitive fields of a kind. They are always top-level fields; a test checks that.
+/// Removes the fields `names` from `object`, and the metadata that repeats them. Returns what it has removed.
+fn take_sensitive_fields(object: &mut Value, names: Vec<&str>) -> Map<String, Value> {
+    let mut fields = Map::new();
+    if names.is_empty() {
+        return fields;
+    }
+
+    if let Some(map) = object.as_object_mut() {
+        fields.extend(names.into_iter().filter_map(|name| map.remove_entry(name)));
+    }
+
+    let mut metadata = json!({});
+    for path in SENSITIVE_METADATA {
+        let path_in_object = with_metadata(path);
+        if let Some(value) = field::get(object, &path_in_object) {
+            field::set(&mut metadata, path, value.clone());
+            field::remove(object, &path_in_object);
+        }
+    }
+    if metadata != json!({}) {
+        fields.insert("metadata".into(), metadata);
+    }
+
+    fields
+}
+
+/// Returns the names of the sensitive fields of a kind. They are always top-level fields; a test checks that.
 pub fn sensitive(kind: &Kind) -> Vec<&str> {
     let fields = kind.node().object().map(|object| object.fields()).unwrap_or_default();
     fields.iter().filter(|field| field.sensitive).map(|field| &*field.name).collect()
@@ -136,7 +158,7 @@ fn with_metadata<'a>(path: &[&'a str]) -> Vec<&'a str> {
     std::iter::once("metadata").chain(path.iter().copied()).collect()
 }
 
-/// The identity of an object, which its encrypted fields are bound to.
+/// Returns the identity of an object, which is the associated data in the encryption of its fields.
 pub(crate) fn bound_to(kind: &Kind, object: &Value) -> Vec<u8> {
     let metadata = |field: &str| field::text_or_empty(object, &["metadata", field]).to_owned();
     [kind.kind.to_string(), metadata("namespace"), metadata("name"), metadata("uid")].join("\0").into_bytes()

@@ -23,16 +23,16 @@ pub enum SealError {
     /// The operating system provides no randomness, or the input is too long.
     #[error("sensitive fields cannot be sealed")]
     Seal,
-    /// It is truncated or has an unknown version.
+    /// The sealed data is truncated or has an unknown version.
     #[error("sealed fields are in a format that this version does not know")]
     Form,
-    /// It was sealed with another root key or for another object, or was modified.
+    /// The data was sealed with another root key or for another object, or was modified.
     #[error("sealed fields cannot be decrypted with this root key")]
     Open,
 }
 
 /// Encrypts `plain` for the object that `bound_to` identifies, with the current key. Records that contain the result
-/// must be listed in `access/roster/reseal.rs`.
+/// must be listed in `control_plane/reseal.rs`.
 ///
 /// # Errors
 /// [`SealError::Seal`].
@@ -40,10 +40,12 @@ pub fn seal(root: &RootKey, bound_to: &[u8], plain: &[u8]) -> Result<Vec<u8>, Se
     let random = SystemRandom::new();
     let mut data_key = [0; KEY_BYTES];
     random.fill(&mut data_key).map_err(|_| SealError::Seal)?;
+
     let mut out = Vec::with_capacity(1 + 2 * (NONCE_LEN + TAG_BYTES) + KEY_BYTES + plain.len());
     out.push(VERSION);
-    append(&random, &root.bytes(), bound_to, &data_key, &mut out)?;
-    append(&random, &data_key, bound_to, plain, &mut out)?;
+    append_encrypted(&random, &root.bytes(), bound_to, &data_key, &mut out)?;
+    append_encrypted(&random, &data_key, bound_to, plain, &mut out)?;
+
     Ok(out)
 }
 
@@ -57,12 +59,13 @@ pub fn open(root: &RootKey, bound_to: &[u8], sealed: &[u8]) -> Result<Vec<u8>, S
         return Err(SealError::Form);
     }
     let (wrapped, text) = rest.split_at_checked(NONCE_LEN + WRAPPED_BYTES).ok_or(SealError::Form)?;
-    let data_key = root.0.read().iter().find_map(|key| open_one(key, bound_to, wrapped).ok()).ok_or(SealError::Open)?;
+
+    let data_key = root.0.read().iter().find_map(|key| decrypt(key, bound_to, wrapped).ok()).ok_or(SealError::Open)?;
     let data_key: [u8; KEY_BYTES] = data_key.try_into().map_err(|_| SealError::Form)?;
-    open_one(&data_key, bound_to, text)
+    decrypt(&data_key, bound_to, text)
 }
 
-/// Seals again with the current key; `None` if that has sealed it already.
+/// Seals data again with the current key. Returns `None` if it is already sealed with that key.
 pub(crate) fn reseal(root: &RootKey, bound_to: &[u8], sealed: &[u8]) -> Result<Option<Vec<u8>>, SealError> {
     if open(&RootKey::new(root.bytes()), bound_to, sealed).is_ok() {
         return Ok(None);
@@ -70,7 +73,8 @@ pub(crate) fn reseal(root: &RootKey, bound_to: &[u8], sealed: &[u8]) -> Result<O
     seal(root, bound_to, &open(root, bound_to, sealed)?).map(Some)
 }
 
-/// A name for the current key that reveals nothing about it. It is stored, so it must never change.
+/// Returns a name for the current key that reveals nothing about the key. The name is stored, so its computation must
+/// never change.
 #[must_use]
 pub fn fingerprint(root: &RootKey) -> String {
     fingerprint_of(&root.bytes())
@@ -81,11 +85,12 @@ fn fingerprint_of(key: &[u8; KEY_BYTES]) -> String {
     tag.as_ref().iter().take(FINGERPRINT_BYTES).map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn key(bytes: &[u8; KEY_BYTES]) -> Result<LessSafeKey, SealError> {
+fn aes_key(bytes: &[u8; KEY_BYTES]) -> Result<LessSafeKey, SealError> {
     UnboundKey::new(&AES_256_GCM, bytes).map(LessSafeKey::new).map_err(|_| SealError::Seal)
 }
 
-fn append(
+/// Encrypts `plain` with the key `under`, and appends a new nonce and the ciphertext to `out`.
+fn append_encrypted(
     random: &SystemRandom,
     under: &[u8; KEY_BYTES],
     bound_to: &[u8],
@@ -94,24 +99,27 @@ fn append(
 ) -> Result<(), SealError> {
     let mut nonce = [0; NONCE_LEN];
     random.fill(&mut nonce).map_err(|_| SealError::Seal)?;
+
     let mut text = plain.to_vec();
-    key(under)?
+    aes_key(under)?
         .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(bound_to), &mut text)
         .map_err(|_| SealError::Seal)?;
+
     out.extend_from_slice(&nonce);
     out.extend_from_slice(&text);
     Ok(())
 }
 
-fn open_one(under: &[u8; KEY_BYTES], bound_to: &[u8], part: &[u8]) -> Result<Vec<u8>, SealError> {
+fn decrypt(under: &[u8; KEY_BYTES], bound_to: &[u8], part: &[u8]) -> Result<Vec<u8>, SealError> {
     let (nonce, text) = part.split_at_checked(NONCE_LEN).ok_or(SealError::Form)?;
     let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| SealError::Form)?;
+
     let mut text = text.to_vec();
-    let plain = key(under)?.open_in_place(nonce, Aad::from(bound_to), &mut text).map_err(|_| SealError::Open)?;
+    let plain = aes_key(under)?.open_in_place(nonce, Aad::from(bound_to), &mut text).map_err(|_| SealError::Open)?;
     Ok(plain.to_vec())
 }
 
-/// Encrypts the keys that encrypt stored secrets, and signing keys. It is never in the log or the state.
+/// The key that encrypts the data keys of stored secrets and of signing keys. It is never in the log or the state.
 ///
 /// It is a ring of at least one key: the first is the current one, and the others only decrypt. Clones share the ring.
 #[derive(Clone)]
@@ -120,10 +128,10 @@ pub struct RootKey(Arc<RwLock<Vec<[u8; KEY_BYTES]>>>);
 impl RootKey {
     #[must_use]
     pub fn new(bytes: [u8; KEY_BYTES]) -> Self {
-        Self::of(vec![bytes])
+        Self::from_keys(vec![bytes])
     }
 
-    fn of(keys: Vec<[u8; KEY_BYTES]>) -> Self {
+    fn from_keys(keys: Vec<[u8; KEY_BYTES]>) -> Self {
         Self(Arc::new(RwLock::new(keys)))
     }
 
@@ -131,15 +139,16 @@ impl RootKey {
         self.0.read().clone()
     }
 
-    /// Reads [`RootKey::text`], also as editors save it.
+    /// Parses the result of [`RootKey::text`]. A byte order mark and other line endings, as editors save them, are
+    /// accepted.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let words = text.trim_start_matches('\u{feff}').split_whitespace();
         let keys: Vec<_> = words.map(|word| hex::FromHex::from_hex(word).ok()).collect::<Option<_>>()?;
-        (!keys.is_empty()).then(|| Self::of(keys))
+        (!keys.is_empty()).then(|| Self::from_keys(keys))
     }
 
-    /// The keys in hexadecimal, one on each line.
+    /// Returns the keys in hexadecimal, one on each line.
     #[must_use]
     pub fn text(&self) -> String {
         self.0.read().iter().map(hex::encode).collect::<Vec<_>>().join("\n")
@@ -156,19 +165,19 @@ impl RootKey {
         self.0.read().iter().map(fingerprint_of).collect()
     }
 
-    /// A new ring of the key with this fingerprint.
+    /// Returns a new ring that has only the key with this fingerprint.
     #[must_use]
     pub fn only(&self, fingerprint: &str) -> Option<Self> {
         self.keys().into_iter().find(|key| fingerprint_of(key) == fingerprint).map(Self::new)
     }
 
-    /// A new ring of these keys, and then those that only `other` has.
+    /// Returns a new ring with the keys of this ring, followed by the keys that only `other` has.
     #[must_use]
     pub fn followed_by(&self, other: &Self) -> Self {
         let own = self.keys();
         let mut more = other.keys();
         more.retain(|key| !own.contains(key));
-        Self::of([own, more].concat())
+        Self::from_keys([own, more].concat())
     }
 
     /// Gives this ring and its clones the keys of `other`.
@@ -199,14 +208,19 @@ mod tests {
         let new = RootKey::new([2; 32]);
         let ring = RootKey::new([1; 32]);
         let shared = ring.clone();
+
         let before = seal(&ring, b"a", b"text").expect("sealed");
         assert_eq!(ring.text(), "01".repeat(32), "earlier releases read this form");
+
         ring.replace(&ring.followed_by(&new));
         assert_eq!(reseal(&shared, b"a", &before), Ok(None));
+
         ring.replace(&new.followed_by(&ring));
         assert_eq!(shared.fingerprints(), [fingerprint(&new), fingerprint(&old)]);
+
         let after = reseal(&shared, b"a", &before).expect("opened").expect("sealed again");
-        assert_eq!((open(&new, b"a", &after), open(&old, b"a", &after)), (Ok(b"text".to_vec()), Err(SealError::Open)));
+        assert_eq!(open(&new, b"a", &after), Ok(b"text".to_vec()));
+        assert_eq!(open(&old, b"a", &after), Err(SealError::Open));
     }
 
     #[test]
@@ -229,6 +243,7 @@ mod tests {
         assert_eq!(open(&root, b"Secret/a/c/uid", &sealed), Err(SealError::Open));
         assert_eq!(open(&RootKey::new([8; 32]), b"Secret/a/b/uid", &sealed), Err(SealError::Open));
         assert_ne!(sealed, seal(&root, b"Secret/a/b/uid", b"top secret").expect("sealed"), "each write has a new key");
+
         for at in 0..sealed.len() {
             let mut broken = sealed.clone();
             broken[at] ^= 1;

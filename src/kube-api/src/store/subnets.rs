@@ -1,5 +1,6 @@
-//! [`Subnets`]: which subnets of a cluster are taken, so that finding the lowest free one costs the same however many
-//! nodes there are. Each taken subnet has a record, whether an agent or a kubelet has it.
+//! [`Subnets`]: an index of which Pod subnets of a cluster are taken by nodes, so that finding the lowest free one
+//! costs the same however many nodes there are. Each taken subnet has a record, whether an agent or a kubelet runs its
+//! node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,16 +14,16 @@ use tokio::time::Instant;
 
 use crate::store::index::Index;
 
-/// For how long a subnet that was offered to one node is offered to no other, unless it is taken earlier.
+/// The time during which a subnet that was offered to one node is offered to no other, unless it is taken earlier.
 const OFFERED_FOR: Duration = Duration::from_secs(5);
 
-/// The name of the record of the subnet at `index`. It is padded, so that the records are in the order of the subnets
-/// and the first gap is the lowest free one.
+/// Returns the name of the record of the subnet at `index`. It is padded, so that the records are in the order of the
+/// subnets and the first gap is the lowest free subnet.
 pub fn subnet_name(index: u64) -> String {
     format!("{index:08}")
 }
 
-/// The record of a subnet that a node has.
+/// Returns the record that assigns a subnet to a node.
 pub fn subnet_record(node: &str, node_id: &str) -> Value {
     json!({"node_id": node_id, "node": node})
 }
@@ -42,7 +43,8 @@ impl Subnets {
         KeyPrefix::resource(cluster, INTERNAL_GROUP, "subnets").ok()
     }
 
-    /// All free subnets, lowest first. There may be fewer in the cluster's range.
+    /// Returns the indexes of all free subnets, lowest first. The sequence is endless, so it goes beyond the cluster's
+    /// range.
     pub fn free(&self) -> impl Iterator<Item = u64> {
         self.gaps.iter().copied().chain(self.end..)
     }
@@ -51,11 +53,12 @@ impl Subnets {
         self.gaps.first().copied().unwrap_or(self.end)
     }
 
-    /// The lowest free one of the first `count` subnets that `is_usable` accepts. Nodes that ask at the same time get
-    /// different ones as long as there are enough, so that their transactions do not compete.
+    /// Offers `node` the lowest free subnet that `is_usable` accepts, among the first `count`. Nodes that ask at the
+    /// same time get different subnets as long as there are enough, so that their transactions do not compete.
     pub(crate) fn offer(&self, node: &str, count: u64, is_usable: impl Fn(u64) -> bool) -> Option<u64> {
         let mut offers = self.offers.lock();
         offers.retain(|_, (to, since)| to != node && since.elapsed() < OFFERED_FOR);
+
         let free = || self.free().take_while(|subnet| *subnet < count).filter(|subnet| is_usable(*subnet));
         let subnet = free().find(|subnet| !offers.contains_key(subnet)).or_else(|| free().next())?;
         offers.insert(subnet, (node.to_owned(), Instant::now()));
@@ -69,8 +72,9 @@ impl Index for Subnets {
     }
 
     fn put(&mut self, key: Key, record: Option<&Record>) -> Result<(), ReadError> {
-        // The control plane gives its own records no other names.
+        // The control plane names these records only with numbers.
         let Ok(subnet) = key.parts().name.parse::<u64>() else { return Ok(()) };
+
         self.offers.get_mut().remove(&subnet);
         if record.is_some() {
             self.gaps.remove(&subnet);
@@ -97,6 +101,7 @@ mod tests {
             assert_eq!(subnets.free().next(), Some(subnets.lowest_free()));
             subnets.lowest_free()
         };
+
         let steps =
             [(0, true, 1), (3, true, 1), (1, true, 2), (2, true, 4), (1, false, 1), (3, false, 1), (1, true, 3)];
         for (number, taken, lowest) in steps {

@@ -1,4 +1,5 @@
-//! What the operator has decided about a tenant: its budget, and the Pod Security level that its Pods must meet.
+//! [`TenantPolicy`]: the operator's settings for a tenant, which are its budget and the Pod Security level that its
+//! Pods must meet.
 
 use quilt_api_types::tenants::{Budget, PodSecurityLevel, UNLIMITED};
 use quilt_proto::Key;
@@ -11,7 +12,8 @@ use crate::store::{tenant_range, typed_record};
 pub const BUILT_IN_TENANT: &str = "default";
 /// Resource of the [`TenantPolicy`] records, which are named by the id of their tenant.
 pub const POLICIES: &str = "tenantpolicies";
-/// Resource of the records whose field `bytes` is the size of a tenant's backups of volumes. They are named by its id.
+/// Resource of the records whose field `bytes` is the size of a tenant's volume backups. They are named by the id of
+/// the tenant.
 pub const BACKUP_ACCOUNTS: &str = "backupaccounts";
 
 const DEFAULT_BUDGET: Budget = Budget {
@@ -33,13 +35,13 @@ const BUILT_IN_BUDGET: Budget = Budget {
     backup_bytes: Some(UNLIMITED),
 };
 
-/// As stored. Most tenants have no record.
+/// The policy of a tenant, as stored. Most tenants have no record, and get the defaults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TenantPolicy {
     /// The limits that differ from the defaults.
     pub budget: Budget,
-    /// Each of its clusters has a copy, which is the one that admission reads.
+    /// The lowest Pod Security level. Each cluster of the tenant has a copy, and admission reads that copy.
     pub pod_security_floor: PodSecurityLevel,
 }
 
@@ -48,6 +50,8 @@ impl TenantPolicy {
         tenant_range(POLICIES, "", tenant)
     }
 
+    /// Reads the policy of `tenant`, or returns the default if it has none.
+    ///
     /// # Errors
     /// When `view` cannot be read.
     pub fn read(view: &View, tenant: &str) -> Result<Self, ReadError> {
@@ -55,13 +59,13 @@ impl TenantPolicy {
         Ok(typed_record(view, &key)?.map(|(policy, _)| policy).unwrap_or_default())
     }
 
-    /// The budget of `tenant`, with every limit set.
+    /// Returns the budget of `tenant`, with defaults for the limits that the policy does not set.
     pub fn budget_of(&self, tenant: &str) -> Budget {
         overlay(self.budget, if tenant == BUILT_IN_TENANT { BUILT_IN_BUDGET } else { DEFAULT_BUDGET })
     }
 }
 
-/// The limits of `top`, and those of `base` where it has none.
+/// Returns the limits of `top`, and the limits of `base` where `top` has none.
 pub fn overlay(top: Budget, base: Budget) -> Budget {
     Budget {
         bytes: top.bytes.or(base.bytes),
@@ -73,8 +77,8 @@ pub fn overlay(top: Budget, base: Budget) -> Budget {
     }
 }
 
-/// The record that exists while budgets are enforced. A new control plane starts with it; one that an earlier release
-/// has created gets it from its operator.
+/// Returns the key of the record that exists while budgets are enforced. A new control plane starts with this record.
+/// One that an earlier release has created gets it from its operator.
 pub fn enforcement_key() -> Option<Key> {
     tenant_range("settings", "", "enforced-budgets")
 }
@@ -85,7 +89,7 @@ pub fn are_budgets_enforced(view: &View) -> Result<bool, ReadError> {
     Ok(enforcement_key().map(|key| view.get_cached(&key)).transpose()?.flatten().is_some())
 }
 
-/// How many requests a tenant may send in a minute. `None` if that is unlimited, or budgets are not enforced.
+/// Returns how many requests a tenant may send in a minute, or `None` if that is unlimited or budgets are not enforced.
 ///
 /// # Errors
 /// When `view` cannot be read.
@@ -93,5 +97,7 @@ pub fn requests_per_minute(view: &View, tenant: &str) -> Result<Option<u64>, Rea
     if !are_budgets_enforced(view)? {
         return Ok(None);
     }
-    Ok(TenantPolicy::read(view, tenant)?.budget_of(tenant).requests.and_then(|limit| limit.try_into().ok()))
+
+    let budget = TenantPolicy::read(view, tenant)?.budget_of(tenant);
+    Ok(budget.requests.and_then(|limit| limit.try_into().ok()))
 }

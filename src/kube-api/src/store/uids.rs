@@ -1,4 +1,4 @@
-//! [`ByUid`]: finds nodes and workloads by uid, which is how the Quilt API names them, without looking at all of them.
+//! [`ByUid`]: indexes that find Nodes and Workloads by uid, which is how the Quilt API names them, without a scan.
 
 use std::collections::HashMap;
 use std::marker::PhantomData;
@@ -10,39 +10,41 @@ use quilt_raft::{ReadError, View};
 use crate::store::index::{Index, Indexes};
 use crate::store::{Head, NODES, ResourceKind, StoredObject, WORKLOADS, parse};
 
-/// A kind with an index.
-trait Indexed: Default {
+/// A kind that has an index by uid.
+trait IndexedKind: Default {
     const KIND: ResourceKind;
 }
 
 #[derive(Debug, Default)]
 struct Nodes;
 
-impl Indexed for Nodes {
+impl IndexedKind for Nodes {
     const KIND: ResourceKind = NODES;
 }
 
 #[derive(Debug, Default)]
 struct Workloads;
 
-impl Indexed for Workloads {
+impl IndexedKind for Workloads {
     const KIND: ResourceKind = WORKLOADS;
 }
 
+/// The index of one kind in one cluster, in both directions.
 #[derive(Debug, Default)]
-struct Uids<K> {
+struct UidIndex<K> {
     keys: HashMap<Arc<str>, Key>,
     uids: HashMap<Key, Arc<str>>,
     kind: PhantomData<K>,
 }
 
-impl<K: Indexed> Index for Uids<K> {
+impl<K: IndexedKind> Index for UidIndex<K> {
     fn prefixes(cluster: &str) -> impl IntoIterator<Item = KeyPrefix> {
         K::KIND.prefix(cluster)
     }
 
     fn put(&mut self, key: Key, record: Option<&Record>) -> Result<(), ReadError> {
         let head = record.map(|record| Head::read(&key, record)).transpose()?;
+
         if let Some(uid) = self.uids.remove(&key) {
             self.keys.remove(&uid);
         }
@@ -51,14 +53,15 @@ impl<K: Indexed> Index for Uids<K> {
             self.keys.insert(Arc::clone(&uid), key.clone());
             self.uids.insert(key, uid);
         }
+
         Ok(())
     }
 }
 
 #[derive(Debug, Default)]
 pub struct ByUid {
-    nodes: Indexes<Uids<Nodes>>,
-    workloads: Indexes<Uids<Workloads>>,
+    nodes: Indexes<UidIndex<Nodes>>,
+    workloads: Indexes<UidIndex<Workloads>>,
 }
 
 impl ByUid {
@@ -71,14 +74,15 @@ impl ByUid {
     }
 }
 
-fn find<K: Indexed>(
-    indexes: &Indexes<Uids<K>>,
+fn find<K: IndexedKind>(
+    indexes: &Indexes<UidIndex<K>>,
     view: &View,
     cluster: &str,
     uid: &str,
 ) -> Result<Option<StoredObject>, ReadError> {
     let Some(key) = indexes.newest(view, cluster, |uids| uids.keys.get(uid).cloned())? else { return Ok(None) };
     let object = view.get(&key)?.map(|record| parse(&key, &record)).transpose()?;
+
     // The index may be newer than the view, in which the name may belong to another object.
     Ok(object.filter(|object| object.uid() == uid))
 }

@@ -1,5 +1,8 @@
-//! What a transaction needs of a budget: an estimate from the transaction alone, and a [`Demand`] for which the records
-//! that it replaces are read.
+//! Computes what a transaction needs of its tenant's storage budget. [`Puts::estimate`] is a cheap upper bound from the
+//! transaction alone. A [`Demand`] is exact, but has to read the records that the transaction replaces.
+//!
+//! A [`Reserve`] is an allowance beyond the budget for one class of writes, such as heartbeats, so that a tenant at its
+//! budget keeps running.
 
 use std::sync::Arc;
 
@@ -11,15 +14,17 @@ use super::ledger::{Amounts, Ledger, listed_cluster, tenant_of_record};
 use super::rules::Reserve;
 use crate::store::{Head, contains};
 
-/// An update that adds no more than this keeps an object running. A larger one is treated like a creation.
+/// An update that adds no more than this counts as keeping an object running. A larger update is treated like a
+/// creation.
 pub(super) const SMALL_BYTES: i64 = 4 << 10;
 /// A larger Lease is data, not a heartbeat.
 const LEASE_BYTES_MAX: i64 = 2 << 10;
 /// The reason of the Events with which controllers report a refusal.
 const REPORT_REASON: &[u8] = br#""reason":"BudgetExceeded""#;
-/// Internal records that keep the answer to the request whose transaction writes them.
+/// The resources of receipts: internal records that keep the answer to the request whose transaction writes them.
 const RECEIPTS: [&str; 3] = ["idempotency", "applies", "restores"];
-/// Internal records without which a cluster cannot issue credentials. A tenant cannot multiply them.
+/// The resources of internal records without which a cluster cannot issue credentials. They are exempt, since a tenant
+/// cannot create more of them.
 const SIGNING_KEYS: [&str; 4] = ["issuers", "signingkeys", "clientissuers", "clientauthorities"];
 
 struct KeyedPut<'a> {
@@ -31,7 +36,7 @@ struct KeyedPut<'a> {
 
 impl KeyedPut<'_> {
     fn amounts(&self) -> Amounts {
-        Amounts::of(&self.key, self.put.value.len() + self.put.sealed.len())
+        Amounts::of_object(&self.key, self.put.value.len() + self.put.sealed.len())
     }
 
     fn is_internal(&self, resources: &[&str]) -> bool {
@@ -39,6 +44,7 @@ impl KeyedPut<'_> {
         (parts.cluster.is_empty() || parts.group == INTERNAL_GROUP) && resources.contains(&parts.resource)
     }
 
+    /// Whether the put stores a small Event that reports an exceeded budget.
     fn reports_refusal(&self) -> bool {
         let parts = self.key.parts();
         (parts.group, parts.resource) == ("", "events")
@@ -46,6 +52,7 @@ impl KeyedPut<'_> {
             && contains(&self.put.value, REPORT_REASON)
     }
 
+    /// Returns the reserve that this put draws on when the budget has no room.
     fn reserve(&self) -> Reserve {
         let parts = self.key.parts();
         match (parts.group, parts.resource) {
@@ -71,25 +78,33 @@ impl KeyedPut<'_> {
 pub(super) struct Puts<'a>(Vec<KeyedPut<'a>>);
 
 impl<'a> Puts<'a> {
-    pub(super) fn of(txn: &'a Txn) -> Self {
+    pub(super) fn from_txn(txn: &'a Txn) -> Self {
         let compared = txn.compares.iter().filter_map(|compare| match compare.condition? {
             compare::Condition::ModRevision(revision) => Some((&compare.key, revision != 0)),
             compare::Condition::Exists(exists) => Some((&compare.key, exists)),
         });
         let mut compared: Vec<(&Bytes, bool)> = compared.collect();
         compared.sort_unstable();
+
         let puts = txn.ops.iter().filter_map(|op| {
             let Some(op::Kind::Put(put)) = &op.kind else { return None };
             let key = Key::from_bytes(put.key.clone()).ok()?;
             let exists = compared.binary_search_by(|(key, _)| (*key).cmp(&put.key)).ok().map(|at| compared[at].1);
-            // Only the operator changes the records in the tenant range, and no tenant may get in the way of that.
+
+            // Only the operator changes existing records that belong to no cluster, and no tenant's budget may prevent
+            // that.
             let counts =
                 !key.cluster().is_empty() || (exists != Some(true) && tenant_of_record(&key, &put.value).is_some());
-            Some(KeyedPut { key, put, exists }).filter(|put| counts && !put.is_internal(&SIGNING_KEYS))
+            let put = KeyedPut { key, put, exists };
+            if !counts || put.is_internal(&SIGNING_KEYS) {
+                return None;
+            }
+            Some(put)
         });
         Self(puts.collect())
     }
 
+    /// Returns the tenant that the transaction counts for, which is that of its first put.
     pub(super) fn tenant(&self, ledger: &Ledger) -> Option<Arc<str>> {
         let KeyedPut { key, put, .. } = self.0.first()?;
         match key.cluster() {
@@ -98,37 +113,45 @@ impl<'a> Puts<'a> {
         }
     }
 
-    /// The first objects of the clusters that the transaction enters into the directory.
+    /// Returns the usage of the clusters whose own records the transaction writes. Their first objects are stored
+    /// already, and count for the tenant from now on.
     pub(super) fn adopted(&self, ledger: &Ledger) -> Amounts {
         let mut sum = Amounts::default();
         let clusters = self.0.iter().filter_map(|put| ledger.clusters.get(listed_cluster(&put.key)?));
-        clusters.for_each(|cluster| sum += cluster.used);
+        for cluster in clusters {
+            sum += cluster.used;
+        }
         sum
     }
 
-    /// The most that the transaction can add.
+    /// Returns the most that the transaction can add.
     pub(super) fn estimate(&self) -> Amounts {
         let mut sum = Amounts::default();
         for put in &self.0 {
             let amounts = put.amounts();
-            sum +=
-                if put.exists == Some(true) { Amounts { live: amounts.live, ..Amounts::default() } } else { amounts };
+            if put.exists == Some(true) {
+                // An update adds bytes, but no object.
+                sum.live += amounts.live;
+            } else {
+                sum += amounts;
+            }
         }
         sum
     }
 }
 
+/// The exact needs of one transaction.
 #[derive(Debug, Default)]
 pub(super) struct Demand {
-    /// What it adds to the latest versions, less what it deletes.
+    /// The amounts that the transaction adds to the latest versions, less those that it deletes.
     pub(super) growth: Amounts,
-    /// What it adds to the store, in which replaced versions stay as history.
+    /// The bytes that the transaction adds to the store, in which replaced versions stay as history.
     pub(super) written_bytes: i64,
-    /// Whether it creates an object, or makes one much larger.
+    /// Whether the transaction creates an object, or makes one much larger.
     pub(super) adds_data: bool,
-    /// Whether it deletes an object, or begins to.
+    /// Whether the transaction deletes an object, or begins its deletion.
     pub(super) deletes: bool,
-    /// What it takes from each [`Reserve`] if the budget has no room.
+    /// The bytes that the transaction takes from each [`Reserve`] if the budget has no room.
     pub(super) draws: [i64; Reserve::ALL.len()],
 }
 
@@ -138,8 +161,16 @@ fn is_terminating(key: &Key, value: &Bytes) -> bool {
 }
 
 impl Demand {
-    pub(super) fn of(txn: &Txn, puts: &Puts<'_>, adopted: Amounts, latest: &dyn Fn(&Key) -> Option<Record>) -> Self {
+    /// Computes the demand of `txn`. `adopted` is the result of [`Puts::adopted`], and `latest` reads the current
+    /// record of a key.
+    pub(super) fn compute(
+        txn: &Txn,
+        puts: &Puts<'_>,
+        adopted: Amounts,
+        latest: &dyn Fn(&Key) -> Option<Record>,
+    ) -> Self {
         let mut demand = Self { growth: adopted, written_bytes: adopted.bytes(), ..Self::default() };
+
         for op in &txn.ops {
             if let Some(op::Kind::Delete(delete)) = &op.kind
                 && let Ok(key) = Key::from_bytes(delete.key.clone())
@@ -149,26 +180,32 @@ impl Demand {
                 demand.deletes = true;
             }
         }
+
         let has_change = demand.deletes || puts.0.iter().any(|put| !put.is_internal(&RECEIPTS));
         for put in &puts.0 {
             if put.reports_refusal() {
                 demand.draws[Reserve::Reports as usize] += put.amounts().live;
                 continue;
             }
+
             demand.written_bytes += put.amounts().live;
-            match (put.exists != Some(false)).then(|| latest(&put.key)).flatten() {
-                Some(previous) => demand.update(put, &previous),
-                None => demand.create(put, has_change && put.is_internal(&RECEIPTS)),
+            let previous = if put.exists == Some(false) { None } else { latest(&put.key) };
+            match previous {
+                Some(previous) => demand.add_update(put, &previous),
+                None => demand.add_creation(put, has_change && put.is_internal(&RECEIPTS)),
             }
         }
+
         if demand.deletes && !demand.adds_data {
             demand.charge_to_deletions();
         }
+
         demand
     }
 
-    /// A receipt passes if the change that it records does.
-    fn create(&mut self, put: &KeyedPut<'_>, is_receipt: bool) {
+    /// Adds a put of a new record. A receipt does not count as new data, so it is admitted if the change that it
+    /// records is.
+    fn add_creation(&mut self, put: &KeyedPut<'_>, is_receipt: bool) {
         let amounts = put.amounts();
         self.draws[put.reserve() as usize] += amounts.live;
         if is_receipt {
@@ -179,7 +216,7 @@ impl Demand {
         }
     }
 
-    fn update(&mut self, put: &KeyedPut<'_>, previous: &Record) {
+    fn add_update(&mut self, put: &KeyedPut<'_>, previous: &Record) {
         let bytes = put.amounts().live;
         let growth = bytes - Amounts::of_record(&put.key, previous).live;
         let reserve = if growth > SMALL_BYTES {
@@ -190,18 +227,21 @@ impl Demand {
         } else if is_terminating(&put.key, &previous.value) {
             Reserve::Deletions
         } else {
-            // This happens once in the life of an object, so it needs no limit.
+            // The update begins a deletion. That happens once in the life of an object, so it needs no limit.
             self.deletes = true;
             return;
         };
+
         self.growth.live += growth;
         self.draws[reserve as usize] += bytes;
     }
 
-    /// What comes with a deletion, such as the status of an owner or a quota, does not compete with other updates.
+    /// Moves the draws to the reserve for deletions, so that the writes that come with a deletion, such as the status
+    /// of an owner or a quota, do not compete with other updates.
     fn charge_to_deletions(&mut self) {
         let others = Reserve::ALL.into_iter().filter(|reserve| *reserve != Reserve::Reports);
         let bytes: i64 = others.map(|reserve| std::mem::take(&mut self.draws[reserve as usize])).sum();
+
         if bytes > SMALL_BYTES {
             self.draws[Reserve::Deletions as usize] = bytes;
         }
@@ -210,7 +250,8 @@ impl Demand {
         }
     }
 
-    /// What to count for it while it is in flight. A deletion frees nothing before it is applied.
+    /// Returns the amounts to reserve while the transaction is in flight. A deletion frees nothing before it is
+    /// applied.
     pub(super) fn reservation(&self) -> Amounts {
         let Amounts { live, objects, pods, clusters, .. } = self.growth;
         let [live, objects, pods, clusters] = [live, objects, pods, clusters].map(|amount| amount.max(0));

@@ -1,6 +1,7 @@
-//! [`Ledger`]: what the stored versions add up to, by cluster and by tenant.
+//! [`Ledger`]: adds up the stored versions of all records, by cluster and by tenant.
 //!
-//! The records of the tenant range also tell it whom a cluster belongs to, and what the budgets are.
+//! The ledger also follows the records of the *tenant range*, the keys that belong to no cluster. They say which tenant
+//! owns a cluster, and what each tenant's budget is.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::{AddAssign, Neg, SubAssign};
@@ -14,16 +15,19 @@ use super::rules::{Limit, Overdraft};
 use crate::store::PODS;
 use crate::store::tenant_policy::{BACKUP_ACCOUNTS, POLICIES, TenantPolicy, enforcement_key};
 
-/// What the store needs for a version and its change, besides the value and twice the key.
+/// The bytes that the store needs for a version and its entry in the change log, besides the value and two copies of
+/// the key.
 const ROW_OVERHEAD_BYTES: usize = 64;
-/// Small versions in history are summed up to this size, and counted until the last of them is removed.
+/// Small versions in history are summed into chunks of up to this size. A chunk counts until its last version is
+/// compacted.
 pub(super) const HISTORY_CHUNK_BYTES: i64 = 16 << 10;
 
+/// Usage in each dimension that a budget limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Amounts {
     /// Bytes of the latest versions.
     pub(super) live: i64,
-    /// Bytes of the others.
+    /// Bytes of the earlier versions.
     pub(super) history: i64,
     pub(super) objects: i64,
     pub(super) pods: i64,
@@ -31,8 +35,8 @@ pub(super) struct Amounts {
 }
 
 impl Amounts {
-    /// Of one object, whose value and sealed fields have `value_bytes`.
-    pub(super) fn of(key: &Key, value_bytes: usize) -> Self {
+    /// Returns the amounts of one object, whose value and sealed fields have `value_bytes`.
+    pub(super) fn of_object(key: &Key, value_bytes: usize) -> Self {
         let parts = key.parts();
         let is_pod = (parts.group, parts.resource) == (PODS.group, PODS.resource);
         let live = i64::try_from(value_bytes + 2 * key.bytes().len() + ROW_OVERHEAD_BYTES).unwrap_or(i64::MAX);
@@ -40,7 +44,7 @@ impl Amounts {
     }
 
     pub(super) fn of_record(key: &Key, record: &Record) -> Self {
-        Self::of(key, record.value.len() + record.sealed.len())
+        Self::of_object(key, record.value.len() + record.sealed.len())
     }
 
     pub(super) const fn bytes(self) -> i64 {
@@ -73,19 +77,25 @@ impl SubAssign for Amounts {
     }
 }
 
-/// The id of the cluster, if `key` is its entry in the directory.
+/// Returns the id of a cluster if `key` is the cluster's own record in the tenant range.
 pub(super) fn listed_cluster(key: &Key) -> Option<&str> {
-    key.cluster().is_empty().then(|| key.parts()).filter(|parts| parts.resource == "clusters").map(|parts| parts.name)
+    if !key.cluster().is_empty() {
+        return None;
+    }
+
+    let parts = key.parts();
+    (parts.resource == "clusters").then_some(parts.name)
 }
 
-/// The tenant that a record of the tenant range counts for.
+/// Returns the tenant that a record of the tenant range counts for.
 pub(super) fn tenant_of_record(key: &Key, value: &[u8]) -> Option<Arc<str>> {
     #[derive(Deserialize)]
     struct Owned {
         tenant_id: String,
     }
+
     let Owned { tenant_id } = serde_json::from_slice(value).ok()?;
-    // The name of a tenant is the operator's.
+    // The operator chooses a tenant's name, so the record of the name does not count for the tenant.
     (key.parts().resource != "tenantnames").then(|| tenant_id.into())
 }
 
@@ -95,7 +105,7 @@ struct History(BTreeMap<Revision, i64>);
 
 impl History {
     fn add(&mut self, mut bytes: i64, replaced_at: Revision) {
-        // Apply adds in the order of revisions; the count after a start does not.
+        // Applied events come in the order of revisions, but the counting after a start does not.
         if let Some((_, later)) = self.0.range_mut(replaced_at..).next() {
             if *later + bytes <= HISTORY_CHUNK_BYTES {
                 *later += bytes;
@@ -104,44 +114,46 @@ impl History {
         } else if let Some(last) = self.0.last_entry().filter(|last| last.get() + bytes <= HISTORY_CHUNK_BYTES) {
             bytes += last.remove();
         }
+
         *self.0.entry(replaced_at).or_default() += bytes;
     }
 
-    /// Returns what was removed.
+    /// Removes the history up to the revision `floor`, and returns its size.
     fn compact(&mut self, floor: Revision) -> Amounts {
         let kept = self.0.split_off(&floor.next());
-        Amounts { history: std::mem::replace(&mut self.0, kept).values().sum(), ..Amounts::default() }
+        let removed = std::mem::replace(&mut self.0, kept);
+        Amounts { history: removed.values().sum(), ..Amounts::default() }
     }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct ClusterAccount {
-    /// `None` before the cluster is in the directory, and after.
+    /// The owner of the cluster. `None` before the cluster's own record is written, and after it is deleted.
     pub(super) tenant: Option<Arc<str>>,
     pub(super) used: Amounts,
     history: History,
-    /// By the label of their resource in the metrics.
+    /// The number of objects, keyed by the label of their resource in the metrics.
     pub(super) objects: BTreeMap<&'static str, i64>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct TenantAccount {
-    /// `None` if only records of a deleted tenant are left.
+    /// The name of the tenant. `None` if only records of a deleted tenant are left.
     pub(super) name: Option<String>,
     pub(super) policy: TenantPolicy,
-    /// In its clusters and in the tenant range.
+    /// The usage in the tenant's clusters and in the tenant range.
     pub(super) used: Amounts,
-    /// In the tenant range.
+    /// The history of the tenant's records in the tenant range.
     history: History,
     pub(super) in_flight: Amounts,
     pub(super) overdraft: Overdraft,
-    /// Writes, by the limit that they were refused at.
+    /// The number of refused writes, for each limit.
     pub(super) refused: [u64; Limit::ALL.len()],
     pub(super) warned_at: Option<Instant>,
     pub(super) backups: BackupUsage,
 }
 
-/// Backups of volumes are in the bucket, so their size comes from a record.
+/// The usage of volume backups. They are in an object store, so their size comes from a record.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct BackupUsage {
     pub(super) bytes: i64,
@@ -155,7 +167,8 @@ pub(super) struct Ledger {
     pub(super) tenants: HashMap<Arc<str>, TenantAccount>,
 }
 
-/// As `entry`, without a copy of the id if it is known.
+/// Returns the account with this id, and creates it if needed. Unlike `HashMap::entry`, it copies the id only for a new
+/// account.
 fn account<'a, T: Default>(accounts: &'a mut HashMap<Arc<str>, T>, id: &str) -> &'a mut T {
     let id = accounts.get_key_value(id).map_or_else(|| id.into(), |(known, _)| Arc::clone(known));
     accounts.entry(id).or_default()
@@ -183,13 +196,15 @@ impl Ledger {
         }
     }
 
-    /// Adds `amounts` for those whom a record counts for. Returns the history that its old versions belong in.
+    /// Adds `amounts` to the cluster and the tenant that a record counts for. Returns the history that its old versions
+    /// belong in.
     fn charge(&mut self, key: &Key, record: &Record, amounts: Amounts) -> Option<&mut History> {
         if key.cluster().is_empty() {
             let tenant = self.tenant(&tenant_of_record(key, &record.value)?);
             tenant.used += amounts;
             return Some(&mut tenant.history);
         }
+
         let cluster = account(&mut self.clusters, key.cluster());
         cluster.used += amounts;
         if let Some(tenant) = &cluster.tenant {
@@ -198,15 +213,18 @@ impl Ledger {
         Some(&mut cluster.history)
     }
 
-    /// Follows the records that say who owns what, and what is allowed. `value` is `None` for one that is gone.
+    /// Follows the records that say which tenant owns a cluster, and what a tenant's budget is. `value` is `None` for a
+    /// record that is gone.
     fn read_setting(&mut self, key: &Key, value: Option<&[u8]>) {
         #[derive(Deserialize)]
         struct Named {
             name: String,
         }
+
         if !key.cluster().is_empty() {
             return;
         }
+
         let parts = key.parts();
         match parts.resource {
             "clusters" => self.assign_cluster(parts.name, value.and_then(|value| tenant_of_record(key, value))),
@@ -237,6 +255,7 @@ impl Ledger {
         let cluster = account(&mut self.clusters, id);
         let used = cluster.used;
         let before = std::mem::replace(&mut cluster.tenant, tenant.clone());
+
         if let Some(before) = before {
             self.tenant(&before).used -= used;
         }
@@ -247,6 +266,7 @@ impl Ledger {
         }
     }
 
+    /// Removes the history of a cluster up to the revision `floor`. An empty `id` stands for the tenant range.
     pub(super) fn compact(&mut self, id: &str, floor: Revision) {
         if id.is_empty() {
             self.tenants.retain(|_, tenant| {
@@ -268,7 +288,7 @@ impl Ledger {
         self.clusters.remove(id);
     }
 
-    /// Forgets what was counted. Transactions in flight will still end.
+    /// Forgets the counted usage. The reservations of transactions in flight stay, since they will still be released.
     pub(super) fn reset(&mut self) {
         self.is_enforced = false;
         self.clusters.clear();
@@ -284,16 +304,24 @@ impl Ledger {
     }
 
     pub(super) fn forget_baselines(&mut self) {
-        self.tenants.values_mut().for_each(|tenant| tenant.overdraft.forget_baseline());
+        for tenant in self.tenants.values_mut() {
+            tenant.overdraft.forget_baseline();
+        }
     }
 
-    /// The clusters in which the tenants that `filter` accepts have history. The tenant range has an empty id.
+    /// Returns the clusters in which the tenants that `filter` accepts have history. An empty id stands for the tenant
+    /// range.
     pub(super) fn clusters_with_history(&self, filter: impl Fn(&str, &TenantAccount) -> bool) -> Vec<String> {
         let tenants: HashMap<_, _> = self.tenants.iter().filter(|(id, tenant)| filter(id, tenant)).collect();
         let clusters = self.clusters.iter().filter(|(_, cluster)| {
             cluster.used.history > 0 && cluster.tenant.as_ref().is_some_and(|tenant| tenants.contains_key(tenant))
         });
-        let tenant_range = tenants.values().any(|tenant| !tenant.history.0.is_empty()).then(String::new);
-        clusters.map(|(id, _)| id.to_string()).chain(tenant_range).collect()
+
+        let mut ids: Vec<String> = clusters.map(|(id, _)| id.to_string()).collect();
+
+        if tenants.values().any(|tenant| !tenant.history.0.is_empty()) {
+            ids.push(String::new());
+        }
+        ids
     }
 }

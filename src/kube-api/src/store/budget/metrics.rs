@@ -1,4 +1,4 @@
-//! The metrics of what is stored: in all, by resource, and by tenant.
+//! The Prometheus metrics of stored data: totals, objects by resource, and the usage and budget of each tenant.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -16,7 +16,7 @@ use super::ledger::{Amounts, ClusterAccount, Ledger};
 use super::rules::Limit;
 use crate::http::request_labels::OTHER_RESOURCE;
 
-/// So many tenants have series of their own: those that are nearest to a limit.
+/// The number of tenants that have series of their own. The tenants nearest to a limit are chosen.
 const TENANTS_MAX: usize = 100;
 
 /// The label of each built-in resource, by its group and name in keys.
@@ -32,7 +32,7 @@ static RESOURCES: LazyLock<HashMap<&str, HashMap<&str, String>>> = LazyLock::new
 });
 
 impl Ledger {
-    /// `change` is 1 for a new object, and -1 for a deleted one.
+    /// Updates the number of objects of a resource. `change` is 1 for a new object, and -1 for a deleted one.
     pub(super) fn count_object(&mut self, key: &Key, change: i64) {
         if change != 0
             && let Some(cluster) = self.clusters.get_mut(key.cluster())
@@ -45,10 +45,11 @@ impl Ledger {
 }
 
 impl Budgets {
-    /// While the state is being counted, most are missing.
+    /// Registers the current values. While the state is being counted, most metrics are missing.
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
         let enforced = ConstGauge::new(i64::from(self.ledger.lock().is_enforced));
         registry.register("quiltd_tenant_budgets_enforced", "Whether the budgets of tenants are enforced", enforced);
+
         let is_counted = *self.is_counted.borrow();
         if is_counted {
             self.register_objects(registry);
@@ -64,6 +65,7 @@ impl Budgets {
         {
             objects.get_or_create(&[("resource", *resource)]).inc_by(*count);
         }
+
         registry.register("apiserver_storage_objects", "Stored objects of all clusters", objects);
     }
 
@@ -76,8 +78,12 @@ impl Budgets {
             })
             .collect();
         drop(ledger);
+
         let mut total = Amounts::default();
-        tenants.iter().for_each(|(_, used, ..)| total += *used);
+        for (_, used, ..) in &tenants {
+            total += *used;
+        }
+
         registry.register("quiltd_tenants", "Number of tenants", ConstGauge::new(tenants.len()));
         registry.register("quiltd_clusters", "Number of clusters", ConstGauge::new(total.clusters));
         registry.register(
@@ -97,6 +103,7 @@ impl Budgets {
             limits.push(("backup_bytes", backups.bytes, allowed, backups.refused_files));
             rows.push((id, limits));
         }
+
         rows.sort_by_cached_key(|(id, limits)| {
             let percents =
                 limits.iter().filter_map(|&(_, used, allowed, _)| Some(used.saturating_mul(100) / allowed?.max(1)));
@@ -116,6 +123,7 @@ impl Budgets {
                 refusals.get_or_create(&labels).inc_by(refused);
             }
         }
+
         registry.register("quiltd_tenant_usage", "What a tenant uses of its budget", usage);
         registry.register("quiltd_tenant_budget", "What a tenant may use", budgets);
         let help = "Writes that this replica refused because of the budget of their tenant";

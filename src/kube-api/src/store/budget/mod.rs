@@ -1,8 +1,9 @@
-//! [`Budgets`]: what each tenant stores, and the refusal of writes beyond its budget.
+//! [`Budgets`]: counts what each tenant stores, and refuses writes beyond the tenant's budget of bytes, objects, Pods
+//! and clusters.
 //!
-//! Usage is not replicated: every replica derives it from its own state ([`ledger`]). The leader's proposer asks before
-//! every transaction, so all writers are bound alike. [`demand`] says what a transaction needs, [`rules`] whether it may
-//! have that.
+//! Usage is not replicated: every replica derives it from its own state, in the [`ledger`]. The leader checks every
+//! transaction before it proposes it, so the budget binds all writers alike. [`demand`] computes what a transaction
+//! needs, and [`rules`] decides whether the budget has room for that.
 
 mod demand;
 mod ledger;
@@ -25,12 +26,12 @@ use self::ledger::{Amounts, Ledger};
 use self::rules::Limit;
 use crate::store::tenant_range;
 
-/// The least time between two lines in the log about one tenant.
+/// The least time between two log lines about one tenant.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
-/// How long a request for usage waits for the count after a start.
+/// How long a request for usage waits for the stored records to be counted after a start.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The meter of a replica.
+/// The usage of all tenants, as this replica has counted it. The replica keeps it current through the [`Meter`] trait.
 pub struct Budgets {
     ledger: Arc<Mutex<Ledger>>,
     is_counted: watch::Sender<bool>,
@@ -42,7 +43,8 @@ impl Default for Budgets {
     }
 }
 
-/// What a transaction in flight may still add to the usage of its tenant.
+/// The amounts that a transaction in flight may still add to the usage of its tenant. They are reserved until this
+/// value is dropped.
 struct InFlight {
     ledger: Arc<Mutex<Ledger>>,
     tenant: Arc<str>,
@@ -56,16 +58,17 @@ impl Drop for InFlight {
 }
 
 impl Budgets {
-    /// Waits a moment for the count that follows a start or a snapshot.
+    /// Waits a moment for the counting of stored records that follows a start or a snapshot.
     pub async fn wait_for_count(&self) {
         let mut is_counted = self.is_counted.subscribe();
         let _still_counting = tokio::time::timeout(COUNT_TIMEOUT, is_counted.wait_for(|is| *is)).await.is_err();
     }
 
-    /// `None` while the state is being counted.
+    /// Returns the usage of a tenant, or `None` while the state is being counted.
     pub fn usage(&self, tenant: &str) -> Option<Usage> {
         let found = self.ledger.lock().tenants.get(tenant).map(|account| (account.used, account.backups.bytes));
         let (used, backup_bytes) = found.unwrap_or_default();
+
         let Amounts { history, objects, pods, clusters, .. } = used;
         let usage = Usage { bytes: used.bytes(), history_bytes: history, objects, pods, clusters, backup_bytes };
         self.is_counted.borrow().then_some(usage)
@@ -78,13 +81,15 @@ impl Budgets {
         }
     }
 
-    /// The size of a cluster with its history, also after it has left the directory. Too low while the state is being counted.
+    /// Returns the bytes of a cluster with its history, also after the cluster's record was deleted. The result is too
+    /// low while the state is being counted.
     pub fn cluster_bytes(&self, cluster: &str) -> i64 {
         self.ledger.lock().clusters.get(cluster).map_or(0, |account| account.used.bytes())
     }
 
-    /// How many finished Pods a cluster may keep, so that those of its tenant take half of the budget at most. That is what
-    /// the Pods of the other clusters leave of this half, but at least an equal part. `None` if no budget limits it.
+    /// Returns how many finished Pods a cluster may keep, or `None` if no budget limits them. The finished Pods of a
+    /// tenant may take half of its budget. A cluster gets what the Pods of the other clusters leave of this half, but
+    /// at least an equal part.
     pub fn finished_pods_share(&self, cluster: &str) -> Option<usize> {
         let ledger = self.ledger.lock();
         // During the count, the tenant's budget may not have been read yet.
@@ -102,27 +107,34 @@ impl Budgets {
         usize::try_from(left.max(equal_part)).ok()
     }
 
+    /// Decides whether the budget has room for `txn`, and reserves that room. `latest` reads the current record of a
+    /// key.
     fn admit_at(
         &self,
         txn: &Txn,
         latest: &dyn Fn(&Key) -> Option<Record>,
         now: Instant,
     ) -> Result<Option<Reservation>, OverBudget> {
-        let puts = Puts::of(txn);
+        let puts = Puts::from_txn(txn);
         let mut ledger = self.ledger.lock();
-        let Some(tenant) = puts.tenant(&ledger).filter(|_| ledger.is_enforced) else { return Ok(None) };
-        // The operator creates or undeletes this tenant. Its budget comes in the same transaction.
+        let Some(tenant) = puts.tenant(&ledger) else { return Ok(None) };
+        if !ledger.is_enforced {
+            return Ok(None);
+        }
+        // The operator is creating or undeleting this tenant, whose budget comes in the same transaction.
         if ledger.tenant(&tenant).name.is_none() && writes_tenant(txn, &tenant) {
             return Ok(None);
         }
+
         let adopted = puts.adopted(&ledger);
         let mut amounts = puts.estimate();
         amounts += adopted;
+
         let account = ledger.tenant(&tenant);
         let budget = account.policy.budget_of(&tenant);
-        // Only a tenant at its budget costs reads of the store.
+        // The estimate needs no reads of the store. Only for a tenant at its budget is the exact demand computed.
         if !account.has_room(&budget, amounts) {
-            let demand = MutexGuard::unlocked(&mut ledger, || Demand::of(txn, &puts, adopted, latest));
+            let demand = MutexGuard::unlocked(&mut ledger, || Demand::compute(txn, &puts, adopted, latest));
             let account = ledger.tenant(&tenant);
             if let Err(refusal) = account.decide(&budget, &demand, now) {
                 let name = account.name.as_deref().unwrap_or(&tenant);
@@ -136,6 +148,7 @@ impl Budgets {
             }
             amounts = demand.reservation();
         }
+
         ledger.tenant(&tenant).in_flight += amounts;
         Ok(Some(Box::new(InFlight { ledger: Arc::clone(&self.ledger), tenant, amounts })))
     }
@@ -169,6 +182,7 @@ impl Meter for Budgets {
 
     fn apply(&self, event: &Event) {
         let mut ledger = self.ledger.lock();
+
         if let Some(previous) = &event.previous {
             ledger.remove_latest(&event.key, previous);
             ledger.add_history(&event.key, previous, event.revision);
@@ -176,6 +190,7 @@ impl Meter for Budgets {
         if let Some(record) = &event.record {
             ledger.add_latest(&event.key, record);
         }
+
         ledger.count_object(&event.key, i64::from(event.record.is_some()) - i64::from(event.previous.is_some()));
     }
 

@@ -1,7 +1,8 @@
-//! Decides whether the budget of a tenant has room for a [`Demand`].
+//! Decides whether the budget of a tenant has room for the [`Demand`] of a transaction.
 //!
-//! Creations stop at the budget. What keeps objects running, or removes them, goes on beyond its bytes in two bounded
-//! ways: history grows at the rate of a [`Reserve`], and the objects themselves up to a ceiling.
+//! Creations stop at the budget. Writes that keep objects running, or remove them, may exceed the budget's bytes in two
+//! bounded ways: their history grows at the rate of a [`Reserve`], which is a token bucket, and the objects themselves
+//! grow up to a ceiling.
 
 use std::time::{Duration, Instant};
 
@@ -12,15 +13,15 @@ use quilt_values::size::format_size;
 use super::demand::{Demand, SMALL_BYTES};
 use super::ledger::{Amounts, TenantAccount};
 
-/// A spent reserve is full again after this time, for which the history of a tenant at its budget is kept.
+/// A spent reserve is full again after this time. The history of a tenant at its budget is kept for as long.
 pub(super) const REFILL_SECS: i64 = 75;
-/// A reserve has one part in this many of the budget, and so has the room for objects to grow.
+/// The budget divided by this number is the size of a reserve, and also the room for objects to grow.
 const SHARE_OF_BUDGET: i64 = 8;
-/// Room for the largest object.
+/// The smallest reserve, which has room for the largest object.
 pub(super) const RESERVE_BYTES_MIN: i64 = 2 << 20;
 const REPORTS_BYTES: i64 = 256 << 10;
 const GROWTH_BYTES_MIN: i64 = 256 << 10;
-/// When to try again after history was in the way. It is removed a little at a time.
+/// The `Retry-After` of a write for which history has left no room. History is compacted a little at a time.
 const HISTORY_RETRY_SECS: u32 = 15;
 
 /// The limits of a budget that concern the store.
@@ -44,20 +45,21 @@ impl Limit {
         [amounts.clusters, amounts.pods, amounts.objects, amounts.bytes()][self as usize]
     }
 
-    /// `None` if it is unlimited.
+    /// Returns the value of this limit in `budget`, or `None` if it is unlimited.
     pub(super) fn allowed(self, budget: &Budget) -> Option<i64> {
         [budget.clusters, budget.pods, budget.objects, budget.bytes][self as usize].filter(|allowed| *allowed >= 0)
     }
 }
 
-/// Bytes that may be written beyond the budget. They are kept apart, so that no kind of write starves another.
+/// A class of writes with its own token bucket of bytes beyond the budget. The buckets are separate, so that no class
+/// starves another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reserve {
     Heartbeats,
     Pods,
     Workloads,
     Deletions,
-    /// For the Events that report a refusal.
+    /// The Events that report a refusal.
     Reports,
     Other,
 }
@@ -71,12 +73,13 @@ impl Reserve {
     }
 }
 
-/// What the leader has allowed a tenant beyond its budget.
+/// The state of a tenant's writes beyond its budget, which only the leader keeps.
 #[derive(Debug, Default)]
 pub(super) struct Overdraft {
-    /// The bytes of its objects when it was found above a budget that was lowered or switched on, or the least since.
+    /// The bytes of the tenant's objects when it was found above a budget that was lowered or switched on, or their
+    /// minimum since.
     baseline: Option<i64>,
-    /// For each reserve: when it will be full again.
+    /// The time at which each reserve will be full again.
     full_at: [Option<Instant>; Reserve::ALL.len()],
 }
 
@@ -85,18 +88,21 @@ impl Overdraft {
         self.baseline = None;
     }
 
-    /// What reserves and ceilings are measured by.
+    /// Updates and returns the baseline, from which the sizes of reserves and ceilings are computed. It is at least the
+    /// budget.
     fn baseline(&mut self, allowed: i64, live: i64) -> i64 {
-        *self.baseline.insert(self.baseline.unwrap_or(live).min(live).max(allowed))
+        let lowest = self.baseline.unwrap_or(live).min(live);
+        *self.baseline.insert(lowest.max(allowed))
     }
 
-    /// Takes all of `draws` or nothing. The last write may take more than is left.
+    /// Takes all of `draws` from their reserves, or nothing. The last write may take more than is left.
     ///
     /// # Errors
-    /// A reserve is spent; it has something again after this many seconds.
+    /// A reserve is spent. The error is the number of seconds until it has room again.
     fn draw(&mut self, draws: &[(Reserve, i64)], baseline: i64, now: Instant) -> Result<(), u32> {
         let refill = Duration::from_secs(REFILL_SECS.unsigned_abs());
         let mut full_at = self.full_at;
+
         for (reserve, bytes) in draws {
             let from = full_at[*reserve as usize].unwrap_or(now).max(now);
             if let Some(wait) = (from - now).checked_sub(refill) {
@@ -105,14 +111,16 @@ impl Overdraft {
             let micros = bytes.saturating_mul(REFILL_SECS * 1_000_000) / reserve.capacity(baseline);
             full_at[*reserve as usize] = Some(from + Duration::from_micros(micros.unsigned_abs()));
         }
+
         self.full_at = full_at;
         Ok(())
     }
 }
 
+/// Why a budget has no room.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Cause {
-    /// Only deletions or a higher limit help.
+enum RefusalCause {
+    /// The stored objects fill the budget, so only deletions or a higher limit help.
     Objects,
     /// Writes in flight take what is left, unless they fail.
     InFlight,
@@ -123,13 +131,14 @@ enum Cause {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BudgetRefusal {
     pub(super) limit: Limit,
-    cause: Cause,
+    cause: RefusalCause,
     requested: i64,
     used: Amounts,
     allowed: i64,
 }
 
 impl BudgetRefusal {
+    /// Returns the message for the client, and when it may try again.
     pub(super) fn explain(&self, tenant_id: &str, tenant_name: &str) -> OverBudget {
         let Self { limit, cause, requested, used, allowed } = *self;
         let show = |amount: i64| if limit == Limit::Bytes { format_size(amount) } else { amount.to_string() };
@@ -137,12 +146,16 @@ impl BudgetRefusal {
         let used_amount = limit.amount(used);
         let history =
             if limit == Limit::Bytes { format!(" ({} of history)", show(used.history)) } else { String::new() };
+
         let (advice, retry_after_secs) = match cause {
-            Cause::Objects if limit == Limit::Clusters => ("delete a cluster", None),
-            Cause::Objects => ("delete objects", None),
-            Cause::InFlight => ("wait for other writes to end", Some(1)),
-            Cause::History { retry_after_secs } => ("wait for old versions to be removed", Some(retry_after_secs)),
+            RefusalCause::Objects if limit == Limit::Clusters => ("delete a cluster", None),
+            RefusalCause::Objects => ("delete objects", None),
+            RefusalCause::InFlight => ("wait for other writes to end", Some(1)),
+            RefusalCause::History { retry_after_secs } => {
+                ("wait for old versions to be removed", Some(retry_after_secs))
+            }
         };
+
         let message = format!(
             "exceeded budget of tenant '{tenant_name}': {name}, requested: {}, used: {}{history}, limited: {}; {advice}, or \
              ask an operator of the control plane to raise it with 'quiltd tenant budget set {tenant_id} --{name}'",
@@ -160,10 +173,15 @@ impl TenantAccount {
         Limit::ALL.into_iter().all(|limit| self.shortage(budget, limit, limit.amount(amounts)).is_none())
     }
 
+    /// Returns a refusal if `requested` does not fit within one limit.
     fn shortage(&self, budget: &Budget, limit: Limit, requested: i64) -> Option<BudgetRefusal> {
-        let allowed = limit.allowed(budget).filter(|_| requested > 0)?;
+        let allowed = limit.allowed(budget)?;
+        if requested <= 0 {
+            return None;
+        }
+
         let left = allowed - limit.amount(self.used) - requested;
-        let cause = if left < 0 { Cause::Objects } else { Cause::InFlight };
+        let cause = if left < 0 { RefusalCause::Objects } else { RefusalCause::InFlight };
         (left < limit.amount(self.in_flight)).then_some(BudgetRefusal {
             limit,
             cause,
@@ -173,40 +191,45 @@ impl TenantAccount {
         })
     }
 
+    /// Admits or refuses a transaction, and draws on the reserves for the bytes that exceed the budget.
     pub(super) fn decide(&mut self, budget: &Budget, demand: &Demand, now: Instant) -> Result<(), BudgetRefusal> {
         let counts =
             Limit::COUNTS.into_iter().filter_map(|limit| self.shortage(budget, limit, limit.amount(demand.growth)));
-        if let Some(refusal) = counts.min_by_key(|refusal| refusal.cause != Cause::Objects) {
+        if let Some(refusal) = counts.min_by_key(|refusal| refusal.cause != RefusalCause::Objects) {
             return Err(refusal);
         }
+
         let shortage = self.shortage(budget, Limit::Bytes, demand.written_bytes);
         let allowed = Limit::Bytes.allowed(budget).unwrap_or(0);
         let baseline = self.overdraft.baseline(allowed, self.used.live);
-        if let Some(refusal) = shortage.filter(|_| demand.growth.live > 0) {
+        if let Some(refusal) = shortage
+            && demand.growth.live > 0
+        {
             let live = self.used.live + demand.growth.live;
             if demand.adds_data {
-                let history = Cause::History { retry_after_secs: HISTORY_RETRY_SECS };
-                let is_history = refusal.cause == Cause::Objects && live <= allowed;
+                let history = RefusalCause::History { retry_after_secs: HISTORY_RETRY_SECS };
+                let is_history = refusal.cause == RefusalCause::Objects && live <= allowed;
                 return Err(if is_history { BudgetRefusal { cause: history, ..refusal } } else { refusal });
             }
             if live + self.in_flight.live > self.ceiling(baseline, demand) {
                 return Err(refusal);
             }
         }
-        // Reports are exempt from every limit, so they always draw.
+
+        // Events that report a refusal are exempt from every limit, so they always draw on their reserve.
         let draws = Reserve::ALL.into_iter().zip(demand.draws);
         let draws = draws.filter(|(reserve, bytes)| *bytes > 0 && (shortage.is_some() || *reserve == Reserve::Reports));
         self.overdraft.draw(&draws.collect::<Vec<_>>(), baseline, now).map_err(|retry_after_secs| BudgetRefusal {
             limit: Limit::Bytes,
-            cause: Cause::History { retry_after_secs },
+            cause: RefusalCause::History { retry_after_secs },
             requested: demand.draws.iter().sum(),
             used: self.used,
             allowed,
         })
     }
 
-    /// Up to where small updates may make the objects grow. Those of mere data stop first, which leaves room for the status
-    /// of every Pod.
+    /// Returns the size up to which small updates may make the tenant's objects grow. Updates of plain data have a
+    /// lower ceiling, which leaves room for the status of every Pod.
     fn ceiling(&self, baseline: i64, demand: &Demand) -> i64 {
         let share = (baseline / SHARE_OF_BUDGET).max(GROWTH_BYTES_MIN);
         let is_data = demand.draws[Reserve::Other as usize] > 0;

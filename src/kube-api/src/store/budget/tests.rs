@@ -1,4 +1,4 @@
-//! The ledger and the rules, on a model of the store whose clock the tests move.
+//! Tests the counting of usage and the refusals at a tenant's budget, on a model of the store with a simulated clock.
 
 use std::collections::BTreeMap;
 
@@ -23,12 +23,12 @@ struct Model {
     now: Instant,
 }
 
-/// Of the cluster `a`.
+/// Returns a key in the cluster `a`.
 fn key(group: &str, resource: &str, name: &str) -> Key {
     Key::new("a", group, resource, "default", name).expect("a key")
 }
 
-fn own_key(resource: &str, name: &str) -> Key {
+fn tenant_range_key(resource: &str, name: &str) -> Key {
     tenant_range(resource, "", name).expect("a key")
 }
 
@@ -41,17 +41,20 @@ fn terminating(bytes: usize) -> Value {
 }
 
 impl Model {
-    /// The tenant `acme` has this budget and the cluster `a`; the tenant `quiet` has the cluster `b`.
+    /// Returns a model in which the tenant `acme` has this budget and the cluster `a`, and the tenant `quiet` has the
+    /// cluster `b`.
     fn new(budget: &Value) -> Self {
         let latest = BTreeMap::new();
         let history = Vec::new();
         let mut model =
             Self { budgets: Budgets::default(), latest, history, revision: Revision::ZERO, now: Instant::now() };
         model.budgets.finish_count();
+
         for (tenant, cluster) in [("acme", "a"), ("quiet", "b")] {
-            model.apply(&put_record(&own_key("tenants", tenant), &json!({"name": tenant})));
-            model.apply(&put_record(&own_key("clusters", cluster), &json!({"tenant_id": tenant})));
+            model.apply(&put_record(&tenant_range_key("tenants", tenant), &json!({"name": tenant})));
+            model.apply(&put_record(&tenant_range_key("clusters", cluster), &json!({"tenant_id": tenant})));
         }
+
         model.apply(&put_record(&enforcement_key().expect("a key"), &json!({})));
         model.set_budget(budget);
         model
@@ -67,10 +70,16 @@ impl Model {
             Some(op::Kind::Put(put)) => Some(Arc::new(Record { value: put.value.clone(), ..Record::default() })),
             _ => None,
         };
+
         let previous = self.latest.remove(&key);
         self.revision = self.revision.next();
-        self.latest.extend(record.clone().map(|record| (key.clone(), record)));
-        self.history.extend(previous.clone().map(|previous| (key.clone(), previous, self.revision)));
+        if let Some(record) = &record {
+            self.latest.insert(key.clone(), Arc::clone(record));
+        }
+        if let Some(previous) = &previous {
+            self.history.push((key.clone(), Arc::clone(previous), self.revision));
+        }
+
         let revision = self.revision;
         let kind = EventKind::Update;
         self.budgets.apply(&Event { revision, txn_end: revision, key, kind, record, previous });
@@ -86,7 +95,9 @@ impl Model {
 
     fn commit(&mut self, ops: &[Op]) -> Result<(), OverBudget> {
         let _reservation = self.admit(ops)?;
-        ops.iter().for_each(|op| self.apply(op));
+        for op in ops {
+            self.apply(op);
+        }
         Ok(())
     }
 
@@ -104,19 +115,20 @@ impl Model {
         self.budgets.compact(cluster, floor);
     }
 
-    /// Time passes, and history is removed.
+    /// Advances the clock until the reserves are full, and compacts the history.
     fn wait(&mut self) {
         self.now += REFILL;
         self.compact("a", self.revision);
     }
 
-    /// As after a restart or a snapshot.
+    /// Counts all records again, as a replica does after a restart or a snapshot.
     fn count_again(&self) {
         self.budgets.reset();
         let latest = self.latest.iter().map(|(key, record)| (key, record, None));
         let mut versions: Vec<_> =
             latest.chain(self.history.iter().map(|(key, old, at)| (key, old, Some(*at)))).collect();
         versions.sort_by_key(|(key, _, replaced_at)| (*key, replaced_at.map(std::cmp::Reverse)));
+
         for (key, record, replaced_at) in versions {
             self.budgets.count(key, record, replaced_at);
         }
@@ -127,14 +139,15 @@ impl Model {
         self.budgets.usage("acme").expect("counted")
     }
 
-    /// The usage of a tenant, without the ledger.
+    /// Computes the usage of a tenant without the ledger.
     fn recount(&self, tenant: &str) -> Amounts {
-        let names_it =
+        let names_tenant =
             |record: &Record| serde_json::from_slice::<Value>(&record.value).expect("JSON")["tenant_id"] == tenant;
         let counts = |key: &Key, record: &Record| match key.cluster() {
-            "" => names_it(record),
-            cluster => self.latest.get(&own_key("clusters", cluster)).is_some_and(|entry| names_it(entry)),
+            "" => names_tenant(record),
+            cluster => self.latest.get(&tenant_range_key("clusters", cluster)).is_some_and(|entry| names_tenant(entry)),
         };
+
         let mut sum = Amounts::default();
         for (key, record) in self.latest.iter().filter(|(key, record)| counts(key, record)) {
             sum += Amounts::of_record(key, record);
@@ -159,7 +172,7 @@ proptest! {
             let cluster = ["a", "b", "c"][place];
             let tenant = ["acme", "quiet"][name % 2];
             let in_cluster = Key::new(cluster, "", ["pods", "secrets"][name % 2], "n", &name.to_string()).expect("a key");
-            let credential = own_key("credentials", &name.to_string());
+            let credential = tenant_range_key("credentials", &name.to_string());
             let owned = json!({"tenant_id": tenant, "data": "x".repeat(least_bytes + bytes)});
             let floor = Revision::new(bytes as u64 % (model.revision.get() + 1));
             match action {
@@ -167,25 +180,28 @@ proptest! {
                 3 => model.apply(&Op::delete(&in_cluster)),
                 4 => model.apply(&put_record(&credential, &owned)),
                 5 => model.apply(&Op::delete(&credential)),
-                6 => model.apply(&put_record(&own_key("clusters", "c"), &owned)),
+                6 => model.apply(&put_record(&tenant_range_key("clusters", "c"), &owned)),
                 7 => model.compact(cluster, floor),
                 8 => model.compact("", floor),
-                9 => model.apply(&Op::delete(&own_key("clusters", "c"))),
+                9 => model.apply(&Op::delete(&tenant_range_key("clusters", "c"))),
                 10 => {
-                    model.apply(&Op::delete(&own_key("clusters", "c")));
+                    model.apply(&Op::delete(&tenant_range_key("clusters", "c")));
                     model.latest.retain(|key, _| key.cluster() != "c");
                     model.history.retain(|(key, ..)| key.cluster() != "c");
                     model.budgets.drop_cluster("c");
                 }
                 _ => model.count_again(),
             }
+
             for tenant in ["acme", "quiet"] {
-                let (kept, counted) = (model.budgets.ledger.lock().tenants[tenant].used, model.recount(tenant));
+                let kept = model.budgets.ledger.lock().tenants[tenant].used;
+                let counted = model.recount(tenant);
                 prop_assert!(kept.history >= counted.history);
                 let history = if has_small_versions { counted.history } else { kept.history };
                 prop_assert_eq!(Amounts { history, ..kept }, counted);
             }
         }
+
         for cluster in ["", "a", "b", "c"] {
             model.compact(cluster, model.revision);
         }
@@ -199,6 +215,7 @@ fn counts_stop_at_their_limit_with_writes_in_flight() {
     let pod = |n: usize| put_record(&key("", "pods", &n.to_string()), &object(10));
     let refusal = model.commit(&(0..5).map(pod).collect::<Vec<_>>()).expect_err("too many");
     assert_eq!(refusal.retry_after_secs, None);
+
     let in_flight = model.admit(&[pod(0), pod(1)]).expect("fits");
     assert_eq!(model.commit(&[pod(2), pod(3)]).expect_err("taken").retry_after_secs, Some(1));
     drop(in_flight);
@@ -206,11 +223,14 @@ fn counts_stop_at_their_limit_with_writes_in_flight() {
     let (created, refusal) = model.repeat(pod);
     let message = "exceeded budget of tenant 'acme': pods, requested: 1, used: 3, limited: 3; delete objects, or ask an \
                    operator of the control plane to raise it with 'quiltd tenant budget set acme --pods'";
-    assert_eq!((created, refusal), (3, OverBudget { message: message.into(), retry_after_secs: None }));
+    assert_eq!(created, 3);
+    assert_eq!(refusal, OverBudget { message: message.into(), retry_after_secs: None });
+
     model.commit(&[pod(0)]).expect("an update");
     model.commit(&[Op::delete(&key("", "pods", "0")), pod(7)]).expect("a replacement");
     model.commit(&[Op::delete(&key("", "pods", "none")), pod(8)]).expect_err("nothing is deleted");
     model.put(&Key::new("b", "", "pods", "n", "x").expect("a key"), &object(10)).expect("another tenant");
+
     model.apply(&Op::delete(&enforcement_key().expect("a key")));
     model.commit(&[pod(8)]).expect("not enforced");
 }
@@ -223,7 +243,10 @@ fn no_kind_of_write_grows_without_bound() {
         ("large Leases", |n| put_record(&key("coordination.k8s.io", "leases", &n.to_string()), &object(240_000))),
         ("Events", |n| put_record(&key("", "events", &n.to_string()), &object(3_000))),
         ("keys", |n| {
-            put_record(&own_key("credentials", &n.to_string()), &json!({"tenant_id": "acme", "a": object(900)}))
+            put_record(
+                &tenant_range_key("credentials", &n.to_string()),
+                &json!({"tenant_id": "acme", "a": object(900)}),
+            )
         }),
         ("receipts", |n| put_record(&key("internal.quilt.sh", "applies", &n.to_string()), &object(3_000))),
         ("heartbeats", |_| put_record(&key("coordination.k8s.io", "leases", "x"), &object(1_500))),
@@ -251,9 +274,11 @@ fn waiting_helps_only_against_history() {
     assert!(refusal.retry_after_secs.is_some(), "{refusal}");
     assert!(refusal.message.contains("of history"), "{refusal}");
     assert_eq!(model.budgets.clusters_short_of_room(), ["a"]);
+
     let other = key("", "configmaps", "y");
     assert!(model.put(&other, &object(100_000)).expect_err("history").retry_after_secs.is_some());
     assert!(model.put(&other, &object(1_000_000)).expect_err("too large").retry_after_secs.is_none());
+
     model.wait();
     model.put(&other, &object(100_000)).expect("history is gone");
     assert!(model.put(&other, &object(1_000_000)).expect_err("grows too much").retry_after_secs.is_none());
@@ -266,11 +291,14 @@ fn what_runs_keeps_running_and_can_be_deleted() {
     let mut model = Model::new(&json!({}));
     let set = key("apps", "replicasets", "x");
     let map = key("", "configmaps", "x");
-    let (lease, pod) = (key("coordination.k8s.io", "leases", "x"), |n: usize| key("", "pods", &n.to_string()));
+    let lease = key("coordination.k8s.io", "leases", "x");
+    let pod = |n: usize| key("", "pods", &n.to_string());
+
     for key in (0..100).map(pod).chain([set.clone(), map.clone()]) {
         model.put(&key, &object(100_000)).expect("fits");
     }
     model.put(&lease, &object(500)).expect("fits");
+
     model.set_budget(&json!({"bytes": 0, "objects": 0, "pods": 0, "clusters": 0}));
     model.repeat(|_| put_record(&map, &object(100_000)));
 
@@ -278,16 +306,21 @@ fn what_runs_keeps_running_and_can_be_deleted() {
     model.put(&pod(0), &object(102_000)).expect("the status of a Pod");
     let receipt = put_record(&key("internal.quilt.sh", "idempotency", "x"), &object(500));
     model.commit(&[put_record(&set, &object(100_300)), receipt]).expect("a condition, or scaling down");
+
     let event = |n: usize, reason: &str| put_record(&key("", "events", &n.to_string()), &json!({"reason": reason}));
     model.commit(&[event(0, "Scheduled")]).expect_err("another Event");
     let (reports, refusal) = model.repeat(|n| event(n, "BudgetExceeded"));
     assert!((100..5_000).contains(&reports), "{reports}: {refusal}");
     assert!(refusal.retry_after_secs.is_some(), "{reports}: {refusal}");
-    model.put(&own_key("clusters", "a"), &json!({"tenant_id": "acme", "more": 1})).expect("the operator's change");
+
+    model
+        .put(&tenant_range_key("clusters", "a"), &json!({"tenant_id": "acme", "more": 1}))
+        .expect("the operator's change");
 
     model.put(&map, &terminating(100_000)).expect("a deletion with a finalizer");
     model.put(&map, &terminating(99_990)).expect("the removal of one of its finalizers");
     model.repeat(|_| put_record(&map, &terminating(99_990)));
+
     for n in 0..100 {
         let quota = put_record(&lease, &object(501));
         model.commit(&[put_record(&pod(n), &terminating(100_000)), quota]).expect("a graceful deletion");
@@ -306,10 +339,11 @@ fn the_clusters_of_a_tenant_share_half_of_its_budget_for_finished_pods() {
         (json!({"pods": -1, "objects": -1}), 30, [None, None]),
     ] {
         let mut model = Model::new(&budget);
-        model.apply(&put_record(&own_key("clusters", "second"), &json!({"tenant_id": "acme"})));
+        model.apply(&put_record(&tenant_range_key("clusters", "second"), &json!({"tenant_id": "acme"})));
         for number in 0..pods_in_a {
             model.apply(&put_record(&key("", "pods", &format!("p{number}")), &object(1)));
         }
+
         assert_eq!(
             ["a", "second"].map(|id| model.budgets.finished_pods_share(id)),
             expected,

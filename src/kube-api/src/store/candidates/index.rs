@@ -1,4 +1,7 @@
-//! [`AttributeIndex`]: the index of one label or field of one resource, which follows the history when it is used.
+//! [`AttributeIndex`]: an inverted index of one label or field of one resource, which speeds up lists with a selector.
+//!
+//! Writes do not update the index. Each lookup first applies the changes since the last one, from the history of the
+//! state. A *term* is one condition of a selector, and the *postings* are the names of the objects for each value.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -10,32 +13,32 @@ use quilt_objects::views::select::stored::{Attribute, Found, Term};
 use quilt_proto::{Key, KeyPrefix, Record, Revision};
 use quilt_raft::{ReadError, View};
 
-use super::postings::{Postings, State, ValueHash};
+use super::postings::{ObjectState, Postings, ValueHash};
 use crate::store::PAGE;
 
 /// Most keys that one lookup takes from the postings.
 const BATCH_KEYS: usize = 1024;
 
-/// Most changes of the cluster, and most changed objects, that a thread reads which serves connections.
+/// The most changes of the cluster, and the most changed objects, that are read on a thread that serves connections.
 const INLINE_CHANGES_MAX: usize = 1024;
 const INLINE_OBJECTS_MAX: usize = 128;
 
-/// Stands for the value of objects whose stored bytes do not tell it. They are candidates of every lookup.
+/// Stands for the value of an object whose stored bytes do not show it. Such objects are candidates of every lookup.
 const UNKNOWN: ValueHash = 0;
-/// Stands for every value in an index of presence.
+/// Stands for every value in an index that only records whether objects have the attribute.
 const PRESENT: ValueHash = 1;
 
-/// What an index is about.
+/// The resource and the label or field that an index covers.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Subject {
+pub(super) struct IndexSubject {
     resource: KeyPrefix,
     attribute: Attribute,
-    /// Whether it tells values apart, and not only whether objects have the attribute.
+    /// Whether the index distinguishes values, and not only whether objects have the attribute.
     has_values: bool,
 }
 
-impl Subject {
-    pub(super) fn of(resource: &KeyPrefix, term: &Term) -> Self {
+impl IndexSubject {
+    pub(super) fn new(resource: &KeyPrefix, term: &Term) -> Self {
         Self { resource: resource.clone(), attribute: term.attribute.clone(), has_values: term.values.is_some() }
     }
 }
@@ -43,7 +46,7 @@ impl Subject {
 /// How much history a lookup may read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Effort {
-    /// A millisecond or two.
+    /// The work that fits into a millisecond or two.
     Inline,
     /// Less than a scan of the resource takes.
     BelowScan,
@@ -51,27 +54,28 @@ pub(super) enum Effort {
 
 /// The next keys that may fulfil a term, in order.
 #[derive(Clone)]
-pub(super) struct Batch {
+pub(super) struct KeyBatch {
     pub(super) keys: Vec<Key>,
-    /// Whether more follow the last key.
+    /// Whether more keys follow the last one.
     pub(super) more: bool,
     /// Whether most objects of the resource fulfil the term.
     pub(super) is_dense: bool,
 }
 
 pub(super) struct AttributeIndex {
-    subject: Subject,
+    subject: IndexSubject,
     hasher: RandomState,
-    /// The postings and the revision that they show; `None` until they are built. Never held while records are read.
+    /// The postings and the revision that they show; `None` until they are built. The lock is never held while records
+    /// are read.
     built: RwLock<Option<(Revision, Postings)>>,
-    /// The memory of the postings. Requests of other clusters read it, and must not wait for the lock.
+    /// The memory of the postings. Requests of other clusters read this number, and must not wait for the lock.
     bytes: AtomicUsize,
-    /// Held during long work, so that it is done once for all requests that wait.
+    /// Held during a refresh, so that it is done once for all requests that wait.
     refreshing: tokio::sync::Mutex<()>,
 }
 
 impl AttributeIndex {
-    pub(super) fn new(subject: Subject) -> Self {
+    pub(super) fn new(subject: IndexSubject) -> Self {
         Self {
             subject,
             hasher: RandomState::new(),
@@ -85,7 +89,7 @@ impl AttributeIndex {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// How many objects fulfilled `term` when the index was last used. `None` if it is not built.
+    /// Returns how many objects fulfilled `term` when the index was last used, or `None` if the index is not built.
     pub(super) fn estimate(&self, term: &Term) -> Option<usize> {
         self.built.read().as_ref().map(|(_, postings)| postings.count(&self.hashes(term)))
     }
@@ -93,9 +97,11 @@ impl AttributeIndex {
     /// Brings the index up to `view`, from the history or by a scan, whichever is cheaper.
     pub(super) async fn refresh(&self, view: &View) -> Result<(), ReadError> {
         let _refreshing = self.refreshing.lock().await;
-        if self.follow(view, Effort::BelowScan)? {
+        let has_followed = self.follow(view, Effort::BelowScan)?;
+        if has_followed {
             return Ok(());
         }
+
         // Expired objects are included, since a read at an exact revision shows them.
         let view = view.at(view.revision())?;
         let mut postings = Postings::default();
@@ -109,23 +115,25 @@ impl AttributeIndex {
                 Some((key, _)) if page.more => after = Some(key.clone()),
                 _ => break,
             }
-            // Other clusters get their turn.
+            // Yields, so that the requests of other clusters can run.
             tokio::task::yield_now().await;
         }
+
         self.bytes.store(postings.bytes(), Ordering::Relaxed);
         let mut built = self.built.write();
         let outdated = match &*built {
             Some((reached, _)) if *reached >= view.revision() => None,
             _ => built.replace((view.revision(), postings)),
         };
-        // Freeing it takes a while.
+
+        // Freeing the old postings takes a while, so the lock is released first.
         drop(built);
         drop(outdated);
         Ok(())
     }
 
-    /// Keys under `prefix` after `after`, among them all that fulfil `term` in `view`. `None` if that takes more than
-    /// `effort`.
+    /// Returns the next keys under `prefix` after `after`, which include all that fulfil `term` in `view`. Returns
+    /// `None` if that takes more than `effort`.
     pub(super) fn look_up(
         &self,
         view: &View,
@@ -133,10 +141,12 @@ impl AttributeIndex {
         prefix: &KeyPrefix,
         after: Option<&Key>,
         effort: Effort,
-    ) -> Result<Option<Batch>, ReadError> {
-        if !self.follow(view, effort)? {
+    ) -> Result<Option<KeyBatch>, ReadError> {
+        let has_followed = self.follow(view, effort)?;
+        if !has_followed {
             return Ok(None);
         }
+
         let resource = self.subject.resource.bytes();
         let hashes = self.hashes(term);
         let built = self.built.read();
@@ -144,26 +154,30 @@ impl AttributeIndex {
         let reached = *reached;
         let objects = postings.objects();
         let count = postings.count(&hashes);
+
         let after_name = after.map(|key| self.name(key.bytes()));
         let names = postings.names(&hashes, self.name(prefix.bytes()), after_name, BATCH_KEYS);
         let keys = names.into_iter().map(|name| Key::from_bytes([&resource[..], name].concat().into()));
         let keys: Result<Vec<Key>, _> = keys.collect();
         drop(built);
+
         let mut keys = keys.map_err(|error| ReadError::Storage(error.to_string()))?;
         let more = keys.len() == BATCH_KEYS;
         if reached > view.revision() {
-            // An object that fulfils the term in the view and not in the index was written in between.
+            // The index is ahead of the view. An object that fulfils the term in the view, but not in the index, was
+            // written in between, so all such keys are added.
             let Some(written) = self.written(&view.at(reached)?, view.revision(), objects, effort)? else {
                 return Ok(None);
             };
-            let last = keys.last().filter(|_| more).cloned();
+            let last = if more { keys.last().cloned() } else { None };
             let from = after.map_or(Bound::Unbounded, Bound::Excluded);
             let written = written.range::<Key, _>((from, Bound::Unbounded)).filter(|key| prefix.contains(key));
             keys.extend(written.take_while(|key| last.as_ref().is_none_or(|last| *key < last)).cloned());
             keys.sort_unstable();
             keys.dedup();
         }
-        Ok(Some(Batch { keys, more, is_dense: count > objects / 2 }))
+
+        Ok(Some(KeyBatch { keys, more, is_dense: count > objects / 2 }))
     }
 
     /// Applies the history up to `view`. Returns false if the index is not built, or if that takes more than `effort`.
@@ -173,23 +187,27 @@ impl AttributeIndex {
         if from >= view.revision() {
             return Ok(true);
         }
+
         let view = view.at(view.revision())?;
         let Some(keys) = self.written(&view, from, objects, effort)? else { return Ok(false) };
         let mut states = Vec::with_capacity(keys.len());
         for key in &keys {
             states.push(self.state(view.get(key)?.as_ref()));
         }
-        // Another request may have advanced it meanwhile. Then it lacks only some of these changes, or none.
+
+        // Another request may have advanced the index meanwhile. Then it lacks only some of these changes, or none.
         if let Some((reached, postings)) = self.built.write().as_mut().filter(|built| built.0 < view.revision()) {
-            keys.iter().zip(states).for_each(|(key, state)| self.put(postings, key, state));
+            for (key, state) in keys.iter().zip(states) {
+                self.put(postings, key, state);
+            }
             *reached = view.revision();
             self.bytes.store(postings.bytes(), Ordering::Relaxed);
         }
         Ok(true)
     }
 
-    /// The keys of the resource that were written after `after` up to `view`. `None` if they are too many, or no
-    /// longer known.
+    /// Returns the keys of the resource that were written after the revision `after`, up to `view`. Returns `None` if
+    /// they are too many, or if that history is compacted.
     fn written(
         &self,
         view: &View,
@@ -208,20 +226,20 @@ impl AttributeIndex {
         }
     }
 
-    fn put(&self, postings: &mut Postings, key: &Key, state: State) {
+    fn put(&self, postings: &mut Postings, key: &Key, state: ObjectState) {
         let name = self.name(key.bytes());
         postings.put(self.hasher.hash_one(name), name, state);
     }
 
-    /// The rest of a key or prefix after the resource.
+    /// Returns the rest of a key or prefix after the resource.
     fn name<'a>(&self, key: &'a [u8]) -> &'a [u8] {
         key.get(self.subject.resource.bytes().len()..).unwrap_or_default()
     }
 
-    fn state(&self, record: Option<&Record>) -> State {
-        let Some(record) = record else { return State::Deleted };
+    fn state(&self, record: Option<&Record>) -> ObjectState {
+        let Some(record) = record else { return ObjectState::Deleted };
         super::records_read::add(1);
-        State::Live(match self.subject.attribute.read(&record.value) {
+        ObjectState::Live(match self.subject.attribute.read(&record.value) {
             Found::Text(text) if self.subject.has_values => Some(self.hash(&text)),
             Found::Text(_) => Some(PRESENT),
             Found::Unknown => Some(UNKNOWN),
@@ -233,7 +251,7 @@ impl AttributeIndex {
         self.hasher.hash_one(value) as ValueHash
     }
 
-    /// The hashes under which the objects are that may fulfil `term`.
+    /// Returns the value hashes of all objects that may fulfil `term`.
     fn hashes(&self, term: &Term) -> Vec<ValueHash> {
         match &term.values {
             Some(values) => values.iter().map(|value| self.hash(value)).chain([UNKNOWN]).collect(),

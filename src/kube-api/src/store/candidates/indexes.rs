@@ -1,4 +1,5 @@
-//! [`AttributeIndexes`]: which labels and fields have an index on this replica, and for how long.
+//! [`AttributeIndexes`]: the indexes of labels and fields that lists on this replica have built. Limits their number
+//! and memory, and deletes unused ones.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,32 +9,34 @@ use parking_lot::Mutex;
 use quilt_raft::{ReadError, View};
 use tokio::time::Instant;
 
-use super::index::{AttributeIndex, Subject};
+use super::index::{AttributeIndex, IndexSubject};
 
-/// Most indexes of a cluster. No more are added once those of the cluster, or all, have that much memory.
+/// The most indexes of a cluster.
 const CLUSTER_INDEXES_MAX: usize = 32;
+/// No index is added once the indexes of its cluster have this much memory.
 const CLUSTER_BYTES_MAX: usize = 64 << 20;
+/// No index is added once the indexes of all clusters have this much memory.
 const BYTES_MAX: usize = 256 << 20;
 
 /// An index that was not used for this long is deleted.
 const KEPT_FOR: Duration = Duration::from_secs(600);
-/// After this long without use it gives way to a new one. Until then further selectors scan, so that a client with
-/// ever new labels cannot have indexes built all the time.
+/// After this long without use, an index may be evicted for a new one. Until then further selectors scan, so that a
+/// client with ever new labels cannot have indexes built all the time.
 const PROTECTED_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(crate) struct AttributeIndexes {
-    clusters: Mutex<HashMap<String, OfCluster>>,
+    clusters: Mutex<HashMap<String, ClusterIndexes>>,
 }
 
-type OfCluster = HashMap<Subject, Kept>;
+type ClusterIndexes = HashMap<IndexSubject, KeptIndex>;
 
-struct Kept {
+struct KeptIndex {
     index: Arc<AttributeIndex>,
     last_used: Instant,
 }
 
-fn bytes(indexes: &OfCluster) -> usize {
+fn bytes(indexes: &ClusterIndexes) -> usize {
     indexes.values().map(|kept| kept.index.bytes()).sum()
 }
 
@@ -42,41 +45,45 @@ impl AttributeIndexes {
         self.clusters.lock().values().map(bytes).sum::<usize>() as u64
     }
 
-    /// The index, if there is one. That does not count as a use.
-    pub(super) fn peek(&self, cluster: &str, subject: &Subject) -> Option<Arc<AttributeIndex>> {
+    /// Returns the index of `subject`, if there is one. This does not count as a use.
+    pub(super) fn peek(&self, cluster: &str, subject: &IndexSubject) -> Option<Arc<AttributeIndex>> {
         self.clusters.lock().get(cluster)?.get(subject).map(|kept| Arc::clone(&kept.index))
     }
 
-    pub(super) fn note_use(&self, cluster: &str, subject: &Subject) {
+    pub(super) fn note_use(&self, cluster: &str, subject: &IndexSubject) {
         if let Some(kept) = self.clusters.lock().get_mut(cluster).and_then(|indexes| indexes.get_mut(subject)) {
             kept.last_used = Instant::now();
         }
     }
 
-    /// The index, which may not be built yet. `None` if there is no room for it.
-    pub(super) fn admit(&self, cluster: &str, subject: &Subject) -> Option<Arc<AttributeIndex>> {
-        // Declared first, so that it is freed after the lock is released.
+    /// Returns the index of `subject`, and adds one that is not built yet if needed. Returns `None` if there is no room
+    /// for it.
+    pub(super) fn admit(&self, cluster: &str, subject: &IndexSubject) -> Option<Arc<AttributeIndex>> {
+        // The evicted index is declared first, so that it is freed after the lock is released.
         let _evicted;
         let mut clusters = self.clusters.lock();
         let all_bytes: usize = clusters.values().map(bytes).sum();
         let indexes = clusters.entry(cluster.to_owned()).or_default();
+
         let is_full =
             indexes.len() >= CLUSTER_INDEXES_MAX || bytes(indexes) >= CLUSTER_BYTES_MAX || all_bytes >= BYTES_MAX;
         if is_full && !indexes.contains_key(subject) {
             let idle = indexes.iter().filter(|(_, kept)| kept.last_used.elapsed() >= PROTECTED_FOR);
-            // The largest, so that replacing small indexes by large ones cannot add up.
+            // The largest idle index is evicted, so that replacing small indexes by large ones cannot add up.
             let largest = idle.max_by_key(|(_, kept)| kept.index.bytes())?.0.clone();
             _evicted = indexes.remove(&largest);
             if bytes(indexes) >= CLUSTER_BYTES_MAX {
                 return None;
             }
         }
-        let new = || Kept { index: Arc::new(AttributeIndex::new(subject.clone())), last_used: Instant::now() };
+
+        let new = || KeptIndex { index: Arc::new(AttributeIndex::new(subject.clone())), last_used: Instant::now() };
         Some(Arc::clone(&indexes.entry(subject.clone()).or_insert_with(new).index))
     }
 
     /// Deletes the indexes that are no longer used, and those of deleted clusters.
     pub(super) fn delete_unused(&self, view: &View) {
+        // The indexes are collected here, so that they are freed after the lock is released.
         let mut unused = Vec::new();
         self.clusters.lock().retain(|cluster, indexes| {
             let is_dropped = matches!(view.check_readable(cluster), Err(ReadError::Dropped));
@@ -95,9 +102,9 @@ mod tests {
     use super::*;
     use crate::store::PODS;
 
-    fn subject(cluster: &str, label: usize) -> Subject {
+    fn subject(cluster: &str, label: usize) -> IndexSubject {
         let term = Term { attribute: Attribute::label(PODS.kind(), &format!("l{label}")), values: None };
-        Subject::of(&PODS.prefix(cluster).expect("a prefix"), &term)
+        IndexSubject::new(&PODS.prefix(cluster).expect("a prefix"), &term)
     }
 
     /// A cluster that asks for ever new labels gets a limited number of indexes, and takes none from others. Indexes
@@ -112,12 +119,16 @@ mod tests {
         let has = |cluster: &str, label: usize| all.peek(cluster, &subject(cluster, label)).is_some();
         let age = |by: Duration| {
             let mut clusters = all.clusters.lock();
-            clusters.values_mut().flat_map(HashMap::values_mut).for_each(|kept| kept.last_used -= by);
+            for kept in clusters.values_mut().flat_map(HashMap::values_mut) {
+                kept.last_used -= by;
+            }
         };
+
         assert_eq!((0..100).filter(|label| admits("a", *label)).count(), CLUSTER_INDEXES_MAX);
         assert!(admits("a", 0));
         assert!(admits("b", 0));
         assert!(admits("gone", 0));
+
         age(PROTECTED_FOR);
         all.note_use("a", &subject("a", 0));
         assert_eq!((100..200).filter(|label| admits("a", *label)).count(), CLUSTER_INDEXES_MAX - 1);
@@ -126,6 +137,7 @@ mod tests {
         assert!(!has("a", 1));
         assert!(has("b", 0));
         assert!(!has("gone", 0));
+
         age(KEPT_FOR);
         all.delete_unused(&view);
         assert!(all.clusters.lock().is_empty());

@@ -1,5 +1,6 @@
-//! [`Candidates`]: reads the records that a selector may match, from an index of a label or field if that pays
-//! (docs/decisions/0049).
+//! [`Candidates`]: reads the records that the selector of a list may match. For a large list it uses an index of a
+//! label or field instead of a scan. A *term* is one condition of the selector. Decision 49 in `docs/decisions/` gives
+//! the reasons.
 //!
 //! An index only names keys. Their records are read at the revision of the view, and the caller matches them, so a
 //! needless candidate costs time and never changes an answer.
@@ -15,7 +16,7 @@ use quilt_objects::views::select::stored::Term;
 use quilt_proto::{Key, KeyPrefix};
 use quilt_raft::{Limit, Page, ReadError, View};
 
-use self::index::{AttributeIndex, Batch, Effort, Subject};
+use self::index::{AttributeIndex, Effort, IndexSubject, KeyBatch};
 pub(crate) use self::indexes::AttributeIndexes;
 use crate::store::Store;
 
@@ -27,30 +28,32 @@ const TERMS_MAX: usize = 8;
 
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The records under a prefix in one view, less some that do not fulfil all terms.
+/// A reader of the records under a prefix in one view, which may skip records that do not fulfil all terms.
 #[derive(Clone)]
 pub(crate) struct Candidates {
     store: Arc<Store>,
     view: View,
     prefix: KeyPrefix,
-    terms: Vec<(Subject, Term)>,
-    source: Source,
+    terms: Vec<(IndexSubject, Term)>,
+    source: RecordSource,
     /// Records read so far.
     read: usize,
-    /// Whether so many were read that it pays to build an index, or to bring one up to date.
+    /// Whether so many records were read that it pays to build an index, or to bring one up to date.
     is_large: bool,
-    /// A request builds at most one index; the next one with this selector may add another.
+    /// Whether this request has built an index. It builds at most one; the next request with this selector may add
+    /// another.
     has_built: bool,
 }
 
+/// Where the next records come from.
 #[derive(Clone)]
-enum Source {
+enum RecordSource {
     Undecided,
     Scan,
-    Index(Batch),
+    Index(KeyBatch),
 }
 
-/// The resource of a prefix. `None` if it is a single key.
+/// Returns the prefix of the whole resource that `prefix` is in, or `None` if `prefix` is a single key.
 fn resource_of(prefix: &KeyPrefix) -> Option<KeyPrefix> {
     let parts: Vec<&str> = std::str::from_utf8(prefix.bytes()).ok()?.split_terminator('\0').collect();
     let (&[cluster, group, resource] | &[cluster, group, resource, _]) = parts.as_slice() else { return None };
@@ -58,58 +61,66 @@ fn resource_of(prefix: &KeyPrefix) -> Option<KeyPrefix> {
 }
 
 impl Candidates {
-    /// `view` must not have pending operations.
+    /// Begins to read. `view` must not have pending operations.
     pub(crate) fn new(store: &Arc<Store>, view: View, prefix: KeyPrefix, terms: &[Term]) -> Self {
         let resource = if terms.is_empty() { None } else { resource_of(&prefix) };
-        let with_subject = |term: &Term| Some((Subject::of(resource.as_ref()?, term), term.clone()));
+        let with_subject = |term: &Term| Some((IndexSubject::new(resource.as_ref()?, term), term.clone()));
         let terms = terms.iter().take(TERMS_MAX).filter_map(with_subject).collect();
+
         let store = Arc::clone(store);
-        let source = Source::Undecided;
+        let source = RecordSource::Undecided;
         Self { store, view, prefix, terms, source, read: 0, is_large: false, has_built: false }
     }
 
-    /// As [`View::scan`]. `after` must not go back from one call to the next.
+    /// Reads the next page, like [`View::scan`]. `after` must not go back from one call to the next.
     pub(crate) async fn page(&mut self, after: Option<&Key>, limit: Limit) -> Result<Page, ReadError> {
         // A `continue` token can name any key of the resource.
         let mut after = after.filter(|key| key.bytes() >= self.prefix.bytes()).cloned();
         if after.as_ref().is_some_and(|key| !self.prefix.contains(key)) {
             return self.view.check_readable(self.prefix.cluster_part()).map(|()| Page::default());
         }
+
         if self.read >= LARGE && !self.is_large {
-            (self.is_large, self.source) = (true, Source::Undecided);
+            self.is_large = true;
+            self.source = RecordSource::Undecided;
         }
+
         loop {
             let page = match &self.source {
-                Source::Undecided if self.terms.is_empty() => self.view.scan(&self.prefix, after.as_ref(), limit)?,
-                Source::Undecided => {
+                RecordSource::Undecided if self.terms.is_empty() => {
+                    self.view.scan(&self.prefix, after.as_ref(), limit)?
+                }
+                RecordSource::Undecided => {
                     self.source = Box::pin(self.choose_source(after.clone())).await?;
                     continue;
                 }
-                Source::Scan => self.view.scan(&self.prefix, after.as_ref(), limit)?,
-                Source::Index(batch) => {
+                RecordSource::Scan => self.view.scan(&self.prefix, after.as_ref(), limit)?,
+                RecordSource::Index(batch) => {
                     let page = self.read_batch(batch, after.as_ref(), limit)?;
                     if page.records.is_empty() && page.more {
                         after = batch.keys.last().cloned();
-                        self.source = Source::Undecided;
+                        self.source = RecordSource::Undecided;
                         continue;
                     }
                     page
                 }
             };
+
             self.read += page.records.len();
             records_read::add(page.records.len());
             return Ok(page);
         }
     }
 
-    /// Whether any record follows `after`, a key under the prefix, be it a candidate or not.
+    /// Whether any record follows `after`, which is a key under the prefix. The record need not be a candidate.
     pub(crate) fn has_records_after(&self, after: &Key) -> Result<bool, ReadError> {
         Ok(!self.view.scan(&self.prefix, Some(after), Limit { records: 1, bytes: 1 })?.records.is_empty())
     }
 
-    fn read_batch(&self, batch: &Batch, after: Option<&Key>, limit: Limit) -> Result<Page, ReadError> {
+    fn read_batch(&self, batch: &KeyBatch, after: Option<&Key>, limit: Limit) -> Result<Page, ReadError> {
         // A view that can no longer be read is an error even without candidates.
         self.view.check_readable(self.prefix.cluster_part())?;
+
         let mut records = Vec::new();
         let mut bytes = 0;
         let mut keys = batch.keys[batch.keys.partition_point(|key| Some(key) <= after)..].iter();
@@ -121,15 +132,17 @@ impl Candidates {
                 break;
             }
         }
+
         Ok(Page { records, more: batch.more || keys.next().is_some() })
     }
 
-    async fn choose_source(&mut self, after: Option<Key>) -> Result<Source, ReadError> {
+    async fn choose_source(&mut self, after: Option<Key>) -> Result<RecordSource, ReadError> {
         if self.is_large && !self.has_built && self.best_index().is_none_or(|(count, ..)| count > LARGE) {
             self.has_built = true;
             self.build_index().await?;
         }
-        let Some((_, index, (subject, term))) = self.best_index() else { return Ok(Source::Scan) };
+
+        let Some((_, index, (subject, term))) = self.best_index() else { return Ok(RecordSource::Scan) };
         let mut batch = index.look_up(&self.view, term, &self.prefix, after.as_ref(), Effort::Inline)?;
         if batch.is_none() && self.is_large {
             let view = self.view.clone();
@@ -139,18 +152,20 @@ impl Candidates {
                 index.refresh(&view).await?;
                 index.look_up(&view, &term, &prefix, after.as_ref(), Effort::BelowScan)
             };
-            batch = self.run_apart(look_up).await?.flatten();
+            batch = self.run_on_worker(look_up).await?.flatten();
         }
-        let Some(batch) = batch else { return Ok(Source::Scan) };
+
+        let Some(batch) = batch else { return Ok(RecordSource::Scan) };
         self.store.attribute_indexes.note_use(self.prefix.cluster_part(), subject);
-        Ok(if batch.is_dense && batch.keys.len() > LARGE { Source::Scan } else { Source::Index(batch) })
+        Ok(if batch.is_dense && batch.keys.len() > LARGE { RecordSource::Scan } else { RecordSource::Index(batch) })
     }
 
-    /// Of the indexes that are built, the one with the fewest candidates: their number, the index and its term.
-    fn best_index(&self) -> Option<(usize, Arc<AttributeIndex>, &(Subject, Term))> {
-        let built = self.terms.iter().filter_map(|of| {
-            let index = self.store.attribute_indexes.peek(self.prefix.cluster_part(), &of.0)?;
-            Some((index.estimate(&of.1)?, index, of))
+    /// Returns the built index with the fewest candidates: the number of candidates, the index and its term.
+    fn best_index(&self) -> Option<(usize, Arc<AttributeIndex>, &(IndexSubject, Term))> {
+        let built = self.terms.iter().filter_map(|entry| {
+            let (subject, term) = entry;
+            let index = self.store.attribute_indexes.peek(self.prefix.cluster_part(), subject)?;
+            Some((index.estimate(term)?, index, entry))
         });
         built.min_by_key(|(count, ..)| *count)
     }
@@ -164,12 +179,14 @@ impl Candidates {
             .iter()
             .find(|(subject, term)| indexes.peek(cluster, subject).is_none_or(|index| index.estimate(term).is_none()));
         let Some(index) = lacking.and_then(|(subject, _)| indexes.admit(cluster, subject)) else { return Ok(()) };
+
         let view = self.view.clone();
-        self.run_apart(async move { index.refresh(&view).await }).await.map(drop)
+        self.run_on_worker(async move { index.refresh(&view).await }).await.map(drop)
     }
 
-    /// Runs long work on an index, which other requests use too, on a worker. `None` if the process is stopping.
-    async fn run_apart<T: Send + 'static>(
+    /// Runs long work on an index on a worker thread. The request is not charged, since other requests use the index
+    /// too. Returns `None` if the process is stopping.
+    async fn run_on_worker<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, ReadError>> + Send + 'static,
     ) -> Result<Option<T>, ReadError> {
@@ -200,7 +217,7 @@ pub mod records_read {
         COUNT.set(COUNT.get().wrapping_add(records));
     }
 
-    /// The number since the last call.
+    /// Returns the number of records that were read since the last call.
     pub fn take() -> usize {
         COUNT.replace(0)
     }

@@ -1,31 +1,34 @@
-//! [`Postings`]: the names of the objects of one resource, by the hash of one label or field.
+//! [`Postings`]: the posting lists of an inverted index. They have the names of the objects of one resource, by the
+//! hash of the value of one label or field, which is called the *attribute*.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Bound;
 
-/// The hash of a value. Values with the same hash only cause more candidates.
+/// The hash of an attribute's value. A collision only causes more candidates, since the caller matches each one.
 pub(super) type ValueHash = u32;
 
-/// Memory for an object, and for one that has the attribute besides its name.
+/// The memory for each object.
 const OBJECT_BYTES: usize = 24;
+/// The further memory for an object that has the attribute, not counting its name.
 const ENTRY_BYTES: usize = 48;
 
-/// A name is the rest of a key after its resource, so names are ordered like keys.
+/// The names of objects by value. A name is the rest of a key after its resource, so names are ordered like keys.
 #[derive(Default)]
 pub(super) struct Postings {
-    /// The hash of a value followed by a name, so that a page of one namespace is one range.
+    /// Each entry is the hash of a value followed by a name, so that a page of one namespace is one range.
     entries: BTreeSet<Box<[u8]>>,
     /// The value of every object, by the hash of its name. A collision only leaves a needless entry behind.
     objects: HashMap<u64, Option<ValueHash>>,
+    /// The number of entries with each value.
     counts: HashMap<ValueHash, u32>,
     name_bytes: usize,
 }
 
-/// What is known of an object.
+/// The state of an object, as far as the index needs it.
 #[derive(Clone, Copy)]
-pub(super) enum State {
+pub(super) enum ObjectState {
     Deleted,
-    /// With the hash of its value, if it has the attribute.
+    /// The object exists. Has the hash of its value, if the object has the attribute.
     Live(Option<ValueHash>),
 }
 
@@ -34,25 +37,38 @@ fn entry(value: ValueHash, name: &[u8]) -> Box<[u8]> {
 }
 
 impl Postings {
-    pub(super) fn put(&mut self, name_hash: u64, name: &[u8], state: State) {
+    pub(super) fn put(&mut self, name_hash: u64, name: &[u8], state: ObjectState) {
         let (old, new) = match state {
-            State::Deleted => (self.objects.remove(&name_hash).flatten(), None),
-            State::Live(value) => (self.objects.insert(name_hash, value).flatten(), value),
+            ObjectState::Deleted => (self.objects.remove(&name_hash).flatten(), None),
+            ObjectState::Live(value) => (self.objects.insert(name_hash, value).flatten(), value),
         };
-        if let Some(old) = old.filter(|old| Some(*old) != new)
-            && self.entries.remove(&entry(old, name))
+
+        if let Some(old) = old
+            && Some(old) != new
         {
+            self.remove_entry(old, name);
+        }
+        if let Some(new) = new {
+            self.insert_entry(new, name);
+        }
+    }
+
+    fn remove_entry(&mut self, value: ValueHash, name: &[u8]) {
+        let was_present = self.entries.remove(&entry(value, name));
+        if was_present {
             self.name_bytes -= name.len();
-            match self.counts.get_mut(&old) {
+            match self.counts.get_mut(&value) {
                 Some(count) if *count > 1 => *count -= 1,
-                _ => drop(self.counts.remove(&old)),
+                _ => drop(self.counts.remove(&value)),
             }
         }
-        if let Some(new) = new
-            && self.entries.insert(entry(new, name))
-        {
+    }
+
+    fn insert_entry(&mut self, value: ValueHash, name: &[u8]) {
+        let is_new = self.entries.insert(entry(value, name));
+        if is_new {
             self.name_bytes += name.len();
-            *self.counts.entry(new).or_default() += 1;
+            *self.counts.entry(value).or_default() += 1;
         }
     }
 
@@ -66,12 +82,12 @@ impl Postings {
         values.iter().filter_map(|value| self.counts.get(value)).map(|count| *count as usize).sum()
     }
 
-    /// An estimate of its memory.
+    /// Estimates the memory of the postings.
     pub(super) fn bytes(&self) -> usize {
         self.objects.capacity() * OBJECT_BYTES + self.entries.len() * ENTRY_BYTES + self.name_bytes
     }
 
-    /// The first `limit` names that have one of `values`, begin with `prefix` and follow `after`, in order.
+    /// Returns the first `limit` names that have one of `values`, begin with `prefix` and follow `after`, in order.
     pub(super) fn names(&self, values: &[ValueHash], prefix: &[u8], after: Option<&[u8]>, limit: usize) -> Vec<&[u8]> {
         let mut names = Vec::new();
         for value in values {
@@ -83,6 +99,7 @@ impl Postings {
             let entries = self.entries.range((from, Bound::Unbounded)).take_while(|entry| entry.starts_with(&start));
             names.extend(entries.take(limit).map(|entry| &entry[size_of::<ValueHash>()..]));
         }
+
         names.sort_unstable();
         names.dedup();
         names.truncate(limit);
