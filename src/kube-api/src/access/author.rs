@@ -1,26 +1,27 @@
-//! [`Author`]: how the history names who made a change, with which program, and in which run of it.
+//! [`Author`]: the text that each transaction stores to say who made the change, with which program, and in which
+//! *session*, which is one run of that program.
 
 use http::HeaderMap;
 use http::header::USER_AGENT;
 use quilt_api_types::history::{PROGRAM_HEADER, SESSION_HEADER};
 use ring::digest::{SHA256, digest};
 
-/// Stands between the parts of a stored author. No part contains it.
+/// The separator between the parts of a stored author. No part contains it.
 pub(crate) const SEPARATOR: char = '\u{1f}';
 
 const SYSTEM_USERS: [&str; 3] = ["system:controller:", "system:node:", "quilt:node:"];
-/// A service account that uses one of these stands for a person, as in a pipeline.
+/// A service account that uses one of these programs stands for a person, as in a pipeline.
 const TOOLS: [&str; 3] = ["kubectl", "helm", "quiltd"];
-/// Begins the session of a restore. Other sessions are hexadecimal.
+/// The prefix of the session of a restore. Other sessions are hexadecimal.
 const RESTORE: &str = "r";
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Author<'a> {
-    /// Empty for the control plane itself.
+    /// The name of the user. Empty for the control plane itself.
     pub(crate) user: &'a str,
-    /// Such as `kubectl apply` or `Helm`. It is what the client says, and may be empty.
+    /// The program as the client names it, such as `kubectl apply` or `Helm`. It may be empty.
     pub(crate) program: &'a str,
-    /// The same for all writes of one run of the program. Empty if the program does not name its runs.
+    /// An id that is the same for all writes of one run of the program. Empty if the program does not name its runs.
     pub(crate) session: &'a str,
 }
 
@@ -31,12 +32,13 @@ impl<'a> Author<'a> {
         Self { user: next(), program: next(), session: next() }
     }
 
-    /// Whether it is the control plane, a controller or a node.
+    /// Whether the author is the control plane, a controller or a node.
     pub(crate) fn is_system(self) -> bool {
         self.user.is_empty() || SYSTEM_USERS.iter().any(|prefix| self.user.starts_with(prefix))
     }
 
-    /// Whether it is the system, or a program that reacts to the cluster, such as an operator.
+    /// Whether the author is part of the system, or a program that reacts to the cluster, such as a Kubernetes
+    /// operator.
     pub(crate) fn is_automatic(self) -> bool {
         let is_tool =
             |tool: &&str| self.program.get(..tool.len()).is_some_and(|start| start.eq_ignore_ascii_case(tool));
@@ -48,7 +50,7 @@ impl<'a> Author<'a> {
     }
 }
 
-/// The stored author of a request.
+/// Returns the author to store for a request.
 #[must_use]
 pub fn of_request(user: String, headers: &HeaderMap) -> String {
     // Only visible ASCII is read as text.
@@ -57,20 +59,21 @@ pub fn of_request(user: String, headers: &HeaderMap) -> String {
     let product = product.map(|product| if product == "Mozilla" { "browser" } else { product });
     let program = header(PROGRAM_HEADER).or(product).unwrap_or_default();
     let session = header(SESSION_HEADER).map(shorten).unwrap_or_default();
+
     if program.is_empty() && session.is_empty() || Author::parse(&user).is_system() {
         return user;
     }
     format!("{user}{SEPARATOR}{program:.40}{SEPARATOR}{session}")
 }
 
-/// The stored author of all transactions of one restore, and of the further restores of the same run.
+/// Returns the author to store for all transactions of one restore, and of the further restores of the same run.
 pub(crate) fn of_restore(user: &str, program: &str, headers: &HeaderMap, plan: &str) -> String {
     let session = headers.get(SESSION_HEADER).and_then(|value| value.to_str().ok());
     let session = session.filter(|session| !session.is_empty()).unwrap_or(plan);
     format!("{user}{SEPARATOR}{program}{SEPARATOR}{RESTORE}{}", shorten(session))
 }
 
-/// Each change stores it.
+/// Shortens a session id to 12 hexadecimal digits, because every change stores it.
 fn shorten(session: &str) -> String {
     hex::encode(&digest(&SHA256, session.as_bytes()).as_ref()[..6])
 }

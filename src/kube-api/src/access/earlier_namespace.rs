@@ -1,24 +1,32 @@
-//! Permissions in a namespace do not reach into an earlier namespace of the same name. Its past is only for those who
-//! may read the kind in all namespaces.
+//! Protects the history of a deleted namespace from the users of a new namespace with the same name.
+//!
+//! Permissions in a namespace do not cover an earlier namespace of that name. Reading its past needs the permission to
+//! read the kind in all namespaces.
 
 use quilt_proto::Revision;
 use quilt_raft::{ReadError, View};
 
 use crate::store::NAMESPACES;
 
-/// The revision at which the namespace that has this name in `view` was created, if that is after `at`.
+/// Returns the revision at which the namespace that has this name in `view` was created, if that is after `at`.
 pub(crate) fn find_later_creation(
     view: &View,
     cluster: &str,
     namespace: &str,
     at: Revision,
 ) -> Result<Option<Revision>, ReadError> {
-    let Some(key) = NAMESPACES.key(cluster, "", namespace).filter(|_| !namespace.is_empty()) else { return Ok(None) };
-    Ok(view.get(&key)?.map(|record| Revision::new(record.create_revision)).filter(|created| *created > at))
+    if namespace.is_empty() {
+        return Ok(None);
+    }
+    let Some(key) = NAMESPACES.key(cluster, "", namespace) else { return Ok(None) };
+
+    let created = view.get(&key)?.map(|record| Revision::new(record.create_revision));
+    Ok(created.filter(|created| *created > at))
 }
 
-/// The namespace in which one needs permissions to read what `namespace` held `at` a revision. It is empty, for all, if
-/// the name was another's then. An undo brings back the same namespace, with its uid.
+/// Returns the namespace in which a user needs permissions to read what `namespace` held at the revision `at`. It is
+/// empty, for all namespaces, if the name belonged to another namespace then. A namespace that an undo has brought back
+/// has its old uid, and counts as the same.
 pub(crate) fn choose_scope<'a>(
     view: &View,
     cluster: &str,
@@ -28,6 +36,7 @@ pub(crate) fn choose_scope<'a>(
     if find_later_creation(view, cluster, namespace, at)?.is_none() {
         return Ok(namespace);
     }
+
     let read_uid = |view: &View| {
         NAMESPACES.get(view, cluster, "", namespace).map(|found| found.map(|found| found.uid().to_owned()))
     };

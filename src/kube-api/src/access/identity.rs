@@ -1,4 +1,4 @@
-//! [`Identity`]: who sends a request. `authn` derives it from credentials, and `authz` decides what it may do.
+//! [`Identity`]: the sender of a request. `authn` derives it from credentials, and `authz` decides what it may do.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,40 +13,41 @@ use crate::store::directory::Cluster;
 /// The key in [`Identity::extra`] for the name of an API key.
 pub(crate) const KEY_NAME: &str = "quilt.sh/key-name";
 
-/// Members may do everything in every cluster.
+/// The group whose members may do everything in every cluster of their scope.
 pub const MASTERS: &str = "system:masters";
 /// The group of a tenant's own credentials: cluster-admin in the clusters of that tenant.
 pub const TENANT_ADMINS: &str = "quilt:tenant-admins";
 pub const NODES: &str = "system:nodes";
 pub const AUTHENTICATED: &str = "system:authenticated";
-/// User and group of requests without a credential.
+/// The user of requests without a credential.
 pub(crate) const ANONYMOUS: &str = "system:anonymous";
+/// The group of requests without a credential.
 pub(crate) const UNAUTHENTICATED: &str = "system:unauthenticated";
-/// The group of all service accounts. Those of a namespace also have a group with its name appended.
+/// The group of all service accounts. The accounts of a namespace also have this group with the namespace appended.
 pub(crate) const SERVICE_ACCOUNTS_GROUP: &str = "system:serviceaccounts";
-/// The name of a kubelet's user, before the name of its node.
+/// The name of a kubelet's user is this prefix and the name of its node.
 pub const NODE_USER: &str = "system:node:";
 
-/// What the names of the control plane's own users and groups begin with.
+/// The prefix of the names of the control plane's own users and groups.
 pub(crate) const OWN_PREFIX: &str = "quilt:";
 /// The attribute of a user that distinguishes its credentials.
 pub(crate) const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
 
-/// The name of a service account as a user.
+/// Returns the user name of a service account.
 pub(crate) fn service_account_user(namespace: &str, name: &str) -> String {
     format!("system:serviceaccount:{namespace}:{name}")
 }
 
-/// The groups of the service accounts in a namespace, besides [`AUTHENTICATED`].
+/// Returns the groups of the service accounts in a namespace, besides [`AUTHENTICATED`].
 pub(crate) fn service_account_groups(namespace: &str) -> Vec<String> {
     vec![SERVICE_ACCOUNTS_GROUP.into(), format!("{SERVICE_ACCOUNTS_GROUP}:{namespace}")]
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Identity {
-    /// Such as `quilt:admin` or `quilt:tenant:<id>`.
+    /// The user name, such as `quilt:admin` or `quilt:tenant:<id>`.
     pub user: String,
-    /// Empty if the credential names none.
+    /// The uid of the user. Empty if the credential names none.
     pub uid: String,
     pub groups: Vec<String>,
     /// Further attributes of the user, such as the Pod that a service-account token is bound to.
@@ -56,7 +57,8 @@ pub struct Identity {
     /// Preconditions of every transaction of this identity: its credential has not changed. So a write with a revoked
     /// credential cannot commit.
     pub guards: Vec<Compare>,
-    /// Set if the credential is a tenant token or a key that expires, or was created by one.
+    /// The expiry and revocation that credentials created by this identity inherit. Set if the credential is a tenant
+    /// token or a key that expires, or was created by one.
     pub bound: Option<Arc<Bound>>,
 }
 
@@ -70,7 +72,7 @@ pub enum Scope {
     Tenant(String),
     /// The cluster with this id, whose authority has issued the credential.
     Cluster(String),
-    /// All clusters of any of these.
+    /// The union of these scopes.
     Several(Vec<Self>),
 }
 
@@ -85,7 +87,7 @@ impl Scope {
         }
     }
 
-    /// The cluster that the root paths mean, if the scope names one.
+    /// Returns the cluster that the root paths address, if the scope names a cluster.
     #[must_use]
     pub fn home(&self) -> Option<&str> {
         match self {
@@ -105,14 +107,16 @@ pub enum IdentityKind {
     Tenant,
     /// A service-account token.
     ServiceAccount,
-    /// Everybody else: a client certificate, or a token that another service has issued or reviewed.
+    /// Any other user, such as one with a client certificate, or with a token that another service has issued or
+    /// reviewed.
     User,
     /// The control plane itself, which may write reserved fields.
     ControlPlane,
 }
 
 impl Identity {
-    /// How the history names this user: with the name of their key, and cut, since each change stores it.
+    /// Returns the name of this user in the history of changes. It includes the name of the key, and is shortened,
+    /// since each change stores it.
     #[must_use]
     pub fn author(&self) -> String {
         let name = match self.extra.get(KEY_NAME).and_then(|names| names.first()) {
@@ -122,7 +126,7 @@ impl Identity {
         name.replace(super::author::SEPARATOR, "\u{fffd}")
     }
 
-    /// For writes that no client asked for.
+    /// Returns the identity for writes that no client has asked for.
     #[must_use]
     pub fn control_plane() -> Self {
         Self {
@@ -149,13 +153,14 @@ impl Identity {
 pub struct PeerCertificate(pub Option<Arc<ClientCertificate>>);
 
 impl PeerCertificate {
-    /// `certificate` is the first one of the peer's chain.
+    /// Parses the first certificate of the peer's chain.
     #[must_use]
     pub fn new(certificate: Option<CertificateDer<'static>>) -> Self {
         Self(certificate.and_then(ClientCertificate::parse).map(Arc::new))
     }
 
-    /// The same for the whole chain of a peer, which `authorities` other than those of the clusters may have issued.
+    /// Parses the whole chain of a peer. If `authorities`, which the operator trusts, have issued it, it is verified at
+    /// once.
     #[must_use]
     pub fn of_chain(chain: &[CertificateDer<'static>], authorities: Option<&dyn ClientCertVerifier>) -> Self {
         match authorities.and_then(|authorities| ClientCertificate::verify(authorities, chain)) {

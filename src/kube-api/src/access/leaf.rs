@@ -1,4 +1,4 @@
-//! [`AcceptedLeaf`]: verifies TLS servers by their certificate, and not by the address at which they are.
+//! [`AcceptedLeaf`]: verifies a TLS server, such as a node, by its leaf certificate instead of its host name.
 
 use quilt_tls::ServerTrust;
 use rustls::RootCertStore;
@@ -10,17 +10,18 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use crate::access::authn::der::user_and_groups;
 use crate::access::identity::NODE_USER;
 
-/// Which certificates are accepted. In any case the server has to prove that it has the private key.
+/// The server certificates that are accepted. In any case the server has to prove that it has the private key.
 #[derive(Debug)]
 pub enum AcceptedLeaf {
     /// Any certificate. Only for connections that are authenticated by other means afterwards.
     Any,
-    /// Certificates that one of these authorities has issued to this user, for a server. If there is a SHA-256, only the
-    /// certificate that has it; that may be self-signed instead, as those of agents are, with any names and dates.
+    /// The certificate of a node: a server certificate that one of `authorities` has issued to `user`. If `sha256` is
+    /// set, the certificate must also have that digest. It may then be self-signed instead, with any names and dates,
+    /// as the certificates of agents are.
     ///
-    /// No SHA-256 replaces the authority for a kubelet, whose certificate always has an issuer, if only one that it has made
-    /// itself. Tenants write the Nodes of their clusters, and could name the certificate of another cluster's kubelet
-    /// there, which trusts this control plane.
+    /// For a kubelet, a digest never replaces the authority. Its certificate always has an issuer, if only one that the
+    /// kubelet has made itself. Tenants write the Nodes of their clusters, and could put there the digest of another
+    /// cluster's kubelet, which trusts this control plane.
     Node { sha256: Option<[u8; 32]>, user: String, authorities: Vec<CertificateDer<'static>> },
 }
 
@@ -38,11 +39,13 @@ impl AcceptedLeaf {
                 if sha256.is_some_and(|sha256| own.as_ref() != sha256) {
                     return Ok(false);
                 }
+
                 let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else { return Ok(false) };
                 let name = user_and_groups(parsed.subject()).map(|(name, _)| name).unwrap_or_default();
                 if sha256.is_some() && parsed.issuer() == parsed.subject() && !name.starts_with(NODE_USER) {
                     return Ok(true);
                 }
+
                 let mut roots = RootCertStore::empty();
                 roots.add_parsable_certificates(authorities.iter().cloned());
                 let parsed = ParsedCertificate::try_from(certificate)?;

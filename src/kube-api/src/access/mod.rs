@@ -1,7 +1,9 @@
-//! Who sends a request, and whether and how often they may: authentication, authorization, limits and the audit log.
+//! Decides who sends a request, and whether and how often they may: authentication ([`authn`]), authorization
+//! ([`authz`]), request [`limits`] and the [`audit`] log.
 //!
-//! [`authorize`] is synchronous and reads only that view. So a refusal can be repeated on a linearizable view, and a write
-//! checks its credential in the same state as its object.
+//! [`authorize`] is synchronous and reads only the view of the state that it is given. So a refusal can be repeated on
+//! a linearizable view, and a write checks its credential in the same state as its object. The records that the
+//! decision depends on become the *guards* of the identity: preconditions of each transaction that the request commits.
 
 pub mod audit;
 pub mod authn;
@@ -34,10 +36,12 @@ use crate::http::problem::Problem;
 use crate::store::Store;
 use crate::store::directory::{self, Entry};
 
+/// All that a request to the Kubernetes API presents to prove who has sent it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Credentials {
     presented: PresentedKeys,
-    /// Whom the bearer token belongs to, if another service has issued or reviewed it. Or the anonymous user.
+    /// The owner of the bearer token, if an external service has issued or reviewed the token. Can also be the
+    /// anonymous user.
     reviewed: Option<Identity>,
     audit_event: PendingEvent,
     /// The user that the client acts as.
@@ -45,7 +49,8 @@ pub(crate) struct Credentials {
 }
 
 impl Credentials {
-    /// `now_ms` is cluster time. `reviewed` is resolved before the first view, because that may need the network.
+    /// Takes the credentials from `headers`. `now_ms` is cluster time. `reviewed` is resolved before the state is read,
+    /// because that may need the network.
     pub(crate) fn new(headers: &HeaderMap, now_ms: u64, reviewed: Option<Identity>) -> Self {
         Self {
             presented: PresentedKeys::any(headers, now_ms),
@@ -59,7 +64,7 @@ impl Credentials {
         Self { impersonation: user.map(Arc::new), ..self }
     }
 
-    /// The user `system:anonymous`, in place of credentials that are missing.
+    /// Sets the user `system:anonymous` in place of missing credentials.
     pub(crate) fn anonymous_in(self, cluster: &ClusterId) -> Self {
         let user = Identity {
             user: ANONYMOUS.into(),
@@ -79,7 +84,7 @@ impl Credentials {
         self.impersonation.is_some()
     }
 
-    /// The kind of credential, for metrics.
+    /// Returns the kind of credential, for metrics.
     pub(crate) fn method(&self) -> Method {
         if self.reviewed.is_some() { Method::External } else { self.presented.method() }
     }
@@ -89,19 +94,19 @@ impl Credentials {
         self.reviewed.is_some()
     }
 
-    /// The same credentials now, when they may have expired since the request began.
+    /// Returns the credentials for a check at the current time. They may have expired since the request began.
     pub(crate) fn now(self, replica: &Replica) -> Self {
         self.after(replica, Duration::ZERO)
     }
 
-    /// The same credentials `time` from now.
+    /// Returns the credentials for a check at `time` from now.
     pub(crate) fn after(self, replica: &Replica, time: Duration) -> Self {
         let now_ms = replica.cluster_time_ms().saturating_add(time.as_secs().saturating_mul(1000));
         let now_secs = (replica.wall_ms() / 1000).saturating_add(time.as_secs());
         Self { presented: self.presented.at(now_ms, now_secs), ..self }
     }
 
-    /// Whom they belong to is recorded in `audit_event`.
+    /// Sets the audit event in which the owner of the credentials is recorded.
     pub(crate) fn with_audit_event(self, audit_event: PendingEvent) -> Self {
         Self { audit_event, ..self }
     }
@@ -112,12 +117,13 @@ impl Credentials {
 
     /// Adds the client certificate of the connection. `now_secs` is wall time.
     pub(crate) fn or_certificate(self, peer: Option<&PeerCertificate>, now_secs: u64) -> Self {
-        // A token of another service is a credential too.
-        let peer = peer.filter(|_| self.reviewed.is_none());
+        // A certificate counts only without another credential, and a token of an external service is a credential too.
+        let peer = if self.reviewed.is_none() { peer } else { None };
         Self { presented: self.presented.or_certificate(peer, now_secs), ..self }
     }
 
-    /// Adds the bearer token, if it has the form of a bootstrap token. Only `cluster` knows it, by default the built-in one.
+    /// Adds the bearer token, if it has the form of a bootstrap token. It is looked up only in `cluster`, by default
+    /// the built-in cluster.
     pub(crate) fn or_bootstrap_token(self, headers: &HeaderMap, cluster: Option<&str>, store: &Store) -> Self {
         let built_in = ClusterId::built_in();
         let cluster = cluster.unwrap_or_else(|| built_in.as_str());
@@ -130,17 +136,19 @@ impl Credentials {
         self.presented.is_empty() && self.reviewed.is_none()
     }
 
-    /// The cluster whose authority has issued the credential. The root paths mean that cluster: programs in Pods know no
-    /// other path.
+    /// Returns the cluster that has issued the credential. The root paths address that cluster, since programs in Pods
+    /// know no other path.
     pub(crate) fn home(&self) -> Option<&str> {
         self.presented.home().or_else(|| self.reviewed.as_ref()?.scope.home())
     }
 
+    /// Authenticates the request in `view`, and records the sender in the audit event.
     pub(crate) fn identify(&self, view: &View) -> Result<Option<Identity>, Problem> {
         let authenticated = self.presented.authenticate(view, |_| true)?;
         let identity = authenticated
             .map(|authenticated| identity(authenticated.principal, authenticated.compares))
             .or_else(|| self.reviewed.clone());
+
         if let Some(identity) = &identity {
             self.audit_event.sent_by(identity);
         }
@@ -148,7 +156,7 @@ impl Credentials {
     }
 }
 
-/// The identity of an authenticated principal.
+/// Returns the identity of an authenticated principal.
 pub fn identity(principal: Principal, guards: Vec<Compare>) -> Identity {
     match principal {
         Principal::Admin(key) => key.identity(guards),
@@ -171,13 +179,14 @@ pub fn identity(principal: Principal, guards: Vec<Compare>) -> Identity {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ClusterPath {
     pub id: ClusterId,
-    /// Whether the path names the cluster. Root paths mean the client's own, or else the built-in one.
+    /// Whether the path names the cluster. Root paths address the client's own cluster, or else the built-in one.
     pub named: bool,
 }
 
 impl ClusterPath {
-    /// `home` is the cluster whose authority has issued the client's credential.
-    pub(crate) fn of(named: Option<&str>, home: Option<&str>) -> Self {
+    /// Chooses the cluster. `named` is the id in the path, and `home` is the cluster that has issued the client's
+    /// credential.
+    pub(crate) fn resolve(named: Option<&str>, home: Option<&str>) -> Self {
         match (named, home) {
             (Some(id), _) => Self { id: ClusterId(id.to_owned()), named: true },
             (None, Some(id)) => Self { id: ClusterId(id.to_owned()), named: false },
@@ -185,14 +194,14 @@ impl ClusterPath {
         }
     }
 
-    /// What comes before `/api` in this cluster's URLs.
+    /// Returns the text before `/api` in this cluster's URLs.
     pub(crate) fn prefix(&self) -> String {
         if self.named { format!("/clusters/{}", self.id) } else { String::new() }
     }
 }
 
-/// The refusal of an unknown credential, or 503 while a new control plane has not stored its first keys yet: clients repeat
-/// that, and give up on a 401.
+/// Returns `refusal` for an unknown credential, or 503 while a new control plane has not stored its first keys yet:
+/// clients retry after a 503, but give up on a 401.
 pub fn unless_starting(view: &View, refusal: Problem) -> Problem {
     match directory::find(view, ClusterId::built_in().as_str()) {
         Ok(None) => Problem::unavailable("the control plane is starting: its first keys are not stored yet"),
@@ -200,15 +209,15 @@ pub fn unless_starting(view: &View, refusal: Problem) -> Problem {
     }
 }
 
-/// An identity that may do what it asks.
+/// An identity that may make its request, and the cluster that the request addresses.
 #[derive(Clone, Debug)]
 pub struct Authorized {
     pub identity: Identity,
     pub cluster: directory::Cluster,
 }
 
-/// Checks the credentials, that the cluster exists and is visible to them, and that they permit the request. What that
-/// rests on becomes part of the identity's guards.
+/// Checks the credentials, that the cluster exists and is visible to them, and that they permit the request. The
+/// records that this decision depends on are added to the identity's guards.
 pub(crate) fn authorize(
     authorizer: &Authorizer,
     view: &View,
@@ -217,34 +226,42 @@ pub(crate) fn authorize(
     attributes: &Attributes,
 ) -> Result<Authorized, Problem> {
     let mut identity = credentials.identify(view)?.ok_or_else(|| unless_starting(view, Problem::unauthorized()))?;
+
     let found = directory::find(view, path.id.as_str())?;
     let Some(Entry { cluster, key, .. }) = found else { return Err(Problem::no_such_path()) };
-    // Anybody can write a token that names a cluster as its issuer, and send it next to a valid key.
+    // Any client can forge a token that names a cluster as its issuer, and send it next to a valid key. So the scope is
+    // checked even if only the credential has named the cluster.
     let is_named = path.named || path.id != ClusterId::built_in();
     if is_named && !identity.scope.covers(&cluster) {
         credentials.audit_event.forbidden();
         return Err(Problem::no_such_path());
     }
-    // Other services, whose users have no guards but that of a console token, do not know that a tenant is disabled.
+
+    // External services do not know that a tenant is disabled, so that is checked here. Their users have no guards,
+    // except that of a console token.
     if identity.guards.iter().all(authn::console_token::is_guard) {
         let tenant = active_tenant(view, &cluster.tenant_id)?.ok_or_else(Problem::unauthorized)?;
         identity.guards.push(tenant.unchanged);
     }
-    let forbid = |problem: &Problem| {
+
+    let audit_if_forbidden = |problem: &Problem| {
         if problem.code() == 403 {
             credentials.audit_event.forbidden();
         }
     };
     if let Some(user) = &credentials.impersonation {
-        identity = user.assume(authorizer, view, &cluster, &identity).inspect_err(forbid)?;
+        identity = user.assume(authorizer, view, &cluster, &identity).inspect_err(audit_if_forbidden)?;
         credentials.audit_event.impersonates(&identity);
     }
-    let grant = authz::check(authorizer, view, &cluster, &identity, attributes).inspect_err(forbid)?;
+
+    let grant = authz::check(authorizer, view, &cluster, &identity, attributes).inspect_err(audit_if_forbidden)?;
     credentials.audit_event.allowed(|| grant.reason(&identity));
     identity.guards.extend(grant.compares);
-    // The objects of a deleted cluster stay for a while, so only this stops its writes and ends its watches.
+
+    // The objects of a deleted cluster stay for a while, so only this guard stops its writes and ends its watches.
     if path.id != ClusterId::built_in() {
         identity.guards.push(Compare::exists(&key));
     }
+
     Ok(Authorized { identity, cluster })
 }

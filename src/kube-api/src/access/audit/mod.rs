@@ -1,5 +1,5 @@
-//! The audit log: who sent which request, from where, and what came of it, on both APIs. This crate decides what to record
-//! and hides secrets; `quiltd` writes the events to a file.
+//! The audit log of both APIs: who sent which request, from where, and with which outcome. This module decides what to
+//! record and hides secrets; the server writes the events to a file.
 //!
 //! Requests only put their event into a bounded queue. What happens while events cannot be written is the operator's
 //! choice: [`Mode`].
@@ -23,26 +23,27 @@ pub(crate) use self::redact::hide_credential;
 pub use crate::access::audit::pending_event::PendingEvent;
 use crate::http::problem::Problem;
 
-/// Most events in the queue, as upstream.
+/// The most events in the queue, as in kube-apiserver.
 pub const EVENTS_MAX: usize = 10_000;
-/// Most memory of the events in the queue.
+/// The most memory of the events in the queue.
 const BYTES_MAX: usize = 32 << 20;
 /// How long a request waits for room in the queue.
 const ROOM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What requests do when events cannot be written fast enough, or at all. The names are those of kube-apiserver.
+/// The behaviour of requests when events cannot be written fast enough, or at all. The names are those of
+/// kube-apiserver.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// They never wait. Events that find the queue full are lost, and counted.
+    /// Requests never wait. Events that find the queue full are lost, and counted.
     #[default]
     Batch,
-    /// They wait for room in the queue. Events are only lost when writing fails.
+    /// Requests wait for room in the queue. Events are only lost when writing fails.
     Blocking,
-    /// As `Blocking`, and requests are refused while writing fails.
+    /// Requests wait for room in the queue, and are refused while writing fails.
     BlockingStrict,
 }
 
-/// The policy, and the queue between requests and the thread that writes.
+/// The audit policy, and the queue between requests and the writer, which is the thread that writes the log.
 #[derive(Debug)]
 pub struct Audit {
     mode: Mode,
@@ -59,7 +60,7 @@ struct Queue {
     events: VecDeque<Box<Event>>,
     bytes: usize,
     is_closed: bool,
-    /// Events that were lost since the last line.
+    /// The number of events that were lost since the last event that was written.
     lost: u64,
     /// Why the last event could not be written.
     failure: Option<String>,
@@ -71,7 +72,7 @@ impl Queue {
     }
 }
 
-/// What the writer does next.
+/// The next task of the writer.
 #[derive(Debug)]
 pub enum Next {
     Write(Box<Event>),
@@ -98,7 +99,7 @@ impl Audit {
         self.mode
     }
 
-    /// Replaces the policy. Requests that have begun keep theirs.
+    /// Replaces the policy. Requests that have begun keep the decision of the old policy.
     pub fn set_policy(&self, policy: Policy) {
         *self.policy.write() = Arc::new(policy);
     }
@@ -116,13 +117,20 @@ impl Audit {
         if self.mode == Mode::Batch {
             return Ok(());
         }
+
         loop {
             let room = self.room.notified();
             let is_full = self.queue.lock().is_full();
-            if !is_full || tokio::time::timeout(ROOM_TIMEOUT, room).await.is_err() {
+            if !is_full {
+                break;
+            }
+
+            let has_timed_out = tokio::time::timeout(ROOM_TIMEOUT, room).await.is_err();
+            if has_timed_out {
                 break;
             }
         }
+
         let queue = self.queue.lock();
         if self.mode == Mode::BlockingStrict && (queue.failure.is_some() || queue.is_full()) {
             return Err(Problem::unavailable(
@@ -133,13 +141,15 @@ impl Audit {
         Ok(())
     }
 
+    /// Puts an event into the queue, or counts it as lost.
     pub fn record(&self, event: Event) {
         let mut queue = self.queue.lock();
-        // In the other modes only admitted requests are recorded, so their number is limited.
+        // The blocking modes may exceed the limit: they record only admitted requests, so the excess is bounded.
         if queue.is_closed || self.mode == Mode::Batch && queue.is_full() {
             queue.lost += 1;
             return;
         }
+
         queue.bytes += event.bytes();
         queue.events.push_back(Box::new(event));
         drop(queue);
@@ -153,9 +163,11 @@ impl Audit {
         if queue.events.is_empty() && !queue.is_closed {
             self.filled.wait_for(&mut queue, timeout);
         }
+
         let Some(event) = queue.events.pop_front() else {
             return if queue.is_closed { Next::Closed } else { Next::Idle };
         };
+
         queue.bytes = queue.bytes.saturating_sub(event.bytes());
         if !queue.is_full() {
             self.room.notify_waiters();
@@ -163,27 +175,27 @@ impl Audit {
         Next::Write(event)
     }
 
-    /// The writer reports that it has written an event, with the number of events that were lost before.
+    /// Notes that the writer has written an event, which reported that `lost` events were lost before it.
     pub fn written(&self, lost: u64) {
         let mut queue = self.queue.lock();
         queue.failure = None;
         queue.lost = queue.lost.saturating_sub(lost);
     }
 
-    /// The writer reports that it could not write an event, and whether that event is lost.
+    /// Notes that the writer could not write an event, and whether that event is lost.
     pub fn failed(&self, problem: String, is_lost: bool) {
         let mut queue = self.queue.lock();
         queue.failure = Some(problem);
         queue.lost += u64::from(is_lost);
     }
 
-    /// How many events were lost since the last that was written.
+    /// Returns how many events were lost since the last event that was written.
     #[must_use]
     pub fn lost(&self) -> u64 {
         self.queue.lock().lost
     }
 
-    /// Why events are being lost, or requests refused.
+    /// Returns why events are being lost or requests refused, if they are.
     #[must_use]
     pub fn alarm(&self) -> Option<String> {
         let queue = self.queue.lock();

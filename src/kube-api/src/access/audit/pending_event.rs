@@ -1,5 +1,5 @@
-//! [`PendingEvent`]: what becomes known about one request while it is served. When the last copy is dropped, the request is over
-//! and its event is recorded, also if the client has gone.
+//! [`PendingEvent`]: collects the facts for the audit event of one request while the request is served. When the last
+//! clone is dropped, the request is over and its event is recorded, even if the client has gone.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use quilt_raft::Replica;
 use quilt_values::field;
 use serde_json::{Map, Value};
 
-use super::event::{Content, DECISION, Event, FORBID, Line, REASON, SentObject, User};
+use super::event::{BodyContent, DECISION, Event, FORBID, REASON, RequestFacts, SentObject, User};
 use super::policy::{Action, Decision, Level, ObjectReference, Stage};
 use super::{Audit, redact};
 use crate::access;
@@ -30,14 +30,15 @@ use crate::http::observed_body::{ObservedBody, Observer, Polled};
 use crate::http::query::Query;
 use crate::http::route::{self, Route, Target};
 
-/// The longest body of a response that is recorded, and of one of which only the status is.
+/// The longest response body that is recorded.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// The longest response body that is kept only to record its status.
 const STATUS_BYTES_MAX: usize = 64 << 10;
 
-/// Webhooks and policies add none beyond this number.
+/// Webhooks and admission policies add no annotations beyond this number.
 const ANNOTATIONS_MAX: usize = 64;
 
-/// Cheap to clone, and empty unless requests are audited.
+/// A handle to the audit event of a request. It is cheap to clone, and empty unless requests are audited.
 #[derive(Clone, Default)]
 pub struct PendingEvent(Option<Arc<Recording>>);
 
@@ -50,32 +51,35 @@ impl fmt::Debug for PendingEvent {
 struct Recording {
     replica: Replica,
     audit: Arc<Audit>,
-    line: Arc<Line>,
-    /// The first one counts: a credential that is revoked meanwhile has still begun the request.
+    line: Arc<RequestFacts>,
+    /// The sender, and the policy's decision for it. The first sender counts: a credential that is revoked meanwhile
+    /// has still begun the request.
     sender: OnceLock<(User, Decision)>,
-    found: Mutex<Found>,
+    found: Mutex<Findings>,
 }
 
+/// The facts that become known while the request is served.
 #[derive(Clone, Default)]
-struct Found {
+struct Findings {
     impersonated: Option<User>,
     cluster: Option<String>,
     kind: Option<Arc<Kind>>,
     code: Option<u16>,
-    request: Option<Content>,
+    request: Option<BodyContent>,
     sent: Option<SentObject>,
     has_secret: bool,
-    response: Option<Content>,
+    response: Option<BodyContent>,
     annotations: BTreeMap<Cow<'static, str>, String>,
 }
 
 impl PendingEvent {
-    /// Begins the audit_event of `request`, and puts it into the extensions.
+    /// Begins the audit event of `request`, and puts it into the request's extensions.
     pub fn begin(audit: Option<&Arc<Audit>>, replica: &Replica, request: &mut Request<Body>, audit_id: &str) -> Self {
         let Some(audit) = audit.cloned() else { return Self(None) };
+
         let source = request.extensions().get::<ConnectInfo<SocketAddr>>().map(|ConnectInfo(peer)| peer.ip());
-        let (action, cluster) = action(request);
-        let line = Line {
+        let (action, cluster) = parse_action(request);
+        let line = RequestFacts {
             audit_id: audit_id.to_owned(),
             uri: request.uri().path_and_query().map_or("/", |uri| uri.as_str()).to_owned(),
             source,
@@ -84,6 +88,7 @@ impl PendingEvent {
             cluster,
             received_ms: replica.wall_ms(),
         };
+
         let entry = Recording {
             replica: replica.clone(),
             audit,
@@ -93,7 +98,8 @@ impl PendingEvent {
         };
         let audit_event = Self(Some(Arc::new(entry)));
         request.extensions_mut().insert(audit_event.clone());
-        // Operator routes know no identities.
+
+        // The operator's routes do not record an identity themselves, so their sender is authenticated here.
         if request.uri().path().starts_with("/api/admin/")
             && let Ok(Some(operator)) = PresentedKeys::for_admin(request.headers(), replica.cluster_time_ms())
                 .authenticate(&replica.own_view(), |principal| matches!(principal, Principal::Admin(_)))
@@ -105,10 +111,11 @@ impl PendingEvent {
                 audit_event.allowed(String::new);
             }
         }
+
         audit_event
     }
 
-    /// The audit_event of a request that the server has begun.
+    /// Returns the audit event of a request from its extensions, where the server has put it.
     pub fn of(extensions: &http::Extensions) -> Self {
         extensions.get().cloned().unwrap_or_default()
     }
@@ -119,7 +126,7 @@ impl PendingEvent {
 
     /// Records who has sent the request.
     pub fn sent_by(&self, identity: &Identity) {
-        self.sent(|| User::of(identity));
+        self.sent(|| User::from_identity(identity));
     }
 
     /// Records that the agent of a node has sent the request.
@@ -129,24 +136,30 @@ impl PendingEvent {
     }
 
     fn sent(&self, user: impl FnOnce() -> User) {
-        let Some(entry) = self.0.as_ref().filter(|entry| entry.sender.get().is_none()) else { return };
+        let Some(entry) = &self.0 else { return };
+        if entry.sender.get().is_some() {
+            return;
+        }
+
         let user = user();
         let decision = entry.audit.decide(Some((&user.name, &user.groups)), &entry.line.action);
         let is_recorded = decision.records(Stage::RequestReceived);
-        if entry.sender.set((user, decision)).is_ok() && is_recorded {
-            entry.record(Stage::RequestReceived, Found::default());
+
+        let is_first = entry.sender.set((user, decision)).is_ok();
+        if is_first && is_recorded {
+            entry.record(Stage::RequestReceived, Findings::default());
         }
     }
 
-    /// Records as whom the request is served, if that is not its sender.
+    /// Records the user that the sender impersonates.
     pub(crate) fn impersonates(&self, identity: &Identity) {
         if let Some(entry) = &self.0 {
-            entry.found.lock().impersonated = Some(User::of(identity));
+            entry.found.lock().impersonated = Some(User::from_identity(identity));
         }
     }
 
-    /// Records the cluster, which the path need not name, and the kind of the objects in the bodies. The kind decides what
-    /// in them is secret.
+    /// Records the cluster, which the path need not name, and the kind of the objects in the bodies. The kind decides
+    /// which of their fields are secret.
     pub fn about(&self, cluster: &str, kind: &Arc<Kind>) {
         if let Some(entry) = &self.0 {
             let mut found = entry.found.lock();
@@ -155,14 +168,16 @@ impl PendingEvent {
         }
     }
 
-    /// Adds an annotation to the event. It replaces one with the same key, since a write can be planned several times.
+    /// Adds an annotation to the event. It replaces an annotation with the same key, since a write can be planned
+    /// several times.
     pub fn annotate(&self, key: &'static str, value: &str) {
         if let Some(entry) = &self.0 {
             entry.found.lock().annotations.insert(key.into(), value.to_owned());
         }
     }
 
-    /// Adds an annotation of a webhook or a policy. It replaces none, so that a tenant cannot forge those of the replica.
+    /// Adds an annotation of a webhook or an admission policy. It replaces no other, so that a tenant cannot forge the
+    /// replica's own annotations.
     pub fn annotate_once(&self, key: String, value: String) {
         if let Some(entry) = &self.0 {
             let annotations = &mut entry.found.lock().annotations;
@@ -181,16 +196,21 @@ impl PendingEvent {
         self.decided(FORBID, String::new);
     }
 
-    /// The last decision before the response counts: a refusal is repeated on a newer view, and a watch is checked again.
+    /// Records a decision of authorization. The last decision before the response counts: a refusal is repeated on a
+    /// newer view, and a watch is checked again.
     fn decided(&self, decision: &str, reason: impl FnOnce() -> String) {
-        let Some(entry) = self.0.as_ref().filter(|_| self.level() > Level::None) else { return };
+        let Some(entry) = &self.0 else { return };
+        if self.level() == Level::None {
+            return;
+        }
+
         let mut found = entry.found.lock();
         if found.code.is_none() {
             found.annotations.extend([(DECISION.into(), decision.to_owned()), (REASON.into(), reason())]);
         }
     }
 
-    /// Records that the body is an object of the expected kind, and which one.
+    /// Records that the body is an object of the expected kind, and the object's name, uid and version.
     pub(crate) fn decoded(&self, object: &Value) {
         if let Some(entry) = &self.0 {
             let text = |field| field::text_or_empty(object, &["metadata", field]).to_owned();
@@ -205,22 +225,25 @@ impl PendingEvent {
 
     /// Keeps the body of a request on the Kubernetes API, if that is to be recorded.
     pub fn received(&self, body: &Bytes) {
-        if let Some(entry) = self.0.as_ref().filter(|_| self.level() > Level::None && !body.is_empty()) {
-            let has_secret = redact::has_secret_object(&String::from_utf8_lossy(body));
-            let mut found = entry.found.lock();
-            found.has_secret = has_secret;
-            found.request = (self.level() >= Level::Request).then(|| Content::Encoded(body.clone()));
+        let Some(entry) = &self.0 else { return };
+        if self.level() == Level::None || body.is_empty() {
+            return;
         }
+
+        let has_secret = redact::has_secret_object(&String::from_utf8_lossy(body));
+        let mut found = entry.found.lock();
+        found.has_secret = has_secret;
+        found.request = (self.level() >= Level::Request).then(|| BodyContent::Encoded(body.clone()));
     }
 
-    /// As [`PendingEvent::received`], on the Quilt API.
+    /// Keeps the body of a request on the Quilt API, if that is to be recorded.
     pub fn received_fields(&self, body: &Map<String, Value>) {
         if self.level() >= Level::Request && !body.is_empty() {
             self.received(&Value::Object(body.clone()).to_string().into());
         }
     }
 
-    /// Keeps the body of a response while it is sent, if that is to be recorded. It must not be compressed yet.
+    /// Keeps the body of a response while it is sent, if that is to be recorded. The body must not be compressed yet.
     pub fn keep(&self, response: Response<Body>) -> Response<Body> {
         let Some(entry) = &self.0 else { return response };
         // A deletion is answered with a status too.
@@ -229,31 +252,34 @@ impl PendingEvent {
         if !is_status && !is_recorded {
             return response;
         }
+
         let bytes_max = if is_recorded { RESPONSE_BYTES_MAX } else { STATUS_BYTES_MAX };
         response.map(|body| {
-            ObservedBody::wrap(body, Copied { kept: Some(Vec::new()), bytes_max, audit_event: self.clone() })
+            ObservedBody::wrap(body, ResponseCopier { kept: Some(Vec::new()), bytes_max, audit_event: self.clone() })
         })
     }
 
-    /// Records the outcome. The audit_event ends with the body.
+    /// Records the status of the response. The event is complete when the response body is dropped.
     pub fn answer(self, response: Response<Body>) -> Response<Body> {
         let Some(entry) = &self.0 else { return response };
         entry.found.lock().code = Some(response.status().as_u16());
+
         if entry.line.action.is_long_running()
             && entry.sender.get().is_some_and(|(_, decision)| decision.records(Stage::ResponseStarted))
         {
             let found = entry.found.lock().clone();
             entry.record(Stage::ResponseStarted, found);
         }
-        response.map(|body| ObservedBody::wrap(body, Copied { kept: None, bytes_max: 0, audit_event: self }))
+
+        response.map(|body| ObservedBody::wrap(body, ResponseCopier { kept: None, bytes_max: 0, audit_event: self }))
     }
 }
 
 impl Recording {
-    fn record(&self, stage: Stage, found: Found) {
+    fn record(&self, stage: Stage, found: Findings) {
         let (user, decision) = match self.sender.get() {
             Some((user, decision)) => (Some(user.clone()), decision.clone()),
-            // Nobody knows who has sent a wrong credential.
+            // The sender of an invalid credential is unknown, and is not the anonymous user.
             None if found.code == Some(401) => (None, self.audit.decide(None, &self.line.action)),
             None => {
                 let user = User::anonymous();
@@ -261,10 +287,12 @@ impl Recording {
                 (Some(user), decision)
             }
         };
+
         if !decision.records(stage) {
             return;
         }
-        let Found { impersonated, cluster, kind, code, request, sent, has_secret, response, annotations } = found;
+
+        let Findings { impersonated, cluster, kind, code, request, sent, has_secret, response, annotations } = found;
         self.audit.record(Event {
             line: Arc::clone(&self.line),
             stage,
@@ -275,7 +303,7 @@ impl Recording {
             cluster: cluster.or_else(|| self.line.cluster.clone()),
             code,
             kind,
-            request: request.map(Content::copied),
+            request: request.map(BodyContent::copied),
             sent,
             has_secret,
             response,
@@ -291,23 +319,26 @@ impl Drop for Recording {
     }
 }
 
-/// What a request does, and the cluster that its path names.
-fn action(request: &Request<Body>) -> (Action, Option<String>) {
+/// Returns what a request does, and the cluster that its path names.
+fn parse_action(request: &Request<Body>) -> (Action, Option<String>) {
     let path = request.uri().path();
     let method = request.method();
     let plain = |path: &str| Action { verb: method.as_str().to_lowercase(), path: path.to_owned(), object: None };
+
     let Ok(Route { cluster, target }) = route::parse(path) else { return (plain(path), None) };
     let Target::Resource(resource) = target else {
-        // Rules such as `/healthz*` apply in every cluster.
+        // Rules such as `/healthz*` apply in every cluster, so `/clusters/{id}` is removed from the path.
         let own = cluster.as_ref().and_then(|_| path.trim_start_matches('/').splitn(3, '/').nth(2));
         return (plain(&own.map_or_else(|| path.to_owned(), |own| format!("/{own}"))), cluster);
     };
+
     let names_object = resource.name.is_some();
     let query = Query::parse(request.uri().query()).unwrap_or_default();
     let watches = authz::watches(method, &resource, &query).unwrap_or(false);
-    // As for roles, a Namespace is in itself, and a field selector can name an object.
+    // As in RBAC, a Namespace counts as being in itself, and a field selector can name an object.
     let Attributes { namespace, name, .. } = Attributes::of(method, &resource, &query);
     let verb = authz::verb(method, names_object, watches).map_or_else(|| method.as_str().to_lowercase(), Into::into);
+
     let object = ObjectReference {
         group: resource.group,
         version: resource.version,
@@ -319,31 +350,36 @@ fn action(request: &Request<Body>) -> (Action, Option<String>) {
     (Action { verb, path: path.to_owned(), object: Some(object) }, cluster)
 }
 
-/// Keeps the audit_event until a body was sent, and a copy of its content if that is recorded.
-struct Copied {
-    /// `None` if it is not recorded, or too long.
+/// Keeps the audit event open until a response body is sent, and copies the content if that is recorded.
+struct ResponseCopier {
+    /// The content so far. `None` if the body is not recorded, or too long.
     kept: Option<Vec<u8>>,
-    /// 0 if it is not recorded.
+    /// The longest content that is kept. 0 if the body is not recorded.
     bytes_max: usize,
     audit_event: PendingEvent,
 }
 
-impl Observer for Copied {
+impl Observer for ResponseCopier {
     fn polled(&mut self, polled: &Polled) {
         if let Poll::Ready(Some(Ok(frame))) = polled
             && let Some(data) = frame.data_ref()
+            && let Some(kept) = &mut self.kept
         {
-            let bytes_max = self.bytes_max;
-            self.kept = self.kept.take().filter(|kept| kept.len() + data.len() <= bytes_max).map(|mut kept| {
+            if kept.len() + data.len() <= self.bytes_max {
                 kept.extend_from_slice(data);
-                kept
-            });
+            } else {
+                self.kept = None;
+            }
         }
     }
 
     fn dropped(&mut self, _: &mut Body) {
-        let Some(entry) = self.audit_event.0.as_ref().filter(|_| self.bytes_max > 0) else { return };
-        let content = self.kept.take().map_or(Content::TooLong, |kept| Content::Encoded(kept.into()));
+        let Some(entry) = &self.audit_event.0 else { return };
+        if self.bytes_max == 0 {
+            return;
+        }
+
+        let content = self.kept.take().map_or(BodyContent::TooLong, |kept| BodyContent::Encoded(kept.into()));
         entry.found.lock().response = Some(content);
     }
 }

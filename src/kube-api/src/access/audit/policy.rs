@@ -1,4 +1,5 @@
-//! [`Policy`]: which requests are recorded, and how much of them. The file has upstream's format, `audit.k8s.io/v1`
+//! [`Policy`]: which requests the audit log records, and how much of them. The file has upstream's format,
+//! `audit.k8s.io/v1`
 //! `Policy`: the first rule that matches a request decides.
 
 use serde::Serialize;
@@ -21,13 +22,14 @@ pub(super) enum Level {
 /// A point of a request at which an event is recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(super) enum Stage {
-    /// Its sender is known, and nothing has been done.
+    /// The sender is known, and nothing has been done.
     RequestReceived,
     /// A watch has begun.
     ResponseStarted,
     /// The response was sent, or will never be.
     ResponseComplete,
-    /// Accepted, as it is in every example of upstream. No event has this stage, because a panic ends the process.
+    /// This stage is accepted because upstream's examples all have it. No event has this stage, because a panic ends
+    /// the process.
     Panic,
 }
 
@@ -36,7 +38,7 @@ pub struct Policy {
     rules: Vec<Rule>,
 }
 
-/// An empty list matches everything.
+/// One rule of a policy. An empty list matches everything.
 #[derive(Clone, Debug)]
 struct Rule {
     decision: Decision,
@@ -56,12 +58,12 @@ struct GroupResources {
     resource_names: Vec<String>,
 }
 
-/// What a request does, as rules see it.
+/// The action of a request, against which rules are matched.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Action {
     /// A verb of RBAC for a resource, and the method in lower case for other paths.
     pub(super) verb: String,
-    /// Within the cluster.
+    /// The path within the cluster.
     pub(super) path: String,
     pub(super) object: Option<ObjectReference>,
 }
@@ -75,7 +77,7 @@ impl Action {
     }
 }
 
-/// The object or collection of a request on the Kubernetes API. What neither path nor query names is empty.
+/// The object or collection of a request on the Kubernetes API. A part that neither path nor query names is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ObjectReference {
     pub(super) group: String,
@@ -86,7 +88,7 @@ pub(super) struct ObjectReference {
     pub(super) name: String,
 }
 
-/// What to record of one request.
+/// How much of one request to record, and at which stages.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Decision {
     pub(super) level: Level,
@@ -104,16 +106,18 @@ impl Policy {
     /// Parses a policy file.
     ///
     /// # Errors
-    /// With the line and the field that is wrong.
+    /// The file is invalid. The error has the line and the field that is wrong.
     pub fn parse(file: &[u8]) -> Result<Self, SettingsError> {
         let settings = Settings::parse(file)?;
         let root = settings.document(&["audit.k8s.io/v1"], "Policy")?;
         root.has_only(&["apiVersion", "kind", "metadata", "rules", "omitStages", "omitManagedFields"])?;
+
         let common = Decision {
             level: Level::None,
-            omit_stages: stages(&root)?,
+            omit_stages: read_omitted_stages(&root)?,
             omit_managed_fields: root.flag("omitManagedFields")?,
         };
+
         if root.field("rules").is_none() {
             return Err(root.at("rules").refuse("required"));
         }
@@ -121,18 +125,18 @@ impl Policy {
         Ok(Self { rules: rules.iter().map(|rule| Rule::parse(rule, &common)).collect::<Result<_, _>>()? })
     }
 
-    /// What to record of `action` by the user with this name and these groups.
+    /// Decides what to record of `action` by the user with this name and these groups.
     pub(super) fn decide(&self, user: Option<(&str, &[String])>, action: &Action) -> Decision {
         let rule = self.rules.iter().find(|rule| rule.matches(user, action));
         rule.map_or_else(Decision::default, |rule| rule.decision.clone())
     }
 }
 
-fn texts(setting: &Setting<'_>, name: &str) -> Result<Vec<String>, SettingsError> {
+fn read_texts(setting: &Setting<'_>, name: &str) -> Result<Vec<String>, SettingsError> {
     setting.items(name)?.iter().map(|item| item.as_text().map(str::to_owned)).collect()
 }
 
-fn stages(setting: &Setting<'_>) -> Result<Vec<Stage>, SettingsError> {
+fn read_omitted_stages(setting: &Setting<'_>) -> Result<Vec<Stage>, SettingsError> {
     let stages = setting.items("omitStages")?;
     let parsed = stages.iter().map(|stage| match stage.as_text()? {
         "RequestReceived" => Ok(Stage::RequestReceived),
@@ -157,6 +161,7 @@ impl Rule {
             "omitStages",
             "omitManagedFields",
         ])?;
+
         let level = match rule.required_text("level")? {
             "None" => Level::None,
             "Metadata" => Level::Metadata,
@@ -164,32 +169,37 @@ impl Rule {
             "RequestResponse" => Level::RequestResponse,
             _ => return Err(rule.at("level").refuse("expected None, Metadata, Request or RequestResponse")),
         };
+
         let mut omit_stages = common.omit_stages.clone();
-        omit_stages.extend(stages(rule)?);
+        omit_stages.extend(read_omitted_stages(rule)?);
         let omit_managed_fields = match rule.field("omitManagedFields") {
             Some(_) => rule.flag("omitManagedFields")?,
             None => common.omit_managed_fields,
         };
+
         let resources = rule.items("resources")?;
         let parsed = Self {
             decision: Decision { level, omit_stages, omit_managed_fields },
-            users: texts(rule, "users")?,
-            user_groups: texts(rule, "userGroups")?,
-            verbs: texts(rule, "verbs")?,
+            users: read_texts(rule, "users")?,
+            user_groups: read_texts(rule, "userGroups")?,
+            verbs: read_texts(rule, "verbs")?,
             resources: resources.iter().map(GroupResources::parse).collect::<Result<_, _>>()?,
-            namespaces: texts(rule, "namespaces")?,
-            non_resource_urls: texts(rule, "nonResourceURLs")?,
+            namespaces: read_texts(rule, "namespaces")?,
+            non_resource_urls: read_texts(rule, "nonResourceURLs")?,
         };
+
         let has_objects = !parsed.resources.is_empty() || !parsed.namespaces.is_empty();
         if has_objects && !parsed.non_resource_urls.is_empty() {
             return Err(rule.at("nonResourceURLs").refuse("a rule cannot have resources or namespaces as well"));
         }
+
         for url in rule.items("nonResourceURLs")? {
             let text = url.as_text()?;
             if text.strip_suffix('*').unwrap_or(text).contains('*') || !(text == "*" || text.starts_with('/')) {
                 return Err(url.refuse("expected a path that begins with / and has a * only at its end"));
             }
         }
+
         Ok(parsed)
     }
 
@@ -209,9 +219,11 @@ impl Rule {
                     && (self.resources.is_empty() || self.resources.iter().any(|entry| entry.matches(object)))
             });
         }
+
         if self.non_resource_urls.is_empty() {
             return true;
         }
+
         let matches = |url: &String| match url.strip_suffix('*') {
             Some(prefix) => action.path.starts_with(prefix),
             None => action.path == *url,
@@ -223,15 +235,18 @@ impl Rule {
 impl GroupResources {
     fn parse(entry: &Setting<'_>) -> Result<Self, SettingsError> {
         entry.has_only(&["group", "resources", "resourceNames"])?;
+
         let group = entry.text("group")?;
         if group.contains('/') {
             return Err(entry.at("group").refuse("expected a group without a version"));
         }
-        let resources = texts(entry, "resources")?;
-        let resource_names = texts(entry, "resourceNames")?;
+
+        let resources = read_texts(entry, "resources")?;
+        let resource_names = read_texts(entry, "resourceNames")?;
         if resources.is_empty() && !resource_names.is_empty() {
             return Err(entry.at("resourceNames").refuse("names need resources"));
         }
+
         Ok(Self { group: group.to_owned(), resources, resource_names })
     }
 
@@ -240,14 +255,14 @@ impl GroupResources {
         let matches = |pattern: &String| match pattern.split_once('/') {
             None => pattern == "*" || subresource.is_empty() && pattern == resource,
             Some(("*", sub)) => !subresource.is_empty() && sub == subresource,
-            // As upstream, `pods/*` also means the Pods themselves.
+            // As in upstream, `pods/*` also matches the Pods themselves.
             Some((main, "*")) => main == resource,
             Some((main, sub)) => main == resource && sub == subresource,
         };
-        (self.group == *group || self.group == "*")
-            && (self.resources.is_empty()
-                || (self.resource_names.is_empty() || self.resource_names.contains(name))
-                    && self.resources.iter().any(matches))
+
+        let matches_group = self.group == *group || self.group == "*";
+        let matches_name = self.resource_names.is_empty() || self.resource_names.contains(name);
+        matches_group && (self.resources.is_empty() || matches_name && self.resources.iter().any(matches))
     }
 }
 
@@ -292,6 +307,7 @@ rules:
         let authenticated = ["system:authenticated".to_owned()];
         let proxy = Some(("system:kube-proxy", authenticated.as_slice()));
         let anna = Some(("anna", authenticated.as_slice()));
+
         for (user, verb, target, level) in [
             (proxy, "watch", "- endpoints - - -", Level::None),
             (anna, "watch", "- endpoints - prod -", Level::RequestResponse),
@@ -333,6 +349,7 @@ rules:
             [false, false, true]
         );
         assert!(!leader.omit_managed_fields);
+
         let prod = policy.decide(None, &action("- pods - prod web"));
         assert!(prod.records(Stage::ResponseStarted));
         assert!(prod.omit_managed_fields);

@@ -1,8 +1,9 @@
-//! Removes secrets from what the audit log records. The keys of secret data stay, their values become `***`.
+//! Removes secrets from the bodies that the audit log records. The keys of secret data stay, and their values become
+//! `***`.
 //!
-//! Of a kind with sensitive fields only what is known to be harmless is shown, and a misspelt field is left out. In all
-//! other bodies, fields that carry credentials and texts that look like one are hidden, and so is a Secret that was sent
-//! to the wrong path or is part of another object.
+//! For a kind with sensitive fields, such as Secret, an allowlist applies: only fields that are known to be harmless
+//! are shown, and a misspelt field is left out. In all other bodies, fields that carry credentials and texts that look
+//! like a credential are hidden. So is a Secret that was sent to the wrong path or is part of another object.
 
 use quilt_objects::kinds::Kind;
 use quilt_objects::kinds::schema::Shape;
@@ -31,8 +32,8 @@ const CREDENTIALS: [&str; 11] = [
 /// Fields of the Quilt API that may contain a Secret.
 pub(super) const MANIFESTS: [&str; 5] = ["manifest", "raw_manifest", "normalized_spec", "output", "materials"];
 
-/// What of the metadata of a sensitive object is shown. The manifest of `kubectl apply` and the records of field managers
-/// repeat its data.
+/// The fields in the metadata of a sensitive object that are shown. The manifest of `kubectl apply` and the records of
+/// field managers are not, since they repeat the object's data.
 const METADATA: [&str; 10] = [
     "name",
     "generateName",
@@ -46,28 +47,34 @@ const METADATA: [&str; 10] = [
     "ownerReferences",
 ];
 
-/// Hides what is secret in an object of `kind`, a list of them, or a patch. Without a kind, it is a body of the Quilt API.
+/// Hides the secrets in an object of `kind`, a list of such objects, or a patch. Without a kind, `value` is a body of
+/// the Quilt API.
 pub(super) fn body(value: &mut Value, kind: Option<&Kind>) {
     match kind.filter(|kind| is_sensitive(kind)) {
-        Some(kind) => sensitive(value, kind),
-        None => misplaced(value),
+        Some(kind) => redact_sensitive(value, kind),
+        None => hide_misplaced_secrets(value),
     }
-    texts(value, if kind.is_none() { &MANIFESTS } else { &[] });
+    hide_credential_texts(value, if kind.is_none() { &MANIFESTS } else { &[] });
 }
 
-/// Whether only a part of the objects may be shown. Messages about them could quote the rest.
+/// Whether the objects of `kind` have sensitive fields. Error messages about them could quote those fields.
 pub(super) fn is_sensitive(kind: &Kind) -> bool {
     !records::sensitive(kind).is_empty()
 }
 
-fn sensitive(value: &mut Value, kind: &Kind) {
+/// Applies the allowlist to an object, a list, a Table or a patch of a kind with sensitive fields.
+fn redact_sensitive(value: &mut Value, kind: &Kind) {
     match value {
-        Value::Object(object) if object.contains_key("items") => each(object, "items", |item| sensitive(item, kind)),
+        Value::Object(object) if object.contains_key("items") => {
+            redact_list(object, "items", |item| redact_sensitive(item, kind));
+        }
         Value::Object(object) if object.contains_key("rows") => {
-            each(object, "rows", |row| match row {
+            redact_list(object, "rows", |row| match row {
                 Value::Object(row) => {
                     row.retain(|name, _| name == "object");
-                    row.values_mut().for_each(|object| sensitive(object, kind));
+                    for object in row.values_mut() {
+                        redact_sensitive(object, kind);
+                    }
                 }
                 other => hide(other),
             });
@@ -75,10 +82,11 @@ fn sensitive(value: &mut Value, kind: &Kind) {
         Value::Object(object) => {
             let known = kind.node().object();
             object.retain(|name, _| known.is_some_and(|known| known.field(name).is_some()));
+
             for (name, field) in object.iter_mut() {
                 match name.as_str() {
                     "apiVersion" | "kind" => {}
-                    "metadata" => metadata(field),
+                    "metadata" => redact_metadata(field),
                     _ if (field.is_string() || field.is_boolean()) && is_plain(kind, name) => {}
                     _ => hide(field),
                 }
@@ -90,7 +98,9 @@ fn sensitive(value: &mut Value, kind: &Kind) {
                 match operation {
                     Value::Object(operation) => {
                         operation.retain(|name, _| ["op", "path", "from", "value"].contains(&name.as_str()));
-                        operation.get_mut("value").into_iter().for_each(hide);
+                        if let Some(value) = operation.get_mut("value") {
+                            hide(value);
+                        }
                     }
                     other => hide(other),
                 }
@@ -100,22 +110,23 @@ fn sensitive(value: &mut Value, kind: &Kind) {
     }
 }
 
-/// Applies `change` to the items of a list, and removes everything beside them that is not about the list.
-fn each(object: &mut Map<String, Value>, items: &str, change: impl Fn(&mut Value)) {
+/// Applies `change` to the items of a list, and removes all other fields that do not describe the list.
+fn redact_list(object: &mut Map<String, Value>, items: &str, change: impl Fn(&mut Value)) {
     object.retain(|name, _| {
         name == items || ["apiVersion", "kind", "columnDefinitions", "metadata"].contains(&name.as_str())
     });
+
     for (name, field) in object.iter_mut() {
         match (name.as_str(), field) {
             ("apiVersion" | "kind" | "columnDefinitions", _) => {}
-            ("metadata", field) => metadata(field),
+            ("metadata", field) => redact_metadata(field),
             (name, Value::Array(list)) if name == items => list.iter_mut().for_each(&change),
             (_, field) => hide(field),
         }
     }
 }
 
-/// Whether a field of `kind` is a word or a flag that is not sensitive, such as `type`.
+/// Whether a field of `kind` is a string or a boolean that is not sensitive, such as `type`.
 fn is_plain(kind: &Kind, name: &str) -> bool {
     let field = kind.node().object().and_then(|object| object.field(name));
     field.is_some_and(|field| {
@@ -123,7 +134,7 @@ fn is_plain(kind: &Kind, name: &str) -> bool {
     })
 }
 
-fn metadata(value: &mut Value) {
+fn redact_metadata(value: &mut Value) {
     let Value::Object(metadata) = value else { return hide(value) };
     metadata.retain(|name, _| METADATA.contains(&name.as_str()));
     if let Some(applied) = metadata.get_mut("annotations").and_then(|annotations| annotations.get_mut(LAST_APPLIED)) {
@@ -131,7 +142,7 @@ fn metadata(value: &mut Value) {
     }
 }
 
-/// Keeps the keys of an object.
+/// Replaces a value by `***`. An object keeps its keys, and each of its values is replaced.
 fn hide(value: &mut Value) {
     match value {
         Value::Object(map) => map.values_mut().for_each(|value| *value = json!(HIDDEN)),
@@ -144,15 +155,15 @@ fn is_secret_kind(kind: &str) -> bool {
     ["Secret", "SecretList"].iter().any(|secret| kind.eq_ignore_ascii_case(secret))
 }
 
-/// Hides the content of Secrets in a body of another kind. A reference to a Secret has only texts, and stays.
-fn misplaced(value: &mut Value) {
+/// Hides the content of Secrets in a body of another kind. A reference to a Secret has only strings, and stays.
+fn hide_misplaced_secrets(value: &mut Value) {
     match value {
-        Value::Array(items) => items.iter_mut().for_each(misplaced),
+        Value::Array(items) => items.iter_mut().for_each(hide_misplaced_secrets),
         Value::Object(map) => {
             let is_secret = map.get("kind").and_then(Value::as_str).is_some_and(is_secret_kind);
             for (name, value) in map.iter_mut() {
                 let is_content = name == "data" || name != "metadata" && (value.is_object() || value.is_array());
-                if is_secret && is_content { hide(value) } else { misplaced(value) }
+                if is_secret && is_content { hide(value) } else { hide_misplaced_secrets(value) }
             }
         }
         _ => {}
@@ -169,17 +180,18 @@ pub(super) fn has_secret_object(text: &str) -> bool {
     text.contains("stringData") || text.split("kind").skip(1).any(names_secret) && text.contains("data")
 }
 
-/// Parsers limit the depth of all bodies, and with it this recursion.
-fn texts(value: &mut Value, manifests: &[&str]) {
+/// Hides the fields that carry credentials, the fields in `manifests`, and all strings that look like a secret. The
+/// parsers limit the depth of all bodies, and with it this recursion.
+fn hide_credential_texts(value: &mut Value, manifests: &[&str]) {
     match value {
         Value::String(text) if looks_secret(text) => *value = json!(HIDDEN),
-        Value::Array(items) => items.iter_mut().for_each(|item| texts(item, manifests)),
+        Value::Array(items) => items.iter_mut().for_each(|item| hide_credential_texts(item, manifests)),
         Value::Object(map) => {
             for (name, value) in map.iter_mut() {
                 if CREDENTIALS.contains(&name.as_str()) || manifests.contains(&name.as_str()) {
                     hide(value);
                 } else {
-                    texts(value, manifests);
+                    hide_credential_texts(value, manifests);
                 }
             }
         }
@@ -206,6 +218,7 @@ pub(super) fn looks_secret(text: &str) -> bool {
             rest.take_while(|byte| byte.is_ascii_alphanumeric() || others.contains(byte)).count() >= LENGTH_MIN
         })
     };
+
     MARKS.iter().any(|mark| text.contains(mark))
         || KEYS.iter().any(|prefix| contains(prefix, b"-_"))
         || has_secret_object(text)
@@ -228,6 +241,7 @@ mod tests {
         let secret = json!({"kind": "Secret", "apiVersion": "v1", "type": "Opaque", "immutable": true,
             "metadata": {"name": "db", "annotations": {LAST_APPLIED: CANARY, "team": "a"}, "managedFields": [CANARY]},
             "data": {"password": CANARY}, "stringData": {"user": CANARY}, "Data": {"password": CANARY}, "spec": CANARY});
+
         let mut shown = secret.clone();
         body(&mut shown, Some(kind));
         assert_eq!(
@@ -236,6 +250,7 @@ mod tests {
                 "metadata": {"name": "db", "annotations": {LAST_APPLIED: "***", "team": "a"}},
                 "data": {"password": "***"}, "stringData": {"user": "***"}})
         );
+
         for mut other in [
             json!({"kind": "SecretList", "items": [secret], "data": CANARY}),
             json!({"kind": "Table", "rows": [{"cells": ["db"], "object": secret}]}),
@@ -269,6 +284,7 @@ mod tests {
             body(&mut other, Some(kind));
             assert!(!other.to_string().contains(CANARY), "{other}");
         }
+
         let reference = json!({"data": {"a": "b"}, "ref": {"kind": "Secret", "name": "db"}});
         let mut shown = reference.clone();
         body(&mut shown, Some(kind));
@@ -286,6 +302,7 @@ mod tests {
             body(&mut config, None);
             assert_eq!(config, json!({"data": {"a": ["***"], "b": "sk_live and eyJ are short"}}));
         }
+
         let mut review = json!({"spec": {"token": "opaque", "audiences": ["a"]}, "status": {"token": null}});
         body(&mut review, None);
         assert_eq!(review, json!({"spec": {"token": "***", "audiences": ["a"]}, "status": {"token": null}}));

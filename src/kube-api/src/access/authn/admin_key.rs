@@ -1,4 +1,4 @@
-//! [`AdminKey`]: the credential of an operator.
+//! [`AdminKey`]: the credential of an operator of the control plane, and the Kubernetes user that it stands for.
 
 use std::sync::Arc;
 
@@ -13,10 +13,10 @@ use crate::access::identity::{AUTHENTICATED, Identity, IdentityKind, MASTERS, Sc
 #[derive(Clone, Debug, PartialEq)]
 pub struct AdminKey {
     pub id: String,
-    /// The first key of a control plane has none.
+    /// The name of the key. The first key of a control plane has none.
     pub name: Option<String>,
     pub role: AdminRole,
-    /// That of the credentials that it creates; `None` if it never expires.
+    /// The expiry and revocation that credentials created with this key inherit. `None` if the key never expires.
     pub bound: Option<Arc<Bound>>,
 }
 
@@ -27,13 +27,14 @@ impl AdminKey {
         "use a key with that role; quiltd operator keys list shows them",
     );
 
-    /// The key as a user of the Kubernetes API.
+    /// Returns the key as a user of the Kubernetes API.
     pub(crate) fn identity(self, guards: Vec<Compare>) -> Identity {
         let (user, group) = match self.role {
             AdminRole::Admin => ("quilt:admin", MASTERS.to_owned()),
             // The servers of APIServices authorize by this group.
             AdminRole::View => ("quilt:viewer", format!("{GROUP}{}", self.role)),
         };
+
         Identity {
             user: user.into(),
             uid: if self.name.is_some() { self.id } else { String::new() },

@@ -1,5 +1,5 @@
-//! [`BootstrapToken`]: a Secret of type `bootstrap.kubernetes.io/token`, by which a new node or a person logs in for a
-//! limited time.
+//! [`BootstrapToken`]: a token of the form `id.secret`, with which a new node or a person logs in for a limited time.
+//! It is stored in a Secret of type `bootstrap.kubernetes.io/token`, as in Kubernetes.
 
 use std::collections::BTreeMap;
 
@@ -19,9 +19,9 @@ use crate::store::seal::RootKey;
 use crate::store::{SECRETS, Store, records};
 
 pub(crate) const NAMESPACE: &str = "kube-system";
-/// The name of a token's Secret, before the id of the token.
+/// The name of a token's Secret is this prefix and the id of the token.
 pub(crate) const NAME_PREFIX: &str = "bootstrap-token-";
-/// The name of a token's user, before the id of the token.
+/// The name of a token's user is this prefix and the id of the token.
 pub(crate) const USER_PREFIX: &str = "system:bootstrap:";
 pub(crate) const TYPE: &str = "bootstrap.kubernetes.io/token";
 const GROUP: &str = "system:bootstrappers";
@@ -47,24 +47,30 @@ pub(crate) struct StoredToken {
     pub id: String,
     pub secret: String,
     pub expiration: Option<Timestamp>,
-    /// Whether `cluster-info` is to be signed with it.
+    /// Whether the ConfigMap `cluster-info` is to be signed with this token.
     pub signs: bool,
     authenticates: bool,
     extra_groups: String,
 }
 
 impl StoredToken {
-    /// `None` if `secret` is not the token with this id, is being deleted, or has an expiration that cannot be read.
+    /// Reads a token from its Secret. Returns `None` if `secret` is not the token with this id, is being deleted, or
+    /// has an expiration that cannot be read.
     pub(crate) fn read(id: &str, secret: &Value) -> Option<Self> {
         let data = |name: &str| {
             let bytes = STANDARD.decode(field::text(secret, &["data", name])?).ok()?;
             String::from_utf8(bytes).ok()
         };
+
         let is_token = field::text(secret, &["type"]) == Some(TYPE)
             && field::get(secret, &["metadata", "deletionTimestamp"]).is_none();
+        if !is_token {
+            return None;
+        }
+
         Some(Self {
-            id: data("token-id").filter(|own| is_token && own == id)?,
-            secret: data("token-secret").filter(|own| is_one(&format!("{id}.{own}")))?,
+            id: data("token-id").filter(|own| own == id)?,
+            secret: data("token-secret").filter(|own| is_bootstrap_token(&format!("{id}.{own}")))?,
             expiration: match data("expiration") {
                 Some(end) => Some(Timestamp::parse(&end)?),
                 None => None,
@@ -80,8 +86,8 @@ impl StoredToken {
     }
 }
 
-/// Id and secret of a text in the form of a token.
-fn parts(text: &str) -> Option<(&str, &str)> {
+/// Splits a token into its id and its secret. Returns `None` if `text` does not have the form of a token.
+fn split_token(text: &str) -> Option<(&str, &str)> {
     let is_valid = |part: &str| part.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit());
     let (id, secret) = text.split_once('.')?;
     let has_form = id.len() == ID_LENGTH && secret.len() == SECRET_LENGTH && is_valid(id) && is_valid(secret);
@@ -89,14 +95,14 @@ fn parts(text: &str) -> Option<(&str, &str)> {
 }
 
 /// Whether `text` has the form of a token.
-pub(super) fn is_one(text: &str) -> bool {
-    parts(text).is_some()
+pub(super) fn is_bootstrap_token(text: &str) -> bool {
+    split_token(text).is_some()
 }
 
 impl BootstrapToken {
-    /// `None` if `text` has another form.
+    /// Parses a presented token. Returns `None` if `text` has another form.
     pub(crate) fn parse(text: &str, cluster: &str, store: &Store) -> Option<Self> {
-        let (id, secret) = parts(text)?;
+        let (id, secret) = split_token(text)?;
         Some(Self {
             id: id.to_owned(),
             secret: Digest::of(secret),
@@ -119,15 +125,18 @@ impl BootstrapToken {
             found => found?,
         };
         let Some(record) = record else { return Ok(None) };
+
         let Ok(secret) = records::parse(&self.root_key, SECRETS.kind(), &record) else { return Ok(None) };
         let Some(groups) = self.groups(&secret) else { return Ok(None) };
         let Some(tenant) = active_tenant_of(view, &self.cluster)? else { return Ok(None) };
-        let bound = Bound::of_secret(&secret);
+
+        let bound = Bound::from_secret(&secret);
         if bound.as_ref().is_some_and(|bound| bound.expires_at <= self.now.0 / 1000) {
             return Ok(None);
         }
         let Some(mut compares) = bound::guards(bound.as_deref(), view, tenant)? else { return Ok(None) };
         compares.push(Compare::at(&key, Revision::new(record.mod_revision)));
+
         let identity = Identity {
             user: format!("{USER_PREFIX}{}", self.id),
             uid: String::new(),
@@ -141,26 +150,29 @@ impl BootstrapToken {
         Ok(Some(Authenticated { principal: Principal::User(Box::new(identity)), compares }))
     }
 
-    /// The groups of the token, if `secret` permits to log in with it.
+    /// Returns the groups of the token, if its stored `secret` permits a login with it.
     fn groups(&self, secret: &Value) -> Option<Vec<String>> {
         let token = StoredToken::read(&self.id, secret)?;
         if Digest::of(&token.secret) != self.secret || !token.authenticates || token.has_expired(self.now) {
             return None;
         }
+
         let mut groups = vec![GROUP.to_owned()];
         for group in token.extra_groups.split(',').filter(|group| !group.is_empty()) {
-            if !is_group(group) {
+            if !is_allowed_extra_group(group) {
                 return None;
             }
             groups.push(group.to_owned());
         }
+
         groups.push(AUTHENTICATED.to_owned());
         Some(groups)
     }
 }
 
-/// Whether the groups of a token may include `name`, as upstream: no other group can be gained by a Secret.
-fn is_group(name: &str) -> bool {
+/// Whether a token may have the extra group `name`. As in upstream, a Secret can only grant groups below
+/// `system:bootstrappers:`.
+fn is_allowed_extra_group(name: &str) -> bool {
     let suffix = name.strip_prefix(GROUP).and_then(|rest| rest.strip_prefix(':'));
     suffix.is_some_and(|suffix| {
         let is_part = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
@@ -192,6 +204,7 @@ mod tests {
         for (name, value) in changes {
             data[*name] = json!(value);
         }
+
         let fields = data.as_object().expect("an object").iter();
         let data: Value =
             fields.map(|(name, value)| (name.clone(), json!(STANDARD.encode(value.as_str().expect("text"))))).collect();
@@ -200,11 +213,11 @@ mod tests {
 
     #[test]
     fn the_form_of_a_token() {
-        assert!(is_one("abcdef.0123456789abcdef"));
+        assert!(is_bootstrap_token("abcdef.0123456789abcdef"));
         for other in
             ["", "abcdef", "abcde.0123456789abcdef", "abcdeF.0123456789abcdef", "abcdef.0123456789abcde-", "a.b.c"]
         {
-            assert!(!is_one(other), "{other}");
+            assert!(!is_bootstrap_token(other), "{other}");
         }
     }
 
@@ -215,10 +228,12 @@ mod tests {
             let all = [GROUP].iter().chain(extra).chain(&[AUTHENTICATED]).map(ToString::to_string);
             Some(all.collect::<Vec<_>>())
         };
+
         assert_eq!(groups(&[]), own(&[]));
         assert_eq!(groups(&[("expiration", "2026-01-01T00:00:01Z")]), own(&[]));
         let named = "system:bootstrappers:kubeadm:default-node-token";
         assert_eq!(groups(&[("auth-extra-groups", named)]), own(&[named]));
+
         for refused in [
             ("expiration", "2026-01-01T00:00:00Z"),
             ("expiration", "tomorrow"),
@@ -230,6 +245,7 @@ mod tests {
         ] {
             assert_eq!(groups(&[refused]), None, "{refused:?}");
         }
+
         let mut other = secret(&[]);
         other["type"] = json!("Opaque");
         assert_eq!(token().groups(&other), None);

@@ -1,5 +1,9 @@
-//! [`Bound`]: how long a short-lived credential is valid, and what revokes it. Every credential that it creates carries a
-//! copy, and so expires and is revoked with it (decision 44).
+//! [`Bound`]: how long a short-lived credential is valid, and what revokes it. Every credential that a short-lived
+//! credential creates carries a copy of its bound, and so expires and is revoked with it. Decision 44 in
+//! `docs/decisions/` gives the reasons.
+//!
+//! An expiry is kept by two clocks: the replicated *cluster time*, and the wall time that users see. *Guards* are the
+//! preconditions under which a write with the credential commits.
 
 use std::sync::Arc;
 
@@ -15,15 +19,17 @@ use super::credential::ActiveTenant;
 use crate::access::identity::Identity;
 use crate::store::tenant_range;
 
-/// Where a Secret with a token has its bound, as JSON.
+/// The annotation in which a Secret with a token has its bound, as JSON.
 pub(crate) const ANNOTATION: [&str; 3] = ["metadata", "annotations", "quilt.sh/bound"];
-/// What comes before the bound in the last URI of a certificate.
+/// A certificate has its bound in its last URI, after this prefix.
 const URN: &str = "urn:quilt:bound:";
-/// Most short-lived keys that have created each other. Each request with the last one reads all of them.
+/// The longest chain of short-lived keys in which each has created the next. Each request with the last key reads all
+/// of them.
 pub const GENERATIONS_MAX: usize = 8;
 
-/// Whether the printed expiry of a credential has passed at wall time `now_secs`. It is rounded down, so its own second
-/// still counts. That only refuses the credential: wall time may be wrong, so cluster time decides when it is deleted.
+/// Whether the expiry in Unix seconds has passed at wall time `now_secs`. The expiry is rounded down, so its own second
+/// is still valid. This only refuses the credential: wall time may be wrong, so cluster time decides when it is
+/// deleted.
 pub(crate) const fn has_passed(expires_at: u64, now_secs: u64) -> bool {
     expires_at < now_secs
 }
@@ -35,22 +41,25 @@ pub fn limit_expiry(asked: Option<(u64, u64)>, bound: Option<&Bound>) -> Option<
     asked.into_iter().chain(latest).reduce(|asked, latest| (asked.0.min(latest.0), asked.1.min(latest.1)))
 }
 
-/// The default has expired. It stands for a bound that cannot be read.
+/// The limits that a credential has inherited. The default value has expired, and stands for a bound that cannot be
+/// read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bound {
-    /// Unix seconds.
+    /// The expiry in Unix seconds.
     pub expires_at: u64,
     pub expires_at_cluster_ms: u64,
-    /// The epoch of the tenant token from which it is derived.
+    /// The epoch of the tenant token from which the credential is derived. A later epoch of the tenant revokes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token_epoch: Option<u64>,
-    /// The digests of the API keys and admin keys from which it is derived. Each of them has to exist.
+    /// The digests of the API keys and admin keys from which the credential is derived. Each of these keys has to
+    /// exist.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<String>,
 }
 
 impl Bound {
-    /// The preconditions that nothing has revoked it; `None` if something has. `tenant.unchanged` is not among them.
+    /// Returns the preconditions that this bound is not revoked, or `None` if it is. `tenant.unchanged` is not among
+    /// them.
     pub(super) fn guards(&self, view: &View, tenant: &ActiveTenant) -> Result<Option<Vec<Compare>>, ReadError> {
         if self.token_epoch.is_some_and(|epoch| epoch < tenant.token_epoch) {
             return Ok(None);
@@ -58,7 +67,7 @@ impl Bound {
         key_guards(Some(self), view)
     }
 
-    /// The whole seconds that are left at cluster time `now_ms`.
+    /// Returns the whole seconds that are left at cluster time `now_ms`.
     #[must_use]
     pub const fn secs_left(&self, now_ms: u64) -> u64 {
         self.expires_at_cluster_ms.saturating_sub(now_ms) / 1000
@@ -71,7 +80,7 @@ impl Bound {
         ttl_secs.min(printed_secs).min(self.secs_left(replica.cluster_time_ms()))
     }
 
-    pub(super) fn of_secret(secret: &Value) -> Option<Arc<Self>> {
+    pub(super) fn from_secret(secret: &Value) -> Option<Arc<Self>> {
         Some(Arc::new(serde_json::from_str(field::text(secret, &ANNOTATION)?).unwrap_or_default()))
     }
 
@@ -79,13 +88,13 @@ impl Bound {
         format!("{URN}{}", URL_SAFE_NO_PAD.encode(json!(self).to_string()))
     }
 
-    pub(super) fn of_uri(uri: &str) -> Option<Arc<Self>> {
+    pub(super) fn from_uri(uri: &str) -> Option<Arc<Self>> {
         let text = URL_SAFE_NO_PAD.decode(uri.strip_prefix(URN)?).unwrap_or_default();
         Some(Arc::new(serde_json::from_slice(&text).unwrap_or_default()))
     }
 }
 
-/// The preconditions that no key of a bound was revoked; `None` if one was.
+/// Returns the preconditions that no key of a bound is revoked, or `None` if one is.
 pub(crate) fn key_guards(bound: Option<&Bound>, view: &View) -> Result<Option<Vec<Compare>>, ReadError> {
     let mut guards = Vec::new();
     for digest in bound.iter().flat_map(|bound| &bound.keys) {
@@ -96,22 +105,30 @@ pub(crate) fn key_guards(bound: Option<&Bound>, view: &View) -> Result<Option<Ve
     Ok(Some(guards))
 }
 
-/// The preconditions that neither the tenant of a credential has changed, nor its bound was revoked. `None` if it was.
+/// Returns the preconditions that the tenant of a credential has not changed and that its bound is not revoked. Returns
+/// `None` if the bound is revoked.
 pub(super) fn guards(
     bound: Option<&Bound>,
     view: &View,
     tenant: ActiveTenant,
 ) -> Result<Option<Vec<Compare>>, ReadError> {
-    let guards = bound.map_or(Ok(Some(Vec::new())), |bound| bound.guards(view, &tenant))?;
-    Ok(guards.map(|guards| guards.into_iter().chain([tenant.unchanged]).collect()))
+    let guards = match bound {
+        Some(bound) => bound.guards(view, &tenant)?,
+        None => Some(Vec::new()),
+    };
+    let Some(mut guards) = guards else { return Ok(None) };
+
+    guards.push(tenant.unchanged);
+    Ok(Some(guards))
 }
 
 impl Identity {
-    /// The bound of the credentials that this identity creates. `None` while a replica of an earlier release, which would
-    /// ignore it, is a member.
+    /// Returns the bound for the credentials that this identity creates. Returns `None` while the control plane has a
+    /// replica of an earlier release, which would ignore the bound.
     #[must_use]
     pub fn inherited_bound(&self, replica: &Replica) -> Option<&Bound> {
-        self.bound.as_deref().filter(|_| replica.is_active(Feature::BoundCredentials))
+        let bound = self.bound.as_deref()?;
+        replica.is_active(Feature::BoundCredentials).then_some(bound)
     }
 }
 
@@ -123,13 +140,15 @@ mod tests {
     #[test]
     fn a_damaged_bound_has_expired() {
         let bound = Bound { expires_at: 9, expires_at_cluster_ms: 5_500, token_epoch: Some(0), keys: vec!["a".into()] };
-        assert_eq!(Bound::of_uri(&bound.to_uri()).as_deref(), Some(&bound));
-        assert_eq!((bound.secs_left(1_000), bound.secs_left(6_000)), (4, 0));
-        assert_eq!(Bound::of_uri("spiffe://example.com/a"), None);
-        assert_eq!(Bound::of_uri("urn:quilt:bound:?").map(|bound| bound.expires_at), Some(0));
+        assert_eq!(Bound::from_uri(&bound.to_uri()).as_deref(), Some(&bound));
+        assert_eq!(bound.secs_left(1_000), 4);
+        assert_eq!(bound.secs_left(6_000), 0);
+        assert_eq!(Bound::from_uri("spiffe://example.com/a"), None);
+        assert_eq!(Bound::from_uri("urn:quilt:bound:?").map(|bound| bound.expires_at), Some(0));
+
         let mut secret = json!({});
-        assert_eq!(Bound::of_secret(&secret), None);
+        assert_eq!(Bound::from_secret(&secret), None);
         field::set(&mut secret, &ANNOTATION, "{");
-        assert_eq!(Bound::of_secret(&secret).map(|bound| bound.expires_at), Some(0));
+        assert_eq!(Bound::from_secret(&secret).map(|bound| bound.expires_at), Some(0));
     }
 }

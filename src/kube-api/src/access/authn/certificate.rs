@@ -1,7 +1,8 @@
-//! [`ClientCertificate`]: the certificate of a TLS client, and whom it belongs to.
+//! [`ClientCertificate`]: authenticates a user of the Kubernetes API by a TLS client certificate.
 //!
-//! The handshake only proves that the client has the private key. Whether the certificate is valid is decided on a view,
-//! like every other credential: with its authority, all of its certificates end at the next request.
+//! The handshake only proves that the client has the private key. Whether the certificate is valid is decided on a view
+//! of the state, like every other credential. So when an authority is deleted, its certificates are refused from the
+//! next request on.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -29,9 +30,9 @@ pub struct ClientCertificate {
     user: String,
     groups: Vec<String>,
     issuer: Issuer,
-    /// In seconds since the Unix epoch; both are included.
+    /// The period of validity, in Unix seconds.
     valid: std::ops::RangeInclusive<i64>,
-    /// That of the short-lived credential that has approved it.
+    /// The expiry and revocation inherited from the short-lived credential that has approved this certificate.
     bound: Option<Arc<Bound>>,
     /// The certificate of the authority whose signature was verified. Later requests need not verify it again.
     verified_by: OnceLock<CertificateDer<'static>>,
@@ -39,14 +40,15 @@ pub struct ClientCertificate {
 
 #[derive(Debug)]
 enum Issuer {
-    /// An authority of a cluster, as the certificate says.
+    /// The authority of a cluster that the certificate names as its issuer. The signature is not verified yet.
     Own(AuthorityName),
-    /// An authority that the operator trusts for this cluster. Its signature is verified.
+    /// An authority that the operator trusts for this cluster. The signature is already verified.
     Trusted(ClusterId),
 }
 
 impl ClientCertificate {
-    /// The first certificate of `chain` as a user of the built-in cluster; `None` unless `authorities` accept it now.
+    /// Reads the first certificate of `chain` as a user of the built-in cluster. Returns `None` unless `authorities`
+    /// accept it now.
     #[must_use]
     pub fn verify(authorities: &dyn ClientCertVerifier, chain: &[CertificateDer<'static>]) -> Option<Self> {
         let (der, intermediates) = chain.split_first()?;
@@ -54,7 +56,8 @@ impl ClientCertificate {
         Self::read(der.clone(), Some(Issuer::Trusted(ClusterId::built_in())))
     }
 
-    /// `None` if it names no user, or if no client authority of a cluster can have issued it.
+    /// Parses a certificate without verifying it. Returns `None` if it names no user, or if no client authority of a
+    /// cluster can have issued it.
     #[must_use]
     pub fn parse(der: CertificateDer<'static>) -> Option<Self> {
         Self::read(der, None)
@@ -63,17 +66,19 @@ impl ClientCertificate {
     fn read(der: CertificateDer<'static>, issuer: Option<Issuer>) -> Option<Self> {
         let (_, parsed) = x509_parser::parse_x509_certificate(&der).ok()?;
         let (user, groups) = user_and_groups(parsed.subject())?;
-        let issuer = issuer.or_else(|| AuthorityName::of(parsed.issuer()).map(Issuer::Own))?;
+        let issuer = issuer.or_else(|| AuthorityName::parse(parsed.issuer()).map(Issuer::Own))?;
         let validity = parsed.validity();
         let valid = validity.not_before.timestamp()..=validity.not_after.timestamp();
         if user.is_empty() {
             return None;
         }
-        // The signer puts it after the names that were requested.
+
+        // The signer puts the bound after the names that were requested, so only the last name counts.
         let bound = match parsed.subject_alternative_name().ok()?.and_then(|names| names.value.general_names.last()) {
-            Some(GeneralName::URI(uri)) => Bound::of_uri(uri),
+            Some(GeneralName::URI(uri)) => Bound::from_uri(uri),
             _ => None,
         };
+
         Some(Self { user, groups, issuer, valid, bound, verified_by: OnceLock::new(), der })
     }
 
@@ -81,6 +86,7 @@ impl ClientCertificate {
         if let Some(known) = self.verified_by.get() {
             return known == authority;
         }
+
         let mut roots = RootCertStore::empty();
         let provider = Arc::new(quilt_tls::crypto_provider());
         let is_valid = roots.add(authority.clone()).is_ok()
@@ -88,6 +94,7 @@ impl ClientCertificate {
                 let now = UnixTime::since_unix_epoch(Duration::from_secs(now_secs));
                 verifier.verify_client_cert(&self.der, &[], now).is_ok()
             });
+
         if is_valid {
             // Another request may have verified it at the same time, with the same result.
             let _ = self.verified_by.set(authority.clone());
@@ -105,7 +112,7 @@ pub(super) struct PresentedCertificate {
 }
 
 impl PresentedCertificate {
-    /// The cluster whose authority has issued it, as it says.
+    /// Returns the cluster whose authority has issued the certificate, according to the certificate itself.
     pub(super) fn cluster(&self) -> &str {
         match &self.certificate.issuer {
             Issuer::Own(name) => &name.cluster,
@@ -118,6 +125,7 @@ impl PresentedCertificate {
         if !certificate.valid.contains(&now_secs.cast_signed()) {
             return Ok(None);
         }
+
         let Some(tenant) = active_tenant_of(view, self.cluster())? else { return Ok(None) };
         let unchanged: Option<Compare> = match &certificate.issuer {
             Issuer::Own(name) => match name.find(view)? {
@@ -128,8 +136,12 @@ impl PresentedCertificate {
             },
             Issuer::Trusted(_) => None,
         };
+
         let Some(mut compares) = bound::guards(certificate.bound.as_deref(), view, tenant)? else { return Ok(None) };
-        compares.extend(unchanged);
+        if let Some(unchanged) = unchanged {
+            compares.push(unchanged);
+        }
+
         let fingerprint = format!("X509SHA256={}", sha256_hex(&certificate.der));
         let identity = Identity {
             user: certificate.user.clone(),
@@ -208,6 +220,7 @@ mod tests {
             let Principal::User(identity) = authenticated.principal else { return None };
             Some((identity.user, identity.groups.join(","), identity.scope))
         };
+
         let jane = issue(&used, ExtendedKeyUsagePurpose::ClientAuth);
         let expected = ("jane".to_owned(), "dev,ops,system:authenticated".to_owned(), Scope::Cluster("c".into()));
         assert_eq!(user(&jane), Some(expected));

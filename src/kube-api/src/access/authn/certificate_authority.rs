@@ -1,8 +1,10 @@
-//! [`ClientAuthority`]: issues the client certificates of one cluster, which exist in that cluster only.
+//! [`ClientAuthority`]: the certificate authority that issues the client certificates of one cluster. They are valid
+//! only in that cluster.
 //!
-//! A cluster has a record for each authority, under its id, and one that names the authority in use. Every certificate
-//! names the cluster and the authority that have issued it. So an authority can be replaced while its certificates are
-//! still valid, and deleting its record ends them all. Private keys are encrypted with the root key.
+//! A cluster has a record for each authority, under its id, and one record that names the authority in use. Every
+//! certificate names the cluster and the authority that have issued it. So an authority can be replaced while its
+//! certificates are still valid, and deleting its record revokes them all. Private keys are encrypted with the root
+//! key.
 
 use std::ops::ControlFlow;
 use std::time::{Duration, UNIX_EPOCH};
@@ -24,17 +26,17 @@ use super::token::{INTERNAL_GROUP, internal};
 use crate::store::seal::{self, RootKey, SealError};
 use crate::store::{cached_record, corrupt, put_expiring_record, put_record, record, visit};
 
-/// Resource of the authorities.
+/// The resource name in the keys of the authorities' records.
 pub(crate) const AUTHORITIES: &str = "clientauthorities";
 /// Resource and name of the record that names the authority in use.
 const IN_USE: (&str, &str) = ("clientissuers", "current");
-/// What comes before the id of an authority in its common name.
+/// The common name of an authority is this prefix and its id.
 const COMMON_NAME: &str = "quilt-client-ca-";
 
 /// Longest validity of a certificate.
 pub(crate) const CERTIFICATE_SECS_MAX: u64 = 365 * 24 * 60 * 60;
 const AUTHORITY_SECS: u64 = 10 * CERTIFICATE_SECS_MAX;
-/// An authority is replaced this long before it ends, so that no certificate outlives its authority.
+/// An authority is replaced this long before it expires, so that no certificate outlives its authority.
 const REPLACED_SECS_BEFORE: u64 = 2 * CERTIFICATE_SECS_MAX;
 /// Certificates are valid from a little before they are issued, because the clocks of hosts differ.
 const BACKDATE_SECS: u64 = 5 * 60;
@@ -47,12 +49,13 @@ pub(crate) enum AuthorityError {
     Seal(#[from] SealError),
     #[error("the client authority cannot issue a certificate: {0}")]
     Certificate(#[from] rcgen::Error),
-    /// Its record is missing or cannot be read.
+    /// The record of the authority is missing or cannot be read.
     #[error("the record of client authority '{0}' is missing or corrupt")]
     Stored(String),
 }
 
-/// The cluster and the id that a certificate gives for its issuer. Only a signature proves it.
+/// The cluster and the id that a certificate gives for its issuer. They are only a claim until the signature is
+/// verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct AuthorityName {
     pub(super) cluster: String,
@@ -67,17 +70,18 @@ pub(super) struct TrustedAuthority {
 }
 
 impl AuthorityName {
-    /// `None` if `name` is not that of a client authority.
-    pub(super) fn of(name: &X509Name<'_>) -> Option<Self> {
+    /// Parses the issuer of a certificate. Returns `None` if `name` is not that of a client authority.
+    pub(super) fn parse(name: &X509Name<'_>) -> Option<Self> {
         let cluster = name.iter_organization().next()?.as_str().ok()?;
         let id = name.iter_common_name().next()?.as_str().ok()?.strip_prefix(COMMON_NAME)?;
         Some(Self { cluster: cluster.to_owned(), id: id.to_owned() })
     }
 
-    /// `None` if there is no such authority, or not any more.
+    /// Looks up the authority. Returns `None` if it never existed or was deleted.
     pub(super) fn find(&self, view: &View) -> Result<Option<TrustedAuthority>, ReadError> {
         let Some(key) = internal(&self.cluster, AUTHORITIES, &self.id) else { return Ok(None) };
         let Some((stored, revision)) = cached_record(view, &key)? else { return Ok(None) };
+
         let certificate = STANDARD.decode(field::text_or_empty(&stored, &["certificate"])).unwrap_or_default();
         Ok(Some(TrustedAuthority { certificate: certificate.into(), unchanged: Compare::at(&key, revision) }))
     }
@@ -89,11 +93,11 @@ pub(crate) struct ClientAuthority {
     key: KeyPair,
     /// Preconditions of a transaction that stores one of its certificates.
     pub compares: Vec<Compare>,
-    /// Stores the authority, if it is new.
+    /// The operations that store the authority, if it is new.
     pub ops: Vec<Op>,
 }
 
-/// The certificates of all authorities of a cluster.
+/// Returns the certificates of all authorities of a cluster.
 pub(crate) fn certificates(view: &View, cluster: &str) -> Result<Vec<CertificateDer<'static>>, ReadError> {
     let mut found = Vec::new();
     if let Ok(prefix) = KeyPrefix::resource(cluster, INTERNAL_GROUP, AUTHORITIES) {
@@ -107,17 +111,19 @@ pub(crate) fn certificates(view: &View, cluster: &str) -> Result<Vec<Certificate
     Ok(found)
 }
 
-/// The preconditions and operations that delete all client authorities of a cluster. Their certificates end with that; the
-/// next request makes a new authority.
-pub(crate) fn retired(view: &View, cluster: &str) -> Result<(Vec<Compare>, Vec<Op>), ReadError> {
+/// Returns the preconditions and operations that delete all client authorities of a cluster, which revokes their
+/// certificates. The next signing request makes a new authority.
+pub(crate) fn plan_revocation(view: &View, cluster: &str) -> Result<(Vec<Compare>, Vec<Op>), ReadError> {
     let mut compares = Vec::new();
     let mut ops = Vec::new();
-    // A newer authority changes this record.
+
+    // A newer authority changes this record, so the transaction fails if one is created meanwhile.
     if let Some(in_use) = internal(cluster, IN_USE.0, IN_USE.1)
         && let Some((_, revision)) = record(view, &in_use)?
     {
         compares.push(Compare::at(&in_use, revision));
     }
+
     for resource in [AUTHORITIES, IN_USE.0] {
         let Ok(prefix) = KeyPrefix::resource(cluster, INTERNAL_GROUP, resource) else { continue };
         visit(view, &prefix, |key, _| {
@@ -125,6 +131,7 @@ pub(crate) fn retired(view: &View, cluster: &str) -> Result<(Vec<Compare>, Vec<O
             Ok(ControlFlow::Continue(()))
         })?;
     }
+
     Ok((compares, ops))
 }
 
@@ -132,14 +139,14 @@ fn key(cluster: &str, resource: &str, name: &str) -> Result<Key, AuthorityError>
     internal(cluster, resource, name).ok_or_else(|| AuthorityError::Stored(name.to_owned()))
 }
 
-/// What an encrypted private key is bound to.
+/// Returns the associated data with which the private key of an authority is encrypted.
 pub(crate) fn bound_to(cluster: &str, id: &str) -> Vec<u8> {
     format!("{AUTHORITIES}/{cluster}/{id}").into_bytes()
 }
 
 impl ClientAuthority {
-    /// The authority in use. If there is none, or if it ends soon, makes a new one, for the caller to store. Of two
-    /// replicas that do so at once, one has to plan its transaction again, and then uses the authority of the other.
+    /// Returns the authority in use. If there is none, or if it expires soon, makes a new one for the caller to store.
+    /// If two replicas do so at once, one has to plan its transaction again, and then uses the authority of the other.
     ///
     /// # Errors
     /// See [`AuthorityError`].
@@ -148,16 +155,20 @@ impl ClientAuthority {
         let Some((current, revision)) = record(view, &in_use)? else {
             return Self::create(root, cluster, now_secs, &in_use, Compare::absent(&in_use));
         };
+
         let unchanged = Compare::at(&in_use, revision);
         if current["expires_at"].as_u64().unwrap_or(0) < now_secs + REPLACED_SECS_BEFORE {
             return Self::create(root, cluster, now_secs, &in_use, unchanged);
         }
+
         let id = field::text_or_empty(&current, &["id"]);
         let corrupt = || AuthorityError::Stored(id.to_owned());
         let stored_at = key(cluster, AUTHORITIES, id)?;
         let (stored, revision) = record(view, &stored_at)?.ok_or_else(corrupt)?;
+
         let bytes = |field| STANDARD.decode(field::text_or_empty(&stored, &[field])).map_err(|_| corrupt());
         let private = seal::open(root, &bound_to(cluster, id), &bytes("sealed_key")?)?;
+
         Ok(Self {
             certificate: bytes("certificate")?.into(),
             key: KeyPair::try_from(private)?,
@@ -175,6 +186,7 @@ impl ClientAuthority {
     ) -> Result<Self, AuthorityError> {
         let id = fresh_id().replace('-', "");
         let stored_at = key(cluster, AUTHORITIES, &id)?;
+
         let private = KeyPair::generate()?;
         let mut params = valid(now_secs, AUTHORITY_SECS);
         params.distinguished_name.push(DnType::OrganizationName, cluster);
@@ -182,9 +194,11 @@ impl ClientAuthority {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
         let certificate = params.self_signed(&private)?;
+
         let sealed = seal::seal(root, &bound_to(cluster, &id), private.serialized_der())?;
         let stored = json!({"certificate": STANDARD.encode(certificate.der()), "sealed_key": STANDARD.encode(sealed)});
         let current = json!({"id": id, "expires_at": now_secs + AUTHORITY_SECS});
+
         Ok(Self {
             certificate: certificate.der().clone(),
             key: private,
@@ -212,7 +226,7 @@ impl ClientAuthority {
     }
 }
 
-/// The parameters of a certificate that is valid for `secs` from now on, without a name.
+/// Returns the parameters of a certificate that is valid for `secs` from now on, without a name.
 pub(crate) fn valid(now_secs: u64, secs: u64) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();

@@ -1,5 +1,8 @@
-//! The tokens of the web console (decision 61). One stands for the credential with which its user has logged in: that is
-//! checked again with every request, so a token has its rights and its name, and ends with it.
+//! The login tokens of the web console.
+//!
+//! A token stands for its *parent*, the credential with which its user has logged in. The parent is checked again with
+//! every request, so a token has the parent's rights and name, and ends with it. Tokens are counted by *group*: a
+//! tenant, all operators, or one user of an OIDC issuer. Decision 61 in `docs/decisions/` gives the reasons.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -18,20 +21,21 @@ use crate::store::{TENANT_RANGE_GROUP, put_expiring_record, read_oldest_first, t
 
 pub(super) const CONSOLE_TOKENS: &str = "consoletokens";
 const TTL_SECS: u64 = 8 * 3_600;
-/// A login beyond these numbers ends the oldest token: of its credential, and of its group.
-const OF_PARENT_MAX: usize = 64;
-const OF_GROUP_MAX: usize = 1_024;
-/// In one transaction.
+/// The most tokens of one parent. A login beyond this number ends the oldest token.
+const TOKENS_PER_PARENT_MAX: usize = 64;
+/// The most tokens of one group. A login beyond this number ends the oldest token.
+const TOKENS_PER_GROUP_MAX: usize = 1_024;
+/// The most tokens that one transaction deletes.
 const DELETIONS_MAX: usize = 100;
-/// A token ends with the name of its group: a tenant, all operators, or a user of an issuer. The records of a group are
-/// one range of keys, so that a login can count them.
+/// A token ends with this many digits of the digest of its group. The records of a group are one range of keys, so that
+/// a login can count them.
 const GROUP_DIGITS: usize = 16;
 
 static ALL: LazyLock<KeyPrefix> = LazyLock::new(|| {
     KeyPrefix::resource("", TENANT_RANGE_GROUP, CONSOLE_TOKENS).expect("constants without a zero byte")
 });
 
-/// What a token stands for.
+/// The credential that a token stands for.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Parent {
@@ -43,7 +47,8 @@ pub(crate) enum Parent {
         extra: BTreeMap<String, Vec<String>>,
         bound: Bound,
     },
-    /// `configuration` is the digest of the issuer's entry, which has made a user of the claims.
+    /// A user of an OIDC issuer. `configuration` is the digest of the issuer's settings, by which the claims were
+    /// mapped to `user`.
     Oidc {
         configuration: String,
         user: User,
@@ -52,8 +57,9 @@ pub(crate) enum Parent {
 }
 
 impl Parent {
-    /// Of a credential with this text. `None` if no token can stand for it. So a token cannot be used to get a later one.
-    pub(crate) fn of(text: &str, principal: &Principal) -> Option<Self> {
+    /// Returns the parent for a credential with this text, or `None` if no token can stand for it. A console token
+    /// cannot be a parent, so it cannot be used to get a token that expires later.
+    pub(crate) fn from_credential(text: &str, principal: &Principal) -> Option<Self> {
         match principal {
             _ if is_one(text) => None,
             Principal::User(_) => None,
@@ -64,7 +70,7 @@ impl Parent {
         }
     }
 
-    /// `now_ms` is cluster time, `now_secs` wall time.
+    /// Authenticates the parent credential. `now_ms` is cluster time, and `now_secs` is wall time.
     pub(crate) fn authenticate(
         self,
         view: &View,
@@ -90,7 +96,7 @@ impl Parent {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct TokenRecord {
     parent: Parent,
-    /// Unix seconds.
+    /// The expiry in Unix seconds.
     pub(crate) expires_at: u64,
     expires_at_cluster_ms: u64,
 }
@@ -98,25 +104,30 @@ pub(crate) struct TokenRecord {
 /// Whether `text` has the form of a token.
 #[must_use]
 pub fn is_one(text: &str) -> bool {
-    SecretKind::of(text) == Some(SecretKind::ConsoleToken)
+    SecretKind::from_prefix(text) == Some(SecretKind::ConsoleToken)
 }
 
-/// Where the record of a token is. `None` if `text` has another form.
+/// Returns the key of a token's record, or `None` if `text` is not a console token.
 pub(crate) fn record_key(text: &str) -> Option<Key> {
-    let group = text.get(text.len().checked_sub(GROUP_DIGITS)?..).filter(|_| is_one(text))?;
+    if !is_one(text) {
+        return None;
+    }
+
+    let group = text.get(text.len().checked_sub(GROUP_DIGITS)?..)?;
     tenant_range(CONSOLE_TOKENS, group, Digest::of(text).as_str())
 }
 
-/// Whether a guard of an identity is that of a token.
+/// Whether a precondition of an identity's writes is about the record of a console token.
 pub(crate) fn is_guard(guard: &Compare) -> bool {
     guard.key.starts_with(ALL.bytes())
 }
 
-/// `None` also for a record that this release cannot read.
+/// Reads the record of a token. Returns `None` if there is none, or if this release cannot parse it.
 pub(crate) fn find(view: &View, key: &Key) -> Result<Option<(TokenRecord, Revision)>, ReadError> {
-    let stored = view.get_cached(key)?;
-    Ok(stored
-        .and_then(|stored| Some((serde_json::from_slice(&stored.value).ok()?, Revision::new(stored.mod_revision)))))
+    let Some(stored) = view.get_cached(key)? else { return Ok(None) };
+    let Ok(record) = serde_json::from_slice(&stored.value) else { return Ok(None) };
+
+    Ok(Some((record, Revision::new(stored.mod_revision))))
 }
 
 pub(super) fn authenticate(
@@ -125,16 +136,18 @@ pub(super) fn authenticate(
     now_ms: u64,
     now_secs: u64,
 ) -> Result<Option<Authenticated>, ReadError> {
-    let valid = find(view, key)?.filter(|(record, _)| now_ms < record.expires_at_cluster_ms);
-    let valid = valid.filter(|(record, _)| !bound::has_passed(record.expires_at, now_secs));
-    let Some((record, revision)) = valid else { return Ok(None) };
-    Ok(record.parent.authenticate(view, now_ms, now_secs)?.map(|mut found| {
-        found.compares.push(Compare::at(key, revision));
-        found
-    }))
+    let Some((record, revision)) = find(view, key)? else { return Ok(None) };
+    if now_ms >= record.expires_at_cluster_ms || bound::has_passed(record.expires_at, now_secs) {
+        return Ok(None);
+    }
+
+    let Some(mut authenticated) = record.parent.authenticate(view, now_ms, now_secs)? else { return Ok(None) };
+    authenticated.compares.push(Compare::at(key, revision));
+    Ok(Some(authenticated))
 }
 
-/// The operations that store a new token, its text, and when it expires. `principal` is that of `parent`.
+/// Plans a new token. Returns the operations that store it, its text, and its expiry in Unix seconds. `principal` is
+/// the owner of `parent`.
 pub(crate) fn plan(
     replica: &Replica,
     view: &View,
@@ -147,22 +160,24 @@ pub(crate) fn plan(
         Principal::Limited(key) => (format!("tenant {}", key.tenant), &key.bound),
         Principal::User(identity) => (format!("user {:?} {}", identity.scope, identity.user), &identity.bound),
     };
+
     let digest = Digest::of(&group);
     let group = &digest.as_str()[..GROUP_DIGITS];
     let text = format!("{}{group}", Secret::generate(SecretKind::ConsoleToken).plain());
     let place = record_key(&text).zip(KeyPrefix::namespace("", TENANT_RANGE_GROUP, CONSOLE_TOKENS, group).ok());
     let (key, prefix) = place.ok_or_else(|| ReadError::Storage("a digest cannot be in a key".into()))?;
 
+    // The newest tokens are kept up to the limits, which include the new token.
     let mut ops = Vec::new();
-    let mut of_parent = 1;
-    let mut of_group = 1;
+    let mut parent_count = 1;
+    let mut group_count = 1;
     for (key, other) in list(view, &prefix)?.into_iter().rev() {
         let is_own = other == *parent || matches!(parent, Parent::Oidc { .. });
-        if of_group == OF_GROUP_MAX || is_own && of_parent == OF_PARENT_MAX {
+        if group_count == TOKENS_PER_GROUP_MAX || is_own && parent_count == TOKENS_PER_PARENT_MAX {
             ops.push(Op::delete(&key));
         } else {
-            of_group += 1;
-            of_parent += usize::from(is_own);
+            group_count += 1;
+            parent_count += usize::from(is_own);
         }
     }
     ops.truncate(DELETIONS_MAX);
@@ -173,17 +188,18 @@ pub(crate) fn plan(
     let ttl_ms = ttl_secs * 1000;
     let record = TokenRecord { parent: parent.clone(), expires_at, expires_at_cluster_ms: now_ms + ttl_ms };
     ops.push(put_expiring_record(&key, &json!(record), ttl_ms.max(1)));
+
     Ok((ops, text, expires_at))
 }
 
-/// Deletions of tokens whose issuer has none of these configurations any more.
+/// Returns the deletions of OIDC tokens whose configuration is not among the `current` ones.
 pub(crate) fn delete_outdated(view: &View, current: &[String]) -> Result<Vec<Op>, ReadError> {
     let mut all = list(view, &ALL)?;
     all.retain(|(_, parent)| matches!(parent, Parent::Oidc { configuration, .. } if !current.contains(configuration)));
     Ok(all.iter().take(DELETIONS_MAX).map(|(key, _)| Op::delete(key)).collect())
 }
 
-/// The oldest first.
+/// Lists the tokens under `prefix`, the oldest first.
 fn list(view: &View, prefix: &KeyPrefix) -> Result<Vec<(Key, Parent)>, ReadError> {
     let all = read_oldest_first(view, prefix)?.into_iter();
     Ok(all

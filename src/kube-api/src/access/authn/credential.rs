@@ -1,5 +1,5 @@
-//! Credentials of tenants and operators: API keys and admin keys, looked up by digest in the tenant range, and tokens
-//! of tenants.
+//! [`PresentedKeys`]: collects the credentials in a request, and tries each until one is valid. API keys and admin keys
+//! are looked up here by their digest; tokens and certificates have modules of their own.
 //!
 //! An invalid credential is `None`, whatever is wrong with it, so that a client cannot learn which keys exist.
 
@@ -32,15 +32,15 @@ pub const API_KEY_HEADER: &str = "x-api-key";
 /// Header of the admin key.
 pub const ADMIN_KEY_HEADER: &str = "x-quilt-admin-key";
 
-/// Whom a valid credential belongs to.
+/// The owner of a valid credential.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Principal {
     /// An operator, who belongs to no tenant.
     Admin(AdminKey),
-    /// An owner key or a token.
+    /// A tenant with all its rights, by an owner key or a tenant token.
     Tenant {
         id: String,
-        /// Empty for a token.
+        /// The id of the key. Empty for a token.
         key_id: String,
         /// The name of the key, or the id of the token.
         extra: BTreeMap<String, Vec<String>>,
@@ -64,7 +64,7 @@ pub struct Authenticated {
 #[derive(Clone, Debug, Default)]
 pub struct PresentedKeys {
     candidates: Vec<Candidate>,
-    /// The wall time that [`PresentedKeys::at`] has set. It counts unless it has passed.
+    /// The wall time that [`PresentedKeys::at`] has set, in Unix seconds. It is used unless the current time is later.
     at_secs: u64,
 }
 
@@ -81,45 +81,46 @@ enum Candidate {
 struct PresentedKey {
     digest: Digest,
     method: Method,
-    /// Where the record is, if it is a token of the console.
+    /// The key of the record, if the credential is a token of the console.
     console: Option<Key>,
     /// Cluster time of the request.
     now_ms: u64,
 }
 
 impl PresentedKeys {
-    /// Credentials for the routes of tenants: `X-Api-Key` first, then Bearer, which can be a token. `now_ms` is cluster
-    /// time.
+    /// Collects the credentials for the routes of tenants: `X-Api-Key` first, then Bearer, which can be a token.
+    /// `now_ms` is cluster time.
     #[must_use]
     pub fn for_tenant(headers: &HeaderMap, now_ms: u64) -> Self {
-        Self::of([header(headers, API_KEY_HEADER)], now_ms, bearer_candidate(headers, now_ms))
+        Self::from_keys([header(headers, API_KEY_HEADER)], now_ms, bearer_candidate(headers, now_ms))
     }
 
-    /// Credentials for the routes of admins: `X-Quilt-Admin-Key` first, then Bearer. `now_ms` is cluster time.
+    /// Collects the credentials for the routes of admins: `X-Quilt-Admin-Key` first, then Bearer. `now_ms` is cluster
+    /// time.
     #[must_use]
     pub fn for_admin(headers: &HeaderMap, now_ms: u64) -> Self {
-        Self::of([header(headers, ADMIN_KEY_HEADER), bearer(headers)], now_ms, None)
+        Self::from_keys([header(headers, ADMIN_KEY_HEADER), bearer(headers)], now_ms, None)
     }
 
-    /// Credentials for the Kubernetes API, which accepts every kind. `now_ms` is cluster time.
+    /// Collects the credentials for the Kubernetes API, which accepts every kind. `now_ms` is cluster time.
     #[must_use]
     pub fn any(headers: &HeaderMap, now_ms: u64) -> Self {
         let keys = [header(headers, API_KEY_HEADER), header(headers, ADMIN_KEY_HEADER)];
-        Self::of(keys, now_ms, bearer_candidate(headers, now_ms))
+        Self::from_keys(keys, now_ms, bearer_candidate(headers, now_ms))
     }
 
-    /// The credential in a text that a client could send as Bearer.
+    /// Takes a text as if a client had sent it as a Bearer token.
     pub fn of_text(text: &str, now_ms: u64) -> Self {
-        Self::of([], now_ms, Some(Candidate::of_bearer(text, now_ms)))
+        Self::from_keys([], now_ms, Some(Candidate::from_bearer(text, now_ms)))
     }
 
-    fn of<const N: usize>(keys: [Option<&str>; N], now_ms: u64, last: Option<Candidate>) -> Self {
+    fn from_keys<const N: usize>(keys: [Option<&str>; N], now_ms: u64, last: Option<Candidate>) -> Self {
         let keys = keys.into_iter().flatten().map(|key| Candidate::key(key, now_ms));
         Self { candidates: keys.chain(last).collect(), at_secs: 0 }
     }
 
-    /// Adds the certificate of the connection, unless the request has another credential: if that one is invalid, the
-    /// request is refused. `now_secs` is wall time.
+    /// Adds the certificate of the connection, unless the request has another credential. If that other credential is
+    /// invalid, the request is refused. `now_secs` is wall time.
     #[must_use]
     pub(crate) fn or_certificate(mut self, peer: Option<&PeerCertificate>, now_secs: u64) -> Self {
         if self.candidates.is_empty()
@@ -130,14 +131,17 @@ impl PresentedKeys {
         self
     }
 
-    /// Adds the bearer token as one that only the addressed cluster knows.
+    /// Adds a bootstrap token, which only the addressed cluster knows.
     #[must_use]
     pub(crate) fn or_bootstrap_token(mut self, token: Option<BootstrapToken>) -> Self {
-        self.candidates.extend(token.map(|token| Candidate::Bootstrap(Box::new(token))));
+        if let Some(token) = token {
+            self.candidates.push(Candidate::Bootstrap(Box::new(token)));
+        }
         self
     }
 
-    /// The same credentials at a later time, when they may have expired. `now_ms` is cluster time, `now_secs` wall time.
+    /// Returns the credentials for a check at a later time, when they may have expired. `now_ms` is cluster time, and
+    /// `now_secs` is wall time.
     #[must_use]
     pub fn at(mut self, now_ms: u64, now_secs: u64) -> Self {
         self.at_secs = now_secs;
@@ -159,7 +163,8 @@ impl PresentedKeys {
         self.candidates.is_empty()
     }
 
-    /// The kind of the credential, for metrics. A bootstrap token is the last one, since it could also be a key.
+    /// Returns the kind of the credential, for metrics. A bootstrap token is the last candidate, since its text is also
+    /// tried as a key.
     pub fn method(&self) -> Method {
         match (self.candidates.first(), self.candidates.last()) {
             (_, Some(Candidate::Bootstrap(_))) => Method::BootstrapToken,
@@ -171,8 +176,8 @@ impl PresentedKeys {
         }
     }
 
-    /// The cluster that has issued a credential, as the credential says. Only [`PresentedKeys::authenticate`] shows
-    /// whether that is true.
+    /// Returns the cluster that has issued a credential, according to the credential itself. Only
+    /// [`PresentedKeys::authenticate`] shows whether that is true.
     pub(crate) fn home(&self) -> Option<&str> {
         self.candidates.iter().find_map(|candidate| match candidate {
             Candidate::ServiceAccount(token) => Some(token.cluster()),
@@ -182,7 +187,7 @@ impl PresentedKeys {
         })
     }
 
-    /// The first admin key that is valid in `view`, of any role, and the preconditions of its writes.
+    /// Returns the first admin key that is valid in `view`, of any role, and the preconditions of its writes.
     ///
     /// # Errors
     /// When `view` cannot be read.
@@ -193,7 +198,7 @@ impl PresentedKeys {
         })
     }
 
-    /// The first credential that is valid in `view` and whose principal `accept` allows.
+    /// Returns the first credential that is valid in `view` and whose principal `accept` allows.
     ///
     /// # Errors
     /// When `view` cannot be read.
@@ -203,6 +208,7 @@ impl PresentedKeys {
         accept: impl Fn(&Principal) -> bool,
     ) -> Result<Option<Authenticated>, ReadError> {
         let now_secs = self.at_secs.max(view.wall_ms() / 1000);
+
         for candidate in &self.candidates {
             let authenticated = match candidate {
                 Candidate::Key(key) => key.authenticate(view, now_secs)?,
@@ -215,30 +221,33 @@ impl PresentedKeys {
                 return Ok(Some(authenticated));
             }
         }
+
         Ok(None)
     }
 }
 
 fn bearer_candidate(headers: &HeaderMap, now_ms: u64) -> Option<Candidate> {
-    bearer(headers).map(|text| Candidate::of_bearer(text, now_ms))
+    bearer(headers).map(|text| Candidate::from_bearer(text, now_ms))
 }
 
 impl Candidate {
     fn key(text: &str, now_ms: u64) -> Self {
         Self::Key(PresentedKey {
             digest: Digest::of(text),
-            method: Method::of_key(text),
+            method: Method::from_key(text),
             console: console_token::record_key(text),
             now_ms,
         })
     }
 
-    fn of_bearer(text: &str, now_ms: u64) -> Self {
+    fn from_bearer(text: &str, now_ms: u64) -> Self {
         if let Some(token) = ServiceAccountToken::parse(text, now_ms) {
             return Self::ServiceAccount(Box::new(token));
         }
-        let token = PresentedToken::parse(text, now_ms).map(|token| Self::Token(Box::new(token)));
-        token.unwrap_or_else(|| Self::key(text, now_ms))
+        match PresentedToken::parse(text, now_ms) {
+            Some(token) => Self::Token(Box::new(token)),
+            None => Self::key(text, now_ms),
+        }
     }
 }
 
@@ -247,7 +256,7 @@ pub(super) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> 
     (!text.is_empty()).then_some(text)
 }
 
-/// The token in `Authorization: Bearer`.
+/// Returns the token in `Authorization: Bearer`.
 #[must_use]
 pub fn bearer(headers: &HeaderMap) -> Option<&str> {
     let (scheme, value) = header(headers, "authorization")?.split_once(' ')?;
@@ -264,7 +273,7 @@ impl PresentedKey {
     }
 }
 
-/// The API key or admin key with this digest. `now_ms` is cluster time, `now_secs` wall time.
+/// Authenticates the API key or admin key with this digest. `now_ms` is cluster time, and `now_secs` is wall time.
 pub(super) fn authenticate_key(
     view: &View,
     digest: &str,
@@ -274,20 +283,24 @@ pub(super) fn authenticate_key(
     let Some(key) = tenant_range("credentials", "", digest) else { return Ok(None) };
     let Some(record) = view.get_cached(&key)? else { return Ok(None) };
     let stored: KeyRecord = serde_json::from_slice(&record.value).unwrap_or_default();
+
     if stored.is_overdue(now_secs) {
         return Ok(None);
     }
     let Some(principal) = stored.principal(digest, now_ms) else { return Ok(None) };
+
     let mut compares = vec![Compare::at(&key, Revision::new(record.mod_revision))];
-    let guards = match stored.tenant_id.as_ref().filter(|_| !matches!(principal, Principal::Admin(_))) {
-        Some(id) => {
+    let is_admin = matches!(principal, Principal::Admin(_));
+    let guards = match &stored.tenant_id {
+        Some(id) if !is_admin => {
             let Some(tenant) = active_tenant(view, id)? else { return Ok(None) };
             bound::guards(stored.bound.as_ref(), view, tenant)?
         }
-        None => bound::key_guards(stored.bound.as_ref(), view)?,
+        _ => bound::key_guards(stored.bound.as_ref(), view)?,
     };
     let Some(guards) = guards else { return Ok(None) };
     compares.extend(guards);
+
     Ok(Some(Authenticated { principal, compares }))
 }
 
@@ -300,9 +313,9 @@ pub struct TenantRecord {
     pub disabled: bool,
     /// Tokens of earlier epochs are revoked.
     pub token_epoch: u64,
-    /// Unix seconds.
+    /// The time of creation, in Unix seconds.
     pub created_at: u64,
-    /// Fields of later releases.
+    /// Fields that later releases have added, which are kept as they are.
     #[serde(flatten)]
     pub other: Object,
 }
@@ -316,15 +329,19 @@ pub struct ActiveTenant {
     pub unchanged: Compare,
 }
 
-/// `None` if the tenant does not exist or is disabled.
+/// Looks up a tenant. Returns `None` if it does not exist or is disabled.
 pub fn active_tenant(view: &View, id: &str) -> Result<Option<ActiveTenant>, ReadError> {
     let Some(key) = tenant_range("tenants", "", id) else { return Ok(None) };
     let Some(tenant) = view.get_cached(&key)? else { return Ok(None) };
     let (TenantRecord { disabled, token_epoch, .. }, revision) = parse_record(&key, &tenant)?;
-    Ok((!disabled).then(|| ActiveTenant { token_epoch, unchanged: Compare::at(&key, revision) }))
+    if disabled {
+        return Ok(None);
+    }
+
+    Ok(Some(ActiveTenant { token_epoch, unchanged: Compare::at(&key, revision) }))
 }
 
-/// The tenant of a cluster. `None` if there is no such cluster, or if the tenant is disabled.
+/// Looks up the tenant of a cluster. Returns `None` if there is no such cluster, or if the tenant is disabled.
 pub(super) fn active_tenant_of(view: &View, cluster: &str) -> Result<Option<ActiveTenant>, ReadError> {
     match directory::find(view, cluster)? {
         Some(entry) => active_tenant(view, &entry.cluster.tenant_id),
@@ -332,7 +349,7 @@ pub(super) fn active_tenant_of(view: &View, cluster: &str) -> Result<Option<Acti
     }
 }
 
-/// A key that grants everything of its tenant, and never expires.
+/// Returns the record of an API key that has all rights of its tenant, and never expires.
 #[must_use]
 pub fn api_key_record(tenant_id: &str, key_id: &str, created_at: u64) -> Value {
     let key_id = key_id.into();
@@ -357,6 +374,7 @@ mod tests {
             headers.insert("Authorization", value.parse().expect("header"));
             bearer(&headers).map(str::to_owned)
         };
+
         assert_eq!(with("Bearer qk_x"), Some("qk_x".into()));
         assert_eq!(with("bEARER   qk_x "), Some("qk_x".into()));
         assert_eq!(with("Basic qk_x"), None);

@@ -1,4 +1,7 @@
-//! Certificates in DER and PEM: names with several organizations, which `rcgen` cannot write. Kubernetes takes each as a group of the user.
+//! Writes and reads the subject names of X.509 certificates and signing requests, in DER and PEM.
+//!
+//! Kubernetes takes each organization in a name as a group of the user. `rcgen` cannot write a name with several
+//! organizations, so the name is replaced afterwards, and the result is signed again.
 
 use rcgen::{CertificateParams, Error, KeyPair, SigningKey};
 use x509_parser::asn1_rs::Tag;
@@ -15,28 +18,32 @@ const ORGANIZATION: &[u64] = &[2, 5, 4, 10];
 /// When `key` cannot sign.
 pub fn client_signing_request(user: &str, groups: &[String], key: &KeyPair) -> Result<String, Error> {
     let request = CertificateParams::default().serialize_request(key)?;
-    // Version, subject, public key, attributes.
-    let named = renamed::<4>(request.der(), 1, &name(user, groups), key)?;
+    // The fields of a request are version, subject, public key and attributes.
+    let named = replace_name::<4>(request.der(), 1, &distinguished_name(user, groups), key)?;
     Ok(pem("CERTIFICATE REQUEST", &named))
 }
 
-/// The same certificate for another subject, signed again. It must have extensions, and no unique ids.
+/// Returns the certificate with another subject, signed again. The certificate must have extensions, and no unique ids.
 pub(crate) fn with_subject(certificate: &[u8], subject: &[u8], key: &KeyPair) -> Result<Vec<u8>, Error> {
-    // Version, serial number, algorithm, issuer, validity, subject, public key, extensions.
-    renamed::<8>(certificate, 5, subject, key)
+    // The fields of a certificate are version, serial number, algorithm, issuer, validity, subject, public key and
+    // extensions.
+    replace_name::<8>(certificate, 5, subject, key)
 }
 
-/// A certificate or a request with another name at place `at` of its `N` fields, signed again.
-fn renamed<const N: usize>(der: &[u8], at: usize, name: &[u8], key: &KeyPair) -> Result<Vec<u8>, Error> {
+/// Replaces the field at index `at` of the `N` fields of a certificate or a request by `name`, and signs the result
+/// again.
+fn replace_name<const N: usize>(der: &[u8], at: usize, name: &[u8], key: &KeyPair) -> Result<Vec<u8>, Error> {
     let read = |_| Error::CouldNotParseCertificate;
     let [content, algorithm, _] = elements::<3>(der).map_err(read)?;
     let mut fields = elements::<N>(&content).map_err(read)?;
+
     if let Some(field) = fields.get_mut(at) {
         *field = name.to_vec();
     }
     let content = construct_der(|writer| {
         writer.write_sequence(|writer| fields.iter().for_each(|field| writer.next().write_der(field)));
     });
+
     let signature = key.sign(&content)?;
     Ok(construct_der(|writer| {
         writer.write_sequence(|writer| {
@@ -47,7 +54,7 @@ fn renamed<const N: usize>(der: &[u8], at: usize, name: &[u8], key: &KeyPair) ->
     }))
 }
 
-/// The elements of a sequence that has `N` of them.
+/// Splits a DER sequence that has `N` elements.
 fn elements<const N: usize>(der: &[u8]) -> ASN1Result<[Vec<u8>; N]> {
     parse_der(der, |reader| {
         reader.read_sequence(|reader| {
@@ -60,8 +67,8 @@ fn elements<const N: usize>(der: &[u8]) -> ASN1Result<[Vec<u8>; N]> {
     })
 }
 
-/// A user and its groups, as a distinguished name.
-fn name(user: &str, groups: &[String]) -> Vec<u8> {
+/// Encodes a user and its groups as a distinguished name.
+fn distinguished_name(user: &str, groups: &[String]) -> Vec<u8> {
     let organizations = groups.iter().map(|group| (ORGANIZATION, group.as_str()));
     construct_der(|writer| {
         writer.write_sequence(|writer| {
@@ -84,7 +91,7 @@ pub fn pem(label: &str, der: &[u8]) -> String {
     pem::encode_config(&pem::Pem::new(label, der), lines)
 }
 
-/// The user and the groups that a distinguished name stands for. `None` if one of them is not text.
+/// Returns the user and the groups that a distinguished name stands for, or `None` if one of them is not text.
 pub(crate) fn user_and_groups(name: &X509Name<'_>) -> Option<(String, Vec<String>)> {
     let mut user = String::new();
     for common_name in name.iter_common_name() {
@@ -94,7 +101,7 @@ pub(crate) fn user_and_groups(name: &X509Name<'_>) -> Option<(String, Vec<String
     Some((user, groups.collect::<Option<_>>()?))
 }
 
-/// Also reads the old encodings T61String, as Latin-1, and BMPString.
+/// Decodes the text of an attribute, also from the old encodings T61String, as Latin-1, and BMPString.
 fn text_of(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
     let value = attribute.attr_value();
     if value.tag() == Tag::T61String {
@@ -103,7 +110,9 @@ fn text_of(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
     if value.tag() != Tag::BmpString {
         return attribute.as_str().ok().map(str::to_owned);
     }
+
     let (units, []) = value.data.as_chunks::<2>() else { return None };
-    // Go drops a zero at the end, so that a kubelet would read another name than the one that was checked here.
+    // A zero is refused: Go drops it at the end of a name, so a kubelet would read another name than the one that was
+    // checked here.
     units.iter().map(|unit| char::from_u32(u16::from_be_bytes(*unit).into()).filter(|next| *next != '\0')).collect()
 }

@@ -1,10 +1,12 @@
-//! Signed tokens: JWTs (RFC 7519) in compact form, with ES256 and no other algorithm.
+//! Signs and verifies the control plane's own tokens: JWTs (RFC 7519) in compact form, with ES256 and no other
+//! algorithm.
 //!
 //! The header of a token only says which key signed it. It cannot choose an algorithm, and a header with critical
 //! extensions is refused.
 //!
-//! `ring` signs and verifies, as it does for TLS. The crate `jsonwebtoken` needs another cryptographic library, and
-//! compares times with the clock of the host, while expiries of the control plane count in cluster time.
+//! `ring` signs and verifies, as it does for TLS. The crate `jsonwebtoken` is not used: it needs another cryptographic
+//! library, and compares times with the clock of the host, while the control plane's expiries count in its replicated
+//! cluster time.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -18,7 +20,7 @@ use serde_json::{Value, json};
 use super::signatures::VERIFIED;
 
 pub(crate) const ALGORITHM: &str = "ES256";
-/// Longest token that is parsed. Those of this control plane are much shorter.
+/// The longest token that is parsed. The tokens of this control plane are much shorter.
 const TOKEN_BYTES_MAX: usize = 8 << 10;
 
 /// A key cannot be generated or used.
@@ -32,7 +34,7 @@ pub enum SigningError {
 
 /// A private key that signs tokens.
 pub struct SigningKey {
-    /// Tokens name it as `kid`.
+    /// The id of the key, which tokens have as `kid`.
     id: String,
     pair: EcdsaKeyPair,
 }
@@ -44,7 +46,7 @@ impl std::fmt::Debug for SigningKey {
 }
 
 impl SigningKey {
-    /// A new private key, as PKCS #8.
+    /// Generates a private key, encoded as PKCS #8.
     ///
     /// # Errors
     /// [`SigningError::Randomness`].
@@ -65,13 +67,13 @@ impl SigningKey {
         &self.id
     }
 
-    /// The public key, as an uncompressed point.
+    /// Returns the public key, as an uncompressed point.
     #[must_use]
     pub(crate) fn public_key(&self) -> &[u8] {
         self.pair.public_key().as_ref()
     }
 
-    /// A token with these claims.
+    /// Signs a token with these claims.
     ///
     /// # Errors
     /// [`SigningError::Randomness`].
@@ -79,6 +81,7 @@ impl SigningKey {
         let header = json!({"alg": ALGORITHM, "kid": self.id, "typ": "JWT"});
         let [header, claims] = [&header, claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string()));
         let signed = format!("{header}.{claims}");
+
         let signature =
             self.pair.sign(&SystemRandom::new(), signed.as_bytes()).map_err(|_| SigningError::Randomness)?;
         Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature.as_ref())))
@@ -95,23 +98,24 @@ pub struct UnverifiedToken {
 }
 
 impl UnverifiedToken {
-    /// `None` if `text` is not a token signed with ES256.
+    /// Splits a token into its parts. Returns `None` if `text` is not a token signed with ES256.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         if text.len() > TOKEN_BYTES_MAX {
             return None;
         }
+
         let Jwt { algorithm, key_id, signed, signature } = Jwt::parse(text)?;
         (algorithm == ALGORITHM).then_some(Self { key_id: key_id?, signed: signed.to_owned(), signature })
     }
 
-    /// Id of the key that is said to have signed it.
+    /// Returns the id of the key that has signed the token, according to its header.
     #[must_use]
     pub fn key_id(&self) -> &str {
         &self.key_id
     }
 
-    /// The claims, which anybody can have written.
+    /// Returns the claims without checking the signature, so they may be forged.
     #[must_use]
     pub(crate) fn unverified_claims(&self) -> Option<Value> {
         parse_claims(&self.signed).map(Value::Object)
@@ -127,14 +131,14 @@ impl UnverifiedToken {
         })
     }
 
-    /// The claims, if the private key of `public_key` signed them.
+    /// Returns the claims, if the private key of `public_key` signed them.
     #[must_use]
     pub(crate) fn verify(&self, public_key: &[u8]) -> Option<Value> {
         if self.is_signed_by(public_key) { self.unverified_claims() } else { None }
     }
 }
 
-/// A public key as a JSON Web Key (RFC 7517). `None` if it is not an uncompressed point of P-256.
+/// Encodes a public key as a JSON Web Key (RFC 7517). Returns `None` if it is not an uncompressed point of P-256.
 #[must_use]
 pub(crate) fn json_web_key(id: &str, public_key: &[u8]) -> Option<Value> {
     let (x, y) = public_key.strip_prefix(&[4]).filter(|point| point.len() == 64)?.split_at_checked(32)?;
@@ -163,10 +167,13 @@ mod tests {
         let other = key("k1");
         let claims = json!({"sub": "t", "exp": 7});
         let token = own.sign(&claims).expect("signed");
+
         let parsed = UnverifiedToken::parse(&token).expect("a token");
-        assert_eq!((parsed.key_id(), parsed.verify(own.public_key())), ("k1", Some(claims)));
+        assert_eq!(parsed.key_id(), "k1");
+        assert_eq!(parsed.verify(own.public_key()), Some(claims));
         assert_eq!(parsed.verify(other.public_key()), None);
         assert_eq!(parsed.verify(&[]), None);
+
         for at in 0..token.len() {
             let mut changed = token.clone().into_bytes();
             changed[at] = if changed[at] == b'A' { b'B' } else { b'A' };
@@ -176,7 +183,8 @@ mod tests {
         }
     }
 
-    /// A header with another algorithm, none, or an unknown critical extension is refused, whoever signed it.
+    /// A header with another algorithm, with no algorithm, or with an unknown critical extension is refused, whoever
+    /// signed it.
     #[test]
     fn only_es256_is_accepted() {
         let token = |header: &str| format!("{}.{}.{}", encoded(header), encoded("{}"), encoded("signature"));
@@ -194,6 +202,7 @@ mod tests {
         ] {
             assert!(UnverifiedToken::parse(&token(header)).is_none(), "{header}");
         }
+
         for text in ["", ".", "..", "a.b", "a.b.c", "a.b.c.d", "qk_abc"] {
             assert!(UnverifiedToken::parse(text).is_none(), "{text}");
         }
@@ -201,7 +210,7 @@ mod tests {
     }
 
     proptest! {
-        /// No text makes the parser panic, and none that was not signed is accepted.
+    /// No text makes the parser panic, and no text that was not signed is accepted.
         #[test]
         fn no_text_panics(text: String, parts in prop::collection::vec(any::<Vec<u8>>(), 0..4), kid: String) {
             let header = encoded(&json!({"alg": "ES256", "kid": kid}).to_string());

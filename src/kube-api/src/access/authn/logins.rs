@@ -1,4 +1,4 @@
-//! [`Logins`]: counts requests by the kind of their credential, and by what came of it.
+//! [`Logins`]: the metric that counts requests by the kind of their credential, and by whether they were accepted.
 
 use http::{HeaderMap, StatusCode};
 use prometheus_client::metrics::counter::Counter;
@@ -28,7 +28,7 @@ pub enum Method {
     ServiceAccount,
     Certificate,
     BootstrapToken,
-    /// The token of a node, or one with which an agent or a replica joins.
+    /// The token of a node, or a token with which an agent or a replica joins.
     NodeToken,
     /// A token of another service, or an unknown text.
     External,
@@ -64,8 +64,8 @@ impl Method {
         }
     }
 
-    pub(super) fn of_key(text: &str) -> Self {
-        match SecretKind::of(text) {
+    pub(super) fn from_key(text: &str) -> Self {
+        match SecretKind::from_prefix(text) {
             Some(SecretKind::AdminKey | SecretKind::LoginToken) => Self::AdminKey,
             Some(SecretKind::ApiKey) => Self::ApiKey,
             Some(SecretKind::ConsoleToken) => Self::ConsoleToken,
@@ -74,14 +74,15 @@ impl Method {
         }
     }
 
-    /// Of a request on the Quilt API.
-    pub(crate) fn of_quilt(headers: &HeaderMap) -> Self {
+    /// Returns the kind of the credential in a request to the Quilt API.
+    pub(crate) fn from_quilt_headers(headers: &HeaderMap) -> Self {
         if headers.contains_key(NODE_TOKEN_HEADER) || headers.contains_key(JOIN_TOKEN_HEADER) {
             return Self::NodeToken;
         }
+
         let key = header(headers, API_KEY_HEADER).or_else(|| header(headers, ADMIN_KEY_HEADER));
-        match key.or_else(|| bearer(headers)).map(|text| (text, Self::of_key(text))) {
-            // The only other texts that it accepts.
+        match key.or_else(|| bearer(headers)).map(|text| (text, Self::from_key(text))) {
+            // Besides keys, the Quilt API accepts only tenant tokens, which are JWTs.
             Some((text, Self::External)) if text.contains('.') => Self::TenantToken,
             Some((_, method)) => method,
             None => Self::None,
@@ -89,7 +90,7 @@ impl Method {
     }
 }
 
-/// Requests since the start of this replica.
+/// The counters of requests since the start of this replica.
 #[derive(Debug, Default)]
 pub(crate) struct Logins(Family<[(&'static str, &'static str); 2], Counter>);
 
@@ -100,7 +101,7 @@ impl Logins {
         self.0.get_or_create_owned(&[("method", method.name()), ("outcome", outcome)])
     }
 
-    /// Counts a request that was answered with `status`. One without a credential only counts if it needs one.
+    /// Counts a request that was answered with `status`. A request without a credential only counts if it needed one.
     pub(crate) fn note(&self, method: Method, status: StatusCode) {
         let outcome = match status {
             StatusCode::UNAUTHORIZED => "refused",
@@ -111,13 +112,14 @@ impl Logins {
         self.series(method, outcome).inc();
     }
 
-    /// Registers every series, also those that are still zero.
+    /// Registers every series, including those that are still zero.
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
         for method in Method::ALL {
             for outcome in OUTCOMES {
                 self.series(method, outcome);
             }
         }
+
         let help = "Requests by the kind of their credential, and whether it was accepted";
         registry.register("quiltd_authenticated_requests", help, self.0.clone());
     }
@@ -134,6 +136,7 @@ mod tests {
         let with = |name: &'static str, value: &str| {
             HeaderMap::from_iter([(http::HeaderName::from_static(name), value.parse().expect("a value"))])
         };
+
         for (headers, status) in [
             (with("authorization", "Bearer qa_x"), 200),
             (with("x-api-key", "qk_x"), 404),
@@ -144,8 +147,9 @@ mod tests {
             (HeaderMap::new(), 200),
             (HeaderMap::new(), 401),
         ] {
-            logins.note(Method::of_quilt(&headers), StatusCode::from_u16(status).expect("a status"));
+            logins.note(Method::from_quilt_headers(&headers), StatusCode::from_u16(status).expect("a status"));
         }
+
         let all = Method::ALL.into_iter().flat_map(|method| OUTCOMES.map(|outcome| (method, outcome)));
         let counts = all.map(|(method, outcome)| (method.name(), outcome, logins.series(method, outcome).get()));
         let counted: Vec<_> = counts.filter(|(_, _, requests)| *requests > 0).collect();

@@ -1,7 +1,8 @@
-//! Authentication by keys and tokens.
+//! Authentication: finds the owner of an API key, admin key, token or client certificate.
 //!
-//! All of it is synchronous and reads one view. The caller chooses the view, and repeats the check on a linearizable
-//! one before it refuses a request.
+//! Except for [`external`] services, authentication is synchronous and reads one view of the state. The caller chooses
+//! the view, and repeats the check on a linearizable view before it refuses a request. Start with [`credential`], which
+//! tries each kind of credential.
 
 mod admin_key;
 pub(crate) mod bootstrap_token;

@@ -1,4 +1,5 @@
-//! [`KeyRecord`]: a stored key, and [`LimitedKey`], a tenant's API key that may do less than everything.
+//! The roles of keys. [`KeyRecord`] is a stored API key or admin key, and [`LimitedKey`] is a tenant's API key with
+//! less than all rights.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,27 +14,28 @@ use serde_json::Value;
 
 use super::admin_key::AdminKey;
 use super::bound::Bound;
-use super::credential::{ActiveTenant, Principal, active_tenant};
+use super::credential::{Principal, active_tenant};
 use crate::access::identity::{AUTHENTICATED, Identity, IdentityKind, KEY_NAME, Scope};
 
-/// The group of such keys, before the name of the role. Each cluster binds these groups to the ClusterRole of that name.
+/// The group of a limited key is this prefix and the name of its role. Each cluster binds such a group to the
+/// ClusterRole of that name.
 pub(super) const GROUP: &str = "quilt:keys:";
 
 /// A key with a role below [`Role::Owner`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LimitedKey {
     pub id: String,
-    /// For people; may be empty.
+    /// The name for display, which may be empty.
     pub name: String,
     pub tenant: String,
     pub role: Role,
-    /// The only cluster that it grants access to.
+    /// The only cluster that the key grants access to, if it is limited to one.
     pub cluster: Option<String>,
     pub bound: Option<Arc<Bound>>,
 }
 
 impl LimitedKey {
-    /// The key as a user of the Kubernetes API. Bindings can give it more than its role.
+    /// Returns the key as a user of the Kubernetes API. Bindings can give it more than its role.
     pub fn identity(self, guards: Vec<Compare>) -> Identity {
         Identity {
             user: format!("quilt:key:{}", self.id),
@@ -48,8 +50,12 @@ impl LimitedKey {
     }
 }
 
+/// Returns the extra attributes of a user that show the name of its key, if the key has a name.
 pub(super) fn name_as_extra(name: String) -> BTreeMap<String, Vec<String>> {
-    (!name.is_empty()).then(|| (KEY_NAME.to_owned(), vec![name])).into_iter().collect()
+    if name.is_empty() {
+        return BTreeMap::new();
+    }
+    BTreeMap::from([(KEY_NAME.to_owned(), vec![name])])
 }
 
 /// An API key or an admin key as it is stored, under the digest of its secret.
@@ -58,18 +64,20 @@ pub(super) fn name_as_extra(name: String) -> BTreeMap<String, Vec<String>> {
 pub struct KeyRecord {
     pub kind: KeyKind,
     pub key_id: String,
-    /// `None` for admin keys.
+    /// The tenant that owns the key. `None` for admin keys.
     pub tenant_id: Option<String>,
     pub name: Option<String>,
-    /// Not a [`Role`], since a later release may have more.
+    /// The name of the role. It is not a [`Role`], since a later release may have more roles.
     pub role: Option<String>,
     pub cluster_id: Option<String>,
-    /// Unix seconds, like `expires_at`.
+    /// The time of creation, in Unix seconds.
     pub created_at: u64,
+    /// The expiry in Unix seconds.
     pub expires_at: Option<u64>,
-    /// The same in cluster time. The key is refused after either, and deleted only after this one.
+    /// The expiry in the replicated cluster time. The key is refused after either expiry, and deleted only after this
+    /// one.
     pub expires_at_cluster_ms: Option<u64>,
-    /// That of the credential that has created it. The key expires no later.
+    /// The expiry and revocation of the short-lived credential that has created the key. The key expires no later.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bound: Option<Bound>,
 }
@@ -81,12 +89,13 @@ pub enum KeyKind {
     Admin,
     /// An admin key with the role `view` or an expiry.
     LimitedAdmin,
-    /// Was of the kind `Admin`. The record stays, because a replica stores the key of its `bootstrap.json` if there is none.
+    /// A revoked key of the kind `Admin`. The record stays, because a replica stores the key of its `bootstrap.json`
+    /// again if it has no record.
     Revoked,
     /// Grants everything of its tenant, and never expires.
     Tenant,
-    /// With a role, an expiry or a single cluster. Release 0.1.0 refuses this kind, where it would grant everything to
-    /// a record that only has more fields.
+    /// A tenant's key with a role, an expiry or a single cluster. It is a kind of its own, which release 0.1.0 refuses:
+    /// that release would grant everything to a `Tenant` record that only has more fields.
     Limited,
     /// Grants nothing.
     #[default]
@@ -100,28 +109,31 @@ impl KeyRecord {
         request_body(self)
     }
 
-    /// `now_ms` is cluster time.
+    /// Whether the key has expired at cluster time `now_ms`.
     #[must_use]
     pub fn has_expired(&self, now_ms: u64) -> bool {
         self.expires_at_cluster_ms.is_some_and(|end| end <= now_ms)
     }
 
-    /// Whether the printed expiry has passed at wall time `now_secs`.
+    /// Whether the expiry in Unix seconds has passed at wall time `now_secs`.
     pub(crate) fn is_overdue(&self, now_secs: u64) -> bool {
         self.expires_at.is_some_and(|end| super::bound::has_passed(end, now_secs))
     }
 
-    /// Whether the credential that has created the key was revoked. The keys of a disabled tenant may become valid again.
+    /// Whether the credential that has created the key was revoked. The keys of a disabled tenant do not count as
+    /// revoked, since they may become valid again.
     ///
     /// # Errors
     /// When `view` cannot be read.
     pub fn is_revoked(&self, view: &View) -> Result<bool, ReadError> {
         let (Some(bound), Some(tenant)) = (&self.bound, &self.tenant_id) else { return Ok(false) };
-        let is_revoked = |tenant: ActiveTenant| Ok(bound.guards(view, &tenant)?.is_none());
-        active_tenant(view, tenant)?.map_or(Ok(false), is_revoked)
+        let Some(tenant) = active_tenant(view, tenant)? else { return Ok(false) };
+
+        Ok(bound.guards(view, &tenant)?.is_none())
     }
 
-    /// The bound of what the key with this digest creates; `None` if it never expires.
+    /// Returns the bound that credentials inherit when the key with this digest creates them, or `None` if the key
+    /// never expires.
     fn own_bound(&self, digest: &str) -> Option<Arc<Bound>> {
         let expires_at_cluster_ms = self.expires_at_cluster_ms?;
         let mut inherited = self.bound.clone().unwrap_or_default();
@@ -129,7 +141,7 @@ impl KeyRecord {
         Some(Arc::new(Bound { expires_at: self.expires_at.unwrap_or_default(), expires_at_cluster_ms, ..inherited }))
     }
 
-    /// `None` unless it is an admin key with a role that this release knows.
+    /// Returns the role of an admin key, or `None` for other keys and for roles that this release does not know.
     pub(crate) fn admin_role(&self) -> Option<AdminRole> {
         match self.kind {
             KeyKind::Admin => Some(AdminRole::Admin),
@@ -138,10 +150,13 @@ impl KeyRecord {
         }
     }
 
-    /// Whom the key belongs to; `None` if it has expired, or if this release does not know what it grants.
+    /// Returns the owner of the key, or `None` if the key has expired or this release does not know what it grants.
     pub(super) fn principal(&self, digest: &str, now_ms: u64) -> Option<Principal> {
+        if self.has_expired(now_ms) {
+            return None;
+        }
+
         let role = match self.kind {
-            _ if self.has_expired(now_ms) => return None,
             KeyKind::Admin | KeyKind::LimitedAdmin => {
                 let id = self.key_id.clone();
                 let name = self.name.clone();
@@ -152,6 +167,7 @@ impl KeyRecord {
             KeyKind::Limited => Role::parse(self.role.as_deref()?)?,
             KeyKind::Revoked | KeyKind::Unknown => return None,
         };
+
         let tenant = self.tenant_id.clone()?;
         let key_id = self.key_id.clone();
         let name = self.name.clone().unwrap_or_default();
@@ -176,29 +192,36 @@ mod tests {
 
     use super::*;
 
-    /// A key grants what its record says until it expires. One with an unknown role or kind grants nothing.
+    /// A key grants what its record says until it expires. A key with an unknown role or kind grants nothing.
     #[test]
     fn records_decide() {
         let stored = json!({"kind": "limited", "tenant_id": "t", "key_id": "k", "name": "ci", "role": "edit",
             "cluster_id": "c", "created_at": 1, "expires_at": 61, "expires_at_cluster_ms": 60_000});
         let record = KeyRecord::deserialize(&stored).expect("a record");
         assert_eq!(record.to_json(), stored);
+
         let Some(Principal::Limited(key)) = record.principal("d", 59_999) else { panic!("a key") };
         let identity = key.identity(Vec::new());
-        assert_eq!((identity.user.as_str(), &identity.scope), ("quilt:key:k", &Scope::Cluster("c".into())));
+        assert_eq!(identity.user, "quilt:key:k");
+        assert_eq!(identity.scope, Scope::Cluster("c".into()));
         assert_eq!(identity.groups, ["quilt:keys:edit", AUTHENTICATED]);
         assert_eq!(identity.extra["quilt.sh/key-name"], ["ci"]);
         assert_eq!(record.principal("d", 60_000), None);
+
         let owner = KeyRecord { role: Some("owner".into()), cluster_id: None, ..record };
         let Some(Principal::Tenant { id, key_id, extra, bound }) = owner.principal("d", 0) else { panic!("an owner") };
-        assert_eq!((id.as_str(), key_id.as_str(), extra), ("t", "k", identity.extra));
+        assert_eq!(id, "t");
+        assert_eq!(key_id, "k");
+        assert_eq!(extra, identity.extra);
         let own = Bound { expires_at: 61, expires_at_cluster_ms: 60_000, token_epoch: None, keys: vec!["d".into()] };
         assert_eq!(bound.as_deref(), Some(&own));
+
         for field in ["role", "kind"] {
             let mut unknown = stored.clone();
             unknown[field] = json!("auditor");
             assert_eq!(KeyRecord::deserialize(unknown).expect("a record").principal("d", 0), None);
         }
+
         assert!(Role::NAMES.iter().all(|name| Role::parse(name).is_some_and(|role| role.name() == *name)));
     }
 }

@@ -1,4 +1,4 @@
-//! [`Secret`]: a new credential, and [`Digest`], the only form in which one is stored.
+//! [`Secret`]: generates the text of a new key or token. [`Digest`] is the only form in which such a text is stored.
 //!
 //! Every secret is a prefix that names its kind, followed by 256 random bits. Only the SHA-256 of the whole text is
 //! stored. Looking up a secret by its hash also avoids a comparison whose duration could leak it.
@@ -9,22 +9,22 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::rand::SecureRandom;
 
-/// Each kind has a prefix that people and secret scanners can recognise.
+/// The kind of a secret. Each kind has a prefix that people and secret scanners can recognise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SecretKind {
-    /// Of a tenant, `qk_`.
+    /// The key of a tenant, `qk_`.
     ApiKey,
-    /// Of an operator, `qa_`.
+    /// The key of an operator, `qa_`.
     AdminKey,
-    /// Lets agents join a cluster, `qj_`.
+    /// A token that lets agents join a cluster, `qj_`.
     JoinToken,
-    /// Of one node in one cluster, `qn_`.
+    /// The token of one node in one cluster, `qn_`.
     NodeToken,
-    /// Lets replicas join the control plane, `qr_`.
+    /// A token that lets replicas join the control plane, `qr_`.
     ReplicaToken,
-    /// Is exchanged for an admin key, `ql_`.
+    /// A token that is exchanged for an admin key, `ql_`.
     LoginToken,
-    /// Stands for another credential in the web console, `qc_`.
+    /// A token that stands for another credential in the web console, `qc_`.
     ConsoleToken,
 }
 
@@ -39,8 +39,8 @@ impl SecretKind {
         Self::ConsoleToken,
     ];
 
-    /// The kind of a text that has the prefix of one.
-    pub(super) fn of(text: &str) -> Option<Self> {
+    /// Returns the kind whose prefix `text` has, if any.
+    pub(super) fn from_prefix(text: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| text.starts_with(kind.prefix()))
     }
 
@@ -100,7 +100,7 @@ impl Digest {
         Self(sha256_hex(plain.as_bytes()))
     }
 
-    /// A digest that was computed elsewhere; `None` unless it is 64 lower-case hexadecimal digits.
+    /// Takes a digest that was computed elsewhere. Returns `None` unless `text` is 64 lower-case hexadecimal digits.
     #[must_use]
     pub fn from_hex(text: &str) -> Option<Self> {
         let hexadecimal =
@@ -140,6 +140,7 @@ mod tests {
         assert!(one.plain().starts_with("qj_"));
         assert!(one.plain().len() == 46);
         assert_eq!(format!("{one:?}"), "Secret(***)");
+
         assert_eq!(Digest::of("abc").as_str(), "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
         assert!(Digest::from_hex("AB").is_none());
         assert_eq!(Digest::from_hex(one.digest().as_str()), Some(one.digest()));

@@ -1,5 +1,5 @@
-//! Authentication by service-account tokens. A token is valid as long as the key that signed it, its service account and
-//! the object that it is bound to exist, and the tenant of its cluster is not disabled.
+//! Authentication by service-account tokens. A token is valid as long as its signing key, its service account and the
+//! object that it is bound to exist, and the tenant of its cluster is not disabled.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, OnceLock};
@@ -27,47 +27,49 @@ use crate::store::{self, Head, NODES, PODS, ResourceKind, SECRETS, SERVICE_ACCOU
 /// A token is accepted for this much longer in cluster time, which a replica only estimates.
 const LEEWAY_MS: u64 = 5_000;
 
-/// Tokens whose signature was valid, by their text: a client sends the same one with each request. Everything that can
-/// change is checked each time.
-static SIGNED: LazyLock<Cache<Arc<str>, Arc<Parsed>>> = LazyLock::new(|| Cache::of_entries(1_024));
+/// The tokens whose signature was valid, by their text: a client sends the same token with each request. Everything
+/// that can change is still checked each time.
+static SIGNED: LazyLock<Cache<Arc<str>, Arc<ParsedToken>>> = LazyLock::new(|| Cache::of_entries(1_024));
 
 /// A token in a request.
 #[derive(Clone, Debug)]
 pub(crate) struct ServiceAccountToken {
-    parsed: Arc<Parsed>,
+    parsed: Arc<ParsedToken>,
     /// Cluster time of the request.
     pub(super) now_ms: u64,
 }
 
 #[derive(Debug)]
-struct Parsed {
+struct ParsedToken {
     text: Arc<str>,
     token: UnverifiedToken,
-    /// Anybody can have written them, until the signature is verified.
+    /// The claims, which may be forged until the signature is verified.
     claims: Claims,
-    /// The public key that has verified it.
+    /// The public key that has verified the signature.
     signer: OnceLock<Vec<u8>>,
-    /// The last time that the API accepted it.
-    accepted: Mutex<Option<Arc<Accepted>>>,
+    /// The result of the last check in which the API accepted the token.
+    accepted: Mutex<Option<Arc<CachedAcceptance>>>,
 }
 
-/// The result of a check, which is the same until the token expires or one of the records changes.
+/// The result of a successful check, which holds until the token expires or one of the records changes.
 #[derive(Debug)]
-struct Accepted {
+struct CachedAcceptance {
     authenticated: Authenticated,
-    /// Everything that the check has read.
+    /// The records that the check has read, with their revisions.
     records: Vec<(Key, Revision)>,
     bound: Option<Arc<Bound>>,
 }
 
-impl Accepted {
-    /// `None` if a precondition is not about the revision of a record.
-    fn new(ReviewedToken { authenticated, bound, .. }: &ReviewedToken, cluster: Entry) -> Option<Self> {
+impl CachedAcceptance {
+    /// Returns `None` if a precondition is not about the revision of a record, so that the result cannot be cached.
+    fn new(reviewed: &ReviewedToken, cluster: Entry) -> Option<Self> {
+        let ReviewedToken { authenticated, bound, .. } = reviewed;
         let record = |compare: &Compare| match compare.condition {
             Some(Condition::ModRevision(at)) => Some((Key::from_bytes(compare.key.clone()).ok()?, Revision::new(at))),
             _ => None,
         };
         let records = authenticated.compares.iter().map(record).chain([Some((cluster.key, cluster.revision))]);
+
         Some(Self {
             records: records.collect::<Option<_>>()?,
             authenticated: authenticated.clone(),
@@ -75,6 +77,7 @@ impl Accepted {
         })
     }
 
+    /// Whether none of the records has changed in `view`.
     fn holds(&self, view: &View) -> bool {
         let revision_of = |key| Some(Revision::new(read(view, key).ok()??.mod_revision));
         self.records.iter().all(|(key, revision)| revision_of(key) == Some(*revision))
@@ -85,37 +88,46 @@ impl Accepted {
 #[derive(Clone, Debug)]
 pub(crate) struct ReviewedToken {
     pub(crate) authenticated: Authenticated,
-    /// Those of the wanted audiences that the token is for.
+    /// The wanted audiences that the token is for.
     pub(crate) audiences: Vec<String>,
     bound: Option<Arc<Bound>>,
 }
 
 impl ServiceAccountToken {
-    /// `None` if `text` is no token of this form.
+    /// Parses a token without verifying it. Returns `None` if `text` is not a service-account token.
     pub(crate) fn parse(text: &str, now_ms: u64) -> Option<Self> {
-        // Keys are not looked up, and so need no lock.
-        if let Some(parsed) = text.contains('.').then(|| SIGNED.get(text)).flatten() {
+        // An API key has no dot, so it is not looked up and needs no lock.
+        if text.contains('.')
+            && let Some(parsed) = SIGNED.get(text)
+        {
             return Some(Self { parsed, now_ms });
         }
+
         let token = UnverifiedToken::parse(text)?;
         let claims = Claims::parse(&token.unverified_claims()?)?;
-        let parsed = Parsed { text: text.into(), token, claims, signer: OnceLock::new(), accepted: Mutex::default() };
+        let parsed =
+            ParsedToken { text: text.into(), token, claims, signer: OnceLock::new(), accepted: Mutex::default() };
         Some(Self { parsed: Arc::new(parsed), now_ms })
     }
 
     fn is_signed_by(&self, public_key: &[u8]) -> bool {
-        let Parsed { text, token, signer, .. } = &*self.parsed;
+        let ParsedToken { text, token, signer, .. } = &*self.parsed;
         if signer.get().is_some_and(|known| known == public_key) {
             return true;
         }
-        let is_signed = token.is_signed_by(public_key);
-        if is_signed && signer.set(public_key.to_vec()).is_ok() {
+
+        if !token.is_signed_by(public_key) {
+            return false;
+        }
+
+        let is_first = signer.set(public_key.to_vec()).is_ok();
+        if is_first {
             SIGNED.insert(Arc::clone(text), Arc::clone(&self.parsed));
         }
-        is_signed
+        true
     }
 
-    /// The cluster that the token says it belongs to. It is valid in no other.
+    /// Returns the cluster that the token claims to belong to. It is valid in no other.
     pub(crate) fn cluster(&self) -> &str {
         &self.parsed.claims.cluster
     }
@@ -123,20 +135,24 @@ impl ServiceAccountToken {
     /// Checks the token for the API.
     pub(super) fn authenticate(&self, view: &View, now_secs: u64) -> Result<Option<Authenticated>, ReadError> {
         let accepted = self.parsed.accepted.lock().clone();
-        if let Some(accepted) =
-            accepted.filter(|accepted| !self.is_expired(accepted.bound.as_deref(), now_secs) && accepted.holds(view))
+        if let Some(accepted) = accepted
+            && !self.is_expired(accepted.bound.as_deref(), now_secs)
+            && accepted.holds(view)
         {
             return Ok(Some(accepted.authenticated.clone()));
         }
+
         let Some(reviewed) = self.review_at(view, &api_audiences(&issuer(self.cluster())), now_secs)? else {
             return Ok(None);
         };
+
         let cluster = directory::find(view, self.cluster())?;
-        let accepted = cluster.and_then(|cluster| Accepted::new(&reviewed, cluster));
+        let accepted = cluster.and_then(|cluster| CachedAcceptance::new(&reviewed, cluster));
         *self.parsed.accepted.lock() = accepted.map(Arc::new);
         Ok(Some(reviewed.authenticated))
     }
 
+    /// Whether the token, or the bound that it has inherited, has expired by wall time or by cluster time.
     fn is_expired(&self, bound: Option<&Bound>, now_secs: u64) -> bool {
         let printed = [self.parsed.claims.expires_at, bound.map(|bound| bound.expires_at)];
         if printed.into_iter().flatten().any(|end| bound::has_passed(end, now_secs)) {
@@ -171,6 +187,7 @@ impl ServiceAccountToken {
         if self.is_expired(None, now_secs) || !self.is_signed_by(&key.public_key) {
             return Ok(None);
         }
+
         let own = match &self.parsed.claims.audiences {
             Some(own) if self.parsed.claims.issuer == key.issuer => own.clone(),
             Some(_) => return Ok(None),
@@ -180,24 +197,30 @@ impl ServiceAccountToken {
         if audiences.is_empty() {
             return Ok(None);
         }
+
         let Some(tenant) = active_tenant_of(view, cluster)? else { return Ok(None) };
         let account = live_object_guard(view, cluster, SERVICE_ACCOUNTS, &binding.namespace, &binding.serviceaccount)?;
         let (object, bound) = match &binding.secret {
             Some(secret) if self.parsed.claims.audiences.is_none() => {
                 let Some((unchanged, secret)) = self.secret_with_token(view, secret)? else { return Ok(None) };
-                (Some(vec![unchanged]), Bound::of_secret(&secret))
+                (Some(vec![unchanged]), Bound::from_secret(&secret))
             }
             _ => (self.bound_object(view)?, self.parsed.claims.bound.clone().map(Arc::new)),
         };
-        let guards =
-            bound::guards(bound.as_deref(), view, tenant)?.filter(|_| !self.is_expired(bound.as_deref(), now_secs));
+
+        let guards = bound::guards(bound.as_deref(), view, tenant)?;
+        if self.is_expired(bound.as_deref(), now_secs) {
+            return Ok(None);
+        }
         let (Some(account), Some(object), Some(guards)) = (account, object, guards) else { return Ok(None) };
+
         let compares = [key.unchanged, account].into_iter().chain(object).chain(guards).collect();
         let principal = Principal::User(Box::new(self.identity(bound.clone())));
         Ok(Some(ReviewedToken { authenticated: Authenticated { principal, compares }, audiences, bound }))
     }
 
-    /// Preconditions: the object that the token is bound to, if any, has not changed. `None` if the object is gone.
+    /// Returns the preconditions that the object to which the token is bound, if any, has not changed. Returns `None`
+    /// if the object is gone.
     fn bound_object(&self, view: &View) -> Result<Option<Vec<Compare>>, ReadError> {
         let Claims { cluster, binding, .. } = &self.parsed.claims;
         let guard =
@@ -211,7 +234,8 @@ impl ServiceAccountToken {
         Ok(unchanged.map(|unchanged| vec![unchanged]))
     }
 
-    /// The precondition that the Secret still has this token, and the Secret. `None` if it does not have the token.
+    /// Returns the precondition that the Secret still has this token, and the Secret. Returns `None` if it does not
+    /// have the token.
     fn secret_with_token(&self, view: &View, secret: &Reference) -> Result<Option<(Compare, Value)>, ReadError> {
         let Claims { cluster, binding, id, .. } = &self.parsed.claims;
         let Some(key) = SECRETS.key(cluster, &binding.namespace, &secret.name) else { return Ok(None) };
@@ -221,7 +245,8 @@ impl ServiceAccountToken {
         Ok(has_token.then(|| (Compare::at(&key, Revision::new(record.mod_revision)), stored.value)))
     }
 
-    /// As its user shows it, and the audit event of its creation.
+    /// Returns the id of the token, in the form that it has in its user's extra attributes and in the audit event of
+    /// its creation.
     pub(crate) fn credential_id(&self) -> String {
         format!("JTI={}", self.parsed.claims.id)
     }
@@ -229,10 +254,12 @@ impl ServiceAccountToken {
     fn identity(&self, bound: Option<Arc<Bound>>) -> Identity {
         let Claims { cluster, binding, audiences, .. } = &self.parsed.claims;
         let Binding { namespace, serviceaccount, pod, node, .. } = binding;
+
         let mut extra = BTreeMap::new();
         if audiences.is_some() {
             extra.insert(CREDENTIAL_ID.to_owned(), vec![self.credential_id()]);
         }
+
         let mut add = |name: &str, value: &str| {
             if !value.is_empty() {
                 extra.insert(format!("authentication.kubernetes.io/{name}"), vec![value.to_owned()]);
@@ -244,6 +271,7 @@ impl ServiceAccountToken {
                 add(&format!("{kind}-uid"), uid);
             }
         }
+
         Identity {
             user: service_account_user(namespace, &serviceaccount.name),
             uid: serviceaccount.uid.clone(),
@@ -258,12 +286,12 @@ impl ServiceAccountToken {
 }
 
 fn read(view: &View, key: &Key) -> Result<Option<Record>, ReadError> {
-    // Pods change all the time.
+    // Pods change all the time, so they are not worth caching.
     if key.parts().resource == PODS.resource { view.get(key) } else { view.get_cached(key) }
 }
 
-/// The precondition that an object has not changed. `None` if it does not exist any more, has another uid, or is being
-/// deleted. A deleted Pod counts until its containers have ended.
+/// Returns the precondition that an object has not changed. Returns `None` if the object does not exist any more, has
+/// another uid, or is being deleted. A Pod that is being deleted counts as live until its containers have ended.
 fn live_object_guard(
     view: &View,
     cluster: &str,
@@ -273,11 +301,17 @@ fn live_object_guard(
 ) -> Result<Option<Compare>, ReadError> {
     let Some(key) = resource.key(cluster, namespace, &reference.name) else { return Ok(None) };
     let Some(record) = read(view, &key)? else { return Ok(None) };
+
     let head = Head::read(&key, &record)?;
     if head.uid != reference.uid {
         return Ok(None);
     }
+
     let is_gone = head.deletion_timestamp.is_some()
         && (resource != PODS || phase::terminal(store::parse(&key, &record)?.text(&["status", "phase"])).is_some());
-    Ok((!is_gone).then(|| Compare::at(&key, Revision::new(record.mod_revision))))
+    if is_gone {
+        return Ok(None);
+    }
+
+    Ok(Some(Compare::at(&key, Revision::new(record.mod_revision))))
 }

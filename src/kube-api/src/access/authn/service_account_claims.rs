@@ -1,8 +1,8 @@
 //! The claims of service-account tokens, as in upstream, and [`NewToken`], which signs them.
 //!
-//! Tokens from the `TokenRequest` API expire, and are bound to the service account and maybe to another object. Those in
-//! Secrets have the older form of claims and no expiry. Both also have a claim of this control plane: the cluster that
-//! they belong to, and when they expire in cluster time.
+//! Tokens from the `TokenRequest` API expire, and are bound to the service account and maybe to another object. Tokens
+//! in Secrets have the older form of claims and no expiry. Both also have the claim `quilt.sh`: the cluster that they
+//! belong to, and when they expire in *cluster time*, the clock that all replicas share.
 
 use quilt_objects::rules::system_objects::API_ISSUER;
 use quilt_proto::ClusterId;
@@ -17,14 +17,14 @@ use crate::access::identity::service_account_user;
 
 /// The issuer of tokens in Secrets, which is the same in every Kubernetes cluster.
 const STORED_ISSUER: &str = "kubernetes/serviceaccount";
-/// The claim of this control plane.
-const OWN: &str = "quilt.sh";
+/// The name of the claim that this control plane adds.
+const QUILT_CLAIM: &str = "quilt.sh";
 
 /// An object that a token is bound to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reference {
     pub name: String,
-    /// Empty for the node of a Pod that has no object.
+    /// The uid of the object. It is empty for a Pod's node that has no Node object.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub uid: String,
 }
@@ -38,43 +38,45 @@ pub struct Binding {
     pub pod: Option<Reference>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret: Option<Reference>,
-    /// Of a token that is bound to a Pod: the node of the Pod, for information.
+    /// The Node that the token is bound to. In a token that is bound to a Pod, this is the Pod's node, only for
+    /// information.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<Reference>,
-    /// Unix seconds. Clients should have renewed the token by then.
+    /// The time by which clients should have renewed the token, in Unix seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) warnafter: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Own {
+struct QuiltClaim {
     cluster: String,
-    /// `None` for tokens that do not expire.
+    /// The expiry in cluster time. `None` for tokens that do not expire.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at_cluster_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     bound: Option<Bound>,
 }
 
-/// What a token says, whatever its form.
+/// The claims of a token of either form.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Claims {
     pub cluster: String,
     pub issuer: String,
-    /// `None` for a token in a Secret, which is for the API.
+    /// The claim `aud`. `None` for a token in a Secret, which is for the API.
     pub(crate) audiences: Option<Vec<String>>,
     pub id: String,
     pub binding: Binding,
-    /// In cluster time; `None` for a token that does not expire.
+    /// The expiry in cluster time. `None` for a token that does not expire.
     pub expires_at_ms: Option<u64>,
     /// The claim `exp`, in Unix seconds.
     pub expires_at: Option<u64>,
-    /// That of the short-lived credential that has requested it. A token in a Secret has it in the Secret.
+    /// The expiry and revocation of the short-lived credential that has requested the token. For a token in a Secret,
+    /// they are stored in the Secret.
     pub bound: Option<Bound>,
 }
 
 #[derive(Deserialize)]
-struct Expiring {
+struct ExpiringClaims {
     iss: String,
     aud: Vec<String>,
     jti: String,
@@ -83,7 +85,7 @@ struct Expiring {
 }
 
 #[derive(Deserialize)]
-struct Stored {
+struct SecretTokenClaims {
     iss: String,
     jti: String,
     #[serde(rename = "kubernetes.io/serviceaccount/namespace")]
@@ -97,10 +99,12 @@ struct Stored {
 }
 
 impl Claims {
-    /// `None` if these are not the claims of a service-account token of this control plane.
+    /// Parses either form. Returns `None` if these are not the claims of a service-account token of this control plane.
     pub(crate) fn parse(claims: &Value) -> Option<Self> {
-        let Own { cluster, expires_at_cluster_ms, bound } = Own::deserialize(claims.get(OWN)?).ok()?;
-        if let Ok(Expiring { iss, aud, jti, binding }) = Expiring::deserialize(claims) {
+        let QuiltClaim { cluster, expires_at_cluster_ms, bound } =
+            QuiltClaim::deserialize(claims.get(QUILT_CLAIM)?).ok()?;
+
+        if let Ok(ExpiringClaims { iss, aud, jti, binding }) = ExpiringClaims::deserialize(claims) {
             // Only a token in a Secret can be without an expiry.
             let expires_at_ms = Some(expires_at_cluster_ms?);
             let expires_at = claims["exp"].as_u64();
@@ -115,13 +119,16 @@ impl Claims {
                 bound,
             });
         }
-        let Stored { iss, jti, namespace, secret, name, uid } = Stored::deserialize(claims).ok()?;
+
+        let SecretTokenClaims { iss, jti, namespace, secret, name, uid } =
+            SecretTokenClaims::deserialize(claims).ok()?;
         let binding = Binding {
             namespace,
             serviceaccount: Reference { name, uid },
             secret: Some(Reference { name: secret, uid: String::new() }),
             ..Binding::default()
         };
+
         let is_stored = iss == STORED_ISSUER;
         is_stored.then_some(Self {
             cluster,
@@ -136,7 +143,8 @@ impl Claims {
     }
 }
 
-/// The value of the claim `iss` in the tokens of a cluster. Below it are the discovery document and the keys.
+/// Returns the value of the claim `iss` in the tokens of a cluster. The discovery document and the keys are below this
+/// URL.
 #[must_use]
 pub fn issuer(cluster: &str) -> String {
     if cluster == ClusterId::built_in().as_str() {
@@ -146,7 +154,7 @@ pub fn issuer(cluster: &str) -> String {
     }
 }
 
-/// The audiences of tokens for the API itself, where `issuer` issues them. The first is the default.
+/// Returns the audiences of tokens for the API itself, in the cluster of `issuer`. The first is the default.
 #[must_use]
 pub(crate) fn api_audiences(issuer: &str) -> Vec<String> {
     let mut audiences = vec![issuer.to_owned(), API_ISSUER.to_owned()];
@@ -158,14 +166,14 @@ fn subject(binding: &Binding) -> String {
     service_account_user(&binding.namespace, &binding.serviceaccount.name)
 }
 
-/// A token to sign that expires.
+/// An expiring token that is yet to be signed.
 #[derive(Clone, Debug)]
 pub(crate) struct NewToken<'a> {
     pub cluster: &'a str,
     pub(crate) audiences: &'a [String],
     pub binding: Binding,
     pub ttl_secs: u64,
-    /// Unix milliseconds.
+    /// The current wall time, in Unix milliseconds.
     pub wall_ms: u64,
     pub cluster_ms: u64,
     pub bound: Option<&'a Bound>,
@@ -180,12 +188,12 @@ impl NewToken<'_> {
         signer.key.sign(&json!({
             "iss": signer.issuer, "sub": subject(&self.binding), "aud": self.audiences,
             "iat": now, "nbf": now, "exp": now + self.ttl_secs, "jti": fresh_id(), "kubernetes.io": self.binding,
-            OWN: Own { cluster: self.cluster.to_owned(), expires_at_cluster_ms, bound: self.bound.cloned() },
+            QUILT_CLAIM: QuiltClaim { cluster: self.cluster.to_owned(), expires_at_cluster_ms, bound: self.bound.cloned() },
         }))
     }
 }
 
-/// A token for the Secret `secret`, with its id. It is valid as long as the Secret has it.
+/// Signs a token for the Secret `secret`, and returns it with its id. It is valid as long as the Secret has it.
 ///
 /// # Errors
 /// See [`SigningError`].
@@ -204,7 +212,7 @@ pub(crate) fn sign_stored(
         "kubernetes.io/serviceaccount/secret.name": secret,
         "kubernetes.io/serviceaccount/service-account.name": binding.serviceaccount.name,
         "kubernetes.io/serviceaccount/service-account.uid": binding.serviceaccount.uid,
-        OWN: Own { cluster: cluster.to_owned(), expires_at_cluster_ms: None, bound: None },
+        QUILT_CLAIM: QuiltClaim { cluster: cluster.to_owned(), expires_at_cluster_ms: None, bound: None },
     }))?;
     Ok((token, id))
 }
@@ -213,7 +221,7 @@ pub(crate) fn sign_stored(
 mod tests {
     use super::*;
 
-    /// Claims of other tokens, and expiring ones without an expiry, are none of ours.
+    /// The claims of other tokens are refused, and so is the expiring form without an expiry.
     #[test]
     fn claims_of_both_forms() {
         let own = json!({"cluster": "c", "expires_at_cluster_ms": 5});
@@ -221,8 +229,10 @@ mod tests {
             json!({"namespace": "ns", "serviceaccount": {"name": "a", "uid": "u"}, "pod": {"name": "p", "uid": "v"}});
         let claims = json!({"iss": "i", "aud": ["x"], "jti": "j", "kubernetes.io": bound, "quilt.sh": own});
         let parsed = Claims::parse(&claims).expect("ours");
-        assert_eq!((parsed.cluster.as_str(), parsed.expires_at_ms), ("c", Some(5)));
+        assert_eq!(parsed.cluster, "c");
+        assert_eq!(parsed.expires_at_ms, Some(5));
         assert_eq!(parsed.binding.pod, Some(Reference { name: "p".into(), uid: "v".into() }));
+
         let change = |key: &str, value: Value| {
             let mut changed = claims.clone();
             changed[key] = value;
@@ -232,6 +242,7 @@ mod tests {
         assert_eq!(change("quilt.sh", Value::Null), None);
         assert_eq!(change("aud", json!("x")), None);
         assert_eq!(change("kubernetes.io", json!({"namespace": "ns"})), None);
+
         for other in [json!({}), json!([]), json!("text"), json!({"sub": "tenant"})] {
             assert_eq!(Claims::parse(&other), None);
         }

@@ -11,10 +11,10 @@ use crate::store::Store;
 use crate::store::commit::WritePlan;
 use crate::store::{NODES, StoredObject};
 
-/// Longest validity. Longer ones are shortened to it.
+/// The longest validity of a token. A longer request is shortened to it.
 pub const TTL_SECS_MAX: u64 = 365 * 24 * 60 * 60;
-/// The validity that Pods ask for if nobody has chosen one, as in upstream. Their programs may have read the token only
-/// once, so such a token is valid for [`TTL_SECS_MAX`], and only a claim says when it should have been renewed.
+/// The validity that Pods ask for by default, as in upstream. Their programs may read the token only once, so such a
+/// token is really valid for [`TTL_SECS_MAX`], and only the claim `warnafter` says when it should have been renewed.
 pub(crate) const POD_TTL_SECS: u64 = 3607;
 
 pub struct TokenIssuer<'a> {
@@ -32,16 +32,18 @@ impl<'a> TokenIssuer<'a> {
         Ok(Self { store, cluster, signer, bound: None })
     }
 
-    /// Its tokens are revoked with `bound`, and are never valid for longer than was asked.
+    /// Limits the tokens to the `bound` of a short-lived requester: they are revoked with it, and are never valid for
+    /// longer than was asked.
     pub(crate) const fn within(mut self, bound: Option<&'a Bound>) -> Self {
         self.bound = bound;
         self
     }
 
-    /// A token for `audiences`, or for the API if there are none.
+    /// Issues a token for `audiences`, or for the API if there are none.
     pub fn issue(&self, audiences: &[String], ttl_secs: u64, mut binding: Binding) -> Result<String, Problem> {
         let own = api_audiences(&self.signer.issuer);
         let audiences = if audiences.is_empty() { own.get(..1).unwrap_or_default() } else { audiences };
+
         let wall_ms = self.store.replica.wall_ms();
         let is_extended = binding.pod.is_some()
             && self.bound.is_none()
@@ -50,6 +52,7 @@ impl<'a> TokenIssuer<'a> {
         if is_extended {
             binding.warnafter = Some(wall_ms / 1000 + ttl_secs);
         }
+
         let token = NewToken {
             cluster: self.cluster,
             audiences,
@@ -62,12 +65,12 @@ impl<'a> TokenIssuer<'a> {
         token.sign(&self.signer).map_err(|error| Problem::internal(&error.to_string()))
     }
 
-    /// The audiences of the API. The first is that of tokens for which nobody has asked for another.
+    /// Returns the audiences of the API. The first is the default audience of tokens.
     pub(crate) fn api_audiences(&self) -> Vec<String> {
         api_audiences(&self.signer.issuer)
     }
 
-    /// A token for a Secret, with its id.
+    /// Issues a token for a Secret, and returns it with its id.
     pub(crate) fn issue_stored(
         &self,
         namespace: &str,
@@ -78,13 +81,14 @@ impl<'a> TokenIssuer<'a> {
             .map_err(|error| Problem::internal(&error.to_string()))
     }
 
-    /// Stores the signing key, if it is new.
+    /// Returns a plan that stores the signing key if it is new, and otherwise changes nothing.
     pub fn plan<T>(self, answer: T) -> WritePlan<T> {
         let (compares, ops) = self.claims();
         if ops.is_empty() { WritePlan::Unchanged(answer) } else { WritePlan::commit(compares, ops, answer) }
     }
 
-    /// Preconditions and operations of a transaction that stores a token: those that store the signing key, if it is new.
+    /// Returns the preconditions and operations that store the signing key if it is new. A transaction that stores a
+    /// token must include them.
     pub(crate) fn claims(self) -> (Vec<Compare>, Vec<Op>) {
         if self.signer.ops.is_empty() { (Vec::new(), Vec::new()) } else { (self.signer.compares, self.signer.ops) }
     }
@@ -101,19 +105,18 @@ impl Binding {
         Self { namespace: account.namespace().to_owned(), serviceaccount: Reference::to(account), ..Self::default() }
     }
 
-    /// Binds the token to a Pod. Its node is in the token too, so that services can tell where a request comes from.
+    /// Binds the token to a Pod. The Pod's node is in the token too, so that services can see where a request comes
+    /// from.
     pub fn and_pod(self, view: &View, cluster: &str, pod: &StoredObject) -> Result<Self, ReadError> {
         let name = pod.text(&["spec", "nodeName"]);
-        let node =
-            if name.is_empty() {
-                None
-            } else {
-                let object = NODES.get(view, cluster, "", name)?;
-                Some(object.map_or_else(
-                    || Reference { name: name.to_owned(), uid: String::new() },
-                    |node| Reference::to(&node),
-                ))
-            };
+        let node = if name.is_empty() {
+            None
+        } else if let Some(node) = NODES.get(view, cluster, "", name)? {
+            Some(Reference::to(&node))
+        } else {
+            Some(Reference { name: name.to_owned(), uid: String::new() })
+        };
+
         Ok(Self { pod: Some(Reference::to(pod)), node, ..self })
     }
 }

@@ -1,5 +1,5 @@
-//! [`Signatures`]: the signatures that this process has verified. Verifying one takes longer than all other checks of a
-//! request together, and a client sends the same token with each of its requests.
+//! [`Signatures`]: a cache of the token signatures that this process has verified. Verifying a signature takes longer
+//! than all other checks of a request together, and a client sends the same token with each of its requests.
 
 use std::sync::LazyLock;
 
@@ -9,10 +9,11 @@ use crate::store::cache::Cache;
 
 const SIGNATURES_MAX: usize = 16_384;
 
-/// Digest of a public key, what it has signed, and the signature.
+/// The digest of a public key, the signed text, and the signature.
 type Id = [u8; SHA256_OUTPUT_LEN];
 
-/// Whether a signature is valid depends on nothing else, so all replicas in a process share these.
+/// The cache of the process. The validity of a signature depends on no state, so all replicas in a process can share
+/// it.
 pub(super) static VERIFIED: LazyLock<Signatures> = LazyLock::new(Signatures::default);
 
 #[derive(Debug)]
@@ -25,7 +26,7 @@ impl Default for Signatures {
 }
 
 impl Signatures {
-    /// Whether `signature` is valid, as `verify` says. Only valid ones are remembered.
+    /// Whether `signature` is valid, according to the cache or else to `verify`. Only valid signatures are cached.
     pub(super) fn check(
         &self,
         public_key: &[u8],
@@ -37,6 +38,7 @@ impl Signatures {
         if self.0.get(&id).is_some() {
             return true;
         }
+
         let is_valid = verify();
         if is_valid {
             self.0.insert(id, ());
@@ -51,6 +53,7 @@ fn id(parts: [&[u8]; 3]) -> Option<Id> {
         context.update(&part.len().to_le_bytes());
         context.update(part);
     }
+
     let digest: Digest = context.finish();
     digest.as_ref().try_into().ok()
 }
@@ -59,7 +62,8 @@ fn id(parts: [&[u8]; 3]) -> Option<Id> {
 mod tests {
     use super::*;
 
-    /// A valid signature is verified once, and an invalid one each time. Another key, text or signature is another one.
+    /// A valid signature is verified once, and an invalid one each time. A change of key, text or signature misses the
+    /// cache.
     #[test]
     fn only_valid_signatures_are_remembered() {
         let known = Signatures::default();
@@ -67,6 +71,7 @@ mod tests {
         assert!(!known.check(b"key", b"text", b"signature", refused));
         assert!(known.check(b"key", b"text", b"signature", || true));
         assert!(known.check(b"key", b"text", b"signature", refused));
+
         for (key, text, signature) in [("kex", "text", "signature"), ("key", "tex", "tsignature"), ("key", "text", "")]
         {
             assert!(!known.check(key.as_bytes(), text.as_bytes(), signature.as_bytes(), refused), "{key} {text}");

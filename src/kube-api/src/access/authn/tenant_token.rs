@@ -1,6 +1,6 @@
-//! The tokens of tenants: JWTs that open the same as a tenant's API key, for a limited time.
+//! The tokens of tenants: JWTs that grant the same rights as a tenant's API key, for a limited time.
 //!
-//! Their claims `iat` and `exp` are wall time, for clients. What counts here is a claim in cluster time, which all
+//! Their claims `iat` and `exp` are wall time, for clients. The expiry is also in a claim in *cluster time*, which all
 //! replicas share and which does not jump.
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use super::jwt::{SigningError, UnverifiedToken};
 use super::secret::fresh_id;
 use crate::access::identity::CREDENTIAL_ID;
 
-/// The claim `aud`. Tokens for other audiences do not open the API of a tenant.
+/// The claim `aud`. Tokens for other audiences give no access to the API of a tenant.
 const AUDIENCE: &str = "quilt";
 /// Longest validity.
 pub const TTL_SECS_MAX: u64 = 86_400;
@@ -31,7 +31,7 @@ struct Claims {
     aud: String,
     /// Id of the tenant.
     sub: String,
-    /// Unix seconds, like `exp`.
+    /// The time of issue, in Unix seconds like `exp`.
     iat: u64,
     exp: u64,
     jti: String,
@@ -39,22 +39,22 @@ struct Claims {
     token_epoch: u64,
     /// When the token expires, in cluster time.
     expires_at_cluster_ms: u64,
-    /// See [`NewTenantToken::keys`].
+    /// The digests of the short-lived admin keys whose revocation also revokes the token.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     keys: Vec<String>,
 }
 
-/// What a new token is for.
+/// A token that is yet to be signed.
 #[derive(Clone, Copy, Debug)]
 pub struct NewTenantToken<'a> {
     pub tenant: &'a str,
     pub token_epoch: u64,
-    /// At most [`TTL_SECS_MAX`].
+    /// The validity, which is at most [`TTL_SECS_MAX`].
     pub ttl_secs: u64,
-    /// Unix milliseconds.
+    /// The current wall time, in Unix milliseconds.
     pub wall_ms: u64,
     pub cluster_ms: u64,
-    /// The digests of the short-lived admin keys with which it is revoked.
+    /// The digests of the short-lived admin keys whose revocation also revokes the token.
     pub keys: &'a [String],
 }
 
@@ -83,8 +83,8 @@ impl NewTenantToken<'_> {
     }
 }
 
-/// Whether `text` has the form of a token, valid or not. This replica may not know the key of a new one yet.
-pub(super) fn is_one(text: &str) -> bool {
+/// Whether `text` has the form of a tenant token, valid or not. This replica may not know the key of a new token yet.
+pub(super) fn is_tenant_token(text: &str) -> bool {
     let claims = UnverifiedToken::parse(text).and_then(|token| token.unverified_claims());
     claims.and_then(|claims| Claims::deserialize(claims).ok()).is_some_and(|claims| claims.aud == AUDIENCE)
 }
@@ -95,29 +95,32 @@ pub(super) struct PresentedToken {
     token: UnverifiedToken,
     /// Cluster time of the request.
     pub(super) now_ms: u64,
-    /// The public key that has verified the signature, and the claims. A request is authenticated on several views.
+    /// The public key that has verified the signature, and the claims. They are kept because a request is authenticated
+    /// on several views.
     verified: OnceLock<(Vec<u8>, Claims)>,
 }
 
 impl PresentedToken {
-    /// `None` if `text` is no token of this form.
+    /// Parses a token without verifying it. Returns `None` if `text` is not a JWT of this control plane's form.
     pub(super) fn parse(text: &str, now_ms: u64) -> Option<Self> {
         Some(Self { token: UnverifiedToken::parse(text)?, now_ms, verified: OnceLock::new() })
     }
 
-    /// The claims, if the private key of `public_key` signed them.
+    /// Returns the claims, if the private key of `public_key` signed them.
     fn claims(&self, public_key: &[u8]) -> Option<&Claims> {
         if self.verified.get().is_none() {
             let claims = serde_json::from_value(self.token.verify(public_key)?).ok()?;
             // Another thread may have verified it at the same time, with the same result.
             let _ = self.verified.set((public_key.to_vec(), claims));
         }
+
         self.verified.get().filter(|(verified_by, _)| verified_by == public_key).map(|(_, claims)| claims)
     }
 
     pub(super) fn authenticate(&self, view: &View, now_secs: u64) -> Result<Option<Authenticated>, ReadError> {
         let Some(key) = TENANT_TOKENS.verifying_key(view, self.token.key_id())? else { return Ok(None) };
         let Some(claims) = self.claims(&key.public_key) else { return Ok(None) };
+
         let is_valid = claims.iss == key.issuer
             && claims.aud == AUDIENCE
             && claims.exp.saturating_sub(claims.iat) <= TTL_SECS_MAX
@@ -126,10 +129,12 @@ impl PresentedToken {
         if !is_valid {
             return Ok(None);
         }
+
         let Some(tenant) = active_tenant(view, &claims.sub)? else { return Ok(None) };
         if claims.token_epoch < tenant.token_epoch {
             return Ok(None);
         }
+
         let bound = Bound {
             expires_at: claims.exp,
             expires_at_cluster_ms: claims.expires_at_cluster_ms,
@@ -138,6 +143,7 @@ impl PresentedToken {
         };
         let Some(guards) = key_guards(Some(&bound), view)? else { return Ok(None) };
         let compares: Vec<Compare> = [key.unchanged, tenant.unchanged].into_iter().chain(guards).collect();
+
         let principal = Principal::Tenant {
             id: claims.sub.clone(),
             key_id: String::new(),
@@ -153,17 +159,18 @@ mod tests {
     use super::*;
     use crate::access::authn::jwt::SigningKey;
 
-    /// A token is recognised without its key, and those of other services are not.
+    /// A token is recognised without its key, and the tokens of other services are not.
     #[test]
     fn the_form_of_a_token() {
         let key = SigningKey::from_pkcs8("k", &SigningKey::generate().expect("a key")).expect("a key");
         let signer = Signer { issuer: "https://quilt".into(), key, compares: Vec::new(), ops: Vec::new() };
         let new =
             NewTenantToken { tenant: "t", token_epoch: 0, ttl_secs: 60, wall_ms: 1_000, cluster_ms: 0, keys: &[] };
-        assert!(is_one(&new.sign(&signer).expect("signed")));
+        assert!(is_tenant_token(&new.sign(&signer).expect("signed")));
+
         let other = json!({"iss": "https://idp", "aud": "quilt", "sub": "ada", "iat": 1, "exp": 61});
-        assert!(!is_one(&signer.key.sign(&other).expect("signed")));
-        assert!(!is_one("qk_x"));
-        assert!(!is_one("a.b.c"));
+        assert!(!is_tenant_token(&signer.key.sign(&other).expect("signed")));
+        assert!(!is_tenant_token("qk_x"));
+        assert!(!is_tenant_token("a.b.c"));
     }
 }

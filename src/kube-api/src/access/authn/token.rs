@@ -1,7 +1,8 @@
-//! Join tokens and node tokens: the credentials of agents, looked up by digest in their cluster's own range.
+//! Join tokens and node tokens: the credentials of agents, looked up by digest among the records of their cluster.
 //!
 //! A token is only looked up in the cluster that the path names, so a token of another cluster is unknown. An invalid
-//! token is `None`, whatever is wrong with it.
+//! token is `None`, whatever is wrong with it. An expiry is stored twice: in the replicated *cluster time*, and in wall
+//! time.
 
 use http::HeaderMap;
 use quilt_proto::{Compare, Key, Revision};
@@ -20,40 +21,42 @@ pub use quilt_values::well_known::INTERNAL_GROUP;
 
 pub const JOIN_TOKEN_HEADER: &str = "x-quilt-join-token";
 pub const NODE_TOKEN_HEADER: &str = "x-quilt-node-token";
-/// In heartbeats the SHA-256 of the `ca.crt` that the agent has, and in their responses that of the current one.
+/// The header with the SHA-256 of `ca.crt`: in a heartbeat, of the file that the agent has, and in its response, of the
+/// current file.
 pub const CA_HEADER: &str = "x-quilt-ca-sha256";
 
 /// A valid join token.
 #[derive(Clone, Debug)]
 pub struct JoinToken {
     pub key: Key,
-    /// The version that was read. Using the token requires that it is still this one.
+    /// The revision that was read. Using the token requires that its record has not changed since.
     pub revision: Revision,
     pub record: Value,
-    /// At least 1.
+    /// How often the token can still be used, which is at least once.
     pub uses_left: u64,
-    /// In cluster time.
+    /// The expiry in cluster time.
     pub expires_at_ms: u64,
-    /// Preconditions of its use: the short-lived credential that has created it, if any, is not revoked.
+    /// The preconditions of using the token: the short-lived credential that has created it, if any, is not revoked.
     pub guards: Vec<Compare>,
 }
 
 #[derive(Clone, Debug)]
 pub struct NodeToken {
     pub node_id: String,
-    /// The name of its Node object.
+    /// The name of the node's Node object.
     pub node_name: String,
     /// Precondition of a write with this token: it has not changed.
     pub compare: Compare,
 }
 
-/// The key of one of the control plane's own records in `cluster`.
+/// Returns the key of one of the control plane's own records in `cluster`.
 #[must_use]
 pub fn internal(cluster: &str, resource: &str, name: &str) -> Option<Key> {
     Key::new(cluster, INTERNAL_GROUP, resource, "", name).ok()
 }
 
-/// Releases up to 0.4.0 have not stored the printed expiry of a join token. None of theirs was valid for longer than this.
+/// Releases up to 0.4.0 have not stored the wall-time expiry of a join token. None of their tokens was valid for longer
+/// than this.
 const EARLIER_JOIN_TTL_SECS_MAX: u64 = 86_400;
 
 const JOIN_TOKENS: &str = "jointokens";
@@ -74,20 +77,21 @@ pub fn spent_by_restore(key: &Key) -> bool {
     )
 }
 
-/// The digest of the token in `header`.
+/// Returns the digest of the token in `header`.
 #[must_use]
 pub fn presented(headers: &HeaderMap, header: &str) -> Option<Digest> {
     let text = headers.get(header)?.to_str().ok()?.trim();
     (!text.is_empty()).then(|| Digest::of(text))
 }
 
-/// The join token with `digest` in `cluster`, if it is valid at cluster time `now_ms` and by its printed expiry.
+/// Returns the join token with `digest` in `cluster`, if it is valid both at cluster time `now_ms` and by wall time.
 ///
 /// # Errors
 /// When `view` cannot be read.
 pub fn join_token(view: &View, cluster: &str, digest: &Digest, now_ms: u64) -> Result<Option<JoinToken>, ReadError> {
     let Some(key) = internal(cluster, JOIN_TOKENS, digest.as_str()) else { return Ok(None) };
     let Some(stored) = view.get(&key)? else { return Ok(None) };
+
     let record: Value = serde_json::from_slice(&stored.value).unwrap_or_default();
     let uses_left = record["uses_left"].as_u64().unwrap_or(0);
     let expires_at_ms = record["expires_at_ms"].as_u64().unwrap_or(0);
@@ -109,21 +113,24 @@ pub fn join_token(view: &View, cluster: &str, digest: &Digest, now_ms: u64) -> R
         }
         None => Some(Vec::new()),
     };
+
     let revision = Revision::new(stored.mod_revision);
     Ok(guards.map(|guards| JoinToken { key, revision, record, uses_left, expires_at_ms, guards }))
 }
 
-/// The node token with `digest` in `cluster`.
+/// Returns the node token with `digest` in `cluster`.
 ///
 /// # Errors
 /// When `view` cannot be read.
 pub fn node_token(view: &View, cluster: &str, digest: &Digest) -> Result<Option<NodeToken>, ReadError> {
     let Some(key) = internal(cluster, "nodetokens", digest.as_str()) else { return Ok(None) };
     let Some(stored) = view.get(&key)? else { return Ok(None) };
+
     let record: Value = serde_json::from_slice(&stored.value).unwrap_or_default();
     let (Some(node_id), Some(node_name)) = (record["node_id"].as_str(), record["node_name"].as_str()) else {
         return Ok(None);
     };
+
     let compare = Compare::at(&key, Revision::new(stored.mod_revision));
     Ok(Some(NodeToken { node_id: node_id.into(), node_name: node_name.into(), compare }))
 }

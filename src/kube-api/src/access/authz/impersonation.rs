@@ -1,4 +1,5 @@
-//! Impersonation: a client acts as another user, if its own permissions allow that for every attribute of this user.
+//! Impersonation, as with `kubectl --as`: a client acts as another user, if its own permissions allow that for every
+//! attribute of this user.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +15,11 @@ use crate::http::problem::Problem;
 use crate::http::route::percent_decode;
 use crate::store::directory::Cluster;
 
-/// What the names of all these headers begin with.
+/// The prefix of the names of all impersonation headers.
 pub const PREFIX: &str = "impersonate-";
 const EXTRA: &str = "impersonate-extra-";
 
-/// Each attribute is authorized on its own.
+/// The most impersonation headers in a request. Each is authorized on its own.
 const ATTRIBUTES_MAX: usize = 1000;
 
 /// The user that a request asks to act as.
@@ -31,7 +32,7 @@ pub struct Impersonation {
 }
 
 impl Impersonation {
-    /// `None` if no header asks for it.
+    /// Parses the impersonation headers. Returns `None` if there are none.
     pub fn parse(headers: &HeaderMap) -> Result<Option<Self>, Problem> {
         let mut asked = Self::default();
         let mut count = 0;
@@ -40,8 +41,9 @@ impl Impersonation {
             if count > ATTRIBUTES_MAX {
                 return Err(Problem::bad_request(format!("more than {ATTRIBUTES_MAX} headers for impersonation")));
             }
-            asked.add(name, text(name, value)?)?;
+            asked.add(name, header_text(name, value)?)?;
         }
+
         if count > 0 && asked.user.is_empty() {
             return Err(Problem::bad_request("impersonation of groups, a uid or extra attributes needs a user (--as)"));
         }
@@ -65,6 +67,7 @@ impl Impersonation {
                 return Ok(());
             }
         };
+
         if !single.is_empty() {
             return Err(Problem::bad_request(format!("header {name} was sent twice")));
         }
@@ -72,13 +75,13 @@ impl Impersonation {
         Ok(())
     }
 
-    /// Namespace and name, if the user is a service account.
+    /// Returns the namespace and the name, if the user is a service account.
     fn service_account(&self) -> Option<(&str, &str)> {
         let (namespace, name) = self.user.strip_prefix("system:serviceaccount:")?.split_once(':')?;
         (!namespace.is_empty() && !name.is_empty() && !name.contains(':')).then_some((namespace, name))
     }
 
-    /// What the client needs permission for.
+    /// Returns the permissions that the client needs to act as this user.
     fn attributes(&self) -> Vec<Attributes> {
         let one = |group: &str, resource: &str, subresource: &str, name: &str| Attributes {
             verb: "impersonate".into(),
@@ -88,41 +91,49 @@ impl Impersonation {
             name: name.into(),
             ..Attributes::default()
         };
+
         const AUTHENTICATION: &str = "authentication.k8s.io";
+
         let user = match self.service_account() {
             Some((namespace, name)) => {
                 Attributes { namespace: namespace.into(), ..one("", "serviceaccounts", "", name) }
             }
             None => one("", "users", "", &self.user),
         };
-        let groups = self.groups.iter().map(|group| one("", "groups", "", group));
-        let uid = Some(&self.uid).filter(|uid| !uid.is_empty()).map(|uid| one(AUTHENTICATION, "uids", "", uid));
-        let extra = self
-            .extra
-            .iter()
-            .flat_map(|(key, values)| values.iter().map(move |value| one(AUTHENTICATION, "userextras", key, value)));
-        let controller = self.service_account().filter(|(namespace, name)| is_controller_account(namespace, name));
-        std::iter::once(user)
-            .chain(controller.map(|_| Attributes::escalation()))
-            .chain(groups)
-            .chain(uid)
-            .chain(extra)
-            .collect()
+        let mut needed = vec![user];
+
+        // Kubernetes' controllers together have every right, so acting as one is an escalation.
+        if self.service_account().is_some_and(|(namespace, name)| is_controller_account(namespace, name)) {
+            needed.push(Attributes::escalation());
+        }
+
+        needed.extend(self.groups.iter().map(|group| one("", "groups", "", group)));
+        if !self.uid.is_empty() {
+            needed.push(one(AUTHENTICATION, "uids", "", &self.uid));
+        }
+        for (key, values) in &self.extra {
+            needed.extend(values.iter().map(|value| one(AUTHENTICATION, "userextras", key, value)));
+        }
+
+        needed
     }
 
-    /// The groups that this user has: those of the request, or else those that follow from the name.
+    /// Returns the groups of this user: the groups in the request, or else the groups that follow from the name.
     fn all_groups(&self) -> Vec<String> {
         let mut groups = self.groups.clone();
-        if let (true, Some((namespace, _))) = (groups.is_empty(), self.service_account()) {
+        if groups.is_empty()
+            && let Some((namespace, _)) = self.service_account()
+        {
             groups = service_account_groups(namespace);
         }
+
         if !groups.iter().any(|group| group == AUTHENTICATED || group == UNAUTHENTICATED) {
             groups.push(if self.user == ANONYMOUS { UNAUTHENTICATED } else { AUTHENTICATED }.into());
         }
         groups
     }
 
-    /// The identity of this user in `cluster`, if `client` may act as it.
+    /// Returns the identity of this user in `cluster`, if `client` may act as it.
     ///
     /// # Errors
     /// 403 for the first attribute that the client may not impersonate.
@@ -141,6 +152,7 @@ impl Impersonation {
                 }
             }
         }
+
         Ok(Identity {
             user: self.user.clone(),
             uid: self.uid.clone(),
@@ -154,7 +166,7 @@ impl Impersonation {
     }
 }
 
-fn text(name: &HeaderName, value: &HeaderValue) -> Result<String, Problem> {
+fn header_text(name: &HeaderName, value: &HeaderValue) -> Result<String, Problem> {
     let text = std::str::from_utf8(value.as_bytes()).ok().filter(|text| !text.is_empty());
     text.map(str::to_owned).ok_or_else(|| Problem::bad_request(format!("header {name} is empty or not UTF-8")))
 }
@@ -199,8 +211,10 @@ mod tests {
                 "authentication.k8s.io/userextras/example.com/scope//view",
             ]
         );
+
         let robot = [("Impersonate-User", "system:serviceaccount:ci:robot")];
         assert_eq!(asked(&robot), ["/serviceaccounts//ci/robot"]);
+
         let controller = parse(&[("Impersonate-User", "system:serviceaccount:kube-system:job-controller")]);
         let verbs = controller.expect("valid").expect("some").attributes().into_iter().map(|one| one.verb);
         assert_eq!(verbs.collect::<Vec<_>>(), ["impersonate", "escalate"]);
@@ -218,7 +232,7 @@ mod tests {
         assert_eq!(robot, ["system:serviceaccounts", "system:serviceaccounts:ci", AUTHENTICATED]);
     }
 
-    /// A request that asks for something else than it says is refused, and not served as the client itself.
+    /// A request with malformed impersonation headers is refused, and not served as the client itself.
     #[test]
     fn invalid_headers() {
         assert_eq!(parse(&[("accept", "a")]).expect("valid"), None);

@@ -1,8 +1,9 @@
-//! Authorization. Operators, `system:masters` and a tenant's own keys may do everything where they exist. What all others
-//! may do follows from the Roles, ClusterRoles and bindings of the cluster, as in upstream.
+//! Authorization. Operators, `system:masters` and a tenant's own keys may do everything in the clusters that they
+//! belong to. The rights of all other users follow from the Roles, ClusterRoles and bindings of the cluster, as in
+//! Kubernetes' RBAC.
 //!
-//! [`check`] decides on a view. The [`Grant`] that it returns names what the decision rests on, so that a write fails if
-//! that has changed meanwhile.
+//! [`check`] decides on a view of the state. The [`Grant`] that it returns names the records that the decision depends
+//! on, so that a write fails if they have changed meanwhile.
 
 mod impersonation;
 pub(crate) mod kubelet_rights;
@@ -35,38 +36,38 @@ pub const GROUP: &str = "rbac.authorization.k8s.io";
 /// The indexes on which authorization decides.
 #[derive(Default)]
 pub struct Authorizer {
-    /// The roles of the clusters with users whom roles limit.
+    /// The roles of each cluster that has users who are limited by roles.
     roles: Indexes<Roles>,
     pods_of_nodes: Indexes<NodePods>,
 }
 
-/// What a request does, in the terms of RBAC.
+/// The action of a request, in the terms of RBAC.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Attributes {
-    /// `get`, `list`, `watch`, `create`, …
+    /// The verb, such as `get`, `list`, `watch` or `create`.
     pub verb: String,
-    /// Empty for the core group.
+    /// The API group. Empty for the core group.
     pub group: String,
-    /// Empty for a path that is not a resource.
+    /// The plural name of the resource. Empty for a path that is not a resource.
     pub resource: String,
     pub subresource: String,
-    /// Empty for all namespaces, and for cluster-scoped resources.
+    /// The namespace. Empty for all namespaces, and for cluster-scoped resources.
     pub namespace: String,
-    /// Empty for a collection.
+    /// The name of the object. Empty for a collection.
     pub name: String,
     /// The node whose objects are listed, watched or deleted, if the request selects them.
     pub node: String,
-    /// Empty for a resource.
+    /// The path of a request that is not for a resource. Empty for a resource.
     pub path: String,
 }
 
 impl Attributes {
-    /// What it takes to become one of Kubernetes' controllers, which together have every right.
+    /// Returns the permission that is needed to act as one of Kubernetes' controllers, which together have every right.
     pub(crate) fn escalation() -> Self {
         Self { verb: "escalate".into(), group: GROUP.into(), resource: "clusterroles".into(), ..Self::default() }
     }
 
-    /// For an object of `kind`.
+    /// Returns the attributes of a request for an object of `kind`.
     pub fn object(verb: &str, kind: &Kind, namespace: &str, name: &str) -> Self {
         Self {
             verb: verb.into(),
@@ -78,20 +79,23 @@ impl Attributes {
         }
     }
 
-    /// A request for a path that is not a resource, such as discovery. `verb` is the method in lower case.
+    /// Returns the attributes of a request for a path that is not a resource, such as discovery. `verb` is the method
+    /// in lower case.
     pub fn path(verb: &str, path: &str) -> Self {
         Self { verb: verb.into(), path: path.into(), ..Self::default() }
     }
 
-    /// A request for a resource. They do not depend on whether it exists.
+    /// Returns the attributes of a request for a resource. They do not depend on whether the resource exists.
     pub fn of(method: &Method, path: &ResourcePath, query: &Query) -> Self {
         let text = |part: &Option<String>| part.clone().unwrap_or_default();
         let mut name = text(&path.name);
         let mut node = String::new();
+
         // An invalid parameter is refused once the request is authorized.
         let watches = watches(method, path, query).unwrap_or(false);
         let verb = verb(method, !name.is_empty(), watches).unwrap_or_default();
-        // A list of one object needs access to no other.
+
+        // A list whose field selector names one object needs access to no other.
         if name.is_empty()
             && matches!(verb, "list" | "watch" | "deletecollection")
             && let Some(Ok(selector)) = query.get("fieldSelector").map(FieldSelector::parse_any)
@@ -101,6 +105,7 @@ impl Attributes {
             }
             selector.required("spec.nodeName").unwrap_or_default().clone_into(&mut node);
         }
+
         let in_path = path.namespace.as_deref().unwrap_or_default();
         let named = path.name.as_deref().unwrap_or_default();
         let namespace = namespace_of(&path.group, &path.resource, in_path, named).to_owned();
@@ -117,7 +122,8 @@ impl Attributes {
     }
 }
 
-/// A Namespace counts as a part of itself: a role in a namespace can allow to see its Namespace.
+/// Returns the namespace for RBAC. A Namespace counts as being in itself, so that a role in a namespace can allow
+/// reading its Namespace.
 fn namespace_of<'a>(group: &str, resource: &str, namespace: &'a str, name: &'a str) -> &'a str {
     if group.is_empty() && resource == "namespaces" && namespace.is_empty() { name } else { namespace }
 }
@@ -128,7 +134,7 @@ pub(crate) fn watches(method: &Method, path: &ResourcePath, query: &Query) -> Re
     Ok(reads && (path.watch || path.name.is_none() && query.flag("watch")?))
 }
 
-/// RBAC's verb for a request on a resource.
+/// Returns RBAC's verb for a request on a resource.
 pub(crate) fn verb(method: &Method, names_object: bool, watches: bool) -> Option<&'static str> {
     Some(match *method {
         Method::GET | Method::HEAD if watches => "watch",
@@ -145,14 +151,15 @@ pub(crate) fn verb(method: &Method, names_object: bool, watches: bool) -> Option
 
 /// Whether `identity` may do everything in `cluster`, whatever roles there are.
 pub(crate) fn is_unlimited(identity: &Identity, cluster: &Cluster) -> bool {
-    // Other services may name any group, so only a tenant's own credential makes a tenant.
+    // External login services may name any group, so the group counts only with a tenant's own credential.
     let is_tenant = identity.kind == IdentityKind::Tenant && identity.is_in(TENANT_ADMINS);
     identity.kind == IdentityKind::ControlPlane
         || identity.scope.covers(cluster) && (is_tenant || identity.is_in(MASTERS))
 }
 
-/// What an admin key with the role `view` may do. Bindings do not count: tenants write them.
-fn may_view(Attributes { verb, group, resource, subresource, .. }: &Attributes) -> bool {
+/// Whether an admin key with the role `view` may do this. Bindings do not count, because tenants write them.
+fn may_view(attributes: &Attributes) -> bool {
+    let Attributes { verb, group, resource, subresource, .. } = attributes;
     match (group.as_str(), resource.as_str()) {
         ("", "secrets") => false,
         ("authentication.k8s.io", "selfsubjectreviews")
@@ -165,7 +172,8 @@ fn may_view(Attributes { verb, group, resource, subresource, .. }: &Attributes) 
     }
 }
 
-/// What allows `identity` to do this in `cluster`; `None` if nothing does. The roles are those of `view` or newer ones.
+/// Returns the grant that allows `identity` to do this in `cluster`, or `None` if nothing does. The roles may be newer
+/// than `view`.
 pub(crate) fn allows(
     authorizer: &Authorizer,
     view: &View,
@@ -179,18 +187,21 @@ pub(crate) fn allows(
     if identity.kind == IdentityKind::Admin {
         return Ok(may_view(attributes).then(Grant::default));
     }
+
     if !identity.scope.covers(cluster) {
         return Ok(None);
     }
+
     if let Some(node) = node::node_of(identity)
         && node::allows(authorizer, view, cluster, node, attributes)?
     {
         return Ok(Some(Grant::default()));
     }
+
     read_roles(authorizer, view, cluster, |roles| roles.grant(identity, attributes))
 }
 
-/// False if `identity` may neither get nor list any object of `cluster`, so that nothing has to be searched for it.
+/// Whether `identity` may get or list any object of `cluster` at all. If not, a search for it can be skipped.
 pub(crate) fn may_read_objects(
     authorizer: &Authorizer,
     view: &View,
@@ -207,7 +218,7 @@ pub(crate) fn may_read_objects(
     read_roles(authorizer, view, cluster, |roles| roles.has_rule(identity, reads))
 }
 
-/// As [`allows`], with the refusal that upstream gives.
+/// Works like [`allows`], but without a grant it returns the 403 that Kubernetes gives.
 pub fn check(
     authorizer: &Authorizer,
     view: &View,
@@ -218,7 +229,7 @@ pub fn check(
     allows(authorizer, view, cluster, identity, attributes)?.ok_or_else(|| refusal(identity, attributes))
 }
 
-/// The rules that apply to `identity` in `namespace`.
+/// Returns the rules that apply to `identity` in `namespace`.
 pub(crate) fn rules(
     authorizer: &Authorizer,
     view: &View,
@@ -227,9 +238,10 @@ pub(crate) fn rules(
     namespace: &str,
 ) -> Result<Vec<Rule>, ReadError> {
     let mut held = read_roles(authorizer, view, cluster, |roles| roles.held(identity, namespace))?;
-    // Many small bindings may name one large role.
+    // Many small bindings may name one large role, whose rules are listed only once.
     let mut seen = std::collections::HashSet::new();
     held.retain(|held| seen.insert(held.rules.as_ptr()));
+
     let all = if is_unlimited(identity, cluster) { Rule::everything().to_vec() } else { Vec::new() };
     Ok(all.into_iter().chain(held.iter().flat_map(|held| held.rules.iter().cloned())).collect())
 }
@@ -239,6 +251,7 @@ fn refusal(identity: &Identity, attributes: &Attributes) -> Problem {
     if !path.is_empty() {
         return Status::denied_path(&identity.user, verb, path).into();
     }
+
     Status::denied(Attempt {
         user: &identity.user,
         verb,
@@ -259,7 +272,7 @@ pub(crate) fn read_roles<T>(
     read_index(&authorizer.roles, view, cluster, read)
 }
 
-/// Reads an index without the operations of `view` that are not committed yet: all requests share the index.
+/// Reads an index without the operations of `view` that are not committed yet, because all requests share the index.
 fn read_index<I: Index, T>(
     indexes: &Indexes<I>,
     view: &View,

@@ -1,5 +1,5 @@
-//! What kubelets may do: users `system:node:NAME` in the group `system:nodes`. Everything that is not listed here needs a
-//! role, as for any other user.
+//! The built-in rights of kubelets, like Kubernetes' Node authorizer. A kubelet is a user `system:node:NAME` in the
+//! group `system:nodes`. Everything that is not listed here needs a role, as for any other user.
 
 use quilt_raft::{ReadError, View};
 use quilt_values::field;
@@ -10,31 +10,31 @@ use crate::access::identity::{Identity, NODE_USER, NODES};
 use crate::store::directory::Cluster;
 use crate::store::{ResourceKind, record};
 
-/// The namespace of the leases by which kubelets show that they are alive.
+/// The namespace of the Leases by which kubelets show that they are alive.
 pub(crate) const LEASES: &str = "kube-node-lease";
 const STORAGE: &str = "storage.k8s.io";
 
-/// The node whose kubelet this is.
+/// Returns the name of the node, if `identity` is a kubelet.
 pub(crate) fn node_of(identity: &Identity) -> Option<&str> {
     let name = identity.user.strip_prefix(NODE_USER).filter(|name| !name.is_empty())?;
     identity.is_in(NODES).then_some(name)
 }
 
-/// Which objects of a resource a kubelet reaches.
+/// The objects of a resource that a permission of a kubelet covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reach {
     All,
-    /// The one with the name of the node. A new object has no name yet: the restriction of its fields checks that.
+    /// The object with the name of the node. A creation has no name in its path, so admission checks the name instead.
     Own,
-    /// The same in the namespace of leases.
+    /// The object with the name of the node, in the namespace of node Leases.
     OwnLease,
     /// Pods that are bound to the node.
     Bound,
-    /// What these Pods refer to.
+    /// The objects that the node's Pods refer to.
     Referred(Referred),
-    /// Volumes of claims that these Pods refer to.
+    /// The volumes of the claims that the node's Pods refer to.
     Volume,
-    /// What is attached to the node.
+    /// The VolumeAttachments of the node.
     Attached,
     /// `ResourceSlices` that describe the node.
     Slice,
@@ -42,7 +42,7 @@ enum Reach {
 
 struct Permission {
     group: &'static str,
-    /// With the subresource, if there is one.
+    /// The resource, with the subresource if there is one.
     resource: &'static str,
     verbs: &'static [&'static str],
     reach: Reach,
@@ -56,7 +56,7 @@ const READ: &[&str] = &["get", "list", "watch"];
 const CHANGE: &[&str] = &["patch", "update"];
 const CREATE: &[&str] = &["create"];
 const GET: &[&str] = &["get"];
-const KEEP: &[&str] = &["create", "delete", "get", "patch", "update"];
+const MANAGE: &[&str] = &["create", "delete", "get", "patch", "update"];
 
 const PERMISSIONS: [Permission; 29] = [
     on("", "nodes", &["create", "get", "list", "patch", "update", "watch"], Reach::Own),
@@ -84,15 +84,15 @@ const PERMISSIONS: [Permission; 29] = [
     on("authorization.k8s.io", "subjectaccessreviews", CREATE, Reach::All),
     on("authorization.k8s.io", "localsubjectaccessreviews", CREATE, Reach::All),
     on("certificates.k8s.io", "certificatesigningrequests", &["create", "get", "list", "watch"], Reach::All),
-    // So that kubelets renew their own certificates.
+    // This permission lets kubelets renew their own certificates.
     on("certificates.k8s.io", "certificatesigningrequests/selfnodeclient", CREATE, Reach::All),
-    on("coordination.k8s.io", "leases", KEEP, Reach::OwnLease),
+    on("coordination.k8s.io", "leases", MANAGE, Reach::OwnLease),
     on("node.k8s.io", "runtimeclasses", READ, Reach::All),
     on("resource.k8s.io", "resourceclaims", GET, Reach::Referred(Referred::ResourceClaim)),
-    // A kubelet deletes those of drivers that are gone.
+    // A kubelet deletes the slices of drivers that are gone.
     on(SLICES.0, SLICES.1, &["delete", "deletecollection", "get", "list", "watch"], Reach::Slice),
     on(STORAGE, "csidrivers", READ, Reach::All),
-    on(STORAGE, "csinodes", KEEP, Reach::Own),
+    on(STORAGE, "csinodes", MANAGE, Reach::Own),
     on(STORAGE, "volumeattachments", GET, Reach::Attached),
     on("events.k8s.io", "events", &["create", "patch", "update"], Reach::All),
 ];
@@ -109,12 +109,14 @@ pub(crate) fn allows(
     if !attributes.subresource.is_empty() {
         resource = format!("{resource}/{}", attributes.subresource);
     }
+
     let permission = PERMISSIONS.iter().find(|permission| {
         permission.group == attributes.group
             && permission.resource == resource
             && permission.verbs.contains(&attributes.verb.as_str())
     });
     let Some(permission) = permission else { return Ok(false) };
+
     let Attributes { verb, namespace, name, .. } = attributes;
     let is_own = name == node || name.is_empty() && verb == "create";
     let indexes = &authorizer.pods_of_nodes;
@@ -129,15 +131,17 @@ pub(crate) fn allows(
         Reach::Volume => {
             let claims = read_index(indexes, view, cluster, |pods| pods.claims(node))?;
             for (namespace, claim) in claims {
-                if !name.is_empty() && text(view, cluster, CLAIMS, &namespace, &claim, "volumeName")? == *name {
+                if !name.is_empty()
+                    && read_spec_field(view, cluster, CLAIMS, &namespace, &claim, "volumeName")? == *name
+                {
                     return Ok(true);
                 }
             }
             Ok(false)
         }
-        Reach::Attached => Ok(text(view, cluster, ATTACHMENTS, "", name, "nodeName")? == node),
+        Reach::Attached => Ok(read_spec_field(view, cluster, ATTACHMENTS, "", name, "nodeName")? == node),
         Reach::Slice if name.is_empty() => Ok(attributes.node == node),
-        Reach::Slice => Ok(text(view, cluster, SLICES, "", name, "nodeName")? == node),
+        Reach::Slice => Ok(read_spec_field(view, cluster, SLICES, "", name, "nodeName")? == node),
     }
 }
 
@@ -145,17 +149,19 @@ const CLAIMS: (&str, &str) = ("", "persistentvolumeclaims");
 const SLICES: (&str, &str) = ("resource.k8s.io", "resourceslices");
 const ATTACHMENTS: (&str, &str) = (STORAGE, "volumeattachments");
 
-/// A field of the spec of an object; empty if there is none.
-fn text(
+/// Reads a field of the spec of an object. Returns an empty string if the object or the field does not exist.
+fn read_spec_field(
     view: &View,
     cluster: &Cluster,
-    (group, resource): (&'static str, &'static str),
+    group_and_resource: (&'static str, &'static str),
     namespace: &str,
     name: &str,
     field: &str,
 ) -> Result<String, ReadError> {
+    let (group, resource) = group_and_resource;
     let kind = ResourceKind { group, resource, api_version: "", kind: "" };
     let Some(key) = kind.key(&cluster.id, namespace, name) else { return Ok(String::new()) };
+
     let found = record(view, &key)?;
     Ok(found.map(|(object, _)| field::text_or_empty(&object, &["spec", field]).to_owned()).unwrap_or_default())
 }

@@ -1,4 +1,5 @@
-//! [`NodePods`]: what the Pods of each node refer to, so that a kubelet reaches this and nothing else.
+//! [`NodePods`]: an index of the Secrets, ConfigMaps, claims and service accounts that the Pods of each node refer to,
+//! so that a kubelet can read these objects and no others.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use serde_json::Value;
 use crate::store::index::Index;
 use crate::store::{PODS, corrupt};
 
-/// The claims that were made for a Pod from templates. Kubelets do not write them.
+/// The path of the ResourceClaims that were made for a Pod from templates. Kubelets do not write this field.
 pub(crate) const CLAIM_STATUSES: [&str; 2] = ["status", "resourceClaimStatuses"];
 
 /// A kind of object that Pods refer to by name, in their own namespace.
@@ -29,17 +30,18 @@ pub(crate) type References = BTreeSet<(Referred, String)>;
 
 #[derive(Debug, Default)]
 pub(crate) struct NodePods {
-    nodes: HashMap<Arc<str>, HashMap<Arc<Key>, Sorted>>,
+    nodes: HashMap<Arc<str>, HashMap<Arc<Key>, SortedReferences>>,
     node_of: HashMap<Arc<Key>, Arc<str>>,
-    /// Those of the Pod that was put last. Pods of one owner mostly come together, and have the same.
-    recent: Sorted,
+    /// The references of the Pod that was indexed last. Pods of one owner mostly come together, and can share this
+    /// allocation.
+    recent: SortedReferences,
 }
 
-/// [`References`] in a fraction of their memory.
-type Sorted = Arc<[(Referred, String)]>;
+/// [`References`] as a sorted slice, which takes a fraction of the memory.
+type SortedReferences = Arc<[(Referred, String)]>;
 
 impl NodePods {
-    fn pods(&self, node: &str) -> impl Iterator<Item = (&Arc<Key>, &Sorted)> {
+    fn pods(&self, node: &str) -> impl Iterator<Item = (&Arc<Key>, &SortedReferences)> {
         self.nodes.get(node).into_iter().flatten()
     }
 
@@ -53,14 +55,19 @@ impl NodePods {
             .any(|(key, references)| key.parts().namespace == namespace && references.binary_search(&wanted).is_ok())
     }
 
-    /// Namespace and name of the claims that Pods of a node refer to.
+    /// Returns the namespace and name of each PersistentVolumeClaim that the Pods of a node refer to.
     pub(crate) fn claims(&self, node: &str) -> Vec<(String, String)> {
-        let of_pod = |(key, references): (&Arc<Key>, &Sorted)| {
-            let namespace = key.parts().namespace.to_owned();
-            let claims = references.iter().filter(|(what, _)| *what == Referred::PersistentVolumeClaim);
-            claims.map(|(_, name)| (namespace.clone(), name.clone())).collect::<Vec<_>>()
-        };
-        self.pods(node).flat_map(of_pod).collect()
+        let mut claims = Vec::new();
+        for (key, references) in self.pods(node) {
+            let namespace = key.parts().namespace;
+            for (what, name) in references.iter() {
+                if *what == Referred::PersistentVolumeClaim {
+                    claims.push((namespace.to_owned(), name.clone()));
+                }
+            }
+        }
+
+        claims
     }
 }
 
@@ -79,14 +86,16 @@ impl Index for NodePods {
                 self.nodes.remove(&node);
             }
         }
+
         let Some(record) = record else { return Ok(()) };
         let pod: Value = quilt_values::stored_json::parse(&record.value).map_err(|error| corrupt(&key, &error))?;
         let node = field::text_or_empty(&pod, &["spec", "nodeName"]);
         if !node.is_empty() {
-            let found: Sorted = references(&pod).into_iter().collect();
+            let found: SortedReferences = references(&pod).into_iter().collect();
             if found != self.recent {
                 self.recent = before.filter(|before| *before == found).unwrap_or(found);
             }
+
             let node = self.nodes.get_key_value(node).map_or_else(|| node.into(), |(known, _)| Arc::clone(known));
             let key = Arc::new(key);
             self.nodes.entry(Arc::clone(&node)).or_default().insert(Arc::clone(&key), Arc::clone(&self.recent));
@@ -96,40 +105,51 @@ impl Index for NodePods {
     }
 }
 
-/// What a Pod refers to. A mirror Pod refers to nothing: its kubelet writes it, and could name whatever it wants to read.
+/// Returns the objects that a Pod refers to. A mirror Pod refers to nothing: its kubelet writes it, and could name
+/// whatever it wants to read.
 pub(crate) fn references(pod: &Value) -> References {
     let mut found = References::new();
     if field::get(pod, &["metadata", "annotations", MIRROR]).is_some() {
         return found;
     }
+
     if let Some(account) = field::text(pod, &["spec", "serviceAccountName"]) {
         found.insert((Referred::ServiceAccount, account.to_owned()));
     }
+
     let name = field::text_or_empty(pod, &["metadata", "name"]);
     for volume in field::items(pod, &["spec", "volumes"]).iter().filter(|it| field::get(it, &["ephemeral"]).is_some()) {
         let claim = format!("{name}-{}", field::text_or_empty(volume, &["name"]));
         found.insert((Referred::PersistentVolumeClaim, claim));
     }
-    // The kubelet itself writes the rest of the status.
+
+    // Only this field of the status counts, because the kubelet itself writes the rest.
     for claim in field::items(pod, &CLAIM_STATUSES) {
         if let Some(name) = field::text(claim, &["resourceClaimName"]) {
             found.insert((Referred::ResourceClaim, name.to_owned()));
         }
     }
+
     if let Some(spec) = field::get(pod, &["spec"]) {
-        visit(spec, &mut found);
+        collect_references(spec, &mut found);
     }
+
     found
 }
 
-/// Finds the references by their fields, which have the same names wherever they are: in all kinds of containers, in all
-/// kinds of volumes.
-fn visit(value: &Value, found: &mut References) {
+/// Collects references by the names of their fields, which are the same in all kinds of containers and volumes.
+fn collect_references(value: &Value, found: &mut References) {
     let fields = match value {
-        Value::Array(items) => return items.iter().for_each(|item| visit(item, found)),
+        Value::Array(items) => {
+            for item in items {
+                collect_references(item, found);
+            }
+            return;
+        }
         Value::Object(fields) => fields,
         _ => return,
     };
+
     let mut add = |what, name: Option<&str>| {
         if let Some(name) = name {
             found.insert((what, name.to_owned()));
@@ -151,7 +171,10 @@ fn visit(value: &Value, found: &mut References) {
             _ => {}
         }
     }
-    fields.values().for_each(|value| visit(value, found));
+
+    for value in fields.values() {
+        collect_references(value, found);
+    }
 }
 
 #[cfg(test)]
@@ -174,18 +197,21 @@ mod tests {
                 {"name": "d", "persistentVolumeClaim": {"claimName": "data"}}, {"name": "e", "ephemeral": {}},
             ],
         }});
-        let of = |pod: &Value, what| {
+
+        let referred_names = |pod: &Value, what| {
             let found = references(pod).into_iter().filter(|(kind, _)| *kind == what).map(|(_, name)| name);
             found.collect::<Vec<_>>().join(" ")
         };
-        assert_eq!(of(&pod, Referred::Secret), "five four one pull three two");
-        assert_eq!(of(&pod, Referred::ConfigMap), "files settings");
-        assert_eq!(of(&pod, Referred::PersistentVolumeClaim), "data p-e");
-        assert_eq!(of(&pod, Referred::ServiceAccount), "builder");
+        assert_eq!(referred_names(&pod, Referred::Secret), "five four one pull three two");
+        assert_eq!(referred_names(&pod, Referred::ConfigMap), "files settings");
+        assert_eq!(referred_names(&pod, Referred::PersistentVolumeClaim), "data p-e");
+        assert_eq!(referred_names(&pod, Referred::ServiceAccount), "builder");
+
         pod["status"] = json!({"resourceClaimStatuses": [{"name": "gpu", "resourceClaimName": "p-gpu"}],
             "other": {"secretRef": {"name": "stolen"}}});
-        assert_eq!(of(&pod, Referred::ResourceClaim), "p-gpu");
-        assert!(!of(&pod, Referred::Secret).contains("stolen"));
+        assert_eq!(referred_names(&pod, Referred::ResourceClaim), "p-gpu");
+        assert!(!referred_names(&pod, Referred::Secret).contains("stolen"));
+
         pod["metadata"]["annotations"] = json!({MIRROR: "x"});
         assert!(references(&pod).is_empty());
     }

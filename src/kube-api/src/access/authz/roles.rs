@@ -1,5 +1,5 @@
-//! [`Roles`]: the Roles, ClusterRoles and bindings of one cluster, indexed by subject, so that a decision costs the same
-//! however many bindings there are.
+//! [`Roles`]: the Roles, ClusterRoles and bindings of one cluster, indexed by subject, so that an RBAC decision costs
+//! the same however many bindings there are.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, LazyLock};
@@ -20,11 +20,11 @@ use crate::store::index::Index;
 pub(crate) struct Roles {
     roles: HashMap<Key, Role>,
     bindings: HashMap<Key, Arc<Binding>>,
-    /// By the namespace in which they apply; empty for the whole cluster.
+    /// The bindings by subject, for each namespace in which they apply. The empty name stands for the whole cluster.
     by_namespace: HashMap<String, Subjects>,
 }
 
-/// Roles and ClusterRoles.
+/// A Role or ClusterRole.
 #[derive(Clone, Debug)]
 struct Role {
     revision: Revision,
@@ -36,7 +36,7 @@ struct Role {
 struct Binding {
     key: Key,
     revision: Revision,
-    /// `None` if it names a role that cannot exist.
+    /// The key of the role. `None` if the binding names a role that cannot exist.
     role: Option<Key>,
     subjects: Vec<Subject>,
 }
@@ -55,7 +55,7 @@ enum Subject {
 }
 
 impl Subject {
-    /// `None` for kinds that nobody has. `namespace` is that of the binding.
+    /// Reads a subject of a binding in `namespace`. Returns `None` for a subject that cannot match any user.
     fn read(subject: &Value, namespace: &str) -> Option<Self> {
         let text = |field: &str| field::text_or_empty(subject, &[field]);
         let name = text("name").to_owned();
@@ -70,7 +70,7 @@ impl Subject {
         }
     }
 
-    fn is(&self, identity: &Identity) -> bool {
+    fn matches(&self, identity: &Identity) -> bool {
         match self {
             Self::User(name) => *name == identity.user,
             Self::Group(name) => identity.is_in(name),
@@ -83,30 +83,31 @@ impl Subject {
 #[derive(Clone, Debug)]
 pub(crate) struct Held {
     pub(crate) rules: Arc<[Rule]>,
-    /// The binding and the role have not changed.
+    /// The preconditions that the binding and the role have not changed.
     pub compares: [Compare; 2],
 }
 
-/// What allows a request.
+/// The reason why a request is allowed.
 #[derive(Clone, Debug, Default)]
 pub struct Grant {
-    /// Preconditions of a write that relies on it: the binding and the role have not changed. None for users whom no role
-    /// limits.
+    /// The preconditions of a write that relies on this grant: the binding and the role have not changed. Empty for
+    /// users whom no role limits.
     pub compares: Vec<Compare>,
     binding: Option<Arc<Binding>>,
 }
 
 impl Grant {
-    /// As upstream's reviews explain it. Empty for users whom no role limits.
+    /// Explains the grant as Kubernetes' access reviews do. Returns an empty string for users whom no role limits.
     pub fn reason(&self, identity: &Identity) -> String {
         let Some(binding) = &self.binding else { return String::new() };
+
         let parts = binding.key.parts();
         let role = binding.role.as_ref().map(Key::parts);
         let role = role.map_or_else(String::new, |role| {
             let kind = if role.resource == "roles" { "Role" } else { "ClusterRole" };
             format!("{kind} {:?}", role.name)
         });
-        let subject = match binding.subjects.iter().find(|subject| subject.is(identity)) {
+        let subject = match binding.subjects.iter().find(|subject| subject.matches(identity)) {
             Some(Subject::User(name)) => format!("User {name:?}"),
             Some(Subject::Group(name)) => format!("Group {name:?}"),
             Some(Subject::ServiceAccount { namespace, name }) => {
@@ -114,11 +115,13 @@ impl Grant {
             }
             None => String::new(),
         };
+
         let binding = if parts.namespace.is_empty() {
             format!("ClusterRoleBinding {:?}", parts.name)
         } else {
             format!("RoleBinding {:?}", format!("{}/{}", parts.name, parts.namespace))
         };
+
         format!("RBAC: allowed by {binding} of {role} to {subject}")
     }
 }
@@ -133,11 +136,12 @@ impl Index for Roles {
             Ok((serde_json::from_slice(&record.value)?, Revision::new(record.mod_revision)))
         };
         let object = record.map(parse).transpose().map_err(|error| corrupt(&key, &error))?;
+
         match key.parts().resource {
             "roles" | "clusterroles" => {
                 match object {
                     Some((role, revision)) => {
-                        self.roles.insert(key, Role { revision, rules: shared(Rule::of_role(&role)) })
+                        self.roles.insert(key, Role { revision, rules: intern_rules(Rule::of_role(&role)) })
                     }
                     None => self.roles.remove(&key),
                 };
@@ -165,6 +169,7 @@ impl Binding {
             }
             _ => None,
         };
+
         let subjects = field::items(binding, &["subjects"]).iter();
         let subjects = subjects.filter_map(|subject| Subject::read(subject, parts.namespace)).collect();
         Self { revision, role, subjects, key }
@@ -183,6 +188,7 @@ impl Roles {
             };
             bindings.or_default().insert(binding.key.clone(), Arc::clone(&binding));
         }
+
         self.bindings.insert(binding.key.clone(), binding);
     }
 
@@ -190,22 +196,25 @@ impl Roles {
         let Some(binding) = self.bindings.remove(key) else { return };
         let namespace = key.parts().namespace;
         let Some(known) = self.by_namespace.get_mut(namespace) else { return };
+
         for subject in &binding.subjects {
             match subject {
-                Subject::User(name) => forget(&mut known.users, name, key),
-                Subject::Group(name) => forget(&mut known.groups, name, key),
+                Subject::User(name) => remove_from_subject(&mut known.users, name, key),
+                Subject::Group(name) => remove_from_subject(&mut known.groups, name, key),
                 Subject::ServiceAccount { namespace, name } => {
-                    forget(&mut known.users, &service_account_user(namespace, name), key);
+                    remove_from_subject(&mut known.users, &service_account_user(namespace, name), key);
                 }
             }
         }
+
         if known.users.is_empty() && known.groups.is_empty() {
             self.by_namespace.remove(namespace);
         }
     }
 
-    /// The bindings that apply to `identity` in `namespace`, those of the whole cluster first, with their roles.
-    fn of<'a>(
+    /// Returns the bindings that apply to `identity` in `namespace`, each with its role. ClusterRoleBindings come
+    /// first.
+    fn find_bindings<'a>(
         &'a self,
         identity: &'a Identity,
         namespace: &'a str,
@@ -222,11 +231,12 @@ impl Roles {
         })
     }
 
-    /// The first binding that allows the request.
+    /// Returns the grant of the first binding that allows the request.
     pub(crate) fn grant(&self, identity: &Identity, attributes: &Attributes) -> Option<Grant> {
-        let mut bindings = self.of(identity, &attributes.namespace);
+        let mut bindings = self.find_bindings(identity, &attributes.namespace);
         let (binding, key, role) =
             bindings.find(|(_, _, role)| role.rules.iter().any(|rule| rule.allows(attributes)))?;
+
         let compares = vec![Compare::at(&binding.key, binding.revision), Compare::at(key, role.revision)];
         Some(Grant { compares, binding: Some(Arc::clone(binding)) })
     }
@@ -238,15 +248,15 @@ impl Roles {
             known.users.get(&identity.user).into_iter().chain(groups).flat_map(BTreeMap::values)
         });
 
-        // Many small bindings may name one large role.
+        // Many small bindings may name one large role, which is checked only once.
         let mut seen = HashSet::new();
         let keys = bindings.filter_map(|binding| binding.role.as_ref()).filter(|key| seen.insert(*key));
         keys.filter_map(|key| self.roles.get(key)).any(|role| role.rules.iter().any(&matches))
     }
 
-    /// All rules that apply to `identity` in `namespace`.
+    /// Returns all rules that apply to `identity` in `namespace`.
     pub(crate) fn held(&self, identity: &Identity, namespace: &str) -> Vec<Held> {
-        let held = self.of(identity, namespace).map(|(binding, key, role)| Held {
+        let held = self.find_bindings(identity, namespace).map(|(binding, key, role)| Held {
             rules: Arc::clone(&role.rules),
             compares: [Compare::at(&binding.key, binding.revision), Compare::at(key, role.revision)],
         });
@@ -254,7 +264,7 @@ impl Roles {
     }
 }
 
-fn forget(bindings: &mut HashMap<String, BTreeMap<Key, Arc<Binding>>>, subject: &str, key: &Key) {
+fn remove_from_subject(bindings: &mut HashMap<String, BTreeMap<Key, Arc<Binding>>>, subject: &str, key: &Key) {
     if let Some(known) = bindings.get_mut(subject) {
         known.remove(key);
         if known.is_empty() {
@@ -263,7 +273,7 @@ fn forget(bindings: &mut HashMap<String, BTreeMap<Key, Arc<Binding>>>, subject: 
     }
 }
 
-/// Sets of rules in use, over all clusters. Each cluster has the default roles, whose rules are kept only once.
+/// The interned sets of rules of all clusters. Each cluster has the default roles, whose rules are then kept only once.
 #[derive(Default)]
 struct SharedRules {
     known: HashSet<Arc<[Rule]>>,
@@ -273,15 +283,17 @@ struct SharedRules {
 
 static SHARED: LazyLock<Mutex<SharedRules>> = LazyLock::new(Mutex::default);
 
-fn shared(rules: Vec<Rule>) -> Arc<[Rule]> {
+fn intern_rules(rules: Vec<Rule>) -> Arc<[Rule]> {
     let mut shared = SHARED.lock();
     if let Some(known) = shared.known.get(rules.as_slice()) {
         return Arc::clone(known);
     }
+
     if shared.known.len() >= shared.cleaned_at {
         shared.known.retain(|rules| Arc::strong_count(rules) > 1);
         shared.cleaned_at = (shared.known.len() * 2).max(1024);
     }
+
     let rules: Arc<[Rule]> = rules.into();
     shared.known.insert(Arc::clone(&rules));
     rules

@@ -1,4 +1,4 @@
-//! [`Rule`]: what one rule of a Role or ClusterRole allows.
+//! [`Rule`]: one rule of a Role or ClusterRole, and whether it allows a request or covers another rule.
 
 use quilt_values::field;
 use serde_json::{Map, Value, json};
@@ -11,9 +11,9 @@ const ALL: &str = "*";
 pub struct Rule {
     pub verbs: Vec<String>,
     pub groups: Vec<String>,
-    /// `pods`, `pods/log`, `*/scale` or `*`.
+    /// The resources, in forms such as `pods`, `pods/log`, `*/scale` or `*`.
     pub resources: Vec<String>,
-    /// Empty for all names.
+    /// The names of objects. An empty list stands for all names.
     pub names: Vec<String>,
     /// Paths that are not resources. A `*` at the end stands for everything that follows.
     pub(crate) urls: Vec<String>,
@@ -39,12 +39,12 @@ fn resource_covers(resource: &str, wanted: &str, subresource: &str) -> bool {
     }
     match resource.split_once('/') {
         None => subresource.is_empty() && resource == wanted,
-        Some((of, part)) => !subresource.is_empty() && part == subresource && (of == ALL || of == wanted),
+        Some((parent, part)) => !subresource.is_empty() && part == subresource && (parent == ALL || parent == wanted),
     }
 }
 
 impl Rule {
-    /// Everything, for a user whom no rule limits.
+    /// Returns the rules that allow everything, for a user whom no role limits.
     pub(crate) fn everything() -> [Self; 2] {
         let all = || vec![ALL.to_owned()];
         [
@@ -53,7 +53,7 @@ impl Rule {
         ]
     }
 
-    /// The `rules` of a role.
+    /// Reads the `rules` of a role.
     pub(crate) fn of_role(role: &Value) -> Vec<Self> {
         field::items(role, &["rules"]).iter().map(Self::read).collect()
     }
@@ -72,7 +72,7 @@ impl Rule {
         }
     }
 
-    /// The rule as a `PolicyRule`.
+    /// Returns the rule as a `PolicyRule`.
     pub fn to_json(&self) -> Value {
         let lists = [
             ("verbs", &self.verbs),
@@ -90,37 +90,40 @@ impl Rule {
         if !has_or_all(&self.verbs, verb) {
             return false;
         }
+
         if !path.is_empty() {
             return self.urls.iter().any(|url| url_covers(url, path));
         }
+
         has_or_all(&self.groups, group)
             && self.resources.iter().any(|own| resource_covers(own, resource, subresource))
             && (self.names.is_empty() || has(&self.names, name))
     }
 
-    /// Whether this rule grants all that `part` grants, which has one item in each list.
+    /// Whether this rule grants `part`, which is a single combination of another rule's lists.
     pub(crate) fn covers(&self, part: &Permission<'_>) -> bool {
         match *part {
             Permission::Url { verb, url } => {
                 has_or_all(&self.verbs, verb) && self.urls.iter().any(|own| url_covers(own, url))
             }
             Permission::Resource { verb, group, resource, name } => {
-                let (of, subresource) = resource.split_once('/').unwrap_or((resource, ""));
+                let (parent, subresource) = resource.split_once('/').unwrap_or((resource, ""));
                 has_or_all(&self.verbs, verb)
                     && has_or_all(&self.groups, group)
-                    && self.resources.iter().any(|own| own == resource || resource_covers(own, of, subresource))
+                    && self.resources.iter().any(|own| own == resource || resource_covers(own, parent, subresource))
                     && (self.names.is_empty() || name.is_some_and(|name| has(&self.names, name)))
             }
         }
     }
 
-    /// The parts of a rule: one for each combination of its lists.
+    /// Splits the rule into single permissions: one for each combination of its lists.
     pub(crate) fn parts(&self) -> impl Iterator<Item = Permission<'_>> {
         let names: Vec<Option<&str>> = if self.names.is_empty() {
             vec![None]
         } else {
             self.names.iter().map(|name| Some(name.as_str())).collect()
         };
+
         let resources = self.groups.iter().flat_map(move |group| {
             let names = names.clone();
             self.resources.iter().flat_map(move |resource| {
@@ -130,6 +133,7 @@ impl Rule {
                 })
             })
         });
+
         let urls = self.urls.iter().flat_map(|url| self.verbs.iter().map(move |verb| Permission::Url { verb, url }));
         resources.chain(urls)
     }
@@ -203,24 +207,27 @@ mod tests {
             assert!(all.allows(&Attributes::path(verb, path)));
         }
         assert!(!all.allows(&on("get", "", "pods", "")));
+
         let [resources, urls] = Rule::everything();
         assert!(resources.allows(&on("get", "a", "b/c", "d")));
         assert!(urls.allows(&Attributes::path("get", "/x")));
     }
 
-    /// The parts of a rule are covered by the rule itself, and what it does not grant is not.
+    /// The parts of a rule are covered by the rule itself, and permissions that it does not grant are not.
     #[test]
     fn parts_of_rules() {
         let own = rule(&json!({"verbs": ["get", "list"], "apiGroups": ["", "apps"], "resources": ["a", "b/c", "*/d"],
             "resourceNames": ["x", "y"]}));
         assert_eq!(own.parts().count(), 2 * 2 * 3 * 2);
         assert!(own.parts().all(|part| own.covers(&part)));
+
         let part = |verb, resource, name| Permission::Resource { verb, group: "", resource, name };
         assert!(own.covers(&part("get", "any/d", Some("x"))));
         assert!(!own.covers(&part("get", "a", None)), "all names are more than some");
         assert!(!own.covers(&part("*", "a", Some("x"))));
         assert!(!own.covers(&part("get", "*", Some("x"))));
         assert!(!own.covers(&part("get", "b", Some("x"))));
+
         let urls = rule(&json!({"verbs": ["get"], "nonResourceURLs": ["/a/*"]}));
         assert!(urls.covers(&Permission::Url { verb: "get", url: "/a/b/*" }));
         assert!(!urls.covers(&Permission::Url { verb: "get", url: "/*" }));

@@ -1,4 +1,4 @@
-//! What roles grant, and to whom.
+//! Tests RBAC decisions: what roles and bindings grant, and to whom.
 
 use std::time::Duration;
 
@@ -57,7 +57,7 @@ fn binding(kind: &str, role: &str, subject: &Value) -> Value {
     json!({"roleRef": {"apiGroup": GROUP, "kind": kind, "name": role}, "subjects": [subject]})
 }
 
-/// An API server, and the roles of cluster `c`.
+/// A replica in memory with the roles of cluster `c`, and an authorizer.
 struct Fixture {
     replica: Replica,
     authorizer: Authorizer,
@@ -109,11 +109,13 @@ async fn users_whom_no_role_limits() {
     let allows = |identity: &Identity, cluster: &Cluster, attributes: &Attributes| {
         allows(&fixture.authorizer, &view, cluster, identity, attributes).expect("read").is_some()
     };
+
     let admin = identity("a", &[MASTERS], Scope::ControlPlane);
     let claimed = identity("t", &[TENANT_ADMINS], Scope::Tenant("t1".into()));
     let tenant = Identity { kind: IdentityKind::Tenant, ..claimed.clone() };
     let foreign_master = identity("m", &[MASTERS], Scope::Cluster("another".into()));
     let [first, second] = ["t1", "t2"].map(cluster);
+
     assert!(allows(&admin, &second, &pods));
     assert!(allows(&tenant, &first, &pods));
     assert!(!allows(&tenant, &second, &pods));
@@ -121,6 +123,7 @@ async fn users_whom_no_role_limits() {
     assert!(!allows(&foreign_master, &first, &pods));
     assert!(!allows(&jane(), &first, &pods));
     assert!(!allows(&jane(), &first, &Attributes::path("get", "/api")));
+
     let refusal =
         check(&fixture.authorizer, &view, &first, &jane(), &on("list", "pods", "ns", "")).expect_err("refused");
     assert_eq!(refusal.code(), 403);
@@ -137,6 +140,7 @@ async fn bindings_of_users_groups_and_service_accounts() {
     fixture.put("clusterroles", "", "see", &rules("get", "pods")).await;
     fixture.put("roles", "a", "see", &rules("get", "secrets")).await;
     let robot = identity("system:serviceaccount:ci:robot", &[], Scope::Cluster("c".into()));
+
     let bindings = [
         ("rolebindings", "a", "user", binding("Role", "see", &json!({"kind": "User", "name": "jane"}))),
         ("rolebindings", "b", "group", binding("ClusterRole", "see", &json!({"kind": "Group", "name": "dev"}))),
@@ -157,6 +161,7 @@ async fn bindings_of_users_groups_and_service_accounts() {
     for (resource, namespace, name, value) in &bindings {
         fixture.put(resource, namespace, name, value).await;
     }
+
     let other = identity("system:serviceaccount:ci:other", &[], Scope::Cluster("c".into()));
     for (who, attributes, expected) in [
         (&jane(), on("get", "secrets", "a", "s"), true),
@@ -172,6 +177,7 @@ async fn bindings_of_users_groups_and_service_accounts() {
     ] {
         assert_eq!(fixture.allows(who, &attributes).await, expected, "{} {attributes:?}", who.user);
     }
+
     let reason = |who: Identity, attributes: Attributes| {
         let fixture = &fixture;
         async move { fixture.grant(&who, &attributes).await.expect("allowed").reason(&who) }
@@ -186,25 +192,30 @@ async fn bindings_of_users_groups_and_service_accounts() {
     );
 }
 
-/// Each change of a role or a binding counts from the next decision on, and a write that relied on the old one fails.
+/// Each change of a role or a binding counts from the next decision on, and a write that relied on the old version
+/// fails.
 #[tokio::test]
 async fn decisions_follow_the_roles() {
     let fixture = Fixture::new().await;
     let pods = on("get", "pods", "a", "p");
     let subject = json!({"kind": "User", "name": "jane"});
     let write = Op::put(&Key::new("c", "", "pods", "a", "p").expect("a key"), "{}");
+
     assert!(!fixture.allows(&jane(), &pods).await);
     fixture.put("clusterrolebindings", "", "b", &binding("ClusterRole", "r", &subject)).await;
     assert!(!fixture.allows(&jane(), &pods).await, "the role is missing");
+
     fixture.put("clusterroles", "", "r", &rules("get", "pods")).await;
     let before = fixture.view().await;
     let grant = fixture.grant(&jane(), &pods).await.expect("allowed");
     assert!(fixture.commit(grant.compares.clone(), vec![write.clone()]).await);
+
     fixture.put("clusterroles", "", "r", &rules("get", "nodes")).await;
     assert!(!fixture.allows(&jane(), &pods).await);
     let old = allows(&fixture.authorizer, &before, &cluster("t1"), &jane(), &pods).expect("read");
     assert!(old.is_none(), "a decision on an older view knows newer roles");
     assert!(!fixture.commit(grant.compares, vec![write.clone()]).await);
+
     fixture.put("clusterroles", "", "r", &rules("*", "*")).await;
     let grant = fixture.grant(&jane(), &pods).await.expect("allowed again");
     fixture.delete("clusterrolebindings", "", "b").await;
@@ -212,7 +223,7 @@ async fn decisions_follow_the_roles() {
     assert!(!fixture.commit(grant.compares, vec![write]).await);
 }
 
-/// What a request needs permission for is what its path and query name.
+/// The path and the query of a request determine the permission that it needs.
 #[test]
 fn attributes_of_requests() {
     let attributes = |method: Method, target: &str| {
@@ -222,9 +233,13 @@ fn attributes_of_requests() {
         else {
             panic!("{path} is no resource")
         };
-        let of = Attributes::of(&method, &path, &Query::parse(Some(query)).expect("a query"));
-        format!("{} {}/{}/{} {}/{}", of.verb, of.group, of.resource, of.subresource, of.namespace, of.name)
+        let found = Attributes::of(&method, &path, &Query::parse(Some(query)).expect("a query"));
+        format!(
+            "{} {}/{}/{} {}/{}",
+            found.verb, found.group, found.resource, found.subresource, found.namespace, found.name
+        )
     };
+
     let pods = "/api/v1/namespaces/a/pods";
     for (method, target, expected) in [
         (Method::GET, pods.to_owned(), "list /pods/ a/"),

@@ -1,6 +1,8 @@
-//! [`Budgets`]: spends the request budgets of users on this replica, and keeps the leader informed.
+//! [`RequestBudgets`]: spends the request budgets of users on this replica, and keeps the leader informed.
 //!
-//! While this replica holds tokens of a budget, a request takes one without asking anybody.
+//! A budget allows a number of requests in each window of time, over all replicas. The leader grants parts of it to
+//! replicas as *tokens*, one for each request. While this replica holds tokens of a budget, a request takes one without
+//! asking the leader.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -13,53 +15,54 @@ use quilt_proto::leader_service::{BudgetGrant, BudgetReply, BudgetReport, Budget
 use quilt_raft::{LeaderId, Replica};
 
 use super::ledger::Ledger;
-use super::share::{Balance, Limit, Share, Turn};
+use super::share::{Balance, Limit, Share, TokenOutcome};
 
-/// Locks that the budgets are spread over.
+/// The number of locks that the budgets are spread over.
 const SHARDS: usize = 64;
 /// How long to wait for the leader before a request is served without it.
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the leader is not asked after it did not answer.
 const LEADERLESS_MS: u64 = 1_000;
-/// Pause before the leader is asked again for tokens that others may give back.
+/// The pause before the leader is asked again for tokens that other replicas may give back.
 const RETRY: Duration = Duration::from_millis(100);
-/// The longest a request waits for them. Within two renewals all other replicas have been asked to return them.
+/// The most such retries of one request. Within two renewals all other replicas have been asked to return their tokens.
 const RETRIES_MAX: u32 = 12;
-/// How long a user is refused after that.
+/// How long a user is refused after the retries have run out.
 const PAUSE_MS: u64 = 1_000;
 /// How often spent tokens are reported.
 pub(super) const RENEW_EVERY: Duration = Duration::from_millis(500);
-/// Reports in one message.
+/// The most reports in one message.
 const REPORTS_MAX: usize = 2_000;
 /// How long an ended window is remembered.
 pub(super) const KEEP_MS: u64 = 10_000;
 
-pub(super) struct Budgets {
+pub(super) struct RequestBudgets {
     replica: Replica,
     /// Identifies this process to the leader.
     process: u64,
     hasher: RandomState,
     shards: [Mutex<HashMap<String, Budget>>; SHARDS],
-    /// In cluster time.
+    /// Until when the leader is not asked, in cluster time.
     leaderless_until_ms: AtomicU64,
-    /// The leadership that has answered last.
+    /// The term of the leader that has answered last.
     leader: AtomicU64,
 }
 
 struct Budget {
     share: Share,
     window_ms: u64,
-    /// Held by the request that asks the leader. The others wait for it.
+    /// Held by the request that asks the leader for tokens. Other requests wait for it.
     asking: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl Budgets {
+impl RequestBudgets {
     pub(super) fn new(replica: Replica) -> Self {
-        serve(&replica);
+        serve_ledger(&replica);
         let hasher = RandomState::new();
         Self {
             replica,
-            // Every process has other keys for its hashes. JSON numbers of this size are read by every program.
+            // Every process has other keys for its hashes, so this is a random id. It has 53 bits, which every JSON
+            // parser reads exactly.
             process: hasher.hash_one("process") >> 11,
             hasher,
             shards: std::array::from_fn(|_| Mutex::default()),
@@ -68,38 +71,44 @@ impl Budgets {
         }
     }
 
-    /// Counts a request. The error is how the budget stands when it is exhausted.
+    /// Counts a request against a budget. Returns the balance, as an error if the budget is exhausted.
     pub(super) async fn spend(&self, budget: &str, limit: Limit) -> Result<Balance, Balance> {
         match self.take(budget, limit) {
-            Turn::Served(balance) => return Ok(balance),
-            Turn::Refused(balance) => return Err(balance),
-            Turn::Ask => {}
+            TokenOutcome::Served(balance) => return Ok(balance),
+            TokenOutcome::Refused(balance) => return Err(balance),
+            TokenOutcome::Ask => {}
         }
+
         let asking = Arc::clone(&self.entry(&mut self.shard(budget).lock(), budget, limit).asking);
         let _asking = asking.lock().await;
+
         let mut retries = 0;
         loop {
-            // The request before may have got enough for this one.
+            // The request that asked before may have got enough tokens for this one.
             match self.take(budget, limit) {
-                Turn::Served(balance) => return Ok(balance),
-                Turn::Refused(balance) => return Err(balance),
-                Turn::Ask => {}
+                TokenOutcome::Served(balance) => return Ok(balance),
+                TokenOutcome::Refused(balance) => return Err(balance),
+                TokenOutcome::Ask => {}
             }
+
             let now_ms = self.replica.cluster_time_ms();
             if now_ms < self.leaderless_until_ms.load(Ordering::Relaxed) {
-                return Ok(self.with(budget, limit, |share| share.pass(limit, now_ms)));
+                return Ok(self.with_share(budget, limit, |share| share.pass(limit, now_ms)));
             }
-            let report = self.with(budget, limit, |share| share.report(budget, limit.window_ms, true));
+
+            let report = self.with_share(budget, limit, |share| share.report(budget, limit.window_ms, true));
             let Some(grant) = self.ask(vec![report.clone()]).await.and_then(|grants| grants.into_iter().next()) else {
-                return Ok(self.with(budget, limit, |share| share.pass(limit, self.replica.cluster_time_ms())));
+                return Ok(self.with_share(budget, limit, |share| share.pass(limit, self.replica.cluster_time_ms())));
             };
+
             let now_ms = self.replica.cluster_time_ms();
-            self.with(budget, limit, |share| share.settle(&report, &grant, now_ms));
+            self.with_share(budget, limit, |share| share.settle(&report, &grant, now_ms));
+
             // Nothing is granted either when the window has ended on this replica's clock, and not yet on the leader's.
             if grant.granted == 0 && (grant.wait || grant.ends_ms <= now_ms) {
                 retries += 1;
                 if retries > RETRIES_MAX {
-                    return Err(self.with(budget, limit, |share| share.refuse_for(PAUSE_MS, now_ms)));
+                    return Err(self.with_share(budget, limit, |share| share.refuse_for(PAUSE_MS, now_ms)));
                 }
                 tokio::time::sleep(RETRY).await;
             }
@@ -116,27 +125,29 @@ impl Budgets {
             let share = Share::new(self.replica.cluster_time_ms());
             shard.insert(budget.to_owned(), Budget { share, window_ms: limit.window_ms, asking: Arc::default() });
         }
+
         let entry = shard.get_mut(budget).expect("it was just added");
         entry.window_ms = limit.window_ms;
         entry
     }
 
-    fn take(&self, budget: &str, limit: Limit) -> Turn {
+    fn take(&self, budget: &str, limit: Limit) -> TokenOutcome {
         let now_ms = self.replica.cluster_time_ms();
-        self.with(budget, limit, |share| share.take(limit, now_ms))
+        self.with_share(budget, limit, |share| share.take(limit, now_ms))
     }
 
-    fn with<T>(&self, budget: &str, limit: Limit, work: impl FnOnce(&mut Share) -> T) -> T {
+    fn with_share<T>(&self, budget: &str, limit: Limit, work: impl FnOnce(&mut Share) -> T) -> T {
         work(&mut self.entry(&mut self.shard(budget).lock(), budget, limit).share)
     }
 
-    /// Sends reports to the leader. `None` if it does not answer.
+    /// Sends reports to the leader, and returns its grants. Returns `None` if the leader does not answer.
     async fn ask(&self, reports: Vec<BudgetReport>) -> Option<Vec<BudgetGrant>> {
         let count = reports.len();
         let request = BudgetRequest { process: self.process, reports };
         match self.replica.request_leader(&request, ASK_TIMEOUT).await {
             Ok(BudgetReply { leader, grants }) if grants.len() == count => {
-                if self.leader.swap(leader, Ordering::Relaxed) != leader {
+                let former_leader = self.leader.swap(leader, Ordering::Relaxed);
+                if former_leader != leader {
                     self.report_again();
                 }
                 Some(grants)
@@ -152,7 +163,7 @@ impl Budgets {
         }
     }
 
-    /// A new leader knows nothing yet.
+    /// Marks all budgets to be reported again, because a new leader knows nothing of them yet.
     fn report_again(&self) {
         for shard in &self.shards {
             for entry in shard.lock().values_mut() {
@@ -161,17 +172,19 @@ impl Budgets {
         }
     }
 
-    /// Reports what was spent, so that the next leader knows it, and gives tokens back that others need. Has to be called
-    /// every [`RENEW_EVERY`].
+    /// Reports what was spent, so that the next leader knows it, and gives back tokens that other replicas need. Has to
+    /// be called every [`RENEW_EVERY`].
     pub(super) async fn renew(&self) {
-        let (reports, is_counting) = self.news(Share::has_news);
+        let (reports, is_counting) = self.collect_reports(Share::has_news);
         if !is_counting {
             return;
         }
-        // Without any news this only asks who leads.
+
+        // An empty list is sent too: the reply shows whether the leader has changed.
         self.send(reports).await;
+
         // The replies can show a new leader, or that tokens have to be given back: both need another report.
-        let (urgent, _) = self.news(Share::has_urgent_news);
+        let (urgent, _) = self.collect_reports(Share::has_urgent_news);
         if !urgent.is_empty() {
             self.send(urgent).await;
         }
@@ -181,12 +194,14 @@ impl Budgets {
         loop {
             let rest = reports.split_off(reports.len().min(REPORTS_MAX));
             let Some(grants) = self.ask(reports.clone()).await else { return };
+
             let now_ms = self.replica.cluster_time_ms();
             for (report, grant) in reports.iter().zip(&grants) {
                 if let Some(entry) = self.shard(&report.budget).lock().get_mut(&report.budget) {
                     entry.share.settle(report, grant, now_ms);
                 }
             }
+
             if rest.is_empty() {
                 return;
             }
@@ -194,11 +209,13 @@ impl Budgets {
         }
     }
 
-    /// Reports of the budgets with news, and whether any budget is in use. Forgets ended windows.
-    fn news(&self, has_news: fn(&Share, u64) -> bool) -> (Vec<BudgetReport>, bool) {
+    /// Returns the reports of the budgets with news, and whether any budget is in use. Forgets the budgets whose window
+    /// has ended.
+    fn collect_reports(&self, has_news: fn(&Share, u64) -> bool) -> (Vec<BudgetReport>, bool) {
         let now_ms = self.replica.cluster_time_ms();
         let mut reports = Vec::new();
         let mut is_counting = false;
+
         for shard in &self.shards {
             shard.lock().retain(|budget, entry| {
                 // A request that asks for tokens reports as well.
@@ -211,14 +228,15 @@ impl Budgets {
                 is_kept
             });
         }
+
         (reports, is_counting)
     }
 }
 
-/// Offers the leader's part on this replica.
-fn serve(replica: &Replica) {
+/// Registers the service that answers reports while this replica is the leader.
+fn serve_ledger(replica: &Replica) {
     let own = replica.clone();
-    // Begins anew with each leadership.
+    // The ledger begins anew with each leadership.
     let current: Arc<Mutex<Option<(LeaderId, Ledger)>>> = Arc::default();
     replica.serve_requests(move |BudgetRequest { process, reports }| {
         let leader = own.leadership().borrow().held();
@@ -228,6 +246,7 @@ fn serve(replica: &Replica) {
             if current.as_ref().is_some_and(|(former, _)| *former != leader) {
                 *current = None;
             }
+
             let (_, ledger) = current.get_or_insert_with(|| (leader, Ledger::new(now_ms)));
             let grants = reports.iter().map(|report| ledger.report(process, report, now_ms)).collect();
             BudgetReply { leader: leader.term, grants }

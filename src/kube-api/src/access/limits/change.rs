@@ -1,4 +1,4 @@
-//! [`change`]: stores changed settings.
+//! [`change`]: stores an operator's change of the request limits.
 
 use std::time::Duration;
 
@@ -36,8 +36,8 @@ impl From<ProposeError> for ChangeError {
 
 impl Refusal for ChangeError {}
 
-/// Changes the settings with `edit`, which may run several times, and applies them here. The other replicas follow within
-/// a second.
+/// Changes the settings with `edit`, which may run several times, and applies them on this replica. The other replicas
+/// follow within a second.
 ///
 /// # Errors
 /// See [`ChangeError`].
@@ -50,13 +50,16 @@ pub async fn change(
     let plan = |view: &View| {
         let Some(key) = Settings::key() else { return Err(ChangeError::Deadline) };
         let mut settings = Settings::read(view)?;
-        edit(&mut settings).and_then(|()| settings.check()).map_err(ChangeError::Invalid)?;
+        edit(&mut settings).map_err(ChangeError::Invalid)?;
+        settings.check().map_err(ChangeError::Invalid)?;
+
         let unchanged = match view.revision_of(&key)? {
             Some(revision) => Compare::at(&key, revision),
             None => Compare::absent(&key),
         };
         Ok(WritePlan::commit(vec![unchanged], vec![put_record(&key, &json!(settings))], settings))
     };
+
     let until = Instant::now() + deadline;
     let changed = plan_and_commit(&store.replica, until, DryRun::Off, plan, || ChangeError::Deadline).await?;
     limits.reload();

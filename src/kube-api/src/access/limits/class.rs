@@ -1,4 +1,5 @@
-//! [`Class`]: the classes of requests that have limits. The table here says which class a request of the Kubernetes API has.
+//! [`Class`]: the classes of requests that have separate rate limits, and which class a request of the Kubernetes API
+//! has.
 
 use crate::access::authz::Attributes;
 
@@ -8,14 +9,14 @@ pub enum Class {
     Get,
     Write,
     Delete,
-    /// Not counted. Only the watches that are open at once are limited.
+    /// Watches are not counted. Only the number that are open at once is limited.
     Watch,
 }
 
 impl Class {
     pub(crate) const COUNTED: [Self; 4] = [Self::List, Self::Get, Self::Write, Self::Delete];
 
-    /// Its name in metrics.
+    /// Returns the name of the class in metrics.
     pub const fn name(self) -> &'static str {
         match self {
             Self::List => "list",
@@ -39,15 +40,17 @@ const VERBS: [(&str, Class); 8] = [
     ("deletecollection", Class::Delete),
 ];
 
-/// The class of a request of the Kubernetes API; `None` if it has no limit.
+/// Returns the class of a request of the Kubernetes API, or `None` if the request has no limit.
 pub(crate) fn of_resource(attributes: &Attributes) -> Option<Class> {
     if attributes.resource.is_empty() {
         return None;
     }
-    // Clients begin these with GET or POST, and neither changes an object.
+
+    // Clients open these streams with GET or POST, and neither changes an object.
     if matches!(attributes.subresource.as_str(), "exec" | "attach" | "portforward") {
         return Some(Class::Get);
     }
+
     VERBS.into_iter().find_map(|(verb, class)| (verb == attributes.verb).then_some(class))
 }
 
@@ -63,10 +66,12 @@ mod tests {
             let resource = resource.into();
             of_resource(&Attributes { verb, group, resource, ..Attributes::default() })
         };
+
         assert_eq!(class("list", "", "pods"), Some(Class::List));
         assert_eq!(class("patch", "apps", "deployments"), Some(Class::Write));
         assert_eq!(class("deletecollection", "", "pods"), Some(Class::Delete));
         assert_eq!(of_resource(&Attributes::path("get", "/apis")), None);
+
         let exec = Attributes { subresource: "exec".into(), resource: "pods".into(), ..Attributes::default() };
         assert_eq!(of_resource(&Attributes { verb: "create".into(), ..exec }), Some(Class::Get));
     }

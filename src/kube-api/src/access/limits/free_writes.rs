@@ -1,6 +1,7 @@
-//! [`FreeWrites`]: how much each user has written without being counted, by Leases and heartbeats.
+//! [`FreeWrites`]: the bytes of Leases and heartbeats that each user may write in a minute without counting against its
+//! rate limit.
 //!
-//! Each replica counts for itself: these requests must not wait for the leader.
+//! Each replica counts for itself, because these requests must not wait for the leader.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,9 +9,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 const WINDOW_MS: u64 = 60_000;
-/// Of a user in one window. Leader election takes a thirtieth of it.
+/// The free bytes of a user in one window. Leader election takes a thirtieth of them.
 const BYTES_MAX: usize = 1 << 20;
-/// What any write costs.
+/// The least that any write counts.
 const BYTES_MIN: usize = 1 << 10;
 
 #[derive(Debug, Default)]
@@ -23,18 +24,21 @@ struct Written {
 }
 
 impl FreeWrites {
-    /// Whether the user may write so much more without being counted.
+    /// Takes `bytes` from the user's free bytes. Returns false, and takes nothing, if too few are left.
     pub(super) fn take(&self, user: Arc<str>, bytes: usize, now_ms: u64) -> bool {
         let mut written = self.0.lock();
         if now_ms >= written.until_ms {
             *written = Written { until_ms: now_ms.saturating_add(WINDOW_MS), bytes: HashMap::new() };
         }
+
         let sum = written.bytes.entry(user).or_default();
-        let more = sum.saturating_add(bytes.max(BYTES_MIN));
-        if more <= BYTES_MAX {
-            *sum = more;
+        let new_sum = sum.saturating_add(bytes.max(BYTES_MIN));
+        if new_sum > BYTES_MAX {
+            return false;
         }
-        more <= BYTES_MAX
+
+        *sum = new_sum;
+        true
     }
 }
 

@@ -1,8 +1,12 @@
-//! [`Limits`]: how much each user may ask of the control plane. A budget of requests for each minute is shared by all
-//! replicas, as is one for each tenant as a whole, and each replica bounds what it works on at once.
+//! [`Limits`]: rate limits and concurrency limits for the requests of users and tenants.
 //!
-//! The order of a request is: authenticate, authorize, count, receive the body, wait for a seat, work. Operators and the control
+//! Each user, and each tenant as a whole, has a *budget* of requests for each minute, which all replicas share. Each
+//! replica also has a number of *seats*, which bounds the requests that it works on at once. Operators and the control
 //! plane itself have no limits.
+//!
+//! The order of a request is: authenticate, authorize, count against the budgets, receive the body, wait for a seat,
+//! work. Start with `permit`, which takes these steps. `budgets`, `share` and `ledger` distribute a budget among the
+//! replicas.
 
 mod budgets;
 mod change;
@@ -39,17 +43,18 @@ pub use self::queue::Working;
 pub use self::settings::{Rule, Settings};
 pub use self::standing::{Refused, Standing};
 
-use self::budgets::{Budgets, RENEW_EVERY};
+use self::budgets::{RENEW_EVERY, RequestBudgets};
 use self::free_writes::FreeWrites;
-use self::owners::Owners;
+use self::owners::ClusterOwners;
 use self::queue::SeatQueue;
-use self::refusals::Refusals;
+use self::refusals::RefusalPacer;
 use self::share::Limit;
 use crate::gate::Gate;
 
 /// How often the stored settings are read.
 const READ_EVERY_MS: u64 = 500;
-/// It only counts, because the limit depends on the user. The pool of requests bounds the watches of a tenant.
+/// A pool that only counts open watches and never refuses, because the limit depends on the user. The pool of requests
+/// bounds the watches of a tenant.
 const WATCHES: PoolSpec = PoolSpec {
     name: "watches",
     holds: "open watches, by user",
@@ -64,12 +69,12 @@ pub struct Limits {
     settings: RwLock<Arc<Settings>>,
     /// When the settings are read next, in cluster time.
     read_at_ms: AtomicU64,
-    budgets: Budgets,
+    budgets: RequestBudgets,
     queue: Arc<SeatQueue>,
     watches: Arc<Pool>,
-    owners: Owners,
+    owners: ClusterOwners,
     free_writes: FreeWrites,
-    refusals: Refusals,
+    refusals: RefusalPacer,
     /// Requests that counted against a limit, without the refused ones.
     counted: ByClass,
     refused: ByClass,
@@ -78,21 +83,22 @@ pub struct Limits {
 type ByClass = Family<[(&'static str, &'static str); 1], Counter>;
 
 impl Limits {
-    /// Also registers the leader's part, so it must be called once per replica.
+    /// Creates the limits, and registers the service that runs on the leader. So it must be called only once per
+    /// replica.
     pub fn new(replica: Replica, gate: Arc<Gate>) -> Self {
         let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
         let seats = replica.pools().open(PoolSpec { size: SEATS.size.scale(cpus, 2), ..SEATS });
 
         Self {
-            budgets: Budgets::new(replica.clone()),
+            budgets: RequestBudgets::new(replica.clone()),
             replica,
             settings: RwLock::default(),
             read_at_ms: AtomicU64::new(0),
             queue: Arc::new(SeatQueue::new(gate, seats)),
             watches: Pool::new(WATCHES),
-            owners: Owners::default(),
+            owners: ClusterOwners::default(),
             free_writes: FreeWrites::default(),
-            refusals: Refusals::new(),
+            refusals: RefusalPacer::new(),
             counted: ByClass::default(),
             refused: ByClass::default(),
         }
@@ -101,43 +107,51 @@ impl Limits {
     /// Whether requests for a cluster may count against a limit. `None` stands for any cluster.
     pub fn apply_to(&self, cluster: Option<&str>) -> bool {
         let has_limit = |cluster| {
-            let owner = self.owners.of(cluster, || self.replica.own_view());
+            let owner = self.owners.find_tenant(cluster, || self.replica.own_view());
             owner.is_some_and(|tenant| self.limit_of(&tenant).is_some())
         };
         self.in_force().is_some() || self.bound_tenants() && cluster.is_none_or(has_limit)
     }
 
-    /// Whether tenants have limits as a whole, and Leases and heartbeats are free only while they are small. Release 0.2.0
-    /// accepts any number of those.
+    /// Whether tenants have limits as a whole, and Leases and heartbeats are free only while they are small. Release
+    /// 0.2.0 accepts any number of Leases and heartbeats.
     pub fn bound_tenants(&self) -> bool {
         self.replica.is_active(Feature::TenantBudgets)
     }
 
-    /// The limit of a tenant as a whole. It does not depend on the settings, which are about users.
+    /// Returns the limit of a tenant as a whole. It does not depend on the settings, which are about users.
     fn limit_of(&self, tenant: &Arc<str>) -> Option<Limit> {
-        self.bound_tenants().then(|| self.owners.limit(tenant, || self.replica.own_view()))?
+        if !self.bound_tenants() {
+            return None;
+        }
+        self.owners.limit(tenant, || self.replica.own_view())
     }
 
     /// Completes when a response with status 429 may be sent.
     pub(crate) async fn delay_refusal(&self) {
-        self.refusals.turn().await;
+        self.refusals.wait_for_turn().await;
     }
 
-    /// The settings; `None` if users are not limited.
+    /// Returns the settings, or `None` if users are not limited. Reads the stored settings again when that is due.
     fn in_force(&self) -> Option<Arc<Settings>> {
         let now_ms = self.replica.cluster_time_ms();
         let read_at_ms = self.read_at_ms.load(Ordering::Relaxed);
         let next_ms = now_ms.saturating_add(READ_EVERY_MS);
-        if now_ms >= read_at_ms
-            && self.read_at_ms.compare_exchange(read_at_ms, next_ms, Ordering::Relaxed, Ordering::Relaxed).is_ok()
-        {
-            self.reload();
+
+        // If several requests find the settings due, only the request that advances `read_at_ms` reads them.
+        if now_ms >= read_at_ms {
+            let has_advanced =
+                self.read_at_ms.compare_exchange(read_at_ms, next_ms, Ordering::Relaxed, Ordering::Relaxed).is_ok();
+            if has_advanced {
+                self.reload();
+            }
         }
+
         let settings = Arc::clone(&self.settings.read());
         settings.enabled.then_some(settings)
     }
 
-    /// Applies changed limits on this replica now. The others follow within a second.
+    /// Applies changed limits on this replica now. The other replicas follow within a second.
     pub fn reload(&self) {
         self.owners.forget_limits();
         match Settings::read(&self.replica.own_view()) {
@@ -155,12 +169,13 @@ impl Limits {
         family.get_or_create_owned(&[("class", class.name())])
     }
 
-    /// Registers the counters of every class, also those that are still zero.
+    /// Registers the counters of every class, including those that are still zero.
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
         for class in Class::COUNTED {
             self.series(class, true);
             self.series(class, false);
         }
+
         let help = "Requests that counted against a limit of their user";
         registry.register("quiltd_limited_requests", help, self.counted.clone());
         let help = "Requests that were refused because of a limit";

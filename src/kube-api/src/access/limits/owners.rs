@@ -1,4 +1,5 @@
-//! [`Owners`]: the tenants of clusters, which share a replica, and their limits.
+//! [`ClusterOwners`]: caches which tenant owns each cluster, and each tenant's rate limit, so that counting a request
+//! reads no state.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,25 +10,27 @@ use quilt_raft::View;
 use super::share::Limit;
 use crate::store::{directory, tenant_policy};
 
-/// Clusters that are remembered. After that, all are looked up again.
+/// The most clusters that are cached. When it is reached, the cache is cleared.
 const CLUSTERS_MAX: usize = 10_000;
 const MINUTE_MS: u64 = 60_000;
 
 #[derive(Debug, Default)]
-pub(super) struct Owners {
-    /// By cluster. The tenant of a cluster never changes, and no cluster gets the id of another one.
+pub(super) struct ClusterOwners {
+    /// The tenant of each cluster. It never changes, and no cluster gets the id of another one.
     tenants: Mutex<HashMap<String, Arc<str>>>,
-    /// By tenant, until [`Owners::forget_limits`].
+    /// The limit of each tenant, cached until [`ClusterOwners::forget_limits`].
     limits: Mutex<HashMap<Arc<str>, Option<Limit>>>,
 }
 
-impl Owners {
-    /// The id of the tenant; `None` if this replica does not know the cluster.
-    pub(super) fn of(&self, cluster: &str, view: impl FnOnce() -> View) -> Option<Arc<str>> {
+impl ClusterOwners {
+    /// Returns the id of the cluster's tenant, or `None` if this replica does not know the cluster.
+    pub(super) fn find_tenant(&self, cluster: &str, view: impl FnOnce() -> View) -> Option<Arc<str>> {
         if let Some(known) = self.tenants.lock().get(cluster) {
             return Some(Arc::clone(known));
         }
+
         let owner: Arc<str> = directory::find(&view(), cluster).ok()??.cluster.tenant_id.into();
+
         let mut known = self.tenants.lock();
         if known.len() >= CLUSTERS_MAX {
             known.clear();
@@ -36,11 +39,12 @@ impl Owners {
         Some(owner)
     }
 
-    /// The limit of a tenant as a whole, which is a part of its budget.
+    /// Returns the rate limit of a tenant as a whole, which is a part of its budget.
     pub(super) fn limit(&self, tenant: &Arc<str>, view: impl FnOnce() -> View) -> Option<Limit> {
         if let Some(known) = self.limits.lock().get(tenant) {
             return *known;
         }
+
         let requests = tenant_policy::requests_per_minute(&view(), tenant).ok()?;
         let limit =
             requests.map(|requests| Limit { requests: requests.try_into().unwrap_or(u32::MAX), window_ms: MINUTE_MS });
@@ -65,12 +69,13 @@ mod tests {
     use crate::store::put_record;
     use crate::store::tenant_range;
 
-    /// All clusters of a tenant use one share. Unknown ones are not remembered.
+    /// All clusters of a tenant have the same owner. An unknown cluster is not cached.
     #[tokio::test]
     async fn clusters_of_a_tenant_share() {
         let replica = Replica::memory(ReplicaId(1)).await;
-        let owners = Owners::default();
-        assert_eq!(owners.of("a", || replica.own_view()), None);
+        let owners = ClusterOwners::default();
+        assert_eq!(owners.find_tenant("a", || replica.own_view()), None);
+
         let clusters = [("a", "t1"), ("b", "t1"), ("c", "t2")].map(|(id, tenant)| {
             let cluster = json!({
                 "id": id, "tenant_id": tenant, "name": id, "pod_cidr": "", "node_cidr_prefix": 24, "created_at": 0,
@@ -79,8 +84,9 @@ mod tests {
             put_record(&tenant_range("clusters", "", id).expect("a key"), &cluster)
         });
         replica.propose(Txn::new(vec![], clusters.into()), Duration::from_secs(10)).await.expect("stored");
-        let of = |cluster| owners.of(cluster, || replica.own_view()).expect("known");
-        assert_eq!([of("a"), of("b"), of("c"), of("a")], ["t1", "t1", "t2", "t1"].map(Arc::<str>::from));
+
+        let owner = |cluster| owners.find_tenant(cluster, || replica.own_view()).expect("known");
+        assert_eq!([owner("a"), owner("b"), owner("c"), owner("a")], ["t1", "t1", "t2", "t1"].map(Arc::<str>::from));
         replica.shutdown().await;
     }
 }

@@ -1,5 +1,7 @@
-//! [`Permit`]: what a request has passed before it is served: its budget, and the bounds on requests and watches in
-//! progress.
+//! [`Permit`]: admits a request under the limits of its user and tenant.
+//!
+//! A request first counts against the *budgets* of requests per minute. A watch then counts among its user's open
+//! watches. Any other request waits for *seats*, which bound how much a replica works on at once.
 
 use std::sync::Arc;
 
@@ -15,8 +17,9 @@ use tokio::time::Instant;
 
 use super::Limits;
 use super::class::Class;
-use super::queue::{SeatQueue, Waiting, Working};
+use super::queue::{SeatQueue, SeatRequest, Working};
 use super::settings::Settings;
+use super::share::Limit;
 use super::standing::{LimitOwner, Refused, Standing};
 use crate::access::authn::console_token;
 use crate::access::authn::credential::active_tenant;
@@ -25,20 +28,20 @@ use crate::gate::{self, TenantState};
 use crate::http::problem::Problem;
 use crate::store::directory;
 
-/// Digits of a key's digest that tell the keys of a tenant apart.
+/// The number of digits of a key's digest that distinguish the keys of a tenant.
 const KEY_DIGITS: usize = 16;
-/// Where the name is in the key of a record.
+/// The index of the name among the parts of a record's key.
 const NAME_PART: usize = 4;
 
-/// What the limits know of a request.
+/// The facts about a request that the limits need.
 #[derive(Clone, Copy, Debug)]
 pub struct Demand<'a> {
-    /// Empty if the path names none.
+    /// The id of the cluster. Empty if the path names none.
     pub cluster: &'a str,
     pub namespace: &'a str,
     pub class: Class,
     pub is_watch: bool,
-    /// Whether roles allow its user everything in the cluster.
+    /// Whether roles allow the user everything in the cluster.
     pub is_by_administrator: bool,
 }
 
@@ -48,10 +51,10 @@ impl<'a> Demand<'a> {
     }
 }
 
-/// What a request is for.
+/// The purpose of a request, as far as the limits distinguish it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// A node shows that it is alive. It may use the reserve of the pools.
+    /// A node shows that it is alive. Such a request may use the reserve of the shared pools.
     Heartbeat,
     Other,
 }
@@ -65,23 +68,24 @@ impl Purpose {
     }
 }
 
-/// A request that may be served.
+/// The permission to serve a request.
 #[derive(Default)]
 pub struct Permit {
     standing: Standing,
-    /// `None` for requests that never wait.
-    place: Option<Place>,
+    /// The request's place in the queue for seats. `None` for requests that never wait.
+    place: Option<QueuePlace>,
     watch: Option<Claim>,
 }
 
-/// Where a request waits for its turn.
-struct Place {
+/// The queue in which a request waits for seats, and how it waits there.
+struct QueuePlace {
     queue: Arc<SeatQueue>,
-    waiting: Waiting,
+    waiting: SeatRequest,
 }
 
 impl Limits {
-    /// Tells the gate who sends the current request. A sender without a tenant stays anonymous there.
+    /// Reports the sender of the current request to the gate, which limits memory and CPU time by tenant. A sender
+    /// without a tenant stays anonymous there.
     pub async fn identify(&self, identity: &Identity, cluster: &str, purpose: Purpose) -> Result<(), Problem> {
         let holder = match identity.kind {
             IdentityKind::Admin | IdentityKind::ControlPlane => Some(Holder::operators()),
@@ -91,26 +95,30 @@ impl Limits {
         Ok(gate::identify(&holder, TenantState::Active).await?)
     }
 
-    /// The same for an agent of `cluster`, whose token stays valid while its tenant is disabled.
+    /// Reports to the gate that an agent of `cluster` sends the current request. Its token stays valid while its tenant
+    /// is disabled.
     pub async fn identify_agent(&self, cluster: &str, purpose: Purpose) -> Result<(), Problem> {
         let view = self.replica.own_view();
-        let Some(tenant) = self.owners.of(cluster, || view.clone()) else { return Ok(()) };
+        let Some(tenant) = self.owners.find_tenant(cluster, || view.clone()) else { return Ok(()) };
 
         let state = if active_tenant(&view, &tenant)?.is_some() { TenantState::Active } else { TenantState::Disabled };
         Ok(gate::identify(&purpose.choose_holder(tenant), state).await?)
     }
 
-    /// Counts a request of `identity`.
+    /// Counts a request of `identity` against its limits, and returns the permit to serve it.
     pub async fn admit(self: &Arc<Self>, identity: &Identity, demand: Demand<'_>) -> Result<Permit, Refused> {
         if matches!(identity.kind, IdentityKind::Admin | IdentityKind::ControlPlane) {
             return Ok(Permit::default());
         }
+
         let settings = self.in_force();
-        let user = user(identity);
+        let user = budget_user(identity);
         let tenant = self.tenant(identity, demand.cluster);
         let standing = self.count(settings.as_deref(), identity, &user, tenant.as_ref(), &demand).await?;
+
         let mut permit = Permit { standing, ..Permit::default() };
         let Some(settings) = settings else { return Ok(permit) };
+
         if demand.is_watch {
             let limit = settings.watches_of(identity);
             let mut watch = self.watches.begin_claim(&Holder::tenant(user));
@@ -129,26 +137,29 @@ impl Limits {
             permit.watch = Some(watch);
         } else {
             let goes_first = Settings::exempts(identity) || Settings::is_system(identity);
-            let waiting = Waiting {
+            let waiting = SeatRequest {
                 // More clusters or users give a tenant no larger share of a replica.
                 tenant: tenant.map_or_else(Holder::anonymous, Holder::tenant),
                 user: (!goes_first).then(|| Holder::tenant(user)),
-                seats: seats(demand.class),
+                seats: count_seats(demand.class),
                 queue: settings.queue,
                 is_list: demand.class == Class::List,
             };
             let queue = Arc::clone(&self.queue);
-            permit.place = Some(Place { queue, waiting });
+            permit.place = Some(QueuePlace { queue, waiting });
         }
+
         Ok(permit)
     }
 
-    /// Whether a Lease or a heartbeat that writes so many bytes need not be counted.
+    /// Whether a Lease or a heartbeat that writes this many bytes need not be counted. If so, the bytes are taken from
+    /// the user's free bytes.
     pub fn is_free(&self, identity: &Identity, bytes: usize) -> bool {
-        self.free_writes.take(user(identity), bytes, self.replica.cluster_time_ms())
+        self.free_writes.take(budget_user(identity), bytes, self.replica.cluster_time_ms())
     }
 
-    /// The user's limit comes first, so that one who is refused uses up nothing of the tenant's.
+    /// Counts a request against the budget of its user, and then against that of its tenant. In this order, a user who
+    /// is refused uses up nothing of the tenant's budget.
     async fn count(
         &self,
         settings: Option<&Settings>,
@@ -157,40 +168,60 @@ impl Limits {
         tenant: Option<&Arc<str>>,
         demand: &Demand<'_>,
     ) -> Result<Standing, Refused> {
-        // A page lists many kinds at once. Its reads count apart from those of kubectl, up to the number for administrators.
+        // A page of the console lists many kinds at once. Its reads have a budget apart from kubectl's, of the size for
+        // administrators.
         let is_console =
             matches!(demand.class, Class::Get | Class::List) && identity.guards.iter().any(console_token::is_guard);
         let demand = &Demand { is_by_administrator: demand.is_by_administrator || is_console, ..*demand };
-        let apart = if is_console { "/console" } else { "" };
+        let suffix = if is_console { "/console" } else { "" };
+
         let own = settings.and_then(|settings| settings.budget(identity, demand));
         let own =
-            own.map(|budget| ([user, " ", budget.name, apart].concat(), budget.holder(&identity.user), budget.limit));
-        // A tenant can always delete what makes its requests.
-        let shared = tenant.filter(|_| !matches!(demand.class, Class::Delete | Class::Watch)).and_then(|tenant| {
-            let limit = self.limit_of(tenant)?;
-            // Nodes count apart, so that no user keeps them from reporting. Only the budgets of users have a space.
-            let is_node = identity.is_in(NODES) || identity.is_in(JOINING_NODES);
-            let (prefix, holder) =
-                if is_node { ("nodes/", LimitOwner::NodesOf(tenant)) } else { ("tenant/", LimitOwner::Tenant(tenant)) };
-            Some(([prefix, tenant].concat(), holder, limit))
-        });
+            own.map(|budget| ([user, " ", budget.name, suffix].concat(), budget.holder(&identity.user), budget.limit));
+
+        // Deletions do not count for the tenant, so it can always delete the workloads that make its requests.
+        let shared = match tenant {
+            Some(tenant) if !matches!(demand.class, Class::Delete | Class::Watch) => {
+                self.tenant_budget(identity, tenant)
+            }
+            _ => None,
+        };
+
         let mut standing = Standing::default();
         if own.is_none() && shared.is_none() {
             return Ok(standing);
         }
+
         for (budget, holder, limit) in own.into_iter().chain(shared) {
             let spent = self.budgets.spend(&budget, limit).await;
-            standing.add(holder, limit, spent).inspect_err(|_| _ = self.series(demand.class, false).inc())?;
+            if let Err(refused) = standing.add(holder, limit, spent) {
+                self.series(demand.class, false).inc();
+                return Err(refused);
+            }
         }
+
         self.series(demand.class, true).inc();
         Ok(standing)
     }
 
-    /// The tenant to which the credential belongs. One that is valid for several has that of the cluster, if it is valid
-    /// there: nobody uses up the limit of a stranger.
+    /// Returns the name, the owner and the limit of the tenant's budget for a request of `identity`, if the tenant has
+    /// a limit.
+    fn tenant_budget<'a>(&self, identity: &Identity, tenant: &'a Arc<str>) -> Option<(String, LimitOwner<'a>, Limit)> {
+        let limit = self.limit_of(tenant)?;
+
+        // Nodes count apart, so that no user keeps them from reporting. These names have no space, unlike those of users'
+        // budgets.
+        let is_node = identity.is_in(NODES) || identity.is_in(JOINING_NODES);
+        let (prefix, holder) =
+            if is_node { ("nodes/", LimitOwner::NodesOf(tenant)) } else { ("tenant/", LimitOwner::Tenant(tenant)) };
+        Some(([prefix, tenant].concat(), holder, limit))
+    }
+
+    /// Returns the tenant to which the credential belongs. A credential for several tenants counts for the tenant of
+    /// `cluster`, but only if it is valid there, so that no user can use up the limit of another tenant.
     fn tenant(&self, identity: &Identity, cluster: &str) -> Option<Arc<str>> {
         match &identity.scope {
-            Scope::Cluster(id) => self.owners.of(id, || self.replica.own_view()),
+            Scope::Cluster(id) => self.owners.find_tenant(id, || self.replica.own_view()),
             Scope::Tenant(id) => Some(id.as_str().into()),
             scope @ (Scope::ControlPlane | Scope::Several(_)) => {
                 let cluster = directory::find(&self.replica.own_view(), cluster).ok()??.cluster;
@@ -200,9 +231,9 @@ impl Limits {
     }
 }
 
-/// Reads use a CPU all the time, and lists for long. The lists of one tenant must never use all CPUs: other
-/// requests would wait for each of their parts.
-const fn seats(class: Class) -> usize {
+/// Returns the seats that a request takes. Reads use a CPU all the time, and lists for long. The lists of one tenant
+/// must never use all CPUs, or other requests would wait for each of their chunks.
+const fn count_seats(class: Class) -> usize {
     match class {
         Class::List => 64,
         Class::Get => 4,
@@ -210,8 +241,9 @@ const fn seats(class: Class) -> usize {
     }
 }
 
-/// Names whoever has budgets of its own: a user in the clusters where the credential is valid, and each key of a tenant.
-fn user(identity: &Identity) -> Arc<str> {
+/// Returns the name under which `identity` has its own budgets. They are separate for each user in the clusters where
+/// its credential is valid, and for each key of a tenant.
+fn budget_user(identity: &Identity) -> Arc<str> {
     let name = &identity.user;
     match &identity.scope {
         Scope::Cluster(id) => [id.as_str(), " ", name.as_str()].concat().into(),
@@ -232,7 +264,7 @@ impl Permit {
         &self.standing
     }
 
-    /// Waits until the replica can work on the request. What is returned has to be kept meanwhile.
+    /// Waits until the replica can work on the request. The result holds the seats, and has to be kept during the work.
     pub async fn begin(&self) -> Result<Option<Working>, Problem> {
         let _stage = Stage::Queue.enter();
         let mut first_wait = None;
@@ -245,19 +277,22 @@ impl Permit {
                 return Ok(working);
             }
 
-            // Lists need the seat in order to send what they keep.
+            // The seat is released while waiting, because lists need it to send the chunks that take up the room.
             drop(working);
             gate::wait_for_room(*first_wait.get_or_insert_with(Instant::now)).await?;
             tokio::task::yield_now().await;
         }
     }
 
-    /// Adds the headers to the response, and lets its body count for as long as it is sent.
+    /// Adds the rate-limit headers to the response. A watch keeps counting, and a list keeps taking seats, for as long
+    /// as the body is sent.
     pub fn finish(self, mut response: Response<Body>, now_ms: u64) -> Response<Body> {
         self.standing.show(&mut response, now_ms);
+
         if !response.status().is_success() {
             return response;
         }
+
         if let Some(watch) = self.watch {
             return response.map(|body| {
                 Body::from_stream(body.into_data_stream().map(move |chunk| {
@@ -266,19 +301,20 @@ impl Permit {
                 }))
             });
         }
+
         match self.place.filter(|place| place.waiting.is_list && response.body().size_hint().exact().is_none()) {
             Some(place) => {
                 response.extensions_mut().insert(gate::PausesItself);
-                response.map(|body| in_turn(body, place))
+                response.map(|body| send_chunks_in_turns(body, place))
             }
             None => response,
         }
     }
 }
 
-/// Each chunk of a list waits for its turn. While the client receives one, other requests can begin.
-fn in_turn(body: Body, mut place: Place) -> Body {
-    // The response has begun: it cannot be refused any more.
+/// Makes each chunk of a list wait for seats. While the client receives a chunk, other requests can begin.
+fn send_chunks_in_turns(body: Body, mut place: QueuePlace) -> Body {
+    // The response has begun, so a full queue must not refuse it any more.
     place.waiting.queue = u32::MAX;
     let chunks = body.into_data_stream();
     Body::from_stream(futures::stream::try_unfold((chunks, place), |(mut chunks, place)| async move {
@@ -288,14 +324,15 @@ fn in_turn(body: Body, mut place: Place) -> Body {
     }))
 }
 
-/// Returns the seat for a chunk, and the room for it if the list had to wait for that.
-async fn wait_for_turn(place: &Place) -> Result<(Option<Working>, Option<Claim>), Full> {
+/// Waits for the seats for a chunk. Also returns the claim on room for unread responses, if the list had to wait for
+/// that.
+async fn wait_for_turn(place: &QueuePlace) -> Result<(Option<Working>, Option<Claim>), Full> {
     let working = place.queue.begin(&place.waiting).await.ok();
     if gate::has_room() {
         return Ok((working, None));
     }
 
-    // Other lists need the seat in order to send what they keep.
+    // The seat is released while waiting, because other lists need it to send the chunks that take up the room.
     drop(working);
     let room = gate::wait_for_room(Instant::now()).await?;
     Ok((place.queue.begin(&place.waiting).await.ok(), room))

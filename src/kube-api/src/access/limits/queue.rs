@@ -1,5 +1,8 @@
-//! [`SeatQueue`]: how much is worked on at once. Tenants share the seats of a replica, and users those of their tenant. So a
-//! tenant gets no more by having more users.
+//! [`SeatQueue`]: limits how many requests a replica works on at once. A request takes a number of *seats* that depends
+//! on its cost.
+//!
+//! Tenants share the seats of a replica, and users share the seats of their tenant. So a tenant gets no more by having
+//! more users.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -20,13 +23,13 @@ pub(crate) const SEATS: PoolSpec = PoolSpec {
     beyond: "requests wait for 10 s, then 429",
 };
 
-/// Tenants that are remembered before those without requests are removed.
+/// The number of tenants that are remembered before the ones without requests are removed.
 const TENANTS_KEPT: usize = 1_000;
 
 /// A user with this many waiting requests floods the replica.
 const FLOOD: usize = 16;
-/// The pause before each part of a list of such a user, while another tenant uses the replica. A thread that never pauses
-/// keeps its CPU for milliseconds at a time, and everything that is scheduled there waits.
+/// The pause before each chunk of a flooding user's list, while another tenant uses the replica. A thread that never
+/// pauses keeps its CPU for milliseconds at a time, and everything else that is scheduled there waits.
 const PAUSE: Duration = Duration::from_millis(1);
 
 pub(super) struct SeatQueue {
@@ -36,20 +39,21 @@ pub(super) struct SeatQueue {
     users: Mutex<HashMap<Arc<str>, Weak<Pool>>>,
 }
 
-/// Who waits for a turn.
+/// A request's demand for seats.
 #[derive(Clone, Debug)]
-pub(super) struct Waiting {
+pub(super) struct SeatRequest {
     pub(super) tenant: Holder,
-    /// `None` for system identities, which do not wait for other users of their tenant: the cluster would stop working.
+    /// The user. `None` for system identities, which do not wait for other users of their tenant, because the cluster
+    /// would stop working.
     pub(super) user: Option<Holder>,
     pub(super) seats: usize,
-    /// Requests of a user that may wait.
+    /// The most requests of a user that may wait.
     pub(super) queue: u32,
-    /// Whether the response is made while it is sent, each part in a turn of its own.
+    /// Whether the response is produced while it is sent, and each chunk waits for seats again.
     pub(super) is_list: bool,
 }
 
-/// A request that is worked on, until this is dropped.
+/// The seats of a request that is being worked on. Dropping this value frees them.
 #[derive(Debug)]
 pub struct Working {
     _user: Option<Claim>,
@@ -61,7 +65,7 @@ impl SeatQueue {
         Self { gate, seats, users: Mutex::default() }
     }
 
-    pub(super) async fn begin(&self, waiting: &Waiting) -> Result<Working, Problem> {
+    pub(super) async fn begin(&self, waiting: &SeatRequest) -> Result<Working, Problem> {
         let seats = waiting.seats.min(self.count_seats_of_user());
         let user = match &waiting.user {
             Some(user) => Some(self.wait_among_users(waiting, user, seats).await?),
@@ -72,13 +76,13 @@ impl SeatQueue {
         Ok(Working { _user: user, _tenant: tenant })
     }
 
-    /// Some seats are left for the small requests of other users.
+    /// Returns the most seats that one user may take. Some are left for the small requests of other users.
     fn count_seats_of_user(&self) -> usize {
         let share = self.seats.spec().size.share;
         share - share / 4
     }
 
-    async fn wait_among_users(&self, waiting: &Waiting, user: &Holder, seats: usize) -> Result<Claim, Problem> {
+    async fn wait_among_users(&self, waiting: &SeatRequest, user: &Holder, seats: usize) -> Result<Claim, Problem> {
         let users = self.find_pool_of_users(&waiting.tenant);
         let has_full_queue = users.count_waiting(user) >= waiting.queue as usize;
         let timeout = async {
@@ -119,14 +123,14 @@ mod tests {
 
     use super::*;
 
-    /// A tenant has eight seats.
+    /// Returns a queue in which a tenant has eight seats.
     fn open() -> SeatQueue {
         SeatQueue::new(Gate::for_test(None), Pool::new(PoolSpec { size: SEATS.size.scale(1, 8), ..SEATS }))
     }
 
-    fn waiting(tenant: &str, user: Option<u32>) -> Waiting {
+    fn waiting(tenant: &str, user: Option<u32>) -> SeatRequest {
         let user = user.map(|user| Holder::tenant(user.to_string()));
-        Waiting { tenant: Holder::tenant(tenant), user, seats: 1, queue: 100, is_list: false }
+        SeatRequest { tenant: Holder::tenant(tenant), user, seats: 1, queue: 100, is_list: false }
     }
 
     /// However many users of four tenants flood a replica, another tenant's request begins at once. So does a request of a
@@ -152,7 +156,7 @@ mod tests {
     #[tokio::test]
     async fn the_queue_of_a_user_is_bounded() {
         let turns = open();
-        let list = Waiting { seats: 64, queue: 1, ..waiting("t", Some(1)) };
+        let list = SeatRequest { seats: 64, queue: 1, ..waiting("t", Some(1)) };
         let first = turns.begin(&list).await.expect("a seat, however large the request is");
         let mut second = Box::pin(turns.begin(&list));
         assert!((&mut second).now_or_never().is_none());

@@ -1,4 +1,5 @@
-//! [`Settings`]: the limits that operators set, as they are stored and sent, and which of them a user has.
+//! [`Settings`]: the request limits that operators set, in the form in which they are stored and sent, and which of
+//! these limits applies to a user.
 
 use std::collections::BTreeSet;
 
@@ -22,9 +23,9 @@ const CONTROLLERS: [&str; 3] =
 /// Components that run on every node, all as the same user.
 const ON_EVERY_NODE: [&str; 3] =
     ["system:kube-proxy", "system:node-problem-detector", "system:serviceaccount:kube-system:kube-proxy"];
-/// How many times the open watches of others they may have. A kube-proxy has four.
+/// The limit of open watches is multiplied by this number for such components. Each kube-proxy has four watches.
 const ON_EVERY_NODE_WATCHES: u32 = 20;
-/// Names of the budgets without a rule.
+/// The names of the budgets that do not come from a rule.
 const BUDGETS: [&str; 6] = ["list", "get", "write", "delete", "nodes", "controllers"];
 const RULES_MAX: usize = 100;
 const NAMES_MAX: usize = 100;
@@ -105,7 +106,7 @@ impl Rule {
 /// The budget that a request counts against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Budget<'a> {
-    /// Distinguishes the budgets of a user.
+    /// The name that distinguishes the budgets of one user.
     pub(super) name: &'a str,
     pub(super) limit: Limit,
 }
@@ -121,19 +122,19 @@ impl<'a> Budget<'a> {
 }
 
 impl Settings {
-    /// Where they are stored.
+    /// Returns the key of the record in which the settings are stored.
     pub fn key() -> Option<Key> {
         tenant_range("settings", "", "limits")
     }
 
-    /// What a new control plane starts with. Without a record nothing is limited, as in control planes that are older
-    /// than the limits.
+    /// Returns the settings that a new control plane starts with. Without a record nothing is limited, as in control
+    /// planes that are older than the limits.
     #[must_use]
     pub fn of_new_control_plane() -> Self {
         Self { enabled: true, ..Self::default() }
     }
 
-    /// The settings in force.
+    /// Reads the settings in force.
     ///
     /// # Errors
     /// When `view` cannot be read.
@@ -147,7 +148,7 @@ impl Settings {
     /// Checks settings that an operator sends.
     ///
     /// # Errors
-    /// Says which value is wrong.
+    /// A value is invalid. The message says which.
     pub fn check(&self) -> Result<(), String> {
         let numbers = [
             ("list", self.list),
@@ -168,13 +169,16 @@ impl Settings {
         if self.rules.len() > RULES_MAX {
             return Err(format!("there can be {RULES_MAX} rules at most"));
         }
+
         let mut names = BTreeSet::new();
         for rule in &self.rules {
             let name = &rule.name;
             let is_name = |text: &String| (1..=NAME_BYTES_MAX).contains(&text.len());
-            if !is_name(name) || BUDGETS.contains(&name.as_str()) || !names.insert(name) {
+            let is_unique = names.insert(name);
+            if !is_name(name) || BUDGETS.contains(&name.as_str()) || !is_unique {
                 return Err(format!("rule '{name}': each rule needs a name of its own"));
             }
+
             let lists = [&rule.users, &rule.groups, &rule.namespaces];
             if lists.iter().all(|list| list.is_empty()) {
                 return Err(format!("rule '{name}' must name a user, a group or a namespace"));
@@ -188,6 +192,7 @@ impl Settings {
                 return Err(format!("rule '{name}': requests must be at least 1, or null for no limit"));
             }
         }
+
         Ok(())
     }
 
@@ -196,7 +201,8 @@ impl Settings {
         identity.is_in(MASTERS)
     }
 
-    /// Whether requests never wait for those of ordinary users: the cluster would stop working.
+    /// Whether this is a component whose requests never wait for those of ordinary users, because the cluster would
+    /// stop working.
     pub(super) fn is_system(identity: &Identity) -> bool {
         let user = identity.user.as_str();
         identity.is_in(NODES)
@@ -205,7 +211,7 @@ impl Settings {
             || ON_EVERY_NODE.contains(&user)
     }
 
-    /// How many watches this identity may have open.
+    /// Returns how many watches this identity may have open.
     pub(super) fn watches_of(&self, identity: &Identity) -> u32 {
         let is_shared = ON_EVERY_NODE.contains(&identity.user.as_str());
         self.watches.saturating_mul(if is_shared { ON_EVERY_NODE_WATCHES } else { 1 })
@@ -218,8 +224,8 @@ impl Settings {
             && ![MASTERS, NODES, JOINING_NODES, SERVICE_ACCOUNTS_GROUP].iter().any(|group| identity.is_in(group))
     }
 
-    /// The name and the number of requests of a class, for ordinary users.
-    const fn of_class(&self, class: Class) -> Option<(&'static str, u32)> {
+    /// Returns the name and the number of requests of the budget that ordinary users have for a class.
+    const fn class_budget(&self, class: Class) -> Option<(&'static str, u32)> {
         let requests = match class {
             Class::List => self.list,
             Class::Get => self.get,
@@ -230,26 +236,34 @@ impl Settings {
         Some((class.name(), requests))
     }
 
-    /// The budget of a request; `None` if it has no limit.
+    /// Returns the budget that a request counts against, or `None` if it has no limit.
     pub(super) fn budget(&self, identity: &Identity, demand: &Demand<'_>) -> Option<Budget<'_>> {
-        let (name, requests) = self.of_class(demand.class).filter(|_| !Self::exempts(identity))?;
+        if Self::exempts(identity) {
+            return None;
+        }
+
+        let (name, requests) = self.class_budget(demand.class)?;
         let window_ms = u64::from(self.window_secs) * 1_000;
         let budget = |name, requests| Some(Budget { name, limit: Limit { requests, window_ms } });
+
         let applies = |rule: &&Rule| rule.applies(&identity.user, &identity.groups, demand.namespace);
         if let Some(rule) = self.rules.iter().find(applies) {
             return rule.requests.and_then(|requests| budget(rule.name.as_str(), requests));
         }
+
         if identity.is_in(NODES) {
             return budget("nodes", self.nodes);
         }
-        let has_class = if identity.kind == IdentityKind::Tenant || demand.is_by_administrator {
-            // Administrators do not get less than others of a number that an operator has raised.
+
+        let uses_class_budget = if identity.kind == IdentityKind::Tenant || demand.is_by_administrator {
+            // Administrators get the budget of controllers, unless an operator has raised the budget of the class to
+            // that size or more.
             requests >= self.controllers
-                && Self::default().of_class(demand.class).is_some_and(|(_, usual)| requests > usual)
+                && Self::default().class_budget(demand.class).is_some_and(|(_, usual)| requests > usual)
         } else {
             Self::is_ordinary(identity)
         };
-        if has_class { budget(name, requests) } else { budget("controllers", self.controllers) }
+        if uses_class_budget { budget(name, requests) } else { budget("controllers", self.controllers) }
     }
 }
 
@@ -268,7 +282,8 @@ mod tests {
         }
     }
 
-    /// Ordinary users have a limit for each class, nodes and controllers one for all. Rules come first.
+    /// Ordinary users have a limit for each class, while nodes and controllers have one limit for all classes. Rules
+    /// come first.
     #[test]
     fn each_user_has_its_limits() {
         let rule = |name: &str, namespace: &str, requests| Rule {
@@ -279,41 +294,49 @@ mod tests {
         };
         let robots = Rule { groups: BTreeSet::from(["robots".into()]), ..rule("robots-in-ci", "ci", Some(7)) };
         let settings = Settings { rules: vec![robots, rule("free", "free", None)], ..Settings::default() };
+
         let limit = |identity: &Identity, namespace: &str, class| {
             settings
                 .budget(identity, &Demand { namespace, ..Demand::new("c", class) })
                 .map(|budget| (budget.name, budget.limit.requests))
         };
+
         let ann = user("ann", "dev");
         let node = user("system:node:n1", NODES);
         assert_eq!(limit(&ann, "ci", Class::List), Some(("list", 100)));
         assert_eq!(limit(&ann, "ci", Class::Write), Some(("write", 50)));
         assert_eq!(limit(&ann, "free", Class::Write), None);
         assert_eq!(limit(&node, "", Class::Write), Some(("nodes", 10_000)));
+
         let account = user("system:serviceaccount:a:b", SERVICE_ACCOUNTS_GROUP);
         assert_eq!(limit(&account, "", Class::Get), Some(("controllers", 5_000)));
         assert_eq!(limit(&user("system:kube-scheduler", "x"), "", Class::Get), Some(("controllers", 5_000)));
+
         let proxy = user("system:kube-proxy", "x");
         let joining = user("system:bootstrap:abcdef", JOINING_NODES);
         assert_eq!(limit(&proxy, "", Class::List), Some(("controllers", 5_000)));
         assert_eq!(limit(&joining, "", Class::Write), Some(("controllers", 5_000)));
-        assert_eq!((settings.watches_of(&proxy), settings.watches_of(&ann)), (20_000, 1_000));
+        assert_eq!(settings.watches_of(&proxy), 20_000);
+        assert_eq!(settings.watches_of(&ann), 1_000);
         assert_eq!(limit(&user("system:konnectivity-server", "x"), "", Class::Write), Some(("controllers", 5_000)));
+
         let robot = user("r2", "robots");
         assert_eq!(limit(&robot, "ci", Class::Delete), Some(("robots-in-ci", 7)));
         assert_eq!(limit(&robot, "other", Class::Delete), Some(("delete", 50)));
+
         assert!(Settings::exempts(&user("root", MASTERS)));
         assert!(!Settings::exempts(&ann));
         assert!(!Settings::exempts(&user("system:apiserver", "dev")), "a tenant can issue a certificate for any user");
     }
 
-    /// Rules still come first, and a number that is above that of controllers stays.
+    /// Rules still come first, and a limit of a class that was raised above the limit of controllers stays.
     #[test]
     fn administrators_have_the_limit_of_controllers() {
         let namespaces = BTreeSet::from(["ci".into()]);
         let rule = Rule { name: "ci".into(), namespaces, requests: Some(7), ..Rule::default() };
         let settings = Settings { list: 9_000, controllers: 500, rules: vec![rule], ..Settings::default() };
         let owner = Identity { kind: IdentityKind::Tenant, ..user("quilt:tenant:t", "quilt:tenant-admins") };
+
         for (identity, is_by_administrator) in [(owner, false), (user("ann", "dev"), true)] {
             let limit = |namespace, class| {
                 let demand = Demand { namespace, is_by_administrator, ..Demand::new("c", class) };

@@ -1,36 +1,40 @@
-//! [`Share`]: what one replica knows about the request budget of a user, and the tokens that it may spend. Pure: the time
-//! comes with each call.
+//! [`Share`]: one replica's part of the request budget of a user.
+//!
+//! A budget allows a number of requests in each window of time, over all replicas. The leader grants *tokens*, each of
+//! which allows one request, and the replica reports how many it has spent. A share reads no clock: the time comes with
+//! each call.
 
 use quilt_proto::leader_service::{BudgetGrant, BudgetReport};
 
 use super::ledger::LEASE_MS;
 
-/// Little is left of a budget from this part of its limit on.
-const LOW: u32 = 5;
+/// A budget counts as low once no more than its limit divided by this number is left.
+const LOW_DIVISOR: u32 = 5;
 
 /// The limit of a budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Limit {
-    /// Requests in one window.
+    /// The number of requests in one window.
     pub requests: u32,
     pub window_ms: u64,
 }
 
-/// How a budget stands after a request, for the client.
+/// The state of a budget after a request, as the client is shown it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Balance {
     pub(super) limit: u32,
     pub(super) remaining: u32,
-    /// Until the window ends.
+    /// The time until the window ends.
     pub(super) resets_in_ms: u64,
-    /// When a refused request can succeed.
+    /// The time until a refused request can succeed.
     pub(super) retry_in_ms: u64,
-    /// Whether this is the first request of the window on this replica that finds little left.
+    /// Whether this is the first request of the window on this replica that finds the budget low.
     pub(super) has_become_low: bool,
 }
 
+/// The outcome of trying to spend a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Turn {
+pub(super) enum TokenOutcome {
     Served(Balance),
     Refused(Balance),
     /// The leader has to be asked for tokens.
@@ -40,32 +44,36 @@ pub(super) enum Turn {
 #[derive(Debug, Default)]
 pub(super) struct Share {
     limit: u32,
+    /// The end of the current window.
     ends_ms: u64,
     spent: u32,
+    /// The tokens that this replica holds and has not spent.
     held: u32,
     held_until_ms: u64,
-    /// What the leader had left for others when it last answered.
+    /// The tokens that the leader had left to grant when it last answered.
     left: u32,
     refused_until_ms: u64,
-    /// The end of the last window in which little was left.
+    /// The end of the last window in which the budget was low.
     low_until_ms: u64,
+    /// The sequence number of the last report.
     sequence: u64,
-    /// Sequence of the newest report whose reply was applied.
+    /// The sequence number of the newest report whose reply was applied.
     settled: u64,
-    /// `spent` in the last report.
+    /// The value of `spent` in the last report.
     reported: u32,
     must_report: bool,
 }
 
 impl Share {
-    /// For a user of whom this replica knows nothing, or nothing any more. The leader may still know the sequence of an
-    /// earlier report, and ignores what is older. So sequences begin with the time in microseconds, which grows faster.
+    /// Returns the share of a user whom this replica does not know, or has forgotten. The leader may still know the
+    /// sequence number of an earlier report, and ignores older ones. So the numbers begin with the time in
+    /// microseconds, which grows faster than they do.
     pub(super) fn new(now_ms: u64) -> Self {
         Self { sequence: now_ms.saturating_mul(1_000), ..Self::default() }
     }
 
     /// Spends a token, if there is one.
-    pub(super) const fn take(&mut self, limit: Limit, now_ms: u64) -> Turn {
+    pub(super) const fn take(&mut self, limit: Limit, now_ms: u64) -> TokenOutcome {
         if self.limit != limit.requests {
             self.limit = limit.requests;
             self.refused_until_ms = 0;
@@ -74,20 +82,23 @@ impl Share {
         if now_ms >= self.held_until_ms || now_ms >= self.ends_ms {
             self.drop_tokens();
         }
+
         if now_ms < self.refused_until_ms && now_ms < self.ends_ms {
-            return Turn::Refused(self.balance(now_ms));
+            return TokenOutcome::Refused(self.balance(now_ms));
         }
         if self.held == 0 {
-            return Turn::Ask;
+            return TokenOutcome::Ask;
         }
+
         self.held -= 1;
         self.spent = self.spent.saturating_add(1);
+
         let balance = self.balance(now_ms);
-        let has_become_low = balance.remaining <= self.limit / LOW && now_ms >= self.low_until_ms;
+        let has_become_low = balance.remaining <= self.limit / LOW_DIVISOR && now_ms >= self.low_until_ms;
         if has_become_low {
             self.low_until_ms = self.ends_ms;
         }
-        Turn::Served(Balance { has_become_low, ..balance })
+        TokenOutcome::Served(Balance { has_become_low, ..balance })
     }
 
     /// Serves a request while there is no leader.
@@ -96,23 +107,25 @@ impl Share {
             self.ends_ms = now_ms.saturating_add(limit.window_ms);
             self.spent = 0;
         }
+
         self.spent = self.spent.saturating_add(1);
         self.left = limit.requests.saturating_sub(self.spent);
         self.must_report = true;
         self.balance(now_ms)
     }
 
-    /// Refuses the user's requests for a moment: others hold the last tokens, and do not give them back.
+    /// Refuses the user's requests for a moment, because other replicas hold the last tokens and do not give them back.
     pub(super) fn refuse_for(&mut self, ms: u64, now_ms: u64) -> Balance {
         self.refused_until_ms = now_ms.saturating_add(ms);
         self.balance(now_ms)
     }
 
-    /// What to send to the leader.
+    /// Returns the next report to the leader. `wants` asks for more tokens.
     pub(super) fn report(&mut self, budget: &str, window_ms: u64, wants: bool) -> BudgetReport {
         self.sequence += 1;
         self.reported = self.spent;
         self.must_report = false;
+
         BudgetReport {
             budget: budget.to_owned(),
             limit: self.limit,
@@ -130,16 +143,19 @@ impl Share {
         if sent.sequence < self.settled {
             return;
         }
+
         self.settled = sent.sequence;
         if grant.ends_ms != self.ends_ms || grant.give_back {
             self.drop_tokens();
         }
+
         // Tokens may have been spent since the report.
         let since = self.spent.saturating_sub(sent.spent);
         self.spent = grant.spent.saturating_add(since);
         self.reported = grant.spent;
         self.ends_ms = grant.ends_ms;
         self.left = grant.left;
+
         if grant.granted > 0 {
             self.held = self.held.saturating_add(grant.granted);
             self.held_until_ms = now_ms.saturating_add(LEASE_MS);
@@ -148,17 +164,17 @@ impl Share {
         }
     }
 
-    /// Whether the leader should hear of this budget.
+    /// Whether this budget should be reported to the leader.
     pub(super) const fn has_news(&self, now_ms: u64) -> bool {
         self.ends_ms > now_ms && (self.must_report || self.held > 0 || self.spent != self.reported)
     }
 
-    /// Whether the leader waits for this: the replica has given tokens back, or the leader is new.
+    /// Whether the leader waits for a report: the replica has given tokens back, or the leader is new.
     pub(super) const fn has_urgent_news(&self, now_ms: u64) -> bool {
         self.ends_ms > now_ms && self.must_report
     }
 
-    /// Reports this budget to a new leader.
+    /// Marks this budget to be reported to a new leader.
     pub(super) const fn report_again(&mut self) {
         self.must_report = true;
     }
@@ -181,6 +197,7 @@ impl Share {
         let known = self.left.saturating_add(self.held);
         let most = self.limit.saturating_sub(self.spent);
         let remaining = if known < most { known } else { most };
+
         Balance {
             limit: self.limit,
             remaining,

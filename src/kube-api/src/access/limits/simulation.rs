@@ -1,5 +1,6 @@
-//! Simulates replicas that share a budget: messages take random times, overtake each other and get lost, and leaders
-//! change. Checks that a user gets exactly the limit, and no refusal before.
+//! A discrete-event simulation of replicas that share one user's request budget through tokens from the leader.
+//! Messages take random times, overtake each other and get lost, and leaders change. The tests check that the user gets
+//! exactly the limit, and no refusal before.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -9,7 +10,7 @@ use quilt_proto::leader_service::{BudgetGrant, BudgetReport};
 
 use super::budgets::KEEP_MS;
 use super::ledger::Ledger;
-use super::share::{Limit, Share, Turn};
+use super::share::{Limit, Share, TokenOutcome};
 
 const REPLICAS: usize = 3;
 const WINDOW_MS: u64 = 60_000;
@@ -32,9 +33,9 @@ enum Event {
 #[derive(Default)]
 struct Replica {
     share: Share,
-    /// Requests that wait for a token.
+    /// The number of requests that wait for a token.
     waiting: u32,
-    /// Sequence of the report whose reply is waited for.
+    /// The sequence number of the report whose reply is awaited.
     asked: Option<u64>,
 }
 
@@ -49,10 +50,11 @@ struct Simulation {
     delays_ms: Vec<u64>,
     sent: usize,
     served_at_ms: Vec<u64>,
-    /// Served requests by the end of their window.
+    /// The number of served requests, by the end of their window.
     by_window: BTreeMap<u64, u32>,
     refused: u32,
-    /// Requests that may exceed the limit: served without a leader, or while a new one learns.
+    /// The number of requests that may exceed the limit: those served without a leader, or before all replicas have
+    /// reported to a new one.
     excess: u32,
 }
 
@@ -73,6 +75,7 @@ impl Simulation {
             refused: 0,
             excess: 0,
         };
+
         for replica in 0..REPLICAS {
             simulation.after(17 * replica as u64, Event::Renewal(replica));
         }
@@ -95,6 +98,7 @@ impl Simulation {
             self.replicas[replica].asked = Some(report.sequence);
             self.after(ASK_TIMEOUT_MS, Event::Timeout(replica, report.sequence));
         }
+
         let delay_ms = self.delay_ms();
         self.after(delay_ms, Event::AtLeader(replica, report));
     }
@@ -108,13 +112,13 @@ impl Simulation {
     fn serve(&mut self, replica: usize) {
         while self.replicas[replica].waiting > 0 {
             match self.replicas[replica].share.take(self.limit, self.now_ms) {
-                Turn::Served(balance) => self.served(balance.resets_in_ms),
-                Turn::Refused(_) => {
+                TokenOutcome::Served(balance) => self.served(balance.resets_in_ms),
+                TokenOutcome::Refused(_) => {
                     let recent = self.served_at_ms.iter().rev().take_while(|at| **at + WINDOW_MS > self.now_ms).count();
                     assert!(recent >= self.limit.requests as usize, "refused after {recent} at {} ms", self.now_ms);
                     self.refused += 1;
                 }
-                Turn::Ask => {
+                TokenOutcome::Ask => {
                     if self.replicas[replica].asked.is_none() {
                         self.send(replica, true);
                     }
@@ -154,11 +158,13 @@ impl Simulation {
                 if report.wants && !is_awaited {
                     return;
                 }
+
                 let now_ms = self.now_ms;
                 self.replicas[replica].share.settle(&report, &grant, now_ms);
                 if grant.give_back && self.replicas[replica].asked.is_none() {
                     self.send(replica, false);
                 }
+
                 if report.wants && grant.wait {
                     self.after(RETRY_MS, Event::Retry(replica));
                 } else if report.wants {
@@ -183,12 +189,14 @@ impl Simulation {
             Event::NewLeader => {
                 self.ledger = Ledger::new(self.now_ms);
                 self.leader_since_ms = self.now_ms;
-                // What was on its way to the former leader is lost.
+
+                // The reports that were on their way to the former leader are lost.
                 for event in &mut self.payloads {
                     if let Event::AtLeader(replica, report) = event {
                         *event = Event::Timeout(*replica, report.sequence);
                     }
                 }
+
                 for replica in &mut self.replicas {
                     replica.share.report_again();
                 }
@@ -207,20 +215,23 @@ impl Simulation {
     }
 }
 
-/// While a replica has tokens, requests wait for nobody.
+/// While a replica has tokens, requests do not wait for the leader.
 #[test]
 fn most_requests_do_not_ask_the_leader() {
     let mut simulation = Simulation::new(1_000, vec![5]);
+
     for number in 0..700 {
         simulation.after(2_000 + number, Event::Request(0));
     }
     simulation.run(10_000);
-    assert_eq!((simulation.served_at_ms.len(), simulation.refused), (700, 0));
+
+    assert_eq!(simulation.served_at_ms.len(), 700);
+    assert_eq!(simulation.refused, 0);
     let asked = simulation.payloads.iter().filter(|event| matches!(event, Event::AtLeader(_, report) if report.wants));
     assert!(asked.count() <= 12);
 }
 
-/// A replica that has forgotten a user, while others still serve it, gets tokens at once.
+/// A replica that has forgotten a user, while other replicas still serve that user, gets tokens at once.
 #[test]
 fn a_forgotten_user_returns() {
     let mut simulation = Simulation::new(1_000, vec![5]);
@@ -231,7 +242,7 @@ fn a_forgotten_user_returns() {
     assert_eq!(simulation.served_at_ms, [2_010, 67_010, 82_010]);
 }
 
-/// Pauses before requests, and the replicas that they go to.
+/// Generates requests: the pause before each, and the replica that it goes to.
 fn requests() -> impl Strategy<Value = Vec<(u64, usize)>> {
     let pause_ms = prop_oneof![8 => 0..20_u64, 2 => 0..800_u64, 1 => 0..9_000_u64];
     prop::collection::vec((pause_ms, 0..REPLICAS), 1..400)
@@ -252,6 +263,7 @@ proptest! {
             at_ms += pause_ms;
             simulation.after(at_ms, Event::Request(*replica));
         }
+
         simulation.run(at_ms + 10_000);
         for (ends_ms, served) in &simulation.by_window {
             prop_assert!(*served <= limit, "{served} requests in the window that ends at {ends_ms} ms");
@@ -260,8 +272,8 @@ proptest! {
         prop_assert_eq!(answered, requests.len(), "requests without an answer");
     }
 
-    /// When leaders change, the limit is exceeded at most by what was served without one and while the next one learned,
-    /// and still nothing is refused before the limit.
+    /// When leaders change, the limit is exceeded at most by the requests that were served without a leader, or before
+    /// all replicas had reported to the new one. Still nothing is refused before the limit.
     #[test]
     fn a_new_leader_goes_on_counting(
         limit in 1..150_u32,
@@ -278,6 +290,7 @@ proptest! {
         for change_ms in changes_ms {
             simulation.after(change_ms, Event::NewLeader);
         }
+
         simulation.run(at_ms + 10_000);
         for served in simulation.by_window.values() {
             prop_assert!(*served <= limit + simulation.excess, "{served} of {limit}, excess {}", simulation.excess);

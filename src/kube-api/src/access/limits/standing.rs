@@ -1,4 +1,5 @@
-//! [`Standing`]: what a client is told about its limits: in headers, in a warning before one is reached, and in the refusal.
+//! [`Standing`]: reports the state of its rate limits to a client: in headers, in a warning before a limit is reached,
+//! and in the refusal.
 
 use axum::body::Body;
 use http::{HeaderName, HeaderValue, Response};
@@ -12,10 +13,10 @@ const LIMIT: HeaderName = HeaderName::from_static("x-ratelimit-limit");
 const REMAINING: HeaderName = HeaderName::from_static("x-ratelimit-remaining");
 const RESET: HeaderName = HeaderName::from_static("x-ratelimit-reset");
 
-/// Empty for a request that counted against no limit.
+/// The state of the limits that a request has counted against. Empty if there were none.
 #[derive(Clone, Debug, Default)]
 pub struct Standing {
-    /// Of the user's limit, or of the one that has refused the request.
+    /// The balance of the user's limit, or of the limit that has refused the request.
     balance: Option<Balance>,
     warnings: Vec<String>,
 }
@@ -27,15 +28,15 @@ pub struct Refused {
     pub standing: Standing,
 }
 
-/// Whose limit it is.
+/// The owner of a limit.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum LimitOwner<'a> {
-    /// With the name of a number in the settings.
+    /// A user, with the name of the limit in the settings.
     User {
         user: &'a str,
         number: &'a str,
     },
-    /// With the name of a rule.
+    /// A user, with the name of the rule that sets the limit.
     Rule {
         user: &'a str,
         rule: &'a str,
@@ -45,7 +46,7 @@ pub(super) enum LimitOwner<'a> {
 }
 
 impl LimitOwner<'_> {
-    /// Says that the holder has `done` something to the limit, and who can raise it.
+    /// Returns a message that says that the owner has `done` something to the limit, and how an operator can raise it.
     fn describe(self, limit: Limit, done: &str, effect: &str) -> String {
         let budget = |tenant| format!("tenant budget set {tenant} --requests N");
         let (subject, name, command) = match self {
@@ -54,6 +55,7 @@ impl LimitOwner<'_> {
             Self::Tenant(tenant) => (format!("tenant {tenant} as a whole has"), "requests", budget(tenant)),
             Self::NodesOf(tenant) => (format!("the nodes of tenant {tenant} have"), "requests", budget(tenant)),
         };
+
         let requests = limit.requests;
         let seconds = limit.window_ms / 1_000;
         format!(
@@ -77,19 +79,22 @@ impl Standing {
             let standing = Self { balance: Some(balance), warnings: Vec::new() };
             Refused { problem: Status::too_many_requests(message, seconds).into(), standing }
         })?;
+
         if balance.has_become_low {
             self.warnings.push(holder.describe(limit, "nearly used up", "requests beyond it have to wait"));
         }
         if matches!(holder, LimitOwner::User { .. } | LimitOwner::Rule { .. }) {
             self.balance = Some(balance);
         }
+
         Ok(())
     }
 
-    /// Adds the headers. `now_ms` is wall time.
+    /// Adds the warnings and the rate-limit headers to a response. `now_ms` is wall time.
     pub fn show(&self, response: &mut Response<Body>, now_ms: u64) {
         warn(response, &self.warnings);
         let Some(Balance { limit, remaining, resets_in_ms, .. }) = self.balance else { return };
+
         let headers = response.headers_mut();
         headers.insert(LIMIT, HeaderValue::from(limit));
         let reset = now_ms.saturating_add(resets_in_ms).div_ceil(1_000);
@@ -107,7 +112,7 @@ impl From<Problem> for Refused {
 }
 
 impl Refused {
-    /// The response of the Kubernetes API.
+    /// Returns the response of the Kubernetes API.
     pub fn response(&self, now_ms: u64) -> Response<Body> {
         let mut response = self.problem.response();
         self.standing.show(&mut response, now_ms);

@@ -19,10 +19,10 @@ pub enum FileError {
     TooLarge(PathBuf),
 }
 
-/// The files of one configuration, which may name others, as they were read last.
+/// The files of one configuration, including those that it refers to, as they were read last.
 #[derive(Clone, Debug, Default)]
 pub struct Files {
-    /// `None` if the file could not be read.
+    /// The content of each file. `None` if the file could not be read.
     read: BTreeMap<PathBuf, Option<Vec<u8>>>,
 }
 
@@ -35,12 +35,12 @@ impl Files {
         content
     }
 
-    /// Waits until one of the files differs from what was read. Never returns if none was.
+    /// Waits until one of the files differs from what was read. Never returns if no file was read.
     pub async fn changed(&self) {
         loop {
             tokio::time::sleep(INTERVAL).await;
             let files = self.clone();
-            // A file system may take its time.
+            // A file system can be slow, so the files are read on a blocking thread.
             if tokio::task::spawn_blocking(move || files.have_changed()).await.unwrap_or(false) {
                 return;
             }
@@ -63,19 +63,22 @@ fn read(path: &Path) -> Result<Vec<u8>, FileError> {
 mod tests {
     use super::*;
 
-    /// A change is noticed, and so are a new file and the end of one.
+    /// A change of content is noticed, and so are the creation and the removal of a file.
     #[test]
     fn changes_are_noticed() {
         let path = std::env::temp_dir().join(format!("quilt-settings-{}", uuid::Uuid::new_v4()));
         let mut files = Files::default();
         assert!(matches!(files.read(&path), Err(FileError::Read(..))));
         assert!(!files.have_changed());
+
         std::fs::write(&path, "one").expect("written");
         assert!(files.have_changed());
         assert_eq!(files.read(&path).expect("readable"), b"one");
         assert!(!files.have_changed());
+
         std::fs::write(&path, "two").expect("written");
         assert!(files.have_changed());
+
         std::fs::remove_file(&path).expect("removed");
         assert!(files.have_changed());
     }

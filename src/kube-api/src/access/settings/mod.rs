@@ -10,12 +10,12 @@ use serde_json::Value;
 
 pub use files::{FileError, Files};
 
-/// What is wrong with a configuration, and where.
+/// An error in a configuration, with its place.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct SettingsError {
-    /// Counted from 1.
+    /// The line, counted from 1.
     line: Option<usize>,
-    /// Such as `jwt[0].issuer.url`; empty for the whole document.
+    /// The path of the field, such as `jwt[0].issuer.url`. Empty for the whole document.
     field: String,
     problem: String,
 }
@@ -32,7 +32,7 @@ impl fmt::Display for SettingsError {
     }
 }
 
-/// The content of a file.
+/// The parsed content of a configuration file.
 #[derive(Clone, Debug)]
 pub struct Settings {
     text: String,
@@ -59,6 +59,7 @@ impl Settings {
             DecodeError::NoDocument => whole(None, "the file is empty".to_owned()),
             other => whole(None, other.to_string()),
         })?;
+
         let text = document::utf8(body).map(|text| String::from_utf8_lossy(&text).into_owned()).unwrap_or_default();
         if let Some(field) = parsed.duplicates.first() {
             return Err(whole(None, format!("the field {field} appears twice")));
@@ -71,10 +72,10 @@ impl Settings {
         Setting { settings: self, value: &self.value, path: Vec::new() }
     }
 
-    /// The whole document, which must have one of these API versions and this kind.
+    /// Returns the whole document, which must have one of these API versions and this kind.
     ///
     /// # Errors
-    /// When it has another, or is not an object.
+    /// When the document has another version or kind, or is not an object.
     pub fn document(&self, versions: &[&str], kind: &str) -> Result<Setting<'_>, SettingsError> {
         let root = self.root();
         let version = root.text("apiVersion")?;
@@ -84,12 +85,13 @@ impl Settings {
         if root.text("kind")? != kind {
             return Err(root.at("kind").refuse(format!("expected {kind}")));
         }
+
         Ok(root)
     }
 }
 
 impl<'a> Setting<'a> {
-    /// An error about this value.
+    /// Returns an error about this value.
     #[must_use]
     pub fn refuse(&self, problem: impl Into<String>) -> SettingsError {
         let mut field = String::new();
@@ -100,6 +102,7 @@ impl<'a> Setting<'a> {
                 YamlStep::Index(index) => field.push_str(&format!("[{index}]")),
             }
         }
+
         SettingsError { line: yaml_line(&self.settings.text, &self.path), field, problem: problem.into() }
     }
 
@@ -108,7 +111,7 @@ impl<'a> Setting<'a> {
         self.value
     }
 
-    /// The field `name`, which is null if it is missing.
+    /// Returns the field `name`, which is null if it is missing.
     #[must_use]
     pub fn at(&self, name: &str) -> Self {
         self.part(YamlStep::Key(name.to_owned()), self.value.get(name))
@@ -120,16 +123,16 @@ impl<'a> Setting<'a> {
         Self { settings: self.settings, value: value.unwrap_or(&Value::Null), path }
     }
 
-    /// The field `name`, unless it is missing.
+    /// Returns the field `name`, unless it is missing.
     #[must_use]
     pub fn field(&self, name: &str) -> Option<Self> {
         Some(self.at(name)).filter(|field| !field.value.is_null())
     }
 
-    /// Checks that this is an object without other fields than these.
+    /// Checks that this value is an object without other fields than `fields`.
     ///
     /// # Errors
-    /// When it is not.
+    /// When the value is not an object, or has an unknown field.
     pub fn has_only(&self, fields: &[&str]) -> Result<(), SettingsError> {
         let object = self.value.as_object().ok_or_else(|| self.refuse("expected an object"))?;
         match object.keys().find(|key| !fields.contains(&key.as_str())) {
@@ -138,26 +141,26 @@ impl<'a> Setting<'a> {
         }
     }
 
-    /// This value, which must be text.
+    /// Returns this value as a string.
     ///
     /// # Errors
-    /// When it is not.
+    /// When the value is not a string.
     pub fn as_text(&self) -> Result<&'a str, SettingsError> {
         self.value.as_str().ok_or_else(|| self.refuse("expected text: write it in quotes if it looks like a number"))
     }
 
-    /// The text in the field `name`; empty if it is missing.
+    /// Returns the string in the field `name`, or an empty string if the field is missing.
     ///
     /// # Errors
-    /// When it is not text.
+    /// When the field is not a string.
     pub fn text(&self, name: &str) -> Result<&'a str, SettingsError> {
         self.field(name).map_or(Ok(""), |field| field.as_text())
     }
 
-    /// The text in the field `name`.
+    /// Returns the string in the field `name`.
     ///
     /// # Errors
-    /// When it is missing or empty, or not text.
+    /// When the field is missing or empty, or not a string.
     pub fn required_text(&self, name: &str) -> Result<&'a str, SettingsError> {
         match self.text(name)? {
             "" => Err(self.at(name).refuse("required")),
@@ -165,19 +168,19 @@ impl<'a> Setting<'a> {
         }
     }
 
-    /// The switch `name`; false if it is missing.
+    /// Returns the boolean in the field `name`, or false if the field is missing.
     ///
     /// # Errors
-    /// When it is neither true nor false.
+    /// When the field is neither true nor false.
     pub fn flag(&self, name: &str) -> Result<bool, SettingsError> {
         self.field(name)
             .map_or(Ok(false), |field| field.value.as_bool().ok_or_else(|| field.refuse("expected true or false")))
     }
 
-    /// The items of the list `name`; none if it is missing.
+    /// Returns the items of the list `name`, or none if the field is missing.
     ///
     /// # Errors
-    /// When it is not a list.
+    /// When the field is not a list.
     pub fn items(&self, name: &str) -> Result<Vec<Self>, SettingsError> {
         let Some(list) = self.field(name) else { return Ok(Vec::new()) };
         let items = list.value.as_array().ok_or_else(|| list.refuse("expected a list"))?;
@@ -198,6 +201,7 @@ mod tests {
         let root = settings.document(&["v1", "v1beta1"], "Sizes").expect("the kind");
         let sizes = root.items("sizes").expect("a list");
         assert_eq!(sizes[0].required_text("name"), Ok("small"));
+
         let refused = |error: SettingsError| error.to_string();
         assert_eq!(
             sizes[1].text("name").map_err(refused),
@@ -209,18 +213,20 @@ mod tests {
         );
         assert_eq!(root.required_text("nothing").map_err(refused), Err("line 7: nothing: required".into()));
         assert_eq!(root.required_text("missing").map_err(refused), Err("line 1: missing: required".into()));
-        assert_eq!(
-            (root.text("missing"), root.flag("nothing"), root.items("none").map(|all| all.len())),
-            (Ok(""), Ok(false), Ok(0))
-        );
+        assert_eq!(root.text("missing"), Ok(""));
+        assert_eq!(root.flag("nothing"), Ok(false));
+        assert_eq!(root.items("none").map(|all| all.len()), Ok(0));
+
         assert_eq!(
             settings.document(&["v2"], "Sizes").map(drop).map_err(refused),
             Err("line 1: apiVersion: expected v2".into())
         );
+
         let parsed = |text: &str| Settings::parse(text.as_bytes()).map(drop).map_err(refused);
         assert!(parsed("a: 1\nb: [").is_err_and(|error| error.starts_with("line ")));
         assert_eq!(parsed("a: 1\na: 2"), Err("the field a appears twice".into()));
         assert_eq!(parsed("# nothing"), Err("the file is empty".into()));
+
         let json = Settings::parse(b"{\"a\":\n{\"b\": 1}}").expect("JSON");
         assert_eq!(json.root().at("a").flag("b").map_err(refused), Err("line 2: a.b: expected true or false".into()));
     }

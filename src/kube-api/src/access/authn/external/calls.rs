@@ -1,4 +1,4 @@
-//! [`Calls`]: how the calls of another service have ended.
+//! [`Calls`]: counts the successful and failed calls of an external login service, for metrics and alarms.
 
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
@@ -9,7 +9,7 @@ use prometheus_client::registry::Registry;
 pub(in crate::access::authn) struct Calls {
     succeeded: Counter,
     failed: Counter,
-    /// Why the last one failed.
+    /// Why the last call failed, if it did.
     failure: Mutex<Option<String>>,
 }
 
@@ -20,7 +20,7 @@ impl Calls {
         *self.failure.lock() = result.as_ref().err().cloned();
     }
 
-    /// Why the last call failed; `None` if it succeeded.
+    /// Returns why the last call failed, or `None` if it succeeded.
     pub(in crate::access::authn) fn failure(&self) -> Option<String> {
         self.failure.lock().clone()
     }
@@ -34,6 +34,7 @@ pub(super) fn register_metrics(registry: &mut Registry, issuers: &[&Calls], webh
         sum("success").inc_by(all.iter().map(|calls| calls.succeeded.get()).sum());
         sum("failure").inc_by(all.iter().map(|calls| calls.failed.get()).sum());
     }
+
     registry.register("quiltd_login_service_calls", "Calls of the services that issue or review tokens", sums);
 }
 
@@ -46,11 +47,14 @@ mod tests {
         let calls = Calls::default();
         let mut registry = Registry::default();
         let mut text = String::new();
+
         for result in [Ok(()), Err("down".to_owned()), Err("down".to_owned())] {
             calls.note(&result);
         }
+
         register_metrics(&mut registry, &[&calls, &calls], Some(&calls));
         prometheus_client::encoding::text::encode(&mut text, &registry).expect("text");
+
         for series in [r#"{service="webhook",outcome="failure"} 2"#, r#"{service="issuer",outcome="success"} 2"#] {
             assert!(text.contains(&format!("\nquiltd_login_service_calls_total{series}\n")), "{text}");
         }

@@ -1,4 +1,5 @@
-//! [`ExternalFiles`]: where the configuration of logins is. It is read at the start and when it changes.
+//! [`ExternalFiles`]: the configuration files of external login services. They are read at the start, and again when
+//! they change.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -6,12 +7,12 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 
-use super::{ExternalLogins, Refusals, ReviewVersion, TokenFile};
+use super::{ExternalLogins, RefusalLog, ReviewVersion, TokenFile};
 use crate::access::authn::oidc::{self, Issuer};
 use crate::access::authn::webhook_review::Webhook;
 use crate::access::settings::{FileError, Files, Settings, SettingsError};
 
-/// How often the keys of issuers are read that could not be read so far.
+/// How often to retry fetching the keys of issuers whose keys could not be fetched so far.
 const PREPARE_EVERY: Duration = Duration::from_secs(60);
 
 /// The options of kube-apiserver with the same names.
@@ -48,42 +49,54 @@ impl ExternalLogins {
             files,
             issuers: RwLock::default(),
             webhook: RwLock::default(),
-            refusals: Refusals::default(),
+            refusals: RefusalLog::default(),
             read: Mutex::default(),
         };
-        let mut read = Read::default();
+
+        let mut read = ReadFiles::default();
         logins.read_issuers(&mut read.authentication)?;
         logins.read_webhook(&mut read.webhook)?;
         *logins.read.lock() = read;
+
         Ok(Arc::new(logins))
     }
 
-    /// Reads the configuration again whenever it changes. One that is invalid changes nothing, and is logged.
+    /// Reads the configuration again whenever it changes. An invalid configuration changes nothing, and is logged.
     pub async fn follow(self: Arc<Self>, stop: impl Future<Output = ()>) {
-        self.issuers.read().iter().for_each(|issuer| issuer.prepare());
-        let Read { mut authentication, mut webhook } = self.read.lock().clone();
+        self.prepare_issuers();
+        let ReadFiles { mut authentication, mut webhook } = self.read.lock().clone();
         tokio::pin!(stop);
+
         loop {
             let outcome = tokio::select! {
                 () = authentication.changed() => self.read_issuers(&mut authentication),
                 () = webhook.changed() => self.read_webhook(&mut webhook),
                 () = tokio::time::sleep(PREPARE_EVERY) => {
-                    self.issuers.read().iter().for_each(|issuer| issuer.prepare());
+                    self.prepare_issuers();
                     continue;
                 }
                 () = &mut stop => return,
             };
+
             match outcome {
                 Ok(()) => tracing::info!("the configuration of logins has changed"),
                 Err(error) => tracing::error!(%error, "the new configuration of logins is ignored"),
             }
-            self.issuers.read().iter().for_each(|issuer| issuer.prepare());
+            self.prepare_issuers();
+        }
+    }
+
+    /// Starts to fetch the keys of the issuers that have none yet.
+    fn prepare_issuers(&self) {
+        for issuer in self.issuers.read().iter() {
+            issuer.prepare();
         }
     }
 
     fn read_issuers(&self, files: &mut Files) -> Result<(), ExternalError> {
         let Some(path) = &self.files.authentication else { return Ok(()) };
         let settings = settings(files, path)?;
+
         let before: Arc<Vec<Arc<Issuer>>> = Arc::clone(&self.issuers.read());
         let issuers = oidc::parse(&settings, &before).map_err(|error| ExternalError::Settings(path.clone(), error))?;
         *self.issuers.write() = Arc::new(issuers);
@@ -98,9 +111,9 @@ impl ExternalLogins {
     }
 }
 
-/// What was read of each configuration at the start.
+/// The files that were read for each configuration at the start, which are then watched for changes.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Read {
+pub(super) struct ReadFiles {
     authentication: Files,
     webhook: Files,
 }

@@ -1,4 +1,5 @@
-//! HTTP to the services that operators have configured: issuers of tokens, and the webhook that reviews tokens.
+//! HTTP clients for the login services that operators have configured: OIDC issuers, and the webhook that reviews
+//! tokens.
 
 use std::time::Duration;
 
@@ -11,16 +12,17 @@ use rustls_pki_types::pem::PemObject;
 use crate::http::tls;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Includes the response.
+/// The time limit of a whole call, including its response.
 pub(in crate::access::authn) const TIMEOUT: Duration = Duration::from_secs(10);
 
 const ANSWER_BYTES_MAX: usize = 1 << 20;
-/// Most of an error message that is logged.
+/// The longest part of an error message that is logged.
 const MESSAGE_CHARS_MAX: usize = 300;
 /// Issuers may move their documents to another URL.
 const REDIRECTS_MAX: usize = 3;
 
-/// Trusts the certificates in `authorities` (PEM), or those that the host trusts.
+/// Returns a TLS configuration that trusts the certificates in `authorities` (PEM), or else the certificates that the
+/// host trusts.
 pub fn tls(authorities: Option<&str>) -> Result<ClientConfig, String> {
     let certificates = match authorities {
         Some(pem) => certificates(pem)?,
@@ -29,7 +31,7 @@ pub fn tls(authorities: Option<&str>) -> Result<ClientConfig, String> {
     tls::config(&certificates.iter().map(|certificate| certificate.to_vec()).collect::<Vec<_>>())
 }
 
-/// The certificates in a PEM text. There is at least one.
+/// Parses the certificates in a PEM text. A text without any is an error.
 pub(in crate::access::authn) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let found = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
     let found = found.map_err(|error| format!("invalid PEM: {error}"))?;
@@ -46,20 +48,21 @@ fn builder(tls: ClientConfig) -> ClientBuilder {
         .timeout(TIMEOUT)
 }
 
-/// A client that reads documents over TLS only.
+/// Returns a client for reading documents, which uses only TLS and follows a few redirects.
 pub(in crate::access::authn) fn reader(tls: ClientConfig) -> Result<Client, String> {
     let client = builder(tls).https_only(true).redirect(Policy::limited(REDIRECTS_MAX)).build();
     client.map_err(|error| cause(&error))
 }
 
-/// A client that sends tokens only to the configured address.
+/// Returns a client for sending tokens. It follows no redirects, so tokens go only to the configured address.
 pub(in crate::access::authn) fn sender(tls: ClientConfig) -> Result<Client, String> {
     builder(tls).redirect(Policy::none()).build().map_err(|error| cause(&error))
 }
 
-/// The body of a response, unless that reports an error.
+/// Reads the body of a response. A status other than 2xx is an error.
 pub(in crate::access::authn) async fn body(response: Result<Response, reqwest::Error>) -> Result<Vec<u8>, String> {
     let mut response = response.map_err(|error| cause(&error))?;
+
     let mut body = Vec::new();
     while let Some(part) = response.chunk().await.map_err(|error| cause(&error))? {
         if body.len() + part.len() > ANSWER_BYTES_MAX {
@@ -67,6 +70,7 @@ pub(in crate::access::authn) async fn body(response: Result<Response, reqwest::E
         }
         body.extend_from_slice(&part);
     }
+
     if response.status().is_success() {
         return Ok(body);
     }
@@ -74,11 +78,12 @@ pub(in crate::access::authn) async fn body(response: Result<Response, reqwest::E
     Err(format!("the response is {}: {message:?}", response.status()))
 }
 
-/// The innermost cause, which says the most. The outer ones repeat the URL.
+/// Returns the innermost cause of an error, which says the most. The outer causes repeat the URL.
 fn cause(error: &reqwest::Error) -> String {
     if error.is_timeout() {
         return "no response in time".to_owned();
     }
+
     let mut inner: &dyn std::error::Error = error;
     while let Some(source) = inner.source() {
         inner = source;

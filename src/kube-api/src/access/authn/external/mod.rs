@@ -1,7 +1,8 @@
-//! [`ExternalLogins`]: tokens that single sign-on services issue or review, as the operator has configured it.
+//! [`ExternalLogins`]: authenticates bearer tokens through the services that the operator has configured: OIDC issuers,
+//! a webhook that reviews tokens, and a file of static tokens.
 //!
-//! This needs the network, so it happens once for each request, before its first view of the state. Valid tokens of the
-//! control plane itself are never sent to another service.
+//! That may need the network, so it happens once for each request, before the request reads the state. Valid tokens of
+//! the control plane itself are never sent to another service.
 
 mod calls;
 mod files;
@@ -37,7 +38,7 @@ pub use files::{ExternalError, ExternalFiles};
 pub use http::tls as service_tls;
 pub use token_file::TokenFile;
 
-/// Whom a token belongs to, in the words of another service.
+/// The owner of a token, as an external service describes it.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct User {
     pub(super) username: String,
@@ -52,6 +53,7 @@ impl User {
         if !groups.iter().any(|group| group == AUTHENTICATED) {
             groups.push(AUTHENTICATED.to_owned());
         }
+
         Identity {
             user: self.username,
             uid: self.uid,
@@ -65,14 +67,14 @@ impl User {
     }
 }
 
-/// The configured services. Their configuration is read again when it changes.
+/// The configured login services. Their configuration is read again when it changes.
 #[derive(Debug)]
 pub struct ExternalLogins {
     files: ExternalFiles,
     issuers: RwLock<Arc<Vec<Arc<Issuer>>>>,
     webhook: RwLock<Option<Arc<Webhook>>>,
-    refusals: Refusals,
-    read: Mutex<files::Read>,
+    refusals: RefusalLog,
+    read: Mutex<files::ReadFiles>,
 }
 
 impl ExternalLogins {
@@ -81,35 +83,39 @@ impl ExternalLogins {
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
-        let (issuers, webhook) = (self.issuers.read(), self.webhook.read());
-        let of_issuers: Vec<&Calls> = issuers.iter().map(|issuer| issuer.calls()).collect();
-        calls::register_metrics(registry, &of_issuers, webhook.as_ref().map(|webhook| webhook.calls()));
+        let issuers = self.issuers.read();
+        let webhook = self.webhook.read();
+
+        let issuer_calls: Vec<&Calls> = issuers.iter().map(|issuer| issuer.calls()).collect();
+        calls::register_metrics(registry, &issuer_calls, webhook.as_ref().map(|webhook| webhook.calls()));
     }
 
-    /// Why users of a service cannot log in at the moment.
+    /// Returns why the users of a service cannot log in at the moment, if that is so.
     #[must_use]
     pub fn alarm(&self) -> Option<String> {
-        let of_issuer = self.issuers.read().iter().find_map(|issuer| issuer.alarm());
-        of_issuer.or_else(|| self.webhook.read().as_ref()?.alarm())
+        let issuer_alarm = self.issuers.read().iter().find_map(|issuer| issuer.alarm());
+        issuer_alarm.or_else(|| self.webhook.read().as_ref()?.alarm())
     }
 
-    /// Whom the bearer token in these headers belongs to, if another service says so.
+    /// Returns the owner of the bearer token in these headers, if an external service accepts the token.
     pub async fn identify(&self, store: &Store, headers: &HeaderMap) -> Option<Identity> {
         if self.is_configured() { self.identify_text(store, bearer(headers)?).await } else { None }
     }
 
-    /// Whom a token belongs to, if another service says so.
+    /// Returns the owner of a token, if an external service accepts the token.
     pub(crate) async fn identify_text(&self, store: &Store, text: &str) -> Option<Identity> {
         if let Some(user) = self.files.tokens.user(text) {
             return Some(user.identity(Scope::Cluster(ClusterId::built_in().0)));
         }
-        let is_own = SecretKind::of(text).is_some()
-            || bootstrap_token::is_one(text)
-            || tenant_token::is_one(text)
+
+        let is_own = SecretKind::from_prefix(text).is_some()
+            || bootstrap_token::is_bootstrap_token(text)
+            || tenant_token::is_tenant_token(text)
             || ServiceAccountToken::parse(text, store.replica.cluster_time_ms()).is_some();
         if is_own {
             return None;
         }
+
         let issuers = Arc::clone(&self.issuers.read());
         let token = Token::parse(text);
         let issuer = token.as_ref().and_then(|token| issuers.iter().find(|issuer| issuer.url() == token.issuer()));
@@ -121,38 +127,45 @@ impl ExternalLogins {
             }
             _ => self.review(store, text).await,
         };
+
         identified.unwrap_or_else(|why| {
             self.refusals.log(&why);
             None
         })
     }
 
-    /// The issuers with which users can log in to the console.
+    /// Returns the issuers with which users can log in to the console.
     pub(crate) fn providers(&self) -> Vec<Provider> {
         self.issuers.read().iter().filter_map(|issuer| issuer.provider()).collect()
     }
 
-    /// The digests of their entries.
+    /// Returns the digests of the settings of the issuers with which users can log in to the console.
     pub(crate) fn console_configurations(&self) -> Vec<String> {
         self.issuers.read().iter().filter_map(|issuer| issuer.console_configuration()).collect()
     }
 
-    /// The user to whom an issuer has given this code.
+    /// Exchanges an OAuth authorization code for the user to whom the issuer has given it.
     pub(crate) async fn redeem(&self, store: &Store, code: &AuthorizationCode) -> Option<Parent> {
         let issuer = self.issuers.read().iter().find(|issuer| issuer.url() == code.issuer).cloned();
         let user = match issuer {
             Some(issuer) => issuer.redeem(code, Duration::from_millis(store.replica.wall_ms()).as_secs_f64()).await,
             None => Err("no such issuer is configured".to_owned()),
         };
-        user.inspect_err(|why| self.refusals.log(&format!("a code of {} is refused: {why}", code.issuer))).ok()
+
+        if let Err(why) = &user {
+            self.refusals.log(&format!("a code of {} is refused: {why}", code.issuer));
+        }
+        user.ok()
     }
 
+    /// Asks the webhook, if there is one, who owns a token.
     async fn review(&self, store: &Store, text: &str) -> Result<Option<Identity>, String> {
         let webhook = self.webhook.read().clone();
         let reviewed = match webhook {
             Some(webhook) if !is_own(store, text).await => webhook.review(text).await?,
             _ => None,
         };
+
         match reviewed {
             Some(Identity { user, .. })
                 if user.starts_with(OWN_PREFIX) && store.replica.is_active(Feature::BoundCredentials) =>
@@ -164,7 +177,7 @@ impl ExternalLogins {
     }
 }
 
-/// When an ID token expires, in Unix seconds. `None` for tokens that only a webhook understands.
+/// Returns when an ID token expires, in Unix seconds. Returns `None` for tokens that only a webhook understands.
 pub(crate) fn ends_at(text: &str) -> Option<u64> {
     Token::parse(text)?.ends_at()
 }
@@ -176,13 +189,13 @@ async fn is_own(store: &Store, text: &str) -> bool {
     !matches!(presented.authenticate(&view, |_| true), Ok(None))
 }
 
-/// Logs why logins are refused, but not more often than an operator can read. Anybody can cause a refusal.
+/// Logs why logins are refused, at most once a second, since any client can cause a refusal.
 #[derive(Debug, Default)]
-struct Refusals {
+struct RefusalLog {
     last: Mutex<Option<Instant>>,
 }
 
-impl Refusals {
+impl RefusalLog {
     const INTERVAL: Duration = Duration::from_secs(1);
     const CHARS_MAX: usize = 500;
 
@@ -190,7 +203,7 @@ impl Refusals {
         let mut last = self.last.lock();
         if last.is_none_or(|last| last.elapsed() >= Self::INTERVAL) {
             *last = Some(Instant::now());
-            // Parts of it may come from the client.
+            // Parts of the reason may come from the client.
             let why: String = why.chars().filter(|c| !c.is_control()).take(Self::CHARS_MAX).collect();
             tracing::warn!("login refused: {why}");
         }

@@ -30,6 +30,7 @@ impl FromStr for TokenFile {
             let [token, username, uid, rest @ ..] = columns.as_slice() else {
                 return Err(format!("line {}: expected at least 3 columns (token, user name, user uid)", index + 1));
             };
+
             let groups = rest.first().into_iter().flat_map(|groups| groups.split(',')).map(str::to_owned).collect();
             let user = User { username: username.clone(), uid: uid.clone(), groups, extra: BTreeMap::new() };
             users.insert(sha256_hex(token.as_bytes()), user);
@@ -38,12 +39,13 @@ impl FromStr for TokenFile {
     }
 }
 
-/// Splits a line of CSV. Within quotes a comma is text, and two quotes are one.
+/// Splits a line of CSV. Within quotes a comma is text, and two quotes stand for one.
 fn split_columns(line: &str) -> Vec<String> {
     let mut columns = Vec::new();
     let mut column = String::new();
     let mut is_quoted = false;
     let mut chars = line.chars().peekable();
+
     while let Some(next) = chars.next() {
         match next {
             '"' if is_quoted && chars.next_if_eq(&'"').is_some() => column.push('"'),
@@ -52,6 +54,7 @@ fn split_columns(line: &str) -> Vec<String> {
             other => column.push(other),
         }
     }
+
     columns.push(column);
     columns
 }
@@ -67,6 +70,7 @@ mod tests {
         assert_eq!(shown("a"), Some(("ann".into(), "1".into(), String::new())));
         assert_eq!(shown("b"), Some(("b \"o\" b".into(), "2".into(), "dev+ops".into())));
         assert_eq!(shown("c"), None);
+
         assert!("a,ann,1\nb,bob".parse::<TokenFile>().is_err_and(|error| error.starts_with("line 2: ")));
     }
 }

@@ -1,7 +1,7 @@
-//! Reads an `AuthenticationConfiguration`, with the checks of kube-apiserver.
+//! Parses the OIDC issuers in an `AuthenticationConfiguration`, with the checks of kube-apiserver.
 //!
-//! One field is our own: `clusters` and `tenants` below `quilt` say where the users of an issuer exist, and `console`
-//! how they log in to the web console.
+//! The field `quilt` of an issuer's entry is our own. In it, `clusters` and `tenants` say where the issuer's users
+//! exist, and `console` says how they log in to the web console.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use quilt_objects::rules::cel::{Declared, Expression, Returns, Variable};
 use quilt_proto::ClusterId;
 
 use super::console::ConsoleClient;
-use super::keys::{Keys, Source};
+use super::keys::{IssuerKeys, KeySource};
 use super::{ClaimRule, Condition, Issuer, Mapping, RESERVED};
 use crate::access::authn::external::http;
 use crate::access::identity::Scope;
@@ -19,10 +19,10 @@ use crate::access::settings::{Setting, Settings, SettingsError};
 const VERSIONS: [&str; 3] =
     ["apiserver.config.k8s.io/v1", "apiserver.config.k8s.io/v1beta1", "apiserver.config.k8s.io/v1alpha1"];
 
-/// As upstream.
+/// The most issuers, as in upstream.
 const ISSUERS_MAX: usize = 64;
 
-/// The issuers in a configuration. Those that were there `before` keep the keys that have been read.
+/// Parses the issuers in a configuration. An issuer that is also in `before` keeps the keys that have been fetched.
 pub(in crate::access::authn) fn parse(
     settings: &Settings,
     before: &[Arc<Issuer>],
@@ -34,24 +34,29 @@ pub(in crate::access::authn) fn parse(
     {
         return Err(anonymous.at("enabled").refuse("anonymous requests are not supported"));
     }
+
     let entries = root.items("jwt")?;
     if entries.len() > ISSUERS_MAX {
         return Err(root.at("jwt").refuse(format!("there are more than {ISSUERS_MAX} issuers")));
     }
+
     let mut seen = BTreeSet::new();
     let mut issuers = Vec::new();
     for entry in &entries {
-        let issuer = issuer(entry, before)?;
-        if !seen.insert(issuer.url.clone()) {
+        let issuer = parse_issuer(entry, before)?;
+        let is_new = seen.insert(issuer.url.clone());
+        if !is_new {
             return Err(entry.at("issuer").at("url").refuse("another entry has the same issuer"));
         }
         issuers.push(Arc::new(issuer));
     }
+
     Ok(issuers)
 }
 
-fn issuer(entry: &Setting<'_>, before: &[Arc<Issuer>]) -> Result<Issuer, SettingsError> {
+fn parse_issuer(entry: &Setting<'_>, before: &[Arc<Issuer>]) -> Result<Issuer, SettingsError> {
     entry.has_only(&["issuer", "claimValidationRules", "claimMappings", "userValidationRules", "quilt"])?;
+
     let issuer = entry.at("issuer");
     issuer.has_only(&[
         "url",
@@ -64,36 +69,42 @@ fn issuer(entry: &Setting<'_>, before: &[Arc<Issuer>]) -> Result<Issuer, Setting
     if let Some(egress) = issuer.field("egressSelectorType") {
         return Err(egress.refuse("not supported: the replicas connect to the issuer themselves"));
     }
-    let claim_rules = entry.items("claimValidationRules")?.iter().map(claim_rule).collect::<Result<Vec<_>, _>>()?;
+
+    let claim_rules =
+        entry.items("claimValidationRules")?.iter().map(parse_claim_rule).collect::<Result<Vec<_>, _>>()?;
+
     let mappings = entry.at("claimMappings");
     mappings.has_only(&["username", "groups", "uid", "extra"])?;
-    let username = mapping(&mappings.at("username"), Prefix::Required)?
+    let username = parse_mapping(&mappings.at("username"), Prefix::Required)?
         .ok_or_else(|| mappings.at("username").refuse("claim or expression is required"))?;
-    let groups = mapping(&mappings.at("groups"), Prefix::Required)?;
-    let uid = mapping(&mappings.at("uid"), Prefix::None)?;
-    let extra = mappings.items("extra")?.iter().map(extra).collect::<Result<Vec<_>, _>>()?;
+    let groups = parse_mapping(&mappings.at("groups"), Prefix::Required)?;
+    let uid = parse_mapping(&mappings.at("uid"), Prefix::None)?;
+    let extra = mappings.items("extra")?.iter().map(parse_extra).collect::<Result<Vec<_>, _>>()?;
     check_email(&mappings, &username, &claim_rules, &extra)?;
+
     let user_rules = entry.items("userValidationRules")?;
     let user_rules = user_rules.iter().map(|rule| {
         rule.has_only(&["expression", "message"])?;
-        condition(rule, compile_over_user)
+        parse_condition(rule, compile_over_user)
     });
+
     Ok(Issuer {
         url: issuer.required_text("url")?.to_owned(),
-        audiences: audiences(&issuer)?,
-        keys: keys(&issuer, before)?,
+        audiences: parse_audiences(&issuer)?,
+        keys: parse_key_source(&issuer, before)?,
         claim_rules,
         username,
         groups,
         uid,
         extra,
         user_rules: user_rules.collect::<Result<_, _>>()?,
-        scope: scope(entry)?,
-        console: ConsoleClient::parse(entry, &audiences(&issuer)?)?,
+        scope: parse_scope(entry)?,
+        console: ConsoleClient::parse(entry, &parse_audiences(&issuer)?)?,
     })
 }
 
-fn keys(issuer: &Setting<'_>, before: &[Arc<Issuer>]) -> Result<Arc<Keys>, SettingsError> {
+/// Parses where the keys of an issuer come from. Reuses the keys of an issuer in `before` that has the same source.
+fn parse_key_source(issuer: &Setting<'_>, before: &[Arc<Issuer>]) -> Result<Arc<IssuerKeys>, SettingsError> {
     let url = issuer.required_text("url")?;
     check_url(&issuer.at("url"), url)?;
     let discovery_url = match issuer.text("discoveryURL")? {
@@ -103,16 +114,18 @@ fn keys(issuer: &Setting<'_>, before: &[Arc<Issuer>]) -> Result<Arc<Keys>, Setti
             other.to_owned()
         }
     };
+
     let authority = issuer.at("certificateAuthority");
     let authorities = Some(issuer.text("certificateAuthority")?.to_owned()).filter(|pem| !pem.is_empty());
     if let Some(pem) = &authorities {
         http::certificates(pem).map_err(|error| authority.refuse(error))?;
     }
-    let source = Source { issuer: url.to_owned(), discovery_url, authorities };
+
+    let source = KeySource { issuer: url.to_owned(), discovery_url, authorities };
     if let Some(known) = before.iter().find(|issuer| issuer.keys.source == source) {
         return Ok(Arc::clone(&known.keys));
     }
-    Keys::new(source).map(Arc::new).map_err(|error| authority.refuse(error))
+    IssuerKeys::new(source).map(Arc::new).map_err(|error| authority.refuse(error))
 }
 
 fn check_url(field: &Setting<'_>, url: &str) -> Result<(), SettingsError> {
@@ -129,7 +142,7 @@ fn check_url(field: &Setting<'_>, url: &str) -> Result<(), SettingsError> {
     Ok(())
 }
 
-fn audiences(issuer: &Setting<'_>) -> Result<Vec<String>, SettingsError> {
+fn parse_audiences(issuer: &Setting<'_>) -> Result<Vec<String>, SettingsError> {
     let field = issuer.at("audiences");
     let mut audiences: Vec<String> = Vec::new();
     for item in issuer.items("audiences")? {
@@ -139,6 +152,7 @@ fn audiences(issuer: &Setting<'_>) -> Result<Vec<String>, SettingsError> {
             text => audiences.push(text.to_owned()),
         }
     }
+
     let policy = issuer.text("audienceMatchPolicy")?;
     match (audiences.len(), policy) {
         (0, _) => Err(field.refuse("at least one audience is required")),
@@ -159,15 +173,17 @@ enum Prefix {
     None,
 }
 
-fn mapping(field: &Setting<'_>, prefixes: Prefix) -> Result<Option<Mapping>, SettingsError> {
+fn parse_mapping(field: &Setting<'_>, prefixes: Prefix) -> Result<Option<Mapping>, SettingsError> {
     if field.value().is_null() {
         return Ok(None);
     }
+
     field.has_only(if prefixes == Prefix::Required {
         &["claim", "prefix", "expression"]
     } else {
         &["claim", "expression"]
     })?;
+
     let prefix = field.field("prefix");
     match (field.text("claim")?, field.text("expression")?) {
         ("", "") => Ok(None),
@@ -190,6 +206,7 @@ fn mapping(field: &Setting<'_>, prefixes: Prefix) -> Result<Option<Mapping>, Set
                     return Err(field.at("prefix").refuse(why));
                 }
             };
+
             if let Some(reserved) = RESERVED.iter().find(|reserved| prefix.starts_with(**reserved)) {
                 return Err(field.at("prefix").refuse(format!("{reserved} is reserved")));
             }
@@ -203,7 +220,7 @@ fn compile_over_claims(text: &str, returns: Returns) -> Result<Expression, Strin
     Expression::compile(text, &[("claims", Variable::Map)], returns)
 }
 
-/// The variable is a `UserInfo` of `authentication.k8s.io`.
+/// Compiles a condition over the variable `user`, which is a `UserInfo` of `authentication.k8s.io`.
 fn compile_over_user(condition: &str) -> Result<Expression, String> {
     let text = Declared::text;
     let texts = || Declared::list(Declared::text());
@@ -211,7 +228,7 @@ fn compile_over_user(condition: &str) -> Result<Expression, String> {
     Expression::compile(condition, &[("user", Variable::Declared(Declared::object(fields)))], Returns::Condition)
 }
 
-fn condition(
+fn parse_condition(
     rule: &Setting<'_>,
     compile: impl Fn(&str) -> Result<Expression, String>,
 ) -> Result<Condition, SettingsError> {
@@ -220,14 +237,16 @@ fn condition(
     Ok(Condition { text: text.to_owned(), expression, message: rule.text("message")?.to_owned() })
 }
 
-fn claim_rule(rule: &Setting<'_>) -> Result<ClaimRule, SettingsError> {
+fn parse_claim_rule(rule: &Setting<'_>) -> Result<ClaimRule, SettingsError> {
     rule.has_only(&["claim", "requiredValue", "expression", "message"])?;
     match (rule.text("claim")?, rule.text("expression")?) {
         ("", "") => Err(rule.refuse("claim or expression is required")),
         ("", _) if rule.field("requiredValue").is_some() => {
             Err(rule.at("requiredValue").refuse("may not be specified when expression is set"))
         }
-        ("", _) => condition(rule, |text| compile_over_claims(text, Returns::Condition)).map(ClaimRule::Condition),
+        ("", _) => {
+            parse_condition(rule, |text| compile_over_claims(text, Returns::Condition)).map(ClaimRule::Condition)
+        }
         (_, "") if rule.field("message").is_some() => {
             Err(rule.at("message").refuse("may not be specified when claim is set"))
         }
@@ -238,23 +257,26 @@ fn claim_rule(rule: &Setting<'_>) -> Result<ClaimRule, SettingsError> {
     }
 }
 
-fn extra(entry: &Setting<'_>) -> Result<(String, Expression), SettingsError> {
+fn parse_extra(entry: &Setting<'_>) -> Result<(String, Expression), SettingsError> {
     entry.has_only(&["key", "valueExpression"])?;
     let key = entry.required_text("key")?;
     let field = entry.at("key");
     let domain = key.split_once('/').filter(|(domain, path)| domain.contains('.') && !path.is_empty());
     let (domain, _) = domain.ok_or_else(|| field.refuse("must be a domain-prefixed path (such as \"acme.io/foo\")"))?;
+
     if key.chars().any(char::is_uppercase) {
         return Err(field.refuse("must be lowercase"));
     }
     if ["k8s.io", "kubernetes.io"].iter().any(|own| domain == *own || domain.ends_with(&format!(".{own}"))) {
         return Err(field.refuse("k8s.io, kubernetes.io and their subdomains are reserved for Kubernetes use"));
     }
+
     let expression = compile_over_claims(entry.required_text("valueExpression")?, Returns::Texts);
     Ok((key.to_owned(), expression.map_err(|error| entry.at("valueExpression").refuse(error))?))
 }
 
-/// An expression that uses the email has to check whether it is verified, which a plain claim does by itself.
+/// Refuses a username expression that uses the email unless some expression checks `email_verified`. For a plain claim,
+/// that check is built in.
 fn check_email(
     mappings: &Setting<'_>,
     username: &Mapping,
@@ -262,6 +284,7 @@ fn check_email(
     extra: &[(String, Expression)],
 ) -> Result<(), SettingsError> {
     let Mapping::Expression(username) = username else { return Ok(()) };
+
     let conditions = rules.iter().filter_map(|rule| match rule {
         ClaimRule::Condition(condition) => Some(&condition.expression),
         ClaimRule::Required { .. } => None,
@@ -271,21 +294,25 @@ fn check_email(
     {
         return Ok(());
     }
+
     Err(mappings.at("username").at("expression").refuse(
         "claims.email_verified must be used in claimMappings.username.expression or claimMappings.extra[*].valueExpression or \
          claimValidationRules[*].expression when claims.email is used in claimMappings.username.expression",
     ))
 }
 
-fn scope(entry: &Setting<'_>) -> Result<Scope, SettingsError> {
+/// Parses the clusters and tenants in which an issuer's users exist. The default is the built-in cluster.
+fn parse_scope(entry: &Setting<'_>) -> Result<Scope, SettingsError> {
     let Some(own) = entry.field("quilt") else { return Ok(Scope::Cluster(ClusterId::built_in().to_string())) };
     own.has_only(&["clusters", "tenants", "console"])?;
+
     let ids = |name, scope: fn(String) -> Scope| {
         let items = own.items(name)?;
         items.iter().map(|id| Ok(scope(id.as_text()?.to_owned()))).collect::<Result<Vec<_>, SettingsError>>()
     };
     let mut all = ids("clusters", Scope::Cluster)?;
     all.extend(ids("tenants", Scope::Tenant)?);
+
     match all.pop() {
         None if own.field("console").is_some() && own.has_only(&["console"]).is_ok() => {
             Ok(Scope::Cluster(ClusterId::built_in().to_string()))

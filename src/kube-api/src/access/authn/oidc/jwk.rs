@@ -1,4 +1,5 @@
-//! Public keys of an issuer (RFC 7517), and the signatures that they verify (RFC 7518).
+//! Parses the public keys of an OIDC issuer, which are JSON Web Keys (RFC 7517), and verifies signatures with them (RFC
+//! 7518).
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -20,7 +21,7 @@ pub(super) enum Algorithm {
 }
 
 impl Algorithm {
-    /// From the header `alg` of a token, or the field `alg` of a key.
+    /// Parses the header `alg` of a token, or the field `alg` of a key.
     pub(super) fn parse(name: &str) -> Option<Self> {
         Some(match name {
             "RS256" => Self::Rs256,
@@ -53,51 +54,60 @@ pub(super) struct PublicKey {
     id: Option<String>,
     /// The only algorithm that the key is for, if it names one.
     algorithm: Option<Algorithm>,
-    numbers: Numbers,
+    material: KeyMaterial,
 }
 
 #[derive(Clone, Debug)]
-enum Numbers {
+enum KeyMaterial {
     Rsa(RsaPublicKeyComponents<Vec<u8>>),
     /// An uncompressed point, and the algorithm of its curve.
     Point(Vec<u8>, Algorithm),
 }
 
 impl PublicKey {
-    /// `None` for keys that cannot verify a token, such as those for encryption.
+    /// Parses a JSON Web Key. Returns `None` for keys that cannot verify a token, such as keys for encryption.
     pub(super) fn parse(key: &Value) -> Option<Self> {
         let text = |field| field::text(key, &[field]);
         if text("use").is_some_and(|purpose| purpose != "sig") {
             return None;
         }
+
         let number = |field| {
             let bytes = URL_SAFE_NO_PAD.decode(text(field)?.trim_end_matches('=')).ok()?;
             let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
             Some(bytes.get(zeros..)?.to_vec())
         };
-        let numbers = match text("kty")? {
-            "RSA" => Numbers::Rsa(RsaPublicKeyComponents { n: number("n")?, e: number("e")? }),
+
+        let material = match text("kty")? {
+            "RSA" => KeyMaterial::Rsa(RsaPublicKeyComponents { n: number("n")?, e: number("e")? }),
             "EC" => {
                 let (length, algorithm) = match text("crv")? {
                     "P-256" => (32_usize, Algorithm::Es256),
                     "P-384" => (48, Algorithm::Es384),
                     _ => return None,
                 };
+
+                // An uncompressed point is the byte 4 and both coordinates, each padded to the length of the curve.
                 let mut point = vec![4];
                 for coordinate in [number("x")?, number("y")?] {
                     point.resize(point.len() + length.checked_sub(coordinate.len())?, 0);
                     point.extend(coordinate);
                 }
-                Numbers::Point(point, algorithm)
+                KeyMaterial::Point(point, algorithm)
             }
             _ => return None,
         };
+
         // A key for an algorithm that is not supported verifies nothing.
-        let algorithm = text("alg").map(|name| Algorithm::parse(name).ok_or(())).transpose().ok()?;
-        Some(Self { id: text("kid").map(str::to_owned), algorithm, numbers })
+        let algorithm = match text("alg") {
+            Some(name) => Some(Algorithm::parse(name)?),
+            None => None,
+        };
+        Some(Self { id: text("kid").map(str::to_owned), algorithm, material })
     }
 
-    /// Whether a token that names this key, or none, may be signed with it.
+    /// Whether this key is a candidate for a token with the key id `id`. A token without an id may be signed by any
+    /// key.
     pub(super) fn is_named(&self, id: Option<&str>) -> bool {
         id.is_none() || self.id.as_deref() == id
     }
@@ -106,9 +116,10 @@ impl PublicKey {
         if self.algorithm.is_some_and(|own| own != algorithm) {
             return false;
         }
-        match (&self.numbers, algorithm.rsa()) {
-            (Numbers::Rsa(key), Some(parameters)) => key.verify(parameters, message, signature).is_ok(),
-            (Numbers::Point(point, own), None) if *own == algorithm => {
+
+        match (&self.material, algorithm.rsa()) {
+            (KeyMaterial::Rsa(key), Some(parameters)) => key.verify(parameters, message, signature).is_ok(),
+            (KeyMaterial::Point(point, own), None) if *own == algorithm => {
                 let parameters = match own {
                     Algorithm::Es384 => &signature::ECDSA_P384_SHA384_FIXED,
                     _ => &signature::ECDSA_P256_SHA256_FIXED,

@@ -1,5 +1,5 @@
-//! [`Keys`]: the public keys of one issuer, found through its discovery document. They are cached, so that logins work while
-//! the issuer is down.
+//! [`IssuerKeys`]: the public keys of one OIDC issuer, found through its discovery document. They are cached, so that
+//! logins work while the issuer is down.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,54 +17,55 @@ use super::jwk::{Algorithm, PublicKey};
 use super::token::Token;
 use crate::access::authn::external::{Calls, http};
 
-/// Keys are read again after this time, which ends the tokens of those that the issuer has withdrawn.
+/// Keys are read again after this time, so that tokens of keys that the issuer has withdrawn are refused.
 const AGE_MAX: Duration = Duration::from_secs(3_600);
-/// Most attempts to read them in [`WINDOW`]. Anybody can send a token that no known key has signed.
+/// The most attempts to read the keys in [`WINDOW`]. Any client can cause one, with a token that no known key has
+/// signed.
 const ATTEMPTS_MAX: usize = 3;
 const WINDOW: Duration = Duration::from_secs(30);
 
-/// Where keys come from, and whom to trust there.
+/// The URL that keys come from, and the certificate authorities to trust there.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Source {
+pub(super) struct KeySource {
     /// The issuer that the discovery document has to name.
     pub(super) issuer: String,
     pub(super) discovery_url: String,
-    /// PEM. Without it, the authorities that the host trusts.
+    /// The trusted certificate authorities, as PEM. Without them, the host's authorities are trusted.
     pub(super) authorities: Option<String>,
 }
 
 #[derive(Debug)]
-pub(super) struct Keys {
-    pub(super) source: Source,
-    /// Attempts to read them.
+pub(super) struct IssuerKeys {
+    pub(super) source: KeySource,
+    /// The outcomes of the attempts to read the keys.
     pub(super) calls: Calls,
     pub(super) client: Client,
     pub(super) endpoints: RwLock<Option<Endpoints>>,
-    cached: RwLock<Option<Arc<Cached>>>,
-    /// When the latest attempts to read them ended. Locked during an attempt.
+    cached: RwLock<Option<Arc<CachedKeys>>>,
+    /// When the latest attempts to read the keys ended. The lock is held during an attempt.
     attempts: Mutex<VecDeque<Instant>>,
 }
 
 #[derive(Debug)]
-struct Cached {
+struct CachedKeys {
     keys: Vec<PublicKey>,
     read_at: Instant,
 }
 
-impl Cached {
+impl CachedKeys {
     fn has(&self, id: Option<&str>) -> bool {
         self.keys.iter().any(|key| key.is_named(id))
     }
 
     fn verify(&self, token: &Token<'_>) -> bool {
         let Some(algorithm) = Algorithm::parse(&token.algorithm) else { return false };
-        let named = self.keys.iter().filter(|key| key.is_named(token.key_id.as_deref()));
-        named.into_iter().any(|key| key.verifies(algorithm, token.signed.as_bytes(), &token.signature))
+        let mut named = self.keys.iter().filter(|key| key.is_named(token.key_id.as_deref()));
+        named.any(|key| key.verifies(algorithm, token.signed.as_bytes(), &token.signature))
     }
 }
 
-impl Keys {
-    pub(super) fn new(source: Source) -> Result<Self, String> {
+impl IssuerKeys {
+    pub(super) fn new(source: KeySource) -> Result<Self, String> {
         let client = http::reader(http::tls(source.authorities.as_deref())?)?;
         Ok(Self {
             source,
@@ -81,6 +82,7 @@ impl Keys {
         if Algorithm::parse(&token.algorithm).is_none() {
             return Err(format!("tokens that are signed with {} are not accepted", token.algorithm));
         }
+
         let known = self.cached.read().clone();
         if let Some(known) = known.as_ref().filter(|known| known.verify(token)) {
             if known.read_at.elapsed() > AGE_MAX && self.attempts.try_lock().is_ok() {
@@ -88,8 +90,10 @@ impl Keys {
             }
             return Ok(());
         }
-        // A new key may have the id of the old one, or none. A client that goes away does not end the attempt, on which
-        // others may wait.
+
+        // The keys are read again even if the id is known: a new key may have the id of the old one, or none. The
+        // attempt runs in its own task, so that a client that goes away does not end it while other requests wait for
+        // it.
         let known = self.spawn_renewal(known).await.map_err(|error| error.to_string())??;
         if !known.has(token.key_id.as_deref()) {
             return Err("the issuer has no such key".to_owned());
@@ -97,7 +101,7 @@ impl Keys {
         if known.verify(token) { Ok(()) } else { Err("the signature is not valid".to_owned()) }
     }
 
-    /// Why there are no keys, if reading them has failed.
+    /// Returns why there are no keys, if reading them has failed.
     pub(super) fn missing(&self) -> Option<String> {
         if self.cached.read().is_none() { self.calls.failure() } else { None }
     }
@@ -111,35 +115,39 @@ impl Keys {
 
     fn spawn_renewal(
         self: &Arc<Self>,
-        known: Option<Arc<Cached>>,
-    ) -> tokio::task::JoinHandle<Result<Arc<Cached>, String>> {
+        known: Option<Arc<CachedKeys>>,
+    ) -> tokio::task::JoinHandle<Result<Arc<CachedKeys>, String>> {
         let keys = Arc::clone(self);
         tokio::spawn(async move { keys.renew(known).await })
     }
 
-    /// Reads the keys again, unless someone else has done that since `known`.
-    async fn renew(&self, known: Option<Arc<Cached>>) -> Result<Arc<Cached>, String> {
+    /// Reads the keys again, unless another task has replaced the `known` keys meanwhile.
+    async fn renew(&self, known: Option<Arc<CachedKeys>>) -> Result<Arc<CachedKeys>, String> {
         let asked_at = Instant::now();
         let mut attempts = self.attempts.lock().await;
+
         let current = self.cached.read().clone();
         if let Some(current) = &current
             && known.is_none_or(|known| !Arc::ptr_eq(&known, current))
         {
             return Ok(Arc::clone(current));
         }
+
         while attempts.front().is_some_and(|end| end.elapsed() >= WINDOW) {
             attempts.pop_front();
         }
-        // Those who have waited for a failed attempt do not wait for another one.
+        // A request that has waited for a failed attempt does not wait for another one.
         if attempts.len() >= ATTEMPTS_MAX || attempts.back().is_some_and(|end| *end >= asked_at) {
             return current.ok_or_else(|| "the keys of the issuer could not be read a moment ago".to_owned());
         }
+
         let read = self.read().await;
         self.calls.note(&read);
         attempts.push_back(Instant::now());
+
         match read {
             Ok(keys) => {
-                let cached = Arc::new(Cached { keys, read_at: Instant::now() });
+                let cached = Arc::new(CachedKeys { keys, read_at: Instant::now() });
                 *self.cached.write() = Some(Arc::clone(&cached));
                 Ok(cached)
             }
@@ -162,6 +170,7 @@ impl Keys {
         if issuer != self.source.issuer {
             return Err(format!("{} is the document of the issuer {issuer:?}", self.source.discovery_url));
         }
+
         *self.endpoints.write() = serde_json::from_value(document.clone()).ok();
         let set = self.document(field::text_or_empty(&document, &["jwks_uri"])).await?;
         let keys: Vec<_> = field::items(&set, &["keys"]).iter().filter_map(PublicKey::parse).collect();

@@ -1,4 +1,5 @@
-//! [`Issuer`]: OpenID Connect as kube-apiserver has it. An operator names the issuers, and how claims become a user.
+//! [`Issuer`]: authenticates OpenID Connect ID tokens as kube-apiserver does. The operator configures each issuer, and
+//! how the claims of its tokens map to a user.
 
 mod configuration;
 mod console;
@@ -14,17 +15,18 @@ use serde_json::{Map, Value, json};
 
 use super::external::{Calls, User};
 use crate::access::identity::{CREDENTIAL_ID, Identity, OWN_PREFIX, Scope};
-use keys::Keys;
+use keys::IssuerKeys;
 
 pub(super) use configuration::parse;
 pub(super) use token::Token;
 
 /// A token is accepted for this much longer, because clocks differ.
 const EXPIRY_LEEWAY_SECS: f64 = 10.0;
-/// A token may be from this far in the future, as upstream.
+/// A token may be from this far in the future, as in upstream.
 const START_LEEWAY_SECS: f64 = 300.0;
 
-/// What only the control plane and its clusters may be called. Each cluster binds roles to groups with these prefixes.
+/// The prefixes of names that only the control plane and its clusters may give. Each cluster binds roles to groups with
+/// these prefixes.
 const RESERVED: [&str; 2] = ["system:", OWN_PREFIX];
 
 type Claims = Map<String, Value>;
@@ -34,19 +36,20 @@ type Claims = Map<String, Value>;
 pub(super) struct Issuer {
     url: String,
     audiences: Vec<String>,
-    keys: Arc<Keys>,
+    keys: Arc<IssuerKeys>,
     claim_rules: Vec<ClaimRule>,
     username: Mapping,
     groups: Option<Mapping>,
     uid: Option<Mapping>,
     extra: Vec<(String, Expression)>,
     user_rules: Vec<Condition>,
-    /// Where its users exist.
+    /// The clusters in which the issuer's users exist.
     scope: Scope,
     console: Option<console::ConsoleClient>,
 }
 
-/// Where a text, or a list of texts, comes from.
+/// The source of a user's attribute, which is a string or a list of strings: a claim, or a CEL expression over the
+/// claims.
 #[derive(Debug)]
 enum Mapping {
     Claim { name: String, prefix: String },
@@ -59,6 +62,7 @@ enum ClaimRule {
     Condition(Condition),
 }
 
+/// A CEL expression that must be true, with the message for the case that it is not.
 #[derive(Debug)]
 struct Condition {
     text: String,
@@ -89,13 +93,13 @@ impl Issuer {
         &self.keys.calls
     }
 
-    /// Why no user of this issuer can log in.
+    /// Returns why no user of this issuer can log in, if that is so.
     pub(super) fn alarm(&self) -> Option<String> {
         let why = self.keys.missing()?;
         Some(format!("nobody can log in with an account of {}, because its keys cannot be read: {why}", self.url))
     }
 
-    /// The user of a token of this issuer. `now` is in Unix seconds.
+    /// Verifies a token of this issuer and returns its user. `now` is in Unix seconds.
     pub(super) async fn authenticate(&self, token: Token<'_>, now: f64) -> Result<Identity, String> {
         Ok(self.verify(token, now).await?.identity(self.scope.clone()))
     }
@@ -106,24 +110,27 @@ impl Issuer {
         self.user(token.claims)
     }
 
-    /// Checks for whom and when the token is valid, before that costs anything.
+    /// Checks the audience and the times of a token. That is cheap, so it comes before the check of the signature.
     fn check_claims(&self, claims: &Claims, now: f64) -> Result<(), String> {
-        let audiences = texts(claims.get("aud").unwrap_or(&Value::Null)).unwrap_or_default();
+        let audiences = parse_strings(claims.get("aud").unwrap_or(&Value::Null)).unwrap_or_default();
         if !audiences.iter().any(|audience| self.audiences.contains(audience)) {
             return Err(format!("its audiences are {audiences:?}, expected one of {:?}", self.audiences));
         }
+
         let time = |claim: &str| claims.get(claim).and_then(Value::as_f64);
         match time("exp") {
             Some(end) if end + EXPIRY_LEEWAY_SECS > now => {}
             Some(end) => return Err(format!("it expired {:.0} s ago", now - end)),
             None => return Err("it has no claim exp".to_owned()),
         }
+
         match time("nbf") {
             Some(start) if start > now + START_LEEWAY_SECS => Err(format!("it is not valid for {:.0} s", start - now)),
             _ => Ok(()),
         }
     }
 
+    /// Maps the claims to a user, and applies the validation rules for claims and for users.
     fn user(&self, claims: Claims) -> Result<User, String> {
         let claims = Value::Object(claims);
         let username = match self.username.value(&claims)? {
@@ -135,46 +142,71 @@ impl Issuer {
         {
             return Err("its email is not verified".to_owned());
         }
+
         let groups = match &self.groups {
             Some(Mapping::Claim { name, .. }) if claims.get(name).is_none() => Vec::new(),
             Some(mapping) => {
-                texts(&mapping.value(&claims)?).ok_or("its groups are neither text nor a list of texts")?
+                parse_strings(&mapping.value(&claims)?).ok_or("its groups are neither text nor a list of texts")?
             }
             None => Vec::new(),
         };
+
         let is_reserved = |name: &&String| RESERVED.iter().any(|prefix| name.starts_with(*prefix));
         if let Some(reserved) = groups.iter().chain([&username]).find(is_reserved) {
             return Err(format!("{reserved:?} is reserved: no user or group may begin with {}", RESERVED.join(" or ")));
         }
+
         let uid = match self.uid.as_ref().map(|mapping| mapping.value(&claims)).transpose()? {
             Some(Value::String(uid)) => uid,
             Some(_) => return Err("its uid is not a text".to_owned()),
             None => String::new(),
         };
+
+        let extra = self.map_extra(&claims)?;
+        for rule in &self.claim_rules {
+            rule.check(&claims)?;
+        }
+
+        let user = json!({"username": username, "uid": uid, "groups": groups, "extra": extra});
+        for rule in &self.user_rules {
+            rule.check(&user)?;
+        }
+
+        Ok(User { username, uid, groups, extra })
+    }
+
+    /// Returns the extra attributes of the user: the id of the token, and the results of the configured
+    /// expressions.
+    fn map_extra(&self, claims: &Value) -> Result<BTreeMap<String, Vec<String>>, String> {
         let mut extra = BTreeMap::new();
         if let Some(id) = claims.get("jti").and_then(Value::as_str).filter(|id| !id.is_empty()) {
             extra.insert(CREDENTIAL_ID.to_owned(), vec![format!("JTI={id}")]);
         }
+
         for (key, expression) in &self.extra {
-            let values = texts(&expression.evaluate(&[&claims]).map_err(|error| format!("extra {key}: {error}"))?);
+            let values =
+                parse_strings(&expression.evaluate(&[claims]).map_err(|error| format!("extra {key}: {error}"))?);
             let values = values.ok_or_else(|| format!("extra {key} is neither text nor a list of texts"))?;
             if !values.is_empty() {
                 extra.insert(key.clone(), values);
             }
         }
-        for rule in &self.claim_rules {
-            match rule {
-                ClaimRule::Required { claim, value } => {
-                    if claims.get(claim).and_then(Value::as_str) != Some(value) {
-                        return Err(format!("its claim {claim} is not {value:?}"));
-                    }
+
+        Ok(extra)
+    }
+}
+
+impl ClaimRule {
+    fn check(&self, claims: &Value) -> Result<(), String> {
+        match self {
+            Self::Required { claim, value } => {
+                if claims.get(claim).and_then(Value::as_str) != Some(value) {
+                    return Err(format!("its claim {claim} is not {value:?}"));
                 }
-                ClaimRule::Condition(condition) => condition.check(&claims)?,
+                Ok(())
             }
+            Self::Condition(condition) => condition.check(claims),
         }
-        let user = json!({"username": username, "uid": uid, "groups": groups, "extra": extra});
-        self.user_rules.iter().try_for_each(|rule| rule.check(&user))?;
-        Ok(User { username, uid, groups, extra })
     }
 }
 
@@ -188,7 +220,7 @@ impl Mapping {
                 match claims.get(name).ok_or_else(|| format!("it has no claim {name}"))? {
                     Value::String(text) => Ok(prefixed(text)),
                     value => {
-                        let all = texts(value).ok_or_else(|| format!("its claim {name} has another type"))?;
+                        let all = parse_strings(value).ok_or_else(|| format!("its claim {name} has another type"))?;
                         Ok(all.iter().map(|text| prefixed(text)).collect())
                     }
                 }
@@ -197,16 +229,17 @@ impl Mapping {
     }
 }
 
-/// One text or a list of them, without empty ones.
-fn texts(value: &Value) -> Option<Vec<String>> {
-    let mut texts = match value {
+/// Reads one string or a list of strings, without the empty ones. Returns `None` for a value of another type.
+fn parse_strings(value: &Value) -> Option<Vec<String>> {
+    let mut strings = match value {
         Value::Null => Vec::new(),
         Value::String(text) => vec![text.clone()],
         Value::Array(items) => items.iter().map(|item| item.as_str().map(str::to_owned)).collect::<Option<_>>()?,
         _ => return None,
     };
-    texts.retain(|text| !text.is_empty());
-    Some(texts)
+
+    strings.retain(|text| !text.is_empty());
+    Some(strings)
 }
 
 #[cfg(test)]

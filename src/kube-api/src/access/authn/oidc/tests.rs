@@ -1,4 +1,5 @@
-//! What a configuration accepts, and whom claims belong to. `tests/kubernetes/logins.rs` has an issuer with keys.
+//! Tests the parsing of OIDC configurations and the mapping of claims to users. Signatures are tested in
+//! `tests/kubernetes/logins.rs`, which has an issuer with keys.
 
 use super::*;
 use crate::access::settings::Settings;
@@ -50,14 +51,17 @@ fn claims(changes: &Value) -> Claims {
 async fn claims_become_a_user() {
     let issuer = configured(CONFIGURATION).expect("valid");
     let user = |changes: Value| issuer.user(claims(&changes));
+
     let ada = user(json!({"team": "core", "email_verified": true})).expect("a user");
-    assert_eq!((ada.username.as_str(), ada.uid.as_str()), ("oidc:ada@example.com", "u1"));
-    assert_eq!(
-        (ada.groups.clone(), ada.extra["example.com/team"].clone()),
-        (vec!["dev".into(), "ops".into()], vec!["core".into()])
-    );
+    assert_eq!(ada.username, "oidc:ada@example.com");
+    assert_eq!(ada.uid, "u1");
+    assert_eq!(ada.groups, ["dev", "ops"]);
+    assert_eq!(ada.extra["example.com/team"], ["core"]);
+
     let plain = user(json!({"roles": "dev"})).expect("a user");
-    assert_eq!((plain.groups, plain.extra.len()), (vec!["dev".to_owned()], 0));
+    assert_eq!(plain.groups, ["dev"]);
+    assert_eq!(plain.extra.len(), 0);
+
     for (changes, why) in [
         (json!({"email_verified": false}), "its email is not verified"),
         (json!({"email_verified": "true"}), "its email is not verified"),
@@ -79,6 +83,7 @@ async fn claims_become_a_user() {
 async fn a_token_has_a_credential_id() {
     let rule = "!('JTI=gone' in user.extra[?'authentication.kubernetes.io/credential-id'].orValue([]))";
     let issuer = configured(&CONFIGURATION.replace("!user.username.endsWith('@partner.com')", rule)).expect("valid");
+
     assert_eq!(issuer.user(claims(&json!({"jti": "a"}))).expect("a user").extra[CREDENTIAL_ID], ["JTI=a"]);
     assert!(issuer.user(claims(&json!({}))).is_ok());
     assert!(issuer.user(claims(&json!({"jti": "gone"}))).expect_err("revoked").contains("is not met"));
@@ -89,9 +94,11 @@ async fn a_token_has_a_credential_id() {
 async fn audience_and_time_are_checked() {
     let issuer = configured(CONFIGURATION).expect("valid");
     let check = |changes: Value, now: f64| issuer.check_claims(&claims(&changes), now);
+
     assert_eq!(check(json!({}), 1500.0), Ok(()));
     assert_eq!(check(json!({"aud": ["other", "kubernetes"]}), 1500.0), Ok(()));
-    assert_eq!((check(json!({}), 2009.0), check(json!({}), 701.0)), (Ok(()), Ok(())));
+    assert_eq!(check(json!({}), 2009.0), Ok(()));
+    assert_eq!(check(json!({}), 701.0), Ok(()));
     assert_eq!(check(json!({}), 2011.0), Err("it expired 11 s ago".into()));
     assert_eq!(check(json!({}), 600.0), Err("it is not valid for 400 s".into()));
     assert_eq!(check(json!({"exp": null}), 1500.0), Err("it has no claim exp".into()));
@@ -105,6 +112,7 @@ async fn scopes_of_issuers() {
     let scope = |text: &str| configured(&format!("{CONFIGURATION}{text}")).map(|issuer| issuer.scope.clone());
     assert_eq!(scope(""), Ok(Scope::Cluster("default".into())));
     assert_eq!(scope("  quilt: {tenants: [t]}\n"), Ok(Scope::Tenant("t".into())));
+
     let several =
         Scope::Several(vec![Scope::Cluster("a".into()), Scope::Cluster("b".into()), Scope::Tenant("t".into())]);
     assert_eq!(several.home(), Some("a"));
@@ -112,7 +120,7 @@ async fn scopes_of_issuers() {
     assert_eq!(scope("  quilt: {}\n"), Err("line 28: jwt[0].quilt: name the ids of clusters or tenants".into()));
 }
 
-/// Each mistake is found before the first login, with its place.
+/// Each mistake is found before the first login, with its line and field.
 #[tokio::test]
 async fn configurations_are_checked() {
     for (from, to, why) in [
@@ -145,6 +153,7 @@ async fn configurations_are_checked() {
         let error = configured(&CONFIGURATION.replacen(from, to, 1)).expect_err(to);
         assert!(error.starts_with(why), "{error}");
     }
+
     let twice = CONFIGURATION.split_once("jwt:\n").expect("entries").1;
     let error = configured(&format!("{CONFIGURATION}{twice}")).expect_err("refused");
     assert!(error.ends_with("jwt[1].issuer.url: another entry has the same issuer"), "{error}");

@@ -1,4 +1,4 @@
-//! [`Token`]: an ID token in compact form (RFC 7519), as an issuer signs it.
+//! [`Token`]: an OIDC ID token in compact form (RFC 7519), parsed but not verified.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::EXPIRY_LEEWAY_SECS;
 /// Longest token. Some issuers list hundreds of groups in one.
 const BYTES_MAX: usize = 64 << 10;
 
-/// Nothing in it has been verified yet.
+/// The parts of an ID token. None of them has been verified yet.
 #[derive(Debug)]
 pub(in crate::access::authn) struct Token<'a> {
     pub(super) algorithm: String,
@@ -22,22 +22,23 @@ pub(in crate::access::authn) struct Token<'a> {
 }
 
 impl<'a> Token<'a> {
-    /// `None` if `text` is no signed token.
+    /// Splits a token into its parts. Returns `None` if `text` is not a signed token.
     pub(in crate::access::authn) fn parse(text: &'a str) -> Option<Self> {
         if text.len() > BYTES_MAX {
             return None;
         }
+
         let Jwt { algorithm, key_id, signed, signature } = Jwt::parse(text)?;
         Some(Self { algorithm, key_id, signed, signature, claims: parse_claims(signed)? })
     }
 
-    /// When it expires, in Unix seconds, after the time by which clocks may differ.
+    /// Returns when the token expires, in Unix seconds, including the leeway for clocks that differ.
     pub(in crate::access::authn) fn ends_at(&self) -> Option<u64> {
         let end = self.claims.get("exp").and_then(Value::as_f64)? + EXPIRY_LEEWAY_SECS;
         Duration::try_from_secs_f64(end).ok().map(|end| end.as_secs())
     }
 
-    /// Who is said to have issued it.
+    /// Returns the issuer that the token claims to come from.
     pub(in crate::access::authn) fn issuer(&self) -> &str {
         match self.claims.get("iss").and_then(Value::as_str).unwrap_or_default() {
             // Google's tokens have either form.

@@ -1,4 +1,4 @@
-//! [`Cache`]: the outcomes of earlier reviews.
+//! [`Cache`]: remembers for a time which tokens the authentication webhook has accepted, and which it has refused.
 
 use std::time::Duration;
 
@@ -8,7 +8,8 @@ use crate::access::authn::external::User;
 use crate::access::authn::secret::Digest;
 use crate::store::cache;
 
-/// Most outcomes of each kind. Users and invalid tokens are counted apart, so that a flood of the latter ends no login.
+/// The most outcomes of each kind. Users and invalid tokens are cached apart, so that a flood of invalid tokens evicts
+/// no user.
 const OUTCOMES_MAX: usize = 10_000;
 
 #[derive(Debug)]
@@ -25,7 +26,7 @@ impl Cache {
         Self { ttl, users: Entries::of_entries(OUTCOMES_MAX), invalid: Entries::of_entries(OUTCOMES_MAX) }
     }
 
-    /// The user of a token, and `Some(None)` if it is known to be invalid.
+    /// Returns the cached user of a token, or `Some(None)` if the token is known to be invalid.
     pub(super) fn get(&self, token: &Digest) -> Option<Option<User>> {
         self.fresh(&self.users, token).map(Some).or_else(|| self.fresh(&self.invalid, token).map(|()| None))
     }
@@ -68,14 +69,17 @@ mod tests {
     fn outcomes_are_cached_for_a_time() {
         let cache = Cache::new(Duration::from_secs(3600));
         let digest = |token: &str| Digest::of(token);
+
         cache.put(&digest("a"), Some(user("ada")));
         for number in 0..OUTCOMES_MAX + 10 {
             cache.put(&digest(&number.to_string()), None);
         }
+
         assert_eq!(cache.get(&digest("a")), Some(Some(user("ada"))));
         assert_eq!(cache.get(&digest(&(OUTCOMES_MAX + 9).to_string())), Some(None));
         assert_eq!(cache.get(&digest("b")), None);
         assert_eq!(cache.invalid.len(), OUTCOMES_MAX);
+
         let none = Cache::new(Duration::ZERO);
         none.put(&digest("a"), Some(user("ada")));
         assert_eq!(none.get(&digest("a")), None);

@@ -1,4 +1,4 @@
-//! Reads the kubeconfig that says where the webhook is, and how to log in there.
+//! Parses the kubeconfig that says where the authentication webhook is, and how the control plane logs in there.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -46,20 +46,22 @@ impl Credential {
     }
 }
 
-/// Fields that would change how the webhook is called.
+/// The fields of a kubeconfig that are refused, because they would change how the webhook is called.
 const UNSUPPORTED: [&str; 5] = ["insecure-skip-tls-verify", "tls-server-name", "proxy-url", "exec", "auth-provider"];
 
-struct Reader<'a> {
+/// Reads the files that a kubeconfig refers to, and adds the kubeconfig's path to errors.
+struct KubeconfigReader<'a> {
     files: &'a mut Files,
     path: &'a Path,
 }
 
-impl Reader<'_> {
+impl KubeconfigReader<'_> {
     fn refuse(&self, error: SettingsError) -> ExternalError {
         ExternalError::Settings(self.path.to_owned(), error)
     }
 
-    /// The content of `name`-data (base64), or of the file that `name` names.
+    /// Returns the decoded content of the field `{name}-data`, or else the content of the file that the field `name`
+    /// names.
     fn data(&mut self, object: &Setting<'_>, name: &str) -> Result<Option<String>, ExternalError> {
         let inline = object.at(&format!("{name}-data"));
         if !inline.value().is_null() {
@@ -70,7 +72,8 @@ impl Reader<'_> {
         self.file(object, name)
     }
 
-    /// The content of the file that `name` names. As in client-go, its path is relative to the kubeconfig.
+    /// Returns the content of the file that the field `name` names. As in client-go, its path is relative to the
+    /// kubeconfig.
     fn file(&mut self, object: &Setting<'_>, name: &str) -> Result<Option<String>, ExternalError> {
         let field = object.at(name);
         match object.text(name).map_err(|error| self.refuse(error))? {
@@ -91,15 +94,18 @@ impl Webhook {
         files: &mut Files,
         options: &ExternalFiles,
     ) -> Result<Self, ExternalError> {
-        let mut reader = Reader { files, path };
-        let (cluster, user) = current(settings).map_err(|error| reader.refuse(error))?;
+        let mut reader = KubeconfigReader { files, path };
+        let (cluster, user) = current_context(settings).map_err(|error| reader.refuse(error))?;
+
         let server = cluster.required_text("server").map_err(|error| reader.refuse(error))?;
         let url = Url::parse(server).ok().filter(|url| matches!(url.scheme(), "http" | "https") && url.has_host());
         let url =
             url.ok_or_else(|| reader.refuse(cluster.at("server").refuse("expected a URL such as https://host/path")))?;
+
         let authorities = reader.data(&cluster, "certificate-authority")?;
         let mut tls = http::tls(authorities.as_deref())
             .map_err(|error| reader.refuse(cluster.at("certificate-authority").refuse(error)))?;
+
         let mut credential = Credential::None;
         if let Some(user) = user {
             if let Some(certificate) = reader.data(&user, "client-certificate")? {
@@ -107,8 +113,9 @@ impl Webhook {
                 let added = add_certificate(&mut tls, &certificate, &key);
                 added.map_err(|error| reader.refuse(user.at("client-certificate").refuse(error)))?;
             }
-            credential = login(&mut reader, &user)?;
+            credential = parse_credential(&mut reader, &user)?;
         }
+
         let client = http::sender(tls).map_err(|error| reader.refuse(cluster.refuse(error)))?;
         Ok(Self {
             url,
@@ -124,11 +131,17 @@ impl Webhook {
     }
 }
 
-/// The value of the entry `name` in a list of the kubeconfig.
-fn named<'a>(root: &Setting<'a>, list: &str, value: &str, name: &str) -> Result<Option<Setting<'a>>, SettingsError> {
+/// Returns the field `value` of the entry called `name` in a list of the kubeconfig.
+fn find_entry<'a>(
+    root: &Setting<'a>,
+    list: &str,
+    value: &str,
+    name: &str,
+) -> Result<Option<Setting<'a>>, SettingsError> {
     let mut entries = root.items(list)?.into_iter();
     let Some(found) = entries.find(|entry| entry.text("name") == Ok(name)) else { return Ok(None) };
     let found = found.at(value);
+
     let is_set = |field: &Setting<'_>| *field.value() != Value::Bool(false);
     let unsupported = UNSUPPORTED.into_iter().filter_map(|name| found.field(name)).find(is_set);
     match unsupported {
@@ -137,33 +150,33 @@ fn named<'a>(root: &Setting<'a>, list: &str, value: &str, name: &str) -> Result<
     }
 }
 
-/// The cluster and the user of the current context.
-fn current(settings: &Settings) -> Result<(Setting<'_>, Option<Setting<'_>>), SettingsError> {
+/// Returns the cluster and the user of the current context.
+fn current_context(settings: &Settings) -> Result<(Setting<'_>, Option<Setting<'_>>), SettingsError> {
     let root = settings.root();
     let missing = |field: &Setting<'_>, kind: &str, name: &str| field.refuse(format!("there is no {kind} {name:?}"));
     let name = root.required_text("current-context")?;
-    let context = named(&root, "contexts", "context", name)?;
+    let context = find_entry(&root, "contexts", "context", name)?;
     let context = context.ok_or_else(|| missing(&root.at("current-context"), "context", name))?;
+
     let name = context.required_text("cluster")?;
-    let cluster = named(&root, "clusters", "cluster", name)?;
+    let cluster = find_entry(&root, "clusters", "cluster", name)?;
     let cluster = cluster.ok_or_else(|| missing(&context.at("cluster"), "cluster", name))?;
+
     match context.text("user")? {
         "" => Ok((cluster, None)),
-        name => match named(&root, "users", "user", name)? {
+        name => match find_entry(&root, "users", "user", name)? {
             None => Err(missing(&context.at("user"), "user", name)),
             user => Ok((cluster, user)),
         },
     }
 }
 
-fn login(reader: &mut Reader<'_>, user: &Setting<'_>) -> Result<Credential, ExternalError> {
+fn parse_credential(reader: &mut KubeconfigReader<'_>, user: &Setting<'_>) -> Result<Credential, ExternalError> {
     let text = |name: &str| user.text(name).map(str::to_owned);
-    let token = text("token");
-    let username = text("username");
-    let password = text("password");
-    let token = token.map_err(|error| reader.refuse(error))?;
-    let username = username.map_err(|error| reader.refuse(error))?;
-    let password = password.map_err(|error| reader.refuse(error))?;
+    let token = text("token").map_err(|error| reader.refuse(error))?;
+    let username = text("username").map_err(|error| reader.refuse(error))?;
+    let password = text("password").map_err(|error| reader.refuse(error))?;
+
     // As in client-go, the file has precedence.
     Ok(match reader.file(user, "tokenFile")? {
         Some(token) => Credential::Bearer(token.trim().to_owned()),
@@ -177,13 +190,15 @@ fn add_certificate(tls: &mut ClientConfig, certificate: &str, key: &str) -> Resu
     let chain = http::certificates(certificate)?;
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|error| format!("client-key: {error}"))?;
     let key = quilt_tls::crypto_provider().key_provider.load_private_key(key).map_err(|error| error.to_string())?;
-    // rustls would compare them too, but reads no certificate of X.509 version 1.
+
+    // rustls would compare key and certificate too, but reads no certificate of X.509 version 1.
     let first = chain.first().and_then(|first| x509_parser::parse_x509_certificate(first).ok());
     let certified = first.map(|(_, first)| first.public_key().raw.to_vec());
     let certified = certified.ok_or("client-certificate: not an X.509 certificate")?;
     if key.public_key().is_some_and(|own| own[..] != certified[..]) {
         return Err("client-certificate and client-key do not match".to_owned());
     }
+
     let certified = CertifiedKey::new(chain, key);
     tls.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certified));
     Ok(())

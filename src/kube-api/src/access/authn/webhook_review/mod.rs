@@ -1,7 +1,8 @@
-//! [`Webhook`]: asks another service whom a token belongs to, with a `TokenReview`, and caches both outcomes.
+//! [`Webhook`]: asks an external service with a `TokenReview` who owns a token, and caches both acceptance and refusal.
 //!
-//! While the service is down, cached logins continue to work, and others are refused without a long wait. Anybody
-//! can send a token, so no response to one may make the service count as down, unless it says that it is.
+//! While the service is down, cached logins continue to work, and a circuit breaker refuses other tokens without a long
+//! wait. Any client can send a token, so no response to one token may make the service count as down, unless the
+//! response says that it is.
 
 mod cache;
 mod kubeconfig;
@@ -25,13 +26,13 @@ use crate::access::identity::{Identity, Scope};
 use cache::Cache;
 use kubeconfig::Credential;
 
-/// Calls at once. Further ones wait, but not longer than one call may take.
+/// The most calls at once. Further calls wait, but not longer than one call may take.
 const CALLS_MAX: usize = 32;
-/// A call is repeated once after this time if the connection fails: an idle one may have been closed.
+/// A failed call is repeated once after this time, since an idle connection may have been closed.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// After this many failures in a row the service counts as down.
 const FAILURES_MAX: u32 = 3;
-/// While it is down, one token in this time is sent to it.
+/// While the service is down, one token in this time is sent to it.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The version of `TokenReview` that a webhook understands.
@@ -84,16 +85,19 @@ pub(super) struct Webhook {
 
 #[derive(Debug, Default)]
 struct Health {
-    /// In a row, like `outages`.
+    /// The number of calls in a row that have failed for any reason.
     failures: u32,
+    /// The number of calls in a row that have found the service down.
     outages: u32,
+    /// When the last token was sent to the service while it was down.
     probed: Option<Instant>,
 }
 
 /// Why a call has brought no review.
 #[derive(Debug)]
-enum Unreviewed {
-    /// Some services refuse a token with a status. It can also be about the replica's own credential, so it is not cached.
+enum ReviewError {
+    /// Some services refuse a token with an HTTP status. That status can also be about the replica's own credential, so
+    /// it is not cached.
     Refused(String),
     /// The response is an error, of which the token may be the cause.
     Failed(String),
@@ -101,8 +105,8 @@ enum Unreviewed {
     Down(String),
 }
 
-impl Unreviewed {
-    fn of(status: Option<StatusCode>, why: String) -> Self {
+impl ReviewError {
+    fn from_status(status: Option<StatusCode>, why: String) -> Self {
         match status.map(|status| status.as_u16()) {
             Some(400 | 401 | 403 | 413 | 422 | 431) => Self::Refused(why),
             None | Some(502..=504) => Self::Down(why),
@@ -111,18 +115,18 @@ impl Unreviewed {
     }
 }
 
-/// Removes a review from the list when the last request that waited for it has gone.
-struct Pending<'a> {
+/// A guard that removes a review from the pending ones when the last request that waited for it has gone.
+struct PendingReview<'a> {
     webhook: &'a Webhook,
     digest: &'a Digest,
     outcome: Arc<OnceCell<Outcome>>,
 }
 
-impl Drop for Pending<'_> {
+impl Drop for PendingReview<'_> {
     fn drop(&mut self) {
         let mut pending = self.webhook.pending.lock();
         let is_listed = pending.get(self.digest).is_some_and(|listed| Arc::ptr_eq(listed, &self.outcome));
-        // One reference is in the list, and one here.
+        // One reference is in the map, and one is here.
         if is_listed && Arc::strong_count(&self.outcome) == 2 {
             pending.remove(self.digest);
         }
@@ -130,24 +134,26 @@ impl Drop for Pending<'_> {
 }
 
 impl Webhook {
-    /// The user of a token in the built-in cluster.
+    /// Returns the user of a token, who exists in the built-in cluster.
     pub(super) async fn review(&self, token: &str) -> Result<Option<Identity>, String> {
         let identity = |user: User| user.identity(Scope::Cluster(ClusterId::built_in().to_string()));
         let digest = Digest::of(token);
         if let Some(known) = self.cache.get(&digest) {
             return Ok(known.map(identity));
         }
+
         let outcome = Arc::clone(self.pending.lock().entry(digest.clone()).or_default());
-        let pending = Pending { webhook: self, digest: &digest, outcome };
+        let pending = PendingReview { webhook: self, digest: &digest, outcome };
         let outcome = pending.outcome.get_or_init(|| async {
             let asked = self.ask(token).await;
             if let Ok(user) = &asked {
                 self.cache.put(&digest, user.clone());
             }
-            // From now on the cache has it.
+            // From now on the cache has the outcome.
             self.pending.lock().remove(&digest);
             asked
         });
+
         outcome.await.clone().map(|user| user.map(identity)).map_err(|why| format!("the webhook {}: {why}", self.url))
     }
 
@@ -155,10 +161,11 @@ impl Webhook {
         if !self.may_ask() {
             return Err("it is down, as earlier calls have shown".to_owned());
         }
+
         let call = async {
-            let _call = self.calls.acquire().await.map_err(|error| Unreviewed::Down(error.to_string()))?;
+            let _call = self.calls.acquire().await.map_err(|error| ReviewError::Down(error.to_string()))?;
             match self.post(token).await {
-                Err(Unreviewed::Down(_) | Unreviewed::Failed(_)) => {
+                Err(ReviewError::Down(_) | ReviewError::Failed(_)) => {
                     tokio::time::sleep(RETRY_AFTER).await;
                     self.post(token).await
                 }
@@ -166,18 +173,21 @@ impl Webhook {
             }
         };
         let called = tokio::time::timeout(http::TIMEOUT, call).await;
-        let answer = called.unwrap_or_else(|_| Err(Unreviewed::Down("no response in time".to_owned())));
-        let is_down = matches!(answer, Err(Unreviewed::Down(_)));
+        let answer = called.unwrap_or_else(|_| Err(ReviewError::Down("no response in time".to_owned())));
+
+        let is_down = matches!(answer, Err(ReviewError::Down(_)));
         let answered = match answer {
-            Ok(review) => Ok(user(&review)),
-            Err(Unreviewed::Refused(why)) => Ok(Err(why)),
-            Err(Unreviewed::Failed(why) | Unreviewed::Down(why)) => Err(why),
+            Ok(review) => Ok(parse_user(&review)),
+            Err(ReviewError::Refused(why)) => Ok(Err(why)),
+            Err(ReviewError::Failed(why) | ReviewError::Down(why)) => Err(why),
         };
         self.ended.note(&answered);
+
         let mut health = self.health.lock();
         health.failures = if answered.is_ok() { 0 } else { health.failures.saturating_add(1) };
         health.outages = if is_down { health.outages.saturating_add(1) } else { 0 };
         drop(health);
+
         answered?
     }
 
@@ -185,19 +195,24 @@ impl Webhook {
         &self.ended
     }
 
-    /// Why users whom it has not reviewed lately cannot log in.
+    /// Returns why users without a cached review cannot log in, if the service keeps failing.
     pub(in crate::access::authn) fn alarm(&self) -> Option<String> {
         let is_down = self.health.lock().failures >= FAILURES_MAX;
-        let why = self.ended.failure().filter(|_| is_down)?;
+        if !is_down {
+            return None;
+        }
+
+        let why = self.ended.failure()?;
         Some(format!("users whose tokens the webhook {} has not reviewed lately cannot log in: {why}", self.url))
     }
 
-    /// Whether the service is up, or it is time to find out.
+    /// Whether the service is up, or it is time to probe it.
     fn may_ask(&self) -> bool {
         let mut health = self.health.lock();
         if health.outages < FAILURES_MAX {
             return true;
         }
+
         let is_due = health.probed.is_none_or(|last| last.elapsed() >= PROBE_INTERVAL);
         if is_due {
             health.probed = Some(Instant::now());
@@ -205,38 +220,42 @@ impl Webhook {
         is_due
     }
 
-    async fn post(&self, token: &str) -> Result<Value, Unreviewed> {
+    async fn post(&self, token: &str) -> Result<Value, ReviewError> {
         let review = json!({
             "apiVersion": format!("authentication.k8s.io/{}", self.version), "kind": "TokenReview",
             "metadata": {"creationTimestamp": null}, "spec": {"token": token, "audiences": [API_ISSUER]}, "status": {"user": {}},
         });
+
         let request = self.credential.add_to(self.client.post(self.url.clone()).json(&review));
         let response = request.send().await;
         let status = response.as_ref().ok().map(Response::status);
-        let body = http::body(response).await.map_err(|why| Unreviewed::of(status, why))?;
-        serde_json::from_slice(&body).map_err(|error| Unreviewed::Failed(format!("the response is not JSON: {error}")))
+        let body = http::body(response).await.map_err(|why| ReviewError::from_status(status, why))?;
+        serde_json::from_slice(&body).map_err(|error| ReviewError::Failed(format!("the response is not JSON: {error}")))
     }
 }
 
-/// The user in an answered review.
-fn user(review: &Value) -> Outcome {
+/// Reads the user from the response to a review.
+fn parse_user(review: &Value) -> Outcome {
     let Some(status) = field::get(review, &["status"]).filter(|status| status.is_object()) else {
         return Err("the response is no TokenReview with a status".to_owned());
     };
     if !field::flag(status, &["authenticated"]) {
         return Ok(None);
     }
+
     // A service that knows no audiences names none.
     let audiences = field::items(status, &["audiences"]);
     if !audiences.is_empty() && !audiences.iter().any(|audience| audience == API_ISSUER) {
         return Ok(None);
     }
+
     let text = |field| field::text_or_empty(status, &["user", field]).to_owned();
     let texts = |values: &[Value]| values.iter().filter_map(Value::as_str).map(str::to_owned).collect::<Vec<_>>();
     let username = text("username");
     if username.is_empty() {
         return Err("the response has a user without a name".to_owned());
     }
+
     let extra = field::map(status, &["user", "extra"]).into_iter().flatten();
     let extra: BTreeMap<_, _> =
         extra.map(|(key, values)| (key.clone(), texts(values.as_array().map_or(&[], Vec::as_slice)))).collect();

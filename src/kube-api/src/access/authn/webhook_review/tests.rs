@@ -1,4 +1,4 @@
-//! Reviews by a service in this process, on loopback.
+//! Tests the authentication webhook's client against a review service that runs in this process, on loopback.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -25,25 +25,28 @@ struct Service {
     has_revoked_all: AtomicBool,
 }
 
-/// Accepts tokens that begin with `ok-`.
+/// Reviews a token. Tokens that begin with `ok-` are accepted, and a token that is a status code gets that status.
 async fn answer(
     State(service): State<Arc<Service>>,
     headers: HeaderMap,
     Json(review): Json<Value>,
 ) -> Result<Json<Value>, StatusCode> {
-    assert_eq!((&review["apiVersion"], &review["kind"]), (&json!("authentication.k8s.io/v1"), &json!("TokenReview")));
+    assert_eq!(review["apiVersion"], "authentication.k8s.io/v1");
+    assert_eq!(review["kind"], "TokenReview");
     assert_eq!(headers["authorization"], "Bearer own");
+
     service.calls.fetch_add(1, Ordering::Relaxed);
     if service.is_down.load(Ordering::Relaxed) {
         return Err(StatusCode::SERVICE_UNAVAILABLE);
     }
+
     assert_eq!(review["spec"]["audiences"], json!([API_ISSUER]));
     let token = review["spec"]["token"].as_str().expect("a token");
     if let Ok(status) = token.parse::<StatusCode>() {
         return Err(status);
     }
-    let name = token.strip_prefix("ok-");
-    let name = name.filter(|_| !service.has_revoked_all.load(Ordering::Relaxed));
+
+    let name = if service.has_revoked_all.load(Ordering::Relaxed) { None } else { token.strip_prefix("ok-") };
     let user = json!({"username": name, "uid": "7", "groups": ["dev"], "extra": {"example.com/team": ["core"]}});
     let status = name.map_or_else(|| json!({"error": "unknown"}), |_| json!({"authenticated": true, "user": user}));
     Ok(Json(json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "status": status})))
@@ -71,11 +74,12 @@ async fn start() -> (Webhook, Arc<Service>) {
     start_at("/review").await
 }
 
-/// The service reviews tokens at `/review`, and redirects from `/moved` to it.
+/// Starts a service that reviews tokens at `/review` and redirects `/moved` there. The webhook calls it at `path`.
 async fn start_at(path: &str) -> (Webhook, Arc<Service>) {
     let service = Arc::new(Service::default());
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
     let server = format!("http://{}{path}", listener.local_addr().expect("an address"));
+
     let moved = post(|| std::future::ready(Redirect::temporary("/review")));
     let router = Router::new().route("/review", post(answer)).route("/moved", moved).with_state(Arc::clone(&service));
     tokio::spawn(async move { axum::serve(listener, router).await.expect("serves") });
@@ -86,15 +90,18 @@ async fn start_at(path: &str) -> (Webhook, Arc<Service>) {
 #[tokio::test]
 async fn outcomes_are_cached() {
     let (webhook, service) = start().await;
+
     let users = futures::future::join_all((0..20).map(|_| webhook.review("ok-ada"))).await;
     for user in users {
         let user = user.expect("reviewed").expect("a user");
-        assert_eq!((user.user.as_str(), user.uid.as_str()), ("ada", "7"));
+        assert_eq!(user.user, "ada");
+        assert_eq!(user.uid, "7");
         assert_eq!(user.groups, ["dev", "system:authenticated"]);
         assert_eq!(user.extra["example.com/team"], ["core"]);
         assert_eq!(user.scope, Scope::Cluster("default".into()));
     }
     assert_eq!(service.calls.load(Ordering::Relaxed), 1);
+
     for _ in 0..3 {
         assert_eq!(webhook.review("bad").await, Ok(None));
     }
@@ -107,40 +114,47 @@ async fn outcomes_are_cached() {
 async fn cached_reviews_expire() {
     let (webhook, service) = start().await;
     assert!(webhook.review("ok-ada").await.expect("reviewed").is_some());
+
     service.has_revoked_all.store(true, Ordering::Relaxed);
     webhook.cache.age_by(TTL / 2);
     assert!(webhook.review("ok-ada").await.expect("cached").is_some());
+
     webhook.cache.age_by(TTL / 2);
     assert_eq!(webhook.review("ok-ada").await, Ok(None));
+
     service.has_revoked_all.store(false, Ordering::Relaxed);
     assert_eq!(webhook.review("ok-ada").await, Ok(None), "the refusal is cached too");
+
     webhook.cache.age_by(TTL);
     assert!(webhook.review("ok-ada").await.expect("reviewed").is_some());
     assert_eq!(service.calls.load(Ordering::Relaxed), 3);
 }
 
-/// While the service is down, known tokens are accepted, and others are soon refused without a call.
+/// While the service is down, cached tokens are accepted, and other tokens are soon refused without a call.
 #[tokio::test]
 async fn known_tokens_work_while_the_service_is_down() {
     let (webhook, service) = start().await;
     assert!(webhook.review("ok-ada").await.expect("reviewed").is_some());
+
     service.is_down.store(true, Ordering::Relaxed);
     for number in 0..FAILURES_MAX {
         assert_eq!(webhook.alarm(), None);
         assert!(webhook.review(&format!("ok-{number}")).await.is_err());
     }
     assert!(webhook.alarm().is_some_and(|alarm| alarm.contains("503")));
+
     let earlier = service.calls.load(Ordering::Relaxed);
     for number in 0..50 {
         assert!(webhook.review(&format!("ok-other-{number}")).await.is_err());
     }
     // Only now and then a token shows whether the service is up again.
     assert!(service.calls.load(Ordering::Relaxed) < earlier + 50);
+
     assert!(webhook.review("ok-ada").await.expect("cached").is_some());
     assert!(webhook.pending.lock().is_empty());
 }
 
-/// Whatever status a token causes, valid ones are reviewed. A refusal raises no alarm.
+/// Whatever status an invalid token causes, valid tokens are still reviewed. A refusal raises no alarm.
 #[tokio::test]
 async fn refused_tokens_keep_nobody_out() {
     let (webhook, _) = start().await;
@@ -158,7 +172,7 @@ fn tokens_for_other_audiences_are_invalid() {
     let other = "https://other.example";
     for (audiences, is_valid) in [(json!([]), true), (json!([other, API_ISSUER]), true), (json!([other]), false)] {
         let review = json!({"status": {"authenticated": true, "user": {"username": "ada"}, "audiences": audiences}});
-        assert_eq!(user(&review).expect("a review").is_some(), is_valid, "{audiences}");
+        assert_eq!(parse_user(&review).expect("a review").is_some(), is_valid, "{audiences}");
     }
 }
 
@@ -173,10 +187,10 @@ async fn redirects_are_not_followed() {
 
 #[test]
 fn invalid_reviews_are_errors() {
-    assert_eq!(user(&json!({"status": {"authenticated": false}})), Ok(None));
-    assert_eq!(user(&json!({"status": {}})), Ok(None));
+    assert_eq!(parse_user(&json!({"status": {"authenticated": false}})), Ok(None));
+    assert_eq!(parse_user(&json!({"status": {}})), Ok(None));
     for wrong in [json!({}), json!([]), json!({"status": {"authenticated": true, "user": {"groups": ["a"]}}})] {
-        assert!(user(&wrong).is_err(), "{wrong}");
+        assert!(parse_user(&wrong).is_err(), "{wrong}");
     }
 }
 

@@ -1,4 +1,5 @@
-//! Signatures of `header.claims` that OpenSSL has made with one RSA and one P-384 key.
+//! Tests JSON Web Keys against signatures of the text `header.claims` that OpenSSL has made with one RSA and one P-384
+//! key.
 
 use serde_json::json;
 
@@ -30,6 +31,7 @@ fn signatures_of_openssl() {
         (rsa(), Algorithm::Ps512, PS512),
         (point(), Algorithm::Es384, ES384),
     ];
+
     for (key, algorithm, signature) in &signatures {
         let key = PublicKey::parse(key).expect("a key");
         for (_, other, text) in &signatures {
@@ -41,7 +43,7 @@ fn signatures_of_openssl() {
     }
 }
 
-/// Keys with leading zeros or padding are read; those for another purpose or algorithm verify nothing.
+/// Keys with leading zeros or padding are read. Keys for another purpose or algorithm verify nothing.
 #[test]
 fn keys_are_parsed() {
     let with = |mut key: Value, field: &str, value: &str| {
@@ -50,11 +52,13 @@ fn keys_are_parsed() {
     };
     let signature = URL_SAFE_NO_PAD.decode(RS256).expect("base64");
     let accepts = |key: Option<PublicKey>| key.is_some_and(|key| key.verifies(Algorithm::Rs256, MESSAGE, &signature));
+
     let mut padded = vec![0];
     padded.extend(URL_SAFE_NO_PAD.decode(MODULUS).expect("base64"));
     assert!(accepts(with(rsa(), "n", &format!("{}==", URL_SAFE_NO_PAD.encode(padded)))));
     assert!(accepts(with(rsa(), "alg", "RS256")));
     assert!(!accepts(with(rsa(), "alg", "PS256")));
+
     for (key, field, value) in [
         (rsa(), "use", "enc"),
         (rsa(), "alg", "HS256"),
@@ -65,6 +69,7 @@ fn keys_are_parsed() {
     ] {
         assert!(with(key, field, value).is_none(), "{field}: {value}");
     }
+
     let key = PublicKey::parse(&rsa()).expect("a key");
     assert_eq!([Some("r"), None, Some("e")].map(|id| key.is_named(id)), [true, true, false]);
 }
