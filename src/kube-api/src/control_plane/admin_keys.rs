@@ -1,5 +1,7 @@
-//! Creates, lists and revokes admin keys, and the login tokens that are exchanged for one. Only digests are stored. The
-//! caller makes sure that `Feature::AdminKeys` is active.
+//! Creates, lists and revokes admin keys, and the login tokens that are exchanged for an admin key. Only digests are
+//! stored. The caller makes sure that `Feature::AdminKeys` is active.
+//!
+//! A key that a short-lived key creates inherits that key's *bound*: it expires and is revoked with its creator.
 
 use quilt_api_types::admin_keys::{AdminKey, AdminKeys, AdminRole, CreatedAdminKey, LoginToken, NewAdminKey};
 use quilt_proto::{Compare, Key, KeyPrefix, Op, Revision};
@@ -19,25 +21,27 @@ use crate::store::{
 };
 
 const CREDENTIALS: &str = "credentials";
-/// What the key is called with which the control plane was created.
+/// The name of the key with which the control plane was created.
 const FIRST_NAME: &str = "first";
 
 #[derive(Serialize, Deserialize)]
 struct LoginRecord {
-    /// The key gets its role and its bound.
+    /// The token itself. The new key gets its role and its bound.
     #[serde(flatten)]
     token: KeyRecord,
     key_ttl_secs: Option<u64>,
 }
 
-struct Stored {
+/// A valid admin key or login token, with the precondition that its record has not changed.
+struct StoredKey {
     key: Key,
     record: KeyRecord,
     unchanged: Compare,
 }
 
 impl Roster {
-    /// The digest of an admin key in hexadecimal, which a restored replica needs as one that joins does.
+    /// Returns the digest of a permanent admin key in hexadecimal. A restored replica needs it, as does a replica that
+    /// joins.
     ///
     /// # Errors
     /// See [`RosterError`].
@@ -80,12 +84,17 @@ impl Roster {
             let now_ms = self.replica.cluster_time_ms();
             let mut all = list_valid(view, CREDENTIALS, now_ms)?;
             all.extend(list_valid(view, LOGIN_TOKENS, now_ms)?);
+
             let at = all.iter().position(|found| found.record.key_id == id);
-            let Stored { key, record, unchanged } = all.remove(at.ok_or_else(|| RosterError::NoAdminKey(id.into()))?);
+            let StoredKey { key, record, unchanged } =
+                all.remove(at.ok_or_else(|| RosterError::NoAdminKey(id.into()))?);
             compares.push(unchanged);
+
             if record.kind != KeyKind::Admin {
                 return Ok(WritePlan::commit(compares, vec![Op::delete(&key)], ()));
             }
+
+            // A permanent key may only be revoked while another one remains, and its record is kept.
             let remaining = all.into_iter().find(|other| other.record.kind == KeyKind::Admin);
             compares.push(remaining.ok_or(RosterError::LastAdminKey)?.unchanged);
             let revoked = KeyRecord { kind: KeyKind::Revoked, ..record };
@@ -105,6 +114,7 @@ impl Roster {
     ) -> Result<LoginToken, RosterError> {
         let secret = Secret::generate(SecretKind::LoginToken);
         let key = record_key(LOGIN_TOKENS, &secret.digest())?;
+
         self.write(|view| {
             let (bound, guards) = authorize(view, sender)?;
             let token = self.new_record(&NewAdminKey { name: String::new(), role, ttl_secs: Some(ttl_secs) }, bound)?;
@@ -143,6 +153,7 @@ impl Roster {
             .filter(|(login, _)| !login.token.has_expired(self.replica.cluster_time_ms()))
             .filter(|(login, _)| !login.token.is_overdue(self.now_secs()))
             .ok_or(RosterError::LoginToken)?;
+
         let mut guards = key_guards(login.token.bound.as_ref(), view)?.ok_or(RosterError::LoginToken)?;
         guards.push(Compare::at(key, revision));
         Ok((login, guards))
@@ -153,6 +164,7 @@ impl Roster {
         let record = self.new_record(new, bound)?;
         let key = record_key(CREDENTIALS, &secret.digest())?;
         let put = put_expiring_record(&key, &record.to_json(), self.ttl_ms(&record));
+
         let AdminKey { id, name, role, expires_at, .. } = describe(record);
         let created = CreatedAdminKey { id, name, key: secret.plain().to_owned(), role, expires_at };
         Ok(WritePlan::commit(vec![Compare::absent(&key)], vec![put], created))
@@ -162,10 +174,12 @@ impl Roster {
         if bound.as_ref().is_some_and(|bound| bound.keys.len() >= GENERATIONS_MAX) {
             return Err(RosterError::Generations);
         }
+
         let created_at = self.now_secs();
         let role = new.role.unwrap_or_default();
         let asked = new.ttl_secs.map(|secs| (self.replica.cluster_time_ms() + secs * 1000, created_at + secs));
         let (expires_at_cluster_ms, expires_at) = limit_expiry(asked, bound.as_ref()).unzip();
+
         Ok(KeyRecord {
             kind: if role == AdminRole::Admin && expires_at.is_none() { KeyKind::Admin } else { KeyKind::LimitedAdmin },
             key_id: fresh_id(),
@@ -179,14 +193,14 @@ impl Roster {
         })
     }
 
-    /// How long the state keeps a record; 0 is for ever.
+    /// Returns how long the state keeps a record. 0 means for ever.
     fn ttl_ms(&self, record: &KeyRecord) -> u64 {
         record.expires_at_cluster_ms.map_or(0, |end| end.saturating_sub(self.replica.cluster_time_ms()).max(1))
     }
 }
 
-/// The bound of the sender's key, and the preconditions that it is not revoked: a request that was begun before a
-/// revocation must create nothing after it.
+/// Authenticates the sender as an admin. Returns the bound of its key, and the preconditions that the key is not
+/// revoked: a request that began before a revocation must create nothing after it.
 fn authorize(view: &View, sender: &PresentedKeys) -> Result<(Option<Bound>, Vec<Compare>), RosterError> {
     let found = sender.authenticate_admin(view)?.filter(|(key, _)| key.role == AdminRole::Admin);
     let (key, guards) = found.ok_or(RosterError::AdminKey)?;
@@ -197,8 +211,8 @@ fn record_key(resource: &str, digest: &Digest) -> Result<Key, RosterError> {
     tenant_range(resource, "", digest.as_str()).ok_or_else(|| RosterError::Stored("a digest cannot be in a key".into()))
 }
 
-/// The admin keys or login tokens that are valid at this cluster time, the oldest first.
-fn list_valid(view: &View, resource: &str, now_ms: u64) -> Result<Vec<Stored>, RosterError> {
+/// Returns the admin keys or login tokens that are valid at cluster time `now_ms`, the oldest first.
+fn list_valid(view: &View, resource: &str, now_ms: u64) -> Result<Vec<StoredKey>, RosterError> {
     let Ok(prefix) = KeyPrefix::resource("", TENANT_RANGE_GROUP, resource) else { return Ok(Vec::new()) };
     let mut all = Vec::new();
     for (key, stored) in read_oldest_first(view, &prefix)? {
@@ -208,9 +222,10 @@ fn list_valid(view: &View, resource: &str, now_ms: u64) -> Result<Vec<Stored>, R
             && key_guards(record.bound.as_ref(), view)?.is_some()
         {
             let unchanged = Compare::at(&key, Revision::new(stored.mod_revision));
-            all.push(Stored { key, record, unchanged });
+            all.push(StoredKey { key, record, unchanged });
         }
     }
+
     Ok(all)
 }
 

@@ -1,4 +1,4 @@
-//! [`agents_without`]: the agents that do not have the current CA of the control plane yet.
+//! [`agents_without`]: finds the agents that do not have the current CA of the control plane yet.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::Roster;
 use crate::store::{TENANT_RANGE_GROUP, corrupt, visit};
 
-/// Agents that are named.
+/// The most agents that are listed by name.
 const NAMED_MAX: usize = 100;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -52,6 +52,7 @@ pub fn agents_without(view: &View, ca: &str) -> Result<AgentsWithout, ReadError>
         if labels.get(well_known::AGENT).is_none_or(|agent| agent != "true") {
             return;
         }
+
         found.agents += 1;
         if annotations.get(well_known::CA_SHA256).is_none_or(|own| own != ca) {
             found.without += 1;
@@ -60,6 +61,7 @@ pub fn agents_without(view: &View, ca: &str) -> Result<AgentsWithout, ReadError>
             }
         }
     })?;
+
     Ok(found)
 }
 
@@ -76,6 +78,7 @@ impl Roster {
                 Ok(ControlFlow::Continue(()))
             })?;
         }
+
         for cluster in clusters {
             let Ok(prefix) = KeyPrefix::resource(&cluster, "", "nodes") else { continue };
             let read = visit(view, &prefix, |key, record| {
@@ -88,6 +91,7 @@ impl Roster {
                 read => read?,
             }
         }
+
         Ok(())
     }
 }

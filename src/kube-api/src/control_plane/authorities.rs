@@ -1,6 +1,5 @@
-//! The CAs that sign the certificates of replicas. The control plane stores them, so that every replica can admit a new
-//! one. Their private keys are encrypted with the root key, as the data of a Secret is. The fingerprint of that key is
-//! stored beside them.
+//! Stores the CAs that sign the certificates of replicas, so that every replica can admit a new one. Their private keys
+//! are encrypted with the root key, as the data of a Secret is. The fingerprint of the root key is stored beside them.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -37,24 +36,25 @@ impl std::fmt::Debug for PemPair {
 /// The CAs of a control plane.
 #[derive(Clone, Debug)]
 pub struct Authorities {
-    /// Signs the certificates for clients and agents.
+    /// The CA of the certificates that replicas show to clients and agents.
     pub serving: PemPair,
-    /// Signs the certificates for connections between replicas.
+    /// The CA of the certificates for connections between replicas.
     pub peer: PemPair,
 }
 
-/// Whether a root key is the one of a state.
+/// Whether a root key is the one with which a stored state is encrypted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyMatch {
     Same,
-    /// With the fingerprint of the right key, unless an earlier release wrote the state.
+    /// The state has another key. Has that key's fingerprint, unless an earlier release wrote the state.
     Other(Option<String>),
     /// The state has neither a fingerprint nor the CAs.
     Unknown,
 }
 
 impl Roster {
-    /// Looks for the stored fingerprint in a ring. Without one, tries the keys on a CA.
+    /// Looks for the stored fingerprint among the keys of `root`. If no fingerprint is stored, tries to decrypt a CA
+    /// instead.
     ///
     /// # Errors
     /// See [`RosterError`].
@@ -63,7 +63,8 @@ impl Roster {
             let is_same = root.only(&record.fingerprint).is_some();
             return Ok(if is_same { KeyMatch::Same } else { KeyMatch::Other(Some(record.fingerprint)) });
         }
-        let Some(record) = stored(view, SERVING)? else { return Ok(KeyMatch::Unknown) };
+
+        let Some(record) = read_record(view, SERVING)? else { return Ok(KeyMatch::Unknown) };
         match seal::open(root, SERVING.as_bytes(), &sealed_key(&record)?) {
             Ok(_) => Ok(KeyMatch::Same),
             Err(SealError::Open) => Ok(KeyMatch::Other(None)),
@@ -82,6 +83,7 @@ impl Roster {
             if view.get(&key)?.is_some() || Self::match_root_key(view, root)? != KeyMatch::Same {
                 return Ok(WritePlan::Unchanged(()));
             }
+
             let put = put_record(&key, &json!({ "fingerprint": seal::fingerprint(root) }));
             Ok(WritePlan::commit(vec![Compare::absent(&key)], vec![put], ()))
         })
@@ -104,12 +106,13 @@ impl Roster {
                     ops.push(put_record(&key, &sealed(root, name, pair)?));
                 }
             }
+
             Ok(if ops.is_empty() { WritePlan::Unchanged(()) } else { WritePlan::commit(compares, ops, ()) })
         })
         .await
     }
 
-    /// Replaces the CAs by what `next` makes of them. Returns false if it made nothing.
+    /// Replaces the CAs by the result of `next`. Returns false if `next` returned `None`.
     ///
     /// # Errors
     /// See [`RosterError`]; [`RosterError::Stored`] when there are no CAs or this root key cannot decrypt them.
@@ -121,6 +124,7 @@ impl Roster {
         self.write(|view| {
             let current = Self::authorities(view, root)?.ok_or_else(|| unusable("there are none"))?;
             let Some(Authorities { serving, peer }) = next(&current)? else { return Ok(WritePlan::Unchanged(false)) };
+
             let mut compares = Vec::new();
             let mut ops = Vec::new();
             for (name, pair) in [(SERVING, &serving), (PEER, &peer)] {
@@ -129,19 +133,20 @@ impl Roster {
                 compares.push(Compare::at(&key, Revision::new(revision)));
                 ops.push(put_record(&key, &sealed(root, name, pair)?));
             }
+
             Ok(WritePlan::commit(compares, ops, true))
         })
         .await
     }
 
-    /// Ends all client certificates of a cluster. Returns false if it has never issued any.
+    /// Revokes all client certificates of a cluster. Returns false if the cluster has never issued any.
     ///
     /// # Errors
     /// See [`RosterError`]; [`RosterError::NoCluster`].
     pub async fn revoke_clients(&self, cluster: &str) -> Result<bool, RosterError> {
         self.write(|view| {
             directory::find(view, cluster)?.ok_or_else(|| RosterError::NoCluster(cluster.to_owned()))?;
-            let (compares, ops) = certificate_authority::retired(view, cluster)?;
+            let (compares, ops) = certificate_authority::plan_revocation(view, cluster)?;
             Ok(if ops.is_empty() { WritePlan::Unchanged(false) } else { WritePlan::commit(compares, ops, true) })
         })
         .await
@@ -156,30 +161,31 @@ impl Roster {
         self.write(|_| Ok(WritePlan::commit(Vec::new(), vec![put_record(&key(RENEWAL)?, &record)], ()))).await
     }
 
-    /// When the last renewal was requested, in seconds since the Unix epoch; 0 if there was no request.
+    /// Returns when the last renewal was requested, in Unix seconds, or 0 if there was no request.
     ///
     /// # Errors
     /// See [`RosterError`].
     pub fn renewal_requested_at(view: &View) -> Result<u64, RosterError> {
-        Ok(stored(view, RENEWAL)?.and_then(|record| record["requested_at"].as_u64()).unwrap_or(0))
+        Ok(read_record(view, RENEWAL)?.and_then(|record| record["requested_at"].as_u64()).unwrap_or(0))
     }
 
-    /// The stored CAs, if there are any.
+    /// Returns the stored CAs, if there are any.
     ///
     /// # Errors
     /// See [`RosterError`]; [`RosterError::Stored`] when this root key cannot decrypt them.
     pub fn authorities(view: &View, root: &RootKey) -> Result<Option<Authorities>, RosterError> {
         let pair = |name: &str| -> Result<Option<PemPair>, RosterError> {
-            let Some(record) = stored(view, name)? else { return Ok(None) };
+            let Some(record) = read_record(view, name)? else { return Ok(None) };
             let plain = seal::open(root, name.as_bytes(), &sealed_key(&record)?).map_err(unusable)?;
             let certificate = field::text_or_empty(&record, &["certificate"]).to_owned();
             Ok(Some(PemPair { certificate, key: String::from_utf8(plain).map_err(unusable)? }))
         };
+
         Ok(pair(SERVING)?.zip(pair(PEER)?).map(|(serving, peer)| Authorities { serving, peer }))
     }
 }
 
-fn stored(view: &View, name: &str) -> Result<Option<Value>, RosterError> {
+fn read_record(view: &View, name: &str) -> Result<Option<Value>, RosterError> {
     view.get(&key(name)?)?.map(|record| serde_json::from_slice(&record.value).map_err(unusable)).transpose()
 }
 
@@ -187,7 +193,7 @@ fn sealed_key(record: &Value) -> Result<Vec<u8>, RosterError> {
     STANDARD.decode(field::text_or_empty(record, &["sealed_key"])).map_err(unusable)
 }
 
-/// The record of a CA, with its private key encrypted.
+/// Returns the record of a CA, with its private key encrypted.
 fn sealed(root: &RootKey, name: &str, pair: &PemPair) -> Result<Value, RosterError> {
     let sealed = seal::seal(root, name.as_bytes(), pair.key.as_bytes()).map_err(unusable)?;
     Ok(json!({ "certificate": pair.certificate, "sealed_key": STANDARD.encode(sealed) }))

@@ -1,4 +1,6 @@
-//! The roster: all replicas that ever joined, with their ids, and the tokens and CAs by which more can join.
+//! [`Roster`]: the records of the control plane itself. This file has the list of all replicas that ever joined, with
+//! their ids. The other files have the tokens and CAs by which more can join, the admin keys, the root key and the
+//! settings.
 //!
 //! Only Raft knows who votes. The roster makes sure that no id is used twice: Raft forgets removed members, and a
 //! replica that returned under its old id without its data could vote twice in one term. The roster is also the queue
@@ -34,15 +36,18 @@ pub use root_key::{Export, RootKeyRecord};
 pub use tokens::NewToken;
 
 const RESOURCE: &str = "replicas";
-/// More than a control plane ever has: a handful of replicas, and entries of removed ones add up slowly.
+/// A limit that the roster never reaches: a control plane has a handful of replicas, and the entries of removed ones
+/// add up slowly.
 const ALL: Limit = Limit { records: 10_000, bytes: 16 << 20 };
 
+/// The state of a replica in the roster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Standing {
-    /// It joined with a token. The leader adds it as a learner, and makes it a voter once it has caught up.
+    /// The replica has joined with a token. The leader adds it as a learner, and makes it a voter once it has caught
+    /// up.
     Joining,
-    /// A member. Whether it votes is up to Raft.
+    /// The replica is a member. Whether it votes is up to Raft.
     Member,
     Removed,
 }
@@ -50,12 +55,12 @@ pub enum Standing {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     pub id: u64,
-    /// `HOST:PORT` for its peers.
+    /// The `HOST:PORT` at which its peers reach the replica.
     pub address: String,
     pub standing: Standing,
     /// When the standing last changed, in seconds since the Unix epoch.
     pub since: u64,
-    /// Set if it joined with a token. It can repeat its request with the same token and key.
+    /// Set if the replica joined with a token. It can then repeat its request with the same token and key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub joined_by: Option<JoinedBy>,
 }
@@ -117,13 +122,13 @@ pub struct Roster {
 }
 
 impl Roster {
-    /// `deadline` applies to each call.
+    /// Returns the roster of `replica`. `deadline` applies to each call.
     #[must_use]
     pub const fn new(replica: Replica, deadline: Duration) -> Self {
         Self { replica, deadline }
     }
 
-    /// All entries, in no particular order.
+    /// Returns all entries, in no particular order.
     ///
     /// # Errors
     /// See [`RosterError`].
@@ -131,18 +136,21 @@ impl Roster {
         Ok(stored(view)?.into_iter().map(|(_, _, entry)| entry).collect())
     }
 
-    /// The prefix of the entries, for watching them.
+    /// Returns the key prefix of the entries, for watching them.
     #[must_use]
     pub fn prefix() -> Option<KeyPrefix> {
         KeyPrefix::resource("", TENANT_RANGE_GROUP, RESOURCE).ok()
     }
 
-    /// The id of the replica whose entry has this key.
+    /// Returns the id of the replica whose entry has this key.
     #[must_use]
     pub fn id_of(key: &Key) -> Option<u64> {
         let parts = key.parts();
         let is_entry = (key.cluster(), parts.group, parts.resource) == ("", TENANT_RANGE_GROUP, RESOURCE);
-        parts.name.parse().ok().filter(|_| is_entry)
+        if !is_entry {
+            return None;
+        }
+        parts.name.parse().ok()
     }
 
     /// Adds a replica that joined without a token.
@@ -174,7 +182,7 @@ impl Roster {
         .await
     }
 
-    /// Changes the standing of a replica. A removed one stays removed.
+    /// Changes the standing of a replica. A removed replica stays removed.
     ///
     /// # Errors
     /// See [`RosterError`].
@@ -211,7 +219,8 @@ impl Roster {
         Ok(outcome.answer)
     }
 
-    /// Writes what a change of the members needs, also on a full disk, for which such a change is a cure.
+    /// Writes the records for a change of members. This may use the reserve of a full disk, since changing members is a
+    /// way to recover from that.
     async fn write_membership<T>(
         &self,
         plan: impl FnMut(&View) -> Result<WritePlan<T>, RosterError>,
@@ -235,15 +244,18 @@ fn put(key: &Key, entry: &Entry) -> Op {
 fn stored(view: &View) -> Result<Vec<(Key, Revision, Entry)>, RosterError> {
     let prefix = Roster::prefix().ok_or_else(|| RosterError::Stored("the roster has no key prefix".into()))?;
     let page = view.scan(&prefix, None, ALL)?;
-    let entry = |(key, record): (Key, quilt_proto::Record)| {
+
+    let mut entries = Vec::new();
+    for (key, record) in page.records {
         let entry = serde_json::from_slice(&record.value)
             .map_err(|error| RosterError::Stored(format!("an entry of the roster is corrupt: {error}")))?;
-        Ok((key, Revision::new(record.mod_revision), entry))
-    };
-    page.records.into_iter().map(entry).collect()
+        entries.push((key, Revision::new(record.mod_revision), entry));
+    }
+
+    Ok(entries)
 }
 
-/// One more than the highest id that was ever used. `members` are the ids that Raft knows.
+/// Returns one more than the highest id that was ever used. `members` are the ids that Raft knows.
 fn next_id(all: &[(Key, Revision, Entry)], members: impl IntoIterator<Item = u64>) -> u64 {
     let used = all.iter().map(|(_, _, entry)| entry.id).chain(members);
     used.max().unwrap_or(0) + 1

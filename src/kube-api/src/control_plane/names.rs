@@ -1,4 +1,5 @@
-//! [`SharedNames`]: the names that are in the serving certificate of every replica.
+//! [`SharedNames`]: the DNS names and addresses that are in the serving certificate of every replica, such as the name
+//! of a load balancer.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddrV4;
@@ -17,7 +18,7 @@ pub struct SharedNames {
     pub names: BTreeSet<String>,
     /// The name that kubeconfigs use, with its port.
     pub endpoint: Option<(String, u16)>,
-    /// The one of `names` that a replica holds, with the port of the API there.
+    /// The floating address: the one of `names` that one replica holds at a time, with the port of the API there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub floating: Option<SocketAddrV4>,
 }
@@ -32,7 +33,7 @@ impl SharedNames {
 }
 
 impl Roster {
-    /// The shared names; `None` if none were ever stored.
+    /// Returns the shared names, or `None` if none were ever stored.
     ///
     /// # Errors
     /// See [`RosterError`].
@@ -40,7 +41,7 @@ impl Roster {
         Self::setting(view, RESOURCE)
     }
 
-    /// The prefix of the shared names, for watching them.
+    /// Returns the key prefix of the shared names, for watching them.
     #[must_use]
     pub fn shared_names_prefix() -> Option<KeyPrefix> {
         Self::setting_prefix(RESOURCE)

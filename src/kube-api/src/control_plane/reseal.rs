@@ -1,4 +1,5 @@
-//! Seals again, with the current root key, whatever an earlier one has sealed.
+//! A step in the rotation of the root key: re-encrypts, with the current key, all records that an earlier key has
+//! encrypted (*sealed*).
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -16,44 +17,47 @@ use crate::store::commit::{WritePlan, op_bytes};
 use crate::store::seal::{self, RootKey, SealError};
 use crate::store::{SECRETS, TENANT_RANGE_GROUP, directory, put_expiring_record, records};
 
-/// One transaction. It is small, so that the writes of clients neither wait for it nor keep overtaking it.
+/// The size of one transaction. It is small, so that the writes of clients neither wait for it nor keep overtaking it.
 const BATCH: Limit = Limit { records: 32, bytes: 256 << 10 };
 
 /// Where a record has its sealed part.
 #[derive(Clone, Copy)]
-enum Sealed {
+enum SealedPart {
+    /// The record is a Secret, whose sealed part is stored beside its value.
     Secret,
-    /// In Base64 at this JSON pointer, bound to what the function returns.
+    /// The sealed part is in Base64 at this JSON pointer. The function returns its associated data.
     Field(&'static str, fn(&Key) -> Vec<u8>),
 }
 
-const NAMED_KEY: Sealed = Sealed::Field("/sealed_key", |key| key.parts().name.into());
-const CLIENT_AUTHORITY: Sealed =
-    Sealed::Field("/sealed_key", |key| certificate_authority::bound_to(key.cluster(), key.parts().name));
+const NAMED_KEY: SealedPart = SealedPart::Field("/sealed_key", |key| key.parts().name.into());
+const CLIENT_AUTHORITY: SealedPart =
+    SealedPart::Field("/sealed_key", |key| certificate_authority::bound_to(key.cluster(), key.parts().name));
 
-/// By group and resource, all that is sealed in the tenant range, and in each cluster.
-const IN_TENANT_RANGE: &[(&str, &str, Sealed)] = &[
+/// The group and resource of all sealed records that belong to no cluster.
+const IN_TENANT_RANGE: &[(&str, &str, SealedPart)] = &[
     (TENANT_RANGE_GROUP, authorities::RESOURCE, NAMED_KEY),
     (TENANT_RANGE_GROUP, SIGNING_KEYS, NAMED_KEY),
-    (TENANT_RANGE_GROUP, "backupsettings", Sealed::Field("/credentials", |key| key.parts().resource.into())),
-    (TENANT_RANGE_GROUP, "volumebackups", Sealed::Field("/secret", |key| key.parts().resource.into())),
+    (TENANT_RANGE_GROUP, "backupsettings", SealedPart::Field("/credentials", |key| key.parts().resource.into())),
+    (TENANT_RANGE_GROUP, "volumebackups", SealedPart::Field("/secret", |key| key.parts().resource.into())),
 ];
-const IN_CLUSTER: &[(&str, &str, Sealed)] = &[
+/// The group and resource of all sealed records in each cluster.
+const IN_CLUSTER: &[(&str, &str, SealedPart)] = &[
     (INTERNAL_GROUP, SIGNING_KEYS, NAMED_KEY),
     (INTERNAL_GROUP, AUTHORITIES, CLIENT_AUTHORITY),
     (INTERNAL_GROUP, "restores", NAMED_KEY),
-    ("", "secrets", Sealed::Secret),
+    ("", "secrets", SealedPart::Secret),
 ];
 
 impl Roster {
-    /// Returns the number of records that it has written.
+    /// Re-encrypts all records, and returns how many it has written.
     ///
     /// # Errors
-    /// The first one. The other clusters are still done, and another call does the rest.
+    /// The first error that occurred. The other clusters are still processed, and another call does the rest.
     pub async fn reseal_all(&self, root: &RootKey) -> Result<usize, RosterError> {
         let clusters = directory::stored_ids(&self.replica.read(Consistency::Linearizable, self.deadline).await?)?;
         let mut ranges = vec![(String::new(), IN_TENANT_RANGE)];
         ranges.extend(clusters.into_iter().map(|cluster| (cluster, IN_CLUSTER)));
+
         let mut total = Ok(0);
         for (cluster, resources) in ranges {
             for &(group, resource, sealed) in resources {
@@ -62,10 +66,16 @@ impl Roster {
                 total = total.and_then(|total| Ok(total + written?));
             }
         }
+
         total
     }
 
-    async fn reseal_resource(&self, root: &RootKey, prefix: &KeyPrefix, sealed: Sealed) -> Result<usize, RosterError> {
+    async fn reseal_resource(
+        &self,
+        root: &RootKey,
+        prefix: &KeyPrefix,
+        sealed: SealedPart,
+    ) -> Result<usize, RosterError> {
         let mut total = 0;
         let mut after = None;
         loop {
@@ -79,18 +89,20 @@ impl Roster {
         }
     }
 
-    /// Answers how many records it writes, and the last key that it has looked at.
+    /// Plans one batch. The plan's answer is the number of records that it writes, and the last key that it has looked
+    /// at.
     fn plan_batch(
         &self,
         view: &View,
         root: &RootKey,
         prefix: &KeyPrefix,
         after: Option<&Key>,
-        sealed: Sealed,
+        sealed: SealedPart,
     ) -> Result<WritePlan<(usize, Option<Key>)>, RosterError> {
         let mut compares = Vec::new();
         let mut ops = Vec::new();
         let mut last = None;
+
         for (key, record) in view.scan(prefix, after, BATCH)?.records {
             match reseal_record(root, &key, &record, sealed, self.replica.cluster_time_ms()) {
                 Ok(Some(put)) => {
@@ -99,7 +111,7 @@ impl Roster {
                 }
                 Ok(None) => {}
                 Err(error @ SealError::Seal) => return Err(RosterError::Stored(error.to_string())),
-                // Nobody can read it, so it must not keep the key from being replaced.
+                // No key can decrypt this record, so it must not keep the root key from being replaced.
                 Err(error) => tracing::warn!(record = ?key, %error, "a damaged record is not sealed again"),
             }
             last = Some(key);
@@ -107,32 +119,36 @@ impl Roster {
                 break;
             }
         }
+
         let answer = (ops.len(), last);
         Ok(if ops.is_empty() { WritePlan::Unchanged(answer) } else { WritePlan::commit(compares, ops, answer) })
     }
 }
 
-/// `None` if nothing in the record is sealed with an earlier key. `now_ms` is cluster time.
+/// Returns the operation that stores a record re-encrypted, or `None` if nothing in it is sealed with an earlier key.
+/// `now_ms` is cluster time.
 fn reseal_record(
     root: &RootKey,
     key: &Key,
     record: &Record,
-    sealed: Sealed,
+    sealed: SealedPart,
     now_ms: u64,
 ) -> Result<Option<Op>, SealError> {
     let mut stored = StoredObject::parse(key.clone(), record).map_err(|_| SealError::Form)?;
     match sealed {
-        Sealed::Secret if record.sealed.is_empty() => Ok(None),
-        Sealed::Secret => {
+        SealedPart::Secret if record.sealed.is_empty() => Ok(None),
+        SealedPart::Secret => {
             let new = seal::reseal(root, &records::bound_to(SECRETS.kind(), &stored.value), &record.sealed)?;
             Ok(new.map(|new| put_back(&StoredObject { sealed: new.into(), ..stored }).into()))
         }
-        Sealed::Field(pointer, bound_to) => {
+        SealedPart::Field(pointer, bound_to) => {
             let Some(field) = stored.value.pointer_mut(pointer).filter(|field| !field.is_null()) else {
                 return Ok(None);
             };
+
             let old = field.as_str().and_then(|text| STANDARD.decode(text).ok()).ok_or(SealError::Form)?;
             let Some(new) = seal::reseal(root, &bound_to(key), &old)? else { return Ok(None) };
+
             *field = json!(STANDARD.encode(new));
             let ttl_ms = if record.expires_at_ms == 0 { 0 } else { record.expires_at_ms.saturating_sub(now_ms).max(1) };
             Ok(Some(put_expiring_record(key, &stored.value, ttl_ms)))

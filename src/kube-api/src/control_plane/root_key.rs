@@ -1,4 +1,5 @@
-//! [`RootKeyRecord`]: what the state says about the root key. It names keys only by their fingerprints.
+//! [`RootKeyRecord`]: the replicated record of which root key is in use, and of its rotation and export. The root key
+//! encrypts stored secrets, so the record names keys only by their fingerprints.
 
 use quilt_api_types::admin_keys::Rotation;
 use quilt_proto::{Compare, KeyPrefix};
@@ -14,17 +15,18 @@ use crate::store::{put_record, typed_record};
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RootKeyRecord {
-    /// Of the key that seals. Every member has it on its disk.
+    /// The fingerprint of the key that encrypts new data. Every member has this key on its disk.
     pub fingerprint: String,
     pub rotation: Option<Rotation>,
-    /// `None` for a key that the operator has provided.
+    /// Whether the operator has exported the key. `None` for a key that the operator has provided.
     pub export: Option<Export>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Export {
-    /// Only replicas have the key. That ends with the epoch: whoever restores a backup has its key.
+    /// Only replicas have the key, so an export is due. That holds only in this epoch: a restore begins another, and
+    /// needs the key.
     Due {
         epoch: u64,
     },
@@ -32,7 +34,7 @@ pub enum Export {
 }
 
 impl Roster {
-    /// `None` until [`Roster::store_fingerprint`] has stored it.
+    /// Reads the record. Returns `None` until [`Roster::store_fingerprint`] has stored it.
     ///
     /// # Errors
     /// See [`RosterError`].
@@ -40,7 +42,7 @@ impl Roster {
         Ok(typed_record(view, &key(ROOT_KEY)?)?.map(|(record, _)| record))
     }
 
-    /// A prefix of that record, for watching it.
+    /// Returns a key prefix that includes the record, for watching it.
     #[must_use]
     pub fn root_key_prefix() -> Option<KeyPrefix> {
         Self::setting_prefix(RESOURCE)
@@ -59,11 +61,13 @@ impl Roster {
             let Some((stored, revision)) = typed_record::<RootKeyRecord>(view, &key)? else {
                 return Ok(WritePlan::Unchanged(None));
             };
+
             let mut changed = stored.clone();
             change(&mut changed);
             if changed == stored {
                 return Ok(WritePlan::Unchanged(Some(stored)));
             }
+
             let put = put_record(&key, &json!(changed));
             Ok(WritePlan::commit(vec![Compare::at(&key, revision)], vec![put], Some(changed)))
         })

@@ -1,4 +1,5 @@
-//! Records of which the control plane has one, such as the schedule of backups. Each is JSON under its own resource.
+//! Reads and changes singleton records of the control plane, such as the schedule of backups. Each is JSON under a
+//! resource name of its own.
 
 use quilt_proto::{Compare, Key, KeyPrefix, Revision};
 use quilt_raft::View;
@@ -10,7 +11,7 @@ use crate::store::commit::WritePlan;
 use crate::store::{TENANT_RANGE_GROUP, put_record, tenant_range};
 
 impl Roster {
-    /// The record of `resource`; `None` if it was never stored.
+    /// Reads the record of `resource`. Returns `None` if it was never stored.
     ///
     /// # Errors
     /// See [`RosterError`].
@@ -18,13 +19,13 @@ impl Roster {
         view.get(&key(resource)?)?.map(|record| parse(resource, &record.value)).transpose()
     }
 
-    /// The prefix of that record, for watching it.
+    /// Returns the key prefix of the record of `resource`, for watching it.
     #[must_use]
     pub fn setting_prefix(resource: &str) -> Option<KeyPrefix> {
         KeyPrefix::resource("", TENANT_RANGE_GROUP, resource).ok()
     }
 
-    /// Replaces the record by what `change` makes of it, and returns that. After a conflict, `change` is called again.
+    /// Replaces the record by the result of `change`, and returns that. After a conflict, `change` is called again.
     /// The caller makes sure that the record's feature is active.
     ///
     /// # Errors
@@ -42,10 +43,12 @@ impl Roster {
                 }
                 None => (None, Compare::absent(&key)),
             };
+
             let changed = change(stored.clone());
             if stored.as_ref() == Some(&changed) {
                 return Ok(WritePlan::Unchanged(changed));
             }
+
             let put = put_record(&key, &serde_json::json!(changed));
             Ok(WritePlan::commit(vec![unchanged], vec![put], changed))
         })

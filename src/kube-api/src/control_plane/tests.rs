@@ -1,4 +1,4 @@
-//! The roster over a replica in memory.
+//! Tests the roster of replicas, its tokens, CAs and keys, on a replica in memory.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ async fn standing(roster: &Roster, id: u64) -> Option<Standing> {
     entries.into_iter().find(|entry| entry.id == id).map(|entry| entry.standing)
 }
 
-/// Of five replicas that join at once with a token for two, exactly two succeed, each with its own id. A replica that
+/// When five replicas join at once with a token for two, exactly two succeed, each with its own id. A replica that
 /// repeats its request gets the same id again.
 #[tokio::test]
 async fn a_token_has_a_limited_number_of_uses() {
@@ -37,11 +37,14 @@ async fn a_token_has_a_limited_number_of_uses() {
     let members = founder();
     let keys: Vec<(Digest, String)> =
         (0..5).map(|n| (Digest::of(&format!("key {n}")), format!("cp-{n}9:7443"))).collect();
+
     let requests = keys.iter().map(|(key, address)| roster.join(&token, key, address, &members));
     let answers = futures::future::join_all(requests).await;
+
     let mut joined: Vec<u64> = answers.iter().filter_map(|answer| answer.as_ref().ok()).map(|id| id.0).collect();
     joined.sort_unstable();
     assert_eq!(joined, [2, 3]);
+
     for ((key, address), answer) in keys.iter().zip(&answers) {
         let again = roster.join(&token, key, address, &members).await;
         match answer {
@@ -62,17 +65,22 @@ async fn ids_and_addresses_are_unique() {
     roster.set_standing(ReplicaId(1), Standing::Removed).await.expect("set");
     let used = roster.add_member(ReplicaId(1), "cp-1:7443").await;
     assert!(matches!(used, Err(RosterError::NumberUsed { id: 1, next: 2 })), "{used:?}");
+
     let token = roster.create_token(600, 9, None).await.expect("created").secret.digest();
     let first = roster.join(&token, &Digest::of("a"), "cp-2:7443", &founder()).await.expect("joined");
     assert_eq!(first, ReplicaId(2));
+
     let taken = roster.join(&token, &Digest::of("b"), "cp-2:7443", &founder()).await;
     assert!(matches!(taken, Err(RosterError::AddressTaken { id: 2, .. })), "{taken:?}");
+
     roster.set_standing(first, Standing::Member).await.expect("set");
     roster.set_standing(first, Standing::Removed).await.expect("set");
     roster.set_standing(first, Standing::Member).await.expect("ignored");
     assert_eq!(standing(&roster, 2).await, Some(Standing::Removed));
+
     let back = roster.join(&token, &Digest::of("a"), "cp-2:7443", &founder()).await;
     assert!(matches!(back, Err(RosterError::NumberUsed { id: 2, next: 3 })), "{back:?}");
+
     let fresh = roster.join(&token, &Digest::of("b"), "cp-2:7443", &founder()).await.expect("its address is free");
     assert_eq!(fresh, ReplicaId(3));
 }
@@ -84,9 +92,11 @@ async fn tokens_are_revoked() {
     let created = roster.create_token(600, 1, None).await.expect("created");
     let view = roster.replica.read(Consistency::Linearizable, DEADLINE).await.expect("readable");
     assert_eq!(Roster::tokens(&view).expect("readable"), std::slice::from_ref(&created.info));
+
     roster.revoke_token(&created.info.token_id).await.expect("revoked");
     let again = roster.revoke_token(&created.info.token_id).await;
     assert!(matches!(again, Err(RosterError::NoToken(_))));
+
     let refused = roster.join(&created.secret.digest(), &Digest::of("a"), "cp-2:7443", &founder()).await;
     assert!(matches!(refused, Err(RosterError::Token)));
 }
@@ -98,6 +108,7 @@ async fn tokens_are_listed_in_the_order_of_their_creation() {
     for _ in 0..10 {
         created.push(roster.create_token(600, 1, None).await.expect("created").info);
     }
+
     assert_eq!(Roster::tokens(&roster.replica.own_view()).expect("readable"), created);
 }
 
@@ -108,45 +119,56 @@ async fn authorities_are_stored_encrypted() {
     let pair = |name: &str| PemPair { certificate: format!("{name} certificate"), key: format!("{name} key") };
     let root = RootKey::new([7; 32]);
     let first = Authorities { serving: pair("serving"), peer: pair("peer") };
+
     roster.store_authorities(&root, &first).await.expect("stored");
     let second = Authorities { serving: pair("other"), peer: pair("other") };
     roster.store_authorities(&root, &second).await.expect("left alone");
+
     let view = roster.replica.read(Consistency::Linearizable, DEADLINE).await.expect("readable");
     let kept = Roster::authorities(&view, &root).expect("decrypted").expect("stored");
-    assert_eq!((kept.serving.key.as_str(), kept.peer.certificate.as_str()), ("serving key", "peer certificate"));
+    assert_eq!(kept.serving.key, "serving key");
+    assert_eq!(kept.peer.certificate, "peer certificate");
     assert!(Roster::authorities(&view, &RootKey::new([8; 32])).is_err());
 }
 
-/// Another root key is recognised by the CAs, and by the fingerprint once there is one. It cannot store its own.
+/// A wrong root key is recognised by the CAs, and by the fingerprint once there is one. It cannot store its own
+/// fingerprint.
 #[tokio::test]
 async fn the_state_names_its_root_key() {
     let roster = roster().await;
     let own = RootKey::new([1; 32]);
     let other = RootKey::new([2; 32]);
     let matches = || [&own, &other].map(|key| Roster::match_root_key(&roster.replica.own_view(), key).expect("read"));
+
     roster.store_fingerprint(&other).await.expect("nothing to do");
     assert_eq!(matches(), [KeyMatch::Unknown, KeyMatch::Unknown]);
+
     let pair = PemPair { certificate: "certificate".into(), key: "key".into() };
     roster.store_authorities(&own, &Authorities { serving: pair.clone(), peer: pair }).await.expect("stored");
     roster.store_fingerprint(&other).await.expect("nothing to do");
     assert_eq!(matches(), [KeyMatch::Same, KeyMatch::Other(None)]);
+
     roster.store_fingerprint(&own).await.expect("stored");
     assert_eq!(matches(), [KeyMatch::Same, KeyMatch::Other(Some(crate::store::seal::fingerprint(&own)))]);
 }
 
-/// The first names count only once: one that was removed does not come back.
+/// The initial names count only once: a name that was removed does not come back.
 #[tokio::test]
 async fn shared_names_are_stored() {
     let roster = roster().await;
     let first = ["api.example".to_owned()].into();
     let set = |shared: &mut SharedNames| shared.endpoint = Some(("fd00::1".into(), 443));
+
     let shared = roster.change_shared_names(&first, set).await.expect("stored");
-    assert_eq!((&shared.names, shared.url().as_deref()), (&first, Some("https://[fd00::1]:443")));
+    assert_eq!(shared.names, first);
+    assert_eq!(shared.url().as_deref(), Some("https://[fd00::1]:443"));
+
     roster.change_shared_names(&first, |shared| shared.names.clear()).await.expect("stored");
     assert!(roster.change_shared_names(&first, |_| ()).await.expect("unchanged").names.is_empty());
 }
 
-/// Moves the printed expiry of all records of a resource into the past, and leaves their cluster time as it is.
+/// Moves the wall-time expiry of all records of a resource into the past, and leaves their expiry in cluster time as it
+/// is.
 async fn let_wall_time_pass(roster: &Roster, resource: &str) {
     let prefix = KeyPrefix::resource("", "quilt.sh", resource).expect("valid");
     for (key, stored) in read_oldest_first(&roster.replica.own_view(), &prefix).expect("readable") {
@@ -185,7 +207,7 @@ async fn credentials_of_operators_end_at_their_printed_expiry() {
     assert!(matches!(roster.log_in(&Digest::of(&login.token), "ada").await, Err(RosterError::LoginToken)));
 
     let principal = find("qa_first").expect("valid").principal;
-    let parent = console_token::Parent::of("qa_first", &principal).expect("a key");
+    let parent = console_token::Parent::from_credential("qa_first", &principal).expect("a key");
     let (ops, token, _) = console_token::plan(replica, &replica.own_view(), &parent, &principal).expect("readable");
     replica.propose(Txn::new(vec![], ops), DEADLINE).await.expect("written");
     assert!(find(&token).is_some());

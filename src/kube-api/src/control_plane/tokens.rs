@@ -19,7 +19,7 @@ use crate::store::{TENANT_RANGE_GROUP, read_oldest_first, tenant_range};
 
 #[derive(Debug)]
 pub struct NewToken {
-    /// Not stored, so it cannot be shown again.
+    /// The text of the token. It is not stored, so it cannot be shown again.
     pub secret: Secret,
     pub info: TokenInfo,
 }
@@ -33,7 +33,8 @@ struct TokenRecord {
 }
 
 impl Roster {
-    /// Creates a token that lets `max_uses` replicas join within `ttl_secs`. `bound` is that of its creator.
+    /// Creates a token that lets `max_uses` replicas join within `ttl_secs`. `bound` is the expiry and revocation that
+    /// it inherits from its creator.
     ///
     /// # Errors
     /// See [`RosterError`].
@@ -45,6 +46,7 @@ impl Roster {
     ) -> Result<NewToken, RosterError> {
         let secret = Secret::generate(SecretKind::ReplicaToken);
         let key = token_key(&secret.digest())?;
+
         let created_at = self.now_secs();
         let ttl_secs = bound.map_or(ttl_secs, |bound| bound.limit_ttl(ttl_secs, &self.replica));
         let ttl_ms = ttl_secs.saturating_mul(1000).max(1);
@@ -56,16 +58,18 @@ impl Roster {
             uses_left: max_uses,
             expires_at_cluster_ms: self.replica.cluster_time_ms() + ttl_ms,
         };
+
         self.write_membership(|_| {
             let op =
                 put_expiring_record(&key, &json!(TokenRecord { info: info.clone(), bound: bound.cloned() }), ttl_ms);
             Ok(WritePlan::commit(vec![Compare::absent(&key)], vec![op], ()))
         })
         .await?;
+
         Ok(NewToken { secret, info })
     }
 
-    /// All valid tokens.
+    /// Returns all valid tokens.
     ///
     /// # Errors
     /// See [`RosterError`].
@@ -83,6 +87,7 @@ impl Roster {
         {
             return Ok(true);
         }
+
         let used = |entry: &Entry| entry.joined_by.as_ref().is_some_and(|by| by.token == token.as_str());
         Ok(stored(view)?.iter().any(|(_, _, entry)| used(entry)))
     }
@@ -125,6 +130,7 @@ impl Roster {
                 }
                 _ => {}
             }
+
             let token_key = token_key(token)?;
             let Some(record) = view.get(&token_key)? else { return Err(RosterError::Token) };
             let TokenRecord { mut info, bound } = parse_token(&record.value)?;
@@ -133,16 +139,19 @@ impl Roster {
             if info.uses_left == 0 || left_ms == 0 || has_passed(info.expires_at, since) {
                 return Err(RosterError::Token);
             }
+
             let listed = all.iter().filter(|(_, _, entry)| entry.standing != Standing::Removed);
             let listed = listed.map(|(_, _, entry)| (&entry.id, &entry.address));
             if let Some((id, address)) = listed.chain(members).find(|(_, taken)| *taken == address) {
                 return Err(RosterError::AddressTaken { id: *id, address: address.clone() });
             }
+
             info.uses_left -= 1;
             let spent = match info.uses_left {
                 0 => Op::delete(&token_key),
                 _ => put_expiring_record(&token_key, &json!(TokenRecord { info, bound }), left_ms),
             };
+
             let id = next_id(&all, members.keys().copied());
             let key = key(id)?;
             let joined_by = Some(joined_by.clone());
@@ -166,6 +175,7 @@ fn parse_token(value: &[u8]) -> Result<TokenRecord, RosterError> {
 fn stored_tokens(view: &View) -> Result<Vec<(quilt_proto::Key, Revision, TokenInfo)>, RosterError> {
     let prefix = KeyPrefix::resource("", TENANT_RANGE_GROUP, REPLICA_TOKENS)
         .map_err(|error| RosterError::Stored(error.to_string()))?;
+
     let mut valid = Vec::new();
     for (key, record) in read_oldest_first(view, &prefix)? {
         let TokenRecord { info, bound } = parse_token(&record.value)?;
