@@ -1,4 +1,4 @@
-//! [`WebhookAllow`]: what an operator lets the control plane connect to.
+//! [`WebhookAllow`]: the hosts and Pod networks at which an operator lets the control plane call webhooks.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -26,7 +26,7 @@ enum Allowed {
 }
 
 impl WebhookAllow {
-    /// URLs may name this host by a loopback address or as `localhost`, with any port. No value of the flag means this.
+    /// Allows URLs with a loopback address or `localhost`, and any port. No value of the flag means this.
     pub const LOOPBACK: Self = Self(Allowed::Loopback);
 }
 
@@ -43,6 +43,7 @@ impl FromStr for WebhookAllow {
         if text.contains('/') {
             return Ipv4Block::parse(text).map(|block| Self(Allowed::Pods(block))).map_err(|_| NotAllowable);
         }
+
         // The brackets of an IPv6 address are needed only before a port.
         let (host, port) = match text.rsplit_once(':') {
             Some((host, port)) if !host.contains(':') || host.ends_with(']') => {
@@ -50,7 +51,8 @@ impl FromStr for WebhookAllow {
             }
             _ => (text, HTTPS),
         };
-        let host = normal(host);
+
+        let host = normalize_host(host);
         let is_name = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
         if host.is_empty() || !host.chars().all(is_name) {
             return Err(NotAllowable);
@@ -59,37 +61,41 @@ impl FromStr for WebhookAllow {
     }
 }
 
-/// A host as it is compared: lower case, without the brackets of IPv6 and the dot of a complete name.
-pub(crate) fn normal(host: &str) -> String {
+/// Normalizes a host for comparison: lower case, without the brackets of IPv6 and the final dot of a fully qualified
+/// name.
+pub(crate) fn normalize_host(host: &str) -> String {
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     bare.strip_suffix('.').unwrap_or(bare).to_ascii_lowercase()
 }
 
-/// A host and port as in a URL.
+/// Formats a host and a port as in a URL.
 pub(crate) fn authority(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 /// Refuses a URL unless the operator has allowed its host and port.
 pub(super) fn check_host(allowed: &[WebhookAllow], host: &str, port: u16) -> Result<(), String> {
-    let is_it = |allowed: &WebhookAllow| matches!(&allowed.0, Allowed::Host(own, at) if own == host && *at == port);
+    let matches = |allowed: &WebhookAllow| matches!(&allowed.0, Allowed::Host(own, at) if own == host && *at == port);
     let is_loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
-    if allowed.iter().any(is_it) || is_loopback && allowed.contains(&WebhookAllow::LOOPBACK) {
+    if allowed.iter().any(matches) || is_loopback && allowed.contains(&WebhookAllow::LOOPBACK) {
         return Ok(());
     }
+
     let place = authority(host, port);
     Err(format!("this control plane does not call webhooks at {place} unless it runs with --webhook-allow {place}"))
 }
 
-/// The network that has the Pods of a cluster. Tenants choose those of their clusters, so the operator has to allow them;
-/// that of the built-in cluster is the operator's own.
+/// Returns the Pod network of a cluster, if the control plane may connect there. Tenants choose the networks of their
+/// clusters, so the operator has to allow them. The network of the built-in cluster is the operator's own.
 pub(super) fn pod_network(allowed: &[WebhookAllow], cluster: &Cluster) -> Result<Ipv4Block, String> {
     let unreadable = |_| format!("the Pod network {} of the cluster is not valid", cluster.pod_cidr);
     let own = Ipv4Block::parse(&cluster.pod_cidr).map_err(unreadable)?;
-    let has_it = |allowed: &WebhookAllow| matches!(&allowed.0, Allowed::Pods(network) if network.includes(own));
-    if cluster.id == ClusterId::built_in().as_str() || allowed.iter().any(has_it) {
+
+    let includes_own = |allowed: &WebhookAllow| matches!(&allowed.0, Allowed::Pods(network) if network.includes(own));
+    if cluster.id == ClusterId::built_in().as_str() || allowed.iter().any(includes_own) {
         return Ok(own);
     }
+
     Err(format!(
         "this control plane does not call webhooks in the Pod network {own} unless it runs with --webhook-allow {own}"
     ))
@@ -125,6 +131,7 @@ mod tests {
         ] {
             assert_eq!(allow(text).to_string(), shown, "{text}");
         }
+
         for wrong in ["", ":443", "a:0", "a:x", "a:", "https://a", "a b", "*.example.com", "10.42.0.1/16"] {
             assert_eq!(wrong.parse::<WebhookAllow>(), Err(NotAllowable), "{wrong}");
         }
@@ -159,6 +166,7 @@ mod tests {
             expiry: None,
             created_at: 0,
         };
+
         let allowed = [allow("10.42.0.0/16"), allow("10.0.0.5")];
         assert!(pod_network(&[], &cluster("default", "10.244.0.0/16")).is_ok());
         assert!(pod_network(&allowed, &cluster("c", "10.42.0.0/16")).is_ok());

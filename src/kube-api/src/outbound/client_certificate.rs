@@ -1,5 +1,5 @@
-//! The certificate that a replica shows to the nodes of one cluster. It names that cluster, so that a kubelet of another
-//! one is told to refuse it: see [`crate::access::authz::kubelet_rights`].
+//! Issues the client certificate that a replica shows to the nodes of one cluster. It names that cluster, so a kubelet
+//! of another cluster refuses the request when it asks its own cluster for authorization.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -15,8 +15,9 @@ use crate::access::authz::kubelet_rights::{CLUSTER_USER, CONTROL_PLANE};
 use crate::control_plane::Roster;
 use crate::outbound::Outbound;
 
-/// Issues one for a single connection, from the serving CA, which nodes already trust. If an operator has installed a
-/// serving certificate of another CA, nodes trust that CA, and the serving certificate is all that the replica can show.
+/// Issues a certificate for a single connection, from the serving CA, which nodes already trust. If an operator has
+/// installed a serving certificate of another CA, nodes trust that CA instead, so the serving certificate itself is
+/// returned.
 pub(super) fn issue(outbound: &Outbound, cluster: &str) -> Result<Arc<dyn ResolvesClientCert>, Box<dyn Error>> {
     let serving = outbound.reach.agent_credential.as_ref().ok_or("this control plane has no client certificate")?;
     let provider = quilt_tls::crypto_provider();
@@ -24,7 +25,9 @@ pub(super) fn issue(outbound: &Outbound, cluster: &str) -> Result<Arc<dyn Resolv
     let authorities = Roster::authorities(&outbound.store.replica.own_view(), &outbound.store.root_key)?;
     let (Some(own), Some(ca)) = (own, authorities.map(|both| both.serving)) else { return Ok(Arc::clone(serving)) };
     let (_, own) = parse_x509_certificate(own.end_entity_cert()?)?;
-    // The CA is followed by those that it has replaced, and by the certificates that lead to them.
+
+    // In its PEM, the CA is followed by the CAs that it has replaced, and by the cross-signed certificates that lead to
+    // them.
     let mut chain = Vec::new();
     let mut is_issuer = false;
     for certificate in CertificateDer::pem_slice_iter(ca.certificate.as_bytes()) {
@@ -38,15 +41,18 @@ pub(super) fn issue(outbound: &Outbound, cluster: &str) -> Result<Arc<dyn Resolv
     if !is_issuer {
         return Ok(Arc::clone(serving));
     }
+
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, format!("{CLUSTER_USER}{cluster}"));
     params.distinguished_name.push(DnType::OrganizationName, CONTROL_PLANE);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     params.use_authority_key_identifier_extension = true;
-    // Its key is dropped with the connection. Nodes whose clocks are wrong accept it as they do the serving certificate.
+    // The validity is that of the serving certificate, so that nodes with wrong clocks accept both alike. That is safe,
+    // since the key is dropped with the connection.
     params.not_before = own.validity().not_before.to_datetime();
     params.not_after = own.validity().not_after.to_datetime();
+
     let key = KeyPair::generate()?;
     let issuer = Issuer::from_ca_cert_pem(&ca.certificate, KeyPair::from_pem(&ca.key)?)?;
     chain.insert(0, params.signed_by(&key, &issuer)?.der().clone());

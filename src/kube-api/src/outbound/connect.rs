@@ -1,4 +1,5 @@
-//! Opens an HTTP connection over the first of several routes that works.
+//! Opens an HTTP connection to a server in a cluster, over the first of several routes that works. A slow route gets a
+//! head start, and then the next is tried in parallel, as in Happy Eyeballs.
 
 use std::error::Error;
 use std::io;
@@ -32,17 +33,18 @@ use crate::outbound::Outbound;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a route may take before the next one is tried as well.
 const HEAD_START: Duration = Duration::from_secs(1);
-/// Most of an agent's refusal that is passed on.
+/// The longest part of an agent's refusal that is passed on.
 const REFUSAL_BYTES_MAX: usize = 1 << 10;
 
 pub(super) type Sender = http1::SendRequest<Full<Bytes>>;
 
-/// How a server is verified, and what it is shown.
+/// How a server is verified, and which client certificate it is shown.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Tls {
     /// The name in the server's certificate.
     pub name: String,
-    /// DER-encoded certificates. One of them has signed that of the server, or is its own. `None` accepts any server.
+    /// The trusted certificates, in DER. One of them has signed the server's certificate, or is that certificate.
+    /// `None` accepts any server.
     pub authorities: Option<Vec<Vec<u8>>>,
     /// A client certificate and its key, as PEM.
     pub identity: Option<Arc<str>>,
@@ -54,23 +56,26 @@ impl Tls {
             Some(authorities) => tls::config(authorities)?,
             None => quilt_tls::tls_client_with(Arc::new(AcceptedLeaf::Any))?.with_no_client_auth(),
         };
+
         if let Some(identity) = &self.identity {
             let chain = vec![CertificateDer::from_pem_slice(identity.as_bytes())?];
             let key = PrivateKeyDer::from_pem_slice(identity.as_bytes())?;
             let certified = CertifiedKey::from_der(chain, key, &quilt_tls::crypto_provider())?;
             config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certified));
         }
+
         Ok((TlsConnector::from(Arc::new(config)), ServerName::try_from(self.name.clone())?))
     }
 }
 
-/// If no route works, the error is that of the first.
-pub(super) async fn first<'r>(
+/// Connects over the first route that works. If none does, the error is that of the first route.
+pub(super) async fn open_first<'r>(
     outbound: &Outbound,
     routes: &'r [Route],
     tls: Option<&Tls>,
 ) -> Result<(&'r Route, Sender), String> {
     let tls = tls.map(Tls::connector).transpose().map_err(|error| error.to_string())?;
+
     let mut attempts = FuturesUnordered::new();
     let mut started = 0;
     let mut why = String::new();
@@ -79,6 +84,7 @@ pub(super) async fn first<'r>(
             attempts.push(open(outbound, started, route, tls.as_ref()));
             started += 1;
         }
+
         match timeout(HEAD_START, attempts.next()).await {
             Ok(Some((at, Ok(sender)))) => return Ok((&routes[at], sender)),
             Ok(Some((0, Err(error)))) => why = error,
@@ -88,7 +94,7 @@ pub(super) async fn first<'r>(
     }
 }
 
-/// Returns `at` with the result.
+/// Connects over one route. Returns the route's index `at` with the result.
 async fn open(
     outbound: &Outbound,
     at: usize,
@@ -114,23 +120,26 @@ async fn dial(route: &Route, address: impl ToSocketAddrs, limit: Duration) -> Re
     stream.map_err(|error| format!("dial tcp {route}: connect: {}", reason(&error)))
 }
 
-/// Has an agent forward a port of one of its Pods.
+/// Asks an agent to forward a port of one of its Pods.
 async fn forward(outbound: &Outbound, node: &KubeletEndpoint, pod: &str, port: u16) -> Result<spdy::Forwarded, String> {
     let request = Request::post(format!("/portForward/{pod}"))
         .header(CONNECTION, "Upgrade")
         .header(UPGRADE, spdy::SPDY)
         .header(spdy::PROTOCOL_HEADER, spdy::PORT_FORWARD);
     let answer = node.exchange(outbound, request, Bytes::new()).await?;
+
     let status = answer.status();
     if status != StatusCode::SWITCHING_PROTOCOLS {
         let text = Limited::new(answer.into_body(), REFUSAL_BYTES_MAX).collect().await;
         let text = text.map(|text| text.to_bytes()).unwrap_or_default();
         return Err(node.explain(status, &String::from_utf8_lossy(&text)));
     }
+
     let connection = hyper::upgrade::on(answer).await.map_err(|error| error.to_string())?;
     spdy::dial(TokioIo::new(connection), port).await.map_err(|error| error.to_string())
 }
 
+/// Adds TLS to a stream, if `tls` is set, and starts HTTP on it.
 async fn secure(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     tls: Option<&(TlsConnector, ServerName<'static>)>,
@@ -155,12 +164,12 @@ pub(super) async fn speak_http(stream: impl AsyncRead + AsyncWrite + Send + Unpi
     Ok(sender)
 }
 
-/// The text of hyper's own error is only "connection error".
+/// Returns the cause of an error. The text of hyper's own error is only "connection error".
 pub(super) fn cause(error: &hyper::Error) -> String {
     error.source().map_or_else(|| error.to_string(), ToString::to_string)
 }
 
-/// Without the number of the operating system.
+/// Returns the text of an I/O error, without the operating system's error number.
 fn reason(error: &io::Error) -> String {
     let text = error.to_string();
     text.split(" (os error").next().unwrap_or_default().to_lowercase()

@@ -1,4 +1,5 @@
-//! [`IdleConnections`]: connections that wait a short time for the next request to the same server.
+//! [`IdleConnections`]: a pool of HTTP connections that are kept for a short time, for the next request to the same
+//! server.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,13 +10,13 @@ use tokio::time::Instant;
 use super::Tls;
 use super::connect::Sender;
 
-/// Short, because nothing notices that the node of an idle connection is gone.
+/// How long a connection is kept. It is short, because nothing notices that the node of an idle connection is gone.
 const IDLE_TIME: Duration = Duration::from_secs(10);
-/// An agent accepts 256 connections from all replicas together.
-const OF_CLUSTER_MAX: usize = 16;
-const OF_ALL_MAX: usize = 256;
+/// The most idle connections into one cluster. An agent accepts 256 connections from all replicas together.
+const PER_CLUSTER_MAX: usize = 16;
+const TOTAL_MAX: usize = 256;
 
-/// What two requests have in common if they may use one connection.
+/// Identifies a server. Two requests may use the same connection if their keys are equal.
 #[derive(PartialEq, Eq)]
 pub(super) struct Key {
     cluster: String,
@@ -29,7 +30,7 @@ impl Key {
     }
 }
 
-/// With the time at which each is closed, the oldest first.
+/// The idle connections, the oldest first, each with the time at which it is closed.
 #[derive(Default)]
 pub(super) struct IdleConnections(Mutex<Vec<(Key, Sender, Instant)>>);
 
@@ -47,6 +48,7 @@ impl IdleConnections {
             if sender.ready().await.is_err() {
                 return;
             }
+
             let until = Instant::now() + IDLE_TIME;
             this.insert(key, sender, until);
             tokio::time::sleep_until(until).await;
@@ -56,11 +58,12 @@ impl IdleConnections {
 
     fn insert(&self, key: Key, sender: Sender, until: Instant) {
         let mut all = self.0.lock();
-        let of_cluster = || all.iter().enumerate().filter(|(_, (own, ..))| own.cluster == key.cluster);
-        if of_cluster().count() >= OF_CLUSTER_MAX || all.len() >= OF_ALL_MAX {
-            let oldest = of_cluster().next().map_or(0, |(at, _)| at);
+        let same_cluster = || all.iter().enumerate().filter(|(_, (own, ..))| own.cluster == key.cluster);
+        if same_cluster().count() >= PER_CLUSTER_MAX || all.len() >= TOTAL_MAX {
+            let oldest = same_cluster().next().map_or(0, |(at, _)| at);
             all.remove(oldest);
         }
+
         all.push((key, sender, until));
     }
 }

@@ -1,4 +1,5 @@
-//! How a replica sends requests to what runs in a cluster: for webhooks, aggregated APIs and `proxy`.
+//! Sends requests from a replica to servers that run in a cluster: webhooks, aggregated APIs, and the targets of
+//! `proxy`.
 //!
 //! ```text
 //! Place ─► routes ─► Route::Agent ──► the agent of the Pod's node ─► the Pod
@@ -6,7 +7,8 @@
 //!                    Route::Host ───► a host of --webhook-allow
 //! ```
 //!
-//! The control plane only connects to addresses that its operator has configured. What a tenant names is never enough.
+//! The control plane only connects to addresses that its operator has configured. That a tenant names an address is
+//! never enough.
 
 pub mod aggregation;
 pub(crate) mod allow;
@@ -41,11 +43,11 @@ use self::pools::OutboundPools;
 use self::routes::Route;
 pub(crate) use self::routes::{Place, ServicePort};
 
-/// Where clouds serve the credentials of their machines, besides the link-local addresses.
+/// The addresses of clouds' metadata services that are not link-local. They serve the credentials of the machine.
 const METADATA: [Ipv4Addr; 3] =
     [Ipv4Addr::new(100, 100, 100, 200), Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(192, 0, 0, 192)];
 
-/// What the outgoing requests of one replica share.
+/// The state that the outgoing requests of one replica share.
 pub(crate) struct Outbound {
     store: Arc<Store>,
     reach: Reach,
@@ -61,7 +63,7 @@ impl Outbound {
     }
 }
 
-/// Where a replica may connect to, and its connections that wait for another request.
+/// The networks and hosts that a replica may connect to, and its idle connections.
 #[derive(Default)]
 pub(crate) struct Reach {
     webhook_allow: Vec<WebhookAllow>,
@@ -83,13 +85,13 @@ impl Reach {
         Self { webhook_allow, node_allow, agent_credential, is_on_one_host, idle: Arc::default() }
     }
 
-    /// Whether a network of `--node-allow` has the address.
+    /// Whether a network of `--node-allow` contains the address.
     fn lists(&self, address: IpAddr) -> bool {
         self.node_allow.iter().any(|network| network.contains(&address.to_canonical()))
     }
 }
 
-/// Whether a node or a Pod can have this address.
+/// Whether a node or a Pod can have this address. A loopback address counts only if `may_be_local`.
 fn may_connect(address: IpAddr, may_be_local: bool) -> bool {
     let address = address.to_canonical();
     let is_special = match address {
@@ -98,18 +100,20 @@ fn may_connect(address: IpAddr, may_be_local: bool) -> bool {
         }
         IpAddr::V6(address) => address.is_unicast_link_local(),
     };
+
     !(address.is_unspecified() || address.is_multicast() || is_special) && (may_be_local || !address.is_loopback())
 }
 
-/// A server of a cluster.
+/// A server in a cluster to which a request is sent.
 pub(crate) struct Destination<'a> {
     pub cluster: &'a str,
     pub place: &'a Place,
-    /// `None` for plain HTTP.
+    /// How the server is verified. `None` for plain HTTP.
     pub tls: Option<&'a Tls>,
 }
 
-/// Whether a request may arrive twice. A server can close an idle connection just when it is used again.
+/// Whether a request may arrive twice. Only then is an idle connection used, since a server can close it just when it
+/// is used again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Delivery {
     Repeatable,
@@ -124,7 +128,7 @@ impl Delivery {
 
 impl Destination<'_> {
     /// Sends a request, and follows no redirect. The body of the response streams, and after a 101 the response has the
-    /// connection. The caller limits the time.
+    /// upgraded connection. The caller limits the time.
     pub(crate) async fn send(
         &self,
         outbound: &Outbound,
@@ -135,17 +139,24 @@ impl Destination<'_> {
         let routes = view
             .map_err(|error| error.to_string())
             .and_then(|view| self.place.routes(&outbound.reach, &view, self.cluster))?;
+
         let idle = &outbound.reach.idle;
         let key = |route: &Route| idle::Key::new(self.cluster, route.to_string(), self.tls);
         let request = request.map(Full::new);
-        let unused = routes.iter().filter(|_| delivery == Delivery::Repeatable).find_map(|route| idle.take(key(route)));
-        if let Some((key, mut sender)) = unused
-            && let Ok(response) = sender.send_request(request.clone()).await
-        {
-            idle.keep(key, sender);
-            return Ok(response);
+
+        let unused = match delivery {
+            Delivery::Repeatable => routes.iter().find_map(|route| idle.take(key(route))),
+            Delivery::Once => None,
+        };
+        if let Some((key, mut sender)) = unused {
+            // If the idle connection fails, the request is sent again on a new one.
+            if let Ok(response) = sender.send_request(request.clone()).await {
+                idle.keep(key, sender);
+                return Ok(response);
+            }
         }
-        let (route, mut sender) = Box::pin(connect::first(outbound, &routes, self.tls)).await?;
+
+        let (route, mut sender) = Box::pin(connect::open_first(outbound, &routes, self.tls)).await?;
         let response = sender.send_request(request).await.map_err(|error| connect::cause(&error))?;
         idle.keep(key(route), sender);
         Ok(response)
@@ -162,10 +173,12 @@ mod tests {
         for host in ["10.0.0.5", "192.168.1.2", "203.0.113.9", "fd00::1", "2001:db8::1"] {
             assert!(may(host, false), "{host}");
         }
+
         for local in ["127.0.0.1", "127.9.9.9", "::1", "::ffff:127.0.0.1"] {
             assert!(may(local, true), "{local}");
             assert!(!may(local, false), "{local}");
         }
+
         for never in [
             "0.0.0.0",
             "::",

@@ -1,11 +1,13 @@
-//! [`KubeletEndpoint`]: the kubelet-compatible endpoint of a node, over mutual TLS. The node's certificate has to be the one
-//! whose hash the Node object announces, as agents do, or one that the cluster has issued to the kubelet of that node.
+//! [`KubeletEndpoint`]: connects to the kubelet-compatible endpoint of a node, over mutual TLS. The node's certificate
+//! has to be the one whose hash the Node object announces, as agents do, or one that the cluster has issued to the
+//! kubelet of that node.
 //!
-//! Tenants can write the Nodes of their clusters, and register any address as a node. So the control plane connects only to
-//! addresses that other hosts can have, unless it runs on a single host itself, and only in the networks of
-//! `--node-allow`. Without that flag, a new control plane on several hosts connects to no node of a tenant: see
-//! [`restriction_key`]. What it asks for names the uid of a Pod, which agents of other clusters do not have.
-//! Kubelets look only at its name, but refuse the [`client_certificate`] of another cluster.
+//! Tenants can write the Nodes of their clusters, and so register any address as a node. There are three defences:
+//! - The control plane connects only to addresses that other hosts can have, unless it runs on a single host itself.
+//! - It connects only into the networks of `--node-allow`. Without that flag, a new control plane on several hosts
+//!   connects to no node of a tenant: see [`restriction_key`].
+//! - A request names the uid of a Pod, which agents of other clusters do not have. Kubelets look only at the Pod's
+//!   name, but refuse the [`client_certificate`] of another cluster.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -36,12 +38,12 @@ use crate::http::problem::Problem;
 use crate::outbound::Outbound;
 use crate::store::directory::restriction_key;
 
-/// Includes the TLS handshake.
+/// The time limit for connecting, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node may take to start its response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How a kubelet gets a certificate that the control plane accepts.
+/// The advice on how a kubelet gets a certificate that the control plane accepts.
 const CERTIFICATE_HINT: &str = "a kubelet needs a serving certificate of its cluster: set `serverTLSBootstrap: true` in its \
     configuration, and see with `kubectl get csr` whether its request is approved";
 
@@ -52,22 +54,22 @@ pub(crate) struct KubeletEndpoint {
     host: String,
     port: u16,
     certificate: Arc<AcceptedLeaf>,
-    /// Whether it is upstream's kubelet, and no agent.
+    /// Whether the node runs Kubernetes' kubelet instead of an agent.
     is_kubelet: bool,
-    /// Whether a tenant can have written the address. Then errors do not say what is there.
-    is_of_tenant: bool,
-    /// Whether it is connected to only if `--node-allow` is given.
+    /// Whether a tenant can have written the address. Errors then do not reveal what is at that address.
+    is_tenant_node: bool,
+    /// Whether the node is connected to only if `--node-allow` is given.
     needs_networks: bool,
 }
 
-/// 503 without `Retry-After`. With it `kubectl` would repeat the request ten times before it shows the error, and what
-/// keeps the control plane from a node does not pass in seconds.
+/// Returns a 503 without `Retry-After`. With that header, `kubectl` would repeat the request ten times before it shows
+/// the error, and a node does not become reachable within seconds.
 pub(crate) fn unreachable(message: String) -> Problem {
     Status::new(Reason::ServiceUnavailable, message).into()
 }
 
 impl KubeletEndpoint {
-    /// The endpoint that a Node object of `cluster` announces.
+    /// Reads the endpoint that a Node object of `cluster` announces.
     pub(crate) fn of(view: &View, cluster: &ClusterId, node: &Value) -> Result<Self, Problem> {
         let name = field::text_or_empty(node, &["metadata", "name"]);
         let missing = |what: &str| unreachable(format!("node {name:?} announces no {what} of its kubelet"));
@@ -80,6 +82,7 @@ impl KubeletEndpoint {
         let host = ["InternalIP", "ExternalIP", "Hostname"].into_iter().find_map(address);
         let port =
             field::int(node, &["status", "daemonEndpoints", "kubeletEndpoint", "Port"]).filter(|port| *port != 0);
+
         let digest = field::text(node, &["metadata", "annotations", KUBELET_CERT_SHA256]);
         let parse = |text: &str| hex::decode(text).ok().and_then(|bytes| bytes.try_into().ok());
         let certificate = AcceptedLeaf::Node {
@@ -87,8 +90,11 @@ impl KubeletEndpoint {
             user: format!("{NODE_USER}{name}"),
             authorities: certificates(view, cluster.as_str())?,
         };
-        let is_of_tenant = *cluster != ClusterId::built_in();
-        let restriction = restriction_key().filter(|_| is_of_tenant).map(|key| view.get(&key)).transpose()?;
+
+        let is_tenant_node = *cluster != ClusterId::built_in();
+        let restriction = if is_tenant_node { restriction_key() } else { None };
+        let restriction = restriction.map(|key| view.get(&key)).transpose()?;
+
         Ok(Self {
             cluster: cluster.clone(),
             node: name.to_owned(),
@@ -99,7 +105,7 @@ impl KubeletEndpoint {
                 .ok_or_else(|| missing("port"))?,
             certificate: Arc::new(certificate),
             is_kubelet: field::text(node, &["metadata", "labels", AGENT]) != Some("true"),
-            is_of_tenant,
+            is_tenant_node,
             needs_networks: restriction.flatten().is_some(),
         })
     }
@@ -112,12 +118,12 @@ impl KubeletEndpoint {
         self.port
     }
 
-    /// Whether the Node names the certificate, which then need not be one of its cluster.
+    /// Whether the Node names the digest of its certificate, which then need not come from its cluster's authority.
     pub(crate) fn is_pinned(&self) -> bool {
         matches!(*self.certificate, AcceptedLeaf::Node { sha256: Some(_), .. })
     }
 
-    /// The error for a response that is no fault of the client.
+    /// Returns the error for a response of the node that is no fault of the client.
     pub(crate) fn refusal(&self, status: StatusCode, text: &str) -> Problem {
         unreachable(self.explain(status, text))
     }
@@ -132,7 +138,7 @@ impl KubeletEndpoint {
         format!("node {:?} answered {status}: {}{hint}", self.node, text.trim())
     }
 
-    /// Sends a request. The body of the response streams, and after a 101 the response has the connection.
+    /// Sends a request. The body of the response streams, and after a 101 the response has the upgraded connection.
     pub(crate) async fn exchange(
         &self,
         outbound: &Outbound,
@@ -147,15 +153,17 @@ impl KubeletEndpoint {
                     .into(),
             ));
         }
+
         let connected = tokio::time::timeout(CONNECT_TIMEOUT, self.connect(outbound)).await;
         let stream = connected.unwrap_or_else(|_| Err("connecting timed out".into())).map_err(|why| {
-            if !self.is_of_tenant {
+            if !self.is_tenant_node {
                 return failed(why);
             }
             tracing::info!(node = %self.node, host = %self.host, port = self.port, %why, "cannot connect to a node");
             let why = "no connection to the address and with the certificate that the Node announces";
             failed(if self.is_kubelet { format!("{why}; {CERTIFICATE_HINT}") } else { why.to_owned() })
         })?;
+
         let mut sender = connect::speak_http(stream).await.map_err(failed)?;
         let request = request
             .header(http::header::HOST, format!("{}:{}", self.host, self.port))
@@ -189,18 +197,21 @@ impl KubeletEndpoint {
         let config = quilt_tls::tls_client_with(Arc::<AcceptedLeaf>::clone(&self.certificate))
             .map_err(|error| error.to_string())?
             .with_client_cert_resolver(credential);
+
         let mut allowed = self.resolve_host(outbound).await.map_err(|error| error.to_string())?;
-        let may_be_local = !self.is_of_tenant || outbound.reach.is_on_one_host;
+        let may_be_local = !self.is_tenant_node || outbound.reach.is_on_one_host;
         allowed.retain(|address| may_connect(address.ip(), may_be_local));
         if allowed.is_empty() {
             return Err(format!("{} is not an address of a host", self.host));
         }
+
         allowed.retain(|address| outbound.reach.node_allow.is_empty() || outbound.reach.lists(address.ip()));
         if allowed.is_empty() {
             return Err(format!("{} is in no network of --node-allow", self.host));
         }
+
         let stream = TcpStream::connect(allowed.as_slice()).await.map_err(|error| error.to_string())?;
-        // Keys that are typed into a terminal must not wait for each other.
+        // Nagle's algorithm would delay the keys that are typed into a terminal.
         stream.set_nodelay(true).map_err(|error| error.to_string())?;
         let name = ServerName::try_from(self.host.clone()).map_err(|error| error.to_string())?;
         TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(|error| {
@@ -212,8 +223,8 @@ impl KubeletEndpoint {
     }
 }
 
-/// Whether a handshake has failed because of the server's certificate. A kubelet that still waits for its own sends the
-/// alert for an internal error.
+/// Whether a handshake has failed because of the server's certificate. A kubelet that still waits for its certificate
+/// sends the alert for an internal error.
 fn is_about_certificate(error: &io::Error) -> bool {
     use rustls::Error::{AlertReceived, General, InvalidCertificate};
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
@@ -221,7 +232,8 @@ fn is_about_certificate(error: &io::Error) -> bool {
 }
 
 impl KubeletEndpoint {
-    /// Sends a request without a body. The body of the response streams, and after a 101 the response has the connection.
+    /// Sends a request without a body. The body of the response streams, and after a 101 the response has the upgraded
+    /// connection.
     pub(crate) async fn send(&self, outbound: &Outbound, request: Builder) -> Result<Response<Incoming>, Problem> {
         self.exchange(outbound, request, Bytes::new()).await.map_err(unreachable)
     }

@@ -1,4 +1,5 @@
-//! [`OutboundPools`]: how tenants share the calls that a replica makes into clusters. The tenant decides how long each takes.
+//! [`OutboundPools`]: limits the concurrent calls that a replica makes into clusters, and shares them among tenants.
+//! They need limits because the tenant's server decides how long a call takes.
 
 use std::sync::Arc;
 

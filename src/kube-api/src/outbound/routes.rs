@@ -1,4 +1,4 @@
-//! [`Route`]: a way from a replica to a Service, a Pod or a host.
+//! [`Route`]: finds the ways from a replica to a Service, a Pod or a host.
 //!
 //! Tenants can write every object that is read here. So a Pod of an agent is reached through that agent, by its uid, and
 //! an address only counts if the operator has allowed its network.
@@ -12,14 +12,14 @@ use quilt_raft::{ReadError, View};
 use quilt_values::field;
 use serde_json::Value;
 
-use super::allow::{self, authority, normal};
+use super::allow::{self, authority, normalize_host};
 use super::{KubeletEndpoint, Reach, may_connect};
 use crate::store::directory::{self, Cluster};
 use crate::store::{self, ENDPOINT_SLICES, ENDPOINTS, NODES, PODS, SERVICES, StoredObject};
 
-/// Further endpoints are not tried.
+/// The most endpoints of a Service that are tried.
 const ENDPOINTS_MAX: usize = 3;
-/// Further endpoints are not looked at.
+/// The most endpoints of a Service that are looked at.
 const CANDIDATES_MAX: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,11 +39,11 @@ pub(crate) enum Place {
 
 #[derive(Debug)]
 pub(super) enum Route {
-    /// `pod` is `namespace/name/uid`.
+    /// Through the agent of the Pod's node, which forwards the port. `pod` is `namespace/name/uid`.
     Agent { node: Box<KubeletEndpoint>, pod: String, port: u16 },
     /// An address in a network that the operator has allowed.
     Address(SocketAddr),
-    /// Such an address of a Pod whose agent is tried first.
+    /// An allowed address of a Pod whose agent is tried first.
     Fallback(SocketAddr),
     /// A host that the operator has allowed.
     Host(String, u16),
@@ -63,12 +63,12 @@ impl fmt::Display for Route {
 pub(crate) struct Endpoint {
     pub ip: String,
     port: u16,
-    /// Empty unless it is the address of a Pod.
+    /// The name of the Pod. Empty unless the address is that of a Pod.
     pod: String,
 }
 
 impl Endpoint {
-    /// `entry` has the `targetRef`.
+    /// Returns the endpoint for an `entry` of an Endpoints object or an EndpointSlice, which has the `targetRef`.
     fn new(ip: &str, port: u16, entry: &Value) -> Self {
         let is_pod = field::text_or_empty(entry, &["targetRef", "kind"]) == "Pod";
         let pod = if is_pod { field::text_or_empty(entry, &["targetRef", "name"]) } else { "" };
@@ -77,11 +77,11 @@ impl Endpoint {
 }
 
 impl Place {
-    /// In the order in which they are tried. There is at least one.
+    /// Returns the routes to this place, in the order in which they are tried. There is at least one.
     pub(super) fn routes(&self, reach: &Reach, view: &View, cluster: &str) -> Result<Vec<Route>, String> {
         let found = || -> Result<Vec<Route>, Box<dyn Error>> {
             let cluster = directory::find(view, cluster)?.ok_or("the cluster was deleted")?.cluster;
-            let finder = Finder { reach, view, cluster: &cluster };
+            let finder = RouteFinder { reach, view, cluster: &cluster };
             match self {
                 Self::Service(service) => finder.service(service),
                 Self::Pod { namespace, name, port } => finder.pod(namespace, name, *port),
@@ -92,13 +92,13 @@ impl Place {
     }
 }
 
-struct Finder<'a> {
+struct RouteFinder<'a> {
     reach: &'a Reach,
     view: &'a View,
     cluster: &'a Cluster,
 }
 
-impl Finder<'_> {
+impl RouteFinder<'_> {
     fn host(&self, host: &str, port: u16) -> Result<Vec<Route>, Box<dyn Error>> {
         allow::check_host(&self.reach.webhook_allow, host, port)?;
         Ok(vec![Route::Host(host.to_owned(), port)])
@@ -111,22 +111,25 @@ impl Finder<'_> {
         self.endpoint(namespace, &Endpoint { ip, port, pod: name.to_owned() })
     }
 
-    /// Routes to a few ready endpoints, which are chosen at random.
+    /// Returns the routes to a few ready endpoints of a Service, which are chosen at random.
     fn service(&self, service: &ServicePort) -> Result<Vec<Route>, Box<dyn Error>> {
         let ServicePort { namespace, name, port } = service;
         let found = SERVICES.get(self.view, &self.cluster.id, namespace, name)?;
         let found = found.ok_or_else(|| format!("service {name:?} not found"))?;
         if found.text(&["spec", "type"]) == "ExternalName" {
-            return self.host(&normal(found.text(&["spec", "externalName"])), *port);
+            return self.host(&normalize_host(found.text(&["spec", "externalName"])), *port);
         }
+
         let port_name = service.port_name(&found.value);
         let port_name = port_name.ok_or_else(|| format!("no service port {port} found for service {name:?}"))?;
         let mut ready = service.ready(self.view, &self.cluster.id, port_name)?;
         if ready.is_empty() {
             return Err(format!("no endpoints available for service {name:?}").into());
         }
+
         let start = usize::try_from(uuid::Uuid::new_v4().as_fields().0)? % ready.len();
         ready.rotate_left(start);
+
         let mut routes = Vec::new();
         let mut reached = 0;
         let mut refusal = String::new();
@@ -142,6 +145,7 @@ impl Finder<'_> {
                 break;
             }
         }
+
         if routes.is_empty() {
             return Err(format!("service {name:?} has no endpoint that this control plane may call: {refusal}").into());
         }
@@ -149,6 +153,7 @@ impl Finder<'_> {
         Ok(routes)
     }
 
+    /// Returns the routes to one endpoint: through its agent if it is a Pod of an agent, and otherwise to its address.
     fn endpoint(&self, namespace: &str, endpoint: &Endpoint) -> Result<Vec<Route>, Box<dyn Error>> {
         let view = self.view;
         let cluster = self.cluster.id.as_str();
@@ -157,56 +162,70 @@ impl Finder<'_> {
         let pod = pod.filter(|pod| pod.text(&["status", "podIP"]) == ip);
         let node = pod.as_ref().map(|pod| pod.text(&["spec", "nodeName"])).filter(|name| !name.is_empty());
         let node = node.map(|name| NODES.get(view, cluster, "", name)).transpose()?.flatten();
+
         let address = self.address(ip, pod.as_ref(), node.as_ref()).map(|address| SocketAddr::new(address, *port));
         let agent = node.and_then(|node| KubeletEndpoint::of(view, &ClusterId(cluster.to_owned()), &node.value).ok());
         let Some((agent, pod)) = agent.filter(|agent| !agent.is_kubelet()).zip(pod) else {
             return Ok(vec![Route::Address(address?)]);
         };
+
         let pod = format!("{namespace}/{}/{}", pod.name(), pod.uid());
         let mut routes = vec![Route::Agent { node: Box::new(agent), pod, port: *port }];
-        // Processes share the address of their node, and only the agent knows whose a port is.
-        routes.extend(address.ok().filter(|address| !self.reach.lists(address.ip())).map(Route::Fallback));
+
+        // An address in a network of `--node-allow` is no fallback: processes share the address of their node, and only
+        // the agent knows which Pod a port belongs to.
+        if let Ok(address) = address
+            && !self.reach.lists(address.ip())
+        {
+            routes.push(Route::Fallback(address));
+        }
         Ok(routes)
     }
 
-    /// The address `ip`, or why no replica connects to it. `pod` has that address, and is on `node`.
+    /// Parses `ip`, and checks that a replica may connect to it. `pod` has that address, and is on `node`.
     fn address(&self, ip: &str, pod: Option<&StoredObject>, node: Option<&StoredObject>) -> Result<IpAddr, String> {
         let is_built_in = self.cluster.id == ClusterId::built_in().as_str();
         let may_be_local = is_built_in || self.reach.is_on_one_host;
         let address = ip.parse::<IpAddr>().ok().filter(|address| may_connect(*address, may_be_local));
         let address = address.ok_or_else(|| format!("{ip:?} is not an address of a host"))?;
+
         if self.reach.lists(address) {
             return Ok(address);
         }
+
         let refusal = |why: &str| format!("{ip} is in no network of --node-allow, and {why}");
         let network = allow::pod_network(&self.reach.webhook_allow, self.cluster).map_err(|why| refusal(&why))?;
         if !matches!(address, IpAddr::V4(address) if network.contains(address) && !address.is_loopback()) {
             return Err(refusal(&format!("is not in the Pod network {network} of the cluster")));
         }
+
         let pod = pod.ok_or_else(|| refusal("is not the address of a Pod"))?;
-        let of_node = node.map(|node| field::items(&node.value, &["status", "addresses"])).unwrap_or_default();
-        let is_node = of_node.iter().any(|own| field::text_or_empty(own, &["address"]) == ip);
+        let node_addresses = node.map(|node| field::items(&node.value, &["status", "addresses"])).unwrap_or_default();
+        let is_node = node_addresses.iter().any(|own| field::text_or_empty(own, &["address"]) == ip);
         if is_node || pod.text(&["status", "hostIP"]) == ip || field::flag(&pod.value, &["spec", "hostNetwork"]) {
             return Err(refusal("is the address of a node"));
         }
+
         Ok(address)
     }
 }
 
 impl ServicePort {
-    /// The name that the port has in this Service, and so in its endpoints.
+    /// Returns the name that the port has in this Service, and so in its endpoints.
     pub(crate) fn port_name<'a>(&self, service: &'a Value) -> Option<&'a str> {
-        let is_it = |own: &&Value| field::int(own, &["port"]) == Some(i64::from(self.port)) && is_tcp(own);
-        let port = field::items(service, &["spec", "ports"]).iter().find(is_it);
+        let is_wanted = |own: &&Value| field::int(own, &["port"]) == Some(i64::from(self.port)) && is_tcp(own);
+        let port = field::items(service, &["spec", "ports"]).iter().find(is_wanted);
         port.map(|own| field::text_or_empty(own, &["name"]))
     }
 
-    /// From the Endpoints of the Service, or else from its slices, which are all that some Services without a selector have.
+    /// Returns the ready endpoints, from the Endpoints of the Service or else from its EndpointSlices. Some Services
+    /// without a selector have only slices.
     pub(crate) fn ready(&self, view: &View, cluster: &str, port_name: &str) -> Result<Vec<Endpoint>, ReadError> {
         let number = |group: &Value| {
-            let is_it = |port: &&Value| field::text_or_empty(port, &["name"]) == port_name && is_tcp(port);
-            u16::try_from(field::int(field::items(group, &["ports"]).iter().find(is_it)?, &["port"])?).ok()
+            let is_wanted = |port: &&Value| field::text_or_empty(port, &["name"]) == port_name && is_tcp(port);
+            u16::try_from(field::int(field::items(group, &["ports"]).iter().find(is_wanted)?, &["port"])?).ok()
         };
+
         let mut ready = Vec::new();
         let endpoints = ENDPOINTS.get(view, cluster, &self.namespace, &self.name)?;
         for subset in endpoints.iter().flat_map(|endpoints| field::items(&endpoints.value, &["subsets"])) {
@@ -214,17 +233,22 @@ impl ServicePort {
             let addresses = field::items(subset, &["addresses"]).iter();
             ready.extend(addresses.map(|entry| Endpoint::new(field::text_or_empty(entry, &["ip"]), port, entry)));
         }
+
         if !ready.is_empty() {
             return Ok(ready);
         }
+
         for slice in self.slices(view, cluster)? {
             let Some(port) = number(&slice.value) else { continue };
             for entry in field::items(&slice.value, &["endpoints"]) {
                 let is_ready = field::get(entry, &["conditions", "ready"]) != Some(&Value::Bool(false));
-                let ip = field::items(entry, &["addresses"]).first().and_then(Value::as_str).filter(|_| is_ready);
-                ready.extend(ip.map(|ip| Endpoint::new(ip, port, entry)));
+                let ip = field::items(entry, &["addresses"]).first().and_then(Value::as_str);
+                if is_ready && let Some(ip) = ip {
+                    ready.push(Endpoint::new(ip, port, entry));
+                }
             }
         }
+
         Ok(ready)
     }
 
@@ -262,13 +286,14 @@ mod tests {
         .expect("a cluster")
     }
 
-    /// The Services `hook` and `sliced`, whose endpoint is `pod` with the address `ip`. The nodes `kubelet` and `agent` have
-    /// the address `10.9.9.9`.
+    /// Returns a view with the Services `hook` and `sliced`, whose endpoint is `pod` with the address `ip`. The nodes
+    /// `kubelet` and `agent` have the address `10.9.9.9`.
     async fn view(ip: &str, pod: &Value) -> View {
         let put = |kind: ResourceKind, namespace: &str, name: &str, value: Value| -> Op {
             let key = kind.key("c", namespace, name).expect("a key");
             record::put(&key, &value, bytes::Bytes::new()).into()
         };
+
         let target = json!({"kind": "Pod", "name": "p"});
         let service = json!({"metadata": {}, "spec": {"ports": [{"port": 443, "name": "https"}]}});
         let ports = json!([{"name": "metrics", "port": 1}, {"name": "https", "port": 9443}]);
@@ -281,6 +306,7 @@ mod tests {
             json!({"metadata": {}, "subsets": [{"addresses": [{"ip": ip, "targetRef": target}], "ports": ports}]});
         let slice = json!({"metadata": {"labels": {"kubernetes.io/service-name": "sliced"}}, "ports": ports,
             "endpoints": [{"addresses": [ip]}, {"addresses": ["10.1.0.9"], "conditions": {"ready": false}}]});
+
         let ops = vec![
             put(SERVICES, "n", "hook", service.clone()),
             put(SERVICES, "n", "sliced", service),
@@ -290,6 +316,7 @@ mod tests {
             put(NODES, "", "kubelet", node("false")),
             put(NODES, "", "agent", node("true")),
         ];
+
         let replica = Replica::memory(ReplicaId(1)).await;
         replica.propose(Txn::new(Vec::new(), ops), Duration::from_secs(10)).await.expect("stored");
         replica.read(Consistency::Linearizable, Duration::from_secs(10)).await.expect("a view")
@@ -299,21 +326,23 @@ mod tests {
         json!({"metadata": {"name": "p", "uid": "u"}, "spec": {"nodeName": node}, "status": {"podIP": ip, "hostIP": "10.9.9.9"}})
     }
 
-    /// The routes to a Service, or the refusal, as text. `network` is the allowed Pod network; `--node-allow` has 10.1.0.0/24.
+    /// Returns the routes to a Service, or the refusal, as text. `network` is the allowed Pod network; `--node-allow`
+    /// has 10.1.0.0/24.
     async fn resolve(network: &str, name: &str, port: u16, ip: &str, pod: &Value) -> String {
         let pods = network.parse().expect("a network");
         let nodes = "10.1.0.0/24".parse().expect("a network");
         let reach = Reach::new(vec![pods], vec![nodes], None, None);
         let view = view(ip, pod).await;
         let cluster = cluster(network);
+
         let service = ServicePort { namespace: "n".into(), name: name.into(), port };
-        match (Finder { reach: &reach, view: &view, cluster: &cluster }).service(&service) {
+        match (RouteFinder { reach: &reach, view: &view, cluster: &cluster }).service(&service) {
             Ok(routes) => routes.iter().map(Route::to_string).collect::<Vec<_>>().join(" "),
             Err(why) => why.to_string(),
         }
     }
 
-    /// The port is that of the Pod.
+    /// A route has the port of the Pod, not the port of the Service.
     #[tokio::test]
     async fn services_lead_to_agents_and_allowed_addresses() {
         for (name, port, node, ip, expected) in [
@@ -346,6 +375,7 @@ mod tests {
             (everything, "10.9.9.9", pod("10.9.9.9"), "is the address of a node"),
             (everything, "10.1.2.3", shares_host, "is the address of a node"),
         ];
+
         for (network, ip, pod, why) in table {
             let refused = resolve(network, "hook", 443, ip, &pod).await;
             assert!(refused.contains(why), "{ip}: {refused}");

@@ -1,8 +1,8 @@
-//! [`FrontProxy`]: how a replica tells the server of an APIService who has sent a request. Headers name the user, and a
-//! client certificate shows that a replica has written them.
+//! [`FrontProxy`]: passes the sender of a request on to the server of an APIService, as Kubernetes' front proxy does.
+//! Headers name the user, and a client certificate proves that a replica has written them.
 //!
-//! Each cluster has an authority for nothing but these certificates. Its key is derived from the root key, so that all
-//! replicas have it and nothing is stored.
+//! Each cluster has a certificate authority for only these certificates. Its key is derived from the root key, so that
+//! all replicas have it and nothing is stored.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::store::seal::{RootKey, fingerprint};
 
 /// The common name of the client certificate.
 pub(crate) const CLIENT: &str = "front-proxy-client";
-/// What the headers that name a user begin with.
+/// The prefix of the headers that name a user.
 pub(crate) const REMOTE_PREFIX: &str = "x-remote-";
 pub(crate) const USER: &str = "X-Remote-User";
 pub(crate) const UID: &str = "X-Remote-Uid";
@@ -34,11 +34,11 @@ pub(crate) const EXTRA: &str = "X-Remote-Extra-";
 const USED_SECS: u64 = 60 * 60;
 const VALID_SECS: u64 = 24 * USED_SECS;
 const CLUSTERS_MAX: usize = 1_024;
-/// What precedes an Ed25519 key in PKCS #8 (RFC 8410).
+/// The bytes that precede an Ed25519 key in PKCS #8 (RFC 8410).
 const ED25519_PREFIX: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
 
-/// Client certificates by cluster, fingerprint of the root key, and hour.
+/// A cache of client certificates, by cluster, fingerprint of the root key, and hour.
 pub(crate) struct FrontProxy(Cache<(String, String, u64), Arc<str>>);
 
 impl Default for FrontProxy {
@@ -48,10 +48,11 @@ impl Default for FrontProxy {
 }
 
 impl FrontProxy {
-    /// A client certificate and its key, as PEM.
+    /// Returns a client certificate for `cluster` and its key, as PEM.
     pub(super) fn certificate(&self, store: &Store, cluster: &str) -> Result<Arc<str>, rcgen::Error> {
         let now_secs = store.replica.wall_ms() / 1000;
         let (root, _) = root_keys(store, &store.replica.own_view());
+
         self.0.get_or_insert_with(&(cluster.to_owned(), fingerprint(&root), now_secs / USED_SECS), || {
             let (authority, authority_key) = authority(&root, cluster)?;
             let mut params = valid(now_secs, VALID_SECS);
@@ -65,12 +66,13 @@ impl FrontProxy {
     }
 }
 
-/// The root key whose authority signs, and the one that is about to. The old one signs until the end of a rotation, so
-/// that servers have time to read the new authority.
+/// Returns the root key whose authority signs now, and the key that will sign next, if a rotation is under way. The old
+/// key signs until the end of the rotation, so that servers have time to read the new authority.
 fn root_keys(store: &Store, view: &View) -> (RootKey, Option<RootKey>) {
     let ring = &store.root_key;
     let record = Roster::root_key(view).ok().flatten().unwrap_or_default();
     let current = ring.only(&record.fingerprint).unwrap_or_else(|| ring.clone());
+
     let replaced = record.rotation.filter(|rotation| rotation.replaces != record.fingerprint);
     match replaced.and_then(|rotation| ring.only(&rotation.replaces)) {
         Some(old) => (old, Some(current)),
@@ -78,15 +80,21 @@ fn root_keys(store: &Store, view: &View) -> (RootKey, Option<RootKey>) {
     }
 }
 
-/// The authorities that servers have to trust.
+/// Returns the certificates of the authorities that servers have to trust, as PEM.
 pub(crate) fn authorities_pem(store: &Store, view: &View, cluster: &str) -> Result<String, rcgen::Error> {
     let (signing, next) = root_keys(store, view);
-    std::iter::once(signing).chain(next).map(|root| authority_pem(&root, cluster)).collect()
+
+    let mut pem = authority_pem(&signing, cluster)?;
+    if let Some(next) = next {
+        pem.push_str(&authority_pem(&next, cluster)?);
+    }
+    Ok(pem)
 }
 
 fn authority(root: &RootKey, cluster: &str) -> Result<(CertificateParams, KeyPair), rcgen::Error> {
     let purpose = format!("quilt front-proxy authority/{cluster}");
     let secret = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &root.bytes()), purpose.as_bytes());
+
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "quilt-front-proxy-ca");
     params.distinguished_name.push(DnType::OrganizationName, cluster);
@@ -95,7 +103,8 @@ fn authority(root: &RootKey, cluster: &str) -> Result<(CertificateParams, KeyPai
     Ok((params, KeyPair::try_from([&ED25519_PREFIX[..], secret.as_ref()].concat())?))
 }
 
-/// The same text on every replica and at every time: signatures of Ed25519 have no random part.
+/// Returns the certificate of an authority. It is the same on every replica and at every time, because Ed25519
+/// signatures have no random part.
 fn authority_pem(root: &RootKey, cluster: &str) -> Result<String, rcgen::Error> {
     let (params, key) = authority(root, cluster)?;
     Ok(params.self_signed(&key)?.pem())
@@ -104,17 +113,24 @@ fn authority_pem(root: &RootKey, cluster: &str) -> Result<String, rcgen::Error> 
 /// Adds the headers that name a user.
 pub(super) fn name_user(headers: &mut HeaderMap, identity: &Identity) -> Result<(), String> {
     let mut add = |name: &str, value: &str| {
-        // A server would drop the spaces, and take the rest for another user or group.
-        let text = HeaderValue::from_bytes(value.as_bytes()).ok().filter(|_| value.trim() == value);
+        // A server would drop surrounding spaces, and take the rest for another user or group.
+        if value.trim() != value {
+            return None;
+        }
+        let text = HeaderValue::from_bytes(value.as_bytes()).ok();
         let (name, text) = HeaderName::try_from(name).ok().zip(text)?;
         headers.try_append(name, text).ok()
     };
+
     let mut all = vec![(USER.to_owned(), &identity.user)];
-    all.extend(Some((UID.to_owned(), &identity.uid)).filter(|(_, uid)| !uid.is_empty()));
+    if !identity.uid.is_empty() {
+        all.push((UID.to_owned(), &identity.uid));
+    }
     all.extend(identity.groups.iter().map(|group| (GROUP.to_owned(), group)));
     for (key, values) in &identity.extra {
         all.extend(values.iter().map(|value| (format!("{EXTRA}{}", utf8_percent_encode(key, ESCAPED)), value)));
     }
+
     for (name, value) in all {
         add(&name, value).ok_or_else(|| format!("{value:?} cannot be sent in the header {name}"))?;
     }

@@ -1,5 +1,5 @@
-//! [`ApiService`]: a version of an API group that a server in the cluster serves. Replicas pass its requests on, and the
-//! leader asks it whether it is available and what it serves.
+//! [`ApiService`]: an aggregated API, which is a version of an API group that a server in the cluster serves. Replicas
+//! forward its requests, and the leader asks the server whether it is available and what it serves.
 
 pub(crate) mod front_proxy;
 
@@ -29,11 +29,11 @@ pub(crate) const API_SERVICES: ResourceKind = ResourceKind {
     api_version: "apiregistration.k8s.io/v1",
     kind: "APIService",
 };
-/// Resource of the records with what each server has said about itself, under the name of its APIService.
+/// The resource name of the records that store each server's discovery, under the name of its APIService.
 pub(crate) const DISCOVERIES: &str = "apidiscoveries";
 /// The longest document that the control plane reads for itself.
 const DOCUMENT_BYTES_MAX: usize = 4 << 20;
-/// The most memory that it may take once it is parsed.
+/// The most memory that such a document may take once it is parsed.
 const PARSED_BYTES_MAX: usize = 16 << 20;
 
 /// An APIService that names a Service.
@@ -44,25 +44,28 @@ pub(crate) struct ApiService {
     pub service: ServicePort,
 }
 
-/// Whether an APIService can serve this group and version. What is built in stays where the control plane needs it.
+/// Whether an APIService can serve this group and version. Built-in groups cannot be replaced, except for the metrics,
+/// because the control plane needs them.
 pub(crate) fn is_open(replica: &Replica, group: &str, version: &str) -> bool {
     (group == METRICS || !is_built_in(group, version)) && replica.is_active(Feature::Aggregation)
 }
 
 impl ApiService {
-    fn of(replica: &Replica, cluster: &str, stored: StoredObject) -> Option<Self> {
+    /// Parses an APIService. Returns `None` unless it names a Service and can serve its group and version.
+    fn from_stored(replica: &Replica, cluster: &str, stored: StoredObject) -> Option<Self> {
         let spec = field::get(&stored.value, &["spec"])?;
         let service = field::get(spec, &["service"]).filter(|service| service.is_object())?;
         let text = |field| field::text_or_empty(service, &[field]).to_owned();
         let port = field::int(service, &["port"]).and_then(|port| port.try_into().ok()).unwrap_or(HTTPS);
         let service = ServicePort { namespace: text("namespace"), name: text("name"), port };
+
         let extension = Extension::of(spec);
         let Extension { group, version, .. } = &extension;
         let is_served = stored.name() == format!("{version}.{group}") && is_open(replica, group, version);
         is_served.then(|| Self { cluster: cluster.to_owned(), stored, extension, service })
     }
 
-    /// The one that gets the requests for a group and version.
+    /// Returns the APIService that gets the requests for a group and version.
     pub(crate) fn find(
         replica: &Replica,
         view: &View,
@@ -71,22 +74,23 @@ impl ApiService {
         version: &str,
     ) -> Result<Option<Self>, ReadError> {
         let stored = API_SERVICES.get(view, cluster, "", &format!("{version}.{group}"))?;
-        let found = stored.and_then(|stored| Self::of(replica, cluster, stored));
+        let found = stored.and_then(|stored| Self::from_stored(replica, cluster, stored));
         Ok(found.filter(|found| found.extension.group == group && found.gets_requests()))
     }
 
     pub(crate) fn all(replica: &Replica, view: &View, cluster: &str) -> Result<Vec<Self>, ReadError> {
         let stored = API_SERVICES.list(view, cluster, |record| contains(&record.value, b"\"service\":{"))?;
-        Ok(stored.into_iter().filter_map(|stored| Self::of(replica, cluster, stored)).collect())
+        Ok(stored.into_iter().filter_map(|stored| Self::from_stored(replica, cluster, stored)).collect())
     }
 
     pub(crate) fn is_available(&self) -> bool {
-        // An APIService that has just got its Service still has the condition of a local one.
+        // An APIService that has just got its Service still has the condition of a local APIService.
         let is_local = condition::get(&self.stored.value, "Available").is_some_and(|own| own["reason"] == "Local");
         condition::is_true(&self.stored.value, "Available") && !is_local
     }
 
-    /// The built-in metrics are served while the server that replaces them is not available.
+    /// Whether requests are forwarded to the server. The built-in metrics are served while the server that replaces
+    /// them is not available.
     pub(crate) fn gets_requests(&self) -> bool {
         self.is_available() || !is_built_in(&self.extension.group, &self.extension.version)
     }
@@ -95,9 +99,14 @@ impl ApiService {
         internal(&self.cluster, DISCOVERIES, self.stored.name())
     }
 
-    /// While it is available, `resources` in the aggregated form, and the `hash` of its OpenAPI document if it has one.
+    /// Returns the stored discovery of the server: `resources` in the aggregated form, and the `hash` of its OpenAPI
+    /// document if it has one. Returns null while the server is not available.
     pub(crate) fn discovery(&self, view: &View) -> Result<Value, ReadError> {
-        let Some(key) = self.discovery_key().filter(|_| self.is_available()) else { return Ok(Value::Null) };
+        let Some(key) = self.discovery_key() else { return Ok(Value::Null) };
+        if !self.is_available() {
+            return Ok(Value::Null);
+        }
+
         Ok(record(view, &key)?.map(|(found, _)| found).unwrap_or_default())
     }
 
@@ -121,12 +130,15 @@ impl ApiService {
             "" => return Err("spec.caBundle is required: no other authorities are trusted".to_owned()),
             bundle => Some(ca_bundle::certificates(bundle)?),
         };
+
         let certificate =
             outbound.front_proxy.certificate(&outbound.store, &self.cluster).map_err(|why| why.to_string())?;
         let tls = Tls { name: self.host(), authorities, identity: Some(certificate) };
+
         let host = HeaderValue::try_from(format!("{}:{}", tls.name, self.service.port));
         request.headers_mut().insert(HOST, host.map_err(|error| error.to_string())?);
         front_proxy::name_user(request.headers_mut(), identity)?;
+
         let place = Place::Service(self.service.clone());
         let delivery = Delivery::of(&request);
         Destination { cluster: &self.cluster, place: &place, tls: Some(&tls) }.send(outbound, request, delivery).await
@@ -136,12 +148,14 @@ impl ApiService {
     pub(crate) async fn get(&self, outbound: &Outbound, path: &str) -> Result<(http::StatusCode, Value), String> {
         let request = Request::get(path).header(ACCEPT, "application/json").body(Bytes::new());
         let request = request.map_err(|error| error.to_string())?;
+
         let (parts, body) = self.send(outbound, &Identity::control_plane(), request).await?.into_parts();
         let body = Limited::new(body, DOCUMENT_BYTES_MAX).collect().await;
         let body = body.map_err(|error| format!("reading the response failed: {error}"))?.to_bytes();
         if quilt_values::document::parsed_bytes(&body) > PARSED_BYTES_MAX {
             return Err(format!("the response has too many values: it would take more than {PARSED_BYTES_MAX} bytes"));
         }
+
         let parsers = outbound.store.parsers.place(Some(self.cluster.as_str()), body.len());
         let document = parsers.run(async move { quilt_values::document::parse_large(&body).ok() }).await;
         Ok((parts.status, document.flatten().unwrap_or_default()))

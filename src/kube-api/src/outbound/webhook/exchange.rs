@@ -1,4 +1,4 @@
-//! One HTTP request to a webhook: no proxy, no redirects, and a limit for the response.
+//! Sends one HTTP request to a webhook, without a proxy or redirects, and with a limit on the size of the response.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use hyper::body::Incoming;
 use super::target::Target;
 use crate::outbound::{Delivery, Destination, Outbound, Tls};
 
-/// A response may be this much longer than the request, times [`GROWTH`].
+/// A response may have this many bytes, plus [`GROWTH`] times the length of the request.
 const ANSWER_BYTES: usize = 64 << 10;
 const GROWTH: usize = 4;
 
-/// Most of an error message that is passed on.
+/// The longest part of an error message that is passed on.
 const MESSAGE_BYTES: usize = 1 << 10;
 
 pub(super) enum Answer {
@@ -35,9 +35,11 @@ pub(super) async fn post(outbound: &Outbound, cluster: &str, target: &Target, bo
         .header(ACCEPT, "application/json, */*")
         .body(body.clone())
         .map_err(|error| error.to_string())?;
+
     let tls = Tls { name: target.host(), authorities: Some(target.authorities.clone()), identity: None };
     let destination = Destination { cluster, place: &target.place, tls: Some(&tls) };
     let response = destination.send(outbound, request, Delivery::Repeatable).await?;
+
     let status = response.status();
     let retry_after = retry_after(&response);
     let bytes_max = ANSWER_BYTES + GROWTH * body.len();
@@ -47,13 +49,14 @@ pub(super) async fn post(outbound: &Outbound, cluster: &str, target: &Target, bo
             body.map_err(|error| format!("the response was not received, or exceeds {bytes_max} bytes: {error}"))?;
         return Ok(Answer::Body(body.to_bytes().to_vec()));
     }
+
     let message = Limited::new(response.into_body(), MESSAGE_BYTES).collect().await;
     let message = message.map(|message| message.to_bytes()).unwrap_or_default();
     let why = refusal(status, &String::from_utf8_lossy(&message));
     let is_busy = status == StatusCode::TOO_MANY_REQUESTS || status.is_server_error();
-    match retry_after.filter(|_| is_busy) {
-        Some(wait) => Ok(Answer::Later { wait, why }),
-        None => Err(why),
+    match retry_after {
+        Some(wait) if is_busy => Ok(Answer::Later { wait, why }),
+        _ => Err(why),
     }
 }
 
@@ -62,7 +65,7 @@ fn retry_after(response: &Response<Incoming>) -> Option<Duration> {
     Some(Duration::from_secs(seconds))
 }
 
-/// The messages of Kubernetes for responses that are errors.
+/// Returns the message that Kubernetes gives for an error response.
 fn refusal(status: StatusCode, message: &str) -> String {
     match status {
         StatusCode::NOT_FOUND => "the server could not find the requested resource".to_owned(),

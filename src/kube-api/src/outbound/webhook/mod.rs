@@ -1,7 +1,7 @@
-//! Calls webhooks of users, wherever [`crate::outbound`] may connect to.
+//! Calls the admission and conversion webhooks of users, at the addresses that the operator has allowed.
 //!
-//! Every call has a deadline, and each cluster and each tenant a maximum number of calls at once, so that slow webhooks
-//! only delay requests that need them.
+//! Every call has a deadline, and each cluster and each tenant has a maximum number of calls at once, so that slow
+//! webhooks only delay the requests that need them.
 
 mod exchange;
 mod target;
@@ -20,23 +20,24 @@ use crate::outbound::Outbound;
 pub use crate::outbound::WebhookAllow;
 pub(crate) use target::Target;
 
-/// How long a webhook may take, as upstream.
+/// How long a webhook may take, as in upstream.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Conversions at once for each cluster, and calls at once for each admission webhook. Further ones wait.
+/// The most conversion calls at once for each cluster. Further calls wait.
 const CALLS_MAX: usize = 8;
-const OF_TARGET_MAX: usize = 32;
+/// The most calls at once for each admission webhook. Further calls wait.
+const CALLS_PER_TARGET_MAX: usize = 32;
 
-/// How often a webhook may ask for a later attempt with `Retry-After`, as upstream.
+/// How often a webhook may ask for a later attempt with `Retry-After`, as in upstream.
 const RETRIES_MAX: u32 = 10;
 
-/// The calls under way.
+/// The semaphores that limit the calls under way, by cluster or by webhook.
 #[derive(Debug, Default)]
 pub(crate) struct Webhooks {
     by_cluster: Mutex<HashMap<String, Weak<Semaphore>>>,
 }
 
-/// Permission for one call at a time.
+/// A permit to make one call at a time.
 pub(crate) struct Slot<'a> {
     outbound: &'a Outbound,
     cluster: &'a str,
@@ -44,11 +45,12 @@ pub(crate) struct Slot<'a> {
 }
 
 impl Webhooks {
-    fn of(&self, cluster: &str, max: usize) -> Arc<Semaphore> {
+    fn find_semaphore(&self, cluster: &str, max: usize) -> Arc<Semaphore> {
         let mut by_cluster = self.by_cluster.lock();
         if let Some(calls) = by_cluster.get(cluster).and_then(Weak::upgrade) {
             return calls;
         }
+
         by_cluster.retain(|_, calls| calls.strong_count() > 0);
         let calls = Arc::new(Semaphore::new(max));
         by_cluster.insert(cluster.to_owned(), Arc::downgrade(&calls));
@@ -59,22 +61,24 @@ impl Webhooks {
 impl<'a> Slot<'a> {
     /// Waits until fewer than [`CALLS_MAX`] calls for this cluster are under way.
     pub(crate) async fn wait(outbound: &'a Outbound, cluster: &'a str, until: Instant) -> Result<Self, String> {
-        let permit = tokio::time::timeout_at(until, outbound.webhooks.of(cluster, CALLS_MAX).acquire_owned()).await;
+        let permit =
+            tokio::time::timeout_at(until, outbound.webhooks.find_semaphore(cluster, CALLS_MAX).acquire_owned()).await;
         let permit = permit.ok().and_then(Result::ok);
         let permit = permit.ok_or_else(|| format!("{CALLS_MAX} other webhook calls of this cluster took too long"))?;
         Ok(Self { outbound, cluster, _permit: permit })
     }
 
-    /// Waits until fewer than [`OF_TARGET_MAX`] calls of this webhook are under way. Other webhooks do not count.
+    /// Waits until fewer than [`CALLS_PER_TARGET_MAX`] calls of this webhook are under way. Other webhooks do not count.
     pub(crate) async fn wait_for(
         outbound: &'a Outbound,
         cluster: &'a str,
         target: &Target,
         until: Instant,
     ) -> Result<Self, String> {
-        let calls = outbound.webhooks.of(&format!("{cluster} {}", target.url()), OF_TARGET_MAX);
+        let calls = outbound.webhooks.find_semaphore(&format!("{cluster} {}", target.url()), CALLS_PER_TARGET_MAX);
         let permit = tokio::time::timeout_at(until, calls.acquire_owned()).await.ok().and_then(Result::ok);
-        let permit = permit.ok_or_else(|| format!("{OF_TARGET_MAX} other calls of this webhook took too long"))?;
+        let permit =
+            permit.ok_or_else(|| format!("{CALLS_PER_TARGET_MAX} other calls of this webhook took too long"))?;
         Ok(Self { outbound, cluster, _permit: permit })
     }
 
@@ -96,6 +100,7 @@ impl<'a> Slot<'a> {
                 retries += 1;
             }
         };
+
         let outcome = tokio::time::timeout_at(until, attempts).await;
         let outcome = outcome.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()));
         outcome.map_err(|why| format!("Post \"{}\": {why}", target.url()))
@@ -110,14 +115,16 @@ mod tests {
     #[test]
     fn calls_are_limited_by_cluster() {
         let calls = Webhooks::default();
-        let a = calls.of("a", 8);
-        let b = calls.of("b", 8);
+        let a = calls.find_semaphore("a", 8);
+        let b = calls.find_semaphore("b", 8);
+
         let _all = Arc::clone(&a).try_acquire_many_owned(8).expect("free");
-        assert!(calls.of("a", 8).try_acquire().is_err());
+        assert!(calls.find_semaphore("a", 8).try_acquire().is_err());
         assert!(b.try_acquire().is_ok());
+
         drop((a, b));
-        assert!(calls.of("a", 8).try_acquire().is_err(), "a call is under way");
-        drop(calls.of("c", 8));
+        assert!(calls.find_semaphore("a", 8).try_acquire().is_err(), "a call is under way");
+        drop(calls.find_semaphore("c", 8));
         assert_eq!(calls.by_cluster.lock().len(), 2);
     }
 }

@@ -1,4 +1,4 @@
-//! [`Target`]: where a webhook is, from the `clientConfig` of a definition.
+//! [`Target`]: the address of a webhook and the certificates to trust there, parsed from its `clientConfig`.
 
 use std::time::Duration;
 
@@ -7,16 +7,16 @@ use quilt_objects::rules::custom::ca_bundle;
 use quilt_values::field;
 use serde_json::Value;
 
-use crate::outbound::allow::{HTTPS, authority, normal};
+use crate::outbound::allow::{HTTPS, authority, normalize_host};
 use crate::outbound::{Place, ServicePort};
 
 #[derive(Debug)]
 pub(crate) struct Target {
     pub(super) place: Place,
     pub(super) path: String,
-    /// DER-encoded certificates. One of them has signed that of the webhook, or is its own.
+    /// The trusted certificates, in DER. One of them has signed the webhook's certificate, or is that certificate.
     pub(super) authorities: Vec<Vec<u8>>,
-    /// What the webhook is told about how long the call may take.
+    /// The time limit of the call, which is sent to the webhook.
     timeout: Duration,
 }
 
@@ -33,6 +33,7 @@ impl Target {
                 (Place::Service(service), format!("/{}", path.trim_start_matches('/')))
             }
         };
+
         let bundle = field::text_or_empty(client_config, &["caBundle"]);
         if bundle.is_empty() {
             return Err("clientConfig.caBundle is required: no other authorities are trusted".to_owned());
@@ -45,7 +46,7 @@ impl Target {
         self
     }
 
-    /// The name in the certificate of the webhook.
+    /// Returns the name that the certificate of the webhook must have.
     pub(super) fn host(&self) -> String {
         match &self.place {
             Place::Service(service) => format!("{}.{}.svc", service.name, service.namespace),
@@ -53,7 +54,7 @@ impl Target {
         }
     }
 
-    /// Host and port, for the header `Host` and in messages.
+    /// Returns the host and the port, for the header `Host` and for messages.
     pub(super) fn authority(&self) -> String {
         match &self.place {
             Place::Service(service) => authority(&self.host(), service.port),
@@ -61,7 +62,8 @@ impl Target {
         }
     }
 
-    /// What follows the host. As from kube-apiserver, the parameter `timeout` says how long the call may take.
+    /// Returns the part of the URL after the host. As with kube-apiserver, the parameter `timeout` says how long the
+    /// call may take.
     pub(super) fn path_and_query(&self) -> String {
         format!("{}?timeout={}s", self.path, self.timeout.as_secs())
     }
@@ -78,7 +80,8 @@ fn parse_url(url: &str) -> Option<(Place, String)> {
         "" => HTTPS,
         rest => rest.strip_prefix(':')?.parse().ok()?,
     };
-    let host = normal(url.host()?);
+
+    let host = normalize_host(url.host()?);
     let is_valid = url.scheme_str() == Some("https") && !host.is_empty() && url.query().is_none();
     is_valid.then(|| (Place::Url { host, port }, format!("/{}", url.path().trim_start_matches('/'))))
 }
@@ -89,7 +92,7 @@ mod tests {
 
     use super::*;
 
-    /// A certificate as far as parsing is concerned.
+    /// A CA bundle that is just valid enough to be parsed.
     const BUNDLE: &str = "LS0tLS1CRUdJTiBDRVJUSUZJQ0FURS0tLS0tCk1BY3dBREFBQXdFQQotLS0tLUVORCBDRVJUSUZJQ0FURS0tLS0t";
 
     #[test]
@@ -108,9 +111,11 @@ mod tests {
             url(json!({"url": "https://[::1]:9443", "caBundle": BUNDLE})).as_deref(),
             Ok("https://[::1]:9443/?timeout=30s")
         );
+
         for wrong in ["http://a", "https://", "https://me@a", "https://a/?x=y", "a", "https://a:99999"] {
             assert!(url(json!({"url": wrong, "caBundle": BUNDLE})).is_err(), "{wrong}");
         }
+
         let refused = url(json!({"url": "https://a"})).expect_err("refused");
         assert!(refused.contains("caBundle is required"), "{refused}");
     }
