@@ -4,6 +4,10 @@
 //! Each layer imports only those after it: `server`, [`history`], [`leader`], [`kubernetes`], [`mod@write`], [`outbound`],
 //! [`control_plane`], [`access`], [`store`], [`gate`], [`http`].
 //!
+//! To learn the crate, follow a request: `server` accepts it, [`gate`] limits its memory and CPU time, [`access`]
+//! authenticates and authorizes it, and [`kubernetes`] routes it to a verb. [`mod@write`] plans a change, and [`store`]
+//! commits it. The other layers can be read when needed.
+//!
 //! Each verb has one implementation for all kinds. What is special about a kind is data in `quilt-objects` or an entry
 //! in [`write::lifecycle`], never a branch in a verb.
 #![forbid(unsafe_code)]
@@ -20,7 +24,7 @@ mod server;
 pub mod store;
 pub mod write;
 
-// What a server is assembled from.
+// The items from which a server is assembled.
 pub use self::access::authn::der::{client_signing_request, pem};
 pub use self::access::identity::{Identity, IdentityKind, PeerCertificate, Scope};
 pub use self::access::leaf::AcceptedLeaf;
@@ -39,7 +43,7 @@ pub use self::write::api_only;
 pub use self::write::bootstrap;
 pub use crate::outbound::webhook::WebhookAllow;
 
-/// The pools of this crate, for the manual.
+/// The resource pools that tenants share in this crate. The manual's table of pools is generated from this list.
 pub const POOLS: &[quilt_shares::PoolSpec] = &[
     gate::pools::REQUESTS,
     http::request_body::BODIES,

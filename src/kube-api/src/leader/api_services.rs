@@ -1,5 +1,6 @@
-//! What the leader does for APIServices: it keeps their condition `Available`, and stores what their servers serve. So
-//! discovery waits for no server, and is the same on all replicas.
+//! The leader's loop for APIServices, which register aggregated APIs. It probes their servers, keeps their condition
+//! `Available` up to date, and stores what the servers serve. So discovery waits for no server, and is the same on all
+//! replicas.
 //!
 //! Each cluster with such an APIService has a task of its own, so that its servers delay no other cluster.
 
@@ -28,15 +29,16 @@ use crate::store::directory::Cluster;
 use crate::store::{CONFIG_MAPS, ENDPOINT_SLICES, ENDPOINTS, SERVICES, put, put_record, record};
 use crate::write::{Attempts, Writer};
 
-/// A check of a cluster in which nothing has changed reads nothing from the store.
+/// The time between two checks. A check of a cluster in which nothing has changed reads nothing from the store.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How often a server is asked, as upstream. One that has just failed is asked sooner.
+/// How often a server is probed, as in upstream. A server that has just failed is probed sooner, with exponential
+/// backoff.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Servers of one cluster that are asked at a time.
+/// The most servers of one cluster that are probed at a time.
 const PROBES_MAX: usize = 8;
 const WRITE_DEADLINE: Duration = Duration::from_secs(5);
-/// The resources of a server that has more are stale in aggregated discovery.
+/// The largest list of resources that is stored. A server with a larger list is shown as stale in aggregated discovery.
 const RESOURCES_BYTES_MAX: usize = 1 << 20;
 
 /// Runs whenever this replica leads, until `stop` completes.
@@ -55,9 +57,10 @@ pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
     writer.store.replica.while_leading(stop, lead).await;
 }
 
-/// When the ConfigMap and the APIServices of a cluster were last looked at, and the task that follows the latter.
+/// The revisions at which a cluster's ConfigMap for extension servers and its APIServices were last checked, and the
+/// task that probes the APIServices.
 #[derive(Default)]
-struct Checked {
+struct ClusterState {
     config_map: Option<Revision>,
     services: Option<Revision>,
     /// Dropping the set ends its one task.
@@ -72,7 +75,8 @@ fn internal_prefix(cluster: &str, resource: &str) -> Option<KeyPrefix> {
     KeyPrefix::resource(cluster, INTERNAL_GROUP, resource).ok()
 }
 
-/// Plans on `view` first, because finding nothing to write would cost a linearizable read. Returns whether it has written.
+/// Commits `plan` if it has something to write, and returns whether it had. Plans on `view` first, because finding
+/// nothing to write in a commit would cost a linearizable read.
 async fn commit(
     writer: &Arc<Writer>,
     view: &View,
@@ -85,29 +89,32 @@ async fn commit(
     Ok(is_due)
 }
 
-async fn run_round(rounds: &mut Rounds<Checked>, writer: &Arc<Writer>) -> Result<(), Problem> {
+async fn run_round(rounds: &mut Rounds<ClusterState>, writer: &Arc<Writer>) -> Result<(), Problem> {
     writer.store.replica.activation(Feature::Aggregation).await;
     let view = writer.store.replica.read(Consistency::Stale, WRITE_DEADLINE).await?;
     Ok(rounds.run_round(writer, &view).await?)
 }
 
-impl ClusterCheck for Checked {
+impl ClusterCheck for ClusterState {
     type Context = Arc<Writer>;
 
     async fn check(&mut self, writer: &Arc<Writer>, view: &View, cluster: &Cluster) {
         let services = self.check_services(writer, view, &cluster.id).await;
-        if let Err(cause) = services.and(self.check_config_map(writer, view, &cluster.id).await) {
+        let config_map = self.check_config_map(writer, view, &cluster.id).await;
+        if let Err(cause) = services.and(config_map) {
             tracing::debug!(cluster = cluster.id, %cause, "updating what APIServices need failed and is retried");
         }
     }
 }
 
-impl Checked {
+impl ClusterState {
     async fn check_config_map(&mut self, writer: &Arc<Writer>, view: &View, cluster: &str) -> Result<(), Problem> {
         let sources = [CONFIG_MAPS.prefix(cluster), internal_prefix(cluster, AUTHORITIES), Roster::root_key_prefix()];
         if has_changed(view, &sources, self.config_map) {
             let plan = |view: &View| extension_authentication::plan(&writer.store, view, cluster);
-            if commit(writer, view, plan).await? {
+            let has_written = commit(writer, view, plan).await?;
+            if has_written {
+                // The first step may only have created the client authority, and then the ConfigMap follows.
                 commit(writer, &writer.store.replica.own_view(), plan).await?;
             }
             self.config_map = Some(view.revision());
@@ -120,13 +127,15 @@ impl Checked {
         if !has_changed(view, &[API_SERVICES.prefix(cluster)], self.services) {
             return Ok(());
         }
+
         let replica = &writer.store.replica;
         let is_needed = !ApiService::all(replica, view, cluster)?.is_empty();
         if !is_needed {
             self.task = None;
         } else if self.task.is_none() {
-            self.task.insert(JoinSet::new()).spawn(follow(Arc::clone(writer), cluster.to_owned()));
+            self.task.insert(JoinSet::new()).spawn(follow_api_services(Arc::clone(writer), cluster.to_owned()));
         }
+
         let plan = |view: &View| {
             let Some(prefix) = internal_prefix(cluster, DISCOVERIES) else { return Ok(WritePlan::Unchanged(())) };
             let mut unused: HashMap<_, _> = view.revisions(&prefix)?.into_iter().collect();
@@ -136,27 +145,28 @@ impl Checked {
             let Some((key, revision)) = unused.into_iter().next() else { return Ok(WritePlan::Unchanged(())) };
             Ok(WritePlan::commit(vec![Compare::at(&key, revision)], vec![Op::delete(&key)], ()))
         };
-        // One at each check.
-        if !commit(writer, view, plan).await? {
+        // Each check deletes one record, so the cluster counts as checked only when none is left.
+        let has_deleted = commit(writer, view, plan).await?;
+        if !has_deleted {
             self.services = Some(view.revision());
         }
         Ok(())
     }
 }
 
-/// The last look at an APIService.
-struct Probed {
-    /// Its uid and spec, and the endpoints of its Service. The server is asked again if they change.
-    about: String,
+/// The last probe of an APIService.
+struct LastProbe {
+    /// The uid and spec of the APIService, and the endpoints of its Service. The server is probed again if they change.
+    inputs: String,
     is_available: bool,
     pause: Duration,
     next: Instant,
 }
 
-/// Never returns.
-async fn follow(writer: Arc<Writer>, cluster: String) {
+/// Probes the APIServices of a cluster whenever they change or a probe is due. Never returns.
+async fn follow_api_services(writer: Arc<Writer>, cluster: String) {
     let prefixes = [API_SERVICES, SERVICES, ENDPOINTS, ENDPOINT_SLICES].map(|kind| kind.prefix(&cluster));
-    let mut probed = HashMap::<String, Probed>::new();
+    let mut probed = HashMap::<String, LastProbe>::new();
     let mut since = None;
     loop {
         let view = writer.store.replica.own_view();
@@ -165,53 +175,61 @@ async fn follow(writer: Arc<Writer>, cluster: String) {
             let mut checks = Vec::new();
             for service in services {
                 let last = probed.remove(service.stored.name());
-                checks.push(check(&writer, service, last));
+                checks.push(check_api_service(&writer, service, last));
             }
             since = Some(view.revision());
             probed = futures::stream::iter(checks).buffer_unordered(PROBES_MAX).collect().await;
         }
+
         drop(view);
         sleep(CHECK_INTERVAL).await;
     }
 }
 
-/// The reason and the message of a condition that is false.
+/// The reason and the message of a condition `Available` that is false.
 type Unavailable = (&'static str, String);
 
-async fn check(writer: &Arc<Writer>, service: ApiService, last: Option<Probed>) -> (String, Probed) {
+/// Probes one APIService if that is due, and stores the result. Returns its name with its last probe.
+async fn check_api_service(writer: &Arc<Writer>, service: ApiService, last: Option<LastProbe>) -> (String, LastProbe) {
     tokio::task::consume_budget().await;
     let name = service.stored.name().to_owned();
-    let endpoints = endpoints(&writer.store.replica.own_view(), &service);
+    let endpoints = find_endpoints(&writer.store.replica.own_view(), &service);
     let spec = &service.stored.value["spec"];
-    let about = format!("{} {spec} {endpoints:?}", service.stored.uid());
-    let pause = match last.filter(|last| last.about == about) {
+    let inputs = format!("{} {spec} {endpoints:?}", service.stored.uid());
+
+    let pause = match last.filter(|last| last.inputs == inputs) {
         Some(last) if last.next > Instant::now() && last.is_available == service.is_available() => return (name, last),
         last => last.map_or(CHECK_INTERVAL, |last| last.pause),
     };
+
     let found = match endpoints {
         Ok(_) => Box::pin(probe(writer, &service)).await,
         Err(unavailable) => Err(unavailable),
     };
+
     let written = commit(writer, &writer.store.replica.own_view(), |view| plan(writer, view, &service, &found)).await;
     let pause = if found.is_ok() && written.is_ok() { PROBE_INTERVAL } else { (pause * 2).min(PROBE_INTERVAL / 3) };
-    (name, Probed { about, is_available: found.is_ok(), pause, next: Instant::now() + pause })
+    (name, LastProbe { inputs, is_available: found.is_ok(), pause, next: Instant::now() + pause })
 }
 
-/// The ready addresses of the Service.
-fn endpoints(view: &View, of: &ApiService) -> Result<Vec<String>, Unavailable> {
-    let ApiService { cluster, service, .. } = of;
+/// Returns the ready addresses of the APIService's Service.
+fn find_endpoints(view: &View, api_service: &ApiService) -> Result<Vec<String>, Unavailable> {
+    let ApiService { cluster, service, .. } = api_service;
     let named = format!("service/{} in {:?}", service.name, service.namespace);
     let found = SERVICES.get(view, cluster, &service.namespace, &service.name);
     let found = found.map_err(|error| ("ServiceAccessError", format!("{named} cannot be checked due to: {error}")))?;
     let found = found.ok_or_else(|| ("ServiceNotFound", format!("{named} is not present")))?;
+
     if found.text(&["spec", "type"]) == "ExternalName" {
         return Ok(Vec::new());
     }
+
     let port = service.port_name(&found.value);
     let port =
         port.ok_or_else(|| ("ServicePortError", format!("{named} is not listening on port {}", service.port)))?;
     let unreadable = |error| ("EndpointsAccessError", format!("{named} cannot be checked due to: {error}"));
     let ready = service.ready(view, cluster, port).map_err(unreadable)?;
+
     if !ready.is_empty() {
         return Ok(ready.into_iter().map(|endpoint| endpoint.ip).collect());
     }
@@ -221,7 +239,7 @@ fn endpoints(view: &View, of: &ApiService) -> Result<Vec<String>, Unavailable> {
     Err(("MissingEndpoints", format!("endpointslices for {named} have no addresses with port name {port:?}")))
 }
 
-/// What the server says about itself: see [`ApiService::discovery`].
+/// Asks the server for its resources and the hash of its OpenAPI document, in the form of [`ApiService::discovery`].
 async fn probe(writer: &Writer, service: &ApiService) -> Result<Value, Unavailable> {
     let holder = writer.store.replica.find_holder(&service.cluster);
     let _claim = writer.outbound.pools.api_probes.take(&holder, 1).await;
@@ -234,8 +252,10 @@ async fn probe(writer: &Writer, service: &ApiService) -> Result<Value, Unavailab
     if !status.is_success() {
         return Err(failed(format!("bad status from {url}: {}", status.as_u16())));
     }
+
     let resources = Some(api_services::resources(&list));
     let resources = resources.filter(|all| list.is_object() && all.to_string().len() <= RESOURCES_BYTES_MAX);
+
     let index = timeout(PROBE_TIMEOUT, service.get(&writer.outbound, "/openapi/v3")).await;
     let index = index.ok().and_then(Result::ok).map(|(_, index)| index).unwrap_or_default();
     let document = field::text(&index, &["paths", path.trim_start_matches('/'), "serverRelativeURL"]);
@@ -243,7 +263,7 @@ async fn probe(writer: &Writer, service: &ApiService) -> Result<Value, Unavailab
     Ok(json!({"resources": resources, "hash": hash}))
 }
 
-/// Stores the result of a check, unless the APIService has another spec by now.
+/// Plans to store the result of a probe, unless the APIService has another spec by now.
 fn plan(
     writer: &Writer,
     view: &View,
@@ -253,14 +273,17 @@ fn plan(
     let stored = API_SERVICES.get(view, &checked.cluster, "", checked.stored.name())?;
     let stored = stored.filter(|stored| stored.value["spec"] == checked.stored.value["spec"]);
     let Some(mut stored) = stored else { return Ok(WritePlan::Unchanged(())) };
+
     let (status, reason, message) = match found {
         Ok(_) => ("True", "Passed", "all checks passed"),
         Err((reason, message)) => ("False", *reason, message.as_str()),
     };
     let available = json!({"type": "Available", "status": status, "reason": reason, "message": message,
         "lastTransitionTime": writer.store.now()});
+
     let mut ops = Vec::new();
-    if condition::set(&mut stored.value, available) {
+    let has_changed = condition::set(&mut stored.value, available);
+    if has_changed {
         ops.push(put(&stored.key, &stored.value));
     }
     if let (Ok(discovery), Some(key)) = (found, checked.discovery_key())
@@ -268,6 +291,7 @@ fn plan(
     {
         ops.push(put_record(&key, discovery));
     }
+
     let unchanged = vec![Compare::at(&stored.key, stored.revision)];
     Ok(if ops.is_empty() { WritePlan::Unchanged(()) } else { WritePlan::commit(unchanged, ops, ()) })
 }

@@ -1,4 +1,4 @@
-//! Endpoints of the Service `default/kubernetes`, by which the Pods of every cluster find the API.
+//! Maintains the Endpoints of the Service `default/kubernetes`, by which the Pods of every cluster find the API.
 //!
 //! Each replica records its own address. From these records the leader writes Endpoints and EndpointSlices into every
 //! cluster. It removes the record of a replica that left the membership or has not responded to it for [`LEASE`].
@@ -27,19 +27,19 @@ use crate::write::admission::Part;
 use crate::write::delete::{self, DeleteOptions};
 use crate::write::{Attempts, ObjectWrite, Writer, create, update};
 
-/// A replica that does not respond to the leader for this long loses its record. With an election, [`CHECK_INTERVAL`]
-/// and the writes its address is removed within 15 s, as clients know it from kube-apiserver.
+/// A replica that does not respond to the leader for this long loses its record. Even with an election,
+/// [`CHECK_INTERVAL`] and the writes, its address is removed within 15 s, as clients know it from kube-apiserver.
 const LEASE: Duration = Duration::from_secs(10);
-/// Both the records and the state of the replicas are local, so that checking them often costs little.
+/// The time between two checks. The records and the state of the replicas are local, so checking often costs little.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How often the objects are compared although no address has changed: someone else may have changed them.
+/// How often the objects are compared although no address has changed, since a user may have changed them.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
 const WRITE_DEADLINE: Duration = Duration::from_secs(5);
 /// How long a stopping replica tries to remove its record. Otherwise the leader removes it after [`LEASE`].
 const WITHDRAW_DEADLINE: Duration = Duration::from_secs(1);
 
-/// Keeps this replica's address recorded, and while it leads the Endpoints of every cluster up to date. When `stop`
-/// completes it removes the address.
+/// Keeps this replica's address recorded. While the replica leads, also keeps the Endpoints of every cluster up to
+/// date. Removes the address when `stop` completes.
 pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
     tokio::pin!(stop);
     let mut publisher = Publisher::default();
@@ -55,32 +55,35 @@ pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
             () = &mut stop => break,
         }
     }
+
+    // Without a leader nothing can be written.
     if !writer.store.replica.is_led() {
-        return; // without a leader nothing can be written
+        return;
     }
-    if !matches!(tokio::time::timeout(WITHDRAW_DEADLINE, withdraw(&writer, WITHDRAW_DEADLINE)).await, Ok(Ok(()))) {
+    let withdrawn = tokio::time::timeout(WITHDRAW_DEADLINE, withdraw(&writer, WITHDRAW_DEADLINE)).await;
+    if !matches!(withdrawn, Ok(Ok(()))) {
         tracing::debug!(
             "this replica's address was not removed from the Endpoints; the leader does so when its lease ends"
         );
     }
 }
 
-/// What the leader remembers between two checks.
+/// The state that the leader keeps between two checks.
 #[derive(Default)]
 struct Publisher {
-    /// The term in which this replica leads, and when it noticed.
+    /// The term in which this replica leads, and when it noticed that.
     leading: Option<(u64, Instant)>,
     rounds: Rounds<Published>,
 }
 
-/// What a round writes into each cluster.
+/// The addresses and objects that a round of checks writes into each cluster.
 struct Publication {
     writer: Arc<Writer>,
     addresses: ApiAddresses,
     objects: Vec<(ResourceKind, String, Value)>,
 }
 
-/// What the Endpoints of one cluster show, and when that was verified.
+/// The publication that the Endpoints of one cluster show, and when that was verified.
 #[derive(Default)]
 struct Published(Option<(Arc<Publication>, Instant)>);
 
@@ -90,22 +93,27 @@ impl Publisher {
         if !status.ready {
             return Ok(());
         }
+
         advertise(writer, WRITE_DEADLINE).await?;
         let Leadership::Leader(leader) = status.leadership else {
             *self = Self::default();
             return Ok(());
         };
+
         let known = self.leading.filter(|(term, _)| *term == leader.term);
         let (term, since) = known.unwrap_or_else(|| (leader.term, Instant::now()));
         if known.is_none() {
             *self = Self { leading: Some((term, since)), rounds: Rounds::default() };
         }
+
         if status.members.is_empty() || status.membership_changing {
             return Ok(());
         }
+
         let contacts = status.members.iter().map(|member| (member.id, member.last_contact_ms));
-        let alive = responsive(contacts, since.elapsed());
+        let alive = find_responsive(contacts, since.elapsed());
         remove_other_records(writer, &alive, WRITE_DEADLINE).await?;
+
         let view = writer.store.replica.read(Consistency::Stale, WRITE_DEADLINE).await?;
         let addresses = recorded_addresses(&view, |id| alive.contains(id))?;
         let publication = Publication { writer: Arc::clone(writer), objects: addresses.objects(), addresses };
@@ -131,9 +139,9 @@ impl ClusterCheck for Published {
     }
 }
 
-/// The names of the records of all members that responded within [`LEASE`]. `led_for` limits how long a member can have
-/// been silent: before this replica led, members responded to another one.
-fn responsive(contacts: impl Iterator<Item = (ReplicaId, Option<u64>)>, led_for: Duration) -> BTreeSet<String> {
+/// Returns the record names of all members that responded within [`LEASE`]. A member counts as silent for `led_for` at
+/// most: before this replica led, members responded to another leader.
+fn find_responsive(contacts: impl Iterator<Item = (ReplicaId, Option<u64>)>, led_for: Duration) -> BTreeSet<String> {
     let silent = |last_contact_ms: Option<u64>| last_contact_ms.map_or(led_for, Duration::from_millis).min(led_for);
     contacts.filter(|(_, contact)| silent(*contact) < LEASE).map(|(id, _)| id.0.to_string()).collect()
 }
@@ -142,10 +150,12 @@ fn responsive(contacts: impl Iterator<Item = (ReplicaId, Option<u64>)>, led_for:
 async fn advertise(writer: &Arc<Writer>, deadline: Duration) -> Result<(), Problem> {
     let (Some(address), Some(key)) = (writer.advertise, own_key(writer)) else { return Ok(()) };
     let wanted = json!({"address": address.to_string()});
+
     let local = writer.store.replica.read(Consistency::Stale, deadline).await?;
     if record(&local, &key)?.is_some_and(|(known, _)| known == wanted) {
         return Ok(());
     }
+
     let plan = |view: &View| {
         let unchanged = match record(view, &key)? {
             Some((known, _)) if known == wanted => return Ok(WritePlan::Unchanged(())),
@@ -170,7 +180,7 @@ fn own_key(writer: &Arc<Writer>) -> Option<Key> {
     tenant_range(RECORDS, "", &writer.store.replica.id().0.to_string())
 }
 
-/// Removes the records of all replicas but `alive`.
+/// Removes the records of all replicas that are not in `alive`.
 async fn remove_other_records(
     writer: &Arc<Writer>,
     alive: &BTreeSet<String>,
@@ -183,6 +193,7 @@ async fn remove_other_records(
             expired.push(key.clone());
         }
     })?;
+
     for key in expired {
         let replica = key.parts().name;
         tracing::info!(
@@ -213,6 +224,7 @@ async fn publish_in(
             Ok(_) => put_object(writer, cluster, *resource, name, wanted, deadline).await?,
         }
     }
+
     let slices = match ENDPOINT_SLICES.list(view, &cluster.id, may_be_ours) {
         Err(ReadError::Dropped) => return Ok(()),
         slices => slices?,
@@ -224,6 +236,7 @@ async fn publish_in(
         .filter(|slice| {
             !objects.iter().any(|(resource, name, _)| *resource == ENDPOINT_SLICES && name == slice.name())
         });
+
     for slice in stale {
         let attempts = Attempts::new(writer);
         let object = ObjectWrite::own(&attempts, cluster, ENDPOINT_SLICES.kind(), NAMESPACE, slice.name());
@@ -234,12 +247,12 @@ async fn publish_in(
     Ok(())
 }
 
-/// Whether a record can be one of our slices, without parsing it.
+/// Whether a record can be one of the EndpointSlices that are written here. It does not parse the record.
 fn may_be_ours(record: &quilt_proto::Record) -> bool {
     contains(&record.value, MANAGED_BY.1.as_bytes())
 }
 
-/// `old` with the fields and labels of `wanted`. Labels and annotations that others have set stay.
+/// Returns `old` with the fields and labels of `wanted`. Labels and annotations that other writers have set stay.
 fn with_wanted(old: &Value, wanted: &Value) -> Value {
     let mut new = old.clone();
     for (field, value) in wanted.as_object().into_iter().flatten().filter(|(field, _)| *field != "metadata") {
@@ -248,10 +261,11 @@ fn with_wanted(old: &Value, wanted: &Value) -> Value {
     for (label, value) in field::map(wanted, &["metadata", "labels"]).into_iter().flatten() {
         field::set(&mut new, &["metadata", "labels", label], value.clone());
     }
+
     new
 }
 
-/// Creates or updates one of the objects.
+/// Creates or updates the Endpoints or one EndpointSlice.
 async fn put_object(
     writer: &Arc<Writer>,
     cluster: &Cluster,
@@ -263,10 +277,11 @@ async fn put_object(
     let attempts = Attempts::new(writer);
     let object = ObjectWrite::own(&attempts, cluster, resource.kind(), NAMESPACE, name);
     let plan = |view: &View| {
-        // Someone may have deleted the Service, or the cluster is being deleted.
+        // A user may have deleted the Service, or the cluster is being deleted.
         if SERVICES.get(view, &cluster.id, NAMESPACE, SERVICE)?.is_none_or(|service| service.is_terminating()) {
             return Ok(WritePlan::Unchanged(()));
         }
+
         let plan = if view.get(&object.key(name)?)?.is_some() {
             update::plan(&object, view, Part::Main, &|old| Ok(with_wanted(old, wanted)))?
         } else {
@@ -326,14 +341,17 @@ mod tests {
         let former = tenant_range(RECORDS, "", "9").expect("key");
         let record = put_record(&former, &json!({"address": "192.0.2.9:6443"}));
         writer.store.replica.propose(Txn::new(vec![], vec![record]), DEADLINE).await.expect("proposed");
+
         let check = async |writer: &Arc<Writer>| {
             let mut publisher = Publisher::default();
             publisher.check(writer).await.expect("checked");
             publisher.rounds.finish_checks().await;
             writer.store.replica.read(Consistency::Linearizable, DEADLINE).await.expect("view")
         };
+
         let view = check(&writer).await;
         assert!(view.get(&former).expect("read").is_none());
+
         let endpoints =
             |view: &View| ENDPOINTS.get(view, "default", NAMESPACE, SERVICE).expect("read").expect("exists");
         let found = endpoints(&view);
@@ -344,6 +362,7 @@ mod tests {
         assert_eq!(found.value["metadata"]["labels"][SKIP_MIRROR], "true");
         let slice = ENDPOINT_SLICES.get(&view, "default", NAMESPACE, SERVICE).expect("read").expect("exists");
         assert_eq!(slice.value["endpoints"][0]["addresses"], json!(["192.0.2.1"]));
+
         let before = view.revision();
         assert_eq!(check(&writer).await.revision(), before, "nothing has changed");
 
@@ -367,6 +386,7 @@ mod tests {
             headers["x-quilt-replicas"].clone()
         };
         assert_eq!(header(), "1=");
+
         let former = put_record(&tenant_range(RECORDS, "", "9").expect("key"), &json!({"address": "192.0.2.9:6443"}));
         writer.store.replica.propose(Txn::new(vec![], vec![former]), DEADLINE).await.expect("proposed");
         advertise(&writer, DEADLINE).await.expect("recorded");
@@ -379,8 +399,9 @@ mod tests {
         let contacts = [(1, Some(0)), (2, Some(9_999)), (3, Some(10_000)), (4, None)];
         let ids = |led_for| {
             let contacts = contacts.into_iter().map(|(id, contact)| (ReplicaId(id), contact));
-            responsive(contacts, Duration::from_secs(led_for)).into_iter().collect::<Vec<_>>().join(" ")
+            find_responsive(contacts, Duration::from_secs(led_for)).into_iter().collect::<Vec<_>>().join(" ")
         };
-        assert_eq!((ids(60), ids(9)), ("1 2".into(), "1 2 3 4".into()));
+        assert_eq!(ids(60), "1 2");
+        assert_eq!(ids(9), "1 2 3 4");
     }
 }

@@ -1,4 +1,5 @@
-//! The ConfigMap from which the servers of APIServices learn whose certificates and headers to trust.
+//! Maintains the ConfigMap `extension-apiserver-authentication`, from which the servers of APIServices learn which
+//! certificates and headers to trust.
 
 use quilt_objects::rules::system_objects::EXTENSION_AUTHENTICATION;
 use quilt_proto::Compare;
@@ -14,23 +15,27 @@ use crate::outbound::aggregation::front_proxy::{CLIENT, EXTRA, GROUP, UID, USER,
 use crate::store::commit::WritePlan;
 use crate::store::{CONFIG_MAPS, Store, put, records};
 
-/// The next step: a cluster without an authority for clients gets one first. Other keys of the ConfigMap are kept.
+/// Plans the next write. A cluster without a client certificate authority gets one first, and the ConfigMap with the
+/// next call. Other keys of the ConfigMap are kept.
 pub(super) fn plan(store: &Store, view: &View, cluster: &str) -> Result<WritePlan<()>, Problem> {
     let internal = |error: &dyn std::error::Error| Problem::internal(&error.to_string());
     let (namespace, name) = EXTENSION_AUTHENTICATION;
     let Some(key) = CONFIG_MAPS.key(cluster, namespace, name) else { return Ok(WritePlan::Unchanged(())) };
-    let of_clients: String = certificates(view, cluster)?.iter().map(|der| pem("CERTIFICATE", der)).collect();
-    if of_clients.is_empty() {
+
+    let client_authorities: String = certificates(view, cluster)?.iter().map(|der| pem("CERTIFICATE", der)).collect();
+    if client_authorities.is_empty() {
         let authority = ClientAuthority::of(view, &store.root_key, cluster, store.replica.wall_ms() / 1000);
         let ClientAuthority { compares, ops, .. } = authority.map_err(|error| internal(&error))?;
         return Ok(WritePlan::commit(compares, ops, ()));
     }
+
     let stored = CONFIG_MAPS.get(view, cluster, namespace, name)?;
     let metadata = json!({"name": name, "namespace": namespace, "uid": fresh_id(), "creationTimestamp": store.now()});
     let mut map = stored.as_ref().map_or_else(|| json!({"metadata": metadata}), |stored| stored.value.clone());
+
     let list = |only: &str| json!([only]).to_string();
     for (field, text) in [
-        ("client-ca-file", of_clients),
+        ("client-ca-file", client_authorities),
         ("requestheader-client-ca-file", authorities_pem(store, view, cluster).map_err(|error| internal(&error))?),
         ("requestheader-allowed-names", list(CLIENT)),
         ("requestheader-username-headers", list(USER)),
@@ -40,6 +45,7 @@ pub(super) fn plan(store: &Store, view: &View, cluster: &str) -> Result<WritePla
     ] {
         field::set(&mut map, &["data", field], text);
     }
+
     let unchanged = match stored {
         Some(stored) if records::same(&stored.value, &map) => return Ok(WritePlan::Unchanged(())),
         Some(stored) => Compare::at(&key, stored.revision),

@@ -1,4 +1,5 @@
-//! Loops that the leader runs for the API itself. Those that act on users' objects are controllers.
+//! Background loops that the leader runs for the API itself: the endpoints of the replicas, aggregated APIs, and the
+//! joining and metrics of kubelets. Loops that act on users' objects are in `quilt-controllers`.
 
 pub mod api_services;
 pub mod endpoints;

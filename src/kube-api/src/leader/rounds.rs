@@ -1,7 +1,8 @@
-//! [`Rounds`]: checks all clusters again and again, so that no tenant waits for another.
+//! [`Rounds`]: runs a check of the leader on all clusters again and again, so that no tenant waits for another. A
+//! *round* visits each tenant once.
 //!
-//! A tenant decides how long its check takes, by its objects and its webhooks. So a check that takes long continues in a task
-//! of its own, and rounds skip its tenant until it has ended.
+//! A tenant decides how long its check takes, by its objects and its webhooks. So a check that takes long continues in
+//! a task of its own, and rounds skip its tenant until it has ended.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -18,26 +19,27 @@ use crate::store::directory::{self, Cluster};
 /// How long a round waits for the clusters of one tenant.
 const TENANT_WAIT: Duration = Duration::from_millis(50);
 
-/// What is remembered of a cluster between two rounds. It is dropped when the cluster is gone.
+/// A check of one cluster, with the state that it keeps between two rounds. It is dropped when the cluster is gone.
 pub(super) trait ClusterCheck: Default + Send + 'static {
-    /// What is the same for all clusters in a round.
+    /// The input that is the same for all clusters in a round.
     type Context: Clone + Send + Sync + 'static;
 
     fn check(&mut self, context: &Self::Context, view: &View, cluster: &Cluster) -> impl Future<Output = ()> + Send;
 }
 
-/// Its checks end when it is dropped.
+/// The checks of all clusters. Dropping this value ends the checks that are running.
 #[derive(Default)]
 pub(super) struct Rounds<C> {
-    /// When the clusters were listed.
+    /// The revision at which the clusters were listed.
     listed: Option<Revision>,
     tenants: BTreeMap<String, TenantChecks<C>>,
+    /// The checks that have outlasted their round.
     late: JoinSet<()>,
 }
 
 struct TenantChecks<C> {
     clusters: Arc<BTreeMap<String, Cluster>>,
-    /// By the id of the cluster. It is locked while the tenant is being checked.
+    /// The checks, by the id of their cluster. The lock is held while the tenant is being checked.
     checks: Arc<Mutex<HashMap<String, C>>>,
 }
 
@@ -67,7 +69,8 @@ impl<C: ClusterCheck> Rounds<C> {
                 }
             });
 
-            if timeout(TENANT_WAIT, &mut checking).await.is_err() {
+            let has_timed_out = timeout(TENANT_WAIT, &mut checking).await.is_err();
+            if has_timed_out {
                 self.late.spawn(checking);
             }
             pace.pause().await;
@@ -94,7 +97,7 @@ impl<C: ClusterCheck> Rounds<C> {
     }
 }
 
-/// Lets a loop over all clusters share its thread with requests. After an election it has work in each of them.
+/// Lets a loop over all clusters share its thread with requests. After an election, the loop has work in each cluster.
 struct Pace(Instant);
 
 impl Pace {
@@ -104,7 +107,7 @@ impl Pace {
         Self(Instant::now())
     }
 
-    /// Pauses for a turn once the loop has had one.
+    /// Pauses for [`Self::TURN`] once the loop has run for that long.
     async fn pause(&mut self) {
         if self.0.elapsed() >= Self::TURN {
             tokio::time::sleep(Self::TURN).await;

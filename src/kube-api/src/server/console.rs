@@ -33,10 +33,12 @@ const CLUSTERS_PATH: &str = "/api/console/clusters";
 const LOGIN_BYTES_MAX: usize = 16 << 10;
 /// How long to wait for a leader before a credential is checked against this replica's own state.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Also without a change on the leader: another replica may still have had the old configuration.
+/// How often the leader looks for outdated tokens even if its configuration has not changed, since another replica may
+/// have issued one under the old configuration.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 
-/// `cluster-tests/neighbours/console.txt` is generated from it, and the test of noisy neighbours needs a case for each.
+/// The routes. `cluster-tests/neighbours/console.txt` is generated from this table, and the test of noisy neighbours
+/// needs a case for each route.
 const ROUTES: [(&str, &str, Action); 4] = [
     ("POST", SESSION_PATH, Action::LogIn),
     ("GET", SESSION_PATH, Action::ShowSession),
@@ -52,7 +54,7 @@ enum Action {
 }
 
 impl Api {
-    /// It has to come before the Quilt API.
+    /// Returns the router of the console. It has to be mounted before the Quilt API.
     #[must_use]
     pub fn console_mount(self: Arc<Self>) -> Mount {
         let router = Router::new().fallback(move |request: Request<Body>| serve(Arc::clone(&self), request));
@@ -64,13 +66,13 @@ impl Api {
         self.options.external.as_ref().map(|external| external.providers()).unwrap_or_default()
     }
 
-    /// Without `uptime_ms`.
+    /// Returns the totals of requests for the console's charts. `uptime_ms` is not set.
     #[must_use]
     pub fn traffic(&self) -> Traffic {
         self.requests.traffic.lock().clone()
     }
 
-    /// While this replica leads, ends the tokens of users whose issuer was changed or removed. It never returns.
+    /// While this replica leads, deletes the tokens of users whose issuer was changed or removed. Never returns.
     pub async fn end_outdated_console_tokens(self: Arc<Self>) {
         let mut swept = Vec::new();
         let mut next = Instant::now();
@@ -81,12 +83,15 @@ impl Api {
             if self.replica.leadership().borrow().held().is_none() || current == swept && Instant::now() < next {
                 continue;
             }
+
             let is_done = commit(&self, |view| {
                 let ops = console_token::delete_outdated(view, &current)?;
                 Ok(if ops.is_empty() { WritePlan::Unchanged(true) } else { WritePlan::commit(Vec::new(), ops, false) })
             });
-            if is_done.await.unwrap_or(false) {
-                (swept, next) = (current, Instant::now() + SWEEP_INTERVAL);
+            let is_done = is_done.await.unwrap_or(false);
+            if is_done {
+                swept = current;
+                next = Instant::now() + SWEEP_INTERVAL;
             }
         }
     }
@@ -100,11 +105,12 @@ async fn commit<T>(api: &Api, plan: impl FnMut(&View) -> Result<WritePlan<T>, Pr
 
 async fn serve(api: Arc<Api>, request: Request<Body>) -> Response<Body> {
     let (parts, body) = request.into_parts();
-    let call = Call {
+    let call = ConsoleRequest {
         api: &api,
         bearer: bearer(&parts.headers).unwrap_or_default(),
         audit_event: PendingEvent::of(&parts.extensions),
     };
+
     let route = ROUTES.into_iter().find(|(method, path, _)| parts.method == *method && parts.uri.path() == *path);
     let response = match route.map(|(.., action)| action) {
         Some(Action::LogIn) => Box::pin(call.log_in(body)).await.map(|session| Json(session).into_response()),
@@ -113,6 +119,7 @@ async fn serve(api: Arc<Api>, request: Request<Body>) -> Response<Body> {
         Some(Action::ListClusters) => call.list_clusters().await.map(|clusters| Json(clusters).into_response()),
         None => Err(Problem::method_not_allowed(None, parts.method.as_str())),
     };
+
     response.unwrap_or_else(|problem| {
         let mut response = refusal_of(&problem, &parts.headers);
         if !problem.is_answerable() {
@@ -130,26 +137,30 @@ fn unknown_key() -> Problem {
     unauthorized("the key or token is not valid", "it may have expired or been revoked; log in with another one")
 }
 
-struct Call<'a> {
+/// One request to a route of the console.
+struct ConsoleRequest<'a> {
     api: &'a Api,
-    /// Empty if there is none.
+    /// The Bearer token. Empty if there is none.
     bearer: &'a str,
     audit_event: PendingEvent,
 }
 
-impl Call<'_> {
-    /// The sender, and the view that knows it. Without a leader that may be stale, as for the status.
+impl ConsoleRequest<'_> {
+    /// Authenticates the sender, and returns it with the view that has accepted it. Without a leader that view may be
+    /// stale, so that users can still see the status.
     async fn authenticate(&self) -> Result<(Authenticated, View), Problem> {
         let Api { replica, options, store, .. } = self.api;
         if self.bearer.is_empty() {
             return Err(unauthorized("the request has no key or token", "send one as Authorization: Bearer"));
         }
+
         if let Some(external) = &options.external
             && let Some(user) = Box::pin(external.identify_text(store, self.bearer)).await
         {
             let found = Authenticated { principal: Principal::User(Box::new(user)), compares: Vec::new() };
             return Ok((found, replica.own_view()));
         }
+
         let presented = PresentedKeys::of_text(self.bearer, replica.cluster_time_ms());
         let newest = if replica.contact().has_leader() {
             replica.read(Consistency::Linearizable, LEADER_TIMEOUT).await.ok()
@@ -160,11 +171,13 @@ impl Call<'_> {
         if let Some(found) = presented.authenticate(&view, |_| true)? {
             return Ok((found, view));
         }
+
+        // The view may have been stale, so a refusal is repeated on a linearizable one.
         let view = replica.read(Consistency::Linearizable, options.deadline).await?;
         Ok((presented.authenticate(&view, |_| true)?.ok_or_else(|| unless_starting(&view, unknown_key()))?, view))
     }
 
-    /// Records the sender for the audit log.
+    /// Returns the identity of the sender, and records it for the audit log.
     fn identify(&self, sender: &Authenticated) -> Identity {
         let identity = identity(sender.principal.clone(), sender.compares.clone());
         self.audit_event.sent_by(&identity);
@@ -190,9 +203,11 @@ impl Call<'_> {
         let body = self.api.read_body(body, LOGIN_BYTES_MAX).await?;
         let login = if body.is_empty() { Ok(Login::default()) } else { serde_json::from_slice(&body) };
         let Login { code, oidc } = login.map_err(|error| Problem::bad_request(format!("invalid login: {error}")))?;
+
         if code.is_some() {
             return Err(unauthorized("only quiltd ui knows this code", "open the URL that it has printed"));
         }
+
         if let Some(code) = oidc {
             let redeeming = self.api.console_logins.try_take(&crate::gate::holder(), 1);
             let _redeeming = redeeming.map_err(|_| Problem::unavailable("too many logins are under way"))?;
@@ -202,8 +217,9 @@ impl Call<'_> {
             let sender = parent.clone().authenticate(&self.api.replica.own_view(), 0, 0)?.ok_or_else(refused)?;
             return self.issue(&parent, &sender).await;
         }
+
         let (sender, _) = self.authenticate().await?;
-        if let Some(parent) = Parent::of(self.bearer, &sender.principal)
+        if let Some(parent) = Parent::from_credential(self.bearer, &sender.principal)
             && self.api.replica.contact().has_leader()
         {
             match self.issue(&parent, &sender).await {
@@ -211,6 +227,7 @@ impl Call<'_> {
                 outcome => return outcome,
             }
         }
+
         Ok(describe(&sender.principal, self.identify(&sender)))
     }
 
@@ -221,8 +238,10 @@ impl Call<'_> {
             return Err(Problem::unavailable("this login needs feature level 2")
                 .hint("log in with a key; quiltd status shows what holds the level back"));
         }
+
         let permit = self.count(&identity, Class::Write).await?;
         let _seat = permit.begin().await?;
+
         let issued = commit(self.api, |view| {
             let valid = parent
                 .clone()
@@ -237,10 +256,11 @@ impl Call<'_> {
 
     async fn log_out(&self) -> Result<(), Problem> {
         let Some(key) = console_token::record_key(self.bearer) else { return self.show().await.map(drop) };
-        // The token of a disabled tenant is not valid now, but would be again.
+        // The token is deleted even if it is refused now: the token of a disabled tenant would become valid again.
         if let Ok((sender, _)) = self.authenticate().await {
             self.identify(&sender);
         }
+
         let delete = |view: &View| {
             console_token::find(view, &key)?.ok_or_else(unknown_key)?;
             Ok(WritePlan::commit(Vec::new(), vec![Op::delete(&key)], ()))
@@ -249,11 +269,12 @@ impl Call<'_> {
     }
 
     async fn list_clusters(&self) -> Result<Clusters, Problem> {
-        // Names are not shown to a credential that a stale view alone accepts.
+        // This read fails without a leader, so names are not shown to a credential that only a stale view accepts.
         let view = self.api.replica.read(Consistency::Linearizable, self.api.options.deadline).await?;
         let identity = self.identify(&self.authenticate().await?.0);
         let permit = self.count(&identity, Class::List).await?;
         let _seat = permit.begin().await?;
+
         let mut clusters = Vec::new();
         for cluster in directory::all(&view)?.into_iter().filter(|cluster| identity.scope.covers(cluster)) {
             let directory::Cluster { id, name, tenant_id, .. } = cluster;
@@ -261,6 +282,7 @@ impl Call<'_> {
             let Some((tenant, _)) = typed_record::<TenantRecord>(&view, &key)? else { continue };
             clusters.push(Cluster { id, name, tenant_id, tenant_name: tenant.name });
         }
+
         clusters.sort_by(|a, b| (&a.tenant_name, &a.name).cmp(&(&b.tenant_name, &b.name)));
         Ok(Clusters { clusters })
     }

@@ -1,5 +1,6 @@
-//! The steps before the work of any request on a Kubernetes path: authenticate, authorize, count, wait for a seat. A new
-//! [`Target`] does not compile until [`find_rule`] says who may ask for it, and how it counts.
+//! The steps before the work of any request on a Kubernetes path: authenticate, authorize, count against the rate
+//! limits, and wait for a *seat*, which is a slot for concurrent work. A new [`Target`] does not compile until
+//! [`find_rule`] says who may ask for it, and how it counts.
 
 use std::sync::Arc;
 
@@ -18,12 +19,13 @@ use crate::kubernetes::cluster_request::ClusterRequest;
 use crate::kubernetes::{self, Objects, limited, metrics, scheduling};
 use crate::store::NODES;
 
-/// What a request needs before its work begins.
+/// The permission that a request needs, and how it counts.
 #[derive(Default)]
-struct Rule {
-    /// Without it, a role has to allow the path itself.
+struct EntranceRule {
+    /// The permission that is needed. Without it, a role has to allow the path itself.
     permission: Option<Attributes>,
-    /// Without it, the request counts against no rate. Requests for objects have the class of their verb.
+    /// The class of the rate limit. Without it, the request is not counted, except that requests for objects have the
+    /// class of their verb.
     class: Option<Class>,
 }
 
@@ -39,7 +41,7 @@ pub(super) async fn serve(
     mut body: Body,
     labels: &Mutex<RequestLabels>,
 ) -> Result<Response<Body>, Problem> {
-    let Rule { permission, class } = find_rule(&request, &parts.method, &target);
+    let EntranceRule { permission, class } = find_rule(&request, &parts.method, &target);
     if let Some(permission) = permission {
         request.attributes = Arc::new(permission);
     }
@@ -81,14 +83,18 @@ pub(super) async fn serve(
     }
 }
 
-fn find_rule(request: &ClusterRequest, method: &Method, target: &Target) -> Rule {
-    let rule = |permission, class| Rule { permission: Some(permission), class: Some(class) };
-    // Any user of the cluster has this. The route authorizes each object before it reads it.
+fn find_rule(request: &ClusterRequest, method: &Method, target: &Target) -> EntranceRule {
+    let rule = |permission, class| EntranceRule { permission: Some(permission), class: Some(class) };
+    // Any user of the cluster may read discovery. The routes that need only this authorize each object before they read
+    // it.
     let discovery = || Attributes::path("get", "/apis");
 
     match target {
-        // Whoever has no access to a resource does not find out whether it exists.
-        Target::Resource(path) => Rule { permission: Some(Attributes::of(method, path, &request.query)), class: None },
+        // The permission comes from the path alone, so a user without access to a resource does not find out whether it
+        // exists.
+        Target::Resource(path) => {
+            EntranceRule { permission: Some(Attributes::of(method, path, &request.query)), class: None }
+        }
         Target::Restore if method == Method::POST => rule(discovery(), Class::Write),
         Target::Restore => rule(discovery(), Class::Get),
         Target::History | Target::Commands => rule(discovery(), Class::List),
@@ -107,7 +113,7 @@ fn find_rule(request: &ClusterRequest, method: &Method, target: &Target) -> Rule
         | Target::OpenApiIndex
         | Target::OpenApiDocument(_)
         | Target::OpenIdConfiguration
-        | Target::OpenIdKeys => Rule::default(),
+        | Target::OpenIdKeys => EntranceRule::default(),
     }
 }
 
@@ -118,7 +124,7 @@ async fn serve_path(
     body: Body,
     permit: &Permit,
 ) -> Result<Response<Body>, Problem> {
-    // It takes its seat once its body has arrived.
+    // A restore takes its seat only once its body has arrived.
     if target == Target::Restore {
         return Box::pin(restore::serve(request, method, body, permit)).await;
     }

@@ -1,5 +1,6 @@
-//! [`Server`]: serves the requests of all listeners. It passes them through the gate to a mounted router or the Kubernetes
-//! API, adds the audit id, and closes the connection where a response could be wrong.
+//! [`Server`]: the entry point of all HTTP requests. It passes each through the gate, which limits its memory and CPU
+//! time, to a mounted router or the Kubernetes API. It also adds the audit id, and closes the connection instead of
+//! responding if the outcome of a write is unknown.
 
 mod console;
 mod entrance;
@@ -45,7 +46,7 @@ const FIELD_OVERHEAD_BYTES: usize = 32;
 
 const AUDIT_ID: HeaderName = HeaderName::from_static("audit-id");
 
-/// Cheap to clone: all listeners share one.
+/// The HTTP service of a replica. It is cheap to clone, and all listeners share one.
 #[derive(Clone)]
 pub struct Server {
     api: Arc<Api>,
@@ -54,7 +55,7 @@ pub struct Server {
 
 /// A router beside the Kubernetes API. Requests that are refused before they reach it get the errors of the Quilt API.
 pub struct Mount {
-    /// Whether a path is the router's.
+    /// Whether the router serves a path.
     pub serves: fn(&str) -> bool,
     pub router: Router,
 }
@@ -65,7 +66,8 @@ pub struct Mount {
 pub struct Abandoned;
 
 impl Server {
-    /// A request goes to the first of `mounts` that serves its path, or else to the Kubernetes API.
+    /// Creates the service. A request goes to the first of `mounts` that serves its path, or else to the Kubernetes
+    /// API.
     #[must_use]
     pub fn new(api: Arc<Api>, mounts: Vec<Mount>) -> Self {
         Self { api, mounts: mounts.into() }
@@ -81,14 +83,17 @@ impl Server {
     pub async fn handle(&self, request: Request<Body>) -> Result<Response<Body>, Abandoned> {
         let audit_id = request.headers().get(&AUDIT_ID).cloned();
         let audit_id = audit_id.or_else(|| HeaderValue::from_str(&uuid::Uuid::new_v4().to_string()).ok());
+
         let unread = UnreadBody::default();
-        // On HTTP/2 closing the stream is enough: the client notices while it is still sending.
+        // On HTTP/2, closing the stream is enough to end an unread body: the client notices while it is still sending.
         let must_discard = request.version() < Version::HTTP_2;
         let expects_continue = request.headers().contains_key(EXPECT);
-        // A connection would keep what has arrived of such a body for as long as a poll waits.
+        // The body of a GET is dropped at once. The connection would otherwise buffer it for as long as a long poll
+        // waits.
         let is_unwanted = !must_discard && request.method() == Method::GET && !request.uri().path().contains("/proxy");
         let mut request =
             request.map(|body| if is_unwanted { Body::empty() } else { unread.capture(body, expects_continue) });
+
         let id = audit_id.as_ref().and_then(|id| id.to_str().ok()).unwrap_or_default();
         let audit_event = PendingEvent::begin(self.api.options.audit.as_ref(), &self.api.replica, &mut request, id);
 
@@ -107,10 +112,13 @@ impl Server {
         if response.status() == StatusCode::TOO_MANY_REQUESTS {
             Box::pin(self.api.limits.delay_refusal()).await;
         }
-        if let Some(rest) = unread.take().filter(|_| must_discard)
-            && discard(rest).await
+        if let Some(rest) = unread.take()
+            && must_discard
         {
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            let must_close = discard(rest).await;
+            if must_close {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
         }
 
         if mount.is_some()
@@ -127,7 +135,7 @@ impl Server {
         Ok(audit_event.answer(response))
     }
 
-    /// Serves a request under its allowance, which may move it to other threads.
+    /// Serves a request in the gate, which limits its memory and CPU time, and may move it to other threads.
     async fn pass_gate(
         &self,
         request: Request<Body>,
@@ -167,13 +175,16 @@ impl Server {
         if let Some(refusal) = refused_headers::refusal(&request, is_kubernetes) {
             return refusal;
         }
-        if let Some(audit) = self.api.options.audit.as_ref().filter(|_| !is_always_served(request.uri().path()))
+
+        if let Some(audit) = &self.api.options.audit
+            && !is_always_served(request.uri().path())
             && let Err(problem) = audit.admit().await
         {
             return if is_kubernetes { problem.response() } else { refusal_of(&problem, request.headers()) };
         }
+
         let Some(router) = router else { return routing::serve(&self.api, request, labels).await };
-        let login = Login::of_quilt(request.headers());
+        let login = Login::from_quilt_headers(request.headers());
         let result: Result<Response<Body>, Infallible> = router.oneshot(request).await;
         let Ok(response) = result;
         self.api.logins.note(login, response.status());
@@ -203,8 +214,8 @@ impl Server {
     }
 }
 
-/// Whether a request is served even if it cannot be recorded: health checks and the status show what is wrong, and the
-/// placements of a silent node would move.
+/// Whether a request is served even if the audit log cannot record it. Health checks and the status show what is wrong,
+/// and a node whose agent is refused would lose its Pods.
 fn is_always_served(path: &str) -> bool {
     const ALWAYS: [&str; 8] = [
         "/health",
@@ -262,12 +273,13 @@ mod tests {
         Server::new(api, vec![Mount { serves: |_| true, router: Router::new().fallback(any(answer)) }])
     }
 
-    /// Everything that a client receives on a connection whose write ends with `error`.
+    /// Returns all that a client receives on a connection whose write ends with `error`.
     async fn exchange(error: ProposeError) -> String {
         let (mut client, connection) = tokio::io::duplex(64 << 10);
         let server = server(error).await;
         let serving =
             tokio::spawn(async move { server.serve_connection(connection, PeerCertificate(None)).await.is_ok() });
+
         let request = b"POST /api/clusters HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
         client.write_all(request).await.expect("sent");
         let mut answer = Vec::new();
@@ -282,14 +294,16 @@ mod tests {
     async fn writes_with_unknown_outcome_get_no_response() {
         assert_eq!(exchange(ProposeError::Unknown).await, "");
         assert_eq!(exchange(ProposeError::Stopped).await, "");
+
         let answered = exchange(ProposeError::NotApplied).await;
         assert!(answered.starts_with("HTTP/1.1 503 "), "{answered}");
+
         let busy = exchange(ProposeError::Overloaded { limit: "requests" }).await;
         assert!(busy.starts_with("HTTP/1.1 429 "), "{busy}");
         assert!(busy.to_lowercase().contains("\r\nretry-after: 1\r\n"), "{busy}");
     }
 
-    /// Ids of single requests are not remembered for the compression of headers.
+    /// The id of a request stays out of the HPACK table of its connection.
     #[tokio::test]
     async fn ids_of_requests_stay_out_of_the_header_table() {
         let server = server(ProposeError::NotApplied).await;

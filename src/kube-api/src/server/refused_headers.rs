@@ -1,8 +1,8 @@
-//! Headers that make a change conditional, and on the Quilt API those that impersonate another user. They are not
-//! supported, and a request with one is refused: without the header it would do more than the client asked for.
+//! Refuses requests with headers that make a change conditional, such as `If-Match`, and on the Quilt API with headers
+//! that impersonate another user. These are not supported, and ignoring them would do more than the client asked for.
 //!
-//! Other unsupported headers are ignored, as in upstream: `X-HTTP-Method-Override`, and those of an authenticating
-//! proxy such as `X-Remote-User`, which are not trusted.
+//! Other unsupported headers are ignored, as in upstream: `X-HTTP-Method-Override`, and the headers of an
+//! authenticating proxy such as `X-Remote-User`, which are not trusted.
 
 use axum::body::Body;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response};
@@ -15,7 +15,7 @@ use crate::kubernetes::accepts_aggregated_discovery;
 
 const CONDITIONS: [&str; 3] = ["if-match", "if-none-match", "if-unmodified-since"];
 
-/// The error response to a request with such a header; `None` for all other requests.
+/// Returns the error response to a request with such a header, or `None` for all other requests.
 pub(super) fn refusal(request: &Request<Body>, is_kubernetes: bool) -> Option<Response<Body>> {
     let problem = check(request.method(), request.headers(), is_kubernetes)?;
     Some(if !is_kubernetes {
@@ -37,6 +37,7 @@ fn check(method: &Method, headers: &HeaderMap, is_kubernetes: bool) -> Option<Pr
         let envelope = Envelope::new(Code::Forbidden, message.as_str());
         return Some(Problem::from(Status::new(Reason::Forbidden, message)).with_envelope(envelope));
     }
+
     if method.is_safe() {
         return None;
     }
@@ -47,7 +48,7 @@ fn check(method: &Method, headers: &HeaderMap, is_kubernetes: bool) -> Option<Pr
     )))
 }
 
-/// The error response of the Quilt API for a request that was refused before it reached its route.
+/// Returns the error response of the Quilt API for a request that was refused before it reached its route.
 pub(super) fn refusal_of(problem: &Problem, headers: &HeaderMap) -> Response<Body> {
     let request_id = request_id(headers);
     let mut response = problem.envelope().into_response(&request_id);
@@ -77,6 +78,7 @@ mod tests {
             ("X-HTTP-Method-Override", None, None),
             ("If-Modified-Since", None, None),
         ];
+
         for (name, read, change) in cases {
             let headers = HeaderMap::from_iter([(
                 name.parse::<HeaderName>().expect("a name"),

@@ -1,4 +1,5 @@
-//! The id and the span of a request. Every line that is logged while the request is served has the span's fields.
+//! Chooses the id of a request and creates its tracing span. Every line that is logged while the request is served has
+//! the span's fields.
 
 use http::{HeaderMap, HeaderValue, Request};
 use quilt_raft::TraceId;
@@ -8,7 +9,7 @@ use crate::access::audit::hide_credential;
 use crate::http::headers::{REQUEST_ID, parse_id};
 use crate::http::request_metrics::clip;
 
-/// Prefers the client's `X-Request-Id` to the audit id, which every response has.
+/// Chooses the id: the client's `X-Request-Id`, or else the audit id, which every response has.
 pub(super) fn choose_id(headers: &HeaderMap, audit_id: Option<&HeaderValue>) -> TraceId {
     match [headers.get(REQUEST_ID), audit_id].into_iter().flatten().find_map(parse_id) {
         Some(id) => TraceId::new(hide_credential(id)),
@@ -16,7 +17,8 @@ pub(super) fn choose_id(headers: &HeaderMap, audit_id: Option<&HeaderValue>) -> 
     }
 }
 
-/// The path names the object. The query is left out, because it may have the arguments of a command.
+/// Creates the span, with the path, which names the object. The query is left out, because it may have the arguments of
+/// a command.
 pub(super) fn create_span<B>(id: &TraceId, request: &Request<B>) -> Span {
     let path = hide_credential(clip(request.uri().path()));
     let method = clip(request.method().as_str());

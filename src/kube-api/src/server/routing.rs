@@ -1,4 +1,5 @@
-//! Finds out who sends a request on a Kubernetes path and to which cluster, and passes it to what serves that path.
+//! Finds the credentials and the cluster of a request on a Kubernetes path, and passes the request on to the code that
+//! serves that path.
 
 use std::sync::{Arc, Weak};
 
@@ -24,18 +25,21 @@ use crate::kubernetes::cluster_request::ClusterRequest;
 use crate::kubernetes::context::Api;
 use crate::kubernetes::{self, anonymous, documents, health, limited, protobuf, streaming};
 
-/// Completes `labels` as soon as it is known what the request is about.
+/// Serves a request to the Kubernetes API. Completes the metric `labels` as soon as it is known what the request is
+/// about.
 pub(super) async fn serve(api: &Arc<Api>, mut request: Request<Body>, labels: &Mutex<RequestLabels>) -> Response<Body> {
     let wants_protobuf = protobuf::negotiate(&mut request);
     let gzip = accepts_gzip(request.headers());
     let audit_event = PendingEvent::of(request.extensions());
     let mut login = None;
-    // The states of all verbs together are too large to be moved around.
+
+    // The future holds the states of all verbs, so it is boxed instead of moved around.
     let response = Box::pin(route_request(api, request, &mut login, labels)).await;
     let response = response.unwrap_or_else(|problem| problem.response());
     if let Some(method) = login {
         api.logins.note(method, response.status());
     }
+
     let mut response = audit_event.keep(response);
     if wants_protobuf {
         response = Box::pin(protobuf::convert(response)).await;
@@ -43,7 +47,7 @@ pub(super) async fn serve(api: &Arc<Api>, mut request: Request<Body>, labels: &M
     if gzip { compress(response) } else { response }
 }
 
-/// `login` is set to the kind of the credential, unless the request needs none.
+/// Routes a request. Sets `login` to the kind of the credential, unless the request needs none.
 async fn route_request(
     api: &Arc<Api>,
     request: Request<Body>,
@@ -54,10 +58,12 @@ async fn route_request(
     if let Some(token) = streaming::token_of_protocol(&parts.headers) {
         parts.headers.insert(AUTHORIZATION, token);
     }
+
     let query = Query::parse(parts.uri.query())?;
     let parsed = route::parse(parts.uri.path());
-    // Probes and the version need no credential at the root. Below `/clusters/{id}` they do, so that nobody can find
-    // out which clusters exist.
+
+    // Probes and the version need no credential at the root. Below `/clusters/{id}` they do, so that an anonymous
+    // client cannot find out which clusters exist.
     if let Ok(route::Route { cluster: None, target }) = &parsed {
         labels.lock().name_document(target);
         match target {
@@ -66,6 +72,7 @@ async fn route_request(
             _ => {}
         }
     }
+
     let named = parsed.as_ref().ok().and_then(|route| route.cluster.as_deref());
     let credentials = read_credentials(api, &parts, named).await;
     *login = Some(credentials.method());
@@ -74,11 +81,18 @@ async fn route_request(
         let route = route.ok_or_else(Problem::unauthorized)?;
         let address = anonymous::address(&parts);
         let named = route.cluster.as_deref();
-        let request = begin(api, &mut parts, query, named, credentials.anonymous_in(&ClusterPath::of(named, None).id))?;
+        let request = build_request(
+            api,
+            &mut parts,
+            query,
+            named,
+            credentials.anonymous_in(&ClusterPath::resolve(named, None).id),
+        )?;
         return Box::pin(kubernetes::serve_anonymous(request, route.target, address, labels)).await;
     }
+
     let credentials = credentials.acting_as(Impersonation::parse(&parts.headers)?);
-    let mut request = begin(api, &mut parts, query, named, credentials)?;
+    let mut request = build_request(api, &mut parts, query, named, credentials)?;
     match parsed {
         Ok(route) => entrance::serve(request, route.target, &parts, body, labels).await,
         // Even an invalid path gets its 404 only after authentication.
@@ -86,7 +100,7 @@ async fn route_request(
     }
 }
 
-/// `named` is the cluster that the path names.
+/// Collects the credentials of a request, and asks external login services. `named` is the cluster that the path names.
 async fn read_credentials(api: &Api, parts: &Parts, named: Option<&str>) -> Credentials {
     let reviewed = match &api.options.external {
         Some(external) => {
@@ -101,15 +115,15 @@ async fn read_credentials(api: &Api, parts: &Parts, named: Option<&str>) -> Cred
         .with_audit_event(PendingEvent::of(&parts.extensions))
 }
 
-/// Takes the headers and the connection out of `parts`.
-fn begin(
+/// Builds the request for a cluster. Takes the headers and the upgradable connection out of `parts`.
+fn build_request(
     api: &Arc<Api>,
     parts: &mut Parts,
     query: Query,
     named: Option<&str>,
     credentials: Credentials,
 ) -> Result<ClusterRequest, Problem> {
-    let cluster = ClusterPath::of(named, credentials.home());
+    let cluster = ClusterPath::resolve(named, credentials.home());
     if named.is_none() {
         record_cluster(&cluster.id.0);
     }

@@ -1,7 +1,8 @@
-//! What kubelets need in order to join, kept up to date by the leader in every cluster: the signatures of `cluster-info`,
-//! the ConfigMaps of kubeadm, and subnets. Expired bootstrap tokens are deleted.
+//! The leader's loop that keeps every cluster ready for kubelets to join: it signs the ConfigMap `cluster-info` with
+//! the bootstrap tokens, creates the ConfigMaps of kubeadm, and assigns Pod subnets. It also deletes expired bootstrap
+//! tokens.
 //!
-//! This is no controller, because only the API can decrypt the tokens.
+//! This is not a controller, because only the API can decrypt the tokens.
 
 mod subnets;
 
@@ -26,7 +27,7 @@ use crate::store::{CONFIG_MAPS, SECRETS, put, records};
 use crate::write::delete::{self, DeleteOptions};
 use crate::write::{Attempts, ObjectWrite, Writer, cluster_info, kubeadm};
 
-/// A check of a cluster in which nothing has changed reads nothing from the store.
+/// The time between two checks. A check of a cluster in which nothing has changed reads nothing from the store.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The least time between two checks of the subnets of a cluster, which read all its Nodes.
 const SUBNETS_INTERVAL: Duration = Duration::from_secs(30);
@@ -48,20 +49,22 @@ pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
     writer.store.replica.while_leading(stop, lead).await;
 }
 
-/// What the leader remembers between two checks.
+/// The state that the leader keeps between two checks.
 #[derive(Default)]
 pub struct Checker {
-    rounds: Rounds<Checked>,
+    rounds: Rounds<LastChecks>,
 }
 
 /// The last checks of one cluster.
 #[derive(Default)]
-struct Checked {
+struct LastChecks {
     /// The CA that was published.
     ca_pem: Arc<str>,
+    /// The revision at which the tokens and ConfigMaps were last checked.
     tokens: Option<Revision>,
     /// When the next token expires.
     expiration: Option<Timestamp>,
+    /// The revision and the time at which the subnets were last checked.
     subnets: Option<(Revision, Instant)>,
 }
 
@@ -83,7 +86,7 @@ impl Checker {
     }
 }
 
-impl ClusterCheck for Checked {
+impl ClusterCheck for LastChecks {
     type Context = Arc<Writer>;
 
     async fn check(&mut self, writer: &Arc<Writer>, view: &View, cluster: &Cluster) {
@@ -100,7 +103,7 @@ impl ClusterCheck for Checked {
     }
 }
 
-impl Checked {
+impl LastChecks {
     async fn check_tokens(
         &mut self,
         writer: &Arc<Writer>,
@@ -114,11 +117,14 @@ impl Checked {
         if !is_due || !writer.store.replica.is_active(Feature::ClusterInfo) {
             return Ok(());
         }
-        // On the local view first, because finding nothing to write would cost a linearizable read.
+
+        // The plan is tried on the local view first, because finding nothing to write in a commit would cost a
+        // linearizable read.
         let plan = |view: &View| plan_config_maps(writer, view, cluster, ca_pem, now);
         if matches!(plan(view)?, WritePlan::Commit(_)) {
             Attempts::new(writer).commit_own(WRITE_DEADLINE, plan).await?;
         }
+
         let tokens = cluster_info::tokens(writer, view, &cluster.id)?;
         for token in tokens.iter().filter(|token| token.has_expired(now)) {
             let name = format!("{NAME_PREFIX}{}", token.id);
@@ -127,8 +133,9 @@ impl Checked {
             let key = object.key(&name)?;
             let expired = view.revision_of(&key)?;
             let options = DeleteOptions::from_document(&json!({}))?;
+
             let plan = |view: &View| {
-                // Its expiration may have been extended.
+                // The expiration of the token may have been extended meanwhile.
                 if view.revision_of(&key)? != expired {
                     return Ok(WritePlan::Unchanged(()));
                 }
@@ -136,6 +143,7 @@ impl Checked {
             };
             attempts.commit_own(WRITE_DEADLINE, plan).await?;
         }
+
         self.expiration = tokens.iter().filter_map(|token| token.expiration).filter(|at| *at > now).min();
         self.tokens = Some(view.revision());
         Ok(())
@@ -164,16 +172,19 @@ fn plan_config_maps(
 ) -> Result<WritePlan<()>, Problem> {
     let mut compares = Vec::new();
     let mut ops = Vec::new();
+
     for ((namespace, name), data) in kubeadm::initial(cluster, ca_pem) {
         let Some(key) = CONFIG_MAPS.key(&cluster.id, namespace, name) else { continue };
         let stored = CONFIG_MAPS.get(view, &cluster.id, namespace, name)?;
         let metadata = json!({"name": name, "namespace": namespace, "uid": fresh_id(), "creationTimestamp": now});
         let mut map =
             stored.as_ref().map_or_else(|| json!({"metadata": metadata, "data": data}), |it| it.value.clone());
+
         if (namespace, name) == CLUSTER_INFO {
             let tokens = cluster_info::tokens(writer, view, &cluster.id)?;
             cluster_info::renew(&mut map, &cluster.id, cluster_info::PROXY, ca_pem, &tokens, now);
         }
+
         match stored {
             Some(stored) if records::same(&stored.value, &map) => continue,
             Some(stored) => compares.push(Compare::at(&key, stored.revision)),
@@ -181,5 +192,6 @@ fn plan_config_maps(
         }
         ops.push(put(&key, &map));
     }
+
     Ok(if ops.is_empty() { WritePlan::Unchanged(()) } else { WritePlan::commit(compares, ops, ()) })
 }

@@ -1,5 +1,6 @@
-//! Corrects what no write of a Node has: Nodes that are older than their subnets or found none free, and subnets of Nodes
-//! that a controller has removed.
+//! Repairs the assignment of Pod subnets where no write of a Node has done it. It gives subnets to Nodes that were
+//! created before subnets were assigned or found none free, and releases the subnets of Nodes that a controller has
+//! removed.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use crate::write::{Attempts, ObjectWrite, Writer, update};
 /// Deletes the records of subnets whose Node does not exist.
 pub(super) async fn release_unused(writer: &Arc<Writer>, view: &View, cluster: &Cluster) -> Result<(), Problem> {
     let Some(prefix) = Subnets::prefix(&cluster.id) else { return Ok(()) };
+
     let mut unused = Vec::new();
     visit(view, &prefix, |key, record| {
         let holder: Value = serde_json::from_slice(&record.value).map_err(|error| corrupt(key, &error))?;
@@ -34,6 +36,7 @@ pub(super) async fn release_unused(writer: &Arc<Writer>, view: &View, cluster: &
         }
         Ok(ControlFlow::Continue(()))
     })?;
+
     for (key, revision) in unused {
         let plan = |view: &View| {
             if view.revision_of(&key)? != Some(revision) {
@@ -43,6 +46,7 @@ pub(super) async fn release_unused(writer: &Arc<Writer>, view: &View, cluster: &
         };
         Attempts::new(writer).commit_own(WRITE_DEADLINE, plan).await?;
     }
+
     Ok(())
 }
 
@@ -51,10 +55,11 @@ pub(super) async fn assign_missing(writer: &Arc<Writer>, view: &View, cluster: &
     let mut waiting = NODES.list(view, &cluster.id, |record| !contains(&record.value, br#""podCIDRs":["#))?;
     waiting.retain(|node| pod_cidr::is_missing(&node.value));
     waiting.sort_by_key(|node| node.created_at());
+
     for (done, node) in waiting.iter().enumerate() {
         let attempts = Attempts::new(writer);
         let object = ObjectWrite::own(&attempts, cluster, NODES.kind(), "", node.name());
-        // Any write of a Node allocates what it lacks.
+        // Any write of a Node allocates a missing subnet, so an update without a change is enough.
         let written = attempts
             .commit_own(WRITE_DEADLINE, |view| update::plan(&object, view, Part::Main, &|old| Ok(old.clone())))
             .await?;
@@ -69,5 +74,6 @@ pub(super) async fn assign_missing(writer: &Arc<Writer>, view: &View, cluster: &
             break;
         }
     }
+
     Ok(())
 }

@@ -1,26 +1,26 @@
-//! [`Scrape`]: the values in a kubelet's `/metrics/resource`, which has the text format of Prometheus.
+//! [`Scrape`]: parses the response of a kubelet's `/metrics/resource`, which has the text format of Prometheus.
 
 use std::collections::BTreeMap;
 
-/// Far more than a kubelet runs. Each one costs a read of the state.
+/// The most Pods in a scrape, which is far more than a kubelet runs. Each Pod costs a read of the state.
 const PODS_MAX: usize = 1_000;
-/// Larger values are no measurements, and their sums would overflow.
+/// The largest value that is accepted. Larger values are no measurements, and their sums would overflow.
 const VALUE_MAX: f64 = 1e18;
 
-/// What a kubelet has measured.
+/// The measurements of one kubelet.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Scrape {
     pub(super) node: Values,
-    /// By namespace and name, and then by container.
+    /// The values of containers, by the namespace and name of their Pod, and then by their own name.
     pub(super) pods: BTreeMap<(String, String), BTreeMap<String, Values>>,
 }
 
-/// Of a node or a container.
+/// The measurements of a node or a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Values {
     pub(super) cpu: Option<CpuTime>,
     pub(super) memory_bytes: Option<f64>,
-    /// In Unix seconds. Only containers have it.
+    /// The start time in Unix seconds. Only containers have it.
     pub(super) started: Option<f64>,
 }
 
@@ -28,7 +28,7 @@ pub(super) struct Values {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct CpuTime {
     pub(super) seconds: f64,
-    /// By the clock of the node.
+    /// The time of the measurement, by the clock of the node.
     pub(super) at_ms: u64,
 }
 
@@ -49,8 +49,8 @@ const METRICS: [(&str, bool, Field); 5] = [
 ];
 
 impl Scrape {
-    /// Comments, other metrics and lines that are not valid are left out, so that one of them does not cost the values
-    /// of a whole node. `now_ms` is the time of values that have none.
+    /// Parses a response. Comments, other metrics and invalid lines are skipped, so that one bad line does not cost the
+    /// values of a whole node. `now_ms` is the time of values that have none.
     pub(super) fn parse(text: &str, now_ms: u64) -> Self {
         let mut scrape = Self::default();
         for line in text.lines() {
@@ -59,13 +59,16 @@ impl Scrape {
         scrape
     }
 
+    /// Adds the value in one line. Returns `None` if the line is skipped.
     fn add(&mut self, line: &str, now_ms: u64) -> Option<()> {
         let (name, rest) = line.split_at(line.find(['{', ' ', '\t'])?);
         let (_, is_container, field) = METRICS.into_iter().find(|(known, ..)| *known == name)?;
-        let (labels, rest) = labels(rest.trim_start())?;
+        let (labels, rest) = parse_labels(rest.trim_start())?;
+
         let mut numbers = rest.split_whitespace();
         let value = numbers.next()?.parse::<f64>().ok().filter(|value| (0.0..=VALUE_MAX).contains(value))?;
         let at_ms = numbers.next().map_or(Some(now_ms), |time| time.parse().ok())?;
+
         let values = if is_container {
             let label = |name| labels.iter().find(|(found, _)| *found == name).map(|(_, value)| (*value).to_owned());
             let pod = (label("namespace")?, label("pod")?);
@@ -77,6 +80,7 @@ impl Scrape {
         } else {
             &mut self.node
         };
+
         match field {
             Field::Cpu => values.cpu = Some(CpuTime { seconds: value, at_ms }),
             Field::Memory => values.memory_bytes = Some(value),
@@ -86,16 +90,18 @@ impl Scrape {
     }
 }
 
-/// The labels at the start of `text`, if there are any, and what follows them. Escapes stay in the values: names of
-/// objects have none.
-fn labels(text: &str) -> Option<(Vec<(&str, &str)>, &str)> {
+/// Parses the labels at the start of `text`, if there are any, and returns them with the rest of the text. Escapes stay
+/// in the values, since names of objects have none.
+fn parse_labels(text: &str) -> Option<(Vec<(&str, &str)>, &str)> {
     let mut found = Vec::new();
     let Some(mut rest) = text.strip_prefix('{') else { return Some((found, text)) };
+
     loop {
         rest = rest.trim_start_matches([' ', '\t', ',']);
         if let Some(after) = rest.strip_prefix('}') {
             return Some((found, after));
         }
+
         let (name, value) = rest.split_once('=')?;
         let value = value.trim_start().strip_prefix('"')?;
         let mut is_escaped = false;
@@ -104,6 +110,7 @@ fn labels(text: &str) -> Option<(Vec<(&str, &str)>, &str)> {
             is_escaped = character == '\\' && !is_escaped;
             is_end
         })?;
+
         found.push((name.trim_end(), value.get(..end)?));
         rest = value.get(end + 1..)?;
     }
@@ -115,7 +122,8 @@ mod tests {
 
     use super::*;
 
-    /// Go writes large numbers with an exponent. Values that are no amounts, and broken lines, cost nothing else.
+    /// Numbers with an exponent, as Go writes them, are read. Invalid values and broken lines do not affect other
+    /// lines.
     #[test]
     fn values_of_a_kubelet_are_read() {
         let text = "# TYPE container_cpu_usage_seconds_total counter\r\n\

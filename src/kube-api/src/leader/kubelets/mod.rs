@@ -1,4 +1,5 @@
-//! The leader reads what kubelets and their Pods use.
+//! The leader collects the CPU and memory usage of kubelets and their Pods. `scrape` asks each kubelet, `metrics`
+//! parses the response, and `usage` turns the counters into rates.
 
 mod metrics;
 mod scrape;

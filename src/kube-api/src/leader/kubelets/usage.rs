@@ -1,4 +1,5 @@
-//! [`Meter`]: what a node and its Pods use, from two scrapes of its kubelet. Kubelets only count CPU time.
+//! [`UsageMeter`]: computes the CPU usage of a node and its Pods from two scrapes of its kubelet, which reports only
+//! cumulative CPU time.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -6,19 +7,19 @@ use quilt_proto::usage::{ContainerUsage, NodeUsage, PodUsage};
 
 use super::metrics::{CpuTime, Values};
 
-/// A container that was not there before is measured from its start, if that was about as long ago as a scrape. The first
-/// seconds alone say little.
+/// A new container is measured from its start, if the time since then is in this range, about one scrape interval. The
+/// first seconds alone say little.
 const FIRST_WINDOW_MS: std::ops::RangeInclusive<u64> = 10_000..=60_000;
-/// A million CPUs. Sums of more could overflow.
+/// The highest CPU usage, which is a million CPUs. Sums of higher values could overflow.
 const CPU_NANO_MAX: f64 = 1e15;
 
 /// The containers of each Pod, by its uid.
 pub(super) type Pods = Vec<(String, BTreeMap<String, Values>)>;
 
 #[derive(Debug, Default)]
-pub(super) struct Meter {
+pub(super) struct UsageMeter {
     node: Option<Reading>,
-    /// By uid of the Pod, and name.
+    /// The last reading of each container, by the uid of its Pod and its name.
     containers: HashMap<(String, String), Reading>,
 }
 
@@ -26,7 +27,7 @@ pub(super) struct Meter {
 struct Reading {
     cpu: CpuTime,
     started: Option<f64>,
-    /// Since the reading before.
+    /// The CPU usage since the reading before.
     rate: Option<Rate>,
 }
 
@@ -37,9 +38,11 @@ struct Rate {
 }
 
 impl Reading {
+    /// Returns the reading that follows `before`, with the rate between the two.
     fn after(before: Option<Self>, values: &Values) -> Option<Self> {
         let Values { cpu, started, .. } = *values;
         let cpu = cpu?;
+
         // After a restart the count begins again.
         let before = before.filter(|before| before.started == started && before.cpu.seconds <= cpu.seconds);
         let since = match before {
@@ -50,6 +53,7 @@ impl Reading {
                 .map(|started| CpuTime { seconds: 0.0, at_ms: (started * 1e3) as u64 })
                 .filter(|start| FIRST_WINDOW_MS.contains(&cpu.at_ms.saturating_sub(start.at_ms))),
         };
+
         let rate = since.filter(|since| since.at_ms < cpu.at_ms).map(|since| {
             let window_ms = cpu.at_ms - since.at_ms;
             let cpu_nano = (cpu.seconds - since.seconds) * 1e12 / window_ms as f64;
@@ -59,20 +63,24 @@ impl Reading {
     }
 }
 
-impl Meter {
+impl UsageMeter {
     /// Takes the values of a scrape. Returns `None` until the node has two measurements.
     ///
     /// A Pod is left out unless all of its containers have values: the autoscaler would take a part for the whole.
     pub(super) fn record(&mut self, node: &Values, pods: Pods) -> Option<NodeUsage> {
         let kib = |values: &Values| values.memory_bytes.map(|bytes| (bytes / 1024.0) as u64);
         let before = std::mem::take(&mut self.containers);
+
         let mut complete = Vec::new();
         for (uid, containers) in pods {
             let mut measured = Vec::new();
             for (name, values) in containers {
                 let key = (uid.clone(), name.clone());
                 let reading = Reading::after(before.get(&key).copied(), &values);
-                self.containers.extend(reading.map(|reading| (key, reading)));
+                if let Some(reading) = reading {
+                    self.containers.insert(key, reading);
+                }
+
                 let amounts = reading.and_then(|reading| reading.rate).zip(kib(&values));
                 measured.push(amounts.map(|(rate, memory_kib)| ContainerUsage {
                     name,
@@ -80,9 +88,13 @@ impl Meter {
                     memory_kib,
                 }));
             }
+
             let containers = measured.into_iter().collect::<Option<Vec<_>>>().filter(|all| !all.is_empty());
-            complete.extend(containers.map(|containers| PodUsage { uid, containers }));
+            if let Some(containers) = containers {
+                complete.push(PodUsage { uid, containers });
+            }
         }
+
         self.node = Reading::after(self.node, node);
         let Rate { cpu_nano, window_ms } = self.node?.rate?;
         Some(NodeUsage { window_ms, cpu_nano, memory_kib: kib(node)?, pods: complete })
@@ -97,7 +109,8 @@ mod tests {
         Values { cpu: Some(CpuTime { seconds, at_ms: at * 1_000 }), memory_bytes: Some(4096.0), started }
     }
 
-    /// Each step is CPU seconds, their time, the start of the container, and the millicores that follow.
+    /// Each step has the CPU seconds, the time of their measurement, the start of the container, and the expected
+    /// millicores.
     #[test]
     fn rates_follow_from_two_readings() {
         let mut reading = None;
@@ -119,17 +132,19 @@ mod tests {
 
     #[test]
     fn only_complete_pods_are_reported() {
-        let mut meter = Meter::default();
+        let mut meter = UsageMeter::default();
         let pod = |uid: &str, names: &[&str], now: Values| {
             (uid.to_owned(), names.iter().map(|name| ((*name).to_owned(), now)).collect::<BTreeMap<_, _>>())
         };
         let first = values(1.0, 100, None);
         let second = values(2.0, 110, None);
+
         assert_eq!(meter.record(&first, vec![pod("a", &["x"], first), pod("b", &["x"], first)]), None);
         let usage = meter.record(&second, vec![pod("a", &["x"], second), pod("b", &["x", "y"], second)]);
         let containers = vec![ContainerUsage { name: "x".into(), cpu_nano: 100_000_000, memory_kib: 4 }];
         let pods = vec![PodUsage { uid: "a".into(), containers }];
         assert_eq!(usage, Some(NodeUsage { window_ms: 10_000, cpu_nano: 100_000_000, memory_kib: 4, pods }));
+
         meter.record(&second, Vec::new());
         assert!(meter.containers.is_empty(), "containers that are gone are forgotten");
     }
