@@ -1,4 +1,5 @@
-//! Aggregated APIs and `proxy`. Their server runs in the process of these tests, on loopback.
+//! Tests aggregated APIs and the subresource `proxy`. The server behind them runs in the process of the tests, on
+//! loopback.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -24,7 +25,8 @@ const SERVICES: &str = "/api/v1/namespaces/default/services";
 const THINGS: &str = "/apis/example.com/v1/namespaces/default/things";
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
-/// Answers discovery, a watch that never ends, a redirect and an upgrade. Anything else is described as it has arrived.
+/// Answers discovery, a watch that never ends, a redirect and an upgrade. Any other request gets a description of
+/// itself as it has arrived.
 async fn answer(mut request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
     let uri = request.uri().to_string();
     let response = Response::builder();
@@ -68,6 +70,7 @@ impl Setup {
             .with_no_client_auth()
             .with_single_cert(vec![generated.cert.der().clone()], key.into());
         let acceptor = TlsAcceptor::from(Arc::new(config.expect("a certificate")));
+
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
         let address = listener.local_addr().expect("an address");
         let mut tasks = JoinSet::new();
@@ -82,12 +85,14 @@ impl Setup {
                 });
             }
         });
+
         let mut options = ApiOptions::new("test", RootKey::new([7; 32]));
         options.webhook_allow = vec![format!("localhost:{}", address.port()).parse().expect("a host and a port")];
         options.node_allow = vec![address.ip().into()];
         let plane = Box::pin(Plane::start_with(options)).await;
         let writer = Arc::clone(&plane.server.api().writer);
         tasks.spawn(quilt_kube_api::leader::api_services::run(writer, std::future::pending()));
+
         Self { plane, port: address.port(), _tasks: tasks }
     }
 
@@ -109,7 +114,7 @@ impl Setup {
         while watch.next().await.expect("an event")["object"]["status"]["conditions"][0]["reason"] != reason {}
     }
 
-    /// The version of `example.com` in aggregated discovery.
+    /// Returns the version of `example.com` in aggregated discovery.
     async fn discovered(&self) -> Value {
         let list = self.plane.get_as("/apis", AGGREGATED).await.expect(200);
         let mut groups = list["items"].as_array().expect("groups").iter();
@@ -125,6 +130,7 @@ async fn an_api_service_gets_requests_while_it_is_available() {
     setup.register("example.com", "v1").await;
     setup.register("metrics.k8s.io", "v1beta1").await;
     setup.wait_for("v1.example.com", "ServiceNotFound").await;
+
     plane.get(THINGS).await.refusal(503, "ServiceUnavailable");
     assert_eq!(setup.discovered().await, json!({"version": "v1", "freshness": "Stale"}));
     assert_eq!(plane.get(metrics).await.expect(200)["resources"][0]["name"], "nodes", "the built-in one");
@@ -135,24 +141,29 @@ async fn an_api_service_gets_requests_while_it_is_available() {
     assert_eq!(plane.get(metrics).await.expect(200)["uri"], metrics);
     assert_eq!(setup.discovered().await["resources"][0]["resource"], "things");
     assert_eq!(plane.get("/apis/example.com").await.expect(200)["preferredVersion"]["version"], "v1");
+
     let index = plane.get("/openapi/v3").await.expect(200);
     let url = index["paths"]["apis/example.com/v1"]["serverRelativeURL"].as_str().expect("listed");
     assert_eq!(plane.get(url).await.expect(200)["uri"], "/openapi/v3/apis/example.com/v1");
 
-    let ask = |path: &str, (name, value): (&str, &str)| {
+    let ask = |path: &str, name: &str, value: &str| {
         plane.call(Plane::request(Method::GET, path).header(name, value).body(Body::empty()).expect("a request"))
     };
-    let seen = ask(&format!("/clusters/default{THINGS}?limit=1"), ("x-remote-group", "forged")).await.expect(200);
-    assert_eq!((&seen["uri"], &seen["user"]), (&json!(format!("{THINGS}?limit=1")), &json!(["quilt:admin"])));
+    let seen = ask(&format!("/clusters/default{THINGS}?limit=1"), "x-remote-group", "forged").await.expect(200);
+    assert_eq!(seen["uri"], json!(format!("{THINGS}?limit=1")));
+    assert_eq!(seen["user"], json!(["quilt:admin"]));
     assert!(seen["secret"] == json!([]), "{seen}");
     assert!(!seen["groups"].to_string().contains("forged"), "{seen}");
-    ask(THINGS, ("impersonate-user", "ann")).await.refusal(403, "Forbidden");
+
+    ask(THINGS, "impersonate-user", "ann").await.refusal(403, "Forbidden");
     let stranger =
         Request::get(format!("/clusters/default{THINGS}")).header("authorization", format!("Bearer {TENANT}"));
     assert_eq!(plane.call(stranger.body(Body::empty()).expect("a request")).await.status, 404);
+
     for (path, status) in [("moved", 502), ("a/%2E%2e/b", 400)] {
         assert_eq!(plane.get(&format!("{THINGS}/{path}")).await.status, status, "{path}");
     }
+
     assert_eq!(plane.watch(&format!("{THINGS}?watch=1")).await.next().await, Some(json!({"type": "ADDED"})));
 
     plane.delete(&format!("{API_SERVICES}/v1.example.com"), &json!({})).await.expect(200);
@@ -168,12 +179,17 @@ async fn the_proxy_reaches_pods() {
     let status = json!({"status": {"podIP": "127.0.0.1", "podIPs": [{"ip": "127.0.0.1"}]}});
     plane.patch(&format!("{PODS}/p/status"), MERGE, &status).await.expect(200);
     setup.add_service().await;
+
     let proxy = format!("{PODS}/https:p:{port}/proxy");
     let seen = plane.post(&format!("{proxy}/a//b/?c=%20"), &json!({})).await.expect(200);
-    assert_eq!((&seen["uri"], &seen["user"], &seen["secret"]), (&json!("/a//b/?c=%20"), &json!([]), &json!([])));
+    assert_eq!(seen["uri"], "/a//b/?c=%20");
+    assert_eq!(seen["user"], json!([]));
+    assert_eq!(seen["secret"], json!([]));
+
     for (path, location) in [("?a=b", "/?a=b"), ("/moved", "/new")] {
         assert_eq!(plane.get(&format!("{proxy}{path}")).await.headers["location"], format!("{proxy}{location}"));
     }
+
     for (path, status) in [
         (format!("{PODS}/ftp:p:1"), 400),
         (format!("{PODS}/none"), 404),
@@ -189,11 +205,13 @@ async fn the_proxy_reaches_pods() {
         "GET {proxy}/ HTTP/1.1\r\nHost: api\r\nAuthorization: Bearer {ADMIN}\r\nConnection: Upgrade\r\nUpgrade: echo\r\n\r\n"
     );
     client.write_all(head.as_bytes()).await.expect("sent");
+
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.push(client.read_u8().await.expect("a response"));
     }
     assert!(head.starts_with(b"HTTP/1.1 101"), "{}", String::from_utf8_lossy(&head));
+
     client.write_u8(7).await.expect("sent");
     assert_eq!(client.read_u8().await.expect("the echo"), 7);
 }

@@ -1,5 +1,6 @@
-//! What is authorized is what is touched: a user who has exactly the permission that a refusal names reads and changes
-//! nothing else. Every kind is tried with every method on its collections, its objects and all their subresources.
+//! Tests that a request touches only what was authorized: a user who has exactly the permission that a refusal names
+//! reads and changes nothing else. Every kind is tried with every method on its collections, its objects and all their
+//! subresources.
 
 use std::time::Duration;
 
@@ -27,19 +28,20 @@ struct Permission {
     verb: String,
     resource: String,
     group: String,
-    /// Empty at the cluster scope.
+    /// The namespace. Empty at the cluster scope.
     namespace: String,
-    /// Empty for all names.
+    /// The name of the object. Empty for all names.
     name: String,
 }
 
 impl Permission {
-    fn of(refusal: &Value) -> Self {
+    fn parse(refusal: &Value) -> Self {
         let message = refusal["message"].as_str().expect("a message");
         let after = |mark: &str, end: char| {
             let rest = message.split_once(mark).map(|(_, rest)| rest);
             rest.and_then(|rest| rest.split(end).next()).unwrap_or_default().to_owned()
         };
+
         let permission = Self {
             verb: after(" cannot ", ' '),
             resource: after(" resource \"", '"'),
@@ -47,6 +49,7 @@ impl Permission {
             namespace: after(" in the namespace \"", '"'),
             name: refusal["details"]["name"].as_str().unwrap_or_default().to_owned(),
         };
+
         assert!(!permission.verb.is_empty(), "{message}");
         assert!(!permission.resource.is_empty(), "{message}");
         permission
@@ -58,6 +61,7 @@ impl Permission {
         if !self.name.is_empty() {
             rule["resourceNames"] = json!([self.name]);
         }
+
         let (kind, bindings) = match self.namespace.as_str() {
             "" => ("clusterroles", "clusterrolebindings"),
             _ => ("roles", "rolebindings"),
@@ -66,6 +70,7 @@ impl Permission {
         let role_kind = if self.namespace.is_empty() { "ClusterRole" } else { "Role" };
         let binding = json!({"metadata": {"name": user}, "roleRef": {"apiGroup": RBAC, "kind": role_kind, "name": user},
             "subjects": [{"apiGroup": RBAC, "kind": "User", "name": user}]});
+
         let put = |resource: &str, value: &Value| {
             let key = Key::new("default", RBAC, resource, &self.namespace, user).expect("a key");
             let mut value = value.clone();
@@ -74,11 +79,12 @@ impl Permission {
             }
             record::put(&key, &value, Bytes::new()).into()
         };
+
         let txn = Txn::new(vec![], vec![put(kind, &role), put(bindings, &binding)]);
         plane.replica.propose(txn, LONG).await.expect("stored");
     }
 
-    /// Whether it covers an object of the resource itself. `parts` are those of a key or of metadata.
+    /// Whether the permission covers the object of its resource with this namespace and name.
     fn covers(&self, namespace: &str, name: &str) -> bool {
         // A Namespace counts as a part of itself.
         let own = if self.resource.split('/').next() == Some("namespaces") { name } else { namespace };
@@ -105,7 +111,7 @@ fn request(user: &str, method: &Method, path: &str, body: &Value) -> http::Reque
     request.body(body).expect("a request")
 }
 
-/// The objects in a response.
+/// Returns the objects in a response.
 fn returned(response: &TestResponse) -> Vec<Value> {
     match response.body["items"].as_array() {
         Some(items) => items.clone(),
@@ -119,26 +125,30 @@ fn assert_covered(permission: &Permission, what: &str, object: &Value) {
     assert!(permission.covers(text("namespace"), text("name")), "{what} with {permission:?} reads {object}");
 }
 
-/// Sends a request without any permission, and again with exactly the one that the refusal names.
+/// Sends a request without any permission, and again with exactly the permission that the refusal names.
 async fn probe(plane: &Plane, kind: &Kind, user: &str, method: Method, path: &str, body: &Value) {
     let what = format!("{method} {path}");
     let refused = plane.call(request(user, &method, path, body)).await;
     assert_eq!(refused.status, 403, "{what}: {}", refused.body);
-    let permission = Permission::of(&refused.body);
+
+    let permission = Permission::parse(&refused.body);
     permission.grant(plane, user).await;
     let before = newest(plane).await.revision();
+
     if permission.verb == "watch" {
         let response = plane.send(request(user, &method, path, body)).await;
         assert_eq!(response.status(), 200, "{what}");
-        let event = Watch::of(response).next().await.expect("an event");
+        let event = Watch::new(response).next().await.expect("an event");
         assert_covered(&permission, &what, &event["object"]);
         return;
     }
+
     let served = plane.call(request(user, &method, path, body)).await;
     assert_ne!(served.body["message"], refused.body["message"], "{what} with {permission:?}");
     for object in returned(&served) {
         assert_covered(&permission, &what, &object);
     }
+
     for key in changed(plane, before).await {
         let parts = key.parts();
         if kind.plural == "resourcequotas" && (parts.resource, parts.name) == ("namespaces", &*permission.namespace) {
@@ -146,24 +156,25 @@ async fn probe(plane: &Plane, kind: &Kind, user: &str, method: Method, path: &st
             continue;
         }
         if kind.plural == "services" && parts.resource == "ipaddresses" {
-            // That of its cluster IP.
+            // A Service also writes the IPAddress of its cluster IP.
             continue;
         }
+
         let is_own = (parts.group, parts.resource) == (&*kind.storage_group, &*kind.plural);
         assert!(is_own, "{what} with {permission:?} changes {key:?}");
         assert!(permission.covers(parts.namespace, parts.name), "{what} with {permission:?} changes {key:?}");
     }
 }
 
-/// The objects of the cluster that have changed.
+/// Returns the keys of the cluster's objects that have changed.
 async fn changed(plane: &Plane, since: Revision) -> Vec<Key> {
     let (events, _) = newest(plane).await.changes("default", since, 1000).expect("history");
     let keys = events.into_iter().map(|event| event.key);
     keys.filter(|key| key.parts().group != "internal.quilt.sh").collect()
 }
 
-/// Makes sure that there are objects in two namespaces. Returns the name of one.
-async fn objects(plane: &Plane, kind: &Kind) -> String {
+/// Makes sure that there are objects of `kind` in two namespaces. Returns the name of one of them.
+async fn create_objects(plane: &Plane, kind: &Kind) -> String {
     let mut object = minimal(kind);
     let name = object["metadata"]["name"].as_str().expect("a name").to_owned();
     for namespace in [OWN, OTHER] {
@@ -180,24 +191,28 @@ async fn probe_kind(plane: &Plane, kind: &Kind) {
         users += 1;
         format!("{}-{}-{users}", kind.kind.to_lowercase(), kind.version)
     };
+
     let own = collection(kind, OWN);
     let mut generated = minimal(kind);
     generated["metadata"] = json!({"generateName": "g-"});
     if !kind.allows(Verb::Get) {
-        // Reviews and bindings. Everybody may ask about himself.
+        // Reviews and bindings can only be created. Every user may create a review about themselves.
         if !kind.kind.starts_with("Self") {
             probe(plane, kind, &user(), Method::POST, &own, &json!({})).await;
         }
         return;
     }
-    let name = objects(plane, kind).await;
+
+    let name = create_objects(plane, kind).await;
     let everywhere = collection(kind, "");
     let by_name = format!("{own}?fieldSelector=metadata.name%3D{name}");
     let watches = [format!("{own}?watch=1&timeoutSeconds=5"), format!("{by_name}&watch=1&timeoutSeconds=5")];
     for path in [&own, &everywhere, &by_name].into_iter().chain(&watches) {
         probe(plane, kind, &user(), Method::GET, path, &Value::Null).await;
     }
+
     probe(plane, kind, &user(), Method::POST, &own, &generated).await;
+
     let path = format!("{own}/{name}");
     let subresources = kind.subresources.iter().map(|subresource| format!("{path}/{}", subresource.name));
     let label = json!({"metadata": {"labels": {"touched": "yes"}}});
@@ -213,9 +228,10 @@ async fn probe_kind(plane: &Plane, kind: &Kind) {
         ] {
             probe(plane, kind, &user(), method, &path, body).await;
         }
-        objects(plane, kind).await;
+        create_objects(plane, kind).await;
     }
-    // Roles are what allows the deletion of the next one.
+
+    // Deleting all roles or bindings would remove the permission for the rest of that deletion.
     if kind.group != RBAC {
         probe(plane, kind, &user(), Method::DELETE, &own, &Value::Null).await;
     }
@@ -228,10 +244,12 @@ async fn probe_part(part: usize) {
     let plane = Plane::start().await;
     let creatable = registry().kinds().iter().filter(|kind| kind.allows(Verb::Create) && !kind.plural.is_empty());
     let own = creatable.enumerate().filter(|(number, _)| number % PARTS == part).map(|(_, kind)| kind);
-    // Last, because nothing can be created in a namespace that is being deleted.
+
+    // Namespaces come last, because nothing can be created in a namespace that is being deleted.
     let (namespaces, others): (Vec<_>, Vec<_>) = own.partition(|kind| kind.kind == "Namespace");
     let kinds: Vec<_> = others.into_iter().chain(namespaces).collect();
     assert!(kinds.len() > 8, "{} kinds", kinds.len());
+
     for kind in kinds {
         probe_kind(&plane, kind).await;
     }

@@ -1,4 +1,4 @@
-//! `/quilt/history`: who changed what, and who may see it.
+//! Tests `/quilt/history`: who changed what, and who may see it.
 
 use std::time::Duration;
 
@@ -37,11 +37,13 @@ async fn changes_have_their_user_and_their_fields() {
     let plane = Plane::start().await;
     cluster_role(&plane, "edit", &json!([rule(&["delete"], "apps", &["deployments"])])).await;
     bind(&plane, "default", "edit", "jane").await;
+
     let path = format!("{DEPLOYMENTS}/web");
     plane.post(DEPLOYMENTS, &deployment("web", 1)).await.expect(201);
     plane.patch(&format!("{path}/scale"), MERGE, &json!({"spec": {"replicas": 3}})).await.expect(200);
     let last = plane.patch(&format!("{path}/status"), MERGE, &json!({"status": {"replicas": 2}})).await.expect(200);
     by(&plane, "jane", Method::DELETE, &path, &Value::Null).await.expect(200);
+
     for query in
         ["resource=deploy", "resource=Deployment.apps&name=web", "resource=deployments&namespace=default&name=web"]
     {
@@ -51,6 +53,7 @@ async fn changes_have_their_user_and_their_fields() {
         assert_eq!(history["changes"][0]["undo_revision"].to_string(), version(&last));
         assert_eq!(history["changes"][1]["fields"], json!([{"path": "spec.replicas", "from": 1, "to": 3}]));
     }
+
     let history = read(&plane, "resource=deploy&status=true").await;
     assert_eq!(history["changes"][1]["fields"], json!([{"path": "status.replicas", "from": null, "to": 2}]));
 }
@@ -60,12 +63,14 @@ async fn roles_decide_what_is_shown_and_secrets_stay_hidden() {
     let plane = Plane::start().await;
     cluster_role(&plane, "view", &json!([rule(&["list"], "", &["configmaps", "nodes"])])).await;
     bind(&plane, "default", "view", "jane").await;
+
     let secret = |value: &str| {
         let annotations = json!({"kubectl.kubernetes.io/last-applied-configuration": value});
         json!({"metadata": {"name": "db", "annotations": annotations}, "stringData": {"password": value}})
     };
     plane.post(SECRETS, &secret("first")).await.expect(201);
     plane.patch(&format!("{SECRETS}/db"), MERGE, &secret("second")).await.expect(200);
+
     let fields = &read(&plane, "").await["changes"][0]["fields"];
     assert_eq!(*fields, json!([{"path": "data.password", "from": "***", "to": "***"}]));
 
@@ -73,9 +78,11 @@ async fn roles_decide_what_is_shown_and_secrets_stay_hidden() {
     plane.post("/api/v1/namespaces/kube-system/configmaps", &config_map("other")).await.expect(201);
     assert_eq!(lines(&get(&plane, "jane", "/quilt/history").await.expect(200)), ["quilt:admin create configmaps own"]);
     assert_eq!(get(&plane, "joe", "/quilt/history?system=true").await.expect(200)["changes"], json!([]));
+
     for query in ["resource=secrets&namespace=default", "resource=cm", "resource=nodes&namespace=default"] {
         get(&plane, "jane", &format!("/quilt/history?{query}")).await.refusal(403, "Forbidden");
     }
+
     for (key, path, code) in [(OTHER, "/clusters/c1", 404), (OTHER, "", 403), ("qk_wrong", "/clusters/c1", 401)] {
         let request = http::Request::get(format!("{path}/quilt/history")).header("x-api-key", key);
         plane.call(request.body(String::new().into()).expect("a request")).await.expect(code);
@@ -87,9 +94,11 @@ async fn controllers_are_shown_on_request_and_internal_records_never() {
     let plane = Plane::start().await;
     plane.post(CONFIG_MAPS, &config_map("a")).await.expect(201);
     let since = version(&plane.post(CONFIG_MAPS, &config_map("b")).await.expect(201)).to_owned();
+
     let token = Op::put(&Key::new("default", "internal.quilt.sh", "jointokens", "", "a").expect("a key"), "{}");
     let ops = vec![Op::delete(&key("default", "a")), token, Op::delete(&key("default", "b"))];
     propose(&plane, "system:controller:test", ops).await;
+
     let deleted = ["b", "a"].map(|name| format!("system:controller:test delete configmaps {name}"));
     for (query, expected) in [("", &[][..]), ("system=true", &deleted), ("name=a", &deleted[1..])] {
         let history = read(&plane, &format!("since={since}&{query}")).await;
@@ -106,6 +115,7 @@ async fn leases_are_shown_by_name_and_cannot_be_restored() {
     plane.post(CONFIG_MAPS, &config_map("a")).await.expect(201);
     let leases = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
     plane.post(leases, &json!({"metadata": {"name": "a"}})).await.expect(201);
+
     for (query, expected) in [("", json!(["ConfigMap", true])), ("resource=leases", json!(["Lease", false]))] {
         let newest = &read(&plane, query).await["changes"][0];
         assert_eq!(json!([newest["kind"], newest["restorable"]]), expected);
@@ -117,17 +127,21 @@ async fn custom_resources_outlive_their_definition() {
     let plane = Plane::defined().await;
     let database = json!({"apiVersion": "example.com/v1", "kind": "Database", "metadata": {"name": "a"}, "spec": {}});
     plane.post(DATABASES, &database).await.expect(201);
+
     let expected = ["quilt:admin create databases.example.com a"];
     assert_eq!(lines(&read(&plane, "resource=database").await), expected);
+
     let definition =
         Key::new("default", "apiextensions.k8s.io", "customresourcedefinitions", "", "databases.example.com");
     let path = format!("{DEFINITIONS}/databases.example.com");
     let finalizer = quilt_objects::rules::custom::establish::FINALIZER;
     plane.patch(&path, MERGE, &json!({"metadata": {"finalizers": [finalizer]}})).await.expect(200);
     plane.delete(&path, &Value::Null).await.expect(200);
+
     let object = Key::new("default", "example.com", "databases", "default", "a").expect("a key");
     propose(&plane, "system:controller:test", vec![Op::delete(&object)]).await;
     propose(&plane, "", vec![Op::delete(&definition.expect("a key"))]).await;
+
     let expected = ["system:controller:test delete databases.example.com a", expected[0]];
     assert_eq!(lines(&read(&plane, "namespace=default").await)[..2], expected);
     for query in ["resource=databases.example.com", "resource=database", "name=a"] {
@@ -137,7 +151,7 @@ async fn custom_resources_outlive_their_definition() {
     }
 }
 
-/// Between the changes are many revisions of another cluster.
+/// Paging finds every change once, even with many revisions of another cluster between the changes.
 #[tokio::test]
 async fn pages_have_every_change_once() {
     let plane = Plane::start().await;
@@ -147,6 +161,7 @@ async fn pages_have_every_change_once() {
         expected.insert(0, format!("quilt:admin create configmaps {n}"));
         propose(&plane, "", vec![Op::delete(&key("c1", "absent")); gap]).await;
     }
+
     for limit in [1, 3, 100] {
         let mut found = Vec::new();
         let mut before = Some(1 << 40);
@@ -166,25 +181,32 @@ async fn a_time_selects_the_later_changes() {
     for n in 0..12 {
         plane.post(CONFIG_MAPS, &config_map(&n.to_string())).await.expect(201);
     }
+
     let all = read(&plane, "resource=cm&since=1h").await;
     let changes = all["changes"].as_array().expect("changes");
-    assert_eq!((changes.len(), &all["begins_at"]), (12, &Value::Null));
+    assert_eq!(changes.len(), 12);
+    assert_eq!(all["begins_at"], Value::Null);
+
     let time = |change: &Value| change["time"].as_str().expect("a time").to_owned();
     for since in changes.iter().map(time) {
         let later: Vec<&Value> = changes.iter().filter(|change| time(change) > since).collect();
         assert_eq!(read(&plane, &format!("since={since}")).await["changes"], json!(later));
     }
+
     plane.post("/quilt/restore", &json!({"at": "1h", "prune": true})).await.refusal(410, "Expired");
+
     plane.compact().await;
     let last = time(&changes[0]);
     let rest = read(&plane, "since=1h").await;
-    assert_eq!((&rest["changes"], &rest["begins_at"]), (&json!([]), &json!(last)));
+    assert_eq!(rest["changes"], json!([]));
+    assert_eq!(rest["begins_at"], json!(last));
     assert_eq!(read(&plane, &format!("since={last}")).await["begins_at"], Value::Null, "nothing later was removed");
 }
 
 #[tokio::test]
 async fn changes_have_no_user_below_level_2() {
     let plane = Plane::start_at_level_1().await;
+
     plane.post(CONFIG_MAPS, &config_map("a")).await.expect(201);
     assert_eq!(lines(&read(&plane, "since=1h&limit=1").await), ["? create configmaps a"]);
 }

@@ -1,4 +1,5 @@
-//! Invalid requests get the documented status and a message that says what is wrong. Nothing is stored, and the next
+//! Tests that invalid requests get the documented status and a message that says what is wrong. Nothing is stored, and
+//! the next
 //! request is served.
 
 use http::Method;
@@ -121,6 +122,7 @@ async fn invalid_requests_are_refused() {
         (Method::GET, "/nowhere".into(), "", String::new(), 404, ""),
         (Method::OPTIONS, CONFIG_MAPS.into(), "", String::new(), 405, ""),
     ];
+
     let before = plane.get(CONFIG_MAPS).await.expect(200);
     let mut wrong = Vec::new();
     for (method, path, content_type, body, status, names) in cases {
@@ -131,6 +133,7 @@ async fn invalid_requests_are_refused() {
             wrong.push(format!("{shown}: {} instead of {status} naming {names:?}: {message:?}", answer.status));
         }
     }
+
     assert!(wrong.is_empty(), "{wrong:#?}");
     assert_eq!(plane.get(CONFIG_MAPS).await.expect(200), before, "nothing was stored");
 }
@@ -141,13 +144,16 @@ async fn unknown_fields() {
     let plane = Plane::start().await;
     let body = r#"{"metadata":{"name":"u"},"data":{"a":"1","a":"2"},"colour":"red"}"#;
     let json = "application/json";
+
     let strict = plane.with_body(Method::POST, &format!("{CONFIG_MAPS}?fieldValidation=Strict"), json, body).await;
     let message = strict.refusal(400, "BadRequest")["message"].as_str().unwrap_or_default().to_owned();
     assert!(message.contains("unknown field \"colour\""), "{message}");
     assert!(message.contains("duplicate field"), "{message}");
+
     let warned = plane.with_body(Method::POST, CONFIG_MAPS, json, body).await;
     assert_eq!(warned.headers.get_all("warning").iter().count(), 2);
     assert_eq!(warned.expect(201)["colour"], Value::Null);
+
     plane.delete(&format!("{CONFIG_MAPS}/u"), &Value::Null).await.expect(200);
     let silent = plane.with_body(Method::POST, &format!("{CONFIG_MAPS}?fieldValidation=Ignore"), json, body).await;
     assert!(silent.headers.get("warning").is_none());
@@ -161,10 +167,12 @@ async fn invalid_objects_name_their_fields() {
     wrong["spec"]["selector"]["matchLabels"] = json!({"app": "other"});
     let refused = plane.post(DEPLOYMENTS, &wrong).await.refusal(422, "Invalid");
     assert!(refused["details"]["causes"].as_array().is_some_and(|causes| !causes.is_empty()));
+
     let mut empty = pod("p");
     empty["spec"]["containers"] = json!([]);
     let refused = plane.post(PODS, &empty).await.refusal(422, "Invalid");
     assert_eq!(refused["details"]["causes"][0]["field"], "spec.containers");
+
     let mut reserved = pod("p");
     reserved["metadata"]["annotations"] = json!({"quilt.sh/placement-id": "x"});
     let refused = plane.post(PODS, &reserved).await.refusal(403, "Forbidden");
@@ -177,6 +185,7 @@ async fn copies_of_pods_forget_their_placement() {
     let plane = Plane::start().await;
     let mut copy = pod("copy");
     copy["metadata"]["annotations"] = json!({"quilt.sh/replica-index": "3", "quilt.sh/gpu-ids": "g0", "team": "shop"});
+
     let created = plane.post(PODS, &copy).await.expect(201);
     assert_eq!(created["metadata"]["annotations"], json!({"team": "shop"}));
 }
@@ -186,6 +195,7 @@ async fn a_review_is_no_table() {
     let plane = Plane::start().await;
     let review = json!({"spec": {"nonResourceAttributes": {"path": "/", "verb": "get"}}}).to_string();
     let table = "application/json;as=Table;v=v1;g=meta.k8s.io";
+
     for (accept, status) in
         [(table, 406), (&format!("{table},application/json"), 201), ("application/vnd.kubernetes.protobuf", 201)]
     {

@@ -1,4 +1,4 @@
-//! Request bodies that are large, slow or not wanted.
+//! Tests requests whose bodies are large, slow or not wanted.
 
 use std::sync::mpsc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ fn options() -> ApiOptions {
     ApiOptions::new("test", RootKey::new([7; 32]))
 }
 
-/// A body that never sends anything.
+/// Returns a body that never sends anything.
 fn stalled() -> Body {
     Body::from_stream(stream::pending::<Result<Bytes, std::io::Error>>())
 }
@@ -41,6 +41,7 @@ async fn unauthorized_requests_are_refused_before_their_body() {
         (Method::POST, "/clusters/c1/api/v1/namespaces".to_owned(), "nonsense", 401),
         (Method::POST, CONFIG_MAPS.to_owned(), TENANT, 403),
     ];
+
     for (method, path, token, status) in cases {
         let request = Request::builder()
             .method(&method)
@@ -64,10 +65,12 @@ async fn credentials_are_still_valid_after_the_body() {
         replica.propose(revoke, Duration::from_secs(10)).await.expect("revoked");
         Ok::<_, std::io::Error>(Bytes::from(config_map("late").to_string()))
     });
+
     plane
         .with_body(Method::POST, CONFIG_MAPS, "application/json", Body::from_stream(body))
         .await
         .refusal(401, "Unauthorized");
+
     let late = Key::new("default", "", "configmaps", "default", "late").expect("a key");
     assert!(plane.replica.own_view().get(&late).expect("read").is_none());
 }
@@ -77,10 +80,13 @@ async fn credentials_are_still_valid_after_the_body() {
 async fn stalled_bodies_time_out() {
     let bodies = BodyLimits { pause: Duration::from_millis(20), ..BodyLimits::default() };
     let plane = Plane::start_with(ApiOptions { bodies, ..options() }).await;
+
     let begun = stream::iter([Ok::<_, std::io::Error>(Bytes::from_static(b"{"))]).chain(stream::pending());
     let request = Plane::request(Method::POST, CONFIG_MAPS).version(Version::HTTP_2);
     let answer = plane.call(request.body(Body::from_stream(begun)).expect("a request")).await;
-    assert_eq!((answer.status, &answer.body["code"]), (408, &json!(408)), "{}", answer.body);
+
+    assert_eq!(answer.status, 408, "{}", answer.body);
+    assert_eq!(answer.body["code"], 408, "{}", answer.body);
     assert!(answer.body["message"].as_str().is_some_and(|text| text.contains("60 s")), "{}", answer.body);
 }
 
@@ -88,7 +94,7 @@ async fn stalled_bodies_time_out() {
 #[tokio::test]
 async fn responses_do_not_wait_for_the_whole_body() {
     let plane = Plane::start().await;
-    for (token, length, status, end) in [
+    for (token, length, status, must_close) in [
         (ADMIN, 200 << 20, "413 Payload Too Large", true),
         (ADMIN, 20 << 20, "413 ", false),
         ("x", 1 << 20, "401 ", false),
@@ -96,18 +102,21 @@ async fn responses_do_not_wait_for_the_whole_body() {
         let (mut client, connection) = tokio::io::duplex(64 << 10);
         let server = plane.server.clone();
         tokio::spawn(async move { server.serve_connection(connection, PeerCertificate(None)).await.is_ok() });
+
         let head = format!(
             "POST {CONFIG_MAPS} HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {token}\r\ncontent-length: {length}\r\n\r\n{{"
         );
         client.write_all(head.as_bytes()).await.expect("sent");
+
         let mut answer = vec![0; 4096];
         let read = client.read(&mut answer).await.expect("answered");
         let answer = String::from_utf8_lossy(&answer[..read]).into_owned();
         assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{answer}");
-        assert_eq!(answer.contains("connection: close"), end, "{answer}");
-        if end {
+        assert_eq!(answer.contains("connection: close"), must_close, "{answer}");
+        if must_close {
             continue;
         }
+
         // The rest is received, and the connection can be used for the next request.
         let rest = vec![b' '; length - 1];
         client.write_all(&rest).await.expect("sent");
@@ -125,6 +134,7 @@ async fn large_bodies_do_not_delay_other_requests() {
     let plane = Plane::start_with(ApiOptions { parsers: Some(parsers.handle().clone()), ..options() }).await;
     let (go_on, wait) = mpsc::channel::<()>();
     parsers.spawn_blocking(move || wait.recv().is_ok());
+
     let mut large = config_map("large");
     large["data"]["a"] = json!("x".repeat(100 << 10));
     let posted = plane.post(CONFIG_MAPS, &large);
@@ -133,12 +143,14 @@ async fn large_bodies_do_not_delay_other_requests() {
         plane.post(CONFIG_MAPS, &config_map("small")).await.expect(201);
         plane.get(CONFIG_MAPS).await.expect(200)
     };
+
     let listed = tokio::select! {
         biased;
         _ = &mut posted => panic!("parsed where connections are served"),
         listed = others => listed,
     };
     assert_eq!(listed["items"].as_array().map(Vec::len), Some(1));
+
     go_on.send(()).expect("waiting");
     posted.await.expect(201);
     parsers.shutdown_background();

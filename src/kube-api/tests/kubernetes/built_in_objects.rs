@@ -1,4 +1,4 @@
-//! The objects that every cluster has.
+//! Tests the objects that every new cluster has, such as its local APIServices and the roles of controllers.
 
 use std::time::Duration;
 
@@ -38,9 +38,11 @@ async fn a_new_cluster_has_those_of_kubernetes() {
     ] {
         plane.get(&format!("/apis/{path}")).await.expect(200);
     }
+
     let range = plane.get("/apis/networking.k8s.io/v1/servicecidrs/kubernetes").await.expect(200);
     assert_eq!(range["spec"]["cidrs"], json!(["10.96.0.0/12"]));
     assert_eq!(range["status"]["conditions"][0]["lastTransitionTime"], range["metadata"]["creationTimestamp"]);
+
     let review = json!({"spec": {"user": "system:serviceaccount:kube-system:job-controller",
         "resourceAttributes": {"verb": "create", "resource": "pods", "namespace": "default"}}});
     let review = plane.post("/apis/authorization.k8s.io/v1/subjectaccessreviews", &review).await.expect(201);
@@ -55,8 +57,10 @@ async fn metrics_server_can_replace_the_local_api_service() {
         let request = Plane::request(Method::GET, &path).header("user-agent", "Helm/3.19.0");
         plane.call(request.body(Body::empty()).expect("a request"))
     };
+
     assert_eq!(plane.get(&path).await.expect(200)["status"]["conditions"][0]["reason"], "Local");
     as_helm().await.expect(404);
+
     let own = json!({"metadata": {"name": "v1beta1.metrics.k8s.io"}, "spec": {
         "group": "metrics.k8s.io", "version": "v1beta1", "groupPriorityMinimum": 100, "versionPriority": 100,
         "insecureSkipTLSVerify": true, "service": {"namespace": "kube-system", "name": "metrics-server"}}});

@@ -1,4 +1,4 @@
-//! Client certificates, and the requests by which they are issued.
+//! Tests client certificates, and the CertificateSigningRequests by which they are issued.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ pub(crate) const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigni
 const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
 const KUBELET: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 
-/// `spec.request` of a signing request for a new key.
+/// Returns the `spec.request` of a signing request for a new key.
 pub(crate) fn request(user: &str, groups: &[&str]) -> String {
     let groups: Vec<String> = groups.iter().map(|group| (*group).to_owned()).collect();
     let key = KeyPair::generate().expect("a key");
@@ -45,14 +45,15 @@ pub(crate) fn issued(object: &Value) -> CertificateDer<'static> {
     CertificateDer::from_pem_slice(&pem).expect("PEM")
 }
 
-/// GET by a client that only has this certificate.
+/// Sends a GET as a client that has only this certificate.
 async fn get_with(plane: &Plane, certificate: &CertificateDer<'static>, path: &str) -> TestResponse {
     let peer = PeerCertificate::new(Some(certificate.clone()));
     let request = Request::get(path).extension(peer).body(Body::empty()).expect("a request");
     plane.call(request).await
 }
 
-/// Ends all client certificates of a cluster, whose private keys are not stored in plain text.
+/// Revokes all client certificates of a cluster, after checking that its authority's private key is not stored in plain
+/// text.
 async fn revoke(plane: &Plane, cluster: &str) {
     let view = plane.replica.read(Consistency::Linearizable, LONG).await.expect("a view");
     let prefix = KeyPrefix::resource(cluster, "internal.quilt.sh", "clientauthorities").expect("a prefix");
@@ -61,6 +62,7 @@ async fn revoke(plane: &Plane, cluster: &str) {
     let text = String::from_utf8_lossy(&found[0].1.value).into_owned();
     assert!(text.contains("sealed_key"), "{text}");
     assert!(!text.contains("PRIVATE"), "{text}");
+
     let roster = Roster::new(plane.replica.clone(), LONG);
     assert!(roster.revoke_clients(cluster).await.expect("revoked"));
     assert!(!roster.revoke_clients(cluster).await.expect("none are left"));
@@ -68,16 +70,19 @@ async fn revoke(plane: &Plane, cluster: &str) {
     assert!(matches!(missing, RosterError::NoCluster(_)), "{missing}");
 }
 
-/// An approved request has its certificate at once. It opens its own cluster as its user, and nothing after its authority
-/// was retired.
+/// An approved request has its certificate at once. The certificate authenticates its user in its own cluster, and
+/// nowhere after its authority was deleted.
 #[tokio::test]
 async fn an_approved_request_opens_its_cluster() {
     let plane = Plane::start().await;
     let created = plane.post(REQUESTS, &object("jane", CLIENT, "jane", &["dev", "ops"])).await.expect(201);
-    assert_eq!((&created["spec"]["username"], &created["status"]), (&json!("quilt:admin"), &json!({})));
+    assert_eq!(created["spec"]["username"], "quilt:admin");
+    assert_eq!(created["status"], json!({}));
+
     let approval = format!("{REQUESTS}/jane/approval");
     let dry = plane.put(&format!("{approval}?dryRun=All"), &decided(created.clone(), "Approved")).await.expect(200);
     assert_eq!(dry["status"]["certificate"], Value::Null, "a dry run issues nothing");
+
     let approved = plane.put(&approval, &decided(created, "Approved")).await.expect(200);
     assert!(approved["status"]["conditions"][0]["lastUpdateTime"].is_string());
     assert_eq!(plane.get(&approval).await.expect(200), approved);
@@ -87,6 +92,7 @@ async fn an_approved_request_opens_its_cluster() {
     let refused = get_with(&plane, &certificate, "/api/v1/namespaces/default/secrets").await.refusal(403, "Forbidden");
     assert!(refused["message"].as_str().expect("text").contains("User \"jane\" cannot list"), "{refused}");
     get_with(&plane, &certificate, "/clusters/c1/api").await.refusal(404, "NotFound");
+
     let both = Request::get("/api").extension(PeerCertificate::new(Some(certificate.clone())));
     let both = both.header("authorization", "Bearer qk_unknown").body(Body::empty()).expect("a request");
     plane.call(both).await.refusal(401, "Unauthorized");
@@ -95,7 +101,7 @@ async fn an_approved_request_opens_its_cluster() {
     get_with(&plane, &certificate, "/api").await.refusal(401, "Unauthorized");
 }
 
-/// The root paths mean the cluster that has issued the certificate.
+/// The root paths address the cluster that has issued the certificate.
 #[tokio::test]
 async fn a_certificate_exists_in_one_cluster() {
     let plane = Plane::start().await;
@@ -104,17 +110,20 @@ async fn a_certificate_exists_in_one_cluster() {
         let request = request.header("content-type", "application/json").body(Body::from(body.to_string()));
         plane.call(request.expect("a request")).await
     };
+
     let created = send(Method::POST, REQUESTS, &object("ci", CLIENT, "ci", &[])).await.expect(201);
     assert_eq!(created["spec"]["username"], "quilt:tenant:t1");
     let approval = format!("{REQUESTS}/ci/approval");
     let certificate = issued(&send(Method::PUT, &approval, &decided(created, "Approved")).await.expect(200));
+
     for path in ["/apis", "/clusters/c1/apis"] {
         get_with(&plane, &certificate, path).await.expect(200);
     }
     get_with(&plane, &certificate, "/clusters/default/apis").await.refusal(404, "NotFound");
 }
 
-/// A kubelet gets its client certificate without a person. What a signer does not sign is marked as failed.
+/// A kubelet gets its client certificate without manual approval. A request that its signer refuses is marked as
+/// failed.
 #[tokio::test]
 async fn signers_check_what_they_sign() {
     let plane = Plane::start().await;
@@ -125,12 +134,14 @@ async fn signers_check_what_they_sign() {
     let wrong = plane.post(REQUESTS, &object("wrong", KUBELET, "jane", &[])).await.expect(201);
     let approved = plane.put(&format!("{REQUESTS}/wrong/approval"), &decided(wrong, "Approved")).await.expect(200);
     let failed = &approved["status"]["conditions"][1];
-    assert_eq!((&failed["type"], &failed["reason"]), (&json!("Failed"), &json!("SignerValidationFailure")));
+    assert_eq!(failed["type"], "Failed");
+    assert_eq!(failed["reason"], "SignerValidationFailure");
     assert_eq!(failed["message"], "subject organization is not system:nodes");
 
     for group in ["system:masters", "quilt:tenant-admins"] {
         plane.post(REQUESTS, &object("root", CLIENT, "root", &["dev", group])).await.refusal(403, "Forbidden");
     }
+
     let mut invalid = object("invalid", "short", "x", &[]);
     invalid["spec"]["request"] = json!("LS0t");
     invalid["spec"]["expirationSeconds"] = json!(1);
@@ -138,7 +149,8 @@ async fn signers_check_what_they_sign() {
     assert_eq!(refused["details"]["causes"].as_array().map(Vec::len), Some(3), "{refused}");
 }
 
-/// A decision is final, and only `approval` makes one. Signers of others set the certificate through `status`.
+/// A decision is final, and only the subresource `approval` makes one. Third-party signers set the certificate through
+/// `status`.
 #[tokio::test]
 async fn decisions_are_final() {
     let plane = Plane::start().await;
@@ -146,6 +158,7 @@ async fn decisions_are_final() {
     let status = format!("{REQUESTS}/a/status");
     let refused = plane.put(&status, &decided(created.clone(), "Approved")).await.refusal(422, "Invalid");
     assert!(refused["message"].as_str().expect("text").contains("may not add a condition of type"), "{refused}");
+
     let approval = format!("{REQUESTS}/a/approval");
     let denied = plane.put(&approval, &decided(created, "Denied")).await.expect(200);
     assert_eq!(denied["status"]["certificate"], Value::Null);
@@ -155,10 +168,12 @@ async fn decisions_are_final() {
     other["spec"]["username"] = json!("somebody");
     let created = plane.post(REQUESTS, &other).await.expect(201);
     assert_eq!(created["spec"]["username"], "quilt:admin");
+
     let mut approved = plane.put(&format!("{REQUESTS}/b/approval"), &decided(created, "Approved")).await.expect(200);
     assert_eq!(approved["status"]["certificate"], Value::Null);
     approved["status"]["certificate"] = json!("LS0t");
     plane.put(&format!("{REQUESTS}/b/status"), &approved).await.refusal(422, "Invalid");
+
     approved["spec"]["signerName"] = json!("example.com/another");
     let unchanged = plane.put(&format!("{REQUESTS}/b"), &approved).await.expect(200);
     assert_eq!(unchanged["spec"]["signerName"], "example.com/own");

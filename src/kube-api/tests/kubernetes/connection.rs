@@ -1,4 +1,4 @@
-//! Invalid requests do not break the connection that they arrive on.
+//! Tests that invalid requests do not break the connection that they arrive on.
 
 use axum::body::Body;
 use http::{Method, Request, StatusCode};
@@ -35,6 +35,7 @@ async fn exchange(
         .header("content-type", content_type)
         .body(Body::from(body))
         .expect("a request");
+
     let (parts, body) = sender.send_request(request).await.expect("an answer").into_parts();
     let bytes = body.collect().await.expect("a whole answer").to_bytes();
     (parts.status, serde_json::from_slice(&bytes).unwrap_or_default())
@@ -58,11 +59,14 @@ async fn a_connection_survives_invalid_requests() {
         (Method::POST, PODS, json, br#"{"metadata":{"name":"p"},"spec":{"containers":"none"}}"#.to_vec(), 400),
         (Method::PUT, PODS, json, b"{}".to_vec(), 405),
     ];
+
     let before = exchange(&mut sender, Method::GET, CONFIG_MAPS, json, Vec::new()).await;
     for (method, path, content_type, body, status) in cases {
         let shown = format!("{method} {path} of {content_type}");
         let (answered, refusal) = exchange(&mut sender, method, path, content_type, body).await;
-        assert_eq!((answered.as_u16(), &refusal["code"]), (status, &status.into()), "{shown}: {refusal}");
+        assert_eq!(answered.as_u16(), status, "{shown}: {refusal}");
+        assert_eq!(refusal["code"], status, "{shown}: {refusal}");
+
         let after = exchange(&mut sender, Method::GET, CONFIG_MAPS, json, Vec::new()).await;
         assert_eq!(after, before, "{shown} stored nothing");
     }

@@ -1,4 +1,4 @@
-//! Conversion webhooks of custom resources. The webhook of these tests runs in their own process, on loopback.
+//! Tests the conversion webhooks of custom resources. The webhook runs in the process of the tests, on loopback.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,7 +19,7 @@ use crate::support::Plane;
 /// The collection in the version in which objects are not stored.
 const V2: &str = "/apis/example.com/v2/namespaces/default/databases";
 
-/// What the webhook does.
+/// The behaviour of the webhook.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
     Converts,
@@ -41,7 +41,8 @@ struct Hook {
     calls: Arc<AtomicUsize>,
 }
 
-/// `v1` has a host and a port, `v2` one text for both. A field that the schema does not know is dropped.
+/// Converts an object. `v1` has a host and a port, and `v2` has one string for both. The result in `v2` also has a
+/// field that its schema does not know, which the API must drop.
 fn converted(object: &Value, to: &str) -> Value {
     let mut new = object.clone();
     let spec = &object["spec"];
@@ -59,12 +60,14 @@ async fn answer(request: Request<hyper::body::Incoming>, mode: &Mutex<Mode>) -> 
     assert_eq!(request.uri(), "/convert?timeout=30s");
     let body = request.into_body().collect().await.expect("a body").to_bytes();
     let review: Value = serde_json::from_slice(&body).expect("JSON");
+
     let asked = &review["request"];
     let to = review["request"]["desiredAPIVersion"].as_str().expect("a version");
     let mut objects: Vec<Value> =
         asked["objects"].as_array().expect("objects").iter().map(|object| converted(object, to)).collect();
     let mut uid = asked["uid"].clone();
     let mut result = json!({"status": "Success"});
+
     let own = *mode.lock();
     match own {
         Mode::Converts => {}
@@ -76,8 +79,16 @@ async fn answer(request: Request<hyper::body::Incoming>, mode: &Mutex<Mode>) -> 
             return response.body(Body::empty()).expect("a response");
         }
         Mode::ChangesReview => uid = json!("other"),
-        Mode::ChangesUid => objects.iter_mut().for_each(|object| object["metadata"]["uid"] = json!("other")),
-        Mode::ChangesVersion => objects.iter_mut().for_each(|object| object["apiVersion"] = json!("example.com/v3")),
+        Mode::ChangesUid => {
+            for object in &mut objects {
+                object["metadata"]["uid"] = json!("other");
+            }
+        }
+        Mode::ChangesVersion => {
+            for object in &mut objects {
+                object["apiVersion"] = json!("example.com/v3");
+            }
+        }
         Mode::DropsObject => objects.truncate(objects.len() - 1),
         Mode::Sleeps => tokio::time::sleep(Duration::from_secs(60)).await,
         Mode::IsBusyOnce => {
@@ -86,6 +97,7 @@ async fn answer(request: Request<hyper::body::Incoming>, mode: &Mutex<Mode>) -> 
             return response.body(Body::empty()).expect("a response");
         }
     }
+
     let response = json!({"uid": uid, "convertedObjects": objects, "result": result});
     let review = json!({"apiVersion": review["apiVersion"], "kind": "ConversionReview", "response": response});
     Response::new(Body::from(review.to_string()))
@@ -108,12 +120,12 @@ impl Hook {
         *self.mode.lock() = mode;
     }
 
-    /// The number of calls since the last one of this function.
+    /// Returns the number of webhook calls since this function was last called.
     fn calls(&self) -> usize {
         self.calls.swap(0, Ordering::Relaxed)
     }
 
-    /// Databases in two versions, stored as `v1`.
+    /// Returns the definition of Databases in two versions, stored as `v1`.
     fn definition(&self) -> Value {
         let version = |name: &str, fields: Value| {
             let spec = json!({"type": "object", "properties": fields});
@@ -132,7 +144,7 @@ impl Hook {
                     version("v2", json!({"address": {"type": "string"}}))]}})
     }
 
-    /// A control plane with the definition.
+    /// Starts a control plane with the definition.
     async fn plane(&self) -> Plane {
         let plane = self.server.plane().await;
         plane.define(&self.definition()).await;
@@ -148,7 +160,7 @@ fn v2(name: &str, address: &str) -> Value {
     json!({"apiVersion": "example.com/v2", "kind": "Database", "metadata": {"name": name}, "spec": {"address": address}})
 }
 
-/// The `apiVersion` in which an object is stored.
+/// Returns the `apiVersion` in which an object is stored.
 async fn stored_version(plane: &Plane, name: &str) -> Value {
     let view = plane.replica.read(Consistency::Linearizable, Duration::from_secs(10)).await.expect("a view");
     let key = Key::new("default", "example.com", "databases", "default", name).expect("a key");
@@ -162,18 +174,21 @@ async fn stored_version(plane: &Plane, name: &str) -> Value {
 async fn verbs_work_in_every_version() {
     let hook = Hook::start().await;
     let plane = hook.plane().await;
+
     plane.post(DATABASES, &v1("a")).await.expect(201);
     assert_eq!(plane.get(DATABASES).await.expect(200)["items"][0]["spec"], json!({"host": "a", "port": 1}));
     assert_eq!(hook.calls(), 0);
 
     let read = plane.get(&format!("{V2}/a")).await.expect(200);
-    assert_eq!((&read["apiVersion"], &read["spec"]), (&json!("example.com/v2"), &json!({"address": "a:1"})));
+    assert_eq!(read["apiVersion"], "example.com/v2");
+    assert_eq!(read["spec"], json!({"address": "a:1"}));
     assert_eq!(plane.get(V2).await.expect(200)["items"], json!([read]));
     assert_eq!(hook.calls(), 1, "the list has it from the cache");
 
     let created = plane.post(V2, &v2("b", "b:2")).await.expect(201);
     assert_eq!(created["spec"], json!({"address": "b:2"}));
     assert_eq!(stored_version(&plane, "b").await, "example.com/v1");
+
     let generated = json!({"metadata": {"generateName": "db-"}, "spec": {"address": "c:3"}});
     let generated = plane.post(V2, &generated).await.expect(201);
     plane
@@ -188,6 +203,7 @@ async fn verbs_work_in_every_version() {
         assert_eq!(watch.next().await.expect("an event")["object"]["spec"], spec);
         assert_eq!(watch.named().await, ("ADDED".to_owned(), "b".to_owned()));
     }
+
     b["spec"]["port"] = json!(3);
     plane.put(&format!("{DATABASES}/b"), &b).await.expect(200);
     let path = format!("{V2}/b");
@@ -196,9 +212,12 @@ async fn verbs_work_in_every_version() {
     updated["spec"]["address"] = json!("b:5");
     plane.put(&path, &updated).await.expect(200);
     plane.put(&path, &patched).await.refusal(409, "Conflict");
+
     let status =
         plane.patch(&format!("{path}/status"), MERGE, &json!({"status": {"phase": "Ready"}})).await.expect(200);
-    assert_eq!((&status["spec"], &status["status"]), (&json!({"address": "b:5"}), &json!({"phase": "Ready"})));
+    assert_eq!(status["spec"], json!({"address": "b:5"}));
+    assert_eq!(status["status"], json!({"phase": "Ready"}));
+
     plane.delete(&path, &Value::Null).await.expect(200);
     for address in ["b:3", "b:4", "b:5", "b:5", "b:5"] {
         let event = watch[0].next().await.expect("an event");
@@ -215,21 +234,25 @@ async fn owners_of_different_versions_conflict() {
     let path = |collection: &str, manager: &str| format!("{collection}/a?fieldManager={manager}");
     plane.patch(&path(DATABASES, "old"), APPLY, &v1("a")).await.expect(201);
     plane.patch(&path(V2, "new"), APPLY, &v2("a", "a:1")).await.expect(200);
+
     let refused = plane.patch(&path(V2, "new"), APPLY, &v2("a", "b:1")).await.refusal(409, "Conflict");
     assert_eq!(refused["message"], "Apply failed with 1 conflict: conflict with \"old\": .spec.host");
+
     let forced = format!("{}&force=true", path(V2, "new"));
     let taken = plane.patch(&forced, APPLY, &v2("a", "b:1")).await.expect(200);
     let owned = |manager: &str| {
         let entries = taken["metadata"]["managedFields"].as_array().expect("records");
         entries.iter().find(|entry| entry["manager"] == manager).expect("an owner")["fieldsV1"].clone()
     };
-    assert_eq!((owned("old"), owned("new")), (json!({"f:spec": {"f:port": {}}}), json!({"f:spec": {"f:address": {}}})));
+    assert_eq!(owned("old"), json!({"f:spec": {"f:port": {}}}));
+    assert_eq!(owned("new"), json!({"f:spec": {"f:address": {}}}));
+
     let created = plane.patch(&format!("{V2}/b?fieldManager=new"), APPLY, &v2("b", "b:1")).await.expect(201);
     assert_eq!(created["spec"], json!({"address": "b:1"}));
 }
 
-/// Whatever the webhook does wrong is the message of a 500. Requests in the stored version do not notice, and once the
-/// webhook works again, everything does.
+/// Every wrong answer of the webhook becomes the message of a 500. Requests in the stored version are not affected, and
+/// all requests work once the webhook does again.
 #[tokio::test]
 async fn wrong_answers_are_clear_errors() {
     const FAILED: &str = "conversion webhook for example.com/v1, Kind=Database";
@@ -237,6 +260,7 @@ async fn wrong_answers_are_clear_errors() {
     let plane = hook.plane().await;
     let path = format!("{V2}/a");
     plane.post(DATABASES, &v1("a")).await.expect(201);
+
     for (mode, message) in [
         (Mode::Fails, "failed: the address is not known"),
         (Mode::SendsGarbage, "failed: the response is not a ConversionReview: "),
@@ -259,16 +283,20 @@ async fn wrong_answers_are_clear_errors() {
             let refused = refused.expect(500);
             let text = refused["message"].as_str().expect("a message");
             assert!(text.starts_with(&format!("{FAILED} {message}")), "{mode:?}: {text}");
-            assert_eq!((&refused["kind"], refused.get("reason")), (&json!("Status"), None));
+            assert_eq!(refused["kind"], "Status");
+            assert_eq!(refused.get("reason"), None);
         }
+
         let mut watch = plane.watch(&format!("{V2}?watch=1")).await;
         assert_eq!(watch.next().await.expect("an event")["type"], "ERROR");
         assert!(watch.ends().await);
         plane.get(DATABASES).await.expect(200);
     }
+
     hook.set(Mode::IsBusyOnce);
     assert_eq!(plane.get(&path).await.expect(200)["spec"], json!({"address": "a:1"}));
     plane.post(V2, &v2("b", "b:1")).await.expect(201);
+
     hook.set(Mode::DropsObject);
     let refused = plane.post(V2, &v2("c", "c:1")).await.expect(500);
     assert!(
@@ -284,6 +312,7 @@ async fn slow_webhooks_delay_only_their_own_requests() {
     let hook = Hook::start().await;
     let plane = hook.plane().await;
     plane.post(DATABASES, &v1("a")).await.expect(201);
+
     hook.set(Mode::Sleeps);
     let path = format!("{V2}/a?timeout=1500ms");
     // More requests than calls are allowed at once.
@@ -302,8 +331,10 @@ async fn slow_webhooks_delay_only_their_own_requests() {
         let answers = slow.await;
         (answers, tokio::time::Instant::now())
     };
+
     let ((answers, end), others) = tokio::join!(slow, others);
     assert!(others < end, "they did not wait");
+
     for answer in answers {
         let refused = answer.expect(500);
         let text = refused["message"].as_str().expect("a message");
@@ -321,13 +352,15 @@ async fn objects_can_be_deleted_without_their_webhook() {
     let mut held = v1("held");
     held["metadata"]["finalizers"] = json!(["example.com/wait"]);
     let held = plane.post(DATABASES, &held).await.expect(201);
-    // Its records name fields of the other version.
+    // The managed fields of this object now name fields of the other version.
     plane.patch(&format!("{V2}/held?fieldManager=new"), APPLY, &v2("held", "a:1")).await.expect(200);
     for name in ["a", "b", "c"] {
         plane.post(DATABASES, &v1(name)).await.expect(201);
     }
+
     let address = hook.server.address;
     hook.server.stop().await;
+
     let refused = plane.get(&format!("{V2}/a")).await.expect(500);
     assert_eq!(
         refused["message"],
@@ -336,15 +369,19 @@ async fn objects_can_be_deleted_without_their_webhook() {
                  dial tcp {address}: connect: connection refused"
         )
     );
+
     assert_eq!(plane.delete(&format!("{V2}/a"), &Value::Null).await.expect(200)["status"], "Success");
     let marked = plane.delete(&format!("{V2}/held"), &Value::Null).await.expect(200);
-    assert_eq!((&marked["kind"], &marked["details"]["uid"]), (&json!("Status"), &held["metadata"]["uid"]));
+    assert_eq!(marked["kind"], "Status");
+    assert_eq!(marked["details"]["uid"], held["metadata"]["uid"]);
     let marked = plane.get(&format!("{DATABASES}/held")).await.expect(200);
     assert!(marked["metadata"]["deletionTimestamp"].is_string(), "{marked}");
     assert!(marked["spec"]["host"] == "a", "{marked}");
+
     plane.delete_as(V2, "application/json").await.expect(200);
     let left = plane.get(DATABASES).await.expect(200);
     assert_eq!(left["items"].as_array().map(Vec::len), Some(1), "{left}");
+
     let released = json!({"metadata": {"finalizers": null}});
     plane.patch(&format!("{DATABASES}/held"), MERGE, &released).await.expect(200);
     assert_eq!(plane.get(DATABASES).await.expect(200)["items"], json!([]));
@@ -356,34 +393,40 @@ async fn updates_migrate_to_the_storage_version() {
     let hook = Hook::start().await;
     let plane = hook.plane().await;
     plane.post(DATABASES, &v1("a")).await.expect(201);
+
     let mut versions = hook.definition()["spec"]["versions"].clone();
     versions[0]["storage"] = json!(false);
     versions[1]["storage"] = json!(true);
     plane.redefine(&json!({"spec": {"versions": versions}})).await;
+
     let read = plane.get(&format!("{V2}/a")).await.expect(200);
     assert_eq!(stored_version(&plane, "a").await, "example.com/v1");
+
     let migrated = plane.put(&format!("{V2}/a"), &read).await.expect(200);
-    assert_eq!(
-        (&migrated["spec"], stored_version(&plane, "a").await),
-        (&json!({"address": "a:1"}), json!("example.com/v2"))
-    );
+    assert_eq!(migrated["spec"], json!({"address": "a:1"}));
+    assert_eq!(stored_version(&plane, "a").await, json!("example.com/v2"));
+
     let again = plane.put(&format!("{V2}/a"), &migrated).await.expect(200);
     assert_eq!(again["metadata"]["resourceVersion"], migrated["metadata"]["resourceVersion"]);
 }
 
-/// A new cluster has no node on which the server of the webhook could run.
+/// A clone calls no webhook: a new cluster has no node on which the server of the webhook could run.
 #[tokio::test]
 async fn a_clone_keeps_the_stored_version() {
     let hook = Hook::start().await;
     let plane = hook.plane().await;
     plane.replica.activation(quilt_raft::Feature::Restores).await;
     plane.post(DATABASES, &v1("a")).await.expect(201);
+
     let mut versions = hook.definition()["spec"]["versions"].clone();
-    (versions[0]["storage"], versions[1]["storage"]) = (json!(false), json!(true));
+    versions[0]["storage"] = json!(false);
+    versions[1]["storage"] = json!(true);
     plane.redefine(&json!({"spec": {"versions": versions}})).await;
+
     let export = plane.get("/quilt/export").await.expect(200);
     hook.calls();
     plane.post("/clusters/c1/quilt/restore", &json!({"objects": export["items"]})).await.expect(200);
+
     assert_eq!(plane.get(&format!("/clusters/c1{DATABASES}/a")).await.expect(200)["spec"], v1("a")["spec"]);
     assert_eq!(hook.calls(), 0);
     let definition = "/clusters/c1/apis/apiextensions.k8s.io/v1/customresourcedefinitions/databases.example.com";
@@ -397,13 +440,16 @@ async fn other_hosts_are_not_called() {
     let plane = Plane::start().await;
     plane.define(&hook.definition()).await;
     plane.post(DATABASES, &v1("a")).await.expect(201);
+
     let refused = plane.get(&format!("{V2}/a")).await.expect(500);
     let text = refused["message"].as_str().expect("a message");
     assert!(text.ends_with(&format!("unless it runs with --webhook-allow {}", hook.server.address)), "{text}");
+
     let service = json!({"url": null, "service": {"name": "hook", "namespace": "default", "path": "/convert"}});
     plane.redefine(&json!({"spec": {"conversion": {"webhook": {"clientConfig": service}}}})).await;
     let refused = plane.get(&format!("{V2}/a")).await.expect(500);
     assert!(refused["message"].as_str().is_some_and(|text| text.ends_with("service \"hook\" not found")), "{refused}");
+
     assert_eq!(hook.calls(), 0);
     plane.delete(&format!("{DEFINITIONS}/databases.example.com"), &Value::Null).await.expect(200);
 }

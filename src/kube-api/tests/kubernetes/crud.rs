@@ -1,4 +1,4 @@
-//! Create, read, update and delete objects of every kind.
+//! Tests creating, reading, updating and deleting objects of every built-in kind.
 
 use http::Method;
 use quilt_objects::kinds::registry::registry;
@@ -17,7 +17,7 @@ fn collection(kind: &Kind) -> String {
     format!("{root}{place}/{}", kind.plural)
 }
 
-/// A valid object with as few fields as possible.
+/// Returns a valid object of `kind` with as few fields as possible.
 pub(crate) fn minimal(kind: &Kind) -> Value {
     let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
     let selector = json!({"matchLabels": {"a": "b"}});
@@ -25,6 +25,7 @@ pub(crate) fn minimal(kind: &Kind) -> Value {
         {"apiGroups": ["example.com"], "apiVersions": ["v1"], "resources": ["ys"], "operations": ["CREATE"]}]});
     let mut job_template = template.clone();
     job_template["spec"]["restartPolicy"] = json!("Never");
+
     let mut object = match &*kind.kind {
         "Pod" => json!({"spec": {"containers": [{"name": "c", "image": "i"}]}}),
         "PodTemplate" => json!({"template": template}),
@@ -96,6 +97,7 @@ pub(crate) fn minimal(kind: &Kind) -> Value {
         "ControllerRevision" => json!({"revision": 1, "data": {"a": 1}}),
         _ => json!({}),
     };
+
     let name = match &*kind.kind {
         "CustomResourceDefinition" => "xs.example.com",
         "APIService" => "v1.x.example.com",
@@ -120,20 +122,24 @@ async fn every_kind_can_be_created_read_changed_and_deleted() {
         for field in ["uid", "resourceVersion", "creationTimestamp"] {
             assert!(created["metadata"][field].as_str().is_some_and(|text| !text.is_empty()), "{collection} {field}");
         }
+
         let name = created["metadata"]["name"].as_str().expect("a name").to_owned();
         let path = format!("{collection}/{name}");
         let read = plane.get(&path).await.expect(200);
         assert_eq!(read, created, "{collection}: what is read is what was answered");
+
         let list = plane.get(&collection).await.expect(200);
         assert_eq!(list["kind"], *kind.list_kind);
         assert!(
             list["items"].as_array().is_some_and(|items| items.iter().any(|item| item["metadata"]["name"] == name))
         );
+
         let mut table = plane.get_as(&collection, "application/json;as=Table;v=v1;g=meta.k8s.io").await.expect(200);
         assert_eq!(table["kind"], "Table");
         let columns = table["columnDefinitions"].as_array().map(Vec::len).expect("columns");
         let rows = table["rows"].take();
         assert_eq!(rows[0]["cells"].as_array().map(Vec::len), Some(columns), "{collection}");
+
         let labelled = plane
             .patch(&path, "application/merge-patch+json", &json!({"metadata": {"labels": {"l": "v"}}}))
             .await
@@ -141,12 +147,14 @@ async fn every_kind_can_be_created_read_changed_and_deleted() {
         assert_eq!(labelled["metadata"]["labels"]["l"], "v");
         assert_eq!(labelled["metadata"]["uid"], created["metadata"]["uid"]);
         assert_ne!(labelled["metadata"]["resourceVersion"], created["metadata"]["resourceVersion"]);
+
         if kind.allows(Verb::Update) {
             let replaced = plane.put(&path, &labelled).await.expect(200);
             assert_eq!(replaced, labelled, "{collection}: an equal update changes nothing");
             let stale = plane.put(&path, &created).await;
             stale.refusal(409, "Conflict");
         }
+
         let deleted = plane.delete(&path, &Value::Null).await.expect(200);
         if deleted["kind"] == "Status" {
             assert_eq!(deleted["details"]["uid"], created["metadata"]["uid"]);
@@ -155,8 +163,10 @@ async fn every_kind_can_be_created_read_changed_and_deleted() {
         } else {
             assert!(deleted["metadata"]["deletionTimestamp"].is_string(), "{collection}");
         }
+
         done += 1;
     }
+
     assert!(done > 55, "{done} kinds");
 }
 
@@ -169,20 +179,28 @@ async fn defaults_and_generation() {
     assert_eq!(pod["status"]["phase"], "Pending");
     assert_eq!(pod["spec"]["restartPolicy"], "Always");
     assert_eq!(pod["spec"]["containers"][0]["ports"][0]["protocol"], "TCP");
+
     let created = plane.post(DEPLOYMENTS, &deployment("d", 2)).await.expect(201);
     assert_eq!(created["metadata"]["generation"], 1);
+
     let path = format!("{DEPLOYMENTS}/d");
     let merge = "application/merge-patch+json";
     let labelled = plane.patch(&path, merge, &json!({"metadata": {"labels": {"x": "y"}}})).await.expect(200);
     assert_eq!(labelled["metadata"]["generation"], 1);
+
     let scaled = plane.patch(&path, "", &json!({"spec": {"replicas": 3}})).await.expect(200);
-    assert_eq!((&scaled["metadata"]["generation"], &scaled["spec"]["replicas"]), (&json!(2), &json!(3)));
+    assert_eq!(scaled["metadata"]["generation"], 2);
+    assert_eq!(scaled["spec"]["replicas"], 3);
+
     let status = json!({"status": {"replicas": 3}, "spec": {"replicas": 9}});
     let main = plane.patch(&path, merge, &status).await.expect(200);
-    assert_eq!((&main["spec"]["replicas"], &main["status"]["replicas"]), (&json!(9), &Value::Null));
+    assert_eq!(main["spec"]["replicas"], 9);
+    assert_eq!(main["status"]["replicas"], Value::Null);
+
     let status = json!({"status": {"replicas": 3}, "spec": {"replicas": 1}});
     let sub = plane.patch(&format!("{path}/status"), merge, &status).await.expect(200);
-    assert_eq!((&sub["spec"]["replicas"], &sub["status"]["replicas"]), (&json!(9), &json!(3)));
+    assert_eq!(sub["spec"]["replicas"], 9);
+    assert_eq!(sub["status"]["replicas"], 3);
 }
 
 /// `generateName` leads to a new name, an existing name is refused, and a dry run stores nothing.
@@ -194,12 +212,16 @@ async fn names_and_dry_runs() {
     let second = plane.post(CONFIG_MAPS, &generated).await;
     let first = first.expect(201);
     let second = second.expect(201);
-    assert!(first["metadata"]["name"].as_str().is_some_and(|name| name.starts_with("web-") && name.len() == 9));
+    let name = first["metadata"]["name"].as_str().expect("a name");
+    assert!(name.starts_with("web-"), "{name}");
+    assert_eq!(name.len(), 9, "{name}");
     assert_ne!(first["metadata"]["name"], second["metadata"]["name"]);
+
     plane.post(CONFIG_MAPS, &config_map("a")).await.expect(201);
     let taken = plane.post(CONFIG_MAPS, &config_map("a")).await.refusal(409, "AlreadyExists");
     assert_eq!(taken["message"], "configmaps \"a\" already exists");
     assert_eq!(taken["details"], json!({"name": "a", "kind": "configmaps"}));
+
     plane.post(&format!("{CONFIG_MAPS}?dryRun=All"), &config_map("b")).await.expect(201);
     plane.get(&format!("{CONFIG_MAPS}/b")).await.refusal(404, "NotFound");
     plane.post(&format!("{CONFIG_MAPS}?dryRun=All"), &config_map("a")).await.refusal(409, "AlreadyExists");
@@ -213,8 +235,10 @@ async fn missing_namespaces_and_objects() {
     let plane = Plane::start().await;
     let nowhere = plane.post("/api/v1/namespaces/nowhere/configmaps", &config_map("a")).await.refusal(404, "NotFound");
     assert_eq!(nowhere["message"], "namespaces \"nowhere\" not found");
+
     plane.put(&format!("{CONFIG_MAPS}/a"), &config_map("a")).await.refusal(404, "NotFound");
     plane.patch(&format!("{CONFIG_MAPS}/a"), "", &json!({"data": {}})).await.refusal(404, "NotFound");
+
     let mut elsewhere = config_map("a");
     elsewhere["metadata"]["namespace"] = json!("kube-system");
     plane.post(CONFIG_MAPS, &elsewhere).await.refusal(400, "BadRequest");
@@ -229,15 +253,19 @@ async fn clusters_are_isolated() {
         let request = http::Request::builder().method(Method::GET).uri(path).header("x-api-key", key);
         plane.call(request.body(axum::body::Body::empty()).expect("a request")).await
     };
+
     let list = "/clusters/c1/api/v1/configmaps";
     assert_eq!(ask(list, TENANT).await.expect(200)["items"], json!([]));
     assert_eq!(ask(list, ADMIN).await.status, 200);
+
     let foreign = ask(list, OTHER).await.refusal(404, "NotFound");
     let unknown = ask("/clusters/none/api/v1/configmaps", OTHER).await.refusal(404, "NotFound");
     assert_eq!(foreign, unknown);
+
     ask("/api/v1/configmaps", TENANT).await.refusal(403, "Forbidden");
     ask(list, "qk_wrong").await.refusal(401, "Unauthorized");
     ask("/api/v1/pods", "").await.refusal(401, "Unauthorized");
+
     // Objects with the same name in two clusters are independent.
     let namespace = json!({"metadata": {"name": "default"}});
     plane.post("/clusters/c1/api/v1/namespaces", &namespace).await.expect(201);
@@ -251,6 +279,7 @@ async fn clusters_are_isolated() {
 async fn concurrent_patches_are_all_applied() {
     let plane = std::sync::Arc::new(Plane::start().await);
     plane.post(CONFIG_MAPS, &config_map("shared")).await.expect(201);
+
     let writers = (0..24).map(|n| {
         let plane = std::sync::Arc::clone(&plane);
         tokio::spawn(async move {
@@ -261,6 +290,7 @@ async fn concurrent_patches_are_all_applied() {
     for writer in writers.collect::<Vec<_>>() {
         writer.await.expect("no panic");
     }
+
     let read = plane.get(&format!("{CONFIG_MAPS}/shared")).await.expect(200);
     assert_eq!(read["data"].as_object().map(serde_json::Map::len), Some(25));
 }
@@ -274,18 +304,22 @@ async fn objects_are_converted_between_versions() {
     let event = json!({"metadata": {"name": "e"}, "involvedObject": {"kind": "Pod", "name": "p", "namespace": "default"},
         "reason": "Started", "message": "it began", "type": "Normal"});
     plane.post(core, &event).await.expect(201);
+
     let read = plane.get(&format!("{newer}/e")).await.expect(200);
-    assert_eq!((&read["apiVersion"], &read["note"]), (&json!("events.k8s.io/v1"), &json!("it began")));
+    assert_eq!(read["apiVersion"], "events.k8s.io/v1");
+    assert_eq!(read["note"], "it began");
     assert_eq!(read["regarding"]["name"], "p");
     assert_eq!(
         plane.get(&format!("{core}?fieldSelector=involvedObject.name%3Dp")).await.expect(200)["items"][0]["message"],
         "it began"
     );
+
     let scalers = |version: &str| format!("/apis/autoscaling/{version}/namespaces/default/horizontalpodautoscalers");
     let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "d"});
     let old = json!({"metadata": {"name": "h"}, "spec": {"maxReplicas": 3, "scaleTargetRef": target,
         "targetCPUUtilizationPercentage": 70}});
     plane.post(&scalers("v1"), &old).await.expect(201);
+
     let read = plane.get(&format!("{}/h", scalers("v2"))).await.expect(200);
     assert_eq!(read["spec"]["metrics"][0]["resource"]["target"]["averageUtilization"], 70);
     let back = plane.get(&scalers("v1")).await.expect(200);
@@ -302,12 +336,14 @@ async fn service_accounts_and_priorities_of_pods() {
         pod["spec"].as_object_mut().expect("a spec").extend(spec.as_object().expect("fields").clone());
         pod
     };
+
     let class = json!({"metadata": {"name": "high"}, "value": 1000});
     plane.post("/apis/scheduling.k8s.io/v1/priorityclasses", &class).await.expect(201);
     plane
         .post("/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "runner"}}))
         .await
         .expect(201);
+
     let refused = [
         (json!({"priorityClassName": "none"}), "no PriorityClass with name none was found"),
         (json!({"priority": 5}), "the integer value of priority (5) must not be provided"),
@@ -323,6 +359,7 @@ async fn service_accounts_and_priorities_of_pods() {
         assert!(message.starts_with("pods \"p\" is forbidden: "), "{message}");
         assert!(message.contains(why), "{message}");
     }
+
     let accepted = [
         ("a", json!({"priorityClassName": "high"}), json!(1000)),
         ("b", json!({"priorityClassName": "system-node-critical"}), json!(2_000_001_000)),
@@ -332,15 +369,15 @@ async fn service_accounts_and_priorities_of_pods() {
     for (name, spec, priority) in accepted {
         assert_eq!(plane.post(PODS, &with(name, spec)).await.expect(201)["spec"]["priority"], priority, "{name}");
     }
+
     let created = plane.get(&format!("{PODS}/c")).await.expect(200);
     let toleration =
         |key: &str| json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 30});
     let tolerations = json!(["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"].map(toleration));
-    assert_eq!(
-        (&created["spec"]["tolerations"], &created["spec"]["preemptionPolicy"]),
-        (&tolerations, &json!("PreemptLowerPriority"))
-    );
-    // An update that does not mention them changes nothing.
+    assert_eq!(created["spec"]["tolerations"], tolerations);
+    assert_eq!(created["spec"]["preemptionPolicy"], "PreemptLowerPriority");
+
+    // An update that leaves out these fields changes nothing.
     let mut sent = created.clone();
     for field in ["tolerations", "priority", "preemptionPolicy"] {
         sent["spec"].as_object_mut().expect("a spec").remove(field);
@@ -358,19 +395,24 @@ async fn warnings_about_fields_without_effect() {
         let values = answer.headers.get_all("warning").iter();
         values.map(|value| value.to_str().expect("text").to_owned()).collect()
     };
+
     let levels = "/apis/flowcontrol.apiserver.k8s.io/v1/prioritylevelconfigurations";
     let level = json!({"metadata": {"name": "c"}, "spec": {"type": "Limited", "limited": {"limitResponse": {"type": "Reject"}}}});
     let expected = ["299 - \"PriorityLevelConfiguration has no effect here yet: requests are not classified\""];
     assert_eq!(warnings(plane.post(levels, &level).await), expected);
+
     let path = format!("{levels}/c");
     assert_eq!(warnings(plane.patch(&path, MERGE, &json!({"metadata": {"labels": {"a": "b"}}})).await), expected);
     let current = plane.get(&path).await.expect(200);
     assert_eq!(warnings(plane.put(&path, &current).await), expected);
+
     let status = json!({"status": {"conditions": []}});
     assert!(warnings(plane.patch(&format!("{path}/status"), MERGE, &status).await).is_empty());
+
     let mut claiming = deployment("d", 1);
     claiming["spec"]["template"]["spec"]["resourceClaims"] = json!([{"name": "device", "resourceClaimName": "d"}]);
     let expected = ["299 - \"spec.template.spec.resourceClaims has no effect here yet, and the Pod does not start\""];
     assert_eq!(warnings(plane.post(DEPLOYMENTS, &claiming).await), expected);
+
     assert!(warnings(plane.post(PODS, &pod("plain")).await).is_empty());
 }

@@ -1,4 +1,4 @@
-//! Custom resources are served like built-in kinds, always under the current definition.
+//! Tests that custom resources are served like built-in kinds, always under their current CustomResourceDefinition.
 
 use axum::body::Body;
 use http::Method;
@@ -18,7 +18,7 @@ fn schema(properties: &Value) -> Value {
         "status": {"type": "object", "properties": {"replicas": {"type": "integer"}, "phase": {"type": "string"}}}}}})
 }
 
-/// A definition of `databases` in `example.com/v1` with the subresources.
+/// Returns a definition of `databases` in `example.com/v1`, with the subresources `status` and `scale`.
 fn definition() -> Value {
     let properties = json!({"engine": {"type": "string"}, "replicas": {"type": "integer", "default": 1}});
     json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
@@ -74,20 +74,25 @@ fn names(list: &Value) -> Vec<&str> {
 async fn a_resource_exists_as_long_as_its_definition() {
     let plane = Plane::start().await;
     plane.get(DATABASES).await.refusal(404, "NotFound");
+
     plane.post(DEFINITIONS, &definition()).await.expect(201);
     plane.post(DATABASES, &database("a")).await.refusal(404, "NotFound");
+
     plane.establish("databases.example.com").await;
     let created = plane.post(DATABASES, &database("a")).await.expect(201);
-    assert_eq!((&created["apiVersion"], &created["kind"]), (&json!("example.com/v1"), &json!("Database")));
+    assert_eq!(created["apiVersion"], "example.com/v1");
+    assert_eq!(created["kind"], "Database");
     assert_eq!(created["spec"], json!({"engine": "postgres", "replicas": 1}), "defaults of the schema");
     assert_eq!(created["metadata"]["generation"], 1);
     assert_eq!(plane.get(&format!("{DATABASES}/a")).await.expect(200), created);
+
     plane.get("/apis/example.com/v2/namespaces/default/databases").await.refusal(404, "NotFound");
     plane.get("/apis/example.com/v1/databases/a").await.refusal(404, "NotFound");
     plane.get("/clusters/c1/apis/example.com/v1/databases").await.refusal(404, "NotFound");
 
     let mut watch = plane.watch(&format!("{DATABASES}?watch=1")).await;
     assert_eq!(watch.named().await, ("ADDED".to_owned(), "a".to_owned()));
+
     plane.delete(&format!("{DATABASES}/a"), &Value::Null).await.expect(200);
     plane.delete(&format!("{DEFINITIONS}/databases.example.com"), &Value::Null).await.expect(200);
     plane.get(DATABASES).await.refusal(404, "NotFound");
@@ -101,8 +106,10 @@ async fn a_resource_exists_as_long_as_its_definition() {
 async fn documents_follow_the_definitions() {
     let plane = Plane::start().await;
     let before = plane.get("/openapi/v3").await.expect(200);
+
     plane.post(DEFINITIONS, &definition()).await.expect(201);
     plane.get("/apis/example.com/v1").await.refusal(404, "NotFound");
+
     plane.establish("databases.example.com").await;
     let listed = plane.get("/apis/example.com/v1").await.expect(200);
     let names: Vec<&Value> = listed["resources"].as_array().expect("a list").iter().map(|one| &one["name"]).collect();
@@ -118,10 +125,12 @@ async fn documents_follow_the_definitions() {
         let index = plane.get("/openapi/v3").await.expect(200);
         index["paths"]["apis/example.com/v1"]["serverRelativeURL"].as_str().expect("a URL").to_owned()
     };
+
     let old = url().await;
     let v3 = plane.get(&old).await.expect(200);
     assert_eq!(engine(&v3["components"]["schemas"]), json!({"type": "string"}));
     assert_eq!(v3["paths"][path]["patch"]["x-kubernetes-group-version-kind"]["kind"], "Database");
+
     let v2 = plane.get("/openapi/v2").await.expect(200);
     assert_eq!(engine(&v2["definitions"]), json!({"type": "string"}));
     assert!(v2["paths"].get(path).is_some());
@@ -130,6 +139,7 @@ async fn documents_follow_the_definitions() {
     let properties = json!({"engine": {"type": "string", "enum": ["postgres"]}});
     let versions = json!([{"name": "v1", "served": true, "storage": true, "schema": schema(&properties)}]);
     plane.redefine(&json!({"spec": {"versions": versions}})).await;
+
     let new = url().await;
     assert_ne!(new, old);
     assert_eq!(plane.get(&old).await.status, 301);
@@ -140,6 +150,7 @@ async fn documents_follow_the_definitions() {
     let other = plane.get("/clusters/c1/openapi/v2").await.expect(200);
     assert_eq!(engine(&other["definitions"]), Value::Null);
     plane.get("/clusters/c1/apis/example.com").await.refusal(404, "NotFound");
+
     plane.delete(&format!("{DEFINITIONS}/databases.example.com"), &Value::Null).await.expect(200);
     assert_eq!(plane.get("/openapi/v3").await.expect(200), before);
 }
@@ -149,22 +160,29 @@ async fn documents_follow_the_definitions() {
 async fn verbs() {
     let plane = Plane::defined().await;
     plane.post(&format!("{DATABASES}?dryRun=All"), &database("dry")).await.expect(201);
+
     let generated = json!({"metadata": {"generateName": "db-"}, "spec": {}});
     let generated = plane.post(DATABASES, &generated).await.expect(201);
-    assert!(generated["metadata"]["name"].as_str().is_some_and(|name| name.starts_with("db-") && name.len() > 3));
+    let name = generated["metadata"]["name"].as_str().expect("a name");
+    assert!(name.starts_with("db-"), "{name}");
+    assert!(name.len() > 3, "{name}");
+
     let mut a = plane.post(DATABASES, &database("a")).await.expect(201);
     plane.post(DATABASES, &database("a")).await.refusal(409, "AlreadyExists");
 
     a["spec"]["engine"] = json!("mysql");
     let updated = plane.put(&format!("{DATABASES}/a"), &a).await.expect(200);
-    assert_eq!((&updated["spec"]["engine"], &updated["metadata"]["generation"]), (&json!("mysql"), &json!(2)));
+    assert_eq!(updated["spec"]["engine"], "mysql");
+    assert_eq!(updated["metadata"]["generation"], 2);
     plane.put(&format!("{DATABASES}/a"), &a).await.refusal(409, "Conflict");
+
     let path = format!("{DATABASES}/a");
     let patched = plane.patch(&path, MERGE, &json!({"spec": {"engine": null}})).await.expect(200);
     assert_eq!(patched["spec"], json!({"replicas": 1}));
     let operations = json!([{"op": "add", "path": "/spec/engine", "value": "redis"}]);
     let patched = plane.patch(&path, "application/json-patch+json", &operations).await.expect(200);
     assert_eq!(patched["spec"]["engine"], "redis");
+
     let refused = plane.patch(&path, "application/strategic-merge-patch+json", &json!({})).await;
     assert_eq!(
         refused.refusal(415, "UnsupportedMediaType")["message"],
@@ -179,22 +197,27 @@ async fn verbs() {
     let path = format!("{DATABASES}/b?fieldManager=one");
     let created = plane.patch(&path, APPLY, &applied).await.expect(201);
     assert_eq!(created["spec"], json!({"engine": "sqlite", "replicas": 1}));
+
     let again = plane.patch(&path, APPLY, &applied).await.expect(200);
     assert_eq!(again["metadata"]["resourceVersion"], created["metadata"]["resourceVersion"]);
     applied["spec"] = json!({});
     assert_eq!(plane.patch(&path, APPLY, &applied).await.expect(200)["spec"], json!({"replicas": 1}));
 
     let list = plane.get(&format!("{DATABASES}?labelSelector=app%3Da")).await.expect(200);
-    assert_eq!((&list["kind"], &list["items"][0]["kind"]), (&json!("DatabaseList"), &json!("Database")));
+    assert_eq!(list["kind"], "DatabaseList");
+    assert_eq!(list["items"][0]["kind"], "Database");
     assert_eq!(names(&list), ["a"]);
     let list = plane.get(&format!("{DATABASES}?fieldSelector=metadata.name%3Db")).await.expect(200);
     assert_eq!(names(&list), ["b"]);
     plane.get(&format!("{DATABASES}?fieldSelector=spec.engine%3Dx")).await.refusal(400, "BadRequest");
+
     let table = plane.get_as(DATABASES, "application/json;as=Table;v=v1;g=meta.k8s.io").await.expect(200);
-    assert_eq!((&table["kind"], table["rows"].as_array().map(Vec::len)), (&json!("Table"), Some(3)));
+    assert_eq!(table["kind"], "Table");
+    assert_eq!(table["rows"].as_array().map(Vec::len), Some(3));
     let metadata = "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io";
     let partial = plane.get_as(&format!("{DATABASES}/a"), metadata).await.expect(200);
-    assert_eq!((&partial["kind"], &partial["spec"]), (&json!("PartialObjectMetadata"), &Value::Null));
+    assert_eq!(partial["kind"], "PartialObjectMetadata");
+    assert_eq!(partial["spec"], Value::Null);
 
     plane.delete(&format!("{DATABASES}?labelSelector=app"), &Value::Null).await.expect(200);
     assert_eq!(plane.get(DATABASES).await.expect(200)["items"].as_array().map(Vec::len), Some(2));
@@ -209,12 +232,15 @@ async fn unknown_fields() {
     let plane = Plane::defined().await;
     let mut object = database("a");
     object["spec"]["size"] = json!(3);
+
     let created = plane.post(DATABASES, &object).await;
     assert_eq!(warnings(&created), [r#"299 - "unknown field \"spec.size\"""#]);
     assert_eq!(created.expect(201)["spec"]["size"], Value::Null);
+
     let refused = plane.post(&format!("{DATABASES}?fieldValidation=Strict"), &object).await;
     let refused = refused.refusal(400, "BadRequest");
     assert!(refused["message"].as_str().is_some_and(|text| text.contains(r#"unknown field "spec.size""#)), "{refused}");
+
     object["metadata"]["name"] = json!("b");
     let created = plane.post(&format!("{DATABASES}?fieldValidation=Ignore"), &object).await;
     assert!(warnings(&created).is_empty());
@@ -228,15 +254,21 @@ async fn status_and_scale() {
     object["status"] = json!({"phase": "Ready"});
     let created = plane.post(DATABASES, &object).await.expect(201);
     assert_eq!(created["status"], Value::Null, "the status has a way of its own");
+
     let path = format!("{DATABASES}/a");
     let change = json!({"spec": {"engine": "x"}, "status": {"phase": "Ready", "replicas": 1}});
     let patched = plane.patch(&format!("{path}/status"), MERGE, &change).await.expect(200);
-    assert_eq!((&patched["spec"]["engine"], &patched["status"]["phase"]), (&json!("postgres"), &json!("Ready")));
+    assert_eq!(patched["spec"]["engine"], "postgres");
+    assert_eq!(patched["status"]["phase"], "Ready");
     assert_eq!(patched["metadata"]["generation"], 1);
+
     let scaled = plane.patch(&format!("{path}/scale"), MERGE, &json!({"spec": {"replicas": 4}})).await.expect(200);
-    assert_eq!((&scaled["kind"], &scaled["status"]["replicas"]), (&json!("Scale"), &json!(1)));
+    assert_eq!(scaled["kind"], "Scale");
+    assert_eq!(scaled["status"]["replicas"], 1);
     let read = plane.get(&path).await.expect(200);
-    assert_eq!((&read["spec"]["replicas"], &read["status"]["phase"]), (&json!(4), &json!("Ready")));
+    assert_eq!(read["spec"]["replicas"], 4);
+    assert_eq!(read["status"]["phase"], "Ready");
+
     plane
         .redefine(&json!({"spec": {"versions": [{"name": "v1", "served": true, "storage": true,
         "schema": schema(&json!({}))}]}}))
@@ -259,6 +291,7 @@ async fn versions() {
     let mut both = definition();
     both["spec"]["versions"] = json!([old, version("v1", true, false, "volume")]);
     plane.define(&both).await;
+
     let beta = "/apis/example.com/v1beta1/namespaces/default/databases";
     let mut object = database("a");
     object["spec"]["disk"] = json!("ssd");
@@ -268,10 +301,12 @@ async fn versions() {
         [r#"299 - "example.com/v1beta1 Database is deprecated; use example.com/v1 Database""#]
     );
     assert_eq!(created.expect(201)["spec"], json!({"engine": "postgres", "disk": "ssd"}));
+
     let read = plane.get(&format!("{DATABASES}/a")).await;
     assert!(warnings(&read).is_empty());
     let read = read.expect(200);
-    assert_eq!((&read["apiVersion"], &read["spec"]), (&json!("example.com/v1"), &json!({"engine": "postgres"})));
+    assert_eq!(read["apiVersion"], "example.com/v1");
+    assert_eq!(read["spec"], json!({"engine": "postgres"}));
 
     both["spec"]["versions"][0]["storage"] = json!(false);
     both["spec"]["versions"][1]["storage"] = json!(true);
@@ -280,15 +315,18 @@ async fn versions() {
         let list = plane.get(path).await.expect(200);
         assert_eq!(list["items"][0]["apiVersion"], expected);
         let one = plane.get(&format!("{path}/a")).await.expect(200);
-        assert_eq!((&one["apiVersion"], &one["metadata"]["uid"]), (&json!(expected), &read["metadata"]["uid"]));
+        assert_eq!(one["apiVersion"], json!(expected));
+        assert_eq!(one["metadata"]["uid"], read["metadata"]["uid"]);
         let mut watch = plane.watch(&format!("{path}?watch=1")).await;
         assert_eq!(watch.next().await.expect("an event")["object"]["apiVersion"], expected);
     }
+
     let change = json!({"spec": {"volume": "fast"}});
     let changed = plane.patch(&format!("{DATABASES}/a"), MERGE, &change).await.expect(200);
     assert_eq!(changed["spec"], json!({"engine": "postgres", "volume": "fast"}));
     let read = plane.get(&format!("{beta}/a")).await.expect(200);
     assert_eq!(read["spec"], json!({"engine": "postgres"}));
+
     plane.delete(&format!("{beta}/a"), &Value::Null).await.expect(200);
     assert_eq!(plane.get(DATABASES).await.expect(200)["items"], json!([]));
 }
@@ -301,14 +339,17 @@ async fn objects_that_violate_a_new_schema_stay_usable() {
     object["metadata"]["finalizers"] = json!(["example.com/wait"]);
     plane.post(DATABASES, &object).await.expect(201);
     plane.post(DATABASES, &database("b")).await.expect(201);
+
     let mut strict = schema(&json!({"engine": {"type": "integer"}, "size": {"type": "integer"}}));
     strict["openAPIV3Schema"]["properties"]["spec"]["required"] = json!(["size"]);
     plane
         .redefine(&json!({"spec": {"versions": [{"name": "v1", "served": true, "storage": true, "schema": strict}]}}))
         .await;
+
     assert_eq!(names(&plane.get(DATABASES).await.expect(200)), ["a", "b"]);
     assert_eq!(plane.get(&format!("{DATABASES}/a")).await.expect(200)["spec"]["engine"], "postgres");
     plane.get_as(DATABASES, "application/json;as=Table;v=v1;g=meta.k8s.io").await.expect(200);
+
     plane.delete(&format!("{DATABASES}/b"), &Value::Null).await.expect(200);
     let deleted = plane.delete(&format!("{DATABASES}/a"), &Value::Null).await.expect(200);
     assert!(deleted["metadata"]["deletionTimestamp"].is_string());
@@ -328,6 +369,7 @@ async fn a_new_schema_applies_at_once() {
         let properties = json!({"engine": {"type": "string"}, &field: {"type": "string"}});
         let change = json!({"spec": {"versions": [{"name": "v1", "served": true, "storage": true,
             "schema": schema(&properties)}]}});
+
         let writers = (0..4).map(|writer| {
             let plane = &plane;
             let field = &field;
@@ -337,6 +379,7 @@ async fn a_new_schema_applies_at_once() {
             }
         });
         tokio::join!(plane.redefine(&change), futures::future::join_all(writers));
+
         let created = plane.post(DATABASES, &object).await.expect(201);
         assert_eq!(created["spec"][&field], "kept");
     }
@@ -347,14 +390,18 @@ async fn a_new_schema_applies_at_once() {
 async fn deleted_objects_have_the_defaults_of_today() {
     let plane = Plane::defined().await;
     plane.post(DATABASES, &database("a")).await.expect(201);
+
     let versions = json!([{"name": "v1", "served": true, "storage": true,
         "schema": schema(&json!({"size": {"type": "integer", "default": 3}}))}]);
     plane.redefine(&json!({"spec": {"versions": versions}})).await;
+
     let mut watch = plane.watch(&format!("{DATABASES}?watch=1")).await;
     assert_eq!(watch.next().await.expect("an event")["object"]["spec"], json!({"size": 3}));
+
     plane.delete(&format!("{DATABASES}/a"), &Value::Null).await.expect(200);
     let event = watch.next().await.expect("an event");
-    assert_eq!((&event["type"], &event["object"]["spec"]), (&json!("DELETED"), &json!({"size": 3})));
+    assert_eq!(event["type"], "DELETED");
+    assert_eq!(event["object"]["spec"], json!({"size": 3}));
 }
 
 /// Defaults can make objects much larger than they are stored. Lists and watches send them in pieces, and send all.
@@ -364,6 +411,7 @@ async fn large_defaults_are_sent_in_pieces() {
     for number in 10..34 {
         plane.post(DATABASES, &database(&format!("db{number}"))).await.expect(201);
     }
+
     let properties = json!({"note": {"type": "string", "default": "x".repeat(100_000)}});
     let versions = json!([{"name": "v1", "served": true, "storage": true, "schema": schema(&properties)}]);
     plane.redefine(&json!({"spec": {"versions": versions}})).await;
@@ -372,18 +420,21 @@ async fn large_defaults_are_sent_in_pieces() {
     let mut body = plane.send(request).await.into_body();
     let mut largest = 0;
     let mut all = Vec::new();
+
     while let Some(frame) = body.frame().await {
         let piece = frame.expect("no error").into_data().expect("data");
         largest = largest.max(piece.len());
         all.extend_from_slice(&piece);
     }
+
     assert!(largest < 1_300_000, "{largest}");
     let list: Value = serde_json::from_slice(&all).expect("JSON");
     assert_eq!(names(&list).len(), 24);
 
     // The eleventh object fills the first piece.
     let page = plane.get(&format!("{DATABASES}?limit=11")).await.expect(200);
-    assert_eq!((names(&page).len(), &page["metadata"]["remainingItemCount"]), (11, &json!(13)));
+    assert_eq!(names(&page).len(), 11);
+    assert_eq!(page["metadata"]["remainingItemCount"], 13);
 
     let mut watch = plane.watch(&format!("{DATABASES}?watch=1")).await;
     for number in 10..34 {
@@ -396,9 +447,11 @@ async fn large_defaults_are_sent_in_pieces() {
 async fn a_terminating_definition_takes_no_objects() {
     let plane = Plane::defined().await;
     plane.post(DATABASES, &database("a")).await.expect(201);
+
     let conditions = json!([{"type": "Established", "status": "True"}, {"type": "Terminating", "status": "True"}]);
     let path = format!("{DEFINITIONS}/databases.example.com/status");
     plane.patch(&path, MERGE, &json!({"status": {"conditions": conditions}})).await.expect(200);
+
     let applied = json!({"apiVersion": "example.com/v1", "kind": "Database", "metadata": {"name": "b"}, "spec": {}});
     for refused in [
         plane.post(DATABASES, &database("b")).await,
@@ -409,6 +462,7 @@ async fn a_terminating_definition_takes_no_objects() {
             "databases.example.com \"b\" is forbidden: create not allowed while custom resource definition is terminating"
         );
     }
+
     plane.patch(&format!("{DATABASES}/a"), MERGE, &json!({"metadata": {"labels": {"x": "y"}}})).await.expect(200);
     plane.delete(&format!("{DATABASES}/a"), &Value::Null).await.expect(200);
 }
@@ -421,6 +475,7 @@ async fn anonymous_requests_are_refused() {
         let request = http::Request::get(path).header("authorization", format!("Bearer {key}"));
         plane.call(request.body(Body::empty()).expect("a request")).await.status
     };
+
     for path in [DATABASES, "/apis/example.com/v1/namespaces/default/others"] {
         assert_eq!(ask(path, "qa_wrong").await, 401, "{path}");
         assert_eq!(ask(path, ADMIN).await == 200, path == DATABASES);

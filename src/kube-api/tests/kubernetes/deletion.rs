@@ -1,4 +1,4 @@
-//! Deletion: finalizers, propagation, grace periods, namespaces, collections.
+//! Tests deletion: finalizers, propagation, grace periods, namespaces and collections.
 
 use serde_json::{Value, json};
 
@@ -13,24 +13,30 @@ async fn finalizers_delay_the_removal() {
     let mut held = config_map("held");
     held["metadata"]["finalizers"] = json!(["example.com/hold"]);
     plane.post(CONFIG_MAPS, &held).await.expect(201);
+
     let path = format!("{CONFIG_MAPS}/held");
     let marked = plane.delete(&path, &Value::Null).await.expect(200);
     assert!(marked["metadata"]["deletionTimestamp"].is_string());
+
     let again = plane.delete(&path, &Value::Null).await.expect(200);
     assert_eq!(
         again["metadata"]["resourceVersion"], marked["metadata"]["resourceVersion"],
         "the second deletion changes nothing"
     );
+
     plane.patch(&path, MERGE, &json!({"metadata": {"finalizers": null}})).await.expect(200);
     plane.get(&path).await.refusal(404, "NotFound");
+
     plane.post(DEPLOYMENTS, &deployment("d", 1)).await.expect(201);
     let path = format!("{DEPLOYMENTS}/d");
     let marked = plane.delete(&path, &json!({"propagationPolicy": "Foreground"})).await.expect(200);
     assert_eq!(marked["metadata"]["finalizers"], json!(["foregroundDeletion"]));
+
     let orphan = plane.delete(&path, &json!({"propagationPolicy": "Orphan"})).await.expect(200);
     assert_eq!(orphan["metadata"]["finalizers"], json!(["orphan"]));
     let deleted = plane.delete(&path, &json!({"propagationPolicy": "Background"})).await.expect(200);
-    assert_eq!((&deleted["status"], &deleted["details"]["kind"]), (&json!("Success"), &json!("deployments")));
+    assert_eq!(deleted["status"], "Success");
+    assert_eq!(deleted["details"]["kind"], "deployments");
 }
 
 /// A Pod without a node is removed at once, with a Status that generated clients accept as a Pod. A bound one has a
@@ -40,10 +46,13 @@ async fn pods_have_a_grace_period() {
     let plane = Plane::start().await;
     plane.post(PODS, &pod("free")).await.expect(201);
     let deleted = plane.delete(&format!("{PODS}/free"), &Value::Null).await.expect(200);
-    assert_eq!((&deleted["status"], &deleted["details"]["kind"]), (&json!("Success"), &json!("Pod")));
+    assert_eq!(deleted["status"], "Success");
+    assert_eq!(deleted["details"]["kind"], "Pod");
+
     let mut bound = pod("bound");
     bound["spec"]["nodeName"] = json!("n1");
     let created = plane.post(PODS, &bound).await.expect(201);
+
     let path = format!("{PODS}/bound");
     let marked = plane.delete(&path, &json!({"gracePeriodSeconds": 20})).await.expect(200);
     assert_eq!(marked["metadata"]["deletionGracePeriodSeconds"], 20);
@@ -51,14 +60,15 @@ async fn pods_have_a_grace_period() {
     assert_eq!(shorter["metadata"]["deletionGracePeriodSeconds"], 5);
     let longer = plane.delete(&path, &json!({"gracePeriodSeconds": 50})).await.expect(200);
     assert_eq!(longer["metadata"]["deletionGracePeriodSeconds"], 5);
+
     let uid = &created["metadata"]["uid"];
     let now = json!({"gracePeriodSeconds": 0, "preconditions": {"uid": uid}});
     assert_eq!(plane.delete(&path, &now).await.expect(200)["details"]["uid"], *uid);
     plane.get(&path).await.refusal(404, "NotFound");
 }
 
-/// Client libraries name a media type and decode what Kubernetes sends: the deleted object for some kinds, a Status for
-/// the others. A client that names none gets a Status for all.
+/// Client libraries name a media type and decode what Kubernetes sends: the deleted object for some kinds, and a Status
+/// for other kinds. A client that names no media type gets a Status for all kinds.
 #[tokio::test]
 async fn deleted_objects_are_returned() {
     let plane = Plane::start().await;
@@ -73,6 +83,7 @@ async fn deleted_objects_are_returned() {
         (CONFIG_MAPS, config_map("a"), "Status"),
         (DEPLOYMENTS, deployment("a", 1), "Status"),
     ];
+
     let go = "application/vnd.kubernetes.protobuf,application/json";
     for (path, object, kind) in cases {
         let one = format!("{path}/a");
@@ -91,6 +102,7 @@ async fn deleted_objects_are_returned() {
             plane.get(&one).await.refusal(404, "NotFound");
         }
     }
+
     plane.post(PODS, &pod("a")).await.expect(201);
     let metadata = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json";
     assert_eq!(plane.delete_as(&format!("{PODS}/a"), metadata).await.expect(200)["kind"], "PartialObjectMetadata");
@@ -104,11 +116,13 @@ async fn a_grace_period_can_only_be_shortened() {
     bound["spec"]["nodeName"] = json!("n1");
     bound["spec"]["terminationGracePeriodSeconds"] = json!(5);
     plane.post(PODS, &bound).await.expect(201);
+
     let path = format!("{PODS}/bound");
     let first = plane.delete(&path, &json!({"gracePeriodSeconds": 60})).await.expect(200);
     let end = |pod: &Value| -> jiff::Timestamp {
         pod["metadata"]["deletionTimestamp"].as_str().and_then(|time| time.parse().ok()).expect("a time")
     };
+
     for same in [
         Value::Null,
         json!({}),
@@ -119,10 +133,12 @@ async fn a_grace_period_can_only_be_shortened() {
         let again = plane.delete(&path, &same).await.expect(200);
         assert_eq!(again["metadata"], first["metadata"], "{same}");
     }
+
     let shorter = plane.delete(&path, &json!({"gracePeriodSeconds": 20})).await.expect(200);
     assert_eq!(shorter["metadata"]["deletionGracePeriodSeconds"], 20);
     assert_eq!(end(&first).duration_since(end(&shorter)).as_secs(), 40);
     assert_eq!(shorter["metadata"]["generation"], first["metadata"]["generation"]);
+
     // A negative grace period means one second.
     let shortest = plane.delete(&format!("{path}?gracePeriodSeconds=-1"), &Value::Null).await.expect(200);
     assert_eq!(shortest["metadata"]["deletionGracePeriodSeconds"], 1);
@@ -154,6 +170,7 @@ async fn default_propagation() {
         (DEPLOYMENTS, &deployment("a", 1), Value::Null, None),
         (events, &event, json!({"propagationPolicy": "Foreground"}), None),
     ];
+
     for (path, object, options, finalizers) in cases {
         plane.post(path, object).await.expect(201);
         let one = format!("{path}/a");
@@ -174,15 +191,19 @@ async fn default_propagation() {
 async fn namespaces_terminate() {
     let plane = Plane::start().await;
     plane.post("/api/v1/namespaces", &json!({"metadata": {"name": "team"}})).await.expect(201);
+
     let marked = plane.delete("/api/v1/namespaces/team", &Value::Null).await.expect(200);
     assert_eq!(marked["status"]["phase"], "Terminating");
     assert!(marked["metadata"]["deletionTimestamp"].is_string());
+
     let refused = plane.post("/api/v1/namespaces/team/configmaps", &config_map("a")).await.refusal(403, "Forbidden");
     assert_eq!(refused["details"]["causes"][0]["reason"], "NamespaceTerminating");
+
     let mut finalized = plane.get("/api/v1/namespaces/team").await.expect(200);
     finalized["spec"]["finalizers"] = json!([]);
     plane.put("/api/v1/namespaces/team/finalize", &finalized).await.expect(200);
     plane.get("/api/v1/namespaces/team").await.refusal(404, "NotFound");
+
     plane.delete("/api/v1/namespaces/default", &Value::Null).await.refusal(403, "Forbidden");
 }
 
@@ -194,14 +215,19 @@ async fn collections_are_deleted_by_selector() {
         map["metadata"]["labels"] = json!({"part": (n % 3).to_string()});
         plane.post(CONFIG_MAPS, &map).await.expect(201);
     }
+
     let some = format!("{CONFIG_MAPS}?labelSelector=part%20in%20(1,2)");
     let deleted = plane.delete_as(&some, "application/json").await.expect(200);
-    assert_eq!((&deleted["kind"], &deleted["items"][0]["metadata"]["name"]), (&json!("ConfigMapList"), &json!("m1")));
+    assert_eq!(deleted["kind"], "ConfigMapList");
+    assert_eq!(deleted["items"][0]["metadata"]["name"], "m1");
     assert_eq!(deleted["items"].as_array().map(Vec::len), Some(8));
+
     let left = plane.get(CONFIG_MAPS).await.expect(200);
     assert_eq!(left["items"].as_array().map(Vec::len), Some(4));
+
     let deleted = plane.delete(CONFIG_MAPS, &Value::Null).await.expect(200);
-    assert_eq!((&deleted["kind"], &deleted["details"]["kind"]), (&json!("Status"), &json!("configmaps")));
+    assert_eq!(deleted["kind"], "Status");
+    assert_eq!(deleted["details"]["kind"], "configmaps");
     assert_eq!(plane.get(CONFIG_MAPS).await.expect(200)["items"], json!([]));
 }
 
@@ -209,6 +235,7 @@ async fn collections_are_deleted_by_selector() {
 async fn an_eviction_of_the_beta_version_is_accepted() {
     let plane = Plane::start().await;
     plane.post(PODS, &pod("web")).await.expect(201);
+
     let eviction = |version| json!({"apiVersion": version, "kind": "Eviction", "metadata": {"name": "web"}});
     plane.post(&format!("{PODS}/web/eviction"), &eviction("policy/v2")).await.expect(400);
     plane.post(&format!("{PODS}/web/eviction"), &eviction("policy/v1beta1")).await.expect(201);

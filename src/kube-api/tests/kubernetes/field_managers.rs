@@ -1,4 +1,4 @@
-//! Who owns fields after each kind of write.
+//! Tests `managedFields`: which field manager owns which fields after each kind of write.
 
 use serde_json::{Value, json};
 
@@ -7,7 +7,7 @@ use crate::support::{CONFIG_MAPS, DEPLOYMENTS, PODS, Plane, config_map, deployme
 const APPLY: &str = "application/apply-patch+yaml";
 const MERGE: &str = "application/merge-patch+json";
 
-/// The fields of each manager, by name, subresource and operation.
+/// Returns the fields of each manager, keyed by its name, subresource and operation.
 fn owners(object: &Value) -> Vec<(String, Value)> {
     let entries = object["metadata"]["managedFields"].as_array().cloned().unwrap_or_default();
     let mut owners: Vec<_> = entries
@@ -31,6 +31,7 @@ async fn every_write_has_a_manager() {
     first["data"] = json!({"x": "1"});
     let created = plane.post(&format!("{CONFIG_MAPS}?fieldManager=creator"), &first).await.expect(201);
     assert_eq!(owners(&created), [("creator/ Update".into(), json!({"f:data": {".": {}, "f:x": {}}}))]);
+
     let mut next = created.clone();
     next["data"]["y"] = json!("2");
     let updated = plane.put(&format!("{CONFIG_MAPS}/a?fieldManager=updater"), &next).await.expect(200);
@@ -38,6 +39,7 @@ async fn every_write_has_a_manager() {
         .patch(&format!("{CONFIG_MAPS}/a?fieldManager=patcher"), MERGE, &json!({"data": {"x": "3"}}))
         .await
         .expect(200);
+
     assert_eq!(owners(&updated).len(), 2);
     assert_eq!(
         owners(&patched),
@@ -47,11 +49,13 @@ async fn every_write_has_a_manager() {
             ("updater/ Update".into(), json!({"f:data": {"f:y": {}}})),
         ]
     );
+
     let again = plane
         .patch(&format!("{CONFIG_MAPS}/a?fieldManager=other"), MERGE, &json!({"data": {"x": "3"}}))
         .await
         .expect(200);
     assert_eq!(again["metadata"], patched["metadata"], "a write without a change has no manager");
+
     let reset = json!({"metadata": {"managedFields": [{}]}});
     let reset = plane.patch(&format!("{CONFIG_MAPS}/a"), MERGE, &reset).await.expect(200);
     assert_eq!(owners(&reset), []);
@@ -64,10 +68,12 @@ async fn subresources_have_managers_of_their_own() {
     let plane = Plane::start().await;
     let path = format!("{DEPLOYMENTS}/d");
     plane.post(&format!("{DEPLOYMENTS}?fieldManager=creator"), &deployment("d", 1)).await.expect(201);
+
     let scaled = json!({"spec": {"replicas": 2}});
     plane.patch(&format!("{path}/scale?fieldManager=kubectl"), MERGE, &scaled).await.expect(200);
     let status = json!({"status": {"replicas": 2}});
     let object = plane.patch(&format!("{path}/status?fieldManager=controller"), MERGE, &status).await.expect(200);
+
     let owners = owners(&object);
     assert_eq!(owners[0], ("controller/status Update".into(), json!({"f:status": {"f:replicas": {}}})));
     assert_eq!(owners[2], ("kubectl/scale Update".into(), json!({"f:spec": {"f:replicas": {}}})));
@@ -79,8 +85,11 @@ async fn subresources_have_managers_of_their_own() {
         conflict["message"],
         "Apply failed with 1 conflict: conflict with \"kubectl\" with subresource \"scale\" using autoscaling/v1: .spec.replicas"
     );
+
     let forced = plane.patch(&format!("{path}/scale?fieldManager=me&force=true"), APPLY, &scale).await.expect(200);
-    assert_eq!((&forced["kind"], &forced["spec"]["replicas"]), (&json!("Scale"), &json!(3)));
+    assert_eq!(forced["kind"], "Scale");
+    assert_eq!(forced["spec"]["replicas"], 3);
+
     let whole =
         json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "d"}, "spec": {"replicas": 4}});
     let conflict = plane.patch(&format!("{path}?fieldManager=you"), APPLY, &whole).await.refusal(409, "Conflict");
@@ -94,15 +103,18 @@ async fn options_of_an_apply() {
     let plane = Plane::start().await;
     let path = format!("{CONFIG_MAPS}/a");
     let body = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}, "data": {"k": "1"}});
+
     let dry = plane.patch(&format!("{path}?fieldManager=me&dryRun=All"), APPLY, &body).await.expect(201);
     assert_eq!(owners(&dry), [("me/ Apply".into(), json!({"f:data": {"f:k": {}}}))]);
     plane.get(&path).await.refusal(404, "NotFound");
+
     let refusal = |query: String, kind: &'static str| {
         let plane = &plane;
         let path = &path;
         let body = &body;
         async move { plane.patch(&format!("{path}?{query}"), kind, body).await.refusal(422, "Invalid")["message"].clone() }
     };
+
     assert_eq!(
         refusal(String::new(), APPLY).await,
         "PatchOptions.meta.k8s.io \"\" is invalid: fieldManager: Required value: is required for apply patch"
@@ -112,6 +124,7 @@ async fn options_of_an_apply() {
         "PatchOptions.meta.k8s.io \"\" is invalid: force: Forbidden: may not be specified for non-apply patch"
     );
     refusal(format!("fieldManager={}", "m".repeat(129)), APPLY).await;
+
     let mut unknown = body.clone();
     unknown["dota"] = json!({});
     let strict = format!("{path}?fieldManager=me&fieldValidation=Strict");
@@ -125,6 +138,7 @@ async fn duplicate_variables_do_not_stop_an_apply() {
     let mut twice = pod("p");
     twice["spec"]["containers"][0]["env"] = json!([{"name": "X", "value": "1"}, {"name": "X", "value": "2"}]);
     plane.post(PODS, &twice).await.expect(201);
+
     let labels = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "labels": {"a": "b"}}});
     let applied = plane.patch(&format!("{PODS}/p?fieldManager=me"), APPLY, &labels).await.expect(200);
     assert_eq!(applied["metadata"]["labels"]["a"], "b");
@@ -151,11 +165,15 @@ async fn generated_fields_have_no_owner() {
         let records = created["metadata"]["managedFields"].to_string();
         let spec = created["spec"].to_string();
         assert!(records.contains(owned), "{records}");
-        assert!(unowned.iter().all(|field| spec.contains(field) && !records.contains(field)), "{created}");
+        for field in unowned {
+            assert!(spec.contains(field), "{created}");
+            assert!(!records.contains(field), "{created}");
+        }
     }
 }
 
-/// An apply that has changed nothing is remembered. It changes the object again once that, the body or the manager differs.
+/// An apply that has changed nothing is remembered. It changes the object again once the object, the body or the
+/// manager differs.
 #[tokio::test]
 async fn a_repeated_apply_is_recognised_only_while_all_is_the_same() {
     let plane = Plane::start().await;
@@ -169,6 +187,7 @@ async fn a_repeated_apply_is_recognised_only_while_all_is_the_same() {
         assert_eq!(first.body["spec"]["replicas"], replicas);
         first.body
     };
+
     settle("one", 1).await;
     settle("one", 2).await;
     plane.patch(&format!("{DEPLOYMENTS}/d"), MERGE, &json!({"spec": {"replicas": 7}})).await.expect(200);

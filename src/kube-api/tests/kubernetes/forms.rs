@@ -1,4 +1,4 @@
-//! Answers in protobuf, and Tables that are written from the stored bytes.
+//! Tests responses in protobuf, and Tables that are rendered from the stored bytes.
 
 use axum::body::Body;
 use http::Method;
@@ -20,20 +20,22 @@ fn take_varint(bytes: &mut &[u8]) -> usize {
     digits.iter().rev().fold(0, |value, digit| value << 7 | usize::from(digit & 0x7f))
 }
 
-/// The values of a field, in a message that has only messages and texts.
+/// Returns the values of a field, in a protobuf message that has only messages and strings.
 fn fields(mut message: &[u8], number: usize) -> Vec<&[u8]> {
     let mut found = Vec::new();
     while !message.is_empty() {
         let tag = take_varint(&mut message);
         let length = take_varint(&mut message);
         let (value, rest) = message.split_at(length);
-        found.extend((tag >> 3 == number).then_some(value));
+        if tag >> 3 == number {
+            found.push(value);
+        }
         message = rest;
     }
     found
 }
 
-/// The type and the object of a watch event.
+/// Returns the type and the object of a watch event.
 pub(crate) fn decode_event(event: &[u8]) -> (Vec<u8>, Value) {
     (fields(event, 1)[0].to_vec(), decode(fields(fields(event, 2)[0], 1)[0]))
 }
@@ -54,6 +56,7 @@ async fn a_client_that_accepts_only_protobuf_gets_it() {
         assert_eq!(response.headers["content-type"], PROTOBUF);
         decode(&response.bytes)
     };
+
     assert_eq!(get(format!("{CONFIG_MAPS}/a"), PROTOBUF).await, created);
     assert_eq!(get(format!("{CONFIG_MAPS}/b"), PROTOBUF).await["code"], 404);
     assert_eq!(get(format!("{CONFIG_MAPS}?watch=true&labelSelector=%21"), PROTOBUF).await["code"], 400);
@@ -66,13 +69,15 @@ async fn a_client_that_accepts_only_protobuf_gets_it() {
         let path = format!("{CONFIG_MAPS}{query}");
         let mut both = [get(path.clone(), PROTOBUF).await, plane.get(&path).await.expect(200)];
         for list in &mut both {
-            // A token has the time of its request, so the pages that it leads to are compared.
+            // A continue token includes the time of its request, so the pages that the tokens lead to are compared
+            // instead.
             if let Some(token) = list["metadata"]["continue"].as_str() {
                 list["metadata"]["continue"] = plane.get(&format!("{path}&continue={token}")).await.expect(200);
             }
         }
         assert_eq!(both[0], both[1], "{query}");
     }
+
     let list = get(format!("{CONFIG_MAPS}?fieldSelector=metadata.name%3Da"), METADATA).await;
     assert_eq!(list["kind"], "PartialObjectMetadataList");
     assert_eq!(list["items"], json!([{"metadata": created["metadata"]}]));
@@ -88,6 +93,7 @@ async fn watches_send_events_and_bookmarks_as_protobuf() {
         let request = Plane::request(Method::GET, &path).header("accept", accept);
         let response = plane.send(request.body(Body::empty()).expect("a request")).await;
         assert_eq!(response.headers()["content-type"], format!("{PROTOBUF};stream=watch"));
+
         let mut body = response.into_body();
         let mut events = Vec::new();
         while events.len() < 2 {
@@ -99,14 +105,17 @@ async fn watches_send_events_and_bookmarks_as_protobuf() {
                 frames = rest;
             }
         }
+
         let [(added, object), (bookmark, end)] = events.as_slice() else { panic!("{events:?}") };
-        assert_eq!((added.as_slice(), bookmark.as_slice()), (&b"ADDED"[..], &b"BOOKMARK"[..]));
-        assert_eq!((&object["metadata"], &object["kind"]), (&created["metadata"], &json!(kind)));
+        assert_eq!(added.as_slice(), &b"ADDED"[..]);
+        assert_eq!(bookmark.as_slice(), &b"BOOKMARK"[..]);
+        assert_eq!(object["metadata"], created["metadata"]);
+        assert_eq!(object["kind"], json!(kind));
         assert_eq!(end["metadata"]["annotations"]["k8s.io/initial-events-end"], "true");
     }
 }
 
-/// Its end is rendered while it is sent, from the snapshot of its beginning.
+/// The end of such a list is rendered while it is sent, from the same snapshot as its beginning.
 #[tokio::test]
 async fn a_list_in_protobuf_may_be_larger_than_what_is_kept_in_memory() {
     let plane = Plane::start().await;
@@ -114,9 +123,11 @@ async fn a_list_in_protobuf_may_be_larger_than_what_is_kept_in_memory() {
         let metadata = json!({"name": format!("m{number}"), "labels": {"size": "large"}});
         plane.post(CONFIG_MAPS, &json!({"metadata": metadata, "data": {"a": "x".repeat(1_000_000)}})).await.expect(201);
     }
+
     let request = Plane::request(Method::GET, &format!("{CONFIG_MAPS}?labelSelector=size")).header("accept", PROTOBUF);
     let response = plane.send(request.body(Body::empty()).expect("a request")).await;
     plane.delete(&format!("{CONFIG_MAPS}/m9"), &Value::Null).await.expect(200);
+
     let bytes = response.into_body().collect().await.expect("a body").to_bytes();
     let items = fields(fields(&bytes[4..], 2)[0], 2);
     let sizes: Vec<usize> = items.iter().map(|item| fields(fields(item, 2)[0], 2)[0].len()).collect();
@@ -130,16 +141,14 @@ async fn clients_that_prefer_protobuf_get_it_for_the_kinds_of_kubernetes() {
     let workloads = "/apis/quilt.sh/v1/workloads";
     for (path, media_type) in [(PODS, PROTOBUF), (DATABASES, "application/json"), (workloads, "application/json")] {
         let response = plane.get_as(path, &go).await;
-        assert_eq!(
-            (response.status, response.headers["content-type"].to_str().ok()),
-            (200, Some(media_type)),
-            "{path}"
-        );
+        assert_eq!(response.status, 200, "{path}");
+        assert_eq!(response.headers["content-type"].to_str().ok(), Some(media_type), "{path}");
     }
     plane.get_as(DATABASES, PROTOBUF).await.refusal(406, "NotAcceptable");
 }
 
-/// The answer to a write is made from the whole document, and that to a read from the stored bytes.
+/// The Table for a write is made from the parsed object, and the Table for a read from the stored bytes. Both must be
+/// equal.
 #[tokio::test]
 async fn tables_of_reads_are_those_of_writes() {
     let plane = Plane::defined().await;
@@ -148,6 +157,7 @@ async fn tables_of_reads_are_those_of_writes() {
     let patch = json!([{"op": "add", "path": "/spec/versions/0/additionalPrinterColumns", "value": columns}]);
     let definition = format!("{}/databases.example.com", crate::custom::DEFINITIONS);
     plane.patch(&definition, "application/json-patch+json", &patch).await.expect(200);
+
     for include in ["Metadata", "Object", "None"] {
         let name = include.to_lowercase();
         let database = json!({"metadata": {"name": name, "labels": {"a": "b"}}, "spec": {"engine": "\"x\""}});
@@ -158,7 +168,8 @@ async fn tables_of_reads_are_those_of_writes() {
             let mut read = plane.get_as(&format!("{path}/{name}?includeObject={include}"), TABLE).await.expect(200);
             if path == PODS {
                 // The age may differ.
-                (written["rows"][0]["cells"][4], read["rows"][0]["cells"][4]) = (Value::Null, Value::Null);
+                written["rows"][0]["cells"][4] = Value::Null;
+                read["rows"][0]["cells"][4] = Value::Null;
             } else {
                 assert_eq!(read["rows"][0]["cells"], json!([name, "\"x\"", "b", "example.com/v1"]));
             }

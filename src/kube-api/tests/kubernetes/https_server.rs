@@ -25,6 +25,7 @@ pub(crate) struct HttpsServer {
 }
 
 impl HttpsServer {
+    /// Starts a server that calls `answer` for every request.
     pub(crate) async fn start<F>(answer: impl Fn(Request<Incoming>) -> F + Clone + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Response<Body>> + Send + 'static,
@@ -40,8 +41,10 @@ impl HttpsServer {
             )
             .expect("a certificate");
         let acceptor = TlsAcceptor::from(Arc::new(config));
+
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
         let address = listener.local_addr().expect("an address");
+
         let serving = tokio::spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
@@ -58,21 +61,23 @@ impl HttpsServer {
                 });
             }
         });
+
         Self { address, ca_bundle: STANDARD.encode(generated.cert.pem()), serving }
     }
 
+    /// Returns the `clientConfig` of a webhook at `path` on this server.
     pub(crate) fn client_config(&self, path: &str) -> Value {
         json!({"url": format!("https://{}/{path}", self.address), "caBundle": self.ca_bundle})
     }
 
-    /// A control plane that may call this server, as its operator configures it.
+    /// Starts a control plane whose operator allows webhook calls to this server.
     pub(crate) async fn plane(&self) -> Plane {
         let mut options = ApiOptions::new("test", RootKey::new([7; 32]));
         options.webhook_allow = vec![self.address.to_string().parse().expect("a host and a port")];
         Box::pin(Plane::start_with(options)).await
     }
 
-    /// Closes its connections. From now on nothing listens at the address.
+    /// Closes the server's connections. From now on nothing listens at the address.
     pub(crate) async fn stop(self) {
         self.serving.abort();
         let _ = self.serving.await;

@@ -1,4 +1,4 @@
-//! What a kubelet may read and write: its own node, the Pods on it, and what these refer to.
+//! Tests what a kubelet may read and write: its own Node, the Pods on it, and the objects that these Pods refer to.
 
 use axum::body::Body;
 use http::{Method, Request};
@@ -9,12 +9,12 @@ use crate::support::{ADMIN, PODS, Plane, TestResponse, config_map, pod};
 const NODES: &str = "/api/v1/nodes";
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 
-/// A request by the kubelet of node `n1`.
+/// Sends a request as the kubelet of node `n1`.
 async fn kubelet(plane: &Plane, method: Method, path: &str, body: &Value) -> TestResponse {
-    let patches = method == Method::PATCH;
+    let is_patch = method == Method::PATCH;
     let request = Request::builder().method(method).uri(path).header("authorization", format!("Bearer {ADMIN}"));
     let request = request.header("impersonate-user", "system:node:n1").header("impersonate-group", "system:nodes");
-    let content = if patches { "application/merge-patch+json" } else { "application/json" };
+    let content = if is_patch { "application/merge-patch+json" } else { "application/json" };
     let request = request.header("content-type", content).body(Body::from(body.to_string())).expect("a request");
     plane.call(request).await
 }
@@ -23,7 +23,7 @@ async fn get(plane: &Plane, path: &str) -> u16 {
     kubelet(plane, Method::GET, path, &Value::Null).await.status
 }
 
-fn bound(name: &str, node: &str, secret: &str) -> Value {
+fn bound_pod(name: &str, node: &str, secret: &str) -> Value {
     let mut pod = pod(name);
     pod["spec"]["nodeName"] = json!(node);
     pod["spec"]["volumes"] = json!([{"name": "v", "secret": {"secretName": secret}}]);
@@ -38,17 +38,20 @@ async fn a_kubelet_reads_what_its_pods_need() {
         plane.post(SECRETS, &json!({"metadata": {"name": name}})).await.expect(201);
     }
     plane.post("/api/v1/namespaces/default/configmaps", &config_map("one")).await.expect(201);
-    plane.post(PODS, &bound("a", "n1", "one")).await.expect(201);
-    plane.post(PODS, &bound("b", "n2", "two")).await.expect(201);
+    plane.post(PODS, &bound_pod("a", "n1", "one")).await.expect(201);
+    plane.post(PODS, &bound_pod("b", "n2", "two")).await.expect(201);
+
     assert_eq!(get(&plane, &format!("{SECRETS}/one")).await, 200);
     assert_eq!(get(&plane, &format!("{SECRETS}?fieldSelector=metadata.name%3Done")).await, 200);
     for path in [&format!("{SECRETS}/two"), SECRETS, "/api/v1/namespaces/default/configmaps/one"] {
         assert_eq!(get(&plane, path).await, 403, "{path}");
     }
+
     assert_eq!(get(&plane, &format!("{PODS}/a")).await, 200);
     assert_eq!(get(&plane, &format!("{PODS}/b")).await, 403);
     assert_eq!(get(&plane, "/api/v1/pods?fieldSelector=spec.nodeName%3Dn1").await, 200);
     assert_eq!(get(&plane, "/api/v1/pods").await, 403);
+
     plane.delete(&format!("{PODS}/a"), &json!({"gracePeriodSeconds": 0})).await.expect(200);
     assert_eq!(get(&plane, &format!("{SECRETS}/one")).await, 403);
 }
@@ -59,6 +62,7 @@ async fn a_kubelet_writes_only_some_fields() {
     let plane = Plane::start().await;
     let node = |name: &str, label: &str| json!({"metadata": {"name": name, "labels": {label: "x"}}});
     let create = async |node: Value| kubelet(&plane, Method::POST, NODES, &node).await;
+
     create(node("n2", "a")).await.refusal(403, "Forbidden");
     create(node("n1", "node-restriction.kubernetes.io/tier")).await.refusal(403, "Forbidden");
     create(node("n1", "kubernetes.io/os")).await.expect(201);
@@ -70,6 +74,7 @@ async fn a_kubelet_writes_only_some_fields() {
     let phase = json!({"status": {"nodeInfo": {"kubeletVersion": "v1.36.0"}}});
     patch(&format!("{own}/status"), phase.clone()).await.expect(200);
     patch(&format!("{NODES}/n2/status"), phase).await.refusal(403, "Forbidden");
+
     for (change, field) in [
         (json!({"spec": {"taints": [{"key": "a", "effect": "NoSchedule"}]}}), "spec.taints"),
         (json!({"metadata": {"finalizers": ["example.com/x"]}}), "metadata.finalizers"),
@@ -78,7 +83,7 @@ async fn a_kubelet_writes_only_some_fields() {
         assert!(refused["message"].as_str().expect("text").contains(field), "{refused}");
     }
 
-    let mut claiming = bound("a", "n1", "s");
+    let mut claiming = bound_pod("a", "n1", "s");
     claiming["spec"]["resourceClaims"] = json!([{"name": "gpu", "resourceClaimTemplateName": "gpus"}]);
     plane.post(PODS, &claiming).await.expect(201);
     let status = format!("{PODS}/a/status");
@@ -86,6 +91,7 @@ async fn a_kubelet_writes_only_some_fields() {
     patch(&status, json!({"metadata": {"labels": {"app": "other"}}})).await.refusal(403, "Forbidden");
     let claims = json!([{"name": "gpu", "resourceClaimName": "of-another-pod"}]);
     patch(&status, json!({"status": {"resourceClaimStatuses": claims}})).await.refusal(403, "Forbidden");
+
     let mut mirror = pod("static-n1");
     mirror["spec"]["nodeName"] = json!("n1");
     kubelet(&plane, Method::POST, PODS, &mirror).await.refusal(403, "Forbidden");
@@ -105,9 +111,11 @@ async fn a_kubelet_keeps_the_labels_of_an_owner() {
     let plane = Plane::start().await;
     let labels = |labels: Value| json!({"metadata": {"name": "n1", "labels": labels}});
     kubelet(&plane, Method::POST, NODES, &labels(json!({"rack": "1", "tier": "trusted"}))).await.expect(201);
+
     let own = format!("{NODES}/n1");
-    let of_owner = labels(json!({"tier": "untrusted", "team": "a"}));
-    plane.patch(&own, "application/merge-patch+json", &of_owner).await.expect(200);
+    let owner_labels = labels(json!({"tier": "untrusted", "team": "a"}));
+    plane.patch(&own, "application/merge-patch+json", &owner_labels).await.expect(200);
+
     for path in [own.clone(), format!("{own}/status")] {
         for (change, status) in [
             (json!({"rack": "2", "tier": "untrusted", "topology.kubernetes.io/zone": "a"}), 200),

@@ -1,4 +1,4 @@
-//! What is refused from feature level 3 on, and what a Pod gets from its node.
+//! Tests the validation that applies from feature level 3 on, and the topology labels that a Pod gets from its node.
 
 use serde_json::json;
 
@@ -13,6 +13,7 @@ async fn new_refusals_wait_for_their_level() {
         let account =
             json!({"metadata": {"name": "app", "annotations": {"kubernetes.io/enforce-mountable-secrets": "true"}}});
         plane.post("/api/v1/namespaces/default/serviceaccounts", &account).await.expect(201);
+
         let token = json!({"sources": [{"serviceAccountToken": {"path": "t", "expirationSeconds": 0}}]});
         for (name, field, value, refusal) in [
             ("zeros", "hostAliases", json!([{"ip": "010.1.1.1", "hostnames": ["a"]}]), 422),
@@ -21,15 +22,19 @@ async fn new_refusals_wait_for_their_level() {
             ("secret", "volumes", json!([{"name": "v", "secret": {"secretName": "other"}}]), 403),
         ] {
             let mut pod = pod(name);
-            (pod["spec"][field], pod["spec"]["serviceAccountName"]) = (value, json!("app"));
+            pod["spec"][field] = value;
+            pod["spec"]["serviceAccountName"] = json!("app");
             plane.post(PODS, &pod).await.expect(code(201, refusal));
         }
+
         let spec = json!({"type": "LoadBalancer", "ports": [{"port": 80}], "loadBalancerSourceRanges": ["10.1.1.1/8"]});
         plane.post(SERVICES, &json!({"metadata": {"name": "s"}, "spec": spec})).await.expect(code(201, 422));
+
         let mut image = pod("image");
         image["spec"]["volumes"] = json!([{"name": "v", "image": {"reference": "a:1"}}]);
         let mut stored = plane.post(PODS, &image).await.expect(201);
         assert_eq!(stored["spec"]["volumes"][0]["image"]["pullPolicy"].as_str(), is_refused.then_some("IfNotPresent"));
+
         stored["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         plane.put(&format!("{PODS}/image"), &stored).await.expect(code(200, 422));
     }
@@ -40,13 +45,18 @@ async fn a_pod_gets_the_zone_of_its_node() {
     const ZONE: &str = "topology.kubernetes.io/zone";
     let plane = Plane::start().await;
     plane.post("/api/v1/nodes", &json!({"metadata": {"name": "n", "labels": {ZONE: "a"}}})).await.expect(201);
+
     let mut named = pod("named");
     named["spec"]["nodeName"] = json!("n");
     assert_eq!(plane.post(PODS, &named).await.expect(201)["metadata"]["labels"][ZONE], "a");
-    (named["metadata"]["name"], named["metadata"]["labels"]) = (json!("own"), json!({ZONE: "mine"}));
+
+    named["metadata"]["name"] = json!("own");
+    named["metadata"]["labels"] = json!({ZONE: "mine"});
     assert_eq!(plane.post(PODS, &named).await.expect(201)["metadata"]["labels"][ZONE], "mine");
+
     plane.post(PODS, &pod("bound")).await.expect(201);
     plane.post(&format!("{PODS}/bound/binding"), &json!({"target": {"name": "n"}})).await.expect(201);
     assert_eq!(plane.get(&format!("{PODS}/bound")).await.expect(200)["metadata"]["labels"][ZONE], "a");
+
     plane.get(&format!("{PODS}/bound/log?stream=Stderr")).await.refusal(422, "Invalid");
 }

@@ -1,4 +1,4 @@
-//! Rate limits of the Kubernetes API.
+//! Tests the rate limits of the Kubernetes API.
 
 use std::time::Duration;
 
@@ -20,39 +20,44 @@ const RBAC: &str = "/clusters/c1/apis/rbac.authorization.k8s.io/v1";
 /// An ordinary user of the tenant: a key with the role `edit`.
 const EDITOR: &str = "qk_editor";
 
+/// Stores a record and makes the API read its limits again.
 async fn store(plane: &Plane, key: Option<Key>, value: &Value) {
     let txn = Txn::new(Vec::new(), vec![Op::put(&key.expect("a key"), value.to_string())]);
     plane.replica.propose(txn, Duration::from_secs(10)).await.expect("stored");
     plane.server.api().limits.reload();
 }
 
-/// Binds a ClusterRole to a group, with `place` in the path.
-async fn bind(plane: &Plane, place: &str, role: &str, group: &str) {
-    let of_rbac = |kind: &str, name: &str| json!({"kind": kind, "name": name, "apiGroup": "rbac.authorization.k8s.io"});
-    let role_ref = of_rbac("ClusterRole", role);
-    let subjects = [of_rbac("Group", group)];
+/// Binds a ClusterRole to a group. `collection` is the path of the bindings below the RBAC API group.
+async fn bind(plane: &Plane, collection: &str, role: &str, group: &str) {
+    let rbac_reference =
+        |kind: &str, name: &str| json!({"kind": kind, "name": name, "apiGroup": "rbac.authorization.k8s.io"});
+    let role_ref = rbac_reference("ClusterRole", role);
+    let subjects = [rbac_reference("Group", group)];
     let binding = json!({"metadata": {"generateName": "b-"}, "roleRef": role_ref, "subjects": subjects});
-    plane.post(&format!("{RBAC}/{place}"), &binding).await.expect(201);
+    plane.post(&format!("{RBAC}/{collection}"), &binding).await.expect(201);
 }
 
-/// A control plane with these limits. Every user may do everything in the namespace `default`.
-async fn limited(limits: Value) -> Plane {
+/// Starts a control plane with these limits. Every user may do everything in the namespace `default`.
+async fn limited_plane(limits: Value) -> Plane {
     let plane = Plane::start().await;
     let namespace = json!({"metadata": {"name": "default"}});
     plane.post("/clusters/c1/api/v1/namespaces", &namespace).await.expect(201);
+
     let rules = json!([{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}]);
     let role = json!({"metadata": {"name": "cluster-admin"}, "rules": rules});
     plane.post(&format!("{RBAC}/clusterroles"), &role).await.expect(201);
     bind(&plane, "namespaces/default/rolebindings", "cluster-admin", "system:authenticated").await;
+
     let record = |resource: &str, name: &str| Key::new("", "quilt.sh", resource, "", name).ok();
     let editor = json!({"kind": "limited", "key_id": "k3", "tenant_id": "t1", "role": "edit"});
     store(&plane, record("credentials", Digest::of(EDITOR).as_str()), &editor).await;
     store(&plane, record("settings", "limits"), &limits).await;
+
     plane
 }
 
-/// A request that counts as one of `user`.
-async fn send_as(plane: &Plane, (user, group): (&str, &str), method: Method, path: &str, body: &Value) -> TestResponse {
+/// Sends a request as the admin impersonating `user`, so that it counts against the limits of `user`.
+async fn send_as(plane: &Plane, user: &str, group: &str, method: Method, path: &str, body: &Value) -> TestResponse {
     let request = Plane::request(method, path).header("impersonate-user", user).header("impersonate-group", group);
     plane.call(request.body(Body::from(body.to_string())).expect("a request")).await
 }
@@ -79,7 +84,8 @@ fn header(response: &TestResponse, name: &str) -> Option<u64> {
 /// libraries wait for. Other classes, other users and exempt requests go on.
 #[tokio::test]
 async fn exactly_the_limit_of_writes_passes() {
-    let plane = limited(json!({"enabled": true})).await;
+    let plane = limited_plane(json!({"enabled": true})).await;
+
     for made in 1..=50 {
         let response = send(&plane, EDITOR, Method::POST, MAPS, &config_map(&format!("m{made}"))).await;
         assert_eq!(header(&response, "x-ratelimit-limit"), Some(50));
@@ -89,6 +95,7 @@ async fn exactly_the_limit_of_writes_passes() {
         assert_eq!(warning(&response), (made == 40).then_some(expected));
         response.expect(201);
     }
+
     let refused = send(&plane, EDITOR, Method::POST, MAPS, &config_map("m51")).await;
     let wait = header(&refused, "retry-after").expect("client-go retries only with this header");
     assert!((1..=60).contains(&wait), "{wait}");
@@ -104,29 +111,39 @@ async fn exactly_the_limit_of_writes_passes() {
     let list = send(&plane, EDITOR, Method::GET, MAPS, &Value::Null).await;
     assert_eq!(header(&list, "x-ratelimit-remaining"), Some(99));
     list.expect(200);
+
     let discovery = send(&plane, EDITOR, Method::GET, "/clusters/c1/api/v1", &Value::Null).await;
-    assert_eq!((discovery.status, header(&discovery, "x-ratelimit-limit")), (200, None));
+    assert_eq!(discovery.status, 200);
+    assert_eq!(header(&discovery, "x-ratelimit-limit"), None);
+
     let foreign = send(&plane, OTHER, Method::POST, MAPS, &config_map("x")).await;
     assert_eq!(foreign.status, 404);
+
     let admin = plane.post(MAPS, &config_map("m51")).await;
-    assert_eq!((admin.status, header(&admin, "x-ratelimit-limit")), (201, None));
+    assert_eq!(admin.status, 201);
+    assert_eq!(header(&admin, "x-ratelimit-limit"), None);
+
     let metrics = String::from_utf8_lossy(&plane.get("/metrics").await.bytes).into_owned();
     for (name, value) in [("limited", 50), ("refused", 1)] {
         assert!(metrics.contains(&format!("\nquiltd_{name}_requests_total{{class=\"write\"}} {value}\n")), "{metrics}");
     }
 }
 
-/// A binding in one namespace makes no administrator. One for the cluster does, from the next request on.
+/// A binding in one namespace does not make a user an administrator. A cluster-wide binding does, from the next request
+/// on.
 #[tokio::test]
 async fn administrators_have_the_limit_of_controllers() {
-    let plane = limited(json!({"enabled": true})).await;
+    let plane = limited_plane(json!({"enabled": true})).await;
     let limits = async |key: &str| {
         let object = json!({"metadata": {"generateName": "m-"}});
         let written = send(&plane, key, Method::POST, MAPS, &object).await;
         let listed = send(&plane, key, Method::GET, MAPS, &Value::Null).await;
         [written, listed].map(|response| header(&response, "x-ratelimit-limit").expect("counted"))
     };
-    assert_eq!((limits(TENANT).await, limits(EDITOR).await), ([5_000; 2], [50, 100]));
+
+    assert_eq!(limits(TENANT).await, [5_000; 2]);
+    assert_eq!(limits(EDITOR).await, [50, 100]);
+
     bind(&plane, "clusterrolebindings", "cluster-admin", "quilt:keys:edit").await;
     assert_eq!(limits(EDITOR).await, [5_000; 2]);
 }
@@ -134,11 +151,12 @@ async fn administrators_have_the_limit_of_controllers() {
 /// Clients ask for the dry run of a deletion or an eviction in the body.
 #[tokio::test]
 async fn dry_runs_count_as_reads() {
-    let plane = limited(json!({"enabled": true})).await;
+    let plane = limited_plane(json!({"enabled": true})).await;
     plane.post(MAPS, &config_map("m")).await.expect(201);
     let one = format!("{MAPS}/m");
     let options = json!({"dryRun": ["All"]});
     let evict = "/clusters/c1/api/v1/namespaces/default/pods/none/eviction".to_owned();
+
     for (method, path, body, expected) in [
         (Method::POST, format!("{MAPS}?dryRun=All"), config_map("new"), (201, 1_000)),
         (Method::PUT, format!("{one}?dryRun=All"), config_map("m"), (200, 1_000)),
@@ -155,14 +173,15 @@ async fn dry_runs_count_as_reads() {
     }
 }
 
-/// Neither a large body, nor a small change of a large Lease, nor a body that grows.
+/// A request for a Lease counts if its body is large, if it changes a large Lease, or if its patch can grow the Lease.
 #[tokio::test]
 async fn only_small_leases_are_free() {
-    let plane = limited(json!({"enabled": true})).await;
+    let plane = limited_plane(json!({"enabled": true})).await;
     let json = "application/json";
     let merge = "application/merge-patch+json";
     let renewal = json!({"spec": {"leaseTransitions": 1}});
     let copy = json!([{"op": "copy", "from": "/metadata/annotations/a", "path": "/metadata/annotations/b"}]);
+
     for (method, name, media_type, body, is_free) in [
         (Method::POST, "", json, lease("small", 100), true),
         (Method::PUT, "/small", json, lease("small", 200), true),
@@ -178,28 +197,34 @@ async fn only_small_leases_are_free() {
             let stored = plane.get(&format!("{LEASES}{name}")).await.expect(200);
             body["metadata"]["resourceVersion"] = stored["metadata"]["resourceVersion"].clone();
         }
+
         let request = Request::builder().method(&method).uri(format!("{LEASES}{name}"));
         let request = request.header("authorization", format!("Bearer {EDITOR}")).header("content-type", media_type);
         let response = plane.call(request.body(Body::from(body.to_string())).expect("a request")).await;
+
         assert!(response.status < 300, "{method} {name}: {}", response.body);
         assert_eq!(header(&response, "x-ratelimit-limit").is_none(), is_free, "{method} {name} {media_type}");
     }
 }
 
-/// All users of a tenant share it, also while their own limits are off. Deletions, Leases, nodes and other tenants go on.
+/// All users of a tenant share the tenant's limit, even while their own limits are off. Deletions, Leases, nodes and
+/// other tenants are not affected.
 #[tokio::test]
 async fn a_tenant_has_a_limit_as_a_whole() {
     for enabled in [true, false] {
-        let plane = limited(json!({"enabled": enabled})).await;
+        let plane = limited_plane(json!({"enabled": enabled})).await;
         store(&plane, TenantPolicy::key("t1"), &json!({"budget": {"requests": 5}})).await;
         store(&plane, enforcement_key(), &json!({})).await;
+
         for number in 1..=4 {
             let user = format!("system:serviceaccount:default:s{number}");
             let object = config_map(&format!("m{number}"));
-            let response = send_as(&plane, (&user, "system:serviceaccounts"), Method::POST, MAPS, &object).await;
+            let response = send_as(&plane, &user, "system:serviceaccounts", Method::POST, MAPS, &object).await;
             let is_warned = warning(&response).is_some_and(|text| text.contains("tenant t1 as a whole has nearly"));
-            assert_eq!((response.status, is_warned), (201, number == 4));
+            assert_eq!(response.status, 201);
+            assert_eq!(is_warned, number == 4);
         }
+
         send(&plane, EDITOR, Method::GET, MAPS, &Value::Null).await.expect(200);
         let refused = send(&plane, TENANT, Method::GET, MAPS, &Value::Null).await;
         assert_eq!(header(&refused, "x-ratelimit-limit"), Some(5));
@@ -208,21 +233,22 @@ async fn a_tenant_has_a_limit_as_a_whole() {
 
         send(&plane, TENANT, Method::DELETE, &format!("{MAPS}/m1"), &Value::Null).await.expect(200);
         send(&plane, EDITOR, Method::POST, LEASES, &lease("l", 0)).await.expect(201);
-        send_as(&plane, ("system:node:n", "system:nodes"), Method::GET, MAPS, &Value::Null).await.expect(200);
+        send_as(&plane, "system:node:n", "system:nodes", Method::GET, MAPS, &Value::Null).await.expect(200);
         assert_eq!(send(&plane, OTHER, Method::GET, MAPS, &Value::Null).await.status, 404);
         plane.get(MAPS).await.expect(200);
     }
 }
 
-/// A tenant that acts as other users, even as one without limits, has no more requests than its key.
+/// A tenant that impersonates other users, even a user without limits, still has only the requests of its own key.
 #[tokio::test]
 async fn impersonation_does_not_change_the_limits() {
-    let plane = limited(json!({"enabled": true, "controllers": 2})).await;
+    let plane = limited_plane(json!({"enabled": true, "controllers": 2})).await;
     let create = async |name: &str, user: &str, group: &str| {
         let request = Request::post(MAPS).header("authorization", format!("Bearer {TENANT}"));
         let request = request.header("impersonate-user", user).header("impersonate-group", group);
         plane.call(request.body(Body::from(config_map(name).to_string())).expect("a request")).await.status
     };
+
     assert_eq!(create("a", "root", "system:masters").await, 201);
     assert_eq!(create("b", "somebody", "system:masters").await, 201);
     for (user, group) in [("root", "system:masters"), ("system:node:n", "system:nodes"), ("new", "dev")] {
@@ -230,36 +256,44 @@ async fn impersonation_does_not_change_the_limits() {
     }
 }
 
-/// A watch does not count, but there can be only so many at once. One with the initial state counts as a list.
+/// A watch does not count as a request, but the number of open watches is limited. A watch that sends the initial state
+/// counts as a list.
 #[tokio::test]
 async fn open_watches_are_limited() {
-    let plane = limited(json!({"enabled": true, "watches": 2, "list": 1})).await;
+    let plane = limited_plane(json!({"enabled": true, "watches": 2, "list": 1})).await;
     let watch = async |query: &str| {
         let request =
             Request::get(format!("{MAPS}?watch=true{query}")).header("authorization", format!("Bearer {EDITOR}"));
         plane.send(request.body(Body::empty()).expect("a request")).await
     };
+
     let first = watch("").await;
-    assert_eq!((first.status().as_u16(), first.headers().contains_key("x-ratelimit-limit")), (200, false));
+    assert_eq!(first.status().as_u16(), 200);
+    assert!(!first.headers().contains_key("x-ratelimit-limit"));
+
     let initial = "&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true";
     let second = watch(initial).await;
-    assert_eq!((second.status().as_u16(), second.headers()["x-ratelimit-remaining"].as_bytes()), (200, &b"0"[..]));
+    assert_eq!(second.status().as_u16(), 200);
+    assert_eq!(second.headers()["x-ratelimit-remaining"].as_bytes(), &b"0"[..]);
+
     assert_eq!(watch("").await.status(), 429);
+
     drop(first);
     assert_eq!(watch("").await.status(), 200);
     assert_eq!(watch(initial).await.status(), 429, "the list is used up");
 }
 
-/// While a tenant has begun a hundred lists and reads none of them, another one is served. All lists are complete in the
-/// end.
+/// While one tenant has begun a hundred lists and reads none of them, another tenant is served. All lists are complete
+/// in the end.
 #[tokio::test]
 async fn full_lists_keep_nobody_out() {
-    let plane = limited(json!({"enabled": true, "list": 1000})).await;
+    let plane = limited_plane(json!({"enabled": true, "list": 1000})).await;
     let text = "x".repeat(40 << 10);
     for number in 0..50 {
         let map = json!({"metadata": {"name": format!("m{number}")}, "data": {"text": text}});
         plane.post(MAPS, &map).await.expect(201);
     }
+
     let own = json!({
         "id": "c2", "tenant_id": "t2", "name": "c2", "pod_cidr": "", "node_cidr_prefix": 24, "created_at": 0,
         "node_timeout_secs": 1, "placement_grace_secs": 1, "service_cidr": "", "load_balancer_cidr": "",
@@ -267,14 +301,17 @@ async fn full_lists_keep_nobody_out() {
     let key = Key::new("", "quilt.sh", "clusters", "", "c2").expect("a key");
     let txn = Txn::new(Vec::new(), vec![Op::put(&key, own.to_string())]);
     plane.replica.propose(txn, Duration::from_secs(10)).await.expect("stored");
+
     let lists = futures::future::join_all((0..100).map(|_| {
         let request = Request::get(MAPS).header("authorization", format!("Bearer {TENANT}"));
         plane.send(request.body(Body::empty()).expect("a request"))
     }));
     let lists = lists.await;
     assert!(lists.iter().all(|list| list.status() == 200));
+
     send(&plane, OTHER, Method::GET, "/clusters/c2/api/v1/namespaces", &Value::Null).await.expect(200);
-    // As a connection does, this frees each chunk that it has passed on.
+
+    // Free each chunk after it has been passed on, as a connection does.
     let copy = |frame: Frame<Bytes>| frame.map_data(|chunk| Bytes::copy_from_slice(&chunk));
     let bodies = lists.into_iter().map(|list| list.into_body().map_frame(copy).collect());
     for body in futures::future::join_all(bodies).await {
@@ -289,5 +326,6 @@ async fn full_lists_keep_nobody_out() {
 async fn without_settings_nothing_is_counted() {
     let plane = Plane::start().await;
     let list = send(&plane, TENANT, Method::GET, "/clusters/c1/api/v1/pods", &Value::Null).await;
-    assert_eq!((list.status, header(&list, "x-ratelimit-limit")), (200, None));
+    assert_eq!(list.status, 200);
+    assert_eq!(header(&list, "x-ratelimit-limit"), None);
 }

@@ -1,5 +1,5 @@
-//! Tokens of an issuer that the operator has configured, and bootstrap tokens. The issuer of these tests runs in their own
-//! process, on loopback.
+//! Tests logins with the tokens of an OIDC issuer that the operator has configured, and with bootstrap tokens. The
+//! issuer runs in the process of the tests, on loopback.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -30,27 +30,31 @@ const REVIEWS: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
 const SELF: &str = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
 const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 
-/// A key and its id.
-struct Key(String, EcdsaKeyPair);
+/// A signing key of the issuer.
+struct Key {
+    id: String,
+    pair: EcdsaKeyPair,
+}
 
 impl Key {
     fn new(id: &str) -> Self {
         let random = SystemRandom::new();
-        let made = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &random).expect("a key");
-        let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, made.as_ref(), &random).expect("a key");
-        Self(id.to_owned(), pair)
+        let pkcs8 = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &random).expect("a key");
+        let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pkcs8.as_ref(), &random).expect("a key");
+        Self { id: id.to_owned(), pair }
     }
 
+    /// Returns the public key as a JSON Web Key.
     fn public(&self) -> Value {
-        let (x, y) = self.1.public_key().as_ref()[1..].split_at(32);
-        json!({"kty": "EC", "crv": "P-256", "kid": self.0, "x": URL_SAFE_NO_PAD.encode(x), "y": URL_SAFE_NO_PAD.encode(y)})
+        let (x, y) = self.pair.public_key().as_ref()[1..].split_at(32);
+        json!({"kty": "EC", "crv": "P-256", "kid": self.id, "x": URL_SAFE_NO_PAD.encode(x), "y": URL_SAFE_NO_PAD.encode(y)})
     }
 
     fn sign(&self, claims: &Value) -> String {
-        let header = json!({"alg": "ES256", "kid": self.0});
+        let header = json!({"alg": "ES256", "kid": self.id});
         let [header, claims] = [&header, claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string()));
         let signed = format!("{header}.{claims}");
-        let signature = self.1.sign(&SystemRandom::new(), signed.as_bytes()).expect("signed");
+        let signature = self.pair.sign(&SystemRandom::new(), signed.as_bytes()).expect("signed");
         format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature))
     }
 }
@@ -58,9 +62,9 @@ impl Key {
 struct Issuer {
     address: SocketAddr,
     certificate: String,
-    /// The public keys that it serves; none while it is down.
+    /// The public keys that the issuer serves. Without any, it answers as if it were down.
     keys: Arc<Mutex<Vec<Value>>>,
-    /// The number of requests for them.
+    /// The number of requests for the keys.
     reads: Arc<AtomicUsize>,
 }
 
@@ -75,10 +79,12 @@ impl Issuer {
             .with_single_cert(vec![generated.cert.der().clone()], private_key)
             .expect("a certificate");
         let acceptor = TlsAcceptor::from(Arc::new(config));
+
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
         let address = listener.local_addr().expect("an address");
         let keys = Arc::new(Mutex::new(Vec::new()));
         let reads = Arc::new(AtomicUsize::new(0));
+
         let state = (Arc::clone(&keys), Arc::clone(&reads));
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
@@ -97,6 +103,7 @@ impl Issuer {
                 });
             }
         });
+
         Self { address, certificate: generated.cert.pem(), keys, reads }
     }
 
@@ -104,7 +111,7 @@ impl Issuer {
         format!("https://{}", self.address)
     }
 
-    /// Claims that are valid for an hour.
+    /// Returns claims that are valid for an hour, with `changes` applied.
     fn claims(&self, changes: &Value) -> Value {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("a time").as_secs();
         let mut claims =
@@ -115,24 +122,27 @@ impl Issuer {
         claims
     }
 
-    /// A control plane that accepts the tokens of this issuer in `scope`.
+    /// Starts a control plane that accepts the tokens of this issuer in `scope`.
     async fn plane(&self, scope: &Value) -> Plane {
         let mapping =
             json!({"username": {"claim": "sub", "prefix": "idp:"}, "groups": {"claim": "groups", "prefix": "idp:"}});
         let issuer = json!({"url": self.url(), "audiences": ["kubernetes"], "certificateAuthority": self.certificate});
         let configuration = json!({"apiVersion": "apiserver.config.k8s.io/v1", "kind": "AuthenticationConfiguration",
             "jwt": [{"issuer": issuer, "claimMappings": mapping, "quilt": scope}]});
+
         let path: PathBuf = std::env::temp_dir().join(format!("quilt-logins-{}", self.address.port()));
         std::fs::write(&path, configuration.to_string()).expect("written");
         let files = ExternalFiles { authentication: Some(path.clone()), ..ExternalFiles::default() };
         let external = ExternalLogins::open(files).expect("valid");
         std::fs::remove_file(path).expect("removed");
+
         let mut options = ApiOptions::new("test", RootKey::new([7; 32]));
         options.external = Some(external);
         Box::pin(Plane::start_with(options)).await
     }
 }
 
+/// Answers a request to the issuer for its discovery document or its keys.
 fn answer(address: SocketAddr, path: &str, keys: &[Value], reads: &AtomicUsize) -> Response<Body> {
     let document = match path {
         _ if keys.is_empty() => Value::Null,
@@ -158,6 +168,7 @@ async fn get(plane: &Plane, token: &str, path: &str) -> TestResponse {
 async fn permit(plane: &Plane, group: &str) {
     let rules = json!([{"apiGroups": [""], "resources": ["configmaps"], "verbs": ["get", "list"]}]);
     plane.post(ROLES, &json!({"metadata": {"name": "readers"}, "rules": rules})).await.expect(201);
+
     let role = json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "readers"});
     let subject = json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "Group", "name": group});
     plane
@@ -166,7 +177,7 @@ async fn permit(plane: &Plane, group: &str) {
         .expect(201);
 }
 
-/// A user of single sign-on has the rights of its groups in the built-in cluster, and no other cluster exists for it.
+/// A user of single sign-on has the rights of its groups in the built-in cluster, and cannot see other clusters.
 #[tokio::test]
 async fn logins_of_a_company() {
     let issuer = Issuer::start().await;
@@ -175,9 +186,11 @@ async fn logins_of_a_company() {
     let plane = issuer.plane(&Value::Null).await;
     permit(&plane, "idp:dev").await;
     let token = key.sign(&issuer.claims(&json!({})));
+
     get(&plane, &token, CONFIG_MAPS).await.expect(200);
     get(&plane, &token, SECRETS).await.refusal(403, "Forbidden");
     get(&plane, &token, "/clusters/c1/api").await.refusal(404, "NotFound");
+
     let other = key.sign(&issuer.claims(&json!({"groups": []})));
     let refused = get(&plane, &other, CONFIG_MAPS).await.refusal(403, "Forbidden");
     assert!(refused["message"].as_str().is_some_and(|text| text.contains("User \"idp:ada\" cannot list")), "{refused}");
@@ -191,15 +204,17 @@ async fn logins_of_a_company() {
         get(&plane, &key.sign(&issuer.claims(&changes)), "/api").await.refusal(401, "Unauthorized");
     }
     assert_eq!(issuer.reads.load(Ordering::Relaxed), 1, "the keys are cached");
+
     let forged = Key::new("k1").sign(&issuer.claims(&json!({})));
     get(&plane, &forged, "/api").await.refusal(401, "Unauthorized");
     get(&plane, &format!("{token}x"), "/api").await.refusal(401, "Unauthorized");
+
     plane.disable_tenant("default", true).await;
     get(&plane, &token, "/api").await.refusal(401, "Unauthorized");
 }
 
-/// A new key is found when a token names it. Known keys are accepted while the issuer is down, and tokens that name unknown
-/// ones do not keep it busy.
+/// A new key is found when a token names it. Known keys are accepted while the issuer is down, and tokens that name
+/// unknown keys do not cause a request to the issuer each.
 #[tokio::test]
 async fn keys_are_renewed_and_cached() {
     let issuer = Issuer::start().await;
@@ -209,14 +224,18 @@ async fn keys_are_renewed_and_cached() {
     let plane = issuer.plane(&json!({"clusters": ["c1"]})).await;
     let token = key.sign(&issuer.claims(&json!({})));
     let next = second.sign(&issuer.claims(&json!({})));
+
     get(&plane, &token, "/api").await.expect(200);
+
     issuer.keys.lock().push(second.public());
     get(&plane, &next, "/api").await.expect(200);
+
     let unknown = Key::new("k3").sign(&issuer.claims(&json!({})));
     for _ in 0..20 {
         get(&plane, &unknown, "/api").await.refusal(401, "Unauthorized");
     }
     assert!(issuer.reads.load(Ordering::Relaxed) < 10);
+
     issuer.keys.lock().clear();
     get(&plane, &unknown, "/api").await.refusal(401, "Unauthorized");
     get(&plane, &token, "/clusters/c1/api").await.expect(200);
@@ -231,13 +250,15 @@ async fn a_key_is_replaced_under_its_id() {
     let [old, new] = keys.each_ref().map(|key| key.sign(&issuer.claims(&json!({}))));
     *issuer.keys.lock() = vec![keys[0].public()];
     let plane = issuer.plane(&Value::Null).await;
+
     get(&plane, &old, "/api").await.expect(200);
+
     *issuer.keys.lock() = vec![keys[1].public()];
     get(&plane, &new, "/api").await.expect(200);
     get(&plane, &old, "/api").await.refusal(401, "Unauthorized");
 }
 
-/// A bootstrap token opens the cluster that has its Secret, until that is deleted.
+/// A bootstrap token is valid in the cluster that has its Secret, until the Secret is deleted.
 #[tokio::test]
 async fn bootstrap_tokens() {
     let plane = Plane::start().await;
@@ -246,21 +267,26 @@ async fn bootstrap_tokens() {
     let secret =
         json!({"metadata": {"name": "bootstrap-token-abcdef"}, "type": "bootstrap.kubernetes.io/token", "data": data});
     let token = "abcdef.0123456789abcdef";
+
     get(&plane, token, "/api").await.refusal(401, "Unauthorized");
+
     plane.post(SECRETS, &secret).await.expect(201);
     get(&plane, token, "/api").await.expect(200);
     get(&plane, "abcdef.0123456789abcdeg", "/api").await.refusal(401, "Unauthorized");
     get(&plane, token, "/clusters/c1/api").await.refusal(401, "Unauthorized");
+
     let request = Request::post(SELF)
         .header("authorization", format!("Bearer {token}"))
         .header("content-type", "application/json");
     let own = plane.call(request.body(Body::from("{}")).expect("a request")).await.expect(201);
     assert_eq!(own["status"]["userInfo"]["username"], "system:bootstrap:abcdef");
     assert_eq!(own["status"]["userInfo"]["groups"], json!(["system:bootstrappers", "system:authenticated"]));
+
     plane.disable_tenant("default", true).await;
     get(&plane, token, "/api").await.refusal(401, "Unauthorized");
     plane.disable_tenant("default", false).await;
     get(&plane, token, "/api").await.expect(200);
+
     plane.delete(&format!("{SECRETS}/bootstrap-token-abcdef"), &Value::Null).await.expect(200);
     get(&plane, token, "/api").await.refusal(401, "Unauthorized");
 }

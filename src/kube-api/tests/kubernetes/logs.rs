@@ -1,4 +1,4 @@
-//! Fetching logs through the control plane, from a node whose certificate is the one that it announced.
+//! Tests fetching logs through the control plane, from a node whose certificate is the one that it announced.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -29,33 +29,35 @@ use tokio_rustls::TlsAcceptor;
 use crate::certificates::{REQUESTS, decided, issued, request};
 use crate::support::{PODS, Plane, TestResponse, pod};
 
-/// A self-signed certificate and its key.
+/// A certificate and its private key.
 pub(crate) struct Pair {
     certificate: CertificateDer<'static>,
     key: PrivateKeyDer<'static>,
 }
 
 impl Pair {
+    /// Generates a self-signed certificate.
     pub(crate) fn new() -> Self {
         let generated = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).expect("a certificate");
         let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
         Self { certificate: generated.cert.der().clone(), key: key.into() }
     }
 
-    /// What a kubelet makes when it is given no certificate: one from an authority of its own.
-    fn of_own_authority() -> Self {
+    /// Generates what a kubelet uses when it is given no certificate: a certificate from a CA of its own.
+    fn from_own_authority() -> Self {
         let named = |name: &str| {
             let mut params = CertificateParams::new(vec!["localhost".to_owned()]).expect("a name");
             params.distinguished_name.push(DnType::CommonName, name);
             params
         };
+
         let authority = rcgen::Issuer::new(named("n1-ca@1767225600"), KeyPair::generate().expect("a key"));
         let key = KeyPair::generate().expect("a key");
         let certificate = named("n1@1767225600").signed_by(&key, &authority).expect("a certificate");
         Self { certificate: certificate.der().clone(), key: PrivatePkcs8KeyDer::from(key.serialize_der()).into() }
     }
 
-    /// What the kubelet of a node gets from its cluster.
+    /// Requests and approves a serving certificate for the kubelet of `node` in the built-in cluster.
     pub(crate) async fn issued(plane: &Plane, node: &str) -> Self {
         let key = KeyPair::generate().expect("a key");
         let mut params = CertificateParams::new(vec!["localhost".to_owned()]).expect("a name");
@@ -63,11 +65,13 @@ impl Pair {
         params.distinguished_name.push(DnType::OrganizationName, "system:nodes");
         params.distinguished_name.push(DnType::CommonName, format!("system:node:{node}"));
         let request = params.serialize_request(&key).expect("a request").pem().expect("PEM");
+
         let request = json!({"metadata": {"name": node}, "spec": {"request": STANDARD.encode(request),
             "signerName": "kubernetes.io/kubelet-serving", "usages": ["digital signature", "server auth"]}});
         let created = plane.post(REQUESTS, &request).await.expect(201);
         let approval = format!("{REQUESTS}/{node}/approval");
         let approved = plane.put(&approval, &decided(created, "Approved")).await.expect(200);
+
         Self { certificate: issued(&approved), key: PrivatePkcs8KeyDer::from(key.serialize_der()).into() }
     }
 
@@ -89,6 +93,7 @@ pub(crate) async fn endpoint(own: &Pair, client: &Pair) -> SocketAddr {
         if request.headers().contains_key("upgrade") {
             return crate::streaming::echo(request);
         }
+
         let path = request.uri().to_string();
         let first = format!("asked {path}\n");
         if path.contains("follow=true") {
@@ -104,7 +109,8 @@ pub(crate) fn respond(status: u16, body: impl Into<Body>) -> Response<Body> {
     Response::builder().status(status).body(body.into()).expect("a response")
 }
 
-/// Starts a server that only accepts the certificate of `client`. Requests have its subject as an extension.
+/// Starts a server that only accepts the certificate of `client`. Each request has the subject of the client's
+/// certificate as an extension.
 pub(crate) async fn serve(
     own: &Pair,
     client: &Pair,
@@ -121,8 +127,10 @@ pub(crate) async fn serve(
         .with_single_cert(vec![own.certificate.clone()], own.key.clone_key())
         .expect("a certificate");
     let acceptor = TlsAcceptor::from(Arc::new(config));
+
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
     let address = listener.local_addr().expect("an address");
+
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let Ok(stream) = acceptor.accept(stream).await else { continue };
@@ -137,15 +145,16 @@ pub(crate) async fn serve(
             tokio::spawn(async move { serving.with_upgrades().await.is_ok() });
         }
     });
+
     address
 }
 
-/// Stores the Node `n1` as it is after its agent has joined. That of a kubelet has no hash.
+/// Stores the Node `n1` as it is after its agent has joined. With an empty `sha256`, it is the Node of a kubelet.
 pub(crate) async fn announce(plane: &Plane, address: SocketAddr, sha256: &str) {
-    announce_in(plane, ("default", "n1"), address, sha256).await;
+    announce_in(plane, "default", "n1", address, sha256).await;
 }
 
-pub(crate) async fn announce_in(plane: &Plane, (cluster, name): (&str, &str), address: SocketAddr, sha256: &str) {
+pub(crate) async fn announce_in(plane: &Plane, cluster: &str, name: &str, address: SocketAddr, sha256: &str) {
     let mut node = json!({
         "metadata": {"name": name, "uid": "u1", "creationTimestamp": "2026-01-01T00:00:00Z",
             "labels": {"quilt.sh/agent": "true"}, "annotations": {"quilt.sh/kubelet-cert-sha256": sha256}},
@@ -157,6 +166,7 @@ pub(crate) async fn announce_in(plane: &Plane, (cluster, name): (&str, &str), ad
         node["metadata"]["annotations"] = json!({});
         node["metadata"]["labels"] = json!({});
     }
+
     store(plane, &Key::new(cluster, "", "nodes", "", name).expect("a key"), &node).await;
 }
 
@@ -172,12 +182,15 @@ pub(crate) async fn plane(credential: Option<Arc<dyn ResolvesClientCert>>) -> Pl
     plane_with(options).await
 }
 
+/// Starts a control plane with the Pod `p` on the node `n1`.
 async fn plane_with(options: ApiOptions) -> Plane {
     let plane = Box::pin(Plane::start_with(options)).await;
+
     let mut bound = pod("p");
     bound["spec"]["nodeName"] = json!("n1");
     bound["spec"]["initContainers"] = json!([{"name": "lost", "image": "i"}]);
     plane.post(PODS, &bound).await.expect(201);
+
     plane
 }
 
@@ -189,12 +202,15 @@ async fn logs_come_from_the_node() {
     let control_plane = Pair::new();
     let plane = plane(Some(control_plane.credential())).await;
     announce(&plane, endpoint(&node, &control_plane).await, &node.sha256()).await;
+
     let answer = plane.get(&format!("{PODS}/p/log")).await;
     let asked = String::from_utf8_lossy(&answer.bytes).into_owned();
     assert_eq!(answer.status, 200, "{asked}");
     let (path, uid) = asked.trim_end().split_once("?uid=").expect("the uid of the Pod");
-    assert_eq!((path, uid.len()), ("asked /containerLogs/default/p/main", 36));
+    assert_eq!(path, "asked /containerLogs/default/p/main");
+    assert_eq!(uid.len(), 36);
     assert_eq!(answer.headers["content-type"], "text/plain");
+
     let asked = "tailLines=0&previous=true&timestamps=true&limitBytes=9&sinceTime=2026-01-01T00:00:00Z&container=main";
     let answer = plane.get(&format!("{PODS}/p/log?{asked}")).await;
     let text = String::from_utf8_lossy(&answer.bytes).into_owned();
@@ -202,30 +218,34 @@ async fn logs_come_from_the_node() {
     for part in ["previous=true", "timestamps=true", "tailLines=0", "limitBytes=9", "sinceTime=2026-01-01T00:00:00Z"] {
         assert!(text.contains(part), "{part}: {text}");
     }
+
     let lost = plane.get(&format!("{PODS}/p/log?container=lost")).await.refusal(404, "NotFound");
     assert!(lost["details"]["causes"].to_string().contains("asked /containerLogs"), "the message of the node: {lost}");
 }
 
-/// The control plane refuses a node with any certificate but the announced one, and a node refuses any but that of the
-/// control plane. Both are a 503 that names the node.
+/// The control plane refuses a node with any certificate but the announced one, and a node refuses any client but the
+/// control plane. Both cases are a 503 that names the node.
 #[tokio::test]
 async fn wrong_certificates_are_refused() {
     let node = Pair::new();
     let control_plane = Pair::new();
     let other = Pair::new();
     let message = |refused: &Value| refused["message"].as_str().expect("a message").to_owned();
-    let plane_of_ours = plane(Some(control_plane.credential())).await;
+    let with_credential = plane(Some(control_plane.credential())).await;
     let log = format!("{PODS}/p/log");
-    announce(&plane_of_ours, endpoint(&other, &control_plane).await, &node.sha256()).await;
-    let refused = message(&plane_of_ours.get(&log).await.refusal(503, "ServiceUnavailable"));
+
+    announce(&with_credential, endpoint(&other, &control_plane).await, &node.sha256()).await;
+    let refused = message(&with_credential.get(&log).await.refusal(503, "ServiceUnavailable"));
     assert!(refused.contains("\"n1\""), "{refused}");
     assert!(refused.contains("not the one that the node announced"), "{refused}");
-    announce(&plane_of_ours, endpoint(&node, &other).await, &node.sha256()).await;
-    let refused = message(&plane_of_ours.get(&log).await.refusal(503, "ServiceUnavailable"));
+
+    announce(&with_credential, endpoint(&node, &other).await, &node.sha256()).await;
+    let refused = message(&with_credential.get(&log).await.refusal(503, "ServiceUnavailable"));
     assert!(refused.contains("\"n1\""), "{refused}");
-    let without = plane(None).await;
-    announce(&without, endpoint(&node, &control_plane).await, &node.sha256()).await;
-    let refused = message(&without.get(&log).await.refusal(503, "ServiceUnavailable"));
+
+    let without_credential = plane(None).await;
+    announce(&without_credential, endpoint(&node, &control_plane).await, &node.sha256()).await;
+    let refused = message(&without_credential.get(&log).await.refusal(503, "ServiceUnavailable"));
     assert!(refused.contains("no client certificate"), "{refused}");
 }
 
@@ -235,20 +255,24 @@ async fn nodes_are_reached_only_in_allowed_networks() {
     let node = Pair::new();
     let control_plane = Pair::new();
     let address = endpoint(&node, &control_plane).await;
+
     for (networks, status) in [(["192.0.2.0/24", "fd00::/8"], 503), (["192.0.2.0/24", "127.0.0.0/8"], 200)] {
         let mut options = ApiOptions::new("test", RootKey::new([7; 32]));
         options.agent_credential = Some(control_plane.credential());
         options.node_allow = networks.map(|network| network.parse().expect("a network")).to_vec();
         let plane = plane_with(options).await;
         announce(&plane, address, &node.sha256()).await;
+
         let answer = plane.get(&format!("{PODS}/p/log")).await;
         let text = String::from_utf8_lossy(&answer.bytes);
-        assert_eq!((answer.status, text.contains("in no network of --node-allow")), (status, status == 503), "{text}");
+        assert_eq!(answer.status, status, "{text}");
+        assert_eq!(text.contains("in no network of --node-allow"), status == 503, "{text}");
     }
 }
 
-/// Without networks from its operator, a new control plane does not try to reach a tenant's node, unless everything is on
-/// one host. An upgraded one tries, and here refuses the loopback address. The built-in cluster is the operator's own.
+/// Without `--node-allow`, a new control plane does not try to reach a tenant's node, unless everything is on one host.
+/// An upgraded control plane tries, and here refuses the loopback address. Nodes of the built-in cluster, which is the
+/// operator's own, are always reached.
 #[tokio::test]
 async fn nodes_of_tenants_need_allowed_networks() {
     let node = Pair::new();
@@ -267,17 +291,20 @@ async fn nodes_of_tenants_need_allowed_networks() {
         options.advertise = advertise;
         options.node_allow = network.map(|network| network.parse().expect("a network")).into_iter().collect();
         let plane = plane_with(options).await;
+
         if is_new {
             let key = Key::new("", "quilt.sh", "settings", "", "restricted-node-networks").expect("a key");
             store(&plane, &key, &json!({})).await;
         }
+
         plane.post("/clusters/c1/api/v1/namespaces", &json!({"metadata": {"name": "default"}})).await.expect(201);
         let mut bound = pod("p");
         bound["spec"]["nodeName"] = json!("n1");
         plane.post(&pods, &bound).await.expect(201);
         for cluster in ["default", "c1"] {
-            announce_in(&plane, (cluster, "n1"), address, &node.sha256()).await;
+            announce_in(&plane, cluster, "n1", address, &node.sha256()).await;
         }
+
         let answer = plane.get(&format!("{pods}/p/log")).await;
         let text = String::from_utf8_lossy(&answer.bytes);
         assert!(text.contains(expected), "{is_new} {advertise:?} {network:?}: {text}");
@@ -294,15 +321,18 @@ async fn kubelets_have_certificates_of_their_cluster() {
     let log = format!("{PODS}/p/log");
     let own = Pair::issued(&plane, "n1").await;
     let other = Pair::issued(&plane, "n2").await;
+
     for sha256 in [String::new(), own.sha256()] {
         announce(&plane, endpoint(&own, &control_plane).await, &sha256).await;
         assert_eq!(plane.get(&log).await.status, 200, "{sha256}");
     }
+
     // Whoever writes the Node can name any certificate there.
     let foreign = Pair::issued(&elsewhere, "n1").await;
-    let unmanaged = Pair::of_own_authority();
+    let unmanaged = Pair::from_own_authority();
     let named = foreign.sha256();
     let named_unmanaged = unmanaged.sha256();
+
     for (what, wrong, sha256) in [
         ("of another node", other, ""),
         ("of nobody", Pair::new(), ""),
@@ -315,20 +345,22 @@ async fn kubelets_have_certificates_of_their_cluster() {
     }
 }
 
-/// What will not pass by itself says what to change, and does not make `kubectl` try again for ten seconds.
+/// An error that is not temporary says what to change, and does not make `kubectl` try again for ten seconds.
 #[tokio::test]
 async fn errors_of_kubelets_name_their_remedy() {
     let control_plane = Pair::new();
     let plane = plane(Some(control_plane.credential())).await;
     let own = Pair::issued(&plane, "n1").await;
-    let self_signed = Pair::of_own_authority();
+    let self_signed = Pair::from_own_authority();
     let check = |answer: TestResponse, expected: &str| {
         assert_eq!(answer.headers.get("retry-after"), None, "{expected}");
         let refused = answer.refusal(503, "ServiceUnavailable");
         assert!(refused["message"].as_str().is_some_and(|text| text.contains(expected)), "{expected}: {refused}");
     };
+
     let log = format!("{PODS}/p/log");
     check(plane.get(&log).await, "was deleted");
+
     for (certificate, status, expected) in [
         (&self_signed, 200, "`serverTLSBootstrap: true`"),
         (&own, 401, "`authentication.x509.clientCAFile`"),
@@ -338,19 +370,21 @@ async fn errors_of_kubelets_name_their_remedy() {
         announce(&plane, address, "").await;
         check(plane.get(&log).await, expected);
     }
+
     // A tenant does not learn what is at an address, but gets the hint.
     plane.post("/clusters/c1/api/v1/namespaces", &json!({"metadata": {"name": "default"}})).await.expect(201);
     let mut bound = pod("p");
     bound["spec"]["nodeName"] = json!("n1");
     plane.post(&format!("/clusters/c1{PODS}"), &bound).await.expect(201);
-    announce_in(&plane, ("c1", "n1"), endpoint(&self_signed, &control_plane).await, "").await;
+    announce_in(&plane, "c1", "n1", endpoint(&self_signed, &control_plane).await, "").await;
     check(plane.get(&format!("/clusters/c1{log}")).await, "`serverTLSBootstrap: true`");
 }
 
 const CONTROL_PLANE: &str = "quilt:control-plane";
 
-/// Two clusters announce the same endpoint, which trusts the serving CA. It is shown a certificate that names the cluster
-/// of the request, and each cluster tells its kubelets to refuse that of the other.
+/// Two clusters announce the same endpoint, which trusts the serving CA. The endpoint is shown a certificate that names
+/// the cluster of the request, and each cluster denies its kubelets' access reviews for the other cluster's
+/// certificate.
 #[tokio::test]
 async fn the_certificate_for_nodes_names_their_cluster() {
     let mut params = CertificateParams::default();
@@ -364,26 +398,33 @@ async fn the_certificate_for_nodes_names_their_cluster() {
         certificate: certificate.der().clone(),
         key: PrivatePkcs8KeyDer::from(key.serialize_der()).into(),
     };
+
     let node = Pair::new();
     let address = serve(&node, &pair(&ca), |request| {
         respond(200, request.extensions().get::<String>().cloned().unwrap_or_default())
     })
     .await;
+
     let mut options = ApiOptions::new("test", RootKey::new([7; 32]));
-    (options.agent_credential, options.advertise) = (Some(pair(&own).credential()), Some(address));
+    options.agent_credential = Some(pair(&own).credential());
+    options.advertise = Some(address);
     let plane = plane_with(options).await;
+
     let authorities = Authorities { peer: serving.clone(), serving };
     let roster = Roster::new(plane.replica.clone(), std::time::Duration::from_secs(10));
     roster.store_authorities(&RootKey::new([7; 32]), &authorities).await.expect("stored");
+
     plane.post("/clusters/c1/api/v1/namespaces", &json!({"metadata": {"name": "default"}})).await.expect(201);
     let mut bound = pod("p");
     bound["spec"]["nodeName"] = json!("n1");
     plane.post(&format!("/clusters/c1{PODS}"), &bound).await.expect(201);
+
     for cluster in ["default", "c1"] {
-        announce_in(&plane, (cluster, "n1"), address, &node.sha256()).await;
+        announce_in(&plane, cluster, "n1", address, &node.sha256()).await;
         let seen = plane.get(&format!("/clusters/{cluster}{PODS}/p/log")).await;
         let user = format!("quilt:cluster:{cluster}");
         assert_eq!(String::from_utf8_lossy(&seen.bytes), format!("CN={user}, O={CONTROL_PLANE}"));
+
         for (asked, subresource) in [("default", "proxy"), ("default", "metrics"), ("c1", "proxy"), ("c1", "metrics")] {
             let attributes = json!({"verb": "get", "resource": "nodes", "subresource": subresource, "name": "n1"});
             let review = json!({"spec": {"user": user, "groups": [CONTROL_PLANE], "resourceAttributes": attributes}});
@@ -404,6 +445,7 @@ async fn kubelets_are_told_to_accept_the_control_plane() {
         let answer = plane.call(request.body(Body::from(body.to_string())).expect("a request")).await;
         answer.expect(201)["status"]["allowed"] == true
     };
+
     for cluster in ["", "/clusters/c1"] {
         let reviews = format!("{cluster}/apis/authorization.k8s.io/v1");
         for (group, verb, resource, subresource, expected) in [
@@ -419,6 +461,7 @@ async fn kubelets_are_told_to_accept_the_control_plane() {
             let review = json!({"spec": {"user": "replica-1", "groups": groups, "resourceAttributes": attributes}});
             let path = format!("{reviews}/subjectaccessreviews");
             assert_eq!(as_user("system:node:n1", "system:nodes", &path, &review).await, expected, "{path} {review}");
+
             let own = json!({"spec": {"resourceAttributes": attributes}});
             let at_the_api = as_user("replica-1", group, &format!("{reviews}/selfsubjectaccessreviews"), &own).await;
             assert!(!at_the_api, "{own}");
@@ -435,6 +478,7 @@ async fn no_client_has_the_group_of_the_control_plane() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
     let server = format!("http://{}/", listener.local_addr().expect("an address"));
     tokio::spawn(async move { axum::serve(listener, webhook).await.is_ok() });
+
     let kubeconfig = json!({"apiVersion": "v1", "kind": "Config", "current-context": "c",
         "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u"}}],
         "clusters": [{"name": "c", "cluster": {"server": server}}], "users": [{"name": "u", "user": {"token": "t"}}]});
@@ -442,6 +486,7 @@ async fn no_client_has_the_group_of_the_control_plane() {
     std::fs::write(&file, kubeconfig.to_string()).expect("written");
     let external = ExternalLogins::open(ExternalFiles { webhook: Some(file.clone()), ..ExternalFiles::default() });
     std::fs::remove_file(&file).expect("removed");
+
     let mut options = ApiOptions::new("test", RootKey::new([7; 32]));
     options.external = Some(external.expect("a valid file"));
     let plane = plane_with(options).await;
@@ -449,6 +494,7 @@ async fn no_client_has_the_group_of_the_control_plane() {
     let review = json!({"spec": {"token": "any"}});
     let review = plane.post("/apis/authentication.k8s.io/v1/tokenreviews", &review).await.expect(201);
     assert_eq!(review["status"]["user"]["groups"], json!(["dev", "system:authenticated"]), "{review}");
+
     let request = json!({"metadata": {"name": "r"}, "spec": {"request": request("replica-1", &[CONTROL_PLANE]),
         "signerName": "kubernetes.io/kube-apiserver-client", "usages": ["client auth"]}});
     plane.post(REQUESTS, &request).await.refusal(403, "Forbidden");

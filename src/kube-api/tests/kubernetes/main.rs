@@ -1,5 +1,5 @@
-//! Tests of the Kubernetes API. They run in one process with an in-memory replica and without sockets, but through the
-//! same code as in production.
+//! Tests of the Kubernetes API. They run in one process with an in-memory replica, and most call the API without a
+//! socket, but through the same code as in production. Read `support` first: it has the fixture.
 
 mod admission;
 mod aggregation;

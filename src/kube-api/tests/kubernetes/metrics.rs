@@ -1,4 +1,5 @@
-//! `metrics.k8s.io`, with a leader that knows the usage of one node and one Pod, and how it gets that of kubelets.
+//! Tests the API group `metrics.k8s.io` with a leader that knows the usage of one node and one Pod, and how usage is
+//! scraped from kubelets.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,19 +22,20 @@ const NODES: &str = "/apis/metrics.k8s.io/v1beta1/nodes";
 const ALL_PODS: &str = "/apis/metrics.k8s.io/v1beta1/pods";
 const POD_METRICS: &str = "/apis/metrics.k8s.io/v1beta1/namespaces/default/pods";
 
-/// The names of the items of a list.
+/// Returns the names of the items of a list.
 fn names(list: &Value) -> Vec<&str> {
     let items = list["items"].as_array().expect("a list");
     items.iter().filter_map(|item| item["metadata"]["name"].as_str()).collect()
 }
 
-/// Nodes `n1` and `n2`, and on the first one Pods `a` and `b`. Only `n1` and `a` have values.
+/// Starts a control plane with the nodes `n1` and `n2`, and the Pods `a` and `b` on `n1`. Only `n1` and `a` have usage.
 async fn start() -> Plane {
     let plane = Plane::start().await;
     for name in ["n1", "n2"] {
         let node = json!({"metadata": {"name": name, "labels": {"zone": name}}});
         plane.post("/api/v1/nodes", &node).await.expect(201);
     }
+
     let mut uids = Vec::new();
     for name in ["a", "b"] {
         let mut pod = pod(name);
@@ -41,6 +43,7 @@ async fn start() -> Plane {
         let created = plane.post(PODS, &pod).await.expect(201);
         uids.push(created["metadata"]["uid"].as_str().expect("a uid").to_owned());
     }
+
     let known = uids.remove(0);
     plane.replica.serve_requests(move |request: UsageRequest| {
         let node = |name: &String| {
@@ -52,9 +55,11 @@ async fn start() -> Plane {
             let usage = PodUsage { uid: uid.clone(), containers: vec![container] };
             (*uid == known).then_some(Measured { at_ms: 1_767_866_400_000, window_ms: 30_000, usage })
         };
-        let on_node = request.pods.iter().map(|asked| pod(&asked.uid).filter(|_| asked.node == "n1")).collect();
+        let on_node =
+            request.pods.iter().map(|asked| if asked.node == "n1" { pod(&asked.uid) } else { None }).collect();
         std::future::ready(Ok(UsageReply { nodes: request.nodes.iter().map(node).collect(), pods: on_node }))
     });
+
     plane
 }
 
@@ -62,19 +67,26 @@ async fn start() -> Plane {
 #[tokio::test]
 async fn metrics_of_nodes_and_pods() {
     let plane = start().await;
+
     let node = plane.get(&format!("{NODES}/n1")).await.expect(200);
-    assert_eq!((&node["kind"], &node["apiVersion"]), (&json!("NodeMetrics"), &json!("metrics.k8s.io/v1beta1")));
+    assert_eq!(node["kind"], "NodeMetrics");
+    assert_eq!(node["apiVersion"], "metrics.k8s.io/v1beta1");
     assert_eq!(node["usage"], json!({"cpu": "250000000n", "memory": "2048Ki"}));
-    assert_eq!((&node["timestamp"], &node["window"]), (&json!("2026-01-08T10:00:00Z"), &json!("30.062s")));
+    assert_eq!(node["timestamp"], "2026-01-08T10:00:00Z");
+    assert_eq!(node["window"], "30.062s");
     assert_eq!(node["metadata"]["labels"], json!({"zone": "n1"}));
+
     let pod = plane.get(&format!("{POD_METRICS}/a")).await.expect(200);
     let usage = json!({"cpu": "5000000n", "memory": "1024Ki"});
     assert_eq!(pod["containers"], json!([{"name": "main", "usage": usage}]));
-    assert_eq!((&pod["kind"], &pod["metadata"]["namespace"]), (&json!("PodMetrics"), &json!("default")));
+    assert_eq!(pod["kind"], "PodMetrics");
+    assert_eq!(pod["metadata"]["namespace"], "default");
 
     let nodes = plane.get(NODES).await.expect(200);
-    assert_eq!((&nodes["kind"], names(&nodes)), (&json!("NodeMetricsList"), vec!["n1"]));
+    assert_eq!(nodes["kind"], "NodeMetricsList");
+    assert_eq!(names(&nodes), vec!["n1"]);
     assert_eq!(nodes["items"][0]["kind"], Value::Null, "the list has the kind");
+
     for (path, expected) in [
         (ALL_PODS.to_owned(), vec!["a"]),
         (POD_METRICS.to_owned(), vec!["a"]),
@@ -86,6 +98,7 @@ async fn metrics_of_nodes_and_pods() {
     ] {
         assert_eq!(names(&plane.get(&path).await.expect(200)), expected, "{path}");
     }
+
     for (path, message) in [
         (format!("{NODES}/n2"), "nodemetrics.metrics.k8s.io \"n2\" not found"),
         (format!("{NODES}/none"), "nodemetrics.metrics.k8s.io \"none\" not found"),
@@ -93,6 +106,7 @@ async fn metrics_of_nodes_and_pods() {
     ] {
         assert_eq!(plane.get(&path).await.refusal(404, "NotFound")["message"], message);
     }
+
     plane.get(&format!("{NODES}?watch=true")).await.refusal(405, "MethodNotAllowed");
     plane.delete(&format!("{NODES}/n1"), &Value::Null).await.refusal(405, "MethodNotAllowed");
 }
@@ -102,24 +116,28 @@ async fn metrics_of_nodes_and_pods() {
 async fn metrics_as_tables() {
     let plane = start().await;
     let table = "application/json;as=Table;v=v1;g=meta.k8s.io";
+
     let list = plane.get_as(NODES, table).await.expect(200);
-    assert_eq!((&list["kind"], list["rows"].as_array().map(Vec::len)), (&json!("Table"), Some(1)));
+    assert_eq!(list["kind"], "Table");
+    assert_eq!(list["rows"].as_array().map(Vec::len), Some(1));
     assert_eq!(list["rows"][0]["cells"], json!(["n1", "250000000n", "2048Ki", "30.062s"]));
+
     let one = plane.get_as(&format!("{POD_METRICS}/a"), table).await.expect(200);
     assert_eq!(one["rows"][0]["cells"][0], "a");
 }
 
-/// A leader that has nothing to say, as one of an earlier release, means that there are no values yet.
+/// If the leader does not answer requests for usage, like a leader of an earlier release, there are no values yet.
 #[tokio::test]
 async fn without_values() {
     let plane = Plane::start().await;
     plane.post("/api/v1/nodes", &json!({"metadata": {"name": "n1"}})).await.expect(201);
+
     assert_eq!(plane.get(NODES).await.expect(200)["items"], json!([]));
     assert_eq!(plane.get(ALL_PODS).await.expect(200)["items"], json!([]));
     plane.get(&format!("{NODES}/n1")).await.refusal(404, "NotFound");
 }
 
-/// Whoever has the role `view` sees metrics, and nobody does without a role.
+/// A user with the role `view` sees metrics, and a user without a role does not.
 #[tokio::test]
 async fn roles_permit_metrics() {
     let plane = start().await;
@@ -129,9 +147,11 @@ async fn roles_permit_metrics() {
     view["aggregationRule"] = Value::Null;
     let group = "rbac.authorization.k8s.io";
     plane.post(&format!("/apis/{group}/v1/clusterroles"), &view).await.expect(201);
+
     let binding = json!({"metadata": {"name": "jane"}, "roleRef": {"apiGroup": group, "kind": "ClusterRole", "name": "view"},
         "subjects": [{"apiGroup": group, "kind": "User", "name": "jane"}]});
     plane.post(&format!("/apis/{group}/v1/clusterrolebindings"), &binding).await.expect(201);
+
     let get = async |user: &str, path: &str| -> TestResponse {
         let request = Plane::request(Method::GET, path).header("impersonate-user", user);
         plane.call(request.body(Body::empty()).expect("a request")).await
@@ -144,8 +164,8 @@ async fn roles_permit_metrics() {
 
 const LONG: Duration = Duration::from_secs(60);
 
-/// Starts the kubelet of `n1`, and returns the count of its requests. For it 15 s pass between two of them, in which the
-/// node uses 2 CPUs, and each container a tenth of one.
+/// Starts the kubelet of `n1`, and returns the count of its requests. On its clock 15 s pass between two requests, in
+/// which the node uses 2 CPUs, and each container a tenth of a CPU.
 async fn kubelet(plane: &Plane, control_plane: &Pair) -> Arc<AtomicU64> {
     let requests = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&requests);
@@ -163,8 +183,10 @@ async fn kubelet(plane: &Plane, control_plane: &Pair) -> Arc<AtomicU64> {
             lines.push(format!("container_cpu_usage_seconds_total{labels} {}e-1 {at}", round * 15));
             lines.push(format!("container_memory_working_set_bytes{labels} 2097152 {at}"));
         }
+
         respond(200, lines.join("\n"))
     });
+
     announce(plane, address.await, "").await;
     requests
 }
@@ -175,9 +197,12 @@ fn scrape(plane: &Plane, control_plane: &Pair, allowed: &str) -> mpsc::Unbounded
     let stop = sender.clone();
     plane.replica.serve_requests(move |request: HeartbeatsRequest| {
         assert_eq!(request.beat, [], "a scrape is no heartbeat");
-        request.usage.into_iter().for_each(|usage| drop(sender.send(usage)));
+        for usage in request.usage {
+            drop(sender.send(usage));
+        }
         std::future::ready(Ok(HeartbeatsReply::default()))
     });
+
     let mut options = ApiOptions::new("test", RootKey::new([7; 32]));
     options.agent_credential = Some(control_plane.credential());
     options.node_allow = vec![allowed.parse().expect("a network")];
@@ -195,6 +220,7 @@ async fn kubelets_are_scraped() {
     let mut elsewhere = pod("elsewhere");
     elsewhere["spec"]["nodeName"] = json!("n0");
     plane.post(PODS, &elsewhere).await.expect(201);
+
     let (asked, mut was_asked) = mpsc::unbounded_channel();
     for (name, own) in [("agent", Pair::new()), ("n0", Pair::issued(&plane, "n0").await)] {
         let asked = asked.clone();
@@ -203,8 +229,9 @@ async fn kubelets_are_scraped() {
             respond(200, Body::from_stream(futures::stream::pending::<std::io::Result<String>>()))
         });
         let sha256 = if name == "agent" { own.sha256() } else { String::new() };
-        announce_in(&plane, ("default", name), hung.await, &sha256).await;
+        announce_in(&plane, "default", name, hung.await, &sha256).await;
     }
+
     let mut reports = scrape(&plane, &control_plane, "127.0.0.0/8");
     assert_eq!(timeout(LONG, was_asked.recv()).await, Ok(Some("n0")));
 
@@ -214,15 +241,17 @@ async fn kubelets_are_scraped() {
     let pods = vec![PodUsage { uid, containers }];
     let usage = NodeUsage { window_ms: 15_000, cpu_nano: 2_000_000_000, memory_kib: 1 << 20, pods };
     let expected = ReportedUsage { cluster: "default".into(), node: "n1".into(), usage };
+
     for _ in 0..5 {
         assert_eq!(timeout(LONG, reports.recv()).await.expect("in time").as_ref(), Some(&expected));
     }
+
     let meanwhile: Vec<&str> = std::iter::from_fn(|| was_asked.try_recv().ok()).collect();
     assert!(meanwhile.len() < 4, "n1 has not waited for {meanwhile:?}");
     assert!(!meanwhile.contains(&"agent"), "n1 has not waited for {meanwhile:?}");
 }
 
-/// Of two control planes that run side by side, only the one whose `--node-allow` has the kubelet asks it.
+/// Two control planes run side by side. Only the one whose `--node-allow` includes the kubelet scrapes it.
 #[tokio::test]
 async fn kubelets_are_scraped_only_in_allowed_networks() {
     let control_plane = Pair::new();
@@ -230,10 +259,13 @@ async fn kubelets_are_scraped_only_in_allowed_networks() {
     let other = plane(None).await;
     let requests_of_other = kubelet(&other, &control_plane).await;
     kubelet(&allowed, &control_plane).await;
+
     let reports_of_other = scrape(&other, &control_plane, "192.0.2.0/24");
     let mut reports = scrape(&allowed, &control_plane, "127.0.0.0/8");
     for _ in 0..5 {
         timeout(LONG, reports.recv()).await.expect("in time").expect("a report");
     }
-    assert_eq!((requests_of_other.load(Ordering::Relaxed), reports_of_other.len()), (0, 0));
+
+    assert_eq!(requests_of_other.load(Ordering::Relaxed), 0);
+    assert_eq!(reports_of_other.len(), 0);
 }

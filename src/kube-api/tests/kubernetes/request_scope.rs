@@ -1,4 +1,4 @@
-//! Headers, parameters and options that limit what a request may affect. They are applied or refused, but never
+//! Tests headers, parameters and options that limit what a request may affect. They are applied or refused, but never
 //! ignored.
 
 use axum::body::Body;
@@ -7,14 +7,15 @@ use serde_json::{Value, json};
 
 use crate::support::{CONFIG_MAPS, OTHER, PODS, Plane, config_map, pod};
 
-/// A request that impersonates someone without permissions does nothing, whatever its client may do. On the Quilt API
-/// it is refused.
+/// A request that impersonates a user without permissions does nothing, whatever its client may do. The Quilt API
+/// refuses impersonation.
 #[tokio::test]
 async fn requests_of_impersonated_users() {
     let plane = Plane::start().await;
     plane.post(CONFIG_MAPS, &config_map("mine")).await.expect(201);
     let mine = format!("{CONFIG_MAPS}/mine");
     let in_cluster = format!("/clusters/default{mine}");
+
     for (method, path) in [
         (Method::GET, mine.as_str()),
         (Method::DELETE, &mine),
@@ -29,20 +30,20 @@ async fn requests_of_impersonated_users() {
             let is_quilt = path.starts_with("/api/admin");
             let request = Plane::request(method.clone(), path).header(header, value).body(Body::empty());
             let answer = plane.call(request.expect("a request")).await;
+
             let text = String::from_utf8_lossy(&answer.bytes).into_owned();
             let expected = if is_quilt { 403 } else { status };
             assert_eq!(answer.status, expected, "{method} {path} with {header}: {text}");
             assert!(!is_quilt || text.contains("does not support impersonation"), "{text}");
         }
     }
+
     let discovery = Plane::request(Method::GET, "/apis")
         .header("Impersonate-User", "system:anonymous")
         .header("accept", "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,application/json");
     let answer = plane.call(discovery.body(Body::empty()).expect("a request")).await;
-    assert_eq!(
-        (answer.status, answer.headers["content-type"].as_bytes()),
-        (403, b"text/plain; charset=utf-8".as_slice())
-    );
+    assert_eq!(answer.status, 403);
+    assert_eq!(answer.headers["content-type"].as_bytes(), b"text/plain; charset=utf-8".as_slice());
     plane.get(&mine).await.expect(200);
 }
 
@@ -112,6 +113,7 @@ async fn limits_of_deletions() {
         case("?resourceVersionMatch=Exact&resourceVersion=BEFORE", Value::Null, 200, &["target"]),
     ];
     cases.push(Case { header: ("If-Match", "\"1\""), ..case("", Value::Null, 400, BOTH) });
+
     for Case { header, path, body, status, left } in cases {
         let plane = Plane::start().await;
         let mut versions = Vec::new();
@@ -121,14 +123,17 @@ async fn limits_of_deletions() {
             let created = plane.post(CONFIG_MAPS, &map).await.expect(201);
             versions.push(created["metadata"]["resourceVersion"].as_str().expect("a version").to_owned());
         }
+
         let path = path.replace("BEFORE", &versions[0]);
         let text = if body.is_null() { String::new() } else { body.to_string() };
         let request = Plane::request(Method::DELETE, &format!("{CONFIG_MAPS}{path}"))
             .header("content-type", "application/json")
             .header(header.0, header.1);
         let answer = plane.call(request.body(text.into()).expect("a request")).await;
+
         let what = format!("DELETE {path} {body} with {header:?}");
         assert_eq!(answer.status, status, "{what}: {}", String::from_utf8_lossy(&answer.bytes));
+
         let list = plane.get(CONFIG_MAPS).await.expect(200);
         let items = list["items"].as_array().expect("items");
         let names: Vec<&str> = items.iter().filter_map(|item| item["metadata"]["name"].as_str()).collect();
@@ -146,9 +151,12 @@ async fn partial_deletion_of_a_collection() {
     }
     let page = plane.get(&format!("{CONFIG_MAPS}?limit=2")).await.expect(200);
     let token = page["metadata"]["continue"].as_str().expect("there is more");
+
     plane.delete(&format!("{CONFIG_MAPS}?continue={token}"), &Value::Null).await.expect(200);
+
     plane.get(&format!("{CONFIG_MAPS}/b")).await.expect(200);
     plane.get(&format!("{CONFIG_MAPS}/c")).await.refusal(404, "NotFound");
+
     plane.delete("/api/v1/configmaps", &Value::Null).await.refusal(405, "MethodNotAllowed");
     plane.get(&format!("{CONFIG_MAPS}/a")).await.expect(200);
 }
@@ -167,6 +175,7 @@ async fn old_watch_paths() {
     }
     let elsewhere = json!({"metadata": {"name": "elsewhere"}});
     plane.post("/api/v1/namespaces/kube-system/secrets", &elsewhere).await.expect(201);
+
     let cases: [(&str, &[&str]); 13] = [
         ("/api/v1/watch/namespaces/default/secrets/mine", &["mine"]),
         ("/api/v1/watch/namespaces/default/secrets/mine?fieldSelector=metadata.name%3Dmine", &["mine"]),
@@ -186,6 +195,7 @@ async fn old_watch_paths() {
         let join = if path.contains('?') { '&' } else { '?' };
         let marked = "sendInitialEvents=true&allowWatchBookmarks=true&resourceVersionMatch=NotOlderThan";
         let mut watch = plane.watch(&format!("{path}{join}{marked}")).await;
+
         let mut seen = Vec::new();
         loop {
             let (kind, name) = watch.named().await;
@@ -195,8 +205,10 @@ async fn old_watch_paths() {
             assert_eq!(kind, "ADDED", "{path}");
             seen.push(name);
         }
+
         assert_eq!(seen, expected, "{path}");
     }
+
     let one = "/api/v1/watch/namespaces/default/secrets/mine";
     plane.get(&format!("{one}?fieldSelector=metadata.name%3Dother")).await.refusal(400, "BadRequest");
     plane.get("/api/v1/watch/secrets/mine").await.refusal(404, "NotFound");
@@ -205,6 +217,7 @@ async fn old_watch_paths() {
     plane.delete("/api/v1/watch/namespaces/default/secrets", &Value::Null).await.refusal(405, "MethodNotAllowed");
     plane.put(one, &json!({"metadata": {"name": "mine"}})).await.refusal(405, "MethodNotAllowed");
     plane.get(&format!("{SECRETS}/mine")).await.expect(200);
+
     // A watch of one object only sends changes of that object.
     let mut watch = plane.watch(one).await;
     assert_eq!(watch.named().await, ("ADDED".to_owned(), "mine".to_owned()));
@@ -221,7 +234,9 @@ async fn old_watch_paths_are_authorized_by_name() {
         let request = Request::builder().uri(path).header("authorization", format!("Bearer {}", OTHER));
         request.body(Body::empty()).expect("a request")
     };
+
     let refused = plane.call(request("/api/v1/watch/namespaces/default/secrets/mine")).await.refusal(403, "Forbidden");
+
     let message = refused["message"].as_str().expect("a message");
     assert!(message.starts_with("secrets \"mine\" is forbidden"), "{message}");
     assert!(message.contains("cannot watch"), "{message}");

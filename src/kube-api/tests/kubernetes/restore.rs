@@ -1,4 +1,5 @@
-//! Restore and export. No controllers run here, so the tests delete what those would.
+//! Tests restore and export, and has the fixtures of the submodules. No controllers run here, so the tests themselves
+//! delete what controllers would delete.
 
 mod access;
 mod commands;
@@ -35,13 +36,14 @@ const COLLECTIONS: [(&str, &str); 8] = [
     ("/api/v1", "namespaces"),
 ];
 
-/// By `plural/namespace/name`.
+/// Objects by `plural/namespace/name`.
 type Objects = BTreeMap<String, Value>;
 
 fn report(body: Value) -> Restore {
     serde_json::from_value(body).expect("a restore")
 }
 
+/// Returns one line for each change of a report, with its notes, followed by the errors.
 fn lines(report: &Restore) -> Vec<String> {
     let lines = report.changes.iter().map(|change| {
         [vec![format!("{:?} {} {}", change.action, change.kind, change.name)], change.notes.clone()].concat().join(": ")
@@ -60,6 +62,7 @@ fn service(name: &str, address: &str) -> Value {
 }
 
 impl Plane {
+    /// Starts a control plane that has a custom resource and the feature for restores.
     async fn restoring() -> Self {
         let plane = Self::defined().await;
         plane.replica.activation(Feature::Restores).await;
@@ -74,12 +77,15 @@ impl Plane {
         self.delete(path, &json!({"propagationPolicy": "Background"})).await.expect(200);
     }
 
+    /// Plans a restore in a dry run, and asserts that nothing was written.
     async fn plan(&self, request: &Value) -> Restore {
         let mut request = request.clone();
         let before = self.revision();
         request["dry_run"] = json!(true);
         let plan = report(self.post(RESTORE, &request).await.expect(200));
-        assert_eq!((plan.state, self.revision()), (State::Planned, before));
+
+        assert_eq!(plan.state, State::Planned);
+        assert_eq!(self.revision(), before);
         plan
     }
 
@@ -88,11 +94,14 @@ impl Plane {
         let plan = self.plan(&request).await;
         request["plan"] = json!(plan.id);
         let done = report(self.post(RESTORE, &request).await.expect(200));
-        assert_eq!((done.state, lines(&done)), (State::Done, lines(&plan)));
+
+        assert_eq!(done.state, State::Done);
+        assert_eq!(lines(&done), lines(&plan));
         done
     }
 
-    /// What lists below `root` show, without what is being deleted, and without the fields that every write changes.
+    /// Returns the objects that lists below `root` show, without objects that are being deleted, and without the fields
+    /// that every write changes.
     async fn objects(&self, root: &str) -> Objects {
         let mut objects = Objects::new();
         for (group, plural) in COLLECTIONS.into_iter().rev() {
@@ -103,6 +112,7 @@ impl Plane {
                 for field in ["creationTimestamp", "generation", "managedFields", "resourceVersion"] {
                     field::remove(object, &["metadata", field]);
                 }
+
                 let [namespace, name, deleted] = ["namespace", "name", "deletionTimestamp"]
                     .map(|field| field::text_or_empty(object, &["metadata", field]));
                 if deleted.is_empty()
@@ -115,6 +125,7 @@ impl Plane {
         objects
     }
 
+    /// Creates the namespace `shop` with an object named `web` of several kinds.
     async fn fill_shop(&self) {
         self.post(NAMESPACES, &json!({"metadata": {"name": "shop"}})).await.expect(201);
         let secret = json!({"metadata": {"name": "web"}, "data": {"key": "b2xk"}});
@@ -131,6 +142,7 @@ impl Plane {
         if self.delete(&path, &Value::Null).await.status == 404 {
             return;
         }
+
         for (group, plural) in &COLLECTIONS[..if is_complete { 7 } else { 2 }] {
             let collection = format!("{group}/namespaces/{name}/{plural}");
             self.remove(&collection).await;
@@ -139,6 +151,7 @@ impl Plane {
                 self.patch(&held, MERGE, &json!({"metadata": {"finalizers": null}})).await.expect(200);
             }
         }
+
         if is_complete {
             let mut namespace = self.get(&path).await.expect(200);
             namespace["spec"] = json!({"finalizers": []});
@@ -148,7 +161,8 @@ impl Plane {
     }
 }
 
-/// The plan from the beginning of the deletion holds however far that gets. Watchers see ordinary events, and no others.
+/// A plan that was made when the deletion began stays valid however far the deletion gets. Watchers see ordinary
+/// events, and no others.
 #[tokio::test]
 async fn a_deleted_namespace_comes_back_in_one_transaction() {
     for is_complete in [false, true] {
@@ -158,15 +172,18 @@ async fn a_deleted_namespace_comes_back_in_one_transaction() {
         let at = plane.revision();
         let before = plane.objects("").await;
         let mut watch = plane.watch(&format!("/api/v1/configmaps?watch=1&resourceVersion={at}")).await;
+
         plane.remove(SHOP).await;
         let mut request = json!({"at": at, "resource": "ns", "name": "shop"});
         request["plan"] = json!(plane.plan(&request).await.id);
         plane.wipe("shop", is_complete).await;
         let done = report(plane.post(RESTORE, &request).await.expect(200));
+
         assert_eq!(plane.objects("").await, before);
         assert_eq!(plane.get(SHOP).await.expect(200)["status"]["phase"], "Active");
         let (_, end) = plane.replica.own_view().changes("default", done.undo_revision.into(), 1).expect("reads");
         assert_eq!(end.to_string(), plane.revision());
+
         plane.post(CONFIG_MAPS, &config_map("last")).await.expect(201);
         for (event, name) in [("DELETED", "web"), ("ADDED", "web"), ("ADDED", "last")] {
             assert_eq!(watch.named().await, (event.into(), name.into()));
@@ -184,12 +201,15 @@ async fn only_the_plan_that_was_shown_is_executed_and_only_once() {
     let execute = async |plan: &Restore, prune: bool| {
         plane.post(RESTORE, &json!({"at": request["at"], "namespace": "shop", "plan": plan.id, "prune": prune})).await
     };
+
     set("bmV3").await;
     plane.post(&format!("{SHOP}/configmaps"), &config_map("newer")).await.expect(201);
+
     let plan = plane.plan(&request).await;
     assert_eq!(lines(&plan), ["Keep ConfigMap newer", "Update Secret web"]);
     assert_eq!(json!(plan.changes[1].fields), json!([{"path": "data.key", "from": "***", "to": "***"}]));
     assert_refused(execute(&plan, true).await, 409, "since the plan");
+
     set("dHdv").await;
     assert_refused(execute(&plan, false).await, 409, "since the plan");
 
@@ -197,6 +217,7 @@ async fn only_the_plan_that_was_shown_is_executed_and_only_once() {
     let (one, other) = tokio::join!(execute(&plan, false), execute(&plan, false));
     assert_eq!(one.expect(200)["counts"], other.expect(200)["counts"]);
     assert_eq!(plane.get(&secret).await.expect(200)["data"]["key"], "b2xk");
+
     let later = set("dHdv").await;
     assert_eq!(report(execute(&plan, false).await.expect(200)).counts, plan.counts);
     assert_eq!(plane.get(&secret).await.expect(200), later);
@@ -208,8 +229,10 @@ async fn fields_get_back_their_managers() {
     let path = format!("{DEPLOYMENTS}/web?fieldManager=git");
     plane.patch(&path, APPLY, &deployment("web", 1)).await.expect(201);
     let at = plane.revision();
+
     plane.patch(&format!("{DEPLOYMENTS}/web"), MERGE, &json!({"spec": {"replicas": 0}})).await.expect(200);
     plane.patch(&path, APPLY, &deployment("web", 2)).await.expect(409);
+
     plane.restore(json!({"at": at})).await;
     plane.patch(&path, APPLY, &deployment("web", 2)).await.expect(200);
 }
@@ -219,8 +242,10 @@ async fn an_export_becomes_a_clone_or_a_copy() {
     let plane = Plane::restoring().await;
     plane.fill_shop().await;
     let before = plane.objects("").await;
+
     let export = plane.get("/quilt/export").await.expect(200);
     assert_eq!(export["cluster"]["pod_cidr"], "10.244.0.0/16");
+
     plane.post("/clusters/c1/quilt/restore", &json!({"objects": export["items"]})).await.expect(200);
     assert_eq!(plane.objects("/clusters/c1").await, before);
 
@@ -231,13 +256,14 @@ async fn an_export_becomes_a_clone_or_a_copy() {
     assert_ne!(after["deployments/copy/web"]["metadata"]["uid"], after["deployments/shop/web"]["metadata"]["uid"]);
 }
 
-/// The library would read it back as another object, or not at all.
+/// `serde_json` would read an object with this key back as another object, or not at all.
 #[tokio::test]
 async fn no_write_stores_the_key_that_serde_json_reserves() {
     let plane = Plane::restoring().await;
     let revisions = "/apis/apps/v1/namespaces/default/controllerrevisions";
     let data = json!({"x": [{quilt_values::document::RESERVED_KEY: "[1]"}]});
     let object = json!({"apiVersion": "apps/v1", "kind": "ControllerRevision", "metadata": {"name": "a"}, "revision": 1, "data": data});
+
     assert_refused(plane.post(revisions, &object).await, 400, "is reserved");
     assert_refused(plane.patch(&format!("{revisions}/a?fieldManager=m"), APPLY, &object).await, 400, "is reserved");
     assert_refused(plane.post(RESTORE, &json!({"objects": [object]})).await, 400, "is reserved");
@@ -266,9 +292,11 @@ async fn bad_requests_say_what_is_wrong() {
         (json!({"objects": [object("Secret"), object("Secret")]}), 400, "twice"),
         (json!({"objects": [object("ConfigMap")]}), 400, "configmaps default/a"),
     ];
+
     for (request, status, text) in cases {
         assert_refused(plane.post(RESTORE, &request).await, status, text);
     }
+
     assert_eq!(plane.revision(), at);
     plane.get("/quilt/export?namespace=typo").await.refusal(404, "NotFound");
     assert_refused(Plane::start_at_level_1().await.post(RESTORE, &json!({"at": "1"})).await, 409, "feature level 2");

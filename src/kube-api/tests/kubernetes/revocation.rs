@@ -1,4 +1,4 @@
-//! Watches, and logs that are followed, end when their client may not continue them.
+//! Tests that watches and followed logs end when their client may no longer continue them.
 
 use std::time::Duration;
 
@@ -19,14 +19,15 @@ async fn watch(plane: &Plane, key: &str, path: &str) -> Watch {
     let request = Request::builder().method(Method::GET).uri(path).header("authorization", format!("Bearer {key}"));
     let response = plane.send(request.body(Body::empty()).expect("a request")).await;
     assert_eq!(response.status(), StatusCode::OK);
-    Watch::of(response)
+    Watch::new(response)
 }
 
-/// Asserts that a watch ends with this refusal, and nothing before it.
+/// Asserts that an event of a watch is an error with this status code.
 #[track_caller]
-fn is_refusal(event: Option<&Value>, code: u16) {
+fn assert_refusal(event: Option<&Value>, code: u16) {
     let event = event.expect("an event");
-    assert_eq!((&event["type"], &event["object"]["code"]), (&json!("ERROR"), &json!(code)), "{event}");
+    assert_eq!(event["type"], "ERROR", "{event}");
+    assert_eq!(event["object"]["code"], json!(code), "{event}");
 }
 
 /// A watch of a service account lasts as long as any of its roles allows it, and no longer than the account.
@@ -38,6 +39,7 @@ async fn watches_end_with_roles_and_accounts() {
         .post(&format!("{RBAC}/clusterroles"), &json!({"metadata": {"name": "see"}, "rules": rules}))
         .await
         .expect(201);
+
     let bindings = format!("{RBAC}/namespaces/default/rolebindings");
     let mut watches = Vec::new();
     for account in ["one", "two"] {
@@ -50,11 +52,13 @@ async fn watches_end_with_roles_and_accounts() {
             });
             plane.post(&bindings, &binding).await.expect(201);
         }
-        let made = plane.post(&format!("{ACCOUNTS}/{account}/token"), &json!({"spec": {}})).await.expect(201);
-        let token = made["status"]["token"].as_str().expect("a token").to_owned();
+
+        let token_request = plane.post(&format!("{ACCOUNTS}/{account}/token"), &json!({"spec": {}})).await.expect(201);
+        let token = token_request["status"]["token"].as_str().expect("a token").to_owned();
         watches.push(watch(&plane, &token, &format!("{CONFIG_MAPS}?watch=1")).await);
     }
     let [one, two] = &mut watches[..] else { panic!("two watches") };
+
     for name in ["one-0", "two-1"] {
         plane.delete(&format!("{bindings}/{name}"), &Value::Null).await.expect(200);
     }
@@ -62,15 +66,17 @@ async fn watches_end_with_roles_and_accounts() {
     for watch in [&mut *one, &mut *two] {
         assert_eq!(watch.named().await, ("ADDED".into(), "a".into()), "another binding allows it");
     }
+
     plane.delete(&format!("{bindings}/one-1"), &Value::Null).await.expect(200);
-    is_refusal(one.next().await.as_ref(), 403);
+    assert_refusal(one.next().await.as_ref(), 403);
     assert!(one.ends().await);
+
     plane.delete(&format!("{ACCOUNTS}/two"), &Value::Null).await.expect(200);
-    is_refusal(two.next().await.as_ref(), 401);
+    assert_refusal(two.next().await.as_ref(), 401);
     assert!(two.ends().await);
 }
 
-/// The watches of a tenant end when it is disabled, and those of a key when the key expires.
+/// The watches of a tenant end when it is disabled, and the watches of a key end when the key expires.
 #[tokio::test]
 async fn watches_end_with_keys() {
     let plane = Plane::start().await;
@@ -82,13 +88,15 @@ async fn watches_end_with_keys() {
     let key = Key::new("", "quilt.sh", "credentials", "", Digest::of("qk_short").as_str()).expect("a key");
     let txn = Txn::new(Vec::new(), vec![Op::put(&key, record.to_string())]);
     plane.replica.propose(txn, Duration::from_secs(10)).await.expect("stored");
+
     let mut short = watch(&plane, "qk_short", path).await;
-    is_refusal(short.next().await.as_ref(), 401);
+    assert_refusal(short.next().await.as_ref(), 401);
     assert!(plane.replica.cluster_time_ms() >= expires_at);
     assert!(short.ends().await);
     assert!(own.is_silent().await);
+
     plane.disable_tenant("t1", true).await;
-    is_refusal(own.next().await.as_ref(), 401);
+    assert_refusal(own.next().await.as_ref(), 401);
 }
 
 /// A log that is followed ends with the account of its reader, even if the container writes nothing.
@@ -98,6 +106,7 @@ async fn followed_logs_end_with_accounts() {
     let control_plane = Pair::new();
     let plane = logs::plane(Some(control_plane.credential())).await;
     announce(&plane, endpoint(&node, &control_plane).await, &node.sha256()).await;
+
     let rules = json!([{"verbs": ["get"], "apiGroups": [""], "resources": ["pods", "pods/log"]}]);
     plane
         .post(&format!("{RBAC}/clusterroles"), &json!({"metadata": {"name": "read"}, "rules": rules}))
@@ -110,14 +119,16 @@ async fn followed_logs_end_with_accounts() {
         "subjects": [{"kind": "ServiceAccount", "namespace": "default", "name": "reader"}],
     });
     plane.post(&format!("{RBAC}/clusterrolebindings"), &binding).await.expect(201);
-    let made = plane.post(&format!("{ACCOUNTS}/reader/token"), &json!({"spec": {}})).await.expect(201);
-    let token = made["status"]["token"].as_str().expect("a token");
+
+    let token_request = plane.post(&format!("{ACCOUNTS}/reader/token"), &json!({"spec": {}})).await.expect(201);
+    let token = token_request["status"]["token"].as_str().expect("a token");
     let request = Request::get(format!("{PODS}/p/log?follow=true")).header("authorization", format!("Bearer {token}"));
     let response = plane.send(request.body(Body::empty()).expect("a request")).await;
     assert_eq!(response.status(), StatusCode::OK);
     let mut body = response.into_body();
     let first = body.frame().await.expect("a part").expect("no error").into_data().expect("data");
     assert!(first.starts_with(b"asked /containerLogs/default/p/main"));
+
     plane.delete(&format!("{ACCOUNTS}/reader"), &Value::Null).await.expect(200);
     let end = tokio::time::timeout(Duration::from_secs(20), body.frame()).await.expect("an end in time");
     assert!(end.is_none());

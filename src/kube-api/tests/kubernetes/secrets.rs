@@ -1,4 +1,4 @@
-//! The data of Secrets is encrypted before it is replicated, and decrypted only for authorized readers.
+//! Tests that the data of Secrets is encrypted before it is replicated, and decrypted only for authorized readers.
 
 use std::time::Duration;
 
@@ -16,8 +16,10 @@ async fn data_is_encrypted_at_rest() {
     let plane = Plane::start().await;
     let mut watch = plane.watch(&format!("{SECRETS}?watch=true")).await;
     let secret = json!({"metadata": {"name": "s"}, "stringData": {"password": "hunter2"}});
+
     let created = plane.post(SECRETS, &secret).await.expect(201);
     assert_eq!(created["data"], json!({"password": "aHVudGVyMg=="}));
+
     let view = plane.replica.read(Consistency::Linearizable, Duration::from_secs(5)).await.expect("a view");
     let key = Key::new("default", "", "secrets", "default", "s").expect("a key");
     let record = view.get(&key).expect("read").expect("there");
@@ -27,18 +29,24 @@ async fn data_is_encrypted_at_rest() {
     assert!(!text.contains("\"data\""), "{text}");
     assert!(!record.sealed.is_empty());
     assert!(!String::from_utf8_lossy(&record.sealed).contains("aHVudGVyMg"));
+
     let path = format!("{SECRETS}/s");
     assert_eq!(plane.get(&path).await.expect(200), created);
     assert_eq!(plane.get(SECRETS).await.expect(200)["items"][0]["data"], created["data"]);
     let event = watch.next().await.expect("an event");
-    assert_eq!((&event["type"], &event["object"]["data"]), (&json!("ADDED"), &created["data"]));
+    assert_eq!(event["type"], "ADDED");
+    assert_eq!(event["object"]["data"], created["data"]);
+
     let same = plane.put(&path, &created).await.expect(200);
     assert_eq!(same, created, "the decrypted data is compared: encrypted again it would differ");
+
     let merge = "application/merge-patch+json";
     let changed = plane.patch(&path, merge, &json!({"data": {"more": "eA=="}})).await.expect(200);
     assert_eq!(changed["data"], json!({"password": "aHVudGVyMg==", "more": "eA=="}));
+
     let meta = plane.get_as(&path, "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io").await.expect(200);
     assert_eq!(meta["data"], json!(null));
+
     plane
         .post(SECRETS, &json!({"metadata": {"name": "b"}, "data": {"x": "not base64!"}}))
         .await
@@ -54,8 +62,10 @@ async fn the_last_applied_configuration_is_encrypted() {
     let manifest = json!({"stringData": {"password": "hunter2"}}).to_string();
     let annotations = json!({applied: manifest, "note": "plain"});
     let secret = json!({"metadata": {"name": "s", "annotations": annotations}, "stringData": {"password": "hunter2"}});
+
     let created = plane.post(SECRETS, &secret).await.expect(201);
     assert_eq!(created["metadata"]["annotations"], annotations);
+
     let stored = async || {
         let view = plane.replica.read(Consistency::Linearizable, Duration::from_secs(5)).await.expect("a view");
         let key = Key::new("default", "", "secrets", "default", "s").expect("a key");
@@ -66,16 +76,19 @@ async fn the_last_applied_configuration_is_encrypted() {
     assert!(!text.contains("hunter2"), "{text}");
     assert!(!text.contains(applied), "{text}");
     assert!(!text.contains("password"), "field managers' records name the keys of the data: {text}");
+
     let path = format!("{SECRETS}/s");
     assert_eq!(plane.get(&path).await.expect(200), created);
     assert_eq!(plane.get(SECRETS).await.expect(200)["items"][0]["metadata"]["annotations"], annotations);
     let meta = plane.get_as(&path, "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io").await.expect(200);
     assert_eq!(meta["metadata"]["annotations"], annotations);
     assert_eq!(plane.put(&path, &created).await.expect(200), created, "the update changes nothing");
+
     let merge = "application/merge-patch+json";
     let emptied = plane.patch(&path, merge, &json!({"data": null})).await.expect(200);
     assert_eq!(emptied["metadata"]["annotations"], annotations);
     assert!(!stored().await.contains("hunter2"));
+
     let none = json!({"metadata": {"annotations": {applied: null}}});
     let cleared = plane.patch(&path, merge, &none).await.expect(200);
     assert_eq!(cleared["metadata"]["annotations"], json!({"note": "plain"}));
@@ -93,6 +106,7 @@ async fn immutable_data_cannot_be_changed() {
         plane.post(&list, &object).await.expect(201);
         let path = format!("{list}/fixed");
         let frozen = plane.patch(&path, merge, &json!({"immutable": true})).await.expect(200);
+
         for change in [
             json!({"data": {"k": after}}),
             json!({"data": {"more": before}}),
@@ -104,12 +118,15 @@ async fn immutable_data_cannot_be_changed() {
             let message = refused["message"].as_str().expect("a message");
             assert!(message.contains("field is immutable when `immutable` is set"), "{change}: {message}");
         }
+
         let mut whole = frozen.clone();
         whole["data"] = json!({"k": after});
         plane.put(&path, &whole).await.refusal(422, "Invalid");
         assert_eq!(plane.get(&path).await.expect(200), frozen, "nothing was stored");
+
         let labelled = plane.patch(&path, merge, &json!({"metadata": {"labels": {"a": "b"}}})).await.expect(200);
-        assert_eq!((&labelled["data"], &labelled["immutable"]), (&json!({"k": before}), &json!(true)));
+        assert_eq!(labelled["data"], json!({"k": before}));
+        assert_eq!(labelled["immutable"], true);
         plane.delete(&path, &json!(null)).await.expect(200);
     }
 }

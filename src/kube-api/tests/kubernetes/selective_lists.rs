@@ -1,4 +1,5 @@
-//! Lists by label and by field: indexes never change an answer, and a list reads what it selects.
+//! Tests lists by label and by field: indexes never change a response, and a list reads only the objects that it
+//! selects.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,7 +44,8 @@ fn query(labels: &str, fields: &str) -> String {
     format!("labelSelector={}&fieldSelector={}", escape(labels), escape(fields))
 }
 
-/// The items of all pages. `between` is written after the first one, so that the others are read from the past.
+/// Returns the items of all pages. `between` is written after the first page, so that later pages are read from a past
+/// revision.
 async fn list(plane: &Plane, path: &str, first: &str, mut between: Vec<Op>) -> Vec<Value> {
     let mut items = Vec::new();
     let mut parameters = first.to_owned();
@@ -56,7 +58,7 @@ async fn list(plane: &Plane, path: &str, first: &str, mut between: Vec<Op>) -> V
     }
 }
 
-/// The number of objects of a list, and of the records that were read for it.
+/// Returns the number of objects in a list, and the number of records that were read for it.
 async fn cost(plane: &Plane, path: &str) -> (usize, usize) {
     records_read::take();
     let items = plane.get(path).await.expect(200)["items"].as_array().expect("items").len();
@@ -74,6 +76,7 @@ fn change(rng: &mut Rng, cluster: &str, model: &mut Objects, count: u64) -> Vec<
             ops.insert(id, Op::delete(&Key::new(cluster, "", "pods", namespace, &name).expect("a key")));
             continue;
         }
+
         let mut pod = json!({"metadata": {"namespace": namespace, "name": name, "uid": rng.draw().to_string()},
             "spec": {"containers": []}, "status": {"phase": rng.one(&["Running", "Running", "Running", "Failed"])}});
         for (label, chance, values) in [("app", 95, 30), ("tier", 60, 3), ("rare", 3, 2)] {
@@ -84,17 +87,20 @@ fn change(rng: &mut Rng, cluster: &str, model: &mut Objects, count: u64) -> Vec<
         if rng.percent(90) {
             pod["spec"]["nodeName"] = format!("n{}", rng.below(20)).into();
         }
+
         ops.insert(id.clone(), put(cluster, "", "pods", &pod));
         model.insert(id, Arc::new(pod));
     }
     ops.into_values().collect()
 }
 
+/// Draws a random label selector and field selector. One of them may be empty.
 fn selectors(rng: &mut Rng) -> (String, String) {
     let app = rng.below(31);
     let other = rng.below(30);
     let node = rng.below(21);
     let name = rng.below(400);
+
     let labels = [
         format!("app={app}"),
         format!("app in ({app},{other})"),
@@ -104,6 +110,7 @@ fn selectors(rng: &mut Rng) -> (String, String) {
     let fields = [format!("spec.nodeName=n{node}"), format!("spec.host=n{node}"), format!("metadata.name=p{name}")];
     let other_labels = ["rare", "rare=1,tier", "!tier,app>26", "tier=2", "never"];
     let other_fields = ["spec.nodeName=", "status.phase=Failed", "status.phase=Running", "metadata.namespace=b"];
+
     let labels = if rng.percent(60) { rng.one(&labels).clone() } else { (*rng.one(&other_labels)).to_owned() };
     let fields = if rng.percent(50) { rng.one(&fields).clone() } else { (*rng.one(&other_fields)).to_owned() };
     match rng.below(4) {
@@ -120,6 +127,7 @@ async fn indexes_do_not_change_lists() {
     let mut plane = Plane::start().await;
     let mut rng = Rng::new(49);
     let mut from_indexes = 0;
+
     for cluster in ["c1", "default"] {
         let mut model = Objects::new();
         let revision = commit(&plane, change(&mut rng, cluster, &mut model, 1200)).await;
@@ -133,6 +141,7 @@ async fn indexes_do_not_change_lists() {
                 history.drain(..history.len() - 1);
                 plane.replica.admin().compact(&ClusterId(cluster.into()), history[0].0).await.expect("compacted");
             }
+
             let (labels, fields) = selectors(&mut rng);
             let is_old = rng.percent(40);
             let back = if is_old { rng.index(history.len().min(6)) } else { 0 };
@@ -151,20 +160,23 @@ async fn indexes_do_not_change_lists() {
             let exact = format!("&resourceVersionMatch=Exact&resourceVersion={}", revision.get());
             let count = *rng.one(&[0, 1, 1, 5, 5, 20, 20, 20, 60, 220]);
             let between = change(&mut rng, cluster, &mut model, count);
+
             records_read::take();
             let items = list(&plane, &path, if is_old { &exact } else { "" }, between).await;
             let found: Vec<&Value> = items.iter().map(|pod| &pod["metadata"]["uid"]).collect();
             assert_eq!(found, expected, "step {step}: {path}, {back} steps back");
+
             from_indexes += usize::from(!fields.contains("metadata") && records_read::take() < within.count() / 2);
             history.push((commit(&plane, Vec::new()).await, model.clone()));
         }
+
         if cluster == "c1" {
             plane.replica.admin().drop_cluster(ClusterId(cluster.into())).await.expect("dropped");
-            let of = |labels: &str| format!("/clusters/c1/api/v1/pods?labelSelector={labels}");
-            let indexed = plane.get(&of("app=none")).await;
-            let scanned = plane.get(&of("app!=none")).await;
+            let list_path = |labels: &str| format!("/clusters/c1/api/v1/pods?labelSelector={labels}");
+            let indexed = plane.get(&list_path("app=none")).await;
+            let scanned = plane.get(&list_path("app!=none")).await;
             assert!(indexed.status >= 400, "{}", indexed.body);
-            assert!(indexed.status == scanned.status, "{}", indexed.body);
+            assert_eq!(indexed.status, scanned.status, "{}", indexed.body);
         }
     }
     assert!(from_indexes >= 20, "only {from_indexes} lists came from an index");
@@ -177,13 +189,15 @@ fn numbered_pod(number: usize, node: &str) -> Op {
     put("default", "", "pods", &pod)
 }
 
-/// Once an index exists, a list reads the objects that it selects and those that were written since the last one.
+/// Once an index exists, a list reads the objects that it selects and the objects that were written since the previous
+/// list.
 #[tokio::test]
 async fn a_list_reads_what_it_selects() {
     let plane = Plane::start().await;
     let node = |number: usize| if number < 3 { String::new() } else { format!("n{}", number % 150) };
     let first = commit(&plane, (0..3000).map(|number| numbered_pod(number, &node(number))).collect()).await;
-    let of = |labels: &str, fields: &str| format!("{PODS}?{}", query(labels, fields));
+
+    let list_path = |labels: &str, fields: &str| format!("{PODS}?{}", query(labels, fields));
     let table = [
         ("app=a7", "", 30),
         ("app in (a1,a2,none)", "", 60),
@@ -192,18 +206,19 @@ async fn a_list_reads_what_it_selects() {
         ("", "spec.nodeName=n7", 20),
         ("", "spec.nodeName=", 3),
         ("", "status.phase=Failed", 0),
-        // More than one lookup takes.
+        // This selects more objects than one lookup in the index returns.
         ("part in (1,2,3,4,5)", "", 1250),
     ];
+
     for (labels, fields, selected) in table {
-        assert_eq!(cost(&plane, &of(labels, fields)).await.0, selected, "{labels}{fields}");
-        let (items, read) = cost(&plane, &of(labels, fields)).await;
+        assert_eq!(cost(&plane, &list_path(labels, fields)).await.0, selected, "{labels}{fields}");
+        let (items, read) = cost(&plane, &list_path(labels, fields)).await;
         // A page that is rendered larger than it is stored is continued with a second read.
-        assert!(items == selected, "{labels}{fields}: {items} of {read}");
+        assert_eq!(items, selected, "{labels}{fields}: {items} of {read}");
         assert!(read <= selected + selected / 50, "{labels}{fields}: {items} of {read}");
     }
 
-    let on_node = of("", "spec.nodeName=n7");
+    let on_node = list_path("", "spec.nodeName=n7");
     let other = |number: usize| json!({"metadata": {"namespace": "default", "name": format!("m{number}")}});
     commit(&plane, (0..1500).map(|number| put("default", "", "configmaps", &other(number))).collect()).await;
     let moved = commit(&plane, vec![numbered_pod(7, "elsewhere")]).await;
@@ -212,7 +227,7 @@ async fn a_list_reads_what_it_selects() {
     assert_eq!(cost(&plane, &at_first).await, (20, 20));
 
     records_read::take();
-    plane.delete(&of("app=a7", ""), &Value::Null).await.expect(200);
+    plane.delete(&list_path("app=a7", ""), &Value::Null).await.expect(200);
     assert!(records_read::take() <= 100, "deleting a collection uses the index");
 
     plane.replica.admin().compact(&ClusterId("default".into()), moved).await.expect("compacted");
@@ -233,6 +248,7 @@ async fn custom_resources_are_found_by_their_defaults() {
         "metadata": {"name": "databases.example.com"}, "spec": {"group": "example.com", "scope": "Namespaced",
             "names": names, "versions": versions(json!({"type": "string"}))}});
     plane.define(&definition).await;
+
     let database = |number: usize| {
         let spec = if number % 100 == 99 { json!({}) } else { json!({"engine": format!("e{}", number % 50)}) };
         let metadata = json!({"namespace": "default", "name": format!("d{number}"), "uid": "u"});
@@ -240,12 +256,15 @@ async fn custom_resources_are_found_by_their_defaults() {
         put("default", "example.com", "databases", &object)
     };
     commit(&plane, (0..1000).map(database).collect()).await;
-    let of = |engine: &str| format!("{DATABASES}?fieldSelector=spec.engine={engine}");
-    assert_eq!(cost(&plane, &of("e1")).await.0, 20);
-    assert_eq!((cost(&plane, &of("e1")).await, cost(&plane, &of("")).await), ((20, 20), (10, 10)));
+
+    let list_path = |engine: &str| format!("{DATABASES}?fieldSelector=spec.engine={engine}");
+    assert_eq!(cost(&plane, &list_path("e1")).await.0, 20);
+    assert_eq!(cost(&plane, &list_path("e1")).await, (20, 20));
+    assert_eq!(cost(&plane, &list_path("")).await, (10, 10));
 
     let change = json!({"spec": {"versions": versions(json!({"type": "string", "default": "e1"}))}});
     plane.patch(&format!("{DEFINITIONS}/databases.example.com"), MERGE, &change).await.expect(200);
-    assert_eq!(cost(&plane, &of("e1")).await.0, 30);
-    assert_eq!((cost(&plane, &of("e1")).await, cost(&plane, &of("")).await), ((30, 30), (0, 10)));
+    assert_eq!(cost(&plane, &list_path("e1")).await.0, 30);
+    assert_eq!(cost(&plane, &list_path("e1")).await, (30, 30));
+    assert_eq!(cost(&plane, &list_path("")).await, (0, 10));
 }

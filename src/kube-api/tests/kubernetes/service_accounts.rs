@@ -1,4 +1,5 @@
-//! Tokens of service accounts: issued on request, accepted by the API of their own cluster, and reviewed for others.
+//! Tests the tokens of service accounts: they are issued on request, accepted by the API of their own cluster, and
+//! reviewed for other services.
 
 use axum::body::Body;
 use http::{Method, Request};
@@ -10,15 +11,15 @@ const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
 const REVIEWS: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
 const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
-/// Makes a service account and returns its uid.
+/// Creates a service account and returns its uid.
 async fn account(plane: &Plane, name: &str) -> Value {
     plane.post(ACCOUNTS, &json!({"metadata": {"name": name}})).await.expect(201)["metadata"]["uid"].clone()
 }
 
-/// The token that a request with this spec gets.
+/// Requests a token for a service account with this TokenRequest spec.
 async fn token(plane: &Plane, account: &str, spec: &Value) -> String {
-    let made = plane.post(&format!("{ACCOUNTS}/{account}/token"), &json!({ "spec": spec })).await.expect(201);
-    made["status"]["token"].as_str().expect("a token").to_owned()
+    let created = plane.post(&format!("{ACCOUNTS}/{account}/token"), &json!({ "spec": spec })).await.expect(201);
+    created["status"]["token"].as_str().expect("a token").to_owned()
 }
 
 fn claims(token: &str) -> Value {
@@ -38,18 +39,23 @@ async fn review(plane: &Plane, token: &str, audiences: &[&str]) -> Value {
     plane.post(REVIEWS, &body).await.expect(201)["status"].take()
 }
 
-/// A token has the claims of upstream, and opens discovery but no objects. Its validity has bounds.
+/// A token has the claims of upstream Kubernetes, and gives access to discovery but not to objects. Its validity has
+/// bounds.
 #[tokio::test]
 async fn tokens_on_request() {
     let plane = Plane::start().await;
     let uid = account(&plane, "robot").await;
     let path = format!("{ACCOUNTS}/robot/token");
-    let made = plane.post(&path, &json!({"spec": {"expirationSeconds": 600}})).await.expect(201);
-    assert_eq!((&made["kind"], &made["spec"]["audiences"]), (&json!("TokenRequest"), &json!([ISSUER])));
-    assert!(made["status"]["expirationTimestamp"].is_string(), "{made}");
-    let token = made["status"]["token"].as_str().expect("a token");
+
+    let created = plane.post(&path, &json!({"spec": {"expirationSeconds": 600}})).await.expect(201);
+    assert_eq!(created["kind"], "TokenRequest");
+    assert_eq!(created["spec"]["audiences"], json!([ISSUER]));
+    assert!(created["status"]["expirationTimestamp"].is_string(), "{created}");
+
+    let token = created["status"]["token"].as_str().expect("a token");
     let claims = claims(token);
-    assert_eq!((&claims["iss"], &claims["aud"]), (&json!(ISSUER), &json!([ISSUER])));
+    assert_eq!(claims["iss"], json!(ISSUER));
+    assert_eq!(claims["aud"], json!([ISSUER]));
     assert_eq!(claims["sub"], "system:serviceaccount:default:robot");
     assert_eq!(claims["exp"].as_u64(), claims["iat"].as_u64().map(|at| at + 600));
     let account = json!({"name": "robot", "uid": uid});
@@ -67,13 +73,16 @@ async fn tokens_on_request() {
         let refused = plane.post(&path, &json!({"spec": {"expirationSeconds": seconds}})).await.refusal(422, "Invalid");
         assert!(refused["message"].as_str().expect("a message").contains(why), "{refused}");
     }
+
     let long = plane.post(&path, &json!({"spec": {"expirationSeconds": 1_i64 << 32}})).await;
     assert!(long.headers["warning"].to_str().expect("text").contains("shortened to 31536000 seconds"));
+
     plane.post(&format!("{ACCOUNTS}/none/token"), &json!({})).await.refusal(404, "NotFound");
     plane.post(&path, &json!({"metadata": {"name": "other"}})).await.refusal(400, "BadRequest");
 }
 
-/// A token ends with its service account and with the object that it is bound to. One with the same name is another.
+/// A token ends with its service account and with the object that it is bound to. A new object of the same name does
+/// not make it valid again.
 #[tokio::test]
 async fn tokens_end_with_what_they_are_bound_to() {
     let plane = Plane::start().await;
@@ -83,12 +92,15 @@ async fn tokens_end_with_what_they_are_bound_to() {
     bound["spec"]["serviceAccountName"] = json!("robot");
     let uid = plane.post(PODS, &bound).await.expect(201)["metadata"]["uid"].clone();
     let reference = |uid: &Value| json!({"kind": "Pod", "apiVersion": "v1", "name": "p", "uid": uid});
+
     let own = token(&plane, "robot", &json!({"boundObjectRef": reference(&uid), "expirationSeconds": 3607})).await;
     let free = token(&plane, "robot", &json!({})).await;
+
     let claims = claims(&own);
     assert_eq!(claims["kubernetes.io"]["pod"], json!({"name": "p", "uid": uid}));
     let warned = claims["kubernetes.io"]["warnafter"].as_u64().expect("a time");
-    assert_eq!((claims["iat"].as_u64(), claims["exp"].as_u64() > Some(warned)), (Some(warned - 3607), true));
+    assert_eq!(claims["iat"].as_u64(), Some(warned - 3607));
+    assert!(claims["exp"].as_u64() > Some(warned));
 
     let path = format!("{ACCOUNTS}/robot/token");
     let ask =
@@ -103,6 +115,7 @@ async fn tokens_end_with_what_they_are_bound_to() {
     get(&plane, &own, "/api").await.refusal(401, "Unauthorized");
     plane.post(PODS, &bound).await.expect(201);
     get(&plane, &own, "/api").await.refusal(401, "Unauthorized");
+
     get(&plane, &free, "/api").await.expect(200);
     plane.delete(&format!("{ACCOUNTS}/robot"), &json!(null)).await.expect(200);
     account(&plane, "robot").await;
@@ -115,8 +128,10 @@ async fn tokens_of_a_disabled_tenant() {
     let plane = Plane::start().await;
     account(&plane, "robot").await;
     let token = token(&plane, "robot", &json!({})).await;
+
     plane.disable_tenant("default", true).await;
     get(&plane, &token, "/api").await.refusal(401, "Unauthorized");
+
     plane.disable_tenant("default", false).await;
     get(&plane, &token, "/api").await.expect(200);
 }
@@ -129,6 +144,7 @@ async fn forged_tokens_show_no_cluster() {
     account(&plane, "robot").await;
     let token = token(&plane, "robot", &json!({})).await;
     let parts: Vec<&str> = token.split('.').collect();
+
     let mut answers = Vec::new();
     for cluster in ["c1", "none"] {
         let mut claims = claims(&token);
@@ -139,10 +155,12 @@ async fn forged_tokens_show_no_cluster() {
         let answer = plane.call(request.body(Body::empty()).expect("a request")).await;
         answers.push(answer.refusal(404, "NotFound"));
     }
+
     assert_eq!(answers[0], answers[1]);
 }
 
-/// Root paths mean the cluster that issued the token. The keys of another cluster verify none of its tokens.
+/// Paths without `/clusters/ID` mean the cluster that issued the token. The keys of another cluster verify none of its
+/// tokens.
 #[tokio::test]
 async fn tokens_of_another_cluster() {
     let plane = Plane::start().await;
@@ -150,17 +168,22 @@ async fn tokens_of_another_cluster() {
     plane.post(base, &json!({"metadata": {"name": "default"}})).await.expect(201);
     let accounts = format!("{base}/default/serviceaccounts");
     plane.post(&accounts, &json!({"metadata": {"name": "robot"}})).await.expect(201);
-    let made = plane.post(&format!("{accounts}/robot/token"), &json!({})).await.expect(201);
-    let token = made["status"]["token"].as_str().expect("a token");
+    let created = plane.post(&format!("{accounts}/robot/token"), &json!({})).await.expect(201);
+    let token = created["status"]["token"].as_str().expect("a token");
+
     let configuration = get(&plane, token, "/.well-known/openid-configuration").await.expect(200);
     assert_eq!(configuration["issuer"], format!("{ISSUER}/clusters/c1"));
     assert_eq!(configuration["jwks_uri"], format!("{ISSUER}/clusters/c1/openid/v1/jwks"));
-    let [own, built_in] = ["/clusters/c1/openid/v1/jwks", "/openid/v1/jwks"];
+
+    let own = "/clusters/c1/openid/v1/jwks";
+    let built_in = "/openid/v1/jwks";
     let keys = plane.get(own).await.expect(200);
     assert_eq!(get(&plane, token, built_in).await.expect(200), keys);
     assert_eq!(keys["keys"].as_array().map(Vec::len), Some(1));
-    assert_eq!((&keys["keys"][0]["kty"], &keys["keys"][0]["alg"]), (&json!("EC"), &json!("ES256")));
+    assert_eq!(keys["keys"][0]["kty"], "EC");
+    assert_eq!(keys["keys"][0]["alg"], "ES256");
     assert_ne!(plane.get(built_in).await.expect(200), keys);
+
     get(&plane, token, "/clusters/default/api").await.refusal(404, "NotFound");
     assert_eq!(review(&plane, token, &[]).await["authenticated"], Value::Null, "the built-in cluster does not know it");
 }
@@ -171,22 +194,28 @@ async fn reviews_respect_audiences() {
     let plane = Plane::start().await;
     let uid = account(&plane, "robot").await;
     let vault = token(&plane, "robot", &json!({"audiences": ["vault", "shop"]})).await;
+
     get(&plane, &vault, "/api").await.refusal(401, "Unauthorized");
+
     let seen = review(&plane, &vault, &["vault", "other"]).await;
-    assert_eq!((&seen["authenticated"], &seen["audiences"]), (&json!(true), &json!(["vault"])));
+    assert_eq!(seen["authenticated"], true);
+    assert_eq!(seen["audiences"], json!(["vault"]));
     let user = &seen["user"];
-    assert_eq!((&user["username"], &user["uid"]), (&json!("system:serviceaccount:default:robot"), &uid));
+    assert_eq!(user["username"], "system:serviceaccount:default:robot");
+    assert_eq!(user["uid"], uid);
     let groups = ["system:serviceaccounts", "system:serviceaccounts:default", "system:authenticated"];
     assert_eq!(user["groups"], json!(groups));
     let id = user["extra"]["authentication.kubernetes.io/credential-id"][0].as_str().expect("an id");
     assert_eq!(id, format!("JTI={}", claims(&vault)["jti"].as_str().expect("an id")));
+
     for (token, audiences) in [(vault.as_str(), &[][..]), (&vault, &["other"]), ("nonsense", &[]), (ADMIN, &["vault"])]
     {
         let seen = review(&plane, token, audiences).await;
         assert_eq!(seen["authenticated"], Value::Null, "{audiences:?}");
         assert!(seen["error"].is_string(), "{seen}");
-        assert!(seen["user"] == json!({}), "{seen}");
+        assert_eq!(seen["user"], json!({}), "{seen}");
     }
+
     assert_eq!(review(&plane, ADMIN, &[]).await["user"]["username"], "quilt:admin");
     assert_eq!(review(&plane, TENANT, &[]).await["authenticated"], Value::Null, "its tenant owns another cluster");
     plane.post(REVIEWS, &json!({"spec": {}})).await.refusal(400, "BadRequest");
@@ -202,39 +231,47 @@ async fn tokens_in_secrets() {
     let secrets = "/api/v1/namespaces/default/secrets";
     let secret = json!({"metadata": {"name": "s", "annotations": {"kubernetes.io/service-account.name": "robot"}},
         "type": "kubernetes.io/service-account-token"});
+
     let refused = plane.post(secrets, &secret).await.refusal(403, "Forbidden");
     assert!(
         refused["message"].as_str().expect("a message").contains("serviceaccount \"robot\" not found"),
         "{refused}"
     );
+
     let uid = account(&plane, "robot").await;
-    let made = plane.post(secrets, &secret).await.expect(201);
+    let created = plane.post(secrets, &secret).await.expect(201);
     let data = |secret: &Value, key: &str| {
         use base64::Engine;
         let text = secret["data"][key].as_str().expect("there");
         String::from_utf8(base64::engine::general_purpose::STANDARD.decode(text).expect("base64")).expect("text")
     };
-    assert_eq!((data(&made, "ca.crt"), data(&made, "namespace")), ("authority".into(), "default".into()));
-    assert_eq!(made["metadata"]["annotations"]["kubernetes.io/service-account.uid"], uid);
-    assert_eq!(made["metadata"]["ownerReferences"][0]["uid"], uid);
-    let token = data(&made, "token");
+
+    assert_eq!(data(&created, "ca.crt"), "authority");
+    assert_eq!(data(&created, "namespace"), "default");
+    assert_eq!(created["metadata"]["annotations"]["kubernetes.io/service-account.uid"], uid);
+    assert_eq!(created["metadata"]["ownerReferences"][0]["uid"], uid);
+
+    let token = data(&created, "token");
     let claims = claims(&token);
-    assert_eq!((&claims["iss"], &claims["exp"]), (&json!("kubernetes/serviceaccount"), &Value::Null));
+    assert_eq!(claims["iss"], "kubernetes/serviceaccount");
+    assert_eq!(claims["exp"], Value::Null);
     assert_eq!(claims["kubernetes.io/serviceaccount/secret.name"], "s");
     get(&plane, &token, "/api").await.expect(200);
     assert_eq!(review(&plane, &token, &[]).await["user"]["username"], "system:serviceaccount:default:robot");
 
-    // The manifest of the Secret changes nothing.
+    // Sending the Secret's manifest again keeps the token.
     let path = format!("{secrets}/s");
     let mut sent = secret.clone();
-    sent["data"] = made["data"].clone();
+    sent["data"] = created["data"].clone();
     plane.put(&path, &sent).await.expect(200);
     get(&plane, &token, "/api").await.expect(200);
+
     let merge = "application/merge-patch+json";
     let renewed = plane.patch(&path, merge, &json!({"data": {"token": null}})).await.expect(200);
     get(&plane, &token, "/api").await.refusal(401, "Unauthorized");
     let renewed = data(&renewed, "token");
     get(&plane, &renewed, "/api").await.expect(200);
+
     plane.delete(&path, &json!(null)).await.expect(200);
     get(&plane, &renewed, "/api").await.refusal(401, "Unauthorized");
 }
@@ -244,29 +281,33 @@ async fn tokens_in_secrets() {
 async fn pods_get_access_to_the_api() {
     let plane = Plane::start().await;
     let at = "/var/run/secrets/kubernetes.io/serviceaccount";
-    let made = plane.post(PODS, &pod("p")).await.expect(201);
-    let volume = &made["spec"]["volumes"][0];
+
+    let created = plane.post(PODS, &pod("p")).await.expect(201);
+    let volume = &created["spec"]["volumes"][0];
     assert!(volume["name"].as_str().is_some_and(|name| name.starts_with("kube-api-access-")), "{volume}");
     assert_eq!(
         volume["projected"]["sources"][0]["serviceAccountToken"],
         json!({"expirationSeconds": 3607, "path": "token"})
     );
     let mount = json!({"name": volume["name"], "readOnly": true, "mountPath": at});
-    assert_eq!(made["spec"]["containers"][0]["volumeMounts"], json!([mount]));
+    assert_eq!(created["spec"]["containers"][0]["volumeMounts"], json!([mount]));
+
     let mut sent = pod("p");
     sent["metadata"]["labels"]["more"] = json!("x");
-    assert_eq!(plane.put(&format!("{PODS}/p"), &sent).await.expect(200)["spec"], made["spec"], "only a label changes");
+    assert_eq!(
+        plane.put(&format!("{PODS}/p"), &sent).await.expect(200)["spec"],
+        created["spec"],
+        "only a label changes"
+    );
 
     let modest = json!({"metadata": {"name": "modest"}, "automountServiceAccountToken": false,
         "imagePullSecrets": [{"name": "registry"}]});
     plane.post(ACCOUNTS, &modest).await.expect(201);
     let mut declines = pod("q");
     declines["spec"]["serviceAccountName"] = json!("modest");
-    let made = plane.post(PODS, &declines).await.expect(201);
-    assert_eq!(
-        (&made["spec"]["volumes"], &made["spec"]["imagePullSecrets"]),
-        (&Value::Null, &modest["imagePullSecrets"])
-    );
+    let created = plane.post(PODS, &declines).await.expect(201);
+    assert_eq!(created["spec"]["volumes"], Value::Null);
+    assert_eq!(created["spec"]["imagePullSecrets"], modest["imagePullSecrets"]);
 }
 
 /// Roles give a service account its rights, also where its token names the cluster.
@@ -278,11 +319,14 @@ async fn roles_apply_to_service_accounts() {
     let rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/default";
     let rules = json!([{"apiGroups": [""], "resources": ["configmaps"], "verbs": ["list"]}]);
     plane.post(&format!("{rbac}/roles"), &json!({"metadata": {"name": "r"}, "rules": rules})).await.expect(201);
+
     get(&plane, &token, CONFIG_MAPS).await.refusal(403, "Forbidden");
+
     let role = json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "r"});
     let subjects = json!([{"kind": "ServiceAccount", "name": "robot", "namespace": "default"}]);
     let binding = json!({"metadata": {"name": "b"}, "roleRef": role, "subjects": subjects});
     plane.post(&format!("{rbac}/rolebindings"), &binding).await.expect(201);
+
     get(&plane, &token, CONFIG_MAPS).await.expect(200);
     get(&plane, &token, PODS).await.refusal(403, "Forbidden");
 }

@@ -1,4 +1,4 @@
-//! Certificates and tokens that a key with an expiry has created expire and are revoked with it.
+//! Tests that certificates and tokens which a key with an expiry has created expire and are revoked with that key.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
 const KUBELET: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 
-/// A control plane with the owner key [`SHORT`], and when that expires.
+/// Starts a control plane with the owner key [`SHORT`]. Also returns the key's expiry, in seconds since the epoch.
 async fn start() -> (Plane, u64) {
     let plane = Plane::start().await;
     let expires_at = plane.replica.wall_ms() / 1000 + TTL_SECS;
@@ -51,15 +51,15 @@ async fn send(plane: &Plane, headers: &[(&str, &str)], method: Method, path: &st
     plane.call(request.body(Body::from(body.to_string())).expect("a request")).await
 }
 
-async fn short(plane: &Plane, method: Method, path: &str, body: &Value) -> TestResponse {
+async fn send_with_short_key(plane: &Plane, method: Method, path: &str, body: &Value) -> TestResponse {
     send(plane, &[("x-api-key", SHORT)], method, path, body).await
 }
 
-async fn with_token(plane: &Plane, token: &str) -> u16 {
+async fn status_with_token(plane: &Plane, token: &str) -> u16 {
     send(plane, &[("authorization", &format!("Bearer {token}"))], Method::GET, "/api", &Value::Null).await.status
 }
 
-async fn with_certificate(plane: &Plane, certificate: &CertificateDer<'static>) -> u16 {
+async fn status_with_certificate(plane: &Plane, certificate: &CertificateDer<'static>) -> u16 {
     let request = Request::get("/api").extension(PeerCertificate::new(Some(certificate.clone())));
     plane.call(request.body(Body::empty()).expect("a request")).await.status
 }
@@ -69,13 +69,16 @@ fn signing_request(name: &str, signer: &str, user: &str, groups: &[&str]) -> Val
     json!({"metadata": {"name": name}, "spec": {"request": request(user, groups), "signerName": signer, "usages": usages}})
 }
 
-/// So does a certificate for a node, unless the node joins with a bootstrap token.
+/// A certificate ends with the key that approved it. That includes a certificate for a node, unless the node joins with
+/// a bootstrap token.
 #[tokio::test]
 async fn certificates_end_with_their_approver() {
     let (plane, expires_at) = start().await;
     let created = plane.post(REQUESTS, &signing_request("jane", CLIENT, "jane", &[])).await.expect(201);
     let approval = format!("{REQUESTS}/jane/approval");
-    let jane = issued(&short(&plane, Method::PUT, &approval, &decided(created, "Approved")).await.expect(200));
+    let jane =
+        issued(&send_with_short_key(&plane, Method::PUT, &approval, &decided(created, "Approved")).await.expect(200));
+
     let node = async |name: &str, user: &str| {
         let headers = [("x-api-key", SHORT), ("impersonate-user", user), ("impersonate-group", "system:masters")];
         let wanted = signing_request(name, KUBELET, "system:node:n1", &["system:nodes"]);
@@ -83,14 +86,16 @@ async fn certificates_end_with_their_approver() {
     };
     let own = node("own", "somebody").await;
     let joined = node("joined", "system:bootstrap:abcdef").await;
+
     for certificate in [&jane, &own] {
         let (_, parsed) = x509_parser::parse_x509_certificate(certificate).expect("a certificate");
         assert_eq!(parsed.validity().not_after.timestamp().unsigned_abs(), expires_at);
-        assert_eq!(with_certificate(&plane, certificate).await, 200);
+        assert_eq!(status_with_certificate(&plane, certificate).await, 200);
     }
+
     revoke(&plane).await;
     for (certificate, status) in [(&jane, 401), (&own, 401), (&joined, 200)] {
-        assert_eq!(with_certificate(&plane, certificate).await, status);
+        assert_eq!(status_with_certificate(&plane, certificate).await, status);
     }
 }
 
@@ -102,7 +107,7 @@ async fn no_certificate_has_a_name_of_the_control_plane() {
     }
 }
 
-/// So do the tokens that these tokens request.
+/// A token ends with the key that requested it. That includes the tokens that these tokens request.
 #[tokio::test]
 async fn tokens_of_service_accounts_end_with_their_requester() {
     let (plane, _) = start().await;
@@ -114,35 +119,41 @@ async fn tokens_of_service_accounts_end_with_their_requester() {
     let binding = json!({"metadata": role, "roleRef": {"apiGroup": group, "kind": "ClusterRole", "name": "tokens"},
         "subjects": [{"kind": "ServiceAccount", "namespace": "default", "name": "ci"}]});
     plane.post(&format!("/apis/{group}/v1/clusterrolebindings"), &binding).await.expect(201);
+
     let mut tokens = vec![SHORT.to_owned()];
     for index in 0..2 {
         let bearer = format!("Bearer {}", tokens[index]);
         let wanted = json!({"spec": {"expirationSeconds": 86_400}});
-        let made =
+        let response =
             send(&plane, &[("authorization", &bearer)], Method::POST, &format!("{ACCOUNTS}/ci/token"), &wanted).await;
-        assert!(made.headers.contains_key("warning"));
-        let made = made.expect(201);
-        assert!(made["spec"]["expirationSeconds"].as_u64().is_some_and(|secs| secs <= TTL_SECS), "{made}");
-        tokens.push(made["status"]["token"].as_str().expect("a token").to_owned());
+        assert!(response.headers.contains_key("warning"));
+        let response = response.expect(201);
+        assert!(response["spec"]["expirationSeconds"].as_u64().is_some_and(|secs| secs <= TTL_SECS), "{response}");
+        tokens.push(response["status"]["token"].as_str().expect("a token").to_owned());
     }
+
     let secret = json!({"type": "kubernetes.io/service-account-token",
         "metadata": {"name": "ci", "annotations": {"kubernetes.io/service-account.name": "ci"}}});
-    let secret = short(&plane, Method::POST, "/api/v1/namespaces/default/secrets", &secret).await.expect(201);
+    let secret =
+        send_with_short_key(&plane, Method::POST, "/api/v1/namespaces/default/secrets", &secret).await.expect(201);
     let stored = STANDARD.decode(secret["data"]["token"].as_str().expect("a token")).expect("base64");
     tokens.push(String::from_utf8(stored).expect("text"));
+
     let view = plane.replica.read(Consistency::Linearizable, LONG).await.expect("a view");
     for token in &tokens {
-        assert_eq!(with_token(&plane, token).await, 200);
+        assert_eq!(status_with_token(&plane, token).await, 200);
         let later = PresentedKeys::of_text(token, plane.replica.cluster_time_ms() + (TTL_SECS + 10) * 1000);
         assert!(later.authenticate(&view, |_| true).expect("read").is_none(), "{token}");
     }
+
     revoke(&plane).await;
     for token in &tokens {
-        assert_eq!(with_token(&plane, token).await, 401);
+        assert_eq!(status_with_token(&plane, token).await, 401);
     }
 }
 
-/// The key cannot lift the bound, and binds no token of others by changing its description. A lasting key can lift it.
+/// A key with an expiry cannot remove the binding of its bootstrap token, and does not bind another's token by changing
+/// its description. A key without an expiry can remove the binding.
 #[tokio::test]
 async fn bootstrap_tokens_end_with_their_writer() {
     let (plane, _) = start().await;
@@ -150,19 +161,25 @@ async fn bootstrap_tokens_end_with_their_writer() {
         json!({"metadata": {"name": format!("bootstrap-token-{id}")}, "type": "bootstrap.kubernetes.io/token",
             "stringData": {"token-id": id, "token-secret": "0123456789abcdef", "usage-bootstrap-authentication": "true"}})
     };
-    let status = async |id: &str| with_token(&plane, &format!("{id}.0123456789abcdef")).await;
-    short(&plane, Method::POST, SECRETS, &secret("itsown")).await.expect(201);
+    let status = async |id: &str| status_with_token(&plane, &format!("{id}.0123456789abcdef")).await;
+
+    send_with_short_key(&plane, Method::POST, SECRETS, &secret("itsown")).await.expect(201);
     plane.post(SECRETS, &secret("others")).await.expect(201);
+
     let lift = json!({"metadata": {"annotations": null}, "stringData": {"description": "changed"}});
     for id in ["itsown", "others"] {
-        short(&plane, Method::PATCH, &format!("{SECRETS}/bootstrap-token-{id}"), &lift).await.expect(200);
+        send_with_short_key(&plane, Method::PATCH, &format!("{SECRETS}/bootstrap-token-{id}"), &lift).await.expect(200);
         assert_eq!(status(id).await, 200);
     }
+
     revoke(&plane).await;
-    assert_eq!((status("itsown").await, status("others").await), (401, 200));
+    assert_eq!(status("itsown").await, 401);
+    assert_eq!(status("others").await, 200);
+
     let path = format!("{SECRETS}/bootstrap-token-itsown");
     plane.patch(&path, "application/merge-patch+json", &lift).await.expect(200);
     assert_eq!(status("itsown").await, 200);
+
     let expired = json!({"expires_at": 1, "expires_at_cluster_ms": 1}).to_string();
     let expired = json!({"metadata": {"annotations": {"quilt.sh/bound": expired}}});
     plane.patch(&path, "application/merge-patch+json", &expired).await.expect(200);

@@ -1,5 +1,5 @@
-//! Connections to containers through the control plane: a node that switches to another protocol and sends everything
-//! back. [`kubelet`] has the protocols that are translated.
+//! Tests connections to containers through the control plane, with a node that switches to another protocol and echoes
+//! everything. [`kubelet`] tests the protocols that are translated.
 
 mod kubelet;
 
@@ -18,7 +18,8 @@ use crate::forms::decode_event;
 use crate::logs::{Pair, announce, endpoint, plane};
 use crate::support::{ADMIN, CONFIG_MAPS, PODS, Plane, TENANT, config_map};
 
-/// The answer of the node: what it was asked for comes first on the connection, then what it receives.
+/// Answers an upgrade request as the node. The connection first carries a line that describes the request, and then
+/// echoes what it receives.
 pub(crate) fn echo(request: Request<hyper::body::Incoming>) -> Response<Body> {
     let names = |headers: &HeaderMap| headers.keys().map(|name| name.as_str().to_owned()).collect::<Vec<_>>().join(" ");
     let first = format!("{} {} {}\n", request.method(), request.uri(), names(request.headers()));
@@ -28,6 +29,7 @@ pub(crate) fn echo(request: Request<hyper::body::Incoming>) -> Response<Body> {
         let (mut from, mut to) = tokio::io::split(stream);
         tokio::io::copy(&mut from, &mut to).await.is_ok()
     });
+
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     for (name, value) in [("connection", "Upgrade"), ("upgrade", "echo"), ("sec-websocket-protocol", "one")] {
@@ -46,8 +48,10 @@ async fn ask_with(plane: &Plane, method: Method, path: &str, headers: &str) -> (
     let (mut client, connection) = tokio::io::duplex(64 << 10);
     let server = plane.server.clone();
     tokio::spawn(async move { server.serve_connection(connection, PeerCertificate(None)).await.is_ok() });
+
     let request = format!("{method} {path} HTTP/1.1\r\nhost: x\r\nconnection: upgrade\r\n{headers}\r\n\r\n");
     client.write_all(request.as_bytes()).await.expect("sent");
+
     let mut header = Vec::new();
     while !header.ends_with(b"\r\n\r\n") {
         header.push(client.read_u8().await.expect("a header"));
@@ -72,6 +76,7 @@ async fn bytes_pass_between_client_and_node() {
     let plane = plane(Some(control_plane.credential())).await;
     announce(&plane, endpoint(&node, &control_plane).await, &node.sha256()).await;
     let uid = plane.get(&format!("{PODS}/p")).await.expect(200)["metadata"]["uid"].as_str().expect("a uid").to_owned();
+
     let exec =
         format!("{PODS}/p/exec?command=sh&command=-c&command=a%20%26%20b&command=&stdin=true&stdout=1&tty=false");
     for (method, path, asked) in [
@@ -86,9 +91,11 @@ async fn bytes_pass_between_client_and_node() {
         let (header, mut client) = ask(&plane, method.clone(), &path, ADMIN).await;
         assert!(header.starts_with("HTTP/1.1 101 "), "{header}");
         assert!(header.contains("sec-websocket-protocol: one\r\n"), "{header}");
+
         let first = line(&mut client).await;
         assert!(first.starts_with(&format!("{method} {asked} ")), "{first}");
         assert!(!first.contains("x-api-key"), "{first}");
+
         client.write_all(b"hello\n").await.expect("sent");
         assert_eq!(line(&mut client).await, "hello\n");
     }
@@ -107,16 +114,18 @@ async fn connections_end_with_credentials() {
         stored.await.expect("stored");
     };
     store(Op::put(&key, json!({"kind": "admin"}).to_string())).await;
+
     let path = format!("{PODS}/p/exec?command=a&stdout=1");
     let (header, mut client) = ask(&plane, Method::GET, &path, "qa_second").await;
     assert!(header.starts_with("HTTP/1.1 101 "), "{header}");
     line(&mut client).await;
+
     store(Op::delete(&key)).await;
     let end = tokio::time::timeout(Duration::from_secs(20), client.read_u8()).await.expect("an end in time");
     assert!(end.is_err());
 }
 
-/// What is refused before a node is asked, and requests that ask for no other protocol.
+/// Invalid requests are refused before a node is asked, and so are requests without an upgrade.
 #[tokio::test]
 async fn refusals() {
     let plane = plane(None).await;
@@ -128,11 +137,13 @@ async fn refusals() {
         let answer = plane.get(&format!("{PODS}/{path}")).await.expect(code);
         assert!(answer["message"].as_str().is_some_and(|text| text.contains(message)), "{answer}");
     }
+
     let node = Pair::new();
     let control_plane = Pair::new();
     announce(&plane, endpoint(&node, &control_plane).await, &node.sha256()).await;
     let plain = plane.post(&format!("{PODS}/p/exec?command=a"), &json!({})).await.refusal(400, "BadRequest");
     assert_eq!(plain["message"], "Upgrade request required");
+
     let (header, _) = ask(&plane, Method::GET, &format!("{PODS}/p/exec"), TENANT).await;
     assert!(header.starts_with("HTTP/1.1 403 ") || header.starts_with("HTTP/1.1 404 "), "{header}");
 }
@@ -147,6 +158,7 @@ async fn a_watch_over_websocket_has_protobuf_for_a_client_that_accepts_nothing_e
         object["metadata"]["labels"] = json!({"watched": "yes"});
         created.push(plane.post(CONFIG_MAPS, &object).await.expect(201));
     }
+
     let open = async |accept: &str| {
         let headers = format!(
             "x-api-key: {ADMIN}\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n\
@@ -157,11 +169,13 @@ async fn a_watch_over_websocket_has_protobuf_for_a_client_that_accepts_nothing_e
         assert!(header.starts_with("HTTP/1.1 101 "), "{header}");
         client
     };
+
     let mut client = open("application/vnd.kubernetes.protobuf").await;
     for object in created {
         let message = kubelet::receive(&mut client).await.expect("a message");
         assert_eq!(decode_event(&message), (b"ADDED".to_vec(), object));
     }
+
     let mut client = open("application/vnd.kubernetes.protobuf, application/json").await;
     assert_eq!(client.read_u8().await.expect("a frame"), 0x81, "a whole text message");
 }

@@ -1,4 +1,4 @@
-//! Scale, binding, eviction, logs, status, and access reviews.
+//! Tests the subresources for scale, binding, eviction, logs and status, and access reviews.
 
 use serde_json::{Value, json};
 
@@ -10,17 +10,23 @@ async fn scale() {
     let plane = Plane::start().await;
     plane.post(DEPLOYMENTS, &deployment("d", 2)).await.expect(201);
     let path = format!("{DEPLOYMENTS}/d/scale");
+
     let mut scale = plane.get(&path).await.expect(200);
-    assert_eq!((&scale["kind"], &scale["spec"]["replicas"]), (&json!("Scale"), &json!(2)));
+    assert_eq!(scale["kind"], "Scale");
+    assert_eq!(scale["spec"]["replicas"], 2);
     assert_eq!(scale["status"]["selector"], "app=d");
+
     let patched = plane.patch(&path, "", &json!({"spec": {"replicas": 5}})).await.expect(200);
     assert_eq!(patched["spec"]["replicas"], 5);
+
     scale["spec"]["replicas"] = json!(7);
     plane.put(&path, &scale).await.refusal(409, "Conflict");
     scale["metadata"]["resourceVersion"] = Value::Null;
     assert_eq!(plane.put(&path, &scale).await.expect(200)["spec"]["replicas"], 7);
     let object = plane.get(&format!("{DEPLOYMENTS}/d")).await.expect(200);
-    assert_eq!((&object["spec"]["replicas"], &object["metadata"]["generation"]), (&json!(7), &json!(3)));
+    assert_eq!(object["spec"]["replicas"], 7);
+    assert_eq!(object["metadata"]["generation"], 3);
+
     plane.patch(&path, "", &json!({"spec": {"replicas": -1}})).await.refusal(422, "Invalid");
     plane.get(&format!("{DEPLOYMENTS}/none/scale")).await.refusal(404, "NotFound");
 }
@@ -31,11 +37,14 @@ async fn binding() {
     let plane = Plane::start().await;
     plane.post(PODS, &pod("p")).await.expect(201);
     let binding = json!({"metadata": {"name": "p"}, "target": {"kind": "Node", "name": "n1"}});
+
     let bound = plane.post(&format!("{PODS}/p/binding"), &binding).await.expect(201);
-    assert_eq!((&bound["kind"], &bound["status"]), (&json!("Status"), &json!("Success")));
+    assert_eq!(bound["kind"], "Status");
+    assert_eq!(bound["status"], "Success");
     let read = plane.get(&format!("{PODS}/p")).await.expect(200);
     assert_eq!(read["spec"]["nodeName"], "n1");
     assert_eq!(read["status"]["conditions"][0]["type"], "PodScheduled");
+
     plane.post(&format!("{PODS}/p/binding"), &binding).await.refusal(409, "Conflict");
     plane.post(&format!("{PODS}/p/binding"), &json!({"target": {}})).await.refusal(422, "Invalid");
 }
@@ -45,9 +54,10 @@ async fn binding() {
 async fn ephemeral_containers() {
     let plane = Plane::start().await;
     let debugger = json!({"name": "debugger", "image": "busybox", "command": ["sh"], "stdin": true, "tty": true});
-    let with = |containers: Value| json!({"spec": {"ephemeralContainers": containers}});
-    // As `kubectl debug` does it.
+    let patch_with = |containers: Value| json!({"spec": {"ephemeralContainers": containers}});
+    // `kubectl debug` uses this patch type.
     let strategic = "application/strategic-merge-patch+json";
+
     let mut too_early = pod("early");
     too_early["spec"]["ephemeralContainers"] = json!([debugger]);
     let refused = plane.post(PODS, &too_early).await.refusal(422, "Invalid");
@@ -55,9 +65,10 @@ async fn ephemeral_containers() {
 
     let created = plane.post(PODS, &pod("p")).await.expect(201);
     let path = format!("{PODS}/p/ephemeralcontainers");
-    let patched = plane.patch(&path, strategic, &with(json!([debugger]))).await.expect(200);
+    let patched = plane.patch(&path, strategic, &patch_with(json!([debugger]))).await.expect(200);
     let stored = &patched["spec"]["ephemeralContainers"][0];
-    assert_eq!((&stored["name"], &stored["imagePullPolicy"]), (&json!("debugger"), &json!("Always")));
+    assert_eq!(stored["name"], "debugger");
+    assert_eq!(stored["imagePullPolicy"], "Always");
     assert_eq!(patched["spec"]["containers"], created["spec"]["containers"]);
     assert_eq!(patched["metadata"]["generation"], 2);
 
@@ -70,14 +81,16 @@ async fn ephemeral_containers() {
         (probed, "readinessProbe: Forbidden: cannot be set for an Ephemeral Container"),
         (lost, "targetContainerName: Not found"),
     ] {
-        let refused = plane.patch(&path, strategic, &with(json!([refused]))).await.refusal(422, "Invalid");
+        let refused = plane.patch(&path, strategic, &patch_with(json!([refused]))).await.refusal(422, "Invalid");
         assert!(refused["message"].as_str().is_some_and(|text| text.contains(why)), "{refused}");
     }
+
     let mut without = plane.get(&path).await.expect(200);
     without["spec"]["ephemeralContainers"] = Value::Null;
     let refused = plane.put(&path, &without).await.refusal(422, "Invalid");
     assert!(refused["message"].as_str().is_some_and(|text| text.contains("may not be removed")), "{refused}");
-    // The other way leaves them alone, and this one changes nothing else.
+
+    // An update of the Pod itself leaves the ephemeral containers alone, and the subresource changes nothing else.
     let kept = plane.put(&format!("{PODS}/p"), &without).await.expect(200);
     assert_eq!(kept["spec"]["ephemeralContainers"][0]["name"], "debugger");
     let labelled = json!({"metadata": {"labels": {"other": "x"}}});
@@ -95,10 +108,12 @@ async fn eviction() {
     let merge = "application/merge-patch+json";
     let ready = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
     plane.patch(&format!("{PODS}/p/status"), merge, &json!({"status": ready})).await.expect(200);
+
     let budgets = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
     let budget =
         json!({"metadata": {"name": "b"}, "spec": {"minAvailable": 1, "selector": {"matchLabels": {"app": "p"}}}});
     plane.post(budgets, &budget).await.expect(201);
+
     let path = format!("{PODS}/p/eviction");
     let held = plane.post(&path, &json!({"metadata": {"name": "p"}})).await;
     assert_eq!(held.headers["retry-after"], "1");
@@ -116,13 +131,14 @@ async fn eviction() {
         "desiredHealthy": 0, "expectedPods": 1}});
     plane.patch(&format!("{budgets}/b/status"), merge, &allowed).await.expect(200);
     assert_eq!(plane.post(&path, &json!({})).await.expect(201)["status"], "Success");
+
     let marked = plane.get(&format!("{PODS}/p")).await.expect(200);
     assert!(marked["metadata"]["deletionTimestamp"].is_string());
     let target = &marked["status"]["conditions"][1];
-    assert_eq!(
-        (&target["type"], &target["status"], &target["reason"], &target["message"]),
-        (&json!("DisruptionTarget"), &json!("True"), &json!("EvictionByEvictionAPI"), &json!("Eviction API: evicting"))
-    );
+    assert_eq!(target["type"], "DisruptionTarget");
+    assert_eq!(target["status"], "True");
+    assert_eq!(target["reason"], "EvictionByEvictionAPI");
+    assert_eq!(target["message"], "Eviction API: evicting");
     assert_eq!(plane.get(&format!("{budgets}/b")).await.expect(200)["status"]["disruptionsAllowed"], 0);
 }
 
@@ -138,18 +154,20 @@ async fn unavailable_logs() {
     let mut bound = pod("bound");
     bound["spec"]["nodeName"] = json!("n1");
     plane.post(PODS, &bound).await.expect(201);
+
     plane.get(&format!("{PODS}/none/log")).await.refusal(404, "NotFound");
     plane.get(&format!("{PODS}/two/log")).await.refusal(400, "BadRequest");
     plane.get(&format!("{PODS}/two/log?container=z")).await.refusal(400, "BadRequest");
     plane.get(&format!("{PODS}/one/log")).await.refusal(400, "BadRequest");
     plane.get(&format!("{PODS}/one/log?tailLines=x")).await.refusal(400, "BadRequest");
     plane.get(&format!("{PODS}/bound/log")).await.refusal(503, "ServiceUnavailable");
+
     plane.post("/api/v1/nodes", &json!({"metadata": {"name": "n1"}})).await.expect(201);
     let refused = plane.get(&format!("{PODS}/bound/log")).await.refusal(503, "ServiceUnavailable");
     assert!(refused["message"].as_str().is_some_and(|text| text.contains("\"n1\"")));
 }
 
-/// What `kubectl auth can-i` and `kubectl auth whoami` use.
+/// Tests the reviews that `kubectl auth can-i` and `kubectl auth whoami` use.
 #[tokio::test]
 async fn access_reviews() {
     let plane = Plane::start().await;
@@ -157,10 +175,12 @@ async fn access_reviews() {
         json!({"spec": {"resourceAttributes": {"verb": "delete", "resource": "pods", "namespace": "default"}}});
     let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
     assert_eq!(plane.post(path, &review).await.expect(201)["status"]["allowed"], true);
-    let mut of_other = review.clone();
-    of_other["spec"]["user"] = json!("stranger");
+
+    let mut about_other = review.clone();
+    about_other["spec"]["user"] = json!("stranger");
     let path = "/apis/authorization.k8s.io/v1/subjectaccessreviews";
-    assert_eq!(plane.post(path, &of_other).await.expect(201)["status"]["allowed"], false);
+    assert_eq!(plane.post(path, &about_other).await.expect(201)["status"]["allowed"], false);
+
     let me = plane.post("/apis/authentication.k8s.io/v1/selfsubjectreviews", &json!({})).await.expect(201);
     assert_eq!(me["status"]["userInfo"]["username"], "quilt:admin");
 }
@@ -177,11 +197,14 @@ async fn metadata_in_status_updates() {
     node["metadata"]["labels"]["b"] = json!("2");
     node["spec"]["unschedulable"] = json!(true);
     node["status"]["phase"] = json!("Running");
+
     plane.put("/api/v1/nodes/n/status", &node).await.expect(200);
     let stored = plane.get("/api/v1/nodes/n").await.expect(200);
     assert_eq!(stored["metadata"]["annotations"], json!({"example.com/address": "10.0.0.1"}));
     assert_eq!(stored["metadata"]["labels"], json!({"a": "1", "b": "2"}));
-    assert_eq!((&stored["spec"]["unschedulable"], &stored["status"]["phase"]), (&json!(null), &json!("Running")));
+    assert_eq!(stored["spec"]["unschedulable"], Value::Null);
+    assert_eq!(stored["status"]["phase"], "Running");
+
     for (metadata, status, reason) in [
         (json!({"labels": {"not a label": "x"}}), 422, "Invalid"),
         (json!({"labels": {"quilt.sh/tenant": "x"}}), 403, "Forbidden"),
@@ -189,10 +212,12 @@ async fn metadata_in_status_updates() {
         let answer = plane.patch("/api/v1/nodes/n/status", MERGE, &json!({"metadata": metadata})).await;
         answer.refusal(status, reason);
     }
+
     plane.post(DEPLOYMENTS, &deployment("d", 1)).await.expect(201);
     let change = json!({"metadata": {"annotations": {"a": "1"}, "labels": {"a": "1"}}, "status": {"replicas": 1}});
     let stored = plane.patch(&format!("{DEPLOYMENTS}/d/status"), MERGE, &change).await.expect(200);
-    assert_eq!((&stored["metadata"]["annotations"]["a"], &stored["metadata"]["labels"]), (&json!("1"), &json!(null)));
+    assert_eq!(stored["metadata"]["annotations"]["a"], "1");
+    assert_eq!(stored["metadata"]["labels"], Value::Null);
 }
 
 #[tokio::test]
@@ -201,13 +226,17 @@ async fn pods_with_scheduling_gates_cannot_be_bound() {
     let mut gated = pod("gated");
     gated["spec"]["schedulingGates"] = json!([{"name": "example.com/wait"}]);
     plane.post(PODS, &gated).await.expect(201);
+
     let refused = plane.post(&format!("{PODS}/gated/binding"), &json!({"target": {"name": "n1"}})).await;
     let message = refused.refusal(409, "Conflict")["message"].to_string();
     assert!(message.contains("pod gated has non-empty .spec.schedulingGates"), "{message}");
+
     let stored = plane.get(&format!("{PODS}/gated")).await.expect(200);
     assert!(stored["spec"]["nodeName"].is_null());
     let condition = &stored["status"]["conditions"][0];
-    assert_eq!((&condition["type"], &condition["reason"]), (&json!("PodScheduled"), &json!("SchedulingGated")));
+    assert_eq!(condition["type"], "PodScheduled");
+    assert_eq!(condition["reason"], "SchedulingGated");
+
     // Gates are only removed.
     let gates = |names: &[&str]| {
         let gates: Vec<Value> = names.iter().map(|name| json!({"name": name})).collect();
@@ -221,5 +250,6 @@ async fn pods_with_scheduling_gates_cannot_be_bound() {
         message.contains("only deletion is allowed, but found new scheduling gate 'example.com/more'"),
         "{message}"
     );
+
     plane.patch(&format!("{PODS}/gated"), merge, &gates(&[])).await.expect(200);
 }

@@ -1,5 +1,5 @@
-//! A control plane of one replica with the built-in cluster, another cluster that belongs to a tenant, and keys for the
-//! admin, that tenant and another one.
+//! The fixture of the tests: [`Plane`], a control plane of one in-memory replica. It has the built-in cluster, the
+//! cluster `c1` of the tenant `t1`, and keys for the admin, `t1` and a second tenant.
 
 use std::time::Duration;
 
@@ -18,9 +18,12 @@ use quilt_raft::{Decision, Options, Parts, Replica};
 use serde_json::{Value, json};
 
 pub(crate) const ADMIN: &str = "qa_admin";
+/// The key of the tenant `t1`, which owns the cluster `c1`.
 pub(crate) const TENANT: &str = "qk_tenant";
+/// The key of the tenant `t2`, which owns no cluster.
 pub(crate) const OTHER: &str = "qk_other";
 
+/// A control plane that handles requests without a socket.
 pub(crate) struct Plane {
     pub(crate) server: Server,
     pub(crate) replica: Replica,
@@ -64,7 +67,7 @@ fn cluster(id: &str, tenant: &str) -> Cluster {
         node_cidr_prefix: 24,
         node_timeout_secs: 40,
         placement_grace_secs: 30,
-        // As an earlier release has stored it.
+        // An earlier release stored no value for this field.
         pod_toleration_secs: None,
         pod_security_floor: quilt_api_types::tenants::PodSecurityLevel::Privileged,
         service_cidr: "10.96.0.0/12".into(),
@@ -79,10 +82,12 @@ fn record(resource: &str, name: &str, value: &Value) -> Op {
     Op::put(&key, value.to_string())
 }
 
-/// What every user may do. The controllers create it in every cluster.
+/// Returns the writes that create the roles which every user has. In production, the controllers create them in every
+/// cluster.
 fn default_roles(cluster: &str) -> impl Iterator<Item = Op> {
     let names = ["system:basic-user", "system:discovery", "system:service-account-issuer-discovery"];
     let roles = cluster_objects().iter().filter(move |object| names.contains(&object.name));
+
     roles.map(move |object| {
         let key = Key::new(cluster, object.group, object.resource, "", object.name).expect("a key");
         record::put(&key, &object.create(&json!({"name": object.name})), Bytes::new()).into()
@@ -98,7 +103,7 @@ impl Plane {
         Self::start_on(Replica::memory(ReplicaId(1)).await, options).await
     }
 
-    /// A control plane at feature level 1, as long as an earlier release has a replica in it.
+    /// Starts a control plane at feature level 1, which is its level while a replica runs an earlier release.
     pub(crate) async fn start_at_level_1() -> Self {
         let options = Options { feature_level: 1, ..Options::new(ReplicaId(1), "memory") };
         let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
@@ -120,18 +125,22 @@ impl Plane {
             record("clusters", "default", &value(cluster("default", "default"))),
             record("clusters", "c1", &value(cluster("c1", "t1"))),
         ];
+
         // A transaction writes one cluster or the tenant range.
         for ops in [directory, default_roles("default").collect(), default_roles("c1").collect()] {
             let decision = replica.propose(Txn::new(Vec::new(), ops), Duration::from_secs(10)).await.expect("stored");
             assert!(matches!(decision, Decision::Applied { .. }));
         }
+
         let api = Api::new(options, replica.clone());
         let quilt =
             quilt_kube_api::Mount { serves: |path| path.starts_with("/api/admin/"), router: axum::Router::new() };
         let plane = Self { server: Server::new(api, vec![quilt]), replica };
+
         for name in ["default", "kube-system"] {
             plane.post("/api/v1/namespaces", &json!({"metadata": {"name": name}})).await.expect(201);
         }
+
         plane
     }
 
@@ -146,7 +155,7 @@ impl Plane {
         self.server.handle(request).await.expect("a response")
     }
 
-    /// A request by the admin.
+    /// Begins a request with the admin's key.
     pub(crate) fn request(method: Method, path: &str) -> http::request::Builder {
         Request::builder().method(method).uri(path).header("authorization", format!("Bearer {ADMIN}"))
     }
@@ -156,6 +165,7 @@ impl Plane {
         let (parts, body) = self.send(request).await.into_parts();
         let bytes = body.collect().await.expect("a body").to_bytes();
         assert!(parts.headers.contains_key("audit-id"), "every response has an audit id");
+
         let body = serde_json::from_slice(&bytes).unwrap_or(Value::Null);
         TestResponse { status: parts.status.as_u16(), headers: parts.headers, body, bytes }
     }
@@ -210,47 +220,49 @@ impl Plane {
         let request = Self::request(Method::GET, path).body(Body::empty()).expect("a request");
         let response = self.send(request).await;
         assert_eq!(response.status(), StatusCode::OK);
-        Watch::of(response)
+        Watch::new(response)
     }
 }
 
+/// The client side of a watch, which parses the response body into events.
 pub(crate) struct Watch {
     body: Body,
     buffer: Vec<u8>,
 }
 
 impl Watch {
-    pub(crate) fn of(response: Response<Body>) -> Self {
+    pub(crate) fn new(response: Response<Body>) -> Self {
         Self { body: response.into_body(), buffer: Vec::new() }
     }
 
-    /// The next event; `None` when the stream has ended.
+    /// Returns the next event, or `None` when the stream has ended.
     pub(crate) async fn next(&mut self) -> Option<Value> {
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.buffer.drain(..=end).collect();
                 return Some(serde_json::from_slice(&line).expect("a line of JSON"));
             }
+
             let frame = tokio::time::timeout(Duration::from_secs(20), self.body.frame());
             let frame = frame.await.expect("an event in time")?.expect("no error");
             self.buffer.extend_from_slice(&frame.into_data().expect("data"));
         }
     }
 
-    /// Type and name of the next event.
+    /// Returns the type of the next event and the name of its object.
     pub(crate) async fn named(&mut self) -> (String, String) {
         let event = self.next().await.expect("an event");
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         (text(&event["type"]), text(&event["object"]["metadata"]["name"]))
     }
 
-    /// Whether the stream ends here.
+    /// Returns whether the stream ends without another event.
     pub(crate) async fn ends(&mut self) -> bool {
         let frame = tokio::time::timeout(Duration::from_secs(20), self.body.frame());
         self.buffer.is_empty() && frame.await.expect("an end in time").is_none()
     }
 
-    /// Whether there is no event for a while.
+    /// Returns whether no event arrives for a short while.
     pub(crate) async fn is_silent(&mut self) -> bool {
         self.buffer.is_empty() && tokio::time::timeout(Duration::from_millis(150), self.body.frame()).await.is_err()
     }

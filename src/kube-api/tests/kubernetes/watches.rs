@@ -1,4 +1,4 @@
-//! Watches: from the current state or a revision, with selectors, and with bookmarks.
+//! Tests watches: from the current state or a revision, with selectors, and with bookmarks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,26 +17,32 @@ fn pair(kind: &str, name: &str) -> (String, String) {
     (kind.into(), name.into())
 }
 
-/// A watch without a resourceVersion sends the current state and then changes. One with it sends every later change.
+/// A watch without a resourceVersion sends the current state and then changes. A watch with a resourceVersion sends
+/// every later change.
 #[tokio::test]
 async fn state_then_changes() {
     let plane = Plane::start().await;
     plane.post(CONFIG_MAPS, &config_map("a")).await.expect(201);
     let list = plane.get(CONFIG_MAPS).await.expect(200);
     let version = list["metadata"]["resourceVersion"].as_str().expect("a version").to_owned();
+
     let mut all = plane.watch(&format!("{CONFIG_MAPS}?watch=true")).await;
     let mut later = plane.watch(&format!("{CONFIG_MAPS}?watch=1&resourceVersion={version}")).await;
     assert_eq!(all.named().await, pair("ADDED", "a"));
+
     plane.post(CONFIG_MAPS, &config_map("b")).await.expect(201);
     plane.patch(&format!("{CONFIG_MAPS}/a"), MERGE, &json!({"data": {"a": "c"}})).await.expect(200);
     plane.delete(&format!("{CONFIG_MAPS}/b"), &Value::Null).await.expect(200);
     plane.post("/api/v1/namespaces/kube-system/configmaps", &config_map("elsewhere")).await.expect(201);
+
     for watch in [&mut all, &mut later] {
         assert_eq!(watch.named().await, pair("ADDED", "b"));
         assert_eq!(watch.named().await, pair("MODIFIED", "a"));
         let deleted = watch.next().await.expect("an event");
-        assert_eq!((&deleted["type"], &deleted["object"]["metadata"]["name"]), (&json!("DELETED"), &json!("b")));
-        assert_eq!((&deleted["object"]["kind"], &deleted["object"]["data"]["a"]), (&json!("ConfigMap"), &json!("b")));
+        assert_eq!(deleted["type"], "DELETED");
+        assert_eq!(deleted["object"]["metadata"]["name"], "b");
+        assert_eq!(deleted["object"]["kind"], "ConfigMap");
+        assert_eq!(deleted["object"]["data"]["a"], "b");
         let at: u64 = deleted["object"]["metadata"]["resourceVersion"]
             .as_str()
             .and_then(|text| text.parse().ok())
@@ -44,6 +50,7 @@ async fn state_then_changes() {
         assert!(at > version.parse().expect("a number"), "a deletion has a resourceVersion of its own");
         assert!(watch.is_silent().await, "changes in other namespaces are not sent");
     }
+
     // A watch that resumes at the first event sends exactly the later ones.
     let mut resumed = plane.watch(&format!("{CONFIG_MAPS}?watch=1&resourceVersion={version}")).await;
     let first = resumed.next().await.expect("an event");
@@ -62,21 +69,26 @@ async fn objects_enter_and_leave_a_selection() {
     let mut bound = plane.watch("/api/v1/pods?watch=1&fieldSelector=spec.nodeName%3Dn1").await;
     let mut single = plane.watch(&format!("{PODS}?watch=1&fieldSelector=metadata.name%3Dp")).await;
     assert_eq!(single.named().await, pair("ADDED", "p"));
+
     let path = format!("{PODS}/p");
     plane.patch(&path, MERGE, &json!({"metadata": {"labels": {"tier": "gold"}}})).await.expect(200);
     plane.post(&format!("{path}/binding"), &json!({"target": {"name": "n1"}})).await.expect(201);
     let left = plane.patch(&path, MERGE, &json!({"metadata": {"labels": {"tier": "tin"}}})).await.expect(200);
+
     assert_eq!(labelled.named().await, pair("ADDED", "p"));
     assert_eq!(labelled.named().await, pair("MODIFIED", "p"));
     let deleted = labelled.next().await.expect("an event");
     assert_eq!(deleted["type"], "DELETED");
     assert_eq!(deleted["object"]["metadata"]["resourceVersion"], left["metadata"]["resourceVersion"]);
     assert_eq!(deleted["object"]["metadata"]["labels"]["tier"], "gold", "the last version that matched");
+
     assert_eq!(bound.named().await, pair("ADDED", "p"));
     assert_eq!(bound.named().await, pair("MODIFIED", "p"));
+
     for _ in 0..3 {
         assert_eq!(single.named().await, pair("MODIFIED", "p"));
     }
+
     plane.post(PODS, &pod("q")).await.expect(201);
     assert!(single.is_silent().await);
 }
@@ -86,6 +98,7 @@ async fn objects_enter_and_leave_a_selection() {
 async fn a_bookmark_ends_the_initial_events() {
     let plane = Plane::start().await;
     plane.post(CONFIG_MAPS, &config_map("a")).await.expect(201);
+
     let query = "watch=1&sendInitialEvents=true&allowWatchBookmarks=true&resourceVersionMatch=NotOlderThan";
     let mut watch = plane.watch(&format!("{CONFIG_MAPS}?{query}&timeoutSeconds=3")).await;
     assert_eq!(watch.named().await, pair("ADDED", "a"));
@@ -93,14 +106,17 @@ async fn a_bookmark_ends_the_initial_events() {
     assert_eq!(mark["type"], "BOOKMARK");
     assert_eq!(mark["object"]["metadata"]["annotations"]["k8s.io/initial-events-end"], "true");
     assert_eq!(mark["object"]["kind"], "ConfigMap");
+
     plane.post(CONFIG_MAPS, &config_map("b")).await.expect(201);
     assert_eq!(watch.named().await, pair("ADDED", "b"));
     let last = watch.next().await.expect("an event");
     assert_eq!(last["type"], "BOOKMARK");
+
     let number = |value: &Value| {
         value["object"]["metadata"]["resourceVersion"].as_str().and_then(|text| text.parse::<u64>().ok())
     };
     assert!(number(&last) > number(&mark));
+
     let refused = plane.get(&format!("{CONFIG_MAPS}?watch=1&sendInitialEvents=true")).await;
     refused.refusal(422, "Invalid");
 }
@@ -111,21 +127,24 @@ async fn tables_and_old_paths() {
     let plane = Plane::start().await;
     plane.post(PODS, &pod("p")).await.expect(201);
     plane.post(PODS, &pod("q")).await.expect(201);
+
     let mut old = plane.watch("/api/v1/watch/namespaces/default/pods").await;
     assert_eq!(old.named().await, pair("ADDED", "p"));
+
     let request = Plane::request(http::Method::GET, &format!("{PODS}?watch=1&timeoutSeconds=1"))
         .header("accept", "application/json;as=Table;v=v1;g=meta.k8s.io");
     let answer = plane.call(request.body(Body::empty()).expect("a request")).await;
     let text = String::from_utf8_lossy(&answer.bytes).into_owned();
     let events: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+
     assert_eq!(events.len(), 2);
     assert!(events[0]["object"]["columnDefinitions"].as_array().is_some_and(|columns| !columns.is_empty()));
     assert!(events[1]["object"]["columnDefinitions"].as_array().is_none_or(Vec::is_empty));
     assert_eq!(events[1]["object"]["rows"][0]["cells"][0], "q");
 }
 
-/// A watch of Pods from now on that has begun to wait.
-async fn waiting(plane: &Plane, query: &str, accept: &str) -> BodyDataStream {
+/// Opens a watch of Pods from the current revision, and polls it once so that it waits for an event.
+async fn waiting_watch(plane: &Plane, query: &str, accept: &str) -> BodyDataStream {
     let list = plane.get(PODS).await.expect(200);
     let version = list["metadata"]["resourceVersion"].as_str().expect("a version");
     let path = format!("{PODS}?watch=1&resourceVersion={version}&{query}");
@@ -147,7 +166,8 @@ async fn an_event_is_encoded_once_for_each_form_and_type() {
     const METADATA: &str = "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io";
     let plane = Plane::start().await;
     plane.post(PODS, &pod("p")).await.expect(201);
-    let _company = waiting(&plane, "", JSON).await;
+    let _other_watcher = waiting_watch(&plane, "", JSON).await;
+
     let table = [
         ("", JSON, "MODIFIED", "Pod"),
         ("labelSelector=app", JSON, "MODIFIED", "Pod"),
@@ -161,14 +181,17 @@ async fn an_event_is_encoded_once_for_each_form_and_type() {
     ];
     let mut streams = Vec::new();
     for (query, accept, ..) in table {
-        streams.push(waiting(&plane, query, accept).await);
+        streams.push(waiting_watch(&plane, query, accept).await);
     }
+
     plane.patch(&format!("{PODS}/p"), MERGE, &json!({"metadata": {"labels": {"app": "q"}}})).await.expect(200);
+
     let mut chunks: Vec<(_, Bytes)> = Vec::new();
     for (stream, (_, _, event_type, kind)) in streams.iter_mut().zip(table) {
         let chunk = next_chunk(stream).await;
         let event: Value = serde_json::from_slice(&chunk).expect("JSON");
-        assert_eq!((&event["type"], &event["object"]["kind"]), (&json!(event_type), &json!(kind)));
+        assert_eq!(event["type"], json!(event_type));
+        assert_eq!(event["object"]["kind"], json!(kind));
         for (form, other) in &chunks {
             assert_eq!(other.as_ptr() == chunk.as_ptr(), *form == (event_type, kind), "{event_type} {kind}");
         }
@@ -176,6 +199,7 @@ async fn an_event_is_encoded_once_for_each_form_and_type() {
     }
 }
 
+/// A waker that counts how often it is woken.
 #[derive(Default)]
 struct Wakeups(AtomicUsize);
 
@@ -188,7 +212,7 @@ impl Wake for Wakeups {
 #[tokio::test]
 async fn an_event_wakes_only_the_watchers_that_get_it() {
     let plane = Plane::start().await;
-    let mut all = waiting(&plane, "", "application/json").await;
+    let mut all = waiting_watch(&plane, "", "application/json").await;
     let mut watchers = Vec::new();
     for (query, expected) in [
         ("fieldSelector=spec.nodeName%3Dn1", 1),
@@ -197,16 +221,18 @@ async fn an_event_wakes_only_the_watchers_that_get_it() {
         ("labelSelector=app%3Dq", 0),
         ("labelSelector=app!%3Dp", 0),
     ] {
-        let mut stream = waiting(&plane, query, "application/json").await;
+        let mut stream = waiting_watch(&plane, query, "application/json").await;
         let wakeups = Arc::new(Wakeups::default());
         let waker = Waker::from(Arc::clone(&wakeups));
         assert!(stream.poll_next_unpin(&mut Context::from_waker(&waker)).is_pending());
         watchers.push((query, stream, wakeups, expected));
     }
-    let mut last = waiting(&plane, "", "application/json").await;
+
+    let mut last = waiting_watch(&plane, "", "application/json").await;
     let mut bound = pod("p");
     bound["spec"]["nodeName"] = "n1".into();
     plane.post(PODS, &bound).await.expect(201);
+
     assert_eq!(next_chunk(&mut all).await, next_chunk(&mut last).await);
     for (query, _, wakeups, expected) in &watchers {
         assert_eq!(wakeups.0.load(Ordering::Relaxed), *expected, "{query}");

@@ -1,4 +1,4 @@
-//! A restore reads and writes only what its caller could.
+//! Tests that a restore reads and writes only what its caller could.
 
 use axum::body::Body;
 use base64::Engine;
@@ -24,6 +24,7 @@ async fn as_ann(plane: &Plane, method: Method, path: &str, body: &Value) -> Test
         .await
 }
 
+/// Allows the user `ann` these verbs on these resources in the namespace `shop`.
 async fn grant(plane: &Plane, verbs: &[&str], resources: &[&str]) {
     let name = format!("r{}", plane.revision());
     let role =
@@ -44,9 +45,11 @@ async fn roles_decide_what_is_read_and_written() {
     for resource in ["secrets", "services"] {
         plane.remove(&format!("{SHOP}/{resource}/web")).await;
     }
+
     let request = json!({"at": at, "namespace": "shop", "prune": true});
     let post = async |body: &Value| as_ann(&plane, Method::POST, RESTORE, body).await;
     assert_refused(post(&request).await, 403, "cannot get resource \"namespaces\"");
+
     grant(&plane, &["get", "list"], &["namespaces", "configmaps", "services"]).await;
     for verb in ["delete", "update", "create"] {
         let before = plane.revision();
@@ -54,6 +57,7 @@ async fn roles_decide_what_is_read_and_written() {
         assert_eq!(plane.revision(), before);
         grant(&plane, &[verb], &["configmaps", "services", "secrets"]).await;
     }
+
     let done = report(post(&request).await.expect(200));
     assert_eq!(lines(&done), ["Delete ConfigMap newer", "Update ConfigMap web", "Create Service web"]);
     assert!(done.notes[0].contains("may not list"), "{:?}", done.notes);
@@ -65,6 +69,7 @@ async fn roles_decide_what_is_read_and_written() {
     assert_refused(post(&secret).await, 403, "cannot get resource \"secrets\"");
     assert_refused(post(&json!({"at": at})).await, 403, "cannot list");
     assert_refused(post(&json!({"objects": [], "namespace": "shop"})).await, 403, "/quilt/restore");
+
     let export =
         as_ann(&plane, Method::GET, &format!("/quilt/export?namespace=shop&at={at}"), &Value::Null).await.expect(200);
     let kinds: Vec<&Value> = field::items(&export, &["items"]).iter().map(|item| &item["kind"]).collect();
@@ -82,13 +87,16 @@ async fn rights_do_not_reach_into_an_earlier_namespace_of_the_name() {
         }
         plane.revision()
     };
+
     let earlier = create(&["former-1", "former-2"]).await;
     let page = plane.get(&format!("{secrets}?limit=1")).await.expect(200);
     plane.remove(&secrets).await;
     plane.remove(SHOP).await;
     plane.put(&format!("{SHOP}/finalize"), &json!({"metadata": {"name": "shop"}, "spec": {}})).await.expect(200);
+
     let own = create(&["own"]).await;
     grant(&plane, &["*"], &["namespaces", "secrets"]).await;
+
     let token = field::text_or_empty(&page, &["metadata", "continue"]);
     for (path, status) in [
         (format!("{secrets}?resourceVersion={earlier}&resourceVersionMatch=Exact"), 410),
@@ -99,14 +107,18 @@ async fn rights_do_not_reach_into_an_earlier_namespace_of_the_name() {
     ] {
         let shown = as_ann(&plane, Method::GET, &path, &Value::Null).await.expect(status).to_string();
         assert!(!shown.contains("former"), "{path}: {shown}");
-        assert!(shown.contains("\"own\"") == (status == 200), "{path}: {shown}");
+        assert_eq!(shown.contains("\"own\""), status == 200, "{path}: {shown}");
         assert!(plane.get(&path).await.expect(200).to_string().contains("former-2"), "{path}");
     }
+
     let path = format!("{secrets}?watch=true&timeoutSeconds=1&resourceVersion={earlier}");
     let event = as_ann(&plane, Method::GET, &path, &Value::Null).await.expect(200);
-    assert_eq!((&event["type"], &event["object"]["code"]), (&json!("ERROR"), &json!(410)));
+    assert_eq!(event["type"], "ERROR");
+    assert_eq!(event["object"]["code"], 410);
+
     let request = json!({"at": earlier, "namespace": "shop", "prune": true});
     assert_refused(as_ann(&plane, Method::POST, RESTORE, &request).await, 404, "nothing to restore");
+
     let path = format!("{secrets}?resourceVersion={own}&resourceVersionMatch=Exact");
     as_ann(&plane, Method::GET, &path, &Value::Null).await.expect(200);
 }
@@ -118,8 +130,10 @@ async fn nobody_restores_a_permission_that_they_lost() {
     let name = format!("r{}", plane.revision());
     grant(&plane, &["get"], &["secrets"]).await;
     let request = json!({"at": plane.revision(), "resource": "rolebinding", "namespace": "shop", "name": name});
+
     plane.remove(&format!("{RBAC}/rolebindings/{name}")).await;
     grant(&plane, &["get", "create"], &["rolebindings"]).await;
+
     assert_refused(as_ann(&plane, Method::POST, RESTORE, &request).await, 403, "not currently held");
 }
 
@@ -144,10 +158,12 @@ async fn quotas_and_pod_security_apply() {
     for (collection, object) in [(PODS, pod("a")), (CONFIG_MAPS, fixed("old")), (CONFIG_MAPS, config_map("b"))] {
         plane.post(collection, &object).await.expect(201);
     }
+
     let at = plane.revision();
     plane.remove(PODS).await;
     plane.remove(CONFIG_MAPS).await;
     plane.post(CONFIG_MAPS, &fixed("new")).await.expect(201);
+
     let quotas = "/api/v1/namespaces/default/resourcequotas";
     let one = json!({"configmaps": "1"});
     plane.post(quotas, &json!({"metadata": {"name": "q"}, "spec": {"hard": one}})).await.expect(201);
@@ -157,6 +173,7 @@ async fn quotas_and_pod_security_apply() {
 
     assert_refused(plane.post(RESTORE, &json!({"at": at, "resource": "po"})).await, 403, "violates PodSecurity");
     assert_refused(plane.post(RESTORE, &json!({"at": at, "resource": "cm"})).await, 403, "exceeded quota");
+
     let done = plane.restore(json!({"at": at, "resource": "cm", "name": "a"})).await;
     assert_eq!(lines(&done), ["Replace ConfigMap a: data cannot be changed back"]);
     assert_eq!(plane.get(&format!("{quotas}/q")).await.expect(200)["status"]["used"], one);
@@ -182,18 +199,22 @@ async fn webhooks_review_every_object() {
     let source = Plane::restoring().await;
     let plane = server.plane().await;
     plane.replica.activation(Feature::Restores).await;
+
     source.fill_shop().await;
     let export = source.get("/quilt/export?namespace=shop").await.expect(200);
+
     let configuration = json!({"metadata": {"name": "all"}, "webhooks": [{"name": "all.example.com", "sideEffects": "None",
         "clientConfig": server.client_config("/"), "admissionReviewVersions": ["v1"],
         "rules": [{"operations": ["CREATE", "UPDATE"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": ["*"]}]}]});
     plane.post("/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations", &configuration).await.expect(201);
+
     let request = json!({"objects": export["items"], "namespace": "shop"});
     plane.restore(request.clone()).await;
     assert_eq!(
         plane.objects("").await.values().filter(|object| object["metadata"]["annotations"]["dry"] == "false").count(),
         6
     );
+
     assert_refused(plane.post(RESTORE, &json!({"objects": export["items"], "resource": "cm"})).await, 422, "frozen");
     assert!(plane.plan(&request).await.errors[0].contains("frozen"));
 }

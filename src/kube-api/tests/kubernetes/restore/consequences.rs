@@ -1,9 +1,10 @@
-//! An undo follows what others did because of a command, and says what it could not bring back.
+//! Tests that an undo follows what controllers and operators did because of a command, and reports what it could not
+//! bring back.
 
 use http::Method;
 use quilt_api_types::volume_backups::REQUEST;
 
-use super::commands::{OPERATOR, SECRETS};
+use super::commands::{OPERATOR, ObjectId, SECRETS};
 use super::kinds::{owned_by, smallest};
 use super::switch::{CLAIMS, VOLUMES, build_volume};
 use super::*;
@@ -11,11 +12,11 @@ use super::*;
 const SETS: &str = "/apis/apps/v1/namespaces/default/statefulsets";
 const DATABASES: &str = "/apis/example.com/v1/namespaces/default/databases";
 const GARBAGE: &str = "system:controller:garbage";
-const SET: [&str; 4] = ["apps", "statefulsets", "default", "a"];
-const CLAIM: [&str; 4] = ["", "persistentvolumeclaims", "default", "d-a-0"];
+const SET: ObjectId<'_> = ["apps", "statefulsets", "default", "a"];
+const CLAIM: ObjectId<'_> = ["", "persistentvolumeclaims", "default", "d-a-0"];
 
 impl Plane {
-    /// The set `a`, whose claims are `d-a-N`.
+    /// Creates the StatefulSet `a`, whose claims are `d-a-N`.
     async fn add_set(&self) -> Value {
         let mut set = smallest("apps", "statefulsets", "a");
         set["spec"]["volumeClaimTemplates"] = json!([smallest("", "persistentvolumeclaims", "d")]);
@@ -75,11 +76,12 @@ impl Plane {
         self.run("label").write(Method::PATCH, &path, &json!({"metadata": {"labels": {"a": "b"}}})).await
     }
 
-    async fn erase_as(&self, user: &str, object: [&str; 4]) {
+    async fn erase_as(&self, user: &str, object: ObjectId<'_>) {
         self.store_as(user, object, |it| *it = Value::Null).await;
     }
 
-    async fn put_as(&self, user: &str, [group, resource, namespace, name]: [&str; 4], object: &Value) {
+    async fn put_as(&self, user: &str, id: ObjectId<'_>, object: &Value) {
+        let [group, resource, namespace, name] = id;
         let key = quilt_proto::Key::new("default", group, resource, namespace, name).expect("a key");
         let put = quilt_objects::codec::record::put(&key, object, bytes::Bytes::new()).into();
         let txn = quilt_proto::Txn::new(Vec::new(), vec![put]).by(user);
@@ -135,6 +137,7 @@ async fn a_claim_whose_data_is_gone_makes_the_result_incomplete() {
             assert_eq!(plan.missed, usize::from(plan.command.is_some()));
         }
     };
+
     assert_incomplete("it stays as it is, without the data").await;
     plane.store_as(GARBAGE, CLAIM, |claim| *claim = Value::Null).await;
     assert_incomplete("it gets another one, without the data").await;
@@ -161,6 +164,7 @@ async fn the_claims_of_a_scaled_down_set_come_back_with_its_replicas() {
         plane.add_set().await;
         let uid = plane.add_bound_claim("d-a-0", "old").await;
         let at = plane.revision();
+
         let scale = async |session, replicas: u8| {
             plane
                 .run(session)
@@ -197,6 +201,7 @@ async fn what_an_operator_deletes_while_finalizing_comes_back_or_is_named() {
     for name in ["db-password", "unclear", "db-of-ann"] {
         plane.post(SECRETS, &json!({"metadata": {"name": name}})).await.expect(201);
     }
+
     let id = plane.run("1").write(Method::DELETE, &format!("{DATABASES}/db"), &json!({})).await;
     plane.run("2").write(Method::DELETE, &format!("{SECRETS}/db-of-ann"), &json!({})).await;
     for name in ["db-password", "unclear"] {
@@ -210,6 +215,7 @@ async fn what_an_operator_deletes_while_finalizing_comes_back_or_is_named() {
     let named =
         format!("{OPERATOR} has deleted it, maybe because of the command; to get it back, undo revision {unclear} too");
     assert_eq!(done.incomplete, [format!("secrets default/unclear: {named}")]);
+
     let rest = plane.restore(json!({"undo": unclear.parse::<u64>().expect("a revision")})).await;
     assert_eq!(lines(&rest), ["Create Secret unclear"]);
 }
@@ -222,6 +228,7 @@ async fn the_pod_of_a_bad_upgrade_is_replaced_even_if_it_appears_after_the_plan(
         let path = format!("{SETS}/a");
         let good = plane.patch(&path, MERGE, &json!({"spec": {"replicas": 3}})).await.expect(200);
         let at = plane.revision();
+
         let upgrade = json!({"spec": {"template": {"metadata": {"annotations": {"tag": "bad"}}}}});
         let id = plane.run("1").write(Method::PATCH, &path, &upgrade).await;
         let bad = plane.get(&path).await.expect(200);
@@ -301,8 +308,15 @@ async fn the_advised_undo_brings_back_a_claim_that_an_operator_has_given_up() {
         if !is_scaled {
             plane.store_as(GARBAGE, CLAIM, |claim| *claim = owned_by(claim.take(), &set)).await;
         }
+
         let id = plane.label_database().await;
-        let give_up = |set: &mut Value| if is_scaled { set["spec"]["replicas"] = json!(0) } else { *set = Value::Null };
+        let give_up = |set: &mut Value| {
+            if is_scaled {
+                set["spec"]["replicas"] = json!(0);
+            } else {
+                *set = Value::Null;
+            }
+        };
         plane.store_as(OPERATOR, SET, give_up).await;
         let cause: u64 = plane.revision().parse().expect("a revision");
         plane.erase_as(GARBAGE, CLAIM).await;
@@ -313,6 +327,7 @@ async fn the_advised_undo_brings_back_a_claim_that_an_operator_has_given_up() {
             matches!(&incomplete[..], [only] if only.contains("d-a-0") && only.ends_with(&advice)),
             "{incomplete:?}"
         );
+
         assert_eq!(plane.restore(json!({"undo": cause})).await.incomplete, [""; 0]);
         plane.assert_bound("d-a-0", "old").await;
     }
@@ -397,6 +412,7 @@ async fn other_managers_keep_their_fields() {
         let mut stored = plane.patch(&format!("{CONFIG_MAPS}/m?fieldManager={manager}"), APPLY, &map).await.body;
         stored["data"].take()
     };
+
     apply("git", json!({"a": "1"})).await;
     apply("git", json!({"a": "2", "own": "x", "shared": "x"})).await;
     let id: u64 = plane.revision().parse().expect("a revision");

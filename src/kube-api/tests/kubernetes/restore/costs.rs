@@ -1,4 +1,5 @@
-//! Large objects with a history. `costs.rs` of the cluster tests measures the memory that such requests take.
+//! Tests restores and the history of large objects. `costs.rs` of the cluster tests measures the memory that such
+//! requests take.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ fn build_thing_key() -> Key {
 }
 
 impl Plane {
-    /// Starts with a kind that has no schema.
+    /// Starts a control plane with the custom kind `Thing`, which has no schema.
     async fn start_with_things() -> Self {
         let plane = Self::undoing().await;
         let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
@@ -42,7 +43,7 @@ impl Plane {
     }
 }
 
-/// Whoever parses the record here fails.
+/// The stored record is not JSON, so every request that parses it fails.
 #[tokio::test]
 async fn no_object_is_parsed_for_a_user_who_may_not_read_it() {
     let plane = Plane::start_with_things().await;
@@ -127,6 +128,7 @@ async fn four_tenants_cannot_take_all_places_for_large_restores() {
         let map = json!({"metadata": {"name": name}, "data": {"k": "x".repeat(900_000)}});
         plane.post(CONFIG_MAPS, &map).await.expect(201);
     }
+
     let export = Plane::request(Method::GET, "/quilt/export").body(Body::empty()).expect("a request");
     let _unread = plane.send(export).await;
     let usage = plane.replica.pools().measure().into_iter().find(|pool| pool.spec.name == "restores").expect("a pool");

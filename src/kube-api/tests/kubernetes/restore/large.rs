@@ -1,4 +1,5 @@
-//! Restores of several transactions. Each is made by a new `Finisher`, which knows only the state, as a new leader does.
+//! Tests restores that take several transactions. Each transaction is proposed by a new `Finisher`, which, like a new
+//! leader, knows only the stored state.
 
 use std::task::Poll;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use super::*;
 const COUNT: usize = 2_010;
 const MAPS: &str = "/api/v1/namespaces/shop/configmaps";
 
-/// A namespace, a Secret, and ConfigMaps in chains of three, each owned by the one after it.
+/// Returns a namespace, a Secret, and ConfigMaps in chains of three, each owned by the next in its chain.
 fn objects() -> Vec<Value> {
     let uid = |n: usize| format!("00000000-0000-4000-8000-{n:012}");
     let maps = (0..COUNT).map(|n| {
@@ -31,6 +32,7 @@ fn objects() -> Vec<Value> {
     maps.chain(others).collect()
 }
 
+/// Lets a new `Finisher` do one step, with its clock `later_ms` ahead. Returns whether it had work.
 async fn advance(plane: &Plane, later_ms: u64) -> bool {
     let api = Api::new(ApiOptions::new("test", RootKey::new([7; 32])), plane.replica.clone());
     Finisher::default().advance(&api.writer, plane.replica.cluster_time_ms() + later_ms).await.expect("reads")
@@ -58,6 +60,7 @@ async fn a_restore_that_is_cut_finishes_or_changes_nothing() {
     let id = plane.plan(&request).await.id;
     request["plan"] = json!(id);
     let progress = format!("{RESTORE}?plan={id}");
+
     let revision = || plane.replica.own_view().revision().get();
     let mut cuts = 0;
     loop {
@@ -67,27 +70,35 @@ async fn a_restore_that_is_cut_finishes_or_changes_nothing() {
         std::future::poll_fn(|cx| if revision() >= end { Poll::Ready(()) } else { sent.as_mut().poll(cx).map(drop) })
             .await;
         drop(sent);
+
         assert_eq!(plane.objects("").await, before);
         if plane.get(&progress).await.status == 202 {
             break;
         }
+
         assert!(pieces(&plane) > 0, "its request may still be running");
         assert!(!advance(&plane, 0).await, "its request may still be running");
         assert!(advance(&plane, 3_600_000).await);
         assert_eq!(pieces(&plane), 0);
     }
     assert!(cuts > 5, "{cuts}");
+
     plane.post(RESTORE, &request).await.expect(202);
     plane.post(RESTORE, &json!({"at": plane.revision()})).await.refusal(409, "Conflict");
+
     let mut transactions = 0;
-    // Two at once, as an old and a new leader. Time makes no difference any more.
+    // Run two finishers at once, like an old and a new leader. Time makes no difference any more.
     while tokio::join!(advance(&plane, 3_600_000), advance(&plane, 0)) != (false, false) {
         transactions += 1;
         assert_eq!(count(&plane, "", "configmaps") % 3, 0, "dependents are in the transaction of their owner");
     }
     assert!(transactions > 3, "{transactions}");
+
     let done = report(plane.get(&progress).await.expect(200));
-    assert_eq!((done.state, done.counts.create, done.counts.skip, pieces(&plane)), (State::Done, COUNT + 2, 0, 0));
+    assert_eq!(done.state, State::Done);
+    assert_eq!(done.counts.create, COUNT + 2);
+    assert_eq!(done.counts.skip, 0);
+    assert_eq!(pieces(&plane), 0);
     let after = plane.objects("").await;
     assert_eq!(after["secrets/shop/s"]["data"]["k"], "dg==");
     for (n, map) in objects().iter().take(COUNT).enumerate() {
@@ -108,16 +119,19 @@ async fn others_write_during_a_restore() {
     plane.patch(&format!("{claim}/status"), MERGE, &json!({"status": {"phase": "Bound"}})).await.expect(200);
     let export = plane.get("/quilt/export?namespace=shop").await.expect(200);
     let all = [field::items(&export, &["items"]), &objects()[..COUNT]].concat();
+
     plane.patch(web, MERGE, &json!({"spec": {"replicas": 9}})).await.expect(200);
     plane.post(MAPS, &config_map("newer")).await.expect(201);
     for path in ["/api/v1/namespaces/shop/services/web", SHOP] {
         plane.remove(path).await;
     }
+
     let id =
         report(plane.post(RESTORE, &json!({"objects": all, "namespace": "shop", "prune": true})).await.expect(202)).id;
     plane.remove("/apis/example.com/v1/namespaces/shop/databases/web").await;
     plane.remove(&claim).await;
     plane.patch(&claim, MERGE, &json!({"metadata": {"finalizers": null}})).await.expect(200);
+
     assert!(advance(&plane, 0).await);
     plane.post(MAPS, &config_map("m1998")).await.expect(201);
     plane.post(SERVICES, &service("other", "10.96.0.51")).await.expect(201);
@@ -137,7 +151,8 @@ async fn others_write_during_a_restore() {
     assert_eq!(after["configmaps/shop/m1998"]["data"]["a"], "b");
     assert!(after.contains_key("databases/shop/web"));
     assert!(!after.contains_key("configmaps/shop/newer"));
-    assert_eq!([&web["spec"]["replicas"], &web["status"]["replicas"]], [2, 9]);
+    assert_eq!(web["spec"]["replicas"], 2);
+    assert_eq!(web["status"]["replicas"], 9);
 }
 
 #[tokio::test]
@@ -146,15 +161,18 @@ async fn a_restore_that_could_not_finish_does_not_begin() {
     let policy = Op::put(&TenantPolicy::key("default").expect("a key"), r#"{"budget":{"objects":1500}}"#);
     let txn = Txn::new(Vec::new(), vec![policy, Op::put(&enforcement_key().expect("a key"), "{}")]);
     plane.replica.propose(txn, Duration::from_secs(10)).await.expect("stored");
+
     let before = plane.revision();
     let mut all = objects();
     assert_refused(plane.post(RESTORE, &json!({"objects": all})).await, 403, "exceeded budget");
+
     all[COUNT + 1]["data"] = json!({"no key": ""});
     assert_refused(plane.post(RESTORE, &json!({"objects": all})).await, 422, "secrets shop/s");
     assert_eq!(plane.revision(), before);
 }
 
-/// Whoever reads one of the records here fails, so the size of the rest of the cluster cannot matter.
+/// The trap records are not JSON, so a request that reads one fails. An undo that succeeds has not read them, so the
+/// size of the rest of the cluster cannot matter.
 #[tokio::test]
 async fn the_undo_of_one_object_reads_neither_pods_nor_other_namespaces() {
     let plane = Plane::restoring().await;
@@ -163,10 +181,12 @@ async fn the_undo_of_one_object_reads_neither_pods_nor_other_namespaces() {
     let ops = traps
         .map(|(resource, namespace)| Op::put(&Key::new("default", "", resource, namespace, "x").expect("a key"), "?"));
     plane.replica.propose(Txn::new(Vec::new(), ops.into()), Duration::from_secs(10)).await.expect("stored");
+
     let at = plane.revision();
     plane.remove(MAPS).await;
     let done = plane.restore(json!({"at": at, "resource": "cm", "namespace": "shop", "name": "web"})).await;
     assert_eq!(lines(&done), ["Create ConfigMap web"]);
+
     for (_, namespace) in traps {
         assert_refused(plane.post(RESTORE, &json!({"at": at, "namespace": namespace})).await, 500, "corrupt");
     }
@@ -181,16 +201,19 @@ async fn only_a_few_large_selections_are_in_memory() {
             .await
             .expect(201);
     }
+
     let export = || {
         plane.send(
             Plane::request(http::Method::GET, "/quilt/export").body(axum::body::Body::empty()).expect("a request"),
         )
     };
+
     let unread = [export().await, export().await];
     let request = json!({"at": plane.revision()});
     assert_eq!(export().await.status(), 429);
     plane.post(RESTORE, &request).await.expect(429);
     plane.get("/quilt/export?namespace=kube-system").await.expect(200);
+
     drop(unread);
     plane.post(RESTORE, &request).await.expect(200);
 }

@@ -1,10 +1,10 @@
-//! Any writes, then a restore to revision R, give the objects that users had at R.
+//! A property test: after any writes, a restore to revision R gives the objects that users had at R.
 
 use quilt_test_support::Rng;
 
 use super::*;
 
-/// A collection, and an object for it. Some of the fields that vary are immutable.
+/// Draws the path of a collection and an object for it. Some of the fields that vary are immutable.
 fn draw_object(rng: &mut Rng, namespace: &str, name: &str) -> (String, Value) {
     let n = rng.below(3);
     let flag = rng.percent(30);
@@ -17,6 +17,7 @@ fn draw_object(rng: &mut Rng, namespace: &str, name: &str) -> (String, Value) {
         6 => (5, json!({"roleRef": {"kind": "Role", "name": format!("r{n}")}})),
         _ => (6, json!({"spec": {"name": name, "replicas": n + 1, "command": ["true"]}})),
     };
+
     object["metadata"] = json!({"name": name, "labels": {format!("l{}", rng.below(2)): "v"}});
     if at == 4 && flag {
         object["metadata"]["finalizers"] = json!(["example.com/hold"]);
@@ -24,12 +25,13 @@ fn draw_object(rng: &mut Rng, namespace: &str, name: &str) -> (String, Value) {
     (format!("{}/namespaces/{namespace}/{}", COLLECTIONS[at].0, COLLECTIONS[at].1), object)
 }
 
-/// The API refuses some of these writes.
+/// Sends a random write. The API refuses some of these writes.
 async fn write_anything(plane: &Plane, rng: &mut Rng) {
     let namespace = *rng.one(&["default", "one", "two"]);
     let name = *rng.one(&["a", "b"]);
     let (collection, object) = draw_object(rng, namespace, name);
     let path = format!("{collection}/{name}");
+
     let response = match rng.below(20) {
         0 if namespace != "default" => return plane.wipe(namespace, rng.percent(50)).await,
         0..=2 => plane.post(NAMESPACES, &json!({"metadata": {"name": namespace}})).await,
@@ -43,7 +45,7 @@ async fn write_anything(plane: &Plane, rng: &mut Rng) {
     assert!(response.status < 500, "{}", response.body);
 }
 
-/// An object that was created again keeps its uid, its finalizers and its address.
+/// Removes the uid, the finalizers and the addresses. An object that was created again keeps its own.
 fn without_identity(mut objects: Objects) -> Objects {
     for object in objects.values_mut() {
         for path in [["metadata", "uid"], ["metadata", "finalizers"], ["spec", "clusterIPs"]] {
@@ -53,6 +55,7 @@ fn without_identity(mut objects: Objects) -> Objects {
             field::remove(object, &["spec", "clusterIP"]);
         }
     }
+
     objects
 }
 
@@ -69,6 +72,7 @@ async fn check(seeds: std::ops::Range<u64>) {
                 }
                 points.push((plane.revision(), plane.objects("").await));
             }
+
             let (at, wanted) = rng.one(&points);
             let before = plane.objects("").await;
             let mut request = json!({"at": at, "prune": true});
@@ -76,8 +80,10 @@ async fn check(seeds: std::ops::Range<u64>) {
                 let export = plane.get(&format!("/quilt/export?at={at}")).await.expect(200);
                 request = json!({"objects": export["items"], "prune": true});
             }
+
             let done = plane.restore(request.clone()).await;
             seen.extend(done.changes.iter().flat_map(|change| [format!("{:?}", change.action), change.kind.clone()]));
+
             let after = plane.objects("").await;
             assert_eq!(without_identity(after.clone()), without_identity(wanted.clone()), "seed {seed}");
             for change in done.changes.iter().filter(|change| change.action == Action::Create) {
@@ -90,10 +96,12 @@ async fn check(seeds: std::ops::Range<u64>) {
                 assert!(!before.contains_key(&path), "seed {seed}: {path}");
                 assert_eq!(after[&path]["metadata"], wanted[&path]["metadata"], "seed {seed}");
             }
+
             assert_eq!(lines(&plane.plan(&request).await), [""; 0], "seed {seed}: a second restore has nothing to do");
         }
         plane.replica.shutdown().await;
     }
+
     assert_eq!(seen.len(), 4 + COLLECTIONS.len(), "every action and kind occurs: {seen:?}");
 }
 

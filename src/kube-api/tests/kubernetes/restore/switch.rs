@@ -1,4 +1,4 @@
-//! The switch, which gives a claim another volume.
+//! Tests the switch, a restore request that gives a claim another volume.
 
 use http::Method;
 use quilt_values::volumes::{CREATED, SELECTED_NODE, SOURCE, USED};
@@ -12,7 +12,7 @@ pub(super) const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclai
 pub(super) const VOLUMES: &str = "/api/v1/persistentvolumes";
 const NEW_UID: &str = "5f0c2a00-0000-4000-8000-000000000001";
 
-/// A directory on the node `n` whose claim has this name and uid.
+/// Returns a local volume, a directory on the node `n`, whose claim has this name and uid.
 pub(super) fn build_volume(name: &str, claim: &str, uid: &Value) -> Value {
     json!({
         "metadata": {"name": name, "annotations": {"pv.kubernetes.io/provisioned-by": LOCAL_VOLUMES}},
@@ -24,12 +24,12 @@ pub(super) fn build_volume(name: &str, claim: &str, uid: &Value) -> Value {
     })
 }
 
-fn ask(claim: &str, volume: &str) -> Value {
+fn switch_request(claim: &str, volume: &str) -> Value {
     json!({"switch": [{"namespace": "default", "claim": claim, "volume": volume}]})
 }
 
 impl Plane {
-    /// With the ready node `n`.
+    /// Starts a control plane with the ready node `n`.
     pub(super) async fn switching() -> Self {
         let plane = Self::undoing().await;
         plane.post("/api/v1/nodes", &json!({"metadata": {"name": "n"}})).await.expect(201);
@@ -46,7 +46,7 @@ impl Plane {
         self.patch(&format!("{path}/status"), MERGE, &json!({"status": {"phase": phase}})).await.expect(200);
     }
 
-    /// Returns the uid of the claim.
+    /// Creates a claim and a volume that are bound to each other. Returns the uid of the claim.
     pub(super) async fn add_bound_claim(&self, name: &str, volume: &str) -> Value {
         let mut claim = smallest("", "persistentvolumeclaims", name);
         claim["spec"]["volumeName"] = json!(volume);
@@ -59,7 +59,7 @@ impl Plane {
         uid
     }
 
-    /// The node `n` is no longer ready, and the node `m` has the volume `new` for the claim `c`.
+    /// Marks the node `n` as no longer ready, and adds the node `m` with the volume `new` for the claim `c`.
     async fn lose_node_and_add_volume(&self) {
         self.set_readiness("/api/v1/nodes/n", "Unknown").await;
         self.post("/api/v1/nodes", &json!({"metadata": {"name": "m"}})).await.expect(201);
@@ -70,14 +70,14 @@ impl Plane {
         self.post(VOLUMES, &volume).await.expect(201);
     }
 
-    /// Adds a Pod on the node `n`.
+    /// Adds a Pod on the node `n` that mounts `claim`.
     pub(super) async fn add_user(&self, mut pod: Value, claim: &str) {
         pod["spec"]["nodeName"] = json!("n");
         pod["spec"]["volumes"] = json!([{"name": "data", "persistentVolumeClaim": {"claimName": claim}}]);
         self.post(PODS, &pod).await.expect(201);
     }
 
-    /// Returns the uid of the claim.
+    /// Asserts that the claim and the volume are bound to each other. Returns the uid of the claim.
     pub(super) async fn assert_bound(&self, claim: &str, volume: &str) -> Value {
         let mut claim = self.get(&format!("{CLAIMS}/{claim}")).await.expect(200);
         let volume = self.get(&format!("{VOLUMES}/{volume}")).await.expect(200);
@@ -99,6 +99,7 @@ async fn a_switch_and_its_undo_exchange_the_volume_and_restart_the_pods() {
     let owner = plane.post(DEPLOYMENTS, &deployment("db", 1)).await.expect(201);
     plane.add_user(owned_by(pod("db-0"), &owner), "c").await;
     plane.add_user(pod("other"), "another").await;
+
     let hard = json!({"persistentvolumeclaims": "1"});
     let quotas = "/api/v1/namespaces/default/resourcequotas";
     plane.post(quotas, &json!({"metadata": {"name": "q"}, "spec": {"hard": hard}})).await.expect(201);
@@ -106,6 +107,7 @@ async fn a_switch_and_its_undo_exchange_the_volume_and_restart_the_pods() {
         .patch(&format!("{quotas}/q/status"), MERGE, &json!({"status": {"hard": hard, "used": hard}}))
         .await
         .expect(200);
+
     let report_use = async |used: &str| {
         let annotate = |claim: &mut Value| field::set(claim, &["metadata", "annotations", USED], used);
         plane.store_as("quilt:node:n", ["", "persistentvolumeclaims", "default", "c"], annotate).await;
@@ -114,7 +116,8 @@ async fn a_switch_and_its_undo_exchange_the_volume_and_restart_the_pods() {
 
     let run = plane.run("1");
     let id = run.write(Method::POST, VOLUMES, &build_volume("new", "c", &json!(NEW_UID))).await;
-    let done = report(run.send(Method::POST, RESTORE, &ask("c", "new")).await.expect(200));
+    let done = report(run.send(Method::POST, RESTORE, &switch_request("c", "new")).await.expect(200));
+
     let kept = "is kept as long as the history, like that of a deleted claim";
     let stopped = "Delete Pod db-0: it uses claim c, which gets another volume";
     let replaced = format!("Replace PersistentVolumeClaim c: it gets the volume new: its former volume old {kept}");
@@ -122,18 +125,23 @@ async fn a_switch_and_its_undo_exchange_the_volume_and_restart_the_pods() {
     assert_eq!(plane.assert_bound("c", "new").await, NEW_UID);
     let metadata = plane.get(&format!("{CLAIMS}/c")).await.expect(200)["metadata"].take();
     assert_eq!(metadata["labels"]["app"], "db");
-    assert_eq!([&metadata["annotations"][SELECTED_NODE], &metadata["annotations"][USED]], [&json!("n"), &Value::Null]);
+    assert_eq!(metadata["annotations"][SELECTED_NODE], "n");
+    assert_eq!(metadata["annotations"][USED], Value::Null);
     assert_eq!(plane.get(&format!("{PODS}/db-0")).await.expect(200)["metadata"]["deletionGracePeriodSeconds"], 30);
-    assert_eq!(plane.restore(ask("c", "new")).await.counts.written(), 0);
+
+    assert_eq!(plane.restore(switch_request("c", "new")).await.counts.written(), 0);
     let listed = plane.get("/quilt/commands").await.expect(200)["commands"][0]["changes"].take();
-    assert_eq!([&listed[2]["name"], &listed[2]["action"]], ["c", "update"], "{listed}");
+    assert_eq!(listed[2]["name"], "c", "{listed}");
+    assert_eq!(listed[2]["action"], "update", "{listed}");
 
     plane.store_as("quilt:node:n", ["", "pods", "default", "db-0"], |pod| *pod = Value::Null).await;
     plane.add_user(owned_by(pod("db-0"), &owner), "c").await;
     plane.set_phase(&format!("{VOLUMES}/old"), "Released").await;
     report_use("2Mi").await;
+
     let undone = plane.restore(json!({"undo": id})).await;
-    assert_eq!((lines(&undone).len(), lines(&undone)[0].as_str()), (2, stopped), "{undone:?}");
+    assert_eq!(lines(&undone).len(), 2, "{undone:?}");
+    assert_eq!(lines(&undone)[0].as_str(), stopped, "{undone:?}");
     assert_eq!(plane.assert_bound("c", "old").await, old_uid);
     assert_eq!(plane.get(&format!("{VOLUMES}/new")).await.expect(200)["metadata"]["deletionTimestamp"], Value::Null);
 
@@ -148,9 +156,13 @@ async fn a_released_volume_goes_to_a_claim_of_another_name() {
     plane.post(VOLUMES, &build_volume("v", "former", &json!(NEW_UID))).await.expect(201);
     cluster_role(&plane, "claims", &json!([rule(&["*"], "", &["persistentvolumeclaims"])])).await;
     bind(&plane, "default", "claims", "jane").await;
-    assert_refused(by(&plane, "jane", Method::POST, RESTORE, &ask("c", "v")).await, 403, "persistentvolumes");
+    assert_refused(
+        by(&plane, "jane", Method::POST, RESTORE, &switch_request("c", "v")).await,
+        403,
+        "persistentvolumes",
+    );
 
-    let done = plane.restore(ask("c", "v")).await;
+    let done = plane.restore(switch_request("c", "v")).await;
     assert_eq!(lines(&done), ["Update PersistentVolume v", "Create PersistentVolumeClaim c: it gets the volume v"]);
     assert_ne!(plane.assert_bound("c", "v").await, NEW_UID);
 }
@@ -163,7 +175,7 @@ async fn on_a_lost_node_pods_go_at_once_and_the_former_volume_is_retained() {
     plane.remove(&format!("{CLAIMS}/c")).await;
     plane.lose_node_and_add_volume().await;
 
-    let done = lines(&plane.restore(ask("c", "new")).await);
+    let done = lines(&plane.restore(switch_request("c", "new")).await);
     assert!(done[0].contains("removed at once"), "{done:?}");
     assert!(done[0].contains("nothing creates it again"), "{done:?}");
     assert!(done[1].starts_with("Update PersistentVolume old: it gets the policy Retain"), "{done:?}");
@@ -182,10 +194,14 @@ async fn no_claim_is_moved_back_to_a_lost_node() {
     plane.add_bound_claim("deleted", "kept").await;
     let at = plane.revision();
     plane.lose_node_and_add_volume().await;
-    plane.restore(ask("c", "new")).await;
+    plane.restore(switch_request("c", "new")).await;
     plane.store_as("ann", ["", "persistentvolumeclaims", "default", "deleted"], |it| *it = Value::Null).await;
 
-    assert_refused(plane.post(RESTORE, &ask("c", "old")).await, 409, "is on node n, which is missing, is not ready");
+    assert_refused(
+        plane.post(RESTORE, &switch_request("c", "old")).await,
+        409,
+        "is on node n, which is missing, is not ready",
+    );
     let incomplete = plane.restore(json!({"at": at, "namespace": "default"})).await.incomplete;
     assert!(incomplete[0].contains("default/c: it stays as it is"), "{incomplete:?}");
     assert!(incomplete[0].ends_with("node n"), "{incomplete:?}");
@@ -199,7 +215,7 @@ async fn no_claim_is_moved_back_to_a_directory_that_its_node_has_lost() {
     plane.add_bound_claim("c", "old").await;
     let at = plane.revision();
     plane.lose_node_and_add_volume().await;
-    plane.restore(ask("c", "new")).await;
+    plane.restore(switch_request("c", "new")).await;
 
     plane.set_readiness("/api/v1/nodes/n", "True").await;
     let report = json!({"volumes.quilt.sh/orphans": r#"{"missing": ["old"]}"#});
@@ -239,7 +255,8 @@ async fn one_refusal_stops_the_switch_of_all_claims() {
         ("a", "good", 400, "twice"),
         ("", "good", 400, "switch[1]: expected the names"),
     ] {
-        let both = json!({"switch": [ask("a", "good")["switch"][0], ask(claim, volume)["switch"][0]]});
+        let both =
+            json!({"switch": [switch_request("a", "good")["switch"][0], switch_request(claim, volume)["switch"][0]]});
         assert_refused(plane.post(RESTORE, &both).await, status, text);
     }
     assert_eq!(plane.revision(), before);

@@ -1,4 +1,5 @@
-//! For any commands by several users, the undo of one gives the state without it, or names each conflict and changes nothing.
+//! A property test: for any commands by several users, the undo of one command gives the state without that command, or
+//! names each conflict and changes nothing.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +9,7 @@ use quilt_test_support::Rng;
 use super::commands::Run;
 use super::*;
 
-/// The collection, and how a conflict names the object.
+/// The collection of each object under test, and how a conflict names the object.
 const OBJECTS: [(&str, &str); 5] = [
     (CONFIG_MAPS, "configmaps default/x"),
     ("/api/v1/namespaces/kube-system/secrets", "secrets kube-system/x"),
@@ -16,7 +17,8 @@ const OBJECTS: [(&str, &str); 5] = [
     ("/apis/example.com/v1/namespaces/default/databases", "databases.example.com default/x"),
     ("/apis/rbac.authorization.k8s.io/v1/clusterroles", "clusterroles.rbac.authorization.k8s.io x"),
 ];
-/// Its fields are the variables of its container. Those of the others are labels.
+/// The index of the Deployment in [`OBJECTS`]. Its fields are the environment variables of its container. The fields of
+/// the other objects are labels.
 const DEPLOYMENT: usize = 2;
 const CONTAINERS: [&str; 4] = ["spec", "template", "spec", "containers"];
 const FIELDS: [&str; 3] = ["a", "b", "c"];
@@ -41,7 +43,8 @@ struct Write {
 }
 
 impl Write {
-    /// As the API does, it fails where the object is missing or exists.
+    /// Applies the write to the model. As in the API, it has no effect if the object is unexpectedly missing or
+    /// present.
     fn apply(&self, model: &mut Model) {
         match (&self.edit, model.get_mut(&self.object)) {
             (Edit::Create, None) => drop(model.insert(self.object, BTreeMap::new())),
@@ -77,6 +80,7 @@ impl Write {
             }
             Edit::Set(name, value) => (Method::PATCH, &*path, json!({"metadata": {"labels": {*name: value}}})),
         };
+
         let response = run.send(method, path, &body).await;
         assert!(response.status < 300, "{self:?}: {}", response.body);
     }
@@ -89,7 +93,9 @@ async fn read_state(plane: &Plane) -> Model {
         if response.status == 404 {
             continue;
         }
-        let (object, text) = (response.expect(200), |value: &Value| value.as_str().expect("a text").to_owned());
+
+        let object = response.expect(200);
+        let text = |value: &Value| value.as_str().expect("a text").to_owned();
         let fields = match field::items(&object, &CONTAINERS).first() {
             Some(container) => {
                 field::items(container, &["env"]).iter().map(|it| (text(&it["name"]), text(&it["value"]))).collect()
@@ -101,10 +107,11 @@ async fn read_state(plane: &Plane) -> Model {
         };
         model.insert(at, fields);
     }
+
     model
 }
 
-/// Interleaved commands. Each write changes something.
+/// Runs random interleaved commands, in which each write changes something. Returns the writes.
 async fn run_commands(plane: &Plane, rng: &mut Rng, mut model: Model) -> Vec<Write> {
     let mut writes = Vec::new();
     let round = plane.revision();
@@ -118,42 +125,52 @@ async fn run_commands(plane: &Plane, rng: &mut Rng, mut model: Model) -> Vec<Wri
             Some(fields) if fields.contains_key(name) && rng.percent(30) => Edit::Set(name, None),
             Some(_) => Edit::Set(name, Some(format!("v{round}-{step}"))),
         };
+
         let write = Write { command, object, edit, revision: 0 };
         let session = format!("{round}-{command}");
         write.send(Run { plane, user: USERS[command % USERS.len()], session: Some(&session) }).await;
         write.apply(&mut model);
         writes.push(Write { revision: plane.replica.own_view().revision().get(), ..write });
     }
+
     writes
 }
 
-/// Returns whether the undo was made.
+/// Runs commands, undoes a random one, and compares the outcome with the model. Returns whether the undo was made.
 async fn check_undo(plane: &Plane, rng: &mut Rng) -> bool {
     let mut without = read_state(plane).await;
     let writes = run_commands(plane, rng, without.clone()).await;
     let chosen = rng.one(&writes);
     let present = read_state(plane).await;
     let revision = plane.revision();
+
     let (own, others): (Vec<&Write>, Vec<&Write>) = writes.iter().partition(|it| it.command == chosen.command);
-    others.iter().for_each(|write| write.apply(&mut without));
+    for write in &others {
+        write.apply(&mut without);
+    }
+
     let response = plane.post(RESTORE, &json!({"undo": chosen.revision})).await;
     if response.status == 200 {
         assert_eq!(read_state(plane).await, without, "the undo of {chosen:?} in {writes:?}");
         return true;
     }
+
     let refusal = response.expect(409);
     assert_eq!(plane.revision(), revision, "a refused undo writes nothing");
     let message = field::text_or_empty(&refusal, &["message"]);
     let named =
         BTreeSet::from_iter((0..OBJECTS.len()).filter(|at| message.contains(&format!("\n{}: ", OBJECTS[*at].1))));
+
     let follows = |later: &&&Write| own.iter().any(|write| write.revision < later.revision && write.overlaps(later));
     let possible = BTreeSet::from_iter(others.iter().filter(follows).map(|later| later.object));
-    // Somebody has set a field of the command, and without the command the object would still be another.
+    // A conflict is certain if a later write has set a field of the command, and the object would still differ without
+    // the command.
     let is_certain = |object: &usize| {
         writes.iter().all(|it| it.object != *object || matches!(it.edit, Edit::Set(_, Some(_))))
             && present.get(object) != without.get(object)
     };
     let certain = BTreeSet::from_iter(possible.iter().copied().filter(is_certain));
+
     assert!(!named.is_empty(), "{message} in {writes:?}");
     assert!(named.is_subset(&possible), "{message} in {writes:?}");
     assert!(certain.is_subset(&named), "{message} in {writes:?}");
@@ -170,6 +187,7 @@ async fn check(seeds: std::ops::Range<u64>) {
         }
         plane.replica.shutdown().await;
     }
+
     assert!(outcomes.iter().all(|count| *count > 30), "refused and made: {outcomes:?}");
 }
 

@@ -1,5 +1,5 @@
-//! WebSocket clients and a kubelet whose runtime, like containerd, knows neither `v5.channel.k8s.io` nor SPDY in a
-//! WebSocket.
+//! Tests WebSocket clients with a kubelet whose runtime, like containerd, knows neither `v5.channel.k8s.io` nor SPDY in
+//! a WebSocket.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ const TUNNEL: &str = "SPDY/3.1+portforward.k8s.io";
 const END_OF_STDIN: [u8; 2] = [255, 0];
 const LONG: Duration = Duration::from_secs(60);
 
-/// The runtime. What its commands and ports have read goes to `stored`.
+/// Answers a request as the container runtime. The input that its commands and ports have read is sent to `stored`.
 fn runtime(request: Request<Incoming>, stored: mpsc::UnboundedSender<Vec<u8>>) -> Response<Body> {
     let uri = request.uri().to_string();
     let headers = request.headers();
@@ -34,10 +34,12 @@ fn runtime(request: Request<Incoming>, stored: mpsc::UnboundedSender<Vec<u8>>) -
     if uri.contains("/lost") {
         return respond(404, "container not found (\"lost\")");
     }
+
     let known: &[&str] = if is_port { &[spdy::PORT_FORWARD] } else { &spdy::COMMANDS };
     let (answer, protocol) = spdy::handshake(headers, known).expect("a request for SPDY");
     let has = |flag: &str| uri.contains(&format!("{flag}=1"));
     let wanted = Wanted { stdin: has("input"), stdout: has("output"), stderr: has("error"), terminal: has("tty") };
+
     tokio::spawn(async move {
         let mut io = TokioIo::new(hyper::upgrade::on(request).await.expect("the connection is upgraded"));
         if is_port {
@@ -48,6 +50,7 @@ fn runtime(request: Request<Incoming>, stored: mpsc::UnboundedSender<Vec<u8>>) -
             io.read_to_end(&mut upload).await.expect("an orderly end");
             return stored.send(upload).expect("the test waits");
         }
+
         let command = uri.split_once("command=").map_or("cat", |(_, command)| command);
         let (crash, mut crashed) = mpsc::channel(1);
         tokio::select! {
@@ -55,9 +58,11 @@ fn runtime(request: Request<Incoming>, stored: mpsc::UnboundedSender<Vec<u8>>) -
             Some(()) = crashed.recv() => {}
         }
     });
+
     answer.map(Body::new)
 }
 
+/// Runs one of the fake commands `cat`, `wc`, `stty` and `store`. Any other command crashes the runtime.
 async fn run(
     command: &str,
     streams: Streams,
@@ -67,6 +72,7 @@ async fn run(
     let Streams { stdin, stdout, stderr, mut size } = streams;
     let mut stdin = stdin.unwrap_or_else(|| Box::new(tokio::io::empty()));
     let [mut stdout, mut stderr] = [stdout, stderr].map(|output| output.unwrap_or_else(|| Box::new(sink())));
+
     let mut code = 0;
     match command {
         "cat" => drop(copy(&mut stdin, &mut stdout).await),
@@ -93,10 +99,11 @@ async fn run(
             std::future::pending::<()>().await;
         }
     }
+
     Outcome::Exited { code, command: command.to_owned() }
 }
 
-/// Two megabytes in which every part has its place.
+/// Returns two megabytes of ascending numbers, in which a lost or reordered part shows.
 fn pattern() -> Vec<u8> {
     (0..500_000_u32).flat_map(u32::to_be_bytes).collect()
 }
@@ -118,7 +125,7 @@ async fn ask(plane: &Plane, path: &str, protocols: &str) -> (String, DuplexStrea
     ask_with(plane, Method::GET, &format!("{PODS}/p/{path}"), &headers).await
 }
 
-/// Opens a WebSocket that has the first of `protocols`.
+/// Opens a WebSocket, and asserts that the server chooses the first of `protocols`.
 async fn open(plane: &Plane, path: &str, protocols: &str) -> DuplexStream {
     let (header, client) = ask(plane, path, protocols).await;
     let chosen = format!("sec-websocket-protocol: {}\r\n", protocols.split(',').next().expect("one"));
@@ -141,7 +148,7 @@ async fn send_input(to: &mut (impl AsyncWrite + Unpin), input: &[u8]) {
     send(to, &END_OF_STDIN).await;
 }
 
-/// The next message. `None` when the server closes the WebSocket.
+/// Receives the next message. Returns `None` when the server closes the WebSocket.
 pub(super) async fn receive(from: &mut (impl AsyncRead + Unpin)) -> Option<Vec<u8>> {
     loop {
         let kind = timeout(LONG, from.read_u8()).await.expect("in time").expect("a frame");
@@ -151,6 +158,7 @@ pub(super) async fn receive(from: &mut (impl AsyncRead + Unpin)) -> Option<Vec<u
         };
         let mut message = vec![0; usize::from(length)];
         from.read_exact(&mut message).await.expect("a payload");
+
         match kind {
             0x82 => return Some(message),
             0x88 => return None,
@@ -159,13 +167,14 @@ pub(super) async fn receive(from: &mut (impl AsyncRead + Unpin)) -> Option<Vec<u
     }
 }
 
-/// All standard output and standard error, and the status.
+/// Receives all standard output and standard error, and the final status.
 async fn results(from: &mut (impl AsyncRead + Unpin)) -> (Vec<u8>, Vec<u8>, Value) {
     let mut channels: [Vec<u8>; 4] = Default::default();
     while let Some(message) = receive(from).await {
         assert!(channels[3].is_empty(), "the status comes last");
         channels[usize::from(message[0])].extend_from_slice(&message[1..]);
     }
+
     let [_, stdout, stderr, status] = channels;
     (stdout, stderr, serde_json::from_slice(&status).expect("a Status"))
 }
@@ -175,9 +184,12 @@ async fn a_command_gets_the_end_of_its_input_and_has_an_exit_code() {
     let (plane, _) = start().await;
     let mut client =
         open(&plane, "exec?stdin=1&stdout=1&stderr=1&command=wc", &format!("{V5}, v4.channel.k8s.io")).await;
+
     send_input(&mut client, &[7; 100_000]).await;
     let (stdout, stderr, status) = results(&mut client).await;
-    assert_eq!((&stdout[..], &stderr[..]), (&b"100000"[..], &b"a warning"[..]));
+
+    assert_eq!(stdout[..], b"100000"[..]);
+    assert_eq!(stderr[..], b"a warning"[..]);
     assert_eq!(status["details"]["causes"], json!([{"reason": "ExitCode", "message": "3"}]), "{status}");
 }
 
@@ -187,10 +199,12 @@ async fn a_terminal_gets_each_size() {
     let (plane, _) = start().await;
     let mut client = open(&plane, "exec?stdin=1&stdout=1&stderr=1&tty=1&command=stty", V5).await;
     assert_eq!(receive(&mut client).await, Some(vec![1]));
+
     for (rows, columns) in [(24, 80), (50, 132)] {
         send(&mut client, format!("\u{4}{}\n", json!({"Width": columns, "Height": rows})).as_bytes()).await;
         assert_eq!(receive(&mut client).await, Some(format!("\u{1}{rows} {columns}").into_bytes()));
     }
+
     assert_eq!(results(&mut client).await.2["status"], "Success");
 }
 
@@ -210,7 +224,7 @@ async fn a_slow_client_holds_up_its_container_and_loses_nothing() {
                 let mut sending = std::pin::pin!(send(&mut to, &message));
                 if timeout(Duration::from_millis(500), &mut sending).await.is_err() {
                     is_stalled = true;
-                    let _told_before = stalled.try_send(());
+                    let _already_signalled = stalled.try_send(());
                     sending.await;
                 }
             }
@@ -219,10 +233,12 @@ async fn a_slow_client_holds_up_its_container_and_loses_nothing() {
         }
         send(&mut to, &END_OF_STDIN).await;
     };
+
     let download = async {
         has_stalled.recv().await;
         results(&mut from).await
     };
+
     let ((), (stdout, _, status)) = tokio::join!(upload, download);
     assert!(stdout == input.repeat(sent), "{} of {} bytes", stdout.len(), input.len() * sent);
     assert_eq!(status["status"], "Success");
@@ -232,18 +248,22 @@ async fn a_slow_client_holds_up_its_container_and_loses_nothing() {
 async fn input_arrives_if_the_client_closes_first() {
     let (plane, mut stored) = start().await;
     let mut client = open(&plane, "exec?stdin=1&stdout=1&command=store", V5).await;
+
     send_input(&mut client, &pattern()).await;
     drop(client);
+
     let input = timeout(LONG, stored.recv()).await.expect("in time").expect("stored");
     assert!(input == pattern(), "{} bytes", input.len());
 }
 
-/// Output that was cut off must not look complete, and a refusal keeps the words of the kubelet.
+/// Output that was cut off must not look complete, and a refusal keeps the message of the kubelet.
 #[tokio::test]
 async fn failures_of_the_node_reach_the_client() {
     let (plane, _) = start().await;
     let (_, _, status) = results(&mut open(&plane, "exec?stdout=1&command=crash", V5).await).await;
-    assert_eq!((&status["status"], &status["reason"]), (&json!("Failure"), &json!("InternalError")), "{status}");
+    assert_eq!(status["status"], "Failure", "{status}");
+    assert_eq!(status["reason"], "InternalError", "{status}");
+
     let (header, mut client) = ask(&plane, "exec?stdout=1&container=lost&command=cat", V5).await;
     assert!(header.starts_with("HTTP/1.1 404 "), "{header}");
     let mut text = [0; 19];
@@ -256,21 +276,24 @@ async fn failures_of_the_node_reach_the_client() {
 async fn port_forwarding_is_taken_out_of_its_websocket() {
     let (plane, mut stored) = start().await;
     let mut client = open(&plane, "portforward", TUNNEL).await;
+
     let expected = pattern();
     let mut download = Vec::new();
     while download.len() < expected.len() {
         download.extend(receive(&mut client).await.expect("more"));
     }
     assert!(download == expected);
+
     for part in expected.chunks(30_000) {
         send(&mut client, part).await;
     }
     drop(client);
+
     let upload = timeout(LONG, stored.recv()).await.expect("in time").expect("stored");
     assert!(upload == expected, "{} bytes", upload.len());
 }
 
-/// Older subprotocols are up to the runtime, and an agent gets all of them.
+/// Older subprotocols are passed on to the runtime, and an agent gets all subprotocols untranslated.
 #[tokio::test]
 async fn what_a_node_knows_is_not_translated() {
     let (with_kubelet, _) = start().await;
@@ -278,6 +301,7 @@ async fn what_a_node_knows_is_not_translated() {
     let control_plane = Pair::new();
     let with_agent = plane(Some(control_plane.credential())).await;
     announce(&with_agent, endpoint(&agent, &control_plane).await, &agent.sha256()).await;
+
     for (plane, path, protocol) in [
         (&with_kubelet, "exec?stdout=1&command=cat", "v4.channel.k8s.io"),
         (&with_agent, "exec?stdout=1&command=cat", V5),
