@@ -3,9 +3,9 @@
 use quilt_kube_api::http::problem::Problem;
 use serde_json::{Map, Value};
 
-use crate::call::Call;
-use crate::fields;
-use crate::reply::Reply;
+use crate::request::call::Call;
+use crate::request::fields;
+use crate::response::reply::Reply;
 
 pub(crate) async fn review(
     call: &Call<'_>,

@@ -2,10 +2,10 @@
 
 use quilt_kube_api::http::problem::Problem;
 
-use super::removal::identify_control_plane;
-use crate::call::Call;
-use crate::reply::Reply;
-use crate::view::node as view_of;
+use crate::request::call::Call;
+use crate::request::removed_node::identify_control_plane;
+use crate::resources::view::node as view_of;
+use crate::response::reply::Reply;
 
 pub(crate) async fn get(call: &Call<'_>, cluster: &str, node: &str) -> Result<Reply, Problem> {
     call.read(|view| {

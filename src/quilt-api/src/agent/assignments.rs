@@ -22,10 +22,10 @@ use quilt_values::{field, well_known};
 use serde_json::json;
 
 use super::materials::Materials;
-use crate::reply::{Document, Tag};
-use crate::view::node::is_pod_agent;
-use crate::view::placement;
-use crate::view::workload::Source;
+use crate::resources::view::node::is_pod_agent;
+use crate::resources::view::placement;
+use crate::resources::view::workload::Source;
+use crate::response::reply::{Document, Tag};
 
 pub(super) struct Assignments {
     pub(super) node: Key,

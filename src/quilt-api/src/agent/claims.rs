@@ -15,18 +15,19 @@ use quilt_values::volumes::{self, BoundVolume, Location, RESIZE_PENDING, USED};
 use quilt_values::{condition, field};
 use serde_json::{Map, Value};
 
+use super::AgentState;
 use super::assignments::find;
 use super::materials::key_of;
-use crate::call::{Agent, Call};
-use crate::fields::{self, clip};
-use crate::objects::Target;
-use crate::reply::Reply;
-use crate::{Quilt, refuse};
+use crate::request::call::{Agent, Call};
+use crate::request::fields;
+use crate::request::objects::Target;
+use crate::response::refuse::{self, clip};
+use crate::response::reply::Reply;
 
 /// A request of a node about one of its Pods.
 #[derive(Clone, Copy)]
 pub(crate) struct PodCall<'a> {
-    pub(crate) quilt: &'a Quilt,
+    pub(crate) agents: &'a AgentState,
     pub(crate) call: &'a Call<'a>,
     pub(crate) cluster: &'a str,
     pub(crate) node: &'a str,
@@ -45,12 +46,12 @@ impl PodCall<'_> {
     /// Checks the credential, which comes before the body.
     pub(super) async fn authenticate(self) -> Result<(), Problem> {
         self.call.check(|view| self.call.agent(view, self.cluster, self.node).map(drop)).await?;
-        self.call.build_index(&self.quilt.bound, self.cluster, self.node).await
+        self.call.build_index(&self.agents.bound, self.cluster, self.node).await
     }
 
     pub(super) fn find_volume(self, view: &View, name: &str) -> Result<FoundVolume, Problem> {
         let agent = self.call.agent(view, self.cluster, self.node)?;
-        let found = find(&self.quilt.bound, view, self.cluster, &agent.node, self.placement)?;
+        let found = find(&self.agents.bound, view, self.cluster, &agent.node, self.placement)?;
         // To an agent, 404 means that a replica is too old for the route.
         let pod = found.ok_or_else(|| conflict("the node has no such placement"))?.pod;
         let source = field::items(&pod.value, &["spec", "volumes"]).iter().find(|volume| volume["name"] == name);

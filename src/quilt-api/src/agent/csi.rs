@@ -20,8 +20,8 @@ use serde_json::{Map, Value, json};
 use super::claims::{FoundVolume, PodCall, conflict};
 use super::materials::open_secret;
 use super::tokens::{TOKENS_MAX, read_ttl_secs};
-use crate::fields;
-use crate::reply::Reply;
+use crate::request::fields;
+use crate::response::reply::Reply;
 
 /// What the keys begin with that describe the Pod to a driver.
 const POD_KEYS: &str = "csi.storage.k8s.io/";

@@ -11,11 +11,12 @@ use quilt_values::summary::ATTACH_MANAGED;
 use quilt_values::{field, names};
 use serde_json::{Map, Value, json};
 
-use crate::call::Call;
-use crate::fields::{self, clip};
-use crate::node_report::labels::is_own_label;
-use crate::objects::Target;
-use crate::reply::Reply;
+use crate::request::call::Call;
+use crate::request::fields;
+use crate::request::objects::Target;
+use crate::resources::node_report::labels::is_own_label;
+use crate::response::refuse::clip;
+use crate::response::reply::Reply;
 use quilt_kube_api::access::authn::secret::fresh_id;
 
 /// Annotation of a Node that some attachers and drivers read instead of the CSINode.

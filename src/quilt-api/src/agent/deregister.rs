@@ -2,9 +2,9 @@
 
 use quilt_kube_api::http::problem::Problem;
 
-use crate::call::Call;
-use crate::nodes::removal;
-use crate::reply::Reply;
+use crate::request::call::Call;
+use crate::resources::nodes::removal;
+use crate::response::reply::Reply;
 
 pub(crate) async fn deregister(call: &Call<'_>, cluster: &str, node: &str) -> Result<Reply, Problem> {
     call.write(|view| {

@@ -9,10 +9,10 @@ use quilt_proto::leader_service::{EventsRequest, PodEvent};
 use quilt_values::event::PendingEvent;
 use serde_json::{Map, Value, json};
 
-use crate::call::Call;
-use crate::fields::{self, clip};
-use crate::refuse;
-use crate::reply::Reply;
+use crate::request::call::Call;
+use crate::request::fields;
+use crate::response::refuse::{self, clip};
+use crate::response::reply::Reply;
 
 pub(crate) async fn report(
     call: &Call<'_>,

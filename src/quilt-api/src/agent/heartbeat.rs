@@ -20,31 +20,31 @@ use quilt_values::event::{DUPLICATE_NODE, NETWORK_UNAVAILABLE};
 use quilt_values::{condition, field, well_known};
 use serde_json::{Map, Value};
 
-use crate::agent::usage;
-use crate::call::Call;
-use crate::heartbeats::{Beat, Outcome};
-use crate::node_report::labels::{Reach, refuse_label};
-use crate::node_report::{
-    NodeReport, apply_network_problem, apply_state, hosts, note_heartbeat, parse_state, resources,
+use super::AgentState;
+use super::heartbeat_batcher::{Beat, Outcome};
+use crate::openapi::route::Route;
+use crate::request::call::Call;
+use crate::request::fields;
+use crate::request::objects::Target;
+use crate::resources::node_report::labels::{Reach, refuse_label};
+use crate::resources::node_report::{
+    NodeReport, apply_network_problem, apply_state, hosts, note_heartbeat, parse_state, resources, usage,
 };
-use crate::objects::Target;
-use crate::path::Route;
-use crate::reply::Reply;
-use crate::{Quilt, fields};
+use crate::response::reply::Reply;
 
 const PROBLEM_CHARACTERS_MAX: usize = 1_024;
 
 /// Whether a heartbeat repeats the last one of its node. If so, the leader has counted it, and nothing is left to do.
 pub(crate) async fn repeats(
-    quilt: &Quilt,
+    agents: &AgentState,
     call: &Call<'_>,
     route: &Route<'_>,
     body: &Map<String, Value>,
 ) -> Result<bool, Problem> {
     let Route::Agent { cluster, node, .. } = *route else { return Ok(false) };
-    let Some(last) = quilt.unchanged.find(call.headers, cluster, node, body) else { return Ok(false) };
+    let Some(last) = agents.unchanged.find(call.headers, cluster, node, body) else { return Ok(false) };
     let Ok(measured) = usage::of(body) else { return Ok(false) };
-    let outcome = quilt.heartbeats.send(call.replica(), Beat::Unchanged(last), measured, call.remaining()).await?;
+    let outcome = agents.heartbeats.send(call.replica(), Beat::Unchanged(last), measured, call.remaining()).await?;
     Ok(outcome == Outcome::Counted)
 }
 
@@ -61,7 +61,7 @@ fn restart_of(headers: &HeaderMap) -> Option<Value> {
 }
 
 pub(crate) async fn heartbeat(
-    quilt: &Quilt,
+    agents: &AgentState,
     call: &Call<'_>,
     cluster: &str,
     node: &str,
@@ -81,7 +81,7 @@ pub(crate) async fn heartbeat(
     if is_reviewed {
         // A webhook that refuses the report, or hangs, must not cost a node its Pods.
         let _counted =
-            quilt.heartbeats.send(call.replica(), alive(name), report.measured.clone(), call.remaining()).await;
+            agents.heartbeats.send(call.replica(), alive(name), report.measured.clone(), call.remaining()).await;
     }
 
     let now = call.attempts.now().rfc3339();
@@ -120,7 +120,7 @@ pub(crate) async fn heartbeat(
         let refused = report.restricted_label(&agent.node.value).filter(|_| reach == Reach::Own);
         if changed == agent.node.value {
             if refused.is_none() {
-                quilt.unchanged.remember(call.headers, view, &agent, body)?;
+                agents.unchanged.remember(call.headers, view, &agent, body)?;
             }
             return Ok(WritePlan::Unchanged((name, refused, Vec::new())));
         }
@@ -138,7 +138,7 @@ pub(crate) async fn heartbeat(
         let request = EventsRequest { cluster: cluster.to_owned(), events };
         let _may_be_lost = request_leader(call.replica(), &request, call.remaining()).await;
     }
-    let sent = quilt.heartbeats.send(call.replica(), alive(name), report.measured.clone(), call.remaining()).await;
+    let sent = agents.heartbeats.send(call.replica(), alive(name), report.measured.clone(), call.remaining()).await;
     // A written Node object shows the leader that the node is alive.
     if written.first.is_none() {
         sent?;

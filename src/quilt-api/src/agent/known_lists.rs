@@ -16,9 +16,9 @@ use quilt_raft::{ReadError, View};
 
 use super::assignments::{Assignments, read_fingerprint};
 use super::node_cache::NodeCache;
-use crate::call::Call;
-use crate::reply::is_known;
-use crate::view::node::is_pod_agent;
+use crate::request::call::Call;
+use crate::resources::view::node::is_pod_agent;
+use crate::response::reply::is_known;
 
 /// The last list of each node, by the key of its Node.
 #[derive(Default)]

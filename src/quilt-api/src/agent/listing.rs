@@ -17,8 +17,8 @@ use quilt_values::references::{Referred, references};
 use super::assignments::{is_orphan, rank, sole_workload};
 use super::materials::key_of;
 use super::node_cache::NodeCache;
-use crate::call::Call;
-use crate::reply::Tag;
+use crate::request::call::Call;
+use crate::response::reply::Tag;
 
 /// `RESOURCE/NAMESPACE/NAME`.
 pub(super) fn id_of(key: &Key) -> String {

@@ -22,8 +22,8 @@ use quilt_values::volumes::{BoundVolume, Location};
 use serde_json::{Value, json};
 
 use super::tokens::needs_tokens;
-use crate::refuse;
-use crate::reply::Document;
+use crate::response::refuse;
+use crate::response::reply::Document;
 
 /// Of the text for all Pods of a list, except the small ones. An agent of 0.3.0 reads 64 MiB.
 const LIST_BYTES_MAX: usize = 44 << 20;

@@ -11,6 +11,7 @@ pub(crate) mod csi_node;
 pub(crate) mod deregister;
 pub(crate) mod events;
 pub(crate) mod heartbeat;
+mod heartbeat_batcher;
 pub(crate) mod known_lists;
 pub(crate) mod listing;
 mod materials;
@@ -21,13 +22,37 @@ pub(crate) mod orphans;
 pub(crate) mod peers;
 pub(crate) mod placements;
 pub(crate) mod register;
-pub(crate) mod removal;
 pub(crate) mod report;
 pub(crate) mod together;
 pub(crate) mod tokens;
 pub(crate) mod unchanged;
-pub(crate) mod usage;
 pub(crate) mod volumes;
+
+use std::sync::Arc;
+
+use quilt_kube_api::store::index::Indexes;
+use quilt_kube_api::store::pods_by_node::PodsByNode;
+
+use self::heartbeat_batcher::HeartbeatBatcher;
+use self::known_lists::KnownLists;
+use self::listing::Listings;
+use self::network::Network;
+use self::peers::Peers;
+use self::together::Registrations;
+use self::unchanged::UnchangedHeartbeats;
 
 /// For how many nodes a replica remembers their last heartbeat and lists.
 const NODES_MAX: usize = 200_000;
+
+/// The indexes, caches and queues that one replica keeps in memory for the routes of agents.
+#[derive(Default)]
+pub(crate) struct AgentState {
+    heartbeats: HeartbeatBatcher,
+    pub(crate) unchanged: UnchangedHeartbeats,
+    known_lists: Arc<KnownLists>,
+    bound: Arc<Indexes<PodsByNode>>,
+    peers: Indexes<Peers>,
+    network: Arc<Indexes<Network>>,
+    listings: Listings,
+    pub(crate) registrations: Registrations,
+}

@@ -14,33 +14,34 @@ use quilt_values::canonical::Prefix;
 use serde_json::json;
 use tokio::time::Instant;
 
+use super::AgentState;
 use super::changes::{SETTLE, wait_for_change};
 use super::listing::{Listing, id_of};
 use super::materials::open_secret;
-use super::removal::identify_control_plane;
-use crate::call::Call;
-use crate::fields::clip;
-use crate::reply::{Document, Reply, is_known};
-use crate::{Quilt, query_value, refuse};
+use crate::request::call::Call;
+use crate::request::query::query_value;
+use crate::request::removed_node::identify_control_plane;
+use crate::response::refuse::{self, clip};
+use crate::response::reply::{Document, Reply, is_known};
 
 /// No further object is added to a response of this size.
 const RESPONSE_BYTES: usize = 4 << 20;
 
 /// The key of the Node, and its listing on a linearizable view.
 async fn read_listing(
-    quilt: &Quilt,
+    agents: &AgentState,
     call: &Call<'_>,
     cluster: &str,
     node: &str,
 ) -> Result<(Key, View, Arc<Listing>), Problem> {
-    call.build_index(&quilt.bound, cluster, node).await?;
+    call.build_index(&agents.bound, cluster, node).await?;
     let (view, key) = call.read(|view| Ok((view.clone(), call.agent(view, cluster, node)?.node.key))).await?;
-    let (view, listing) = quilt.listings.read(call, &quilt.bound, &view, &key).await?;
+    let (view, listing) = agents.listings.read(call, &agents.bound, &view, &key).await?;
     Ok((key, view, listing))
 }
 
 pub(crate) async fn list_revisions(
-    quilt: &Quilt,
+    agents: &AgentState,
     call: &Call<'_>,
     cluster: &str,
     node: &str,
@@ -48,10 +49,10 @@ pub(crate) async fn list_revisions(
 ) -> Result<Reply, Problem> {
     let until = Instant::now() + Duration::from_secs(wait_secs);
     // A poll that waits keeps no view.
-    let (key, mut from, mut listing) = Box::pin(read_listing(quilt, call, cluster, node))
+    let (key, mut from, mut listing) = Box::pin(read_listing(agents, call, cluster, node))
         .await
         .map(|(key, view, listing)| (key, view.revision(), listing))?;
-    let candidates = [Some(Arc::clone(&listing)), quilt.listings.sent.get(&key)];
+    let candidates = [Some(Arc::clone(&listing)), agents.listings.sent.get(&key)];
     let known = candidates.into_iter().flatten().find(|listing| is_known(call.headers, &listing.tag));
     // Respond early if this replica stops or is cut off, so that the agent can use another one.
     let mut unavailable = call.api.unavailable();
@@ -68,10 +69,10 @@ pub(crate) async fn list_revisions(
         let view = call.replica().read(Consistency::Stale, Duration::from_secs(1)).await?;
         // An error on local state may be wrong. End the wait: the next poll uses a linearizable view.
         let Ok(_) = call.agent(&view, cluster, node) else { break };
-        let Ok((view, now)) = Box::pin(quilt.listings.read(call, &quilt.bound, &view, &key)).await else { break };
+        let Ok((view, now)) = Box::pin(agents.listings.read(call, &agents.bound, &view, &key)).await else { break };
         (from, listing) = (view.revision(), now);
     }
-    quilt.listings.sent.insert(key, Arc::clone(&listing));
+    agents.listings.sent.insert(key, Arc::clone(&listing));
     let tag = listing.tag.clone();
     if is_known(call.headers, &tag) {
         return Ok(Reply::not_modified(tag).with_control_plane(identify_control_plane(call.api)));
@@ -81,13 +82,13 @@ pub(crate) async fn list_revisions(
 }
 
 pub(crate) async fn get(
-    quilt: &Quilt,
+    agents: &AgentState,
     call: &Call<'_>,
     cluster: &str,
     node: &str,
     query: &str,
 ) -> Result<Reply, Problem> {
-    let (own, view, listing) = read_listing(quilt, call, cluster, node).await?;
+    let (own, view, listing) = read_listing(agents, call, cluster, node).await?;
     let asked = query_value(query, "ids").unwrap_or_default();
     let decoded = asked.replace("%2F", "/").replace("%2C", ",");
     let ids: Vec<&str> = decoded.split(',').collect();

@@ -11,12 +11,11 @@ use quilt_raft::View;
 use quilt_values::field;
 use serde_json::{Map, Value, json};
 
-use super::volumes::directory_of;
-use crate::call::{Agent, Call};
-use crate::fields;
-use crate::objects::Target;
-use crate::reply::Reply;
-use crate::volume_backups::is_segment;
+use super::volumes::{directory_of, is_segment};
+use crate::request::call::{Agent, Call};
+use crate::request::fields;
+use crate::request::objects::Target;
+use crate::response::reply::Reply;
 
 pub(crate) async fn record_directories(
     call: &Call<'_>,

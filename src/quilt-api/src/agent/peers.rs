@@ -15,15 +15,15 @@ use quilt_raft::ReadError;
 use ring::digest::{SHA256, digest};
 use serde_json::json;
 
-use crate::Quilt;
-use crate::call::Call;
-use crate::reply::{Reply, is_known};
-use crate::view::node as view_of;
+use super::AgentState;
+use crate::request::call::Call;
+use crate::resources::view::node as view_of;
+use crate::response::reply::{Reply, is_known};
 
-pub(crate) async fn list(quilt: &Quilt, call: &Call<'_>, cluster: &str, node: &str) -> Result<Reply, Problem> {
+pub(crate) async fn list(agents: &AgentState, call: &Call<'_>, cluster: &str, node: &str) -> Result<Reply, Problem> {
     call.read(|view| {
         let own = place(&call.agent(view, cluster, node)?.node);
-        let (_, reply) = quilt.peers.read(view, cluster, |peers| {
+        let (_, reply) = agents.peers.read(view, cluster, |peers| {
             let tag = peers.tag_without(&own);
             if is_known(call.headers, &tag) {
                 Reply::not_modified(tag)

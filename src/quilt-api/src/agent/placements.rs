@@ -11,28 +11,28 @@ use quilt_kube_api::write::delete::DeleteOptions;
 use quilt_raft::{Consistency, View};
 use tokio::time::Instant;
 
+use super::AgentState;
 use super::assignments::Assignments;
 use super::changes::{SETTLE, wait_for_change};
-use crate::Quilt;
-use crate::call::Call;
-use crate::objects::Target;
-use crate::reply::{Reply, is_known};
+use crate::request::call::Call;
+use crate::request::objects::Target;
+use crate::response::reply::{Reply, is_known};
 
 /// How long a response may be delayed by removing deleted Pods.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) async fn list(
-    quilt: &Quilt,
+    agents: &AgentState,
     call: &Call<'_>,
     cluster: &str,
     node: &str,
     wait_secs: u64,
 ) -> Result<Reply, Problem> {
     let until = Instant::now() + Duration::from_secs(wait_secs);
-    call.build_index(&quilt.bound, cluster, node).await?;
+    call.build_index(&agents.bound, cluster, node).await?;
     let authenticate = |view: &View| Ok((view.clone(), call.agent(view, cluster, node)?.node));
     // Boxed, so that a poll that waits has no room for it.
-    let read_list = |(view, node)| Box::pin(quilt.known_lists.list(call, &quilt.bound, view, node));
+    let read_list = |(view, node)| Box::pin(agents.known_lists.list(call, &agents.bound, view, node));
     let mut list = read_list(call.read(authenticate).await?).await?;
     // Respond early if this replica stops or is cut off, so that the agent can use another one.
     let mut unavailable = call.api.unavailable();

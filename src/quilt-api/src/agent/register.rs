@@ -28,16 +28,17 @@ use quilt_values::{field, well_known};
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
-use super::removal::identify_control_plane;
-use crate::call::{Call, OwnedCall};
-use crate::fields::{self, clip, in_range, of_length};
-use crate::naming::{is_object_name, slug};
-use crate::node_report::NodeReport;
-use crate::node_report::labels::{Reach, refuse_label};
-use crate::objects::Target;
-use crate::reply::Reply;
-use crate::view::node as view_of;
-use crate::{Quilt, refuse};
+use super::AgentState;
+use crate::request::call::{Call, OwnedCall};
+use crate::request::fields::{self, in_range, of_length};
+use crate::request::objects::Target;
+use crate::request::removed_node::identify_control_plane;
+use crate::resources::naming::{is_object_name, slug};
+use crate::resources::node_report::NodeReport;
+use crate::resources::node_report::labels::{Reach, refuse_label};
+use crate::resources::view::node as view_of;
+use crate::response::refuse::{self, clip};
+use crate::response::reply::Reply;
 
 /// A valid request body.
 struct Body {
@@ -105,7 +106,7 @@ fn clip_label(name: &str) -> String {
 }
 
 pub(crate) async fn register(
-    quilt: &Quilt,
+    agents: &AgentState,
     call: &Call<'_>,
     cluster: &str,
     body: &Map<String, Value>,
@@ -124,11 +125,11 @@ pub(crate) async fn register(
         secret: Secret::generate(SecretKind::NodeToken),
         now_ms: call.replica().wall_ms(),
     });
-    let answer = match quilt.registrations.register(cluster, &registration).await? {
+    let answer = match agents.registrations.register(cluster, &registration).await? {
         Some(answer) => answer,
         // It was refused, which is returned only after a linearizable view has confirmed it.
         None => {
-            let plan = |view: &View| registration.plan(view, cluster, quilt.registrations.lowest_free(view, cluster)?);
+            let plan = |view: &View| registration.plan(view, cluster, agents.registrations.lowest_free(view, cluster)?);
             call.write_plain(plan).await?.answer
         }
     };

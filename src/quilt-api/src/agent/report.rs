@@ -8,20 +8,20 @@ use quilt_kube_api::write::delete::DeleteOptions;
 use quilt_raft::View;
 use serde_json::{Map, Value};
 
+use super::AgentState;
 use super::assignments::{BoundPod, find};
-use crate::Quilt;
-use crate::call::{Agent, Call};
-use crate::fields::{self, clip};
-use crate::objects::Target;
-use crate::refuse;
-use crate::reply::Reply;
-use crate::view::placement::{Report, parse_state};
+use crate::request::call::{Agent, Call};
+use crate::request::fields;
+use crate::request::objects::Target;
+use crate::resources::view::placement::{Report, parse_state};
+use crate::response::refuse::{self, clip};
+use crate::response::reply::Reply;
 
 /// Longest message and container id.
 const TEXT_BYTES_MAX: usize = 32 << 10;
 
 pub(crate) async fn report(
-    quilt: &Quilt,
+    agents: &AgentState,
     call: &Call<'_>,
     cluster: &str,
     node: &str,
@@ -29,12 +29,12 @@ pub(crate) async fn report(
     body: &Map<String, Value>,
 ) -> Result<Reply, Problem> {
     call.check(|view| call.agent(view, cluster, node).map(|_| ())).await?;
-    call.build_index(&quilt.bound, cluster, node).await?;
+    call.build_index(&agents.bound, cluster, node).await?;
     let PlacementReport { state: word, container_id, message, pod_status, usage: _ } = fields::read(body)?;
 
     let now = call.attempts.now().rfc3339();
     let find_pod = |view: &View, agent: &Agent| {
-        let found = find(&quilt.bound, view, cluster, &agent.node, placement)?;
+        let found = find(&agents.bound, view, cluster, &agent.node, placement)?;
         found.ok_or_else(|| refuse::not_found("placement"))
     };
     let target = |agent: &Agent, pod: &StoredObject| {

@@ -22,7 +22,7 @@ use quilt_raft::{ReadError, TXN_BYTES_MAX, View};
 use tokio::time::Instant;
 
 use super::register::Registration;
-use crate::refuse;
+use crate::response::refuse;
 
 /// After a transaction, the next one waits this many times as long as that took, and collects registrations meanwhile.
 /// Otherwise the transactions of the leader, which are the fastest, would always come before those of other replicas.

@@ -11,10 +11,11 @@ use quilt_raft::View;
 use quilt_values::field;
 use serde_json::Value;
 
+use super::AgentState;
 use super::assignments::{BoundPod, find};
-use crate::call::Call;
-use crate::reply::Reply;
-use crate::{Quilt, refuse};
+use crate::request::call::Call;
+use crate::response::refuse;
+use crate::response::reply::Reply;
 
 /// Shortest validity, and the default.
 const TTL_SECS_MIN: u64 = 600;
@@ -23,17 +24,17 @@ const TTL_SECS: u64 = 3600;
 pub(super) const TOKENS_MAX: usize = 32;
 
 pub(crate) async fn create(
-    quilt: &Quilt,
+    agents: &AgentState,
     call: &Call<'_>,
     cluster: &str,
     node: &str,
     placement: &str,
 ) -> Result<Reply, Problem> {
     call.check(|view| call.agent(view, cluster, node).map(|_| ())).await?;
-    call.build_index(&quilt.bound, cluster, node).await?;
+    call.build_index(&agents.bound, cluster, node).await?;
     let plan = |view: &View| {
         let agent = call.agent(view, cluster, node)?;
-        let found = find(&quilt.bound, view, cluster, &agent.node, placement)?;
+        let found = find(&agents.bound, view, cluster, &agent.node, placement)?;
         let BoundPod { pod, .. } = found.ok_or_else(|| refuse::not_found("placement"))?;
         let wanted: Vec<Wanted<'_>> = Wanted::of(&pod.value).take(TOKENS_MAX).collect();
         if wanted.is_empty() {

@@ -18,8 +18,8 @@ use quilt_raft::{ReadError, View};
 use serde_json::{Map, Value};
 
 use crate::agent::node_cache::NodeCache;
-use crate::agent::usage::METRICS;
-use crate::call::Agent;
+use crate::request::call::Agent;
+use crate::resources::node_report::usage::METRICS;
 
 /// A heartbeat that has changed nothing.
 #[derive(Debug)]

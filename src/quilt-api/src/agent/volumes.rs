@@ -11,15 +11,15 @@ use quilt_kube_api::write::delete::DeleteOptions;
 use quilt_proto::{Compare, Revision};
 use quilt_raft::{ReadError, View};
 use quilt_values::field;
+use quilt_values::volumes::SOURCE;
 use quilt_values::volumes::{BoundVolume, CREATED, Location, awaits_review};
 use serde_json::{Map, Value};
 
-use crate::call::{Agent, Call};
-use crate::fields::{self, clip};
-use crate::objects::Target;
-use crate::refuse;
-use crate::reply::Reply;
-use crate::volume_backups::read_source;
+use crate::request::call::{Agent, Call};
+use crate::request::fields;
+use crate::request::objects::Target;
+use crate::response::refuse::{self, clip};
+use crate::response::reply::Reply;
 
 const MARK_BYTES_MAX: usize = 64;
 
@@ -150,4 +150,15 @@ fn check_released(view: &View, volume: &StoredObject, epoch: u64) -> Result<Comp
         return Err(kept());
     }
     Ok(Compare::at(&key, claim.map_or(Revision::new(0), |claim| claim.revision)))
+}
+
+/// Whether a name of a cluster, a namespace or a claim can be one segment of a path.
+pub(crate) fn is_segment(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    (1..=253).contains(&name.len()) && !name.starts_with('.') && name.bytes().all(is_allowed)
+}
+
+/// What the directory of a volume begins with. One that cannot be read is an empty source, which no node accepts.
+pub(crate) fn read_source(volume: &StoredObject) -> Option<VolumeSource> {
+    volume.annotation(SOURCE).map(|text| serde_json::from_str(text).unwrap_or_default())
 }

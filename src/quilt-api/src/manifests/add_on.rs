@@ -26,7 +26,7 @@ use super::issue::Issue;
 use super::plan::{Settings, plan};
 use super::report::Report;
 use super::{DEFAULT, WEIGHT, read};
-use crate::refuse;
+use crate::response::refuse;
 
 const USER: &str = "system:quilt:addons";
 const TIMEOUT: Duration = Duration::from_secs(30);

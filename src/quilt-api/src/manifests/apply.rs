@@ -17,9 +17,9 @@ use serde_json::json;
 use super::plan::plan;
 use super::report::Report;
 use super::{Body, ClusterManifest, Purpose, cluster_id};
-use crate::call::Call;
-use crate::refuse;
-use crate::reply::Reply;
+use crate::request::call::Call;
+use crate::response::refuse;
+use crate::response::reply::Reply;
 
 /// Resource of the reports.
 const REPORTS: &str = "applies";

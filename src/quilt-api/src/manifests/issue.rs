@@ -6,7 +6,7 @@ use quilt_shares::allowance;
 use quilt_values::document::DecodeError;
 use quilt_values::status::Reason;
 
-use crate::fields::clip;
+use crate::response::refuse::clip;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Issue {

@@ -32,10 +32,11 @@ use serde_json::{Map, Value};
 use self::document::is_applied;
 use self::issue::reword;
 use self::plan::Settings;
-use super::call::Call;
-use super::fields::{self, clip};
-use super::reply::Reply;
-use super::{projection, refuse};
+use crate::request::call::Call;
+use crate::request::fields;
+use crate::resources::projection;
+use crate::response::refuse::{self, clip};
+use crate::response::reply::Reply;
 
 /// The application of a request that names none.
 const DEFAULT: &str = "default";

@@ -8,7 +8,7 @@ use quilt_values::manifest::{self, Format};
 use serde_json::Value;
 
 use super::document::rank;
-use crate::refuse;
+use crate::response::refuse;
 
 /// The largest export, as JSON without white space.
 const OBJECT_BYTES_MAX: usize = 32 << 20;

@@ -40,7 +40,7 @@ use super::held::{self, Worth};
 use super::issue::{Issue, Subject};
 use super::report::{REPORT_BYTES_MAX, Report};
 use super::stored;
-use crate::refuse;
+use crate::response::refuse;
 
 const MANAGER: FieldManager<'_> = FieldManager { name: stored::MANAGER, subresource: "" };
 

@@ -19,10 +19,10 @@ use serde_json::{Map, Value};
 use super::output::ExportOutput;
 use super::stored::{self, Kinds};
 use super::{Body, application_name, cluster_id, export};
-use crate::call::{Call, Tenant};
-use crate::fields::{self, clip};
-use crate::refuse;
-use crate::reply::Reply;
+use crate::request::call::{Call, Tenant};
+use crate::request::fields;
+use crate::response::refuse::{self, clip};
+use crate::response::reply::Reply;
 
 /// An object with its kind, and with its secret values.
 struct Resource {

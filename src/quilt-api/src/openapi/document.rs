@@ -7,10 +7,10 @@ use serde_json::{Map, Value, json};
 
 use super::errors::ERRORS;
 use super::operation::{FILE_TYPE, Operation, Parameter, Path, ids_of};
+use super::route::Credential;
 use super::routes::GROUPS;
 use super::routes::control_plane::{self, Access};
 use super::schemas::{self, ERROR, REQUESTS, reference, referenced, required_fields};
-use crate::path::Credential;
 
 const ABOUT: &str = "Clusters, nodes, workloads and placements. Every replica serves every route.\n\n\
     Bodies are JSON, whatever `Content-Type` says. An empty body equals `{}`, `null` equals an absent field, and unknown \

@@ -5,6 +5,7 @@ pub(crate) mod errors;
 pub(crate) mod operation;
 #[cfg(test)]
 mod reference;
+pub(crate) mod route;
 pub(crate) mod routes;
 pub(crate) mod schemas;
 
@@ -13,13 +14,12 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use http::HeaderMap;
 
-use self::operation::Operation;
+use self::operation::{Operation, Path};
 use self::routes::control_plane::{self, Access};
 
 pub(crate) use self::document::document;
-use self::operation::Path;
-use super::path::Route;
-use super::reply::{Reply, Tag, is_known};
+use crate::openapi::route::Route;
+use crate::response::reply::{Reply, Tag, is_known};
 
 /// Finds the route of `path`, with or without a trailing slash.
 pub(crate) fn find(path: &str) -> Option<(&'static Path, Route<'_>)> {

@@ -11,8 +11,8 @@ use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Value, json};
 
 use super::errors::ERRORS;
+use super::route::{Credential, Route};
 use super::schemas::Body;
-use crate::path::{Credential, Route};
 
 /// The first ids in a path, in order. The rest is empty.
 pub(crate) type Ids<'a> = [&'a str; 3];

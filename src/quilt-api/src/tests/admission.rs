@@ -14,7 +14,7 @@ use quilt_values::status::{Reason, Status};
 use serde_json::{Value, json};
 
 use super::Plane;
-use crate::Quilt;
+use crate::server::Quilt;
 
 /// Notes in each object which name and uid it has seen, and refuses those that are called `bad`.
 #[derive(Debug, Default)]

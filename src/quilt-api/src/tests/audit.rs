@@ -10,10 +10,8 @@ use http_body_util::BodyExt;
 use serde_json::{Value, json};
 
 use crate::tests::Plane;
-use quilt_kube_api::RootKey;
-use quilt_kube_api::Server;
 use quilt_kube_api::access::audit::*;
-use quilt_kube_api::{Api, ApiOptions};
+use quilt_kube_api::{Api, ApiOptions, RootKey, Server};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,7 +37,7 @@ impl Recorded {
         let mut options = ApiOptions::new("0.1.0", RootKey::new([7; 32]));
         options.audit = Some(Arc::clone(&audit));
         let api = Api::new(options, plane.replica.clone());
-        let server = Server::new(Arc::clone(&api), vec![crate::mount(api, None)]);
+        let server = Server::new(Arc::clone(&api), vec![crate::server::mount(api, None)]);
         Self { plane, audit, server }
     }
 

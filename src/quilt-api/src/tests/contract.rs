@@ -1,49 +1,18 @@
 //! Compares every request and answer of the tests with the OpenAPI document. An undocumented field, status, header or
 //! error code fails the test that meets it, and so does a documented field that is missing.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use serde_json::{Value, json};
 
 use super::{Answer, Plane};
 use crate::openapi::operation::Operation;
+use crate::openapi::route::Credential;
 use crate::openapi::schemas::{REQUESTS, reference, referenced};
 use crate::openapi::{document, find, paths};
-use crate::path::Credential;
+use crate::request::observed::Reads;
 
 static DOCUMENT: LazyLock<Value> = LazyLock::new(document);
-
-tokio::task_local! {
-    static READS: RefCell<Reads>;
-}
-
-/// What the handler of a request reads of its body.
-#[derive(Debug, Default)]
-pub(super) struct Reads {
-    /// The name of its type.
-    request: Option<String>,
-    ranges: BTreeMap<String, (i64, i64)>,
-}
-
-/// Called for the body that a handler reads.
-pub(crate) fn note_request(name: &str) {
-    let _unobserved = READS.try_with(|reads| reads.borrow_mut().request = Some(name.to_owned()));
-}
-
-/// Called for every range that a handler checks.
-pub(crate) fn note_range(name: &str, min: i64, max: i64) {
-    let _unobserved = READS.try_with(|reads| reads.borrow_mut().ranges.insert(name.to_owned(), (min, max)));
-}
-
-pub(super) async fn observe<T>(request: impl Future<Output = T>) -> (T, Reads) {
-    let observed = async {
-        let result = request.await;
-        (result, READS.with(RefCell::take))
-    };
-    READS.scope(RefCell::default(), observed).await
-}
 
 /// Fails if the request or its answer differs from the document.
 #[track_caller]
@@ -113,7 +82,7 @@ fn conforms(schema: &Value, value: &Value, at: &str) -> Result<(), String> {
     }
     let kind = match value {
         Value::Number(number) if number.is_i64() || number.is_u64() => "integer",
-        other => crate::fields::type_name(other),
+        other => crate::request::fields::type_name(other),
     };
     let is_kind = |name: &Value| name == kind || (name == "number" && kind == "integer");
     let is_valid = match &schema["type"] {

@@ -344,7 +344,7 @@ async fn joining_waits_for_the_feature_level() {
 #[tokio::test]
 async fn a_starting_control_plane_refuses_no_key() {
     let api = Api::new(ApiOptions::new("test", RootKey::new([7; 32])), Replica::memory(ReplicaId(1)).await);
-    let server = Server::new(Arc::clone(&api), vec![crate::mount(api, None)]);
+    let server = Server::new(Arc::clone(&api), vec![crate::server::mount(api, None)]);
     for path in ["/api/v1/nodes", "/api/clusters", "/api/admin/tenants"] {
         let request = Request::get(path).header("authorization", "Bearer qa_first").body(Body::empty());
         answer(&server, request.expect("a request")).await.expect(503);

@@ -6,13 +6,12 @@ mod short_lived;
 use axum::body::Body;
 use http::Request;
 use quilt_kube_api::access::authn::Digest;
-use quilt_kube_api::store::put_record;
-use quilt_kube_api::store::tenant_range;
+use quilt_kube_api::store::{put_record, tenant_range};
 use quilt_proto::{Key, Revision, Txn};
 use serde_json::{Value, json};
 
 use super::{LONG, Plane};
-use crate::admin::tenants::all;
+use crate::tenancy::admin::tenants::all;
 
 async fn make(plane: &Plane, body: Value) -> String {
     let made = plane.tenant("POST", "/api/keys", body).await.expect(201);

@@ -7,7 +7,7 @@ mod admission;
 mod audit;
 mod bad_input;
 mod budgets;
-pub(crate) mod contract;
+mod contract;
 mod flow;
 mod idempotency;
 mod join_tokens;
@@ -53,7 +53,8 @@ use quilt_raft::{Consistency, Replica, View};
 use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
-use super::Quilt;
+use crate::request::observed::observe;
+use crate::server::Quilt;
 
 pub(crate) const LONG: Duration = Duration::from_secs(10);
 
@@ -82,7 +83,7 @@ impl Answer {
         assert!(self.body["error"].as_str().is_some_and(|text| !text.is_empty()));
         assert_eq!(self.headers["x-request-id"].to_str().ok(), self.body["request_id"].as_str());
         for (field, kinds) in [("details", "object"), ("hint", "string"), ("retry_after", "number")] {
-            let kind = super::fields::type_name(&self.body[field]);
+            let kind = crate::request::fields::type_name(&self.body[field]);
             assert!(kind == kinds || kind == "null", "{field} is {kind}");
         }
     }
@@ -167,7 +168,7 @@ impl Plane {
             request = request.header(*name, *value);
         }
         let request = request.body(body.into()).expect("request");
-        let (response, reads) = contract::observe(Box::pin(self.quilt.serve(request))).await;
+        let (response, reads) = observe(Box::pin(self.quilt.serve(request))).await;
         let (parts, body) = response.into_parts();
         let bytes = body.collect().await.expect("body").to_bytes();
         let body = if bytes.is_empty() { Value::Null } else { serde_json::from_slice(&bytes).expect("JSON") };

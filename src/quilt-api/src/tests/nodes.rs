@@ -54,7 +54,7 @@ async fn nodes_that_join_together_share_a_transaction() {
     let id = plane.cluster("c", "10.42.0.0/16", 24).await;
     let token = plane.join_token(&id, 100).await;
     let before = plane.view().await.revision();
-    let finish = plane.quilt.registrations.hold(&id);
+    let finish = plane.quilt.agents.registrations.hold(&id);
     let mut joining = tokio::task::JoinSet::new();
     for number in 0..40 {
         // Two nodes have each name.
@@ -63,7 +63,7 @@ async fn nodes_that_join_together_share_a_transaction() {
         let token = token.clone();
         joining.spawn(async move { plane.try_register(&id, &token, registration(&format!("n{}", number / 2))).await });
     }
-    while plane.quilt.registrations.waiting(&id) < 40 {
+    while plane.quilt.agents.registrations.waiting(&id) < 40 {
         tokio::task::yield_now().await;
     }
     finish.send(()).expect("they wait for it");

@@ -21,8 +21,8 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{LONG, Plane};
-use crate::call::Call;
-use crate::refuse;
+use crate::request::call::Call;
+use crate::response::refuse;
 
 fn call<'a>(api: &'a Arc<Api>, headers: &'a HeaderMap, tenant_keys: &'a PresentedKeys) -> Call<'a> {
     Call {

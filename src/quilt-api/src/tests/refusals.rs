@@ -525,7 +525,7 @@ async fn state_is_checked_last() {
 async fn connections_survive_errors() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let world = World::start().await;
-    let mount = crate::mount_of(std::sync::Arc::clone(&world.plane.quilt));
+    let mount = crate::server::mount_of(std::sync::Arc::clone(&world.plane.quilt));
     let server = quilt_kube_api::Server::new(super::api(&world.plane.replica), vec![mount]);
     let (mut client, connection) = tokio::io::duplex(64 << 10);
     let serving = tokio::spawn(async move {

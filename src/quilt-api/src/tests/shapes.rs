@@ -14,7 +14,7 @@ fn shape(value: &Value) -> Value {
             Value::Object(fields.iter().map(|(name, value)| (name.clone(), shape(value))).collect::<Map<_, _>>())
         }
         Value::Number(number) if number.is_i64() || number.is_u64() => json!("int"),
-        other => json!(super::super::fields::type_name(other)),
+        other => json!(crate::request::fields::type_name(other)),
     }
 }
 

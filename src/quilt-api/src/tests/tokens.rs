@@ -9,7 +9,7 @@ use quilt_raft::Decision;
 use serde_json::{Value, json};
 
 use super::{LONG, Plane};
-use crate::admin::tenants::all;
+use crate::tenancy::admin::tenants::all;
 
 const TENANT: &str = "/api/admin/tenants/default";
 const TOKENS: &str = "/api/admin/tenants/default/tokens";

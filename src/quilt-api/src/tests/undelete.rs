@@ -15,8 +15,8 @@ use quilt_raft::{Options, Parts, ReadError, Replica};
 use serde_json::{Value, json};
 
 use super::{Answer, LONG, Plane, registration, text};
-use crate::deletion::clusters::KEPT_MAX;
-use crate::deletion::sweep::{Expiring, finish_drops, shrink_kept};
+use crate::tenancy::deletion::clusters::KEPT_MAX;
+use crate::tenancy::deletion::sweep::{Expiring, finish_drops, shrink_kept};
 
 const BUDGET: &str = "/api/admin/tenants/default/budget";
 const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";

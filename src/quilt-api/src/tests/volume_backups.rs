@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 
 use self::memory::Memory;
 use super::{Joined, Plane, api};
-use crate::Quilt;
+use crate::server::Quilt;
 
 /// The SHA-256 of `x`.
 const HASH: &str = "2d711642b726b04401627ca9fbac32f5c8530fb1903cc4db02258717921a4881";
@@ -32,7 +32,7 @@ const HASH: &str = "2d711642b726b04401627ca9fbac32f5c8530fb1903cc4db02258717921a
 async fn start() -> (Plane, Joined) {
     let mut plane = Plane::start().await;
     let backup_store = Some(Arc::new(Memory::default()) as _);
-    plane.quilt = Arc::new(Quilt { backup_store, ..Quilt::new(api(&plane.replica)) });
+    plane.quilt = Arc::new(Quilt::with_backup_store(api(&plane.replica), backup_store));
     let cluster = plane.cluster("c", "10.42.0.0/16", 24).await;
     let node = plane.register(&cluster, "n1", json!({})).await;
     (plane, node)

@@ -22,11 +22,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::notes;
-use super::records::{self, BACKED_UP_CLUSTERS};
 use super::store::BackupStore;
-use crate::admin::{policies, tenants};
-use crate::deletion::record_key;
-use crate::refuse;
+use crate::request::lookup::find_tenant;
+use crate::response::refuse;
+use crate::tenancy::admin::policies;
+use crate::tenancy::backup_records::{self, BACKED_UP_CLUSTERS};
+use crate::tenancy::deletion::record_key;
 
 /// A smaller file counts as this much, so that the budget also limits the number of files.
 const FILE_BYTES_MIN: i64 = 4 << 10;
@@ -91,7 +92,7 @@ impl Account {
     /// As [`Account::plan_write`], and records that `cluster` has backups.
     pub(super) fn plan_with_cluster(self, view: &View, tenant: &str, cluster: &str) -> Result<WritePlan<()>, Problem> {
         let mut change = self.plan_write(view, tenant)?;
-        if !records::is_backed_up(view, tenant, cluster)? {
+        if !backup_records::is_backed_up(view, tenant, cluster)? {
             change.ops.push(put_record(&record_key(BACKED_UP_CLUSTERS, tenant, cluster)?, &json!({})));
         }
         Ok(WritePlan::Commit(change))
@@ -137,7 +138,7 @@ impl NewFile<'_> {
             return Ok(grown);
         }
 
-        let name = tenants::find(view, tenant)?.0.name;
+        let name = find_tenant(view, tenant)?.0.name;
         let [requested, used, allowed] = [requested, account.bytes + unrecorded, allowed].map(format_size);
         let message = format!(
             "exceeded budget of tenant '{name}': backup_bytes, requested: {requested}, used: {used}, limited: {allowed}; make \
@@ -210,12 +211,12 @@ impl UnrecordedBytes {
         let plan = |view: &View| {
             let account = file.admit(view, before)?;
             let is_small = after < UNRECORDED_BYTES_MAX.min(read_limit(view, tenant)? / UNRECORDED_PARTS);
-            if is_small && account.baseline.is_none() && records::is_backed_up(view, tenant, cluster)? {
+            if is_small && account.baseline.is_none() && backup_records::is_backed_up(view, tenant, cluster)? {
                 return Ok(WritePlan::Unchanged(after));
             }
             Ok(account.plan_with_cluster(view, tenant, cluster)?.map(|()| 0))
         };
-        local.unrecorded = records::commit(api, plan).await?;
+        local.unrecorded = backup_records::commit(api, plan).await?;
         Ok(())
     }
 }
@@ -228,7 +229,7 @@ pub(super) async fn adjust(api: &Api, tenant: &str, bytes: i64) -> Result<(), Pr
         account.added_bytes += bytes.max(0);
         Ok(WritePlan::Commit(account.plan_write(view, tenant)?))
     };
-    records::commit(api, plan).await
+    backup_records::commit(api, plan).await
 }
 
 /// Sets the account of a tenant to what the bucket has.
@@ -240,7 +241,7 @@ pub(super) async fn measure(
     now_ms: u64,
 ) -> Result<(), Problem> {
     let before = Account::read(&api.replica.own_view(), tenant)?;
-    let clusters = records::list_backed_up_clusters(&api.replica.own_view(), tenant)?;
+    let clusters = backup_records::list_backed_up_clusters(&api.replica.own_view(), tenant)?;
 
     let mut measured = 0;
     for cluster in clusters {
@@ -250,8 +251,8 @@ pub(super) async fn measure(
             bytes += count_file(file.bytes);
         }
 
-        if bytes == 0 && !records::is_cluster_stored(&api.replica.own_view(), tenant, &cluster)? {
-            records::delete_record(api, &record_key(BACKED_UP_CLUSTERS, tenant, &cluster)?).await?;
+        if bytes == 0 && !backup_records::is_cluster_stored(&api.replica.own_view(), tenant, &cluster)? {
+            backup_records::delete_record(api, &record_key(BACKED_UP_CLUSTERS, tenant, &cluster)?).await?;
         }
         measured += bytes;
     }
@@ -268,7 +269,7 @@ pub(super) async fn measure(
         }
         Ok(WritePlan::Commit(change))
     };
-    records::commit(api, plan).await
+    backup_records::commit(api, plan).await
 }
 
 /// Lifts the default limit of a tenant whose backups from before the upgrade take more than half of it.

@@ -9,7 +9,7 @@ use quilt_values::volumes::{BoundVolume, Location, SOURCE};
 use quilt_values::well_known::AGENT_VERSION;
 
 use super::tasks::read_policy;
-use crate::fields::clip;
+use crate::response::refuse::clip;
 
 /// A backup is overdue after two periods and this time.
 const SLACK_SECS: u64 = 30;

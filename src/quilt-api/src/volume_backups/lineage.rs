@@ -10,7 +10,7 @@ use quilt_kube_api::http::problem::Problem;
 use quilt_raft::View;
 
 use super::catalog::Snapshots;
-use crate::refuse;
+use crate::response::refuse;
 
 /// Resource of the setting. It lacks the epoch 0, with which every control plane begins.
 const EPOCHS: &str = "backupepochs";

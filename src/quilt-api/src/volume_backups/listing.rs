@@ -10,17 +10,18 @@ use quilt_kube_api::http::problem::Problem;
 use super::catalog::{self, Snapshots, list_snapshots};
 use super::layout::namespace_of;
 use super::lineage::Lineage;
-use super::open_store;
 use super::selection::{SelectedRepository, Selection, authorize, check_name, list_trash};
 use super::store::BackupStore;
-use crate::call::Call;
-use crate::reply::Reply;
-use crate::{Quilt, query_value, refuse};
+use super::{BackupState, open_store};
+use crate::request::call::Call;
+use crate::request::query::query_value;
+use crate::response::refuse;
+use crate::response::reply::Reply;
 
 const LISTS_AT_ONCE: usize = 8;
 
 pub(crate) async fn list(
-    quilt: &Quilt,
+    backups: &BackupState,
     call: &Call<'_>,
     (cluster, is_admin): (&str, bool),
     query: &str,
@@ -34,22 +35,22 @@ pub(crate) async fn list(
         Some("true") => true,
         Some(other) => return Err(refuse::unknown_word("deleted", &["true", "false"], other)),
     };
-    let (store, keys) = open_store(quilt, call).await?;
+    let (store, keys) = open_store(backups, call).await?;
     let store = &**store;
 
     let holder = &access.holder;
     let repositories = {
-        let _room = quilt.transfers.wait_for_room(holder).await?;
+        let _room = backups.transfers.wait_for_room(holder).await?;
         selection.find_repositories(call, store).await?
     };
 
-    let lineage = Lineage::read(&call.replica().own_view(), quilt.epoch)?;
-    let reader = CatalogReader { quilt, store, password: keys.derive_password(cluster), lineage };
+    let lineage = Lineage::read(&call.replica().own_view(), backups.epoch)?;
+    let reader = CatalogReader { backups, store, password: keys.derive_password(cluster), lineage };
     let lists = stream::iter(repositories).map(|repository| {
         let grant = into.map(|reader| keys.derive_grant(&repository, reader));
         let reader = &reader;
         async move {
-            let _room = quilt.transfers.wait_for_room(holder).await?;
+            let _room = backups.transfers.wait_for_room(holder).await?;
             let mut snapshots = list_snapshots(store, vec![repository.path.clone()]).await?;
             if wants_deleted {
                 // An undeleted backup may still have its copy in the trash.
@@ -65,12 +66,16 @@ pub(crate) async fn list(
     dated.sort_by(|(a_ms, a), (b_ms, b)| {
         (&a.namespace, &a.claim, a_ms, &a.repository).cmp(&(&b.namespace, &b.claim, b_ms, &b.repository))
     });
-    let backups = dated.into_iter().map(|(_, backup)| backup).collect();
-    Ok(Reply::ok(&VolumeBackups { backups, epoch: Some(quilt.epoch), deleted_clusters: access.deleted_clusters }))
+    let listed = dated.into_iter().map(|(_, backup)| backup).collect();
+    Ok(Reply::ok(&VolumeBackups {
+        backups: listed,
+        epoch: Some(backups.epoch),
+        deleted_clusters: access.deleted_clusters,
+    }))
 }
 
 struct CatalogReader<'a> {
-    quilt: &'a Quilt,
+    backups: &'a BackupState,
     store: &'a dyn BackupStore,
     password: String,
     lineage: Lineage,
@@ -90,7 +95,7 @@ impl CatalogReader<'_> {
 
         let unlisted = snapshots.values().filter(|snapshot| snapshot.entry.is_none());
         let unlisted = Vec::from_iter(unlisted.map(|snapshot| snapshot.path.as_str()));
-        let mut decrypted = self.quilt.snapshots.read(self.store, path, &self.password, &unlisted).await?.into_iter();
+        let mut decrypted = self.backups.snapshots.read(self.store, path, &self.password, &unlisted).await?.into_iter();
 
         let mut backups = Vec::new();
         for (id, snapshot) in snapshots {
@@ -127,12 +132,12 @@ impl CatalogReader<'_> {
 }
 
 pub(crate) async fn show_password(
-    quilt: &Quilt,
+    backups: &BackupState,
     call: &Call<'_>,
     (cluster, is_admin): (&str, bool),
 ) -> Result<Reply, Problem> {
     call.read(|view| authorize(call, view, (cluster, is_admin), Role::Owner)).await?;
-    let (_, keys) = open_store(quilt, call).await?;
+    let (_, keys) = open_store(backups, call).await?;
     let repository = format!("{}/{cluster}", keys.location);
     Ok(Reply::ok(&BackupPassword { repository, password: keys.derive_password(cluster) }))
 }

@@ -17,7 +17,6 @@
 //! deadline    when the backup of one claim is overdue
 //! owners      which namespace has a directory
 //! account     the budget
-//! records     whose backups the bucket has, and whose have to go
 //! notes       what control planes with the same bucket tell each other
 //! layout      the paths in the bucket
 //! store       the bucket
@@ -33,7 +32,6 @@ mod notes;
 pub(crate) mod overdue;
 mod owners;
 mod policy;
-pub(crate) mod records;
 pub(crate) mod removal;
 pub(crate) mod restic;
 mod selection;
@@ -45,17 +43,44 @@ pub(crate) mod transfer;
 
 use std::sync::Arc;
 
-use quilt_api_types::volume_backups::VolumeSource;
 use quilt_kube_api::http::problem::{Code, Problem};
 use quilt_kube_api::store::{PERSISTENT_VOLUME_CLAIMS, StoredObject};
-use quilt_raft::{Feature, View};
-use quilt_values::volumes::SOURCE;
+use quilt_raft::{Feature, Replica, View};
 use ring::hmac;
 
+use self::account::UnrecordedBytes;
 use self::selection::SelectedRepository;
+use self::snapshots::SnapshotReader;
 use self::store::BackupStore;
-use crate::call::Call;
-use crate::{Quilt, refuse};
+use self::transfer::TransferPools;
+use crate::request::call::Call;
+
+use crate::response::refuse;
+
+/// What one replica keeps in memory for the backups of volumes.
+pub(crate) struct BackupState {
+    /// The bucket, if this replica was started with support for one.
+    pub(crate) store: Option<Arc<dyn BackupStore>>,
+    transfers: TransferPools,
+    unrecorded: UnrecordedBytes,
+    snapshots: SnapshotReader,
+    /// The epoch of the control plane, which does not change while a replica runs.
+    pub(crate) epoch: u64,
+}
+
+impl BackupState {
+    pub(crate) fn new(replica: &Replica) -> Self {
+        let epoch = replica.status().epoch;
+        let transfers = TransferPools::open(replica.pools());
+        Self {
+            store: None,
+            transfers,
+            unrecorded: UnrecordedBytes::default(),
+            snapshots: SnapshotReader::default(),
+            epoch,
+        }
+    }
+}
 
 pub struct StoreKeys {
     /// The common prefix, as restic names a repository.
@@ -100,18 +125,15 @@ fn conflict(message: impl Into<String>) -> Problem {
     refuse::with(Code::Conflict, message)
 }
 
-async fn open_store<'a>(quilt: &'a Quilt, call: &Call<'_>) -> Result<(&'a Arc<dyn BackupStore>, StoreKeys), Problem> {
-    let store = quilt.backup_store.as_ref().ok_or_else(|| conflict("this server has no backups"))?;
+async fn open_store<'a>(
+    backups: &'a BackupState,
+    call: &Call<'_>,
+) -> Result<(&'a Arc<dyn BackupStore>, StoreKeys), Problem> {
+    let store = backups.store.as_ref().ok_or_else(|| conflict("this server has no backups"))?;
     if !call.has_feature(Feature::VolumeBackups).await {
         return Err(conflict("backups of volumes need feature level 3").hint("finish the upgrade of all replicas"));
     }
     Ok((store, store.open().await?))
-}
-
-/// Whether a name of a cluster, a namespace or a claim can be one segment of a path.
-pub(crate) fn is_segment(name: &str) -> bool {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
-    (1..=253).contains(&name.len()) && !name.starts_with('.') && name.bytes().all(is_allowed)
 }
 
 /// The claim of a volume, if they are bound to each other.
@@ -119,9 +141,4 @@ fn find_claim(view: &View, volume: &StoredObject) -> Result<Option<StoredObject>
     let [namespace, name, uid] = ["namespace", "name", "uid"].map(|field| volume.text(&["spec", "claimRef", field]));
     let claim = PERSISTENT_VOLUME_CLAIMS.get(view, volume.key.cluster(), namespace, name)?;
     Ok(claim.filter(|claim| claim.uid() == uid && claim.text(&["spec", "volumeName"]) == volume.name()))
-}
-
-/// What the directory of a volume begins with. One that cannot be read is an empty source, which no node accepts.
-pub(crate) fn read_source(volume: &StoredObject) -> Option<VolumeSource> {
-    volume.annotation(SOURCE).map(|text| serde_json::from_str(text).unwrap_or_default())
 }

@@ -15,7 +15,7 @@ use quilt_raft::View;
 
 use super::deadline::WatchedClaim;
 use super::tasks::CLASSES;
-use crate::deletion::kept;
+use crate::tenancy::deletion::kept;
 
 /// A report names so many claims.
 const EXAMPLES_MAX: usize = 5;

@@ -5,7 +5,7 @@ use quilt_kube_api::store::StoredObject;
 use quilt_values::duration;
 use quilt_values::volumes::BACKUP_EVERY;
 
-use crate::fields::clip;
+use crate::response::refuse::clip;
 
 const KEEP: &str = "volumes.quilt.sh/backup-keep";
 const KEEP_DAILY: &str = "volumes.quilt.sh/backup-keep-daily";

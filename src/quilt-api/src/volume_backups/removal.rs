@@ -20,15 +20,17 @@ use super::deadline::read_bound_pair;
 use super::layout::{CATALOG, Day, TRASH, namespace_of};
 use super::selection::{Selection, authorize, list_trash};
 use super::store::{BackupStore, StoredFile};
-use super::{account, conflict, open_store, records};
-use crate::call::Call;
-use crate::reply::Reply;
-use crate::{Quilt, fields, refuse};
+use super::{BackupState, account, conflict, open_store};
+use crate::request::call::Call;
+use crate::request::fields;
+use crate::response::refuse;
+use crate::response::reply::Reply;
+use crate::tenancy::backup_records;
 
 const FILES_AT_ONCE: usize = 4;
 
-async fn open_managed_store<'a>(quilt: &'a Quilt, call: &Call<'_>) -> Result<&'a dyn BackupStore, Problem> {
-    let (store, keys) = open_store(quilt, call).await?;
+async fn open_managed_store<'a>(backups: &'a BackupState, call: &Call<'_>) -> Result<&'a dyn BackupStore, Problem> {
+    let (store, keys) = open_store(backups, call).await?;
     keys.check_writable()?;
     if !call.replica().is_active(Feature::BackupBudgets) {
         return Err(conflict("this needs feature level 4").hint("finish the upgrade of all replicas"));
@@ -37,7 +39,7 @@ async fn open_managed_store<'a>(quilt: &'a Quilt, call: &Call<'_>) -> Result<&'a
 }
 
 pub(crate) async fn undelete(
-    quilt: &Quilt,
+    backups: &BackupState,
     call: &Call<'_>,
     (cluster, is_admin): (&str, bool),
     body: &Map<String, Value>,
@@ -45,8 +47,8 @@ pub(crate) async fn undelete(
     let UndeleteBackups { namespace, claim } = fields::read(body)?;
     let access = call.read(|view| authorize(call, view, (cluster, is_admin), Role::Owner)).await?;
     let selection = Selection::new(cluster, namespace.as_deref(), claim.as_deref())?;
-    let store = open_managed_store(quilt, call).await?;
-    let _room = quilt.transfers.wait_for_room(&access.holder).await?;
+    let store = open_managed_store(backups, call).await?;
+    let _room = backups.transfers.wait_for_room(&access.holder).await?;
 
     let today = Day::of(call.replica().wall_ms());
     let mut total = ChangedFiles::default();
@@ -64,7 +66,7 @@ pub(crate) async fn undelete(
     if let Some(tenant) = access.tenant.as_ref().filter(|_| total.files > 0) {
         // A measurement that is under way may have missed the files.
         account::adjust(call.api, tenant, total.counted_bytes).await?;
-        account::measure(call.api, store, tenant, quilt.epoch, call.replica().wall_ms()).await?;
+        account::measure(call.api, store, tenant, backups.epoch, call.replica().wall_ms()).await?;
     }
     Ok(Reply::ok(&total.summary))
 }
@@ -91,7 +93,7 @@ async fn undelete_file(
 }
 
 pub(crate) async fn erase(
-    quilt: &Quilt,
+    backups: &BackupState,
     call: &Call<'_>,
     (cluster, is_admin): (&str, bool),
     body: &Map<String, Value>,
@@ -100,8 +102,8 @@ pub(crate) async fn erase(
     let access = call.read(|view| authorize(call, view, (cluster, is_admin), Role::Owner)).await?;
     let which = BackupSet::parse(&which).ok_or_else(|| refuse::unknown_word("which", BackupSet::NAMES, &which))?;
     let selection = Selection::new(cluster, namespace.as_deref(), claim.as_deref())?;
-    let store = open_managed_store(quilt, call).await?;
-    let _room = quilt.transfers.wait_for_room(&access.holder).await?;
+    let store = open_managed_store(backups, call).await?;
+    let _room = backups.transfers.wait_for_room(&access.holder).await?;
 
     let mut directories = Vec::new();
     for repository in selection.require_repositories(call, store, &access).await? {
@@ -126,7 +128,7 @@ pub(crate) async fn erase(
 
     // The owners of directories are needed for as long as the cluster can have namespaces.
     let is_stored = match &access.tenant {
-        Some(tenant) => records::is_cluster_stored(&call.replica().own_view(), tenant, cluster)?,
+        Some(tenant) => backup_records::is_cluster_stored(&call.replica().own_view(), tenant, cluster)?,
         None => false,
     };
     if which == BackupSet::All && namespace.is_none() && claim.is_none() && !is_stored {
@@ -139,7 +141,7 @@ pub(crate) async fn erase(
     }
 
     if let Some(tenant) = &access.tenant {
-        account::measure(call.api, store, tenant, quilt.epoch, call.replica().wall_ms()).await?;
+        account::measure(call.api, store, tenant, backups.epoch, call.replica().wall_ms()).await?;
     }
     Ok(Reply::ok(&total.summary))
 }
@@ -160,7 +162,7 @@ async fn forget_backups(call: &Call<'_>, cluster: &str, namespace: &str, name: &
 
         Ok(WritePlan::commit(vec![Compare::at(&volume.key, volume.revision)], vec![put_back(&volume).into()], ()))
     };
-    records::commit(call.api, plan).await
+    backup_records::commit(call.api, plan).await
 }
 
 /// Returns the directories in `parents` that must be deleted first, in order. A file goes before those that it refers to, so

@@ -29,10 +29,11 @@ use super::owners::Owners;
 use super::store::{BackupStore, StoreItems, StoredFile, move_file};
 use super::tasks::read_policy;
 use super::transfer::{TransferPools, Upload, send_chunks};
-use super::{StoreKeys, conflict, find_claim, is_segment, open_store, read_source};
-use crate::agent::volumes::find;
-use crate::call::Call;
-use crate::{Quilt, query_value, refuse};
+use super::{BackupState, StoreKeys, conflict, find_claim, open_store};
+use crate::agent::volumes::{find, is_segment, read_source};
+use crate::request::call::Call;
+use crate::request::query::query_value;
+use crate::response::refuse;
 
 const KINDS: [&str; 5] = ["data", "index", "keys", "locks", "snapshots"];
 const LIST_TYPE: &str = "application/vnd.x.restic.rest.v2";
@@ -126,7 +127,7 @@ impl Target {
 
 /// `ids` are those of the cluster, the node and the volume.
 pub(crate) async fn serve(
-    quilt: &Quilt,
+    backups: &BackupState,
     call: &Call<'_>,
     ids: [&str; 3],
     parts: &Parts,
@@ -134,7 +135,7 @@ pub(crate) async fn serve(
 ) -> Result<Response<Body>, Problem> {
     let (side, file) = parse_path(parts.uri.path()).ok_or_else(|| refuse::not_found("repository"))?;
     let target = call.read(|view| Target::find(view, call, ids, side)).await?;
-    let (store, keys) = open_store(quilt, call).await?;
+    let (store, keys) = open_store(backups, call).await?;
     let granted = target.check_grant(&keys, ids[0])?;
     if side == Side::Source && ![Method::GET, Method::HEAD].contains(&parts.method) {
         return Err(refuse::with(Code::Forbidden, "the source of a volume can only be read"));
@@ -152,7 +153,7 @@ pub(crate) async fn serve(
     let query = parts.uri.query().unwrap_or_default();
     let entry = Entry {
         taken_at_ms: call.replica().wall_ms(),
-        epoch: quilt.epoch,
+        epoch: backups.epoch,
         bytes: query_value(query, "bytes").and_then(|text| text.parse().ok()),
         consistency: query_value(query, "moment").and_then(Consistency::parse).unwrap_or_default(),
         volume: ids[2].to_owned(),
@@ -161,9 +162,9 @@ pub(crate) async fn serve(
         entry,
         api: Arc::clone(call.api),
         store: Arc::clone(store),
-        pools: quilt.transfers.clone(),
-        unrecorded: quilt.unrecorded_backups.clone(),
-        epoch: quilt.epoch,
+        pools: backups.transfers.clone(),
+        unrecorded: backups.unrecorded.clone(),
+        epoch: backups.epoch,
         holder: Holder::tenant(target.tenant.as_str()),
         is_managed: call.replica().is_active(Feature::BackupBudgets),
         target,

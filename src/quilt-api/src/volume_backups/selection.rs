@@ -8,13 +8,14 @@ use quilt_kube_api::store::directory;
 use quilt_raft::View;
 use quilt_shares::Holder;
 
+use super::catalog;
 use super::layout::{self, Namespace};
 use super::owners::Owners;
 use super::store::BackupStore;
-use super::{catalog, is_segment, records};
-use crate::call::Call;
-use crate::fields::clip;
-use crate::refuse;
+use crate::agent::volumes::is_segment;
+use crate::request::call::Call;
+use crate::response::refuse::{self, clip};
+use crate::tenancy::backup_records;
 
 /// A caller that may use the backups of a cluster.
 pub(super) struct Access {
@@ -39,7 +40,7 @@ pub(super) fn authorize(
         }
 
         let tenant = directory::find(view, cluster)?.map(|entry| entry.cluster.tenant_id);
-        let tenant = if tenant.is_some() { tenant } else { records::find_tenant(view, cluster)? };
+        let tenant = if tenant.is_some() { tenant } else { backup_records::find_tenant(view, cluster)? };
         let deleted_clusters = tenant.as_ref().map(|tenant| list_deleted_clusters(view, tenant)).transpose()?;
         return Ok(Access {
             holder: Holder::operators(),
@@ -60,7 +61,7 @@ pub(super) fn authorize(
 
 fn list_deleted_clusters(view: &View, tenant: &str) -> Result<Vec<String>, Problem> {
     let mut deleted = Vec::new();
-    for cluster in records::list_backed_up_clusters(view, tenant)? {
+    for cluster in backup_records::list_backed_up_clusters(view, tenant)? {
         if directory::find(view, &cluster)?.is_none() {
             deleted.push(cluster);
         }

@@ -17,9 +17,9 @@ use ruzstd::decoding::StreamingDecoder;
 use serde::Deserialize;
 use tokio::sync::Semaphore;
 
-use super::is_segment;
 use super::store::BackupStore;
-use crate::refuse;
+use crate::agent::volumes::is_segment;
+use crate::response::refuse;
 
 /// Key files and snapshots have less than 1 KiB.
 const FILE_BYTES_MAX: u64 = 64 << 10;

@@ -10,9 +10,6 @@ use quilt_kube_api::http::problem::Problem;
 
 use super::StoreKeys;
 
-/// Resource of the setting that has [`StoreKeys::secret`]. It exists from the first use of the store on.
-pub const BACKUP_SECRET: &str = "volumebackups";
-
 pub type StoreAnswer<'a, T> = BoxFuture<'a, Result<T, Problem>>;
 pub type StoreItems<T> = BoxStream<'static, Result<T, Problem>>;
 

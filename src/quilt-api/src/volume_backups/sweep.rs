@@ -17,12 +17,12 @@ use super::layout::{self, Day, Namespace};
 use super::lineage::Lineage;
 use super::notes::{self, Note};
 use super::owners::Owners;
-use super::records::{self, BACKED_UP_CLUSTERS, PURGE_ORDERS, PurgeOrder};
 use super::removal::{delete_files, locate_referring_files};
 use super::selection::list_trash;
 use super::store::BackupStore;
-use crate::deletion::tenants::DELETED_TENANTS;
-use crate::deletion::{kept, record_key};
+use crate::tenancy::backup_records::{self, BACKED_UP_CLUSTERS, PURGE_ORDERS, PurgeOrder};
+use crate::tenancy::deletion::tenants::DELETED_TENANTS;
+use crate::tenancy::deletion::{kept, record_key};
 
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Work that has failed is left out of the rounds for this long.
@@ -130,7 +130,7 @@ impl Sweep<'_> {
         }
 
         let resource = if job == SweepJob::Purge { PURGE_ORDERS } else { BACKUP_ACCOUNTS };
-        let tenants = records::list_names(&self.view(), &kept::prefix(resource)?)?;
+        let tenants = backup_records::list_names(&self.view(), &kept::prefix(resource)?)?;
         let mut due = Vec::from_iter(tenants.iter().map(|tenant| (tenant.clone(), self.is_active(tenant))));
         schedule.failed_at_ms.retain(|_, at_ms| self.must_wait(Some(*at_ms)));
         due.retain(|entry| !schedule.finished.contains(entry) && !schedule.failed_at_ms.contains_key(&entry.0));
@@ -153,7 +153,7 @@ impl Sweep<'_> {
 
     /// Returns whether there is a bucket with backups to maintain.
     async fn open_bucket(self) -> Result<bool, Problem> {
-        if !records::are_backups_managed(self.api, &self.view())? {
+        if !backup_records::are_backups_managed(self.api, &self.view())? {
             return Ok(false);
         }
 
@@ -188,10 +188,10 @@ impl Sweep<'_> {
     /// Records the clusters whose backups the state does not know: release 0.4.0 wrote them, or the state was restored.
     async fn record_earlier_clusters(self) -> Result<(), Problem> {
         let in_bucket = BTreeSet::from_iter(self.store.list_directories(String::new()).await?);
-        for (tenant, cluster) in records::list_stored_clusters(&self.view())? {
-            if in_bucket.contains(&cluster) && !records::is_backed_up(&self.view(), &tenant, &cluster)? {
+        for (tenant, cluster) in backup_records::list_stored_clusters(&self.view())? {
+            if in_bucket.contains(&cluster) && !backup_records::is_backed_up(&self.view(), &tenant, &cluster)? {
                 let plan = |view: &View| Account::read(view, &tenant)?.plan_with_cluster(view, &tenant, &cluster);
-                records::commit(self.api, plan).await?;
+                backup_records::commit(self.api, plan).await?;
             }
         }
         Ok(())
@@ -219,7 +219,7 @@ impl Sweep<'_> {
     }
 
     async fn expire_and_measure(self, tenant: &str) -> Result<SweepProgress, Problem> {
-        let clusters = records::list_backed_up_clusters(&self.view(), tenant)?;
+        let clusters = backup_records::list_backed_up_clusters(&self.view(), tenant)?;
         let progress = self.expire_trash(tenant, &clusters).await;
 
         let is_finished = matches!(progress, Ok(SweepProgress::Finished));
@@ -320,11 +320,11 @@ impl Sweep<'_> {
 
     /// Returns the cluster and the name of each directory without a uid, in the clusters that can still have namespaces.
     async fn list_plain_directories(self, tenant: &str) -> Result<Vec<(String, String)>, Problem> {
-        let clusters = records::list_backed_up_clusters(&self.view(), tenant)?;
+        let clusters = backup_records::list_backed_up_clusters(&self.view(), tenant)?;
 
         let mut directories = Vec::new();
         for cluster in clusters {
-            if !records::is_cluster_stored(&self.view(), tenant, &cluster)? {
+            if !backup_records::is_cluster_stored(&self.view(), tenant, &cluster)? {
                 continue;
             }
 
@@ -347,7 +347,7 @@ impl Sweep<'_> {
     }
 
     async fn purge_tenant(self, tenant: &str, order: PurgeOrder) -> Result<SweepProgress, Problem> {
-        let recorded = records::list_backed_up_clusters(&self.view(), tenant)?;
+        let recorded = backup_records::list_backed_up_clusters(&self.view(), tenant)?;
         let clusters = BTreeSet::from_iter([order.clusters.as_slice(), &recorded].concat());
         let mut remaining = Vec::new();
         for cluster in clusters {
@@ -387,10 +387,10 @@ impl Sweep<'_> {
         // A file that was admitted just before the deletion may still appear.
         if self.is_due(Some(order.ordered_at_ms)) {
             for cluster in recorded {
-                records::delete_record(self.api, &record_key(BACKED_UP_CLUSTERS, tenant, &cluster)?).await?;
+                backup_records::delete_record(self.api, &record_key(BACKED_UP_CLUSTERS, tenant, &cluster)?).await?;
             }
-            records::delete_record(self.api, &record_key(BACKUP_ACCOUNTS, "", tenant)?).await?;
-            records::delete_record(self.api, &PurgeOrder::key(tenant)?).await?;
+            backup_records::delete_record(self.api, &record_key(BACKUP_ACCOUNTS, "", tenant)?).await?;
+            backup_records::delete_record(self.api, &PurgeOrder::key(tenant)?).await?;
         }
         Ok(SweepProgress::Finished)
     }

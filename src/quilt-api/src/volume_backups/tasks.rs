@@ -21,14 +21,15 @@ use serde_json::{Map, Value, json};
 
 use super::account::check_tenant_is_active;
 use super::policy::Policy;
-use super::{conflict, find_claim, is_segment};
+use super::{BackupState, conflict, find_claim};
 use crate::agent::changes::wait_for_change;
-use crate::agent::volumes::{directory_of, find};
-use crate::call::{Agent, Call};
-use crate::fields::{self, clip};
-use crate::objects::Target;
-use crate::reply::Reply;
-use crate::{Quilt, query_value, refuse, wait_secs};
+use crate::agent::volumes::{directory_of, find, is_segment};
+use crate::request::call::{Agent, Call};
+use crate::request::fields;
+use crate::request::objects::Target;
+use crate::request::query::{query_value, wait_secs};
+use crate::response::refuse::{self, clip};
+use crate::response::reply::Reply;
 
 pub(crate) const CLASSES: ResourceKind = ResourceKind {
     group: "storage.k8s.io",
@@ -94,7 +95,7 @@ fn plan_tasks(view: &View, agent: Agent, names: &[&str], now_ms: u64) -> Result<
 
 /// Has the tasks that are due. Without any, it waits until there may be one.
 pub(crate) async fn list(
-    quilt: &Quilt,
+    backups: &BackupState,
     call: &Call<'_>,
     [cluster, node]: [&str; 2],
     query: &str,
@@ -135,11 +136,11 @@ pub(crate) async fn list(
         }
     }
     let tasks = planned.tasks.into_iter().filter(|(at, _)| *at <= now).map(|(_, task)| task).collect();
-    Ok(Reply::ok(&BackupTasks { tasks, unknown: Some(unknown), epoch: quilt.epoch }))
+    Ok(Reply::ok(&BackupTasks { tasks, unknown: Some(unknown), epoch: backups.epoch }))
 }
 
 pub(crate) async fn report(
-    quilt: &Quilt,
+    backups: &BackupState,
     call: &Call<'_>,
     [cluster, node, name]: [&str; 3],
     body: &Map<String, Value>,
@@ -211,7 +212,7 @@ pub(crate) async fn report(
         Ok(plan?.map(drop))
     });
     answered.await?;
-    quilt.backup_store.iter().for_each(|store| store.count(verb.name(), state));
+    backups.store.iter().for_each(|store| store.count(verb.name(), state));
     Ok(Reply::success())
 }
 

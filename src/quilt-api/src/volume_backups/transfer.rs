@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::store::StoreItems;
-use crate::refuse;
+use crate::response::refuse;
 
 pub(crate) const BACKUP_UPLOADS: PoolSpec = PoolSpec {
     name: "backup_uploads",

@@ -22,8 +22,8 @@ use super::journal::{Journal, hash, to_text};
 use super::policies::{Affected, Policies};
 use super::services::Services;
 use crate::agent::peers::reachable;
-use crate::call::Agent;
-use crate::reply::is_known;
+use crate::request::call::Agent;
+use crate::response::reply::is_known;
 
 const ZONE: &str = "topology.kubernetes.io/zone";
 

@@ -16,40 +16,40 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::select_all;
+use quilt_kube_api::Api;
 use quilt_kube_api::http::problem::Problem;
-use quilt_kube_api::store::NETWORK_POLICIES;
-use quilt_kube_api::store::directory;
 use quilt_kube_api::store::index::Index;
-use quilt_raft::{Consistency, Limit, Replica, View};
+use quilt_kube_api::store::{NETWORK_POLICIES, directory};
+use quilt_raft::{Consistency, Limit, View};
 use tokio::time::Instant;
 
 pub(crate) use self::index::Network;
 use self::index::{Answer, Changes};
 use super::changes::{batches, watch_entry};
-use crate::Quilt;
-use crate::call::{Agent, Call};
-use crate::reply::Reply;
+use crate::agent::AgentState;
+use crate::request::call::{Agent, Call};
+use crate::response::reply::Reply;
 
 /// How long a waiting poll may take to get a view of the local state.
 const VIEW_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) async fn get(
-    quilt: &Quilt,
+    agents: &AgentState,
     call: &Call<'_>,
     cluster: &str,
     node: &str,
     wait_secs: u64,
 ) -> Result<Reply, Problem> {
     let mut timeout = pin!(tokio::time::sleep_until(Instant::now() + Duration::from_secs(wait_secs)));
-    call.build_index(&quilt.network, cluster, node).await?;
+    call.build_index(&agents.network, cluster, node).await?;
     let authenticate = |view: &View| Ok((view.clone(), call.agent(view, cluster, node)?));
     // Linearizable, so that it is not older than what another replica has answered.
-    let mut current = answer(quilt, call, call.read(authenticate).await?).await?;
+    let mut current = answer(agents, call, call.read(authenticate).await?).await?;
     // Respond early if this replica stops or is cut off, so that the agent can use another one.
     let mut unavailable = call.api.unavailable();
     while wait_secs > 0 && current.document.is_none() {
         let changed = tokio::select! {
-            changed = wait_for_change(quilt, call.replica(), cluster, &mut current.changes) => changed,
+            changed = wait_for_change(agents, call.api, cluster, &mut current.changes) => changed,
             () = &mut timeout => false,
             () = &mut unavailable => false,
         };
@@ -59,7 +59,7 @@ pub(crate) async fn get(
         // An error on local state may be wrong. End the wait: the next poll uses a linearizable view.
         let view = call.replica().read(Consistency::Stale, VIEW_TIMEOUT).await?;
         let Ok(authenticated) = authenticate(&view) else { break };
-        current = answer(quilt, call, authenticated).await?;
+        current = answer(agents, call, authenticated).await?;
     }
     Ok(match current.document {
         Some(document) => Reply::text(document.into()).with_etag(current.tag),
@@ -67,16 +67,17 @@ pub(crate) async fn get(
     })
 }
 
-async fn answer(quilt: &Quilt, call: &Call<'_>, (view, agent): (View, Agent)) -> Result<Answer, Problem> {
+async fn answer(agents: &AgentState, call: &Call<'_>, (view, agent): (View, Agent)) -> Result<Answer, Problem> {
     let cluster = agent.entry.cluster.id.clone();
     let headers = call.headers.clone();
-    with_index(quilt, view, cluster, move |network| network.answer(&agent, &headers)).await
+    with_index(agents, call.api, view, cluster, move |network| network.answer(&agent, &headers)).await
 }
 
 /// Updates the index and reads it. Resolving policies can take long, and whoever needs the index waits meanwhile, so in a
 /// cluster that has any this is not done on a thread that serves connections.
 async fn with_index<T: Send + 'static>(
-    quilt: &Quilt,
+    agents: &AgentState,
+    api: &Api,
     view: View,
     cluster: String,
     read: impl FnOnce(&mut Network) -> T + Send + 'static,
@@ -84,8 +85,8 @@ async fn with_index<T: Send + 'static>(
     let first =
         NETWORK_POLICIES.prefix(&cluster).map(|prefix| view.scan(&prefix, None, Limit { records: 1, bytes: 1 }));
     let has_policies = first.transpose()?.is_some_and(|page| !page.records.is_empty());
-    let place = quilt.api.store.parsers.place(Some(&cluster), if has_policies { usize::MAX } else { 0 });
-    let network = Arc::clone(&quilt.network);
+    let place = api.store.parsers.place(Some(&cluster), if has_policies { usize::MAX } else { 0 });
+    let network = Arc::clone(&agents.network);
     let read = place.run(async move { network.update(&view, &cluster, read) }).await;
     Ok(read.ok_or_else(|| Problem::unavailable("this replica is stopping"))??)
 }
@@ -94,11 +95,11 @@ async fn with_index<T: Send + 'static>(
 ///
 /// One of the waiting polls keeps the index up to date, and the index wakes those that a change concerns. So the status
 /// of a Pod or a Node costs the same however many nodes wait.
-async fn wait_for_change(quilt: &Quilt, replica: &Replica, cluster: &str, changes: &mut Changes) -> bool {
+async fn wait_for_change(agents: &AgentState, api: &Api, cluster: &str, changes: &mut Changes) -> bool {
     let Changes { of_cluster, of_node, follower } = changes;
     let follow = async {
         let _only_one = follower.lock().await;
-        Box::pin(follow(quilt, replica, cluster)).await;
+        Box::pin(follow(agents, api, cluster)).await;
     };
     // A rebuilt index has dropped the senders, which counts as a change.
     tokio::select! {
@@ -109,13 +110,14 @@ async fn wait_for_change(quilt: &Quilt, replica: &Replica, cluster: &str, change
 }
 
 /// Updates the index with every change of its records. Returns when that fails.
-async fn follow(quilt: &Quilt, replica: &Replica, cluster: &str) -> Option<()> {
+async fn follow(agents: &AgentState, api: &Api, cluster: &str) -> Option<()> {
+    let replica = &api.replica;
     let mut view = replica.read(Consistency::Stale, VIEW_TIMEOUT).await.ok()?;
     directory::find(&view, cluster).ok()??;
     let watches = Network::prefixes(cluster).into_iter().map(|prefix| batches(replica.watch(prefix, view.revision())));
     let mut changes = select_all(watches.chain(watch_entry(replica, cluster, view.revision())));
     loop {
-        with_index(quilt, view, cluster.to_owned(), |_| ()).await.ok()?;
+        with_index(agents, api, view, cluster.to_owned(), |_| ()).await.ok()?;
         changes.next().await??;
         view = replica.read(Consistency::Stale, VIEW_TIMEOUT).await.ok()?;
     }

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::Group;
 use crate::openapi::operation::{Parameter, Path, action, get, post};
-use crate::path::{AgentVerb, Route};
+use crate::openapi::route::{AgentVerb, Route};
 
 pub(super) static GROUP: Group = Group {
     name: "agents",

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::Group;
 use crate::openapi::operation::{Parameter, Path, action, delete, get, post};
-use crate::path::Route;
+use crate::openapi::route::Route;
 
 pub(super) const NOW: Parameter = Parameter {
     name: "now",

@@ -7,7 +7,7 @@ use quilt_kube_api::http::problem::Code;
 
 use super::Group;
 use crate::openapi::operation::{Path, delete, get, post};
-use crate::path::Route;
+use crate::openapi::route::Route;
 
 pub(super) static GROUP: Group = Group {
     name: "keys",

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::Group;
 use crate::openapi::operation::{Parameter, Path, delete, get, post};
-use crate::path::Route;
+use crate::openapi::route::Route;
 
 pub(super) static GROUP: Group = Group {
     name: "manifests",

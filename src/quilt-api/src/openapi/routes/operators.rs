@@ -11,7 +11,7 @@ use quilt_kube_api::http::problem::Code;
 use super::Group;
 use super::clusters::NOW;
 use crate::openapi::operation::{Path, action, delete, get, patch, post};
-use crate::path::Route;
+use crate::openapi::route::Route;
 
 pub(super) static GROUP: Group = Group {
     name: "operators",

@@ -4,7 +4,7 @@ use quilt_api_types::service::{Document, Health};
 
 use super::Group;
 use crate::openapi::operation::{Path, get};
-use crate::path::Route;
+use crate::openapi::route::Route;
 
 pub(super) static GROUP: Group = Group {
     name: "service",

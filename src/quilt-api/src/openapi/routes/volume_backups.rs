@@ -10,7 +10,7 @@ use quilt_kube_api::http::problem::Code;
 use super::Group;
 use super::agents::{TIMEOUT, WAIT};
 use crate::openapi::operation::{FILE_TYPE, Parameter, Path, action, delete, download, get, post};
-use crate::path::{AgentVerb, Route};
+use crate::openapi::route::{AgentVerb, Route};
 
 pub(super) static GROUP: Group = Group {
     name: "volume backups",

@@ -5,7 +5,7 @@ use quilt_kube_api::http::problem::Code;
 
 use super::Group;
 use crate::openapi::operation::{Path, action, delete, get, post, put};
-use crate::path::Route;
+use crate::openapi::route::Route;
 
 pub(super) static GROUP: Group = Group {
     name: "workloads",

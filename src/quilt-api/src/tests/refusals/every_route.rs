@@ -4,15 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quilt_kube_api::RootKey;
 use quilt_kube_api::access::authn::secret::{Secret, SecretKind};
-use quilt_kube_api::{Api, ApiOptions};
+use quilt_kube_api::{Api, ApiOptions, RootKey};
 use quilt_proto::ReplicaId;
 use quilt_raft::{Options, Parts, Replica};
 use serde_json::Value;
 
 use super::{Plane, Who, World, routes};
-use crate::Quilt;
+use crate::server::Quilt;
 
 /// The error for a cluster of another tenant is the same as for one that does not exist.
 #[tokio::test]

@@ -6,8 +6,8 @@ use quilt_kube_api::access::authn::Role;
 use serde_json::json;
 
 use super::{Who, World};
+use crate::openapi::route::Credential;
 use crate::openapi::{find, paths};
-use crate::path::Credential;
 
 /// Every route for tenants refuses keys whose role is too low, before anything else, and accepts the others.
 #[tokio::test]

@@ -3,10 +3,10 @@
 use serde_json::{Value, json};
 
 use super::{Who, World, refused_by_name};
-use crate::fields::type_name;
 use crate::openapi::paths;
+use crate::openapi::route::Credential;
 use crate::openapi::schemas::{REQUESTS, fields, is_nullable, reference, referenced, type_of};
-use crate::path::Credential;
+use crate::request::fields::type_name;
 
 fn resolve(schema: &Value) -> &Value {
     referenced(schema).map_or(schema, |name| &REQUESTS[name])

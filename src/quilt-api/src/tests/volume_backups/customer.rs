@@ -14,9 +14,10 @@ use serde_json::{Value, json};
 
 use super::bind;
 use super::memory::Memory;
+use crate::server::Quilt;
+use crate::tenancy::backup_records::BACKUP_SECRET;
 use crate::tests::{Joined, LONG, Plane};
 use crate::volume_backups::sweep::{Sweep, SweepJob, SweepSchedule};
-use crate::{BACKUP_SECRET, Quilt};
 
 pub(super) struct Customer {
     pub(super) plane: Plane,
@@ -30,7 +31,7 @@ pub(super) fn name_file(kind: &str, content: &[u8]) -> String {
 }
 
 fn open_api(plane: &Plane, store: &Memory) -> Arc<Quilt> {
-    Arc::new(Quilt { backup_store: Some(Arc::new(store.clone())), ..Quilt::new(Arc::clone(&plane.quilt.api)) })
+    Arc::new(Quilt::with_backup_store(Arc::clone(&plane.quilt.api), Some(Arc::new(store.clone()))))
 }
 
 impl Customer {

@@ -12,8 +12,8 @@ use tokio::time::timeout;
 
 use super::customer::{Customer, name_file};
 use super::{HASH, bind, send};
+use crate::tenancy::backup_records::{self, PurgeOrder};
 use crate::tests::LONG;
-use crate::volume_backups::records::{self, PurgeOrder};
 use crate::volume_backups::sweep::{FILES_PER_ROUND, Sweep, SweepJob, SweepSchedule, sweep_backups};
 
 pub(super) async fn start_with_backup() -> Customer {
@@ -277,7 +277,9 @@ async fn backups_stay_earlier_after_the_deletion_of_the_later_namespace() {
 
     let key = NAMESPACES.key(&customer.node.cluster, "", "default").expect("a key");
     let api = &customer.plane.quilt.api;
-    records::commit(api, |_| Ok(WritePlan::commit(Vec::new(), vec![Op::delete(&key)], ()))).await.expect("deleted");
+    backup_records::commit(api, |_| Ok(WritePlan::commit(Vec::new(), vec![Op::delete(&key)], ())))
+        .await
+        .expect("deleted");
     assert_eq!(customer.ask("POST", "/erase", json!({"which": "earlier"})).await["backups"], 2);
     assert_eq!(customer.list("").await[0]["repository"], "default_last/data");
 }

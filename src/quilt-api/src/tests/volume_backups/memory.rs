@@ -11,7 +11,8 @@ use parking_lot::Mutex;
 use quilt_kube_api::http::problem::Problem;
 use tokio::sync::Barrier;
 
-use crate::{BackupStore, StoreAnswer, StoreItems, StoreKeys, StoredFile, UnfinishedFile};
+use crate::volume_backups::StoreKeys;
+use crate::volume_backups::store::{BackupStore, StoreAnswer, StoreItems, StoredFile, UnfinishedFile};
 
 #[derive(Clone, Default)]
 pub(super) struct Memory(pub(super) Arc<Mutex<State>>);

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 
 use super::bind;
 use super::customer::Customer;
-use crate::ClaimSurvey;
 use crate::tests::LONG;
+use crate::volume_backups::overdue::ClaimSurvey;
 use crate::volume_backups::tasks::CLASSES;
 
 const START: u64 = 1_000_000;

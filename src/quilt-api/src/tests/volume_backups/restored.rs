@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use super::customer::Customer;
 use super::lifetime::{replace_namespace, start_with_backup, start_with_earlier_backup};
-use crate::Quilt;
-use crate::volume_backups::records::{self, PurgeOrder};
+use crate::server::Quilt;
+use crate::tenancy::backup_records::{self, PurgeOrder};
 
 /// Returns the epoch of a restore in so many `minutes`.
 fn choose_epoch(customer: &Customer, minutes: i64) -> u64 {
@@ -18,9 +18,11 @@ fn choose_epoch(customer: &Customer, minutes: i64) -> u64 {
 
 /// Serves the requests of nodes in `epoch` from now on.
 pub(super) fn serve_nodes_in(customer: &mut Customer, epoch: u64) {
-    let backup_store = customer.plane.quilt.backup_store.clone();
+    let backup_store = customer.plane.quilt.backups.store.clone();
     let api = Arc::clone(&customer.plane.quilt.api);
-    customer.plane.quilt = Arc::new(Quilt { backup_store, epoch, ..Quilt::new(api) });
+    let mut quilt = Quilt::with_backup_store(api, backup_store);
+    quilt.backups.epoch = epoch;
+    customer.plane.quilt = Arc::new(quilt);
 }
 
 async fn delete_tenant_in(customer: &Customer, epoch: u64) {
@@ -30,7 +32,7 @@ async fn delete_tenant_in(customer: &Customer, epoch: u64) {
     let (mut order, _): (Value, _) = typed_record(&customer.plane.view().await, &key).expect("read").expect("an order");
     order["epoch"] = json!(epoch);
     let api = &customer.plane.quilt.api;
-    records::commit(api, |_| Ok(WritePlan::commit(Vec::new(), vec![put_record(&key, &order)], ())))
+    backup_records::commit(api, |_| Ok(WritePlan::commit(Vec::new(), vec![put_record(&key, &order)], ())))
         .await
         .expect("stored");
 }

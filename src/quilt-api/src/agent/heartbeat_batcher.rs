@@ -1,0 +1,186 @@
+//! [`HeartbeatBatcher`]: sends heartbeats of nodes to the leader in batches. The leader keeps them in memory.
+//!
+//! A batch has the nodes of all tenants, so it is sent by a task of its own, and not under the allowance of a request.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
+use quilt_kube_api::http::problem::Problem;
+use quilt_kube_api::store::leader::request_leader;
+use quilt_proto::leader_service::{HeartbeatsRequest, NodeName};
+use quilt_proto::usage::{NodeUsage, ReportedUsage};
+use quilt_raft::{Consistency, Replica};
+use tokio::time::Instant;
+
+use super::unchanged::Unchanged;
+use crate::response::refuse;
+
+/// How long a batch of heartbeats that have changed something is open: others may wait for the change.
+const OPEN_FOR: Duration = Duration::from_millis(25);
+/// The same for heartbeats that change nothing. Nobody waits for them, and each batch asks the leader and a quorum, which
+/// costs far more than another heartbeat in it.
+const UNCHANGED_OPEN_FOR: Duration = Duration::from_millis(250);
+/// Heartbeats in one batch.
+const BATCH_MAX: usize = 10_000;
+/// Containers in one request to the leader, which has to fit into a message between replicas.
+const CONTAINERS_MAX: usize = 20_000;
+
+type Sent = Shared<BoxFuture<'static, Result<Arc<[Outcome]>, Problem>>>;
+type Beats = Arc<Mutex<Vec<(Beat, Option<NodeUsage>)>>>;
+
+/// A heartbeat that was received.
+pub(crate) enum Beat {
+    /// Its node was looked at.
+    Confirmed(NodeName),
+    /// It seems to change nothing, which has still to be confirmed.
+    Unchanged(Arc<Unchanged>),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    /// The leader knows that the node is alive.
+    Counted,
+    /// The node, its token or its cluster has changed: the heartbeat has to be looked at.
+    Changed,
+}
+
+type Open = Arc<Mutex<Option<(Beats, Sent)>>>;
+
+#[derive(Default)]
+pub(crate) struct HeartbeatBatcher {
+    confirmed: Open,
+    unchanged: Open,
+}
+
+impl HeartbeatBatcher {
+    /// Reports a heartbeat to the leader, with what the node has measured.
+    pub(crate) async fn send(
+        &self,
+        replica: &Replica,
+        beat: Beat,
+        usage: Option<NodeUsage>,
+        deadline: Duration,
+    ) -> Result<Outcome, Problem> {
+        let (batches, open_for) = match beat {
+            Beat::Confirmed(_) => (&self.confirmed, OPEN_FOR),
+            Beat::Unchanged(_) => (&self.unchanged, UNCHANGED_OPEN_FOR),
+        };
+        let (place, sent) = {
+            let mut open = batches.lock();
+            let full = open.as_ref().is_some_and(|(beats, _)| beats.lock().len() >= BATCH_MAX);
+            let (beats, sent) = match open.take() {
+                Some(batch) if !full => batch,
+                _ => batch(batches, open_for, replica.clone(), deadline),
+            };
+            let place = {
+                let mut beats = beats.lock();
+                beats.push((beat, usage));
+                beats.len() - 1
+            };
+            *open = Some((beats, sent.clone()));
+            (place, sent)
+        };
+        Ok(sent.await?.get(place).copied().unwrap_or(Outcome::Changed))
+    }
+}
+
+fn batch(open: &Open, open_for: Duration, replica: Replica, deadline: Duration) -> (Beats, Sent) {
+    let beats = Beats::default();
+    let open = Arc::clone(open);
+    let own = Arc::clone(&beats);
+    let sent = async move {
+        tokio::time::sleep(open_for).await;
+        {
+            let mut open = open.lock();
+            if open.as_ref().is_some_and(|(beats, _)| Arc::ptr_eq(beats, &own)) {
+                *open = None;
+            }
+        }
+        let beats = std::mem::take(&mut *own.lock());
+        report(&replica, beats, deadline).await
+    };
+    let stopped = |_| Err(Problem::unavailable("this replica is stopping"));
+    let sent = tokio::spawn(sent).map(move |joined| joined.unwrap_or_else(stopped));
+    (beats, sent.boxed().shared())
+}
+
+/// Confirms what seems to be unchanged with one linearizable read for all, so that every replica refuses a revoked token
+/// at once, and reports all living nodes to the leader.
+async fn report(
+    replica: &Replica,
+    beats: Vec<(Beat, Option<NodeUsage>)>,
+    deadline: Duration,
+) -> Result<Arc<[Outcome]>, Problem> {
+    let until = Instant::now() + deadline;
+    let mut view = None;
+    if beats.iter().any(|(beat, _)| matches!(beat, Beat::Unchanged(_))) {
+        view = Some(replica.read(Consistency::Linearizable, deadline).await?);
+    }
+    let mut outcomes = Vec::with_capacity(beats.len());
+    let mut requests = Requests::default();
+    for (one, usage) in beats {
+        let alive = match one {
+            Beat::Confirmed(node) => Some(node),
+            Beat::Unchanged(known) if view.as_ref().is_some_and(|view| known.holds(view).unwrap_or(false)) => {
+                Some(NodeName { cluster: known.cluster.clone(), node: known.node.clone() })
+            }
+            Beat::Unchanged(_) => None,
+        };
+        outcomes.push(if alive.is_some() { Outcome::Counted } else { Outcome::Changed });
+        if let Some(node) = alive {
+            requests.add(node, usage);
+        }
+    }
+    for request in requests.all {
+        let left = until.saturating_duration_since(Instant::now());
+        request_leader(replica, &request, left).await.map_err(refuse::leader_failed)?;
+    }
+    Ok(outcomes.into())
+}
+
+/// The requests for one batch. Nearly always it is one.
+#[derive(Default)]
+struct Requests {
+    all: Vec<HeartbeatsRequest>,
+    /// In the last request.
+    containers: usize,
+}
+
+impl Requests {
+    fn add(&mut self, node: NodeName, usage: Option<NodeUsage>) {
+        let containers = usage.as_ref().map_or(0, NodeUsage::containers);
+        if self.all.is_empty() || self.containers + containers > CONTAINERS_MAX {
+            self.all.push(HeartbeatsRequest::default());
+            self.containers = 0;
+        }
+        self.containers += containers;
+        let Some(request) = self.all.last_mut() else { return };
+        if let Some(usage) = usage {
+            request.usage.push(ReportedUsage { cluster: node.cluster.clone(), node: node.node.clone(), usage });
+        }
+        request.beat.push(node);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quilt_proto::usage::{ContainerUsage, PodUsage};
+
+    use super::*;
+
+    /// Every node is in one request, and no request has more containers than a message can carry.
+    #[test]
+    fn large_batches_are_split() {
+        let mut requests = Requests::default();
+        for (at, containers) in [(0, 12_000), (1, 0), (2, 12_000)] {
+            let pod = PodUsage { uid: "u".into(), containers: vec![ContainerUsage::default(); containers] };
+            let usage = (containers > 0).then(|| NodeUsage { pods: vec![pod], ..NodeUsage::default() });
+            requests.add(NodeName { cluster: "c".into(), node: format!("n{at}") }, usage);
+        }
+        let counts = requests.all.iter().map(|request| (request.beat.len(), request.usage.len()));
+        assert_eq!(counts.collect::<Vec<_>>(), [(2, 1), (1, 1)]);
+    }
+}

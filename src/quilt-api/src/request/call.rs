@@ -1,0 +1,371 @@
+//! [`Call`]: one request, and its access to the state through [`Call::read`] and [`Call::write`].
+//!
+//! These implement the consistency of the Quilt API. Reads are linearizable. A write is planned on local state, and its
+//! transaction compares everything that the plan depends on; if a compare fails, it is planned again on a newer view.
+//! An error that depends on the state is returned only after a linearizable view has confirmed it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::HeaderMap;
+use quilt_api_types::admin_keys::AdminRole;
+use quilt_api_types::console::TENANT_HEADER;
+use quilt_kube_api::Api;
+use quilt_kube_api::access::audit::PendingEvent;
+use quilt_kube_api::access::authn::token::{self, JOIN_TOKEN_HEADER, JoinToken, NODE_TOKEN_HEADER, NodeToken};
+use quilt_kube_api::access::authn::{AdminKey, Authenticated, Bound, PresentedKeys, Principal, Role};
+use quilt_kube_api::access::identity::Identity;
+use quilt_kube_api::access::{self, Authorized};
+use quilt_kube_api::http::problem::{Code, Problem, Refusal};
+use quilt_kube_api::http::query::DryRun;
+use quilt_kube_api::store::commit::{WriteOutcome, WritePlan};
+use quilt_kube_api::store::directory::{self, Entry};
+use quilt_kube_api::store::index::{Index, Indexes};
+use quilt_kube_api::write::Attempts;
+use quilt_proto::Compare;
+use quilt_raft::{Consistency, Feature, Replica, View};
+use tokio::time::Instant;
+
+use super::idempotency::{Completeness, IdempotentRequest};
+use super::lookup::{find_tenant, find_usable_join_token};
+use crate::response::refuse;
+use crate::response::reply::Reply;
+
+pub(crate) struct Call<'a> {
+    pub(crate) api: &'a Arc<Api>,
+    pub(crate) headers: &'a HeaderMap,
+    /// The credentials for routes of tenants.
+    pub(crate) tenant_keys: &'a PresentedKeys,
+    /// When the request fails because there is no leader.
+    pub(crate) deadline: Instant,
+    /// Whether the client accepts a stale read of local state.
+    pub(crate) stale: bool,
+    /// Set for requests with an idempotency key.
+    pub(crate) idempotency: Option<Arc<IdempotentRequest>>,
+    pub(crate) attempts: &'a Arc<Attempts>,
+    pub(crate) audit_event: &'a PendingEvent,
+    /// The least role that the route needs.
+    pub(crate) role: Role,
+}
+
+/// What a [`Call`] needs to continue on another thread.
+pub(crate) struct OwnedCall {
+    api: Arc<Api>,
+    headers: HeaderMap,
+    tenant_keys: PresentedKeys,
+    deadline: Instant,
+    stale: bool,
+    idempotency: Option<Arc<IdempotentRequest>>,
+    attempts: Arc<Attempts>,
+    audit_event: PendingEvent,
+    role: Role,
+}
+
+impl OwnedCall {
+    pub(crate) fn replica(&self) -> &Replica {
+        &self.api.replica
+    }
+
+    pub(crate) fn call(&self) -> Call<'_> {
+        Call {
+            api: &self.api,
+            headers: &self.headers,
+            tenant_keys: &self.tenant_keys,
+            deadline: self.deadline,
+            stale: self.stale,
+            idempotency: self.idempotency.clone(),
+            attempts: &self.attempts,
+            audit_event: &self.audit_event,
+            role: self.role,
+        }
+    }
+}
+
+impl Call<'_> {
+    /// Whether a feature is active, after waiting for it a moment.
+    pub(crate) async fn has_feature(&self, feature: Feature) -> bool {
+        self.api.store.has_feature(feature).await
+    }
+
+    pub(crate) fn owned(&self) -> OwnedCall {
+        OwnedCall {
+            api: Arc::clone(self.api),
+            headers: self.headers.clone(),
+            tenant_keys: self.tenant_keys.clone(),
+            deadline: self.deadline,
+            stale: self.stale,
+            idempotency: self.idempotency.clone(),
+            attempts: Arc::clone(self.attempts),
+            audit_event: self.audit_event.clone(),
+            role: self.role,
+        }
+    }
+
+    pub(crate) fn replica(&self) -> &Replica {
+        &self.api.replica
+    }
+
+    pub(crate) fn remaining(&self) -> Duration {
+        self.attempts.extend(self.deadline).saturating_duration_since(Instant::now())
+    }
+
+    async fn newest(&self) -> Result<View, Problem> {
+        Ok(self.replica().read(Consistency::Linearizable, self.remaining()).await?)
+    }
+
+    /// Runs `check` on a linearizable view, or on local state if the client accepts that.
+    pub(crate) async fn read<T>(&self, check: impl Fn(&View) -> Result<T, Problem>) -> Result<T, Problem> {
+        if self.stale { self.check(check).await } else { check(&self.newest().await?) }
+    }
+
+    /// Runs `check` on local state, and repeats it on a linearizable view before it returns an error. Use this only if
+    /// success may depend on stale state: because a later step checks again, or because the client accepts that.
+    pub(crate) async fn check<T>(&self, check: impl Fn(&View) -> Result<T, Problem>) -> Result<T, Problem> {
+        let local = self.replica().read(Consistency::Stale, self.remaining()).await?;
+        match check(&local) {
+            Err(problem) if problem.rests_on_state() => check(&self.newest().await?),
+            other => other,
+        }
+    }
+
+    /// Plans a write and commits it. If a compare fails, plans again on a newer view, until the deadline. Fails if the
+    /// request has already been executed under its idempotency key.
+    pub(crate) async fn write<T>(
+        &self,
+        mut plan: impl FnMut(&View) -> Result<WritePlan<T>, Problem>,
+    ) -> Result<WriteOutcome<T>, Problem> {
+        let first = |view: &View| {
+            self.idempotency.as_ref().map_or(Ok(()), |request| request.must_be_first(view))?;
+            plan(view)
+        };
+        self.write_plain(first).await
+    }
+
+    /// Adds the reply to the plan, so that a repetition of this request gets the same reply.
+    pub(crate) fn record_reply<T>(
+        &self,
+        plan: WritePlan<T>,
+        reply: impl FnOnce(&T) -> Reply,
+    ) -> Result<WritePlan<T>, Problem> {
+        match &self.idempotency {
+            Some(request) => request.record_reply(plan, Completeness::Final, reply),
+            None => Ok(plan),
+        }
+    }
+
+    /// As [`Call::record_reply`], for a reply that may contain more by the time it is sent.
+    pub(crate) fn record_provisional_reply<T>(
+        &self,
+        plan: WritePlan<T>,
+        reply: impl FnOnce(&T) -> Reply,
+    ) -> Result<WritePlan<T>, Problem> {
+        match &self.idempotency {
+            Some(request) => request.record_reply(plan, Completeness::Provisional, reply),
+            None => Ok(plan),
+        }
+    }
+
+    /// As [`Call::write`], but ignores the idempotency key.
+    pub(crate) async fn write_plain<T>(
+        &self,
+        plan: impl FnMut(&View) -> Result<WritePlan<T>, Problem>,
+    ) -> Result<WriteOutcome<T>, Problem> {
+        self.attempts.commit(self.deadline, DryRun::Off, plan, refuse::contended).await
+    }
+
+    /// The tenant of this request in `view`: that of its credential, or the one that an operator names.
+    ///
+    /// # Errors
+    /// 401, and 403 if the key may not use this route.
+    pub(crate) fn tenant(&self, view: &View) -> Result<Tenant, Problem> {
+        let named = self.headers.get(TENANT_HEADER).map(|id| id.to_str().unwrap_or_default());
+        let accepts = |principal: &Principal| match principal {
+            Principal::Tenant { .. } | Principal::Limited(_) => true,
+            Principal::Admin(_) => named.is_some(),
+            Principal::User(_) => false,
+        };
+        let authenticated = self.tenant_keys.authenticate(view, accepts)?;
+        let mut tenant = authenticated
+            .and_then(|found| Tenant::of(found, named, self.replica()))
+            .ok_or_else(|| unknown_key(view))?;
+        if self.audit_event.is_on() {
+            self.audit_event.sent_by(&tenant.identity());
+        }
+        self.attempts.set_author(|| {
+            let user = tenant.identity().author();
+            let names_runs = self.replica().is_active(Feature::Commands);
+            if names_runs { access::author::of_request(user, self.headers) } else { user }
+        });
+        if matches!(tenant.principal, Principal::Admin(_)) {
+            let (_, key, revision) = find_tenant(view, &tenant.id)?;
+            tenant.compares.push(Compare::at(&key, revision));
+        } else if named.is_some_and(|id| id != tenant.id) {
+            return Err(refuse::not_found("tenant"));
+        }
+        tenant.must_have(self.role).inspect_err(|_| self.audit_event.forbidden())?;
+        self.audit_event.allowed(String::new);
+        Ok(tenant)
+    }
+
+    /// The tenant of this request and its cluster `id`.
+    pub(crate) fn tenant_cluster(&self, view: &View, id: &str) -> Result<(Tenant, Entry), Problem> {
+        let mut tenant = self.tenant(view)?;
+        let entry = directory::find_owned(view, id, &tenant.id)?.filter(|_| tenant.sees(id));
+        let entry = entry.ok_or_else(|| refuse::not_found("cluster"))?;
+        tenant.compares.push(entry.exists());
+        Ok((tenant, entry))
+    }
+
+    /// Checks that the request has an admin key that may use this route. Returns the compares for the transaction.
+    pub(crate) fn operator(&self, view: &View) -> Result<Vec<Compare>, Problem> {
+        Ok(self.admin_key(view)?.1)
+    }
+
+    /// As [`Call::operator`], and returns the key too.
+    pub(crate) fn admin_key(&self, view: &View) -> Result<(AdminKey, Vec<Compare>), Problem> {
+        let presented = PresentedKeys::for_admin(self.headers, self.replica().cluster_time_ms());
+        let (key, compares) = presented.authenticate_admin(view)?.ok_or_else(|| unknown_key(view))?;
+        check_admin_role(&key, self.role).inspect_err(|_| self.audit_event.forbidden())?;
+        Ok((key, compares))
+    }
+
+    /// The cluster, and the join token of this request for it.
+    pub(crate) fn joining(&self, view: &View, cluster: &str) -> Result<(Entry, JoinToken), Problem> {
+        let digest = token::presented(self.headers, JOIN_TOKEN_HEADER).ok_or_else(refuse::unauthorized)?;
+        let entry = directory::find(view, cluster)?.ok_or_else(refuse::unauthorized)?;
+        let token = find_usable_join_token(self.replica(), view, &entry.cluster, &digest);
+        let token = token.map_err(dropped_is_unauthorized)?;
+        Ok((entry, token.ok_or_else(refuse::unauthorized)?))
+    }
+
+    /// The cluster and the node that the node token of this request belongs to, which must be `node`.
+    pub(crate) fn agent(&self, view: &View, cluster: &str, node: &str) -> Result<Agent, Problem> {
+        let digest = token::presented(self.headers, NODE_TOKEN_HEADER).ok_or_else(refuse::unauthorized)?;
+        let unknown = || super::removed_node::refuse_node(self.api, cluster, node, &digest);
+        let entry = directory::find(view, cluster)?.ok_or_else(unknown)?;
+        let token = token::node_token(view, cluster, &digest).map_err(dropped_is_unauthorized)?;
+        let token = token.filter(|token| token.node_id == node).ok_or_else(unknown)?;
+        let stored = quilt_kube_api::store::NODES
+            .get(view, cluster, "", &token.node_name)
+            .map_err(dropped_is_unauthorized)?
+            .filter(|stored| stored.uid() == node)
+            .ok_or_else(unknown)?;
+        self.audit_event.sent_by_node(node);
+        self.attempts.set_author(|| format!("quilt:node:{}", token.node_name));
+        Ok(Agent { entry, token, node: stored })
+    }
+
+    /// Builds an index on other threads, if this is the first request of a node that needs it.
+    pub(crate) async fn build_index<I: Index + Send + 'static>(
+        &self,
+        indexes: &Arc<Indexes<I>>,
+        cluster: &str,
+        node: &str,
+    ) -> Result<(), Problem> {
+        if !indexes.is_built(cluster) {
+            self.check(|view| self.agent(view, cluster, node).map(drop)).await?;
+            let view = self.replica().read(Consistency::Stale, self.remaining()).await?;
+            indexes.build(self.api.store.parsers.place(Some(cluster), usize::MAX), &view, cluster).await;
+        }
+        Ok(())
+    }
+}
+
+fn check_admin_role(key: &AdminKey, needed: Role) -> Result<(), Problem> {
+    if key.role == AdminRole::View && needed > Role::View {
+        let (error, hint) = AdminKey::READ_ONLY;
+        return Err(refuse::with(Code::Forbidden, error).hint(hint));
+    }
+    Ok(())
+}
+
+fn unknown_key(view: &View) -> Problem {
+    access::unless_starting(view, refuse::unauthorized())
+}
+
+fn dropped_is_unauthorized(error: quilt_raft::ReadError) -> Problem {
+    match Problem::from(error) {
+        problem if problem.envelope().code == Code::NotFound => refuse::unauthorized(),
+        problem => problem,
+    }
+}
+
+/// An authenticated tenant.
+pub(crate) struct Tenant {
+    pub(crate) id: String,
+    principal: Principal,
+    /// That of the credentials that it creates.
+    pub(crate) bound: Option<Arc<Bound>>,
+    /// Compares for the transaction: credential, tenant, and the cluster if the path names one.
+    pub(crate) compares: Vec<Compare>,
+}
+
+impl Tenant {
+    fn of(
+        Authenticated { principal, compares }: Authenticated,
+        named: Option<&str>,
+        replica: &Replica,
+    ) -> Option<Self> {
+        let (id, bound) = match &principal {
+            Principal::Tenant { id, bound, .. } => (id.clone(), bound.clone()),
+            Principal::Limited(key) => (key.tenant.clone(), key.bound.clone()),
+            Principal::Admin(key) => (named?.to_owned(), key.bound.clone()),
+            Principal::User(_) => return None,
+        };
+        let bound = bound.filter(|_| replica.is_active(Feature::BoundCredentials));
+        Some(Self { id, principal, bound, compares })
+    }
+
+    /// Whom idempotency keys belong to. A key with a role, or a short-lived credential, must not get the answers that
+    /// others got: they can contain keys.
+    pub(crate) fn sender(&self) -> String {
+        match &self.principal {
+            Principal::Limited(key) => format!("key:{}", key.id),
+            Principal::Admin(key) => format!("operator:{}:{}", key.id, self.id),
+            Principal::Tenant { key_id, .. } if self.bound.is_some() => format!("short-lived:{}:{key_id}", self.id),
+            _ => format!("tenant:{}", self.id),
+        }
+    }
+
+    /// Whether the key grants access to this cluster of the tenant.
+    pub(crate) fn sees(&self, cluster: &str) -> bool {
+        match &self.principal {
+            Principal::Limited(key) => key.cluster.as_deref().is_none_or(|own| own == cluster),
+            _ => true,
+        }
+    }
+
+    /// # Errors
+    /// 403 if the key has a lower role.
+    pub(crate) fn must_have(&self, role: Role) -> Result<(), Problem> {
+        match &self.principal {
+            Principal::Limited(key) if key.role < role => Err(refuse::role(key.role, role)),
+            Principal::Admin(key) => check_admin_role(key, role),
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn identity(&self) -> Identity {
+        access::identity(self.principal.clone(), self.compares.clone())
+    }
+
+    /// Authorizes writes of Kubernetes objects in the tenant's cluster.
+    pub(crate) fn authorized(self, entry: Entry) -> Authorized {
+        Authorized { identity: access::identity(self.principal, self.compares), cluster: entry.cluster }
+    }
+}
+
+/// An authenticated agent.
+pub(crate) struct Agent {
+    pub(crate) entry: Entry,
+    pub(crate) token: NodeToken,
+    pub(crate) node: quilt_kube_api::store::StoredObject,
+}
+
+impl Agent {
+    /// Authorizes writes as the control plane, because agents themselves have no permission to write objects.
+    pub(crate) fn authorized(&self) -> Authorized {
+        let guards = vec![self.token.compare.clone(), self.entry.exists()];
+        Authorized { identity: Identity { guards, ..Identity::control_plane() }, cluster: self.entry.cluster.clone() }
+    }
+}

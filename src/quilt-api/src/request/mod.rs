@@ -1,0 +1,20 @@
+//! What every handler needs to process a request.
+//!
+//! - `call`: authenticates the sender, and reads and writes the replicated state.
+//! - `fields`: decodes the JSON body into its type, and checks ranges.
+//! - `query`: reads query parameters.
+//! - `objects`: writes Kubernetes objects through the same admission as the Kubernetes API.
+//! - `idempotency`: answers a repeated request that has an `Idempotency-Key` with the first reply.
+//! - `lookup`: finds tenants, clusters and usable join tokens in the state.
+//! - `removed_node`: the 401 by which an agent learns that its node was removed.
+//! - `observed`: Only in tests, records which body type and ranges a handler has checked.
+
+pub(crate) mod call;
+pub(crate) mod fields;
+pub(crate) mod idempotency;
+pub(crate) mod lookup;
+pub(crate) mod objects;
+#[cfg(test)]
+pub(crate) mod observed;
+pub(crate) mod query;
+pub(crate) mod removed_node;

@@ -1,0 +1,142 @@
+//! `/api/clusters/{c}/nodes`: lists, deletes, drains and uncordons the nodes of a tenant's cluster.
+
+use std::collections::BTreeMap;
+
+use quilt_api_types::nodes::{Node, NodeDetails, Nodes};
+use quilt_kube_api::access::Authorized;
+use quilt_kube_api::http::problem::Problem;
+use quilt_kube_api::store::commit::WritePlan;
+use quilt_kube_api::store::leader::{last_heartbeats, stored_heartbeat};
+use quilt_kube_api::store::{NODES, StoredObject};
+use quilt_kube_api::write::admission::Part;
+use quilt_kube_api::write::delete::DeleteOptions;
+use quilt_raft::View;
+use serde_json::Value;
+
+use super::node_report;
+use super::view::node as view_of;
+use crate::request::call::Call;
+use crate::request::objects::Target;
+use crate::response::refuse;
+use crate::response::reply::Reply;
+
+fn find(call: &Call<'_>, view: &View, cluster: &str, id: &str) -> Result<StoredObject, Problem> {
+    call.api.store.by_uid.node(view, cluster, id)?.filter(is_live).ok_or_else(|| refuse::not_found("node"))
+}
+
+/// Quilt does not show nodes that are being deleted, which can only be nodes of kubelets.
+fn is_live(node: &StoredObject) -> bool {
+    !node.is_terminating()
+}
+
+/// A node as it is shown, except for its last heartbeat.
+struct Shown {
+    /// The name of its object.
+    name: String,
+    /// The last heartbeat in its object, in Unix seconds.
+    heartbeat: Option<u64>,
+    document: Node,
+}
+
+impl Shown {
+    fn of(cluster: &str, node: &StoredObject) -> Self {
+        let document = view_of::render(cluster, node);
+        Self { name: node.name().to_owned(), heartbeat: stored_heartbeat(node), document }
+    }
+}
+
+/// Adds the last heartbeats, from the memory of the leader. Without a leader, those in the Node objects.
+async fn with_heartbeats(call: &Call<'_>, cluster: &str, nodes: Vec<Shown>) -> Vec<Node> {
+    let received = if call.stale {
+        BTreeMap::new()
+    } else {
+        let names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
+        last_heartbeats(call.replica(), cluster, &names, call.remaining()).await.unwrap_or_default()
+    };
+    let shown = nodes.into_iter().map(|Shown { name, heartbeat, document }| Node {
+        last_heartbeat_at: heartbeat.max(received.get(&name).copied()),
+        ..document
+    });
+    shown.collect()
+}
+
+pub(crate) async fn list(call: &Call<'_>, cluster: &str) -> Result<Reply, Problem> {
+    let mut nodes = call
+        .read(|view| {
+            let (_, entry) = call.tenant_cluster(view, cluster)?;
+            let mut nodes = Vec::new();
+            NODES.each(view, &entry.cluster.id, |node| {
+                if is_live(&node) {
+                    nodes.push((node.created_at(), node.uid().to_owned(), Shown::of(cluster, &node)));
+                }
+            })?;
+            Ok(nodes)
+        })
+        .await?;
+    nodes.sort_by(|one, two| (one.0, &one.1).cmp(&(two.0, &two.1)));
+    let nodes = nodes.into_iter().map(|(_, _, shown)| shown).collect();
+    Ok(Reply::ok(&Nodes { nodes: with_heartbeats(call, cluster, nodes).await }))
+}
+
+pub(crate) async fn get(call: &Call<'_>, cluster: &str, id: &str) -> Result<Reply, Problem> {
+    let (shown, allocation) = call
+        .read(|view| {
+            let (_, entry) = call.tenant_cluster(view, cluster)?;
+            let node = find(call, view, &entry.cluster.id, id)?;
+            Ok((Shown::of(cluster, &node), view_of::allocation(&entry.cluster.id, &node)))
+        })
+        .await?;
+    let node = with_heartbeats(call, cluster, vec![shown]).await.remove(0);
+    Ok(Reply::ok(&NodeDetails { node, allocation }))
+}
+
+pub(crate) async fn delete(call: &Call<'_>, cluster: &str, id: &str) -> Result<Reply, Problem> {
+    call.write(|view| {
+        let (tenant, entry) = call.tenant_cluster(view, cluster)?;
+        let node = find(call, view, &entry.cluster.id, id)?;
+        removal(call, view, tenant.authorized(entry), &node)
+    })
+    .await?;
+    Ok(Reply::success())
+}
+
+/// The removal of `node` with its token, name and subnet, for an authorized caller.
+pub(crate) fn removal(
+    call: &Call<'_>,
+    view: &View,
+    authorized: Authorized,
+    node: &StoredObject,
+) -> Result<WritePlan<()>, Problem> {
+    Target::new(call, authorized, NODES.kind(), "", node.name()).delete(view, &DeleteOptions::background(node.uid()))
+}
+
+pub(crate) async fn drain(call: &Call<'_>, cluster: &str, id: &str) -> Result<Reply, Problem> {
+    let now = call.attempts.now().rfc3339();
+    change(call, cluster, id, |node| node_report::drain(node, &now)).await
+}
+
+/// Ends a drain or a cordon. The node then has the state that its agent reported last, since that is in its condition
+/// `Ready`.
+pub(crate) async fn uncordon(call: &Call<'_>, cluster: &str, id: &str) -> Result<Reply, Problem> {
+    change(call, cluster, id, node_report::uncordon).await
+}
+
+async fn change(
+    call: &Call<'_>,
+    cluster: &str,
+    id: &str,
+    change: impl Fn(&mut Value) + Sync,
+) -> Result<Reply, Problem> {
+    call.write(|view| {
+        let (tenant, entry) = call.tenant_cluster(view, cluster)?;
+        let node = find(call, view, &entry.cluster.id, id)?;
+        let target = Target::new(call, tenant.authorized(entry), NODES.kind(), "", node.name());
+        let changed = |node: &mut Value| {
+            change(node);
+            Ok(())
+        };
+        call.record_reply(target.update(view, Part::Main, changed)?.map(drop), |()| Reply::success())
+    })
+    .await?;
+    Ok(Reply::success())
+}

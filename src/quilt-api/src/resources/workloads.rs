@@ -1,0 +1,261 @@
+//! `/api/clusters/{c}/workloads`: Workload objects, and other Kubernetes objects that own Pods, which are shown as
+//! workloads.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quilt_api_types::workloads::{Workload, Workloads};
+use quilt_kube_api::access::authn::secret::fresh_id;
+use quilt_kube_api::http::problem::{Code, Problem};
+use quilt_kube_api::store::{self, PODS, StoredObject, WORKLOADS, kind_of};
+use quilt_kube_api::write::admission::Part;
+use quilt_kube_api::write::delete::DeleteOptions;
+use quilt_objects::kinds::Kind;
+use quilt_proto::{Key, KeyPrefix, Revision};
+use quilt_raft::{Consistency, View};
+use quilt_values::field;
+use serde_json::{Map, Value, json};
+use tokio::time::Instant;
+
+use super::naming::{is_object_name, slug};
+use super::projection::{Projection, own_workload, slots};
+use super::view::workload::Source;
+use super::workload_spec::WorkloadSpec;
+use crate::request::call::Call;
+use crate::request::objects::Target;
+use crate::response::refuse;
+use crate::response::reply::Reply;
+
+/// Namespace of the Workload objects that Quilt creates.
+const NAMESPACE: &str = "default";
+/// How long a response waits for the scheduler.
+const SCHEDULING_TIMEOUT: Duration = Duration::from_secs(2);
+/// Pause after a change, to handle a burst of bindings at once.
+const SETTLE: Duration = Duration::from_millis(10);
+
+pub(crate) async fn list(call: &Call<'_>, cluster: &str) -> Result<Reply, Problem> {
+    call.read(|view| {
+        let (_, entry) = call.tenant_cluster(view, cluster)?;
+        let workloads = Projection::of(view, &entry.cluster.id)?.workloads(cluster);
+        Ok(Reply::ok(&Workloads { workloads }))
+    })
+    .await
+}
+
+pub(crate) async fn get(call: &Call<'_>, cluster: &str, id: &str) -> Result<Reply, Problem> {
+    call.read(|view| {
+        let (_, entry) = call.tenant_cluster(view, cluster)?;
+        let shown = match own(call, view, &entry.cluster.id, id)? {
+            Some(workload) => Some(own_workload(view, cluster, workload)?),
+            None => Projection::of(view, &entry.cluster.id)?.workload(cluster, id),
+        };
+        shown.as_ref().map(Reply::ok).ok_or_else(|| refuse::not_found("workload"))
+    })
+    .await
+}
+
+/// The Workload object with this id, unless it is being deleted.
+fn own(call: &Call<'_>, view: &View, cluster: &str, id: &str) -> Result<Option<StoredObject>, Problem> {
+    Ok(call.api.store.by_uid.workload(view, cluster, id)?.filter(|workload| !workload.is_terminating()))
+}
+
+/// The Workload object with this id.
+///
+/// # Errors
+/// 404, and 409 if the workload is a projected Kubernetes object.
+pub(crate) fn own_or_refuse(call: &Call<'_>, view: &View, cluster: &str, id: &str) -> Result<StoredObject, Problem> {
+    if let Some(workload) = own(call, view, cluster, id)? {
+        return Ok(workload);
+    }
+    let projection = Projection::of(view, cluster)?;
+    Err(projection.source(id).map_or_else(|| refuse::not_found("workload"), managed_by_kubernetes))
+}
+
+pub(crate) async fn create(call: &Call<'_>, cluster: &str, body: &Map<String, Value>) -> Result<Reply, Problem> {
+    call.check(|view| call.tenant(view)).await?;
+    let spec = WorkloadSpec::read(body)?;
+    let id = fresh_id();
+    let written = call
+        .write(|view| {
+            let (tenant, entry) = call.tenant_cluster(view, cluster)?;
+            spec.check()?;
+            let name = free_name(view, &entry.cluster.id, spec.name(), &id)?;
+            let key = WORKLOADS.key(cluster, NAMESPACE, &name).ok_or_else(|| refuse::internal("workload key"))?;
+            let object = json!({"metadata": {"name": name, "namespace": NAMESPACE}, "spec": spec.document()});
+            let target = Target::new(call, tenant.authorized(entry), WORKLOADS.kind(), NAMESPACE, &name);
+            let plan = target.create(view, object, &id)?.map(|value| StoredObject::new(key, value));
+            call.record_provisional_reply(plan, |made| Reply::created(&Source::Own(made.clone()).render(cluster, &[])))
+        })
+        .await?;
+    Ok(Reply::created(&render_scheduled(call, cluster, written.answer, written.last).await))
+}
+
+/// `spec.name` if it is a valid and free object name, else a name made from it and the id.
+fn free_name(view: &View, cluster: &str, name: &str, id: &str) -> Result<String, Problem> {
+    let is_free = is_object_name(name) && WORKLOADS.get(view, cluster, NAMESPACE, name)?.is_none();
+    Ok(if is_free { name.into() } else { slug(name, id) })
+}
+
+pub(crate) async fn replace(
+    call: &Call<'_>,
+    cluster: &str,
+    id: &str,
+    body: &Map<String, Value>,
+) -> Result<Reply, Problem> {
+    call.check(|view| call.tenant(view)).await?;
+    let spec = WorkloadSpec::read(body)?;
+    let written = call
+        .write(|view| {
+            let (tenant, entry) = call.tenant_cluster(view, cluster)?;
+            let Some(workload) = own(call, view, &entry.cluster.id, id)? else {
+                let projection = Projection::of(view, &entry.cluster.id)?;
+                let source = projection.source(id).ok_or_else(|| refuse::not_found("workload"))?;
+                spec.check()?;
+                return Err(managed_by_kubernetes(source));
+            };
+            spec.check()?;
+            let target =
+                Target::new(call, tenant.authorized(entry), WORKLOADS.kind(), workload.namespace(), workload.name());
+            let changed = |workload: &mut Value| {
+                workload["spec"] = spec.document();
+                Ok(())
+            };
+            Ok(target.update(view, Part::Main, changed)?.map(|value| StoredObject::new(workload.key, value)))
+        })
+        .await?;
+    Ok(Reply::ok(&render_scheduled(call, cluster, written.answer, written.last).await))
+}
+
+fn managed_by_kubernetes(source: &Source) -> Problem {
+    let kind = match source {
+        Source::Own(_) => "Workload",
+        Source::Projected { kind, .. } | Source::Foreign { kind, .. } => kind,
+    };
+    refuse::with(Code::ManagedByKubernetes, format!("this workload is managed by a Kubernetes object of kind {kind}"))
+        .hint("change the Kubernetes object instead")
+}
+
+pub(crate) async fn delete(call: &Call<'_>, cluster: &str, id: &str) -> Result<Reply, Problem> {
+    call.write(|view| {
+        let (tenant, entry) = call.tenant_cluster(view, cluster)?;
+        let (kind, object) = match own(call, view, &entry.cluster.id, id)? {
+            Some(workload) => (WORKLOADS.kind(), workload),
+            None => match Projection::of(view, &entry.cluster.id)?.source(id) {
+                None | Some(Source::Own(_)) => return Err(refuse::not_found("workload")),
+                Some(source) => source_object(view, &entry.cluster.id, source)?,
+            },
+        };
+        let target = Target::new(call, tenant.authorized(entry), kind, object.namespace(), object.name());
+        target.delete(view, &DeleteOptions::background(object.uid()))
+    })
+    .await?;
+    Ok(Reply::success())
+}
+
+/// The Kubernetes object that is shown as a workload, and its kind.
+fn source_object(view: &View, cluster: &str, source: &Source) -> Result<(&'static Kind, StoredObject), Problem> {
+    let found = match source {
+        Source::Own(object) => Some((WORKLOADS.kind(), object.clone())),
+        Source::Projected { api_version, kind, object } => {
+            kind_of(api_version, kind).map(|kind| (kind, object.clone()))
+        }
+        Source::Foreign { api_version, kind, namespace, name, uid, .. } => {
+            let kind = kind_of(api_version, kind);
+            let key = kind.and_then(|kind| {
+                Key::new(cluster, &kind.storage_group, &kind.plural, namespace, name).ok().map(|key| (kind, key))
+            });
+            let record = key.map(|(kind, key)| view.get(&key).map(|record| (kind, key, record))).transpose()?;
+            match record {
+                Some((kind, key, Some(record))) => {
+                    Some((kind, store::parse(&key, &record)?)).filter(|(_, object)| object.uid() == uid)
+                }
+                _ => None,
+            }
+        }
+    };
+    found.ok_or_else(|| managed_by_kubernetes(source))
+}
+
+/// Waits until every replica of the workload is scheduled or known to be unschedulable, and renders it. After the
+/// timeout or an error, renders it as written: the write is committed, so the request must succeed.
+async fn render_scheduled(
+    call: &Call<'_>,
+    cluster: &str,
+    workload: StoredObject,
+    written: Option<Revision>,
+) -> Workload {
+    match wait_for_scheduler(call, cluster, &workload, written).await {
+        Ok(Some(shown)) => shown,
+        Ok(None) | Err(_) => Source::Own(workload).render(cluster, &[]),
+    }
+}
+
+/// `None` if the workload was deleted meanwhile.
+async fn wait_for_scheduler(
+    call: &Call<'_>,
+    cluster: &str,
+    workload: &StoredObject,
+    written: Option<Revision>,
+) -> Result<Option<Workload>, Problem> {
+    let key = &workload.key;
+    let generation = workload.value["metadata"]["generation"].as_u64().unwrap_or(1);
+    let until = call.deadline.min(Instant::now() + SCHEDULING_TIMEOUT);
+    let seen = written.map_or(Consistency::Stale, Consistency::AtLeast);
+    let mut view = call.replica().read(seen, until.saturating_duration_since(Instant::now())).await?;
+    let pods = KeyPrefix::namespace(cluster, "", "pods", workload.namespace()).map_err(refuse::internal)?;
+    let mut workload_changes = call.replica().watch(KeyPrefix::exact(key), view.revision());
+    let mut pod_changes = call.replica().watch(pods, view.revision());
+    let mut scheduled = BTreeSet::new();
+    while !is_scheduled(&view, cluster, key, generation, &mut scheduled)? {
+        let changed = tokio::select! {
+            changed = workload_changes.next() => changed.is_ok(),
+            changed = pod_changes.next() => changed.is_ok(),
+            () = tokio::time::sleep_until(until) => false,
+        };
+        if !changed || Instant::now() >= until {
+            break;
+        }
+        tokio::time::sleep(SETTLE).await;
+        view = call.replica().read(Consistency::Stale, call.remaining()).await?;
+    }
+    let stored = view.get(key)?.map(|record| store::parse(key, &record)).transpose()?;
+    let stored = stored.filter(|stored| stored.uid() == workload.uid());
+    Ok(stored.map(|stored| own_workload(&view, cluster, stored)).transpose()?)
+}
+
+/// Whether the scheduler has handled all Pods of the workload. `scheduled` has those from earlier calls, which are not
+/// read again.
+fn is_scheduled(
+    view: &View,
+    cluster: &str,
+    key: &Key,
+    generation: u64,
+    scheduled: &mut BTreeSet<String>,
+) -> Result<bool, Problem> {
+    let Some(record) = view.get(key)? else { return Ok(true) };
+    let workload = store::parse(key, &record)?;
+    let observed = field::get(&workload.value, &["status", "observed_generation"]).and_then(Value::as_u64).unwrap_or(0);
+    let wanted = field::get(&workload.value, &["spec", "replicas"]).and_then(Value::as_u64).unwrap_or(0);
+    if observed < generation || slots(&workload).count() as u64 != wanted {
+        return Ok(false);
+    }
+    for slot in slots(&workload) {
+        if scheduled.contains(slot.pod_name) {
+            continue;
+        }
+        let pod = PODS.get(view, cluster, workload.namespace(), slot.pod_name)?;
+        if !pod.is_some_and(|pod| is_bound_or_unschedulable(&pod.value)) {
+            return Ok(false);
+        }
+        scheduled.insert(slot.pod_name.to_owned());
+    }
+    Ok(true)
+}
+
+fn is_bound_or_unschedulable(pod: &Value) -> bool {
+    let conditions = field::items(pod, &["status", "conditions"]).iter();
+    let refused = |condition: &Value| {
+        condition["type"] == "PodScheduled" && condition["status"] == "False" && condition["reason"] == "Unschedulable"
+    };
+    !field::text_or_empty(pod, &["spec", "nodeName"]).is_empty() || conditions.into_iter().any(refused)
+}

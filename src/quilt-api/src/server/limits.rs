@@ -1,0 +1,218 @@
+//! The steps before the work of any route: authenticate, authorize, name the sender to the gate, and count.
+//!
+//! A tenant's key has the same limits here and in the Kubernetes API, and a node those of a kubelet.
+
+use http::Method;
+use http::request::Parts;
+use quilt_kube_api::access::identity::{Identity, IdentityKind, NODE_USER, NODES, Scope};
+use quilt_kube_api::access::limits::{Class, Demand, Permit, Purpose, Refused, Standing};
+use quilt_kube_api::gate::{self, TenantState};
+use quilt_kube_api::http::problem::Problem;
+use quilt_shares::Holder;
+use serde_json::{Map, Value};
+
+use super::Quilt;
+use super::sender::{check_sender, knows_node_token};
+use crate::openapi::route::{AgentVerb, Credential, Route};
+use crate::request::call::Call;
+use crate::resources::node_report::usage::METRICS;
+use crate::response::refuse;
+
+/// Lets a request begin. A success may rest on an old state, so a route checks the credential again in the state that it reads
+/// or changes.
+pub(super) async fn admit(
+    quilt: &Quilt,
+    call: &Call<'_>,
+    route: &Route<'_>,
+    parts: &Parts,
+    standing: &mut Standing,
+) -> Result<Permit, Problem> {
+    let limits = &call.api.limits;
+    let method = if parts.method == Method::HEAD { &Method::GET } else { &parts.method };
+    let class = class_of(route, method);
+
+    match route.credential() {
+        Credential::None => {}
+        Credential::AdminKey => {
+            check_sender(call, route, parts).await?;
+            gate::identify(&Holder::operators(), TenantState::Active).await?;
+        }
+        Credential::Tenant => {
+            let identity = call.check(|view| call.tenant(view)).await?.identity();
+            limits.identify(&identity, "", Purpose::Other).await?;
+            if let Some(class) = class.filter(|_| *route != Route::Apply && limits.apply_to(None)) {
+                let permit = count(call, &identity, class, standing).await?;
+                if !waits_for_bucket(route) {
+                    return Ok(permit);
+                }
+            }
+        }
+        Credential::JoinToken => {
+            check_sender(call, route, parts).await?;
+            limits.identify_agent(route.cluster().unwrap_or_default(), Purpose::Other).await?;
+        }
+        Credential::NodeToken => admit_node(quilt, call, route, parts, class, standing).await?,
+    }
+    Ok(Permit::default())
+}
+
+/// These routes take no seat, because a slow bucket would keep all other requests of their user waiting.
+const fn waits_for_bucket(route: &Route<'_>) -> bool {
+    matches!(route, Route::VolumeBackups { .. } | Route::UndeleteBackups { .. } | Route::EraseBackups { .. })
+}
+
+/// Nodes take no seats, so that they never wait for the users of their tenant.
+async fn admit_node(
+    quilt: &Quilt,
+    call: &Call<'_>,
+    route: &Route<'_>,
+    parts: &Parts,
+    class: Option<Class>,
+    standing: &mut Standing,
+) -> Result<(), Problem> {
+    let Route::Agent { cluster, node, verb } = *route else { return Err(refuse::unauthorized()) };
+    let limits = &call.api.limits;
+    let purpose = if verb == AgentVerb::Heartbeat { Purpose::Heartbeat } else { Purpose::Other };
+
+    // The tokens of most heartbeats were valid a few seconds ago. Whether they still are is checked afterwards, with those
+    // of many other nodes.
+    if quilt.is_usual_heartbeat(call, route, parts) {
+        return limits.identify_agent(cluster, purpose).await;
+    }
+
+    // The whole check reads the Node, which can be large. So it comes after the tenant is known, if that is possible.
+    let is_known = knows_node_token(call, cluster, node);
+    if !is_known {
+        check_sender(call, route, parts).await?;
+    }
+    limits.identify_agent(cluster, purpose).await?;
+    if is_known && !parts.method.is_safe() {
+        check_sender(call, route, parts).await?;
+    }
+
+    if class == Some(Class::Watch) {
+        gate::mark_long_lived();
+    }
+    if let Some(class) = class.filter(|_| limits.apply_to(Some(cluster))) {
+        count(call, &node_identity(cluster, node), class, standing).await?;
+    }
+    Ok(())
+}
+
+/// Counts the requests for which that depends on their body: an apply, which may be a dry run, and registrations and
+/// heartbeats that write much. A heartbeat that repeats the last one does not get here.
+pub(super) async fn admit_body(
+    call: &Call<'_>,
+    route: &Route<'_>,
+    body: &Map<String, Value>,
+    standing: &mut Standing,
+) -> Result<Option<Permit>, Problem> {
+    let limits = &call.api.limits;
+    let is_bounded = |cluster| limits.bound_tenants() && limits.apply_to(Some(cluster));
+    let (identity, stored) = match *route {
+        Route::Apply => {
+            let class = if body.get("dry_run") == Some(&Value::Bool(true)) { Class::Get } else { Class::Write };
+            return count_tenant(call, class, standing).await.map(Some);
+        }
+        // All nodes that join a cluster count as one.
+        Route::Register { cluster } if is_bounded(cluster) => (node_identity(cluster, "joining"), 0),
+        Route::Agent { cluster, node, verb: AgentVerb::Heartbeat } if is_bounded(cluster) => {
+            // The route itself deals with an invalid token.
+            let Ok(agent) = call.check(|view| call.agent(view, cluster, node)).await else { return Ok(None) };
+            (node_identity(cluster, node), agent.node.value.to_string().len())
+        }
+        _ => return Ok(None),
+    };
+    let sent: usize = body.iter().filter(|(name, _)| *name != METRICS).map(|(_, value)| value.to_string().len()).sum();
+    if !limits.is_free(&identity, stored + sent) {
+        count(call, &identity, Class::Write, standing).await?;
+    }
+    Ok(None)
+}
+
+fn node_identity(cluster: &str, node: &str) -> Identity {
+    Identity {
+        user: format!("{NODE_USER}{node}"),
+        groups: vec![NODES.into()],
+        scope: Scope::Cluster(cluster.into()),
+        kind: IdentityKind::User,
+        ..Identity::control_plane()
+    }
+}
+
+async fn count_tenant(call: &Call<'_>, class: Class, standing: &mut Standing) -> Result<Permit, Problem> {
+    if !call.api.limits.apply_to(None) {
+        return Ok(Permit::default());
+    }
+    let tenant = call.check(|view| call.tenant(view)).await?;
+    count(call, &tenant.identity(), class, standing).await
+}
+
+/// These credentials name their tenant or their cluster themselves.
+async fn count(call: &Call<'_>, identity: &Identity, class: Class, standing: &mut Standing) -> Result<Permit, Problem> {
+    match call.api.limits.admit(identity, Demand::new("", class)).await {
+        Ok(permit) => {
+            standing.clone_from(permit.standing());
+            Ok(permit)
+        }
+        Err(Refused { problem, standing: refused }) => {
+            *standing = refused;
+            Err(problem)
+        }
+    }
+}
+
+/// The class of a request of the Quilt API; `None` for operators, and for what [`admit_body`] counts only if it is large.
+fn class_of(route: &Route<'_>, method: &Method) -> Option<Class> {
+    if !matches!(route.credential(), Credential::Tenant | Credential::NodeToken) {
+        return None;
+    }
+    Some(match route {
+        Route::Agent { verb: AgentVerb::Heartbeat, .. } => return None,
+        // Agents wait there for changes.
+        Route::Agent { verb: AgentVerb::Placements | AgentVerb::Revisions | AgentVerb::Network, .. } => Class::Watch,
+        // They are sent with POST, but change nothing.
+        Route::Schema | Route::Validate | Route::Diff | Route::Export => Class::Get,
+        _ if *method == Method::DELETE => Class::Delete,
+        _ if *method != Method::GET => Class::Write,
+        Route::Clusters
+        | Route::DeletedClusters
+        | Route::JoinTokens { .. }
+        | Route::Nodes { .. }
+        | Route::Workloads { .. }
+        | Route::Placements { .. }
+        | Route::Resources
+        | Route::Agent { verb: AgentVerb::Peers, .. } => Class::List,
+        _ => Class::Get,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::openapi::{find, paths};
+
+    /// Every route for tenants has a class for each of its methods.
+    #[test]
+    fn routes_have_classes() {
+        let class = |method: Method, path: &str| class_of(&find(path).expect("a route").1, &method);
+        for (method, path, expected) in [
+            (Method::GET, "/api/clusters", Some(Class::List)),
+            (Method::POST, "/api/clusters", Some(Class::Write)),
+            (Method::GET, "/api/clusters/c", Some(Class::Get)),
+            (Method::DELETE, "/api/clusters/c", Some(Class::Delete)),
+            (Method::POST, "/api/k8s/validate", Some(Class::Get)),
+            (Method::POST, "/api/agent/clusters/c/nodes/n/heartbeat", None),
+            (Method::GET, "/api/admin/tenants", None),
+            (Method::GET, "/health", None),
+        ] {
+            assert_eq!(class(method, path), expected, "{path}");
+        }
+        for path in paths().filter(|path| path.credential() == Credential::Tenant) {
+            for operation in path.operations {
+                let method = operation.method.parse().expect("a method");
+                assert!(class(method, path.template).is_some(), "{} {}", operation.method, path.template);
+            }
+        }
+    }
+}

@@ -1,0 +1,278 @@
+//! The entrance of the Quilt API. [`Quilt::serve`] handles every route, so all routes check a request in the same order:
+//! route, credential, body size, JSON, field types, objects in the path, ranges, state.
+//!
+//! - `sender`: checks the credential of a request before its handler runs.
+//! - `limits`: counts the request against the rate and concurrency limits of its sender.
+//! - `body`: receives and parses the body.
+//! - `dispatch`: calls the handler of the route.
+
+mod body;
+mod dispatch;
+mod limits;
+mod sender;
+
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use axum::Router;
+use axum::body::Body;
+use http::header::DATE;
+use http::request::Parts;
+use http::{HeaderName, HeaderValue, Method, Request, Response};
+use quilt_api_types::service::Health;
+use quilt_kube_api::access::audit::PendingEvent;
+use quilt_kube_api::access::authn::PresentedKeys;
+use quilt_kube_api::access::authn::token::CA_HEADER;
+use quilt_kube_api::access::limits::{Permit, Standing};
+use quilt_kube_api::http::headers::{REQUEST_ID, mark_unique, request_id};
+use quilt_kube_api::http::problem::{Abandon, Problem};
+use quilt_kube_api::write::Attempts;
+use quilt_kube_api::write::admission::reviews::{InProgress, Sent};
+use quilt_kube_api::{Api, Mount};
+use tokio::time::Instant;
+
+use self::body::read_object;
+use self::sender::{check_credential, check_sender, has_credential, identify, with_credential_hint};
+use crate::agent::{self, AgentState};
+use crate::openapi;
+use crate::openapi::route::{AgentVerb, Route};
+use crate::request::call::Call;
+use crate::request::idempotency;
+use crate::request::query::query_value;
+use crate::response::refuse::{self, clip};
+use crate::response::reply::Reply;
+use crate::tenancy::deletion::sweep::serve_drops;
+use crate::volume_backups::store::BackupStore;
+use crate::volume_backups::{BackupState, restic};
+
+const STALE: HeaderName = HeaderName::from_static("x-quilt-stale");
+
+/// The Quilt API of one replica.
+pub struct Quilt {
+    pub(crate) api: Arc<Api>,
+    pub(crate) agents: AgentState,
+    pub(crate) backups: BackupState,
+}
+
+/// The Quilt API, for a server. Routes that are merged into its router go first.
+#[must_use]
+pub fn mount(api: Arc<Api>, backup_store: Option<Arc<dyn BackupStore>>) -> Mount {
+    mount_of(Arc::new(Quilt::with_backup_store(api, backup_store)))
+}
+
+pub(crate) fn mount_of(quilt: Arc<Quilt>) -> Mount {
+    let router = Router::new().fallback(move |request: Request<Body>| {
+        let quilt = Arc::clone(&quilt);
+        async move { quilt.serve(request).await }
+    });
+    Mount { serves, router }
+}
+
+/// Whether a path belongs to the Quilt API, even if it is no route. `/api` and `/api/v1` are those of Kubernetes.
+fn serves(path: &str) -> bool {
+    let mut segments = path.split('/').filter(|segment| !segment.is_empty());
+    match segments.next() {
+        Some("api") => !matches!(segments.next(), None | Some("v1")),
+        Some("openapi") => segments.next() == Some("quilt.json"),
+        first => first == Some("health"),
+    }
+}
+
+impl Quilt {
+    /// Also registers the leader's part of deleting a cluster, so it must be called once per replica.
+    #[must_use]
+    pub fn new(api: Arc<Api>) -> Self {
+        serve_drops(&api.replica);
+        let backups = BackupState::new(&api.replica);
+        Self { api, agents: AgentState::default(), backups }
+    }
+
+    /// Like [`Self::new`], with the bucket for the backups of volumes.
+    pub(crate) fn with_backup_store(api: Arc<Api>, backup_store: Option<Arc<dyn BackupStore>>) -> Self {
+        let mut quilt = Self::new(api);
+        quilt.backups.store = backup_store;
+        quilt
+    }
+
+    /// Serves one request whose path does not belong to the Kubernetes API.
+    pub async fn serve(&self, request: Request<Body>) -> Response<Body> {
+        let (parts, body) = request.into_parts();
+        let request_id = request_id(&parts.headers);
+        let stale = parts.uri.query().is_some_and(|query| query_value(query, "consistency") == Some("stale"));
+        let mut standing = Standing::default();
+        let mut response = match self.answer(&parts, body, &mut standing).await {
+            Ok(response) => response,
+            Err(problem) => {
+                let problem =
+                    if problem.code() == 401 { with_credential_hint(problem, parts.uri.path()) } else { problem };
+                let mut response = problem.envelope().into_response(&request_id);
+                if !problem.is_answerable() {
+                    response.extensions_mut().insert(Abandon);
+                }
+                response
+            }
+        };
+        standing.show(&mut response, self.api.replica.wall_ms());
+        let is_accepted = response.status().is_success();
+        let headers = response.headers_mut();
+        if let Ok(mut value) = HeaderValue::from_str(&request_id) {
+            mark_unique(&mut value);
+            headers.insert(REQUEST_ID, value);
+        }
+        // Otherwise the HTTP server sets it, and each of thousands of connections remembers its last hundred values.
+        let now = UNIX_EPOCH + Duration::from_millis(self.api.replica.wall_ms());
+        if let Ok(mut date) = HeaderValue::from_str(&httpdate::fmt_http_date(now)) {
+            mark_unique(&mut date);
+            headers.insert(DATE, date);
+        }
+        // An agent that has another CA reads this one.
+        if is_accepted
+            && parts.uri.path().ends_with("/heartbeat")
+            && let Some(ca) =
+                HeaderValue::from_str(&self.api.options.serving_ca.sha256()).ok().filter(|ca| !ca.is_empty())
+        {
+            headers.insert(CA_HEADER, ca);
+        }
+        if stale && parts.method == Method::GET {
+            headers.insert(STALE, HeaderValue::from_static("true"));
+        }
+        PendingEvent::of(&parts.extensions).keep(response)
+    }
+
+    /// `standing` is set when the request counts against a limit.
+    async fn answer(&self, parts: &Parts, body: Body, standing: &mut Standing) -> Result<Response<Body>, Problem> {
+        let Some((path, route)) = openapi::find(parts.uri.path()) else { return Err(refuse::not_found("route")) };
+        // HEAD is served like GET; the HTTP server omits the body.
+        let method = if parts.method == Method::HEAD { &Method::GET } else { &parts.method };
+        if !path.allows(method.as_str()) {
+            return Err(refuse::method_not_allowed(clip(method.as_str()).as_str(), path.allow()));
+        }
+        match route {
+            Route::Health => return Ok(Reply::ok(&Health { status: "ok".into() }).into_response()),
+            Route::OpenApiDocument => return Ok(openapi::get(&parts.headers).into_response()),
+            _ => {}
+        }
+        let tenant_keys = PresentedKeys::for_tenant(&parts.headers, self.api.replica.cluster_time_ms());
+        let audit_event = PendingEvent::of(&parts.extensions);
+        let in_progress = Arc::<InProgress>::default();
+        let sent = Sent { in_progress: Arc::downgrade(&in_progress), ..Sent::default() };
+        let attempts = Arc::new(Attempts::of_request(&self.api.writer, audit_event.clone(), sent));
+        let mut call = Call {
+            api: &self.api,
+            headers: &parts.headers,
+            tenant_keys: &tenant_keys,
+            deadline: Instant::now() + self.api.options.deadline,
+            stale: false,
+            idempotency: None,
+            attempts: &attempts,
+            audit_event: &audit_event,
+            role: path.role(method.as_str()),
+        };
+        if !has_credential(&call, &route) {
+            return Err(refuse::unauthorized());
+        }
+        let query = parts.uri.query().unwrap_or_default();
+        call.stale = match query_value(query, "consistency") {
+            None => false,
+            Some("stale") if *method == Method::GET => true,
+            Some(other) => {
+                check_credential(&call, &route).await?;
+                let expected = ["stale, in GET requests"];
+                let message = "consistency must be 'stale', and is allowed only in GET requests";
+                return Err(refuse::invalid("consistency", message, &expected, clip(other)));
+            }
+        };
+        let permit = Box::pin(limits::admit(self, &call, &route, parts, standing)).await?;
+        if let Route::Agent { cluster, node, verb: AgentVerb::Restic { volume } } = route {
+            return Box::pin(restic::serve(&self.backups, &call, [cluster, node, volume], parts, body)).await;
+        }
+
+        // Boxed, so that polls, which wait most of the time, do not have room for everything that others need.
+        if *method == Method::GET {
+            let _seat = permit.begin().await?;
+            return Box::pin(self.read(&call, route, query)).await.map(Reply::into_response);
+        }
+        if *method == Method::DELETE {
+            attempts.hold_seat(permit.begin().await?);
+            return Box::pin(Self::delete(&call, route, query)).await.map(Reply::into_response);
+        }
+        Box::pin(self.write(call, route, parts, body, &permit, standing)).await.map(Reply::into_response)
+    }
+
+    /// Receives the body of a POST, PUT or PATCH, and executes the request.
+    async fn write(
+        &self,
+        mut call: Call<'_>,
+        route: Route<'_>,
+        parts: &Parts,
+        body: Body,
+        permit: &Permit,
+        standing: &mut Standing,
+    ) -> Result<Reply, Problem> {
+        let method = &parts.method;
+        let audit_event = call.audit_event;
+        let body = if self.is_usual_heartbeat(&call, &route, parts) {
+            let body = match read_object(&self.api, body).await {
+                Ok(body) => body,
+                Err(problem) => {
+                    check_sender(&call, &route, parts).await?;
+                    return Err(problem);
+                }
+            };
+            if agent::heartbeat::repeats(&self.agents, &call, &route, &body).await? {
+                if let Route::Agent { node, .. } = route {
+                    audit_event.sent_by_node(node);
+                }
+                return Ok(Reply::success());
+            }
+            body
+        } else {
+            read_object(&self.api, body).await?
+        };
+        audit_event.received_fields(&body);
+        let counted = limits::admit_body(&call, &route, &body, standing).await?;
+        // The others change nothing, so they can be repeated anyway.
+        let changes_state = !matches!(route, Route::Validate | Route::Diff | Route::Export);
+        if let Some(key) = idempotency::key_of(method, &parts.headers)?.filter(|_| changes_state) {
+            call.idempotency = Some(Arc::new(identify(&call, &route, parts.uri.path(), key, &body).await?));
+        }
+        call.attempts.hold_seat(counted.as_ref().unwrap_or(permit).begin().await?);
+        Box::pin(self.execute(&call, route, &body)).await
+    }
+
+    /// Whether a request is a heartbeat of a node whose last one was accepted.
+    fn is_usual_heartbeat(&self, call: &Call<'_>, route: &Route<'_>, parts: &Parts) -> bool {
+        let Route::Agent { cluster, node, verb: AgentVerb::Heartbeat } = *route else { return false };
+        let is_plain = matches!(idempotency::key_of(&parts.method, &parts.headers), Ok(None));
+        is_plain && self.agents.unchanged.knows(call.headers, cluster, node)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::openapi::paths;
+
+    /// Quilt's routes are under `/api` too, beside the core group.
+    #[test]
+    fn quilt_and_kubernetes_paths() {
+        for path in ["/api", "/api/", "/api/v1/pods", "/apis", "/clusters/c/api", "/version", "/"] {
+            assert!(!serves(path), "{path}");
+        }
+        for path in ["/api/clusters", "/api/agent/clusters/c/nodes/register", "/api/k8s/apply", "/health", "/api/x"] {
+            assert!(serves(path), "{path}");
+        }
+    }
+
+    /// Each path matches its own template only, and none belongs to the Kubernetes API.
+    #[test]
+    fn templates_are_distinct() {
+        for path in paths() {
+            let sample = path.template.replace(['{', '}'], "");
+            let found: Vec<&str> =
+                paths().filter(|other| other.parse(&sample).is_some()).map(|other| other.template).collect();
+            assert_eq!(found, [path.template]);
+            assert!(serves(&sample), "{sample}");
+        }
+    }
+}

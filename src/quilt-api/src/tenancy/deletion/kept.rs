@@ -1,0 +1,91 @@
+//! [`Kept`]: the expiring records from which clusters and tenants are undeleted.
+
+use quilt_kube_api::Api;
+use quilt_kube_api::http::problem::Problem;
+use quilt_kube_api::store::commit::Change;
+use quilt_kube_api::store::directory::{Cluster, DELETED_CLUSTERS};
+use quilt_kube_api::store::{parse_record, read_oldest_first};
+use quilt_proto::{Compare, Key, KeyPrefix, Op, Revision};
+use quilt_raft::View;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::response::refuse;
+
+pub(super) const KEPT_SECS: u64 = 24 * 3600;
+
+/// As stored. It has no field `tenant_id`, so it counts for no budget.
+#[derive(Serialize, Deserialize)]
+pub(super) struct KeptCluster {
+    pub(super) cluster: Cluster,
+    /// Unix seconds.
+    pub(super) deleted_at: u64,
+    /// Whether it was deleted with its tenant, and so comes back with it.
+    pub(super) with_tenant: bool,
+}
+
+pub(super) struct Kept<T> {
+    key: Key,
+    revision: Revision,
+    pub(super) value: T,
+    /// Unix seconds. It moves when cluster time has stood still, as it does in a backup.
+    pub(super) until: u64,
+}
+
+impl<T> Kept<T> {
+    pub(super) fn id(&self) -> &str {
+        self.key.parts().name
+    }
+
+    pub(super) fn unchanged(&self) -> Compare {
+        Compare::at(&self.key, self.revision)
+    }
+
+    /// Of an undelete, a deletion for good and the expiry, only the first gets the record.
+    pub(super) fn remove<A>(&self, change: &mut Change<A>) {
+        change.compares.push(self.unchanged());
+        change.ops.push(Op::delete(&self.key));
+    }
+}
+
+/// The records under `prefix` that have not expired, the last deleted first.
+pub(super) fn read<T: DeserializeOwned>(api: &Api, view: &View, prefix: &KeyPrefix) -> Result<Vec<Kept<T>>, Problem> {
+    let now_ms = api.replica.cluster_time_ms();
+    let wall_ms = api.replica.wall_ms();
+    let mut found = Vec::new();
+    for (key, record) in read_oldest_first(view, prefix)?.into_iter().rev() {
+        if let Some(left_ms) = record.expires_at_ms.checked_sub(now_ms) {
+            let (value, revision) = parse_record(&key, &record)?;
+            found.push(Kept { key, revision, value, until: (wall_ms + left_ms) / 1000 });
+        }
+    }
+    Ok(found)
+}
+
+pub(crate) fn prefix(resource: &str) -> Result<KeyPrefix, Problem> {
+    KeyPrefix::resource("", "quilt.sh", resource).map_err(refuse::internal)
+}
+
+pub(super) fn clusters_of(api: &Api, view: &View, tenant: &str) -> Result<Vec<Kept<KeptCluster>>, Problem> {
+    let Ok(prefix) = KeyPrefix::namespace("", "quilt.sh", DELETED_CLUSTERS, tenant) else { return Ok(Vec::new()) };
+    read(api, view, &prefix)
+}
+
+/// Keeps each of `clusters` in turn that still fits into the limits, and returns the others.
+pub(super) fn find_excess(
+    api: &Api,
+    mut clusters: Vec<Kept<KeptCluster>>,
+    mut count_left: usize,
+    mut bytes_left: i64,
+) -> Vec<Kept<KeptCluster>> {
+    clusters.retain(|kept| {
+        let bytes = api.budgets.cluster_bytes(kept.id());
+        let fits = count_left > 0 && bytes <= bytes_left;
+        if fits {
+            count_left -= 1;
+            bytes_left -= bytes;
+        }
+        !fits
+    });
+    clusters
+}

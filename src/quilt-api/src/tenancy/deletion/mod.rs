@@ -1,0 +1,76 @@
+//! Deletes and undeletes clusters and tenants (decision 60).
+//!
+//! A deleted cluster leaves the directory and gets a *mark*, which says that its data has to be dropped. While it also
+//! has a [`kept`] record, the drop waits and the cluster can be undeleted. That record expires by itself. A mark without
+//! it is final, so whoever sees one may drop the data, on any replica and any number of times.
+
+pub(crate) mod clusters;
+pub(crate) mod kept;
+pub(crate) mod sweep;
+pub(crate) mod tenants;
+
+use quilt_kube_api::http::problem::{Envelope, Problem};
+use quilt_kube_api::store::commit::{Change, WritePlan};
+use quilt_kube_api::store::tenant_range;
+use quilt_proto::Key;
+use quilt_raft::{DISK_RESERVE, Feature, View};
+
+use crate::request::call::Call;
+use crate::request::query::query_value;
+use crate::response::refuse::{self, clip};
+
+/// Resource of the marks.
+const MARKS: &str = "doomedclusters";
+
+/// Its answer is the ids of the clusters that it deletes for good.
+type Deletion = Change<Vec<String>>;
+
+pub(crate) fn record_key(resource: &str, namespace: &str, name: &str) -> Result<Key, Problem> {
+    tenant_range(resource, namespace, name).ok_or_else(|| refuse::internal(format!("a key of {resource}")))
+}
+
+/// Whether a feature of level 2 is active.
+pub(crate) async fn is_active(call: &Call<'_>, feature: Feature) -> bool {
+    // A new control plane rises from no level to its own in one step. During an upgrade waiting would not help.
+    call.has_feature(Feature::LevelInData).await && call.replica().is_active(feature)
+}
+
+/// For how long what is deleted now is kept.
+async fn kept_secs(call: &Call<'_>) -> u64 {
+    if is_active(call, Feature::Undelete).await { kept::KEPT_SECS } else { 0 }
+}
+
+/// The time of the deletion in Unix seconds, or `None` if nothing is to be kept.
+async fn keep_since(call: &Call<'_>, query: &str) -> Result<Option<u64>, Problem> {
+    match query_value(query, "now") {
+        Some("true") => Ok(None),
+        None | Some("false") => Ok((kept_secs(call).await > 0).then(|| call.replica().wall_ms() / 1000)),
+        Some(other) => Err(refuse::invalid("now", "now must be true or false", &["true", "false"], clip(other))),
+    }
+}
+
+fn is_disk_full(problem: &Problem) -> bool {
+    problem.code() == 429 && problem.to_string().contains(DISK_RESERVE)
+}
+
+/// The cure is in the message, because clients that wait for room show no hint.
+fn explain_full_disk(problem: Problem) -> Problem {
+    if !is_disk_full(&problem) {
+        return problem;
+    }
+    let message = format!(
+        "the disk of a replica is too full to keep this for an undelete (limit {DISK_RESERVE}); make room, or delete it \
+         for good with --now or ?now=true"
+    );
+    let envelope = Envelope { message, ..problem.envelope() };
+    problem.with_envelope(envelope)
+}
+
+/// Commits a deletion, and drops what it does not keep.
+async fn commit(call: &Call<'_>, plan: impl Fn(&View) -> Result<Deletion, Problem>) -> Result<(), Problem> {
+    let written = call.write(|view| plan(view).map(WritePlan::Commit)).await.map_err(explain_full_disk)?;
+    for cluster in written.answer {
+        sweep::drop_data(call.replica(), &cluster, call.remaining()).await;
+    }
+    Ok(())
+}
