@@ -22,8 +22,8 @@ pub(crate) mod orphans;
 pub(crate) mod peers;
 pub(crate) mod placements;
 pub(crate) mod register;
+pub(crate) mod registration_batcher;
 pub(crate) mod report;
-pub(crate) mod together;
 pub(crate) mod tokens;
 pub(crate) mod unchanged;
 pub(crate) mod volumes;
@@ -38,7 +38,7 @@ use self::known_lists::KnownLists;
 use self::listing::Listings;
 use self::network::Network;
 use self::peers::Peers;
-use self::together::Registrations;
+use self::registration_batcher::Registrations;
 use self::unchanged::UnchangedHeartbeats;
 
 /// For how many nodes a replica remembers their last heartbeat and lists.
