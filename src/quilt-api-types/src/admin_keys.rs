@@ -31,7 +31,7 @@ pub struct AdminKey {
 #[serde(default)]
 pub struct AdminKeys {
     pub keys: Vec<AdminKey>,
-    /// They have no name.
+    /// The unused login tokens. Their `name` is empty.
     pub login_tokens: Vec<AdminKey>,
     /// The ID of the key that has sent the request.
     pub own_id: String,
@@ -41,10 +41,10 @@ pub struct AdminKeys {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewAdminKey {
-    /// For people, and for the audit log. It need not be unique.
+    /// A name for people and for the audit log. It need not be unique.
     pub name: String,
     pub role: Option<AdminRole>,
-    /// By default the key does not expire.
+    /// Seconds until the key expires. By default it does not expire.
     pub ttl_secs: Option<u64>,
 }
 
@@ -66,7 +66,7 @@ pub struct CreatedAdminKey {
 pub struct NewLoginToken {
     /// How long the token can be used: an hour by default, at most a day.
     pub ttl_secs: Option<u64>,
-    /// That of the key.
+    /// The role of the key that the login creates.
     pub role: Option<AdminRole>,
     /// How long the key is valid after the login. By default it does not expire.
     pub key_ttl_secs: Option<u64>,
@@ -84,14 +84,14 @@ pub struct LoginToken {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Login {
-    /// That of the new key.
+    /// The name of the new key.
     pub name: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RootKeyStatus {
-    /// Of the key in use.
+    /// The fingerprint of the root key in use.
     pub fingerprint: String,
     pub rotation: Option<Rotation>,
 }
@@ -103,7 +103,7 @@ pub struct Rotation {
     /// The fingerprint of the old key.
     pub replaces: String,
     pub requested_at: u64,
-    /// What it does or waits for, as a sentence.
+    /// A sentence that says what the rotation is doing or waiting for.
     pub progress: String,
 }
 

@@ -1,4 +1,5 @@
-//! What programs that run placements on a node send and receive.
+//! The protocol between the control plane and *agents*, the programs that run Pods on a node. An agent registers its
+//! node, sends heartbeats, polls for its *placements* (the Pods assigned to the node), and reports their state.
 
 use std::collections::BTreeMap;
 
@@ -10,29 +11,29 @@ use crate::nodes::{Allocation, Gpu, Node, NodeState};
 use crate::workloads::{Placement, PlacementState, Workload};
 use crate::{Object, Strings};
 
-/// Most Events in one request.
+/// The maximum number of Events in one request.
 pub const EVENTS_MAX: usize = 100;
-/// Most objects that one request may ask for.
+/// The maximum number of objects that one request may ask for.
 pub const OBJECTS_MAX: usize = 64;
-/// The id of a node's own Node, which it may ask for although it is not listed.
+/// The id under which a node may ask for its own Node object, although [`ObjectRevisions`] does not list it.
 pub const OWN_NODE: &str = "node";
-/// Most resources with devices that a node reports.
+/// The maximum number of device plugin resources that a node reports.
 pub const DEVICE_RESOURCES_MAX: usize = 100;
-/// Longest time for which a request for the assignments may wait for a change.
+/// The maximum of `wait_secs`, the time for which a long poll waits for a change.
 pub const WAIT_SECS_MAX: u64 = 30;
-/// The same for `timeout_secs`, which replicas of 0.3.0 ignore.
+/// The maximum of `timeout_secs`, which overrides `wait_secs`. Replicas of 0.3.0 ignore `timeout_secs`.
 pub const TIMEOUT_SECS_MAX: u64 = 600;
-/// In responses to a node, the id of the control plane that has accepted its token. A restore changes the id.
+/// The response header that names the control plane which has accepted a node's token. A restore changes this id.
 pub const CONTROL_PLANE_HEADER: &str = "x-quilt-control-plane";
 
 /// The statement of a control plane that it has no such node with such a token. It is `details.received` of a 401.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnknownNode {
-    /// As in [`CONTROL_PLANE_HEADER`].
+    /// The id of the control plane, as in [`CONTROL_PLANE_HEADER`].
     pub control_plane: String,
     pub cluster_id: String,
     pub node_id: String,
-    /// The digest of the token that has arrived, in hexadecimal digits.
+    /// The SHA-256 digest of the token in the request, in hexadecimal digits.
     pub token_sha256: String,
 }
 
@@ -49,35 +50,35 @@ pub struct NodeReport {
     pub agent_version: Option<String>,
     /// A list of `{key, value, effect}` as JSON text.
     pub taints_json: Option<String>,
-    /// Each `id` once.
+    /// The GPUs of the node. Each `id` may occur only once.
     pub gpu_devices: Option<Vec<GpuReport>>,
-    /// Shown to the tenant.
+    /// Details of the GPU runtime, which are shown to the tenant.
     pub gpu_runtime: Option<Object>,
-    /// Shown to the tenant.
+    /// Details of the virtual machine runtime, which are shown to the tenant.
     pub vmm_runtime: Option<Object>,
     /// Quantities of `cpu`, `memory`, `ephemeral-storage` and `pods`, as in Kubernetes.
     pub capacity: Option<Strings>,
-    /// What Pods may request of `capacity`, which it comes with. By default they may request all.
+    /// The part of `capacity` that Pods may request; by default all of it. Send it together with `capacity`.
     pub allocatable: Option<Strings>,
-    /// The devices of device plugins, by their resource. It comes with `system`, like the next one.
+    /// The devices of device plugins, by resource name. Send it, and `features`, together with `system`.
     pub devices: Option<BTreeMap<String, DeviceCount>>,
     pub features: Option<NodeFeatures>,
-    /// Shown in the status of the Node.
+    /// The images on the node, which are shown in the status of the Node.
     #[schemars(length(min = 0, max = 50))]
     pub images: Option<Vec<NodeImage>>,
-    /// Where the agent serves logs as a kubelet does, over TLS.
+    /// The port on which the agent serves logs over TLS, as a kubelet does.
     #[schemars(range(min = 1, max = 65_535))]
     pub kubelet_port: Option<i64>,
-    /// The digest of the certificate of that port, in hexadecimal digits.
+    /// The digest of the certificate on `kubelet_port`, in hexadecimal digits.
     #[schemars(length(equal = 64))]
     pub kubelet_cert_sha256: Option<String>,
     /// What the node and its Pods use, for `kubectl top`. The leader keeps it in memory.
     pub metrics: Option<NodeUsage>,
-    /// Not stored.
+    /// Accepted, but not stored.
     pub usage: Option<Strings>,
-    /// Shown in the status of the Node.
+    /// The software of the node, which is shown in the status of the Node.
     pub system: Option<SystemInfo>,
-    /// What the node is short of. Each gets a condition and a taint.
+    /// The resources that the node is short of. Each gets a condition and a taint.
     pub pressure: Option<Vec<Pressure>>,
     /// Set by agents that connect their Pods and carry the traffic of Services.
     pub network: Option<NodeNetwork>,
@@ -101,11 +102,11 @@ pub struct SystemInfo {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DeviceCount {
     pub capacity: u64,
-    /// Only these are given to Pods.
+    /// The number of healthy devices. Only these are given to Pods.
     pub healthy: u64,
 }
 
-/// What a node can do that not every node can.
+/// The optional features that a node supports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct NodeFeatures {
@@ -119,7 +120,7 @@ pub struct NodeFeatures {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RuntimeHandler {
-    /// Empty for the default.
+    /// Empty for the default handler.
     pub name: String,
     pub recursive_read_only_mounts: bool,
     pub user_namespaces: bool,
@@ -170,18 +171,18 @@ pub struct NodeUsage {
     pub window_ms: u64,
     /// Average use of CPU, in billionths of a CPU.
     pub cpu_nano: u64,
-    /// Memory in use at the end.
+    /// Memory in use at the end of the interval.
     pub memory_kib: u64,
-    /// Those with running containers.
+    /// The Pods that have running containers.
     pub pods: Vec<PodUsage>,
 }
 
 /// What the containers of a Pod use. Values of other nodes' Pods are ignored.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct PodUsage {
-    /// Of the Pod.
+    /// The uid of the Pod.
     pub uid: String,
-    /// Those that run.
+    /// The running containers.
     pub containers: Vec<ContainerUsage>,
 }
 
@@ -191,7 +192,7 @@ pub struct ContainerUsage {
     pub name: String,
     /// Average use of CPU, in billionths of a CPU.
     pub cpu_nano: u64,
-    /// Memory in use at the end.
+    /// Memory in use at the end of the interval.
     pub memory_kib: u64,
 }
 
@@ -237,16 +238,17 @@ pub struct Heartbeat {
     pub state: String,
     /// Lets the control plane refuse a second host that has a copy of the node's token.
     pub host: Option<HostClaim>,
-    /// Why the Pods of the node cannot be reached, with the cure. The Node has the condition `NetworkUnavailable` for as
-    /// long as its heartbeats have this field.
+    /// Why the Pods of the node cannot be reached, and how to fix that. The Node has the condition `NetworkUnavailable`
+    /// for as long as its heartbeats have this field.
     #[schemars(length(min = 1, max = 1_024))]
     pub network_problem: Option<String>,
     #[serde(flatten)]
     pub report: NodeReport,
 }
 
-/// Which host sends a heartbeat. A new `id` replaces the last one. A replaced host gets 409 `CONFLICT`; if it answers with
-/// `is_alive`, it has the node again, and those that came after it get 409 `NAME_TAKEN` from then on.
+/// Identifies the host that sends a heartbeat. A new `id` replaces the last one. The replaced host gets 409 `CONFLICT`.
+/// If it then sends `is_alive`, it has the node again, and the hosts that came after it get 409 `NAME_TAKEN` from then
+/// on.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct HostClaim {
     /// Random letters and digits, chosen again after each boot and each change of the address.
@@ -292,7 +294,7 @@ pub struct Assignment {
     #[schemars(with = "Object")]
     pub pod: Value,
     pub materials: Materials,
-    /// Whether it has to stop.
+    /// Whether the placement has to stop.
     pub terminating: bool,
 }
 
@@ -308,7 +310,7 @@ pub struct Materials {
     /// Where the data of bound claims is, by volume.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub claims: BTreeMap<String, ClaimLocation>,
-    /// If the Pod needs tokens: when it changes, replace them at once.
+    /// Set if the Pod needs tokens. When this value changes, replace the tokens at once.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token_key: Option<String>,
     /// The logins of the Pod's image pull secrets.
@@ -323,7 +325,8 @@ pub struct Materials {
     /// The handler of the Pod's RuntimeClass. Without it, the name of the class is the handler.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub runtime_handler: Option<String>,
-    /// Why the Pod gets nothing, and must not be started. All that it refers to is then among `missing_sources`.
+    /// Why the Pod gets no materials and must not be started. `missing_sources` then lists all objects that the Pod
+    /// refers to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
@@ -334,11 +337,11 @@ pub struct Materials {
 pub struct ObjectRevisions {
     /// Whether this has only the changes since the list whose tag was sent.
     pub is_delta: bool,
-    /// By `RESOURCE/NAMESPACE/NAME`. An object that does not exist is not listed.
+    /// The objects, keyed by `RESOURCE/NAMESPACE/NAME`. An object that does not exist is not listed.
     pub objects: BTreeMap<String, ObjectRevision>,
     /// In a delta: the objects that are no longer listed.
     pub removed: Vec<String>,
-    /// When it changes, replace the tokens of all Pods at once.
+    /// When this value changes, replace the tokens of all Pods at once.
     pub token_key: String,
 }
 
@@ -346,9 +349,9 @@ pub struct ObjectRevisions {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ObjectRevision {
-    /// When it was last written.
+    /// The revision at which the object was last written.
     pub revision: u64,
-    /// Only for a Pod.
+    /// Set only if the object is a Pod.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pod: Option<PlacedPod>,
 }
@@ -357,15 +360,15 @@ pub struct ObjectRevision {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct PlacedPod {
-    /// Of the Pod. Another one may have its name by the time it is read.
+    /// The uid of the Pod. Another Pod may have the same name by the time the object is read.
     pub uid: String,
-    /// The id for reports and tokens.
+    /// The id of the placement, for reports and tokens.
     pub placement: String,
-    /// Whether it has to stop.
+    /// Whether the Pod has to stop.
     pub terminating: bool,
 }
 
-/// The first of the objects that were asked for: at least one, and no more after 4 MiB.
+/// The requested objects in order: at least one, and no more once the response has reached 4 MiB.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct NodeObjects {
@@ -378,9 +381,9 @@ pub struct NodeObjects {
 pub struct NodeObject {
     /// `RESOURCE/NAMESPACE/NAME`.
     pub id: String,
-    /// When it was last written.
+    /// The revision at which the object was last written.
     pub revision: u64,
-    /// A Kubernetes object; of a Secret only `data`. Null if it is no longer listed for this node.
+    /// The Kubernetes object; a Secret has only `data`. Null if the object is no longer listed for this node.
     #[schemars(with = "Option<Object>")]
     pub object: Value,
 }
@@ -400,11 +403,12 @@ pub struct VolumeCreation {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct VolumeDirectory {
-    /// Its name.
+    /// The name of the directory.
     pub handle: String,
-    /// Of the first request that was recorded. Only that one may create the directory. Null if none may.
+    /// The mark of the first recorded request. Only that request may create the directory. Null if none may.
     pub mark: Option<String>,
-    /// What it has to be filled with first. The mark of the next request then begins with `filled`.
+    /// The data with which the directory has to be filled first. The mark of the next request then begins with
+    /// `filled`.
     pub source: Option<crate::volume_backups::VolumeSource>,
 }
 
@@ -412,7 +416,7 @@ pub struct VolumeDirectory {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RegistryLogin {
-    /// As the Secret has it: a host or a URL, maybe with a port, a path and `*`.
+    /// The registry as the Secret names it: a host or a URL, optionally with a port, a path and `*`.
     pub registry: String,
     pub username: String,
     pub password: String,
@@ -446,11 +450,11 @@ pub struct PlacementReport {
     #[schemars(with = "PlacementState")]
     pub state: String,
     pub container_id: Option<String>,
-    /// An empty one removes the last.
+    /// An empty message removes the previous one.
     pub message: Option<String>,
     /// The status of a Kubernetes Pod, which must not contradict `state`. A terminating Pod may stay `running`.
     pub pod_status: Option<Object>,
-    /// Not stored.
+    /// Accepted, but not stored.
     pub usage: Option<Strings>,
 }
 
@@ -490,15 +494,15 @@ pub struct Events {
 }]))]
 pub struct Event {
     pub namespace: String,
-    /// Of the Pod.
+    /// The name of the Pod.
     pub name: String,
-    /// Of the Pod.
+    /// The uid of the Pod.
     pub uid: String,
     /// `Normal` or `Warning`.
     pub r#type: String,
     pub reason: String,
     pub message: String,
-    /// The container that it is about, such as `spec.containers{main}`.
+    /// The container that the Event is about, such as `spec.containers{main}`.
     #[schemars(length(min = 1, max = 128))]
     pub field_path: Option<String>,
 }

@@ -1,11 +1,12 @@
-//! Scheduled backups. Times are seconds since the Unix epoch.
+//! Scheduled backups of the control plane. The *target* is the S3 bucket to which the leader uploads them. Times are
+//! seconds since the Unix epoch.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::clusters::Cluster;
 
-/// What a replica tells the others about its backups.
+/// The state of a replica's backups, as it reports it to the other replicas.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct BackupStatus {
@@ -15,23 +16,23 @@ pub struct BackupStatus {
     pub local: Outcome,
     /// The URL of the target, if there is one.
     pub target: Option<String>,
-    /// The leader's is up to date.
+    /// The uploads to the target. Only the leader's value is up to date.
     pub upload: Outcome,
-    /// Of the daily download from the target.
+    /// The daily download from the target.
     pub read_back: Outcome,
 }
 
-/// How the attempts at one step have ended.
+/// The results of one step of the backups: taking, uploading or reading back.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "BackupOutcome")]
 pub struct Outcome {
-    /// When the newest backup for which it succeeded was taken.
+    /// When the newest backup for which the step succeeded was taken.
     pub taken_at: Option<u64>,
     pub bytes: u64,
-    /// Of the last attempt.
+    /// The error of the last attempt.
     pub error: Option<String>,
-    /// Since the replica started.
+    /// The number of failures since the replica started.
     pub failures: u64,
 }
 
@@ -39,7 +40,7 @@ pub struct Outcome {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Schedule {
-    /// 0 if it is off.
+    /// 0 if the schedule is off.
     pub every_seconds: u64,
     pub keep: u16,
     pub keep_daily: u16,
@@ -68,7 +69,7 @@ pub struct Target {
     pub region: Option<String>,
     /// Whether the endpoint names the bucket already.
     pub virtual_hosted: bool,
-    /// PEM. The CAs of the host if absent.
+    /// The CA certificates in PEM. The CAs of the host if absent.
     pub ca: Option<String>,
 }
 
@@ -81,7 +82,7 @@ pub struct Credentials {
     pub session_token: Option<String>,
 }
 
-/// A change of the schedule. What is absent stays as it is.
+/// A change of the schedule. An absent field keeps its value.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ScheduleChange {
@@ -94,7 +95,7 @@ pub struct ScheduleChange {
     pub credentials: Option<Credentials>,
     /// Removes the target.
     pub local_only: bool,
-    /// Makes the target a `read_only_target`. A new target without this is written to again.
+    /// Makes the target a `read_only_target`. A new target without this flag is writable.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,
 }
@@ -120,7 +121,7 @@ pub struct BackupList {
     /// The replica that has the files.
     pub replica: Option<u64>,
     pub backups: Vec<StoredBackup>,
-    /// One for each place, disk or target, at which the request has failed.
+    /// One error for each place (a disk or the target) at which the request has failed.
     pub errors: Vec<String>,
 }
 
@@ -128,7 +129,7 @@ pub struct BackupList {
 #[serde(default, deny_unknown_fields)]
 pub struct Prune {
     pub dry_run: bool,
-    /// Names from a dry run. No others are deleted.
+    /// Names of backups from a dry run. No other backups are deleted.
     pub only: Option<Vec<String>>,
 }
 
@@ -139,9 +140,9 @@ pub struct Prune {
 pub struct BackupQuery {
     /// The `name` of a [`StoredBackup`], or its last part.
     pub name: String,
-    /// For an export: the ID of a cluster.
+    /// The ID of the cluster to export. Only for an export.
     pub cluster: Option<String>,
-    /// For an export: only this Namespace and its objects.
+    /// Limits an export to this Namespace and its objects.
     pub namespace: Option<String>,
 }
 

@@ -48,13 +48,13 @@ pub struct Cluster {
     pub node_timeout_secs: u32,
     /// Further seconds until the placements of such a node move.
     pub placement_grace_secs: u32,
-    /// The same for new Kubernetes Pods, unless they have tolerations of their own.
-    // Release 0.2.0 lacks it.
+    /// Further seconds until new Kubernetes Pods leave such a node, unless they have tolerations of their own.
+    // Release 0.2.0 does not send this field.
     #[schemars(with = "u32")]
     pub pod_toleration_secs: Option<u32>,
     /// Unix seconds.
     pub created_at: u64,
-    /// When it is deleted, in Unix seconds. Absent unless it was created with `ttl_secs`.
+    /// When the cluster is deleted, in Unix seconds. Absent unless it was created with `ttl_secs`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<u64>,
 }
@@ -63,7 +63,7 @@ pub struct Cluster {
 #[serde(default)]
 pub struct DeletedClusters {
     pub clusters: Vec<DeletedCluster>,
-    /// For how long a cluster that is deleted now is kept. 0 until the upgrade from an earlier release is finished.
+    /// How long a cluster that is deleted now is kept. 0 until the upgrade from an earlier release is finished.
     pub kept_secs: u64,
 }
 
@@ -72,9 +72,9 @@ pub struct DeletedClusters {
 #[serde(default)]
 pub struct DeletedCluster {
     pub id: String,
-    /// Other clusters may have the same.
+    /// Other clusters may have the same name.
     pub name: String,
-    /// Of its objects and their history.
+    /// The size of its objects and their history.
     pub bytes: i64,
     /// Unix seconds.
     pub deleted_at: u64,
@@ -86,7 +86,7 @@ pub struct DeletedCluster {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("examples" = [{"name": "prod-old"}]))]
 pub struct Undelete {
-    /// Another name than it had, for example because that one is in use.
+    /// A new name, for example because the old name is in use.
     #[schemars(length(min = 1, max = 128))]
     pub name: Option<String>,
 }
@@ -112,10 +112,10 @@ pub struct NewCluster {
     /// Further seconds until the placements of such a node move.
     #[schemars(range(min = 0, max = 3600), extend("default" = PLACEMENT_GRACE_SECS))]
     pub placement_grace_secs: Option<i64>,
-    /// The same for new Kubernetes Pods, unless they have tolerations of their own.
+    /// Further seconds until new Kubernetes Pods leave such a node, unless they have tolerations of their own.
     #[schemars(range(min = 0, max = 3600), extend("default" = POD_TOLERATION_SECS))]
     pub pod_toleration_secs: Option<i64>,
-    /// Seconds until it is deleted. Without them it stays.
+    /// Seconds until the cluster is deleted. By default it stays.
     #[schemars(range(min = 1, max = CLUSTER_TTL_SECS_MAX))]
     pub ttl_secs: Option<i64>,
 }
@@ -130,7 +130,7 @@ pub struct ClusterTimeouts {
     /// Further seconds until the placements of such a node move.
     #[schemars(range(min = 0, max = 3600))]
     pub placement_grace_secs: Option<i64>,
-    /// The same for new Kubernetes Pods, unless they have tolerations of their own.
+    /// Further seconds until new Kubernetes Pods leave such a node, unless they have tolerations of their own.
     #[schemars(range(min = 0, max = 3600))]
     pub pod_toleration_secs: Option<i64>,
 }
@@ -199,6 +199,6 @@ pub struct JoinTokenInfo {
     pub created_at: u64,
     /// Unix seconds.
     pub expires_at: u64,
-    /// The id of the API key or admin key with which it is revoked. Null if there is none.
+    /// The id of the API key or admin key whose revocation also revokes this token. Null if there is none.
     pub key_id: Option<String>,
 }

@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | `GET /ui/`, `GET /ui/FILE` | none | `index.html`, or that file. A path that is in no directory of files gets `index.html` too |
 //! | `GET /api/console/info` | none | [`Info`]; needs no leader |
-//! | `POST /api/console/session` with a [`Login`] | see there | 200 and a [`Session`] |
+//! | `POST /api/console/session` with a [`Login`] | see [`Login`] | 200 and a [`Session`] |
 //! | `GET /api/console/session` | token or key | [`Session`] without `token`; needs no leader |
 //! | `DELETE /api/console/session` | token | 200: the token has ended, and its watches end. A key stays valid |
 //! | `GET /api/console/clusters` | token or key | [`Clusters`] |
@@ -13,7 +13,7 @@
 //!   as `Authorization: Bearer`. A WebSocket offers `base64url.bearer.authorization.k8s.io.TOKEN`, with the token in base64url
 //!   without padding, beside its real subprotocol. A 401 from `GET /api/console/session` means that it has ended.
 //! - **Operators** use the Kubernetes API of any cluster at `/clusters/{id}`. On the Quilt routes of tenants, such as
-//!   `/api/clusters`, they name the tenant in [`TENANT_HEADER`]. They stay themselves, with their own role.
+//!   `/api/clusters`, they name the tenant in [`TENANT_HEADER`]. They keep their own identity and role.
 //! - **Which replica has answered** is in [`REPLICA_HEADER`] of every response to a browser, and in [`Info::replica`].
 //! - **CORS.** Replicas allow each other's origins, with all methods and headers, and expose all headers, also of errors.
 //! - **Charts** are differences between two polls of `GET /api/admin/status?from=leader`: see [`Traffic`]. The lag is
@@ -24,28 +24,30 @@ use serde::{Deserialize, Serialize};
 
 use crate::words::words;
 
-/// The ID of the replica that has answered.
+/// The response header with the ID of the replica that has answered.
 pub const REPLICA_HEADER: &str = "x-quilt-replica";
-/// The ID of the tenant for which an operator sends a request. Other senders may only name their own.
+/// The request header with the ID of the tenant for which an operator acts. Other senders may only name their own
+/// tenant.
 pub const TENANT_HEADER: &str = "x-quilt-tenant";
 pub const SESSION_PATH: &str = "/api/console/session";
 pub const INFO_PATH: &str = "/api/console/info";
 
-/// What a page learns before the login.
+/// What the console's page can learn about the control plane before the login.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Info {
     pub version: String,
     /// A digest of the console's files. If it or `version` changes, the page offers a reload.
     pub build: String,
-    /// The one that answers.
+    /// The ID of the replica that answers.
     pub replica: u64,
-    /// Whether it has contact with a leader, and so serves more than the status.
+    /// Whether the replica has contact with a leader, and so serves more than the status.
     pub ready: bool,
-    /// Whether it is no longer a member. It then knows no leader, although the others may have one.
+    /// Whether the replica is no longer a member. It then knows no leader, although the other replicas may have one.
     pub removed: bool,
-    /// Where the page can go on, including this replica. The page's own origin may be another name of one of them. Empty
-    /// behind `quiltd ui`, which changes replicas by itself: the page then reconnects to its own origin.
+    /// The replicas to which the page can fail over, including this one. The page's own origin may be another name of
+    /// one of them. Empty behind `quiltd ui`, which changes replicas by itself: the page then reconnects to its own
+    /// origin.
     pub replicas: Vec<ReplicaOrigin>,
     /// The issuers with which users can log in.
     pub oidc: Vec<Provider>,
@@ -68,12 +70,12 @@ pub struct Provider {
     pub issuer: String,
     pub authorization_endpoint: String,
     pub client_id: String,
-    /// Separated by spaces.
+    /// The scopes, separated by spaces.
     pub scope: String,
 }
 
-/// Has one of its fields. Or it is `{}`, and the request has a key or token as `Authorization: Bearer`. What is not valid
-/// gets 401.
+/// A login request. It has one of its fields, or it is `{}` and the request has a key or token as `Authorization:
+/// Bearer`. An invalid credential gets 401.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Login {
@@ -93,7 +95,8 @@ pub struct AuthorizationCode {
 }
 
 words! {
-    /// Which routes a user can use. In a cluster RBAC decides, which a `SelfSubjectAccessReview` asks.
+    /// Which routes a user can use. Inside a cluster RBAC decides, and a `SelfSubjectAccessReview` asks for its
+    /// decision.
     UserKind {
         /// Only the Kubernetes API.
         User = "user",
@@ -104,32 +107,32 @@ words! {
     }
 }
 
-/// Who has logged in.
+/// The user who has logged in.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Session {
-    /// Only in the response to a login. Null there if none can be issued: without a leader, below feature level 2, or for a
-    /// token of a service account or a webhook. The page then sends the credential itself, and keeps it in memory only. It
-    /// can log in with it again when [`Info::ready`] becomes true.
+    /// The session token, only in the response to a login. It is null there if none can be issued: without a leader,
+    /// below feature level 2, or for a token of a service account or a webhook. The page then sends the credential
+    /// itself, and keeps it in memory only. It can log in with that credential again when [`Info::ready`] becomes true.
     pub token: Option<String>,
-    /// That credential, after a login with a `code` that got no token.
+    /// The credential for the page to send, after a login with a `code` that got no token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
     /// When the token ends at the latest.
     pub expires_at: Option<u64>,
-    /// As in the audit log and the history.
+    /// The user's name, as in the audit log and the history.
     pub user: String,
     pub groups: Vec<String>,
     /// The name of the key, if it has one.
     pub key_name: Option<String>,
     pub kind: UserKind,
-    /// Of an operator `admin` or `view`; of a tenant `owner`, `admin`, `edit` or `view`.
+    /// `admin` or `view` for an operator; `owner`, `admin`, `edit` or `view` for a tenant.
     pub role: Option<String>,
-    /// For the kind `tenant`.
+    /// Set if `kind` is `tenant`.
     pub tenant_id: Option<String>,
 }
 
-/// The clusters in which the user exists, by the names of tenant and cluster.
+/// The clusters in which the user exists, ordered by the names of tenant and cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Clusters {
@@ -153,11 +156,12 @@ pub struct Traffic {
     /// When this was counted, in milliseconds since the start of the replica.
     pub uptime_ms: u64,
     pub requests: u64,
-    /// Those with the status 429 or 5xx.
+    /// The number of responses with the status 429 or 5xx.
     pub errors: u64,
-    /// The sum of their durations.
+    /// The sum of the durations of all requests.
     pub total_us: u64,
-    /// Entry `i` counts those that took less than `128 << i` µs and are in no earlier entry. The last has all the rest.
+    /// A histogram: entry `i` counts the requests that took less than `128 << i` µs and are in no earlier entry. The
+    /// last entry has all the rest.
     pub latency: [u64; 16],
 }
 
@@ -165,11 +169,11 @@ pub struct Traffic {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Origins {
-    /// Of the API, under each name in its certificate. Pages are sent to the first.
+    /// The origins of the API, one for each name in its certificate. Pages are sent to the first.
     pub api: Vec<String>,
-    /// The same for `--ui-listen`.
+    /// The origins of `--ui-listen`, in the same form.
     pub ui: Vec<String>,
 }
 
-/// Tells a replica that the page needs no other origin.
+/// The `Via` header of requests that `quiltd ui` relays. It signals to a replica that the page needs no other origin.
 pub const RELAY_VIA: &str = "1.1 quiltd-ui";

@@ -11,13 +11,13 @@ use serde_json::Value;
 /// The namespace and the name of the ConfigMap.
 pub const CONFIG_MAP: (&str, &str) = ("kube-system", "coredns-custom");
 
-/// Of all keys together. Every node gets the settings.
+/// The maximum size of all keys of the ConfigMap together, because every node receives the settings.
 const TEXT_BYTES_MAX: usize = 64 << 10;
-/// Each zone of a block gets a copy of its name servers.
+/// The maximum number of zones of a server block, because each zone gets a copy of the block's name servers.
 const ZONES_MAX: usize = 32;
 const SERVERS_MAX: usize = 15;
 const WARNINGS_MAX: usize = 10;
-/// Directives and options that change no answer.
+/// Directives and options of CoreDNS that change no answer, and so are ignored without a warning.
 const HARMLESS: [&str; 8] = ["cache", "errors", "fallthrough", "loadbalance", "loop", "no_reverse", "reload", "ttl"];
 
 /// What the name server of a node answers besides the names of Services. Names are in lower case, without a final dot.
@@ -28,65 +28,89 @@ pub struct DnsSettings {
     pub hosts: BTreeMap<String, BTreeSet<Ipv4Addr>>,
     /// Names that are answered as other names.
     pub rewrites: BTreeMap<String, String>,
-    /// The same for all names below a domain.
+    /// Domains whose names are answered as the same names below another domain.
     pub suffix_rewrites: BTreeMap<String, String>,
-    /// The name servers of domains, as `IP:PORT`. The empty domain is the root, and no servers stand for those of the host.
+    /// The name servers of domains, as `IP:PORT`. The empty domain is the root. An empty list means the name servers of
+    /// the host.
     pub stub_domains: BTreeMap<String, Vec<SocketAddr>>,
 }
 
-/// What a line is inside of.
+/// The kind of `{ … }` block of a Corefile that encloses a line.
 enum Block {
-    /// With its zones.
+    /// A server block, with its zones.
     Server(Vec<String>),
+    /// The entries of a `hosts` directive.
     Hosts,
     /// The options of another directive.
     Options,
+    /// A block whose content is ignored.
     Skipped,
 }
 
 impl DnsSettings {
-    /// Reads the ConfigMap. Also returns a warning for each of the first lines that have no effect.
+    /// Parses the ConfigMap. Also returns a warning for each line or key that has no effect, up to `WARNINGS_MAX`.
     #[must_use]
     pub fn read(config_map: &Value) -> (Self, Vec<String>) {
         let mut settings = Self::default();
         let mut warnings = Vec::new();
         let mut room = TEXT_BYTES_MAX;
+
         let files = config_map["data"].as_object().into_iter().flatten();
-        for (key, text) in BTreeMap::from_iter(files.map(|(key, text)| (key, text.as_str().unwrap_or_default()))) {
+        let files: BTreeMap<_, _> = files.map(|(key, text)| (key, text.as_str().unwrap_or_default())).collect();
+        for (key, text) in files {
             let mut warn = |place: &str, why: &str| {
-                warnings.extend(
-                    (warnings.len() < WARNINGS_MAX)
-                        .then(|| format!("data[{key}]{place} has no effect on nodes of quiltd agent: {why}")),
-                );
+                if warnings.len() < WARNINGS_MAX {
+                    warnings.push(format!("data[{key}]{place} has no effect on nodes of quiltd agent: {why}"));
+                }
             };
+
+            // CoreDNS imports an `.override` key into the server block of the root zone, and a `.server` key at the top
+            // level.
             let outermost = match key.rsplit_once('.') {
                 _ if text.len() > room => Err("all keys together may have 64 KiB"),
                 Some((_, "override")) => Ok(vec![Block::Server(vec![String::new()])]),
                 Some((_, "server")) => Ok(Vec::new()),
                 _ => Err("expected a key that ends with .override or .server"),
             };
-            let Ok(mut blocks) = outermost.inspect_err(|why| warn("", why)) else { continue };
-            room -= text.len();
-            let depth = blocks.len();
-            let lines = text.trim_start_matches('\u{feff}').lines().flat_map(|line| line.split('\r'));
-            for (line, number) in lines.zip(1..) {
-                for part in line.split('#').next().unwrap_or_default().split_inclusive(['{', '}']) {
-                    let words: Vec<&str> = part.trim_end_matches(['{', '}']).split_whitespace().collect();
-                    let inner = settings.read_words(blocks.last(), &words, part.ends_with('{'));
-                    let inner =
-                        inner.inspect_err(|why| warn(&format!(", line {number},"), why)).unwrap_or(Block::Skipped);
-                    if part.ends_with('{') {
-                        blocks.push(inner);
-                    } else if part.ends_with('}') && blocks.len() > depth {
-                        blocks.pop();
-                    }
+            match outermost {
+                Ok(blocks) => {
+                    room -= text.len();
+                    settings.read_file(text, blocks, warn);
                 }
+                Err(why) => warn("", why),
             }
         }
+
         (settings, warnings)
     }
 
-    /// Returns the block that a brace after the words opens.
+    /// Adds the settings of one key of the ConfigMap. `blocks` is the stack of blocks that enclose its whole text.
+    fn read_file(&mut self, text: &str, mut blocks: Vec<Block>, mut warn: impl FnMut(&str, &str)) {
+        let depth = blocks.len();
+        let lines = text.trim_start_matches('\u{feff}').lines().flat_map(|line| line.split('\r'));
+
+        for (line, number) in lines.zip(1..) {
+            let without_comment = line.split('#').next().unwrap_or_default();
+            for part in without_comment.split_inclusive(['{', '}']) {
+                let words: Vec<&str> = part.trim_end_matches(['{', '}']).split_whitespace().collect();
+                let inner = match self.read_words(blocks.last(), &words, part.ends_with('{')) {
+                    Ok(inner) => inner,
+                    Err(why) => {
+                        warn(&format!(", line {number},"), why);
+                        Block::Skipped
+                    }
+                };
+
+                if part.ends_with('{') {
+                    blocks.push(inner);
+                } else if part.ends_with('}') && blocks.len() > depth {
+                    blocks.pop();
+                }
+            }
+        }
+    }
+
+    /// Applies one directive, and returns the kind of block that a brace after it would open.
     fn read_words(&mut self, within: Option<&Block>, words: &[&str], has_brace: bool) -> Result<Block, &'static str> {
         match (within, words) {
             (Some(Block::Skipped), _) => {}
@@ -101,8 +125,12 @@ impl DnsSettings {
             (_, [first, ..]) if HARMLESS.contains(first) => {}
             (Some(Block::Options), _) => return Err("this option is not supported"),
             (Some(Block::Hosts), [address, names @ ..]) => {
-                let address =
-                    address.parse().ok().filter(|_| !names.is_empty()).ok_or("expected an IPv4 address and names")?;
+                const EXPECTED: &str = "expected an IPv4 address and names";
+                let address = address.parse().ok().ok_or(EXPECTED)?;
+                if names.is_empty() {
+                    return Err(EXPECTED);
+                }
+
                 for name in names.iter().map(|name| parse_outside_name(name)).collect::<Result<Vec<_>, _>>()? {
                     self.hosts.entry(name).or_default().insert(address);
                 }
@@ -115,13 +143,16 @@ impl DnsSettings {
             (Some(Block::Server(zones)), ["forward", from, servers @ ..]) => {
                 let from = parse_zone(from)?;
                 let servers = parse_servers(servers)?;
-                for zone in if from.is_empty() { zones } else { std::slice::from_ref(&from) } {
+                let domains = if from.is_empty() { zones } else { std::slice::from_ref(&from) };
+
+                for zone in domains {
                     self.stub_domains.entry(zone.clone()).or_insert_with(|| servers.clone());
                 }
                 return Ok(Block::Options);
             }
             _ => return Err("expected hosts, rewrite or forward"),
         }
+
         Ok(Block::Skipped)
     }
 
@@ -134,18 +165,26 @@ impl DnsSettings {
             }
             _ => return Err("expected rewrite name FROM TO, or rewrite name suffix .FROM .TO"),
         };
+
         rewrites.entry(parse_name(from)?).or_insert(parse_name(to)?);
         Ok(())
     }
 
-    /// The name that is looked up in place of `name`.
+    /// Returns the name that is looked up in place of `name`. An exact rewrite wins, and then the longest suffix.
     #[must_use]
     pub fn rewrite_name(&self, name: &str) -> Option<String> {
-        let replace = |(dot, _)| Some(format!("{}{}", &name[..=dot], self.suffix_rewrites.get(&name[dot + 1..])?));
-        self.rewrites.get(name).cloned().or_else(|| parse_name(&name.match_indices('.').find_map(replace)?).ok())
+        if let Some(exact) = self.rewrites.get(name) {
+            return Some(exact.clone());
+        }
+
+        let rewritten = name.match_indices('.').find_map(|(dot, _)| {
+            let suffix = self.suffix_rewrites.get(&name[dot + 1..])?;
+            Some(format!("{}{suffix}", &name[..=dot]))
+        })?;
+        parse_name(&rewritten).ok()
     }
 
-    /// The name servers of the closest stub domain. Without any, those of the host are asked.
+    /// Returns the name servers of the closest stub domain. An empty list means the name servers of the host.
     #[must_use]
     pub fn find_servers(&self, name: &str) -> &[SocketAddr] {
         let domains = std::iter::successors(Some(name), |name| Some(name.split_once('.')?.1));
@@ -159,13 +198,21 @@ fn parse_name(text: &str) -> Result<String, &'static str> {
         (1..=63).contains(&label.len()) && label.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it))
     };
     let is_name = name.len() <= 253 && name.split('.').all(is_label);
-    is_name.then(|| name.to_ascii_lowercase()).ok_or("expected a DNS name, such as db.example.org")
+    if !is_name {
+        return Err("expected a DNS name, such as db.example.org");
+    }
+
+    Ok(name.to_ascii_lowercase())
 }
 
-/// A name that neither is in the domain of the cluster, nor contains it.
+/// Parses a name that is neither in the domain of the cluster, nor a parent of that domain.
 fn parse_outside_name(text: &str) -> Result<String, &'static str> {
-    let is_outside = |name: &String| name != "local" && !format!(".{name}").ends_with(".cluster.local");
-    Some(parse_name(text)?).filter(is_outside).ok_or("expected a name outside of cluster.local")
+    let name = parse_name(text)?;
+    if name == "local" || format!(".{name}").ends_with(".cluster.local") {
+        return Err("expected a name outside of cluster.local");
+    }
+
+    Ok(name)
 }
 
 fn parse_zone(text: &str) -> Result<String, &'static str> {
@@ -175,23 +222,30 @@ fn parse_zone(text: &str) -> Result<String, &'static str> {
     }
 }
 
-/// The agent asks from its host, whose loopback a Pod must not reach in this way. Clouds have link-local name servers.
+/// Parses the name servers of a `forward` directive. An empty list means the name servers of the host.
 fn parse_servers(words: &[&str]) -> Result<Vec<SocketAddr>, &'static str> {
-    let parse = |word: &&str| {
-        let word = word.trim_start_matches("dns://");
-        let server = word.parse().or_else(|_| word.parse().map(|ip| SocketAddr::new(ip, 53))).ok()?;
-        let ip = server.ip().to_canonical();
-        let needs_usual_port = !matches!(ip, IpAddr::V4(ip) if !ip.is_link_local());
-        let is_refused =
-            ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() || needs_usual_port && server.port() != 53;
-        (!is_refused).then_some(server)
-    };
     if words == ["/etc/resolv.conf"] {
         return Ok(Vec::new());
     }
-    let servers =
-        words.iter().map(parse).collect::<Option<Vec<_>>>().filter(|all| (1..=SERVERS_MAX).contains(&all.len()));
+
+    let servers: Option<Vec<_>> = words.iter().map(|word| parse_server(word)).collect();
+    let servers = servers.filter(|all| (1..=SERVERS_MAX).contains(&all.len()));
     servers.ok_or("expected 1 to 15 name servers as IP or IPv4:PORT, none of them on loopback")
+}
+
+/// Parses the address of one name server, and returns `None` if it is invalid or not allowed.
+fn parse_server(word: &str) -> Option<SocketAddr> {
+    let word = word.trim_start_matches("dns://");
+    let server = word.parse().or_else(|_| word.parse().map(|ip| SocketAddr::new(ip, 53))).ok()?;
+
+    // The agent forwards queries from its host, and a Pod must not reach the host's loopback in this way. Link-local
+    // addresses are allowed on port 53, because clouds have their name servers there.
+    let ip = server.ip().to_canonical();
+    let needs_usual_port = !matches!(ip, IpAddr::V4(ip) if !ip.is_link_local());
+    let is_refused =
+        ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() || (needs_usual_port && server.port() != 53);
+
+    (!is_refused).then_some(server)
 }
 
 #[cfg(test)]
@@ -207,6 +261,7 @@ mod tests {
         let rules = "rewrite name git.example web.shop.svc.cluster.local\n\
             rewrite stop name suffix .apps .svc.cluster.local answer auto\nforward www.lab /etc/resolv.conf";
         let (settings, warnings) = DnsSettings::read(&json!({"data": {"a.server": server, "b.override": rules}}));
+
         assert_eq!(warnings, [""; 0]);
         assert_eq!(json!(settings.hosts), json!({"nas.home": ["192.0.2.7"], "nas": ["192.0.2.7"]}));
         assert_eq!(json!(settings.find_servers("a.b.corp.example")), json!(["10.1.0.1:53", "10.1.0.2:5353"]));

@@ -8,14 +8,16 @@ use crate::words::words;
 
 pub use crate::manifests::FieldChange;
 
-/// Request headers with which a client names its program, and the run of it whose writes are one command.
+/// The request header with which a client names its program.
 pub const PROGRAM_HEADER: &str = "kubectl-command";
+/// The request header that identifies one run of the client's program. All writes of a run are one command.
 pub const SESSION_HEADER: &str = "kubectl-session";
 
-/// The query parameters. Without any: what users changed in the cluster, as far back as the history goes.
+/// The query parameters of the history. Without any, it lists what users changed in the cluster, as far back as it
+/// goes.
 #[derive(Clone, Debug, Default, Deserialize, Serialize, JsonSchema)]
 pub struct HistoryQuery {
-    /// As kubectl takes it: `deploy`, `Deployment` or `deployments.apps`.
+    /// A resource as kubectl takes it: `deploy`, `Deployment` or `deployments.apps`.
     pub resource: Option<String>,
     /// Selects the objects in a namespace, and the Namespace itself.
     pub namespace: Option<String>,
@@ -24,7 +26,7 @@ pub struct HistoryQuery {
     pub since: Option<String>,
     /// Only changes before this revision: the `next` of the previous page.
     pub before: Option<u64>,
-    /// Most changes of a page: 100 unless given, 1,000 at most.
+    /// The maximum number of changes in a page: 100 by default, 1,000 at most.
     pub limit: Option<usize>,
     /// Includes changes of `status`.
     pub status: bool,
@@ -58,10 +60,10 @@ pub struct ObjectChange {
     pub undo_revision: u64,
     /// False for objects that a restore leaves out, such as the Pods of a Deployment.
     pub restorable: bool,
-    /// In RFC 3339. Changes from before feature level 2 have neither time nor user.
+    /// The time in RFC 3339. Changes from before feature level 2 have neither time nor user.
     pub time: Option<String>,
     pub user: Option<String>,
-    /// Whether a controller, a node or a program with a service account made it, other than kubectl or Helm.
+    /// Whether the change is by a controller, a node, or a program with a service account other than kubectl or Helm.
     #[serde(default)]
     pub automatic: bool,
     /// Whether the object was being deleted already.
@@ -75,12 +77,13 @@ pub struct ObjectChange {
     /// Empty if the kind has no namespaces.
     pub namespace: String,
     pub name: String,
-    /// What an update changed. With `created`, also what a creation set.
+    /// The fields that an update changed. With `created`, also the fields that a creation set.
     pub fields: Vec<FieldChange>,
 }
 
 impl ObjectChange {
-    /// Whether it only asks the node of a claim for a backup. That is no command, and is never undone.
+    /// Whether the change only asks the node of a claim for a backup. Such a change is not a command, and is never
+    /// undone.
     #[must_use]
     pub fn is_backup_request(&self) -> bool {
         let is_request = |field: &FieldChange| field.path.strip_suffix(']').is_some_and(|path| path.ends_with(REQUEST));
@@ -93,9 +96,9 @@ impl ObjectChange {
 pub struct CommandsQuery {
     /// Selects the commands that wrote in this namespace, or the Namespace itself.
     pub namespace: Option<String>,
-    /// Most commands: 20 unless given, 1,000 at most.
+    /// The maximum number of commands: 20 by default, 1,000 at most.
     pub limit: Option<usize>,
-    /// Includes those of programs with a service account, such as operators.
+    /// Includes the commands of programs with a service account, such as operators.
     pub automatic: bool,
 }
 
@@ -103,9 +106,9 @@ pub struct CommandsQuery {
 #[derive(Clone, Debug, Default, Deserialize, Serialize, JsonSchema)]
 pub struct Commands {
     pub commands: Vec<Command>,
-    /// Whether the history may have older ones.
+    /// Whether the history may have older commands.
     pub has_more: bool,
-    /// The `user` that a command of the caller has. Release 0.4.0 does not say.
+    /// The `user` that a command of the caller has. Release 0.4.0 does not send it.
     #[serde(default)]
     pub caller: Option<String>,
 }
@@ -116,7 +119,7 @@ pub struct Commands {
 pub struct Command {
     /// The revision of its first write.
     pub id: u64,
-    /// Of its first write, in RFC 3339.
+    /// The time of its first write, in RFC 3339.
     pub time: Option<String>,
     pub user: Option<String>,
     /// What the client called itself, such as `kubectl apply` or `Helm`. Empty before feature level 3.

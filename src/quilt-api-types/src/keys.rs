@@ -5,11 +5,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::words::words;
 
-/// Ten years.
+/// The longest lifetime of an expiring key: ten years.
 pub const KEY_TTL_SECS_MAX: i64 = 315_360_000;
 
 words! {
-    /// What a key of a tenant may do. Each role includes those before it.
+    /// What a key of a tenant may do. Each role includes the roles before it.
     Role {
         /// Read everything except Secrets.
         View = "view",
@@ -39,13 +39,13 @@ pub struct Keys {
     "created_at": 1_767_866_400, "expires_at": 1_770_458_400
 }]))]
 pub struct Key {
-    /// For revoking the key.
+    /// The id by which the key is revoked.
     pub key_id: String,
-    /// Empty if it has none.
+    /// Empty if the key has no name.
     pub name: String,
     #[schemars(with = "Role", description = ROLES)]
     pub role: String,
-    /// The only cluster that it grants access to. Null for all of the tenant.
+    /// The only cluster that the key grants access to. Null for all clusters of the tenant.
     pub cluster_id: Option<String>,
     /// Unix seconds.
     pub created_at: u64,
@@ -71,7 +71,7 @@ pub struct CreatedKey {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("examples" = [{"name": "ci", "role": "edit", "ttl_secs": 2_592_000}]))]
 pub struct NewKey {
-    /// For people, and for the audit log.
+    /// A name for people and for the audit log.
     #[schemars(length(min = 1, max = 128))]
     pub name: Option<String>,
     #[schemars(with = "Option<Role>", description = ROLES)]
@@ -89,7 +89,7 @@ pub struct TokenKeys {
     pub keys: Vec<TokenKey>,
 }
 
-/// A key that signs service-account tokens, or has signed some that are still valid.
+/// A key that signs service-account tokens, or has signed tokens that are still valid.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct TokenKey {

@@ -1,10 +1,13 @@
 //! The requests and responses of the Quilt API, for the server, the agent and the command line.
 //!
-//! - The OpenAPI document is derived from these types, so their doc comments are for users of the API. A type without
-//!   one only wraps others, and the reference shows it in place.
+//! - The OpenAPI document is derived from these types, so their doc comments are written for users of the API. A type
+//!   without a doc comment only wraps other types, and the reference shows its fields in place.
 //! - Every optional field of a request is an `Option`, and [`request_body`] leaves out those that are `None`. The server
 //!   reports mistyped fields in the order of their declaration.
-//! - Responses have `#[serde(default)]`, so that clients can read those of earlier releases.
+//! - Responses have `#[serde(default)]`, so that clients can read the responses of earlier releases.
+//!
+//! Each module holds the types of one group of routes. Read `service` (errors), `clusters`, `nodes` and `workloads`
+//! first, then `agents` for the protocol of node agents. The other modules can be read in any order.
 
 #![forbid(unsafe_code)]
 
@@ -39,9 +42,10 @@ pub use self::verbatim::Verbatim;
 
 /// A JSON object whose fields are described in another specification, or nowhere.
 pub type Object = serde_json::Map<String, Value>;
+/// A map of strings, such as labels.
 pub type Strings = std::collections::BTreeMap<String, String>;
 
-/// A request as it is sent: without the fields that are `None`, which an earlier release may not know.
+/// Serializes a request without the fields that are `None`, because an earlier release may not know those fields.
 #[must_use]
 pub fn request_body(request: &impl Serialize) -> Value {
     let mut body = json!(request);
@@ -51,7 +55,8 @@ pub fn request_body(request: &impl Serialize) -> Value {
     body
 }
 
-/// The name of a field, checked by the compiler: for JSON that has to be handled before its types are known to be right.
+/// Expands to the name of a struct's field, and fails to compile if the field does not exist. Use it to index raw JSON
+/// that has not been decoded yet.
 #[macro_export]
 macro_rules! field {
     ($type:ident . $field:ident) => {{
@@ -66,7 +71,7 @@ mod tests {
     use crate::agents::Heartbeat;
     use crate::nodes::NodeState;
 
-    /// Most heartbeats have only this field, and there are thousands a second.
+    /// Most heartbeats have only `state`, and a replica receives thousands a second.
     #[test]
     fn absent_fields_are_not_sent() {
         let heartbeat = Heartbeat { state: NodeState::NotReady.to_string(), ..Heartbeat::default() };

@@ -1,4 +1,4 @@
-//! Manifests, and the objects of the applications that they describe.
+//! Manifests (Kubernetes objects in YAML or JSON), and *applications*: named sets of objects that are applied together.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -11,7 +11,7 @@ use crate::words::words;
 pub struct UncheckedManifest {
     /// Kubernetes objects in YAML or JSON.
     pub manifest: String,
-    /// Of objects that name none; `default` if omitted.
+    /// The namespace of objects that name none; `default` if omitted.
     pub namespace: Option<String>,
     /// Makes every warning an error.
     #[schemars(extend("default" = false))]
@@ -27,7 +27,7 @@ pub struct Manifest {
     pub cluster_id: String,
     /// The owner of the objects; `default` if omitted.
     pub application: Option<String>,
-    /// Of objects that name none; `default` if omitted.
+    /// The namespace of objects that name none; `default` if omitted.
     pub namespace: Option<String>,
     /// Makes every warning an error.
     #[schemars(extend("default" = false))]
@@ -76,7 +76,7 @@ pub struct ManifestKind {
 #[serde(default)]
 pub struct ManifestLimits {
     pub manifest_bytes: usize,
-    /// Most objects.
+    /// The maximum number of objects.
     pub documents: usize,
 }
 
@@ -105,7 +105,7 @@ pub struct ManifestObject {
 #[serde(default)]
 pub struct Issue {
     pub code: String,
-    /// Empty if it is about the whole object.
+    /// Empty if the issue is about the whole object.
     pub field_path: String,
     /// Names the object and its line.
     pub message: String,
@@ -142,7 +142,7 @@ words! {
 #[serde(default)]
 pub struct Apply {
     pub operation_id: String,
-    /// With errors it has `failed`, and nothing was changed.
+    /// `failed` if there are errors; nothing was changed then.
     pub status: ApplyStatus,
     pub dry_run: bool,
     #[serde(flatten)]
@@ -187,9 +187,9 @@ pub struct Difference {
 #[schemars(extend("examples" = [{"path": "spec.replicas", "from": 1, "to": 3}]))]
 pub struct FieldChange {
     pub path: String,
-    /// Null if it is new.
+    /// The old value. Null if the field is new.
     pub from: Value,
-    /// Null if it is removed.
+    /// The new value. Null if the field is removed.
     pub to: Value,
 }
 
@@ -230,7 +230,7 @@ pub struct Resources {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Resource {
-    /// Its uid.
+    /// The uid of the object.
     pub id: String,
     #[serde(flatten)]
     pub object: ManifestObject,
@@ -246,7 +246,7 @@ pub struct Resource {
 #[serde(default)]
 pub struct ResourceDetail {
     pub resource: Resource,
-    /// With all defaults.
+    /// The object with all defaults.
     #[schemars(with = "crate::Object")]
     pub normalized_spec: Value,
     /// YAML that can be applied again.

@@ -21,18 +21,18 @@ pub struct ClusterNetwork {
     /// The label `topology.kubernetes.io/zone` of this node. Empty if it has none.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub zone: String,
-    /// Absent if the cluster has no such settings, and in a delta: a change of them brings the whole network.
+    /// Absent if the cluster has no DNS settings, and in a delta: when they change, the whole network is sent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dns: Option<Box<DnsSettings>>,
     /// The other nodes that have a subnet, by name.
     pub nodes: BTreeMap<String, Option<NodeRoute>>,
-    /// By `NAMESPACE/NAME`.
+    /// The Services, keyed by `NAMESPACE/NAME`.
     pub services: BTreeMap<String, Option<Service>>,
     /// Every Pod of this node that has not ended, by uid.
     pub pods: BTreeMap<String, Option<PodPolicy>>,
 }
 
-/// Where the Pods of a node are.
+/// The route to the Pods of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NodeRoute {
     pub address: Ipv4Addr,
@@ -43,15 +43,15 @@ pub struct NodeRoute {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Service {
-    /// Absent if it is headless, or has an external name.
+    /// Absent if the Service is headless, or has an external name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster_ip: Option<Ipv4Addr>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub external_name: Option<String>,
-    /// Those of `spec.externalIPs`.
+    /// The addresses in `spec.externalIPs`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub external_ips: Vec<Ipv4Addr>,
-    /// Those in the status of a load balancer. They may be addresses of nodes.
+    /// The addresses in the status of a load balancer. They may be addresses of nodes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub load_balancer_ips: Vec<Ipv4Addr>,
     /// The CIDRs of the clients that may use the load balancer. Empty for all.
@@ -63,11 +63,11 @@ pub struct Service {
     pub external_local: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health_check_node_port: Option<u16>,
-    /// For how long a client keeps its endpoint.
+    /// How long a client keeps its endpoint.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub affinity_secs: Option<u32>,
     pub ports: Vec<ServicePort>,
-    /// Those that are ready, and those that still serve while they terminate.
+    /// The endpoints that are ready, or that still serve while they terminate.
     pub endpoints: Vec<Endpoint>,
 }
 
@@ -88,7 +88,7 @@ pub struct Endpoint {
     pub address: Ipv4Addr,
     /// Its port for each port of the Service, in their order. Null if it has none.
     pub ports: Vec<Option<u16>>,
-    /// Otherwise it terminates, and gets traffic only if no other is ready.
+    /// If false, the endpoint is terminating, and gets traffic only if no other endpoint is ready.
     pub ready: bool,
     /// The name of its node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -127,8 +127,8 @@ pub struct PodPolicy {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct PolicyRule {
-    /// The first and the last address of each range, in order and without overlaps. Empty for no address. Where egress to
-    /// the usual DNS Pods is allowed, the cluster's DNS address is among them.
+    /// The first and the last address of each range, in order and without overlaps. Empty for no address. Where egress
+    /// to the usual DNS Pods is allowed, the ranges include the cluster's DNS address.
     pub peers: Vec<[Ipv4Addr; 2]>,
     /// Empty for every port and protocol.
     pub ports: Vec<PortRange>,

@@ -53,14 +53,14 @@ pub struct Node {
     pub state: NodeState,
     /// Whether it gets new placements.
     pub schedulable: bool,
-    /// As reported.
+    /// The labels that the agent has reported.
     pub labels: Strings,
-    /// Without those of the control plane.
+    /// The taints, without those that the control plane sets.
     pub taints: Vec<Taint>,
     pub gpu_inventory: Vec<Gpu>,
-    /// As reported.
+    /// The GPU runtime, as the agent has reported it.
     pub gpu_runtime: Option<Object>,
-    /// As reported.
+    /// The virtual machine runtime, as the agent has reported it.
     pub vmm_runtime: Option<Object>,
     /// Unix seconds, exact to 10 s.
     pub last_heartbeat_at: Option<u64>,
@@ -88,7 +88,7 @@ pub struct Gpu {
     pub device_path: Option<String>,
     pub model: Option<String>,
     pub driver_version: Option<String>,
-    // Signed or unsigned, as reported.
+    // A `Number` keeps the value signed or unsigned, as the agent has reported it.
     #[schemars(with = "Option<i64>")]
     pub card_index: Option<Number>,
     #[schemars(with = "Option<i64>")]
@@ -113,7 +113,7 @@ pub struct Allocation {
     pub network: NetworkSettings,
 }
 
-// Also stored in an annotation of the Node.
+// These settings are also stored in an annotation of the Node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct NetworkSettings {
@@ -125,7 +125,7 @@ pub struct NetworkSettings {
     pub allocated_at: u64,
 }
 
-/// What an agent serves to scrapers, as a kubelet does.
+/// The HTTP endpoints that an agent serves to scrapers such as Prometheus, as a kubelet does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeEndpoint {
     Metrics,
@@ -139,6 +139,7 @@ pub enum NodeEndpoint {
 }
 
 impl NodeEndpoint {
+    /// Returns the endpoint that has this URL path.
     #[must_use]
     pub fn at(path: &str) -> Option<Self> {
         match path {

@@ -33,7 +33,7 @@ pub struct ChangedReplica {
 #[serde(deny_unknown_fields)]
 pub struct Transfer {
     pub to: Option<u64>,
-    /// Also to a replica with less free disk space than the leader.
+    /// Allows a transfer to a replica with less free disk space than the leader.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
 }
@@ -62,7 +62,7 @@ pub struct TokenInfo {
     pub expires_at: u64,
     pub max_uses: u64,
     pub uses_left: u64,
-    /// In cluster time.
+    /// When the token ends, in milliseconds of cluster time.
     pub expires_at_cluster_ms: u64,
 }
 
@@ -92,10 +92,10 @@ pub struct Revoked {
 #[serde(deny_unknown_fields)]
 pub struct NewName {
     pub name: String,
-    /// Whether kubeconfigs use it.
+    /// Whether kubeconfigs use the name.
     #[serde(default)]
     pub is_endpoint: bool,
-    /// By default that of the replica that answers.
+    /// The port to use with the name. By default it is the port of the replica that answers.
     pub port: Option<NonZeroU16>,
 }
 
@@ -125,12 +125,12 @@ pub struct NewVip {
 pub struct Vip {
     pub ip: String,
     pub holder: Option<u64>,
-    /// Why replicas cannot hold it, by ID.
+    /// Why replicas cannot hold the address, by replica ID.
     #[schemars(with = "crate::Strings")]
     pub problems: BTreeMap<u64, String>,
 }
 
-/// The limits that change; the others stay.
+/// The limits to change. An absent field keeps its value.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LimitChanges {
@@ -184,7 +184,8 @@ pub struct Joined {
     pub peer_ca: String,
     /// The text of `root.key`.
     pub root_key: String,
-    /// For `bootstrap.json`, although a replica that has joined never bootstraps a control plane.
+    /// The digest of the admin key for `bootstrap.json`, although a replica that has joined never bootstraps a control
+    /// plane.
     pub admin_key_sha256: String,
     /// The names that the serving certificate has only because all replicas share them.
     #[serde(default)]

@@ -1,26 +1,29 @@
-//! Rolling restarts, and the hold of the feature level.
+//! Rolling restarts of replicas and agents, and the *hold*, which keeps the feature level from rising after an upgrade.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// In the answer to a heartbeat: the [`Roll::request`] for which the agent shall restart. In a heartbeat: the last such
-/// request or [`NO_REQUEST`], and after a space the reason why the agent has not restarted.
+/// The header that coordinates the restart of an agent.
+///
+/// In the response to a heartbeat, it has the [`Roll::request`] for which the agent must restart. In a heartbeat, it
+/// has the last such request or [`NO_REQUEST`], and after a space the reason why the agent has not restarted.
 pub const HEADER: &str = "x-quilt-restart";
 pub const HEADER_BYTES_MAX: usize = 1_024;
 pub const NO_REQUEST: &str = "none";
 /// The annotation of a Node with the header of its last heartbeat.
 pub const ANNOTATION: &str = "quilt.sh/restart";
 
-/// What operators have asked for, and how far it has got. Each replica has a copy, and merges those of the others.
+/// The restart and the hold that operators have asked for, and their progress. Each replica has a copy, and merges the
+/// copies of the other replicas into it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RestartState {
-    /// The latest one.
+    /// The latest rolling restart.
     pub roll: Option<Roll>,
     pub hold: Hold,
 }
 
-/// Whether the feature level stays as it is. The greater of two counts.
+/// Whether the feature level stays as it is. When two copies are merged, the one with the greater `id` wins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Hold {
@@ -40,16 +43,16 @@ pub struct Roll {
     pub skips_backup: bool,
     /// Where its backup is.
     pub backup: Option<String>,
-    /// In the order in which they restart.
+    /// The replicas, in the order in which they restart.
     pub replicas: Vec<ReplicaStep>,
     pub agents: Option<AgentSteps>,
-    /// Why it does not go on: `"cancelled"`, or an object whose field `failed` has the reason.
+    /// Why the restart has stopped: `"cancelled"`, or an object whose field `failed` has the reason.
     #[schemars(with = "serde_json::Value")]
     pub stopped: Option<Stop>,
 }
 
 impl Roll {
-    /// Names this attempt to agents.
+    /// Returns the text that identifies this attempt to agents.
     #[must_use]
     pub fn request(&self) -> String {
         format!("{}.{}", self.id, self.attempt)
@@ -73,7 +76,7 @@ pub struct ReplicaStep {
     pub is_done: bool,
 }
 
-/// How far the agents have restarted. Only the leader changes it, and the greater of two counts.
+/// How far the agents have restarted. Only the leader changes it. When two copies are merged, the greater one wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct AgentSteps {
@@ -83,7 +86,7 @@ pub struct AgentSteps {
     pub batch: crate::Strings,
     pub restarted: u64,
     pub is_done: bool,
-    /// All, if it is empty.
+    /// The clusters whose agents restart. Empty for all clusters.
     pub clusters: Vec<String>,
     /// The cluster time at which each tenant's part of the batch was asked.
     pub asked_ms: std::collections::BTreeMap<String, u64>,
@@ -93,17 +96,17 @@ pub struct AgentSteps {
     pub failures: crate::Strings,
 }
 
-/// What a replica tells the others.
+/// The state of a replica's restart, as it reports it to the other replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RestartReport {
-    /// Different after each restart.
+    /// Identifies the replica's process, and so changes with each restart.
     pub instance: String,
     /// The URL of its API.
     pub url: Option<String>,
     pub is_ready: bool,
     pub state: RestartState,
-    /// Why it cannot take the backup after which it would raise the feature level.
+    /// Why the replica cannot take the backup after which it would raise the feature level.
     pub backup_error: Option<String>,
 }
 
@@ -117,7 +120,7 @@ pub struct AgentList {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Agent {
-    /// Of its node.
+    /// The ID of the agent's node.
     pub id: String,
     pub tenant: String,
     pub cluster: String,

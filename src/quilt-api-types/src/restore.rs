@@ -10,7 +10,7 @@ use crate::history::Command;
 use crate::manifests::FieldChange;
 use crate::words::words;
 
-/// Begins the note of a deletion that others have to complete.
+/// The beginning of the note on a deleted object that still has finalizers.
 pub const STAYS: &str = "it stays until its finalizers are removed";
 
 /// What to restore. It has one of `at`, `objects`, `undo` and `switch`. Without `resource` and `namespace`, it is about the
@@ -18,8 +18,8 @@ pub const STAYS: &str = "it stays until its finalizers are removed";
 #[derive(Clone, Debug, Default, Deserialize, Serialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RestoreRequest {
-    /// As kubectl takes it: `deploy`, `Deployment` or `deployments.apps`. A Namespace or a definition that is deleted comes
-    /// back with its objects, and an owner with its dependents.
+    /// A resource as kubectl takes it: `deploy`, `Deployment` or `deployments.apps`. A deleted Namespace or definition
+    /// comes back with its objects, and an owner with its dependents.
     pub resource: Option<String>,
     /// Selects the objects in a namespace, and the Namespace itself. For a named object it is `default` unless given.
     pub namespace: Option<String>,
@@ -30,7 +30,7 @@ pub struct RestoreRequest {
     /// The `items` of an export.
     #[schemars(with = "Option<Vec<crate::Object>>")]
     pub objects: Option<Box<RawValue>>,
-    /// The revision of a change. The command that made it is taken back, and what others have written since stays.
+    /// The revision of a change. The command that made it is undone, and later writes of others stay.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub undo: Option<u64>,
     /// Claims that get other volumes, all in one transaction. It takes no selection.
@@ -48,8 +48,8 @@ pub struct RestoreRequest {
     /// Deletes the selected objects that the source does not have.
     pub prune: bool,
     pub dry_run: bool,
-    /// The `id` from a dry run of the same request. The answer is 409 if the plan is another by now. The plan is executed
-    /// once, however often the request is sent, and `at` means the same revision as in the dry run.
+    /// The `id` from a dry run of the same request. The answer is 409 if the plan has changed since. The plan is
+    /// executed once, however often the request is sent, and `at` means the same revision as in the dry run.
     pub plan: Option<String>,
 }
 
@@ -58,7 +58,7 @@ pub struct RestoreRequest {
 #[serde(deny_unknown_fields)]
 pub struct ClaimSwitch {
     pub namespace: String,
-    /// It is created if it does not exist.
+    /// The name of the claim. The claim is created if it does not exist.
     pub claim: String,
     /// A PersistentVolume of the driver `volumes.quilt.sh` that no other claim has.
     pub volume: String,
@@ -75,7 +75,8 @@ pub struct Restore {
     /// A restore to this revision, with `prune`, undoes this one.
     pub undo_revision: u64,
     pub counts: Counts,
-    /// In the order of the writes, without unchanged objects. Empty in the answers to a repeated request and to `GET`.
+    /// The changes in the order of the writes, without unchanged objects. Empty in the answers to a repeated request
+    /// and to `GET`.
     pub changes: Vec<PlannedChange>,
     /// Sentences about the restore as a whole.
     pub notes: Vec<String>,
@@ -108,7 +109,7 @@ pub struct Counts {
 }
 
 impl Counts {
-    /// The objects that are written.
+    /// Returns the number of objects that are written.
     #[must_use]
     pub const fn written(&self) -> usize {
         self.create + self.update + self.replace + self.delete
@@ -160,9 +161,9 @@ words! {
         /// Deleted and created again, because it is being deleted or an immutable field differs.
         Replace = "replace",
         Delete = "delete",
-        /// The source does not have it, and it stays. `prune` would delete it.
+        /// The source does not have the object, and it stays. `prune` would delete it.
         Keep = "keep",
-        /// It is left as it is. Its note says why.
+        /// The object is left as it is. Its note says why.
         Skip = "skip",
     }
 }

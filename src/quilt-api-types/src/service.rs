@@ -1,4 +1,4 @@
-//! Responses that all routes share, and those about the server itself.
+//! Responses that all routes share, and the responses about the server itself.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -30,12 +30,12 @@ pub struct ErrorBody {
     pub error: String,
     /// The cause, for programs.
     pub error_code: String,
-    /// As in `X-Request-Id`.
+    /// The value of the header `X-Request-Id`.
     pub request_id: String,
     pub details: Option<ErrorDetails>,
-    /// As in `Retry-After`.
+    /// The value of the header `Retry-After`.
     pub retry_after: Option<u64>,
-    /// What to do about it.
+    /// What to do about the error.
     pub hint: Option<String>,
 }
 

@@ -1,5 +1,5 @@
-//! The status of the control plane. Most of it is the status of a replica in `quilt-raft`: the fields that nothing here
-//! reads are in `other`, so that a follower passes on all that its leader sends.
+//! The status of the control plane. Most of it is the status of a replica from `quilt-raft`. Fields that these types do
+//! not declare are kept in `other`, so that a follower passes on everything that its leader sends.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,8 @@ pub const AT_RISK: &str = "at risk";
 pub struct Status {
     /// The replica whose view this is.
     pub id: u64,
-    /// One sentence, which begins with `healthy` if all is well, and with `at risk` if only backups of claims are not.
+    /// One sentence. It begins with `healthy` if all is well, and with `at risk` if the only problem is backups of
+    /// claims.
     pub summary: String,
     pub alarms: Vec<String>,
     pub epoch: u64,
@@ -43,7 +44,7 @@ pub struct Status {
     /// The replicas that have joined by token, and that the leader has yet to make voters.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub joining: Vec<u64>,
-    /// Only on request.
+    /// The stored objects that have no effect. Present only on request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub inactive: Option<Inactive>,
     #[serde(flatten)]
@@ -70,7 +71,7 @@ pub struct Member {
     pub other: Object,
 }
 
-/// What a replica tells the others about itself.
+/// What a replica reports about itself to the other replicas.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct About {
@@ -79,18 +80,18 @@ pub struct About {
     pub disk_free_percent: Option<u64>,
     pub certificates: Vec<Certificate>,
     pub audit_alarm: Option<String>,
-    /// About the services that users log in with.
+    /// An alarm about the services that users log in with.
     pub login_alarm: Option<String>,
-    /// About the clusters that do not fit into its memory.
+    /// Alarms about clusters that do not fit into the replica's memory.
     pub memory_alarms: Vec<String>,
-    /// About the databases whose writes RocksDB holds back.
+    /// Alarms about databases whose writes RocksDB holds back.
     pub stall_alarms: Vec<String>,
-    /// About the pools that have no room for a tenant.
+    /// Alarms about pools that have no room for a tenant.
     pub pool_alarms: Vec<String>,
     pub backups: Option<BackupStatus>,
     pub claim_backups: Option<ClaimBackups>,
     pub root_key_alarm: Option<String>,
-    /// About the floating address.
+    /// An alarm about the floating address.
     pub address_alarm: Option<String>,
     pub restart: Option<RestartReport>,
     pub traffic: Option<Traffic>,
@@ -103,7 +104,7 @@ pub struct About {
 pub struct ClaimBackups {
     /// The number of claims that have data and ask for scheduled backups.
     pub scheduled: u64,
-    /// The number of those whose last good backup is too old.
+    /// The number of scheduled claims whose last good backup is too old.
     pub overdue: u64,
     /// The number of claims whose backups have failed their last verification.
     pub unverified: u64,
@@ -126,7 +127,7 @@ pub struct ClaimAtRisk {
     pub claim: String,
     /// The age of its last good backup, if its volume has one.
     pub age_seconds: Option<u64>,
-    /// If it is not, only its last verification has failed.
+    /// If false, the only problem is that the last verification has failed.
     pub is_overdue: bool,
     /// The beginning of the last error, or what is known without one.
     pub cause: String,
@@ -138,7 +139,7 @@ pub struct Certificate {
     pub name: String,
     /// In seconds since the Unix epoch.
     pub expires_at: u64,
-    /// From when on the replica renews it; null for CAs, and for a certificate of another CA.
+    /// When the replica begins to renew the certificate; null for CAs, and for a certificate of another CA.
     pub renewed_from: Option<u64>,
     /// The name of the CA that has issued it; for a CA, its own name.
     pub authority: String,
@@ -166,7 +167,7 @@ pub struct Scanned {
     pub took_ms: u64,
     pub applied_index: u64,
     pub rows: u64,
-    /// False if it has found corruption.
+    /// False if the scan has found corruption.
     pub fits: bool,
 }
 
@@ -182,13 +183,13 @@ pub struct AnsweredBy {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Inactive {
-    /// Only kinds with objects.
+    /// The kinds that have such objects.
     pub kinds: Vec<InactiveKind>,
     /// False if the count has stopped at a limit.
     pub complete: bool,
 }
 
-/// The objects of one kind in all clusters, without those that every cluster has.
+/// The objects of one kind in all clusters, without the objects that every cluster has.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct InactiveKind {
@@ -200,14 +201,16 @@ pub struct InactiveKind {
 }
 
 impl Inactive {
-    /// The lines that `quiltd status --inactive` prints.
+    /// Returns the lines that `quiltd status --inactive` prints.
     #[must_use]
     pub fn describe(&self) -> Vec<String> {
         let Self { kinds, complete } = self;
         let mut lines = Vec::new();
+
         if kinds.is_empty() {
             lines.push("stored without effect: none".to_owned());
         }
+
         for InactiveKind { kind, objects, active_from_level, .. } in kinds {
             let active = match active_from_level {
                 Some(level) => format!("active from feature level {level}"),
@@ -216,9 +219,11 @@ impl Inactive {
             let part = if kind == "Namespace" { " with Pod Security labels" } else { "" };
             lines.push(format!("stored without effect: {objects} {kind}{part}, {active}"));
         }
+
         if !complete {
             lines.push("stored without effect: there may be more, the count has stopped at its limit".to_owned());
         }
+
         lines
     }
 }

@@ -5,11 +5,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::Strings;
 
-/// Most CSI drivers of a node.
+/// The maximum number of CSI drivers of a node.
 pub const DRIVERS_MAX: usize = 32;
 /// The largest size of a claim that a node reports: 4 PiB.
 pub const BYTES_MAX: i64 = 1 << 52;
-/// Most volumes that a node has attached.
+/// The maximum number of volumes that a node has attached.
 pub const VOLUMES_IN_USE_MAX: usize = 1_024;
 
 /// The CSI drivers of a node, and the attached volumes that it may write to. Both replace what it has sent before.
@@ -18,7 +18,7 @@ pub const VOLUMES_IN_USE_MAX: usize = 1_024;
 pub struct NodeStorage {
     #[schemars(length(min = 0, max = DRIVERS_MAX))]
     pub drivers: Vec<CsiDriver>,
-    /// As in the status of the Node. They are not detached.
+    /// The `volumesInUse` in the status of the Node. These volumes are not detached.
     #[schemars(length(min = 0, max = VOLUMES_IN_USE_MAX))]
     pub volumes_in_use: Vec<String>,
 }
@@ -28,7 +28,7 @@ pub struct NodeStorage {
 pub struct CsiDriver {
     pub name: String,
     pub node_id: String,
-    /// They become labels of the Node.
+    /// The topology segments, which become labels of the Node.
     pub topology: Option<Strings>,
     /// How many volumes the node can have.
     pub volumes_max: Option<i64>,
@@ -37,7 +37,8 @@ pub struct CsiDriver {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct StorageAccepted {
-    /// Why drivers were left out of the CSINode, by their names. One whose id or topology keys have changed is left out once.
+    /// Why drivers were left out of the CSINode, by driver name. A driver whose id or topology keys have changed is
+    /// left out once.
     pub refused: Strings,
 }
 
@@ -45,17 +46,17 @@ pub struct StorageAccepted {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("examples" = [{"volume": "data"}]))]
 pub struct PodVolume {
-    /// Its name in the Pod.
+    /// The name of the volume in the Pod.
     pub volume: String,
 }
 
-/// What a node has to tell the driver of a volume.
+/// What a node has to pass to the CSI driver of a volume.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct CsiVolume {
     pub driver: String,
     pub handle: String,
-    /// Of its PersistentVolume. Null for a volume that exists only in its Pod.
+    /// The name of its PersistentVolume. Null for a volume that exists only in its Pod.
     pub name: Option<String>,
     pub is_block: bool,
     pub is_read_only: bool,
@@ -64,12 +65,12 @@ pub struct CsiVolume {
     pub access_mode: String,
     pub mount_options: Vec<String>,
     pub attributes: Strings,
-    /// What is added to `attributes` when it is published: the Pod, and its tokens.
+    /// What is added to `attributes` when the volume is published: the Pod, and its tokens.
     pub pod_attributes: Strings,
     /// Whether the driver's `fsGroupPolicy` lets the node change the group of its files.
     pub takes_fs_group: bool,
     pub requires_republish: bool,
-    /// Null if it needs no attachment.
+    /// Null if the volume needs no attachment.
     pub attachment: Option<CsiAttachment>,
     pub stage_secrets: Strings,
     pub publish_secrets: Strings,
@@ -88,9 +89,9 @@ impl std::fmt::Debug for CsiVolume {
 pub struct CsiAttachment {
     /// The name of the volume in `volumes_in_use`.
     pub name_in_use: String,
-    /// Why it must not be mounted yet. Null once it is attached and in use.
+    /// Why the volume must not be mounted yet. Null once it is attached and in use.
     pub waits_for: Option<String>,
-    /// What the attacher has recorded.
+    /// The metadata that the attacher has recorded.
     pub context: Strings,
 }
 
@@ -98,7 +99,7 @@ pub struct CsiAttachment {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("examples" = [{"volume": "data", "bytes": 1_073_741_824}]))]
 pub struct VolumeSize {
-    /// Its name in the Pod.
+    /// The name of the volume in the Pod.
     pub volume: String,
     #[schemars(range(min = 0, max = BYTES_MAX))]
     pub bytes: i64,
@@ -109,6 +110,6 @@ pub struct VolumeSize {
 #[serde(default)]
 pub struct MeasuredClaim {
     pub name: String,
-    /// Its size, which nothing enforces.
+    /// The size of the claim, which is not enforced.
     pub capacity_bytes: u64,
 }

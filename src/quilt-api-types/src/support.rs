@@ -20,9 +20,9 @@ impl NewLogLevel {
 #[serde(default)]
 pub struct LogLevel {
     pub replica: u64,
-    /// From `--log`.
+    /// The level from `--log`.
     pub configured: String,
-    /// What takes precedence for `remaining_secs`.
+    /// A level that overrides `configured` for `remaining_secs`.
     pub temporary: Option<String>,
     pub remaining_secs: Option<u64>,
 }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::words::words;
 
-/// Default of a new token.
+/// The default lifetime of a new token.
 pub const TOKEN_TTL_SECS: i64 = 3600;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -36,14 +36,14 @@ pub struct OwnTenant {
 }]))]
 pub struct Tenant {
     pub tenant_id: String,
-    /// Unique.
+    /// Unique among the tenants.
     pub name: String,
     /// Whether its users and programs are refused. The controllers of its clusters pause; their nodes and Pods continue.
     pub disabled: bool,
     /// Unix seconds.
     pub created_at: u64,
     pub budget: Budget,
-    /// Null while the replica counts it, after its start.
+    /// Null while a replica that has just started is still counting.
     pub usage: Option<Usage>,
     /// The Pod Security level that all its new Pods must meet.
     #[schemars(with = "PodSecurityLevel")]
@@ -54,7 +54,7 @@ pub struct Tenant {
 #[serde(default)]
 pub struct DeletedTenants {
     pub tenants: Vec<DeletedTenant>,
-    /// For how long a tenant that is deleted now is kept. 0 until the upgrade from an earlier release is finished.
+    /// How long a tenant that is deleted now is kept. 0 until the upgrade from an earlier release is finished.
     pub kept_secs: u64,
 }
 
@@ -63,11 +63,11 @@ pub struct DeletedTenants {
 #[serde(default)]
 pub struct DeletedTenant {
     pub tenant_id: String,
-    /// Other tenants may have the same.
+    /// Other tenants may have the same name.
     pub name: String,
-    /// How many come back with it.
+    /// The number of clusters that come back with the tenant.
     pub clusters: u64,
-    /// Of the objects in all its kept clusters, and their history.
+    /// The size of the objects in all its kept clusters, and of their history.
     pub bytes: i64,
     /// Unix seconds.
     pub deleted_at: u64,
@@ -79,7 +79,7 @@ pub struct DeletedTenant {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("examples" = [{"name": "acme"}]))]
 pub struct NewTenant {
-    /// Unique.
+    /// Unique among the tenants.
     #[schemars(length(min = 1, max = 128))]
     pub name: String,
 }
@@ -90,7 +90,7 @@ pub struct NewTenant {
 pub struct CreatedTenant {
     pub tenant_id: String,
     pub name: String,
-    /// For revoking the key.
+    /// The id by which the key is revoked.
     pub key_id: String,
     /// The key itself. It is shown only here.
     pub api_key: String,
@@ -130,17 +130,17 @@ pub const LIMIT_MAX: i64 = (1 << 53) - 1;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("examples" = [{"bytes": 2_147_483_648_i64, "pods": -1}]))]
 pub struct Budget {
-    /// Of its objects and their history.
+    /// The size of its objects and their history.
     #[schemars(range(min = UNLIMITED, max = LIMIT_MAX))]
     pub bytes: Option<i64>,
-    /// Of every kind, including Pods and Events.
+    /// The number of objects of every kind, including Pods and Events.
     #[schemars(range(min = UNLIMITED, max = LIMIT_MAX))]
     pub objects: Option<i64>,
     #[schemars(range(min = UNLIMITED, max = LIMIT_MAX))]
     pub pods: Option<i64>,
     #[schemars(range(min = UNLIMITED, max = LIMIT_MAX))]
     pub clusters: Option<i64>,
-    /// In a minute, of all its keys and of the users of its clusters.
+    /// Requests in a minute, by all its keys and the users of its clusters.
     #[schemars(range(min = UNLIMITED, max = LIMIT_MAX))]
     pub requests: Option<i64>,
     /// The size of the backups of its volumes in the bucket.
@@ -149,7 +149,7 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// Each limit with the name of its field.
+    /// Returns each limit with the name of its field.
     #[must_use]
     pub const fn limits(&self) -> [(&'static str, Option<i64>); 6] {
         let Self { bytes, objects, pods, clusters, requests, backup_bytes } = *self;
@@ -168,7 +168,7 @@ impl Budget {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Usage {
-    /// Of its objects and their history.
+    /// The size of its objects and their history.
     pub bytes: i64,
     /// The part of `bytes` that is history.
     pub history_bytes: i64,

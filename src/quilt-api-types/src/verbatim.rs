@@ -7,8 +7,8 @@ use serde::de::{DeserializeOwned, Error};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
-/// Is used as a `T`, and written as it was received: with the fields of later releases, and without those that an
-/// earlier one lacks.
+/// Dereferences to a `T`, but serializes to the JSON that it was read from. So a response that is passed on keeps the
+/// fields of later releases, and gains no fields that an earlier release lacks.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Verbatim<T> {
     value: T,
@@ -67,8 +67,11 @@ mod tests {
     fn responses_of_other_releases_are_read_and_kept() {
         let sent = json!({"id": "c", "of_a_later_release": [1]});
         let cluster = Verbatim::<Cluster>::deserialize(&sent).expect("a cluster");
-        assert_eq!((cluster.id.as_str(), cluster.pod_toleration_secs), ("c", None));
+
+        assert_eq!(cluster.id.as_str(), "c");
+        assert_eq!(cluster.pod_toleration_secs, None);
         assert_eq!(json!(cluster), sent);
+
         assert!(Verbatim::<Cluster>::deserialize(json!({"id": 1})).is_err());
     }
 }

@@ -1,23 +1,25 @@
-//! Backups of the directories of claims: what users ask for, what a node is told to do, and what it reports.
+//! Backups of the directories of PersistentVolumeClaims: what users ask for, the tasks that a node gets, and what it
+//! reports. Each claim has its own restic repository. The *epoch* of a control plane changes when it is restored.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::words::words;
 
-/// Annotation of a claim: a [`Verb`], and optionally a space and any text. It is removed when the work has ended.
+/// The annotation of a claim that asks for work: a [`Verb`], and optionally a space and any text. It is removed when
+/// the work has ended.
 pub const REQUEST: &str = "volumes.quilt.sh/backup-request";
 /// Annotation of a PersistentVolume: its [`VolumeStatus`].
 pub const STATUS: &str = "volumes.quilt.sh/status";
 /// Annotation of a Node: its [`Orphans`].
 pub const ORPHANS: &str = "volumes.quilt.sh/orphans";
-/// The most entries of each list in [`Orphans`].
+/// The maximum number of entries in each list of [`Orphans`].
 pub const ORPHANS_MAX: usize = 100;
 /// The file of a repository that has its [`RepositoryCheck`].
 pub const CHECK_FILE: &str = "check";
-/// Begins the mark of a directory that was filled from its [`VolumeSource`].
+/// The prefix of the mark of a directory that was filled from its [`VolumeSource`].
 pub const FILLED: &str = "filled";
-/// The most volumes that one request for tasks names.
+/// The maximum number of volumes that one request for tasks names.
 pub const VOLUMES_MAX: usize = 200;
 
 /// A backup of a claim.
@@ -44,7 +46,7 @@ pub struct VolumeBackup {
     pub verified_at: Option<u64>,
     /// Lets the cluster that `into` names restore the backups of this claim.
     pub grant: Option<String>,
-    /// The path of its repository, below those of the cluster.
+    /// The path of its repository, relative to the repositories of the cluster.
     pub repository: String,
     /// Whether another namespace has the name of its namespace now. A restore then needs a grant.
     pub is_of_earlier_namespace: bool,
@@ -53,12 +55,12 @@ pub struct VolumeBackup {
 words! {
     /// Whether a backup or a clone has the data of one moment.
     Consistency {
-        /// Its agent is of release 0.4.0.
+        /// The agent that took the backup is of release 0.4.0, which does not report this.
         Unknown = "unknown",
         OneMoment = "one-moment",
         /// Files changed while they were read.
         FilesChanged = "files-changed",
-        /// The command before the backup did not run, because its container did not.
+        /// The command before the backup did not run, because its container was not running.
         CommandSkipped = "command-skipped",
     }
 }
@@ -101,9 +103,9 @@ pub struct VolumeBackups {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("examples" = [{"namespace": "shop", "claim": "data"}]))]
 pub struct UndeleteBackups {
-    /// Only those in this namespace.
+    /// Only the claims in this namespace.
     pub namespace: Option<String>,
-    /// Only those with this name.
+    /// Only the claims with this name.
     pub claim: Option<String>,
 }
 
@@ -111,12 +113,12 @@ pub struct UndeleteBackups {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("examples" = [{"which": "deleted", "namespace": "shop", "claim": "data"}]))]
 pub struct EraseBackups {
-    /// Those that nodes have deleted, those of earlier namespaces, or all.
+    /// The backups that nodes have deleted, the backups of earlier namespaces, or all.
     #[schemars(with = "BackupSet")]
     pub which: String,
-    /// Only those of this namespace.
+    /// Only the backups of this namespace.
     pub namespace: Option<String>,
-    /// Only those of claims with this name.
+    /// Only the backups of claims with this name.
     pub claim: Option<String>,
 }
 
@@ -142,7 +144,7 @@ pub struct ChangedBackups {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct BackupPassword {
-    /// With a slash and the `repository` of a backup at its end, it is a value for `RESTIC_REPOSITORY`.
+    /// Append a slash and the `repository` of a backup to get a value for `RESTIC_REPOSITORY`.
     pub repository: String,
     pub password: String,
 }
@@ -153,17 +155,17 @@ pub struct BackupPassword {
 pub struct VolumeSource {
     /// The handle of a directory on the same node.
     pub volume: Option<String>,
-    /// The name of its PersistentVolume, and the uid of the claim that must still have that.
+    /// The name of the PersistentVolume of `volume`, and the uid of the claim that must still be bound to it.
     pub original: Option<Vec<String>>,
     /// A claim, which need not exist.
     pub claim: Option<String>,
-    /// The namespace of that claim, if the volume's own claim is in another one.
+    /// The namespace of `claim`, if the new volume's own claim is in another namespace.
     pub namespace: Option<String>,
-    /// The ID of one of its backups.
+    /// The ID of one of the backups of `claim`.
     pub backup: Option<String>,
-    /// The ID of the cluster of that claim, if it is another one.
+    /// The ID of the cluster of `claim`, if that is another cluster.
     pub cluster: Option<String>,
-    /// For another cluster or an earlier namespace: from the list of its backups.
+    /// The `grant` from the list of backups, if `claim` is in another cluster or an earlier namespace.
     pub grant: Option<String>,
 }
 
@@ -177,7 +179,7 @@ pub enum Verb {
     Prune,
     /// Verify, and then prune.
     Maintain,
-    /// Fill a new directory from its source. It is only reported.
+    /// Fill a new directory from its source. This verb occurs only in reports.
     Fill,
 }
 
@@ -197,16 +199,16 @@ pub struct BackupTask {
     pub volume: String,
     pub handle: String,
     pub verb: Verb,
-    /// Of the user who has asked for it. The report repeats it.
+    /// The request of the user who has asked for the task. The report repeats it.
     pub request: Option<String>,
     pub keep: Retention,
     /// Which part of the data a verification reads, such as `2/7`.
     pub part: String,
-    /// Why it cannot be done. The node reports that as its failure.
+    /// Why the task cannot be done. The node reports this as its failure.
     pub error: Option<String>,
     /// The time of the control plane, in Unix milliseconds.
     pub issued_at_ms: u64,
-    /// Whether locks in the repository may be those of the claim's former volume, whose node can no longer remove them.
+    /// Whether locks in the repository may belong to the claim's former volume, whose node can no longer remove them.
     pub clears_locks: bool,
 }
 
@@ -224,13 +226,13 @@ pub struct BackupTasks {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("examples" = [{"handles": ["pvc-1"], "unknown": [{"handle": "pvc-1", "bytes": 4096, "changed_at": 1}]}]))]
 pub struct DirectoryReport {
-    /// The names of all of them.
+    /// The names of all directories.
     pub handles: Vec<String>,
-    /// Up to 100 of those that have the name of no volume.
+    /// Up to 100 of the directories that have the name of no volume.
     pub unknown: Vec<Orphan>,
 }
 
-/// What the control plane makes of a `DirectoryReport`.
+/// The answer of the control plane to a `DirectoryReport`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct DirectoryVerdict {
@@ -244,14 +246,14 @@ pub struct DirectoryVerdict {
 pub struct Orphans {
     /// The directories that no volume names.
     pub directories: Vec<Orphan>,
-    /// How many more of them there are.
+    /// The number of further such directories, which are not listed.
     pub omitted: usize,
     /// The volumes that have lost their directory.
     pub missing: Vec<String>,
 }
 
 impl Orphans {
-    /// One that cannot be read counts as none.
+    /// Reads the annotation of a Node. A missing or invalid annotation counts as no orphans.
     #[must_use]
     pub fn read(node: &serde_json::Value) -> Self {
         let text = node["metadata"]["annotations"][ORPHANS].as_str();
@@ -281,7 +283,7 @@ pub struct RepositoryCheck {
     pub needs_repair: bool,
     /// The IDs of the backups that lack data even after the repair.
     pub damaged: Vec<String>,
-    /// The files as the last task has left them.
+    /// A digest of the files as the last task has left them.
     pub files: Option<FilesDigest>,
     /// The IDs of the backups that copies of the control plane have taken. The replica adds them when the file is read.
     pub of_copies: Vec<String>,
@@ -290,7 +292,7 @@ pub struct RepositoryCheck {
 /// Changes if a file of a repository is deleted or overwritten, but not if one is added.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FilesDigest {
-    /// It covers the files up to this time of the store, in Unix seconds.
+    /// The digest covers the files up to this time, in Unix seconds by the clock of the store.
     pub until: u64,
     pub sha256: String,
 }
@@ -303,11 +305,11 @@ pub struct TaskReport {
     pub verb: String,
     /// `running`, `succeeded` or `failed`.
     pub state: String,
-    /// For people. Only its first 1,000 characters are kept.
+    /// A message for people. Only its first 1,000 characters are kept.
     pub message: String,
-    /// That of the task.
+    /// The `request` of the task.
     pub request: Option<String>,
-    /// Of a backup or a clone.
+    /// The consistency of a backup or a clone.
     #[schemars(with = "Option<Consistency>")]
     pub consistency: Option<String>,
     /// Whether the repository needs a repair, if the task has found that out.
@@ -354,7 +356,7 @@ pub struct Outcome {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VolumeStatus {
-    /// Of the task that runs.
+    /// The progress of the running task.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub progress: Option<String>,
     /// When the last backup succeeded without skipping its command, in Unix seconds.
@@ -369,13 +371,13 @@ pub struct VolumeStatus {
     pub is_damaged: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fill: Option<Outcome>,
-    /// The last request of a user.
+    /// The last request of a user, and how it has ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub answer: Option<(String, Outcome)>,
 }
 
 impl VolumeStatus {
-    /// One that cannot be read counts as none.
+    /// Reads the annotation of a PersistentVolume. A missing or invalid annotation counts as an empty status.
     #[must_use]
     pub fn read(volume: &serde_json::Value) -> Self {
         let text = volume["metadata"]["annotations"][STATUS].as_str();

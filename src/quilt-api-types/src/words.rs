@@ -1,6 +1,7 @@
-//! [`words`]: enums that are one of a few words in JSON.
+//! The macro [`words`], which declares an enum whose variants are fixed strings in JSON.
 
-/// Declares such an enum. Its first variant is the default, and its schema is the list of the words.
+/// Declares an enum from lines of `Variant = "word",`. Its first variant is the default, and its schema is the list of
+/// the words.
 macro_rules! words {
     ($(#[$about:meta])* $name:ident { $($(#[$variant_about:meta])* $variant:ident = $word:literal,)+ }) => {
         $(#[$about])*

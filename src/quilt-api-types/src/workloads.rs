@@ -15,12 +15,12 @@ use crate::{Object, Strings};
 pub struct NewWorkload {
     /// The image to run the command in. Without one it runs on the node itself.
     pub image: Option<String>,
-    /// Need not be unique.
+    /// The name need not be unique.
     #[schemars(length(min = 1, max = 253))]
     pub name: String,
     #[schemars(range(min = 1, max = 10_000))]
     pub replicas: i64,
-    /// The program and its arguments. Only an `image` has one of its own.
+    /// The program and its arguments. It may be omitted only with an `image`, which has a command of its own.
     pub command: Option<Vec<String>>,
     #[schemars(range(min = 1))]
     pub memory_limit_mb: Option<i64>,
@@ -45,7 +45,7 @@ pub struct NewWorkload {
 pub struct WorkloadSpec {
     pub name: String,
     pub replicas: u64,
-    /// Empty if the image's own one runs.
+    /// Empty if the image's own command runs.
     pub command: Vec<String>,
     /// The image to run the command in. Without one it runs on the node itself.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -91,13 +91,13 @@ pub struct Workloads {
 pub struct Workload {
     pub id: String,
     pub cluster_id: String,
-    /// Not necessarily unique.
+    /// The name need not be unique.
     pub name: String,
     pub spec: WorkloadSpec,
     /// Counts the changes of the spec, from 1.
     pub generation: u64,
     pub status: WorkloadStatus,
-    /// Null for workloads that were created here.
+    /// Null for workloads that were created through the Quilt API.
     pub source: Option<WorkloadSource>,
     /// Unix seconds.
     pub created_at: u64,
@@ -111,7 +111,7 @@ pub struct Workload {
 pub struct WorkloadStatus {
     pub replicas: u64,
     pub pending: u64,
-    /// Their agents have not started them yet.
+    /// Replicas that have a node whose agent has not started them yet.
     pub assigned: u64,
     pub running: u64,
     pub failed: u64,
@@ -153,7 +153,7 @@ words! {
 }
 
 impl PlacementState {
-    /// Whether it is one of the states that the Pod phase `Pending` does not distinguish.
+    /// Whether this is one of the states that the Pod phase `Pending` does not distinguish.
     #[must_use]
     pub const fn is_before_running(self) -> bool {
         matches!(self, Self::Pending | Self::Assigned | Self::Starting)
@@ -172,8 +172,8 @@ pub struct Placements {
     pub placements: Vec<Placement>,
 }
 
-/// One replica of a workload. That of a Kubernetes object is a Pod, and a new Pod is a new placement; others keep their
-/// id when they move to another node.
+/// One replica of a workload. For a Kubernetes object it is a Pod, and a new Pod is a new placement. Other placements
+/// keep their id when they move to another node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(extend("examples" = [{
@@ -190,7 +190,7 @@ pub struct Placement {
     pub replica_index: u64,
     /// Null until a node is found.
     pub node_id: Option<String>,
-    /// As reported.
+    /// The container id that the agent has reported.
     pub container_id: Option<String>,
     /// The address of its Pod, once that is reported. Not in the lists of agents.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -200,7 +200,7 @@ pub struct Placement {
     /// `pending`: it has no node yet, or its agent waits. `assigned`: it has a node. `stopped`: it ended with exit
     /// code 0. `failed`: it ended otherwise or cannot start, and its agent tries again.
     pub state: PlacementState,
-    /// The last report, or why it waits or has moved.
+    /// The message of the last report, or why the placement waits or has moved.
     pub message: Option<String>,
     /// Unix seconds.
     pub created_at: u64,
