@@ -7,7 +7,7 @@
 //! | module | job |
 //! | --- | --- |
 //! | `server` | receives a request, checks its sender and limits, and calls its handler |
-//! | `volume_backups` | backups of `PersistentVolumeClaims` with restic |
+//! | `volume_backups` | backups of PersistentVolumeClaims with restic |
 //! | `agent` | the routes that node agents call |
 //! | `manifests` | validates, compares, applies and exports Kubernetes manifests |
 //! | `resources` | the nodes, workloads and placements of a cluster |

@@ -1,4 +1,5 @@
-//! `POST .../access-reviews`: whether the roles of the cluster allow a client of the agent what it asks for.
+//! `POST .../access-reviews`: an agent asks whether the cluster's RBAC lets one of its clients, such as Prometheus,
+//! read the metrics of the node.
 
 use quilt_kube_api::http::problem::Problem;
 use serde_json::{Map, Value};

@@ -1,4 +1,4 @@
-//! `GET .../allocation`: the subnet of the node, and its network settings.
+//! `GET .../allocation`: returns to an agent the subnet of its node, and its network settings.
 
 use quilt_kube_api::http::problem::Problem;
 

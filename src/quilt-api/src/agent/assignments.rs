@@ -1,5 +1,5 @@
-//! [`Assignments`]: the Pods that a node has to run at one revision, with everything that its agent needs to run them.
-//! The cost of building the list depends only on the Pods of this node.
+//! [`Assignments`]: builds the list of the Pods that a node has to run at one revision, each with its workload and its
+//! *materials* (the values that it takes from ConfigMaps and Secrets). The cost depends only on the Pods of this node.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -25,19 +25,21 @@ use super::materials::Materials;
 use crate::resources::view::node::is_pod_agent;
 use crate::resources::view::placement;
 use crate::resources::view::workload::Source;
-use crate::response::reply::{Document, Tag};
+use crate::response::reply::{Document, EntityTag};
 
+/// The response to a poll for placements, with what is needed to notice its next change.
 pub(super) struct Assignments {
     pub(super) node: Key,
     pub(super) node_id: String,
     pub(super) revision: Revision,
-    /// In parts, which share what several Pods have.
+    /// The JSON text, in parts, so that a value which several Pods use is in memory once.
     pub(super) document: Vec<Bytes>,
     /// The entity tag. It changes only if the agent may have something to do.
     pub(super) tag: String,
-    /// Keys of everything that the list depends on besides the Pods of the node, including objects that do not exist.
+    /// The keys of everything that the list depends on besides the Pods of the node, including objects that do not
+    /// exist.
     pub(super) dependencies: Arc<[Key]>,
-    /// The first of `dependencies` are owners of the Pods. This has the fingerprint of each.
+    /// The first entries of `dependencies` are the owners of the Pods. This has a hash of each such owner.
     pub(super) owners: Arc<[u64]>,
     /// Deleted Pods that are not in the list. They are removed once the agent has received it.
     pub(super) ended: Vec<StoredObject>,
@@ -48,12 +50,14 @@ pub(super) struct BoundPod {
     pub(super) pod: StoredObject,
     /// Whether the agent has to stop the Pod.
     pub(super) terminating: bool,
+    /// The id of the placement.
     placement: String,
+    /// The Pod's JSON as it is stored.
     stored: Bytes,
 }
 
-/// If several Pods have the same placement id, a node gets only the one with the highest rank: a terminating one, or else
-/// the newest. Of equal ones it gets the first.
+/// Ranks Pods that have the same placement id. A node gets only the highest: a terminating Pod, or else the newest. Of
+/// equal Pods it gets the first.
 pub(super) const fn rank(terminating: bool, created_at: u64) -> u64 {
     if terminating { u64::MAX } else { created_at }
 }
@@ -64,30 +68,35 @@ impl BoundPod {
     }
 }
 
-/// Those of `pods` that the agent of `node` sees, and the deleted ones that it no longer sees.
+/// Reads `pods`. Returns the Pods that the agent of `node` sees, and the deleted Pods that it no longer sees.
 fn bound_pods(view: &View, node: &StoredObject, pods: OnNode) -> Result<(Vec<BoundPod>, Vec<StoredObject>), Problem> {
     let mut by_placement = BTreeMap::<String, BoundPod>::new();
     let mut ended = Vec::new();
     let mut owners = BTreeMap::new();
+
     for (key, placement) in pods {
         let Some(record) = view.get(&key)? else { continue };
         let pod = store::parse(&key, &record)?;
+
         let terminating = pod.is_terminating() || is_orphan(view, sole_workload(&pod).as_ref(), &mut owners)?;
+        // An agent that does not report the end of Pods stops a Pod when it disappears from the list.
         if terminating && !is_pod_agent(node) {
             if pod.is_terminating() {
                 ended.push(pod);
             }
             continue;
         }
+
         let bound = BoundPod { pod, terminating, placement, stored: record.value };
         if by_placement.get(&bound.placement).is_none_or(|other| bound.takes_precedence(other)) {
             by_placement.insert(bound.placement.clone(), bound);
         }
     }
+
     Ok((by_placement.into_values().collect(), ended))
 }
 
-/// The Pod of `placement` on `node`.
+/// Finds the Pod of `placement` on `node`.
 pub(super) fn find(
     bound: &Indexes<PodsByNode>,
     view: &View,
@@ -100,10 +109,10 @@ pub(super) fn find(
     Ok(bound_pods(&view, node, pods)?.0.pop())
 }
 
-/// The key and the uid of the Workload that is the only owner of a Pod.
+/// Returns the key and the uid of the Workload that is the only owner of a Pod.
 pub(super) fn sole_workload(pod: &StoredObject) -> Option<(Key, String)> {
     let is_alone = field::items(&pod.value, &["metadata", "ownerReferences"]).len() == 1;
-    let owner = pod.controller().filter(|owner| is_alone && is_of(*owner, WORKLOADS))?;
+    let owner = pod.controller().filter(|owner| is_alone && has_kind(*owner, WORKLOADS))?;
     Some((WORKLOADS.key(pod.key.cluster(), pod.namespace(), owner.name)?, owner.uid.to_owned()))
 }
 
@@ -122,13 +131,13 @@ pub(super) fn is_orphan(
     Ok(owners.get(key).and_then(Option::as_ref).is_none_or(|head| head.uid != *uid))
 }
 
-fn is_of(owner: Owner<'_>, resource: ResourceKind) -> bool {
+fn has_kind(owner: Owner<'_>, resource: ResourceKind) -> bool {
     owner.kind == resource.kind && owner.api_version == resource.api_version
 }
 
 impl Assignments {
     /// Builds the list of `node`, which has `pods` in `view`.
-    pub(super) fn of(
+    pub(super) fn build(
         view: &View,
         cluster: &str,
         root: &RootKey,
@@ -136,30 +145,34 @@ impl Assignments {
         pods: OnNode,
     ) -> Result<Self, Problem> {
         let (pods, ended) = bound_pods(view, node, pods)?;
-        let mut workloads = Workloads { view, cluster, known: BTreeMap::new(), read: BTreeMap::new() };
+        let mut workloads = WorkloadReader { view, cluster, known: BTreeMap::new(), read: BTreeMap::new() };
         let mut list = Vec::with_capacity(pods.len());
         for bound in pods {
-            let workload = workloads.of(&bound.pod)?;
+            let workload = workloads.find(&bound.pod)?;
             list.push((placement(node, &bound, &workload), workload, bound));
         }
+
         list.sort_by(|(one, ..), (two, ..)| {
             (one.created_at, one.replica_index, &one.id).cmp(&(two.created_at, two.replica_index, &two.id))
         });
+
         let mut materials = Materials::new(view, cluster, root);
         let typed = Prefix::new(PODS.api_version, PODS.kind);
         let mut document = Document::default();
-        let mut tag = Tag::default();
+        let mut tag = EntityTag::default();
         document.write(r#"{"assignments":["#);
         for (index, (placement, workload, bound)) in list.iter().enumerate() {
             // Fields are sorted, so that replicas of all releases have the same tag.
-            let materials = materials.of(&bound.pod)?;
+            let materials = materials.render_for_pod(&bound.pod)?;
             let placement = json!(placement).to_string();
             let terminating = if bound.terminating { "true" } else { "false" };
+
             tag.add(placement.as_bytes());
             tag.add(workload.relevant.as_bytes());
             tag.add_joined(&materials);
             tag.add(terminating.as_bytes());
             tag.add(&bound.stored);
+
             document.write(format!(r#"{}{{"placement":{placement},"workload":"#, if index == 0 { "" } else { "," }));
             document.share(&workload.document);
             document.write(r#","pod":"#);
@@ -167,10 +180,13 @@ impl Assignments {
             document.write(typed.bytes());
             document.write(bound.stored.get(1..).unwrap_or(b"}"));
             document.write(r#","materials":"#);
-            materials.iter().for_each(|part| document.share(part));
+            for part in &materials {
+                document.share(part);
+            }
             document.write(format!(r#","terminating":{terminating}}}"#));
         }
         document.write("]}");
+
         let owners = workloads.read.values().copied().collect();
         let dependencies = workloads.read.into_keys().chain(materials.into_keys()).collect();
         Ok(Self {
@@ -197,7 +213,7 @@ fn placement(node: &StoredObject, bound: &BoundPod, workload: &RenderedWorkload)
         container_id: placement::container_id(&pod.value).map(str::to_owned),
         pod_ip: None,
         gpu_ids: placement::gpu_ids(&pod.value),
-        state: placement::state_of(&pod.value),
+        state: placement::derive_state(&pod.value),
         message: placement::message(&pod.value),
         created_at: pod.created_at(),
         updated_at: placement::updated_at(pod),
@@ -209,13 +225,12 @@ fn placement(node: &StoredObject, bound: &BoundPod, workload: &RenderedWorkload)
 struct RenderedWorkload {
     id: String,
     document: Bytes,
-    /// The part that is relevant to a node, and is included in the entity tag: not the status, which counts other
-    /// replicas.
+    /// The part that matters to a node, and goes into the entity tag. It lacks the status, which counts other replicas.
     relevant: Arc<str>,
 }
 
 impl RenderedWorkload {
-    fn of(source: &Source, cluster: &str) -> Self {
+    fn new(source: &Source, cluster: &str) -> Self {
         let workload = source.render_as_stored(cluster);
         let relevant = json!([workload.id, workload.spec]).to_string().into();
         Self {
@@ -229,7 +244,7 @@ impl RenderedWorkload {
 /// The kinds of a Pod's controller that are read. A Deployment is read as the controller of one of these.
 const OWNERS: [ResourceKind; 5] = [WORKLOADS, REPLICA_SETS, STATEFUL_SETS, DAEMON_SETS, JOBS];
 
-fn source_of(resource: ResourceKind, object: StoredObject) -> Source {
+fn to_source(resource: ResourceKind, object: StoredObject) -> Source {
     if resource.kind == WORKLOADS.kind {
         return Source::Own(object);
     }
@@ -240,17 +255,17 @@ fn source_of(resource: ResourceKind, object: StoredObject) -> Source {
 /// list.
 fn render_owner(resource: ResourceKind, owner: Option<StoredObject>) -> (Option<RenderedWorkload>, u64) {
     let mut hasher = DefaultHasher::new();
-    let rendered = owner.map(|owner| {
-        field::get(&owner.value, &["metadata", "ownerReferences"]).hash(&mut hasher);
-        let cluster = owner.key.cluster().to_owned();
-        let rendered = RenderedWorkload::of(&source_of(resource, owner), &cluster);
-        rendered.relevant.hash(&mut hasher);
-        rendered
-    });
-    (rendered, hasher.finish())
+    let Some(owner) = owner else { return (None, hasher.finish()) };
+
+    field::get(&owner.value, &["metadata", "ownerReferences"]).hash(&mut hasher);
+    let cluster = owner.key.cluster().to_owned();
+    let rendered = RenderedWorkload::new(&to_source(resource, owner), &cluster);
+    rendered.relevant.hash(&mut hasher);
+
+    (Some(rendered), hasher.finish())
 }
 
-/// The fingerprint of the owner that is stored under `key`.
+/// Returns the current fingerprint of the owner that is stored under `key`.
 pub(super) fn read_fingerprint(view: &View, key: &Key) -> Result<Option<u64>, ReadError> {
     let owner = view.get(key)?.map(|record| store::parse(key, &record)).transpose()?;
     let resource = OWNERS.into_iter().chain([DEPLOYMENTS]).find(|kind| kind.resource == key.parts().resource);
@@ -258,37 +273,42 @@ pub(super) fn read_fingerprint(view: &View, key: &Key) -> Result<Option<u64>, Re
 }
 
 /// Reads the workloads of a list, each only once.
-struct Workloads<'a> {
+struct WorkloadReader<'a> {
     view: &'a View,
     cluster: &'a str,
-    /// By the namespace of the Pod and the uid of its owner. A Pod can name any uid.
+    /// The workloads found so far, by the Pod's namespace and its owner's uid. The namespace matters, because a Pod can
+    /// name any uid.
     known: BTreeMap<(String, String), RenderedWorkload>,
     /// All objects that were read, with their fingerprint.
     read: BTreeMap<Key, u64>,
 }
 
-impl Workloads<'_> {
-    /// The workload that `pod` belongs to, found through its owner references.
-    fn of(&mut self, pod: &StoredObject) -> Result<RenderedWorkload, Problem> {
+impl WorkloadReader<'_> {
+    /// Finds the workload that `pod` belongs to, through its owner references.
+    fn find(&mut self, pod: &StoredObject) -> Result<RenderedWorkload, Problem> {
         let Some(owner) = pod.controller() else {
             let bare =
                 Source::Projected { api_version: PODS.api_version.into(), kind: PODS.kind.into(), object: pod.clone() };
-            return Ok(RenderedWorkload::of(&bare, self.cluster));
+            return Ok(RenderedWorkload::new(&bare, self.cluster));
         };
+
         let id = (pod.namespace().to_owned(), owner.uid.to_owned());
         if let Some(known) = self.known.get(&id) {
             return Ok(known.clone());
         }
-        let shown = match OWNERS.into_iter().find(|resource| is_of(owner, *resource)) {
+
+        let shown = match OWNERS.into_iter().find(|resource| has_kind(owner, *resource)) {
             Some(resource) => self.load(resource, pod.namespace(), owner)?,
-            None => Some(RenderedWorkload::of(&Source::foreign(owner, pod.clone()), self.cluster)),
+            None => Some(RenderedWorkload::new(&Source::foreign(owner, pod.clone()), self.cluster)),
         };
+
         // If the owner was just deleted, the Pod will be deleted too.
         let shown = shown.unwrap_or_else(|| RenderedWorkload {
             id: owner.uid.to_owned(),
             document: Bytes::from_static(b"null"),
             relevant: Arc::default(),
         });
+
         self.known.insert(id, shown.clone());
         Ok(shown)
     }
@@ -303,14 +323,16 @@ impl Workloads<'_> {
         let Some(key) = resource.key(self.cluster, namespace, owner.name) else { return Ok(None) };
         let object = resource.get(self.view, self.cluster, namespace, owner.name)?;
         let found = object.as_ref().filter(|object| object.uid() == owner.uid);
+
         let is_top = [WORKLOADS.kind, DEPLOYMENTS.kind].contains(&resource.kind);
-        let top = match found.and_then(StoredObject::controller).filter(|top| !is_top && is_of(*top, DEPLOYMENTS)) {
+        let top = match found.and_then(StoredObject::controller).filter(|top| !is_top && has_kind(*top, DEPLOYMENTS)) {
             Some(top) => self.load(DEPLOYMENTS, namespace, top)?,
             None => None,
         };
+
         let is_found = found.is_some();
         let (rendered, fingerprint) = render_owner(resource, object);
         self.read.insert(key, fingerprint);
-        Ok(top.or(rendered).filter(|_| is_found))
+        Ok(if is_found { top.or(rendered) } else { None })
     }
 }

@@ -1,4 +1,5 @@
-//! Lets a long poll of a node wait. Only changes of its Pods, and of objects that they depend on, wake the request.
+//! Lets a node's long poll for its Pods wait for a change. Only changes of those Pods, and of the objects that they
+//! depend on, wake the request.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,24 +14,25 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use tokio::time::Instant;
 
-/// Pause after a change, to return a burst of bindings at once.
+/// The pause after a change, to return a burst of bindings at once.
 pub(super) const SETTLE: Duration = Duration::from_millis(5);
 /// How long a response is delayed if only reports of the agent itself have changed its Pods. Otherwise a node that
 /// starts a hundred Pods would get a response after each report.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
-/// Objects that one poll watches one by one.
+/// The maximum number of objects that one poll watches individually.
 const WATCHES_MAX: usize = 512;
 
-/// Waits for a change that may affect the list. Returns `false` if the watch ended, so that changes may have been
-/// missed.
+/// Waits for a change that may affect the node's list of Pods. Returns `false` if a watch has ended, so that changes
+/// may have been missed.
 pub(crate) async fn wait_for_change(replica: &Replica, node: &Key, dependencies: &[Key], from: Revision) -> bool {
     let cluster = node.cluster();
     let Some(pods) = PODS.prefix(cluster) else { return false };
     let pods = replica.watch_tag(pods, node_tag(node.parts().name), from);
-    let others = prefixes_of(dependencies).into_iter().chain([KeyPrefix::exact(node)]);
+    let others = prefixes_to_watch(dependencies).into_iter().chain([KeyPrefix::exact(node)]);
     let others = others.map(|prefix| replica.watch(prefix, from));
     let entry = watch_entry(replica, cluster, from);
     let mut changes = select_all([pods].into_iter().chain(others).map(batches).chain(entry));
+
     let mut report_due: Option<Instant> = None;
     loop {
         let next = match report_due {
@@ -39,19 +41,22 @@ pub(crate) async fn wait_for_change(replica: &Replica, node: &Key, dependencies:
         };
         let Ok(events) = next else { return true };
         let Some(Some(events)) = events else { return false };
-        match events.iter().map(|event| impact_of(event)).max() {
+
+        match events.iter().map(|event| classify_change(event)).max() {
             Some(Impact::Work) => return true,
-            Some(Impact::Status) => drop(report_due.get_or_insert_with(|| Instant::now() + REPORT_DELAY)),
-            Some(Impact::None) | None => {}
+            Some(Impact::Status) if report_due.is_none() => report_due = Some(Instant::now() + REPORT_DELAY),
+            Some(Impact::Status | Impact::None) | None => {}
         }
     }
 }
 
-/// The keys themselves. For very many, their resource in each namespace: a watch takes far more memory than a reference.
-fn prefixes_of(keys: &[Key]) -> Vec<KeyPrefix> {
+/// Returns the prefixes to watch for these keys. For very many keys it is their resource in each namespace, because a
+/// watch takes far more memory than a key.
+fn prefixes_to_watch(keys: &[Key]) -> Vec<KeyPrefix> {
     if keys.len() <= WATCHES_MAX {
         return keys.iter().map(KeyPrefix::exact).collect();
     }
+
     let places: BTreeSet<_> =
         keys.iter().map(Key::parts).map(|key| (key.cluster, key.group, key.resource, key.namespace)).collect();
     let prefix = |(cluster, group, resource, namespace)| KeyPrefix::namespace(cluster, group, resource, namespace).ok();
@@ -60,12 +65,12 @@ fn prefixes_of(keys: &[Key]) -> Vec<KeyPrefix> {
 
 type Batches = BoxStream<'static, Option<Vec<std::sync::Arc<Event>>>>;
 
-/// The events of a watch, and `None` when it ends.
+/// Turns a watch into a stream of its batches of events, which yields `None` when the watch ends.
 pub(super) fn batches(watch: EventStream) -> Batches {
     unfold(watch, |mut watch| async move { Some((watch.next().await.ok().map(|batch| batch.events), watch)) }).boxed()
 }
 
-/// As [`batches`], for the cluster's entry in the directory. It has no events, and ends when the cluster is deleted.
+/// Like [`batches`], for the record of the cluster itself. It yields no events, and ends when the cluster is deleted.
 pub(super) fn watch_entry(replica: &Replica, cluster: &str, from: Revision) -> Option<Batches> {
     let changes = batches(replica.watch(KeyPrefix::exact(&tenant_range("clusters", "", cluster)?), from));
     Some(changes.map(|events| events?.iter().all(|event| event.record.is_some()).then(Vec::new)).boxed())
@@ -83,18 +88,21 @@ enum Impact {
 
 /// Classifies a change of a Pod of the list, or of an object that the list depends on. The status of a Pod's owner is
 /// irrelevant, and so are all changes of the Node object except for its deletion.
-fn impact_of(event: &Event) -> Impact {
+fn classify_change(event: &Event) -> Impact {
     let (Some(now), Some(before)) = (&event.record, &event.previous) else { return Impact::Work };
+
     let place = event.key.parts();
     if (place.group, place.resource) == (NODES.group, NODES.resource) {
         return Impact::None;
     }
+
     let is_pod = (place.group, place.resource) == (PODS.group, PODS.resource);
     let same = match (Head::read(&event.key, now), Head::read(&event.key, before)) {
         (Ok(now_is), Ok(was)) if is_pod => now_is == was && spec(now).is_some_and(|now| Some(now) == spec(before)),
         (Ok(now_is), Ok(was)) => now_is.generation.is_some() && now_is == was,
         _ => false,
     };
+
     match (same, is_pod) {
         (false, _) => Impact::Work,
         (true, true) => Impact::Status,
@@ -102,7 +110,7 @@ fn impact_of(event: &Event) -> Impact {
     }
 }
 
-/// The spec of an object, as JSON text.
+/// Returns the spec of an object, as JSON text.
 fn spec(record: &Record) -> Option<&str> {
     #[derive(Deserialize)]
     struct Whole<'a> {
@@ -127,7 +135,7 @@ mod tests {
     fn changes_are_classified_by_impact() {
         let record = |value: &Value| Some(Arc::new(Record { value: value.to_string().into(), ..Record::default() }));
         let impact = |resource: &str, before: &Value, now: Option<&Value>| {
-            impact_of(&Event {
+            classify_change(&Event {
                 revision: Revision::new(2),
                 txn_end: Revision::new(2),
                 key: Key::new("c", "", resource, "near", "x").expect("a key"),
@@ -136,12 +144,14 @@ mod tests {
                 previous: record(before),
             })
         };
+
         let workload = |generation: u64, running: u64| json!({"metadata": {"generation": generation, "uid": "u"}, "status": {"running": running}});
         let mut deleted = workload(1, 1);
         deleted["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         let plain = json!({"metadata": {"uid": "u"}});
         let pod = |node: Value, phase: &str| json!({"metadata": {"uid": "u"}, "spec": {"nodeName": node}, "status": {"phase": phase}});
         let settings = |value: &str| json!({"data": {"a": value}, "metadata": {"uid": "u"}});
+
         for (resource, before, now, expected) in [
             ("pods", &pod(json!("n"), "Pending"), Some(&pod(json!("n"), "Running")), Impact::Status),
             ("pods", &pod(Value::Null, "Pending"), Some(&pod(json!("n"), "Pending")), Impact::Work),

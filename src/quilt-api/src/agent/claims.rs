@@ -1,4 +1,5 @@
-//! `POST .../placements/{p}/expansion` and `.../claim-usage`: what a node records on the claims of its Pods.
+//! `POST .../placements/{p}/expansion` and `.../claim-usage`: a node records, on the PersistentVolumeClaim of one of
+//! its Pods, that the volume was expanded, or how full it is.
 
 use std::sync::Arc;
 
@@ -17,10 +18,10 @@ use serde_json::{Map, Value};
 
 use super::AgentState;
 use super::assignments::find;
-use super::materials::key_of;
+use super::materials::referred_key;
 use crate::request::call::{Agent, Call};
 use crate::request::fields;
-use crate::request::objects::Target;
+use crate::request::objects::ObjectTarget;
 use crate::response::refuse::{self, clip};
 use crate::response::reply::Reply;
 
@@ -34,16 +35,16 @@ pub(crate) struct PodCall<'a> {
     pub(crate) placement: &'a str,
 }
 
-/// A volume of that Pod.
+/// A volume of the Pod that a [`PodCall`] is about.
 pub(super) struct FoundVolume {
     pub(super) agent: Agent,
     pub(super) pod: StoredObject,
-    /// As the Pod has it.
+    /// The entry in the Pod's `spec.volumes`.
     pub(super) source: Value,
 }
 
 impl PodCall<'_> {
-    /// Checks the credential, which comes before the body.
+    /// Checks the credential, which must happen before the body is checked.
     pub(super) async fn authenticate(self) -> Result<(), Problem> {
         self.call.check(|view| self.call.agent(view, self.cluster, self.node).map(drop)).await?;
         self.call.build_index(&self.agents.bound, self.cluster, self.node).await
@@ -52,16 +53,22 @@ impl PodCall<'_> {
     pub(super) fn find_volume(self, view: &View, name: &str) -> Result<FoundVolume, Problem> {
         let agent = self.call.agent(view, self.cluster, self.node)?;
         let found = find(&self.agents.bound, view, self.cluster, &agent.node, self.placement)?;
-        // To an agent, 404 means that a replica is too old for the route.
+        // These errors are 409, because an agent takes a 404 to mean that the replica is too old for the route.
         let pod = found.ok_or_else(|| conflict("the node has no such placement"))?.pod;
         let source = field::items(&pod.value, &["spec", "volumes"]).iter().find(|volume| volume["name"] == name);
         let source = source.ok_or_else(|| conflict(format!("the Pod has no volume \"{}\"", clip(name))))?.clone();
         Ok(FoundVolume { agent, pod, source })
     }
 
-    fn target(self, found: &FoundVolume, claim: &Value) -> Target {
+    fn target(self, found: &FoundVolume, claim: &Value) -> ObjectTarget {
         let name = field::text_or_empty(claim, &["metadata", "name"]);
-        Target::new(self.call, found.agent.authorized(), PERSISTENT_VOLUME_CLAIMS.kind(), found.pod.namespace(), name)
+        ObjectTarget::new(
+            self.call,
+            found.agent.authorized(),
+            PERSISTENT_VOLUME_CLAIMS.kind(),
+            found.pod.namespace(),
+            name,
+        )
     }
 }
 
@@ -70,15 +77,28 @@ pub(super) fn conflict(message: impl Into<String>) -> Problem {
 }
 
 impl FoundVolume {
-    /// Its claim and its PersistentVolume.
+    /// Reads the volume's claim and its PersistentVolume.
     pub(super) fn read_claim(&self, view: &View) -> Result<[Arc<Value>; 2], Problem> {
         let read = |key: Key| view.get(&key)?.map(|record| store::parse(&key, &record)).transpose();
+
+        // The lookup that `find_claim` calls cannot fail, so a read error is kept aside.
         let mut failure = None;
-        let found = find_claim(&self.pod.value, &self.source, &mut |kind, name| {
-            let object = read(key_of(self.pod.key.cluster(), kind, self.pod.namespace(), name)?);
-            Some(Arc::new(object.map_err(|error| failure = Some(error)).ok()??.value))
+        let found = find_claim(&self.pod.value, &self.source, &mut |kind, name| match read(referred_key(
+            self.pod.key.cluster(),
+            kind,
+            self.pod.namespace(),
+            name,
+        )?) {
+            Ok(object) => Some(Arc::new(object?.value)),
+            Err(error) => {
+                failure = Some(error);
+                None
+            }
         });
-        failure.map_or(Ok(()), Err)?;
+        if let Some(error) = failure {
+            return Err(error.into());
+        }
+
         found.ok_or_else(|| conflict("the volume has no claim that is bound"))
     }
 }
@@ -88,6 +108,7 @@ pub(crate) async fn record_expansion(request: PodCall<'_>, body: &Map<String, Va
     request.authenticate().await?;
     let VolumeSize { volume, bytes } = fields::read(body)?;
     fields::in_range("bytes", bytes, 0, BYTES_MAX)?;
+
     let written = request.call.write(|view| {
         let found = request.find_volume(view, &volume)?;
         let [claim, volume] = found.read_claim(view)?;
@@ -95,6 +116,7 @@ pub(crate) async fn record_expansion(request: PodCall<'_>, body: &Map<String, Va
         if !condition::is_true(&claim, RESIZE_PENDING) || bytes < size {
             return Ok(WritePlan::Unchanged(()));
         }
+
         let finish = |claim: &mut Value| {
             field::set(claim, &["status", "capacity", "storage"], volume["spec"]["capacity"]["storage"].clone());
             field::remove(claim, &["status", "allocatedResourceStatuses"]);
@@ -106,15 +128,17 @@ pub(crate) async fn record_expansion(request: PodCall<'_>, body: &Map<String, Va
         let plan = request.target(&found, &claim).update(view, Part::Status, finish)?;
         request.call.record_reply(plan.map(drop), |()| Reply::success())
     });
-    written.await.map(|_| Reply::success())
+    written.await?;
+    Ok(Reply::success())
 }
 
-/// Shows on a claim how much its directory takes, in whole MiB.
+/// Annotates a claim with the size of its directory, in whole MiB.
 pub(crate) async fn record_usage(request: PodCall<'_>, body: &Map<String, Value>) -> Result<Reply, Problem> {
     request.authenticate().await?;
     let VolumeSize { volume, bytes } = fields::read(body)?;
     fields::in_range("bytes", bytes, 0, BYTES_MAX)?;
-    let used = Quantity::whole(bytes >> 20 << 20, Format::BinarySi);
+    let used = Quantity::whole((bytes >> 20) << 20, Format::BinarySi);
+
     let written = request.call.write(|view| {
         let found = request.find_volume(view, &volume)?;
         let [claim, volume] = found.read_claim(view)?;
@@ -122,6 +146,7 @@ pub(crate) async fn record_usage(request: PodCall<'_>, body: &Map<String, Value>
         if !matches!(location, Location::Directory { node, .. } if node == found.agent.node.name()) {
             return Err(conflict("the claim is no directory of this node"));
         }
+
         let annotate = |claim: &mut Value| {
             let text = (used > Quantity::ZERO).then(|| used.to_string().into());
             field::set_or_remove(claim, &["metadata", "annotations", USED], text);

@@ -1,5 +1,6 @@
-//! `POST .../placements/{p}/csi-volume`: all that a node has to tell the CSI driver of a Pod's volume. A kubelet reads it from
-//! six kinds of objects. So a node gets the Secrets of a volume only while it has a Pod that uses it.
+//! `POST .../placements/{p}/csi-volume`: returns all that a node has to pass to the CSI driver of a Pod's volume. A
+//! kubelet reads this from six kinds of objects. With this route, a node gets the Secrets of a volume only while it has
+//! a Pod that uses the volume.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -23,36 +24,43 @@ use super::tokens::{TOKENS_MAX, read_ttl_secs};
 use crate::request::fields;
 use crate::response::reply::Reply;
 
-/// What the keys begin with that describe the Pod to a driver.
+/// The prefix of the volume attributes that describe the Pod to a driver.
 const POD_KEYS: &str = "csi.storage.k8s.io/";
 
 pub(crate) async fn describe_volume(request: PodCall<'_>, body: &Map<String, Value>) -> Result<Reply, Problem> {
     request.authenticate().await?;
     let PodVolume { volume } = fields::read(body)?;
+
     let written = request.call.write(|view| {
         let found = request.find_volume(view, &volume)?;
+        // The volume is either inline in the Pod, or the PersistentVolume of a claim.
         let claimed = if found.source["csi"].is_object() { None } else { Some(found.read_claim(view)?) };
         let persistent = claimed.as_ref().map(|[_, volume]| &**volume);
         let source = persistent.map_or(&found.source["csi"], |volume| &volume["spec"]["csi"]);
+
         let name = field::text(source, &["driver"]).ok_or_else(|| conflict("the volume has no CSI driver"))?;
         let driver = CSI_DRIVERS.get(view, request.cluster, "", name)?.map(|mut driver| driver.value["spec"].take());
         let mut volume = describe(&found.pod.value, &found.source, persistent, driver.as_ref()).map_err(conflict)?;
         let driver = driver.unwrap_or_default();
+
         let read = |reference: &str| read_secret(request, view, &found.pod, &source[reference]);
         volume.stage_secrets = read("nodeStageSecretRef")?;
         volume.publish_secrets = read("nodePublishSecretRef")?;
         if claimed.as_ref().is_some_and(|[claim, _]| condition::is_true(claim, RESIZE_PENDING)) {
             volume.expand_secrets = read("nodeExpandSecretRef")?;
         }
+
         if persistent.is_some() && driver["attachRequired"] != false {
             volume.attachment = Some(read_attachment(view, &found.agent.node, &volume)?);
         }
+
         add_tokens(request, view, &found, &driver, volume)
     });
     Ok(Reply::ok(&written.await?.answer))
 }
 
-/// `used` is the volume as the Pod has it, and `driver` the spec of the CSIDriver.
+/// Describes a volume, without its Secrets and its attachment. `used` is the entry in the Pod's `spec.volumes`,
+/// `persistent` its PersistentVolume, and `driver` the spec of the CSIDriver.
 fn describe(
     pod: &Value,
     used: &Value,
@@ -62,6 +70,7 @@ fn describe(
     let spec = persistent.map_or(&Value::Null, |volume| &volume["spec"]);
     let source = if persistent.is_some() { &spec["csi"] } else { &used["csi"] };
     let text = |key| text_or_empty(source, &[key]).to_owned();
+
     let mode = if persistent.is_some() { "Persistent" } else { "Ephemeral" };
     let modes = driver.map(|driver| field::items(driver, &["volumeLifecycleModes"]));
     if !modes.map_or(mode == "Persistent", |modes| modes.iter().any(|own| own == mode)) {
@@ -70,18 +79,20 @@ fn describe(
             "volume mode \"{mode}\" not supported by driver {name}: see its CSIDriver's volumeLifecycleModes"
         ));
     }
+
     let driver = driver.unwrap_or(&Value::Null);
     let uid = text_or_empty(pod, &["metadata", "uid"]);
     let access_modes = field::items(spec, &["accessModes"]);
-    let is_of_one_node = access_modes.iter().any(|mode| mode == "ReadWriteOnce" || mode == "ReadWriteOncePod");
-    let of_pod = [
+    let is_single_node = access_modes.iter().any(|mode| mode == "ReadWriteOnce" || mode == "ReadWriteOncePod");
+    let pod_info = [
         ("pod.name", text_or_empty(pod, &["metadata", "name"])),
         ("pod.namespace", text_or_empty(pod, &["metadata", "namespace"])),
         ("pod.uid", uid),
         ("serviceAccount.name", text_or_empty(pod, &["spec", "serviceAccountName"])),
         ("ephemeral", if persistent.is_some() { "false" } else { "true" }),
     ];
-    let of_pod = of_pod.into_iter().filter(|_| driver["podInfoOnMount"] == true);
+    let pod_info = if driver["podInfoOnMount"] == true { &pod_info[..] } else { &[] };
+
     Ok(CsiVolume {
         driver: text("driver"),
         handle: match persistent {
@@ -95,24 +106,25 @@ fn describe(
         access_mode: access_modes.first().and_then(Value::as_str).unwrap_or("ReadWriteOnce").to_owned(),
         mount_options: Vec::deserialize(&spec["mountOptions"]).unwrap_or_default(),
         attributes: Strings::deserialize(&source["volumeAttributes"]).unwrap_or_default(),
-        pod_attributes: of_pod.map(|(key, value)| (format!("{POD_KEYS}{key}"), value.to_owned())).collect(),
+        pod_attributes: pod_info.iter().map(|&(key, value)| (format!("{POD_KEYS}{key}"), value.to_owned())).collect(),
         takes_fs_group: match text_or_empty(driver, &["fsGroupPolicy"]) {
             "None" => false,
             "File" => true,
-            _ => !text("fsType").is_empty() && (persistent.is_none() || is_of_one_node),
+            _ => !text("fsType").is_empty() && (persistent.is_none() || is_single_node),
         },
         requires_republish: driver["requiresRepublish"] == true,
         ..CsiVolume::default()
     })
 }
 
-/// Only the reference of a PersistentVolume has a namespace.
+/// Reads the Secret that a volume refers to. Only a reference in a PersistentVolume names a namespace.
 fn read_secret(request: PodCall<'_>, view: &View, pod: &StoredObject, reference: &Value) -> Result<Strings, Problem> {
     let Some(name) = field::text(reference, &["name"]) else { return Ok(Strings::new()) };
     let namespace = field::text(reference, &["namespace"]).unwrap_or_else(|| pod.namespace());
     let missing = || conflict(format!("the Secret {namespace}/{name} of the volume does not exist"));
     let key = SECRETS.key(request.cluster, namespace, name).ok_or_else(missing)?;
     let secret = open_secret(&request.call.api.options.root_key, &key, &view.get(&key)?.ok_or_else(missing)?)?;
+
     let decode = |(key, value): (&String, &Value)| {
         let text = STANDARD.decode(value.as_str().unwrap_or_default()).ok().and_then(|it| String::from_utf8(it).ok());
         let binary = || conflict(format!("{key} in the Secret {namespace}/{name} is not UTF-8, which CSI requires"));
@@ -121,11 +133,13 @@ fn read_secret(request: PodCall<'_>, view: &View, pod: &StoredObject, reference:
     field::map(&secret, &["data"]).into_iter().flatten().map(decode).collect()
 }
 
-/// The controller does not detach a volume that is in use. So one that is found attached and in use stays attached.
+/// Reads the state of the VolumeAttachment. The controller does not detach a volume that is in use, so a volume that is
+/// found attached and in use stays attached.
 fn read_attachment(view: &View, node: &StoredObject, volume: &CsiVolume) -> Result<CsiAttachment, Problem> {
     let name = attachment_name(&volume.handle, &volume.driver, node.name());
     let found = VOLUME_ATTACHMENTS.get(view, node.key.cluster(), "", &name)?.filter(|found| !found.is_terminating());
     let status = found.map(|mut found| found.value["status"].take()).unwrap_or_default();
+
     let name_in_use = name_in_use(&volume.driver, &volume.handle);
     let is_in_use = field::items(&node.value, &["status", "volumesInUse"]).iter().any(|used| *used == *name_in_use);
     let waits_for = if status["attached"] == true {
@@ -140,30 +154,35 @@ fn read_attachment(view: &View, node: &StoredObject, volume: &CsiVolume) -> Resu
 
 /// Adds the tokens of the Pod's service account that the driver asks for.
 fn add_tokens(
-    PodCall { call, cluster, .. }: PodCall<'_>,
+    request: PodCall<'_>,
     view: &View,
-    FoundVolume { agent, pod, .. }: &FoundVolume,
+    found: &FoundVolume,
     driver: &Value,
     mut volume: CsiVolume,
 ) -> Result<WritePlan<CsiVolume>, Problem> {
+    let PodCall { call, cluster, .. } = request;
+    let FoundVolume { agent, pod, .. } = found;
     let requests = field::items(driver, &["tokenRequests"]);
     if requests.is_empty() {
         return Ok(WritePlan::Unchanged(volume));
     }
+
     let name = pod.text(&["spec", "serviceAccountName"]);
     let account = SERVICE_ACCOUNTS.get(view, cluster, pod.namespace(), name)?;
     let account = account.ok_or_else(|| conflict(format!("the service account {name} does not exist")))?;
+
     let issuer = TokenIssuer::new(&call.api.store, view, cluster)?;
     let binding = Binding::to_account(&account).and_pod(view, cluster, pod)?;
     let mut tokens = Map::new();
     for request in requests.iter().take(TOKENS_MAX) {
         let audience = text_or_empty(request, &["audience"]).to_owned();
         let ttl_secs = read_ttl_secs(request);
-        let audiences = Vec::from_iter((!audience.is_empty()).then(|| audience.clone()));
+        let audiences = if audience.is_empty() { Vec::new() } else { vec![audience.clone()] };
         let token = issuer.issue(&audiences, ttl_secs, binding.clone())?;
         let expiry = call.attempts.now().plus_secs(ttl_secs).rfc3339();
         tokens.insert(audience, json!({"token": token, "expirationTimestamp": expiry}));
     }
+
     let are_secrets = driver["serviceAccountTokenInSecrets"] == true;
     let place = if are_secrets { &mut volume.publish_secrets } else { &mut volume.pod_attributes };
     place.insert(format!("{POD_KEYS}serviceAccount.tokens"), Value::Object(tokens).to_string());
@@ -194,7 +213,7 @@ mod tests {
         }
     }
 
-    /// The attributes of an inline volume come from whoever may create Pods, so the driver has to agree.
+    /// Any user who may create Pods chooses the attributes of an inline volume, so the driver has to allow that mode.
     #[test]
     fn a_driver_serves_only_its_modes() {
         let [persistent, ephemeral] = ["Persistent", "Ephemeral"].map(|mode| json!({"volumeLifecycleModes": [mode]}));

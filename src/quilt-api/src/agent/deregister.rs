@@ -1,4 +1,4 @@
-//! `POST .../deregister`: deletes the node, as a DELETE request of the tenant does.
+//! `POST .../deregister`: an agent deletes its own node, with the same effect as a DELETE request of the tenant.
 
 use quilt_kube_api::http::problem::Problem;
 

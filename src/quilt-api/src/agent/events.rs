@@ -1,4 +1,4 @@
-//! `POST .../events`: Kubernetes Events of an agent about the Pods of its node. They are sent to the leader, which
+//! `POST .../events`: an agent reports Kubernetes Events about the Pods of its node. They are sent to the leader, which
 //! writes them with low priority.
 
 use quilt_api_types::agents::{Event, Events};
@@ -22,6 +22,7 @@ pub(crate) async fn report(
 ) -> Result<Reply, Problem> {
     call.check(|view| call.agent(view, cluster, node).map(|_| ())).await?;
     let Events { events: sent } = fields::read(body)?;
+
     let mut reported = Vec::with_capacity(sent.len());
     for (index, Event { namespace, name, uid, r#type, reason, message, field_path }) in sent.into_iter().enumerate() {
         let event =
@@ -34,6 +35,7 @@ pub(crate) async fn report(
         })?;
         reported.push(event);
     }
+
     // Ignore Events about Pods of other nodes. If the Pod does not exist any more, accept the Event.
     let known = call.read(|view| {
         let agent = call.agent(view, cluster, node)?;
@@ -53,6 +55,7 @@ pub(crate) async fn report(
     if events.is_empty() {
         return Ok(Reply::success());
     }
+
     let request = EventsRequest { cluster: cluster.to_owned(), events };
     match request_leader(call.replica(), &request, call.remaining()).await {
         Ok(_) => Ok(Reply::success()),

@@ -1,8 +1,8 @@
 //! `POST .../heartbeat`: reports that a node is alive, and its current state.
 //!
-//! A heartbeat without changes is only sent to the leader, which keeps it in memory. The first one, and every one that
-//! changes the Node object, is a replicated write. Most are the same as the one before, and recognised by that. What the
-//! node has measured goes to the leader in any case, and is not stored.
+//! A heartbeat without changes is only sent to the leader, which keeps it in memory. The first heartbeat, and every one
+//! that changes the Node object, is a replicated write. Most heartbeats equal the one before, and take the fast path in
+//! [`repeats`]. The node's metrics go to the leader in any case, and are not stored.
 
 use http::HeaderMap;
 use quilt_api_types::agents::Heartbeat;
@@ -25,7 +25,7 @@ use super::heartbeat_batcher::{Beat, Outcome};
 use crate::openapi::route::Route;
 use crate::request::call::Call;
 use crate::request::fields;
-use crate::request::objects::Target;
+use crate::request::objects::ObjectTarget;
 use crate::resources::node_report::labels::{Reach, refuse_label};
 use crate::resources::node_report::{
     NodeReport, apply_network_problem, apply_state, hosts, note_heartbeat, parse_state, resources, usage,
@@ -43,23 +43,25 @@ pub(crate) async fn repeats(
 ) -> Result<bool, Problem> {
     let Route::Agent { cluster, node, .. } = *route else { return Ok(false) };
     let Some(last) = agents.unchanged.find(call.headers, cluster, node, body) else { return Ok(false) };
-    let Ok(measured) = usage::of(body) else { return Ok(false) };
+    let Ok(measured) = usage::read_metrics(body) else { return Ok(false) };
+
     let outcome = agents.heartbeats.send(call.replica(), Beat::Unchanged(last), measured, call.remaining()).await?;
     Ok(outcome == Outcome::Counted)
 }
 
-/// The digest of the CA file that the agent has, if it says so.
-fn ca_of(headers: &HeaderMap) -> Option<&str> {
+/// Returns the digest of the CA file that the agent has, if it sends one.
+fn read_ca_digest(headers: &HeaderMap) -> Option<&str> {
     let text = headers.get(CA_HEADER)?.to_str().ok()?;
     Digest::from_hex(text).map(|_| text)
 }
 
-/// What became of the last request to restart, if the agent takes such requests.
-fn restart_of(headers: &HeaderMap) -> Option<Value> {
+/// Returns what became of the last request to restart, if the agent takes such requests.
+fn read_restart(headers: &HeaderMap) -> Option<Value> {
     let text = headers.get(restart::HEADER)?.to_str().ok()?;
     Some(text.get(..restart::HEADER_BYTES_MAX).unwrap_or(text).into())
 }
 
+/// Handles a heartbeat in full: validates it, updates the Node if necessary, and notifies the leader.
 pub(crate) async fn heartbeat(
     agents: &AgentState,
     call: &Call<'_>,
@@ -73,19 +75,20 @@ pub(crate) async fn heartbeat(
     let state = parse_state(&state)?;
     report.check()?;
     if let Some(problem) = &network_problem {
-        fields::of_length("network_problem", problem, PROBLEM_CHARACTERS_MAX)?;
+        fields::check_length("network_problem", problem, PROBLEM_CHARACTERS_MAX)?;
     }
 
     let alive = |name| Beat::Confirmed(NodeName { cluster: cluster.to_owned(), node: name });
     let is_reviewed = call.attempts.may_be_reviewed(cluster);
     if is_reviewed {
-        // A webhook that refuses the report, or hangs, must not cost a node its Pods.
+        // Notify the leader first. An admission webhook that refuses the report, or hangs, must not cost a node its
+        // Pods.
         let _counted =
             agents.heartbeats.send(call.replica(), alive(name), report.measured.clone(), call.remaining()).await;
     }
 
     let now = call.attempts.now().rfc3339();
-    let ca = ca_of(call.headers);
+    let ca = read_ca_digest(call.headers);
     let reach = if call.replica().is_active(Feature::NodeLabelRestriction) { Reach::Own } else { Reach::All };
     let change = |node: &mut Value| {
         let before = node.clone();
@@ -95,14 +98,16 @@ pub(crate) async fn heartbeat(
                 return Ok(());
             }
         }
+
         apply_network_problem(network_problem.as_deref(), node, &now);
         report.apply(node, reach, &now);
         resources::copy_extended(node);
         if let Some(ca) = ca {
             field::set(node, &["metadata", "annotations", well_known::CA_SHA256], ca);
         }
-        field::set_or_remove(node, &["metadata", "annotations", restart::ANNOTATION], restart_of(call.headers));
+        field::set_or_remove(node, &["metadata", "annotations", restart::ANNOTATION], read_restart(call.headers));
         apply_state(state, node, &now);
+
         if is_reviewed {
             leave_taints_to_controller(node, &before);
         }
@@ -112,86 +117,105 @@ pub(crate) async fn heartbeat(
         }
         Ok(())
     };
+
     let plan = |view: &View| {
         let agent = call.agent(view, cluster, node)?;
         let name = agent.node.name().to_owned();
         let mut changed = agent.node.value.clone();
         change(&mut changed)?;
-        let refused = report.restricted_label(&agent.node.value).filter(|_| reach == Reach::Own);
+
+        let refused = if reach == Reach::Own { report.restricted_label(&agent.node.value) } else { None };
         if changed == agent.node.value {
             if refused.is_none() {
                 agents.unchanged.remember(call.headers, view, &agent, body)?;
             }
             return Ok(WritePlan::Unchanged((name, refused, Vec::new())));
         }
+
         let events = list_warnings(&agent.node.value, &changed);
-        let target = Target::new(call, agent.authorized(), NODES.kind(), "", &name);
+        let target = ObjectTarget::new(call, agent.authorized(), NODES.kind(), "", &name);
         let plan = target.update(view, Part::Whole, change)?.map(|_| (name, refused, events));
         if refused.is_some() { Ok(plan) } else { call.record_reply(plan, |_| Reply::success()) }
     };
+
     // If nothing changes, `write` confirms that on a linearizable view, so that every replica refuses a revoked token
     // at once. Linearizable reads are batched, which keeps this cheap.
     let written = call.write(plan).await?;
     let (name, refused, events) = written.answer;
+
     if !events.is_empty() {
-        events.iter().for_each(|event| tracing::warn!(cluster, node = name, "{}", event.message.escape_debug()));
+        for event in &events {
+            tracing::warn!(cluster, node = name, "{}", event.message.escape_debug());
+        }
         let request = EventsRequest { cluster: cluster.to_owned(), events };
         let _may_be_lost = request_leader(call.replica(), &request, call.remaining()).await;
     }
+
     let sent = agents.heartbeats.send(call.replica(), alive(name), report.measured.clone(), call.remaining()).await;
-    // A written Node object shows the leader that the node is alive.
+    // A failure matters only if nothing was written: a written Node object also shows the leader that the node is
+    // alive.
     if written.first.is_none() {
         sent?;
     }
-    // A label must not cost a node its Pods.
+
+    // A restricted label is refused only now, after the heartbeat has counted, so that it does not cost a node its
+    // Pods.
     match refused {
         Some(label) => Err(refuse_label(label, "the rest of the heartbeat was accepted")),
         None => Ok(Reply::success()),
     }
 }
 
-/// Makes the return of a node a change of its status alone. A webhook for Nodes may run on this very node, and is then out of
-/// reach until the node is ready.
+/// Keeps the taints `not-ready` and `unreachable`, for the node controller to remove. The return of a node then changes
+/// only its status. This matters because a webhook for Nodes may run on this very node, and is out of reach until it is
+/// ready.
 fn leave_taints_to_controller(node: &mut Value, before: &Value) {
     const TAINTS: [&str; 2] = ["spec", "taints"];
-    let is_of_absence = |taint: &Value| {
+    let is_absence_taint = |taint: &Value| {
         [well_known::TAINT_NOT_READY, well_known::TAINT_UNREACHABLE].contains(&field::text_or_empty(taint, &["key"]))
     };
 
-    let others = field::items(before, &TAINTS).iter().filter(|taint| !is_of_absence(taint));
+    let others = field::items(before, &TAINTS).iter().filter(|taint| !is_absence_taint(taint));
     if others.eq(field::items(node, &TAINTS)) {
         field::keep(node, before, &TAINTS);
     }
 }
 
-/// The Events about what a heartbeat has changed in its Node.
+/// Returns the warning Events about what a heartbeat has changed in its Node.
 fn list_warnings(before: &Value, after: &Value) -> Vec<PodEvent> {
     const COPIED: &str = "A second host has a copy of this node's data directory, and is refused. If that host is the copy, \
         run quiltd agent reset there, and join it as a new node.";
-    let [refused, problem] = [
-        [before, after].map(|node| field::text(node, &["metadata", "annotations", well_known::REFUSED_HOSTS])),
-        [before, after].map(|node| {
-            let broken = condition::get(node, NETWORK_UNAVAILABLE).filter(|known| known["status"] == "True");
-            broken.and_then(|broken| broken["message"].as_str())
-        }),
-    ]
-    .map(|[old, new]| new.filter(|_| old != new));
-    let [name, uid] = ["name", "uid"].map(|field| field::text_or_empty(after, &["metadata", field]));
-    let warnings = [(DUPLICATE_NODE, refused.map(|_| COPIED)), (NETWORK_UNAVAILABLE, problem)];
-    let event = |(reason, message): (&str, Option<&str>)| {
-        let name = name.into();
-        let uid = uid.into();
-        let reason = reason.into();
-        let message = message?.into();
-        Some(PodEvent {
-            name,
-            uid,
-            reason,
-            message,
-            namespace: String::new(),
-            field_path: String::new(),
-            r#type: "Warning".into(),
-        })
-    };
-    warnings.into_iter().filter_map(event).collect()
+
+    let mut warnings = Vec::new();
+    if read_refused_hosts(after).is_some() && read_refused_hosts(after) != read_refused_hosts(before) {
+        warnings.push(build_warning(after, DUPLICATE_NODE, COPIED));
+    }
+    if let Some(problem) = read_network_problem(after)
+        && Some(problem) != read_network_problem(before)
+    {
+        warnings.push(build_warning(after, NETWORK_UNAVAILABLE, problem));
+    }
+
+    warnings
+}
+
+fn read_refused_hosts(node: &Value) -> Option<&str> {
+    field::text(node, &["metadata", "annotations", well_known::REFUSED_HOSTS])
+}
+
+fn read_network_problem(node: &Value) -> Option<&str> {
+    let broken = condition::get(node, NETWORK_UNAVAILABLE).filter(|known| known["status"] == "True")?;
+    broken["message"].as_str()
+}
+
+fn build_warning(node: &Value, reason: &str, message: &str) -> PodEvent {
+    PodEvent {
+        name: field::text_or_empty(node, &["metadata", "name"]).into(),
+        uid: field::text_or_empty(node, &["metadata", "uid"]).into(),
+        reason: reason.into(),
+        message: message.into(),
+        namespace: String::new(),
+        field_path: String::new(),
+        r#type: "Warning".into(),
+    }
 }

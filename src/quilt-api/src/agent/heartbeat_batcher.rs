@@ -1,6 +1,6 @@
 //! [`HeartbeatBatcher`]: sends heartbeats of nodes to the leader in batches. The leader keeps them in memory.
 //!
-//! A batch has the nodes of all tenants, so it is sent by a task of its own, and not under the allowance of a request.
+//! A batch has the nodes of all tenants, so it is sent by a task of its own, and is not charged to any one request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,24 +18,28 @@ use tokio::time::Instant;
 use super::unchanged::Unchanged;
 use crate::response::refuse;
 
-/// How long a batch of heartbeats that have changed something is open: others may wait for the change.
+/// How long a batch of fully handled heartbeats stays open. It is short, because others may wait for their changes.
 const OPEN_FOR: Duration = Duration::from_millis(25);
-/// The same for heartbeats that change nothing. Nobody waits for them, and each batch asks the leader and a quorum, which
-/// costs far more than another heartbeat in it.
+/// How long a batch of unchanged heartbeats stays open. Nothing depends on them soon, and each batch asks the leader
+/// and a quorum, which costs far more than one more heartbeat in it.
 const UNCHANGED_OPEN_FOR: Duration = Duration::from_millis(250);
-/// Heartbeats in one batch.
+/// The maximum number of heartbeats in one batch.
 const BATCH_MAX: usize = 10_000;
-/// Containers in one request to the leader, which has to fit into a message between replicas.
+/// The maximum number of containers with metrics in one request to the leader, which has to fit into a message between
+/// replicas.
 const CONTAINERS_MAX: usize = 20_000;
 
+/// The outcomes of a batch, in the order of its heartbeats. All requests of the batch await this future.
 type Sent = Shared<BoxFuture<'static, Result<Arc<[Outcome]>, Problem>>>;
+/// The heartbeats of a batch, each with its metrics.
 type Beats = Arc<Mutex<Vec<(Beat, Option<NodeUsage>)>>>;
 
 /// A heartbeat that was received.
 pub(crate) enum Beat {
-    /// Its node was looked at.
+    /// The heartbeat was handled in full, which includes the check of its token.
     Confirmed(NodeName),
-    /// It seems to change nothing, which has still to be confirmed.
+    /// The heartbeat equals the last one. A linearizable read has still to confirm that its node and token are
+    /// unchanged.
     Unchanged(Arc<Unchanged>),
 }
 
@@ -43,16 +47,17 @@ pub(crate) enum Beat {
 pub(crate) enum Outcome {
     /// The leader knows that the node is alive.
     Counted,
-    /// The node, its token or its cluster has changed: the heartbeat has to be looked at.
+    /// The node, its token or its cluster has changed, so the heartbeat has to be handled in full.
     Changed,
 }
 
-type Open = Arc<Mutex<Option<(Beats, Sent)>>>;
+/// The batch that currently collects heartbeats.
+type OpenBatch = Arc<Mutex<Option<(Beats, Sent)>>>;
 
 #[derive(Default)]
 pub(crate) struct HeartbeatBatcher {
-    confirmed: Open,
-    unchanged: Open,
+    confirmed: OpenBatch,
+    unchanged: OpenBatch,
 }
 
 impl HeartbeatBatcher {
@@ -68,12 +73,13 @@ impl HeartbeatBatcher {
             Beat::Confirmed(_) => (&self.confirmed, OPEN_FOR),
             Beat::Unchanged(_) => (&self.unchanged, UNCHANGED_OPEN_FOR),
         };
+
         let (place, sent) = {
             let mut open = batches.lock();
             let full = open.as_ref().is_some_and(|(beats, _)| beats.lock().len() >= BATCH_MAX);
             let (beats, sent) = match open.take() {
                 Some(batch) if !full => batch,
-                _ => batch(batches, open_for, replica.clone(), deadline),
+                _ => start_batch(batches, open_for, replica.clone(), deadline),
             };
             let place = {
                 let mut beats = beats.lock();
@@ -83,14 +89,17 @@ impl HeartbeatBatcher {
             *open = Some((beats, sent.clone()));
             (place, sent)
         };
+
         Ok(sent.await?.get(place).copied().unwrap_or(Outcome::Changed))
     }
 }
 
-fn batch(open: &Open, open_for: Duration, replica: Replica, deadline: Duration) -> (Beats, Sent) {
+/// Starts an empty batch, and spawns the task that closes and sends it after `open_for`.
+fn start_batch(open: &OpenBatch, open_for: Duration, replica: Replica, deadline: Duration) -> (Beats, Sent) {
     let beats = Beats::default();
     let open = Arc::clone(open);
     let own = Arc::clone(&beats);
+
     let sent = async move {
         tokio::time::sleep(open_for).await;
         {
@@ -99,16 +108,18 @@ fn batch(open: &Open, open_for: Duration, replica: Replica, deadline: Duration) 
                 *open = None;
             }
         }
+
         let beats = std::mem::take(&mut *own.lock());
         report(&replica, beats, deadline).await
     };
+
     let stopped = |_| Err(Problem::unavailable("this replica is stopping"));
     let sent = tokio::spawn(sent).map(move |joined| joined.unwrap_or_else(stopped));
     (beats, sent.boxed().shared())
 }
 
-/// Confirms what seems to be unchanged with one linearizable read for all, so that every replica refuses a revoked token
-/// at once, and reports all living nodes to the leader.
+/// Reports the living nodes of a batch to the leader. First confirms all unchanged heartbeats with one linearizable
+/// read, so that every replica refuses a revoked token at once.
 async fn report(
     replica: &Replica,
     beats: Vec<(Beat, Option<NodeUsage>)>,
@@ -119,6 +130,7 @@ async fn report(
     if beats.iter().any(|(beat, _)| matches!(beat, Beat::Unchanged(_))) {
         view = Some(replica.read(Consistency::Linearizable, deadline).await?);
     }
+
     let mut outcomes = Vec::with_capacity(beats.len());
     let mut requests = Requests::default();
     for (one, usage) in beats {
@@ -134,6 +146,7 @@ async fn report(
             requests.add(node, usage);
         }
     }
+
     for request in requests.all {
         let left = until.saturating_duration_since(Instant::now());
         request_leader(replica, &request, left).await.map_err(refuse::leader_failed)?;
@@ -141,11 +154,11 @@ async fn report(
     Ok(outcomes.into())
 }
 
-/// The requests for one batch. Nearly always it is one.
+/// The requests to the leader for one batch. Nearly always there is only one.
 #[derive(Default)]
 struct Requests {
     all: Vec<HeartbeatsRequest>,
-    /// In the last request.
+    /// The number of containers in the last request.
     containers: usize,
 }
 
@@ -156,6 +169,7 @@ impl Requests {
             self.all.push(HeartbeatsRequest::default());
             self.containers = 0;
         }
+
         self.containers += containers;
         let Some(request) = self.all.last_mut() else { return };
         if let Some(usage) = usage {
@@ -180,6 +194,7 @@ mod tests {
             let usage = (containers > 0).then(|| NodeUsage { pods: vec![pod], ..NodeUsage::default() });
             requests.add(NodeName { cluster: "c".into(), node: format!("n{at}") }, usage);
         }
+
         let counts = requests.all.iter().map(|request| (request.beat.len(), request.usage.len()));
         assert_eq!(counts.collect::<Vec<_>>(), [(2, 1), (1, 1)]);
     }

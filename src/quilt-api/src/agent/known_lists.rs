@@ -1,8 +1,8 @@
-//! [`KnownLists`]: recognises polls for placements that the agent has already, so that they cost no look into any object.
+//! [`KnownLists`]: recognises a poll for placements whose answer the agent has already, without parsing any object.
 //!
 //! A list depends on the Pods of its node and on the records that they refer to. While all of these are at the same
-//! revisions, the list is the same. The owner of many Pods changes its status with each of them, on whichever node, so a
-//! changed owner is read and compared before the list is built again.
+//! revisions, the list is the same. An owner such as a ReplicaSet changes its status with each of its Pods on any node,
+//! so a changed owner is read and compared before the list is built again.
 
 use std::sync::Arc;
 
@@ -22,18 +22,19 @@ use crate::response::reply::is_known;
 
 /// The last list of each node, by the key of its Node.
 #[derive(Default)]
-pub(crate) struct KnownLists(NodeCache<Key, Arc<Known>>);
+pub(crate) struct KnownLists(NodeCache<Key, Arc<KnownList>>);
 
+/// The entity tag of a list, and the versions of all that the list was built from.
 #[derive(Clone)]
-struct Known {
+struct KnownList {
     tag: String,
     node_id: String,
     is_pod_agent: bool,
     pods: PodsVersion,
     dependencies: Arc<[Key]>,
-    /// What the first of `dependencies`, which are owners, contribute to the tag.
+    /// The first entries of `dependencies` are owners. This has a hash of what each contributes to the tag.
     owners: Arc<[u64]>,
-    /// When each of `dependencies` was last written, as of `checked`.
+    /// The revision of each of `dependencies`, as of `checked`.
     revisions: Arc<[Option<Revision>]>,
     checked: Revision,
 }
@@ -42,8 +43,8 @@ fn read_revisions(view: &View, keys: &[Key]) -> Result<Arc<[Option<Revision>]>, 
     keys.iter().map(|key| view.revision_of(key)).collect()
 }
 
-impl Known {
-    /// This list as of `view`, unless one of its dependencies makes it another one.
+impl KnownList {
+    /// Returns this list with the revisions of `view`, or `None` if a changed dependency makes it outdated.
     fn check_dependencies(&self, view: &View) -> Result<Option<Self>, ReadError> {
         let revisions = read_revisions(view, &self.dependencies)?;
         for (index, key) in self.dependencies.iter().enumerate() {
@@ -54,12 +55,14 @@ impl Known {
                 }
             }
         }
+
         Ok(Some(Self { revisions, checked: view.revision(), ..self.clone() }))
     }
 }
 
 impl KnownLists {
-    /// The list of `node` for `view`, or for a newer view. If the client has it, it may be without its document.
+    /// Returns the list of `node` for `view`, or for a newer view. If the client has it already, it may lack its
+    /// document.
     ///
     /// Lists are built on other threads. Thousands are needed at once when the nodes of a lost replica arrive, or when a
     /// ConfigMap of all nodes changes, and heartbeats must not wait behind them.
@@ -73,6 +76,7 @@ impl KnownLists {
         if let Some(list) = self.find(call, bound, &view, &node)? {
             return Ok(list);
         }
+
         let place = call.api.store.parsers.place(Some(node.key.cluster()), usize::MAX);
         let lists = Arc::clone(self);
         let bound = Arc::clone(bound);
@@ -81,6 +85,7 @@ impl KnownLists {
         built.unwrap_or_else(|| Err(Problem::unavailable("this replica is stopping")))
     }
 
+    /// Returns the remembered list, without its document, if the client has it and it is still current.
     fn find(
         &self,
         call: &Call<'_>,
@@ -91,14 +96,17 @@ impl KnownLists {
         let Some(known) = self.0.get(&node.key).filter(|known| is_known(call.headers, &known.tag)) else {
             return Ok(None);
         };
+
         let (view, pods) = bound.read(view, node.key.cluster(), |pods| pods.version_on(node.name()))?;
         if known.pods != pods || known.node_id != node.uid() || known.is_pod_agent != is_pod_agent(node) {
             return Ok(None);
         }
+
         if !known.dependencies.iter().all(|key| view.is_unchanged(&KeyPrefix::exact(key), known.checked)) {
             let Some(checked) = known.check_dependencies(&view)? else { return Ok(None) };
             self.0.insert(node.key.clone(), Arc::new(checked));
         }
+
         Ok(Some(Assignments {
             node: node.key.clone(),
             node_id: known.node_id.clone(),
@@ -121,10 +129,11 @@ impl KnownLists {
         let cluster = node.key.cluster();
         let name = node.name();
         let (view, (pods, version)) = bound.read(view, cluster, |pods| (pods.on(name), pods.version_on(name)))?;
-        let list = Assignments::of(&view, cluster, root, node, pods)?;
-        // Deleted Pods have to be found again until they are removed.
+        let list = Assignments::build(&view, cluster, root, node, pods)?;
+
+        // A list with deleted Pods is not remembered, because those have to be found again until they are removed.
         if list.ended.is_empty() {
-            let known = Known {
+            let known = KnownList {
                 tag: list.tag.clone(),
                 node_id: list.node_id.clone(),
                 is_pod_agent: is_pod_agent(node),
@@ -136,6 +145,7 @@ impl KnownLists {
             };
             self.0.insert(node.key.clone(), Arc::new(known));
         }
+
         Ok(list)
     }
 }

@@ -1,7 +1,8 @@
-//! [`Materials`]: what the Pods in a list of placements take from other objects, as JSON.
+//! [`Materials`]: renders, as JSON, what the Pods in a list of placements take from other objects: variables and files
+//! from ConfigMaps and Secrets, logins for registries, and the locations of claims.
 //!
 //! Each object is read once, and each value is encoded once. A Pod that would make the list too large gets nothing, and
-//! the others are not affected.
+//! the other Pods are not affected.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -25,23 +26,25 @@ use super::tokens::needs_tokens;
 use crate::response::refuse;
 use crate::response::reply::Document;
 
-/// Of the text for all Pods of a list, except the small ones. An agent of 0.3.0 reads 64 MiB.
+/// The maximum size of the materials of all Pods of a list, except the small ones. An agent of 0.3.0 reads at most 64
+/// MiB.
 const LIST_BYTES_MAX: usize = 44 << 20;
-/// Pods up to this size have a share of their own, which no large one can take.
+/// Pods with materials up to this size draw on [`SMALL_SHARE_BYTES`], which large Pods cannot use up.
 const SMALL_BYTES_MAX: usize = 128 << 10;
 const SMALL_SHARE_BYTES: usize = 16 << 20;
 
-/// The key of an object that a Pod in `namespace` refers to.
-pub(super) fn key_of(cluster: &str, kind: Referred, namespace: &str, name: &str) -> Option<Key> {
+/// Returns the key of an object that a Pod in `namespace` refers to.
+pub(super) fn referred_key(cluster: &str, kind: Referred, namespace: &str, name: &str) -> Option<Key> {
     let group = if kind == Referred::RuntimeClass { "node.k8s.io" } else { "" };
     Key::new(cluster, group, kind.resource(), kind.namespace(namespace), name).ok()
 }
 
-/// A Secret with nothing but its `data`.
+/// Decrypts a stored Secret, and returns an object that has only its `data`.
 pub(super) fn open_secret(root: &RootKey, key: &Key, record: &Record) -> Result<Value, Problem> {
     if record.sealed.is_empty() {
         return Ok(json!({}));
     }
+
     let object = store::parse(key, record)?;
     let bound_to = [SECRETS.kind, object.namespace(), object.name(), object.uid()].join("\0");
     let plain = seal::open(root, bound_to.as_bytes(), &record.sealed).map_err(refuse::internal)?;
@@ -59,9 +62,9 @@ pub(super) struct Materials<'a> {
     view: &'a View,
     cluster: &'a str,
     root: &'a RootKey,
-    /// `None` for an object that does not exist.
+    /// The objects read so far. `None` for an object that does not exist.
     read: BTreeMap<Key, Option<Source>>,
-    /// By the address and the length of a value in `read`.
+    /// The encoded values, keyed by the memory address and the length of the value in `read`.
     encoded: HashMap<(usize, usize, Encoding), Bytes>,
     bytes_left: usize,
     small_bytes_left: usize,
@@ -80,13 +83,15 @@ impl<'a> Materials<'a> {
         }
     }
 
-    /// The parts of the text of [`Sent`], with sorted fields.
-    pub(super) fn of(&mut self, pod: &StoredObject) -> Result<Vec<Bytes>, Problem> {
+    /// Renders the materials of one Pod as parts of JSON text, with sorted fields. If they are too large, renders an
+    /// error instead.
+    pub(super) fn render_for_pod(&mut self, pod: &StoredObject) -> Result<Vec<Bytes>, Problem> {
         let limit = self.bytes_left.clamp(SMALL_BYTES_MAX, BYTES_MAX);
         let error = match self.resolve(pod, limit)? {
             Ok(resolved) => {
                 let counted = resolved.bytes;
                 let parts = self.render(pod, resolved, None)?;
+
                 // Escapes make a text up to six times as long.
                 let bytes = counted.max(parts.iter().map(Bytes::len).sum());
                 let is_small = bytes <= SMALL_BYTES_MAX.min(self.small_bytes_left);
@@ -99,6 +104,7 @@ impl<'a> Materials<'a> {
             }
             Err(too_large) => (limit == BYTES_MAX).then(|| too_large.to_string()),
         };
+
         let error = error.unwrap_or_else(|| {
             let mib = LIST_BYTES_MAX >> 20;
             format!("the variables and files of this node's Pods exceed {mib} MiB in one list; upgrade its agent")
@@ -109,7 +115,8 @@ impl<'a> Materials<'a> {
             pod = pod.name(),
             "a Pod cannot start: {error}"
         );
-        // It is as if no object existed.
+
+        // The Pod is rendered as if none of the objects that it refers to existed.
         self.render(pod, references::resolve(&pod.value, usize::MAX, |_, _| None).unwrap_or_default(), Some(error))
     }
 
@@ -121,6 +128,7 @@ impl<'a> Materials<'a> {
             token_key = Some(id);
             self.read.entry(key).or_default();
         }
+
         let login = |Login { registry, username, password }| RegistryLogin { registry, username, password };
         let rest = json!(Sent {
             claims: resolved.claims.into_iter().map(|(name, volume)| (name, locate(volume))).collect(),
@@ -132,6 +140,7 @@ impl<'a> Materials<'a> {
             error,
             ..Sent::default()
         });
+
         let mut document = Document::default();
         write_object(&mut document, rest.as_object().into_iter().flatten(), |document, name, value| {
             if name == field!(Sent.env) {
@@ -145,31 +154,41 @@ impl<'a> Materials<'a> {
         Ok(document.finish())
     }
 
-    /// Keys of all referenced objects, including those that do not exist.
+    /// Returns the keys of all referenced objects, including those that do not exist.
     pub(super) fn into_keys(self) -> impl Iterator<Item = Key> {
         self.read.into_keys()
     }
 
     fn resolve(&mut self, pod: &StoredObject, limit: usize) -> Result<Result<Resolved, TooLarge>, Problem> {
+        // The lookup that `resolve` calls cannot fail, so a read error is kept aside.
         let mut failure = None;
-        let find =
-            |kind, name: &str| self.find(kind, pod.namespace(), name).map_err(|error| failure = Some(error)).ok()?;
+        let find = |kind, name: &str| match self.find(kind, pod.namespace(), name) {
+            Ok(source) => source,
+            Err(error) => {
+                failure = Some(error);
+                None
+            }
+        };
         let resolved = references::resolve(&pod.value, limit, find);
+
         failure.map_or(Ok(resolved), Err)
     }
 
     fn find(&mut self, kind: Referred, namespace: &str, name: &str) -> Result<Option<Source>, Problem> {
-        let Some(key) = key_of(self.cluster, kind, namespace, name) else { return Ok(None) };
+        let Some(key) = referred_key(self.cluster, kind, namespace, name) else { return Ok(None) };
         let entry = match self.read.entry(key) {
             Entry::Occupied(known) => return Ok(known.get().clone()),
             Entry::Vacant(entry) => entry,
         };
+
         let object = match self.view.get(entry.key())? {
             Some(record) if kind == Referred::Secret => Some(open_secret(self.root, entry.key(), &record)?),
             Some(record) => Some(store::parse(entry.key(), &record)?.value),
             None => None,
         };
-        // An agent of 0.3.0 would create an empty directory for a clone or a restore.
+
+        // A volume that still waits for its clone or restore is hidden, because an agent of 0.3.0 would create an empty
+        // directory for it.
         let is_unfilled = |volume: &Value| {
             let annotations = &volume["metadata"]["annotations"];
             annotations[quilt_values::volumes::SOURCE].is_string()
@@ -207,7 +226,8 @@ fn write_object<'a, T>(
     document.write("}");
 }
 
-/// Agents that read this have named their directories after the volumes, and not after the handles.
+/// Returns where the data of a volume is. The agents that use this route name a directory after its volume, not after
+/// its handle.
 fn locate(volume: BoundVolume) -> ClaimLocation {
     match volume.location {
         Location::Directory { node, .. } => ClaimLocation { path: None, volume: Some(volume.name), node: Some(node) },

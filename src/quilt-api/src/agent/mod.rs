@@ -1,5 +1,17 @@
-//! `/api/agent/clusters/{c}/nodes/...`: routes for agents, which require a join token or a node token. Every invalid
-//! credential gets the same 401, so that agents cannot find out which clusters and nodes exist.
+//! `/api/agent/clusters/{c}/nodes/...`: routes for *agents*, the programs that run Pods on a node. They require a join
+//! token or a node token. Every invalid credential gets the same 401, so that agents cannot find out which clusters and
+//! nodes exist. A *placement* is a Pod that is assigned to a node, and a *long poll* is a GET whose response waits for
+//! a change.
+//!
+//! | job | routes | what they use |
+//! | --- | --- | --- |
+//! | join and leave | `register`, `allocation`, `deregister` | `registration_batcher` |
+//! | stay alive | `heartbeat` | `heartbeat_batcher`, `unchanged`, `node_cache` |
+//! | get Pods, each object once | `objects` | `listing`, `changes` |
+//! | get Pods, as one document | `placements` | `assignments`, `materials`, `known_lists`, `changes` |
+//! | run Pods | `report`, `events`, `tokens`, `access_reviews` | |
+//! | network | `network`, `peers` | |
+//! | volumes | `volumes`, `orphans`, `claims`, `csi`, `csi_node` | |
 
 pub(crate) mod access_reviews;
 pub(crate) mod allocation;
@@ -41,7 +53,7 @@ use self::peers::Peers;
 use self::registration_batcher::Registrations;
 use self::unchanged::UnchangedHeartbeats;
 
-/// For how many nodes a replica remembers their last heartbeat and lists.
+/// The maximum number of nodes whose last heartbeat and lists a replica remembers.
 const NODES_MAX: usize = 200_000;
 
 /// The indexes, caches and queues that one replica keeps in memory for the routes of agents.
@@ -50,6 +62,7 @@ pub(crate) struct AgentState {
     heartbeats: HeartbeatBatcher,
     pub(crate) unchanged: UnchangedHeartbeats,
     known_lists: Arc<KnownLists>,
+    /// The Pods that are bound to each node.
     bound: Arc<Indexes<PodsByNode>>,
     peers: Indexes<Peers>,
     network: Arc<Indexes<Network>>,

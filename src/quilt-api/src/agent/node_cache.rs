@@ -1,5 +1,5 @@
-//! [`NodeCache`]: what a replica remembers of the nodes that use it. A node that was deleted, or has moved to another
-//! replica, stops asking and is forgotten.
+//! [`NodeCache`]: a map with an entry for each node that uses this replica. A node that was deleted, or has moved to
+//! another replica, stops asking, and its entry expires.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -17,7 +17,7 @@ pub(super) struct NodeCache<K, V>(Mutex<Entries<K, V>>);
 
 #[derive(Debug)]
 struct Entries<K, V> {
-    /// Each with whether it was used in this period.
+    /// Each value, and whether it was used in this period.
     values: HashMap<K, (V, bool)>,
     period_ends: Instant,
 }
@@ -46,7 +46,8 @@ impl<K: Eq + Hash, V: Clone> NodeCache<K, V> {
         Some(value.clone())
     }
 
-    /// A full cache takes no further key, so that a flood of new nodes does not displace those that are in use.
+    /// Inserts or replaces a value. A full cache takes no further key, so that a flood of new nodes does not displace
+    /// the nodes in use.
     pub(super) fn insert(&self, key: K, value: V) {
         let mut entries = self.0.lock();
         entries.forget_unused(Instant::now());
@@ -65,10 +66,12 @@ mod tests {
         let cache = NodeCache::default();
         cache.insert("asks", 1);
         cache.insert("gone", 2);
+
         for _ in 0..2 {
             cache.0.lock().period_ends = Instant::now();
             assert_eq!(cache.get(&"asks"), Some(1));
         }
+
         assert_eq!(cache.get(&"gone"), None);
     }
 }

@@ -1,5 +1,6 @@
-//! `GET .../revisions` and `GET .../objects`: an agent learns which objects it needs and which have changed, and then reads
-//! those that it lacks. So it gets each version of an object once, however many Pods refer to it, and from any replica.
+//! `GET .../revisions` and `GET .../objects`: an agent polls for the revisions of the objects that it needs, and then
+//! reads the objects that it lacks. So it gets each version of an object once, however many Pods refer to it, and from
+//! any replica.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use tokio::time::Instant;
 
 use super::AgentState;
 use super::changes::{SETTLE, wait_for_change};
-use super::listing::{Listing, id_of};
+use super::listing::{Listing, listing_id};
 use super::materials::open_secret;
 use crate::request::call::Call;
 use crate::request::query::query_value;
@@ -27,7 +28,7 @@ use crate::response::reply::{Document, Reply, is_known};
 /// No further object is added to a response of this size.
 const RESPONSE_BYTES: usize = 4 << 20;
 
-/// The key of the Node, and its listing on a linearizable view.
+/// Authenticates the agent. Returns the key of its Node, a linearizable view, and the node's listing in that view.
 async fn read_listing(
     agents: &AgentState,
     call: &Call<'_>,
@@ -40,6 +41,7 @@ async fn read_listing(
     Ok((key, view, listing))
 }
 
+/// Handles the long poll for revisions.
 pub(crate) async fn list_revisions(
     agents: &AgentState,
     call: &Call<'_>,
@@ -48,12 +50,15 @@ pub(crate) async fn list_revisions(
     wait_secs: u64,
 ) -> Result<Reply, Problem> {
     let until = Instant::now() + Duration::from_secs(wait_secs);
-    // A poll that waits keeps no view.
+    // The view is dropped here, because a waiting poll must not keep one.
     let (key, mut from, mut listing) = Box::pin(read_listing(agents, call, cluster, node))
         .await
         .map(|(key, view, listing)| (key, view.revision(), listing))?;
+
+    // The listing that the agent has, if this replica knows it, is the base of a delta.
     let candidates = [Some(Arc::clone(&listing)), agents.listings.sent.get(&key)];
     let known = candidates.into_iter().flatten().find(|listing| is_known(call.headers, &listing.tag));
+
     // Respond early if this replica stops or is cut off, so that the agent can use another one.
     let mut unavailable = call.api.unavailable();
     while wait_secs > 0 && is_known(call.headers, &listing.tag) {
@@ -65,22 +70,27 @@ pub(crate) async fn list_revisions(
         if !changed {
             break;
         }
+
         tokio::time::sleep(SETTLE).await;
         let view = call.replica().read(Consistency::Stale, Duration::from_secs(1)).await?;
         // An error on local state may be wrong. End the wait: the next poll uses a linearizable view.
         let Ok(_) = call.agent(&view, cluster, node) else { break };
         let Ok((view, now)) = Box::pin(agents.listings.read(call, &agents.bound, &view, &key)).await else { break };
-        (from, listing) = (view.revision(), now);
+        from = view.revision();
+        listing = now;
     }
+
     agents.listings.sent.insert(key, Arc::clone(&listing));
     let tag = listing.tag.clone();
     if is_known(call.headers, &tag) {
         return Ok(Reply::not_modified(tag).with_control_plane(identify_control_plane(call.api)));
     }
+
     let document = serde_json::to_vec(&listing.document(known.as_deref())).map_err(refuse::internal)?;
     Ok(Reply::text(document.into()).with_etag(tag).with_control_plane(identify_control_plane(call.api)))
 }
 
+/// Returns the objects whose ids are in the query.
 pub(crate) async fn get(
     agents: &AgentState,
     call: &Call<'_>,
@@ -102,8 +112,8 @@ pub(crate) async fn get(
     let mut bytes = 0;
     document.write(r#"{"objects":["#);
     for (index, id) in ids.into_iter().enumerate() {
-        // Only what the Pods of this node refer to.
-        let key = listing.objects.keys().find(|key| id.ends_with(key.parts().name) && id_of(key) == id);
+        // A node may read only its own Node, its Pods, and the objects that they refer to.
+        let key = listing.objects.keys().find(|key| id.ends_with(key.parts().name) && listing_id(key) == id);
         let key = if id == OWN_NODE { Some(&own) } else { key };
         let found = key.map(|key| view.get(key)).transpose()?.flatten().zip(key);
         bytes += found.as_ref().map_or(0, |(record, _)| record.value.len() + record.sealed.len());
@@ -121,7 +131,7 @@ pub(crate) async fn get(
             }
             Some((record, key)) => {
                 // Stored objects have no `apiVersion` and `kind`: the prefix with both replaces the opening brace.
-                document.write(prefix_of(key)?.bytes());
+                document.write(object_prefix(key)?.bytes());
                 document.share(&record.value.slice(record.value.len().min(1)..));
             }
         }
@@ -130,6 +140,7 @@ pub(crate) async fn get(
             break;
         }
     }
+
     document.write("]}");
     Ok(Reply::parts(document.finish()))
 }
@@ -141,7 +152,8 @@ fn read_max_bytes(query: &str) -> Result<usize, Problem> {
         .map_err(|_| refuse::invalid("max_bytes", format!("max_bytes must be {expected}"), &[expected], clip(text)))
 }
 
-fn prefix_of(key: &Key) -> Result<Prefix, Problem> {
+/// Returns the prefix that adds `apiVersion` and `kind` to the stored JSON of the object at `key`.
+fn object_prefix(key: &Key) -> Result<Prefix, Problem> {
     let parts = key.parts();
     let kind =
         registry().stored(parts.group, parts.resource).ok_or_else(|| refuse::internal("an unknown kind is listed"))?;

@@ -1,5 +1,6 @@
-//! `POST .../directories`: a node says which directories of volumes it has. Where the state disagrees, as after a restore of the
-//! control plane, the Node gets an annotation. Nothing is deleted or created because of it.
+//! `POST .../directories`: a node reports which directories of volumes it has. Where the state disagrees, as after a
+//! restore of the control plane, the Node gets an annotation that lists the *orphans*. Nothing is deleted or created
+//! because of it.
 
 use std::collections::BTreeSet;
 
@@ -11,10 +12,10 @@ use quilt_raft::View;
 use quilt_values::field;
 use serde_json::{Map, Value, json};
 
-use super::volumes::{directory_of, is_segment};
+use super::volumes::{find_directory, is_segment};
 use crate::request::call::{Agent, Call};
 use crate::request::fields;
-use crate::request::objects::Target;
+use crate::request::objects::ObjectTarget;
 use crate::response::reply::Reply;
 
 pub(crate) async fn record_directories(
@@ -35,19 +36,24 @@ pub(crate) async fn record_directories(
             field::set_or_remove(node, &["metadata", "annotations", ORPHANS], text.clone().map(Value::from));
             Ok(())
         };
-        Target::new(call, agent.authorized(), NODES.kind(), "", agent.node.name()).update(view, Part::Whole, annotate)
+        ObjectTarget::new(call, agent.authorized(), NODES.kind(), "", agent.node.name()).update(
+            view,
+            Part::Whole,
+            annotate,
+        )
     });
     written.await?;
     Ok(Reply::ok(&DirectoryVerdict { has_missing: !orphans.missing.is_empty() }))
 }
 
+/// Finds the directories that no PersistentVolume names, and the volumes whose directory is missing.
 fn find_orphans(view: &View, agent: &Agent, report: &DirectoryReport) -> Result<Orphans, Problem> {
     let present: BTreeSet<&str> = report.handles.iter().map(String::as_str).filter(|name| is_segment(name)).collect();
 
     let mut unclaimed = present.clone();
     let mut missing = Vec::new();
     PERSISTENT_VOLUMES.each(view, agent.node.key.cluster(), |volume| {
-        let Some(directory) = directory_of(&volume, agent) else { return };
+        let Some(directory) = find_directory(&volume, agent) else { return };
         unclaimed.remove(directory.handle.as_str());
 
         if !volume.is_terminating() && directory.mark.is_some() && !present.contains(directory.handle.as_str()) {
@@ -57,9 +63,15 @@ fn find_orphans(view: &View, agent: &Agent, report: &DirectoryReport) -> Result<
     missing.truncate(ORPHANS_MAX);
 
     let mut directories = Vec::new();
-    for orphan in report.unknown.iter().take(ORPHANS_MAX).filter(|orphan| unclaimed.remove(orphan.handle.as_str())) {
+    for orphan in report.unknown.iter().take(ORPHANS_MAX) {
+        let is_unclaimed = unclaimed.remove(orphan.handle.as_str());
+        if !is_unclaimed {
+            continue;
+        }
+
         let is_claim = |claim: &String| claim.split_once('/').is_some_and(|(a, b)| is_segment(a) && is_segment(b));
         directories.push(Orphan { claim: orphan.claim.clone().filter(is_claim), ..orphan.clone() });
     }
+
     Ok(Orphans { directories, omitted: unclaimed.len(), missing })
 }

@@ -22,7 +22,7 @@ use crate::response::reply::{Reply, is_known};
 
 pub(crate) async fn list(agents: &AgentState, call: &Call<'_>, cluster: &str, node: &str) -> Result<Reply, Problem> {
     call.read(|view| {
-        let own = place(&call.agent(view, cluster, node)?.node);
+        let own = sort_key(&call.agent(view, cluster, node)?.node);
         let (_, reply) = agents.peers.read(view, cluster, |peers| {
             let tag = peers.tag_without(&own);
             if is_known(call.headers, &tag) {
@@ -39,16 +39,16 @@ pub(crate) async fn list(agents: &AgentState, call: &Call<'_>, cluster: &str, no
 /// The entries of all nodes that others can reach.
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
-    entries: BTreeMap<Place, PeerEntry>,
-    places: HashMap<Key, Place>,
+    entries: BTreeMap<SortKey, PeerEntry>,
+    sort_keys: HashMap<Key, SortKey>,
     /// The sum of the hashes of all entries. It changes with each of them, at the same cost in a cluster of any size.
     hashes: u128,
 }
 
-/// The place of a node in the list: its creation and its id.
-type Place = (u64, String);
+/// The sort key of a node in the list: its creation time and its id.
+type SortKey = (u64, String);
 
-fn place(node: &StoredObject) -> Place {
+fn sort_key(node: &StoredObject) -> SortKey {
     (node.created_at(), node.uid().to_owned())
 }
 
@@ -59,13 +59,14 @@ struct PeerEntry {
 }
 
 impl Peers {
-    fn tag_without(&self, own: &Place) -> String {
+    fn tag_without(&self, own: &SortKey) -> String {
         let own = self.entries.get(own).map_or(0, |entry| entry.hash);
         format!("\"{:032x}\"", self.hashes.wrapping_sub(own))
     }
 
-    fn document_without(&self, own: &Place) -> String {
-        let others = self.entries.iter().filter(|(place, _)| *place != own).map(|(_, entry)| entry.document.as_str());
+    fn document_without(&self, own: &SortKey) -> String {
+        let others =
+            self.entries.iter().filter(|(sort_key, _)| *sort_key != own).map(|(_, entry)| entry.document.as_str());
         format!(r#"{{"peers":[{}]}}"#, others.collect::<Vec<_>>().join(","))
     }
 }
@@ -76,27 +77,33 @@ impl Index for Peers {
     }
 
     fn put(&mut self, key: Key, record: Option<&Record>) -> Result<(), ReadError> {
-        if let Some(place) = self.places.remove(&key)
-            && let Some(entry) = self.entries.remove(&place)
+        if let Some(sort_key) = self.sort_keys.remove(&key)
+            && let Some(entry) = self.entries.remove(&sort_key)
         {
             self.hashes = self.hashes.wrapping_sub(entry.hash);
         }
+
         let Some(record) = record else { return Ok(()) };
         let node = store::parse(&key, record)?;
-        let Some(address) = reachable(&node).filter(|_| !node.is_terminating()) else { return Ok(()) };
+        if node.is_terminating() {
+            return Ok(());
+        }
+        let Some(address) = reachable(&node) else { return Ok(()) };
+
         let allocation = view_of::allocation(key.cluster(), &node);
         let document = json!(Peer { node_id: node.uid().into(), reachable_ip: address.into(), allocation }).to_string();
-        let place = place(&node);
-        let hash = digest(&SHA256, format!("{} {document}", place.0).as_bytes());
+        let sort_key = sort_key(&node);
+        let hash = digest(&SHA256, format!("{} {document}", sort_key.0).as_bytes());
         let hash = hash.as_ref().first_chunk().map_or(0, |first| u128::from_be_bytes(*first));
+
         self.hashes = self.hashes.wrapping_add(hash);
-        self.entries.insert(place.clone(), PeerEntry { document, hash });
-        self.places.insert(key, place);
+        self.entries.insert(sort_key.clone(), PeerEntry { document, hash });
+        self.sort_keys.insert(key, sort_key);
         Ok(())
     }
 }
 
-/// The private address if it is IPv4, else the public one.
+/// Returns the address at which other nodes reach a node: the private address if it is IPv4, else the public one.
 pub(super) fn reachable(node: &StoredObject) -> Option<&str> {
     ["InternalIP", "ExternalIP"]
         .into_iter()

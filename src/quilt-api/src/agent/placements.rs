@@ -15,7 +15,7 @@ use super::AgentState;
 use super::assignments::Assignments;
 use super::changes::{SETTLE, wait_for_change};
 use crate::request::call::Call;
-use crate::request::objects::Target;
+use crate::request::objects::ObjectTarget;
 use crate::response::reply::{Reply, is_known};
 
 /// How long a response may be delayed by removing deleted Pods.
@@ -30,14 +30,16 @@ pub(crate) async fn list(
 ) -> Result<Reply, Problem> {
     let until = Instant::now() + Duration::from_secs(wait_secs);
     call.build_index(&agents.bound, cluster, node).await?;
+
     let authenticate = |view: &View| Ok((view.clone(), call.agent(view, cluster, node)?.node));
-    // Boxed, so that a poll that waits has no room for it.
+    // The future is boxed, so that a waiting poll does not hold its memory.
     let read_list = |(view, node)| Box::pin(agents.known_lists.list(call, &agents.bound, view, node));
     let mut list = read_list(call.read(authenticate).await?).await?;
+
     // Respond early if this replica stops or is cut off, so that the agent can use another one.
     let mut unavailable = call.api.unavailable();
     while wait_secs > 0 && is_known(call.headers, &list.tag) {
-        // Most polls wait for most of the time, and only need the document of another list.
+        // Free the document while waiting. It is sent only if the list changes, and is built again then.
         list.document = Vec::new();
         let changed = tokio::select! {
             changed = wait_for_change(call.replica(), &list.node, &list.dependencies, list.revision) => changed,
@@ -47,6 +49,7 @@ pub(crate) async fn list(
         if !changed {
             break;
         }
+
         tokio::time::sleep(SETTLE).await;
         let view = call.replica().read(Consistency::Stale, Duration::from_secs(1)).await?;
         // An error on local state may be wrong. End the wait: the next poll uses a linearizable view.
@@ -54,9 +57,11 @@ pub(crate) async fn list(
         let Ok(now) = read_list(agent).await else { break };
         list = now;
     }
+
     if !list.ended.is_empty() {
         Box::pin(remove_ended_pods(call, cluster, &list)).await;
     }
+
     Ok(if is_known(call.headers, &list.tag) {
         Reply::not_modified(list.tag)
     } else {
@@ -72,7 +77,7 @@ async fn remove_ended_pods(call: &Call<'_>, cluster: &str, list: &Assignments) {
         let removed = brief
             .write(|view| {
                 let agent = brief.agent(view, cluster, &list.node_id)?;
-                let target = Target::new(&brief, agent.authorized(), PODS.kind(), pod.namespace(), pod.name());
+                let target = ObjectTarget::new(&brief, agent.authorized(), PODS.kind(), pod.namespace(), pod.name());
                 target.delete(view, &DeleteOptions::ended(pod.uid()))
             })
             .await;

@@ -2,8 +2,8 @@
 //!
 //! One transaction uses up the token, reserves the name and the lowest free subnet, and creates the Node object and its
 //! node token. If a concurrent request changes any of them first, it is planned again. So a token for k uses registers
-//! exactly k nodes, whatever the concurrency, and a failed registration uses up nothing. Nodes that register at the same
-//! time share a transaction: see [`super::together`].
+//! exactly k nodes, whatever the concurrency, and a failed registration uses up nothing. Nodes that register at the
+//! same time share a transaction, which [`super::registration_batcher`] collects.
 
 use std::sync::Arc;
 
@@ -30,8 +30,8 @@ use tokio::time::Instant;
 
 use super::AgentState;
 use crate::request::call::{Call, OwnedCall};
-use crate::request::fields::{self, in_range, of_length};
-use crate::request::objects::Target;
+use crate::request::fields::{self, check_length, in_range};
+use crate::request::objects::ObjectTarget;
 use crate::request::removed_node::identify_control_plane;
 use crate::resources::naming::{is_object_name, slug};
 use crate::resources::node_report::NodeReport;
@@ -40,8 +40,8 @@ use crate::resources::view::node as view_of;
 use crate::response::refuse::{self, clip};
 use crate::response::reply::Reply;
 
-/// A valid request body.
-struct Body {
+/// The validated body of a registration.
+struct RegistrationBody {
     name: String,
     bridge_name: String,
     dns_port: u64,
@@ -50,19 +50,21 @@ struct Body {
     report: NodeReport,
 }
 
-impl Body {
+impl RegistrationBody {
     fn read(body: &Map<String, Value>) -> Result<Self, Problem> {
         let (request, faults) = fields::read_with_faults(body)?;
         let agents::Registration { name, bridge_name, dns_port, egress_limit_mbit, pod_agent, report } = request;
         let report = NodeReport::read(report, faults)?;
-        of_length("name", &name, 253)?;
-        of_length("bridge_name", &bridge_name, 15)?;
+
+        check_length("name", &name, 253)?;
+        check_length("bridge_name", &bridge_name, 15)?;
         let dns_port = in_range("dns_port", dns_port, 1, 65_535)?.unsigned_abs();
         let egress_limit_mbit = in_range("egress_limit_mbit", egress_limit_mbit, 0, 4_294_967_295)?.unsigned_abs();
         report.check()?;
         Ok(Self { name, bridge_name, dns_port, egress_limit_mbit, pod_agent: pod_agent.unwrap_or(false), report })
     }
 
+    /// Builds the new Node object.
     fn node(&self, name: &str, pod_cidr: Ipv4Block, now_ms: u64) -> Value {
         let now = Timestamp(now_ms).rfc3339();
         let allocation = json!(NetworkSettings {
@@ -71,6 +73,7 @@ impl Body {
             egress_limit_mbit: self.egress_limit_mbit,
             allocated_at: now_ms / 1000,
         });
+
         let mut node = json!({
             "metadata": {
                 "name": name,
@@ -82,7 +85,7 @@ impl Body {
             },
             "spec": {
                 "podCIDR": pod_cidr.to_string(), "podCIDRs": [pod_cidr.to_string()],
-                // The controller of nodes would add it at once, with a write of its own.
+                // The node controller would add this taint at once, with a write of its own.
                 "taints": [{"key": well_known::TAINT_NOT_READY, "effect": "NoSchedule", "timeAdded": now}],
             },
             "status": {
@@ -94,12 +97,13 @@ impl Body {
                     "operatingSystem": "linux", "architecture": ""},
             },
         });
+
         self.report.apply(&mut node, Reach::All, &now);
         node
     }
 }
 
-/// Label values are limited to 63 characters, unlike names.
+/// Shortens a name to a valid label value, which has at most 63 characters.
 fn clip_label(name: &str) -> String {
     let clipped: String = name.chars().take(63).collect();
     clipped.trim_end_matches(['-', '.', '_']).to_owned()
@@ -112,12 +116,13 @@ pub(crate) async fn register(
     body: &Map<String, Value>,
 ) -> Result<Reply, Problem> {
     call.check(|view| call.joining(view, cluster).map(|_| ())).await?;
-    let body = Body::read(body)?;
+    let body = RegistrationBody::read(body)?;
     if let Some(label) = body.report.restricted_label(&Value::Null)
         && call.replica().is_active(Feature::NodeLabelRestriction)
     {
         return Err(refuse_label(label, "the node was not registered"));
     }
+
     let registration = Arc::new(Registration {
         call: call.owned(),
         body,
@@ -125,9 +130,11 @@ pub(crate) async fn register(
         secret: Secret::generate(SecretKind::NodeToken),
         now_ms: call.replica().wall_ms(),
     });
+
     let answer = match agents.registrations.register(cluster, &registration).await? {
         Some(answer) => answer,
-        // It was refused, which is returned only after a linearizable view has confirmed it.
+        // The batch has refused it on a view that may be stale. Plan it alone, which confirms a refusal on a
+        // linearizable view.
         None => {
             let plan = |view: &View| registration.plan(view, cluster, agents.registrations.lowest_free(view, cluster)?);
             call.write_plain(plan).await?.answer
@@ -139,7 +146,7 @@ pub(crate) async fn register(
 /// A registration that may be planned several times.
 pub(super) struct Registration {
     call: OwnedCall,
-    body: Body,
+    body: RegistrationBody,
     id: String,
     secret: Secret,
     now_ms: u64,
@@ -157,7 +164,10 @@ impl Registration {
     /// Plans the registration with this subnet. The answer is the body of the reply.
     pub(super) fn plan(&self, view: &View, cluster: &str, subnet: u64) -> Result<WritePlan<Registered>, Problem> {
         let call = self.call.call();
-        call.idempotency.as_ref().map_or(Ok(()), |request| request.must_be_first(view))?;
+        if let Some(request) = &call.idempotency {
+            request.must_be_first(view)?;
+        }
+
         let (entry, token) = call.joining(view, cluster)?;
         let plan = plan(&call, view, &entry, &token, self, subnet)?;
         call.record_reply(plan, Reply::created)
@@ -169,9 +179,10 @@ fn plan(
     view: &View,
     entry: &Entry,
     token: &JoinToken,
-    Registration { body, id, secret, now_ms, .. }: &Registration,
+    registration: &Registration,
     subnet: u64,
 ) -> Result<WritePlan<Registered>, Problem> {
+    let Registration { body, id, secret, now_ms, .. } = registration;
     let cluster = entry.cluster.id.as_str();
     let mut compares = vec![Compare::at(&token.key, token.revision), entry.exists()];
     compares.extend(token.guards.iter().cloned());
@@ -196,8 +207,8 @@ fn plan(
     if is_object_name(&lower) {
         match NODES.get(view, cluster, "", &lower)? {
             None => name = lower,
-            // The name of a Node that is being deleted is free, but its object exists still. And names that differ only
-            // in capital letters are different. The new Node gets another object name.
+            // The name of a Node that is being deleted is free, but its object still exists. And names that differ only
+            // in capital letters are different names. In both cases the new Node keeps the generated object name.
             Some(node) if node.is_terminating() || view_of::exact_name(&node) != body.name => {}
             Some(_) => return Err(taken()),
         }
@@ -217,8 +228,9 @@ fn plan(
         put_record(&subnet_key, &subnet_record(&name, id)),
         put_record(&node_token_key, &json!({"node_id": id, "node_name": name})),
     ];
+
     let authorized = Authorized { identity: Identity::control_plane(), cluster: entry.cluster.clone() };
-    let target = Target::new(call, authorized, NODES.kind(), "", &name);
+    let target = ObjectTarget::new(call, authorized, NODES.kind(), "", &name);
     let made = target.create(view, body.node(&name, pod_cidr, *now_ms), id)?;
     let node_key = key(NODES.key(cluster, "", &name))?;
     Ok(made.with_compares(compares).with_ops(ops).map(|value| {
@@ -240,13 +252,15 @@ fn use_token(call: &Call<'_>, token: &JoinToken) -> Op {
     if token.uses_left <= 1 {
         return Op::delete(&token.key);
     }
+
     let mut left = token.record.clone();
     left["uses_left"] = json!(token.uses_left - 1);
     let ttl_ms = token.expires_at_ms.saturating_sub(call.replica().cluster_time_ms()).max(1);
     put_expiring_record(&token.key, &left, ttl_ms)
 }
 
-/// A free subnet by its number: the name of its record, the subnet, and the compare that it is still free.
+/// Returns the subnet with the number `next`: the name of its record, its CIDR, and the precondition that it is still
+/// free.
 fn free_subnet(cluster: &Cluster, next: u64) -> Result<(String, Ipv4Block, Compare), Problem> {
     let block = Ipv4Block::parse(&cluster.pod_cidr).map_err(refuse::internal)?;
     let Some(part) = block.subnet(cluster.node_cidr_prefix, next) else {
@@ -257,6 +271,7 @@ fn free_subnet(cluster: &Cluster, next: u64) -> Result<(String, Ipv4Block, Compa
         .details(ErrorDetails::new("pod_cidr", &["a free node subnet"]).received(clip(&cluster.pod_cidr)))
         .hint("delete a node, or create a cluster with a larger pod_cidr"));
     };
+
     let name = subnet_name(next);
     let free = key(internal(&cluster.id, "subnets", &name))?;
     Ok((name, part, Compare::absent(&free)))

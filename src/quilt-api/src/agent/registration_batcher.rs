@@ -1,8 +1,8 @@
 //! [`Registrations`]: registers nodes that join a cluster at the same time in one transaction.
 //!
-//! All of them change the same records: the uses that are left of the token, and the lowest free subnet. One by one, each
-//! would wait for the log entry of the one before it. As with heartbeats, all requests that wait for a transaction drive it
-//! together, so a client that disconnects does not delay the others.
+//! All of them change the same records: the remaining uses of the token, and the lowest free subnet. One by one, each
+//! would wait for the log entry of the one before it. All requests that wait for a transaction poll the same shared
+//! future, so a client that disconnects does not delay the other requests.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,18 +26,18 @@ use crate::response::refuse;
 
 /// After a transaction, the next one waits this many times as long as that took, and collects registrations meanwhile.
 /// Otherwise the transactions of the leader, which are the fastest, would always come before those of other replicas.
-const TURNS: u32 = 4;
+const PAUSE_FACTOR: u32 = 4;
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// Registrations in one transaction.
-const TOGETHER_MAX: usize = 64;
-/// Stored bytes after which no further registration is added to a transaction.
+/// The maximum number of registrations in one transaction.
+const BATCH_MAX: usize = 64;
+/// No further registration is added to a transaction once it has this many bytes.
 const BYTES_MAX: usize = TXN_BYTES_MAX / 4;
 
-/// The replies, in the order of the registrations. `None` for one that was refused.
+/// The replies, in the order of the registrations. `None` for a registration that was refused.
 type Replies = Arc<[Option<Registered>]>;
-/// Also how long the transaction took, without those that other writes came before.
+/// The result of a batch, and how long the last attempt of its transaction took.
 type Committed = Shared<BoxFuture<'static, (Result<Replies, Problem>, Duration)>>;
-/// `None` once the transaction is being planned.
+/// The registrations that a batch has collected. `None` once its transaction is being planned.
 type Waiting = Arc<Mutex<Option<Vec<Arc<Registration>>>>>;
 
 /// Registrations that share a transaction.
@@ -70,38 +70,42 @@ impl Registrations {
         self.subnets.newest(view, cluster, Subnets::lowest_free)
     }
 
-    /// Adds a registration to a batch. Returns its place there.
+    /// Adds a registration to a batch. Returns its position there, and the result of the batch.
     fn add(&self, cluster: &str, registration: &Arc<Registration>) -> (usize, Committed) {
         let mut newest = self.newest.lock();
         if let Some(batch) = newest.get(cluster)
-            && let Some(waiting) = batch.waiting.lock().as_mut().filter(|waiting| waiting.len() < TOGETHER_MAX)
+            && let Some(waiting) = batch.waiting.lock().as_mut().filter(|waiting| waiting.len() < BATCH_MAX)
         {
             waiting.push(Arc::clone(registration));
             return (waiting.len() - 1, batch.committed.clone());
         }
+
         let previous = newest.get(cluster).map(|batch| batch.committed.clone());
-        let batch = self.batch(cluster, registration, previous);
+        let batch = self.start_batch(cluster, registration, previous);
         let committed = batch.committed.clone();
         newest.insert(cluster.to_owned(), batch);
         (0, committed)
     }
 
-    /// A batch that is committed after the one before it, and collects registrations until then.
-    fn batch(&self, cluster: &str, first: &Arc<Registration>, previous: Option<Committed>) -> Batch {
+    /// Starts a batch that is committed after `previous`, and collects registrations until then.
+    fn start_batch(&self, cluster: &str, first: &Arc<Registration>, previous: Option<Committed>) -> Batch {
         let waiting: Waiting = Arc::new(Mutex::new(Some(vec![Arc::clone(first)])));
-        // The map has this future, which must not keep the map.
         let own = Arc::clone(&waiting);
+        // The map holds this future, so the future holds only a weak reference to the map.
         let newest = Arc::downgrade(&self.newest);
         let subnets = Arc::clone(&self.subnets);
         let cluster = cluster.to_owned();
+
         let committed = async move {
             if let Some(previous) = previous {
-                // Its own requests return the error.
+                // An error of the previous batch is returned by its own requests.
                 let (_, took) = previous.await;
-                tokio::time::sleep(took.saturating_mul(TURNS).min(PAUSE_MAX)).await;
+                tokio::time::sleep(took.saturating_mul(PAUSE_FACTOR).min(PAUSE_MAX)).await;
             }
+
             let registrations = own.lock().take().unwrap_or_default();
             let committed = commit(&subnets, &cluster, &registrations).await;
+
             if let Some(newest) = newest.upgrade() {
                 let mut newest = newest.lock();
                 if newest.get(&cluster).is_some_and(|batch| Arc::ptr_eq(&batch.waiting, &own)) {
@@ -110,13 +114,14 @@ impl Registrations {
             }
             committed
         };
+
         Batch { waiting, committed: committed.boxed().shared() }
     }
 }
 
 #[cfg(test)]
 impl Registrations {
-    /// Keeps registrations waiting, as a transaction that is under way does, until the returned end is used.
+    /// Keeps registrations waiting, as a transaction in progress does, until the returned sender is used or dropped.
     pub(crate) fn hold(&self, cluster: &str) -> tokio::sync::oneshot::Sender<()> {
         let (finish, finished) = tokio::sync::oneshot::channel();
         let committed = finished.map(|_| (Ok(Replies::default()), Duration::ZERO));
@@ -125,7 +130,7 @@ impl Registrations {
         finish
     }
 
-    /// How many registrations wait for the next transaction.
+    /// Returns how many registrations wait for the next transaction.
     pub(crate) fn waiting(&self, cluster: &str) -> usize {
         let newest = self.newest.lock();
         newest.get(cluster).map_or(0, |batch| batch.waiting.lock().as_ref().map_or(0, Vec::len))
@@ -141,6 +146,7 @@ async fn commit(
     let Some((first, deadline)) = registrations.first().zip(deadline) else {
         return (Ok(Replies::default()), Duration::ZERO);
     };
+
     let mut begun = Instant::now();
     let planned = |view: &View| {
         begun = Instant::now();
@@ -150,7 +156,7 @@ async fn commit(
     (written.map(|written| written.answer.into()), begun.elapsed())
 }
 
-/// Plans each registration on what those before it write.
+/// Plans each registration on a view that has the writes of the registrations before it.
 fn plan(
     subnets: &Indexes<Subnets>,
     cluster: &str,
@@ -159,18 +165,21 @@ fn plan(
 ) -> Result<WritePlan<Vec<Option<Registered>>>, Problem> {
     let free: Vec<u64> = subnets.newest(view, cluster, |subnets| subnets.free().take(registrations.len()).collect())?;
     let mut free = free.into_iter().peekable();
+
     let mut view = view.clone();
     let mut compares = Compares::default();
     let mut ops = Vec::new();
     let mut bytes = 0;
     let mut replies = Vec::with_capacity(registrations.len());
+
     for registration in registrations {
-        let subnet = free.peek().copied().filter(|_| bytes < BYTES_MAX);
+        let subnet = if bytes < BYTES_MAX { free.peek().copied() } else { None };
         let planned = subnet.map(|subnet| registration.plan(&view, cluster, subnet));
         let Some(Ok(WritePlan::Commit(change))) = planned else {
             replies.push(None);
             continue;
         };
+
         free.next();
         compares.add(&view, change.compares);
         view.add(&change.ops)?;
@@ -178,6 +187,7 @@ fn plan(
         ops.extend(change.ops);
         replies.push(Some(change.answer));
     }
+
     Ok(if ops.is_empty() {
         WritePlan::Unchanged(replies)
     } else {

@@ -1,4 +1,5 @@
-//! `POST .../placements/{p}/report`: reports the state of a placement.
+//! `POST .../placements/{p}/report`: an agent reports the state of a *placement*, one of the Pods on its node. The
+//! report goes into the Pod's status, and the end of a terminating Pod removes it.
 
 use quilt_api_types::agents::PlacementReport;
 use quilt_kube_api::http::problem::Problem;
@@ -12,12 +13,12 @@ use super::AgentState;
 use super::assignments::{BoundPod, find};
 use crate::request::call::{Agent, Call};
 use crate::request::fields;
-use crate::request::objects::Target;
+use crate::request::objects::ObjectTarget;
 use crate::resources::view::placement::{Report, parse_state};
 use crate::response::refuse::{self, clip};
 use crate::response::reply::Reply;
 
-/// Longest message and container id.
+/// The maximum length of the message and of the container id.
 const TEXT_BYTES_MAX: usize = 32 << 10;
 
 pub(crate) async fn report(
@@ -38,8 +39,9 @@ pub(crate) async fn report(
         found.ok_or_else(|| refuse::not_found("placement"))
     };
     let target = |agent: &Agent, pod: &StoredObject| {
-        Target::new(call, agent.authorized(), PODS.kind(), pod.namespace(), pod.name())
+        ObjectTarget::new(call, agent.authorized(), PODS.kind(), pod.namespace(), pod.name())
     };
+
     let written = call
         .write(|view| {
             let agent = call.agent(view, cluster, node)?;
@@ -51,6 +53,7 @@ pub(crate) async fn report(
                 pod_status: pod_status.as_ref(),
             };
             report.check(terminating)?;
+
             for (field, text) in [("container_id", &container_id), ("message", &message)] {
                 if let Some(text) = text.as_ref().filter(|text| text.len() > TEXT_BYTES_MAX) {
                     let range = format!("at most {TEXT_BYTES_MAX} bytes");
@@ -58,12 +61,14 @@ pub(crate) async fn report(
                     return Err(refuse::invalid(field, message, &[&range], clip(text)));
                 }
             }
+
             let ends = terminating && report.state.is_end();
             if ends && !pod.has_finalizers() {
-                // Delete only the Pod. The slot has another Pod already, or is no longer needed.
+                // Only the Pod is deleted. Its workload has a replacement already, or no longer needs one.
                 let plan = target(&agent, &pod).delete(view, &DeleteOptions::ended(pod.uid()))?;
                 return call.record_reply(plan.map(|()| AfterEnd::Nothing), |_| Reply::success());
             }
+
             let apply = |pod: &mut Value| {
                 report.apply(pod, &now);
                 Ok(())
@@ -73,6 +78,7 @@ pub(crate) async fn report(
             call.record_reply(plan, |_| Reply::success())
         })
         .await?;
+
     if written.answer == AfterEnd::Delete {
         // The Pod has finalizers, whose controllers may need its final status. It is removed with the last finalizer.
         call.write_plain(|view| {
@@ -82,6 +88,7 @@ pub(crate) async fn report(
         })
         .await?;
     }
+
     Ok(Reply::success())
 }
 

@@ -1,8 +1,8 @@
-//! [`UnchangedHeartbeats`]: recognises heartbeats that change nothing, so that they cost no look at any object.
+//! [`UnchangedHeartbeats`]: recognises heartbeats that change nothing, without parsing any object.
 //!
-//! What a heartbeat changes depends on its body and on three records: the cluster, the node token and the Node. If the
-//! body is the same as that of an earlier heartbeat that has changed nothing, and the records are as they were then,
-//! this one changes nothing either, and its token is still valid.
+//! What a heartbeat changes depends on its body and on three records: the cluster, the node token and the Node. Suppose
+//! that an earlier heartbeat with the same body has changed nothing, and the records still have the same revisions.
+//! Then this one changes nothing either, and its token is still valid.
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hash, Hasher};
@@ -28,13 +28,14 @@ pub(crate) struct Unchanged {
     /// The name of the Node object.
     pub(crate) node: String,
     node_id: String,
+    /// A hash of the heartbeat's body.
     body: u64,
-    /// Everything that it depends on, and the revisions at which that was read.
+    /// The three records that the heartbeat depends on, with the revisions at which they were read.
     records: [(Key, Revision); 3],
 }
 
 impl Unchanged {
-    /// Whether everything is as it was then.
+    /// Whether the three records still have the same revisions.
     pub(crate) fn holds(&self, view: &View) -> Result<bool, ReadError> {
         for (key, revision) in &self.records {
             match view.revision_of(key) {
@@ -49,19 +50,18 @@ impl Unchanged {
 
 #[derive(Debug, Default)]
 pub(crate) struct UnchangedHeartbeats {
-    /// By the digest of the node token.
+    /// The last unchanged heartbeat of each node, by the digest of its node token.
     nodes: NodeCache<Digest, Arc<Unchanged>>,
     hasher: RandomState,
 }
 
 impl UnchangedHeartbeats {
-    /// Whether a heartbeat with the token of this request was accepted for the node, the last time that one was looked
-    /// at.
+    /// Whether the token of this request was valid for the node when a heartbeat was last handled in full.
     pub(crate) fn knows(&self, headers: &HeaderMap, cluster: &str, node_id: &str) -> bool {
-        self.of(headers, cluster, node_id).is_some()
+        self.find_by_token(headers, cluster, node_id).is_some()
     }
 
-    /// The earlier heartbeat that this one repeats.
+    /// Finds the earlier heartbeat that this one repeats.
     pub(crate) fn find(
         &self,
         headers: &HeaderMap,
@@ -69,11 +69,11 @@ impl UnchangedHeartbeats {
         node_id: &str,
         body: &Map<String, Value>,
     ) -> Option<Arc<Unchanged>> {
-        let known = self.of(headers, cluster, node_id)?;
+        let known = self.find_by_token(headers, cluster, node_id)?;
         (known.body == self.hash(headers, body)?).then_some(known)
     }
 
-    fn of(&self, headers: &HeaderMap, cluster: &str, node_id: &str) -> Option<Arc<Unchanged>> {
+    fn find_by_token(&self, headers: &HeaderMap, cluster: &str, node_id: &str) -> Option<Arc<Unchanged>> {
         let digest = token::presented(headers, NODE_TOKEN_HEADER)?;
         let known = self.nodes.get(&digest)?;
         (known.cluster == cluster && known.node_id == node_id).then_some(known)
@@ -93,6 +93,7 @@ impl UnchangedHeartbeats {
         };
         let Some(token) = internal(cluster, "nodetokens", digest.as_str()) else { return Ok(()) };
         let Some(token_revision) = view.revision_of(&token)? else { return Ok(()) };
+
         let unchanged = Unchanged {
             cluster: cluster.to_owned(),
             node: agent.node.name().to_owned(),
@@ -108,12 +109,14 @@ impl UnchangedHeartbeats {
         Ok(())
     }
 
-    /// A hash of what a heartbeat reports: everything but the usage and the metrics, which are not stored. `None` if the
-    /// usage is not valid. Nodes cannot predict collisions, and would only hide their own changes by one.
+    /// Hashes what a heartbeat reports: everything but `usage` and `metrics`, which are not stored. `None` if `usage`
+    /// is not valid. The hash is randomly keyed, so nodes cannot predict collisions, and a collision would only hide a
+    /// node's own change.
     fn hash(&self, headers: &HeaderMap, body: &Map<String, Value>) -> Option<u64> {
         let mut hasher = self.hasher.build_hasher();
         headers.get(CA_HEADER).map(HeaderValue::as_bytes).hash(&mut hasher);
         headers.get(quilt_api_types::restart::HEADER).map(HeaderValue::as_bytes).hash(&mut hasher);
+
         for (field, value) in body.iter().filter(|(field, _)| *field != METRICS) {
             if field == field!(NodeReport.usage) {
                 let valid = value.as_object().is_some_and(|usage| usage.values().all(Value::is_string));
@@ -124,6 +127,7 @@ impl UnchangedHeartbeats {
             }
             (field, value.to_string()).hash(&mut hasher);
         }
+
         Some(hasher.finish())
     }
 }
@@ -134,11 +138,12 @@ mod tests {
 
     use super::*;
 
-    /// Only the usage and the metrics make no difference, the former as long as it is valid.
+    /// Only `usage` and `metrics` make no difference, and `usage` only as long as it is valid.
     #[test]
     fn heartbeats_are_compared_without_their_usage() {
         let heartbeats = UnchangedHeartbeats::default();
         let hash = |body: Value| heartbeats.hash(&HeaderMap::new(), body.as_object().expect("an object"));
+
         let ready = hash(json!({"state": "ready"}));
         assert!(ready.is_some());
         assert_eq!(hash(json!({"state": "ready", "usage": {"cpu": "5m"}})), ready);

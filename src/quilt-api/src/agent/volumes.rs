@@ -1,5 +1,8 @@
 //! `POST .../volumes/{v}/creation` and `.../deletion`: an agent asks before it creates or deletes the directory of a
-//! PersistentVolume. The answer is a write to the volume, so it is true at that moment, and outlives the node's disk.
+//! PersistentVolume. The decision is a write to the volume, so it is true at that moment, and outlives the node's disk.
+//!
+//! The *handle* of a volume is the name of its directory. Its *mark* is an annotation which records that the directory
+//! was created, so that a lost directory is never replaced by an empty one.
 
 use quilt_api_types::agents::{VolumeCreation, VolumeDirectory};
 use quilt_api_types::volume_backups::{FILLED, VolumeSource};
@@ -11,13 +14,12 @@ use quilt_kube_api::write::delete::DeleteOptions;
 use quilt_proto::{Compare, Revision};
 use quilt_raft::{ReadError, View};
 use quilt_values::field;
-use quilt_values::volumes::SOURCE;
-use quilt_values::volumes::{BoundVolume, CREATED, Location, awaits_review};
+use quilt_values::volumes::{BoundVolume, CREATED, Location, SOURCE, awaits_review};
 use serde_json::{Map, Value};
 
 use crate::request::call::{Agent, Call};
 use crate::request::fields;
-use crate::request::objects::Target;
+use crate::request::objects::ObjectTarget;
 use crate::response::refuse::{self, clip};
 use crate::response::reply::Reply;
 
@@ -27,27 +29,29 @@ fn refuse_volume(name: &str, why: &str) -> Problem {
     refuse::with(Code::Conflict, format!("PersistentVolume \"{}\" {why}", clip(name)))
 }
 
-/// The directory of a volume, if this node keeps it.
-pub(crate) fn directory_of(volume: &StoredObject, agent: &Agent) -> Option<VolumeDirectory> {
+/// Returns the directory of a volume, if the agent's node keeps it.
+pub(crate) fn find_directory(volume: &StoredObject, agent: &Agent) -> Option<VolumeDirectory> {
     match BoundVolume::read(&volume.value).location {
         Location::Directory { handle, node, mark } if node == agent.node.name() => {
-            let source = read_source(volume).filter(|_| mark.is_none());
+            let source = if mark.is_none() { read_source(volume) } else { None };
             Some(VolumeDirectory { handle, mark, source })
         }
         _ => None,
     }
 }
 
+/// Finds a PersistentVolume whose directory is on the agent's node.
 pub(crate) fn find(view: &View, agent: &Agent, name: &str) -> Result<(StoredObject, VolumeDirectory), Problem> {
     let volume = PERSISTENT_VOLUMES.get(view, agent.node.key.cluster(), "", name)?;
-    let found = volume.and_then(|volume| directory_of(&volume, agent).map(|directory| (volume, directory)));
+    let found = volume.and_then(|volume| find_directory(&volume, agent).map(|directory| (volume, directory)));
     found.ok_or_else(|| refuse_volume(name, "is no directory of this node"))
 }
 
-fn created_at(view: &View, object: &StoredObject) -> Result<Option<u64>, ReadError> {
+fn creation_revision(view: &View, object: &StoredObject) -> Result<Option<u64>, ReadError> {
     Ok(view.get(&object.key)?.map(|record| record.create_revision))
 }
 
+/// Writes the agent's mark to the volume, if the directory exists already or may be created.
 pub(crate) async fn record_creation(
     call: &Call<'_>,
     cluster: &str,
@@ -61,39 +65,40 @@ pub(crate) async fn record_creation(
         let expected = format!("1 to {MARK_BYTES_MAX} letters and digits");
         return Err(refuse::invalid("mark", format!("mark must have {expected}"), &[&expected], clip(&mark)));
     }
+
     let written = call.write(|view| {
         let agent = call.agent(view, cluster, node)?;
         let (volume, directory) = find(view, &agent, name)?;
-        directory.source.as_ref().map_or(Ok(()), |source| check_original(view, &volume, source))?;
-        // Only the volume that was provisioned for this claim begins empty: any other names data that exists. And agents
-        // of 0.3.0 recorded nothing, so a volume that is older than its Node may have had data on an earlier host.
+        if let Some(source) = &directory.source {
+            check_original(view, &volume, source)?;
+        }
+
+        // Only a volume that was provisioned for its claim may begin empty: any other names data that exists. Agents of
+        // 0.3.0 recorded no marks, so a volume that is older than its Node may have had data on an earlier host.
         let is_provisioned =
             directory.handle == name && name.strip_prefix("pvc-") == Some(volume.text(&["spec", "claimRef", "uid"]));
         let is_new = match directory.source {
             Some(_) => mark.starts_with(FILLED),
-            None => is_provisioned && created_at(view, &volume)? > created_at(view, &agent.node)?,
+            None => is_provisioned && creation_revision(view, &volume)? > creation_revision(view, &agent.node)?,
         };
         if directory.mark.is_some() || !(is_found || is_new) {
             return Ok(WritePlan::Unchanged(directory));
         }
+
         let annotate = |volume: &mut Value| {
             field::set(volume, &["metadata", "annotations", CREATED], mark.as_str());
             Ok(())
         };
-        let plan = Target::new(call, agent.authorized(), PERSISTENT_VOLUMES.kind(), "", name).update(
-            view,
-            Part::Whole,
-            annotate,
-        )?;
-        call.record_reply(
-            plan.map(|_| VolumeDirectory { mark: Some(mark.clone()), source: None, ..directory }),
-            Reply::ok,
-        )
+        let target = ObjectTarget::new(call, agent.authorized(), PERSISTENT_VOLUMES.kind(), "", name);
+        let plan = target.update(view, Part::Whole, annotate)?;
+        let plan = plan.map(|_| VolumeDirectory { mark: Some(mark.clone()), source: None, ..directory });
+        call.record_reply(plan, Reply::ok)
     });
     Ok(Reply::ok(&written.await?.answer))
 }
 
-/// A clone is copied when its first Pod starts. By then the volume of its source may be that of another namespace.
+/// Checks that the source of a clone still has its volume. A clone is copied when its first Pod starts, and by then
+/// that volume may belong to another namespace.
 fn check_original(view: &View, clone: &StoredObject, source: &VolumeSource) -> Result<(), Problem> {
     let Some([name, claim]) = source.original.as_deref() else { return Ok(()) };
     let original = PERSISTENT_VOLUMES.get(view, clone.key.cluster(), "", name)?;
@@ -106,16 +111,19 @@ fn check_original(view: &View, clone: &StoredObject, source: &VolumeSource) -> R
 /// Deletes the volume if its data is still to be deleted. From then on it cannot be bound, and its finalizer keeps it until
 /// the directory is gone.
 pub(crate) async fn begin_deletion(call: &Call<'_>, cluster: &str, node: &str, name: &str) -> Result<Reply, Problem> {
-    // No compare notices a new volume with the same handle, so this replica must have seen all of them.
+    // The read is linearizable. No precondition can notice a new volume with the same handle, so this replica must have
+    // seen all of them.
     call.read(|view| call.agent(view, cluster, node).map(drop)).await?;
     let epoch = call.replica().status().epoch;
+
     let written = call.write(|view| {
         let agent = call.agent(view, cluster, node)?;
         let (volume, directory) = find(view, &agent, name)?;
         let released = check_released(view, &volume, epoch)?;
+
         let mut sharer = None;
         PERSISTENT_VOLUMES.each(view, cluster, |other| {
-            let is_shared = directory_of(&other, &agent).is_some_and(|other| other.handle == directory.handle);
+            let is_shared = find_directory(&other, &agent).is_some_and(|other| other.handle == directory.handle);
             if is_shared && other.key != volume.key && check_released(view, &other, epoch).is_err() {
                 sharer = Some(other.name().to_owned());
             }
@@ -126,27 +134,33 @@ pub(crate) async fn begin_deletion(call: &Call<'_>, cluster: &str, node: &str, n
                 &format!("keeps its data, since PersistentVolume \"{sharer}\" has the same handle"),
             ));
         }
-        let target = Target::new(call, agent.authorized(), PERSISTENT_VOLUMES.kind(), "", name);
+
+        let target = ObjectTarget::new(call, agent.authorized(), PERSISTENT_VOLUMES.kind(), "", name);
         let plan = target.delete(view, &DeleteOptions::ended(volume.uid()))?.with_compares(vec![released]);
         call.record_reply(plan.map(|()| directory), Reply::ok)
     });
     Ok(Reply::ok(&written.await?.answer))
 }
 
-/// Fails unless the data of a volume is to be deleted. Returns the condition under which its claim has left it.
+/// Fails unless the data of a volume is to be deleted. Returns the precondition that its former claim has not changed.
 fn check_released(view: &View, volume: &StoredObject, epoch: u64) -> Result<Compare, Problem> {
-    if awaits_review(&volume.value, created_at(view, volume)?.unwrap_or_default(), epoch) {
+    if awaits_review(&volume.value, creation_revision(view, volume)?.unwrap_or_default(), epoch) {
         return Err(refuse_volume(volume.name(), "keeps its data: its deletion is older than the last restore"));
     }
 
-    let of_claim = |field| volume.text(&["spec", "claimRef", field]);
-    let is_deleted = volume.text(&["spec", "persistentVolumeReclaimPolicy"]) == "Delete" && !of_claim("uid").is_empty();
+    let claim_ref = |field| volume.text(&["spec", "claimRef", field]);
+    let is_deleted =
+        volume.text(&["spec", "persistentVolumeReclaimPolicy"]) == "Delete" && !claim_ref("uid").is_empty();
     let kept = || refuse_volume(volume.name(), "keeps its data: it is no longer released with the policy Delete");
-    let key = PERSISTENT_VOLUME_CLAIMS.key(volume.key.cluster(), of_claim("namespace"), of_claim("name"));
-    let key = key.filter(|_| is_deleted).ok_or_else(kept)?;
+    let key = PERSISTENT_VOLUME_CLAIMS.key(volume.key.cluster(), claim_ref("namespace"), claim_ref("name"));
+    let Some(key) = key else { return Err(kept()) };
+    if !is_deleted {
+        return Err(kept());
+    }
+
     let claim = view.get(&key)?.map(|record| store::parse(&key, &record)).transpose()?;
     let has_another = |claim: &StoredObject| !["", volume.name()].contains(&claim.text(&["spec", "volumeName"]));
-    if claim.as_ref().is_some_and(|claim| claim.uid() == of_claim("uid") && !has_another(claim)) {
+    if claim.as_ref().is_some_and(|claim| claim.uid() == claim_ref("uid") && !has_another(claim)) {
         return Err(kept());
     }
     Ok(Compare::at(&key, claim.map_or(Revision::new(0), |claim| claim.revision)))
@@ -158,7 +172,8 @@ pub(crate) fn is_segment(name: &str) -> bool {
     (1..=253).contains(&name.len()) && !name.starts_with('.') && name.bytes().all(is_allowed)
 }
 
-/// What the directory of a volume begins with. One that cannot be read is an empty source, which no node accepts.
+/// Returns the backup or the volume from which a volume's directory must be filled. An invalid annotation gives an
+/// empty source, which no node accepts.
 pub(crate) fn read_source(volume: &StoredObject) -> Option<VolumeSource> {
     volume.annotation(SOURCE).map(|text| serde_json::from_str(text).unwrap_or_default())
 }

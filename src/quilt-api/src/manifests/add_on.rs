@@ -32,33 +32,38 @@ const USER: &str = "system:quilt:addons";
 const TIMEOUT: Duration = Duration::from_secs(30);
 const VERSIONS_MAX: usize = 32;
 
+/// The manifest of an add-on, as one replica has it.
 pub struct AddOn {
-    /// Its own, or that of its file.
+    /// The name of the add-on, or of its file.
     pub name: String,
     pub application: String,
     pub manifest: String,
     /// Any text that changes with the add-on.
     pub version: String,
-    /// Whether the replica has seen its file appear or change. Then a version is applied again.
+    /// Whether the replica has seen the file appear or change. In that case even a version from the past is applied
+    /// again.
     pub is_edited: bool,
-    /// Whether it may take over objects that exist.
+    /// Whether the add-on may take over objects that exist.
     pub adopts: bool,
 }
 
+/// The stored history of one add-on.
 #[derive(Default, Serialize, Deserialize)]
 struct Versions {
-    /// The last ones that were applied, the newest first.
+    /// The last versions that were applied, the newest first.
     applied: Vec<String>,
-    /// The one that each replica has had last.
+    /// The version that each replica has had last, by replica id.
     replicas: BTreeMap<u64, String>,
 }
 
 impl Versions {
     /// Notes the version of a replica. Returns whether it has to be applied, or `None` if the replica has had it already.
     fn note(&mut self, replica: u64, version: &str, is_edited: bool) -> Option<bool> {
-        if self.replicas.insert(replica, version.to_owned()).is_some_and(|own| own == version) && !is_edited {
+        let previous = self.replicas.insert(replica, version.to_owned());
+        if previous.is_some_and(|own| own == version) && !is_edited {
             return None;
         }
+
         let is_due = is_edited || !self.applied.iter().any(|applied| applied == version);
         if is_due {
             self.applied.retain(|applied| applied != version);
@@ -70,7 +75,7 @@ impl Versions {
 }
 
 impl AddOn {
-    /// Returns the warnings, or `None` if this version was applied before.
+    /// Applies the add-on. Returns the warnings, or `None` if this version was applied before.
     ///
     /// # Errors
     /// An object is wrong, or the control plane is unavailable. Nothing is applied in part.
@@ -86,43 +91,52 @@ impl AddOn {
         let application = self.application.clone();
         let key = internal(&cluster, "addons", &self.name).ok_or_else(|| refuse::internal("add-on key"))?;
         let settings = Settings { application, namespace: DEFAULT.into(), strict: false, prune: false, dry_run: false };
-        // As an administrator's, the objects pass all rules, policies and webhooks.
+
+        // The objects are written as by an administrator, so they go through all rules, policies and webhooks.
         let identity = Identity { user: USER.into(), kind: IdentityKind::Admin, ..Identity::control_plane() };
         let in_progress = Arc::<InProgress>::default();
         let sent = Sent { in_progress: Arc::downgrade(&in_progress), ..Sent::default() };
         let attempts = Attempts::of_request(&api.writer, PendingEvent::default(), sent);
         attempts.set_author(|| USER.to_owned());
+
         let commit = |view: &View| -> Result<_, Problem> {
             let entry = directory::find(view, &cluster)?.ok_or_else(|| refuse::not_found("cluster"))?;
             let (mut versions, unchanged) = match record(view, &key)? {
                 Some((stored, at)) => (Versions::deserialize(stored).map_err(refuse::internal)?, Compare::at(&key, at)),
                 None => (Versions::default(), Compare::absent(&key)),
             };
+
             let Some(is_due) = versions.note(api.replica.id().0, &self.version, self.is_edited) else {
                 return Ok(WritePlan::Unchanged(None));
             };
+
             let compares = vec![unchanged];
             let ops = vec![put_record(&key, &json!(versions))];
             if !is_due {
                 return Ok(WritePlan::commit(compares, ops, None));
             }
+
             let authorized = Authorized { identity: identity.clone(), cluster: entry.cluster };
             let planned = plan(api, &authorized, view, &settings, &documents, &attempts)?;
             let warnings = self.check_report(&planned.report)?;
             Ok(WritePlan::commit(planned.compares, planned.ops, Some(warnings)).with_compares(compares).with_ops(ops))
         };
+
         Ok(attempts.commit(Instant::now() + TIMEOUT, DryRun::Off, commit, refuse::contended).await?.answer)
     }
 
     /// Returns the warnings of a plan that may be committed.
-    fn check_report(&self, Report { warnings, errors, .. }: &Report) -> Result<Vec<String>, Problem> {
+    fn check_report(&self, report: &Report) -> Result<Vec<String>, Problem> {
+        let Report { warnings, errors, .. } = report;
         let describe = |Issue { message, hint, .. }: &Issue| {
             hint.as_ref().map_or_else(|| message.clone(), |hint| format!("{message} ({hint})"))
         };
+
         let mut errors: Vec<String> = errors.iter().map(describe).collect();
         if !self.adopts && warnings.iter().any(|warning| warning.code == ADOPTED) {
             errors.push("another installation has some of its objects; quiltd addon enable names them".to_owned());
         }
+
         if errors.is_empty() {
             Ok(warnings.iter().map(describe).collect())
         } else {

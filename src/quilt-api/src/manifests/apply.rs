@@ -21,7 +21,7 @@ use crate::request::call::Call;
 use crate::response::refuse;
 use crate::response::reply::Reply;
 
-/// Resource of the reports.
+/// The resource under which the reports are stored.
 const REPORTS: &str = "applies";
 const KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
 
@@ -36,31 +36,31 @@ pub(super) async fn diff(call: &Call<'_>, body: &Body) -> Result<Reply, Problem>
 }
 
 /// Why an apply does not commit its plan.
-enum Stop {
+enum ApplyError {
     Refused(Problem),
     /// Objects of the manifest are wrong.
     Failed(Box<Report>),
 }
 
-impl From<Problem> for Stop {
+impl From<Problem> for ApplyError {
     fn from(problem: Problem) -> Self {
         Self::Refused(problem)
     }
 }
 
-impl From<ReadError> for Stop {
+impl From<ReadError> for ApplyError {
     fn from(error: ReadError) -> Self {
         Self::Refused(error.into())
     }
 }
 
-impl From<ProposeError> for Stop {
+impl From<ProposeError> for ApplyError {
     fn from(error: ProposeError) -> Self {
         Self::Refused(error.into())
     }
 }
 
-impl Refusal for Stop {
+impl Refusal for ApplyError {
     fn rests_on_state(&self) -> bool {
         match self {
             Self::Refused(problem) => problem.rests_on_state(),
@@ -75,20 +75,26 @@ pub(super) async fn apply(call: &Call<'_>, body: &Body) -> Result<Reply, Problem
     if let Some(request) = &call.idempotency {
         call.read(|view| request.must_be_unused_elsewhere(view, &call.tenant(view)?.id, &cluster)).await?;
     }
+
     let id = fresh_id();
     let key = report_key(&cluster, &id).ok_or_else(|| refuse::not_found("cluster"))?;
     let show = |report: &Report, status| {
         let differences = report.render(&cluster, &settings.application);
         Apply { operation_id: id.clone(), status, dry_run, differences }
     };
-    let commit = |view: &View| -> Result<WritePlan<Apply>, Stop> {
-        call.idempotency.as_ref().map_or(Ok(()), |request| request.must_be_first(view))?;
+
+    let commit = |view: &View| -> Result<WritePlan<Apply>, ApplyError> {
+        if let Some(request) = &call.idempotency {
+            request.must_be_first(view)?;
+        }
+
         let (tenant, entry) = call.tenant_cluster(view, &cluster)?;
         let authorized = tenant.authorized(entry);
         let planned = plan(call.api, &authorized, view, &settings, &documents, call.attempts)?;
         if !planned.report.errors.is_empty() {
-            return Err(Stop::Failed(Box::new(planned.report)));
+            return Err(ApplyError::Failed(Box::new(planned.report)));
         }
+
         // A dry run commits only its report, under the same conditions.
         let mut ops = if dry_run { Vec::new() } else { planned.ops };
         let shown = show(&planned.report, ApplyStatus::Succeeded);
@@ -96,12 +102,14 @@ pub(super) async fn apply(call: &Call<'_>, body: &Body) -> Result<Reply, Problem
         let plan = WritePlan::commit(planned.compares, ops, shown).with_compares(authorized.identity.guards);
         Ok(call.record_reply(plan, Reply::accepted)?)
     };
+
     let why = "others kept changing objects of the manifest before it could be applied; nothing was changed";
-    let contended = || Stop::Refused(Problem::unavailable(why));
+    let contended = || ApplyError::Refused(Problem::unavailable(why));
     match call.attempts.commit(call.deadline, DryRun::Off, commit, contended).await {
         Ok(committed) => Ok(Reply::accepted(&committed.answer)),
-        Err(Stop::Refused(problem)) => Err(problem),
-        Err(Stop::Failed(report)) => {
+        Err(ApplyError::Refused(problem)) => Err(problem),
+        Err(ApplyError::Failed(report)) => {
+            // Nothing is applied, but the report with the errors is stored.
             let shown = show(&report, ApplyStatus::Failed);
             let recorded = call.write(|view| {
                 let (tenant, _) = call.tenant_cluster(view, &cluster)?;
@@ -122,6 +130,7 @@ fn put_report(key: &Key, shown: &Apply) -> Op {
     put_expiring_record(key, &json!(shown), u64::try_from(KEPT_FOR.as_millis()).unwrap_or(u64::MAX))
 }
 
+/// Returns the stored report of an earlier apply.
 pub(super) async fn get(call: &Call<'_>, query: &Query, id: &str) -> Result<Reply, Problem> {
     let cluster = cluster_id(query)?;
     call.read(|view| {

@@ -1,4 +1,5 @@
-//! Objects as they can be applied again, also in another cluster: without what the control plane has added.
+//! Makes stored objects *portable*: removes what the control plane has added, so that they can be applied again, also
+//! in another cluster. The `managedFields` of an object say which fields users have set.
 
 use quilt_kube_api::store::records;
 use quilt_kube_api::write::field_changes::MASK;
@@ -25,11 +26,11 @@ const METADATA: [&str; 5] = ["annotations", "finalizers", "labels", "name", "nam
 /// Finalizers that the control plane sets.
 const FINALIZERS: [&str; 6] =
     [FINALIZER, "foregroundDeletion", "orphan", ATTRIBUTES_PROTECTION, CLAIM_PROTECTION, VOLUME_PROTECTION];
-/// Prefix of the annotations of the controller of Deployments.
+/// The prefix of the annotations that the Deployment controller sets.
 const DEPLOYMENT: &str = "deployment.kubernetes.io/";
 
-/// What the cluster gives to objects of these core kinds, unless somebody has asked for it. It is still there after
-/// [`apply::extract`] if an object is older than its records.
+/// The fields that the cluster fills in for these core kinds, unless a user has set them. [`apply::extract`] leaves
+/// them in if the object is older than its `managedFields`.
 const ALLOCATED: [(&str, &[&str]); 13] = [
     ("Node", &["spec", "podCIDR"]),
     ("Node", &["spec", "podCIDRs"]),
@@ -46,7 +47,7 @@ const ALLOCATED: [(&str, &[&str]); 13] = [
     ("Service", &["spec", "healthCheckNodePort"]),
 ];
 
-/// What means nothing in another cluster, whoever has set it.
+/// The fields that mean nothing in another cluster, regardless of who has set them.
 const LOCAL: [(&str, &[&str]); 5] = [
     ("Namespace", &["metadata", "labels", "kubernetes.io/metadata.name"]),
     ("Namespace", &["spec", "finalizers"]),
@@ -55,19 +56,21 @@ const LOCAL: [(&str, &[&str]); 5] = [
     ("Secret", &["metadata", "annotations", SERVICE_ACCOUNT_UID]),
 ];
 
-/// Whether the other cluster gets this object without the export. `portable` is what the export would have of it.
+/// Whether an export omits this object, because every cluster creates it by itself. `portable` is its portable form.
 pub(super) fn is_left_out(key: &Key, object: &Value, portable: &Value) -> bool {
     let is_unchanged = || {
         let count = |path: &[&str]| field::map(portable, path).map_or(0, serde_json::Map::len);
-        // Its type and metadata; its name, namespace and labels; the label of the application.
+        // An untouched object has only `apiVersion`, `kind` and `metadata`. Its metadata has only the name, the
+        // namespace and the labels, and its only label is that of the application.
         let metadata = 2 + usize::from(!key.parts().namespace.is_empty());
-        (count(&[]), count(&["metadata"]), count(&["metadata", "labels"])) == (3, metadata, 1)
+        count(&[]) == 3 && count(&["metadata"]) == metadata && count(&["metadata", "labels"]) == 1
     };
+
     let parts = key.parts();
     match (parts.group, parts.resource) {
         ("", "namespaces") if SYSTEM_NAMESPACES.contains(&parts.name) => is_unchanged(),
         ("", "serviceaccounts") if parts.name == SERVICE_ACCOUNT => is_unchanged(),
-        // They have the CA and the addresses of this cluster.
+        // These ConfigMaps have the CA and the addresses of this cluster.
         ("", "configmaps")
             if parts.name == ROOT_CA
                 || (parts.namespace, parts.name) == EXTENSION_AUTHENTICATION
@@ -76,7 +79,7 @@ pub(super) fn is_left_out(key: &Key, object: &Value, portable: &Value) -> bool {
             true
         }
         ("", "services") if (parts.namespace, parts.name) == API_SERVICE => true,
-        // An operator has made it, and has copied the label from its owner.
+        // A Kubernetes operator has created the object, and has copied the label from its owner.
         _ => {
             !field::items(object, &["metadata", "ownerReferences"]).is_empty()
                 && !stored::is_applied(object)
@@ -85,49 +88,55 @@ pub(super) fn is_left_out(key: &Key, object: &Value, portable: &Value) -> bool {
     }
 }
 
-/// Whether a manager's fields can be a part of a manifest.
+/// Whether the fields of this field manager can be part of a manifest.
 fn is_user(manager: &Manager) -> bool {
     manager.name != "kube-controller-manager" && matches!(&*manager.subresource, "" | "scale" | "resize")
 }
 
-/// What users have set in an object, without what belongs to this cluster only.
+/// Returns what users have set in an object, without what belongs only to this cluster.
 pub(super) fn portable(kind: &Kind, stored: &Value) -> Value {
-    let asked_for = Owned::of(stored);
+    let asked_for = UserFields::from_managed_fields(stored);
     let mut portable = apply::extract(kind, stored, is_user).unwrap_or_else(|| stored.clone());
     let object = &mut portable;
     if kind.subresource("status").is_some() {
         field::remove(object, &["status"]);
     }
+
     let allocated = ALLOCATED.iter().filter(|(name, path)| *name == kind.kind && !asked_for.has(path));
     for (_, path) in allocated.chain(&LOCAL).filter(|(name, _)| *name == kind.kind && kind.group.is_empty()) {
         field::remove(object, path);
     }
+
     match (&*kind.group, &*kind.kind) {
-        ("", "Service") => service(object, &asked_for),
+        ("", "Service") => strip_service(object, &asked_for),
         ("", "Secret") if stored["type"] == SERVICE_ACCOUNT_TOKEN => {
             for key in ["ca.crt", "namespace", "token"] {
                 field::remove(object, &["data", key]);
             }
             remove_if_empty(object, &["data"]);
         }
-        ("batch", "Job") => job(object),
+        ("batch", "Job") => strip_job(object),
         ("rbac.authorization.k8s.io", "ClusterRole") if !stored["aggregationRule"].is_null() => {
             field::remove(object, &["rules"]);
         }
         _ => {}
     }
-    metadata(object);
+
+    strip_metadata(object);
     if kind.custom.is_none() {
         remove_if_empty(object, &["spec"]);
     }
+
     portable
 }
 
-fn metadata(object: &mut Value) {
+/// Removes the metadata, labels, annotations and finalizers that the control plane sets.
+fn strip_metadata(object: &mut Value) {
     if let Some(metadata) = field::get_mut(object, &["metadata"]).and_then(Value::as_object_mut) {
         metadata.retain(|field, _| METADATA.contains(&field.as_str()));
     }
     field::retain(object, &["metadata", "finalizers"], |own| !FINALIZERS.iter().any(|finalizer| own == finalizer));
+
     for part in ["labels", "annotations", "finalizers"] {
         if let Some(map) = field::get_mut(object, &["metadata", part]).and_then(Value::as_object_mut) {
             map.retain(|key, _| {
@@ -144,14 +153,15 @@ fn remove_if_empty(object: &mut Value, path: &[&str]) {
     }
 }
 
-/// Removes addresses and ports, unless somebody asked for exactly these.
-fn service(object: &mut Value, asked_for: &Owned<'_>) {
+/// Removes the cluster IPs and node ports of a Service, unless a user has asked for exactly these.
+fn strip_service(object: &mut Value, asked_for: &UserFields<'_>) {
     let is_headless = field::text(object, &["spec", "clusterIP"]) == Some("None");
     let asks = ["clusterIP", "clusterIPs"].iter().any(|field| asked_for.has(&["spec", field]));
     if !is_headless && !asks {
         field::remove(object, &["spec", "clusterIP"]);
         field::remove(object, &["spec", "clusterIPs"]);
     }
+
     for port in field::items_mut(object, &["spec", "ports"]) {
         let key = json!({"port": port["port"], "protocol": field::text(port, &["protocol"]).unwrap_or("TCP")});
         if !asked_for.has_steps(&["f:spec", "f:ports", &format!("k:{key}"), "f:nodePort"]) {
@@ -160,10 +170,12 @@ fn service(object: &mut Value, asked_for: &Owned<'_>) {
     }
 }
 
-fn job(object: &mut Value) {
+/// Removes the selector and the labels that a Job gets from its uid.
+fn strip_job(object: &mut Value) {
     if field::flag(object, &["spec", "manualSelector"]) {
         return;
     }
+
     field::remove(object, &["spec", "selector"]);
     for label in JOB_LABELS {
         field::remove(object, &["spec", "template", "metadata", "labels", label]);
@@ -171,11 +183,11 @@ fn job(object: &mut Value) {
     }
 }
 
-/// The fields that a client has set, from the records of the field managers.
-struct Owned<'a>(Vec<&'a Value>);
+/// The fields that clients have set: the `fieldsV1` of their entries in `managedFields`.
+struct UserFields<'a>(Vec<&'a Value>);
 
-impl<'a> Owned<'a> {
-    fn of(object: &'a Value) -> Self {
+impl<'a> UserFields<'a> {
+    fn from_managed_fields(object: &'a Value) -> Self {
         let entries = field::items(object, &["metadata", "managedFields"]).iter();
         let entries = entries.filter(|entry| {
             entry["manager"] != BEFORE_FIRST_APPLY && entry["manager"] != QUILT.name && entry["subresource"].is_null()
@@ -187,7 +199,7 @@ impl<'a> Owned<'a> {
         self.0.iter().any(|fields| path.iter().try_fold(*fields, |at, field| at.get(format!("f:{field}"))).is_some())
     }
 
-    /// The same for a path as the records write it.
+    /// Like [`Self::has`], for a path in the notation of `fieldsV1`, such as `f:spec`.
     fn has_steps(&self, steps: &[&str]) -> bool {
         self.0.iter().any(|fields| field::get(fields, steps).is_some())
     }
@@ -197,7 +209,9 @@ impl<'a> Owned<'a> {
 pub(super) fn mask(kind: &Kind, object: &mut Value) {
     for field in records::sensitive(kind) {
         if let Some(values) = field::get_mut(object, &[field]).and_then(Value::as_object_mut) {
-            values.values_mut().for_each(|value| *value = MASK.into());
+            for value in values.values_mut() {
+                *value = MASK.into();
+            }
         }
     }
 }
@@ -208,7 +222,7 @@ mod tests {
 
     use super::*;
 
-    /// An address that was allocated is left out; one that somebody asked for stays.
+    /// An address that was allocated is left out. An address that a user asked for stays.
     #[test]
     fn addresses_of_a_service() {
         let kind = registry().kind("", "v1", "Service").expect("a kind");
@@ -220,6 +234,7 @@ mod tests {
                 {"port": 80, "protocol": "TCP", "nodePort": 30080}, {"port": 81, "protocol": "TCP", "nodePort": 31234}]},
             "status": {"loadBalancer": {}},
         });
+
         let service = portable(kind, &service);
         assert_eq!(
             service,
@@ -229,6 +244,7 @@ mod tests {
                     {"port": 80, "protocol": "TCP", "nodePort": 30080}, {"port": 81, "protocol": "TCP"}]},
             })
         );
+
         let headless = json!({"spec": {"clusterIP": "None", "clusterIPs": ["None"]}});
         let headless = portable(kind, &headless);
         assert_eq!(headless, json!({"spec": {"clusterIP": "None", "clusterIPs": ["None"]}}));
@@ -240,6 +256,7 @@ mod tests {
         let kind = registry().kind("batch", "v1", "Job").expect("a kind");
         let job = json!({"metadata": {"name": "j"}, "spec": {"selector": {"matchLabels": {"controller-uid": "u"}},
             "template": {"metadata": {"labels": {"controller-uid": "u", "app": "j"}}}}});
+
         let job = portable(kind, &job);
         assert_eq!(job["spec"], json!({"template": {"metadata": {"labels": {"app": "j"}}}}));
     }

@@ -1,5 +1,8 @@
-//! What pruning must leave, because deleting it would take other objects with it: a Namespace its content, a definition
-//! its objects, an owner its dependents.
+//! Finds the objects that pruning must spare.
+//!
+//! Pruning deletes the *surplus* objects of an application, which its manifest no longer has. A surplus object is
+//! *held* if deleting it would take other objects with it: a Namespace its content, a CustomResourceDefinition its
+//! objects, an owner its dependents.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
@@ -20,27 +23,29 @@ use serde::de::IgnoredAny;
 use super::issue::{Issue, Subject};
 use super::stored::{self, Kinds};
 
-/// An object, as far as it matters for what a deletion takes with it.
+/// An object of the cluster, reduced to what decides whether a deletion takes it along.
 #[derive(Debug, Default)]
 pub(super) struct Member {
-    /// Empty if it does not exist yet.
+    /// Empty if the object does not exist yet.
     pub(super) uid: String,
     /// The uids of its owners.
     pub(super) owners: BTreeSet<String>,
     pub(super) worth: Worth,
 }
 
+/// Where an object comes from, which decides whether it may be deleted as a side effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Worth {
-    /// The control plane creates it by itself.
+    /// The control plane creates the object by itself, so it holds nothing.
     Automatic,
-    /// It goes with its owners, but not with its namespace or its definition.
+    /// The object is from no manifest. It may be deleted with its owners, but holds its namespace and its definition.
     #[default]
     Foreign,
-    /// A manifest has it. It goes only if it is pruned itself.
+    /// A manifest has the object. It is deleted only if it is pruned itself.
     Applied,
 }
 
+/// The few fields that are parsed of each stored object.
 #[derive(Deserialize)]
 struct Outline {
     metadata: Metadata,
@@ -61,44 +66,54 @@ struct Owner {
     uid: String,
 }
 
-/// The objects of a cluster, without Events and those that are being deleted.
+/// Reads the objects of a cluster, without Events and without objects that are being deleted.
 pub(super) fn members(api: &Api, view: &View, cluster: &str) -> Result<BTreeMap<Key, Member>, Problem> {
     let mut members = BTreeMap::new();
     let mut labelled = Vec::new();
     let Ok(prefix) = KeyPrefix::cluster(cluster) else { return Ok(members) };
+
     let may_be_applied = |record: &Record| {
         let has = |text: &str| contains(&record.value, text.as_bytes());
         has(APPLICATION) && (has(stored::MANAGER) || !record.sealed.is_empty())
     };
+
     visit(view, &prefix, |key, record| {
         let parts = key.parts();
         if parts.group == INTERNAL_GROUP || Resource::new(parts.group, parts.resource).is_exempt() {
             return Ok(ControlFlow::Continue(()));
         }
+
         let (Outline { metadata }, _) = parse_record(key, record)?;
         let is_automatic = match (parts.group, parts.resource, parts.name) {
             ("", "serviceaccounts", SERVICE_ACCOUNT) | ("", "configmaps", ROOT_CA) => true,
             ("", "endpoints", _) => metadata.managed_fields.is_none(),
             _ => false,
         };
+
         if metadata.deletion_timestamp.is_none() {
             let owners = metadata.owner_references.into_iter().map(|owner| owner.uid).collect();
             let worth = if is_automatic { Worth::Automatic } else { Worth::Foreign };
             members.insert(key.clone(), Member { uid: metadata.uid, owners, worth });
-            labelled.extend(may_be_applied(record).then(|| key.clone()));
+            if may_be_applied(record) {
+                labelled.push(key.clone());
+            }
         }
         Ok(ControlFlow::Continue(()))
     })?;
+
+    // Only the candidates are loaded in full, to look at their `managedFields`.
     let mut kinds = Kinds::default();
     for key in labelled {
         if kinds.load(api, view, &key)?.is_some_and(|(_, object)| stored::is_applied(&object)) {
             members.entry(key).or_default().worth = Worth::Applied;
         }
     }
+
     Ok(members)
 }
 
-/// Those of `surplus` that must stay, each with an object that it would take with it.
+/// Returns the objects of `surplus` that must stay, each with one object that its deletion would take along. Iterates
+/// to a fixed point.
 pub(super) fn held<'a>(
     members: &'a BTreeMap<Key, Member>,
     mut surplus: BTreeSet<&'a Key>,
@@ -108,6 +123,7 @@ pub(super) fn held<'a>(
         allowance::charge()?;
         let dependents = dependents(members, &surplus);
         let known = held.len();
+
         for (key, member) in members.iter().filter(|(key, _)| !surplus.contains(key)) {
             allowance::charge_step()?;
             let taken_by = dependents.get(key);
@@ -121,15 +137,16 @@ pub(super) fn held<'a>(
                 held.entry(taker).or_insert(key);
             }
         }
+
         if held.len() == known {
             return Ok(held);
         }
-        // What stays may hold its own namespace, definition or owner.
+        // An object that stays may in turn hold its own namespace, definition or owner.
         surplus.retain(|key| !held.contains_key(key));
     }
 }
 
-/// The warning that `subject` stays because of `other`.
+/// Returns the warning that `subject` stays because of `other`.
 pub(super) fn issue(subject: &Subject, other: &Key) -> Issue {
     let other = other.parts();
     let name = [other.namespace, other.name].join("/");
@@ -138,15 +155,15 @@ pub(super) fn issue(subject: &Subject, other: &Key) -> Issue {
     subject.issue("NOT_PRUNED", "", &message).hint(hint)
 }
 
-/// The keys that the Namespace and the definition of an object have, if it has any.
+/// Returns the keys that the Namespace and the CustomResourceDefinition of an object would have.
 fn containers(key: &Key) -> impl Iterator<Item = Key> + use<> {
     let parts = key.parts();
     let definition = Key::new(parts.cluster, GROUP, RESOURCE, "", &format!("{}.{}", parts.resource, parts.group));
     NAMESPACES.key(parts.cluster, "", parts.namespace).into_iter().chain(definition.ok())
 }
 
-/// What garbage collection deletes after `deleted`, each with the one of them that it follows. `None` for those whose
-/// owners are gone already.
+/// Simulates garbage collection after the deletion of `deleted`. Returns each object that goes, with the member of
+/// `deleted` that causes this, or with `None` if all its owners are gone already.
 fn dependents<'a>(
     members: &'a BTreeMap<Key, Member>,
     deleted: &BTreeSet<&'a Key>,
@@ -154,15 +171,19 @@ fn dependents<'a>(
     let uids: BTreeSet<&str> = members.values().map(|member| member.uid.as_str()).collect();
     let mut by_owner: HashMap<&str, Vec<&Key>> = HashMap::new();
     let mut owners_left: HashMap<&Key, usize> = HashMap::new();
-    // Taken from the end, so that what goes anyway comes first.
+
+    // A stack. Objects whose owners are gone already are pushed last, and so are handled first.
     let mut going: Vec<(&Key, Option<&Key>)> = deleted.iter().map(|key| (*key, Some(*key))).collect();
     for (key, member) in members.iter().filter(|(key, member)| !member.owners.is_empty() && !deleted.contains(key)) {
         for owner in member.owners.iter().filter(|owner| uids.contains(owner.as_str())) {
             by_owner.entry(owner).or_default().push(key);
             *owners_left.entry(key).or_default() += 1;
         }
-        going.extend((!owners_left.contains_key(key)).then_some((key, None)));
+        if !owners_left.contains_key(key) {
+            going.push((key, None));
+        }
     }
+
     let mut gone = HashMap::new();
     while let Some((key, cause)) = going.pop() {
         gone.insert(key, cause);
@@ -170,8 +191,11 @@ fn dependents<'a>(
         for dependent in owned.into_iter().flatten() {
             let left = owners_left.entry(dependent).or_insert(1);
             *left -= 1;
-            going.extend((*left == 0).then_some((dependent, cause)));
+            if *left == 0 {
+                going.push((dependent, cause));
+            }
         }
     }
+
     gone
 }

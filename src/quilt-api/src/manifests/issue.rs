@@ -1,4 +1,8 @@
-//! [`Issue`]: a warning or an error about one object of a manifest.
+//! [`Issue`]: a warning or an error about one object of a manifest, and [`Subject`], which builds the issues of that
+//! object.
+//!
+//! A known client searches error texts for words such as "connection", and then reports a failure of the network. So
+//! those words are removed from every message.
 
 use quilt_api_types::manifests::{self, ManifestObject};
 use quilt_kube_api::http::problem::Problem;
@@ -11,7 +15,7 @@ use crate::response::refuse::clip;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Issue {
     pub(super) code: &'static str,
-    /// Path in the object, empty if it is about the whole.
+    /// The path of the field in the object. Empty if the issue is about the whole object.
     pub(super) field_path: String,
     pub(super) message: String,
     pub(super) hint: Option<String>,
@@ -20,7 +24,7 @@ pub(super) struct Issue {
 /// Words in error texts that a known client takes for a failure of the network.
 const MISLEADING: [&str; 6] = ["connection", "timed out", "dns", "status=401", "status=403", "status=407"];
 
-/// The same without these words.
+/// Phrases of Kubernetes' validation that contain a misleading word, each with a replacement that still reads well.
 const REPLACED: [(&str, &str); 3] = [
     (
         "a DNS-1035 label must consist of lower case alphanumeric characters",
@@ -30,19 +34,21 @@ const REPLACED: [(&str, &str); 3] = [
     ("DNS-1123 ", ""),
 ];
 
-/// Replaces what a client could misunderstand.
+/// Removes the [`MISLEADING`] words from a text.
 pub(super) fn reword(text: &str) -> String {
     let mut text = REPLACED.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to));
+
     for word in MISLEADING {
         let mut reworded = String::new();
         let mut copied = 0;
-        // Both texts have the same length, because only ASCII letters change.
+        // The offsets are valid in both texts, because only ASCII letters change.
         for (at, _) in text.to_ascii_lowercase().match_indices(word) {
             reworded.extend([&text[copied..at], "…"]);
             copied = at + word.len();
         }
         text = reworded + &text[copied..];
     }
+
     text
 }
 
@@ -57,7 +63,7 @@ pub(super) struct Subject {
 }
 
 impl Subject {
-    /// `Deployment shop/web on line 12`.
+    /// Names the object for a message, such as `Deployment shop/web on line 12`.
     fn describe(&self) -> String {
         let kind = if self.kind.is_empty() { "the object" } else { &self.kind };
         let name = match (self.namespace.as_str(), self.name.as_str()) {
@@ -65,13 +71,14 @@ impl Subject {
             ("", name) => format!(" {name}"),
             (namespace, name) => format!(" {namespace}/{name}"),
         };
+
         let described = format!("{}{}", clip(kind), clip(&name));
-        // A name that had to be changed would be misleading too.
+        // A name with a misleading word cut out would confuse, so it is left out.
         let described = if reword(&described) == described { described } else { "the object".into() };
         if self.line == 0 { described } else { format!("{described} on line {}", self.line) }
     }
 
-    /// As responses show it.
+    /// Renders the object's identity for a response.
     pub(super) fn render(&self, api_version: &str) -> ManifestObject {
         let namespace = Some(self.namespace.clone()).filter(|namespace| !namespace.is_empty());
         ManifestObject { api_version: api_version.into(), kind: self.kind.clone(), name: self.name.clone(), namespace }
@@ -82,7 +89,7 @@ impl Subject {
         Issue { code, field_path: clip(field_path), message, hint: None }
     }
 
-    /// The issues of an object that cannot be decoded.
+    /// Returns the issue of an object that cannot be decoded.
     pub(super) fn undecodable(&self, error: &DecodeError) -> Issue {
         match error {
             DecodeError::Field { path, problem, .. } => self.issue("INVALID_FIELD", path, problem),
@@ -90,20 +97,23 @@ impl Subject {
         }
     }
 
-    /// A warning of the decoder: an unknown or a duplicate field.
+    /// Converts a warning of the decoder, which is `unknown field "PATH"` or `duplicate field "PATH"`.
     pub(super) fn field_warning(&self, text: &str) -> Issue {
         let path = text.split_once('"').and_then(|(_, rest)| rest.strip_suffix('"')).unwrap_or_default();
-        let code = if text.starts_with("duplicate") { "DUPLICATE_FIELD" } else { "UNKNOWN_FIELD" };
-        let effect = if code == "DUPLICATE_FIELD" { "the last one counts" } else { "it has no effect" };
+        let (code, effect) = if text.starts_with("duplicate") {
+            ("DUPLICATE_FIELD", "the last one counts")
+        } else {
+            ("UNKNOWN_FIELD", "it has no effect")
+        };
         self.issue(code, path, &format!("{text}: {effect}"))
     }
 
-    /// The issues of a refused write, one for each cause.
+    /// Converts the refusal of a write into issues, one for each cause.
     ///
     /// # Errors
     /// The problem is not about the object: the request itself failed.
     pub(super) fn refused(&self, problem: Problem) -> Result<Vec<Issue>, Problem> {
-        // The end of the allowance is not the fault of one object.
+        // If the request has used up its CPU allowance, that is not the fault of this object.
         allowance::charge()?;
 
         let status = problem.status();
@@ -114,39 +124,44 @@ impl Subject {
             Some(Reason::NotFound) => "NOT_FOUND",
             Some(Reason::AlreadyExists | Reason::Conflict) => "CONFLICT",
             Some(Reason::RequestEntityTooLarge) => "TOO_LARGE",
-            // A webhook or a policy has refused it, or has failed.
+            // A webhook or an admission policy has refused the object, or has failed.
             _ if status.decided.is_some() => "FORBIDDEN",
             _ => return Err(problem),
         };
+
         if !problem.is_answerable() || problem.is_retried() {
             return Err(problem);
         }
+
         let causes = status.details.iter().flat_map(|details| &details.causes);
         let causes: Vec<Issue> = causes.map(|cause| self.issue(code, &cause.field, &cause.message)).collect();
         if code == "INVALID_FIELD" && !causes.is_empty() {
             return Ok(causes);
         }
+
         // Some messages begin with the kind and the name, which the issue has already.
-        let mark = match code {
+        let end_of_prefix = match code {
             "FORBIDDEN" => "\" is forbidden: ",
             "CONFLICT" => "\": ",
             _ => "\0",
         };
-        let message = status.message.split_once(mark).map_or(status.message.as_str(), |(_, why)| why);
+        let message = status.message.split_once(end_of_prefix).map_or(status.message.as_str(), |(_, why)| why);
         Ok(vec![self.issue(code, "", message)])
     }
 }
 
-/// Long enough for the message of a validation rule.
+/// The maximum length of a message. It is long enough for the message of a validation rule.
 const CHARS_MAX: usize = 400;
-/// What stays of the end of a longer message: after a value it says what is wrong with it.
+/// How much of the end of a longer message stays. The end follows the quoted value, and says what is wrong with it.
 const END_CHARS: usize = 150;
 
+/// Shortens a long message by cutting out its middle.
 fn cut(message: &str) -> String {
     let length = message.chars().count();
     if length <= CHARS_MAX {
         return message.to_owned();
     }
+
     let end = message.chars().skip(length - END_CHARS);
     message.chars().take(CHARS_MAX - END_CHARS).chain(['…']).chain(end).collect()
 }
@@ -172,6 +187,7 @@ mod tests {
     fn the_middle_of_a_long_message_is_cut() {
         let value = "ä".repeat(1_000);
         let shown = cut(&format!("Invalid value: \"{value}\": field is immutable"));
+
         assert!(shown.starts_with("Invalid value: \"ä"), "{shown}");
         assert!(shown.ends_with("ä\": field is immutable"), "{shown}");
         assert_eq!(shown.chars().count(), CHARS_MAX + 1);
@@ -184,10 +200,13 @@ mod tests {
         let subject =
             Subject { line: 3, kind: "ConfigMap".into(), namespace: "a".into(), name: "db-connection".into() };
         let issue = subject.issue("X", "spec.dnsPolicy", "Invalid value: \"DNS\": a Connection that timed out");
+
         assert_eq!(issue.message, "the object on line 3: Invalid value: \"…\": a … that …");
         assert_eq!(issue.field_path, "spec.dnsPolicy");
+
         let plain = Subject { name: "b".into(), ..subject }.issue("X", "", "no");
         assert_eq!(plain.message, "ConfigMap a/b on line 3: no");
+
         let rule = quilt_values::names::dns1035_label("1").join("");
         assert!(reword(&rule).starts_with("it must consist of lower-case letters, digits or '-'"), "{rule}");
     }

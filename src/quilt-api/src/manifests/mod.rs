@@ -1,6 +1,14 @@
-//! `/api/k8s`: manifests, and the objects of the applications that they describe.
+//! `/api/k8s`: validates, compares, applies and exports manifests. A *manifest* is Kubernetes objects in YAML or JSON.
+//! An *application* is the named set of objects that were applied together, marked by a label.
 //!
-//! Parsing and planning a manifest may take long, so it happens where it delays no other request.
+//! Parsing and planning a manifest may take long, so these requests run on worker threads.
+//!
+//! - `document`, `validate`: check the objects of a manifest without a cluster.
+//! - `plan`: turns a manifest into one transaction. `held` finds the objects that pruning must spare.
+//! - `report`, `issue`: the changes, warnings and errors of a plan.
+//! - `apply`: the routes that diff and apply. `add_on` applies the manifests of add-ons.
+//! - `stored`, `resources`: find, list and delete the objects of applications.
+//! - `export`, `output`: turn stored objects into a manifest again.
 
 pub(crate) mod add_on;
 mod apply;
@@ -38,24 +46,24 @@ use crate::resources::projection;
 use crate::response::refuse::{self, clip};
 use crate::response::reply::Reply;
 
-/// The application of a request that names none.
+/// The application, and the namespace, of a request that names none.
 const DEFAULT: &str = "default";
 
 type Body = Map<String, Value>;
 
-/// A request of these routes, except for the schema. Ids and queries are as in the URL.
+/// A request to one of these routes, with owned data so that it can move to a worker thread.
 pub(crate) enum Request {
     Validate(Body),
     Diff(Body),
     Apply(Body),
     Export(Body),
-    /// Query and id of the apply.
+    /// The query string, and the id of the apply.
     Applied(String, String),
-    /// Query.
+    /// The query string.
     Resources(String),
-    /// Query and id of the resource.
+    /// The query string, and the id of the resource.
     Resource(String, String),
-    /// Query and id of the resource.
+    /// The query string, and the id of the resource.
     Delete(String, String),
 }
 
@@ -66,23 +74,24 @@ impl Request {
             Self::Diff(body) => apply::diff(call, &body).await,
             Self::Apply(body) => apply::apply(call, &body).await,
             Self::Export(body) => resources::export(call, &body).await,
-            Self::Applied(query, id) => apply::get(call, &parse(call, &query).await?, &id).await,
-            Self::Resources(query) => resources::list(call, &parse(call, &query).await?).await,
-            Self::Resource(query, id) => resources::get(call, &parse(call, &query).await?, &id).await,
-            Self::Delete(query, id) => resources::delete(call, &parse(call, &query).await?, &id).await,
+            Self::Applied(query, id) => apply::get(call, &parse_query(call, &query).await?, &id).await,
+            Self::Resources(query) => resources::list(call, &parse_query(call, &query).await?).await,
+            Self::Resource(query, id) => resources::get(call, &parse_query(call, &query).await?, &id).await,
+            Self::Delete(query, id) => resources::delete(call, &parse_query(call, &query).await?, &id).await,
         }
     }
 }
 
-/// The query of an authenticated request.
-async fn parse(call: &Call<'_>, query: &str) -> Result<Query, Problem> {
+/// Authenticates a request, and then parses its query string.
+async fn parse_query(call: &Call<'_>, query: &str) -> Result<Query, Problem> {
     call.check(|view| call.tenant(view)).await?;
     Query::parse(Some(query))
 }
 
-/// Visiting a whole cluster makes as much work as a large body.
+/// The size by which a thread is chosen for these requests. Visiting a whole cluster counts as the largest body.
 const WEIGHT: usize = usize::MAX;
 
+/// Runs a request on a worker thread.
 pub(crate) async fn serve(call: &Call<'_>, request: Request) -> Result<Reply, Problem> {
     let owned = call.owned();
     let api = Arc::clone(call.api);
@@ -90,11 +99,14 @@ pub(crate) async fn serve(call: &Call<'_>, request: Request) -> Result<Reply, Pr
         let call = owned.call();
         Box::pin(request.run(&call)).await
     };
+
     api.store.parsers.place(None, WEIGHT).run(run).await.unwrap_or_else(|| Err(Problem::unknown_outcome()))
 }
 
+/// Handles `GET /api/k8s/schema`: the kinds that a manifest can have, and its limits.
 pub(crate) async fn schema(call: &Call<'_>) -> Result<Reply, Problem> {
     call.read(|view| call.tenant(view)).await?;
+
     let kinds = registry().kinds().iter().filter(|kind| is_applied(kind));
     let kinds = kinds.map(|kind| ManifestKind {
         api_version: kind.api_version(),
@@ -103,6 +115,7 @@ pub(crate) async fn schema(call: &Call<'_>) -> Result<Reply, Problem> {
         namespaced: kind.is_namespaced(),
         projects_to_workload: projection::is_shown(kind),
     });
+
     let (major, minor) = KUBERNETES_VERSION;
     let limits = ManifestLimits { manifest_bytes: manifest::BYTES_MAX, documents: manifest::OBJECTS_MAX };
     Ok(Reply::ok(&ManifestSchema { kubernetes_version: format!("{major}.{minor}"), kinds: kinds.collect(), limits }))
@@ -112,6 +125,7 @@ async fn validate(call: &Call<'_>, body: &Body) -> Result<Reply, Problem> {
     call.check(|view| call.tenant(view)).await?;
     let UncheckedManifest { manifest: text, namespace, strict } = fields::read(body)?;
     let namespace = namespace_name(namespace)?;
+
     Ok(Reply::ok(&validate::validate(&read(&text)?, &namespace, strict.unwrap_or(false), &call.api.store.now())?))
 }
 
@@ -128,29 +142,31 @@ fn read(text: &str) -> Result<Vec<Document>, Problem> {
     })
 }
 
-/// The application of a request: the value of a label.
+/// Validates the application of a request, which must be a label value.
 fn application_name(name: Option<String>) -> Result<String, Problem> {
     let name = name.unwrap_or_else(|| DEFAULT.to_owned());
     if !name.is_empty() && names::label_value(&name).is_empty() {
         return Ok(name);
     }
+
     let expected = "1 to 63 letters, digits, '-', '_' or '.', with a letter or digit at both ends";
     let message = format!("application must have {expected}");
     Err(refuse::invalid("application", message, &[expected], clip(&name)))
 }
 
-/// The namespace of objects that name none.
+/// Validates the namespace for objects that name none.
 fn namespace_name(name: Option<String>) -> Result<String, Problem> {
     let name = name.unwrap_or_else(|| DEFAULT.to_owned());
     if names::dns1123_label(&name).is_empty() {
         return Ok(name);
     }
+
     let expected = "1 to 63 lower-case letters, digits and dashes, with a letter or digit at both ends";
     let message = format!("namespace must have {expected}");
     Err(refuse::invalid("namespace", message, &[expected], clip(&name)))
 }
 
-/// `cluster_id` of a query.
+/// Returns the parameter `cluster_id` of a query.
 ///
 /// # Errors
 /// 422 if it is missing.
@@ -163,12 +179,12 @@ fn cluster_id(query: &Query) -> Result<&str, Problem> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
-    /// As an apply that changes nothing.
+    /// Plans like an apply, but changes nothing.
     Diff,
     Apply,
 }
 
-/// A manifest for a cluster.
+/// The parsed request of a diff or an apply.
 struct ClusterManifest {
     cluster: String,
     settings: Settings,
@@ -185,6 +201,7 @@ impl ClusterManifest {
         };
         let Manifest { manifest: text, cluster_id: cluster, application, namespace, strict, prune } = manifest;
         let [strict, prune, dry_run] = [strict, prune, dry_run].map(|flag| flag.unwrap_or(false));
+
         call.check(|view| call.tenant_cluster(view, &cluster)).await?;
         let settings = Settings {
             application: application_name(application)?,
@@ -193,6 +210,7 @@ impl ClusterManifest {
             prune,
             dry_run,
         };
+
         let documents = read(&text)?;
         Ok(Self { cluster, settings, documents, dry_run })
     }

@@ -10,9 +10,9 @@ use serde_json::Value;
 use super::document::rank;
 use crate::response::refuse;
 
-/// The largest export, as JSON without white space.
+/// The maximum size of an export, as JSON without white space.
 const OBJECT_BYTES_MAX: usize = 32 << 20;
-/// The largest export with its indentation, which grows with the depth of each line.
+/// The maximum size of an export with its indentation, which grows with the depth of each line.
 const TEXT_BYTES_MAX: usize = 128 << 20;
 
 pub(super) struct ExportOutput {
@@ -28,6 +28,8 @@ impl ExportOutput {
         Self { format, documents: Vec::new(), object_bytes: 0, text_bytes: 0 }
     }
 
+    /// Renders an object and adds it.
+    ///
     /// # Errors
     /// 413 if the export becomes too large.
     pub(super) fn add_object(&mut self, kind: &str, object: &Value) -> Result<(), Problem> {
@@ -38,7 +40,7 @@ impl ExportOutput {
 
         let text = match self.format {
             Format::Yaml => manifest::yaml::document(object),
-            // It is an item of the list, two levels deep.
+            // The object is an item of a `List`, and so is indented by two levels.
             Format::Json => format!("\n{object:#}").replace('\n', "\n    "),
         };
         self.text_bytes += text.len();
@@ -58,13 +60,15 @@ impl ExportOutput {
     /// Returns the same as [`manifest::write`] does for the objects in the order of their ranks.
     pub(super) fn into_text(mut self) -> String {
         self.documents.sort_by_key(|(rank, _)| *rank);
-        let texts = Vec::from_iter(self.documents.into_iter().map(|(_, text)| text));
+        let texts: Vec<_> = self.documents.into_iter().map(|(_, text)| text).collect();
 
         match self.format {
             Format::Yaml => texts.join("---\n"),
             Format::Json => {
                 let mut list = manifest::write(&[], Format::Json);
-                if let Some(end) = list.find(']').filter(|_| !texts.is_empty()) {
+                if let Some(end) = list.find(']')
+                    && !texts.is_empty()
+                {
                     let items = texts.join(",");
                     drop(texts);
                     list.insert_str(end, "\n  ");
@@ -106,6 +110,7 @@ mod tests {
     fn indentation_counts_towards_the_limit() {
         let deep = (0..60).fold(json!("a\n".repeat(1_000)), |inner, _| json!({"a": inner}));
         let mut output = ExportOutput { text_bytes: TEXT_BYTES_MAX - 100_000, ..ExportOutput::new(Format::Yaml) };
+
         assert_eq!(output.add_object("Thing", &deep).map_err(|problem| problem.code()), Err(413));
     }
 }

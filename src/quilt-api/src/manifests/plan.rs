@@ -44,9 +44,9 @@ use crate::response::refuse;
 
 const MANAGER: FieldManager<'_> = FieldManager { name: stored::MANAGER, subresource: "" };
 
-/// Room for the report and for its copy under an idempotency key.
+/// The maximum size of the transaction. It leaves room for the report, and for its copy under an idempotency key.
 const BYTES_MAX: usize = TXN_BYTES_MAX - 2 * REPORT_BYTES_MAX;
-/// Room for the operations and compares of the request itself.
+// These two limits leave room for the operations and preconditions of the request itself.
 const OPS_MAX: usize = TXN_OPS_MAX - 10;
 const COMPARES_MAX: usize = TXN_COMPARES_MAX - 20;
 
@@ -54,11 +54,11 @@ const COMPARES_MAX: usize = TXN_COMPARES_MAX - 20;
 #[derive(Clone, Debug)]
 pub(super) struct Settings {
     pub(super) application: String,
-    /// For objects that name none.
+    /// The namespace of objects that name none.
     pub(super) namespace: String,
     pub(super) strict: bool,
     pub(super) prune: bool,
-    /// Webhooks are told that nothing is stored.
+    /// Whether webhooks are told that nothing will be stored.
     pub(super) dry_run: bool,
 }
 
@@ -70,6 +70,8 @@ pub(super) struct Plan {
     pub(super) ops: Vec<Op>,
 }
 
+/// Plans all objects of a manifest, and the pruning.
+///
 /// # Errors
 /// The request failed, or the transaction would be too large. What is wrong with an object is in the report.
 pub(super) fn plan(
@@ -94,31 +96,38 @@ pub(super) fn plan(
         missing_namespaces: BTreeSet::new(),
         report: Report::default(),
     };
+
+    // Namespaces and CustomResourceDefinitions, which have the ranks 0 and 1, are planned before all else.
     let kind = |document: &Document| field::text_or_empty(&document.parsed.value, &["kind"]).to_owned();
     let mut order: Vec<(usize, usize)> =
         documents.iter().enumerate().map(|(index, document)| (rank(&kind(document)), index)).collect();
     order.sort_unstable();
     let (definitions, others) = order.split_at(order.partition_point(|(rank, _)| *rank < 2));
-    let mut targets = Vec::new();
     for (_, index) in definitions {
-        if let Some(target) = planner.target(*index, &documents[*index])? {
+        if let Some(target) = planner.locate(*index, &documents[*index])? {
             planner.apply(&target)?;
         }
     }
+
     // Only now are the kinds of the manifest's own definitions served.
     planner.kinds.clear();
+    let mut targets = Vec::new();
     for (_, index) in others {
-        targets.extend(planner.target(*index, &documents[*index])?);
+        if let Some(target) = planner.locate(*index, &documents[*index])? {
+            targets.push(target);
+        }
     }
+
     if settings.prune {
-        // First, so that new objects can have the addresses and ports of those that they replace.
+        // Pruning comes first, so that new objects can take the addresses and ports of the objects that they replace.
         planner.prune(&targets)?;
     }
+
     for target in &targets {
         match planner.apply(target) {
-            // The other objects show which other answers are needed.
+            // The plan waits for answers of webhooks. Go on, to learn which answers the other objects need.
             Err(_) if attempts.require_complete().is_err() => {}
-            // Only the webhook of a stored definition is called.
+            // A conversion webhook is called only if its definition is stored already.
             Err(problem) if problem.status().reason == Some(Reason::WebhookFailed) => {
                 let message = "its version needs the webhook of a definition that this manifest creates or changes";
                 let issue = target.subject.issue("NOT_CONVERTED", "apiVersion", message);
@@ -127,12 +136,14 @@ pub(super) fn plan(
             applied => applied?,
         }
     }
+
     allowance::charge()?;
-    attempts.require_complete().map(|()| planner.finish())
+    attempts.require_complete()?;
+    Ok(planner.finish())
 }
 
-/// An object of the manifest, and where it belongs.
-struct Target<'d> {
+/// An object of the manifest, with the key under which it is stored.
+struct LocatedObject<'d> {
     /// Its position in the manifest.
     index: usize,
     document: &'d Document,
@@ -140,13 +151,14 @@ struct Target<'d> {
     key: Key,
 }
 
-/// An object to prune, its kind, and what the permission to delete it rests on.
+/// An object to prune, its kind, and the preconditions under which the client may delete it.
 type Surplus = (StoredObject, Arc<Kind>, Vec<Compare>);
 
 fn stored_subject(kind: &Kind, object: &StoredObject) -> Subject {
     Subject { line: 0, kind: kind.kind.to_string(), namespace: object.namespace().into(), name: object.name().into() }
 }
 
+/// Builds the transaction and the report, one object at a time.
 struct Planner<'a> {
     api: &'a Arc<Api>,
     authorized: &'a Authorized,
@@ -157,22 +169,23 @@ struct Planner<'a> {
     compares: Compares,
     ops: Vec<Op>,
     bytes: usize,
-    /// The custom kinds of API groups.
+    /// A cache of the custom kinds of each API group.
     kinds: HashMap<String, Vec<CustomKind>>,
     /// The line of each object of the manifest.
     lines: BTreeMap<Key, usize>,
-    /// Namespaces that are reported already.
+    /// The missing namespaces that are reported already.
     missing_namespaces: BTreeSet<String>,
     report: Report,
 }
 
 impl Planner<'_> {
-    /// Finds out where an object belongs. `None` if that is impossible, which is reported.
-    fn target<'d>(&mut self, index: usize, document: &'d Document) -> Result<Option<Target<'d>>, Problem> {
+    /// Finds the kind, the namespace and the key of an object. If that is impossible, reports why and returns `None`.
+    fn locate<'d>(&mut self, index: usize, document: &'d Document) -> Result<Option<LocatedObject<'d>>, Problem> {
         let object = &document.parsed.value;
         let mut subject = subject(document);
         let cluster = &self.authorized.cluster.id;
         let api_version = field::text_or_empty(object, &["apiVersion"]);
+
         if let Some(issue) = missing_type(&subject, api_version) {
             self.report.errors.push(issue);
             return Ok(None);
@@ -185,6 +198,7 @@ impl Planner<'_> {
             self.report.errors.push(issue);
             return Ok(None);
         }
+
         if kind.is_namespaced() && subject.namespace.is_empty() {
             subject.namespace.clone_from(&self.settings.namespace);
         }
@@ -193,6 +207,7 @@ impl Planner<'_> {
             self.report.warnings.push(subject.issue("NAMESPACE_IGNORED", "metadata.namespace", message));
             subject.namespace.clear();
         }
+
         let key = match object_key(cluster, &kind, &subject.namespace, &subject.name) {
             Ok(key) => key,
             Err(problem) => {
@@ -200,30 +215,36 @@ impl Planner<'_> {
                 return Ok(None);
             }
         };
+
         if let Some(line) = self.lines.insert(key.clone(), document.line) {
             let message = format!("the manifest has this object twice, also on line {line}");
             self.report.errors.push(subject.issue("DUPLICATE_OBJECT", "metadata.name", &message));
             return Ok(None);
         }
-        Ok(Some(Target { index, document, subject, key }))
+
+        Ok(Some(LocatedObject { index, document, subject, key }))
     }
 
-    /// The kind that the cluster serves, with its definition if it is a custom one.
+    /// Finds a kind that the cluster serves, with its definition if it is a custom kind.
     fn kind(&mut self, api_version: &str, name: &str) -> Result<Option<CustomKind>, Problem> {
         if let Some(kind) = built_in(api_version, name) {
             return Ok(Some((kind, None)));
         }
+
         let (group, version) = split_api_version(api_version);
         if cluster_kinds::is_built_in(group, version) {
             return Ok(None);
         }
+
         if !self.kinds.contains_key(group) {
             let kinds = kinds_of_group(&self.api.store, &self.view, &self.authorized.cluster.id, group)?;
             self.kinds.insert(group.to_owned(), kinds);
         }
+
         let mut kinds = self.kinds.get(group).into_iter().flatten();
         let found = kinds.find(|(kind, _)| kind.version == version && kind.kind == name);
         let Some((kind, definition)) = found.cloned() else { return Ok(None) };
+
         let cluster = &self.authorized.cluster.id;
         let hook = definition.as_ref().and_then(|of| Hook::new(&self.api.writer, cluster, &kind, of, webhook::TIMEOUT));
         Ok(Some((hook.map_or(kind, |hook| self.attempts.converted_kind(hook, true)), definition)))
@@ -243,23 +264,25 @@ impl Planner<'_> {
         }
     }
 
-    /// Checks that the client may do this to an object of the manifest. Returns what that rests on.
-    fn allow(&self, verb: &str, kind: &Kind, namespace: &str, name: &str) -> Result<Vec<Compare>, Problem> {
+    /// Checks that RBAC allows the client this verb on an object. Returns the preconditions of that decision.
+    fn authorize(&self, verb: &str, kind: &Kind, namespace: &str, name: &str) -> Result<Vec<Compare>, Problem> {
         let Authorized { identity, cluster } = self.authorized;
         let attributes = Attributes::object(verb, kind, namespace, name);
         Ok(authz::check(&self.api.writer.authorizer, &self.view, cluster, identity, &attributes)?.compares)
     }
 
     /// Plans one object.
-    fn apply(&mut self, target: &Target<'_>) -> Result<(), Problem> {
+    fn apply(&mut self, target: &LocatedObject<'_>) -> Result<(), Problem> {
         allowance::charge()?;
-        let Target { index, document, subject, key } = target;
+        let LocatedObject { index, document, subject, key } = target;
         let api_version = field::text_or_empty(&document.parsed.value, &["apiVersion"]);
+
         // Pruning may have changed the definition since the kind was found.
         let Some((kind, definition)) = self.kind(api_version, &subject.kind)? else {
             self.report.errors.push(unknown_kind(subject, api_version));
             return Ok(());
         };
+
         let (mut wanted, mut warnings) = match decode(&kind, subject, document) {
             Ok(decoded) => decoded,
             Err(issue) => {
@@ -267,6 +290,7 @@ impl Planner<'_> {
                 return Ok(());
             }
         };
+
         field::set(&mut wanted, &["metadata", "labels", APPLICATION], self.settings.application.as_str());
         if kind.is_namespaced() {
             field::set(&mut wanted, &["metadata", "namespace"], subject.namespace.as_str());
@@ -274,18 +298,20 @@ impl Planner<'_> {
                 return Ok(());
             }
         }
+
         let record = self.view.get(key)?;
         let verb = if record.is_some() { "patch" } else { "create" };
-        let allowed = match self.allow(verb, &kind, &subject.namespace, &subject.name) {
+        let allowed = match self.authorize(verb, &kind, &subject.namespace, &subject.name) {
             Ok(allowed) => allowed,
             Err(problem) => {
                 self.report.errors.extend(subject.refused(problem)?);
                 return Ok(());
             }
         };
+
         let old = record.map(|record| records::parse(&self.api.options.root_key, &kind, &record)).transpose()?;
         if let Some(old) = &old {
-            match self.ownership(subject, old) {
+            match self.check_ownership(subject, old) {
                 Ok(found) => warnings.extend(found),
                 Err(issue) => {
                     self.report.errors.push(issue);
@@ -293,6 +319,7 @@ impl Planner<'_> {
                 }
             }
         }
+
         let write = self.write(&kind, &subject.namespace, &subject.name);
         let planned = match apply::plan(&write, &self.view, Part::Main, &wanted, Force::Supersede) {
             Ok((planned, _)) => planned,
@@ -301,14 +328,9 @@ impl Planner<'_> {
                 return Ok(());
             }
         };
-        warnings.extend(self.attempts.take_warnings_with_topics().iter().map(|warning| {
-            let code = match warning.topic {
-                Topic::NoEffect => "NO_EFFECT",
-                Topic::PodSecurity => "POD_SECURITY",
-                Topic::Other => "ADMISSION",
-            };
-            subject.issue(code, "", &warning.text)
-        }));
+
+        warnings.extend(self.take_admission_warnings(subject));
+
         let mut change = match planned {
             WritePlan::Commit(change)
                 if !old.as_ref().is_some_and(|old| only_renames_string_data(&kind, old, &change.answer)) =>
@@ -316,32 +338,61 @@ impl Planner<'_> {
                 change
             }
             WritePlan::Commit(Change { answer: object, .. }) | WritePlan::Unchanged(object) => {
-                // It may change meanwhile, as if that had happened right after the apply. During a rollout controllers write
-                // the status of a Deployment all the time, and would otherwise come first again and again.
+                // Only the object's existence is a precondition. It may change meanwhile, as if that had happened right
+                // after the apply. During a rollout, controllers write the status of a Deployment all the time, and an
+                // exact precondition would fail again and again.
                 Change { compares: vec![Compare::exists(key)], ops: Vec::new(), answer: object }
             }
         };
-        if kind.group == cluster_kinds::GROUP
-            && kind.plural == cluster_kinds::RESOURCE
-            && definitions::establish(&self.api.store, &self.view, &self.authorized.cluster.id, &mut change.answer)?
-        {
-            let put = records::put(&self.api.store, &kind, key, &change.answer)?;
-            match change.ops.first_mut() {
-                Some(first) => *first = put,
-                None => change.ops.push(put),
-            }
+
+        if kind.group == cluster_kinds::GROUP && kind.plural == cluster_kinds::RESOURCE {
+            self.establish_definition(&kind, key, &mut change)?;
         }
+
         warnings.extend(effects(&kind, subject, &change.answer));
         let (action, changes) = match &old {
             None => (Action::Create, Vec::new()),
             Some(_) if change.ops.is_empty() => (Action::Unchanged, Vec::new()),
             Some(old) => (Action::Update, changes(&kind, old, &change.answer, &wanted)),
         };
+
         self.report.warnings.extend(warnings);
         self.report.add(*index, action, api_version, subject, changes);
+
         let unchanged = definition.iter().map(cluster_kinds::DefinitionVersion::unchanged);
         change.compares.extend(unchanged.chain(allowed));
-        self.commit(change.compares, change.ops)
+        self.add_to_transaction(change.compares, change.ops)
+    }
+
+    /// Takes the warnings that admission has collected for the object that was planned last.
+    fn take_admission_warnings(&self, subject: &Subject) -> Vec<Issue> {
+        let warnings = self.attempts.take_warnings_with_topics();
+        let issues = warnings.iter().map(|warning| {
+            let code = match warning.topic {
+                Topic::NoEffect => "NO_EFFECT",
+                Topic::PodSecurity => "POD_SECURITY",
+                Topic::Other => "ADMISSION",
+            };
+            subject.issue(code, "", &warning.text)
+        });
+        issues.collect()
+    }
+
+    /// Establishes a CustomResourceDefinition in the same transaction, so that later objects of the manifest can have
+    /// its kind.
+    fn establish_definition(&self, kind: &Kind, key: &Key, change: &mut Change<Value>) -> Result<(), Problem> {
+        let is_changed =
+            definitions::establish(&self.api.store, &self.view, &self.authorized.cluster.id, &mut change.answer)?;
+        if !is_changed {
+            return Ok(());
+        }
+
+        let put = records::put(&self.api.store, kind, key, &change.answer)?;
+        match change.ops.first_mut() {
+            Some(first) => *first = put,
+            None => change.ops.push(put),
+        }
+        Ok(())
     }
 
     /// Whether the namespace of an object exists. Each missing one is reported once.
@@ -350,10 +401,12 @@ impl Planner<'_> {
         if self.missing_namespaces.contains(namespace) {
             return Ok(false);
         }
+
         let key = NAMESPACES.key(&self.authorized.cluster.id, "", namespace);
         if key.map(|key| self.view.revision_of(&key)).transpose()?.flatten().is_some() {
             return Ok(true);
         }
+
         let issue = subject.issue("NAMESPACE_NOT_FOUND", "metadata.namespace", "its namespace does not exist");
         self.report.errors.push(issue.hint("create the namespace, or add it to the manifest"));
         self.missing_namespaces.insert(namespace.clone());
@@ -361,7 +414,7 @@ impl Planner<'_> {
     }
 
     /// Checks whether the application may change an existing object. Returns warnings.
-    fn ownership(&self, subject: &Subject, old: &Value) -> Result<Vec<Issue>, Issue> {
+    fn check_ownership(&self, subject: &Subject, old: &Value) -> Result<Vec<Issue>, Issue> {
         let mut warnings = Vec::new();
         match stored::application(old) {
             Some(owner) if owner == self.settings.application => {}
@@ -376,25 +429,29 @@ impl Planner<'_> {
                 warnings.push(subject.issue(ADOPTED, "", message));
             }
         }
+
         if metadata::is_deleting(old) {
             warnings.push(subject.issue("BEING_DELETED", "", "it is being deleted, and will be gone soon"));
         }
         Ok(warnings)
     }
 
-    /// Deletes objects of the application that are not in the manifest. `targets` are those that are not planned yet.
-    fn prune(&mut self, targets: &[Target<'_>]) -> Result<(), Problem> {
+    /// Deletes the objects of the application that are not in the manifest. `targets` are the manifest's objects that
+    /// are not planned yet.
+    fn prune(&mut self, targets: &[LocatedObject<'_>]) -> Result<(), Problem> {
         let surplus = self.surplus()?;
         if surplus.is_empty() {
             return Ok(());
         }
+
         let mut members = held::members(self.api, &self.view, &self.authorized.cluster.id)?;
-        for Target { key, document, .. } in targets {
+        for LocatedObject { key, document, .. } in targets {
             let owners = field::items(&document.parsed.value, &["metadata", "ownerReferences"]).iter();
             let member = members.entry(key.clone()).or_default();
             member.worth = Worth::Applied;
             member.owners.extend(owners.filter_map(|owner| field::text(owner, &["uid"])).map(str::to_owned));
         }
+
         let held = held::held(&members, surplus.iter().map(|(object, ..)| &object.key).collect())?;
         for (object, kind, allowed) in &surplus {
             let subject = stored_subject(kind, object);
@@ -405,30 +462,33 @@ impl Planner<'_> {
                         self.report.warnings.push(held::issue(&subject, other));
                         continue;
                     }
-                    self.commit([compares, allowed.clone()].concat(), ops)?;
+                    self.add_to_transaction([compares, allowed.clone()].concat(), ops)?;
                     self.report.add(usize::MAX, Action::Delete, &kind.api_version(), &subject, Vec::new());
                 }
                 Ok(WritePlan::Unchanged(_)) => {}
                 Err(problem) => self.report_undeletable(&subject, problem)?,
             }
         }
-        // A definition may be among them.
+
+        // The cached kinds are outdated if a definition was pruned.
         self.kinds.clear();
         Ok(())
     }
 
-    /// What earlier manifests of the application had and this one lacks, as far as the client may delete it.
+    /// Finds the objects that earlier manifests of the application had and this one lacks, if the client may delete
+    /// them.
     fn surplus(&mut self) -> Result<Vec<Surplus>, Problem> {
         let is_surplus = |object: &StoredObject| {
             stored::application(&object.value) == Some(self.settings.application.as_str())
                 && !self.lines.contains_key(&object.key)
         };
+
         let mut surplus = Vec::new();
         let mut kinds = stored::Kinds::default();
         for object in stored::find(&self.view, &self.authorized.cluster.id, is_surplus)? {
             let loaded = kinds.load(self.api, &self.view, &object.key)?;
             let Some((kind, _)) = loaded.filter(|(_, whole)| stored::is_applied(whole)) else { continue };
-            match self.allow("delete", &kind, object.namespace(), object.name()) {
+            match self.authorize("delete", &kind, object.namespace(), object.name()) {
                 Ok(allowed) => surplus.push((object, kind, allowed)),
                 Err(problem) => self.report_undeletable(&stored_subject(&kind, &object), problem)?,
             }
@@ -437,7 +497,8 @@ impl Planner<'_> {
     }
 
     fn report_undeletable(&mut self, subject: &Subject, problem: Problem) -> Result<(), Problem> {
-        // Such as the namespace `default`. With an error the application could never be pruned again.
+        // Some objects can never be deleted, such as the namespace `default`. With an error instead of a warning, the
+        // application could never be pruned again.
         if problem.code() == 403 {
             let issues = subject.refused(problem)?;
             self.report.warnings.extend(issues.into_iter().map(|issue| Issue { code: "NOT_PRUNED", ..issue }));
@@ -448,14 +509,16 @@ impl Planner<'_> {
     }
 
     /// Adds a change to the transaction.
-    fn commit(&mut self, compares: Vec<Compare>, ops: Vec<Op>) -> Result<(), Problem> {
+    fn add_to_transaction(&mut self, compares: Vec<Compare>, ops: Vec<Op>) -> Result<(), Problem> {
         self.compares.add(&self.view, compares);
         self.view.add(&ops)?;
         self.bytes += ops.iter().map(op_bytes).sum::<usize>();
         self.ops.extend(ops);
+
         if self.bytes <= BYTES_MAX && self.ops.len() <= OPS_MAX && self.compares.count() <= COMPARES_MAX {
             return Ok(());
         }
+
         let message = format!(
             "the manifest is too large for one transaction: at most {} MiB of objects as they are stored, and {OPS_MAX} changes",
             BYTES_MAX >> 20

@@ -5,18 +5,18 @@ use serde_json::json;
 
 use super::issue::{Issue, Subject};
 
-/// Largest report. It is stored for those who ask for it later.
+/// The maximum size of a report, which is stored so that it can be read again later.
 pub(super) const REPORT_BYTES_MAX: usize = 1 << 20;
-/// Changes beyond this are left out, although they are made.
+/// Field changes beyond this total size are left out of the report, although they are made.
 const CHANGES_BYTES_MAX: usize = 128 << 10;
-/// Most warnings, and most errors.
+/// The maximum number of warnings, and of errors.
 const ISSUES_MAX: usize = 100;
 
 #[derive(Debug, Default)]
 pub(super) struct Report {
     pub(super) warnings: Vec<Issue>,
     pub(super) errors: Vec<Issue>,
-    /// With their positions in the manifest.
+    /// What happens to each object, with its position in the manifest.
     entries: Vec<(usize, Difference)>,
     changes_bytes: usize,
 }
@@ -40,6 +40,7 @@ impl Report {
         if strict {
             self.errors.append(&mut self.warnings);
         }
+
         if !self.errors.is_empty() {
             self.entries.clear();
         } else if self.changes_bytes > CHANGES_BYTES_MAX {
@@ -48,13 +49,14 @@ impl Report {
             let hint = None;
             self.warnings.insert(0, Issue { code: DIFF_SHORTENED, field_path, message, hint });
         }
+
         self.entries.sort_by_key(|(index, _)| *index);
         for issues in [&mut self.warnings, &mut self.errors] {
             shorten_issues(issues, ISSUES_MAX);
         }
     }
 
-    /// The body of the response to a diff.
+    /// Renders the body of the response to a diff.
     pub(super) fn render(&self, cluster: &str, application: &str) -> Differences {
         let diff: Vec<Difference> = self.entries.iter().map(|(_, difference)| difference.clone()).collect();
         let count = |action: Action| diff.iter().filter(|difference| difference.action == action).count();
@@ -66,13 +68,14 @@ impl Report {
             deleted: count(Action::Delete),
             unchanged: count(Action::Unchanged),
         };
+
         let warnings = render(&self.warnings);
         let errors = render(&self.errors);
         Differences { cluster_id: cluster.into(), application: application.into(), summary, diff, warnings, errors }
     }
 }
 
-/// Leaves at most `most` issues, of which the last one counts the others.
+/// Leaves at most `most` issues, of which the last one says how many were left out.
 pub(super) fn shorten_issues(issues: &mut Vec<Issue>, most: usize) {
     if issues.len() > most {
         let message = format!("and {} more", issues.len() + 1 - most);
@@ -96,17 +99,21 @@ mod tests {
         let mut report = Report::default();
         let change =
             FieldChange { path: "data.a".into(), from: "a".repeat(1_000).into(), to: "b".repeat(1_000).into() };
+
         for index in 0..quilt_values::manifest::OBJECTS_MAX {
             let api_version = format!("{}/v1", "g".repeat(200));
             report.add(index, Action::Update, &api_version, &subject, vec![change.clone(); 3]);
             report.warnings.push(subject.issue("X", &"p".repeat(2_000), &"m".repeat(2_000)));
         }
         report.finish(false);
+
         let shown = json!(report.render("c", "a"));
         assert!(shown.to_string().len() < REPORT_BYTES_MAX, "{}", shown.to_string().len());
         assert_eq!(shown["warnings"][0]["code"], "DIFF_SHORTENED");
         assert_eq!(shown["warnings"][ISSUES_MAX - 1]["message"], "and 902 more");
-        assert_eq!((&shown["summary"]["updated"], &shown["diff"][0]["changes"][0]), (&json!(1_000), &json!(change)));
+        assert_eq!(shown["summary"]["updated"], json!(1_000));
+        assert_eq!(shown["diff"][0]["changes"][0], json!(change));
+
         report.errors.push(subject.issue("X", "", "no"));
         report.finish(false);
         assert_eq!(report.render("c", "a").diff, []);

@@ -1,4 +1,5 @@
-//! The objects of applications: as a list, in detail, as a manifest, and their deletion.
+//! `/api/k8s/resources` and `/api/k8s/export`: lists, shows, deletes and exports the objects of applications. An
+//! *application* is the set of objects that manifests have applied under one name.
 
 use quilt_api_types::manifests::{self, Export, ExportedManifest, ManifestObject, ResourceDetail, Resources};
 use quilt_kube_api::Api;
@@ -24,7 +25,7 @@ use crate::request::fields;
 use crate::response::refuse::{self, clip};
 use crate::response::reply::Reply;
 
-/// An object with its kind, and with its secret values.
+/// An object of an application, loaded with its kind and its secret values.
 struct Resource {
     kind: std::sync::Arc<Kind>,
     stored: StoredObject,
@@ -32,7 +33,7 @@ struct Resource {
 }
 
 impl Resource {
-    /// `None` if its kind is no longer served.
+    /// Loads the whole object. `None` if its kind is no longer served.
     fn load(api: &Api, view: &View, kinds: &mut Kinds, stored: StoredObject) -> Result<Option<Self>, Problem> {
         Ok(kinds.load(api, view, &stored.key)?.map(|(kind, object)| Self { kind, stored, object }))
     }
@@ -41,14 +42,17 @@ impl Resource {
         !records::sensitive(&self.kind).is_empty()
     }
 
-    /// As a list shows it.
+    /// Renders the object as an entry of a list.
     fn row(&self) -> manifests::Resource {
-        let namespace = Some(self.stored.namespace().to_owned()).filter(|_| self.kind.is_namespaced());
+        let namespace = self.kind.is_namespaced().then(|| self.stored.namespace().to_owned());
+
+        // The last write to the object itself, not to its status, is its last update.
         let records = field::items(&self.object, &["metadata", "managedFields"]).iter();
         let written = records.filter(|record| field::text_or_empty(record, &["subresource"]).is_empty());
         let times = written.filter_map(|record| Timestamp::parse(field::text_or_empty(record, &["time"])));
         let created_at = self.stored.created_at();
         let updated_at = times.map(Timestamp::unix_secs).max().unwrap_or(created_at).max(created_at);
+
         let api_version = self.kind.api_version();
         let kind = self.kind.kind.to_string();
         manifests::Resource {
@@ -61,7 +65,7 @@ impl Resource {
     }
 }
 
-/// Whether people call the kind by this name.
+/// Whether `name` is the kind, its plural, its singular or one of its short names.
 fn is_called(kind: &Kind, name: &str) -> bool {
     let names = [&kind.kind, &kind.plural, &kind.singular].into_iter().chain(&kind.short_names);
     names.into_iter().any(|own| own.eq_ignore_ascii_case(name))
@@ -74,8 +78,8 @@ fn include_secrets(query: &Query) -> Result<bool, Problem> {
     })
 }
 
-/// Roles that only read do not read Secrets.
-fn secrets_need_role(tenant: &Tenant, with_secrets: bool) -> Result<(), Problem> {
+/// Checks that a request for Secrets has at least the role `edit`.
+fn check_secret_access(tenant: &Tenant, with_secrets: bool) -> Result<(), Problem> {
     if with_secrets { tenant.must_have(Role::Edit) } else { Ok(()) }
 }
 
@@ -84,27 +88,30 @@ pub(super) async fn list(call: &Call<'_>, query: &Query) -> Result<Reply, Proble
     call.check(|view| call.tenant_cluster(view, cluster)).await?;
     let application = query.get("application").map(|name| application_name(Some(name.into()))).transpose()?;
     let with_secrets = include_secrets(query)?;
+
     call.read(|view| {
-        secrets_need_role(&call.tenant_cluster(view, cluster)?.0, with_secrets)?;
-        let of_application = |object: &StoredObject| {
+        check_secret_access(&call.tenant_cluster(view, cluster)?.0, with_secrets)?;
+        let is_in_application = |object: &StoredObject| {
             application.as_deref().is_none_or(|wanted| stored::application(&object.value) == Some(wanted))
         };
+
         let mut kinds = Kinds::default();
         let mut rows = Vec::new();
-        for object in stored::find(view, cluster, of_application)? {
+        for object in stored::find(view, cluster, is_in_application)? {
             let Some(resource) = Resource::load(call.api, view, &mut kinds, object)? else { continue };
             let is_wanted = query.get("kind").is_none_or(|name| is_called(&resource.kind, name));
             if is_wanted && (with_secrets || !resource.is_secret()) {
                 rows.push(resource.row());
             }
         }
+
         Ok(Reply::ok(&Resources { resources: rows }))
     })
     .await
 }
 
-/// The object with this uid.
-fn by_id(call: &Call<'_>, view: &View, cluster: &str, id: &str) -> Result<Resource, Problem> {
+/// Finds the object of an application with this uid.
+fn find_by_id(call: &Call<'_>, view: &View, cluster: &str, id: &str) -> Result<Resource, Problem> {
     let found = stored::find(view, cluster, |object| object.uid() == id)?.into_iter().next();
     let resource = found.map(|object| Resource::load(call.api, view, &mut Kinds::default(), object)).transpose()?;
     resource.flatten().ok_or_else(|| refuse::not_found("resource"))
@@ -114,12 +121,14 @@ pub(super) async fn get(call: &Call<'_>, query: &Query, id: &str) -> Result<Repl
     let cluster = cluster_id(query)?;
     call.read(|view| {
         let (tenant, _) = call.tenant_cluster(view, cluster)?;
-        let mut resource = by_id(call, view, cluster, id)?;
+        let mut resource = find_by_id(call, view, cluster, id)?;
         let with_secrets = include_secrets(query)?;
-        secrets_need_role(&tenant, with_secrets)?;
+        check_secret_access(&tenant, with_secrets)?;
+
         if !with_secrets {
             export::mask(&resource.kind, &mut resource.object);
         }
+
         let manifest = manifest::yaml::document(&export::portable(&resource.kind, &resource.object));
         Ok(Reply::ok(&ResourceDetail {
             resource: resource.row(),
@@ -130,7 +139,7 @@ pub(super) async fn get(call: &Call<'_>, query: &Query, id: &str) -> Result<Repl
     .await
 }
 
-/// The spec of an object, or everything that users write in it if it has none.
+/// Returns the spec of an object. If it has none, returns everything that users write in it.
 fn content(object: &Value) -> Value {
     let with_spec = field::get(object, &["spec"]).cloned();
     with_spec.unwrap_or_else(|| {
@@ -144,8 +153,9 @@ pub(super) async fn delete(call: &Call<'_>, query: &Query, id: &str) -> Result<R
     let cluster = cluster_id(query)?;
     call.write(|view| {
         let (tenant, entry) = call.tenant_cluster(view, cluster)?;
-        let Resource { kind, stored, .. } = by_id(call, view, cluster, id)?;
+        let Resource { kind, stored, .. } = find_by_id(call, view, cluster, id)?;
         let authorized = tenant.authorized(entry);
+
         let write = ObjectWrite {
             writer: &call.api.writer,
             attempts: call.attempts,
@@ -157,10 +167,12 @@ pub(super) async fn delete(call: &Call<'_>, query: &Query, id: &str) -> Result<R
             field_manager: Some(field_manager::QUILT),
             dry_run: DryRun::Off,
         };
+
         let attributes = Attributes::object("delete", &kind, stored.namespace(), stored.name());
         let grant =
             authz::check(&call.api.writer.authorizer, view, &authorized.cluster, &authorized.identity, &attributes);
         let grant = grant.map_err(refuse::by_roles)?;
+
         let plan = delete::plan(&write, view, &DeleteOptions::background(stored.uid()))?;
         Ok(plan.map(drop).with_compares(authorized.identity.guards.clone()).with_compares(grant.compares))
     })
@@ -172,18 +184,22 @@ pub(super) async fn export(call: &Call<'_>, body: &Body) -> Result<Reply, Proble
     call.check(|view| call.tenant(view)).await?;
     let Export { cluster_id: cluster, application, format: name, include_secrets } = fields::read(body)?;
     let with_secrets = include_secrets.unwrap_or(false);
+
     call.check(|view| call.tenant_cluster(view, &cluster)).await?;
     let application = application_name(application)?;
     let name = name.unwrap_or_else(|| "yaml".to_owned());
     let format = Format::parse(&name)
         .ok_or_else(|| refuse::invalid("format", "format must be yaml or json", &["yaml", "json"], clip(&name)))?;
+
     call.read(|view| {
-        secrets_need_role(&call.tenant_cluster(view, &cluster)?.0, with_secrets)?;
-        let of_application = |object: &StoredObject| stored::application(&object.value) == Some(application.as_str());
+        check_secret_access(&call.tenant_cluster(view, &cluster)?.0, with_secrets)?;
+        let is_in_application =
+            |object: &StoredObject| stored::application(&object.value) == Some(application.as_str());
+
         let mut output = ExportOutput::new(format);
         let mut omitted = 0;
         let mut kinds = Kinds::default();
-        for object in stored::find(view, &cluster, of_application)? {
+        for object in stored::find(view, &cluster, is_in_application)? {
             let Some(resource) = Resource::load(call.api, view, &mut kinds, object)? else { continue };
             let object = export::portable(&resource.kind, &resource.object);
             if export::is_left_out(&resource.stored.key, &resource.object, &object) {
@@ -195,6 +211,7 @@ pub(super) async fn export(call: &Call<'_>, body: &Body) -> Result<Reply, Proble
             }
             output.add_object(&resource.kind.kind, &object)?;
         }
+
         Ok(Reply::ok(&ExportedManifest {
             format: name.clone(),
             documents: output.count_documents(),

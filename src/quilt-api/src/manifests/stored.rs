@@ -1,5 +1,5 @@
-//! The objects of applications: those with the label `quilt.sh/application`, except for what controllers derive from
-//! them.
+//! Finds the stored objects of applications: the objects with the label `quilt.sh/application`, except for those that
+//! controllers derive from them.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -16,10 +16,11 @@ use quilt_values::field;
 use quilt_values::well_known::{APPLICATION, INTERNAL_GROUP};
 use serde_json::Value;
 
-/// Owner of the fields that manifests set.
+/// The field manager of the fields that manifests set.
 pub(super) const MANAGER: &str = "quilt-apply";
 
-/// Whether a manifest has put the object into its application. Operators also copy the label to what they create.
+/// Whether a manifest has put the object into its application. The label alone does not prove it, because Kubernetes
+/// operators copy it to the objects that they create.
 pub(super) fn is_applied(object: &Value) -> bool {
     let label = format!("f:{APPLICATION}");
     field::items(object, &["metadata", "managedFields"]).iter().any(|record| {
@@ -27,13 +28,13 @@ pub(super) fn is_applied(object: &Value) -> bool {
     })
 }
 
-/// The application of an object.
+/// Returns the application in the label of an object.
 pub(super) fn application(object: &Value) -> Option<&str> {
     field::text(object, &["metadata", "labels", APPLICATION])
 }
 
-/// All objects of applications in a cluster that `wanted` accepts, in the order of their keys. Only what identifies
-/// them is returned, since all of a large cluster together need gigabytes as documents.
+/// Finds the objects of applications in a cluster that `wanted` accepts, in the order of their keys. Only their
+/// [`outline`] is returned, since all objects of a large cluster together need gigabytes as JSON values.
 pub(super) fn find(
     view: &View,
     cluster: &str,
@@ -41,6 +42,7 @@ pub(super) fn find(
 ) -> Result<Vec<StoredObject>, Problem> {
     let mut found = Vec::new();
     let Ok(prefix) = KeyPrefix::cluster(cluster) else { return Ok(found) };
+
     let label = format!("\"{APPLICATION}\":");
     visit(view, &prefix, |key, record| {
         if key.parts().group != INTERNAL_GROUP && contains(&record.value, label.as_bytes()) {
@@ -55,10 +57,11 @@ pub(super) fn find(
         }
         Ok(ControlFlow::Continue(()))
     })?;
+
     Ok(found)
 }
 
-/// An object with its name, id and creation time only.
+/// Returns a copy of an object that has only its name, namespace, uid and creation time.
 fn outline(object: &StoredObject) -> StoredObject {
     let mut value = Value::Null;
     for field in ["name", "namespace", "uid", "creationTimestamp"] {
@@ -72,29 +75,29 @@ fn outline(object: &StoredObject) -> StoredObject {
 
 /// Whether a controller made the object from another one, whose labels it has copied.
 fn is_derived(object: &StoredObject) -> bool {
-    // Endpoints have no owner. Unlike those that users write, they do not record who wrote their fields.
+    // Endpoints have no owner. The controller's Endpoints differ from those of users in having no `managedFields`.
     let parts = object.key.parts();
     let is_endpoints = parts.resource == ENDPOINTS.resource && parts.group == ENDPOINTS.group;
     (object.controller().is_some() && !is_applied(&object.value))
         || (is_endpoints && field::items(&object.value, &["metadata", "managedFields"]).is_empty())
 }
 
-/// Finds the kinds of stored objects. Those of one kind usually follow each other.
+/// Finds the kinds of stored objects, and caches the last one, because objects of one kind usually follow each other.
 #[derive(Default)]
 pub(super) struct Kinds {
-    /// Group and resource, and the kind found for them.
+    /// The last group and resource, and the kind found for them.
     last: Option<(String, String, Option<Arc<Kind>>)>,
 }
 
 impl Kinds {
-    /// An object with its kind and its secret values. `None` if its kind is no longer served.
+    /// Loads an object with its kind and its secret values. `None` if its kind is no longer served.
     pub(super) fn load(&mut self, api: &Api, view: &View, key: &Key) -> Result<Option<(Arc<Kind>, Value)>, Problem> {
-        let Some((kind, record)) = self.of(api, view, key)?.zip(view.get(key)?) else { return Ok(None) };
+        let Some((kind, record)) = self.find_kind(api, view, key)?.zip(view.get(key)?) else { return Ok(None) };
         let object = records::parse_any_version(&api.options.root_key, &kind, &record)?;
         Ok(Some((kind, object)))
     }
 
-    fn of(&mut self, api: &Api, view: &View, key: &Key) -> Result<Option<Arc<Kind>>, Problem> {
+    fn find_kind(&mut self, api: &Api, view: &View, key: &Key) -> Result<Option<Arc<Kind>>, Problem> {
         let parts = key.parts();
         if let Some((group, resource, kind)) = &self.last
             && group == parts.group
@@ -102,18 +105,20 @@ impl Kinds {
         {
             return Ok(kind.clone());
         }
+
         let kind = kind_at(api, view, key)?;
         self.last = Some((parts.group.into(), parts.resource.into(), kind.clone()));
         Ok(kind)
     }
 }
 
-/// The kind of the objects that are stored beside `key`, in the version in which they are stored if it is served.
+/// Finds the kind of the object under `key`, in its storage version if that is served.
 fn kind_at(api: &Api, view: &View, key: &Key) -> Result<Option<Arc<Kind>>, Problem> {
     let parts = key.parts();
     if let Some(kind) = registry().stored(parts.group, parts.resource) {
         return Ok(registry().resource(&kind.group, &kind.version, &kind.plural).cloned());
     }
+
     let custom = kinds_of_group(&api.store, view, parts.cluster, parts.group)?.into_iter().map(|(kind, _)| kind);
     let mut custom: Vec<Arc<Kind>> = custom.filter(|kind| kind.plural == parts.resource).collect();
     custom.sort_by_key(|kind| kind.version != kind.storage_version);

@@ -19,19 +19,20 @@ use super::document::{built_in, decode, effects, missing_name, missing_type, ran
 use super::issue::{Issue, Subject};
 use super::report;
 
-/// Most warnings, and most errors: a few for each object of the largest manifest.
+/// The maximum number of warnings, and of errors: a few for each object of the largest manifest.
 const ISSUES_MAX: usize = 5_000;
 
 #[derive(Default)]
 struct Validation {
-    /// The kinds of definitions in the manifest.
+    /// The kinds that CustomResourceDefinitions in the manifest define.
     defined: Vec<Arc<Kind>>,
+    /// The group, kind, namespace and name of each object so far, to find duplicates.
     names: BTreeSet<[String; 4]>,
     warnings: Vec<Issue>,
     errors: Vec<Issue>,
 }
 
-/// The body of the response.
+/// Validates a manifest, and returns the body of the response.
 ///
 /// # Errors
 /// The request failed. What is wrong with an object is in the body.
@@ -45,16 +46,21 @@ pub(super) fn validate(
     let mut resources = Vec::new();
     let mut order: Vec<usize> = (0..documents.len()).collect();
     order.sort_by_key(|index| rank(field::text_or_empty(&documents[*index].parsed.value, &["kind"])));
+
     for index in order {
         let document = &documents[index];
         let mut subject = subject(document);
         let kind = validation.check(document, &mut subject, namespace, now)?;
         allowance::charge()?;
+
         let api_version = field::text_or_empty(&document.parsed.value, &["apiVersion"]);
         let mut shown = subject.render(api_version);
-        shown.namespace.take_if(|_| kind.is_some_and(|kind| !kind.is_namespaced()));
+        if kind.is_some_and(|kind| !kind.is_namespaced()) {
+            shown.namespace = None;
+        }
         resources.push((index, shown));
     }
+
     resources.sort_by_key(|(index, _)| *index);
     let Validation { mut warnings, mut errors, .. } = validation;
     if strict {
@@ -62,6 +68,7 @@ pub(super) fn validate(
     }
     report::shorten_issues(&mut warnings, ISSUES_MAX);
     report::shorten_issues(&mut errors, ISSUES_MAX);
+
     Ok(manifests::Validation {
         valid: errors.is_empty(),
         resources: resources.into_iter().map(|(_, shown)| shown).collect(),
@@ -70,7 +77,8 @@ pub(super) fn validate(
     })
 }
 
-/// Whether a kind that is not served is one of Kubernetes in another version. The group of a custom kind has a dot.
+/// Whether a kind that is not served is a kind of Kubernetes in another version. The group of a custom kind always has
+/// a dot.
 fn is_outdated(group: &str, kind: &str) -> bool {
     !group.contains('.') || registry().kinds().iter().any(|known| known.group == group && known.kind == kind)
 }
@@ -90,6 +98,7 @@ impl Validation {
             self.errors.push(issue);
             return Ok(None);
         }
+
         let (group, version) = split_api_version(api_version);
         let is_defined =
             |kind: &&Arc<Kind>| kind.group == group && kind.version == version && kind.kind == subject.kind;
@@ -104,6 +113,7 @@ impl Validation {
             }
             return Ok(None);
         };
+
         if kind.is_namespaced() && subject.namespace.is_empty() {
             namespace.clone_into(&mut subject.namespace);
         }
@@ -111,10 +121,13 @@ impl Validation {
             self.errors.push(issue);
             return Ok(Some(kind));
         }
+
         let name = [group.to_owned(), subject.kind.clone(), subject.namespace.clone(), subject.name.clone()];
-        if !self.names.insert(name) {
+        let is_first = self.names.insert(name);
+        if !is_first {
             self.errors.push(subject.issue("DUPLICATE_OBJECT", "metadata.name", "the manifest has this object twice"));
         }
+
         let (wanted, warnings) = match decode(&kind, subject, document) {
             Ok(decoded) => decoded,
             Err(issue) => {
@@ -123,6 +136,8 @@ impl Validation {
             }
         };
         self.warnings.extend(warnings);
+
+        // The object goes through the steps of a creation that need no cluster.
         let writer = Writer { manager: "quilt-apply", subresource: "", now };
         let mut object = match apply::apply(&kind, None, &wanted, writer, Force::Take) {
             Ok(object) => object,
@@ -131,6 +146,7 @@ impl Validation {
                 return Ok(Some(kind));
             }
         };
+
         if kind.is_namespaced() {
             field::set(&mut object, &["metadata", "namespace"], subject.namespace.as_str());
         }
@@ -139,6 +155,7 @@ impl Validation {
             self.errors.extend(subject.refused(problem)?);
             return Ok(Some(kind));
         }
+
         self.warnings.extend(effects(&kind, subject, &object));
         if kind.group == cluster_kinds::GROUP && kind.plural == cluster_kinds::RESOURCE {
             self.defined.extend(custom::kind::kinds(&object));

@@ -1,4 +1,5 @@
-//! Makes the OpenAPI document from the table of routes.
+//! Generates the OpenAPI 3.1 document from the table of routes. Parameters, headers and errors that many routes share
+//! are OpenAPI *components*, to which the operations refer by name.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,7 @@ use quilt_kube_api::http::problem::Code;
 use serde_json::{Map, Value, json};
 
 use super::errors::ERRORS;
-use super::operation::{FILE_TYPE, Operation, Parameter, Path, ids_of};
+use super::operation::{FILE_TYPE, Operation, Parameter, Path, path_parameters};
 use super::route::Credential;
 use super::routes::GROUPS;
 use super::routes::control_plane::{self, Access};
@@ -16,13 +17,14 @@ const ABOUT: &str = "Clusters, nodes, workloads and placements. Every replica se
     Bodies are JSON, whatever `Content-Type` says. An empty body equals `{}`, `null` equals an absent field, and unknown \
     fields are ignored, except by the routes of replicas, certificates, backups and history. Ids are opaque strings.";
 
-/// Parameters of many routes, by the names of their components.
+// The component names of the parameters that many routes share.
 const STALE: &str = "Consistency";
 const IDEMPOTENCY_KEY: &str = "IdempotencyKey";
-const KNOWN: &str = "IfNoneMatch";
+const IF_NONE_MATCH: &str = "IfNoneMatch";
 const REQUEST_ID: &str = "RequestId";
 const AGENT_CA: &str = "AgentCa";
-/// Errors of the routes of [`control_plane`], by the names of their components.
+
+// The component names of the error responses of the routes in `control_plane`.
 const OPERATOR_ERROR: &str = "OperatorError";
 const KUBERNETES_ERROR: &str = "KubernetesError";
 
@@ -31,7 +33,7 @@ const HEARTBEAT: &str = "sendHeartbeat";
 const CA: &str = "X-Quilt-CA-SHA256";
 const CONTROL_PLANE: &str = "X-Quilt-Control-Plane";
 
-/// What a header has.
+/// The type of a header's value.
 #[derive(Clone, Copy)]
 enum HeaderType {
     Text,
@@ -49,7 +51,7 @@ impl HeaderType {
     }
 }
 
-/// Headers of responses: when, and what they say.
+/// The response headers: name, type and description.
 const HEADERS: [(&str, HeaderType, &str); 12] = [
     ("X-Request-Id", HeaderType::Text, "That of the request, or a new one. Errors of the server are logged with it."),
     ("Idempotency-Replayed", HeaderType::True, "This is the recorded answer to an earlier request."),
@@ -73,37 +75,42 @@ const HEADERS: [(&str, HeaderType, &str); 12] = [
     ("Warning", HeaderType::Text, "Names a limit of which little is left, and who can raise it."),
 ];
 
-/// With answers to requests that counted against a limit.
+/// The headers of responses to requests that counted against a rate limit.
 const LIMITS: [&str; 4] = ["X-RateLimit-Limit", "X-RateLimit-Remaining", "X-RateLimit-Reset", "Warning"];
 
+/// Returns the whole OpenAPI document.
 pub(crate) fn document() -> Value {
     let mut paths = Map::new();
     for group in GROUPS {
         for path in group.paths {
             let mut methods = Map::new();
-            let ids: Vec<Value> = path.ids().map(id).collect();
+            let ids: Vec<Value> = path.ids().map(describe_path_id).collect();
             if !ids.is_empty() {
                 methods.insert("parameters".into(), json!(ids));
             }
             for operation in path.operations {
-                methods.insert(operation.method.to_ascii_lowercase(), describe(group.name, path, operation));
+                methods.insert(operation.method.to_ascii_lowercase(), describe_operation(group.name, path, operation));
             }
             paths.insert(path.template.to_owned(), Value::Object(methods));
         }
     }
+
     let mut paths = Value::Object(paths);
     for group in control_plane::GROUPS {
         for (template, access, operation) in group.routes {
-            let ids: Vec<Value> = ids_of(template).map(id).collect();
+            let ids: Vec<Value> = path_parameters(template).map(describe_path_id).collect();
             if !ids.is_empty() {
                 paths[template]["parameters"] = json!(ids);
             }
-            paths[template][operation.method.to_ascii_lowercase()] = describe_other(group.name, *access, operation);
+            paths[template][operation.method.to_ascii_lowercase()] =
+                describe_control_plane_operation(group.name, *access, operation);
         }
     }
+
     let tags = GROUPS.iter().map(|group| (group.name, group.about));
     let tags = tags.chain(control_plane::GROUPS.iter().map(|group| (group.name, group.about)));
     let tags: Vec<Value> = tags.map(|(name, about)| json!({"name": name, "description": about})).collect();
+
     json!({
         "openapi": "3.1.0",
         "info": {
@@ -125,13 +132,14 @@ pub(crate) fn document() -> Value {
     })
 }
 
-fn id(name: &str) -> Value {
+fn describe_path_id(name: &str) -> Value {
     json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}})
 }
 
-fn describe(group: &str, path: &Path, operation: &Operation) -> Value {
+/// Describes an operation that this crate serves.
+fn describe_operation(group: &str, path: &Path, operation: &Operation) -> Value {
     let shared = |name: &str| json!({"$ref": format!("#/components/parameters/{name}")});
-    let mut parameters: Vec<Value> = operation.query.iter().map(query).collect();
+    let mut parameters: Vec<Value> = operation.query.iter().map(describe_query_parameter).collect();
     let credential = path.credential();
     if credential != Credential::None && operation.method == "GET" {
         parameters.push(shared(STALE));
@@ -140,15 +148,16 @@ fn describe(group: &str, path: &Path, operation: &Operation) -> Value {
         parameters.push(shared(IDEMPOTENCY_KEY));
     }
     if operation.is_conditional {
-        parameters.push(shared(KNOWN));
+        parameters.push(shared(IF_NONE_MATCH));
     }
     if operation.id == HEARTBEAT {
         parameters.push(shared(AGENT_CA));
     }
     parameters.push(shared(REQUEST_ID));
+
     let mut described = json!({
         "operationId": operation.id, "summary": operation.summary, "tags": [group], "parameters": parameters,
-        "responses": answers(path, operation), "security": security(credential),
+        "responses": responses_by_status(path, operation), "security": security(credential),
     });
     if credential == Credential::Tenant {
         described["x-quilt-role"] = json!(operation.role.name());
@@ -156,6 +165,7 @@ fn describe(group: &str, path: &Path, operation: &Operation) -> Value {
     with_request(described, operation)
 }
 
+/// Adds the `requestBody` of `operation`, if it has one.
 fn with_request(mut described: Value, operation: &Operation) -> Value {
     if let Some(request) = operation.request.map(reference) {
         let schema = referenced(&request).and_then(|name| REQUESTS.get(name));
@@ -164,9 +174,11 @@ fn with_request(mut described: Value, operation: &Operation) -> Value {
             "content": {"application/json": {"schema": request}},
         });
     }
+
     if operation.takes_file {
         described["requestBody"] = json!({"required": true, "content": describe_file(FILE_TYPE)});
     }
+
     described
 }
 
@@ -181,22 +193,25 @@ fn describe_answer(operation: &Operation) -> Value {
     }
 }
 
-/// A route of [`control_plane`], which has neither the shared parameters nor their headers.
-fn describe_other(group: &str, access: Access, operation: &Operation) -> Value {
+/// Describes an operation of [`control_plane`], which has neither the shared parameters nor their headers.
+fn describe_control_plane_operation(group: &str, access: Access, operation: &Operation) -> Value {
     let (status, _) = operation.answer;
     let content = describe_answer(operation);
     let errors = if access == Access::User { KUBERNETES_ERROR } else { OPERATOR_ERROR };
-    let mut answers = json!({
+    let mut responses_by_status = json!({
         status.to_string(): {"description": "success", "content": content},
         "default": {"$ref": format!("#/components/responses/{errors}")},
     });
-    // Generators of clients do not know this type, and some then fail.
+
+    // Client generators do not know this media type, and some fail on it.
     if operation.media_type == Some("application/x-pem-file") {
-        answers[status.to_string()] = json!({"description": "success: the body has the type application/x-pem-file"});
+        responses_by_status[status.to_string()] =
+            json!({"description": "success: the body has the type application/x-pem-file"});
     }
     if operation.may_continue {
-        answers["202"] = json!({"description": "it is still running", "content": content});
+        responses_by_status["202"] = json!({"description": "it is still running", "content": content});
     }
+
     let security = match access {
         Access::Anybody => security(Credential::None),
         Access::Admin => security(Credential::AdminKey),
@@ -204,21 +219,25 @@ fn describe_other(group: &str, access: Access, operation: &Operation) -> Value {
         Access::LoginToken => json!([{"loginToken": []}]),
         Access::User => json!([{"tenant": []}, {"userBearer": []}]),
     };
-    let parameters: Vec<Value> = operation.query.iter().map(query).collect();
+
+    let parameters: Vec<Value> = operation.query.iter().map(describe_query_parameter).collect();
     let described = json!({
         "operationId": operation.id, "summary": operation.summary, "tags": [group], "parameters": parameters,
-        "responses": answers, "security": security,
+        "responses": responses_by_status, "security": security,
     });
     with_request(described, operation)
 }
 
-fn query(Parameter { name, about, is_required, schema }: &Parameter) -> Value {
+fn describe_query_parameter(parameter: &Parameter) -> Value {
+    let Parameter { name, about, is_required, schema } = parameter;
     json!({"name": name, "in": "query", "required": is_required, "schema": schema(), "description": about})
 }
 
-fn answers(path: &Path, operation: &Operation) -> Value {
-    let mut answers = Map::new();
+/// Describes the responses of an operation, by status.
+fn responses_by_status(path: &Path, operation: &Operation) -> Value {
+    let mut responses_by_status = Map::new();
     let (status, _) = operation.answer;
+
     let mut names = vec!["X-Request-Id"];
     if operation.has_idempotency_key() {
         names.push("Idempotency-Replayed");
@@ -235,13 +254,14 @@ fn answers(path: &Path, operation: &Operation) -> Value {
     if ["/register", "/allocation", "/revisions"].iter().any(|end| path.template.ends_with(end)) {
         names.push(CONTROL_PLANE);
     }
+
     if operation.is_conditional {
         names.push("ETag");
         let unchanged = json!({"description": "the client has this version", "headers": header_references(&names)});
-        answers.insert("304".into(), unchanged);
+        responses_by_status.insert("304".into(), unchanged);
     }
     let description = if status == 201 { "created" } else { "success" };
-    answers.insert(
+    responses_by_status.insert(
         status.to_string(),
         json!({
             "description": description,
@@ -249,16 +269,18 @@ fn answers(path: &Path, operation: &Operation) -> Value {
             "content": describe_answer(operation),
         }),
     );
+
     for (status, codes) in path.errors(operation) {
-        // The same for all routes, except for conflicts.
+        // Only the causes of a 409 differ between routes. The other errors are shared components.
         let answer = if status == 409 {
-            refusal(status, &codes)
+            describe_refusal(status, &codes)
         } else {
             json!({"$ref": format!("#/components/responses/{status}")})
         };
-        answers.insert(status.to_string(), answer);
+        responses_by_status.insert(status.to_string(), answer);
     }
-    Value::Object(answers)
+
+    Value::Object(responses_by_status)
 }
 
 fn header_references(names: &[&str]) -> Value {
@@ -266,9 +288,11 @@ fn header_references(names: &[&str]) -> Value {
     Value::Object(names.iter().map(reference).collect())
 }
 
-fn refusal(status: u16, codes: &[Code]) -> Value {
+/// Describes the error response with this status, which has one of `codes`.
+fn describe_refusal(status: u16, codes: &[Code]) -> Value {
     let causes = ERRORS.iter().filter(|(code, _)| codes.contains(code));
     let causes: Vec<String> = causes.map(|(code, cause)| format!("`{}`: {cause}", code.word())).collect();
+
     let mut names = vec!["X-Request-Id", "X-Quilt-Stale"];
     names.extend(LIMITS);
     match status {
@@ -277,6 +301,7 @@ fn refusal(status: u16, codes: &[Code]) -> Value {
         429 | 503 => names.push("Retry-After"),
         _ => {}
     }
+
     json!({
         "description": causes.join("; "),
         "headers": header_references(&names),
@@ -284,20 +309,25 @@ fn refusal(status: u16, codes: &[Code]) -> Value {
     })
 }
 
-/// The errors that are the same for all routes, by status.
+/// Describes the error responses that all routes share, by status.
 fn responses() -> Value {
     let mut by_status = BTreeMap::<u16, Vec<Code>>::new();
     for (code, _) in ERRORS {
         by_status.entry(code.status().as_u16()).or_default().push(code);
     }
+
     by_status.remove(&409);
     let mut all: Value =
-        by_status.into_iter().map(|(status, codes)| (status.to_string(), refusal(status, &codes))).collect();
-    let of =
+        by_status.into_iter().map(|(status, codes)| (status.to_string(), describe_refusal(status, &codes))).collect();
+
+    let describe_error =
         |about: &str, schema: Value| json!({"description": about, "content": {"application/json": {"schema": schema}}});
-    all[OPERATOR_ERROR] =
-        of("an error; after 503 nothing was changed, and after 504 the outcome is unknown", reference(ERROR));
-    all[KUBERNETES_ERROR] = of("an error, as a Status of Kubernetes", json!({"type": "object"}));
+    all[OPERATOR_ERROR] = describe_error(
+        "an error; after 503 nothing was changed, and after 504 the outcome is unknown",
+        reference(ERROR),
+    );
+    all[KUBERNETES_ERROR] = describe_error("an error, as a Status of Kubernetes", json!({"type": "object"}));
+
     all
 }
 
@@ -317,14 +347,15 @@ fn parameters() -> Value {
         is_required: false,
         schema: || json!({"type": "string", "enum": ["stale"]}),
     };
+
     json!({
-        STALE: query(&consistency),
+        STALE: describe_query_parameter(&consistency),
         IDEMPOTENCY_KEY: header(
             "Idempotency-Key",
             "A repetition with the same key, path and body gets the first answer again for 24 hours, on every replica.",
             json!({"type": "string", "minLength": 1, "maxLength": 255, "pattern": "^[!-~]+$"}),
         ),
-        KNOWN: header("If-None-Match", "The `ETag` of an earlier answer: 304 if nothing changed.", HeaderType::Text.schema()),
+        IF_NONE_MATCH: header("If-None-Match", "The `ETag` of an earlier answer: 304 if nothing changed.", HeaderType::Text.schema()),
         AGENT_CA: header(
             CA,
             "The SHA-256 of the `ca.crt` that the agent has. `quiltd operator certs list` names the agents without the current one.",
@@ -334,7 +365,7 @@ fn parameters() -> Value {
     })
 }
 
-/// The credentials that grant access to a route, each on its own.
+/// Lists the security schemes of a credential. Any one of them grants access.
 fn security(credential: Credential) -> Value {
     match credential {
         Credential::None => json!([]),
@@ -345,6 +376,7 @@ fn security(credential: Credential) -> Value {
     }
 }
 
+/// Describes the security schemes.
 fn credentials() -> Value {
     let header =
         |name: &str, about: &str| json!({"type": "apiKey", "in": "header", "name": name, "description": about});

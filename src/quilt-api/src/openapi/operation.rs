@@ -14,16 +14,18 @@ use super::errors::ERRORS;
 use super::route::{Credential, Route};
 use super::schemas::Body;
 
-/// The first ids in a path, in order. The rest is empty.
+/// The values of the first three `{…}` segments of a path, in order. Unused entries are empty.
 pub(crate) type Ids<'a> = [&'a str; 3];
 
 pub(super) const FILE_TYPE: &str = "application/octet-stream";
 
 type TypeName = fn() -> &'static str;
 
+/// A URL path, with the operations that it supports.
 pub(crate) struct Path {
-    /// With the names of its ids in braces.
+    /// The path with the names of its ids in braces, such as `/api/clusters/{cluster}`.
     pub(crate) template: &'static str,
+    /// Builds the route from the ids in the path.
     pub(super) route: for<'a> fn(Ids<'a>) -> Route<'a>,
     pub(crate) operations: &'static [Operation],
 }
@@ -32,18 +34,18 @@ pub(crate) struct Path {
 #[derive(Debug)]
 pub(crate) struct Operation {
     pub(crate) method: &'static str,
-    /// Names the function in generated clients.
+    /// The `operationId`, which names the function in generated clients.
     pub(crate) id: &'static str,
     pub(crate) summary: &'static str,
-    /// Parameters in the query, besides those that all routes have.
+    /// The query parameters, besides the ones that all routes have.
     pub(crate) query: &'static [Parameter],
-    /// `None` if the body is ignored.
+    /// The type of the request body. `None` if the body is ignored.
     pub(crate) request: Option<Body>,
     /// Status and body of a success.
     pub(crate) answer: (u16, Body),
     /// Whether the answer has an `ETag`, and a request with `If-None-Match` may get 304.
     pub(crate) is_conditional: bool,
-    /// The least role of a tenant's key that may use it.
+    /// The lowest role of a tenant's key that may use the operation.
     pub(crate) role: Role,
     /// Whether the answer has the status 202 while the work goes on.
     pub(crate) may_continue: bool,
@@ -53,7 +55,7 @@ pub(crate) struct Operation {
     pub(crate) takes_file: bool,
     /// The names of the Rust types of request and answer.
     pub(super) types: (TypeName, TypeName),
-    /// Besides those that follow from the method and the path.
+    /// The error codes besides the ones that follow from the method and the path.
     errors: &'static [Code],
 }
 
@@ -85,16 +87,18 @@ impl Parameter {
 }
 
 impl Path {
-    /// The route of `path`, which has no trailing slash, if it matches.
+    /// Returns the route if `path`, which has no trailing slash, matches the template.
     pub(crate) fn parse<'a>(&self, path: &'a str) -> Option<Route<'a>> {
-        // Most templates differ in their last segment.
+        // A fast rejection: most templates differ in their last byte.
         if !self.template.ends_with('}') && self.template.as_bytes().last() != path.as_bytes().last() {
             return None;
         }
+
         let mut ids = [""; 3];
         let mut count = 0;
         let mut expected = self.template.split('/');
         let mut segments = path.split('/');
+
         loop {
             match (expected.next(), segments.next()) {
                 (None, None) => return Some((self.route)(ids)),
@@ -110,9 +114,9 @@ impl Path {
         }
     }
 
-    /// The names of its ids.
+    /// Returns the names of the ids in the template.
     pub(crate) fn ids(&self) -> impl Iterator<Item = &'static str> {
-        ids_of(self.template)
+        path_parameters(self.template)
     }
 
     pub(crate) fn credential(&self) -> Credential {
@@ -129,15 +133,16 @@ impl Path {
         self.operations.iter().any(|operation| operation.method == method)
     }
 
-    /// The least role of a tenant's key that may use `method`, which is one of the path's.
+    /// Returns the lowest role of a tenant's key that may use `method`, which must be a method of this path.
     pub(crate) fn role(&self, method: &str) -> Role {
         self.operations.iter().find(|operation| operation.method == method).map_or(Role::Owner, |found| found.role)
     }
 
-    /// All errors of an operation, by status.
+    /// Returns all error codes of an operation, by status.
     pub(crate) fn errors(&self, operation: &Operation) -> BTreeMap<u16, Vec<Code>> {
-        // Of the server, before the request reaches its route.
+        // The server can return these errors before the request reaches its route.
         let mut codes = vec![Code::Forbidden, Code::HeaderTooLarge, Code::RateLimited];
+
         let credential = self.credential();
         if credential != Credential::None {
             codes.extend([Code::BadRequest, Code::ValidationFailed, Code::Unauthorized]);
@@ -159,15 +164,18 @@ impl Path {
             codes.push(Code::IdempotencyKeyReused);
         }
         codes.extend(operation.errors);
+
         let mut errors = BTreeMap::<u16, Vec<Code>>::new();
         for (code, _) in ERRORS.iter().filter(|(code, _)| codes.contains(code)) {
             errors.entry(code.status().as_u16()).or_default().push(*code);
         }
+
         errors
     }
 }
 
-pub(super) fn ids_of(template: &str) -> impl Iterator<Item = &str> {
+/// Returns the names of the `{…}` segments of a path template.
+pub(super) fn path_parameters(template: &str) -> impl Iterator<Item = &str> {
     template.split('/').filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'))
 }
 
@@ -189,7 +197,7 @@ const fn operation(method: &'static str, id: &'static str, summary: &'static str
     }
 }
 
-/// `T` is the answer here, and the request for the other methods.
+/// A GET whose response has the type `T`. For the other methods, `T` is the type of the request.
 pub(super) const fn get<T: JsonSchema>(id: &'static str, summary: &'static str) -> Operation {
     operation("GET", id, summary).answers::<T>(200).needs(Role::View)
 }
@@ -233,7 +241,7 @@ impl Operation {
         Self { query, ..self }
     }
 
-    /// Its answer is a file, or empty.
+    /// Marks an operation whose response is a file, or empty.
     pub(super) const fn without_json(self) -> Self {
         Self { media_type: Some(FILE_TYPE), ..self }
     }
@@ -250,7 +258,7 @@ impl Operation {
         Self { is_conditional: true, ..self }
     }
 
-    /// Reads need [`Role::View`] and changes [`Role::Edit`] unless this says otherwise.
+    /// Sets the lowest role. By default reads need [`Role::View`], and changes need [`Role::Edit`].
     pub(super) const fn needs(self, role: Role) -> Self {
         Self { role, ..self }
     }
@@ -259,7 +267,7 @@ impl Operation {
         Self { errors, ..self }
     }
 
-    /// Only answers in JSON are recorded for a repetition.
+    /// Whether the operation supports `Idempotency-Key`. Only JSON responses can be recorded for a repetition.
     pub(super) fn has_idempotency_key(&self) -> bool {
         self.method == "POST" && self.media_type.is_none()
     }

@@ -65,7 +65,7 @@ pub(crate) enum Credential {
 }
 
 impl Credential {
-    /// How to send it, for those whose credential was refused.
+    /// Returns the hint of a 401, which says how to send this credential.
     pub(crate) const fn hint(self) -> &'static str {
         match self {
             Self::None | Self::Tenant => {
@@ -165,7 +165,7 @@ impl<'a> Route<'a> {
         }
     }
 
-    /// The cluster in the path, unless it is a deleted one.
+    /// Returns the id of the cluster in the path, unless the route is about a deleted cluster.
     pub(crate) const fn cluster(&self) -> Option<&'a str> {
         match self {
             Self::Health
@@ -227,18 +227,21 @@ mod tests {
 
     #[test]
     fn paths_are_parsed() {
-        let of = |path| find(path).map(|(_, route)| route);
-        assert_eq!(of("/api/clusters/"), Some(Route::Clusters));
-        assert_eq!(of("/api/clusters/c/nodes/n/drain"), Some(Route::Drain { cluster: "c", node: "n" }));
+        let route_of = |path| find(path).map(|(_, route)| route);
+        assert_eq!(route_of("/api/clusters/"), Some(Route::Clusters));
+        assert_eq!(route_of("/api/clusters/c/nodes/n/drain"), Some(Route::Drain { cluster: "c", node: "n" }));
         let report = AgentVerb::Report { placement: "p" };
         assert_eq!(
-            of("/api/agent/clusters/c/nodes/n/placements/p/report"),
+            route_of("/api/agent/clusters/c/nodes/n/placements/p/report"),
             Some(Route::Agent { cluster: "c", node: "n", verb: report })
         );
+
         for unknown in ["/", "", "/api", "/api/clusters//nodes", "/api/clusters/c/x", "/api/agent/clusters/c/nodes/n"] {
-            assert_eq!(of(unknown), None, "{unknown}");
+            assert_eq!(route_of(unknown), None, "{unknown}");
         }
+
         let (clusters, _) = find("/api/clusters").expect("a route");
-        assert_eq!((clusters.allow().as_str(), clusters.allows("PUT")), ("GET, POST", false));
+        assert_eq!(clusters.allow(), "GET, POST");
+        assert!(!clusters.allows("PUT"));
     }
 }

@@ -1,8 +1,8 @@
 //! The JSON schemas of all bodies, derived from `quilt-api-types`. Requests are checked against them, and the OpenAPI
 //! document and the reference show them.
 //!
-//! They are generated for serialization, also those of requests: then `required` lists the fields in the order of their
-//! declaration, and a field of a request is optional if it can be null.
+//! All schemas, also those of requests, are generated in the serialization mode of `schemars`. In that mode `required`
+//! lists the fields in the order of their declaration, and a field of a request is optional if it can be null.
 
 use std::sync::LazyLock;
 
@@ -21,12 +21,14 @@ pub(crate) type Body = fn(&mut SchemaGenerator) -> Schema;
 
 pub(super) const ERROR: Body = SchemaGenerator::subschema_for::<ErrorBody>;
 
-/// By name, with the objects in them.
+/// The schemas of all requests and of the objects nested in them, by name.
 pub(crate) static REQUESTS: LazyLock<Object> = LazyLock::new(|| {
     let mut all = generate(generator_with_defaults(), operations().filter_map(|it| it.request));
     all.extend(generate(generator(), paths().flat_map(|path| path.operations).filter_map(|it| it.request)));
     all
 });
+
+/// The schemas of all responses and of the objects nested in them, by name.
 pub(super) static RESPONSES: LazyLock<Object> =
     LazyLock::new(|| generate(generator(), operations().map(|it| it.answer.1).chain([ERROR])));
 
@@ -39,20 +41,21 @@ fn generator() -> SchemaGenerator {
     settings.with(|settings| settings.definitions_path = "/components/schemas".into()).into_generator()
 }
 
-/// For the routes of the control plane, whose requests serde reads: there a field with a default is optional too.
+/// Returns a generator for the requests in `control_plane`. serde reads those directly, so a field with a default is
+/// optional too.
 fn generator_with_defaults() -> SchemaGenerator {
     let mut settings = generator().settings().clone();
-    settings.transforms.insert(
-        0,
-        Box::new(RecursiveTransform(|schema: &mut Schema| {
-            let fields = schema.get("properties").cloned().unwrap_or_default();
-            let has_default = |field: &Value| !is_nullable(field) && !field["default"].is_null();
-            if let Some(Value::Array(required)) = schema.get_mut("required") {
-                required.retain(|name| !has_default(&fields[name.as_str().unwrap_or_default()]));
-            }
-        })),
-    );
+    settings.transforms.insert(0, Box::new(RecursiveTransform(make_defaulted_fields_optional)));
     settings.into_generator()
+}
+
+fn make_defaulted_fields_optional(schema: &mut Schema) {
+    let fields = schema.get("properties").cloned().unwrap_or_default();
+    let has_default = |field: &Value| !is_nullable(field) && !field["default"].is_null();
+
+    if let Some(Value::Array(required)) = schema.get_mut("required") {
+        required.retain(|name| !has_default(&fields[name.as_str().unwrap_or_default()]));
+    }
 }
 
 fn generate(mut generator: SchemaGenerator, bodies: impl Iterator<Item = Body>) -> Object {
@@ -62,36 +65,39 @@ fn generate(mut generator: SchemaGenerator, bodies: impl Iterator<Item = Body>) 
     generator.take_definitions(true)
 }
 
+/// Returns the `$ref` to the schema of a body.
 pub(crate) fn reference(body: Body) -> Value {
     body(&mut generator()).to_value()
 }
 
-/// Removes what only the Rust types have.
+/// Removes the details of a schema that come from Rust and mean nothing to users of the API.
 fn simplify(schema: &mut Schema) {
     let required = schema.get("required").and_then(Value::as_array).cloned().unwrap_or_default();
     for (name, field) in schema.get_mut("properties").and_then(Value::as_object_mut).into_iter().flatten() {
         if *field == true {
             *field = json!({});
         }
-        // A field of a response that is left out is never null.
+        // A response leaves out an optional field, and never sends it as null.
         if !required.contains(&json!(name)) && field["type"].is_array() {
-            field["type"] = json!(type_of(field));
+            field["type"] = json!(json_type(field));
         }
     }
+
     if let Some(choices) = schema.remove("anyOf") {
         schema.insert("oneOf".into(), choices);
     }
     if let Some(Value::String(description)) = schema.get_mut("description") {
         *description = description.replace('\n', " ");
     }
-    // The others come from `#[serde(default)]`, which is for reading responses.
+
+    // Only the defaults of optional request fields are real. The rest come from `#[serde(default)]` on responses.
     if !is_nullable(schema.as_value()) || schema.as_value()["default"].is_null() {
         schema.remove("default");
     }
     schema.remove("format");
 }
 
-/// All schemas, as the document has them.
+/// Returns all schemas for `components.schemas` of the document.
 pub(super) fn components() -> Object {
     let mut schemas = RESPONSES.clone();
     for (name, request) in REQUESTS.iter() {
@@ -102,7 +108,7 @@ pub(super) fn components() -> Object {
     schemas
 }
 
-/// The fields of an object in the order of their declaration; those that a response may lack come last.
+/// Returns the fields of an object in the order of their declaration. Fields that a response may lack come last.
 pub(crate) fn fields(object: &Value) -> impl Iterator<Item = (&str, &Value)> {
     let declared = move || object["required"].as_array().into_iter().flatten().filter_map(Value::as_str);
     let all = object["properties"].as_object().into_iter().flatten().map(|(name, _)| name.as_str());
@@ -110,7 +116,7 @@ pub(crate) fn fields(object: &Value) -> impl Iterator<Item = (&str, &Value)> {
     declared().chain(others).map(|name| (name, &object["properties"][name]))
 }
 
-/// The fields that a request must have.
+/// Returns the fields that a request must have.
 pub(super) fn required_fields(request: &Value) -> impl Iterator<Item = &str> {
     let declared = request["required"].as_array().into_iter().flatten().filter_map(Value::as_str);
     declared.filter(|name| !is_nullable(&request["properties"][name]))
@@ -120,12 +126,12 @@ pub(crate) fn is_nullable(field: &Value) -> bool {
     field["type"][1] == "null" || field["oneOf"][1]["type"] == "null"
 }
 
-/// The JSON type of a field besides null. Empty for a reference, and for a field that can be anything.
-pub(crate) fn type_of(field: &Value) -> &str {
+/// Returns the JSON type of a field besides null. It is empty for a reference, and for a field that can be anything.
+pub(crate) fn json_type(field: &Value) -> &str {
     field["type"].as_str().or_else(|| field["type"][0].as_str()).unwrap_or_default()
 }
 
-/// The name of the schema that a field or a body refers to.
+/// Returns the name of the schema that a field or a body refers to.
 pub(crate) fn referenced(field: &Value) -> Option<&str> {
     field["$ref"].as_str().or_else(|| field["oneOf"][0]["$ref"].as_str())?.rsplit('/').next()
 }

@@ -1,8 +1,9 @@
-//! [`Call`]: one request, and its access to the state through [`Call::read`] and [`Call::write`].
+//! [`Call`]: one request, with its authentication and its access to the replicated state.
 //!
-//! These implement the consistency of the Quilt API. Reads are linearizable. A write is planned on local state, and its
-//! transaction compares everything that the plan depends on; if a compare fails, it is planned again on a newer view.
-//! An error that depends on the state is returned only after a linearizable view has confirmed it.
+//! [`Call::read`] and [`Call::write`] implement the consistency of the Quilt API. Reads are linearizable. A write is
+//! planned on a local *view* of the state, and its transaction has *compares* (preconditions) for everything that the
+//! plan depends on. If a compare fails, the write is planned again on a newer view. An error that depends on the state
+//! is returned only after a linearizable view has confirmed it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,6 +32,7 @@ use super::lookup::{find_tenant, find_usable_join_token};
 use crate::response::refuse;
 use crate::response::reply::Reply;
 
+/// The context that every handler gets for one request.
 pub(crate) struct Call<'a> {
     pub(crate) api: &'a Arc<Api>,
     pub(crate) headers: &'a HeaderMap,
@@ -42,13 +44,14 @@ pub(crate) struct Call<'a> {
     pub(crate) stale: bool,
     /// Set for requests with an idempotency key.
     pub(crate) idempotency: Option<Arc<IdempotentRequest>>,
+    /// The state that the attempts to commit this request's write share.
     pub(crate) attempts: &'a Arc<Attempts>,
     pub(crate) audit_event: &'a PendingEvent,
-    /// The least role that the route needs.
+    /// The lowest role that the route needs.
     pub(crate) role: Role,
 }
 
-/// What a [`Call`] needs to continue on another thread.
+/// An owned copy of a [`Call`], for work that continues on another thread.
 pub(crate) struct OwnedCall {
     api: Arc<Api>,
     headers: HeaderMap,
@@ -82,7 +85,7 @@ impl OwnedCall {
 }
 
 impl Call<'_> {
-    /// Whether a feature is active, after waiting for it a moment.
+    /// Whether a feature is active. Waits a moment if it is not active yet.
     pub(crate) async fn has_feature(&self, feature: Feature) -> bool {
         self.api.store.has_feature(feature).await
     }
@@ -105,17 +108,18 @@ impl Call<'_> {
         &self.api.replica
     }
 
+    /// Returns the time that is left until the deadline.
     pub(crate) fn remaining(&self) -> Duration {
         self.attempts.extend(self.deadline).saturating_duration_since(Instant::now())
     }
 
-    async fn newest(&self) -> Result<View, Problem> {
+    async fn linearizable_view(&self) -> Result<View, Problem> {
         Ok(self.replica().read(Consistency::Linearizable, self.remaining()).await?)
     }
 
     /// Runs `check` on a linearizable view, or on local state if the client accepts that.
     pub(crate) async fn read<T>(&self, check: impl Fn(&View) -> Result<T, Problem>) -> Result<T, Problem> {
-        if self.stale { self.check(check).await } else { check(&self.newest().await?) }
+        if self.stale { self.check(check).await } else { check(&self.linearizable_view().await?) }
     }
 
     /// Runs `check` on local state, and repeats it on a linearizable view before it returns an error. Use this only if
@@ -123,7 +127,7 @@ impl Call<'_> {
     pub(crate) async fn check<T>(&self, check: impl Fn(&View) -> Result<T, Problem>) -> Result<T, Problem> {
         let local = self.replica().read(Consistency::Stale, self.remaining()).await?;
         match check(&local) {
-            Err(problem) if problem.rests_on_state() => check(&self.newest().await?),
+            Err(problem) if problem.rests_on_state() => check(&self.linearizable_view().await?),
             other => other,
         }
     }
@@ -134,11 +138,14 @@ impl Call<'_> {
         &self,
         mut plan: impl FnMut(&View) -> Result<WritePlan<T>, Problem>,
     ) -> Result<WriteOutcome<T>, Problem> {
-        let first = |view: &View| {
-            self.idempotency.as_ref().map_or(Ok(()), |request| request.must_be_first(view))?;
+        let plan_if_first = |view: &View| {
+            if let Some(request) = &self.idempotency {
+                request.must_be_first(view)?;
+            }
             plan(view)
         };
-        self.write_plain(first).await
+
+        self.write_plain(plan_if_first).await
     }
 
     /// Adds the reply to the plan, so that a repetition of this request gets the same reply.
@@ -153,7 +160,7 @@ impl Call<'_> {
         }
     }
 
-    /// As [`Call::record_reply`], for a reply that may contain more by the time it is sent.
+    /// Like [`Call::record_reply`], for a reply that may contain more by the time it is sent.
     pub(crate) fn record_provisional_reply<T>(
         &self,
         plan: WritePlan<T>,
@@ -165,7 +172,7 @@ impl Call<'_> {
         }
     }
 
-    /// As [`Call::write`], but ignores the idempotency key.
+    /// Like [`Call::write`], but ignores the idempotency key.
     pub(crate) async fn write_plain<T>(
         &self,
         plan: impl FnMut(&View) -> Result<WritePlan<T>, Problem>,
@@ -173,7 +180,8 @@ impl Call<'_> {
         self.attempts.commit(self.deadline, DryRun::Off, plan, refuse::contended).await
     }
 
-    /// The tenant of this request in `view`: that of its credential, or the one that an operator names.
+    /// Authenticates the request, and returns its tenant: the owner of the credential, or the tenant that an operator
+    /// names in a header.
     ///
     /// # Errors
     /// 401, and 403 if the key may not use this route.
@@ -186,8 +194,9 @@ impl Call<'_> {
         };
         let authenticated = self.tenant_keys.authenticate(view, accepts)?;
         let mut tenant = authenticated
-            .and_then(|found| Tenant::of(found, named, self.replica()))
+            .and_then(|found| Tenant::from_authenticated(found, named, self.replica()))
             .ok_or_else(|| unknown_key(view))?;
+
         if self.audit_event.is_on() {
             self.audit_event.sent_by(&tenant.identity());
         }
@@ -196,22 +205,31 @@ impl Call<'_> {
             let names_runs = self.replica().is_active(Feature::Commands);
             if names_runs { access::author::of_request(user, self.headers) } else { user }
         });
+
         if matches!(tenant.principal, Principal::Admin(_)) {
             let (_, key, revision) = find_tenant(view, &tenant.id)?;
             tenant.compares.push(Compare::at(&key, revision));
         } else if named.is_some_and(|id| id != tenant.id) {
             return Err(refuse::not_found("tenant"));
         }
-        tenant.must_have(self.role).inspect_err(|_| self.audit_event.forbidden())?;
+
+        if let Err(problem) = tenant.must_have(self.role) {
+            self.audit_event.forbidden();
+            return Err(problem);
+        }
         self.audit_event.allowed(String::new);
+
         Ok(tenant)
     }
 
-    /// The tenant of this request and its cluster `id`.
+    /// Authenticates the request, and returns its tenant and that tenant's cluster `id`.
     pub(crate) fn tenant_cluster(&self, view: &View, id: &str) -> Result<(Tenant, Entry), Problem> {
         let mut tenant = self.tenant(view)?;
-        let entry = directory::find_owned(view, id, &tenant.id)?.filter(|_| tenant.sees(id));
-        let entry = entry.ok_or_else(|| refuse::not_found("cluster"))?;
+        let entry = match directory::find_owned(view, id, &tenant.id)? {
+            Some(entry) if tenant.sees(id) => entry,
+            _ => return Err(refuse::not_found("cluster")),
+        };
+
         tenant.compares.push(entry.exists());
         Ok((tenant, entry))
     }
@@ -221,41 +239,50 @@ impl Call<'_> {
         Ok(self.admin_key(view)?.1)
     }
 
-    /// As [`Call::operator`], and returns the key too.
+    /// Like [`Call::operator`], and returns the key too.
     pub(crate) fn admin_key(&self, view: &View) -> Result<(AdminKey, Vec<Compare>), Problem> {
         let presented = PresentedKeys::for_admin(self.headers, self.replica().cluster_time_ms());
         let (key, compares) = presented.authenticate_admin(view)?.ok_or_else(|| unknown_key(view))?;
-        check_admin_role(&key, self.role).inspect_err(|_| self.audit_event.forbidden())?;
+
+        if let Err(problem) = check_admin_role(&key, self.role) {
+            self.audit_event.forbidden();
+            return Err(problem);
+        }
+
         Ok((key, compares))
     }
 
-    /// The cluster, and the join token of this request for it.
+    /// Authenticates a node that registers, and returns the cluster and the join token of the request.
     pub(crate) fn joining(&self, view: &View, cluster: &str) -> Result<(Entry, JoinToken), Problem> {
         let digest = token::presented(self.headers, JOIN_TOKEN_HEADER).ok_or_else(refuse::unauthorized)?;
         let entry = directory::find(view, cluster)?.ok_or_else(refuse::unauthorized)?;
+
         let token = find_usable_join_token(self.replica(), view, &entry.cluster, &digest);
         let token = token.map_err(dropped_is_unauthorized)?;
         Ok((entry, token.ok_or_else(refuse::unauthorized)?))
     }
 
-    /// The cluster and the node that the node token of this request belongs to, which must be `node`.
+    /// Authenticates an agent by its node token, which must belong to the node with the id `node`.
     pub(crate) fn agent(&self, view: &View, cluster: &str, node: &str) -> Result<Agent, Problem> {
         let digest = token::presented(self.headers, NODE_TOKEN_HEADER).ok_or_else(refuse::unauthorized)?;
         let unknown = || super::removed_node::refuse_node(self.api, cluster, node, &digest);
+
         let entry = directory::find(view, cluster)?.ok_or_else(unknown)?;
         let token = token::node_token(view, cluster, &digest).map_err(dropped_is_unauthorized)?;
         let token = token.filter(|token| token.node_id == node).ok_or_else(unknown)?;
+
         let stored = quilt_kube_api::store::NODES
             .get(view, cluster, "", &token.node_name)
             .map_err(dropped_is_unauthorized)?
             .filter(|stored| stored.uid() == node)
             .ok_or_else(unknown)?;
+
         self.audit_event.sent_by_node(node);
         self.attempts.set_author(|| format!("quilt:node:{}", token.node_name));
         Ok(Agent { entry, token, node: stored })
     }
 
-    /// Builds an index on other threads, if this is the first request of a node that needs it.
+    /// Builds the cluster's index on worker threads, unless it exists. The node is authenticated first.
     pub(crate) async fn build_index<I: Index + Send + 'static>(
         &self,
         indexes: &Arc<Indexes<I>>,
@@ -283,6 +310,7 @@ fn unknown_key(view: &View) -> Problem {
     access::unless_starting(view, refuse::unauthorized())
 }
 
+/// Converts a read error. A cluster whose data is dropped gives 401 instead of 404, like any other wrong credential.
 fn dropped_is_unauthorized(error: quilt_raft::ReadError) -> Problem {
     match Problem::from(error) {
         problem if problem.envelope().code == Code::NotFound => refuse::unauthorized(),
@@ -294,30 +322,29 @@ fn dropped_is_unauthorized(error: quilt_raft::ReadError) -> Problem {
 pub(crate) struct Tenant {
     pub(crate) id: String,
     principal: Principal,
-    /// That of the credentials that it creates.
+    /// The limit on the lifetime of credentials that this request creates, if its own credential is short-lived.
     pub(crate) bound: Option<Arc<Bound>>,
     /// Compares for the transaction: credential, tenant, and the cluster if the path names one.
     pub(crate) compares: Vec<Compare>,
 }
 
 impl Tenant {
-    fn of(
-        Authenticated { principal, compares }: Authenticated,
-        named: Option<&str>,
-        replica: &Replica,
-    ) -> Option<Self> {
+    /// Returns `None` for a principal that cannot act as a tenant. `named` is the tenant in the request's header.
+    fn from_authenticated(authenticated: Authenticated, named: Option<&str>, replica: &Replica) -> Option<Self> {
+        let Authenticated { principal, compares } = authenticated;
         let (id, bound) = match &principal {
             Principal::Tenant { id, bound, .. } => (id.clone(), bound.clone()),
             Principal::Limited(key) => (key.tenant.clone(), key.bound.clone()),
             Principal::Admin(key) => (named?.to_owned(), key.bound.clone()),
             Principal::User(_) => return None,
         };
-        let bound = bound.filter(|_| replica.is_active(Feature::BoundCredentials));
+
+        let bound = if bound.is_some() && replica.is_active(Feature::BoundCredentials) { bound } else { None };
         Some(Self { id, principal, bound, compares })
     }
 
-    /// Whom idempotency keys belong to. A key with a role, or a short-lived credential, must not get the answers that
-    /// others got: they can contain keys.
+    /// Returns the scope of this sender's idempotency keys. A key with a role, or a short-lived credential, has a scope
+    /// of its own, because the recorded replies of other senders can contain keys.
     pub(crate) fn sender(&self) -> String {
         match &self.principal {
             Principal::Limited(key) => format!("key:{}", key.id),
@@ -335,6 +362,8 @@ impl Tenant {
         }
     }
 
+    /// Checks that the key has at least this role.
+    ///
     /// # Errors
     /// 403 if the key has a lower role.
     pub(crate) fn must_have(&self, role: Role) -> Result<(), Problem> {

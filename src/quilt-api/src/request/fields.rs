@@ -1,7 +1,7 @@
 //! Reads the body of a request as its type, and reports all missing and mistyped fields in a single 422 response.
 //!
-//! `null` means absent, and unknown fields are ignored. serde would stop at the first fault, so the fields are compared
-//! with the schema of the type first.
+//! `null` means absent, and unknown fields are ignored. A *fault* is a missing or mistyped field. serde would stop at
+//! the first fault, so the fields are compared with the JSON schema of the type first.
 
 use quilt_api_types::Object;
 use quilt_api_types::service::ErrorDetails;
@@ -13,17 +13,18 @@ use serde::de::DeserializeOwned;
 use serde::de::value::MapDeserializer;
 use serde_json::{Value, json};
 
-use crate::openapi::schemas::{self, REQUESTS, is_nullable, referenced, type_of};
+use crate::openapi::schemas::{self, REQUESTS, is_nullable, json_type, referenced};
 use crate::response::refuse::{self, clip};
 
-/// No further items of a list are looked at after this many faults in it.
+/// The check of a list stops after this many faults in it.
 const LIST_FAULTS_MAX: usize = 100;
 
 /// The missing and mistyped fields of a request.
 pub(crate) struct Faults {
+    /// The schema of the request.
     request: &'static Value,
     found: Vec<Fault>,
-    /// Comes after all faults.
+    /// The error for a list that is too long. It is returned only if there are no faults.
     too_many_items: Option<Problem>,
 }
 
@@ -35,7 +36,7 @@ struct Fault {
     cause: Option<String>,
 }
 
-/// The name of a value's JSON type in error responses.
+/// Returns the name of a value's JSON type, for error responses.
 pub(crate) const fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
@@ -47,15 +48,18 @@ pub(crate) const fn type_name(value: &Value) -> &'static str {
     }
 }
 
+/// Decodes a request body.
+///
 /// # Errors
 /// 422 with every field that is missing or has the wrong type.
 pub(crate) fn read<T: DeserializeOwned + Serialize + Default + JsonSchema>(body: &Object) -> Result<T, Problem> {
     let (request, faults) = read_with_faults(body)?;
-    faults.finish().map(|()| request)
+    faults.finish()?;
+    Ok(request)
 }
 
-/// As [`read`], for callers that find more faults. Until [`Faults::finish`] has succeeded, fields of the request may be
-/// empty because they are invalid.
+/// Like [`read`], for callers that add faults of their own. Until [`Faults::finish`] has succeeded, fields of the
+/// request may be empty because they are invalid.
 pub(crate) fn read_with_faults<T: DeserializeOwned + Serialize + Default + JsonSchema>(
     body: &Object,
 ) -> Result<(T, Faults), Problem> {
@@ -63,25 +67,31 @@ pub(crate) fn read_with_faults<T: DeserializeOwned + Serialize + Default + JsonS
     #[cfg(test)]
     super::observed::note_request(&name);
     let request = REQUESTS.get(&*name).ok_or_else(|| refuse::internal(format!("no route takes a {name}")))?;
+
     let mut faults = Faults { request, found: Vec::new(), too_many_items: None };
     let empty = json!(T::default());
     let largest = json!(i64::MAX);
     let decode = |values: &[(&str, &Value)]| T::deserialize(MapDeserializer::new(values.iter().copied()));
+
+    // Every field begins with its default value, and gets the value from the body only if that has the right type.
     let mut values: Vec<_> = schemas::fields(request).map(|(field, _)| (field, &empty[field])).collect();
     for (index, (field, schema)) in schemas::fields(request).enumerate() {
         let value = body.get(field).unwrap_or(&Value::Null);
         if !faults.check(field, schema, value) {
             continue;
         }
+
         // An integer above the range of i64 has the right type. Every range check then refuses the maximum.
-        let is_huge = type_of(schema) == "integer" && value.is_u64() && !value.is_i64();
+        let is_huge = json_type(schema) == "integer" && value.is_u64() && !value.is_i64();
         values[index].1 = if is_huge { &largest } else { value };
-        // An object with a type of its own is one fault, whatever is wrong in it. So is a map of them.
+
+        // A nested object counts as one fault, whatever is wrong in it. So does a map of objects.
         if let Some((path, cause)) = find_mistyped(schema, value) {
             faults.add_inner(field, schema, value, format!("{field}{path} {cause}"));
             values[index].1 = &empty[field];
         }
     }
+
     if let Ok(request) = decode(&values) {
         return Ok((request, faults));
     }
@@ -95,13 +105,14 @@ pub(crate) fn read_with_faults<T: DeserializeOwned + Serialize + Default + JsonS
             valid[index].1 = &empty[field];
         }
     }
+
     Ok((decode(&valid).map_err(refuse::internal)?, faults))
 }
 
 /// Finds the first value of a wrong type at any depth. Returns its path below `value`, and what is wrong with it.
 fn find_mistyped(schema: &Value, value: &Value) -> Option<(String, String)> {
     let schema = referenced(schema).and_then(|name| REQUESTS.get(name)).unwrap_or(schema);
-    if value.is_null() || type_of(schema).is_empty() {
+    if value.is_null() || json_type(schema).is_empty() {
         return None;
     }
 
@@ -121,15 +132,15 @@ fn find_mistyped(schema: &Value, value: &Value) -> Option<(String, String)> {
     }
 }
 
-/// The name of a field's type in error responses, and whether `value` has it.
+/// Returns the name of a field's type for error responses, and whether `value` has that type.
 fn compare<'a>(schema: &'a Value, value: &Value) -> (&'a str, bool) {
-    match type_of(schema) {
-        // `3.0` is not one.
+    match json_type(schema) {
+        // `3.0` is not an integer.
         "integer" => ("integer", value.is_i64() || value.is_u64()),
-        "array" if type_of(&schema["items"]) == "string" => {
+        "array" if json_type(&schema["items"]) == "string" => {
             ("array of strings", value.as_array().is_some_and(|items| items.iter().all(Value::is_string)))
         }
-        "object" if type_of(&schema["additionalProperties"]) == "string" => {
+        "object" if json_type(&schema["additionalProperties"]) == "string" => {
             ("object of strings", value.as_object().is_some_and(|map| map.values().all(Value::is_string)))
         }
         "" => ("object", value.is_object()),
@@ -151,6 +162,8 @@ impl Faults {
             });
             return false;
         }
+
+        // A list of enum values.
         if let Some(words) = schema["items"]["enum"].as_array()
             && let Some(unknown) = value.as_array().into_iter().flatten().find(|item| !words.contains(item))
         {
@@ -158,8 +171,11 @@ impl Faults {
             self.add(field, format!("array of {}", words.join(" | ")), type_name(unknown));
             return false;
         }
+
+        // A list of objects.
         let object = referenced(&schema["items"]).and_then(|name| REQUESTS.get(name));
         let (Some(object), Some(items)) = (object, value.as_array()) else { return true };
+
         let before = self.found.len();
         let items_max = schema["maxItems"].as_u64().and_then(|max| max.try_into().ok()).unwrap_or(usize::MAX);
         for (index, item) in items.iter().take(items_max).enumerate() {
@@ -172,20 +188,22 @@ impl Faults {
                 }
             }
         }
+
         if items.len() > items_max {
             let range = format!("at most {items_max} {field}");
             self.too_many_items =
                 Some(refuse::invalid(field, format!("{field} must have {range}"), &[&range], items.len()));
             return false;
         }
+
         self.found.len() == before
     }
 
     /// Records a fault inside an object, a map or a list.
     fn add_inner(&mut self, field: &str, schema: &Value, value: &Value, cause: String) {
         let expected = match referenced(&schema["additionalProperties"]).or_else(|| referenced(&schema["items"])) {
-            Some(element) => format!("{} of {element}", type_of(schema)),
-            None => referenced(schema).unwrap_or_else(|| type_of(schema)).to_owned(),
+            Some(element) => format!("{} of {element}", json_type(schema)),
+            None => referenced(schema).unwrap_or_else(|| json_type(schema)).to_owned(),
         };
         self.found.push(Fault { field: field.into(), expected, received: type_name(value), cause: Some(cause) });
     }
@@ -211,17 +229,20 @@ impl Faults {
         if text.trim().is_empty() {
             return Ok(Some(T::default()));
         }
+
         let value = document::parse(text.as_bytes()).map(|parsed| parsed.value).map_err(|error| {
             let error = if let DecodeError::Syntax(cause) = error { cause } else { error.to_string() };
             refuse::with(Code::BadRequest, format!("{field} is not valid JSON: {error}"))
                 .details(ErrorDetails::new(field, &["a string that contains JSON"]).received(clip(text)))
         })?;
+
         match &value {
             Value::Null => return Ok(None),
             Value::Object(map) if map.is_empty() => return Ok(Some(T::default())),
             Value::Array(list) if list.is_empty() => return Ok(Some(T::default())),
             _ => {}
         }
+
         let read = read(&value);
         if read.is_none() {
             self.add(field, format!("string that contains JSON: {expected}"), type_name(&value));
@@ -229,6 +250,8 @@ impl Faults {
         Ok(read)
     }
 
+    /// Ends the check of the request.
+    ///
     /// # Errors
     /// 422 with all recorded faults, if there are any.
     pub(crate) fn finish(mut self) -> Result<(), Problem> {
@@ -236,8 +259,12 @@ impl Faults {
             schemas::fields(self.request).position(|(name, _)| fault.field.split('[').next() == Some(name))
         };
         self.found.sort_by_cached_key(position);
-        let Some(first) = self.found.first() else { return self.too_many_items.map_or(Ok(()), Err) };
+
+        let Some(first) = self.found.first() else {
+            return self.too_many_items.map_or(Ok(()), Err);
+        };
         let expected = self.found.iter().map(|fault| format!("{}: {}", fault.field, fault.expected)).collect();
+
         let message = if let Some(cause) = &first.cause {
             format!("field '{}' is invalid: {cause}", first.field)
         } else if first.received == "null" {
@@ -245,6 +272,7 @@ impl Faults {
         } else {
             format!("field '{}' must be of type {}, not {}", first.field, first.expected, first.received)
         };
+
         let details = ErrorDetails { field: first.field.clone(), expected, received: Some(first.received.into()) };
         Err(refuse::with(Code::UnprocessableEntity, message).details(details))
     }
@@ -269,9 +297,10 @@ pub(crate) fn in_range(field: &str, value: i64, min: i64, max: i64) -> Result<i6
 ///
 /// # Errors
 /// 400 naming the field.
-pub(crate) fn of_length(field: &str, value: &str, max: usize) -> Result<(), Problem> {
+pub(crate) fn check_length(field: &str, value: &str, max: usize) -> Result<(), Problem> {
     #[cfg(test)]
     super::observed::note_range(field, 1, i64::try_from(max).unwrap_or(i64::MAX));
+
     let length = value.chars().count();
     if length == 0 || length > max || value.chars().any(char::is_control) {
         let range = format!("1 to {max} printable characters");
@@ -304,18 +333,21 @@ mod tests {
         let body = object(json!({"labels": {"a": 1}, "name": null, "replicas": 1.5, "gpu_count": 3}));
         let (request, faults) = read_with_faults::<NewWorkload>(&body).expect("a request");
         assert_eq!(request.gpu_count, Some(3));
+
         let (code, message, expected) = refusal(&faults.finish().expect_err("faults"));
-        assert_eq!((code, message.as_str()), (Code::UnprocessableEntity, "field 'name' is required"));
+        assert_eq!(code, Code::UnprocessableEntity);
+        assert_eq!(message, "field 'name' is required");
         assert_eq!(expected, ["name: string", "replicas: integer", "labels: object of strings"]);
     }
 
-    /// Also those in lists, in objects, and those that the caller adds.
+    /// The order includes faults in lists, faults in nested objects, and faults that the caller adds.
     #[test]
     fn faults_are_in_the_order_of_the_fields() {
         let devices = json!([7, {"id": "a", "major": u64::MAX}, {"minor": "0", "vendor": 1}]);
         let body = object(json!({"usage": [], "metrics": {"window_ms": -1}, "gpu_devices": devices}));
         let (_, mut faults) = read_with_faults::<Heartbeat>(&body).expect("a request");
         faults.add("taints_json", "taints", "number");
+
         let (_, _, expected) = refusal(&faults.finish().expect_err("faults"));
         let expected = expected.join(", ");
         assert_eq!(
@@ -370,8 +402,11 @@ mod tests {
             faults.finish().map(|()| labels.map(|labels| labels.len()))
         };
         let read = |text: &str| read(text).map_err(|problem: Problem| problem.envelope().code);
-        assert_eq!((read("{"), read("[1]")), (Err(Code::BadRequest), Err(Code::UnprocessableEntity)));
-        assert_eq!((read(r#"{"a":"b"}"#), read("null")), (Ok(Some(1)), Ok(None)));
+
+        assert_eq!(read("{"), Err(Code::BadRequest));
+        assert_eq!(read("[1]"), Err(Code::UnprocessableEntity));
+        assert_eq!(read(r#"{"a":"b"}"#), Ok(Some(1)));
+        assert_eq!(read("null"), Ok(None));
         for none in ["", " ", "{}", "[]", " { } "] {
             assert_eq!(read(none), Ok(Some(0)), "{none:?}");
         }

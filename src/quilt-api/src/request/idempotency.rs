@@ -28,25 +28,30 @@ use crate::response::reply::Reply;
 
 const HEADER: HeaderName = HeaderName::from_static("idempotency-key");
 const KEY_BYTES_MAX: usize = 255;
-/// Resource of the records, in the cluster's own range or in the tenant range.
+/// The resource of the records. They are in the cluster's key range, or in the *tenant range*, which belongs to no
+/// cluster.
 const RECORDS: &str = "idempotency";
 /// How long a reply is recorded.
 const KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
 /// How long a repetition waits for the final reply of the first request.
 const FINAL_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Fields with secrets.
+/// The fields of replies that hold secrets, and are encrypted in the record.
 const SECRETS: [&str; 5] = ["api_key", "join_token", "node_token", "token", "tokens"];
-/// Separates these keys from others that are derived from the same input.
+/// The HKDF salt, which separates the encryption keys of records from other keys derived from the same input.
 const SALT: &[u8] = b"quiltd idempotency v1";
 
-/// The idempotency key of a request.
+/// Returns the idempotency key of a POST request. Other methods have none.
 ///
 /// # Errors
 /// 400 unless it has 1 to 255 visible ASCII characters.
-pub(crate) fn key_of<'a>(method: &Method, headers: &'a HeaderMap) -> Result<Option<&'a str>, Problem> {
+pub(crate) fn read_key<'a>(method: &Method, headers: &'a HeaderMap) -> Result<Option<&'a str>, Problem> {
     let mut sent = headers.get_all(HEADER).iter();
-    let Some(first) = sent.next().filter(|_| method == Method::POST) else { return Ok(None) };
+    let Some(first) = sent.next() else { return Ok(None) };
+    if method != Method::POST {
+        return Ok(None);
+    }
+
     let text = first
         .to_str()
         .ok()
@@ -65,7 +70,7 @@ pub(crate) fn key_of<'a>(method: &Method, headers: &'a HeaderMap) -> Result<Opti
 pub(crate) struct Scope<'a> {
     /// A tenant, a token, or the operator.
     pub(crate) principal: &'a str,
-    /// Whose budget a record in the tenant range counts against.
+    /// The tenant whose budget a record in the tenant range counts against.
     pub(crate) tenant: Option<&'a str>,
     pub(crate) path: &'a str,
     pub(crate) key: &'a str,
@@ -74,12 +79,13 @@ pub(crate) struct Scope<'a> {
 }
 
 pub(crate) struct IdempotentRequest {
-    /// Name of the record.
+    /// The name of the record.
     name: String,
     /// Digest of the request body.
     request: String,
     cluster: Option<String>,
     tenant: Option<String>,
+    /// The key that encrypts the secrets of the reply.
     seals: RootKey,
     /// The reply that the last proposed transaction records.
     recorded: Mutex<Option<(Reply, Completeness)>>,
@@ -88,7 +94,7 @@ pub(crate) struct IdempotentRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Completeness {
     Final,
-    /// The reply that is sent may contain more than the recorded one, which is updated then.
+    /// The reply that is sent may contain more than the recorded reply. The record is then updated.
     Provisional,
 }
 
@@ -96,12 +102,14 @@ impl IdempotentRequest {
     pub(crate) fn new(scope: &Scope<'_>, body: &Map<String, Value>) -> Result<Self, Problem> {
         let path = scope.path.trim_end_matches('/');
         let name = Digest::of(&json!([scope.principal, "POST", path, scope.key]).to_string()).as_str().to_owned();
+
         let mut derived = [0; 32];
         ring::hkdf::Salt::new(ring::hkdf::HKDF_SHA256, SALT)
             .extract(scope.key.as_bytes())
             .expand(&[name.as_bytes()], ring::hkdf::HKDF_SHA256)
             .and_then(|material| material.fill(&mut derived))
             .map_err(|_| refuse::internal("cannot derive a key"))?;
+
         Ok(Self {
             name,
             // The map is sorted, so equal bodies have the same text.
@@ -113,7 +121,7 @@ impl IdempotentRequest {
         })
     }
 
-    /// Key of the record in the cluster of the request, or in the tenant range if it has none.
+    /// Returns the key of the record: in the cluster of the request, or in the tenant range if it names no cluster.
     fn record_key(&self) -> Result<Key, Problem> {
         match &self.cluster {
             Some(cluster) => internal(cluster, RECORDS, &self.name),
@@ -122,7 +130,7 @@ impl IdempotentRequest {
         .ok_or_else(|| refuse::internal("the key of an idempotency record"))
     }
 
-    /// Key of the record for a request that has no access to the cluster in its path.
+    /// Returns the key of the record for a request that has no access to the cluster in its path.
     fn foreign_record_key(&self) -> Result<Key, Problem> {
         tenant_range(RECORDS, "", &self.name).ok_or_else(|| refuse::internal("the key of an idempotency record"))
     }
@@ -130,7 +138,7 @@ impl IdempotentRequest {
     fn find(&self, view: &View) -> Result<Option<Value>, Problem> {
         for key in [self.record_key()?, self.foreign_record_key()?] {
             match record(view, &key) {
-                // The records of a deleted cluster stay for a while.
+                // The data of a deleted cluster stays for a while, but its records no longer count.
                 Ok(Some(_)) if !key.cluster().is_empty() && directory::find(view, key.cluster())?.is_none() => {}
                 Ok(Some((found, _))) => return Ok(Some(found)),
                 Ok(None) | Err(ReadError::Dropped) => {}
@@ -143,7 +151,7 @@ impl IdempotentRequest {
     /// Checks that no reply is recorded yet.
     ///
     /// # Errors
-    /// There is one. The caller has to return it with [`IdempotentRequest::first_reply`].
+    /// A reply is recorded. The caller has to return it with [`IdempotentRequest::first_reply`].
     pub(crate) fn must_be_first(&self, view: &View) -> Result<(), Problem> {
         if self.find(view)?.is_some() { Err(reused()) } else { Ok(()) }
     }
@@ -167,7 +175,8 @@ impl IdempotentRequest {
         call.read(|view| Ok(self.find(view)?.is_some())).await
     }
 
-    /// The recorded reply, for which it waits until it is final. `None` if this is the first request.
+    /// Returns the recorded reply, or `None` if this is the first request. Waits briefly for a provisional reply to
+    /// become final.
     ///
     /// # Errors
     /// The state cannot be read.
@@ -187,11 +196,13 @@ impl IdempotentRequest {
         if found["request"] != self.request.as_str() {
             return Err(reused());
         }
+
         if let Some(refusal) = found["refusal"].as_object() {
             return Err(refuse::replayed(
                 Envelope::recorded(refusal).ok_or_else(|| refuse::internal("cannot decode a recorded error"))?,
             ));
         }
+
         let mut body = found["body"].clone();
         if let Some(sealed) = found["sealed"].as_str() {
             let open = |sealed: &str| {
@@ -205,6 +216,7 @@ impl IdempotentRequest {
                 body.extend(secrets);
             }
         }
+
         let status = found["status"].as_u64().and_then(|status| u16::try_from(status).ok()).unwrap_or_default();
         Reply::replayed(status, body).ok_or_else(|| refuse::internal("a recorded reply has no valid status"))
     }
@@ -225,6 +237,7 @@ impl IdempotentRequest {
                 let reply = reply(&answer);
                 compares.push(Compare::absent(&key));
                 ops.push(self.put(&key, &reply, completeness)?);
+
                 *self.recorded.lock() = Some((reply, completeness));
                 Ok(WritePlan::commit(compares, ops, answer))
             }
@@ -244,18 +257,23 @@ impl IdempotentRequest {
         let mut secrets = Map::new();
         if let Some(body) = body.as_object_mut() {
             for field in SECRETS {
-                secrets.extend(body.remove(field).map(|secret| (field.to_owned(), secret)));
+                if let Some(secret) = body.remove(field) {
+                    secrets.insert(field.to_owned(), secret);
+                }
             }
         }
+
         let mut record = json!({
             "request": self.request, "status": reply.status(), "body": body,
             "settled": completeness == Completeness::Final, "tenant_id": self.tenant,
         });
+
         if !secrets.is_empty() {
             let plain = Value::Object(secrets).to_string();
             let sealed = seal::seal(&self.seals, self.name.as_bytes(), plain.as_bytes()).map_err(refuse::internal)?;
             record["sealed"] = json!(hex::encode(sealed));
         }
+
         Ok(record)
     }
 
@@ -265,20 +283,24 @@ impl IdempotentRequest {
         if recorded.as_ref().is_some_and(|(old, completeness)| old == reply && *completeness == Completeness::Final) {
             return;
         }
+
         let plan = |view: &View| {
             let key = self.record_key()?;
             if recorded.is_none() && self.find(view)?.is_some() {
                 return Ok(WritePlan::Unchanged(()));
             }
+
             let compares = if recorded.is_none() { vec![Compare::absent(&key)] } else { Vec::new() };
             Ok(WritePlan::commit(compares, vec![self.put(&key, reply, Completeness::Final)?], ()))
         };
+
         if let Err(error) = call.write_plain(plan).await {
             tracing::debug!(%error, "cannot record the final reply; a repetition gets the provisional one");
         }
     }
 
-    /// Records an error that depends on the state.
+    /// Records an error that depends on the state. `admits` says whether the sender has access to the request's
+    /// cluster.
     ///
     /// # Errors
     /// It could not be recorded, so it must not be returned: a repetition could get a different reply.
@@ -294,6 +316,7 @@ impl IdempotentRequest {
             let record = json!({"request": self.request, "refusal": envelope.record(), "settled": true, "tenant_id": self.tenant});
             Ok(WritePlan::commit(vec![Compare::absent(&key)], vec![put_expiring_record(&key, &record, ttl_ms())], ()))
         };
+
         call.write_plain(plan).await.map(|_| ())
     }
 }
@@ -316,37 +339,42 @@ mod tests {
     /// Keys of POST requests are validated; other methods ignore them.
     #[test]
     fn keys_are_validated() {
-        let of = |method: Method, text: &[u8]| {
+        let read_header = |method: Method, text: &[u8]| {
             let mut headers = HeaderMap::new();
             headers.insert(HEADER, http::HeaderValue::from_bytes(text).expect("a header"));
-            key_of(&method, &headers).map(|key| key.map(str::to_owned))
+            read_key(&method, &headers).map(|key| key.map(str::to_owned))
         };
-        assert_eq!(of(Method::POST, b"a-1").expect("good"), Some("a-1".into()));
-        assert_eq!(of(Method::PUT, b"").expect("ignored"), None);
-        assert!(of(Method::POST, &[b'x'; 255]).is_ok());
+
+        assert_eq!(read_header(Method::POST, b"a-1").expect("good"), Some("a-1".into()));
+        assert_eq!(read_header(Method::PUT, b"").expect("ignored"), None);
+        assert!(read_header(Method::POST, &[b'x'; 255]).is_ok());
         for bad in [&b""[..], b"a b", b"\xc3\xa9", &[b'x'; 256]] {
-            assert_eq!(of(Method::POST, bad).expect_err("bad").envelope().code, Code::BadRequest);
+            assert_eq!(read_header(Method::POST, bad).expect_err("bad").envelope().code, Code::BadRequest);
         }
     }
 
     /// The name of a record depends on principal, path and key. Only the same key decrypts its secrets.
     #[test]
     fn records_belong_to_one_request() {
-        let once = |principal, path, key| {
+        let request = |principal, path, key| {
             IdempotentRequest::new(&Scope { principal, tenant: None, path, key, cluster: None }, &Map::new())
                 .expect("made")
         };
-        let one = once("tenant:a", "/api/clusters", "k");
-        assert_eq!(one.name, once("tenant:a", "/api/clusters/", "k").name);
-        for other in [once("tenant:b", "/api/clusters", "k"), once("tenant:a", "/api/x", "k")] {
+        let one = request("tenant:a", "/api/clusters", "k");
+        assert_eq!(one.name, request("tenant:a", "/api/clusters/", "k").name);
+        for other in [request("tenant:b", "/api/clusters", "k"), request("tenant:a", "/api/x", "k")] {
             assert_ne!(one.name, other.name);
         }
+
         let reply = Reply::created(&json!({"api_key": "qk_secret", "name": "n"}));
         let found = one.encode(&reply, Completeness::Final).expect("sealed");
         assert!(!found.to_string().contains("secret"), "{found}");
+
         let again = one.decode(&found).expect("the reply");
-        assert_eq!((again.status(), again.body()), (201, reply.body()));
-        let other = IdempotentRequest { seals: RootKey::new([7; 32]), ..once("tenant:a", "/api/clusters", "k") };
+        assert_eq!(again.status(), 201);
+        assert_eq!(again.body(), reply.body());
+
+        let other = IdempotentRequest { seals: RootKey::new([7; 32]), ..request("tenant:a", "/api/clusters", "k") };
         assert!(other.decode(&found).is_err());
     }
 }

@@ -15,7 +15,7 @@ use crate::response::refuse;
 /// The resource of the records of API keys.
 pub(crate) const CREDENTIALS: &str = "credentials";
 
-/// The record of a tenant, its key, and its revision.
+/// Returns the record of a tenant, with its key and revision.
 pub(crate) fn find_tenant(view: &View, tenant: &str) -> Result<(TenantRecord, Key, Revision), Problem> {
     let missing = || refuse::not_found("tenant");
     let key = tenant_range("tenants", "", tenant).ok_or_else(missing)?;
@@ -23,12 +23,13 @@ pub(crate) fn find_tenant(view: &View, tenant: &str) -> Result<(TenantRecord, Ke
     Ok((record, key, revision))
 }
 
-/// All clusters for which `wanted` returns true.
+/// Returns all clusters for which `wanted` returns true.
 pub(crate) fn list_clusters(view: &View, wanted: impl Fn(&Cluster) -> bool) -> Result<Vec<Cluster>, Problem> {
     Ok(directory::all(view)?.into_iter().filter(wanted).collect())
 }
 
-/// Returns the token with this digest if a node can join with it now.
+/// Returns the join token with this digest if a node can join with it now: its tenant is active, and the key that
+/// created it is not revoked.
 pub(crate) fn find_usable_join_token(
     replica: &Replica,
     view: &View,
@@ -50,5 +51,6 @@ pub(crate) fn find_usable_join_token(
         let Some((_, revision)) = creator else { return Ok(None) };
         token.guards.push(Compare::at(&key, revision));
     }
+
     Ok(Some(token))
 }

@@ -7,7 +7,7 @@
 //! - `idempotency`: answers a repeated request that has an `Idempotency-Key` with the first reply.
 //! - `lookup`: finds tenants, clusters and usable join tokens in the state.
 //! - `removed_node`: the 401 by which an agent learns that its node was removed.
-//! - `observed`: Only in tests, records which body type and ranges a handler has checked.
+//! - `observed`: records, only in tests, which body type and ranges a handler has checked.
 
 pub(crate) mod call;
 pub(crate) mod fields;

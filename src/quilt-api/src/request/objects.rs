@@ -1,6 +1,6 @@
-//! [`Target`]: writes of Kubernetes objects by Quilt routes. They go through the same steps as writes of the Kubernetes
-//! API: defaults, admission, validation, allocation, dropping writes without a change, and graceful deletion. Routes
-//! can add further operations to the returned plan.
+//! [`ObjectTarget`]: lets Quilt routes write Kubernetes objects. Such writes go through the same steps as writes of the
+//! Kubernetes API: defaults, admission, validation, allocation, dropping writes without a change, and graceful
+//! deletion. Each method only returns a plan, to which the route can add further operations before it commits.
 
 use std::sync::Arc;
 
@@ -20,8 +20,8 @@ use serde_json::Value;
 
 use super::call::Call;
 
-/// An object, and the caller that may write it.
-pub(crate) struct Target {
+/// The Kubernetes object to write, and the caller that may write it.
+pub(crate) struct ObjectTarget {
     api: Arc<Api>,
     attempts: Arc<Attempts>,
     authorized: Authorized,
@@ -30,8 +30,8 @@ pub(crate) struct Target {
     name: String,
 }
 
-impl Target {
-    /// The object `name` of `kind` in the cluster of `authorized`.
+impl ObjectTarget {
+    /// Names the object `name` of `kind` in the cluster of `authorized`.
     pub(crate) fn new(
         call: &Call<'_>,
         authorized: Authorized,
@@ -63,14 +63,14 @@ impl Target {
         }
     }
 
-    /// Creates the object with this uid.
+    /// Plans the creation of the object with this uid.
     pub(crate) fn create(&self, view: &View, object: Value, uid: &str) -> Result<WritePlan<Value>, Problem> {
-        let object = self.typed(object)?;
+        let object = self.conform_to_schema(object)?;
         let plan = create::plan(&self.write(), view, &object, Some(uid))?;
         Ok(plan.with_compares(self.guards()))
     }
 
-    /// Applies `change` to the object or to one of its parts.
+    /// Plans to apply `change` to the object, or to a part of it such as its status.
     pub(crate) fn update(
         &self,
         view: &View,
@@ -80,19 +80,19 @@ impl Target {
         let plan = update::plan(&self.write(), view, part, &|old| {
             let mut new = old.clone();
             change(&mut new)?;
-            if new == *old { Ok(new) } else { self.typed(new) }
+            if new == *old { Ok(new) } else { self.conform_to_schema(new) }
         })?;
         Ok(plan.with_compares(self.guards()))
     }
 
-    /// Deletes the object, gracefully if it has finalizers or a grace period.
+    /// Plans the deletion of the object, which is graceful if it has finalizers or a grace period.
     pub(crate) fn delete(&self, view: &View, options: &DeleteOptions) -> Result<WritePlan<()>, Problem> {
         let plan = delete::plan(&self.write(), view, options)?;
         Ok(plan.map(drop).with_compares(self.guards()))
     }
 
     /// Removes fields that the schema does not have, and checks the types of the others.
-    fn typed(&self, object: Value) -> Result<Value, Problem> {
+    fn conform_to_schema(&self, object: Value) -> Result<Value, Problem> {
         Ok(decode::value(self.kind.target(), object, FieldValidation::Ignore)?.object)
     }
 

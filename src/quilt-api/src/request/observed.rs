@@ -11,21 +11,23 @@ tokio::task_local! {
 /// What the handler of a request reads of its body.
 #[derive(Debug, Default)]
 pub(crate) struct Reads {
-    /// The name of its type.
+    /// The name of the body's type.
     pub(crate) request: Option<String>,
+    /// The minimum and maximum that the handler has checked, by field.
     pub(crate) ranges: BTreeMap<String, (i64, i64)>,
 }
 
-/// Called for the body that a handler reads.
+/// Records the type of the body that a handler reads.
 pub(crate) fn note_request(name: &str) {
     let _unobserved = READS.try_with(|reads| reads.borrow_mut().request = Some(name.to_owned()));
 }
 
-/// Called for every range that a handler checks.
+/// Records a range that a handler checks.
 pub(crate) fn note_range(name: &str, min: i64, max: i64) {
     let _unobserved = READS.try_with(|reads| reads.borrow_mut().ranges.insert(name.to_owned(), (min, max)));
 }
 
+/// Runs a request, and also returns what its handler has checked.
 pub(crate) async fn observe<T>(request: impl Future<Output = T>) -> (T, Reads) {
     let observed = async {
         let result = request.await;

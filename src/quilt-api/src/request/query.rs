@@ -6,7 +6,7 @@ use quilt_kube_api::http::problem::{Code, Problem};
 
 use crate::response::refuse::{self, clip};
 
-/// The value of a query parameter, without decoding: no valid value needs escapes.
+/// Returns the value of a query parameter, without percent-decoding: no valid value needs escapes.
 pub(crate) fn query_value<'a>(query: &'a str, name: &str) -> Option<&'a str> {
     query.split('&').find_map(|pair| match pair.split_once('=') {
         Some((key, value)) => (key == name).then_some(value),
@@ -14,14 +14,16 @@ pub(crate) fn query_value<'a>(query: &'a str, name: &str) -> Option<&'a str> {
     })
 }
 
-/// For how long a poll may wait for a change.
+/// Returns how long a long poll may wait for a change. `timeout_secs` overrides `wait_secs`.
 pub(crate) fn wait_secs(query: &str) -> Result<u64, Problem> {
     let wait = read_seconds(query, "wait_secs", WAIT_SECS_MAX)?;
-    Ok(read_seconds(query, "timeout_secs", TIMEOUT_SECS_MAX)?.or(wait).unwrap_or(0))
+    let timeout = read_seconds(query, "timeout_secs", TIMEOUT_SECS_MAX)?;
+    Ok(timeout.or(wait).unwrap_or(0))
 }
 
 fn read_seconds(query: &str, name: &'static str, most: u64) -> Result<Option<u64>, Problem> {
     let Some(text) = query_value(query, name) else { return Ok(None) };
+
     let range = format!("an integer from 0 to {most}");
     match text.parse::<i64>() {
         Ok(secs) if secs >= 0 && secs.unsigned_abs() <= most => Ok(Some(secs.unsigned_abs())),

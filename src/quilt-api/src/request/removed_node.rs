@@ -1,5 +1,6 @@
-//! How a node learns that it was removed: a control plane names itself when it accepts the node's token, and again when it
-//! refuses that token (decision 81).
+//! Lets an agent learn that its node was removed. A control plane sends its own id when it accepts the node's token,
+//! and again when it refuses that token. The agent believes a 401 only from the control plane that has accepted it
+//! before.
 
 use quilt_api_types::agents::UnknownNode;
 use quilt_api_types::service::ErrorDetails;
@@ -14,8 +15,8 @@ use crate::response::refuse;
 
 const ID_DIGITS: usize = 16;
 
-/// Returns the id by which nodes know this control plane. One that is restored has another id, and so has one that starts
-/// empty with the same certificates, because both lack nodes that nobody has removed.
+/// Returns the id by which nodes know this control plane. The id changes with a restore, and with an empty start under
+/// the same certificates, because in both cases nodes are missing that were never removed.
 pub(crate) fn identify_control_plane(api: &Api) -> Option<String> {
     let built_in = directory::find(&api.replica.own_view(), ClusterId::built_in().as_str()).ok()??;
     let digest = Digest::of(&format!("{} {}", api.id_and_epoch, built_in.cluster.created_at));
@@ -25,6 +26,7 @@ pub(crate) fn identify_control_plane(api: &Api) -> Option<String> {
 /// Returns the 401 for a node token. It only repeats the request, and so does not reveal which clusters and nodes exist.
 pub(crate) fn refuse_node(api: &Api, cluster: &str, node: &str, token: &Digest) -> Problem {
     let Some(control_plane) = identify_control_plane(api) else { return refuse::unauthorized() };
+
     let statement = UnknownNode {
         control_plane,
         cluster_id: cluster.to_owned(),

@@ -1,8 +1,8 @@
-//! Valid Kubernetes names for Quilt objects, whose own names can have any characters.
+//! Derives valid Kubernetes names for Quilt objects, whose own names can have any characters.
 
 use quilt_values::names;
 
-/// Longest slug: with a dash and eight digits it is still a valid label.
+/// The maximum length of a slug. With a dash and eight digits it is still a valid label value.
 const SLUG_MAX: usize = 54;
 
 /// Whether `name` is a valid object name.
@@ -23,6 +23,7 @@ pub(crate) fn slug(name: &str, id: &str) -> String {
             break;
         }
     }
+
     let slug = out.trim_matches('-');
     let digits: String = id.chars().take(8).collect();
     if slug.is_empty() { format!("quilt-{digits}") } else { format!("{slug}-{digits}") }
@@ -38,6 +39,7 @@ mod tests {
             let slug = slug(name, "0f8fad5b-d9cb");
             assert!(is_object_name(&slug), "{name}: {slug}");
         }
+
         assert_eq!(slug("Web  Server", "0f8fad5b-d9cb"), "web-server-0f8fad5b");
         assert!(!is_object_name("Web"));
         assert!(is_object_name("web.one"));

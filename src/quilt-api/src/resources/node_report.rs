@@ -1,5 +1,11 @@
-//! [`NodeReport`]: what an agent reports about its node, at registration and in heartbeats, and how it changes the Node
-//! object.
+//! [`NodeReport`]: validates what an agent reports about its node, at registration and in heartbeats, and writes it
+//! into the Kubernetes Node object.
+//!
+//! - `labels`: labels and taints.
+//! - `resources`: capacity, allocatable resources and devices.
+//! - `system`: software versions, pressure conditions and network settings.
+//! - `usage`: the measured use of CPU and memory.
+//! - `hosts`: detects two hosts that act as the same node.
 
 pub(crate) mod hosts;
 pub(crate) mod labels;
@@ -26,11 +32,12 @@ use super::view::node as view;
 use crate::request::fields::{Faults, in_range};
 use crate::response::refuse::{self, clip};
 
-/// Size of a value that is stored as an annotation. All of them together are below the 256 KiB that Kubernetes allows.
+/// The maximum size of a reported value that is stored as an annotation. All of them together stay below the 256 KiB
+/// that Kubernetes allows.
 const FACT_BYTES_MAX: usize = 48 << 10;
-/// Size of an agent's version.
+/// The maximum size of an agent's version.
 const VERSION_BYTES_MAX: usize = 1 << 10;
-/// The external address that the agent has reported last.
+/// The path of the annotation with the external address that the agent has reported last.
 const REPORTED_ADDRESS: [&str; 3] = ["metadata", "annotations", "quilt.sh/reported-address"];
 
 /// The fields of one report; `None` keeps the old value.
@@ -48,12 +55,12 @@ pub(crate) struct NodeReport {
     kubelet_port: Option<i64>,
     kubelet_cert_sha256: Option<String>,
     system: SystemReport,
-    /// What the node has measured. It does not change the Node.
+    /// The measured use of CPU and memory. It does not change the Node.
     pub(crate) measured: Option<NodeUsage>,
 }
 
 impl NodeReport {
-    /// Reads the fields that contain JSON, and the metrics.
+    /// Converts the report from a request. Parses the string fields that contain JSON, and checks the metrics.
     ///
     /// # Errors
     /// 400 for a string with invalid JSON, and 422 with all `faults` of the request.
@@ -64,15 +71,18 @@ impl NodeReport {
         let labels =
             faults.json_text(field!(Sent.labels_json), sent.labels_json.as_deref(), "object of strings", strings)?;
         let expected = "array of {key, value, effect}";
-        let taints = faults.json_text(field!(Sent.taints_json), sent.taints_json.as_deref(), expected, taints)?;
+        let taints = faults.json_text(field!(Sent.taints_json), sent.taints_json.as_deref(), expected, parse_taints)?;
+
         let measured = sent.metrics.map(usage::check);
         if measured == Some(None) {
             faults.add(usage::METRICS, "NodeUsage", "object");
         }
         faults.finish()?;
+
         let not_empty = |text: Option<String>| text.filter(|text| !text.is_empty());
         Ok(Self {
-            // An agent that describes its whole node takes back its own address with an empty one.
+            // An agent that describes its whole node (it sends `system`) withdraws its public address by sending an
+            // empty one.
             public_ip: sent.public_ip.filter(|address| !address.is_empty() || sent.system.is_some()),
             private_ip: not_empty(sent.private_ip),
             agent_version: not_empty(sent.agent_version),
@@ -110,6 +120,7 @@ impl NodeReport {
                 return Err(refuse::invalid(field, message, &expected, clip(address)));
             }
         }
+
         if let Some(port) = self.kubelet_port {
             in_range("kubelet_port", port, 1, 65_535)?;
         }
@@ -119,10 +130,17 @@ impl NodeReport {
             let message = "kubelet_cert_sha256 must be 64 hexadecimal digits";
             return Err(refuse::invalid("kubelet_cert_sha256", message, &["64 hexadecimal digits"], clip(digest)));
         }
+
         self.system.check()?;
         self.check_taints()?;
         self.check_devices()?;
         self.resources.check()?;
+
+        self.check_sizes()
+    }
+
+    /// Checks the sizes of the values that are stored as annotations.
+    fn check_sizes(&self) -> Result<(), Problem> {
         let version_bytes = self.agent_version.as_ref().map_or(0, String::len);
         let facts = [
             ("labels", self.labels.as_ref().map_or(0, |labels| json!(labels).to_string().len())),
@@ -132,6 +150,7 @@ impl NodeReport {
             ("vmm_runtime", self.vmm_runtime.as_ref().map_or(0, |runtime| runtime.to_string().len())),
         ];
         let facts = facts.map(|(field, bytes)| (field, bytes, FACT_BYTES_MAX));
+
         for (field, bytes, most) in facts.into_iter().chain([("agent_version", version_bytes, VERSION_BYTES_MAX)]) {
             if bytes > most {
                 let range = format!("at most {most} bytes");
@@ -167,7 +186,8 @@ impl NodeReport {
         let mut seen = std::collections::BTreeSet::new();
         for device in self.gpu_devices.iter().flatten() {
             let id = device.gpu.id.as_str();
-            if id.is_empty() || !seen.insert(id) {
+            let is_valid = !id.is_empty() && seen.insert(id);
+            if !is_valid {
                 let message =
                     if id.is_empty() { "gpu_devices: id must not be empty" } else { "gpu_devices: id is repeated" };
                 return Err(refuse::invalid("gpu_devices", message, &["distinct ids"], clip(id)));
@@ -179,30 +199,34 @@ impl NodeReport {
     /// Applies the report to the Node.
     pub(crate) fn apply(&self, node: &mut Value, reach: Reach, now: &str) {
         self.apply_addresses(node);
+
         if let Some(sent) = &self.labels {
             labels::apply_labels(sent, node, reach);
         }
         if let Some(sent) = &self.taints {
             labels::apply_taints(sent, node, reach);
         }
+
         self.resources.apply(node, self.gpu_devices.as_ref().map(Vec::len), self.system.software.is_some());
         if let Some(version) = &self.agent_version {
             field::set(node, &["status", "nodeInfo", "kubeletVersion"], version.as_str());
         }
         self.system.apply(node, now);
-        let mut note = |name: &str, value: Option<String>| {
+
+        let mut annotate = |name: &str, value: Option<String>| {
             if let Some(value) = value {
                 field::set(node, &["metadata", "annotations", name], value);
             }
         };
-        note(well_known::AGENT_VERSION, self.agent_version.clone());
-        note(well_known::GPU_INVENTORY, self.gpu_devices.as_ref().map(|devices| json!(devices).to_string()));
-        note(well_known::GPU_RUNTIME, self.gpu_runtime.as_ref().map(Value::to_string));
-        note(well_known::VMM_RUNTIME, self.vmm_runtime.as_ref().map(Value::to_string));
-        note(
+        annotate(well_known::AGENT_VERSION, self.agent_version.clone());
+        annotate(well_known::GPU_INVENTORY, self.gpu_devices.as_ref().map(|devices| json!(devices).to_string()));
+        annotate(well_known::GPU_RUNTIME, self.gpu_runtime.as_ref().map(Value::to_string));
+        annotate(well_known::VMM_RUNTIME, self.vmm_runtime.as_ref().map(Value::to_string));
+        annotate(
             well_known::KUBELET_CERT_SHA256,
             self.kubelet_cert_sha256.as_ref().map(|digest| digest.to_ascii_lowercase()),
         );
+
         if let Some(port) = self.kubelet_port {
             field::set(node, &["status", "daemonEndpoints", "kubeletEndpoint"], json!({"Port": port}));
         }
@@ -212,12 +236,16 @@ impl NodeReport {
         if self.private_ip.is_none() && self.public_ip.is_none() {
             return;
         }
-        // An address that somebody else has set stays.
+
+        // An empty report withdraws only an address that the agent itself has set.
         let is_own = field::text(node, &REPORTED_ADDRESS) == view::address(node, "ExternalIP");
         let public_ip = self.public_ip.clone().filter(|address| is_own || !address.is_empty());
-        if let Some(address) = self.public_ip.as_ref().filter(|_| self.system.software.is_some()) {
+        if let Some(address) = &self.public_ip
+            && self.system.software.is_some()
+        {
             field::set_or_remove(node, &REPORTED_ADDRESS, (!address.is_empty()).then(|| json!(address)));
         }
+
         let kept = |new: &Option<String>, kind| new.clone().or_else(|| view::address(node, kind).map(str::to_owned));
         let found = [
             ("InternalIP", kept(&self.private_ip, "InternalIP")),
@@ -231,30 +259,35 @@ impl NodeReport {
         field::set(node, &["status", "addresses"], addresses);
     }
 
-    /// A label of the report that no node may give itself, and that `node` neither has nor had from an earlier report.
+    /// Returns a reported label that no node may give itself, unless `node` has it or had it from an earlier report.
     pub(crate) fn restricted_label(&self, node: &Value) -> Option<&str> {
         labels::restricted(self.labels.as_ref()?, node)
     }
 }
 
-fn taints(value: &Value) -> Option<Vec<Value>> {
-    let taint = |value: &Value| {
-        let taint = value.as_object()?;
-        let key = taint.get("key")?.as_str()?;
-        let effect = taint.get("effect")?.as_str()?;
-        let value = match taint.get("value") {
-            None | Some(Value::Null) => "",
-            Some(value) => value.as_str()?,
-        };
-        Some(if value.is_empty() {
-            json!({"key": key, "effect": effect})
-        } else {
-            json!({"key": key, "value": value, "effect": effect})
-        })
-    };
-    value.as_array()?.iter().map(taint).collect()
+/// Parses a list of `{key, value, effect}` into the taints of a Node. Returns `None` if any is malformed.
+fn parse_taints(value: &Value) -> Option<Vec<Value>> {
+    value.as_array()?.iter().map(parse_taint).collect()
 }
 
+fn parse_taint(value: &Value) -> Option<Value> {
+    let taint = value.as_object()?;
+    let key = taint.get("key")?.as_str()?;
+    let effect = taint.get("effect")?.as_str()?;
+    let value = match taint.get("value") {
+        None | Some(Value::Null) => "",
+        Some(value) => value.as_str()?,
+    };
+
+    Some(if value.is_empty() {
+        json!({"key": key, "effect": effect})
+    } else {
+        json!({"key": key, "value": value, "effect": effect})
+    })
+}
+
+/// Parses the state in a heartbeat.
+///
 /// # Errors
 /// 400 for an unknown state.
 pub(crate) fn parse_state(word: &str) -> Result<NodeState, Problem> {
@@ -266,6 +299,7 @@ pub(crate) fn parse_state(word: &str) -> Result<NodeState, Problem> {
 
 /// Applies a reported state to the Node. `draining` remains until the node is uncordoned.
 pub(crate) fn apply_state(state: NodeState, node: &mut Value, now: &str) {
+    // A draining node remembers its last other state, which applies again after the uncordon.
     let remembered = match state {
         NodeState::Draining => {
             drain(node, now);
@@ -274,6 +308,7 @@ pub(crate) fn apply_state(state: NodeState, node: &mut Value, now: &str) {
         }
         reported => reported,
     };
+
     field::set(node, &["metadata", "annotations", well_known::REPORTED_STATE], remembered.name());
     match remembered {
         NodeState::Ready => {
@@ -290,13 +325,14 @@ pub(crate) fn apply_state(state: NodeState, node: &mut Value, now: &str) {
     }
 }
 
-/// Sets the condition `NetworkUnavailable`. A Node has it only once there was a problem.
+/// Sets the condition `NetworkUnavailable`. A Node that has never had a problem does not get the condition.
 pub(crate) fn apply_network_problem(problem: Option<&str>, node: &mut Value, now: &str) {
     const BROKEN: &str = "PodNetworkBroken";
     let known = condition::get(node, NETWORK_UNAVAILABLE).filter(|known| known["reason"] == BROKEN);
     if known.and_then(|known| known["message"].as_str()) == problem {
         return;
     }
+
     let (status, reason, message) =
         problem.map_or(("False", "PodNetworkReady", "the network of pods works"), |problem| ("True", BROKEN, problem));
     let new = json!({"type": NETWORK_UNAVAILABLE, "status": status, "reason": reason, "message": message,
@@ -332,6 +368,7 @@ pub(crate) fn set_ready(node: &mut Value, status: &str, reason: &str, message: &
     {
         return;
     }
+
     let ready = json!({"type": "Ready", "status": status, "reason": reason, "message": message,
         "lastHeartbeatTime": now, "lastTransitionTime": now});
     condition::set(node, ready);
@@ -348,7 +385,7 @@ pub(crate) fn note_heartbeat(node: &mut Value, now: &str) {
 mod tests {
     use super::*;
 
-    fn unchecked(body: &Value) -> NodeReport {
+    fn read_unchecked(body: &Value) -> NodeReport {
         let mut body = body.as_object().expect("object").clone();
         body.insert("state".into(), json!("ready"));
         let (agents::Heartbeat { report, .. }, faults) =
@@ -357,7 +394,7 @@ mod tests {
     }
 
     fn read(body: &Value) -> NodeReport {
-        let report = unchecked(body);
+        let report = read_unchecked(body);
         report.check().expect("ranges");
         report
     }
@@ -366,12 +403,14 @@ mod tests {
     #[test]
     fn reported_labels_are_replaced() {
         let mut node = json!({"metadata": {"labels": {"mine": "1", "quilt.sh/agent": "true"}}});
+
         read(&json!({"labels": {"zone": "a", "not a label": "x", "quilt.sh/agent": "false"}})).apply(
             &mut node,
             Reach::Own,
             "t",
         );
         assert_eq!(node["metadata"]["labels"], json!({"mine": "1", "quilt.sh/agent": "true", "zone": "a"}));
+
         read(&json!({"labels": {}})).apply(&mut node, Reach::Own, "t");
         assert_eq!(node["metadata"]["labels"], json!({"mine": "1", "quilt.sh/agent": "true"}));
         assert_eq!(node["metadata"]["annotations"][well_known::LABELS], "{}");
@@ -385,23 +424,28 @@ mod tests {
             "taints_json": "[{\"key\":\"k\",\"effect\":\"NoSchedule\"}]", "gpu_devices": [{"id": "g0"}],
             "system": {"os_image": "Debian"}, "pressure": ["disk"],
             "network": {"bridge_name": "b", "dns_port": 53, "egress_limit_mbit": 0}});
+
         read(&report).apply(&mut node, Reach::Own, "t");
         apply_state(NodeState::Ready, &mut node, "2026-01-01T00:00:00Z");
         let before = node.clone();
+
         read(&report).apply(&mut node, Reach::Own, "later");
         read(&json!({"labels": null, "private_ip": ""})).apply(&mut node, Reach::Own, "t");
         apply_state(NodeState::Ready, &mut node, "2026-01-01T00:00:10Z");
+
         assert_eq!(node, before);
         assert_eq!(node["status"]["capacity"], json!({"cpu": "4", "quilt.sh/gpu": "1"}));
     }
 
-    /// A node takes Pods from the write on that makes it ready.
+    /// The write that makes a node ready also removes the taints, so the node takes Pods at once.
     #[test]
     fn a_ready_node_loses_the_taints_of_its_state() {
         let taints = [well_known::TAINT_NOT_READY, "own", well_known::TAINT_UNREACHABLE].map(|key| json!({"key": key}));
         let mut node = json!({"spec": {"taints": taints}});
+
         apply_state(NodeState::NotReady, &mut node, "t");
         assert_eq!(node["spec"]["taints"], json!(taints));
+
         apply_state(NodeState::Ready, &mut node, "t");
         assert_eq!(node["spec"]["taints"], json!([{"key": "own"}]));
     }
@@ -410,14 +454,18 @@ mod tests {
     #[test]
     fn draining_ends_with_uncordon() {
         let mut node = json!({});
+
         apply_state(NodeState::Ready, &mut node, "t");
         apply_state(NodeState::Draining, &mut node, "t");
         assert_eq!(view::state(&node).name(), "draining");
+
         apply_state(NodeState::NotReady, &mut node, "t");
         assert_eq!(view::state(&node).name(), "draining");
+
         let mut by_kubectl = node.clone();
         by_kubectl["spec"]["unschedulable"] = json!(false);
         assert_eq!(view::state(&by_kubectl).name(), "not_ready");
+
         field::push(&mut node, &["spec", "taints"], json!({"key": "own", "effect": "NoSchedule"}));
         uncordon(&mut node);
         assert_eq!(view::state(&node).name(), "not_ready");
@@ -440,7 +488,7 @@ mod tests {
             json!({"network": {"bridge_name": "b", "dns_port": 0, "egress_limit_mbit": 0}}),
             json!({"network": {"bridge_name": "b", "dns_port": 53, "egress_limit_mbit": -1}}),
         ] {
-            assert!(unchecked(&bad).check().is_err(), "{bad}");
+            assert!(read_unchecked(&bad).check().is_err(), "{bad}");
         }
     }
 

@@ -16,7 +16,7 @@ use serde_json::Value;
 use super::node_report;
 use super::view::node as view_of;
 use crate::request::call::Call;
-use crate::request::objects::Target;
+use crate::request::objects::ObjectTarget;
 use crate::response::refuse;
 use crate::response::reply::Reply;
 
@@ -24,36 +24,38 @@ fn find(call: &Call<'_>, view: &View, cluster: &str, id: &str) -> Result<StoredO
     call.api.store.by_uid.node(view, cluster, id)?.filter(is_live).ok_or_else(|| refuse::not_found("node"))
 }
 
-/// Quilt does not show nodes that are being deleted, which can only be nodes of kubelets.
+/// Whether the Quilt API shows a node. It hides nodes that are being deleted, which can only be nodes of kubelets.
 fn is_live(node: &StoredObject) -> bool {
     !node.is_terminating()
 }
 
-/// A node as it is shown, except for its last heartbeat.
-struct Shown {
-    /// The name of its object.
+/// A rendered node that still lacks the time of its last heartbeat.
+struct RenderedNode {
+    /// The name of the Node object.
     name: String,
-    /// The last heartbeat in its object, in Unix seconds.
+    /// The last heartbeat that is stored in the Node object, in Unix seconds.
     heartbeat: Option<u64>,
     document: Node,
 }
 
-impl Shown {
-    fn of(cluster: &str, node: &StoredObject) -> Self {
+impl RenderedNode {
+    fn new(cluster: &str, node: &StoredObject) -> Self {
         let document = view_of::render(cluster, node);
         Self { name: node.name().to_owned(), heartbeat: stored_heartbeat(node), document }
     }
 }
 
-/// Adds the last heartbeats, from the memory of the leader. Without a leader, those in the Node objects.
-async fn with_heartbeats(call: &Call<'_>, cluster: &str, nodes: Vec<Shown>) -> Vec<Node> {
+/// Adds the times of the last heartbeats, which the leader keeps in memory. Without a leader, the stored times are
+/// used.
+async fn with_heartbeats(call: &Call<'_>, cluster: &str, nodes: Vec<RenderedNode>) -> Vec<Node> {
     let received = if call.stale {
         BTreeMap::new()
     } else {
         let names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
         last_heartbeats(call.replica(), cluster, &names, call.remaining()).await.unwrap_or_default()
     };
-    let shown = nodes.into_iter().map(|Shown { name, heartbeat, document }| Node {
+
+    let shown = nodes.into_iter().map(|RenderedNode { name, heartbeat, document }| Node {
         last_heartbeat_at: heartbeat.max(received.get(&name).copied()),
         ..document
     });
@@ -67,12 +69,13 @@ pub(crate) async fn list(call: &Call<'_>, cluster: &str) -> Result<Reply, Proble
             let mut nodes = Vec::new();
             NODES.each(view, &entry.cluster.id, |node| {
                 if is_live(&node) {
-                    nodes.push((node.created_at(), node.uid().to_owned(), Shown::of(cluster, &node)));
+                    nodes.push((node.created_at(), node.uid().to_owned(), RenderedNode::new(cluster, &node)));
                 }
             })?;
             Ok(nodes)
         })
         .await?;
+
     nodes.sort_by(|one, two| (one.0, &one.1).cmp(&(two.0, &two.1)));
     let nodes = nodes.into_iter().map(|(_, _, shown)| shown).collect();
     Ok(Reply::ok(&Nodes { nodes: with_heartbeats(call, cluster, nodes).await }))
@@ -83,9 +86,10 @@ pub(crate) async fn get(call: &Call<'_>, cluster: &str, id: &str) -> Result<Repl
         .read(|view| {
             let (_, entry) = call.tenant_cluster(view, cluster)?;
             let node = find(call, view, &entry.cluster.id, id)?;
-            Ok((Shown::of(cluster, &node), view_of::allocation(&entry.cluster.id, &node)))
+            Ok((RenderedNode::new(cluster, &node), view_of::allocation(&entry.cluster.id, &node)))
         })
         .await?;
+
     let node = with_heartbeats(call, cluster, vec![shown]).await.remove(0);
     Ok(Reply::ok(&NodeDetails { node, allocation }))
 }
@@ -100,14 +104,15 @@ pub(crate) async fn delete(call: &Call<'_>, cluster: &str, id: &str) -> Result<R
     Ok(Reply::success())
 }
 
-/// The removal of `node` with its token, name and subnet, for an authorized caller.
+/// Plans the removal of `node` with its token, name and subnet, for an authorized caller.
 pub(crate) fn removal(
     call: &Call<'_>,
     view: &View,
     authorized: Authorized,
     node: &StoredObject,
 ) -> Result<WritePlan<()>, Problem> {
-    Target::new(call, authorized, NODES.kind(), "", node.name()).delete(view, &DeleteOptions::background(node.uid()))
+    ObjectTarget::new(call, authorized, NODES.kind(), "", node.name())
+        .delete(view, &DeleteOptions::background(node.uid()))
 }
 
 pub(crate) async fn drain(call: &Call<'_>, cluster: &str, id: &str) -> Result<Reply, Problem> {
@@ -130,7 +135,8 @@ async fn change(
     call.write(|view| {
         let (tenant, entry) = call.tenant_cluster(view, cluster)?;
         let node = find(call, view, &entry.cluster.id, id)?;
-        let target = Target::new(call, tenant.authorized(entry), NODES.kind(), "", node.name());
+
+        let target = ObjectTarget::new(call, tenant.authorized(entry), NODES.kind(), "", node.name());
         let changed = |node: &mut Value| {
             change(node);
             Ok(())

@@ -10,7 +10,7 @@ use crate::response::reply::Reply;
 pub(crate) async fn list(call: &Call<'_>, cluster: &str) -> Result<Reply, Problem> {
     call.read(|view| {
         let (_, entry) = call.tenant_cluster(view, cluster)?;
-        let placements = Projection::of(view, &entry.cluster.id)?.into_placements();
+        let placements = Projection::read(view, &entry.cluster.id)?.into_placements();
         Ok(Reply::text(serde_json::to_vec(&placements).map_err(refuse::internal)?.into()))
     })
     .await

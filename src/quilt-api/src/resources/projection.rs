@@ -1,7 +1,8 @@
 //! [`Projection`]: the workloads and placements of a cluster at one revision, computed from its Kubernetes objects.
 //!
-//! A placement is a slot of a Workload with the Pod that fills it, or any other Pod. Placements are not stored, but
-//! computed for each read. Pods are read one at a time, since all of a large cluster together need gigabytes as documents.
+//! A Workload object has one *slot* in its status for each replica. A placement is such a slot with the Pod that fills
+//! it, or any other Pod. Placements are not stored, but computed for each read. Pods are read one at a time, since all
+//! Pods of a large cluster together need gigabytes as JSON values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,10 +35,11 @@ pub(crate) struct Slot<'a> {
     pub(crate) placement_id: &'a str,
     /// The Pod that fills the slot; empty if there is none.
     pub(crate) pod_name: &'a str,
+    /// The whole entry in `status.slots`.
     facts: &'a Value,
 }
 
-/// The slots of a Workload, without those above `spec.replicas`.
+/// Returns the slots of a Workload, without the slots above `spec.replicas`.
 pub(crate) fn slots(workload: &StoredObject) -> impl Iterator<Item = Slot<'_>> {
     let wanted = field::get(&workload.value, &["spec", "replicas"]).and_then(Value::as_u64).unwrap_or(0);
     let slots = field::items(&workload.value, &["status", "slots"]).iter();
@@ -55,81 +57,94 @@ pub(crate) fn slots(workload: &StoredObject) -> impl Iterator<Item = Slot<'_>> {
 /// Workloads and placements of one cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Projection {
+    /// The objects that are shown as workloads.
     sources: Vec<Source>,
+    /// The placements of each workload, by its uid.
     placements: BTreeMap<String, Vec<Placement>>,
 }
 
 impl Projection {
-    pub(crate) fn of(view: &View, cluster: &str) -> Result<Self, ReadError> {
+    pub(crate) fn read(view: &View, cluster: &str) -> Result<Self, ReadError> {
         let mut node_ids = BTreeMap::new();
         NODES.each(view, cluster, |node| {
             node_ids.insert(node.name().to_owned(), node.uid().to_owned());
         })?;
+
         let mut projection = Self::default();
-        let owners = Owners::of(view, cluster)?;
-        // Pods of Workloads by namespace and name.
+        let owners = Owners::read(view, cluster)?;
+
+        // The Pods of Workload objects, by namespace and name.
         let mut in_slots: BTreeMap<(String, String), PodFacts> = BTreeMap::new();
-        let mut fills: BTreeMap<String, Vec<PodFacts>> = BTreeMap::new();
+        // All other Pods, by the uid of the object that is shown as their workload.
+        let mut pods_by_owner: BTreeMap<String, Vec<PodFacts>> = BTreeMap::new();
+        // The owners of kinds that are not in `OWNERS`, by uid.
         let mut foreign: BTreeMap<String, Source> = BTreeMap::new();
         PODS.each(view, cluster, |pod| {
             if pod.is_terminating() {
                 return;
             }
-            let facts = PodFacts::of(&pod, &node_ids);
-            match owners.of_pod(&pod) {
+
+            let facts = PodFacts::new(&pod, &node_ids);
+            match owners.find_owner(&pod) {
                 PodOwner::Workload => {
                     in_slots.insert((pod.namespace().to_owned(), pod.name().to_owned()), facts);
                 }
                 PodOwner::Bare => {
-                    fills.entry(pod.uid().into()).or_default().push(facts);
+                    pods_by_owner.entry(pod.uid().into()).or_default().push(facts);
                     let api_version = PODS.api_version.into();
                     let kind = PODS.kind.into();
                     projection.sources.push(Source::Projected { api_version, kind, object: pod });
                 }
-                PodOwner::Known(uid) => fills.entry(uid).or_default().push(facts),
+                PodOwner::Known(uid) => pods_by_owner.entry(uid).or_default().push(facts),
                 PodOwner::Foreign(owner) => {
                     let uid = owner.uid.to_owned();
                     foreign.entry(uid.clone()).or_insert_with(|| Source::foreign(owner, pod.clone()));
-                    fills.entry(uid).or_default().push(facts);
+                    pods_by_owner.entry(uid).or_default().push(facts);
                 }
             }
         })?;
+
         WORKLOADS.each(view, cluster, |mut workload| {
             if workload.is_terminating() {
                 return;
             }
             let placements = slots(&workload).map(|slot| {
                 let pod = in_slots.remove(&(workload.namespace().to_owned(), slot.pod_name.to_owned()));
-                of_slot(&workload, slot, pod)
+                place_slot(&workload, slot, pod)
             });
             projection.placements.insert(workload.uid().into(), placements.collect());
+
             field::remove(&mut workload.value, &["status", "slots"]);
             projection.sources.push(Source::Own(workload));
         })?;
+
         projection.sources.extend(owners.into_sources());
         for mut source in foreign.into_values() {
             if let Source::Foreign { uid, pods, .. } = &mut source {
-                *pods = fills.get(uid).map_or(0, |pods| pods.len() as u64);
+                *pods = pods_by_owner.get(uid).map_or(0, |pods| pods.len() as u64);
             }
             projection.sources.push(source);
         }
-        for (owner, pods) in fills {
-            let placements = of_pods(cluster, &owner, pods);
+
+        for (owner, pods) in pods_by_owner {
+            let placements = place_pods(cluster, &owner, pods);
             projection.placements.insert(owner, placements);
         }
+
         // Newest first; ties by id.
         projection
             .sources
             .sort_by(|one, two| two.created_at().cmp(&one.created_at()).then_with(|| one.id().cmp(two.id())));
+
         Ok(projection)
     }
 
-    /// Every workload, newest first.
+    /// Renders every workload, newest first.
     pub(crate) fn workloads(&self, cluster: &str) -> Vec<Workload> {
         self.sources.iter().map(|source| self.render(source, cluster)).collect()
     }
 
-    /// Every placement: by creation of its workload, then by index.
+    /// Returns every placement, ordered by the creation of its workload and then by index.
     pub(crate) fn into_placements(mut self) -> Placements {
         self.sources.sort_by(|one, two| one.created_at().cmp(&two.created_at()).then_with(|| one.id().cmp(two.id())));
         let placements = self.sources.iter().filter_map(|source| self.placements.remove(source.id())).flatten();
@@ -140,7 +155,7 @@ impl Projection {
         Some(self.render(self.source(id)?, cluster))
     }
 
-    /// The Kubernetes object behind the workload `id`.
+    /// Returns the Kubernetes object behind the workload `id`.
     pub(crate) fn source(&self, id: &str) -> Option<&Source> {
         self.sources.iter().find(|source| source.id() == id)
     }
@@ -157,11 +172,13 @@ pub(crate) fn own_workload(view: &View, cluster: &str, workload: StoredObject) -
     let mut states = Vec::new();
     for slot in slots(&workload) {
         let pod = PODS.get(view, cluster, workload.namespace(), slot.pod_name)?;
+
         states.push(match pod.filter(|pod| !pod.is_terminating()) {
-            Some(pod) if has_node(view, cluster, &pod)? => placement::state_of(&pod.value),
+            Some(pod) if has_node(view, cluster, &pod)? => placement::derive_state(&pod.value),
             _ => PlacementState::Pending,
         });
     }
+
     Ok(Source::Own(workload).render(cluster, &states))
 }
 
@@ -171,7 +188,7 @@ fn has_node(view: &View, cluster: &str, pod: &StoredObject) -> Result<bool, Read
     Ok(node.map(|node| view.revision_of(&node)).transpose()?.flatten().is_some())
 }
 
-/// What a Pod says about its placement.
+/// The fields of a Pod that its placement shows.
 struct PodFacts {
     uid: String,
     name: String,
@@ -179,7 +196,7 @@ struct PodFacts {
     updated_at: u64,
     /// Its index among the Pods of its owner, if it has one.
     index: Option<u64>,
-    /// Id and state on its node. `None` while it has no node, or if that was removed.
+    /// The id of its node, and its state there. `None` while it has no node, or if the node was removed.
     place: Option<(String, PlacementState)>,
     container_id: Option<String>,
     pod_ip: Option<String>,
@@ -188,22 +205,25 @@ struct PodFacts {
 }
 
 impl PodFacts {
-    fn of(pod: &StoredObject, node_ids: &BTreeMap<String, String>) -> Self {
+    fn new(pod: &StoredObject, node_ids: &BTreeMap<String, String>) -> Self {
         let ordinal = || {
-            let owner = pod.controller()?;
-            (owner.kind == "StatefulSet").then(|| pod.name().rsplit('-').next()?.parse::<u64>().ok()).flatten()
+            if pod.controller()?.kind != "StatefulSet" {
+                return None;
+            }
+            pod.name().rsplit('-').next()?.parse::<u64>().ok()
         };
         let index = pod.annotation(well_known::REPLICA_INDEX).and_then(|text| text.parse::<u64>().ok());
         let node = pod.text(&["spec", "nodeName"]);
-        let place = node_ids.get(node).map(|id| (id.clone(), placement::state_of(&pod.value)));
+        let place = node_ids.get(node).map(|id| (id.clone(), placement::derive_state(&pod.value)));
         let removed = !node.is_empty() && place.is_none();
+
         Self {
             uid: pod.uid().to_owned(),
             name: pod.name().to_owned(),
             created_at: pod.created_at(),
             updated_at: placement::updated_at(pod),
             index: index.or_else(ordinal),
-            container_id: placement::container_id(&pod.value).filter(|_| place.is_some()).map(str::to_owned),
+            container_id: if place.is_some() { placement::container_id(&pod.value).map(str::to_owned) } else { None },
             pod_ip: Some(pod.text(&["status", "podIP"]))
                 .filter(|ip| place.is_some() && !ip.is_empty())
                 .map(str::to_owned),
@@ -216,14 +236,19 @@ impl PodFacts {
     fn fill(self, placement: &mut Placement) {
         placement.updated_at = self.updated_at.max(placement.created_at);
         placement.message = self.message.or_else(|| placement.message.take());
-        (placement.container_id, placement.pod_ip, placement.gpu_ids) = (self.container_id, self.pod_ip, self.gpu_ids);
+        placement.container_id = self.container_id;
+        placement.pod_ip = self.pod_ip;
+        placement.gpu_ids = self.gpu_ids;
+
         if let Some((node, state)) = self.place {
-            (placement.node_id, placement.state) = (Some(node), state);
+            placement.node_id = Some(node);
+            placement.state = state;
         }
     }
 }
 
-fn of_slot(workload: &StoredObject, slot: Slot<'_>, pod: Option<PodFacts>) -> Placement {
+/// Builds the placement of a Workload's slot, with the Pod that fills it.
+fn place_slot(workload: &StoredObject, slot: Slot<'_>, pod: Option<PodFacts>) -> Placement {
     let made_at = slot.facts["createdAt"].as_u64();
     let mut placement = Placement {
         id: slot.placement_id.into(),
@@ -235,6 +260,7 @@ fn of_slot(workload: &StoredObject, slot: Slot<'_>, pod: Option<PodFacts>) -> Pl
         updated_at: made_at.unwrap_or_else(|| workload.created_at()),
         ..Placement::default()
     };
+
     if let Some(pod) = pod {
         let pod_created_at = pod.created_at;
         pod.fill(&mut placement);
@@ -242,34 +268,39 @@ fn of_slot(workload: &StoredObject, slot: Slot<'_>, pod: Option<PodFacts>) -> Pl
             placement.created_at = pod_created_at.min(placement.updated_at);
         }
     }
+
     placement
 }
 
-fn of_pods(cluster: &str, owner: &str, mut pods: Vec<PodFacts>) -> Vec<Placement> {
+/// Builds the placements of the Pods of the Kubernetes object with the uid `owner`.
+fn place_pods(cluster: &str, owner: &str, mut pods: Vec<PodFacts>) -> Vec<Placement> {
     pods.sort_by(|one, two| (one.created_at, &one.name).cmp(&(two.created_at, &two.name)));
     let mut taken: BTreeSet<u64> = pods.iter().filter_map(|pod| pod.index).collect();
-    let mut placements: Vec<Placement> = pods
-        .into_iter()
-        .map(|pod| {
-            // Pods that the controllers have not numbered yet get the free indexes, oldest first.
-            let replica_index = pod.index.unwrap_or_else(|| {
-                let free = (0..).find(|index| !taken.contains(index)).unwrap_or(0);
-                taken.insert(free);
-                free
-            });
-            let mut placement = Placement {
-                id: pod.uid.clone(),
-                workload_id: owner.into(),
-                cluster_id: cluster.into(),
-                replica_index,
-                created_at: pod.created_at,
-                updated_at: pod.created_at,
-                ..Placement::default()
-            };
-            pod.fill(&mut placement);
-            placement
-        })
-        .collect();
+
+    let mut placements = Vec::with_capacity(pods.len());
+    for pod in pods {
+        // Pods that the controllers have not numbered yet get the free indexes, oldest first.
+        let replica_index = if let Some(index) = pod.index {
+            index
+        } else {
+            let free = (0..).find(|index| !taken.contains(index)).unwrap_or(0);
+            taken.insert(free);
+            free
+        };
+
+        let mut placement = Placement {
+            id: pod.uid.clone(),
+            workload_id: owner.into(),
+            cluster_id: cluster.into(),
+            replica_index,
+            created_at: pod.created_at,
+            updated_at: pod.created_at,
+            ..Placement::default()
+        };
+        pod.fill(&mut placement);
+        placements.push(placement);
+    }
+
     placements.sort_by(|one, two| (one.replica_index, &one.id).cmp(&(two.replica_index, &two.id)));
     placements
 }
@@ -290,12 +321,12 @@ pub(crate) enum PodOwner<'a> {
 /// The owners of Pods in a cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Owners {
-    /// (kind, object) by uid.
+    /// Each object with its kind, by uid.
     objects: BTreeMap<String, (ResourceKind, StoredObject)>,
 }
 
 impl Owners {
-    pub(crate) fn of(view: &View, cluster: &str) -> Result<Self, ReadError> {
+    pub(crate) fn read(view: &View, cluster: &str) -> Result<Self, ReadError> {
         let mut objects = BTreeMap::new();
         for resource in OWNERS {
             for object in resource.list(view, cluster, |_| true)? {
@@ -305,12 +336,13 @@ impl Owners {
         Ok(Self { objects })
     }
 
-    /// The owner of a Pod. If a Deployment owns the ReplicaSet, it is the Deployment.
-    pub(crate) fn of_pod<'a>(&self, pod: &'a StoredObject) -> PodOwner<'a> {
+    /// Returns the workload that a Pod belongs to. If a Deployment owns the Pod's ReplicaSet, that is the Deployment.
+    pub(crate) fn find_owner<'a>(&self, pod: &'a StoredObject) -> PodOwner<'a> {
         let Some(owner) = pod.controller() else { return PodOwner::Bare };
         if owner.kind == WORKLOADS.kind && owner.api_version == WORKLOADS.api_version {
             return PodOwner::Workload;
         }
+
         match self.objects.get(owner.uid) {
             Some((_, object)) => match object.controller().filter(is_owner) {
                 Some(top) => PodOwner::Known(top.uid.into()),
@@ -322,8 +354,8 @@ impl Owners {
         }
     }
 
-    /// The objects that are shown as workloads: all without a controller of their own. An object whose controller was
-    /// deleted is not shown either, since it will be deleted too.
+    /// Returns the objects that are shown as workloads: all without a controller of their own. An object whose
+    /// controller was deleted is not shown either, since it will be deleted too.
     fn into_sources(self) -> Vec<Source> {
         self.objects
             .into_values()

@@ -1,8 +1,8 @@
 //! `/api/clusters/{c}/workloads/{w}/rebalance`: spreads the placements of a workload evenly again after nodes have
 //! joined.
 //!
-//! The scheduler counts the moves, and an annotation of the Workload has what is left of them. Its controller makes one
-//! move after the other, so they continue after a change of the leader.
+//! The scheduler counts the necessary moves, and an annotation of the Workload holds the number that is left. The
+//! Workload's controller makes one move after the other, so the moves continue after a change of the leader.
 
 use quilt_api_types::workloads::Moves;
 use quilt_kube_api::http::problem::Problem;
@@ -18,7 +18,7 @@ use serde_json::Value;
 
 use super::workloads::own_or_refuse;
 use crate::request::call::Call;
-use crate::request::objects::Target;
+use crate::request::objects::ObjectTarget;
 use crate::response::refuse;
 use crate::response::reply::Reply;
 
@@ -28,20 +28,28 @@ pub(crate) async fn start(call: &Call<'_>, cluster: &str, id: &str) -> Result<Re
         let workload = own_or_refuse(call, view, &entry.cluster.id, id)?;
         Ok::<_, Problem>((tenant, entry, workload))
     };
+
     loop {
         let progress =
             |view: &View| find(view).map(|(_, _, workload)| (workload.revision, moves_left(&workload.value)));
         let (seen, left) = call.read(progress).await?;
         let wanted = count_moves(call, cluster, id, seen).await?;
+
         let written = call.write(|view| {
             let (tenant, entry, workload) = find(view)?;
-            // A move that has begun since must not be counted again. The revision would not tell: the status of a large
-            // workload changes all the time.
+            // A move that has begun since must not be counted again, so start over. The revision cannot detect this,
+            // because the status of a large workload changes all the time.
             if moves_left(&workload.value) != left {
                 return Ok(WritePlan::Unchanged(None));
             }
-            let target =
-                Target::new(call, tenant.authorized(entry), WORKLOADS.kind(), workload.namespace(), workload.name());
+
+            let target = ObjectTarget::new(
+                call,
+                tenant.authorized(entry),
+                WORKLOADS.kind(),
+                workload.namespace(),
+                workload.name(),
+            );
             let changed = |workload: &mut Value| {
                 if wanted > left {
                     set_moves_left(workload, wanted);
@@ -51,13 +59,14 @@ pub(crate) async fn start(call: &Call<'_>, cluster: &str, id: &str) -> Result<Re
             let plan = target.update(view, Part::Main, changed)?.map(|_| reply(wanted.saturating_sub(left)));
             Ok(call.record_reply(plan, Clone::clone)?.map(Some))
         });
+
         if let Some(reply) = written.await?.answer {
             return Ok(reply);
         }
     }
 }
 
-/// How many placements have to move in a state that is at least as new as `seen`.
+/// Asks the leader how many placements have to move, in a state that is at least as new as `seen`.
 async fn count_moves(call: &Call<'_>, cluster: &str, id: &str, seen: Revision) -> Result<u32, Problem> {
     let request = SpreadRequest { cluster: cluster.to_owned(), workload: id.to_owned(), revision: seen.get() };
     match request_leader(call.replica(), &request, call.remaining()).await {

@@ -10,6 +10,7 @@ use crate::response::reply::Reply;
 
 pub(crate) async fn run(call: &Call<'_>, cluster: &str) -> Result<Reply, Problem> {
     call.read(|view| call.tenant_cluster(view, cluster).map(|_| ())).await?;
+
     let request = ReconcileRequest { cluster: cluster.to_owned() };
     match request_leader(call.replica(), &request, call.remaining()).await {
         Ok(_) => Ok(Reply::success()),

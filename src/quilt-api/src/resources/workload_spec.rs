@@ -17,6 +17,8 @@ pub(crate) struct WorkloadSpec {
 }
 
 impl WorkloadSpec {
+    /// Reads the spec from the body of a request.
+    ///
     /// # Errors
     /// 422 with every field that is missing or has the wrong type.
     pub(crate) fn read(body: &Map<String, Value>) -> Result<Self, Problem> {
@@ -28,11 +30,12 @@ impl WorkloadSpec {
             faults.add(COMMAND, "array of strings", "null");
         }
         faults.finish()?;
-        // An image has a command of its own. Views show that as an empty list, which a client may send back.
-        let is_of_image = has_image && command.is_some_and(|command| command.is_empty());
+
+        // An image has a command of its own. Responses show that as an empty list, which a client may send back.
+        let uses_image_command = has_image && command.is_some_and(|command| command.is_empty());
         let mut spec = body.clone();
         // Null means absent.
-        spec.retain(|key, value| !(value.is_null() || (is_of_image && key == COMMAND)));
+        spec.retain(|key, value| !(value.is_null() || (uses_image_command && key == COMMAND)));
         Ok(Self { spec, name })
     }
 
@@ -71,9 +74,11 @@ mod tests {
             body[field] = value;
             code(&body)
         };
+
         assert_eq!(with("unknown", json!({"a": [1]})), Ok(()));
         assert_eq!(with("image", Value::Null), Ok(()));
         assert_eq!(with("cpu_limit_percent", json!(12.5)), Ok(()));
+
         for (value, expected) in [
             (json!(0), Code::ValidationFailed),
             (json!(-1), Code::ValidationFailed),
@@ -84,6 +89,7 @@ mod tests {
         ] {
             assert_eq!(with("replicas", value.clone()), Err(expected), "{value}");
         }
+
         assert_eq!(with("command", json!([])), Err(Code::ValidationFailed));
         assert_eq!(with("command", Value::Null), Err(Code::UnprocessableEntity));
         assert_eq!(with("command", json!("x")), Err(Code::UnprocessableEntity));
@@ -99,11 +105,13 @@ mod tests {
     fn a_command_is_optional_with_an_image() {
         let spec =
             |image: &str, command: Value| json!({"name": "w", "replicas": 1, "image": image, "command": command});
+
         assert_eq!(code(&spec("web:1", Value::Null)), Ok(()));
         assert_eq!(code(&spec("web:1", json!([]))), Ok(()));
         assert_eq!(code(&spec("web:1", json!("x"))), Err(Code::UnprocessableEntity));
         assert_eq!(code(&spec("", Value::Null)), Err(Code::UnprocessableEntity));
         assert_eq!(code(&spec("", json!([]))), Err(Code::ValidationFailed));
+
         let [none, empty] = [Value::Null, json!([])].map(|command| {
             let body = spec("web:1", command);
             WorkloadSpec::read(body.as_object().expect("object")).expect("valid").document()

@@ -1,5 +1,6 @@
-//! `/api/clusters/{c}/workloads`: Workload objects, and other Kubernetes objects that own Pods, which are shown as
-//! workloads.
+//! `/api/clusters/{c}/workloads`: creates, lists, replaces and deletes workloads. A workload is either a Workload
+//! object, which the Quilt API *owns*, or is *projected* from another Kubernetes object that owns Pods, such as a
+//! Deployment.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,21 +23,21 @@ use super::projection::{Projection, own_workload, slots};
 use super::view::workload::Source;
 use super::workload_spec::WorkloadSpec;
 use crate::request::call::Call;
-use crate::request::objects::Target;
+use crate::request::objects::ObjectTarget;
 use crate::response::refuse;
 use crate::response::reply::Reply;
 
-/// Namespace of the Workload objects that Quilt creates.
+/// The namespace of the Workload objects that the Quilt API creates.
 const NAMESPACE: &str = "default";
 /// How long a response waits for the scheduler.
 const SCHEDULING_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause after a change, to handle a burst of bindings at once.
+/// The pause after a change, to handle a burst of bindings at once.
 const SETTLE: Duration = Duration::from_millis(10);
 
 pub(crate) async fn list(call: &Call<'_>, cluster: &str) -> Result<Reply, Problem> {
     call.read(|view| {
         let (_, entry) = call.tenant_cluster(view, cluster)?;
-        let workloads = Projection::of(view, &entry.cluster.id)?.workloads(cluster);
+        let workloads = Projection::read(view, &entry.cluster.id)?.workloads(cluster);
         Ok(Reply::ok(&Workloads { workloads }))
     })
     .await
@@ -45,29 +46,30 @@ pub(crate) async fn list(call: &Call<'_>, cluster: &str) -> Result<Reply, Proble
 pub(crate) async fn get(call: &Call<'_>, cluster: &str, id: &str) -> Result<Reply, Problem> {
     call.read(|view| {
         let (_, entry) = call.tenant_cluster(view, cluster)?;
-        let shown = match own(call, view, &entry.cluster.id, id)? {
+        let shown = match find_own(call, view, &entry.cluster.id, id)? {
             Some(workload) => Some(own_workload(view, cluster, workload)?),
-            None => Projection::of(view, &entry.cluster.id)?.workload(cluster, id),
+            None => Projection::read(view, &entry.cluster.id)?.workload(cluster, id),
         };
         shown.as_ref().map(Reply::ok).ok_or_else(|| refuse::not_found("workload"))
     })
     .await
 }
 
-/// The Workload object with this id, unless it is being deleted.
-fn own(call: &Call<'_>, view: &View, cluster: &str, id: &str) -> Result<Option<StoredObject>, Problem> {
+/// Finds the Workload object with this id, unless it is being deleted.
+fn find_own(call: &Call<'_>, view: &View, cluster: &str, id: &str) -> Result<Option<StoredObject>, Problem> {
     Ok(call.api.store.by_uid.workload(view, cluster, id)?.filter(|workload| !workload.is_terminating()))
 }
 
-/// The Workload object with this id.
+/// Returns the Workload object with this id.
 ///
 /// # Errors
 /// 404, and 409 if the workload is a projected Kubernetes object.
 pub(crate) fn own_or_refuse(call: &Call<'_>, view: &View, cluster: &str, id: &str) -> Result<StoredObject, Problem> {
-    if let Some(workload) = own(call, view, cluster, id)? {
+    if let Some(workload) = find_own(call, view, cluster, id)? {
         return Ok(workload);
     }
-    let projection = Projection::of(view, cluster)?;
+
+    let projection = Projection::read(view, cluster)?;
     Err(projection.source(id).map_or_else(|| refuse::not_found("workload"), managed_by_kubernetes))
 }
 
@@ -75,22 +77,26 @@ pub(crate) async fn create(call: &Call<'_>, cluster: &str, body: &Map<String, Va
     call.check(|view| call.tenant(view)).await?;
     let spec = WorkloadSpec::read(body)?;
     let id = fresh_id();
+
     let written = call
         .write(|view| {
             let (tenant, entry) = call.tenant_cluster(view, cluster)?;
             spec.check()?;
+
             let name = free_name(view, &entry.cluster.id, spec.name(), &id)?;
             let key = WORKLOADS.key(cluster, NAMESPACE, &name).ok_or_else(|| refuse::internal("workload key"))?;
             let object = json!({"metadata": {"name": name, "namespace": NAMESPACE}, "spec": spec.document()});
-            let target = Target::new(call, tenant.authorized(entry), WORKLOADS.kind(), NAMESPACE, &name);
+
+            let target = ObjectTarget::new(call, tenant.authorized(entry), WORKLOADS.kind(), NAMESPACE, &name);
             let plan = target.create(view, object, &id)?.map(|value| StoredObject::new(key, value));
             call.record_provisional_reply(plan, |made| Reply::created(&Source::Own(made.clone()).render(cluster, &[])))
         })
         .await?;
+
     Ok(Reply::created(&render_scheduled(call, cluster, written.answer, written.last).await))
 }
 
-/// `spec.name` if it is a valid and free object name, else a name made from it and the id.
+/// Returns `name` if it is a valid and free object name, or else a name made from it and the id.
 fn free_name(view: &View, cluster: &str, name: &str, id: &str) -> Result<String, Problem> {
     let is_free = is_object_name(name) && WORKLOADS.get(view, cluster, NAMESPACE, name)?.is_none();
     Ok(if is_free { name.into() } else { slug(name, id) })
@@ -104,18 +110,25 @@ pub(crate) async fn replace(
 ) -> Result<Reply, Problem> {
     call.check(|view| call.tenant(view)).await?;
     let spec = WorkloadSpec::read(body)?;
+
     let written = call
         .write(|view| {
             let (tenant, entry) = call.tenant_cluster(view, cluster)?;
-            let Some(workload) = own(call, view, &entry.cluster.id, id)? else {
-                let projection = Projection::of(view, &entry.cluster.id)?;
+            let Some(workload) = find_own(call, view, &entry.cluster.id, id)? else {
+                let projection = Projection::read(view, &entry.cluster.id)?;
                 let source = projection.source(id).ok_or_else(|| refuse::not_found("workload"))?;
                 spec.check()?;
                 return Err(managed_by_kubernetes(source));
             };
             spec.check()?;
-            let target =
-                Target::new(call, tenant.authorized(entry), WORKLOADS.kind(), workload.namespace(), workload.name());
+
+            let target = ObjectTarget::new(
+                call,
+                tenant.authorized(entry),
+                WORKLOADS.kind(),
+                workload.namespace(),
+                workload.name(),
+            );
             let changed = |workload: &mut Value| {
                 workload["spec"] = spec.document();
                 Ok(())
@@ -123,6 +136,7 @@ pub(crate) async fn replace(
             Ok(target.update(view, Part::Main, changed)?.map(|value| StoredObject::new(workload.key, value)))
         })
         .await?;
+
     Ok(Reply::ok(&render_scheduled(call, cluster, written.answer, written.last).await))
 }
 
@@ -138,21 +152,22 @@ fn managed_by_kubernetes(source: &Source) -> Problem {
 pub(crate) async fn delete(call: &Call<'_>, cluster: &str, id: &str) -> Result<Reply, Problem> {
     call.write(|view| {
         let (tenant, entry) = call.tenant_cluster(view, cluster)?;
-        let (kind, object) = match own(call, view, &entry.cluster.id, id)? {
+        let (kind, object) = match find_own(call, view, &entry.cluster.id, id)? {
             Some(workload) => (WORKLOADS.kind(), workload),
-            None => match Projection::of(view, &entry.cluster.id)?.source(id) {
+            None => match Projection::read(view, &entry.cluster.id)?.source(id) {
                 None | Some(Source::Own(_)) => return Err(refuse::not_found("workload")),
                 Some(source) => source_object(view, &entry.cluster.id, source)?,
             },
         };
-        let target = Target::new(call, tenant.authorized(entry), kind, object.namespace(), object.name());
+
+        let target = ObjectTarget::new(call, tenant.authorized(entry), kind, object.namespace(), object.name());
         target.delete(view, &DeleteOptions::background(object.uid()))
     })
     .await?;
     Ok(Reply::success())
 }
 
-/// The Kubernetes object that is shown as a workload, and its kind.
+/// Returns the Kubernetes object that is shown as a workload, and its kind.
 fn source_object(view: &View, cluster: &str, source: &Source) -> Result<(&'static Kind, StoredObject), Problem> {
     let found = match source {
         Source::Own(object) => Some((WORKLOADS.kind(), object.clone())),
@@ -160,19 +175,16 @@ fn source_object(view: &View, cluster: &str, source: &Source) -> Result<(&'stati
             kind_of(api_version, kind).map(|kind| (kind, object.clone()))
         }
         Source::Foreign { api_version, kind, namespace, name, uid, .. } => {
-            let kind = kind_of(api_version, kind);
-            let key = kind.and_then(|kind| {
-                Key::new(cluster, &kind.storage_group, &kind.plural, namespace, name).ok().map(|key| (kind, key))
-            });
-            let record = key.map(|(kind, key)| view.get(&key).map(|record| (kind, key, record))).transpose()?;
-            match record {
-                Some((kind, key, Some(record))) => {
-                    Some((kind, store::parse(&key, &record)?)).filter(|(_, object)| object.uid() == uid)
-                }
-                _ => None,
-            }
+            let Some(kind) = kind_of(api_version, kind) else { return Err(managed_by_kubernetes(source)) };
+            let Ok(key) = Key::new(cluster, &kind.storage_group, &kind.plural, namespace, name) else {
+                return Err(managed_by_kubernetes(source));
+            };
+
+            let object = view.get(&key)?.map(|record| store::parse(&key, &record)).transpose()?;
+            object.filter(|object| object.uid() == uid).map(|object| (kind, object))
         }
     };
+
     found.ok_or_else(|| managed_by_kubernetes(source))
 }
 
@@ -190,7 +202,8 @@ async fn render_scheduled(
     }
 }
 
-/// `None` if the workload was deleted meanwhile.
+/// Watches the workload and its Pods until all are scheduled, and renders it. `None` if the workload was deleted
+/// meanwhile.
 async fn wait_for_scheduler(
     call: &Call<'_>,
     cluster: &str,
@@ -202,9 +215,11 @@ async fn wait_for_scheduler(
     let until = call.deadline.min(Instant::now() + SCHEDULING_TIMEOUT);
     let seen = written.map_or(Consistency::Stale, Consistency::AtLeast);
     let mut view = call.replica().read(seen, until.saturating_duration_since(Instant::now())).await?;
+
     let pods = KeyPrefix::namespace(cluster, "", "pods", workload.namespace()).map_err(refuse::internal)?;
     let mut workload_changes = call.replica().watch(KeyPrefix::exact(key), view.revision());
     let mut pod_changes = call.replica().watch(pods, view.revision());
+
     let mut scheduled = BTreeSet::new();
     while !is_scheduled(&view, cluster, key, generation, &mut scheduled)? {
         let changed = tokio::select! {
@@ -215,17 +230,19 @@ async fn wait_for_scheduler(
         if !changed || Instant::now() >= until {
             break;
         }
+
         tokio::time::sleep(SETTLE).await;
         view = call.replica().read(Consistency::Stale, call.remaining()).await?;
     }
+
     let stored = view.get(key)?.map(|record| store::parse(key, &record)).transpose()?;
     let stored = stored.filter(|stored| stored.uid() == workload.uid());
     Ok(stored.map(|stored| own_workload(&view, cluster, stored)).transpose()?)
 }
 
-/// Whether the scheduler has handled all Pods of the workload. `scheduled` has those from earlier calls, which are not
-/// read again.
-fn is_scheduled(
+/// Whether the scheduler has handled all Pods of the workload. `scheduled` collects the names of the handled Pods,
+/// which later calls do not read again.
+pub(crate) fn is_scheduled(
     view: &View,
     cluster: &str,
     key: &Key,
@@ -239,6 +256,7 @@ fn is_scheduled(
     if observed < generation || slots(&workload).count() as u64 != wanted {
         return Ok(false);
     }
+
     for slot in slots(&workload) {
         if scheduled.contains(slot.pod_name) {
             continue;
@@ -249,6 +267,7 @@ fn is_scheduled(
         }
         scheduled.insert(slot.pod_name.to_owned());
     }
+
     Ok(true)
 }
 

@@ -1,4 +1,5 @@
-//! Constructors for the errors of the Quilt API.
+//! Constructors for the errors of the Quilt API. Each returns a `Problem` whose *envelope* is the JSON body of the
+//! error response: a code, a message, and optional details and a hint.
 
 use quilt_api_types::service::ErrorDetails;
 use quilt_kube_api::access::authn::Role;
@@ -20,29 +21,30 @@ pub(crate) fn replayed(envelope: Envelope) -> Problem {
     from_envelope(envelope)
 }
 
-/// The same error for every missing or invalid credential, so that it reveals nothing. The hint depends on the route
-/// alone, see [`crate::openapi::route::Credential::hint`].
+/// The 401 for every missing or invalid credential. It is always the same, so that it reveals nothing. The server adds
+/// a hint that depends only on the route.
 pub(crate) fn unauthorized() -> Problem {
     with(Code::Unauthorized, "a valid credential is required")
 }
 
-/// The key of the request has a lower role than the route needs.
+/// The 403 for a key whose role is lower than the route needs.
 pub(crate) fn role(own: Role, needed: Role) -> Problem {
     let message = format!("this key has the role {}, and this needs the role {}", own.name(), needed.name());
     with(Code::Forbidden, message).hint("use a key with that role; an owner of the tenant can make one")
 }
 
-/// Says so if the roles of a cluster do not allow the request.
+/// Turns a 403 from the cluster's RBAC into the Quilt API's `FORBIDDEN`. Other errors pass unchanged.
 pub(crate) fn by_roles(problem: Problem) -> Problem {
     if problem.code() == 403 { with(Code::Forbidden, problem.to_string()) } else { problem }
 }
 
-/// The same error for absent, deleted and foreign objects, so that it reveals nothing.
+/// The 404 for an object that is absent, deleted or another tenant's. It is always the same, so that it reveals
+/// nothing.
 pub(crate) fn not_found(what: &str) -> Problem {
     from_envelope(Envelope::not_found(what))
 }
 
-/// The value of a field is out of range.
+/// The 400 for a field whose value is out of range.
 pub(crate) fn invalid(
     field: &str,
     message: impl Into<String>,
@@ -52,7 +54,7 @@ pub(crate) fn invalid(
     with(Code::ValidationFailed, message).details(ErrorDetails::new(field, expected).received(received))
 }
 
-/// A field has none of the words that it can have.
+/// The 400 for a field whose value is none of the allowed `words`.
 pub(crate) fn unknown_word(field: &str, words: &[&str], received: &str) -> Problem {
     invalid(field, format!("{field} must be one of {}", words.join(", ")), words, clip(received))
 }
@@ -69,12 +71,12 @@ pub(crate) fn method_not_allowed(method: &str, allow: String) -> Problem {
     from_envelope(Envelope { details, allow: Some(allow), ..Envelope::new(Code::MethodNotAllowed, message) })
 }
 
-/// A bug or a failure of the server. `cause` is logged, not returned.
+/// The 500 for a bug or a failure of the server. `cause` is logged, not returned.
 pub(crate) fn internal(cause: impl std::fmt::Display) -> Problem {
     Problem::internal(&cause.to_string())
 }
 
-/// Other writes came first until the deadline, so nothing was applied.
+/// The 503 for a write that lost against concurrent writes until its deadline. Nothing was applied.
 pub(crate) fn contended() -> Problem {
     Problem::unavailable("other writes kept changing the same objects; nothing was changed")
 }

@@ -1,4 +1,5 @@
-//! [`Reply`]: a successful response of a Quilt route.
+//! [`Reply`], a successful response of a Quilt route, and the tools to build one: [`Document`] for long JSON bodies,
+//! and [`EntityTag`] for `ETag` values.
 
 use std::convert::Infallible;
 
@@ -17,7 +18,7 @@ use serde_json::{Value, json};
 pub(crate) struct Reply {
     status: StatusCode,
     body: Option<Value>,
-    /// The body, if it was built as text instead.
+    /// The body as pieces of JSON text, used instead of `body`.
     text: Option<Vec<Bytes>>,
     etag: Option<String>,
     control_plane: Option<String>,
@@ -47,7 +48,7 @@ impl Reply {
         Self::parts(vec![document])
     }
 
-    /// The same from the parts of a [`Document`].
+    /// Like [`Self::text`], with the parts of a [`Document`].
     pub(crate) fn parts(document: Vec<Bytes>) -> Self {
         Self { text: Some(document), ..Self::new(StatusCode::OK, None) }
     }
@@ -92,7 +93,7 @@ impl Reply {
         self
     }
 
-    /// Tells a node which control plane has accepted it.
+    /// Adds the header that names, to a node, the control plane which has accepted it.
     pub(crate) fn with_control_plane(self, control_plane: Option<String>) -> Self {
         Self { control_plane, ..self }
     }
@@ -104,8 +105,10 @@ impl Reply {
             (None, Some(body)) => Body::from(body.to_string()),
             (None, None) => Body::empty(),
         };
+
         let mut response = Response::new(body);
         *response.status_mut() = self.status;
+
         let headers = response.headers_mut();
         if self.status != StatusCode::NOT_MODIFIED {
             headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -119,11 +122,12 @@ impl Reply {
         if let Some(Ok(id)) = self.control_plane.map(HeaderValue::try_from) {
             headers.insert(CONTROL_PLANE_HEADER, id);
         }
+
         response
     }
 }
 
-/// JSON text in parts. A large value that it has many times is in memory once.
+/// Builds JSON text as a list of buffers, so that a large value which occurs many times is in memory only once.
 #[derive(Default)]
 pub(crate) struct Document {
     parts: Vec<Bytes>,
@@ -131,17 +135,19 @@ pub(crate) struct Document {
 }
 
 impl Document {
-    /// A shorter value is copied: it takes no more memory than a part.
+    /// Values below this size are copied, because the copy takes no more memory than a separate part.
     const SHARED_BYTES_MIN: usize = 256;
 
     pub(crate) fn write(&mut self, text: impl AsRef<[u8]>) {
         self.tail.extend_from_slice(text.as_ref());
     }
 
+    /// Appends `text` by reference, unless it is short.
     pub(crate) fn share(&mut self, text: &Bytes) {
         if text.len() < Self::SHARED_BYTES_MIN {
             return self.write(text);
         }
+
         self.parts.extend([Bytes::copy_from_slice(&self.tail), text.clone()]);
         self.tail.clear();
     }
@@ -154,24 +160,28 @@ impl Document {
 }
 
 /// Computes an entity tag from several parts.
-pub(crate) struct Tag(Context);
+pub(crate) struct EntityTag(Context);
 
-impl Default for Tag {
+impl Default for EntityTag {
     fn default() -> Self {
         Self(Context::new(&SHA256))
     }
 }
 
-impl Tag {
+impl EntityTag {
     /// Adds a part. The boundaries between parts matter.
     pub(crate) fn add(&mut self, part: &[u8]) {
         self.add_joined(&[part]);
     }
 
-    /// Adds one part that is in pieces.
+    /// Adds the concatenation of `pieces` as one part.
     pub(crate) fn add_joined(&mut self, pieces: &[impl AsRef<[u8]>]) {
-        self.0.update(&pieces.iter().map(|piece| piece.as_ref().len()).sum::<usize>().to_be_bytes());
-        pieces.iter().for_each(|piece| self.0.update(piece.as_ref()));
+        let length: usize = pieces.iter().map(|piece| piece.as_ref().len()).sum();
+        self.0.update(&length.to_be_bytes());
+
+        for piece in pieces {
+            self.0.update(piece.as_ref());
+        }
     }
 
     pub(crate) fn finish(self) -> String {

@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 use crate::request::fields::type_name;
 use crate::response::refuse;
 
-/// Largest request body.
+/// The maximum size of a request body.
 const BODY_BYTES_MAX: usize = 4 << 20;
 
 /// Reads the body as a JSON object. An empty body means `{}`.
@@ -25,19 +25,22 @@ pub(super) async fn read_object(api: &Api, body: Body) -> Result<Map<String, Val
             problem.with_envelope(envelope)
         }
     })?;
+
     let parsed = api.store.parsers.place(None, bytes.len()).run(async move { parse_object(&bytes) });
     parsed.await.unwrap_or_else(|| Err(Problem::unavailable("this replica is stopping")))
 }
 
-/// Errors name the line, the column and the cause. The last of duplicate keys counts.
+/// Parses a JSON object. Errors name the line, the column and the cause. Of duplicate keys, the last one counts.
 fn parse_object(bytes: &Bytes) -> Result<Map<String, Value>, Problem> {
     let invalid = |message: &str, received: &str| {
         let details = ErrorDetails::new("body", &["a JSON object"]).received(received);
         refuse::with(Code::BadRequest, message).details(details)
     };
+
     if bytes.iter().all(u8::is_ascii_whitespace) {
         return Ok(Map::new());
     }
+
     let text = document::utf8(bytes).map_err(|error| invalid(&error.to_string(), "another encoding"))?;
     match document::parse_long(&text).map(|parsed| parsed.value) {
         Ok(Value::Object(object)) => Ok(object),

@@ -6,7 +6,7 @@ use quilt_raft::View;
 use serde_json::{Map, Value};
 
 use super::Quilt;
-use super::sender::{authorize_cluster, check_credential, cluster_of};
+use super::sender::{authorize_cluster, check_credential, target_cluster};
 use crate::agent::claims::PodCall;
 use crate::manifests::Request as ManifestRequest;
 use crate::openapi::route::{AgentVerb, Route};
@@ -20,6 +20,7 @@ use crate::tenancy::{admin, clusters, deletion, join_tokens};
 use crate::{agent, manifests, volume_backups};
 
 impl Quilt {
+    /// Executes a GET request.
     pub(super) async fn read(&self, call: &Call<'_>, route: Route<'_>, query: &str) -> Result<Reply, Problem> {
         match route {
             Route::Clusters => clusters::list(call).await,
@@ -32,18 +33,18 @@ impl Quilt {
             Route::Workload { cluster, workload } => workloads::get(call, cluster, workload).await,
             Route::Placements { cluster } => placements::list(call, cluster).await,
             Route::VolumeBackups { cluster, is_admin } => {
-                volume_backups::listing::list(&self.backups, call, (cluster, is_admin), query).await
+                volume_backups::listing::list(&self.backups, call, cluster, is_admin, query).await
             }
             Route::BackupPassword { cluster, is_admin } => {
-                volume_backups::listing::show_password(&self.backups, call, (cluster, is_admin)).await
+                volume_backups::listing::show_password(&self.backups, call, cluster, is_admin).await
             }
             Route::Agent { cluster, node, verb: AgentVerb::BackupTasks } => {
-                volume_backups::tasks::list(&self.backups, call, [cluster, node], query).await
+                volume_backups::tasks::list(&self.backups, call, cluster, node, query).await
             }
             Route::Tenants => admin::tenants::list(call).await,
             Route::DeletedClusters => deletion::clusters::list(call).await,
             Route::DeletedTenants => deletion::tenants::list(call).await,
-            Route::TenantKeys { tenant } => admin::keys::list(call, Keys::Of(tenant)).await,
+            Route::TenantKeys { tenant } => admin::keys::list(call, Keys::OfTenant(tenant)).await,
             Route::OwnTenant => admin::tenants::show_own(call).await,
             Route::OwnKeys => admin::keys::list(call, Keys::Own).await,
             Route::TokenKeys { cluster } => admin::token_keys::list(call, cluster).await,
@@ -62,6 +63,7 @@ impl Quilt {
                 node,
                 verb: verb @ (AgentVerb::Placements | AgentVerb::Revisions | AgentVerb::Network),
             } => {
+                // A wrong credential is reported before a wrong parameter.
                 let wait_secs = match wait_secs(query) {
                     Ok(wait_secs) => wait_secs,
                     Err(problem) => {
@@ -69,6 +71,7 @@ impl Quilt {
                         return Err(problem);
                     }
                 };
+
                 match verb {
                     AgentVerb::Network => agent::network::get(&self.agents, call, cluster, node, wait_secs).await,
                     AgentVerb::Revisions => {
@@ -84,6 +87,7 @@ impl Quilt {
         }
     }
 
+    /// Executes a DELETE request.
     pub(super) async fn delete(call: &Call<'_>, route: Route<'_>, query: &str) -> Result<Reply, Problem> {
         match route {
             Route::Cluster { cluster } => deletion::clusters::delete(call, cluster, query).await,
@@ -91,7 +95,7 @@ impl Quilt {
             Route::Node { cluster, node } => nodes::delete(call, cluster, node).await,
             Route::Workload { cluster, workload } => workloads::delete(call, cluster, workload).await,
             Route::Tenant { tenant } => deletion::tenants::delete(call, tenant, query).await,
-            Route::TenantKey { tenant, key } => admin::keys::revoke(call, Keys::Of(tenant), key).await,
+            Route::TenantKey { tenant, key } => admin::keys::revoke(call, Keys::OfTenant(tenant), key).await,
             Route::OwnKey { key } => admin::keys::revoke(call, Keys::Own, key).await,
             Route::TenantTokens { tenant } => admin::tokens::revoke_all(call, tenant).await,
             Route::TenantBudget { tenant } => admin::policies::reset_budget(call, tenant).await,
@@ -112,6 +116,7 @@ impl Quilt {
         if let Some(first) = request.first_reply(call).await? {
             return first;
         }
+
         let problem = match self.dispatch(call, route, body).await {
             Ok(reply) => {
                 request.record_final_reply(call, &reply).await;
@@ -119,24 +124,30 @@ impl Quilt {
             }
             Err(problem) => problem,
         };
+
         if !problem.is_answerable() || !matches!(problem.code(), 401 | 404 | 409) {
             return Err(problem);
         }
+
         // The same request may have been executed by another replica meanwhile, and its effect may be the reason for
         // the error.
         if let Some(first) = request.first_reply(call).await? {
             return first;
         }
+
+        // Record the error, so that a repetition gets it too.
         let envelope = problem.envelope();
         if envelope.code.is_recorded() {
-            let admits = |view: &View| authorize_cluster(call, &route, cluster_of(&route, body), view).is_ok();
+            let admits = |view: &View| authorize_cluster(call, &route, target_cluster(&route, body), view).is_ok();
             if let Err(error) = request.record_refusal(call, &envelope, admits).await {
                 return request.first_reply(call).await?.unwrap_or(Err(error));
             }
         }
+
         Err(problem)
     }
 
+    /// Calls the handler of a POST, PUT or PATCH request.
     async fn dispatch(&self, call: &Call<'_>, route: Route<'_>, body: &Map<String, Value>) -> Result<Reply, Problem> {
         match route {
             Route::Clusters => clusters::create(call, body).await,
@@ -191,19 +202,19 @@ impl Quilt {
                 Box::pin(agent::orphans::record_directories(call, cluster, node, body)).await
             }
             Route::Agent { cluster, node, verb: AgentVerb::VolumeReport { volume } } => {
-                volume_backups::tasks::report(&self.backups, call, [cluster, node, volume], body).await
+                volume_backups::tasks::report(&self.backups, call, cluster, node, volume, body).await
             }
             Route::UndeleteBackups { cluster, is_admin } => {
-                Box::pin(volume_backups::removal::undelete(&self.backups, call, (cluster, is_admin), body)).await
+                Box::pin(volume_backups::removal::undelete(&self.backups, call, cluster, is_admin, body)).await
             }
             Route::EraseBackups { cluster, is_admin } => {
-                Box::pin(volume_backups::removal::erase(&self.backups, call, (cluster, is_admin), body)).await
+                Box::pin(volume_backups::removal::erase(&self.backups, call, cluster, is_admin, body)).await
             }
             Route::Tenants => admin::tenants::create(call, body).await,
             Route::UndeleteCluster { id } => deletion::clusters::undelete(call, id, body).await,
             Route::UndeleteTenant { tenant } => deletion::tenants::undelete(call, tenant, body).await,
             Route::Tenant { tenant } => admin::tenants::set(call, tenant, body).await,
-            Route::TenantKeys { tenant } => admin::keys::create(call, Keys::Of(tenant), body).await,
+            Route::TenantKeys { tenant } => admin::keys::create(call, Keys::OfTenant(tenant), body).await,
             Route::OwnKeys => admin::keys::create(call, Keys::Own, body).await,
             Route::TenantTokens { tenant } => admin::tokens::create(call, tenant, body).await,
             Route::TenantBudget { tenant } => admin::policies::set_budget(call, tenant, body).await,

@@ -1,6 +1,8 @@
-//! The steps before the work of any route: authenticate, authorize, name the sender to the gate, and count.
+//! Admits a request before its handler runs: authenticates the sender, names it to the *gate* (which shares the
+//! replica's CPU and memory among tenants), and counts the request against the sender's rate limits.
 //!
-//! A tenant's key has the same limits here and in the Kubernetes API, and a node those of a kubelet.
+//! A permit can also give a *seat*, one of the sender's limited slots for concurrent requests. A tenant's key has the
+//! same limits here as in the Kubernetes API, and a node has the limits of a kubelet.
 
 use http::Method;
 use http::request::Parts;
@@ -18,8 +20,8 @@ use crate::request::call::Call;
 use crate::resources::node_report::usage::METRICS;
 use crate::response::refuse;
 
-/// Lets a request begin. A success may rest on an old state, so a route checks the credential again in the state that it reads
-/// or changes.
+/// Admits a request. The check may succeed on stale state, so the handler checks the credential again in the state that
+/// it reads or changes.
 pub(super) async fn admit(
     quilt: &Quilt,
     call: &Call<'_>,
@@ -29,7 +31,7 @@ pub(super) async fn admit(
 ) -> Result<Permit, Problem> {
     let limits = &call.api.limits;
     let method = if parts.method == Method::HEAD { &Method::GET } else { &parts.method };
-    let class = class_of(route, method);
+    let class = classify(route, method);
 
     match route.credential() {
         Credential::None => {}
@@ -40,7 +42,11 @@ pub(super) async fn admit(
         Credential::Tenant => {
             let identity = call.check(|view| call.tenant(view)).await?.identity();
             limits.identify(&identity, "", Purpose::Other).await?;
-            if let Some(class) = class.filter(|_| *route != Route::Apply && limits.apply_to(None)) {
+            // An apply is counted by `admit_body`, because it may be a dry run.
+            if let Some(class) = class
+                && *route != Route::Apply
+                && limits.apply_to(None)
+            {
                 let permit = count(call, &identity, class, standing).await?;
                 if !waits_for_bucket(route) {
                     return Ok(permit);
@@ -53,15 +59,17 @@ pub(super) async fn admit(
         }
         Credential::NodeToken => admit_node(quilt, call, route, parts, class, standing).await?,
     }
+
     Ok(Permit::default())
 }
 
-/// These routes take no seat, because a slow bucket would keep all other requests of their user waiting.
+/// Whether a route waits for the bucket of backups. Such a route takes no seat, because a slow bucket would keep all
+/// other requests of its user waiting.
 const fn waits_for_bucket(route: &Route<'_>) -> bool {
     matches!(route, Route::VolumeBackups { .. } | Route::UndeleteBackups { .. } | Route::EraseBackups { .. })
 }
 
-/// Nodes take no seats, so that they never wait for the users of their tenant.
+/// Admits a request of a node. Nodes take no seats, so that they never wait for the users of their tenant.
 async fn admit_node(
     quilt: &Quilt,
     call: &Call<'_>,
@@ -74,13 +82,13 @@ async fn admit_node(
     let limits = &call.api.limits;
     let purpose = if verb == AgentVerb::Heartbeat { Purpose::Heartbeat } else { Purpose::Other };
 
-    // The tokens of most heartbeats were valid a few seconds ago. Whether they still are is checked afterwards, with those
-    // of many other nodes.
+    // The token of a usual heartbeat was valid a few seconds ago. It is checked again later, in one batch with the
+    // heartbeats of many other nodes.
     if quilt.is_usual_heartbeat(call, route, parts) {
         return limits.identify_agent(cluster, purpose).await;
     }
 
-    // The whole check reads the Node, which can be large. So it comes after the tenant is known, if that is possible.
+    // The full check reads the Node, which can be large. So if the token is known, the gate learns the tenant first.
     let is_known = knows_node_token(call, cluster, node);
     if !is_known {
         check_sender(call, route, parts).await?;
@@ -93,13 +101,15 @@ async fn admit_node(
     if class == Some(Class::Watch) {
         gate::mark_long_lived();
     }
-    if let Some(class) = class.filter(|_| limits.apply_to(Some(cluster))) {
+    if let Some(class) = class
+        && limits.apply_to(Some(cluster))
+    {
         count(call, &node_identity(cluster, node), class, standing).await?;
     }
     Ok(())
 }
 
-/// Counts the requests for which that depends on their body: an apply, which may be a dry run, and registrations and
+/// Counts the requests whose class depends on their body: an apply, which may be a dry run, and registrations and
 /// heartbeats that write much. A heartbeat that repeats the last one does not get here.
 pub(super) async fn admit_body(
     call: &Call<'_>,
@@ -109,20 +119,22 @@ pub(super) async fn admit_body(
 ) -> Result<Option<Permit>, Problem> {
     let limits = &call.api.limits;
     let is_bounded = |cluster| limits.bound_tenants() && limits.apply_to(Some(cluster));
+
     let (identity, stored) = match *route {
         Route::Apply => {
             let class = if body.get("dry_run") == Some(&Value::Bool(true)) { Class::Get } else { Class::Write };
             return count_tenant(call, class, standing).await.map(Some);
         }
-        // All nodes that join a cluster count as one.
+        // All nodes that join a cluster count as one sender.
         Route::Register { cluster } if is_bounded(cluster) => (node_identity(cluster, "joining"), 0),
         Route::Agent { cluster, node, verb: AgentVerb::Heartbeat } if is_bounded(cluster) => {
-            // The route itself deals with an invalid token.
+            // The handler refuses an invalid token.
             let Ok(agent) = call.check(|view| call.agent(view, cluster, node)).await else { return Ok(None) };
             (node_identity(cluster, node), agent.node.value.to_string().len())
         }
         _ => return Ok(None),
     };
+
     let sent: usize = body.iter().filter(|(name, _)| *name != METRICS).map(|(_, value)| value.to_string().len()).sum();
     if !limits.is_free(&identity, stored + sent) {
         count(call, &identity, Class::Write, standing).await?;
@@ -148,8 +160,9 @@ async fn count_tenant(call: &Call<'_>, class: Class, standing: &mut Standing) ->
     count(call, &tenant.identity(), class, standing).await
 }
 
-/// These credentials name their tenant or their cluster themselves.
+/// Counts a request against the limits of `identity`, and copies the state of that limit to `standing`.
 async fn count(call: &Call<'_>, identity: &Identity, class: Class, standing: &mut Standing) -> Result<Permit, Problem> {
+    // No cluster is passed, because these identities name their tenant or their cluster themselves.
     match call.api.limits.admit(identity, Demand::new("", class)).await {
         Ok(permit) => {
             standing.clone_from(permit.standing());
@@ -162,16 +175,18 @@ async fn count(call: &Call<'_>, identity: &Identity, class: Class, standing: &mu
     }
 }
 
-/// The class of a request of the Quilt API; `None` for operators, and for what [`admit_body`] counts only if it is large.
-fn class_of(route: &Route<'_>, method: &Method) -> Option<Class> {
+/// Returns the rate limit class of a request. `None` for operators, and for the requests that [`admit_body`] counts
+/// only if they are large.
+fn classify(route: &Route<'_>, method: &Method) -> Option<Class> {
     if !matches!(route.credential(), Credential::Tenant | Credential::NodeToken) {
         return None;
     }
+
     Some(match route {
         Route::Agent { verb: AgentVerb::Heartbeat, .. } => return None,
-        // Agents wait there for changes.
+        // These are long polls.
         Route::Agent { verb: AgentVerb::Placements | AgentVerb::Revisions | AgentVerb::Network, .. } => Class::Watch,
-        // They are sent with POST, but change nothing.
+        // These routes change nothing, although most of them use POST.
         Route::Schema | Route::Validate | Route::Diff | Route::Export => Class::Get,
         _ if *method == Method::DELETE => Class::Delete,
         _ if *method != Method::GET => Class::Write,
@@ -195,7 +210,7 @@ mod tests {
     /// Every route for tenants has a class for each of its methods.
     #[test]
     fn routes_have_classes() {
-        let class = |method: Method, path: &str| class_of(&find(path).expect("a route").1, &method);
+        let class = |method: Method, path: &str| classify(&find(path).expect("a route").1, &method);
         for (method, path, expected) in [
             (Method::GET, "/api/clusters", Some(Class::List)),
             (Method::POST, "/api/clusters", Some(Class::Write)),
@@ -208,6 +223,7 @@ mod tests {
         ] {
             assert_eq!(class(method, path), expected, "{path}");
         }
+
         for path in paths().filter(|path| path.credential() == Credential::Tenant) {
             for operation in path.operations {
                 let method = operation.method.parse().expect("a method");

@@ -54,13 +54,13 @@ pub struct Quilt {
     pub(crate) backups: BackupState,
 }
 
-/// The Quilt API, for a server. Routes that are merged into its router go first.
+/// Returns the Quilt API for a server to mount. Routes that the server merges into the router take precedence.
 #[must_use]
 pub fn mount(api: Arc<Api>, backup_store: Option<Arc<dyn BackupStore>>) -> Mount {
-    mount_of(Arc::new(Quilt::with_backup_store(api, backup_store)))
+    into_mount(Arc::new(Quilt::with_backup_store(api, backup_store)))
 }
 
-pub(crate) fn mount_of(quilt: Arc<Quilt>) -> Mount {
+pub(crate) fn into_mount(quilt: Arc<Quilt>) -> Mount {
     let router = Router::new().fallback(move |request: Request<Body>| {
         let quilt = Arc::clone(&quilt);
         async move { quilt.serve(request).await }
@@ -68,7 +68,7 @@ pub(crate) fn mount_of(quilt: Arc<Quilt>) -> Mount {
     Mount { serves, router }
 }
 
-/// Whether a path belongs to the Quilt API, even if it is no route. `/api` and `/api/v1` are those of Kubernetes.
+/// Whether a path belongs to the Quilt API, even if it is no route. `/api` and `/api/v1` belong to Kubernetes.
 fn serves(path: &str) -> bool {
     let mut segments = path.split('/').filter(|segment| !segment.is_empty());
     match segments.next() {
@@ -79,7 +79,7 @@ fn serves(path: &str) -> bool {
 }
 
 impl Quilt {
-    /// Also registers the leader's part of deleting a cluster, so it must be called once per replica.
+    /// Creates the API, and registers the leader's part of deleting a cluster. Call it only once per replica.
     #[must_use]
     pub fn new(api: Arc<Api>) -> Self {
         serve_drops(&api.replica);
@@ -98,7 +98,7 @@ impl Quilt {
     pub async fn serve(&self, request: Request<Body>) -> Response<Body> {
         let (parts, body) = request.into_parts();
         let request_id = request_id(&parts.headers);
-        let stale = parts.uri.query().is_some_and(|query| query_value(query, "consistency") == Some("stale"));
+
         let mut standing = Standing::default();
         let mut response = match self.answer(&parts, body, &mut standing).await {
             Ok(response) => response,
@@ -112,34 +112,47 @@ impl Quilt {
                 response
             }
         };
+
         standing.show(&mut response, self.api.replica.wall_ms());
+        self.add_headers(&mut response, &parts, &request_id);
+        PendingEvent::of(&parts.extensions).keep(response)
+    }
+
+    /// Adds the headers that do not depend on the handler.
+    fn add_headers(&self, response: &mut Response<Body>, parts: &Parts, request_id: &str) {
         let is_accepted = response.status().is_success();
         let headers = response.headers_mut();
-        if let Ok(mut value) = HeaderValue::from_str(&request_id) {
+
+        if let Ok(mut value) = HeaderValue::from_str(request_id) {
             mark_unique(&mut value);
             headers.insert(REQUEST_ID, value);
         }
-        // Otherwise the HTTP server sets it, and each of thousands of connections remembers its last hundred values.
+
+        // If the HTTP server set the date, each of thousands of connections would keep its last hundred values in its
+        // table for header compression.
         let now = UNIX_EPOCH + Duration::from_millis(self.api.replica.wall_ms());
         if let Ok(mut date) = HeaderValue::from_str(&httpdate::fmt_http_date(now)) {
             mark_unique(&mut date);
             headers.insert(DATE, date);
         }
-        // An agent that has another CA reads this one.
+
+        // An agent compares this digest with its own CA, and fetches the current CA if they differ.
         if is_accepted
             && parts.uri.path().ends_with("/heartbeat")
-            && let Some(ca) =
-                HeaderValue::from_str(&self.api.options.serving_ca.sha256()).ok().filter(|ca| !ca.is_empty())
+            && let Ok(ca) = HeaderValue::from_str(&self.api.options.serving_ca.sha256())
+            && !ca.is_empty()
         {
             headers.insert(CA_HEADER, ca);
         }
+
+        let stale = parts.uri.query().is_some_and(|query| query_value(query, "consistency") == Some("stale"));
         if stale && parts.method == Method::GET {
             headers.insert(STALE, HeaderValue::from_static("true"));
         }
-        PendingEvent::of(&parts.extensions).keep(response)
     }
 
-    /// `standing` is set when the request counts against a limit.
+    /// Routes, authenticates and executes a request. If it counts against a rate limit, `standing` gets the state of
+    /// that limit.
     async fn answer(&self, parts: &Parts, body: Body, standing: &mut Standing) -> Result<Response<Body>, Problem> {
         let Some((path, route)) = openapi::find(parts.uri.path()) else { return Err(refuse::not_found("route")) };
         // HEAD is served like GET; the HTTP server omits the body.
@@ -147,11 +160,13 @@ impl Quilt {
         if !path.allows(method.as_str()) {
             return Err(refuse::method_not_allowed(clip(method.as_str()).as_str(), path.allow()));
         }
+
         match route {
             Route::Health => return Ok(Reply::ok(&Health { status: "ok".into() }).into_response()),
             Route::OpenApiDocument => return Ok(openapi::get(&parts.headers).into_response()),
             _ => {}
         }
+
         let tenant_keys = PresentedKeys::for_tenant(&parts.headers, self.api.replica.cluster_time_ms());
         let audit_event = PendingEvent::of(&parts.extensions);
         let in_progress = Arc::<InProgress>::default();
@@ -168,9 +183,11 @@ impl Quilt {
             audit_event: &audit_event,
             role: path.role(method.as_str()),
         };
+
         if !has_credential(&call, &route) {
             return Err(refuse::unauthorized());
         }
+
         let query = parts.uri.query().unwrap_or_default();
         call.stale = match query_value(query, "consistency") {
             None => false,
@@ -182,12 +199,13 @@ impl Quilt {
                 return Err(refuse::invalid("consistency", message, &expected, clip(other)));
             }
         };
+
         let permit = Box::pin(limits::admit(self, &call, &route, parts, standing)).await?;
         if let Route::Agent { cluster, node, verb: AgentVerb::Restic { volume } } = route {
             return Box::pin(restic::serve(&self.backups, &call, [cluster, node, volume], parts, body)).await;
         }
 
-        // Boxed, so that polls, which wait most of the time, do not have room for everything that others need.
+        // The futures are boxed, so that a waiting long poll does not hold the memory that the largest handler needs.
         if *method == Method::GET {
             let _seat = permit.begin().await?;
             return Box::pin(self.read(&call, route, query)).await.map(Reply::into_response);
@@ -211,6 +229,9 @@ impl Quilt {
     ) -> Result<Reply, Problem> {
         let method = &parts.method;
         let audit_event = call.audit_event;
+
+        // The sender of a usual heartbeat is not authenticated yet. If the heartbeat repeats the last one, a fast path
+        // handles it.
         let body = if self.is_usual_heartbeat(&call, &route, parts) {
             let body = match read_object(&self.api, body).await {
                 Ok(body) => body,
@@ -229,21 +250,26 @@ impl Quilt {
         } else {
             read_object(&self.api, body).await?
         };
+
         audit_event.received_fields(&body);
         let counted = limits::admit_body(&call, &route, &body, standing).await?;
-        // The others change nothing, so they can be repeated anyway.
+
+        // These three routes change nothing, so a repetition needs no recorded reply.
         let changes_state = !matches!(route, Route::Validate | Route::Diff | Route::Export);
-        if let Some(key) = idempotency::key_of(method, &parts.headers)?.filter(|_| changes_state) {
+        if let Some(key) = idempotency::read_key(method, &parts.headers)?
+            && changes_state
+        {
             call.idempotency = Some(Arc::new(identify(&call, &route, parts.uri.path(), key, &body).await?));
         }
+
         call.attempts.hold_seat(counted.as_ref().unwrap_or(permit).begin().await?);
         Box::pin(self.execute(&call, route, &body)).await
     }
 
-    /// Whether a request is a heartbeat of a node whose last one was accepted.
+    /// Whether a request is a heartbeat, without an idempotency key, of a node whose last heartbeat was accepted.
     fn is_usual_heartbeat(&self, call: &Call<'_>, route: &Route<'_>, parts: &Parts) -> bool {
         let Route::Agent { cluster, node, verb: AgentVerb::Heartbeat } = *route else { return false };
-        let is_plain = matches!(idempotency::key_of(&parts.method, &parts.headers), Ok(None));
+        let is_plain = matches!(idempotency::read_key(&parts.method, &parts.headers), Ok(None));
         is_plain && self.agents.unchanged.knows(call.headers, cluster, node)
     }
 }

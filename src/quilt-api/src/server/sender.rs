@@ -1,4 +1,4 @@
-//! Who sends a request: the checks of its credential before its route is served.
+//! Checks the credential of a request before its handler runs, and identifies the sender for idempotency keys.
 
 use http::request::Parts;
 use quilt_api_types::field;
@@ -33,9 +33,11 @@ pub(super) fn knows_node_token(call: &Call<'_>, cluster: &str, node: &str) -> bo
     matches!(token::node_token(&call.replica().own_view(), cluster, &digest), Ok(Some(token)) if token.node_id == node)
 }
 
-/// Says which header the route of `path` requires. The hint does not depend on what is wrong with the credential.
+/// Adds a hint that says which header the route of `path` requires. It does not depend on what is wrong with the
+/// credential.
 pub(super) fn with_credential_hint(problem: Problem, path: &str) -> Problem {
-    problem.hint(openapi::find(path).map_or(Credential::Tenant, |(_, route)| route.credential()).hint())
+    let credential = openapi::find(path).map_or(Credential::Tenant, |(_, route)| route.credential());
+    problem.hint(credential.hint())
 }
 
 /// Identifies a request with an idempotency key. Tokens are identified by their digest, because the first request may
@@ -51,23 +53,33 @@ pub(super) async fn identify(
         let digest = token::presented(call.headers, header).ok_or_else(refuse::unauthorized)?;
         Ok::<_, Problem>(format!("{kind}:{}", digest.as_str()))
     };
+
     let mut tenant = None;
     let principal = match route.credential() {
         Credential::JoinToken => token("join", JOIN_TOKEN_HEADER)?,
         Credential::NodeToken => token("node", NODE_TOKEN_HEADER)?,
         Credential::AdminKey => {
-            // A short-lived key must not get the answers that others got: they can contain keys.
+            // A short-lived key must not get the replies that other keys got, because those can contain keys.
             let (key, _) = call.check(|view| call.admin_key(view)).await?;
             if key.bound.is_some() { format!("operator:{}", key.id) } else { "operator".to_owned() }
         }
-        Credential::Tenant | Credential::None => tenant.insert(call.check(|view| call.tenant(view)).await?).sender(),
+        Credential::Tenant | Credential::None => {
+            let found = call.check(|view| call.tenant(view)).await?;
+            let sender = found.sender();
+            tenant = Some(found);
+            sender
+        }
     };
+
     let tenant = tenant.as_ref().map(|tenant| tenant.id.as_str());
-    IdempotentRequest::new(&Scope { principal: &principal, tenant, path, key, cluster: cluster_of(route, body) }, body)
+    IdempotentRequest::new(
+        &Scope { principal: &principal, tenant, path, key, cluster: target_cluster(route, body) },
+        body,
+    )
 }
 
-/// The cluster that a request writes in: that of its path, or of its body where the path names none.
-pub(super) fn cluster_of<'a>(route: &Route<'a>, body: &'a Map<String, Value>) -> Option<&'a str> {
+/// Returns the cluster that a request writes in. It is in the path, or for an apply in the body.
+pub(super) fn target_cluster<'a>(route: &Route<'a>, body: &'a Map<String, Value>) -> Option<&'a str> {
     match route {
         Route::Apply => body.get(field!(Manifest.cluster_id)).and_then(Value::as_str).filter(|id| is_cluster_id(id)),
         _ => route.cluster(),
@@ -79,7 +91,7 @@ fn is_cluster_id(id: &str) -> bool {
     (1..=64).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
-/// Checks that the request may write in `cluster`, which is that of `route` or of the body.
+/// Checks that the request may write in `cluster`, which comes from [`target_cluster`].
 pub(super) fn authorize_cluster(
     call: &Call<'_>,
     route: &Route<'_>,
@@ -103,7 +115,8 @@ pub(super) async fn check_sender(call: &Call<'_>, route: &Route<'_>, parts: &Par
     if refusal.code() != 401 || !matches!(route, Route::Register { .. } | Route::Agent { .. }) {
         return Err(refusal);
     }
-    let Ok(Some(key)) = idempotency::key_of(&parts.method, &parts.headers) else { return Err(refusal) };
+
+    let Ok(Some(key)) = idempotency::read_key(&parts.method, &parts.headers) else { return Err(refusal) };
     let request = identify(call, route, parts.uri.path(), key, &Map::new()).await?;
     if request.has_reply(call).await? { Ok(()) } else { Err(refusal) }
 }

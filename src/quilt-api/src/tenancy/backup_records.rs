@@ -1,4 +1,5 @@
-//! The records that say whose backups the bucket has, and whose have to go. They are in the tenant range, and count for no budget.
+//! The records that say which clusters have volume backups in the bucket, and which deleted tenants' backups must be
+//! purged. They are stored outside of any cluster, and count for no budget.
 
 use std::time::Duration;
 
@@ -18,16 +19,18 @@ use tokio::time::Instant;
 use super::deletion::{kept, record_key};
 use crate::response::refuse;
 
-/// Resource of the setting that has [`StoreKeys::secret`]. It exists from the first use of the store on.
+/// The name of the setting that holds [`crate::StoreKeys::secret`]. It exists from the first use of the bucket on.
 pub const BACKUP_SECRET: &str = "volumebackups";
 
-/// Resource of the empty records `TENANT/CLUSTER`: this cluster has backups. They outlive the cluster.
+/// The resource of the empty records `TENANT/CLUSTER`, each of which says that a cluster has backups. They outlive the
+/// cluster.
 pub(crate) const BACKED_UP_CLUSTERS: &str = "backedupclusters";
-/// Resource of the [`PurgeOrder`] records, which are named by the id of their tenant.
+/// The resource of the [`PurgeOrder`] records, which are named by the id of their tenant.
 pub(crate) const PURGE_ORDERS: &str = "backuppurges";
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// It is written with the deletion of a tenant, and removed with its undelete. No backups are purged without it.
+/// The order to purge the backups of a deleted tenant. It is written with the deletion, and removed with an undelete.
+/// No backups are purged without it.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct PurgeOrder {
     /// The epoch in which the tenant was deleted. A restored control plane cannot know whether it was undeleted later.
@@ -35,9 +38,9 @@ pub(crate) struct PurgeOrder {
     /// When the tenant was created, in Unix seconds.
     #[serde(default)]
     created_at: u64,
-    /// In Unix milliseconds.
+    /// When the tenant was deleted, in Unix milliseconds.
     pub(crate) ordered_at_ms: u64,
-    /// The clusters that the tenant had then. Those with backups of release 0.4.0 may have no record yet.
+    /// The clusters that the tenant had then. A cluster with backups of release 0.4.0 may have no other record yet.
     pub(crate) clusters: Vec<String>,
 }
 
@@ -56,7 +59,7 @@ impl PurgeOrder {
         self.epoch != epoch || self.created_at.saturating_mul(1_000_000) < epoch
     }
 
-    /// Returns what the deletion of a tenant has to write.
+    /// Returns the write of the order for a tenant's deletion, unless the control plane has no volume backups.
     pub(crate) fn plan(api: &Api, view: &View, tenant: &str, created_at: u64) -> Result<Option<Op>, Problem> {
         if !are_backups_managed(api, view)? {
             return Ok(None);
@@ -78,13 +81,15 @@ pub(crate) fn are_backups_managed(api: &Api, view: &View) -> Result<bool, Proble
 
 /// Returns the tenant and the id of each cluster that exists or can be undeleted.
 pub(crate) fn list_stored_clusters(view: &View) -> Result<Vec<(String, String)>, Problem> {
-    let mut found = Vec::from_iter(directory::all(view)?.into_iter().map(|cluster| (cluster.tenant_id, cluster.id)));
+    let live = directory::all(view)?.into_iter().map(|cluster| (cluster.tenant_id, cluster.id));
+    let mut found: Vec<_> = live.collect();
     for (key, _) in view.revisions(&kept::prefix(DELETED_CLUSTERS)?)? {
         found.push((key.parts().namespace.to_owned(), key.parts().name.to_owned()));
     }
     Ok(found)
 }
 
+/// Whether a cluster exists or can be undeleted.
 pub(crate) fn is_cluster_stored(view: &View, tenant: &str, cluster: &str) -> Result<bool, Problem> {
     let is_kept = view.revision_of(&record_key(DELETED_CLUSTERS, tenant, cluster)?)?.is_some();
     Ok(is_kept || directory::find(view, cluster)?.is_some())
@@ -112,7 +117,8 @@ pub(crate) async fn delete_record(api: &Api, key: &Key) -> Result<(), Problem> {
     commit(api, |_| Ok(WritePlan::commit(Vec::new(), vec![Op::delete(key)], ()))).await
 }
 
-/// It has a deadline of its own, because that of a request may have passed during a transfer.
+/// Plans and commits a write. It has a deadline of its own, because the request's deadline may have passed during a
+/// transfer.
 pub(crate) async fn commit<T>(
     api: &Api,
     plan: impl FnMut(&View) -> Result<WritePlan<T>, Problem>,

@@ -1,4 +1,5 @@
-//! `/api/clusters` and `/api/clusters/{c}`: the tenant's clusters.
+//! `/api/clusters` and `/api/clusters/{c}`: creates, lists and shows the clusters of a tenant, and lets an operator
+//! change their timeouts. A cluster exists once it has a record in the *directory*, the list of all clusters.
 
 use quilt_api_types::clusters::{self, CLUSTER_TTL_SECS_MAX, ClusterTimeouts, Clusters, NewCluster};
 use quilt_api_types::tenants::PodSecurityLevel;
@@ -20,7 +21,7 @@ use super::admin::policies;
 use super::deletion::{self, sweep};
 use super::service_ranges;
 use crate::request::call::Call;
-use crate::request::fields::{self, in_range, of_length};
+use crate::request::fields::{self, check_length, in_range};
 use crate::request::lookup::list_clusters;
 use crate::response::refuse::{self, clip};
 use crate::response::reply::Reply;
@@ -57,8 +58,8 @@ pub(crate) async fn get(call: &Call<'_>, id: &str) -> Result<Reply, Problem> {
     call.read(|view| Ok(Reply::ok(&render(&call.tenant_cluster(view, id)?.1.cluster)))).await
 }
 
-/// Whether clusters can have a toleration. Refuses one that is asked for if not.
-async fn check_level(timeouts: &ClusterTimeouts, call: &Call<'_>) -> Result<bool, Problem> {
+/// Returns whether all replicas support `pod_toleration_secs`. If they do not, refuses a request that sets it.
+async fn check_toleration_support(timeouts: &ClusterTimeouts, call: &Call<'_>) -> Result<bool, Problem> {
     let is_active = deletion::is_active(call, Feature::ClusterTolerations).await;
     if !is_active && timeouts.pod_toleration_secs.is_some() {
         return Err(Problem::unavailable(
@@ -71,12 +72,14 @@ async fn check_level(timeouts: &ClusterTimeouts, call: &Call<'_>) -> Result<bool
 async fn compute_expiry(call: &Call<'_>, ttl_secs: Option<i64>) -> Result<Option<Expiry>, Problem> {
     let Some(secs) = ttl_secs else { return Ok(None) };
     let secs = in_range("ttl_secs", secs, 1, CLUSTER_TTL_SECS_MAX)?.unsigned_abs();
+
     if !deletion::is_active(call, Feature::ClusterTtl).await {
         return Err(Problem::unavailable(
             "a replica of an earlier release would keep a cluster beyond its time to live",
         )
         .hint("finish the upgrade of all replicas; quiltd status shows their releases"));
     }
+
     let replica = call.replica();
     Ok(Some(Expiry { cluster_ms: replica.cluster_time_ms() + secs * 1000, unix_secs: replica.wall_ms() / 1000 + secs }))
 }
@@ -97,10 +100,11 @@ fn apply_timeouts(timeouts: &ClusterTimeouts, cluster: &mut Cluster) -> Result<(
     Ok(())
 }
 
-fn pod_cidr(text: &str) -> Result<Ipv4Block, Problem> {
+fn parse_pod_cidr(text: &str) -> Result<Ipv4Block, Problem> {
     let invalid = |message: String| {
         refuse::invalid("pod_cidr", message, &["an IPv4 network with a prefix of 8 to 30"], clip(text))
     };
+
     let block = Ipv4Block::parse(text).map_err(|error| invalid(format!("pod_cidr {error}")))?;
     if (8..=30).contains(&block.prefix()) {
         Ok(block)
@@ -122,9 +126,10 @@ pub(crate) async fn create(call: &Call<'_>, body: &Map<String, Value>) -> Result
         pod_toleration_secs,
         ttl_secs,
     } = fields::read(body)?;
+
     let timeouts = ClusterTimeouts { node_timeout_secs, placement_grace_secs, pod_toleration_secs };
-    of_length("name", &name, 128)?;
-    let block = pod_cidr(&cidr)?;
+    check_length("name", &name, 128)?;
+    let block = parse_pod_cidr(&cidr)?;
     let prefix = in_range("node_cidr_prefix", prefix.unwrap_or_else(|| i64::from(NODE_CIDR_PREFIX)), 16, 30)?;
     let node_cidr_prefix = u8::try_from(prefix).unwrap_or(NODE_CIDR_PREFIX);
     if block.subnets(node_cidr_prefix) == 0 {
@@ -132,6 +137,7 @@ pub(crate) async fn create(call: &Call<'_>, body: &Map<String, Value>) -> Result
         let message = format!("node_cidr_prefix {prefix} is shorter than the prefix of pod_cidr {cidr}");
         return Err(refuse::invalid("node_cidr_prefix", message, &[&expected], prefix));
     }
+
     let mut cluster = Cluster {
         id: fresh_id(),
         tenant_id: String::new(),
@@ -140,7 +146,7 @@ pub(crate) async fn create(call: &Call<'_>, body: &Map<String, Value>) -> Result
         node_cidr_prefix,
         node_timeout_secs: NODE_TIMEOUT_SECS,
         placement_grace_secs: PLACEMENT_GRACE_SECS,
-        pod_toleration_secs: check_level(&timeouts, call).await?.then_some(POD_TOLERATION_SECS),
+        pod_toleration_secs: check_toleration_support(&timeouts, call).await?.then_some(POD_TOLERATION_SECS),
         pod_security_floor: PodSecurityLevel::Privileged,
         service_cidr: service_ranges::choose_range(call, service_cidr.as_deref(), block).await?,
         load_balancer_cidr: LOAD_BALANCER_CIDR.into(),
@@ -148,6 +154,7 @@ pub(crate) async fn create(call: &Call<'_>, body: &Map<String, Value>) -> Result
         expiry: compute_expiry(call, ttl_secs).await?,
     };
     apply_timeouts(&timeouts, &mut cluster)?;
+
     // Refuse a name that is in use before anything is created.
     call.check(|view| {
         let tenant = call.tenant(view)?;
@@ -155,17 +162,21 @@ pub(crate) async fn create(call: &Call<'_>, body: &Map<String, Value>) -> Result
         name_is_free(view, &tenant.id, &cluster.name, OTHER_NAME)
     })
     .await?;
+
     // Create the objects first: the cluster is not accessible until it is in the directory.
     bootstrap::cluster_objects(call.replica(), &cluster, &call.api.options.serving_ca.get(), call.remaining()).await?;
+
     let entered = call
         .write(|view| {
             let tenant = call.tenant(view)?;
             let name_key = name_is_free(view, &tenant.id, &cluster.name, OTHER_NAME)?;
             service_ranges::check_room(view, &tenant.id, &cluster.service_cidr)?;
+
             let mut cluster = cluster.clone();
             let (policy, same_policy) = policies::read(view, &tenant.id)?;
             cluster.pod_security_floor = policy.pod_security_floor;
             cluster.tenant_id = tenant.id;
+
             let key = tenant_range("clusters", "", &cluster.id).ok_or_else(|| refuse::internal("cluster key"))?;
             let mut compares = tenant.compares;
             compares.extend([Compare::absent(&name_key), Compare::absent(&key), same_policy]);
@@ -174,6 +185,7 @@ pub(crate) async fn create(call: &Call<'_>, body: &Map<String, Value>) -> Result
             call.record_reply(WritePlan::commit(compares, ops, cluster), |cluster| Reply::created(&render(cluster)))
         })
         .await;
+
     match entered {
         Ok(written) => Ok(Reply::created(&render(&written.answer))),
         Err(refusal) => {
@@ -186,6 +198,7 @@ pub(crate) async fn create(call: &Call<'_>, body: &Map<String, Value>) -> Result
     }
 }
 
+/// Checks that no cluster of the tenant has this name, and returns the key of the record that would reserve it.
 pub(crate) fn name_is_free(view: &View, tenant: &str, name: &str, hint: &str) -> Result<quilt_proto::Key, Problem> {
     let key = tenant_range("clusternames", tenant, name)
         .ok_or_else(|| refuse::invalid("name", "name is too long", &["1 to 128 characters"], clip(name)))?;
@@ -195,24 +208,28 @@ pub(crate) fn name_is_free(view: &View, tenant: &str, name: &str, hint: &str) ->
     }
 }
 
-/// `PATCH /api/admin/clusters/{c}`.
+/// Handles `PATCH /api/admin/clusters/{c}`, which changes the timeouts of a cluster.
 pub(crate) async fn set(call: &Call<'_>, id: &str, body: &Map<String, Value>) -> Result<Reply, Problem> {
     call.check(|view| call.operator(view)).await?;
     let timeouts: ClusterTimeouts = fields::read(body)?;
-    check_level(&timeouts, call).await?;
+    check_toleration_support(&timeouts, call).await?;
+
     let written = call
         .write(|view| {
             let mut compares = call.operator(view)?;
             let entry = directory::find(view, id)?.ok_or_else(|| refuse::not_found("cluster"))?;
+
             let mut cluster = entry.cluster.clone();
             apply_timeouts(&timeouts, &mut cluster)?;
             if cluster == entry.cluster {
                 return Ok(WritePlan::Unchanged(cluster));
             }
+
             compares.push(Compare::at(&entry.key, entry.revision));
             let stored = serde_json::to_value(&cluster).map_err(refuse::internal)?;
             Ok(WritePlan::commit(compares, vec![put_record(&entry.key, &stored)], cluster))
         })
         .await?;
+
     Ok(Reply::ok(&render(&written.answer)))
 }

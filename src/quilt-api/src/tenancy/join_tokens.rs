@@ -21,9 +21,9 @@ use crate::response::refuse;
 use crate::response::reply::Reply;
 
 const RESOURCE: &str = "jointokens";
-/// Most tokens of a cluster.
+/// The maximum number of join tokens of a cluster.
 const TOKENS_MAX: usize = 1_000;
-/// Most ended tokens that are deleted with the creation of another one.
+/// The maximum number of ended tokens that the creation of a token cleans up.
 const ENDED_MAX: usize = 100;
 
 pub(crate) async fn create(call: &Call<'_>, cluster: &str, body: &Map<String, Value>) -> Result<Reply, Problem> {
@@ -33,9 +33,11 @@ pub(crate) async fn create(call: &Call<'_>, cluster: &str, body: &Map<String, Va
     let max_uses = max_uses.unwrap_or(JOIN_TOKEN_USES);
     let secret = Secret::generate(SecretKind::JoinToken);
     let token_id = fresh_id();
+
     let written = call
         .write(|view| {
             let (tenant, entry) = call.tenant_cluster(view, cluster)?;
+
             let ttl_secs = in_range("ttl_secs", ttl_secs, 60, 86_400)?.unsigned_abs();
             let bound = tenant.bound;
             let now_ms = call.replica().cluster_time_ms();
@@ -43,10 +45,12 @@ pub(crate) async fn create(call: &Call<'_>, cluster: &str, body: &Map<String, Va
             let ttl_secs = bound.as_ref().map_or(ttl_secs, |bound| bound.limit_ttl(ttl_secs, call.replica()));
             let ttl_ms = (ttl_secs * 1000).max(1);
             let max_uses = in_range("max_uses", max_uses, 1, 1000)?.unsigned_abs();
+
             let key = internal(&entry.cluster.id, RESOURCE, secret.digest().as_str())
                 .ok_or_else(|| refuse::internal("token key"))?;
             let mut compares = tenant.compares;
             compares.push(Compare::absent(&key));
+
             let expires_at = created_at + ttl_secs;
             let mut record = json!({
                 "token_id": token_id, "max_uses": max_uses, "uses_left": max_uses,
@@ -74,6 +78,7 @@ pub(crate) async fn create(call: &Call<'_>, cluster: &str, body: &Map<String, Va
             call.record_reply(WritePlan::commit(compares, ops, answer), Reply::created)
         })
         .await?;
+
     Ok(Reply::created(&written.answer))
 }
 
@@ -106,22 +111,26 @@ pub(crate) async fn revoke(call: &Call<'_>, cluster: &str, token_id: &str) -> Re
     Ok(Reply::success())
 }
 
-/// Returns the digest and the record of the first key among the preconditions of a request. That is the key which has sent
-/// it, also through a login to the console.
+/// Returns the digest and the record of the key that has sent a request, also through a login to the console. It is the
+/// first key among the preconditions of the request.
 fn find_creator(view: &View, compares: &[Compare]) -> Result<Option<(String, KeyRecord)>, ReadError> {
     let mut keys = compares.iter().filter_map(|compare| Key::from_bytes(compare.key.clone()).ok());
     let Some(key) = keys.find(|key| key.parts().resource == CREDENTIALS) else { return Ok(None) };
     Ok(typed_record(view, &key)?.map(|(record, _)| (key.parts().name.to_owned(), record)))
 }
 
-/// Whether a stored token will admit no more nodes. Those of a disabled tenant may become valid again.
+/// Whether a stored token will admit no more nodes. The tokens of a disabled tenant may become valid again.
 fn has_ended(replica: &Replica, view: &View, cluster: &Cluster, key: &Key) -> Result<bool, Problem> {
     let digest = Digest::from_hex(key.parts().name).ok_or_else(|| refuse::internal("the digest of a join token"))?;
-    Ok(find_usable_join_token(replica, view, cluster, &digest)?.is_none()
-        && !find_tenant(view, &cluster.tenant_id)?.0.disabled)
+    if find_usable_join_token(replica, view, cluster, &digest)?.is_some() {
+        return Ok(false);
+    }
+
+    let (tenant, ..) = find_tenant(view, &cluster.tenant_id)?;
+    Ok(!tenant.disabled)
 }
 
-/// Returns the deletions of ended tokens that a full cluster needs for another one.
+/// If the cluster has its maximum of tokens, returns the deletions of ended tokens that make room for a new one.
 fn make_room(replica: &Replica, view: &View, cluster: &Cluster) -> Result<Vec<Op>, Problem> {
     let stored = view.revisions(&build_prefix(&cluster.id)?)?;
     if stored.len() < TOKENS_MAX || !replica.is_active(Feature::RevocableJoinTokens) {

@@ -1,5 +1,5 @@
-//! The range of the Services of a new cluster. Pods reach the API at its first address, which therefore goes into the
-//! certificate of every replica. That limits the number of different ranges.
+//! Chooses the Service CIDR of a new cluster. Pods reach the API at the first address of this range, so that address
+//! goes into the certificate of every replica. That limits the number of different ranges.
 
 use quilt_kube_api::http::problem::Problem;
 use quilt_kube_api::store::cidr::{Ipv4Block, SERVICE_PREFIXES};
@@ -11,21 +11,25 @@ use crate::response::refuse::{self, clip};
 
 const FIELD: &str = "service_cidr";
 
-/// Without a `wanted` range, the default one may overlap that of the `pods`, as released clients expect.
+/// Validates the `wanted` range, or returns the default. Only the default may overlap `pods`, as released clients
+/// expect.
 pub(crate) async fn choose_range(call: &Call<'_>, wanted: Option<&str>, pods: Ipv4Block) -> Result<String, Problem> {
     let Some(text) = wanted else { return Ok(SERVICE_CIDR.to_owned()) };
+
     let expected = ["an IPv4 network with a prefix of 12 to 27, outside of pod_cidr"];
     let invalid = |message: String| refuse::invalid(FIELD, message, &expected, clip(text));
     let block = Ipv4Block::parse_range(text, SERVICE_PREFIXES).map_err(|why| invalid(format!("{FIELD}: {why}")))?;
     if block.overlaps(pods) {
         return Err(invalid(format!("{FIELD} {block} overlaps pod_cidr {pods}")));
     }
+
     if block.to_string() != SERVICE_CIDR && !call.has_feature(Feature::ServiceRanges).await {
         return Err(Problem::unavailable(
             "service_cidr cannot be set while a replica of an earlier release is a member",
         )
         .hint("finish the upgrade of all replicas; quiltd status shows their releases"));
     }
+
     Ok(block.to_string())
 }
 
@@ -34,11 +38,13 @@ pub(crate) fn check_room(view: &View, tenant: &str, range: &str) -> Result<(), P
     if range == SERVICE_CIDR {
         return Ok(());
     }
+
     let clusters = directory::all(view)?;
     let ranges = clusters.iter().map(|cluster| (cluster.tenant_id.as_str(), cluster.service_cidr.as_str()));
     if directory::limit_service_ranges(ranges.chain([(tenant, range)])).contains(range) {
         return Ok(());
     }
+
     let message = format!(
         "too many different values of {FIELD}: a tenant may have {SERVICE_RANGES_EACH_MAX}, and all tenants together \
          {SERVICE_RANGES_MAX}"

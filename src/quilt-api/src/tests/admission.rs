@@ -1,4 +1,5 @@
-//! Writes of both APIs wait for a reviewer, and store what it has answered.
+//! Tests that writes of both APIs wait for an admission reviewer (a webhook or a policy), and store what it has
+//! answered.
 
 use std::sync::Arc;
 
@@ -16,7 +17,8 @@ use serde_json::{Value, json};
 use super::Plane;
 use crate::server::Quilt;
 
-/// Notes in each object which name and uid it has seen, and refuses those that are called `bad`.
+/// A reviewer that annotates each object with the name and uid that it has seen, and refuses objects that are called
+/// `bad`.
 #[derive(Debug, Default)]
 struct Stamper {
     /// The number of questions in each round.
@@ -65,6 +67,7 @@ impl World {
         options.reviewer = Some(Arc::clone(&reviewer) as _);
         let api = Api::new(options, plane.replica.clone());
         plane.quilt = Arc::new(Quilt::new(Arc::clone(&api)));
+
         let cluster = plane.cluster("c", "10.42.0.0/16", 24).await;
         Self { plane, kubernetes: Server::new(api, Vec::new()), reviewer, cluster }
     }
@@ -74,12 +77,13 @@ impl World {
         let request = request.header("authorization", format!("Bearer {}", self.plane.admin));
         let request = request.header("content-type", "application/json");
         let request = request.body(json!({"metadata": metadata}).to_string().into()).expect("a request");
+
         let (parts, body) = self.kubernetes.handle(request).await.expect("a response").into_parts();
         let body = body.collect().await.expect("a body").to_bytes();
         (parts.status.as_u16(), serde_json::from_slice(&body).expect("JSON"))
     }
 
-    /// How many stored objects the reviewer has seen with the name and the uid that they have.
+    /// Counts the stored objects that the reviewer has seen with their final name and uid.
     async fn stamped(&self, kind: ResourceKind) -> usize {
         let stored = kind.list(&self.plane.view().await, &self.cluster, |_| true).expect("read");
         stored.iter().filter(|object| object.annotation("seen") == Some(&stamp(&object.value))).count()
@@ -94,10 +98,14 @@ impl World {
 #[tokio::test]
 async fn the_kubernetes_api_waits_for_a_reviewer() {
     let world = World::start().await;
+
     assert_eq!(world.post_config_map(json!({"generateName": "a-"})).await.0, 201);
-    assert_eq!((world.stamped(CONFIG_MAPS).await, world.take_rounds()), (1, vec![1, 1]));
+    assert_eq!(world.stamped(CONFIG_MAPS).await, 1);
+    assert_eq!(world.take_rounds(), [1, 1]);
+
     let (status, refusal) = world.post_config_map(json!({"name": "bad"})).await;
-    assert_eq!((status, &refusal["message"]), (403, &json!("it is bad")));
+    assert_eq!(status, 403);
+    assert_eq!(refusal["message"], "it is bad");
     assert_eq!(world.stamped(CONFIG_MAPS).await, 1);
 }
 
@@ -107,7 +115,9 @@ async fn the_quilt_api_waits_for_a_reviewer() {
     let node = world.plane.register(&world.cluster, "n1", json!({})).await;
     world.plane.ready(&node).await;
     world.plane.workload(&world.cluster, json!({"name": "w", "replicas": 1, "command": ["true"]}), Some(&node)).await;
-    assert_eq!((world.stamped(NODES).await, world.stamped(WORKLOADS).await), (1, 1));
+
+    assert_eq!(world.stamped(NODES).await, 1);
+    assert_eq!(world.stamped(WORKLOADS).await, 1);
 }
 
 /// All objects of a manifest are asked about together, and one refusal keeps all of them from being stored.
@@ -120,12 +130,17 @@ async fn a_manifest_is_reviewed_as_a_whole() {
         let body = json!({"cluster_id": world.cluster, "application": "shop", "manifest": manifest});
         world.plane.tenant("POST", &format!("/api/k8s/{route}"), body).await.expect(status)
     };
+
     post("diff", &["a", "b", "c"], 200).await;
     assert_eq!(world.take_rounds(), [3, 3]);
+
     assert_eq!(post("apply", &["a", "bad"], 202).await["status"], "failed");
-    assert_eq!((world.stamped(CONFIG_MAPS).await, world.take_rounds()), (0, vec![2, 2]));
+    assert_eq!(world.stamped(CONFIG_MAPS).await, 0);
+    assert_eq!(world.take_rounds(), [2, 2]);
+
     assert_eq!(post("apply", &["a", "b", "c"], 202).await["status"], "succeeded");
-    assert_eq!((world.stamped(CONFIG_MAPS).await, world.take_rounds()), (3, vec![3, 3]));
+    assert_eq!(world.stamped(CONFIG_MAPS).await, 3);
+    assert_eq!(world.take_rounds(), [3, 3]);
 }
 
 /// A policy acts from the next manifest on, and sees the labels of a Namespace that comes with the object.
@@ -138,6 +153,7 @@ async fn policies_review_manifests() {
         let body = json!({"cluster_id": cluster, "application": application, "manifest": manifest});
         plane.tenant("POST", "/api/k8s/apply", body).await.expect(202)
     };
+
     let object = |kind: &str, name: &str, spec: Value| json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": kind, "metadata": {"name": name}, "spec": spec});
     let binding = |name: &str, action: &str| {
         let resources = json!({"namespaceSelector": {"matchLabels": {"action": action}}});
@@ -149,6 +165,7 @@ async fn policies_review_manifests() {
         "validations": [{"expression": "object.metadata.name != 'bad'", "message": "it is bad"}]});
     let all = [object("ValidatingAdmissionPolicy", "p", policy), binding("a", "Deny"), binding("b", "Warn")];
     assert_eq!(apply("policy", &all).await["status"], "succeeded");
+
     for (action, status, issues, code) in
         [("Deny", "failed", "errors", "INVALID_FIELD"), ("Warn", "succeeded", "warnings", "ADMISSION")]
     {
@@ -156,8 +173,10 @@ async fn policies_review_manifests() {
             json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop", "labels": {"action": action}}}),
             json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "bad", "namespace": "shop"}}),
         ];
+
         let report = apply("shop", &documents).await;
-        assert_eq!((&report["status"], &report[issues][0]["code"]), (&json!(status), &json!(code)), "{report}");
+        assert_eq!(report["status"], status, "{report}");
+        assert_eq!(report[issues][0]["code"], code, "{report}");
         assert!(report[issues][0].to_string().contains("it is bad"), "{report}");
     }
 }
@@ -167,6 +186,7 @@ async fn a_node_becomes_ready_although_its_taints_must_not_change() {
     let plane = Plane::start().await;
     let cluster = plane.cluster("c", "10.42.0.0/16", 24).await;
     let node = plane.register(&cluster, "n1", json!({})).await;
+
     let manifest = "
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
@@ -179,6 +199,7 @@ apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 metadata: {name: p}
 spec: {policyName: p, validationActions: [Deny]}";
+
     let body = json!({"cluster_id": cluster, "application": "policy", "manifest": manifest});
     assert_eq!(plane.tenant("POST", "/api/k8s/apply", body).await.expect(202)["status"], "succeeded");
 

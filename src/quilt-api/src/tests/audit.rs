@@ -1,24 +1,26 @@
-//! The audit log of whole requests, on both APIs.
+//! Tests the audit events that whole requests to both APIs produce.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::ConnectInfo;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::{HeaderMap, Request};
 use http_body_util::BodyExt;
+use quilt_kube_api::access::audit::*;
+use quilt_kube_api::{Api, ApiOptions, RootKey, Server};
 use serde_json::{Value, json};
 
 use crate::tests::Plane;
-use quilt_kube_api::access::audit::*;
-use quilt_kube_api::{Api, ApiOptions, RootKey, Server};
-use std::sync::Arc;
-use std::time::Duration;
 
+/// A secret value that must never appear in an event.
 const CANARY: &str = "canary-in-a-coal-mine";
 const EVERYTHING: &str = "apiVersion: audit.k8s.io/v1\nkind: Policy\nrules: [{level: RequestResponse}]";
 
-struct Recorded {
+/// A server with both APIs whose audit events a test can read.
+struct AuditedServer {
     plane: Plane,
     audit: Arc<Audit>,
     server: Server,
@@ -30,7 +32,7 @@ struct Answer {
     body: Value,
 }
 
-impl Recorded {
+impl AuditedServer {
     async fn start(policy: &str, mode: Mode) -> Self {
         let plane = Plane::start().await;
         let audit = Audit::new(Policy::parse(policy.as_bytes()).expect("a policy"), mode);
@@ -48,6 +50,7 @@ impl Recorded {
         }
         let peer: SocketAddr = "203.0.113.7:4711".parse().expect("an address");
         let request = request.extension(ConnectInfo(peer)).body(body.into().into()).expect("a request");
+
         let (parts, body) = self.server.handle(request).await.expect("an answer").into_parts();
         let body = body.collect().await.expect("a body").to_bytes();
         let body = serde_json::from_slice(&body).unwrap_or_default();
@@ -59,7 +62,7 @@ impl Recorded {
         self.send(method, path, &[("x-api-key", &self.plane.key)], body).await
     }
 
-    /// The events since the last call.
+    /// Returns the events since the last call.
     fn events(&self) -> Vec<Value> {
         let next = || match self.audit.next(Duration::ZERO) {
             Next::Write(event) => Some(Value::Object(event.render())),
@@ -80,10 +83,12 @@ impl Recorded {
 #[tokio::test]
 async fn events_have_upstreams_form() {
     let policy = "apiVersion: audit.k8s.io/v1\nkind: Policy\nomitStages: [RequestReceived]\nrules: [{level: Metadata}]";
-    let api = Recorded::start(policy, Mode::Batch).await;
+    let api = AuditedServer::start(policy, Mode::Batch).await;
     let path = "/clusters/default/api/v1/namespaces/default/configmaps/none?x=1";
+
     let answer = api.tenant("GET", path, Value::Null).await;
     assert_eq!(answer.status, 404);
+
     let mut event = api.event();
     let keys = api.plane.tenant("GET", "/api/keys", Value::Null).await.expect(200);
     for time in ["requestReceivedTimestamp", "stageTimestamp"] {
@@ -108,17 +113,19 @@ async fn events_have_upstreams_form() {
 
     let refused = api.send("GET", "/api/v1/pods", &[("authorization", "Bearer qk_wrong")], "").await;
     let event = api.event();
-    assert_eq!((refused.status, &event["user"], &event["responseStatus"]["code"]), (401, &json!({}), &json!(401)));
+    assert_eq!(refused.status, 401);
+    assert_eq!(event["user"], json!({}));
+    assert_eq!(event["responseStatus"]["code"], 401);
 
     api.send("GET", "/healthz", &[], "").await;
     assert_eq!(api.event()["user"]["username"], "system:anonymous");
 
     api.tenant("POST", "/api/clusters", json!({"name": ""})).await;
     let event = api.event();
-    assert_eq!(
-        (&event["verb"], &event["user"]["username"], &event["responseStatus"]["reason"], &event["requestObject"]),
-        (&json!("post"), &json!("quilt:tenant:default"), &json!("UNPROCESSABLE_ENTITY"), &Value::Null)
-    );
+    assert_eq!(event["verb"], "post");
+    assert_eq!(event["user"]["username"], "quilt:tenant:default");
+    assert_eq!(event["responseStatus"]["reason"], "UNPROCESSABLE_ENTITY");
+    assert_eq!(event["requestObject"], Value::Null);
 
     api.send("GET", "/api/admin/tenants", &[("x-quilt-admin-key", &api.plane.admin)], "").await;
     assert_eq!(api.event()["user"]["username"], "quilt:admin");
@@ -128,12 +135,12 @@ async fn events_have_upstreams_form() {
     assert_eq!(stages, ["ResponseStarted", "ResponseComplete"]);
 }
 
-/// Names, namespaces, decisions and errors, with the values that kube-apiserver 1.34 records for the same requests.
+/// Events have the names, namespaces, decisions and errors that kube-apiserver 1.34 records for the same requests.
 #[tokio::test]
 async fn events_name_objects_and_decisions() {
     let policy = "apiVersion: audit.k8s.io/v1\nkind: Policy\nomitStages: [RequestReceived]\nrules:\n\
         - {level: Metadata, namespaces: [shop]}\n- {level: RequestResponse, resources: [{group: '*', resources: [pods]}]}";
-    let api = Recorded::start(policy, Mode::Batch).await;
+    let api = AuditedServer::start(policy, Mode::Batch).await;
     let key = api.plane.tenant("POST", "/api/keys", json!({"name": "alice"})).await.expect(201);
     let viewer = api.plane.tenant("POST", "/api/keys", json!({"role": "view"})).await.expect(201);
     let send = async |key: &Value, method: &str, path: &str, body: &str| {
@@ -141,20 +148,23 @@ async fn events_name_objects_and_decisions() {
         (api.send(method, &format!("/api/v1/namespaces{path}"), &headers, body).await, api.event())
     };
     let named = |name: &str| json!({"metadata": {"name": name}}).to_string();
+
     assert_eq!(api.tenant("POST", "/api/v1/namespaces", json!({"metadata": {"name": "shop"}})).await.status, 201);
     let (_, created) = send(&key, "POST", "/shop/secrets", &named("db")).await;
     let reference = json!({"resource": "secrets", "namespace": "shop", "name": "db", "apiVersion": "v1"});
-    assert_eq!((&created["objectRef"], &created["userAgent"]), (&reference, &json!("ask/1")));
+    assert_eq!(created["objectRef"], reference);
+    assert_eq!(created["userAgent"], "ask/1");
     let user = &created["user"];
-    assert_eq!((&user["uid"], &user["extra"]["quilt.sh/key-name"]), (&key["key_id"], &json!(["alice"])));
+    assert_eq!(user["uid"], key["key_id"]);
+    assert_eq!(user["extra"]["quilt.sh/key-name"], json!(["alice"]));
+
     let (_, twice) = send(&key, "POST", "/shop/secrets", &named("db")).await;
     assert_eq!(twice["responseStatus"]["message"], "secrets \"db\" already exists");
 
     let (_, listed) = send(&viewer, "GET", "/shop/secrets?fieldSelector=metadata.name%3Ddb", "").await;
-    assert_eq!(
-        (&listed["objectRef"], &listed["annotations"]["authorization.k8s.io/decision"]),
-        (&reference, &json!("forbid"))
-    );
+    assert_eq!(listed["objectRef"], reference);
+    assert_eq!(listed["annotations"]["authorization.k8s.io/decision"], "forbid");
+
     let (missing, event) = send(&viewer, "GET", "/default/pods/none", "").await;
     assert_eq!(event["responseObject"], missing.body);
     let reason = event["annotations"]["authorization.k8s.io/reason"].as_str().expect("a reason");
@@ -163,7 +173,9 @@ async fn events_name_objects_and_decisions() {
 
     let (_, deleted) = send(&key, "DELETE", "/shop/secrets/db", "").await;
     let status = &deleted["responseStatus"];
-    assert_eq!((&status["status"], &status["details"]["name"]), (&json!("Success"), &json!("db")));
+    assert_eq!(status["status"], "Success");
+    assert_eq!(status["details"]["name"], "db");
+
     let (_, deleted) = send(&key, "DELETE", "/shop", "").await;
     assert_eq!(
         deleted["objectRef"],
@@ -177,26 +189,29 @@ async fn levels_decide_about_bodies() {
     let policy = "apiVersion: audit.k8s.io/v1\nkind: Policy\nrules:\n\
         - {level: Request, namespaces: [kube-system]}\n\
         - {level: RequestResponse, verbs: [create, get], omitManagedFields: true}\n";
-    let api = Recorded::start(policy, Mode::Batch).await;
+    let api = AuditedServer::start(policy, Mode::Batch).await;
     let object = json!({"metadata": {"name": "a"}, "data": {"colour": "green"}});
+
     for (namespace, has_response) in [("kube-system", false), ("default", true)] {
         let path = format!("/api/v1/namespaces/{namespace}/configmaps");
         assert_eq!(api.tenant("POST", &path, object.clone()).await.status, 201);
         let events = api.events();
-        assert_eq!((events.len(), &events[0]["stage"]), (2, &json!("RequestReceived")), "{events:#?}");
+        assert_eq!(events.len(), 2, "{events:#?}");
+        assert_eq!(events[0]["stage"], "RequestReceived", "{events:#?}");
         assert_eq!(events[1]["requestObject"], object);
         assert_eq!(events[1]["responseObject"]["data"]["colour"].is_string(), has_response);
         assert!(events[1]["responseObject"]["metadata"].get("managedFields").is_none());
     }
+
     api.tenant("GET", "/api/v1/namespaces/default/configmaps", Value::Null).await;
     assert_eq!(api.events(), Vec::<Value>::new(), "a list matches no rule");
 }
 
-/// However a Secret is written or read, and whether that succeeds, its value is not in the log. Nor are keys and tokens,
-/// neither those that were sent nor those that were created.
+/// However a Secret is written or read, and whether or not that succeeds, its value is not in the log. Nor are any keys
+/// and tokens that were sent or created.
 #[tokio::test]
 async fn secrets_are_never_recorded() {
-    let api = Recorded::start(EVERYTHING, Mode::Batch).await;
+    let api = AuditedServer::start(EVERYTHING, Mode::Batch).await;
     let encoded = STANDARD.encode(CANARY);
     let secrets = "/api/v1/namespaces/default/secrets";
     let maps = "/api/v1/namespaces/default/configmaps";
@@ -208,6 +223,7 @@ async fn secrets_are_never_recorded() {
     let applied = json!({"apiVersion": "v1", "kind": "Secret", "data": {"applied": encoded}}).to_string();
     let annotated =
         json!({"metadata": {"annotations": {"kubectl.kubernetes.io/last-applied-configuration": secret.to_string()}}});
+
     let mut written = 0;
     for (method, path, media_type, body) in [
         ("POST", secrets, "application/json", secret.to_string()),
@@ -252,6 +268,7 @@ async fn secrets_are_never_recorded() {
         let body = json!({"cluster_id": "default", "manifest": manifest});
         assert!(api.tenant("POST", &format!("/api/k8s/{path}"), body).await.status < 500);
     }
+
     let all = json!({"cluster_id": "default", "include_secrets": true});
     assert!(api.tenant("POST", "/api/k8s/export", all).await.body.to_string().contains(&encoded));
     let resources = api.tenant("GET", "/api/k8s/resources?cluster_id=default&include_secrets=true", Value::Null).await;
@@ -266,6 +283,7 @@ async fn secrets_are_never_recorded() {
         let answer = api.send("POST", &format!("/api/admin/tenants{path}"), &admin, body).await;
         created.push(answer.body[field].as_str().unwrap_or_else(|| panic!("{path}: {}", answer.body)).to_owned());
     }
+
     let join = api.tenant("POST", "/api/clusters/default/join-tokens", Value::Null).await;
     created.push(join.body["join_token"].as_str().expect("a token").to_owned());
     let in_address = format!("/api/v1/pods?key={}", api.plane.key);
@@ -282,30 +300,35 @@ async fn secrets_are_never_recorded() {
     }
 }
 
-/// Events that find the queue full are lost and counted. In the strict mode requests are refused while events cannot be
-/// written, except those that show what is wrong.
+/// Events that find the queue full are lost and counted. In the strict mode, requests are refused while events cannot
+/// be written, except for health checks.
 #[tokio::test]
 async fn a_failing_log_is_the_operators_choice() {
     for (mode, status) in [(Mode::Batch, 200), (Mode::Blocking, 200), (Mode::BlockingStrict, 503)] {
-        let api = Recorded::start(EVERYTHING, mode).await;
+        let api = AuditedServer::start(EVERYTHING, mode).await;
         assert_eq!(api.audit.alarm(), None);
+
         api.audit.failed("no space left on device".into(), mode != Mode::BlockingStrict);
         assert!(api.audit.alarm().is_some_and(|alarm| alarm.contains("no space left on device")));
         assert_eq!(api.tenant("GET", "/api/clusters", Value::Null).await.status, status, "{mode:?}");
         assert_eq!(api.tenant("GET", "/api/v1/namespaces", Value::Null).await.status, status, "{mode:?}");
         assert_eq!(api.send("GET", "/livez", &[], "").await.status, 200);
+
         api.audit.written(1);
         assert_eq!(api.audit.alarm(), None);
         assert_eq!(api.tenant("GET", "/api/clusters", Value::Null).await.status, 200);
     }
-    let api = Recorded::start(EVERYTHING, Mode::Batch).await;
+
+    let api = AuditedServer::start(EVERYTHING, Mode::Batch).await;
     api.send("GET", "/livez", &[], "").await;
     let Next::Write(event) = api.audit.next(Duration::ZERO) else { panic!("no event") };
     for _ in 0..EVENTS_MAX + 5 {
         api.audit.record((*event).clone());
     }
+
     assert_eq!(api.audit.lost(), 5);
     assert!(api.audit.alarm().is_some_and(|alarm| alarm.contains("5 events are lost")));
+
     api.audit.close();
     assert_eq!(api.events().len(), EVENTS_MAX);
     assert!(matches!(api.audit.next(Duration::ZERO), Next::Closed));

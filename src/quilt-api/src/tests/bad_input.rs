@@ -1,5 +1,5 @@
-//! Invalid requests get the documented status and name the invalid field. Nothing is stored, and the next request
-//! works.
+//! Tests that invalid requests get the documented status and name the invalid field. Nothing is stored, and the next
+//! request works.
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -20,6 +20,7 @@ async fn errors_name_the_invalid_field() {
         spec[field] = value;
         spec
     };
+
     let cases = [
         (&clusters, json!({}), 422, "name"),
         (&clusters, json!({"name": "x"}), 422, "pod_cidr"),
@@ -67,12 +68,14 @@ async fn errors_name_the_invalid_field() {
         (&workloads, json!({"name": "w", "replicas": 1}), 422, "command"),
         (&workloads, spec("command", json!(["a", 1])), 422, "command"),
     ];
+
     for (path, body, status, field) in cases {
         let answer = plane.tenant("POST", path, body.clone()).await;
         let code = if status == 422 { "UNPROCESSABLE_ENTITY" } else { "VALIDATION_FAILED" };
         answer.refused(status, code);
         assert_eq!(answer.body["details"]["field"], field, "{path} {body}: {}", answer.body);
     }
+
     let listed = plane.tenant("GET", &clusters, Value::Null).await.expect(200);
     assert_eq!(listed["clusters"].as_array().map(Vec::len), Some(2));
     assert_eq!(plane.tenant("GET", &workloads, Value::Null).await.expect(200), json!({"workloads": []}));
@@ -84,15 +87,17 @@ async fn errors_name_the_invalid_field() {
     );
 }
 
-/// Invalid JSON, bodies that are too large, unknown routes and methods. Checks run in a fixed order.
+/// Covers invalid JSON, bodies that are too large, and unknown routes and methods. The checks run in a fixed order.
 #[tokio::test]
 async fn malformed_requests_are_refused_in_order() {
     let plane = Plane::start().await;
     let key = [("X-Api-Key", plane.key.as_str())];
+
     plane.send("POST", "/api/clusters", &key, "{").await.refused(400, "BAD_REQUEST");
     plane.send("POST", "/api/clusters", &key, "[]").await.refused(400, "BAD_REQUEST");
     plane.send("POST", "/api/clusters", &key, "").await.refused(422, "UNPROCESSABLE_ENTITY");
     plane.send("POST", "/api/clusters", &key, vec![b' '; (4 << 20) + 1]).await.refused(413, "PAYLOAD_TOO_LARGE");
+
     // The route is checked first, then the credential, then the body.
     plane.send("POST", "/api/clusters", &[("X-Api-Key", "qk_bad")], "{").await.refused(401, "UNAUTHORIZED");
     plane.send("POST", "/api/clusters", &[], "{").await.refused(401, "UNAUTHORIZED");
@@ -105,12 +110,14 @@ async fn malformed_requests_are_refused_in_order() {
     ] {
         plane.send("POST", path, &[(header, "nonsense")], endless()).await.refused(401, "UNAUTHORIZED");
     }
+
     plane.send("GET", "/api/clusters/c/unknown", &[], "").await.refused(404, "NOT_FOUND");
     plane.send("GET", "/api/k8s/unknown", &key, "").await.refused(404, "NOT_FOUND");
     let wrong = plane.send("PUT", "/api/clusters", &key, "").await;
     wrong.refused(405, "METHOD_NOT_ALLOWED");
     assert_eq!(wrong.headers["allow"], "GET, POST");
-    // Types are checked before objects in the path, and these before ranges.
+
+    // Types are checked before the objects in the path, and those objects before ranges.
     let bad_type = plane.tenant("POST", "/api/clusters/none/workloads", json!({"replicas": "x"})).await;
     bad_type.refused(422, "UNPROCESSABLE_ENTITY");
     let bad_range = json!({"name": "w", "replicas": 0, "command": ["x"]});
@@ -118,7 +125,8 @@ async fn malformed_requests_are_refused_in_order() {
     plane.tenant("GET", "/api/clusters", Value::Null).await.expect(200);
 }
 
-/// Bodies are read as editors save them. What is wrong with the others is said with line, column and cause.
+/// A body may have a byte order mark, UTF-16 or Windows line ends. A syntax error is reported with line, column and
+/// cause.
 #[tokio::test]
 async fn bodies_are_read_as_people_save_them() {
     let plane = Plane::start().await;
@@ -126,11 +134,14 @@ async fn bodies_are_read_as_people_save_them() {
     let text = |name: &str| format!("{{\r\n  \"name\": \"{name}\", \"pod_cidr\": \"10.0.0.0/16\"\r\n}}");
     let wide: Vec<u8> = text("ä").encode_utf16().flat_map(u16::to_le_bytes).collect();
     let bodies = [[b"\xEF\xBB\xBF", text("marked").as_bytes()].concat(), [&b"\xFF\xFE"[..], &wide].concat()];
+
     for (body, name) in bodies.into_iter().zip(["marked", "ä"]) {
         assert_eq!(plane.send("POST", "/api/clusters", &key, body).await.expect(201)["name"], name);
     }
+
     let twice = r#"{"name": "first", "name": "last", "pod_cidr": "10.0.0.0/16"}"#;
     assert_eq!(plane.send("POST", "/api/clusters", &key, twice).await.expect(201)["name"], "last");
+
     for (body, expected) in [
         ("{\n  \"name\": \"a\",\n}", "line 3, column 1: a comma after the last value: remove it"),
         ("{“name”: \"a\"}", "line 1, column 2: “ is not a quote of JSON: write \""),
@@ -154,6 +165,7 @@ async fn failed_registrations_use_up_nothing() {
         body[field] = value;
         body
     };
+
     let cases = [
         (with("name", Value::Null), 422, "UNPROCESSABLE_ENTITY"),
         (with("dns_port", json!("53")), 422, "UNPROCESSABLE_ENTITY"),
@@ -167,13 +179,16 @@ async fn failed_registrations_use_up_nothing() {
         (with("public_ip", json!("here")), 400, "VALIDATION_FAILED"),
         (registration("taken"), 409, "NAME_TAKEN"),
     ];
+
     for (body, status, code) in cases {
         plane.try_register(&id, &token, body).await.refused(status, code);
     }
+
     plane.try_register(&id, "qj_unknown", json!({})).await.refused(401, "UNAUTHORIZED");
     plane.try_register("nowhere", &token, json!({})).await.refused(401, "UNAUTHORIZED");
     let other = plane.cluster("other", "10.0.0.0/16", 24).await;
     plane.try_register(&other, &token, registration("fresh")).await.refused(401, "UNAUTHORIZED");
+
     plane.try_register(&id, &token, registration("fresh")).await.expect(201);
     plane.try_register(&id, &token, registration("again")).await.refused(401, "UNAUTHORIZED");
 }

@@ -1,4 +1,4 @@
-//! The operator's routes for budgets and the Pod Security floor, and what a tenant at its budget gets.
+//! Tests the operator's routes for budgets and the Pod Security floor, and the errors that a tenant at its budget gets.
 
 use quilt_api_types::tenants::PodSecurityLevel;
 use quilt_kube_api::store::directory;
@@ -28,12 +28,14 @@ async fn only_the_operator_sets_a_budget() {
         tenant["budget"],
         json!({"bytes": -1, "objects": 1_000_000, "pods": 5, "clusters": 1_000, "requests": 70, "backup_bytes": -1})
     );
+
     for (enforced, requests) in [(false, None), (true, Some(70))] {
         plane.operator("PATCH", "/api/admin/budgets", json!({"enforced": enforced})).await.expect(200);
         let list = plane.operator("GET", "/api/admin/tenants", Value::Null).await.expect(200);
         assert_eq!(list["budgets_enforced"], enforced);
         assert_eq!(requests_per_minute(&plane.view().await, "default"), Ok(requests));
     }
+
     assert_eq!(plane.operator("DELETE", BUDGET, Value::Null).await.expect(200)["budget"]["pods"], 200_000);
 }
 
@@ -42,9 +44,11 @@ async fn clusters_are_limited_and_free_their_share() {
     let plane = Plane::start().await;
     let before = usage(&plane).await;
     plane.operator("PATCH", BUDGET, json!({"clusters": 2})).await.expect(200);
+
     let second = plane.cluster("second", "10.0.0.0/16", 24).await;
     let with_second = usage(&plane).await;
     assert!(with_second["objects"].as_i64() > before["objects"].as_i64().map(|objects| objects + 10), "{with_second}");
+
     let refused = plane.tenant("POST", "/api/clusters", json!({"name": "third", "pod_cidr": "10.0.0.0/16"})).await;
     refused.refused(403, "BUDGET_EXCEEDED");
     assert!(refused.body["error"].to_string().contains("clusters, requested: 1, used: 2, limited: 2"), "{refused:?}");
@@ -55,7 +59,7 @@ async fn clusters_are_limited_and_free_their_share() {
     assert_eq!(usage(&plane).await["objects"], before["objects"]);
 }
 
-/// Also what a tenant stores outside its clusters. What exists keeps running, and can be deleted.
+/// The budget also covers what a tenant stores outside its clusters. Existing objects keep running, and can be deleted.
 #[tokio::test]
 async fn every_route_that_stores_something_is_bound() {
     let plane = Plane::start().await;
@@ -77,8 +81,9 @@ async fn every_route_that_stores_something_is_bound() {
         plane.tenant("POST", path, body).await.refused(403, "BUDGET_EXCEEDED");
     }
     plane.try_register("default", &join_token, super::registration("late")).await.refused(403, "BUDGET_EXCEEDED");
+
     let headers = [("X-Api-Key", plane.key.as_str()), ("Idempotency-Key", "k")];
-    // Its 404 would be recorded in the tenant range.
+    // The 404 of this request would be recorded for its idempotency key, which needs room too.
     plane.send("POST", "/api/clusters/none/reconcile", &headers, "").await.refused(403, "BUDGET_EXCEEDED");
 
     plane.ready(&node).await;
@@ -95,6 +100,7 @@ async fn every_cluster_has_the_floor_of_its_tenant() {
     let headers = [("X-Api-Key", key)];
     let cluster = |name: &str| json!({"name": name, "pod_cidr": "10.0.0.0/16"}).to_string();
     plane.send("POST", "/api/clusters", &headers, cluster("before")).await.expect(201);
+
     let path = format!("/api/admin/tenants/{id}/pod-security");
     plane.operator("PATCH", &path, json!({"floor": "strict"})).await.refused(400, "VALIDATION_FAILED");
     let tenant = plane.operator("PATCH", &path, json!({"floor": "baseline"})).await.expect(200);
@@ -108,6 +114,7 @@ async fn every_cluster_has_the_floor_of_its_tenant() {
     let baseline = PodSecurityLevel::Baseline;
     let privileged = PodSecurityLevel::Privileged;
     assert_eq!(floors, [("after", baseline), ("before", baseline), ("default", privileged)]);
+
     plane.operator("DELETE", &format!("/api/admin/tenants/{id}"), Value::Null).await.expect(200);
     assert_eq!(TenantPolicy::read(&plane.view().await, id), Ok(TenantPolicy::default()));
 }

@@ -26,28 +26,33 @@ pub(super) fn check(method: &str, uri: &str, answer: &Answer, reads: &Reads) {
         assert_eq!(answer.status, 405, "{method} {uri} is not allowed");
         return;
     };
+
     let place = format!("{method} {}", path.template);
     let status = answer.status.to_string();
     let described = &DOCUMENT["paths"][path.template][method.to_ascii_lowercase()]["responses"][&status];
     let described = resolve(described);
     assert!(described.is_object(), "{place}: the document lacks the answer {status} {}", answer.body);
+
     let headers = described["headers"].as_object().expect("every answer has headers");
-    const OF_HTTP: [&str; 3] = ["content-type", "content-length", "date"];
-    for name in answer.headers.keys().filter(|name| !OF_HTTP.contains(&name.as_str())) {
+    const STANDARD_HEADERS: [&str; 3] = ["content-type", "content-length", "date"];
+    for name in answer.headers.keys().filter(|name| !STANDARD_HEADERS.contains(&name.as_str())) {
         let is_described = headers.keys().any(|header| header.eq_ignore_ascii_case(name.as_str()));
         assert!(is_described, "{place}: the document lacks the header {name} of {status}");
     }
+
     match described.pointer("/content/application~1json/schema") {
         Some(schema) => {
             conforms(schema, &answer.body, "").unwrap_or_else(|error| panic!("{place}: {status}{error}"));
         }
         None => assert_eq!(answer.body, Value::Null, "{place}: {status} has no body"),
     }
+
     if answer.status >= 400 {
         let codes = &path.errors(operation)[&answer.status];
         let code = answer.body["error_code"].as_str();
         assert!(codes.iter().any(|known| Some(known.word()) == code), "{place}: the document lacks {code:?}");
     }
+
     check_request(&place, operation, reads);
 }
 
@@ -56,6 +61,7 @@ fn check_request(place: &str, operation: &Operation, reads: &Reads) {
     let Some(name) = &reads.request else { return };
     let documented = operation.request.map(reference).unwrap_or_default();
     assert_eq!(referenced(&documented), Some(name.as_str()), "{place}: type of the request");
+
     for (field, (min, max)) in &reads.ranges {
         let schema = field.split('.').fold(&REQUESTS[name], |object, field| {
             &referenced(object).map_or(object, |name| &REQUESTS[name])["properties"][field]
@@ -65,6 +71,7 @@ fn check_request(place: &str, operation: &Operation, reads: &Reads) {
     }
 }
 
+/// Follows a `$ref` into the document.
 fn resolve(described: &Value) -> &Value {
     match described["$ref"].as_str().and_then(|reference| reference.strip_prefix('#')) {
         Some(pointer) => DOCUMENT.pointer(pointer).unwrap_or_else(|| panic!("{pointer} is missing")),
@@ -72,14 +79,15 @@ fn resolve(described: &Value) -> &Value {
     }
 }
 
-/// Checks a value against a schema. Fields that the schema does not list are errors, unless it says that there may be
-/// some.
+/// Checks a value against a schema. A field that the schema does not list is an error, unless the schema allows
+/// additional fields.
 fn conforms(schema: &Value, value: &Value, at: &str) -> Result<(), String> {
     let schema = resolve(schema);
     if let Some(choices) = schema["oneOf"].as_array() {
         let results = choices.iter().map(|choice| conforms(choice, value, at));
         return results.reduce(|first, next| if first.is_ok() { first } else { next.or(first) }).unwrap_or(Ok(()));
     }
+
     let kind = match value {
         Value::Number(number) if number.is_i64() || number.is_u64() => "integer",
         other => crate::request::fields::type_name(other),
@@ -96,6 +104,7 @@ fn conforms(schema: &Value, value: &Value, at: &str) -> Result<(), String> {
     if let Some(words) = schema["enum"].as_array().filter(|words| !words.contains(value)) {
         return Err(format!("{at} is {value}, not one of {words:?}"));
     }
+
     match value {
         Value::Object(fields) => {
             for name in schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str) {
@@ -138,6 +147,7 @@ fn differences_are_found() {
     let schema = json!({"$ref": "#/components/schemas/Node"});
     let node = DOCUMENT["components"]["schemas"]["Node"]["examples"][0].clone();
     assert_eq!(conforms(&schema, &node, ""), Ok(()));
+
     let with = |name: &str, value: Value| {
         let mut node = node.clone();
         node[name] = value;
@@ -148,20 +158,24 @@ fn differences_are_found() {
     assert!(with("created_at", json!(1.5)));
     assert!(with("state", json!("asleep")));
     assert!(with("taints", json!([{"key": "a"}])));
+
     let mut missing = node.clone();
     missing.as_object_mut().expect("object").remove("id");
     assert!(conforms(&schema, &missing, "").is_err());
 }
 
-/// Every operation has a handler. An id of the document names one function in generated clients.
+/// Every operation has a handler, and a unique id, since the id names a function in generated clients.
 #[tokio::test]
 async fn every_operation_is_served() {
     let plane = Plane::start().await;
     let cluster = plane.cluster("c", "10.0.0.0/16", 24).await;
+
     let mut ids = std::collections::BTreeSet::new();
     for path in paths() {
         for operation in path.operations {
-            assert!(ids.insert(operation.id), "{} is the id of two operations", operation.id);
+            let is_unique = ids.insert(operation.id);
+            assert!(is_unique, "{} is the id of two operations", operation.id);
+
             let node = plane.register(&cluster, operation.id, json!({})).await;
             let join_token = plane.join_token(&cluster, 1).await;
             let (header, value) = match path.credential() {
@@ -171,6 +185,7 @@ async fn every_operation_is_served() {
                 Credential::NodeToken => ("X-Quilt-Node-Token", node.token.as_str()),
                 Credential::AdminKey => ("X-Quilt-Admin-Key", plane.admin.as_str()),
             };
+
             let is_agents = matches!(path.credential(), Credential::JoinToken | Credential::NodeToken);
             let mut uri = path.template.to_owned();
             for id in path.ids() {
@@ -181,6 +196,7 @@ async fn every_operation_is_served() {
                 };
                 uri = uri.replace(&format!("{{{id}}}"), value);
             }
+
             let answer = plane.send(operation.method, &uri, &[(header, value)], "").await;
             assert_ne!(answer.body["error"], "route not found", "{} {uri}", operation.method);
             assert_ne!(answer.status, 401, "{} {uri}", operation.method);
@@ -188,7 +204,8 @@ async fn every_operation_is_served() {
     }
 }
 
-/// Other handlers take their request apart, so that the compiler names a field that nothing reads.
+/// Every field of a heartbeat has an effect. Other handlers destructure their request, so for them the compiler finds a
+/// field that nothing reads.
 #[tokio::test]
 async fn every_field_of_a_heartbeat_changes_the_node() {
     const NOT_STORED: [&str; 2] = ["metrics", "usage"];
@@ -202,15 +219,17 @@ async fn every_field_of_a_heartbeat_changes_the_node() {
         "devices": {"example.com/card": {"capacity": 2, "healthy": 1}}, "features": {"declared": ["A"]},
         "images": [{"names": ["a:1"], "size_bytes": 7}],
     });
+
     let plane = Plane::start().await;
     let cluster = plane.cluster("c", "10.0.0.0/16", 24).await;
     let fields = REQUESTS["Heartbeat"]["properties"].as_object().expect("fields").keys();
     for field in fields.filter(|field| !NOT_STORED.contains(&field.as_str())) {
         let node = plane.register(&cluster, &field.replace('_', "-"), json!({})).await;
         plane.ready(&node).await;
-        // Some fields are read only beside these.
+        // Some fields are read only together with `capacity` or `system`.
         let mut body = json!({"state": "ready", "capacity": {"cpu": "8"}, "system": {"os_image": "Ubuntu"}});
         plane.agent(&node, "POST", "heartbeat", body.clone()).await.expect(200);
+
         let before = plane.view().await.revision();
         body[field] = samples[field].clone();
         plane.agent(&node, "POST", "heartbeat", body).await.expect(200);

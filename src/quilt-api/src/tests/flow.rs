@@ -1,4 +1,4 @@
-//! The main flow, from creating a tenant to deleting its cluster.
+//! Tests the main flow of the Quilt API, from creating a tenant to deleting its cluster.
 
 use quilt_kube_api::store::{NAMESPACES, SERVICES};
 use serde_json::{Value, json};
@@ -19,10 +19,10 @@ async fn a_tenant_runs_a_workload() {
     let cluster = plane.send("POST", "/api/clusters", &as_acme, body).await.expect(201);
     let id = cluster["id"].as_str().expect("id").to_owned();
     assert_eq!(cluster["tenant_id"], tenant["tenant_id"]);
-    assert_eq!(
-        (&cluster["node_cidr_prefix"], &cluster["node_timeout_secs"], &cluster["placement_grace_secs"]),
-        (&json!(24), &json!(40), &json!(30))
-    );
+    assert_eq!(cluster["node_cidr_prefix"], 24);
+    assert_eq!(cluster["node_timeout_secs"], 40);
+    assert_eq!(cluster["placement_grace_secs"], 30);
+
     let view = plane.view().await;
     assert_eq!(NAMESPACES.list(&view, &id, |_| true).expect("read").len(), 4);
     assert!(SERVICES.get(&view, &id, "default", "kubernetes").expect("read").is_some());
@@ -31,8 +31,10 @@ async fn a_tenant_runs_a_workload() {
 
     let path = format!("/api/clusters/{id}");
     let token = plane.send("POST", &format!("{path}/join-tokens"), &as_acme, r#"{"ttl_secs": 60}"#).await.expect(201);
-    assert_eq!((&token["cluster_id"], &token["max_uses"]), (&json!(id), &json!(1)));
+    assert_eq!(token["cluster_id"], json!(id));
+    assert_eq!(token["max_uses"], 1);
     let join = token["join_token"].as_str().expect("token").to_owned();
+
     let joined = plane.try_register(&id, &join, registration("node-a")).await.expect(201);
     let node_id = joined["node"]["id"].as_str().expect("id").to_owned();
     assert_eq!(
@@ -61,44 +63,42 @@ async fn a_tenant_runs_a_workload() {
     };
     let shown = plane.send("GET", &format!("{path}/nodes/{node_id}"), &as_acme, "").await.expect(200);
     assert_eq!(shown, json!({"node": joined["node"], "allocation": joined["allocation"]}));
+
     assert_eq!(
         plane.agent(&agent, "POST", "heartbeat", json!({"state": "ready"})).await.expect(200),
         json!({"success": true})
     );
     let nodes = plane.send("GET", &format!("{path}/nodes"), &as_acme, "").await.expect(200);
-    assert_eq!((&nodes["nodes"][0]["state"], &nodes["nodes"][0]["schedulable"]), (&json!("ready"), &json!(true)));
+    assert_eq!(nodes["nodes"][0]["state"], "ready");
+    assert_eq!(nodes["nodes"][0]["schedulable"], true);
     assert!(nodes["nodes"][0]["last_heartbeat_at"].is_u64());
     assert_eq!(plane.agent(&agent, "GET", "allocation", Value::Null).await.expect(200), joined["allocation"]);
 
     let spec = json!({"name": "web", "replicas": 1, "image": "web:1", "command": ["/bin/web", "--port", "80"],
         "environment": {"MODE": "live"}, "something": {"new": [1, null]}});
     let workloads = format!("{path}/workloads");
-    let (made, ()) = tokio::join!(plane.send("POST", &workloads, &as_acme, spec.to_string()), async {
-        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-        plane.place(&id, Some(&agent)).await;
-    });
-    let made = made.expect(201);
+    let request = plane.send("POST", &workloads, &as_acme, spec.to_string());
+    let made = plane.place_during(&id, Some(&agent), request).await.expect(201);
     assert_eq!(made["spec"], spec);
     assert_eq!(
         made["status"],
         json!({"replicas": 1, "pending": 0, "assigned": 1, "running": 0, "failed": 0, "observed_generation": 1})
     );
-    assert_eq!((&made["generation"], &made["source"]), (&json!(1), &Value::Null));
+    assert_eq!(made["generation"], 1);
+    assert_eq!(made["source"], Value::Null);
 
     let list = plane.agent(&agent, "GET", "placements", Value::Null).await;
     let tag = list.headers["etag"].to_str().expect("tag").to_owned();
     let list = list.expect(200);
     let assignment = &list["assignments"][0];
     let placement = assignment["placement"]["id"].as_str().expect("id").to_owned();
-    assert_eq!(
-        (&assignment["placement"]["state"], &assignment["placement"]["node_id"]),
-        (&json!("assigned"), &json!(node_id))
-    );
-    assert_eq!((&assignment["workload"]["id"], &assignment["terminating"]), (&made["id"], &json!(false)));
-    assert_eq!(
-        (&assignment["pod"]["kind"], &assignment["materials"]),
-        (&json!("Pod"), &json!({"env": {}, "files": {}}))
-    );
+    assert_eq!(assignment["placement"]["state"], "assigned");
+    assert_eq!(assignment["placement"]["node_id"], json!(node_id));
+    assert_eq!(assignment["workload"]["id"], made["id"]);
+    assert_eq!(assignment["terminating"], false);
+    assert_eq!(assignment["pod"]["kind"], "Pod");
+    assert_eq!(assignment["materials"], json!({"env": {}, "files": {}}));
+
     let headers = [("X-Quilt-Node-Token", agent.token.as_str()), ("If-None-Match", tag.as_str())];
     assert_eq!(plane.send("GET", &agent.path("placements"), &headers, "").await.status, 304);
 
@@ -107,12 +107,13 @@ async fn a_tenant_runs_a_workload() {
         .agent(&agent, "POST", &report, json!({"state": "running", "container_id": "ctr-1", "message": null}))
         .await
         .expect(200);
+
     let placements = plane.send("GET", &format!("{path}/placements"), &as_acme, "").await.expect(200);
     let shown = &placements["placements"][0];
-    assert_eq!(
-        (&shown["state"], &shown["container_id"], &shown["message"]),
-        (&json!("running"), &json!("ctr-1"), &Value::Null)
-    );
+    assert_eq!(shown["state"], "running");
+    assert_eq!(shown["container_id"], "ctr-1");
+    assert_eq!(shown["message"], Value::Null);
+
     let workload = format!("{path}/workloads/{}", made["id"].as_str().expect("id"));
     let shown = plane.send("GET", &workload, &as_acme, "").await.expect(200);
     assert_eq!(shown["status"]["running"], 1);
@@ -124,10 +125,8 @@ async fn a_tenant_runs_a_workload() {
 
     plane.send("POST", &format!("{path}/reconcile"), &as_acme, "").await.expect(200);
     let capabilities = plane.send("GET", &format!("{path}/capabilities"), &as_acme, "").await.expect(200);
-    assert_eq!(
-        (&capabilities["capabilities"]["drain"], &capabilities["metadata"]["kubernetes_path"]),
-        (&json!(true), &json!(format!("/clusters/{id}")))
-    );
+    assert_eq!(capabilities["capabilities"]["drain"], true);
+    assert_eq!(capabilities["metadata"]["kubernetes_path"], json!(format!("/clusters/{id}")));
 
     plane.send("DELETE", &workload, &as_acme, "").await.expect(200);
     plane.send("DELETE", &workload, &as_acme, "").await.refused(404, "NOT_FOUND");
@@ -152,6 +151,7 @@ async fn clusters_and_tenants_are_deleted() {
         .tenant("POST", "/api/clusters", json!({"name": "one", "pod_cidr": "10.0.0.0/16"}))
         .await
         .refused(409, "NAME_TAKEN");
+
     let node = plane.register(&id, "n", json!({})).await;
     let token = plane.join_token(&id, 5).await;
     plane.tenant("DELETE", &format!("/api/clusters/{id}"), Value::Null).await.expect(200);
@@ -159,6 +159,7 @@ async fn clusters_and_tenants_are_deleted() {
     plane.agent(&node, "GET", "placements", Value::Null).await.refused(401, "UNAUTHORIZED");
     plane.try_register(&id, &token, registration("m")).await.refused(401, "UNAUTHORIZED");
     plane.tenant("GET", &format!("/api/clusters/{id}/nodes"), Value::Null).await.refused(404, "NOT_FOUND");
+
     let again = plane.cluster("one", "10.0.0.0/16", 24).await;
     assert_ne!(id, again);
     plane.tenant("DELETE", "/api/clusters/default", Value::Null).await.refused(409, "BUILT_IN");
@@ -166,21 +167,27 @@ async fn clusters_and_tenants_are_deleted() {
 
     let acme = plane.operator("POST", "/api/admin/tenants", json!({"name": "acme"})).await.expect(201);
     plane.operator("POST", "/api/admin/tenants", json!({"name": "acme"})).await.refused(409, "NAME_TAKEN");
+
     let tenant = acme["tenant_id"].as_str().expect("id");
     let first = acme["api_key"].as_str().expect("key");
     let second = plane.operator("POST", &format!("/api/admin/tenants/{tenant}/keys"), Value::Null).await.expect(201);
     let second_key = second["api_key"].as_str().expect("key");
     let as_key = async |key: &str| plane.send("GET", "/api/clusters", &[("X-Api-Key", key)], "").await.status;
-    assert_eq!((as_key(first).await, as_key(second_key).await), (200, 200));
+    assert_eq!(as_key(first).await, 200);
+    assert_eq!(as_key(second_key).await, 200);
+
     let revoke = format!("/api/admin/tenants/{tenant}/keys/{}", second["key_id"].as_str().expect("id"));
     plane.operator("DELETE", &revoke, Value::Null).await.expect(200);
     plane.operator("DELETE", &revoke, Value::Null).await.refused(404, "NOT_FOUND");
-    assert_eq!((as_key(first).await, as_key(second_key).await), (200, 401));
+    assert_eq!(as_key(first).await, 200);
+    assert_eq!(as_key(second_key).await, 401);
+
     let path = format!("/api/admin/tenants/{tenant}");
     plane.operator("PATCH", &path, json!({"disabled": true})).await.expect(200);
     assert_eq!(as_key(first).await, 401);
     plane.operator("PATCH", &path, json!({"disabled": false})).await.expect(200);
     assert_eq!(as_key(first).await, 200);
+
     let tenants = plane.operator("GET", "/api/admin/tenants", Value::Null).await.expect(200);
     assert_eq!(tenants["tenants"].as_array().map(Vec::len), Some(2));
     plane.operator("DELETE", &path, Value::Null).await.expect(200);
@@ -188,7 +195,8 @@ async fn clusters_and_tenants_are_deleted() {
     plane.operator("DELETE", &path, Value::Null).await.refused(404, "NOT_FOUND");
 
     let set = plane.operator("PATCH", "/api/admin/clusters/default", json!({"node_timeout_secs": 5})).await.expect(200);
-    assert_eq!((&set["node_timeout_secs"], &set["placement_grace_secs"]), (&json!(5), &json!(30)));
+    assert_eq!(set["node_timeout_secs"], 5);
+    assert_eq!(set["placement_grace_secs"], 30);
     plane
         .operator("PATCH", "/api/admin/clusters/default", json!({"node_timeout_secs": 4}))
         .await
@@ -226,6 +234,7 @@ async fn credentials_are_limited_to_their_routes() {
         .send("GET", "/api/admin/tenants", &[("Authorization", &format!("Bearer {}", plane.admin))], "")
         .await
         .expect(200);
+
     // A valid X-Api-Key takes precedence over a bearer token, but an invalid one does not.
     let bearer = format!("Bearer {}", plane.key);
     plane.send("GET", "/api/clusters", &[("X-Api-Key", "qk_bad"), ("Authorization", &bearer)], "").await.expect(200);
@@ -239,6 +248,7 @@ async fn health_and_common_headers() {
     let health = plane.send("GET", "/health", &[("X-Request-Id", "abc")], "").await;
     assert_eq!(health.headers["x-request-id"], "abc");
     assert_eq!(health.expect(200), json!({"status": "ok"}));
+
     let stale = plane.tenant("GET", "/api/clusters?consistency=stale", Value::Null).await;
     assert_eq!(stale.headers["x-quilt-stale"], "true");
     assert_eq!(stale.expect(200)["clusters"][0]["id"], "default");

@@ -1,4 +1,4 @@
-//! Join tokens are listed, revoked and limited, and end with their creator.
+//! Tests that join tokens are listed, revoked and limited in number, and end with the key that has created them.
 
 use quilt_kube_api::access::authn::secret::Digest;
 use quilt_kube_api::access::authn::token::internal;

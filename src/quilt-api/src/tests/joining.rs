@@ -1,4 +1,4 @@
-//! How a kubelet joins a tenant's cluster: what it reads without a credential, its certificates, and its subnet.
+//! Tests how a kubelet joins a tenant's cluster: what it reads without a credential, its certificates, and its subnet.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,12 +25,14 @@ const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
 const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 const TOKEN: &str = "abcdef.0123456789abcdef";
 
+/// The identity with which a request is sent.
 #[derive(Clone, Copy)]
 enum Client {
     Admin,
     Anonymous,
+    /// A client with the bootstrap token [`TOKEN`].
     Token,
-    /// That of node `n1`.
+    /// The kubelet of the node `n1`.
     Kubelet,
 }
 
@@ -53,6 +55,7 @@ impl World {
         Self { plane, server, cluster }
     }
 
+    /// Runs one round of the leader's loop for joining nodes.
     async fn check(&self) {
         Checker::default().check(&self.server.api().writer).await.expect("checked");
     }
@@ -75,6 +78,7 @@ impl World {
                 .header("impersonate-user", "system:node:n1")
                 .header("impersonate-group", "system:nodes"),
         };
+
         let body = if body.is_null() { Body::empty() } else { body.to_string().into() };
         answer(&self.server, request.body(body).expect("a request")).await
     }
@@ -98,7 +102,7 @@ impl World {
         self.send(client, "POST", "/api/v1/nodes", json!({"metadata": {"name": name}, "spec": spec})).await
     }
 
-    /// For how long a new Pod tolerates a lost node.
+    /// Returns for how long a new Pod tolerates a lost node.
     async fn toleration(&self, cluster: &str) -> Value {
         let pod = json!({"metadata": {"generateName": "p"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
         let mut pod =
@@ -129,6 +133,7 @@ async fn cluster_info_follows_the_tokens() {
     let world = World::start().await;
     world.token("abcdef", LATER).await;
     world.token("former", "2020-01-01T00:00:00Z").await;
+
     world.check().await;
     let info = world.get(Client::Admin, INFO).await.expect(200);
     assert_eq!(keys(&info), ["jws-kubeconfig-abcdef", "kubeconfig"]);
@@ -137,6 +142,7 @@ async fn cluster_info_follows_the_tokens() {
     let expected = json!({"server": server, "certificate-authority-data": STANDARD.encode("the CA")});
     assert_eq!(kubeconfig["clusters"], json!([{"name": "", "cluster": expected}]));
     world.get(Client::Admin, &format!("{TOKENS}/bootstrap-token-former")).await.expect(404);
+
     let before = world.plane.view().await.revision();
     world.check().await;
     assert_eq!(world.plane.view().await.revision(), before, "nothing has changed");
@@ -149,25 +155,29 @@ async fn cluster_info_follows_the_tokens() {
     let own = json!({"data": {"kubeconfig": "server: https://balancer.example\n"}});
     world.send(Client::Admin, "PATCH", INFO, own.clone()).await.expect(200);
     assert_eq!(world.get(Client::Anonymous, INFO).await.expect(200)["data"]["kubeconfig"], own["data"]["kubeconfig"]);
+
     world.send(Client::Admin, "DELETE", &format!("{TOKENS}/bootstrap-token-abcdef"), Value::Null).await.expect(200);
     world.check().await;
     assert_eq!(world.get(Client::Admin, INFO).await.expect(200)["data"], own["data"]);
+
     world.send(Client::Admin, "DELETE", INFO, Value::Null).await.expect(200);
     world.check().await;
     assert_eq!(world.get(Client::Admin, INFO).await.expect(200)["data"]["kubeconfig"], info["data"]["kubeconfig"]);
 }
 
-/// Roles decide on the public documents, and no binding opens anything else. A cluster without a token looks like one
-/// that does not exist.
+/// RBAC decides on the public documents, and no binding opens anything else. A cluster without a bootstrap token looks
+/// like a cluster that does not exist.
 #[tokio::test]
 async fn anonymous_clients_reach_only_public_documents() {
     let world = World::start().await;
     let missing = world.send_to("nowhere", Client::Anonymous, "GET", INFO, Value::Null).await.expect(401);
     assert_eq!(world.get(Client::Anonymous, INFO).await.expect(401), missing);
     world.send_to("default", Client::Anonymous, "GET", INFO, Value::Null).await.expect(200);
+
     world.token("abcdef", LATER).await;
     world.get(Client::Anonymous, INFO).await.expect(200);
     assert_eq!(world.get(Client::Anonymous, "/openid/v1/jwks").await.expect(401), missing);
+
     let binding = format!("{RBAC}/namespaces/kube-public/rolebindings/kubeadm:bootstrap-signer-clusterinfo");
     world.send(Client::Admin, "PATCH", &binding, json!({"subjects": null})).await.expect(200);
     assert_eq!(world.get(Client::Anonymous, INFO).await.expect(401), missing);
@@ -176,6 +186,7 @@ async fn anonymous_clients_reach_only_public_documents() {
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "cluster-admin"}});
     let bound = world.send(Client::Admin, "POST", &format!("{RBAC}/clusterrolebindings"), all).await;
     assert!(bound.headers["warning"].to_str().expect("text").contains("reach only kube-public/cluster-info"));
+
     for open in [INFO, "/openid/v1/jwks", "/.well-known/openid-configuration"] {
         world.get(Client::Anonymous, open).await.expect(200);
     }
@@ -196,12 +207,13 @@ fn signing_request(signer: &str, node: &str, names: &[&str]) -> Value {
         "signerName": format!("kubernetes.io/{signer}"), "usages": ["digital signature", usage]}})
 }
 
-/// With a token a kubelet reads its configuration and gets a client certificate; with that, serving certificates for the
-/// addresses of its Node.
+/// With a bootstrap token, a kubelet reads its configuration and gets a client certificate. With that certificate it
+/// gets serving certificates for the addresses of its Node.
 #[tokio::test]
 async fn a_token_is_enough_to_join() {
     let world = World::start().await;
     world.token("abcdef", LATER).await;
+
     for (name, key, field, expected) in [
         ("kubeadm-config", "ClusterConfiguration", "/networking/podSubnet", "10.42.0.0/22"),
         ("kubelet-config", "kubelet", "/clusterDNS/0", "10.96.0.10"),
@@ -213,6 +225,7 @@ async fn a_token_is_enough_to_join() {
     }
     world.get(Client::Token, "/api/v1/nodes/n1").await.expect(404);
     world.get(Client::Token, TOKENS).await.expect(403);
+
     let is_issued = async |client, request| {
         world.send(client, "POST", REQUESTS, request).await.expect(201)["status"]["certificate"].is_string()
     };
@@ -224,6 +237,7 @@ async fn a_token_is_enough_to_join() {
     world.create_node(Client::Kubelet, "n1", json!({})).await.expect(201);
     let status = json!({"status": {"addresses": addresses}});
     world.send(Client::Kubelet, "PATCH", "/api/v1/nodes/n1/status", status).await.expect(200);
+
     for _first_and_renewed in 0..2 {
         assert!(is_issued(Client::Kubelet, serving("n1", &["n1", "192.0.2.1"])).await);
     }
@@ -240,6 +254,7 @@ async fn a_kubelet_deletes_only_its_own_resource_slices() {
         let spec = json!({"nodeName": node, "driver": "gpu.example", "pool": {"name": node, "resourceSliceCount": 1}});
         world.send(Client::Admin, "POST", SLICES, json!({"metadata": {"name": name}, "spec": spec})).await.expect(201);
     }
+
     for (rest, status) in [
         ("", 403),
         ("/c", 403),
@@ -249,20 +264,25 @@ async fn a_kubelet_deletes_only_its_own_resource_slices() {
     ] {
         world.send(Client::Kubelet, "DELETE", &format!("{SLICES}{rest}"), Value::Null).await.expect(status);
     }
+
     let left = world.get(Client::Admin, SLICES).await.expect(200);
-    assert_eq!((&left["items"][0]["metadata"]["name"], &left["items"][1]), (&json!("c"), &Value::Null));
+    assert_eq!(left["items"][0]["metadata"]["name"], "c");
+    assert_eq!(left["items"][1], Value::Null);
 }
 
-/// Agents and kubelets take subnets from one range. A Node that finds none free gets the next one that is released.
+/// Agents and kubelets take subnets from one range. A Node that finds no free subnet gets the next one that is
+/// released.
 #[tokio::test]
 async fn kubelets_and_agents_share_the_subnets() {
     let world = World::start().await;
     let agent = async |name| world.plane.register(&world.cluster, name, json!({})).await.answer["allocation"].take();
     assert_eq!(agent("a1").await["pod_cidr"], "10.42.0.0/24");
+
     world.create_node(Client::Kubelet, "n1", json!({"podCIDR": "10.42.3.0/24"})).await.expect(403);
     let node = world.create_node(Client::Kubelet, "n1", json!({})).await.expect(201);
     let taints = json!([{"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}]);
     assert_eq!(node["spec"], json!({"podCIDR": "10.42.1.0/24", "podCIDRs": ["10.42.1.0/24"], "taints": taints}));
+
     for (spec, why) in [
         (json!({"podCIDR": "10.42.0.0/24"}), "node \"a1\" has this subnet"),
         (json!({"podCIDRs": ["10.42.1.0/24"]}), "node \"n1\" has this subnet"),
@@ -275,6 +295,7 @@ async fn kubelets_and_agents_share_the_subnets() {
         let refused = world.create_node(Client::Admin, "n2", spec).await.expect(422);
         assert!(refused["message"].as_str().expect("text").contains(why), "{refused}");
     }
+
     let foreign = world.create_node(Client::Admin, "far", json!({"podCIDR": "10.43.0.0/16"})).await.expect(201);
     assert_eq!(foreign["spec"]["podCIDRs"], json!(["10.43.0.0/16"]));
     let chosen = world.create_node(Client::Admin, "n2", json!({"podCIDR": "10.42.2.0/24"})).await.expect(201);
@@ -286,6 +307,7 @@ async fn kubelets_and_agents_share_the_subnets() {
     world.send(Client::Admin, "DELETE", "/api/v1/nodes/n1", Value::Null).await.expect(200);
     world.check().await;
     assert_eq!(world.subnet_of("n3").await, "10.42.1.0/24");
+
     world.send(Client::Admin, "DELETE", "/api/v1/nodes/n2", Value::Null).await.expect(200);
     assert_eq!(agent("a3").await["pod_cidr"], "10.42.2.0/24");
 }
@@ -298,11 +320,13 @@ async fn nodes_that_join_at_once_get_different_subnets() {
         let node = world.send_to("default", Client::Admin, "POST", "/api/v1/nodes", node).await.expect(201);
         node["spec"]["podCIDR"].as_str().expect("a subnet").to_owned()
     };
+
     let subnets: BTreeSet<String> = futures::future::join_all((0..100).map(create)).await.into_iter().collect();
     assert_eq!(subnets.len(), 100);
 }
 
-/// A Node that an earlier release has stored gets a subnet, also one that a Node removed by a controller had.
+/// A Node that an earlier release has stored gets a subnet. That may be the subnet of a Node which a controller has
+/// removed.
 #[tokio::test]
 async fn the_leader_corrects_subnets() {
     let world = World::start().await;
@@ -310,6 +334,7 @@ async fn the_leader_corrects_subnets() {
     let removal = Op::delete(&NODES.key(&world.cluster, "", "owned").expect("a key"));
     world.plane.replica.propose(Txn::new(vec![], vec![removal]), LONG).await.expect("proposed");
     world.plane.make(NODES, &world.cluster, json!({"metadata": {"name": "old"}, "spec": {}})).await;
+
     world.check().await;
     assert_eq!(world.subnet_of("old").await, "10.42.0.0/24");
 }
@@ -318,9 +343,11 @@ async fn the_leader_corrects_subnets() {
 async fn pods_in_new_clusters_tolerate_a_lost_node_for_five_minutes() {
     let world = World::start().await;
     assert_eq!([world.toleration("default").await, world.toleration(&world.cluster).await], [300, 300]);
+
     let path = format!("/api/admin/clusters/{}", world.cluster);
     let set = world.plane.operator("PATCH", &path, json!({"pod_toleration_secs": 7})).await.expect(200);
-    assert_eq!((&set["placement_grace_secs"], world.toleration(&world.cluster).await), (&json!(30), json!(7)));
+    assert_eq!(set["placement_grace_secs"], 30);
+    assert_eq!(world.toleration(&world.cluster).await, json!(7));
 }
 
 #[tokio::test]
@@ -329,13 +356,16 @@ async fn joining_waits_for_the_feature_level() {
     let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
     replica.admin().initialize([(ReplicaId(1), String::new())].into()).await.expect("it has no data");
     let world = World::on(Plane::start_on(replica).await).await;
+
     world.token("abcdef", LATER).await;
     world.create_node(Client::Admin, "n1", json!({})).await.expect(201);
     world.create_node(Client::Admin, "n2", json!({"podCIDR": "10.42.2.0/24"})).await.expect(403);
+
     world.check().await;
     assert_eq!(world.subnet_of("n1").await, Value::Null);
     assert_eq!(keys(&world.get(Client::Admin, INFO).await.expect(200)), ["kubeconfig"]);
     world.get(Client::Anonymous, INFO).await.expect(401);
+
     assert_eq!(world.toleration(&world.cluster).await, 30);
     world.plane.operator("PATCH", "/api/admin/clusters/default", json!({"pod_toleration_secs": 7})).await.expect(503);
 }
@@ -345,6 +375,7 @@ async fn joining_waits_for_the_feature_level() {
 async fn a_starting_control_plane_refuses_no_key() {
     let api = Api::new(ApiOptions::new("test", RootKey::new([7; 32])), Replica::memory(ReplicaId(1)).await);
     let server = Server::new(Arc::clone(&api), vec![crate::server::mount(api, None)]);
+
     for path in ["/api/v1/nodes", "/api/clusters", "/api/admin/tenants"] {
         let request = Request::get(path).header("authorization", "Bearer qa_first").body(Body::empty());
         answer(&server, request.expect("a request")).await.expect(503);

@@ -1,4 +1,4 @@
-//! Keys of a tenant with a role, a cluster or an expiry: how they are made, and what they open on both APIs.
+//! Tests API keys with a role, a cluster or an expiry: how they are created, and what they give access to on both APIs.
 
 mod printed_expiry;
 mod short_lived;
@@ -13,12 +13,12 @@ use serde_json::{Value, json};
 use super::{LONG, Plane};
 use crate::tenancy::admin::tenants::all;
 
-async fn make(plane: &Plane, body: Value) -> String {
+async fn create_key(plane: &Plane, body: Value) -> String {
     let made = plane.tenant("POST", "/api/keys", body).await.expect(201);
     made["api_key"].as_str().expect("a key").to_owned()
 }
 
-/// The status of a request to the Kubernetes API of a cluster.
+/// Sends a request to the Kubernetes API of a cluster, and returns its status.
 async fn kubernetes(plane: &Plane, key: &str, method: &str, path: &str, body: &Value) -> u16 {
     let request = Request::builder().method(method).uri(format!("/clusters/{path}")).header("x-api-key", key);
     let body = if body.is_null() { Body::empty() } else { Body::from(body.to_string()) };
@@ -39,13 +39,14 @@ async fn keys_and_tenants_are_listed_in_the_order_of_their_creation() {
         for n in 0..10 {
             created.push(plane.operator("POST", path, json!({"name": format!("n{n}")})).await.expect(201)[id].clone());
         }
+
         let answer = plane.operator("GET", path, Value::Null).await.expect(200);
         let listed: Vec<Value> = answer[list].as_array().expect("a list").iter().map(|item| item[id].clone()).collect();
         assert!(listed.ends_with(&created), "{path}: created {created:?}, listed {listed:?}");
     }
 }
 
-/// A role opens the same on both APIs: the ClusterRole of its name, and no Secrets for readers.
+/// A role grants the same on both APIs: the ClusterRole of its name, and no Secrets for readers.
 #[tokio::test]
 async fn roles_count_on_both_apis() {
     let plane = Plane::start().await;
@@ -54,8 +55,9 @@ async fn roles_count_on_both_apis() {
         "kind": "ClusterRole", "name": "cluster-admin"}});
     let core = "default/api/v1/namespaces/default";
     let bindings = "default/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
+
     for (role, reads_secrets, writes) in [("view", 403, 403), ("edit", 200, 201), ("admin", 200, 201)] {
-        let key = make(&plane, json!({"name": role, "role": role})).await;
+        let key = create_key(&plane, json!({"name": role, "role": role})).await;
         assert_eq!(kubernetes(&plane, &key, "GET", &format!("{core}/pods"), &Value::Null).await, 200, "{role}");
         assert_eq!(kubernetes(&plane, &key, "GET", &format!("{core}/secrets"), &Value::Null).await, reads_secrets);
         assert_eq!(kubernetes(&plane, &key, "POST", &format!("{core}/configmaps"), &map(role)).await, writes, "{role}");
@@ -74,8 +76,10 @@ async fn roles_count_on_both_apis() {
             all["apiVersion"] = json!("rbac.authorization.k8s.io/v1");
             all["kind"] = json!("ClusterRoleBinding");
             let refused = apply(all.to_string()).await.expect(202);
-            assert_eq!((&refused["status"], &refused["errors"][0]["code"]), (&json!("failed"), &json!("FORBIDDEN")));
+            assert_eq!(refused["status"], "failed");
+            assert_eq!(refused["errors"][0]["code"], "FORBIDDEN");
         }
+
         let secrets = "/api/k8s/resources?cluster_id=default&include_secrets=true";
         assert_eq!(plane.send("GET", secrets, &headers, "").await.status, reads_secrets, "{role}");
         let export = json!({"cluster_id": "default", "include_secrets": true}).to_string();
@@ -87,7 +91,7 @@ async fn roles_count_on_both_apis() {
 #[tokio::test]
 async fn a_manifest_with_a_role_and_its_binding() {
     let plane = Plane::start().await;
-    let key = make(&plane, json!({"role": "admin"})).await;
+    let key = create_key(&plane, json!({"role": "admin"})).await;
     let group = "rbac.authorization.k8s.io";
     let object =
         |kind: &str| json!({"apiVersion": format!("{group}/v1"), "kind": kind, "metadata": {"name": "readers"}});
@@ -96,13 +100,16 @@ async fn a_manifest_with_a_role_and_its_binding() {
     role["rules"] = json!([{"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}]);
     binding["roleRef"] = json!({"apiGroup": group, "kind": "Role", "name": "readers"});
     binding["subjects"] = json!([{"apiGroup": group, "kind": "User", "name": "jane"}]);
+
     let apply = async |role: &Value| {
         let manifest = format!("{role}\n---\n{binding}");
         let body = json!({"cluster_id": "default", "application": "readers", "manifest": manifest}).to_string();
         plane.send("POST", "/api/k8s/apply", &[("X-Api-Key", key.as_str())], body).await.expect(202)
     };
+
     let applied = apply(&role).await;
     assert_eq!(applied["status"], "succeeded", "{applied}");
+
     role["rules"][0]["verbs"] = json!(["*"]);
     assert_eq!(apply(&role).await["errors"][0]["code"], "FORBIDDEN", "the key has fewer permissions");
 }
@@ -112,31 +119,38 @@ async fn a_manifest_with_a_role_and_its_binding() {
 async fn a_key_opens_one_cluster() {
     let plane = Plane::start().await;
     let own = plane.cluster("own", "10.42.0.0/16", 24).await;
-    let key = make(&plane, json!({"role": "admin", "cluster_id": own})).await;
+    let key = create_key(&plane, json!({"role": "admin", "cluster_id": own})).await;
     let headers = [("X-Api-Key", key.as_str())];
+
     let seen = plane.send("GET", "/api/clusters", &headers, "").await.expect(200);
-    assert_eq!((seen["clusters"].as_array().map(Vec::len), &seen["clusters"][0]["id"]), (Some(1), &json!(own)));
+    assert_eq!(seen["clusters"].as_array().map(Vec::len), Some(1));
+    assert_eq!(seen["clusters"][0]["id"], json!(own));
+
     for (cluster, status) in [(own.as_str(), 200), ("default", 404), ("none", 404)] {
         assert_eq!(plane.send("GET", &format!("/api/clusters/{cluster}/nodes"), &headers, "").await.status, status);
         let path = format!("{cluster}/api/v1/namespaces/default/pods");
         assert_eq!(kubernetes(&plane, &key, "GET", &path, &Value::Null).await, status, "{cluster}");
     }
+
     plane.tenant("POST", "/api/keys", json!({"cluster_id": own})).await.refused(400, "VALIDATION_FAILED");
     let absent = json!({"role": "view", "cluster_id": "none"});
     plane.tenant("POST", "/api/keys", absent).await.refused(404, "NOT_FOUND");
     plane.tenant("POST", "/api/keys", json!({"role": "root"})).await.refused(400, "VALIDATION_FAILED");
 }
 
-/// Keys are listed without their secrets. A revoked or expired one opens nothing, and the tenant manages only its own.
+/// Keys are listed without their secrets. A revoked or expired key grants nothing, and a tenant manages only its own
+/// keys.
 #[tokio::test]
 async fn keys_are_listed_and_end() {
     let plane = Plane::start().await;
-    let key = make(&plane, json!({"name": "ci", "role": "edit", "ttl_secs": 3600})).await;
+    let key = create_key(&plane, json!({"name": "ci", "role": "edit", "ttl_secs": 3600})).await;
+
     let listed = plane.tenant("GET", "/api/keys", Value::Null).await.expect(200);
     assert!(!listed.to_string().contains(&key));
     let keys = listed["keys"].as_array().expect("a list");
     let made = keys.iter().find(|key| key["name"] == "ci").expect("the key");
-    assert_eq!((&made["role"], &made["cluster_id"]), (&json!("edit"), &Value::Null));
+    assert_eq!(made["role"], "edit");
+    assert_eq!(made["cluster_id"], Value::Null);
     assert_eq!(made["expires_at"].as_u64(), made["created_at"].as_u64().map(|at| at + 3600));
     assert!(keys.iter().any(|key| key["role"] == "owner"), "the first key: {keys:?}");
     assert_eq!(plane.operator("GET", "/api/admin/tenants/default/keys", Value::Null).await.expect(200), listed);
@@ -148,7 +162,7 @@ async fn keys_are_listed_and_end() {
     let headers = [("X-Api-Key", key.as_str())];
     plane.send("GET", "/api/clusters", &headers, "").await.expect(200);
 
-    // The record, as it will be in an hour.
+    // Rewrite the record as it will be in an hour, when it has expired.
     let record = tenant_range("credentials", "", Digest::of(&key).as_str()).expect("a key");
     let find = |records: Vec<(Key, Value, Revision)>| {
         records.into_iter().find(|(key, ..)| *key == record).map(|(_, value, _)| value)
@@ -160,7 +174,8 @@ async fn keys_are_listed_and_end() {
     plane.replica.propose(Txn::new(vec![], vec![put_record(&record, &expired)]), LONG).await.expect("written");
     plane.send("GET", "/api/clusters", &headers, "").await.refused(401, "UNAUTHORIZED");
     assert_eq!(kubernetes(&plane, &key, "GET", "default/api/v1/namespaces", &Value::Null).await, 401);
-    make(&plane, json!({})).await;
+
+    create_key(&plane, json!({})).await;
     assert!(find(all(&plane.view().await, "credentials").expect("read")).is_none(), "expired keys are deleted");
 
     plane.replica.propose(Txn::new(vec![], vec![put_record(&record, &stored)]), LONG).await.expect("written");

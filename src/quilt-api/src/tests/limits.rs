@@ -1,4 +1,4 @@
-//! Limits of tenants' keys in the Quilt API.
+//! Tests the rate limits of tenants' keys and of nodes in the Quilt API.
 
 use quilt_kube_api::access::authn::Digest;
 use quilt_kube_api::access::limits::Settings;
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{Answer, LONG, Plane};
 
-/// A control plane with these limits.
+/// Starts a control plane with these limits.
 async fn limited(limits: Settings) -> Plane {
     let plane = Plane::start().await;
     let key = Settings::key().expect("a key");
@@ -38,15 +38,19 @@ async fn each_key_has_budgets() {
     let key = make_key(&plane, "edit").await;
     let other = make_key(&plane, "edit").await;
     let get = async |path: &str| plane.send("GET", path, &[("X-Api-Key", &key)], "").await;
+
     for (path, status, left) in
         [("/api/clusters/default", 200, "2"), ("/api/clusters/nothing", 404, "1"), ("/api/clusters/default", 200, "0")]
     {
         let answer = get(path).await;
-        assert_eq!((answer.status, remaining(&answer)), (status, Some(left)), "{path}");
+        assert_eq!(answer.status, status, "{path}");
+        assert_eq!(remaining(&answer), Some(left), "{path}");
         assert_eq!(answer.headers.contains_key("warning"), left == "0");
     }
+
     let refused = get("/api/clusters/default").await;
-    assert_eq!((refused.status, remaining(&refused)), (429, Some("0")));
+    assert_eq!(refused.status, 429);
+    assert_eq!(remaining(&refused), Some("0"));
     assert_eq!(refused.headers["x-ratelimit-limit"], "3");
     let reset: u64 = refused.headers["x-ratelimit-reset"].to_str().expect("text").parse().expect("a number");
     let now = plane.replica.wall_ms() / 1_000;
@@ -57,12 +61,16 @@ async fn each_key_has_budgets() {
     assert_eq!(refused.body["retry_after"], wait);
 
     let lists = get("/api/clusters").await;
-    assert_eq!((lists.status, remaining(&lists)), (200, Some("99")), "lists have another budget");
+    assert_eq!(lists.status, 200, "lists have another budget");
+    assert_eq!(remaining(&lists), Some("99"), "lists have another budget");
+
     let answer = plane.send("GET", "/api/clusters/default", &[("X-Api-Key", &other)], "").await;
-    assert_eq!((answer.status, remaining(&answer)), (200, Some("2")), "another key");
+    assert_eq!(answer.status, 200, "another key");
+    assert_eq!(remaining(&answer), Some("2"), "another key");
     for owner in [plane.key.clone(), make_key(&plane, "owner").await] {
         let answer = plane.send("GET", "/api/clusters/default", &[("X-Api-Key", &owner)], "").await;
-        assert_eq!((answer.status, remaining(&answer)), (200, Some("4999")), "each owner key is an administrator");
+        assert_eq!(answer.status, 200, "each owner key is an administrator");
+        assert_eq!(remaining(&answer), Some("4999"), "each owner key is an administrator");
     }
 }
 
@@ -70,11 +78,13 @@ async fn each_key_has_budgets() {
 async fn the_dry_run_of_an_apply_counts_as_a_read() {
     let plane = limited(Settings::of_new_control_plane()).await;
     let key = make_key(&plane, "admin").await;
+
     for (dry_run, left) in [(true, "999"), (false, "49")] {
         let manifest = "{apiVersion: v1, kind: ConfigMap, metadata: {name: m}}";
         let body = json!({"cluster_id": "default", "manifest": manifest, "dry_run": dry_run});
         let answer = plane.send("POST", "/api/k8s/apply", &[("X-Api-Key", &key)], body.to_string()).await;
-        assert_eq!((answer.status, remaining(&answer)), (202, Some(left)), "{}", answer.body);
+        assert_eq!(answer.status, 202, "{}", answer.body);
+        assert_eq!(remaining(&answer), Some(left), "{}", answer.body);
     }
 }
 
@@ -84,12 +94,14 @@ async fn heartbeats_that_write_much_are_counted() {
     let plane = limited(Settings { nodes: 2, ..Settings::of_new_control_plane() }).await;
     let node = plane.register("default", "n1", json!({})).await;
     let quiet = plane.register("default", "n2", json!({})).await;
+
     let mut statuses = Vec::new();
     for number in 0..20 {
         let beat = json!({"state": "ready", "gpu_runtime": {"text": "x".repeat(40_000), "number": number}});
         statuses.push(plane.agent(&node, "POST", "heartbeat", beat).await.status);
         plane.ready(&quiet).await;
     }
+
     assert!(statuses.starts_with(&[200; 12]), "{statuses:?}");
     assert!(statuses.ends_with(&[429; 4]), "{statuses:?}");
 }
@@ -99,20 +111,25 @@ async fn heartbeats_that_write_much_are_counted() {
 async fn nodes_have_the_budget_of_kubelets() {
     let plane = limited(Settings::of_new_control_plane()).await;
     let node = plane.register("default", "n1", json!({})).await;
+
     let beat = plane.agent(&node, "POST", "heartbeat", json!({"state": "ready"})).await;
-    assert_eq!((beat.status, remaining(&beat)), (200, None));
+    assert_eq!(beat.status, 200);
+    assert_eq!(remaining(&beat), None);
+
     let peers = plane.agent(&node, "GET", "peers", Value::Null).await;
-    assert_eq!((peers.status, remaining(&peers)), (200, Some("9999")));
+    assert_eq!(peers.status, 200);
+    assert_eq!(remaining(&peers), Some("9999"));
 }
 
-/// A new control plane gets its limits with the first tenant, and restricts the networks of nodes. One that has that
-/// tenant already does neither when a release with both starts.
+/// A new control plane gets its limits with the first tenant, and restricts the networks of nodes. An existing control
+/// plane, which has that tenant already, gets neither when it is upgraded.
 #[tokio::test]
 async fn existing_control_planes_get_no_limits() {
     let plane = Plane::start().await;
     let restriction = restriction_key().expect("a key");
     let deletions = vec![Op::delete(&Settings::key().expect("a key")), Op::delete(&restriction)];
     plane.replica.propose(Txn::new(vec![], deletions), LONG).await.expect("as an earlier release left it");
+
     let first = ControlPlane {
         admin_key: Digest::of(&plane.admin),
         tenant_key: None,
@@ -123,8 +140,10 @@ async fn existing_control_planes_get_no_limits() {
     };
     control_plane(&plane.replica, &first, LONG).await.expect("started again");
     plane.quilt.api.limits.reload();
+
     let answer = plane.tenant("GET", "/api/clusters/default", Value::Null).await;
-    assert_eq!((answer.status, remaining(&answer)), (200, None));
+    assert_eq!(answer.status, 200);
+    assert_eq!(remaining(&answer), None);
     assert_eq!(plane.view().await.get(&restriction).expect("readable"), None);
 
     let replica = Replica::memory(ReplicaId(1)).await;

@@ -1,4 +1,5 @@
-//! Tests of the Quilt API with one in-memory replica.
+//! Tests of the Quilt API with one in-memory replica. This file has their fixture, [`Plane`], and each module tests one
+//! topic.
 //!
 //! There are no controllers and no scheduler. If a test needs placements, [`Plane::place`] writes what they would
 //! write.
@@ -32,8 +33,9 @@ mod volume_backups;
 mod work;
 mod workloads;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -56,8 +58,10 @@ use serde_json::{Value, json};
 use crate::request::observed::observe;
 use crate::server::Quilt;
 
+/// The deadline for operations that are expected to succeed.
 pub(crate) const LONG: Duration = Duration::from_secs(10);
 
+/// A response with its JSON body.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) status: u16,
@@ -76,12 +80,15 @@ impl Answer {
     /// Checks status, error code, and the format of the error.
     #[track_caller]
     pub(crate) fn refused(&self, status: u16, code: &str) {
-        assert_eq!((self.status, self.body["error_code"].as_str()), (status, Some(code)), "{}", self.body);
+        assert_eq!(self.status, status, "{}", self.body);
+        assert_eq!(self.body["error_code"].as_str(), Some(code), "{}", self.body);
+
         let fields = self.body.as_object().expect("object");
         let names: Vec<&str> = fields.keys().map(String::as_str).collect();
         assert_eq!(names, ["details", "error", "error_code", "hint", "request_id", "retry_after"]);
         assert!(self.body["error"].as_str().is_some_and(|text| !text.is_empty()));
         assert_eq!(self.headers["x-request-id"].to_str().ok(), self.body["request_id"].as_str());
+
         for (field, kinds) in [("details", "object"), ("hint", "string"), ("retry_after", "number")] {
             let kind = crate::request::fields::type_name(&self.body[field]);
             assert!(kind == kinds || kind == "null", "{field} is {kind}");
@@ -93,15 +100,19 @@ impl Answer {
 pub(crate) struct Plane {
     pub(crate) quilt: Arc<Quilt>,
     pub(crate) replica: Replica,
+    /// The admin key.
     pub(crate) admin: String,
+    /// The API key of the tenant `default`.
     pub(crate) key: String,
 }
 
+/// A registered node.
 #[derive(Clone, Debug)]
 pub(crate) struct Joined {
     pub(crate) cluster: String,
     pub(crate) id: String,
     pub(crate) token: String,
+    /// The response to its registration.
     pub(crate) answer: Value,
 }
 
@@ -119,8 +130,9 @@ impl Plane {
     pub(crate) async fn start_on(replica: Replica) -> Self {
         serve_heartbeats(&replica);
         replica.serve_requests(|_: ReconcileRequest| async { Ok(Done {}) });
-        // Every workload has two Pods too many on some node.
+        // This stand-in for the scheduler says that every workload needs two moves.
         replica.serve_requests(|_: SpreadRequest| async { Ok(SpreadReply { moves: 2 }) });
+
         let admin = Secret::generate(SecretKind::AdminKey);
         let tenant = Secret::generate(SecretKind::ApiKey);
         let first = ControlPlane {
@@ -133,24 +145,25 @@ impl Plane {
         };
         control_plane(&replica, &first, LONG).await.expect("bootstrap");
         control_plane(&replica, &first, LONG).await.expect("bootstrap again changes nothing");
+
         let quilt = Arc::new(Quilt::new(api(&replica)));
         Self { quilt, replica, admin: admin.plain().into(), key: tenant.plain().into() }
     }
 
-    /// Another API server with the same state. Requests to the two do not share any locks.
+    /// Returns another API server with the same state. Requests to the two do not share any locks.
     pub(crate) fn other(&self) -> Self {
         let quilt = Arc::new(Quilt::new(api(&self.replica)));
         Self { quilt, replica: self.replica.clone(), admin: self.admin.clone(), key: self.key.clone() }
     }
 
-    /// Does long work on these threads, like a replica.
+    /// Makes the API do long work on these threads, as a real replica does.
     pub(crate) fn with_parsers(self, threads: tokio::runtime::Handle) -> Self {
         let mut options = options();
         options.parsers = Some(threads);
         Self { quilt: Arc::new(Quilt::new(Api::new(options, self.replica.clone()))), ..self }
     }
 
-    /// The Kubernetes API with the same state.
+    /// Returns the Kubernetes API with the same state.
     pub(crate) fn kubernetes(&self) -> Server {
         Server::new(api(&self.replica), Vec::new())
     }
@@ -168,10 +181,12 @@ impl Plane {
             request = request.header(*name, *value);
         }
         let request = request.body(body.into()).expect("request");
+
         let (response, reads) = observe(Box::pin(self.quilt.serve(request))).await;
         let (parts, body) = response.into_parts();
         let bytes = body.collect().await.expect("body").to_bytes();
         let body = if bytes.is_empty() { Value::Null } else { serde_json::from_slice(&bytes).expect("JSON") };
+
         let answer = Answer { status: parts.status.as_u16(), headers: parts.headers, body };
         contract::check(method, path, &answer, &reads);
         answer
@@ -237,6 +252,7 @@ impl Plane {
         for mut workload in WORKLOADS.list(&view, cluster, |_| true).expect("read") {
             let replicas = workload.value["spec"]["replicas"].as_u64().expect("replicas");
             let old = workload.value["status"]["slots"].as_array().cloned().unwrap_or_default();
+
             let mut slots = Vec::new();
             let mut ops = Vec::new();
             for index in 0..replicas {
@@ -244,6 +260,7 @@ impl Plane {
                     slots.push(slot.clone());
                     continue;
                 }
+
                 let name = format!("{}-{}", workload.name(), &fresh_id()[..8]);
                 let id = fresh_id();
                 slots.push(json!({"index": index, "placementId": id, "podName": name}));
@@ -254,6 +271,7 @@ impl Plane {
                     spec["nodeName"] = json!(node.name());
                     status = json!({"phase": "Pending", "conditions": [{"type": "PodScheduled", "status": "True"}]});
                 }
+
                 let key = PODS.key(cluster, workload.namespace(), &name).expect("key");
                 let pod = json!({"metadata": {"name": name, "namespace": workload.namespace(), "uid": fresh_id(),
                     "creationTimestamp": Timestamp(self.replica.wall_ms()),
@@ -263,6 +281,7 @@ impl Plane {
                     "spec": spec, "status": status});
                 ops.push(put(&key, &pod));
             }
+
             workload.value["status"]["slots"] = json!(slots);
             workload.value["status"]["observed_generation"] = workload.value["metadata"]["generation"].clone();
             ops.push(put(&workload.key, &workload.value));
@@ -273,11 +292,43 @@ impl Plane {
     /// Creates a workload and places it on `node` while the request waits for the scheduler.
     pub(crate) async fn workload(&self, cluster: &str, body: Value, node: Option<&Joined>) -> Value {
         let path = format!("/api/clusters/{cluster}/workloads");
-        let (made, ()) = tokio::join!(self.tenant("POST", &path, body), async {
-            tokio::time::sleep(Duration::from_millis(100)).await;
+        self.place_during(cluster, node, self.tenant("POST", &path, body)).await.expect(201)
+    }
+
+    /// Runs a request that creates or changes a workload, and acts as the scheduler as soon as that write is visible.
+    pub(crate) async fn place_during<T>(
+        &self,
+        cluster: &str,
+        node: Option<&Joined>,
+        request: impl Future<Output = T>,
+    ) -> T {
+        let before = self.list_workload_versions(cluster).await;
+        let is_answered = AtomicBool::new(false);
+
+        let send = async {
+            let answer = request.await;
+            is_answered.store(true, Ordering::Relaxed);
+            answer
+        };
+        let schedule = async {
+            // A refused request writes nothing, so its answer ends the wait too.
+            while !is_answered.load(Ordering::Relaxed) && self.list_workload_versions(cluster).await.is_subset(&before)
+            {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
             self.place(cluster, node).await;
-        });
-        made.expect(201)
+        };
+
+        let (answer, ()) = tokio::join!(send, schedule);
+        answer
+    }
+
+    /// Returns the uid and the generation of each Workload.
+    async fn list_workload_versions(&self, cluster: &str) -> BTreeSet<(String, Option<u64>)> {
+        let workloads = WORKLOADS.list(&self.view().await, cluster, |_| true).expect("read");
+        let version =
+            |workload: &StoredObject| (workload.uid().to_owned(), workload.value["metadata"]["generation"].as_u64());
+        workloads.iter().map(version).collect()
     }
 
     pub(crate) async fn pods(&self, cluster: &str) -> Vec<StoredObject> {
@@ -299,6 +350,7 @@ impl Plane {
         let uid = fresh_id();
         value["metadata"]["uid"] = json!(uid);
         value["metadata"]["creationTimestamp"] = json!(Timestamp(self.replica.wall_ms()));
+
         let namespace = value["metadata"]["namespace"].as_str().unwrap_or_default().to_owned();
         let name = value["metadata"]["name"].as_str().expect("name").to_owned();
         let key = resource.key(cluster, &namespace, &name).expect("key");

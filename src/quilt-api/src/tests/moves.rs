@@ -1,13 +1,14 @@
-//! Placements that leave their node, and what Kubernetes clients change about workloads and nodes.
+//! Tests placements that leave their node, and changes that Kubernetes clients make to workloads and nodes. A placement
+//! is the Quilt API's view of one replica of a workload.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::body::Body;
 use http::Request;
 use quilt_kube_api::store::{PODS, WORKLOADS};
 use serde_json::{Value, json};
 
-use super::{Joined, Plane};
+use super::{Joined, LONG, Plane};
 
 /// Sends a request to the Kubernetes API of a cluster, as the tenant. Returns the status.
 async fn kubernetes(plane: &Plane, cluster: &str, method: &str, rest: &str, body: &Value) -> u16 {
@@ -33,6 +34,7 @@ impl Running {
         let node = plane.register(&cluster, "old", json!({"pod_agent": pod_agent})).await;
         plane.ready(&node).await;
         plane.workload(&cluster, json!({"name": "web", "replicas": 1, "command": ["x"]}), Some(&node)).await;
+
         let mut running = Self { plane, cluster, node, placement: Value::Null };
         running.placement = running.shown().await;
         assert_eq!(running.report("running").await, 200);
@@ -40,7 +42,7 @@ impl Running {
         running
     }
 
-    /// The placement, as the tenant sees it.
+    /// Returns the placement as the tenant sees it.
     async fn shown(&self) -> Value {
         let path = format!("/api/clusters/{}/placements", self.cluster);
         let list = self.plane.tenant("GET", &path, Value::Null).await.expect(200);
@@ -48,7 +50,7 @@ impl Running {
         list["placements"][0].clone()
     }
 
-    /// The state of the placement as the workload counts it.
+    /// Returns the workload's status, which counts its placements by state.
     async fn counted(&self) -> Value {
         let path = format!("/api/clusters/{}/workloads", self.cluster);
         let list = self.plane.tenant("GET", &path, Value::Null).await.expect(200);
@@ -58,7 +60,7 @@ impl Running {
         one["status"].clone()
     }
 
-    /// The status of a report of the old node about the placement.
+    /// Reports a state of the placement from the old node. Returns the HTTP status.
     async fn report(&self, state: &str) -> u16 {
         let path = format!("placements/{}/report", self.placement["id"].as_str().expect("id"));
         let body = json!({"state": state, "container_id": "ctr-old"});
@@ -89,6 +91,7 @@ impl Running {
             }
             self.plane.store(&pod).await;
         }
+
         let view = self.plane.view().await;
         let mut workload = WORKLOADS.list(&view, &self.cluster, |_| true).expect("read").remove(0);
         workload.value["status"]["slots"][0]["podName"] = json!("new");
@@ -96,19 +99,23 @@ impl Running {
     }
 }
 
-/// A placement stays on its node until another one takes it. Then it has the same id and starts again, and reports of the
-/// old node do not change it, even if its agent still has to stop the old Pod.
+/// A placement stays on its node until another node takes it. Then it starts again with the same id, and reports from
+/// the old node do not change it, even if that node's agent still has to stop the old Pod.
 #[tokio::test]
 async fn a_moved_placement_keeps_its_id() {
     for pod_agent in [false, true] {
         let running = Running::start(pod_agent).await;
         let Running { plane, cluster, node, placement } = &running;
-        assert_eq!((&placement["state"], &placement["container_id"]), (&json!("running"), &json!("ctr-old")));
+        assert_eq!(placement["state"], "running");
+        assert_eq!(placement["container_id"], "ctr-old");
+
         let other = plane.register(cluster, "other", json!({})).await;
         plane.ready(&other).await;
         plane.tenant("POST", &format!("/api/clusters/{cluster}/nodes/{}/drain", node.id), json!({})).await.expect(200);
+
         running.replace().await;
         assert_eq!(running.shown().await, *placement, "the replacement waits for a node");
+
         running.bind("other").await;
         let moved = running.shown().await;
         for (field, value) in [
@@ -123,13 +130,16 @@ async fn a_moved_placement_keeps_its_id() {
         }
         let list = plane.agent(&other, "GET", "placements", Value::Null).await.expect(200);
         assert_eq!(list["assignments"][0]["placement"]["id"], placement["id"], "{list}");
+
         let late = if pod_agent { 200 } else { 404 };
         assert_eq!(running.report("running").await, late);
         let list = plane.agent(node, "GET", "placements", Value::Null).await.expect(200);
         let entries = list["assignments"].as_array().expect("a list");
         assert_eq!(entries.len(), usize::from(pod_agent), "{list}");
         assert!(entries.iter().all(|entry| entry["terminating"] == true), "{list}");
-        assert_eq!((running.report("stopped").await, running.report("stopped").await), (late, 404));
+
+        assert_eq!(running.report("stopped").await, late);
+        assert_eq!(running.report("stopped").await, 404);
         assert_eq!(running.shown().await, moved, "the old node has changed it");
         assert_eq!(plane.pods(cluster).await.len(), 1);
     }
@@ -141,13 +151,19 @@ async fn placements_of_a_removed_node_are_pending() {
     let running = Running::start(false).await;
     let Running { plane, cluster, node, placement } = &running;
     assert_eq!(running.counted().await["running"], 1);
+
     plane.tenant("DELETE", &format!("/api/clusters/{cluster}/nodes/{}", node.id), Value::Null).await.expect(200);
+
     let shown = running.shown().await;
     assert_eq!(shown["id"], placement["id"]);
-    assert_eq!((&shown["state"], &shown["node_id"]), (&json!("pending"), &Value::Null));
-    assert_eq!((&shown["container_id"], &shown["message"]), (&Value::Null, &json!("the node was removed")));
+    assert_eq!(shown["state"], "pending");
+    assert_eq!(shown["node_id"], Value::Null);
+    assert_eq!(shown["container_id"], Value::Null);
+    assert_eq!(shown["message"], "the node was removed");
+
     let counted = running.counted().await;
-    assert_eq!((&counted["running"], &counted["pending"]), (&json!(0), &json!(1)));
+    assert_eq!(counted["running"], 0);
+    assert_eq!(counted["pending"], 1);
     assert_eq!(running.report("running").await, 401);
 }
 
@@ -157,28 +173,36 @@ async fn an_equal_spec_restarts_nothing() {
     let running = Running::start(false).await;
     let Running { plane, cluster, placement, .. } = &running;
     let path = format!("/api/clusters/{cluster}/workloads/{}", placement["workload_id"].as_str().expect("id"));
-    let before = (plane.view().await.revision(), plane.tenant("GET", &path, Value::Null).await.expect(200));
-    let put = plane.tenant("PUT", &path, before.1["spec"].clone()).await.expect(200);
-    assert_eq!((plane.view().await.revision(), put), before);
+    let revision = plane.view().await.revision();
+    let before = plane.tenant("GET", &path, Value::Null).await.expect(200);
+
+    let put = plane.tenant("PUT", &path, before["spec"].clone()).await.expect(200);
+
+    assert_eq!(plane.view().await.revision(), revision);
+    assert_eq!(put, before);
 }
 
-/// Scaling a Workload has the effect of a PUT. A cordon does not change the state of a node, but it gets no placements.
+/// Scaling a Workload has the effect of a PUT. A cordoned node keeps its state, but gets no new placements.
 #[tokio::test]
 async fn kubernetes_clients_scale_and_cordon() {
     let running = Running::start(false).await;
     let Running { plane, cluster, node, placement } = &running;
+
     let scale = "/apis/quilt.sh/v1/namespaces/default/workloads/web/scale";
     let three = json!({"spec": {"replicas": 3}});
     assert_eq!(kubernetes(plane, cluster, "PATCH", scale, &three).await, 200);
     let path = format!("/api/clusters/{cluster}/workloads/{}", placement["workload_id"].as_str().expect("id"));
     let shown = plane.tenant("GET", &path, Value::Null).await.expect(200);
-    assert_eq!((&shown["spec"]["replicas"], &shown["generation"]), (&json!(3), &json!(2)));
+    assert_eq!(shown["spec"]["replicas"], 3);
+    assert_eq!(shown["generation"], 2);
+
     let path = format!("/api/clusters/{cluster}/nodes/{}", node.id);
     for cordoned in [true, false] {
         let spec = json!({"spec": {"unschedulable": cordoned}});
         assert_eq!(kubernetes(plane, cluster, "PATCH", "/api/v1/nodes/old", &spec).await, 200);
         let shown = plane.tenant("GET", &path, Value::Null).await.expect(200);
-        assert_eq!((&shown["node"]["state"], &shown["node"]["schedulable"]), (&json!("ready"), &json!(!cordoned)));
+        assert_eq!(shown["node"]["state"], "ready");
+        assert_eq!(shown["node"]["schedulable"], json!(!cordoned));
     }
 }
 
@@ -192,12 +216,14 @@ async fn the_name_of_a_pod_is_free_after_its_end() {
     let member = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "db-0"},
         "spec": {"nodeName": "old", "containers": [{"name": "main", "image": "db:1"}]}});
     assert_eq!(kubernetes(plane, cluster, "POST", pods, &member).await, 201);
+
     let uid = async || {
         PODS.get(&plane.view().await, cluster, "default", "db-0").expect("read").map(|pod| pod.uid().to_owned())
     };
     let first = uid().await.expect("stored");
     let report = format!("placements/{first}/report");
     plane.agent(node, "POST", &report, json!({"state": "running"})).await.expect(200);
+
     assert_eq!(kubernetes(plane, cluster, "DELETE", &format!("{pods}/db-0"), &Value::Null).await, 200);
     for state in ["running", "failed"] {
         assert_eq!(kubernetes(plane, cluster, "POST", pods, &member).await, 409, "before {state}");
@@ -207,12 +233,13 @@ async fn the_name_of_a_pod_is_free_after_its_end() {
         assert_eq!(entry["terminating"], true);
         plane.agent(node, "POST", &report, json!({"state": state})).await.expect(200);
     }
+
     assert_eq!(kubernetes(plane, cluster, "POST", pods, &member).await, 201);
     assert_ne!(uid().await, Some(first));
 }
 
-/// Deleting a cluster ends the long polls of its agents. After that they are unauthorized, and the Kubernetes API of the
-/// cluster does not exist.
+/// Deleting a cluster ends the long polls of its agents. After that the agents are unauthorized, and the cluster's
+/// Kubernetes API does not exist.
 #[tokio::test]
 async fn deleting_a_cluster_ends_long_polls() {
     let running = Running::start(false).await;
@@ -220,17 +247,18 @@ async fn deleting_a_cluster_ends_long_polls() {
     let list = plane.agent(node, "GET", "placements", Value::Null).await;
     let tag = list.headers["etag"].to_str().expect("a tag");
     let known = [("X-Quilt-Node-Token", node.token.as_str()), ("If-None-Match", tag)];
-    let path = node.path("placements?wait_secs=30");
+    let path = node.path("placements?timeout_secs=600");
+
     let delete = async {
         while plane.replica.status().load.watched_prefixes == 0 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         plane.tenant("DELETE", &format!("/api/clusters/{cluster}"), Value::Null).await.expect(200);
     };
-    let begun = Instant::now();
-    let (held, ()) = tokio::join!(plane.send("GET", &path, &known, ""), delete);
-    assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
+    let both = async { tokio::join!(plane.send("GET", &path, &known, ""), delete) };
+    let (held, ()) = tokio::time::timeout(30 * LONG, both).await.expect("the poll ends before its own timeout");
     assert!([304, 401].contains(&held.status), "{}: {}", held.status, held.body);
+
     plane.agent(node, "GET", "placements", Value::Null).await.refused(401, "UNAUTHORIZED");
     assert_eq!(running.report("running").await, 401);
     assert_eq!(kubernetes(plane, cluster, "GET", "/api/v1/pods", &Value::Null).await, 404);

@@ -1,5 +1,7 @@
-//! Planted bugs, and the tests that catch them. Each bug is a faulty server made of the real one and a change of what it is asked
-//! or answers, so that the product needs no switch for it. This file has joins; the others have authorization and watches.
+//! Tests with planted bugs (mutants), which show that the checks would catch such a bug. A bug is planted by changing
+//! the real server's requests or responses, so that the product needs no switch for it.
+//!
+//! This file plants a bug into the joining of nodes, `urls` into authorization, and `watches` into watches.
 
 mod urls;
 mod watches;
@@ -13,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::{LONG, Plane, registration};
 
-/// Interleavings, with another number of uses and joining nodes each time.
+/// The number of interleavings tried. Each has another number of token uses and joining nodes.
 const SEEDS: u64 = 12;
 
 /// Reports a planted bug that was caught, for `./scripts/chaos --mutants`, and fails the test for one that survived.
@@ -23,7 +25,7 @@ fn must_be_caught(area: &str, name: &str, caught: Option<String>) {
     println!("caught    {area:<14} {name:<50} by {by}");
 }
 
-/// A node joins. Whether it was admitted.
+/// Registers a node. Returns whether it was admitted.
 async fn join(plane: &Plane, cluster: &str, token: &str, node: Value) -> bool {
     plane.try_register(cluster, token, node).await.status == 201
 }
@@ -35,9 +37,11 @@ async fn join_in_steps(plane: &Plane, cluster: &str, token: &str, node: Value) -
     let Some(found) = token::join_token(&view, cluster, &Digest::of(token), now_ms).expect("read") else {
         return false;
     };
-    // A token that nobody else uses stands for a transaction that does not depend on the shared one.
+
+    // Joining with a private token simulates a transaction that does not depend on the shared token.
     let own = plane.join_token(cluster, 1).await;
     let admitted = join(plane, cluster, &own, node).await;
+
     let counted = if found.uses_left == 1 {
         Op::delete(&found.key)
     } else {
@@ -46,29 +50,33 @@ async fn join_in_steps(plane: &Plane, cluster: &str, token: &str, node: Value) -
         put_record(&found.key, &record)
     };
     plane.replica.propose(Txn::new(vec![], vec![counted]), LONG).await.expect("proposed");
+
     admitted
 }
 
-/// Nodes join through two replicas at once with one token. Returns how many uses it has, and how many nodes were admitted.
-async fn admits(seed: u64, join: impl AsyncFn(&Plane, &str, &str, Value) -> bool) -> (u64, u64) {
+/// Joins nodes concurrently through two replicas with one token. Returns the token's number of uses and the number of
+/// admitted nodes.
+async fn join_concurrently(seed: u64, join: impl AsyncFn(&Plane, &str, &str, Value) -> bool) -> (u64, u64) {
     let plane = Plane::start().await;
     let other = plane.other();
     let uses = 1 + seed % 3;
     let nodes = 4 + seed % 5;
     let id = plane.cluster("c", "10.42.0.0/16", 24).await;
     let token = plane.join_token(&id, u32::try_from(uses).expect("small")).await;
+
     let joining = (0..nodes).map(|number| {
         let through = if (seed >> (number % 3)) & 1 == number & 1 { &plane } else { &other };
         join(through, &id, &token, registration(&format!("n{number}")))
     });
     let admitted = join_all(joining).await.into_iter().filter(|admitted| *admitted).count();
+
     (uses, u64::try_from(admitted).expect("few"))
 }
 
 #[tokio::test]
 async fn a_token_admits_as_many_as_it_has_uses_through_two_replicas() {
     for seed in 0..SEEDS {
-        let (uses, admitted) = admits(seed, join).await;
+        let (uses, admitted) = join_concurrently(seed, join).await;
         assert_eq!(admitted, uses, "seed {seed}");
     }
 }
@@ -77,11 +85,12 @@ async fn a_token_admits_as_many_as_it_has_uses_through_two_replicas() {
 async fn a_token_checked_outside_the_transaction_is_caught() {
     let mut caught = None;
     for seed in 0..SEEDS {
-        let (uses, admitted) = admits(seed, join_in_steps).await;
+        let (uses, admitted) = join_concurrently(seed, join_in_steps).await;
         if admitted > uses {
             caught = Some(format!("seed {seed}: a token with {uses} uses admitted {admitted} nodes"));
             break;
         }
     }
+
     must_be_caught("product", "token checked outside the entry", caught);
 }

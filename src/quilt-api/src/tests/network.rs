@@ -1,4 +1,5 @@
-//! What nodes with a Pod network get: routes, Services, policies, and the logins for their images.
+//! Tests the network data that nodes poll for (routes, Services, NetworkPolicies), and the registry logins for their
+//! Pods' images.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::{Answer, Joined, LONG, Plane};
 
-/// A cluster with the node `n1`, and what its agent has received last.
+/// A cluster with the node `n1`, and the entity tag of the last response to that node's agent.
 struct Agent {
     plane: Plane,
     node: Joined,
@@ -30,7 +31,7 @@ impl Agent {
         Self { plane, node, tag: "\"none\"".to_owned() }
     }
 
-    async fn ask(&self, plane: &Plane, node: &Joined, wait_secs: u64) -> Answer {
+    async fn request_network(&self, plane: &Plane, node: &Joined, wait_secs: u64) -> Answer {
         let headers = [("X-Quilt-Node-Token", node.token.as_str()), ("If-None-Match", &self.tag)];
         plane.send("GET", &node.path(&format!("network?wait_secs={wait_secs}")), &headers, "").await
     }
@@ -41,20 +42,21 @@ impl Agent {
     }
 
     async fn poll(&mut self) -> Value {
-        let answer = self.ask(&self.plane, &self.node, 0).await;
+        let answer = self.request_network(&self.plane, &self.node, 0).await;
         self.receive(answer)
     }
 
-    /// Returns the answer to a poll that has waited for `change`.
+    /// Returns the response to a long poll during which `change` runs.
     async fn poll_during(&mut self, change: impl AsyncFnOnce(&Self)) -> Value {
         let change = async {
             self.wait_for_poll().await;
             change(self).await;
         };
-        let (answer, ()) = tokio::join!(self.ask(&self.plane, &self.node, 30), change);
+        let (answer, ()) = tokio::join!(self.request_network(&self.plane, &self.node, 30), change);
         self.receive(answer)
     }
 
+    /// Waits until a long poll is waiting for changes.
     async fn wait_for_poll(&self) {
         while self.plane.replica.status().load.watched_prefixes == 0 {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -64,7 +66,9 @@ impl Agent {
     /// Writes an object of the namespace `default` without validation. Its uid is its name.
     async fn put(&self, kind: ResourceKind, name: &str, mut object: Value) {
         let namespace = if kind == NODES { "" } else { "default" };
-        (object["metadata"]["name"], object["metadata"]["uid"]) = (json!(name), json!(name));
+        object["metadata"]["name"] = json!(name);
+        object["metadata"]["uid"] = json!(name);
+
         self.plane
             .store(&StoredObject::new(kind.key(&self.node.cluster, namespace, name).expect("a key"), object))
             .await;
@@ -75,12 +79,13 @@ impl Agent {
         self.plane.replica.propose(Txn::new(vec![], vec![Op::delete(&key)]), LONG).await.expect("proposed");
     }
 
-    /// Creates an object by the Kubernetes API. Returns the status, the warning and the body.
+    /// Creates an object through the Kubernetes API. Returns the status, the warnings and the body.
     async fn create(&self, api: &str, resource: &str, object: Value) -> (u16, String, Value) {
         let request = Request::post(format!("/clusters/{}/{api}/namespaces/default/{resource}", self.node.cluster));
         let request = request.header("authorization", format!("Bearer {}", self.plane.key));
         let request = request.header("content-type", "application/json").body(object.to_string().into());
         let response = self.plane.kubernetes().handle(request.expect("a request")).await.expect("a response");
+
         let (parts, body) = response.into_parts();
         let warnings = parts.headers.get_all("warning").iter();
         let warning: String = warnings.map(|warning| warning.to_str().expect("text")).collect();
@@ -115,20 +120,28 @@ fn names(map: &Value) -> Vec<&str> {
 async fn nodes_get_the_other_nodes_of_their_cluster() {
     let mut agent = Agent::start().await;
     agent.plane.register(&agent.node.cluster, "n2", json!({"private_ip": "10.0.0.11"})).await;
-    let kubelet = |address: &str, subnet: Option<&str>| json!({"spec": {"podCIDR": subnet}, "status": {"addresses": [{"type": "InternalIP", "address": address}]}});
+    let kubelet = |address: &str, subnet: Option<&str>| {
+        let addresses = [json!({"type": "InternalIP", "address": address})];
+        json!({"spec": {"podCIDR": subnet}, "status": {"addresses": addresses}})
+    };
     agent.put(NODES, "kubelet", kubelet("10.0.0.12", Some("10.42.7.0/24"))).await;
     agent.put(NODES, "no-subnet", kubelet("10.0.0.13", None)).await;
     agent.put(NODES, "loopback", kubelet("127.0.0.1", Some("10.42.8.0/24"))).await;
+
     let other = agent.plane.cluster("other", "10.43.0.0/16", 24).await;
     let stranger = agent.plane.register(&other, "n3", json!({})).await;
     agent.plane.make(SERVICES, &other, json!({"metadata": {"name": "theirs", "namespace": "default"}})).await;
+
     let network = agent.poll().await;
     let nodes = json!({"kubelet": {"address": "10.0.0.12", "subnet": "10.42.7.0/24"},
         "n2": {"address": "10.0.0.11", "subnet": "10.42.1.0/24"}});
-    assert_eq!((&network["nodes"], names(&network["services"])), (&nodes, vec!["default/kubernetes"]));
-    assert_eq!((&network["pod_cidr"], &network["service_cidr"]), (&json!("10.42.0.0/16"), &json!("10.96.0.0/12")));
+    assert_eq!(network["nodes"], nodes);
+    assert_eq!(names(&network["services"]), vec!["default/kubernetes"]);
+    assert_eq!(network["pod_cidr"], "10.42.0.0/16");
+    assert_eq!(network["service_cidr"], "10.96.0.0/12");
+
     let intruder = Joined { token: stranger.token, ..agent.node.clone() };
-    agent.ask(&agent.plane, &intruder, 0).await.refused(401, "UNAUTHORIZED");
+    agent.request_network(&agent.plane, &intruder, 0).await.refused(401, "UNAUTHORIZED");
 }
 
 #[tokio::test]
@@ -138,9 +151,13 @@ async fn nodes_learn_their_zone_and_the_hints() {
     let mut hinted = slice("web", "10.42.0.2");
     hinted["endpoints"][0]["hints"] = json!({"forZones": [{"name": "a"}], "forNodes": [{"name": "n2"}]});
     agent.put(ENDPOINT_SLICES, "web-1", hinted).await;
+
     let network = agent.poll().await;
     let endpoint = &network["services"]["default/web"]["endpoints"][0];
-    assert_eq!(json!([network["zone"], endpoint["for_zones"], endpoint["for_nodes"]]), json!([null, ["a"], ["n2"]]));
+    assert_eq!(network["zone"], Value::Null);
+    assert_eq!(endpoint["for_zones"], json!(["a"]));
+    assert_eq!(endpoint["for_nodes"], json!(["n2"]));
+
     let label = async |agent: &Agent| {
         let view = agent.plane.replica.read(quilt_raft::Consistency::Linearizable, LONG).await.expect("a view");
         let mut node = NODES.get(&view, &agent.node.cluster, "", "n1").expect("readable").expect("a node");
@@ -160,6 +177,7 @@ async fn services_are_joined_with_their_slices() {
     let ingress = json!([{"ip": "10.0.0.10"}, {"ip": "10.0.0.11", "ipMode": "Proxy"}, {"hostname": "lb"},
         {"ip": "10.0.0.12", "ports": [{"port": 80, "protocol": "TCP"}]}]);
     agent.put(SERVICES, "web", json!({"spec": spec, "status": {"loadBalancer": {"ingress": ingress}}})).await;
+
     let endpoint = |address: &str, conditions: Value| json!({"addresses": [address], "conditions": conditions});
     let mut first = slice("web", "");
     first["endpoints"] = json!([
@@ -176,10 +194,12 @@ async fn services_are_joined_with_their_slices() {
     other_ports["ports"] =
         json!([{"name": "web", "port": 1, "protocol": "UDP"}, {"name": "dns", "port": 5353, "protocol": "UDP"}]);
     agent.put(ENDPOINT_SLICES, "web-3", other_ports).await;
+
     agent.put(SERVICES, "alias", json!({"spec": {"type": "ExternalName", "externalName": "example.com"}})).await;
     agent.put(SERVICES, "headless", service("None")).await;
     let closed = json!({"type": "LoadBalancer", "loadBalancerSourceRanges": ["office"]});
     agent.put(SERVICES, "closed", json!({"spec": closed})).await;
+
     let services = agent.poll().await["services"].take();
     let expected = json!({
         "cluster_ip": "10.96.1.1", "external_ips": ["192.0.2.1"], "load_balancer_ips": ["10.0.0.10"],
@@ -200,7 +220,7 @@ async fn services_are_joined_with_their_slices() {
     assert_eq!(services["default/closed"]["source_ranges"], json!(["0.0.0.0/32"]));
 }
 
-/// A change wakes the poll, whose answer and cost do not depend on the other Services.
+/// A change wakes the long poll. Neither its response nor its cost depends on the other Services.
 #[tokio::test]
 async fn polls_get_only_what_has_changed() {
     let mut agent = Agent::start().await;
@@ -209,62 +229,83 @@ async fn polls_get_only_what_has_changed() {
         agent.put(SERVICES, &name, service(&format!("10.96.1.{number}"))).await;
         agent.put(ENDPOINT_SLICES, &name, slice(&name, "10.42.0.2")).await;
     }
+
     let whole = agent.poll().await;
-    assert_eq!((&whole["is_delta"], names(&whole["services"]).len()), (&json!(false), 51));
+    assert_eq!(whole["is_delta"], false);
+    assert_eq!(names(&whole["services"]).len(), 51);
+
     parsed_objects::take();
     let delta = agent.poll_during(async |agent| agent.put(ENDPOINT_SLICES, "s7", slice("s7", "10.42.0.3")).await).await;
     assert_eq!(parsed_objects::take(), 3, "the slice, and the Node before and after the wait");
-    assert_eq!((&delta["is_delta"], names(&delta["services"])), (&json!(true), vec!["default/s7"]));
+    assert_eq!(delta["is_delta"], true);
+    assert_eq!(names(&delta["services"]), vec!["default/s7"]);
     assert_eq!(delta["services"]["default/s7"]["endpoints"][0]["address"], "10.42.0.3");
+
     let moved = agent.poll_during(async |agent| agent.put(ENDPOINT_SLICES, "s7", slice("s8", "10.42.0.3")).await).await;
     let count = |name: &str| moved["services"][name]["endpoints"].as_array().map(Vec::len);
-    assert_eq!((count("default/s7"), count("default/s8")), (Some(0), Some(2)));
+    assert_eq!(count("default/s7"), Some(0));
+    assert_eq!(count("default/s8"), Some(2));
+
     let deleted = agent.poll_during(async |agent| agent.delete(SERVICES, "s9").await).await;
     assert_eq!(deleted["services"], json!({"default/s9": null}));
-    assert_eq!(agent.ask(&agent.plane, &agent.node, 0).await.status, 304);
+    assert_eq!(agent.request_network(&agent.plane, &agent.node, 0).await.status, 304);
 }
 
-/// Another replica knows the tag of the present content. For content that it never had, it sends everything.
+/// Another replica recognizes the entity tag of the current content. For the tag of content that a replica never had,
+/// it sends the whole network.
 #[tokio::test]
 async fn tags_are_valid_on_every_replica() {
     let mut agent = Agent::start().await;
     let other = agent.plane.other();
     agent.poll().await;
-    assert_eq!(agent.ask(&other, &agent.node, 0).await.status, 304);
+    assert_eq!(agent.request_network(&other, &agent.node, 0).await.status, 304);
+
     agent.put(SERVICES, "brief", service("10.96.1.1")).await;
-    let answer = agent.ask(&other, &agent.node, 0).await;
+    let answer = agent.request_network(&other, &agent.node, 0).await;
     assert_eq!(agent.receive(answer)["is_delta"], true);
+
     agent.delete(SERVICES, "brief").await;
     let network = agent.poll().await;
-    assert_eq!((&network["is_delta"], names(&network["services"])), (&json!(false), vec!["default/kubernetes"]));
+    assert_eq!(network["is_delta"], false);
+    assert_eq!(names(&network["services"]), vec!["default/kubernetes"]);
+
     let next = agent.plane.register(&agent.node.cluster, "n2", json!({})).await;
-    assert_eq!(agent.ask(&agent.plane, &next, 0).await.expect(200)["is_delta"], false, "the tag is another node's");
+    assert_eq!(
+        agent.request_network(&agent.plane, &next, 0).await.expect(200)["is_delta"],
+        false,
+        "the tag is another node's"
+    );
 }
 
 #[tokio::test]
 async fn pods_come_with_their_policies() {
     let mut agent = Agent::start().await;
     assert_eq!(agent.poll().await["pods"], json!({}));
+
     let bound = agent.poll_during(async |agent| {
         agent.put(PODS, "elsewhere", pod("n2", "client", &json!({}))).await;
         agent.put(PODS, "db", pod("n1", "db", &json!({}))).await;
     });
     assert_eq!(bound.await["pods"], json!({"db": {}}));
+
     let rule = json!({"from": [{"podSelector": {"matchLabels": {"app": "client"}}}], "ports": [{"port": 5432}]});
     let policy = json!({"spec": {"policyTypes": ["Ingress"], "ingress": [rule]}});
     let closed = agent.poll_during(async |agent| agent.put(NETWORK_POLICIES, "db", policy).await).await;
     assert_eq!(closed["pods"], json!({"db": {"ingress": []}}));
+
     let client = pod("n2", "client", &json!({"podIP": "10.42.1.2"}));
     let opened = agent.poll_during(async |agent| agent.put(PODS, "elsewhere", client).await).await;
     let rule =
         json!({"peers": [["10.42.1.2", "10.42.1.2"]], "ports": [{"protocol": "TCP", "first": 5432, "last": 5432}]});
     assert_eq!(opened["pods"], json!({"db": {"ingress": [rule]}}));
+
     let ended = pod("n1", "db", &json!({"phase": "Succeeded"}));
     let ended = agent.poll_during(async |agent| agent.put(PODS, "db", ended).await).await;
-    assert_eq!((&ended["is_delta"], &ended["pods"]), (&json!(true), &json!({"db": null})));
+    assert_eq!(ended["is_delta"], true);
+    assert_eq!(ended["pods"], json!({"db": null}));
 }
 
-/// The poll that follows the changes ends first, and another one takes over.
+/// The long poll that watches for changes on behalf of all polls ends first, and another poll takes over the watch.
 #[tokio::test]
 async fn every_waiting_node_is_woken() {
     let mut agent = Agent::start().await;
@@ -272,8 +313,9 @@ async fn every_waiting_node_is_woken() {
     agent.poll().await;
     let tag = agent.plane.agent(&second, "GET", "network", Value::Null).await.headers["etag"].clone();
     let headers = [("X-Quilt-Node-Token", second.token.as_str()), ("If-None-Match", tag.to_str().expect("a tag"))];
+
     let first = async {
-        let answer = agent.ask(&agent.plane, &agent.node, 30).await;
+        let answer = agent.request_network(&agent.plane, &agent.node, 30).await;
         agent.wait_for_poll().await;
         agent.put(PODS, "two", pod("n2", "a", &json!({}))).await;
         answer
@@ -284,10 +326,12 @@ async fn every_waiting_node_is_woken() {
         tokio::join!(agent.plane.send("GET", &path, &headers, ""), agent.put(PODS, "one", pod("n1", "a", &json!({})))).0
     };
     let (first, other) = tokio::join!(first, other);
-    assert_eq!((&first.expect(200)["pods"], &other.expect(200)["pods"]), (&json!({"one": {}}), &json!({"two": {}})));
+
+    assert_eq!(first.expect(200)["pods"], json!({"one": {}}));
+    assert_eq!(other.expect(200)["pods"], json!({"two": {}}));
 }
 
-/// Nothing would answer at an address of the pool.
+/// Once nodes run a Pod network, a load balancer gets no address from the pool, since nothing would answer there.
 #[tokio::test]
 async fn load_balancers_wait_for_the_addresses_of_nodes() {
     let agent = Agent::start().await;
@@ -297,7 +341,9 @@ async fn load_balancers_wait_for_the_addresses_of_nodes() {
         assert_eq!(status, 201, "{created}");
         created["status"]["loadBalancer"]["ingress"][0]["ip"].as_str().map(str::to_owned)
     };
+
     assert!(create("before").await.is_some_and(|address| address.starts_with("203.0.113.")));
+
     agent.add_node_with_network().await;
     assert_eq!(create("after").await, None);
 }
@@ -309,17 +355,20 @@ async fn authors_of_policies_learn_where_they_have_no_effect() {
         let policy = json!({"metadata": {"generateName": "p-"}, "spec": spec});
         agent.create("apis/networking.k8s.io/v1", "networkpolicies", policy).await
     };
+
     assert!(create(json!({})).await.1.contains("NetworkPolicy has no effect here yet"));
+
     agent.add_node_with_network().await;
     assert!(create(json!({})).await.1.contains("NetworkPolicy has no effect on 1 node(s)"));
+
     agent.plane.agent(&agent.node, "POST", "deregister", Value::Null).await.expect(200);
     let (status, warning, _) = create(json!({})).await;
-    assert_eq!((status, warning.as_str()), (201, ""));
+    assert_eq!(status, 201);
+    assert_eq!(warning.as_str(), "");
+
     let (status, _, refusal) = create(json!({"ingress": [{"from": [{"ipBlock": {"cidr": "10.0.0.1"}}]}]})).await;
-    assert_eq!(
-        (status, &refusal["details"]["causes"][0]["field"]),
-        (422, &json!("spec.ingress[0].from[0].ipBlock.cidr"))
-    );
+    assert_eq!(status, 422);
+    assert_eq!(refusal["details"]["causes"][0]["field"], "spec.ingress[0].from[0].ipBlock.cidr");
 }
 
 #[tokio::test]
@@ -331,7 +380,9 @@ async fn authors_of_endpoints_learn_which_are_left_out() {
         assert!(warning.contains("v1 Endpoints is deprecated"), "{warning}");
         (status, warning.contains("2001:db8::1"))
     };
+
     assert_eq!(create("before").await, (201, false));
+
     agent.add_node_with_network().await;
     assert_eq!(create("after").await, (201, true));
 }
@@ -346,10 +397,12 @@ async fn pods_get_the_logins_of_their_pull_secrets() {
     let spec = json!({"nodeName": "n1", "serviceAccountName": "puller", "automountServiceAccountToken": false,
         "containers": [container]});
     assert_eq!(agent.create("api/v1", "pods", json!({"metadata": {"name": "p"}, "spec": spec})).await.0, 201);
+
     let list = agent.plane.agent(&agent.node, "GET", "placements", Value::Null).await;
     let materials = &list.body["assignments"][0]["materials"];
     assert_eq!(materials["missing_pull_secrets"], json!(["login"]));
     assert_eq!(materials["missing_sources"], json!(["configmap/absent"]));
+
     let headers = [
         ("X-Quilt-Node-Token", agent.node.token.as_str()),
         ("If-None-Match", list.headers["etag"].to_str().expect("a tag")),
@@ -363,9 +416,9 @@ async fn pods_get_the_logins_of_their_pull_secrets() {
         assert_eq!(agent.create("api/v1", "secrets", secret).await.0, 201);
     };
     let path = agent.node.path("placements?wait_secs=30");
-    let materials = tokio::join!(agent.plane.send("GET", &path, &headers, ""), create).0.expect(200)["assignments"][0]
-        ["materials"]
-        .take();
+    let (answer, ()) = tokio::join!(agent.plane.send("GET", &path, &headers, ""), create);
+    let materials = answer.expect(200)["assignments"][0]["materials"].take();
+
     assert_eq!(
         materials["registry_logins"],
         json!([{"registry": "example.com", "username": "me", "password": "secret"}])
@@ -387,14 +440,20 @@ async fn a_change_of_the_dns_settings_brings_the_whole_network() {
     let key = CONFIG_MAPS.key(&agent.node.cluster, "kube-system", "coredns-custom").expect("a key");
     let map = StoredObject::new(key.clone(), json!({"metadata": {}, "data": {"a.override": "rewrite name a b"}}));
     assert!(agent.poll().await["dns"].is_null());
+
     let whole = agent.poll_during(async |agent| agent.plane.store(&map).await).await;
-    assert_eq!((&whole["is_delta"], &whole["dns"]["rewrites"]), (&json!(false), &json!({"a": "b"})));
+    assert_eq!(whole["is_delta"], false);
+    assert_eq!(whole["dns"]["rewrites"], json!({"a": "b"}));
+
     agent.put(SERVICES, "web", service("10.96.0.5")).await;
     let delta = agent.poll().await;
-    assert_eq!((&delta["is_delta"], &delta["dns"]), (&json!(true), &Value::Null));
+    assert_eq!(delta["is_delta"], true);
+    assert_eq!(delta["dns"], Value::Null);
+
     agent.plane.replica.propose(Txn::new(vec![], vec![Op::delete(&key)]), LONG).await.expect("proposed");
     let whole = agent.poll().await;
-    assert_eq!((&whole["is_delta"], &whole["dns"]), (&json!(false), &Value::Null));
+    assert_eq!(whole["is_delta"], false);
+    assert_eq!(whole["dns"], Value::Null);
 }
 
 #[tokio::test]
@@ -405,12 +464,15 @@ async fn ranges_of_services_are_checked_and_counted() {
             .tenant("POST", "/api/clusters", json!({"name": name, "pod_cidr": "10.42.0.0/16", "service_cidr": range}))
             .await
     };
+
     for wrong in ["", "10.42.1.0/24", "10.32.0.0/12", "10.43.0.1/16", "10.43.0.0/28", "169.240.0.0/12", "fd00::/112"] {
         assert_eq!(create("wrong", wrong).await.expect(400)["details"]["field"], "service_cidr", "{wrong}");
     }
+
     for range in (0..16).map(|n| format!("10.43.{n}.0/24")) {
         assert_eq!(create(&range, &range).await.expect(201)["service_cidr"], range);
     }
+
     create("further", "10.44.0.0/24").await.expect(400);
     create("shared", "10.43.0.0/24").await.expect(201);
 }

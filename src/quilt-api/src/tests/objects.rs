@@ -1,4 +1,5 @@
-//! How `quiltd agent` gets its Pods and what they refer to, and what other agents get at most.
+//! Tests how `quiltd agent` gets its Pods and the objects that they refer to, and the size limits on the responses to
+//! agents.
 
 use quilt_kube_api::store::{CONFIG_MAPS, PODS, ResourceKind, StoredObject};
 use serde_json::{Value, json};
@@ -17,7 +18,7 @@ async fn put(plane: &Plane, node: &Joined, kind: ResourceKind, name: &str, mut o
     plane.store(&StoredObject::new(kind.key(&node.cluster, "default", name).expect("a key"), object)).await;
 }
 
-/// It has the key `k` of a ConfigMap under so many paths.
+/// Returns a Pod that mounts the key `k` of a ConfigMap under `paths` different paths.
 fn pod(node: &str, config_map: &str, paths: usize) -> Value {
     let items: Vec<Value> = (0..paths).map(|n| json!({"key": "k", "path": format!("f{n}")})).collect();
     let volumes = [json!({"name": "v", "configMap": {"name": config_map, "items": items}})];
@@ -43,22 +44,23 @@ async fn a_node_gets_the_changes_of_its_own_objects_from_any_replica() {
     for (name, host, config_map) in [("a", "n1", "shared"), ("b", "n1", "shared"), ("c", "n2", "theirs")] {
         put(&plane, &node, PODS, name, pod(host, config_map, 3)).await;
     }
+
     let first = poll(&plane, &node, None).await;
     assert_eq!(list_ids(&first), ["configmaps/default/shared", "pods/default/a", "pods/default/b"]);
     assert_eq!(poll(&plane.other(), &node, Some(&first)).await.status, 304);
 
     put(&plane, &node, CONFIG_MAPS, "shared", json!({"data": {"k": "new"}})).await;
     let delta = poll(&plane, &node, Some(&first)).await;
-    assert_eq!((list_ids(&delta), &delta.body["is_delta"]), (vec!["configmaps/default/shared"], &json!(true)));
+    assert_eq!(list_ids(&delta), vec!["configmaps/default/shared"]);
+    assert_eq!(delta.body["is_delta"], true);
 
     let path = "objects?ids=configmaps/default/shared,configmaps/default/theirs,pods/default/c";
     let read = plane.other().agent(&node, "GET", path, Value::Null).await.expect(200);
     let [own, foreign, pod] = [0, 1, 2].map(|index| &read["objects"][index]);
     assert_eq!(own["revision"], delta.body["objects"]["configmaps/default/shared"]["revision"]);
-    assert_eq!(
-        [&own["object"]["data"]["k"], &foreign["object"], &pod["object"]],
-        [&json!("new"), &Value::Null, &Value::Null]
-    );
+    assert_eq!(own["object"]["data"]["k"], "new");
+    assert_eq!(foreign["object"], Value::Null);
+    assert_eq!(pod["object"], Value::Null);
 }
 
 #[tokio::test]
@@ -86,16 +88,19 @@ async fn a_pod_that_expands_too_far_fails_alone() {
     for (name, paths) in [("greedy", 1_000), ("modest", 1)] {
         put(&plane, &node, PODS, name, pod("n1", "large", paths)).await;
     }
+
     put(&plane, &node, CONFIG_MAPS, "escapes", json!({"data": {"k": "\u{1}".repeat(200_000)}})).await;
     let env_from: Vec<Value> =
         (0..60).map(|n| json!({"prefix": format!("P{n}"), "configMapRef": {"name": "escapes"}})).collect();
     let spec = json!({"nodeName": "n1", "containers": [{"name": "main", "image": "i", "envFrom": env_from}]});
     put(&plane, &node, PODS, "escaped", json!({"spec": spec})).await;
+
     let list = plane.agent(&node, "GET", "placements", Value::Null).await.expect(200);
     let materials = |name: &str| {
         let mut all = list["assignments"].as_array().expect("a list").iter();
         &all.find(|entry| entry["pod"]["metadata"]["name"] == name).expect(name)["materials"]
     };
+
     for name in ["greedy", "escaped"] {
         assert!(materials(name)["error"].is_string(), "{name}");
         assert!(materials(name).to_string().len() < 1_000, "{name}");

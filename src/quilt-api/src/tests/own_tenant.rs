@@ -1,4 +1,4 @@
-//! A tenant reads its own budget and usage.
+//! Tests that a tenant can read its own budget and usage.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! The service-account tokens that agents get for Pods, and the keys that sign them.
+//! Tests the service-account tokens that agents get for Pods, and the keys that sign them.
 
 use std::ops::ControlFlow;
 
@@ -13,13 +13,14 @@ use serde_json::{Value, json};
 
 use super::{LONG, Plane};
 
-/// An agent gets the tokens that volumes of its own Pods ask for, as soon as the service account exists. They end after
-/// their time, and with the Pod.
+/// An agent gets the tokens that volumes of its own Pods ask for, as soon as the service account exists. A token
+/// becomes invalid when it expires or its Pod is deleted.
 #[tokio::test]
 async fn agents_get_the_tokens_of_their_pods() {
     let plane = Plane::start().await;
     let id = plane.cluster("c", "10.42.0.0/16", 24).await;
-    let [node, other] = [plane.register(&id, "n", json!({})).await, plane.register(&id, "m", json!({})).await];
+    let node = plane.register(&id, "n", json!({})).await;
+    let other = plane.register(&id, "m", json!({})).await;
     let token = |path: &str, more: Value| {
         let mut token = json!({"path": path});
         token.as_object_mut().expect("an object").extend(more.as_object().expect("an object").clone());
@@ -31,17 +32,20 @@ async fn agents_get_the_tokens_of_their_pods() {
         "nodeName": "n", "serviceAccountName": "robot", "containers": [{"name": "main", "image": "i"}],
         "volumes": [{"name": "v", "projected": {"sources": sources}}, {"name": "w", "emptyDir": {}}]}});
     let placement = plane.make(PODS, &id, pod).await;
+
     let path = format!("placements/{placement}/tokens");
     let waits = plane.agent(&node, "POST", &path, json!({})).await.expect(200);
     assert_eq!(waits, json!({"tokens": [], "missing": "service account default/robot"}));
+
     plane.make(SERVICE_ACCOUNTS, &id, json!({"metadata": {"name": "robot", "namespace": "default"}})).await;
     let made = plane.agent(&node, "POST", &path, json!({})).await.expect(200);
     let tokens: Vec<&Value> = made["tokens"].as_array().expect("tokens").iter().collect();
-    assert_eq!(
-        (&tokens[0]["volume"], &tokens[0]["path"], &tokens[0]["ttl_secs"]),
-        (&json!("v"), &json!("token"), &json!(3600))
-    );
-    assert_eq!((&tokens[1]["path"], &tokens[1]["ttl_secs"], tokens.len()), (&json!("vault"), &json!(900), 2));
+    assert_eq!(tokens[0]["volume"], "v");
+    assert_eq!(tokens[0]["path"], "token");
+    assert_eq!(tokens[0]["ttl_secs"], 3600);
+    assert_eq!(tokens[1]["path"], "vault");
+    assert_eq!(tokens[1]["ttl_secs"], 900);
+    assert_eq!(tokens.len(), 2);
     plane.agent(&other, "POST", &path, json!({})).await.refused(404, "NOT_FOUND");
 
     // The reply to a request with an idempotency key is recorded, but no token in plain text.
@@ -64,6 +68,8 @@ async fn agents_get_the_tokens_of_their_pods() {
     };
     assert_eq!(user(tokens[0]).await, Some(("system:serviceaccount:default:robot".into(), true)));
     assert_eq!(user(tokens[1]).await, None, "it is for another service");
+
+    // The token expires by the wall clock and by the cluster's clock.
     let keys = PresentedKeys::of_text(tokens[0]["token"].as_str().expect("a token"), plane.replica.cluster_time_ms());
     let found = keys.authenticate(&plane.view().await, |_| true).expect("readable").expect("valid");
     let view = plane.view().await;
@@ -73,6 +79,7 @@ async fn agents_get_the_tokens_of_their_pods() {
         let later = keys.clone().at(plane.replica.cluster_time_ms() + later_secs * 1000, 0);
         assert_eq!(later.authenticate(&view, |_| true).expect("readable").is_some(), is_valid, "after {later_secs} s");
     }
+
     let key = PODS.key(&id, "default", "p").expect("a key");
     plane.replica.propose(Txn::new(vec![], vec![Op::delete(&key)]), LONG).await.expect("proposed");
     assert_eq!(user(tokens[0]).await, None, "its Pod is gone");
@@ -89,10 +96,12 @@ async fn keys_are_rotated_and_retired() {
     let path = format!("/api/admin/clusters/{id}/token-keys");
     assert_eq!(plane.operator("GET", &path, Value::Null).await.expect(200), json!({"keys": []}));
     let first = plane.operator("POST", &path, json!({})).await.expect(201)["key_id"].clone();
+
     plane.make(SERVICE_ACCOUNTS, &id, json!({"metadata": {"name": "robot", "namespace": "default"}})).await;
     let manifest = "{apiVersion: v1, kind: Secret, metadata: {name: s, annotations: {kubernetes.io/service-account.name: \
                     robot}}, type: kubernetes.io/service-account-token}";
     plane.tenant("POST", "/api/k8s/apply", json!({"cluster_id": id, "manifest": manifest})).await.expect(202);
+
     let secret = async || {
         let view = plane.view().await;
         let key = SECRETS.key(&id, "default", "s").expect("a key");
@@ -106,6 +115,7 @@ async fn keys_are_rotated_and_retired() {
     let is_valid =
         async |keys: &PresentedKeys| keys.authenticate(&plane.view().await, |_| true).expect("readable").is_some();
     let before = token(&secret().await);
+
     let second = plane.operator("POST", &path, json!({})).await.expect(201)["key_id"].clone();
     let keys = plane.operator("GET", &path, Value::Null).await.expect(200)["keys"].clone();
     let mut signs: Vec<(&Value, &Value)> =
@@ -113,14 +123,17 @@ async fn keys_are_rotated_and_retired() {
     signs.sort_by_key(|(_, signs)| signs.as_bool());
     assert_eq!(signs, [(&first, &json!(false)), (&second, &json!(true))]);
     assert!(is_valid(&before).await);
+
     let first = first.as_str().expect("an id");
     plane.operator("DELETE", &format!("{path}/{first}"), Value::Null).await.expect(200);
     assert!(!is_valid(&before).await);
     assert!(is_valid(&token(&secret().await)).await);
     plane.operator("DELETE", &format!("{path}/{first}"), Value::Null).await.refused(404, "NOT_FOUND");
+
     // The key in use is replaced before it is retired.
     plane.operator("DELETE", &format!("{path}/{}", second.as_str().expect("an id")), Value::Null).await.expect(200);
     let keys = plane.operator("GET", &path, Value::Null).await.expect(200);
-    assert_eq!((keys["keys"].as_array().map(Vec::len), &keys["keys"][0]["signs"]), (Some(1), &json!(true)));
+    assert_eq!(keys["keys"].as_array().map(Vec::len), Some(1));
+    assert_eq!(keys["keys"][0]["signs"], true);
     assert!(is_valid(&token(&secret().await)).await);
 }

@@ -1,5 +1,5 @@
-//! Writes that meet other writes, or fail when they are committed: too large, in a deleted cluster, or with an unknown
-//! outcome.
+//! Tests writes that race with other writes, or that fail when they are committed: too large, in a deleted cluster, or
+//! with an unknown outcome.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -45,11 +45,13 @@ async fn a_write_in_a_deleted_cluster_fails() {
     write_in_deleted_cluster(false).await;
 }
 
-/// A cluster that is deleted for good refuses even a write without compares.
+/// Deletes a cluster between the planning and the commit of a write. With `now` the cluster is deleted permanently, and
+/// must then refuse even a write without compares.
 async fn write_in_deleted_cluster(now: bool) {
     let plane = Plane::start().await;
     let id = plane.cluster("c", "10.42.0.0/16", 24).await;
     let node = plane.register(&id, "n", json!({})).await;
+
     let mut headers = HeaderMap::new();
     for (name, value) in [("x-api-key", &plane.key), ("x-quilt-node-token", &node.token)] {
         headers.insert(name, HeaderValue::from_str(value).expect("a header"));
@@ -59,35 +61,46 @@ async fn write_in_deleted_cluster(now: bool) {
     let call = call(&api, &headers, &tenant_keys);
     let guards = call.agent(&plane.view().await, &id, &node.id).expect("a node").authorized().identity.guards;
     let guards = if now { Vec::new() } else { guards };
+
     plane.tenant("DELETE", &format!("/api/clusters/{id}?now={now}"), Value::Null).await.expect(200);
+
     let late = || {
         let key = NODES.key(&id, "", "late").expect("key");
         Ok(WritePlan::commit(guards.clone(), vec![put(&key, &json!({"metadata": {"name": "late"}}))], ()))
     };
-    let refusal = async |judge: &dyn Fn(&quilt_raft::View) -> Result<WritePlan<()>, Problem>| {
-        let planned = Cell::new(false);
-        match call.write(|view| if planned.replace(true) { judge(view) } else { late() }).await.map(|_| ()) {
+    // The first attempt returns the outdated plan, and the retry is planned by `replan`.
+    let refusal = async |replan: &dyn Fn(&quilt_raft::View) -> Result<WritePlan<()>, Problem>| {
+        let has_planned = Cell::new(false);
+        let plan = |view: &quilt_raft::View| {
+            let is_retry = has_planned.replace(true);
+            if is_retry { replan(view) } else { late() }
+        };
+        match call.write(plan).await.map(|_| ()) {
             Err(problem) => problem.envelope().code,
             Ok(()) => panic!("a write in a deleted cluster"),
         }
     };
+
     let tenant = refusal(&|view| call.tenant_cluster(view, &id).map(|_| WritePlan::Unchanged(()))).await;
     assert_eq!(tenant, Code::NotFound);
+
     let agent = refusal(&|view| call.agent(view, &id, &node.id).map(|_| WritePlan::Unchanged(()))).await;
     assert_eq!(agent, Code::Unauthorized);
 }
 
-/// A write that conflicts with others until its last attempt gets the error that the new state implies, and only if
-/// there is none, a general one.
+/// A write that conflicts with others until its last attempt gets the error that the new state implies. Only if the
+/// state implies none does it get a general error.
 #[tokio::test]
 async fn the_last_conflict_gets_a_specific_error() {
     let plane = Plane::start().await;
     let id = plane.cluster("c", "10.42.0.0/16", 24).await;
     plane.register(&id, "n", json!({})).await;
+
     let headers = HeaderMap::new();
     let api = super::api(&plane.replica);
     let tenant_keys = PresentedKeys::for_tenant(&headers, 0);
     let call = call(&api, &headers, &tenant_keys);
+
     let taken = NODES.key(&id, "", "n").expect("key");
     let planned = Cell::new(0_u32);
     let lost = || {
@@ -95,15 +108,19 @@ async fn the_last_conflict_gets_a_specific_error() {
         let op = put(&taken, &json!({"metadata": {"name": "n"}}));
         Ok(WritePlan::<()>::commit(vec![Compare::absent(&taken)], vec![op], ()))
     };
+
     let refused =
         call.write_plain(|_| if planned.get() < 64 { lost() } else { Err(refuse::unauthorized()) }).await.map(|_| ());
-    assert_eq!((refused.expect_err("it lost").envelope().code, planned.get()), (Code::Unauthorized, 64));
+    assert_eq!(refused.expect_err("it lost").envelope().code, Code::Unauthorized);
+    assert_eq!(planned.get(), 64);
+
     planned.set(0);
     let beaten = call.write_plain(|_| lost()).await.map(|_| ());
     assert_eq!(
-        (beaten.expect_err("it lost").envelope().code, planned.get()),
-        (quilt_kube_api::store::leader::no_leader().envelope().code, 65)
+        beaten.expect_err("it lost").envelope().code,
+        quilt_kube_api::store::leader::no_leader().envelope().code
     );
+    assert_eq!(planned.get(), 65);
 }
 
 /// A change that would make an object larger than the limit is refused.
@@ -112,13 +129,15 @@ async fn objects_over_the_limit_are_too_large() {
     let plane = Plane::start().await;
     let id = plane.cluster("c", "10.42.0.0/16", 24).await;
     let node = plane.register(&id, "n", json!({})).await;
+
     let pod = |fill: usize| {
         json!({"metadata": {"name": "p", "namespace": "default", "annotations": {"a": "x".repeat(fill)}},
             "spec": {"nodeName": "n", "containers": [{"name": "main", "image": "i"}]}})
     };
-    // Room for uid and creation time, and none for a message.
+    // The Pod leaves room for its uid and creation time, but none for a message.
     let fill = OBJECT_BYTES_MAX - canonical::encode(&pod(0)).bytes.len() - 120;
     let uid = plane.make(PODS, &id, pod(fill)).await;
+
     let report = json!({"state": "running", "message": "m".repeat(1000)});
     let report = plane.agent(&node, "POST", &format!("placements/{uid}/report"), report).await;
     report.refused(413, "PAYLOAD_TOO_LARGE");
@@ -132,14 +151,17 @@ fn a_stopped_replica_reports_no_outcome() {
     }
 }
 
-/// The controller of a large workload writes its status more often than the scheduler can be asked.
+/// The controller of a large workload can write the workload's status during every request to the scheduler. That must
+/// not make a rebalance fail.
 #[tokio::test]
 async fn a_workload_whose_status_keeps_changing_is_rebalanced() {
     let plane = Plane::start().await;
     let id = plane.cluster("c", "10.42.0.0/16", 24).await;
+
     let spec = json!({"name": "w", "replicas": 1, "command": ["x"]});
     let uid =
         plane.make(WORKLOADS, &id, json!({"metadata": {"name": "w", "namespace": "default"}, "spec": spec})).await;
+
     let replica = plane.replica.clone();
     plane.replica.serve_requests(move |request: SpreadRequest| {
         let replica = replica.clone();
@@ -151,6 +173,7 @@ async fn a_workload_whose_status_keeps_changing_is_rebalanced() {
             Ok(SpreadReply { moves: 3 })
         }
     });
+
     let rebalanced = plane.tenant("POST", &format!("/api/clusters/{id}/workloads/{uid}/rebalance"), json!({})).await;
     assert_eq!(rebalanced.expect(200)["moved"], 3);
 }

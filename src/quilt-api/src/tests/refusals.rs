@@ -1,4 +1,4 @@
-//! Every kind of invalid request on every route: the status is the documented one, the error names the field, and
+//! Tests every kind of invalid request on every route: the status is the documented one, the error names the field, and
 //! nothing is written.
 
 mod every_route;
@@ -21,6 +21,7 @@ enum Who {
 /// A field of a body: name, type, and whether it is required.
 type Field = (&'static str, &'static str, bool);
 
+/// A route with a valid request.
 struct Case {
     method: &'static str,
     path: String,
@@ -30,6 +31,7 @@ struct Case {
     good: Value,
 }
 
+// The fields of the request bodies.
 const SPEC: &[Field] = &[
     ("name", "string", true),
     ("replicas", "integer", true),
@@ -43,6 +45,8 @@ const SPEC: &[Field] = &[
     ("gpu_count", "integer", false),
     ("gpu_ids", "strings", false),
 ];
+
+/// The fields that a node reports about itself, both in its registration and in heartbeats.
 const FACTS: [Field; 11] = [
     ("public_ip", "string", false),
     ("private_ip", "string", false),
@@ -129,6 +133,7 @@ fn routes(cluster: &str, node: &str, placement: &str, workload: &str, tenant: &s
     let clusters = json!({"name": "fresh", "pod_cidr": "10.0.0.0/16"});
     let manifest = json!({"cluster_id": cluster, "manifest": "{apiVersion: v1, kind: ConfigMap, metadata: {name: a}}"});
     let query = format!("cluster_id={cluster}");
+
     vec![
         case("POST", "/api/clusters".into(), Who::Tenant, CLUSTER, clusters),
         case("GET", "/api/clusters".into(), Who::Tenant, &[], Value::Null),
@@ -233,8 +238,8 @@ fn routes(cluster: &str, node: &str, placement: &str, workload: &str, tenant: &s
     ]
 }
 
-/// Values of all types except for this one.
-fn of_other_types(kind: &str) -> Vec<Value> {
+/// Returns a value of each JSON type that a field of the type `kind` must refuse.
+fn wrongly_typed_values(kind: &str) -> Vec<Value> {
     let all = [json!("x"), json!(7), json!(1.5), json!(true), json!([1]), json!(["x"]), json!({"a": 1}), json!({})];
     let fits = |value: &Value| match kind {
         "string" => value.is_string(),
@@ -250,11 +255,13 @@ fn of_other_types(kind: &str) -> Vec<Value> {
     all.into_iter().filter(|value| !fits(value)).collect()
 }
 
-/// A control plane with one object of each kind.
+/// A control plane with one object of each kind, and all routes to those objects.
 struct World {
     plane: Plane,
     node: Joined,
+    /// A join token with five uses.
     join: String,
+    /// The id and the API key of a second tenant.
     other_tenant: (String, String),
     cases: Vec<Case>,
 }
@@ -266,9 +273,11 @@ impl World {
         let node = plane.register(&id, "n", json!({})).await;
         plane.ready(&node).await;
         let made = plane.workload(&id, json!({"name": "w", "replicas": 1, "command": ["x"]}), Some(&node)).await;
+
         let list = plane.agent(&node, "GET", "placements", Value::Null).await.expect(200);
         let placement = list["assignments"][0]["placement"]["id"].as_str().expect("id");
         let join = plane.join_token(&id, 5).await;
+
         let acme = plane.operator("POST", "/api/admin/tenants", json!({"name": "acme"})).await.expect(201);
         let acme = ["tenant_id", "api_key"].map(|field| acme[field].as_str().expect("text").to_owned());
         let cases = routes(&id, &node.id, placement, made["id"].as_str().expect("id"), &acme[0]);
@@ -301,9 +310,11 @@ impl World {
 async fn invalid_bodies_are_refused() {
     let world = World::start().await;
     let before = world.plane.view().await.revision();
+
     for case in world.cases.iter().filter(|case| !case.good.is_null()) {
         let what = format!("{} {}", case.method, case.path);
         let own = [world.credential(case.who)];
+
         for broken in ["{", "[1]", "\"text\"", "7", "{\"a\": }", "{} {}", "\u{1}", "{\"a\": 1e}"] {
             let answer = world.send(case, &own, broken).await;
             answer.refused(400, "BAD_REQUEST");
@@ -311,13 +322,17 @@ async fn invalid_bodies_are_refused() {
         }
         world.send(case, &own, vec![0xff, 0xfe]).await.refused(400, "BAD_REQUEST");
         world.send(case, &own, "[".repeat(100_000)).await.refused(400, "BAD_REQUEST");
+
         let large = json!({"nobody_knows": "x".repeat(4 << 20)}).to_string();
         let answer = world.send(case, &own, large).await;
         answer.refused(413, "PAYLOAD_TOO_LARGE");
         assert_eq!(answer.body["details"]["field"], "body", "{what}");
+
         for (field, kind, required) in case.fields {
-            let mut bad: Vec<Value> = of_other_types(kind);
-            bad.extend(required.then_some(Value::Null));
+            let mut bad: Vec<Value> = wrongly_typed_values(kind);
+            if *required {
+                bad.push(Value::Null);
+            }
             for value in bad {
                 let mut body = case.good.clone();
                 body[*field] = value.clone();
@@ -330,6 +345,7 @@ async fn invalid_bodies_are_refused() {
             }
         }
     }
+
     assert_eq!(world.plane.view().await.revision(), before, "something was stored");
 }
 
@@ -342,13 +358,14 @@ fn refused_by_name(answer: &super::Answer, field: &str, what: &str) {
     assert!(answer.body["error"].as_str().is_some_and(|error| error.contains(field)), "{what}: {}", answer.body);
 }
 
-/// Every route refuses missing and wrong credentials, and those of other kinds, whatever the body. An unsupported method
-/// is refused with the supported ones.
+/// Every route refuses missing credentials, wrong ones, and those of other kinds, whatever the body. The refusal of an
+/// unsupported method lists the supported methods.
 #[tokio::test]
 async fn invalid_credentials_are_refused() {
     let world = World::start().await;
     let before = world.plane.view().await.revision();
     let all = [Who::Operator, Who::Tenant, Who::Joiner, Who::Agent];
+
     for case in &world.cases {
         let what = format!("{} {}", case.method, case.path);
         let body = case.good.to_string();
@@ -365,6 +382,7 @@ async fn invalid_credentials_are_refused() {
             .chain(others.map(|other| vec![other]))
             .chain([vec![("X-Api-Key", "\u{e9}")]])
             .collect();
+
         for credentials in sets {
             for body in [body.as_str(), "{"] {
                 let answer = world.send(case, &credentials, body.to_owned()).await;
@@ -375,13 +393,16 @@ async fn invalid_credentials_are_refused() {
                 assert!(hint.contains(header), "{what}: {hint}");
             }
         }
+
         let own = [world.credential(case.who)];
         let answer = world.plane.send("OPTIONS", &case.path, &own, body).await;
         answer.refused(405, "METHOD_NOT_ALLOWED");
         let allowed = answer.headers["allow"].to_str().expect("text");
         assert!(allowed.split(", ").any(|method| method == case.method), "{what}: {allowed}");
+
         world.plane.send(case.method, &format!("{}/x/y", case.path), &own, "").await.refused(404, "NOT_FOUND");
     }
+
     assert_eq!(world.plane.view().await.revision(), before, "something was stored");
 }
 
@@ -389,6 +410,7 @@ async fn invalid_credentials_are_refused() {
 async fn values_out_of_range_are_refused() {
     let world = World::start().await;
     let before = world.plane.view().await.revision();
+
     let long = |count: usize| json!("x".repeat(count));
     let by_name = [
         ("/api/clusters", "name", vec![json!(""), long(129), json!("a\u{0}b")]),
@@ -439,6 +461,7 @@ async fn values_out_of_range_are_refused() {
         ("/apply", "namespace", vec![json!(""), json!("A"), json!("a.b"), long(64)]),
         ("/export", "format", vec![json!(""), json!("xml")]),
     ];
+
     for (end, field, values) in by_name {
         let cases: Vec<&Case> = world
             .cases
@@ -446,6 +469,7 @@ async fn values_out_of_range_are_refused() {
             .filter(|case| !case.good.is_null() && case.path.ends_with(end) && !case.fields.is_empty())
             .collect();
         assert!(!cases.is_empty(), "no route ends with {end}");
+
         for (case, value) in cases.iter().flat_map(|case| values.iter().map(move |value| (case, value))) {
             let mut body = case.good.clone();
             body[field] = value.clone();
@@ -455,6 +479,7 @@ async fn values_out_of_range_are_refused() {
             assert_eq!(answer.body["details"]["field"], field, "{} {body}: {}", case.path, answer.body);
         }
     }
+
     for text in ["labels_json", "taints_json"] {
         let case = world.cases.iter().find(|case| case.path.ends_with("/register")).expect("a route");
         let mut body = case.good.clone();
@@ -464,9 +489,11 @@ async fn values_out_of_range_are_refused() {
         answer.refused(400, "BAD_REQUEST");
         assert_eq!(answer.body["details"]["field"], text);
     }
+
     let unknown = "/api/agent/clusters/nowhere/nodes/register";
     let headers = [world.credential(Who::Joiner)];
     world.plane.send("POST", unknown, &headers, registration("x").to_string()).await.refused(401, "UNAUTHORIZED");
+
     assert_eq!(world.plane.view().await.revision(), before, "something was stored");
     // None of these requests used up the token.
     for name in ["1", "2", "3", "4", "5"] {
@@ -475,20 +502,25 @@ async fn values_out_of_range_are_refused() {
     world.plane.try_register(&world.node.cluster, &world.join, registration("6")).await.refused(401, "UNAUTHORIZED");
 }
 
-/// Names in use and missing objects are errors. Objects in the path are checked before ranges.
+/// Names in use and missing objects are errors. That the objects in the path exist is checked before the ranges of the
+/// body's values.
 #[tokio::test]
 async fn state_is_checked_last() {
     let world = World::start().await;
     let plane = &world.plane;
     let cluster = &world.node.cluster;
     let before = plane.view().await.revision();
+
     let taken = plane.tenant("POST", "/api/clusters", json!({"name": "c", "pod_cidr": "10.0.0.0/16"})).await;
     taken.refused(409, "NAME_TAKEN");
-    assert_eq!((&taken.body["details"]["field"], &taken.body["details"]["received"]), (&json!("name"), &json!("c")));
+    assert_eq!(taken.body["details"]["field"], "name");
+    assert_eq!(taken.body["details"]["received"], "c");
+
     let taken = plane.try_register(cluster, &world.join, registration("n")).await;
     taken.refused(409, "NAME_TAKEN");
     assert_eq!(taken.body["details"]["received"], "n");
     plane.operator("POST", "/api/admin/tenants", json!({"name": "acme"})).await.refused(409, "NAME_TAKEN");
+
     let path = format!("/api/clusters/{cluster}");
     let bad = json!({"name": "w", "replicas": 0, "command": ["x"]});
     plane.tenant("PUT", &format!("{path}/workloads/none"), bad).await.refused(404, "NOT_FOUND");
@@ -503,20 +535,25 @@ async fn state_is_checked_last() {
     ] {
         plane.tenant(method, &format!("{path}/{rest}"), Value::Null).await.refused(404, "NOT_FOUND");
     }
+
     plane
         .agent(&world.node, "POST", "placements/none/report", json!({"state": "running"}))
         .await
         .refused(404, "NOT_FOUND");
     let word = json!({"state": "pausing"});
     plane.agent(&world.node, "POST", "placements/none/report", word).await.refused(404, "NOT_FOUND");
+
     plane.operator("POST", "/api/admin/tenants/none/keys", json!({})).await.refused(404, "NOT_FOUND");
     plane.operator("PATCH", "/api/admin/tenants/none", json!({"disabled": true})).await.refused(404, "NOT_FOUND");
     let timeouts = json!({"node_timeout_secs": 4});
     plane.operator("PATCH", "/api/admin/clusters/none", timeouts).await.refused(404, "NOT_FOUND");
+
     for (wait, status) in [("31", 400), ("-1", 400), ("x", 422), ("1.5", 422)] {
         let answer = plane.agent(&world.node, "GET", &format!("placements?wait_secs={wait}"), Value::Null).await;
-        assert_eq!((answer.status, &answer.body["details"]["field"]), (status, &json!("wait_secs")), "{wait}");
+        assert_eq!(answer.status, status, "{wait}");
+        assert_eq!(answer.body["details"]["field"], "wait_secs", "{wait}");
     }
+
     assert_eq!(plane.view().await.revision(), before, "something was stored");
 }
 
@@ -525,12 +562,14 @@ async fn state_is_checked_last() {
 async fn connections_survive_errors() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let world = World::start().await;
-    let mount = crate::server::mount_of(std::sync::Arc::clone(&world.plane.quilt));
+    let mount = crate::server::into_mount(std::sync::Arc::clone(&world.plane.quilt));
     let server = quilt_kube_api::Server::new(super::api(&world.plane.replica), vec![mount]);
+
     let (mut client, connection) = tokio::io::duplex(64 << 10);
     let serving = tokio::spawn(async move {
         server.serve_connection(connection, quilt_kube_api::access::identity::PeerCertificate(None)).await.is_ok()
     });
+
     let own = format!("x-api-key: {}\r\n", world.plane.key);
     let some = "x".repeat(300 << 10);
     let large = "x".repeat((4 << 20) + 1);
@@ -546,6 +585,7 @@ async fn connections_survive_errors() {
         ("GET", "/api/clusters", &own, &some, 200),
         ("POST", "/api/clusters", &own, "{\"name\": 7}", 422),
     ];
+
     for (method, path, headers, body, status) in requests {
         let head = format!("{method} {path} HTTP/1.1\r\nhost: x\r\n{headers}content-length: {}\r\n\r\n", body.len());
         let exchange = async {
@@ -558,6 +598,7 @@ async fn connections_survive_errors() {
                 let count = client.read(&mut buffer).await.expect("received");
                 assert!(count > 0, "{method} {path}: the connection was closed");
                 answer.extend_from_slice(&buffer[..count]);
+
                 let text = String::from_utf8_lossy(&answer).into_owned();
                 let Some((head, rest)) = text.split_once("\r\n\r\n") else { continue };
                 let known = length.get_or_insert_with(|| {
@@ -570,9 +611,11 @@ async fn connections_survive_errors() {
                 }
             }
         };
+
         let answer = tokio::time::timeout(LONG, exchange).await.expect("answered in time");
         assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{method} {path}: {answer}");
     }
+
     drop(client);
     assert!(serving.await.expect("served"));
 }

@@ -1,4 +1,4 @@
-//! What the control plane tells a node that it does not know.
+//! Tests the response to the agent of a node that the control plane does not know, for example because it was removed.
 
 use quilt_kube_api::access::authn::secret::Digest;
 use quilt_proto::ReplicaId;

@@ -1,4 +1,4 @@
-//! Tokens of tenants: what they open, and what ends them.
+//! Tests the bearer tokens of tenants: what they give access to, and what invalidates them.
 
 use axum::body::Body;
 use http::{HeaderMap, Request};
@@ -19,7 +19,7 @@ async fn issue(plane: &Plane) -> String {
     issued["token"].as_str().expect("a token").to_owned()
 }
 
-/// The status of a request with this token, on a Quilt route and on the Kubernetes API.
+/// Returns the statuses of requests with this token on the Quilt API and on the Kubernetes API.
 async fn opens(plane: &Plane, token: &str) -> (u16, u16) {
     let bearer = format!("Bearer {token}");
     let quilt = plane.send("GET", "/api/clusters/default", &[("Authorization", &bearer)], "").await;
@@ -35,20 +35,24 @@ fn presented(token: &str, now_ms: u64) -> PresentedKeys {
 }
 
 /// A token opens what the tenant's key opens, through every replica, and nothing else. Revoking the tokens of a tenant
-/// ends them at once, but not its keys and not later tokens.
+/// invalidates them at once, but neither its keys nor later tokens.
 #[tokio::test]
 async fn a_token_opens_the_clusters_of_its_tenant() {
     let plane = Plane::start().await;
     let other = plane.other();
-    // Both make the first signing key, and one of them uses that of the other.
+
+    // Both replicas try to create the first signing key, and the loser uses the winner's key.
     let (one, two) = tokio::join!(issue(&plane), issue(&other));
     assert_eq!(all::<Value>(&plane.view().await, "signingkeys").expect("read").len(), 1);
     for token in [&one, &two] {
-        assert_eq!((opens(&plane, token).await, opens(&other, token).await), ((200, 200), (200, 200)));
+        assert_eq!(opens(&plane, token).await, (200, 200));
+        assert_eq!(opens(&other, token).await, (200, 200));
     }
+
     let bearer = format!("Bearer {one}");
     plane.send("GET", "/api/admin/tenants", &[("Authorization", &bearer)], "").await.refused(401, "UNAUTHORIZED");
     plane.send("GET", "/api/clusters", &[("X-Api-Key", &one)], "").await.refused(401, "UNAUTHORIZED");
+
     let acme = plane.operator("POST", "/api/admin/tenants", json!({"name": "acme"})).await.expect(201);
     let path = format!("/api/admin/tenants/{}/tokens", acme["tenant_id"].as_str().expect("id"));
     let foreign = plane.operator("POST", &path, json!({"ttl_secs": 60})).await.expect(201);
@@ -58,23 +62,29 @@ async fn a_token_opens_the_clusters_of_its_tenant() {
     assert_eq!(opens(&other, &one).await, (401, 401));
     plane.operator("PATCH", TENANT, json!({"disabled": false})).await.expect(200);
     assert_eq!(opens(&other, &one).await, (200, 200));
+
     plane.operator("DELETE", TOKENS, Value::Null).await.expect(200);
-    assert_eq!((opens(&plane, &one).await, opens(&other, &two).await), ((401, 401), (401, 401)));
+    assert_eq!(opens(&plane, &one).await, (401, 401));
+    assert_eq!(opens(&other, &two).await, (401, 401));
     assert_eq!(opens(&other, &plane.key).await, (200, 200), "keys stay valid");
     assert_eq!(opens(&other, &issue(&plane).await).await, (200, 200));
+
     plane.operator("POST", "/api/admin/tenants/none/tokens", json!({})).await.refused(404, "NOT_FOUND");
     plane.operator("DELETE", "/api/admin/tenants/none/tokens", Value::Null).await.refused(404, "NOT_FOUND");
 }
 
-/// A token expires in cluster time, even if wall time stands still. The answer has the end in wall time.
+/// A token expires in cluster time, even if wall time stands still. The response gives the expiry in wall time.
 #[tokio::test]
 async fn a_token_expires() {
     let plane = Plane::start().await;
     let now = plane.replica.cluster_time_ms();
-    let wall = plane.replica.wall_ms() / 1000;
+    let wall_before = plane.replica.wall_ms() / 1000;
     let issued = plane.operator("POST", TOKENS, json!({"ttl_secs": 60})).await.expect(201);
+    let wall_after = plane.replica.wall_ms() / 1000;
+
     let expires_at = issued["expires_at"].as_u64().expect("a time");
-    assert!((wall + 60..wall + 70).contains(&expires_at), "{wall}: {issued}");
+    assert!((wall_before + 60..=wall_after + 60).contains(&expires_at), "{wall_before}: {issued}");
+
     let token = issued["token"].as_str().expect("a token");
     let view = plane.view().await;
     let is_valid = |now_ms: u64| {
@@ -85,6 +95,7 @@ async fn a_token_expires() {
     assert!(is_valid(now + 59_000));
     assert!(!is_valid(now + 60_000 + 30_000));
     assert!(!is_valid(u64::MAX));
+
     for (ttl, status, code) in [
         (json!(59), 400, "VALIDATION_FAILED"),
         (json!(86_401), 400, "VALIDATION_FAILED"),
@@ -103,6 +114,7 @@ async fn a_write_does_not_outlive_its_token() {
     let keys = presented(&token, plane.replica.cluster_time_ms());
     let signing_key = all::<Value>(&plane.view().await, "signingkeys").expect("read").remove(0).0;
     let written = tenant_range("test", "", "x").expect("a key");
+
     for end in ["disabled", "key deleted", "revoked"] {
         let keys = if end == "revoked" { presented(&issue(&plane).await, 0) } else { keys.clone() };
         let authorized = keys.authenticate(&plane.view().await, |_| true).expect("read").expect("valid");
@@ -111,6 +123,7 @@ async fn a_write_does_not_outlive_its_token() {
             matches!(plane.replica.propose(txn, LONG).await.expect("proposed"), Decision::Applied { .. })
         };
         assert!(commits().await, "valid until {end}");
+
         match end {
             "disabled" => {
                 plane.operator("PATCH", TENANT, json!({"disabled": true})).await.expect(200);
@@ -124,23 +137,26 @@ async fn a_write_does_not_outlive_its_token() {
                 plane.replica.propose(Txn::new(vec![], delete), LONG).await.expect("proposed");
             }
         }
+
         assert!(!commits().await, "{end}");
         assert!(keys.authenticate(&plane.view().await, |_| true).expect("read").is_none(), "{end}");
         plane.operator("PATCH", TENANT, json!({"disabled": false})).await.expect(200);
     }
 }
 
-/// A repeated request gets the same token. It is not stored in plain text.
+/// A repeated request gets the same token, although the token is not stored in plain text.
 #[tokio::test]
 async fn a_repeated_request_gets_the_same_token() {
     let plane = Plane::start().await;
     issue(&plane).await;
     let headers = [("X-Quilt-Admin-Key", plane.admin.as_str()), ("Idempotency-Key", "t-1")];
+
     let (one, two) =
         tokio::join!(plane.send("POST", TOKENS, &headers, "{}"), plane.send("POST", TOKENS, &headers, "{}"));
     let one = one.expect(201);
     let two = two.expect(201);
     assert_eq!(one, two);
+
     let stored = all::<Value>(&plane.view().await, "idempotency").expect("read");
     let token = one["token"].as_str().expect("a token");
     assert!(!stored.is_empty());

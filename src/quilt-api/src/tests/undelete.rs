@@ -1,4 +1,5 @@
-//! Deleted clusters and tenants: gone at once, back as they were, and kept within bounds.
+//! Tests deleted clusters and tenants. They are inaccessible at once, but their data is kept for a while, within
+//! bounds, so that an undelete brings them back as they were. Then their data is dropped.
 
 use std::time::Duration;
 
@@ -57,7 +58,7 @@ async fn is_dropped(plane: &Plane, id: &str) -> bool {
     plane.view().await.check_readable(id) == Err(ReadError::Dropped)
 }
 
-/// A POST if there is a body.
+/// Sends a request to the cluster's Kubernetes API: a POST if there is a body, otherwise a GET.
 async fn kubernetes(plane: &Plane, id: &str, token: &str, path: &str, body: Value) -> Response<Body> {
     let request = Request::builder().method(if body.is_null() { "GET" } else { "POST" });
     let request = request.uri(format!("/clusters/{id}{path}")).header("authorization", format!("Bearer {token}"));
@@ -70,12 +71,14 @@ async fn read_body(response: Response<Body>) -> Value {
     serde_json::from_slice(&response.into_body().collect().await.expect("a body").to_bytes()).expect("JSON")
 }
 
-/// Every credential gets the same answer as after a deletion for good, and works again after an undelete.
+/// While a deleted cluster is kept, every credential gets the same response as after a permanent deletion. After an
+/// undelete the credentials work again.
 #[tokio::test]
 async fn a_kept_cluster_is_gone_like_a_dropped_one() {
     for query in ["?now=true", ""] {
         let plane = &Plane::start().await;
         let id = &create(plane, "c", None).await;
+
         let node = plane.register(id, "n", json!({})).await;
         let join = plane.join_token(id, 5).await;
         let limited = plane.tenant("POST", "/api/keys", json!({"role": "view", "cluster_id": id})).await.expect(201);
@@ -84,6 +87,7 @@ async fn a_kept_cluster_is_gone_like_a_dropped_one() {
         let secret = json!({"metadata": {"name": "bootstrap-token-abcdef"}, "type": "bootstrap.kubernetes.io/token",
             "stringData": {"token-id": "abcdef", "token-secret": "0123456789abcdef", "usage-bootstrap-authentication": "true"}});
         read_body(kubernetes(plane, id, &plane.key, SECRETS, secret).await).await;
+
         let limited = field(&limited, "api_key");
         let account = field(&account["status"], "token");
         let tokens = [plane.admin.as_str(), &plane.key, &limited, &account, "abcdef.0123456789abcdef"];
@@ -97,8 +101,12 @@ async fn a_kept_cluster_is_gone_like_a_dropped_one() {
             all.push(plane.send("POST", &register, &headers, registration("m").to_string()).await.status);
             all
         };
+
         let accepted = [200, 200, 200, 200, 200, 200, 200, 201];
-        assert_eq!([try_all().await, try_all().await], [accepted; 2]);
+        for _ in 0..2 {
+            assert_eq!(try_all().await, accepted);
+        }
+
         let watch = kubernetes(plane, id, &plane.key, "/api/v1/pods?watch=true", Value::Null).await;
         let network = plane.agent(&node, "GET", "network", Value::Null).await;
         let tag = network.headers["etag"].to_str().expect("a tag");
@@ -108,11 +116,12 @@ async fn a_kept_cluster_is_gone_like_a_dropped_one() {
         let ends = async {
             tokio::join!(watch.into_body().collect(), plane.send("GET", &path, &known, ""), delete(plane, id, query))
         };
-        // Less than the time after which they would notice it anyway.
+        // The limit is below the time after which the watch and the long poll would notice the deletion anyway.
         let (events, _, deleted) = tokio::time::timeout(Duration::from_secs(28), ends).await.expect("all have ended");
         assert_eq!(deleted.expect(200), json!({"success": true}));
         assert_eq!(events.expect("a body").to_bytes(), "");
         assert_eq!(try_all().await, [404, 404, 404, 401, 401, 404, 401, 401], "{query}");
+
         sweep(plane).await;
         assert_eq!(is_dropped(plane, id).await, !query.is_empty());
         if query.is_empty() {
@@ -123,7 +132,8 @@ async fn a_kept_cluster_is_gone_like_a_dropped_one() {
     }
 }
 
-/// Its name, its share of the budget, the floor, the root key and the CA have all changed while it was deleted.
+/// The cluster's name, its share of the budget, the Pod Security floor, the root key and the CA have all changed while
+/// the cluster was deleted.
 #[tokio::test]
 async fn a_cluster_comes_back_under_the_present_rules() {
     let plane = &Plane::start().await;
@@ -131,9 +141,11 @@ async fn a_cluster_comes_back_under_the_present_rules() {
     let id = &create(plane, "c", None).await;
     let secret = json!({"metadata": {"name": "s"}, "data": {"a": "Yg=="}});
     read_body(kubernetes(plane, id, &plane.key, SECRETS, secret).await).await;
+
     delete(plane, id, "?now=yes").await.refused(400, "VALIDATION_FAILED");
     delete(plane, id, "?now=false").await.expect(200);
     delete(plane, id, "").await.refused(404, "NOT_FOUND");
+
     plane.operator("PATCH", BUDGET, json!({"clusters": 2})).await.expect(200);
     create(plane, "c", None).await;
     plane.operator("PATCH", "/api/admin/tenants/default/pod-security", json!({"floor": "baseline"})).await.expect(200);
@@ -146,12 +158,14 @@ async fn a_cluster_comes_back_under_the_present_rules() {
     undelete(plane, id, None).await.refused(409, "NAME_TAKEN");
     undelete(plane, id, Some("")).await.refused(400, "VALIDATION_FAILED");
     undelete(plane, id, Some("old")).await.refused(403, "BUDGET_EXCEEDED");
+
     plane.operator("DELETE", BUDGET, Value::Null).await.expect(200);
     let path = format!("/api/clusters/{id}/undelete");
     let headers = [("X-Api-Key", &*plane.key), ("Idempotency-Key", "k")];
     for _ in 0..2 {
         assert_eq!(plane.send("POST", &path, &headers, r#"{"name": "old"}"#).await.expect(200)["name"], "old");
     }
+
     let secret = read_body(kubernetes(plane, id, &plane.key, &format!("{SECRETS}/s"), Value::Null).await).await;
     assert_eq!(secret["data"]["a"], "Yg==");
     let view = plane.view().await;
@@ -169,15 +183,18 @@ async fn a_tenant_comes_back_without_what_it_had_lost_before() {
         plane.operator(method, &format!("/api/admin/tenants/{}{rest}", field(&made, "tenant_id")), body).await
     };
     let acme = &Plane { key: field(&made, "api_key"), ..plane.other() };
+
     let key = operator("POST", "/keys", json!({})).await;
     let token = operator("POST", "/tokens", json!({})).await;
     operator("DELETE", &format!("/keys/{}", field(&key.body, "key_id")), Value::Null).await.expect(200);
     operator("DELETE", "/tokens", Value::Null).await.expect(200);
+
     let earlier = create_deleted(acme, "earlier", None).await;
     undelete(plane, &earlier, None).await.refused(404, "NOT_FOUND");
     delete(plane, &earlier, "?now=true").await.refused(404, "NOT_FOUND");
     assert!(list_deleted(plane).await.is_empty());
-    // More than the default budget allows, and more than are kept of those that are deleted one by one.
+
+    // More clusters than the default budget allows, and more than are kept when they are deleted one by one.
     operator("PATCH", "/budget", json!({"clusters": 101})).await.expect(200);
     let mut ids = Vec::new();
     for number in 0..101 {
@@ -190,20 +207,24 @@ async fn a_tenant_comes_back_without_what_it_had_lost_before() {
     operator("GET", "/keys", Value::Null).await.refused(404, "NOT_FOUND");
     let deleted = plane.operator("GET", "/api/admin/deleted-tenants", Value::Null).await.expect(200);
     assert_eq!(deleted["tenants"][0]["clusters"], 101);
+
     plane.operator("POST", "/api/admin/tenants", json!({"name": "acme"})).await.expect(201);
     sweep(plane).await;
     operator("POST", "/undelete", json!({})).await.refused(409, "NAME_TAKEN");
     operator("POST", "/undelete", json!({"name": "old"})).await.expect(200);
 
     let tenant = operator("PATCH", "/budget", json!({})).await.expect(200);
-    assert_eq!([&tenant["budget"]["clusters"], &tenant["usage"]["clusters"]], [101; 2]);
+    assert_eq!(tenant["budget"]["clusters"], 101);
+    assert_eq!(tenant["usage"]["clusters"], 101);
     assert_eq!(acme.tenant("GET", "/api/clusters", Value::Null).await.expect(200), clusters);
     assert_eq!(list_deleted(acme).await, ["earlier"]);
+
     for (secret, status) in
         [(field(&key.body, "api_key"), 401), (field(&token.body, "token"), 401), (acme.key.clone(), 200)]
     {
         assert_eq!(kubernetes(plane, &ids[0], &secret, SECRETS, Value::Null).await.status(), status);
     }
+
     for (query, status) in [("", 200), ("", 404), ("?now=true", 200), ("?now=true", 404)] {
         operator("DELETE", query, Value::Null).await.expect(status);
     }
@@ -231,35 +252,45 @@ async fn creating_and_deleting_in_a_loop_keeps_a_bounded_amount() {
     plane.operator("PATCH", BUDGET, json!({"bytes": bytes * 5 / 2})).await.expect(200);
     delete(plane, &last, "").await.expect(200);
     assert_eq!(list_deleted(plane).await, ["last", "prod"]);
-    // On a full disk the largest goes first.
+
+    // On a full disk the largest kept cluster is dropped first.
     shrink_kept(api, bytes * 3 / 2).await.expect("shrunk");
     sweep(plane).await;
     assert_eq!(list_deleted(plane).await, ["prod"]);
     assert!(is_dropped(plane, &last).await);
 }
 
-/// Whichever comes first, a cluster is either back with its data or gone with it. A sweep may act on any earlier view, as
-/// that of a former leader does.
+/// Whichever request comes first, a cluster is either back with its data or gone with it. A sweep may act on any
+/// earlier view, as the sweep of a former leader does.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_undelete_races_with_the_end_of_the_day_and_with_now() {
     let plane = &Plane::start().await;
     for round in 0..12_u64 {
         let id = &create_deleted(plane, &round.to_string(), None).await;
         let key = tenant_range(directory::DELETED_CLUSTERS, "default", id).expect("a key");
+
         let view = plane.view().await;
         let left_ms = view.get(&key).expect("read").expect("kept").expires_at_ms - plane.replica.cluster_time_ms();
         assert_eq!((left_ms + 1_800_000) / 3_600_000, 24);
         let (kept, _) = record(&view, &key).expect("read").expect("kept");
         let shortened = put_expiring_record(&key, &kept, if round < 6 { 1 << round } else { left_ms });
         plane.replica.propose(Txn::new(vec![], vec![shortened]), LONG).await.expect("applied");
+
         while round == 0 && !is_dropped(plane, id).await {
             sweep(plane).await;
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        let for_good = async { round % 2 == 1 && delete(plane, id, "?now=true").await.status == 200 };
+
+        let for_good = async {
+            if round % 2 == 0 {
+                return false;
+            }
+            delete(plane, id, "?now=true").await.status == 200
+        };
         let (answer, is_purged, ()) = tokio::join!(undelete(plane, id, None), for_good, sweep(plane));
         finish_drops(&plane.replica, &view).await.expect("swept");
         sweep(plane).await;
+
         let is_listed = directory::find(&plane.view().await, id).expect("read").is_some();
         assert!([200, 404].contains(&answer.status), "{answer:?}");
         assert_eq!(is_listed, answer.status == 200 && !is_purged, "round {round}");
@@ -278,6 +309,7 @@ async fn a_cluster_is_deleted_when_its_time_to_live_ends() {
         expiring.delete_due(&plane.quilt.api, now_ms).await.expect("deleted");
         list_deleted(plane).await
     };
+
     assert!(delete_after(100).await.is_empty());
     let short = create(plane, "short", Some(7_200)).await;
     create(plane, "long", Some(72_000)).await;
@@ -285,6 +317,7 @@ async fn a_cluster_is_deleted_when_its_time_to_live_ends() {
     assert_eq!(delete_after(3).await, ["short"]);
     assert_eq!(undelete(plane, &short, None).await.expect(200).get("expires_at"), None);
     assert_eq!(delete_after(100).await, ["long"]);
+
     for ttl_secs in [0, i64::MAX] {
         let body = json!({"name": "c", "pod_cidr": "10.42.0.0/16", "ttl_secs": ttl_secs});
         plane.tenant("POST", "/api/clusters", body).await.refused(400, "VALIDATION_FAILED");
@@ -297,9 +330,11 @@ async fn nothing_is_kept_during_an_upgrade() {
     let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
     replica.admin().initialize([(ReplicaId(1), String::new())].into()).await.expect("it has no data");
     let plane = &Plane::start_on(replica).await;
+
     assert!(is_dropped(plane, &create_deleted(plane, "c", None).await).await);
     let list = plane.tenant("GET", "/api/deleted-clusters", Value::Null).await.expect(200);
     assert_eq!(list, json!({"clusters": [], "kept_secs": 0}));
+
     let body = json!({"name": "c", "pod_cidr": "10.42.0.0/16", "ttl_secs": 60});
     plane.tenant("POST", "/api/clusters", body).await.refused(503, "NO_LEADER");
 }

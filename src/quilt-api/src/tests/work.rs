@@ -1,5 +1,5 @@
-//! The cost of agent requests, measured in parsed objects. It depends on the Pods of their node, not on the size of the
-//! cluster.
+//! Tests the cost of agents' requests, measured in parsed objects. The cost must depend on the Pods of the agent's
+//! node, not on the size of the cluster.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::{Joined, Plane};
 
-/// A Pod bound to `node` that reads the ConfigMap `cfg`.
+/// Creates a Pod on `node` that reads the ConfigMap `cfg`. Returns its uid.
 async fn bind(plane: &Plane, cluster: &str, node: &str, name: &str) -> String {
     let pod = json!({"metadata": {"name": name, "namespace": "default"}, "spec": {"nodeName": node,
         "containers": [{"name": "main", "image": "i", "envFrom": [{"configMapRef": {"name": "cfg"}}]}]},
@@ -18,15 +18,17 @@ async fn bind(plane: &Plane, cluster: &str, node: &str, name: &str) -> String {
     plane.make(PODS, cluster, pod).await
 }
 
-async fn config_map(plane: &Plane, cluster: &str, name: &str) {
+async fn create_config_map(plane: &Plane, cluster: &str, name: &str) {
     let object = json!({"metadata": {"name": name, "namespace": "default"}, "data": {"a": "1"}});
     plane.make(CONFIG_MAPS, cluster, object).await;
 }
 
+/// Registers the node `n1` with five Pods. Returns the node and the Pods' uids.
 async fn busy_node(plane: &Plane, cluster: &str) -> (Joined, Vec<String>) {
     let node = plane.register(cluster, "n1", json!({})).await;
     plane.ready(&node).await;
-    config_map(plane, cluster, "cfg").await;
+    create_config_map(plane, cluster, "cfg").await;
+
     let mut pods = Vec::new();
     for index in 0..5 {
         pods.push(bind(plane, cluster, "n1", &format!("here-{index}")).await);
@@ -40,6 +42,7 @@ async fn cost_is_independent_of_other_nodes() {
     let plane = Plane::start().await;
     let cluster = plane.cluster("c", "10.42.0.0/16", 24).await;
     let (node, pods) = busy_node(&plane, &cluster).await;
+
     let costs = async |state: &str| {
         // The first request after changes on other nodes updates the index, so it is not measured.
         plane.agent(&node, "GET", "placements", Value::Null).await.expect(200);
@@ -47,12 +50,15 @@ async fn cost_is_independent_of_other_nodes() {
         let list = plane.agent(&node, "GET", "placements", Value::Null).await.expect(200);
         let poll = parsed_objects::take();
         assert_eq!(list["assignments"].as_array().map(Vec::len), Some(5));
+
         let report = format!("placements/{}/report", pods[3]);
         plane.agent(&node, "POST", &report, json!({"state": state})).await.expect(200);
         (poll, parsed_objects::take())
     };
+
     let (few_poll, few_report) = costs("starting").await;
     assert!(few_report < few_poll, "a report reads one Pod: {few_report}, {few_poll}");
+
     for index in 0..200 {
         bind(&plane, &cluster, "n2", &format!("there-{index}")).await;
     }
@@ -66,17 +72,20 @@ async fn polls_wake_only_for_relevant_changes() {
     let plane = Plane::start().await;
     let cluster = plane.cluster("c", "10.42.0.0/16", 24).await;
     let (node, _) = busy_node(&plane, &cluster).await;
+
     let own = |name: &str| CONFIG_MAPS.key(&cluster, "default", name).expect("a key");
     let changed = |name: &str, value: &str| {
         let object = json!({"metadata": {"name": name, "namespace": "default", "uid": name}, "data": {"a": value}});
         StoredObject::new(own(name), object)
     };
+
     let mut tag = String::new();
     for what in ["a ConfigMap", "a Pod"] {
         let list = plane.agent(&node, "GET", "placements", Value::Null).await;
         assert_ne!(list.headers["etag"].to_str().expect("a tag"), tag);
         list.headers["etag"].to_str().expect("a tag").clone_into(&mut tag);
         let known = [("X-Quilt-Node-Token", node.token.as_str()), ("If-None-Match", tag.as_str())];
+
         let path = node.path("placements?wait_secs=30");
         let poll = plane.send("GET", &path, &known, "");
         let changes = async {
@@ -89,12 +98,14 @@ async fn polls_wake_only_for_relevant_changes() {
                 plane.store(&changed("other", &round.to_string())).await;
             }
             let cost = parsed_objects::take();
+
             match what {
                 "a Pod" => drop(bind(&plane, &cluster, "n1", "one-more").await),
                 _ => plane.store(&changed("cfg", "2")).await,
             }
             cost
         };
+
         let (woken, cost) = tokio::join!(poll, changes);
         assert_eq!(cost, 0, "objects were read before {what} changed");
         let list = woken.expect(200);
@@ -104,22 +115,26 @@ async fn polls_wake_only_for_relevant_changes() {
     }
 }
 
-/// A poll for a list that the agent has reads only its Node. Every change of the list is still seen by the next one.
+/// A poll for a list that the agent already has reads only the agent's Node. Every change of the list is still seen by
+/// the next poll.
 #[tokio::test]
 async fn known_lists_are_not_built_again() {
     let plane = Plane::start().await;
     let cluster = plane.cluster("c", "10.42.0.0/16", 24).await;
     let (node, pods) = busy_node(&plane, &cluster).await;
+
     let poll = async |tag: &str| {
         let known = [("X-Quilt-Node-Token", node.token.as_str()), ("If-None-Match", tag)];
         parsed_objects::take();
         let answer = plane.send("GET", &node.path("placements"), &known, "").await;
         (answer.headers["etag"].to_str().expect("a tag").to_owned(), parsed_objects::take())
     };
+
     let (mut tag, _) = poll("\"none\"").await;
     for change in ["a report", "a ConfigMap", "a new Pod"] {
-        config_map(&plane, &cluster, &change.replace(' ', "-").to_lowercase()).await;
+        create_config_map(&plane, &cluster, &change.replace(' ', "-").to_lowercase()).await;
         assert_eq!(poll(&tag).await, (tag.clone(), 1), "before {change}");
+
         match change {
             "a report" => {
                 let report = format!("placements/{}/report", pods[0]);
@@ -134,10 +149,12 @@ async fn known_lists_are_not_built_again() {
             }
             _ => drop(bind(&plane, &cluster, "n1", "one-more").await),
         }
+
         let (changed, _) = poll(&tag).await;
         assert_ne!(changed, tag, "{change}");
         tag = changed;
     }
+
     let list = plane.agent(&node, "GET", "placements", Value::Null).await.expect(200);
     assert_eq!(list["assignments"].as_array().map(Vec::len), Some(6), "an agent that has lost its list gets it");
 }
@@ -164,27 +181,29 @@ async fn heartbeats_do_not_wait_for_lists_to_be_built() {
         let known = [("X-Quilt-Node-Token", node.token.as_str()), ("If-None-Match", tag)];
         assert_eq!(plane.send("GET", &node.path("placements"), &known, "").await.status, 304);
     };
+
     tokio::select! {
         biased;
         _ = &mut building => panic!("the list was built on the thread of the request"),
         () = others => go_on.send(()).expect("the thread waits"),
     }
+
     assert_eq!(building.await.expect(200), list.body);
     threads.shutdown_background();
 }
 
-/// An owner's status changes with every Pod on any node. That costs a poll one look into the owner, whatever the node
-/// has. Each change of an owner that concerns the list is still seen.
+/// The status of a Pod's owner changes with every Pod on any node. Such a change costs a poll one read of the owner,
+/// however many Pods the node has. Each change of an owner that affects the list is still seen.
 #[tokio::test]
 async fn the_status_of_an_owner_builds_no_list() {
     let plane = Plane::start().await;
     let cluster = plane.cluster("c", "10.42.0.0/16", 24).await;
     let (node, _) = busy_node(&plane, &cluster).await;
+
     let named = |name: &str, owner: Option<(&str, &str)>| {
-        let owner = owner.map(|(kind, name)| {
-            json!({"apiVersion": "apps/v1", "kind": kind, "name": name, "uid": name, "controller": true})
-        });
-        json!({"metadata": {"name": name, "namespace": "default", "uid": name, "ownerReferences": Vec::from_iter(owner)},
+        let reference = |(kind, name): (&str, &str)| json!({"apiVersion": "apps/v1", "kind": kind, "name": name, "uid": name, "controller": true});
+        let owners: Vec<Value> = owner.into_iter().map(reference).collect();
+        json!({"metadata": {"name": name, "namespace": "default", "uid": name, "ownerReferences": owners},
             "spec": {"replicas": 2, "nodeName": "n1", "containers": [{"name": "main", "image": "i"}]}})
     };
     let store = async |kind: quilt_kube_api::store::ResourceKind, object: Value| {
@@ -195,6 +214,7 @@ async fn the_status_of_an_owner_builds_no_list() {
         object[part] = value;
         object
     };
+
     let top = named("top", None);
     let set = named("set", Some(("Deployment", "top")));
     let daemons = named("daemons", None);
@@ -203,18 +223,21 @@ async fn the_status_of_an_owner_builds_no_list() {
     store(DAEMON_SETS, daemons.clone()).await;
     store(PODS, named("one", Some(("ReplicaSet", "set")))).await;
     store(PODS, named("two", Some(("DaemonSet", "daemons")))).await;
+
     let poll = async |tag: &str| {
         let known = [("X-Quilt-Node-Token", node.token.as_str()), ("If-None-Match", tag)];
         parsed_objects::take();
         let answer = plane.send("GET", &node.path("placements"), &known, "").await;
         (answer.headers["etag"].to_str().expect("a tag").to_owned(), parsed_objects::take())
     };
+
     let (mut tag, _) = poll("\"none\"").await;
     for (kind, owner) in [(DEPLOYMENTS, &top), (REPLICA_SETS, &set), (DAEMON_SETS, &daemons)] {
         store(kind, with(owner.clone(), "status", json!({"readyReplicas": 1}))).await;
         assert_eq!(poll(&tag).await, (tag.clone(), 2), "the Node and the {}", kind.kind);
         assert_eq!(poll(&tag).await, (tag.clone(), 1), "the Node");
     }
+
     for (kind, owner) in [
         (DEPLOYMENTS, with(top, "spec", json!({"replicas": 3}))),
         (DAEMON_SETS, with(daemons, "status", json!({"desiredNumberScheduled": 7}))),
@@ -233,6 +256,7 @@ async fn owners_are_read_once() {
     let cluster = plane.cluster("c", "10.42.0.0/16", 24).await;
     let node = plane.register(&cluster, "n1", json!({})).await;
     plane.ready(&node).await;
+
     let costs = async |replicas: u64| {
         let spec = json!({"name": format!("w{replicas}"), "replicas": replicas, "command": ["x"]});
         plane.workload(&cluster, spec, Some(&node)).await;
@@ -241,35 +265,41 @@ async fn owners_are_read_once() {
         plane.agent(&node, "GET", "placements", Value::Null).await.expect(200);
         parsed_objects::take()
     };
+
     let one = costs(1).await;
     let eleven = costs(10).await;
     assert_eq!(eleven - one, 11, "ten Pods and their Workload");
 }
 
-/// A heartbeat that repeats the last one reads no object, until something that it depends on has changed. A revoked token
-/// is refused at once, whatever the body is.
+/// A heartbeat that repeats the previous heartbeat reads no object, until something that it depends on has changed. A
+/// revoked token is refused at once, whatever the body is.
 #[tokio::test]
 async fn repeated_heartbeats_read_no_object() {
     let plane = Plane::start().await;
     let cluster = plane.cluster("c", "10.42.0.0/16", 24).await;
     let node = plane.register(&cluster, "n1", json!({})).await;
+
     let beat = async |usage: u64| {
         parsed_objects::take();
         let body = json!({"state": "ready", "usage": {"cpu": format!("{usage}m")}});
         plane.agent(&node, "POST", "heartbeat", body).await.expect(200);
         parsed_objects::take()
     };
+
     assert!(beat(0).await > 0, "the node becomes ready");
     assert!(beat(1).await > 0, "nothing is known yet");
     assert_eq!(beat(2).await, 0);
+
     let mut stored = NODES.by_uid(&plane.view().await, &cluster, &node.id).expect("read").expect("node");
     stored.value["status"]["conditions"][0]["status"] = json!("Unknown");
     plane.store(&stored).await;
     assert!(beat(3).await > 0, "it was taken for silent");
     let stored = NODES.by_uid(&plane.view().await, &cluster, &node.id).expect("read").expect("node");
     assert_eq!(stored.value["status"]["conditions"][0]["status"], "True");
+
     assert!(beat(4).await > 0);
     assert_eq!(beat(5).await, 0);
+
     let path = format!("/api/clusters/{cluster}/nodes/{}", node.id);
     plane.tenant("DELETE", &path, Value::Null).await.expect(200);
     for body in [r#"{"state": "ready"}"#, "not JSON"] {
@@ -278,16 +308,18 @@ async fn repeated_heartbeats_read_no_object() {
     }
 }
 
-/// A poll for peers reads no node but its own, however many there are.
+/// A poll for peers reads no Node but the agent's own, however many there are.
 #[tokio::test]
 async fn unchanged_peers_are_not_read_again() {
     let plane = Plane::start().await;
     let cluster = plane.cluster("c", "10.42.0.0/16", 24).await;
     let node = plane.register(&cluster, "n0", json!({})).await;
+
     for number in 1..20 {
         plane.register(&cluster, &format!("n{number}"), json!({})).await;
         let list = plane.agent(&node, "GET", "peers", Value::Null).await.expect(200);
         assert_eq!(list["peers"].as_array().map(Vec::len), Some(number));
+
         parsed_objects::take();
         plane.agent(&node, "GET", "peers", Value::Null).await.expect(200);
         assert_eq!(parsed_objects::take(), 1);

@@ -1,7 +1,8 @@
-//! [`Account`]: the size of a tenant's backups, and whether its budget has room for another file.
+//! [`Account`]: the size of a tenant's volume backups, and whether its budget has room for another file.
 //!
-//! A replica adds a file to the account before the file appears. Only a measurement of the bucket and the deletion of a lock
-//! lower the account.
+//! A replica adds a file to the account before the file appears in the bucket. Only a measurement of the bucket and the
+//! deletion of a restic lock lower the account. To make room, restic has to write files first, so pruning may exceed
+//! the budget by a *reserve*.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -33,9 +34,10 @@ use crate::tenancy::deletion::record_key;
 const FILE_BYTES_MIN: i64 = 4 << 10;
 /// A lock of restic has about 200 bytes. With this limit, each counts as [`FILE_BYTES_MIN`].
 pub(super) const LOCK_BYTES_MAX: usize = 4 << 10;
-/// A replica remembers so many locks of each tenant.
+/// The maximum number of locks of each tenant that a replica remembers.
 const LOCKS_MAX: usize = 256;
-/// A replica adds small files up to this size, or to one part in [`UNRECORDED_PARTS`] of the budget, in one write.
+/// A replica collects small files up to this total, or up to one part in [`UNRECORDED_PARTS`] of the budget, and adds
+/// them to the account in one write.
 const UNRECORDED_BYTES_MAX: i64 = 1 << 20;
 const UNRECORDED_PARTS: i64 = 64;
 /// Pruning may exceed the budget by one part in this many, or by [`RESERVE_BYTES_MIN`].
@@ -48,10 +50,10 @@ pub(super) struct Account {
     bytes: i64,
     /// The sum of all files that were ever added.
     added_bytes: i64,
-    /// The size when a file first went beyond the budget, or the least since. The reserve begins there, so that a tenant
-    /// whose budget was lowered can prune too.
+    /// The size when a file first went beyond the budget, or the lowest size since. The reserve begins there, so that a
+    /// tenant whose budget was lowered can prune too.
     baseline: Option<i64>,
-    /// In Unix milliseconds.
+    /// When the bucket was last measured, in Unix milliseconds.
     pub(super) measured_at_ms: Option<u64>,
 }
 
@@ -72,6 +74,7 @@ pub(super) struct NewFile<'a> {
     pub(super) purpose: Purpose,
 }
 
+/// Returns how much a file of this size counts against the budget.
 pub(super) fn count_file(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX).max(FILE_BYTES_MIN)
 }
@@ -82,14 +85,14 @@ impl Account {
         Ok(found.map(|(account, _)| account).unwrap_or_default())
     }
 
-    /// Replaces the account that `view` has.
+    /// Plans to replace the account that `view` has with this one.
     fn plan_write(self, view: &View, tenant: &str) -> Result<Change<()>, Problem> {
         let key = record_key(BACKUP_ACCOUNTS, "", tenant)?;
         let unchanged = Compare::at(&key, view.revision_of(&key)?.unwrap_or(Revision::ZERO));
         Ok(Change { compares: vec![unchanged], ops: vec![put_record(&key, &json!(self))], answer: () })
     }
 
-    /// As [`Account::plan_write`], and records that `cluster` has backups.
+    /// Like [`Account::plan_write`], and also records that `cluster` has backups.
     pub(super) fn plan_with_cluster(self, view: &View, tenant: &str, cluster: &str) -> Result<WritePlan<()>, Problem> {
         let mut change = self.plan_write(view, tenant)?;
         if !backup_records::is_backed_up(view, tenant, cluster)? {
@@ -126,7 +129,7 @@ pub(super) fn check_tenant_is_active(view: &View, tenant: &str) -> Result<(), Pr
 }
 
 impl NewFile<'_> {
-    /// Returns the account with this file and `unrecorded` bytes of others, or refuses the file.
+    /// Returns the account with this file and with `unrecorded` bytes of other files, or refuses the file.
     pub(super) fn admit(&self, view: &View, unrecorded: i64) -> Result<Account, Problem> {
         let tenant = self.tenant;
         check_tenant_is_active(view, tenant)?;
@@ -149,15 +152,16 @@ impl NewFile<'_> {
     }
 }
 
-/// The bytes of small files that this replica has not added to the account of each tenant yet. The lock of a tenant keeps its
-/// uploads from competing for the record.
+/// The bytes of small files that this replica has not added to the account of each tenant yet. Each tenant has a mutex,
+/// which keeps its uploads from competing for the stored account.
 #[derive(Clone, Default)]
 pub(crate) struct UnrecordedBytes(Arc<Mutex<HashMap<String, Arc<tokio::sync::Mutex<LocalAccount>>>>>);
 
 #[derive(Default)]
 struct LocalAccount {
     unrecorded: i64,
-    /// The paths of the last locks that this replica has stored. It refunds only those, so that none is refunded twice.
+    /// The paths of the last restic locks that this replica has stored. It refunds only these, so that no lock is
+    /// refunded twice.
     locks: VecDeque<String>,
 }
 
@@ -257,7 +261,8 @@ pub(super) async fn measure(
         measured += bytes;
     }
 
-    // A restored state lacks the files that an earlier epoch has counted since. Those are not from before the upgrade.
+    // A restored state lacks the files that an earlier epoch has counted since. Such files must not pass as older than
+    // budgets.
     let had_budget = notes::list_epochs(store, tenant).await?.iter().any(|other| *other < epoch);
     let plan = |view: &View| {
         let account = Account::read(view, tenant)?;
@@ -272,7 +277,7 @@ pub(super) async fn measure(
     backup_records::commit(api, plan).await
 }
 
-/// Lifts the default limit of a tenant whose backups from before the upgrade take more than half of it.
+/// Removes the default limit of a tenant whose backups from before budgets existed take more than half of it.
 fn exempt_earlier_backups(view: &View, tenant: &str, bytes: i64, change: &mut Change<()>) -> Result<(), Problem> {
     let (mut policy, unchanged) = policies::read(view, tenant)?;
     let is_tight = policy.budget_of(tenant).backup_bytes.is_some_and(|allowed| allowed >= 0 && bytes > allowed / 2);

@@ -1,6 +1,8 @@
-//! What is known about each backup. All of it is in the bucket, so it outlives the state and moves with the repositories.
+//! The *catalog*: the time, size and consistency of each volume backup (a *snapshot*, in restic's terms). It is in the
+//! bucket, so it outlives the state and moves with the repositories.
 //!
-//! An [`Entry`] is the path of an empty file, so one list of a directory describes all backups of a claim.
+//! An [`Entry`] is encoded in the path of an empty file, so one listing of a directory describes all backups of a
+//! claim.
 
 use std::collections::BTreeMap;
 
@@ -28,13 +30,14 @@ impl Entry {
         format!("{parent}/{CATALOG}/{id}")
     }
 
+    /// Returns the path that encodes this entry for the backup `id`.
     pub(super) fn locate(&self, parent: &str, id: &str) -> String {
         let Self { taken_at_ms, epoch, bytes, consistency, volume } = self;
         let bytes = bytes.map(|bytes| bytes.to_string()).unwrap_or_default();
         format!("{}/{taken_at_ms}_{epoch}_{bytes}_{consistency}/{volume}", Self::locate_directory(parent, id))
     }
 
-    /// Also returns the ID of the backup.
+    /// Decodes a path into the ID of the backup and its entry.
     fn parse(path: &str) -> Option<(&str, Self)> {
         let mut segments = path.rsplit('/');
         let volume = segments.next()?.to_owned();
@@ -49,12 +52,12 @@ impl Entry {
     }
 }
 
-/// The file of a backup.
+/// restic's snapshot file of a backup.
 pub(super) struct Snapshot {
     pub(super) path: String,
-    /// In Unix seconds. It changes whenever the file is copied.
+    /// When the file was written, in Unix seconds. It changes whenever the file is copied.
     pub(super) written_at: u64,
-    /// Release 0.4.0 wrote none.
+    /// The entry in the catalog. Release 0.4.0 wrote none.
     pub(super) entry: Option<Entry>,
 }
 
@@ -71,7 +74,7 @@ pub(super) async fn list_snapshots(store: &dyn BackupStore, parents: Vec<String>
             snapshots.entry(id).or_insert(Snapshot { path: file.path, written_at: file.written_at, entry: None });
         }
 
-        // An entry is written before its snapshot, so it is listed after it.
+        // An entry is written before its snapshot. So listing the entries last finds one for every listed snapshot.
         let mut files = store.list(format!("{parent}/{CATALOG}"));
         while let Some(file) = files.try_next().await? {
             allowance::charge_step()?;
@@ -85,7 +88,8 @@ pub(super) async fn list_snapshots(store: &dyn BackupStore, parents: Vec<String>
     Ok(snapshots)
 }
 
-/// Without a valid file, nothing is known.
+/// Reads the result of the repository's last verification. A missing or invalid file gives the default, which says
+/// nothing.
 pub(super) async fn read_check(store: &dyn BackupStore, repository: &str) -> Result<RepositoryCheck, Problem> {
     let text = read_text(store, format!("{repository}/{CHECK_FILE}")).await?;
     Ok(text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default())

@@ -1,4 +1,5 @@
-//! [`WatchedClaim`]: what the alarm has to know of one claim, and when its backup is overdue. Times are Unix seconds.
+//! [`WatchedClaim`]: computes when the backup of one PersistentVolumeClaim is overdue, for the alarm about claims at
+//! risk. Times are Unix seconds.
 
 use quilt_api_types::volume_backups::{Outcome, VolumeStatus};
 use quilt_kube_api::http::problem::Problem;
@@ -11,11 +12,12 @@ use quilt_values::well_known::AGENT_VERSION;
 use super::tasks::read_policy;
 use crate::response::refuse::clip;
 
-/// A backup is overdue after two periods and this time.
+/// A backup is overdue after two periods of its schedule plus this time.
 const SLACK_SECS: u64 = 30;
 /// After an outage of the control plane, nodes have at most this time to catch up.
 const CATCH_UP_SECS: u64 = 900;
-/// A backup that is further in the future was dated by a wrong clock, and would hide the absence of later ones.
+/// A backup that is further in the future than this was dated by a wrong clock, and would hide the absence of later
+/// backups.
 const CLOCK_ERROR_SECS: u64 = 300;
 /// The agents of these releases create directories without recording that.
 const RELEASES_WITHOUT_MARKS: [&str; 3] = ["quilt-agent/0.1.", "quilt-agent/0.2.", "quilt-agent/0.3."];
@@ -27,19 +29,20 @@ pub(super) struct WatchedClaim {
     /// The greatest age that its last good backup may have, if it has a schedule.
     age_limit: Option<u64>,
     pub(super) backed_up_at: Option<u64>,
-    /// Since when it asks for backups of this volume. If that is not known, it is the creation of the volume.
+    /// Since when the claim has asked for backups of this volume. If that is not known, it is the creation of the
+    /// volume.
     due_since: u64,
     /// A claim whose schedule is new is not overdue before this time.
     excused_until: u64,
     has_failed_backup: bool,
     /// Whether its last verification has failed.
     pub(super) is_unverified: bool,
-    /// What to tell the operator if it is at risk.
+    /// The explanation for the operator, if the claim is at risk.
     pub(super) cause: String,
 }
 
 impl WatchedClaim {
-    /// Returns `None` for a claim that needs no watching.
+    /// Reads a claim and its volume. Returns `None` for a claim that needs no watching.
     pub(super) fn read(view: &View, key: &Key, now: u64) -> Result<Option<Self>, Problem> {
         let Some((claim, volume)) = read_bound_pair(view, key)? else { return Ok(None) };
         let status = VolumeStatus::read(&volume.value);
@@ -77,7 +80,7 @@ impl WatchedClaim {
         self.excused_until = if earlier.age_limit == self.age_limit {
             earlier.excused_until
         } else {
-            // Another period raises no alarm at once, and does not put off one that was coming.
+            // A changed period raises no alarm at once, and does not put off an alarm that was coming.
             earlier.find_deadline().map_or(after_limit, |deadline| deadline.min(after_limit))
         };
     }
@@ -95,7 +98,8 @@ impl WatchedClaim {
         Some(self.unprotected_since().saturating_add(self.age_limit?).max(self.excused_until))
     }
 
-    /// The control plane has been available from `served_since` on. An outage is no excuse for a backup that has failed.
+    /// Whether the backup is overdue. The control plane has been available since `served_since`. An outage before that
+    /// gives the node time to catch up, unless its last backup has failed.
     pub(super) fn is_overdue(&self, served_since: u64, now: u64) -> bool {
         let Some((limit, deadline)) = self.age_limit.zip(self.find_deadline()) else { return false };
         let has_had_time = now > served_since + limit.min(CATCH_UP_SECS);
@@ -114,7 +118,7 @@ pub(super) fn read_bound_pair(view: &View, key: &Key) -> Result<Option<(StoredOb
     Ok(volume.map(|volume| (claim, volume)))
 }
 
-/// Only a directory that no Pod has used yet is known to have no data.
+/// Whether a volume may have data. Only a directory that no Pod has used yet is known to have none.
 fn has_data(view: &View, volume: &StoredObject, location: &Location) -> Result<bool, Problem> {
     let Location::Directory { node, mark: None, .. } = location else { return Ok(true) };
     if volume.annotation(SOURCE).is_some() {
@@ -138,7 +142,7 @@ fn explain_risk(status: &VolumeStatus, location: &Location) -> String {
     match location {
         _ if status.is_damaged => "its backups are damaged".to_owned(),
         Location::Directory { node, .. } => match &status.backup {
-            // The backup has succeeded, but does not count.
+            // The last backup has succeeded, but does not count as good. Its message says why.
             Some(last) if Some(last.at) > status.backed_up_at => clip(&last.message),
             _ => format!("its node {} has reported no result", clip(node)),
         },

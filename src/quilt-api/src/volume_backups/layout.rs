@@ -1,4 +1,5 @@
-//! Where the files are in the bucket.
+//! The paths of volume backups in the bucket. A `DIRECTORY` is `NAMESPACE` or `NAMESPACE_UID`. The *epoch* of a control
+//! plane changes with each restore.
 //!
 //! ```text
 //! CLUSTER/NAMESPACE/.owner                 lines `UID EPOCH`: the first namespace with this name that had backups
@@ -6,7 +7,8 @@
 //! CLUSTER/NAMESPACE/CLAIM/FILE             a repository of that namespace
 //! CLUSTER/NAMESPACE_UID/CLAIM/FILE         a repository of a later namespace with the same name
 //! CLUSTER/DIRECTORY/CLAIM/trash/DAY/FILE   a file that a node has deleted, by the day since 1970
-//! CLUSTER/DIRECTORY/CLAIM/catalog/ID/...   the entry of a backup in the catalogue; it moves to the trash with its snapshot
+//! CLUSTER/DIRECTORY/CLAIM/catalog/ID/...   the entry of a backup in the catalog; it moves to the trash with its
+//! snapshot
 //! CLUSTER/DIRECTORY/CLAIM/check            what the node has last found out about the repository
 //! .tenants/TENANT/EPOCH                    the last day on which a control plane in this epoch had the tenant
 //! .tenants/TENANT/inactive                 the last day on which the tenant was disabled or deleted in any epoch
@@ -16,10 +18,11 @@ use quilt_kube_api::http::problem::Problem;
 use quilt_kube_api::store::NAMESPACES;
 use quilt_raft::View;
 
-/// It is listed after all of restic's directories, so a measurement misses no file that is deleted meanwhile.
+/// The directory of deleted files. Its name sorts after all of restic's directories, so a measurement misses no file
+/// that is deleted meanwhile.
 pub(super) const TRASH: &str = "trash";
 pub(super) const CATALOG: &str = "catalog";
-/// The whole days for which a deleted file is kept.
+/// The number of whole days for which a deleted file is kept.
 const KEPT_DAYS: u64 = 7;
 
 /// A day in UTC, counted from 1970.
@@ -27,7 +30,7 @@ const KEPT_DAYS: u64 = 7;
 pub(super) struct Day(pub(super) u64);
 
 impl Day {
-    pub(super) const fn of(wall_ms: u64) -> Self {
+    pub(super) const fn from_wall_ms(wall_ms: u64) -> Self {
         Self(wall_ms / 86_400_000)
     }
 
@@ -45,13 +48,13 @@ impl Day {
     }
 
     /// Returns the day of a directory in the trash.
-    pub(super) fn of_trash(directory: &str) -> Option<Self> {
+    pub(super) fn from_trash_path(directory: &str) -> Option<Self> {
         Self::parse(directory.rsplit('/').next()?)
     }
 }
 
-/// The name of the namespace whose repositories a directory has.
-pub(super) fn namespace_of(directory: &str) -> &str {
+/// Returns the name of the namespace whose repositories a directory has.
+pub(super) fn namespace_name(directory: &str) -> &str {
     directory.split('_').next().unwrap_or_default()
 }
 

@@ -1,5 +1,6 @@
-//! [`Lineage`]: the epochs that this state has been in. A restored state has those of its backup, so any other epoch in the bucket
-//! is a copy of this control plane, or a branch that a restore has left behind.
+//! [`Lineage`]: the epochs that this state has been in. The *epoch* of a control plane changes with each restore, and a
+//! restored state has the epochs of its backup. So any other epoch in the bucket is a copy of this control plane, or a
+//! branch that a restore has left behind.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use quilt_raft::View;
 use super::catalog::Snapshots;
 use crate::response::refuse;
 
-/// Resource of the setting. It lacks the epoch 0, with which every control plane begins.
+/// The name of the stored setting. It lacks the epoch 0, with which every control plane begins.
 const EPOCHS: &str = "backupepochs";
 const DEADLINE: Duration = Duration::from_secs(10);
 
@@ -25,7 +26,7 @@ impl Lineage {
         Ok(Self(epochs))
     }
 
-    /// Adds the own epoch to the state, for those that will be restored from it.
+    /// Adds the own epoch to the state, so that control planes which are restored from it inherit the epoch.
     pub(super) async fn record(api: &Api, own_epoch: u64) -> Result<(), Problem> {
         if Self::read(&api.replica.own_view(), 0)?.0.contains(&own_epoch) {
             return Ok(());

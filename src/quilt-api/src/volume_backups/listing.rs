@@ -1,4 +1,5 @@
-//! `GET /api/clusters/{c}/volume-backups` and `.../password`: what the bucket has of a cluster, and how restic reads it.
+//! `GET /api/clusters/{c}/volume-backups` and `.../password`: lists the volume backups of a cluster, and shows what
+//! restic needs to read them.
 
 use std::collections::HashSet;
 
@@ -8,7 +9,7 @@ use quilt_kube_api::access::authn::Role;
 use quilt_kube_api::http::problem::Problem;
 
 use super::catalog::{self, Snapshots, list_snapshots};
-use super::layout::namespace_of;
+use super::layout::namespace_name;
 use super::lineage::Lineage;
 use super::selection::{SelectedRepository, Selection, authorize, check_name, list_trash};
 use super::store::BackupStore;
@@ -23,11 +24,12 @@ const LISTS_AT_ONCE: usize = 8;
 pub(crate) async fn list(
     backups: &BackupState,
     call: &Call<'_>,
-    (cluster, is_admin): (&str, bool),
+    cluster: &str,
+    is_admin: bool,
     query: &str,
 ) -> Result<Reply, Problem> {
     let role = if query_value(query, "into").is_some() { Role::Owner } else { Role::View };
-    let access = call.read(|view| authorize(call, view, (cluster, is_admin), role)).await?;
+    let access = call.read(|view| authorize(call, view, cluster, is_admin, role)).await?;
     let selection = Selection::new(cluster, query_value(query, "namespace"), query_value(query, "claim"))?;
     let into = check_name("into", query_value(query, "into"))?;
     let wants_deleted = match query_value(query, "deleted") {
@@ -35,6 +37,7 @@ pub(crate) async fn list(
         Some("true") => true,
         Some(other) => return Err(refuse::unknown_word("deleted", &["true", "false"], other)),
     };
+
     let (store, keys) = open_store(backups, call).await?;
     let store = &**store;
 
@@ -91,16 +94,17 @@ impl CatalogReader<'_> {
     ) -> Result<Vec<(u64, VolumeBackup)>, Problem> {
         let SelectedRepository { path, directory, claim, is_of_earlier_namespace } = repository;
         let check = catalog::read_check(self.store, path).await?;
-        let of_copies = HashSet::<_>::from_iter(self.lineage.find_backups_of_copies(&snapshots));
+        let of_copies: HashSet<_> = self.lineage.find_backups_of_copies(&snapshots).into_iter().collect();
 
+        // Backups of release 0.4.0 have no entry in the catalog, so their snapshot files are decrypted.
         let unlisted = snapshots.values().filter(|snapshot| snapshot.entry.is_none());
-        let unlisted = Vec::from_iter(unlisted.map(|snapshot| snapshot.path.as_str()));
+        let unlisted: Vec<_> = unlisted.map(|snapshot| snapshot.path.as_str()).collect();
         let mut decrypted = self.backups.snapshots.read(self.store, path, &self.password, &unlisted).await?.into_iter();
 
         let mut backups = Vec::new();
         for (id, snapshot) in snapshots {
             let mut backup = VolumeBackup {
-                namespace: namespace_of(directory).to_owned(),
+                namespace: namespace_name(directory).to_owned(),
                 claim: claim.clone(),
                 grant: grant.clone(),
                 repository: format!("{directory}/{claim}"),
@@ -134,10 +138,12 @@ impl CatalogReader<'_> {
 pub(crate) async fn show_password(
     backups: &BackupState,
     call: &Call<'_>,
-    (cluster, is_admin): (&str, bool),
+    cluster: &str,
+    is_admin: bool,
 ) -> Result<Reply, Problem> {
-    call.read(|view| authorize(call, view, (cluster, is_admin), Role::Owner)).await?;
+    call.read(|view| authorize(call, view, cluster, is_admin, Role::Owner)).await?;
     let (_, keys) = open_store(backups, call).await?;
+
     let repository = format!("{}/{cluster}", keys.location);
     Ok(Reply::ok(&BackupPassword { repository, password: keys.derive_password(cluster) }))
 }

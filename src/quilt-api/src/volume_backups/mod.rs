@@ -1,26 +1,29 @@
-//! Backups of the directories of claims. Nodes run restic, and each claim has a repository of its own in the bucket of the
-//! control plane. Only replicas reach that bucket.
+//! Backups of the directories of PersistentVolumeClaims. Nodes run restic, and each claim has a restic *repository* of
+//! its own in the S3 bucket of the control plane. Only replicas reach that bucket, and nodes go through them.
 //!
-//! ```text
-//! policy      what the annotations ask for, and what is due
-//! tasks       a node waits for work, and reports on it
-//! restic      restic's REST protocol, for the repositories that a node may use
-//! transfer    files as streams, within pools
-//! selection   the repositories that a user names
-//! listing     the backups and their password, for users
-//! catalog     what is known about each backup
-//! snapshots   what restic's own files say about those of release 0.4.0
-//! lineage     which epochs are those of this control plane
-//! removal     users undelete and erase backups
-//! sweep       the leader presumes owners, empties the trash, measures, and purges
-//! overdue     which claims lack a good backup
-//! deadline    when the backup of one claim is overdue
-//! owners      which namespace has a directory
-//! account     the budget
-//! notes       what control planes with the same bucket tell each other
-//! layout      the paths in the bucket
-//! store       the bucket
-//! ```
+//! The *epoch* of a control plane changes with each restore. A restored control plane shares the bucket with its
+//! original, and both may be running.
+//!
+//! | file | job |
+//! | --- | --- |
+//! | `store` | the interface to the bucket |
+//! | `layout` | the paths in the bucket |
+//! | `policy` | what a claim's annotations ask for, and which task is due |
+//! | `tasks` | the routes on which a node waits for work, and reports on it |
+//! | `restic` | restic's REST protocol, for the repositories that a node may use |
+//! | `transfer` | streams files within limited memory |
+//! | `account` | counts files against the tenant's budget |
+//! | `catalog` | records the time, size and consistency of each backup |
+//! | `snapshots` | decrypts restic's own files, for backups of release 0.4.0 |
+//! | `selection` | authorizes a user, and finds the repositories that a request names |
+//! | `listing` | the routes that list backups and show their password |
+//! | `removal` | the routes that undelete and erase backups |
+//! | `sweep` | the leader's maintenance of the bucket |
+//! | `overdue` | finds the claims that lack a good backup |
+//! | `deadline` | computes when the backup of one claim is overdue |
+//! | `owners` | decides which of several namespaces with the same name owns a directory |
+//! | `lineage` | the epochs from which this control plane descends |
+//! | `notes` | files by which control planes with the same bucket keep each other from deleting |
 
 pub(crate) mod account;
 mod catalog;
@@ -54,7 +57,6 @@ use self::snapshots::SnapshotReader;
 use self::store::BackupStore;
 use self::transfer::TransferPools;
 use crate::request::call::Call;
-
 use crate::response::refuse;
 
 /// What one replica keeps in memory for the backups of volumes.
@@ -82,10 +84,11 @@ impl BackupState {
     }
 }
 
+/// The location of the bucket and the secret for its repositories.
 pub struct StoreKeys {
-    /// The common prefix, as restic names a repository.
+    /// The common prefix of all repositories, in restic's notation.
     pub location: String,
-    /// Passwords and grants are derived from it, so it never changes.
+    /// The secret from which passwords and grants are derived. It never changes.
     pub secret: Vec<u8>,
     /// Whether this control plane only restores from the bucket.
     pub is_read_only: bool,
@@ -108,11 +111,12 @@ impl StoreKeys {
         hex::encode(hmac::sign(&self.key(), format!("password {cluster}").as_bytes()))
     }
 
-    /// Lets the cluster `reader` read a repository. The grant ends with the directory, unless that has the namespace's name.
+    /// Returns a *grant*: a signature that lets the cluster `reader` read a repository. The name of the repository's
+    /// directory is appended, unless it is the plain name of the namespace.
     fn derive_grant(&self, repository: &SelectedRepository, reader: &str) -> String {
         let SelectedRepository { path, directory, .. } = repository;
         let signature = hex::encode(hmac::sign(&self.key(), format!("grant {path} {reader}").as_bytes()));
-        if layout::namespace_of(directory) == directory { signature } else { format!("{signature}.{directory}") }
+        if layout::namespace_name(directory) == directory { signature } else { format!("{signature}.{directory}") }
     }
 
     fn is_grant(&self, repository: &str, reader: &str, grant: &str) -> bool {
@@ -133,10 +137,11 @@ async fn open_store<'a>(
     if !call.has_feature(Feature::VolumeBackups).await {
         return Err(conflict("backups of volumes need feature level 3").hint("finish the upgrade of all replicas"));
     }
+
     Ok((store, store.open().await?))
 }
 
-/// The claim of a volume, if they are bound to each other.
+/// Finds the claim of a volume, if they are bound to each other.
 fn find_claim(view: &View, volume: &StoredObject) -> Result<Option<StoredObject>, Problem> {
     let [namespace, name, uid] = ["namespace", "name", "uid"].map(|field| volume.text(&["spec", "claimRef", field]));
     let claim = PERSISTENT_VOLUME_CLAIMS.get(view, volume.key.cluster(), namespace, name)?;

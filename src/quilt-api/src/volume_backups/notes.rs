@@ -1,5 +1,7 @@
-//! A restored control plane has the tenants and the bucket of its original, and both may run. Each notes in the bucket what the
-//! other must not delete. A note can only prevent a deletion: release 0.4.0 writes none, so a missing one proves nothing.
+//! [`Note`]: small files in the bucket by which control planes keep each other from deleting volume backups.
+//!
+//! A restored control plane has the tenants and the bucket of its original, in a new *epoch*, and both may run. A note
+//! can only prevent a deletion: release 0.4.0 writes none, so a missing note proves nothing.
 
 use futures::TryStreamExt;
 use quilt_kube_api::http::problem::Problem;
@@ -28,7 +30,7 @@ impl Note {
         store.write(self.locate(tenant), vec![today.0.to_string().into()]).await
     }
 
-    /// Whether it was written within the last week. One that cannot be parsed counts as recent.
+    /// Whether the note was written within the last week. A note that cannot be parsed counts as recent.
     pub(super) async fn is_recent(self, store: &dyn BackupStore, tenant: &str, today: Day) -> Result<bool, Problem> {
         let text = read_text(store, self.locate(tenant)).await?;
         Ok(text.is_some_and(|text| Day::parse(&text).is_none_or(|day| !day.is_expired(today))))

@@ -1,4 +1,5 @@
-//! [`ClaimSurvey`]: finds the claims that lack a good backup. It reads only the replicated state, so no cause can hide one.
+//! [`ClaimSurvey`]: finds the PersistentVolumeClaims that lack a good backup. It reads only the replicated state, so no
+//! failure of a node or of the bucket can hide such a claim.
 //!
 //! Every replica keeps a survey, so that a new leader knows since when each claim has been waiting. A survey reads a claim
 //! again only if the claim, its volume or a class has changed.
@@ -17,18 +18,18 @@ use super::deadline::WatchedClaim;
 use super::tasks::CLASSES;
 use crate::tenancy::deletion::kept;
 
-/// A report names so many claims.
+/// The maximum number of claims that a report names.
 const EXAMPLES_MAX: usize = 5;
 /// If a cluster has more changes, all its claims are read instead.
 const CHANGES_MAX: usize = 20_000;
 
-/// The claims of all clusters of active tenants. Its times are Unix seconds.
+/// The state of the backups of the claims in all clusters of active tenants. Its times are Unix seconds.
 pub struct ClaimSurvey {
-    /// For how long a round reads the claims of one cluster. The next round continues there.
+    /// How long a round reads the claims of one cluster. The next round continues there.
     time_per_cluster: Duration,
     /// The revision at which the clusters were listed.
     listed_at: Option<Revision>,
-    /// By their ids.
+    /// The survey of each cluster, by its id.
     clusters: BTreeMap<String, ClusterSurvey>,
 }
 
@@ -54,7 +55,9 @@ impl ClaimSurvey {
 
     /// Gives all nodes time to catch up, after the control plane was not available until `now`.
     pub fn note_outage(&mut self, now: u64) {
-        self.clusters.values_mut().for_each(|cluster| cluster.served_since = now);
+        for cluster in self.clusters.values_mut() {
+            cluster.served_since = now;
+        }
     }
 
     /// Reads what has changed, and judges all claims. Blocks while it reads the state.
@@ -152,10 +155,11 @@ impl ClusterSurvey {
             keys.extend(self.claims.keys().cloned());
             keys.extend(view.revisions(&prefix)?.into_iter().map(|(key, _)| key));
         }
-        Ok(Vec::from_iter(keys))
+
+        Ok(keys.into_iter().collect())
     }
 
-    /// `key` is that of a claim or of a volume.
+    /// Updates the watched claim for `key`, which is the key of a claim or of a volume.
     fn read_object(&mut self, view: &View, key: &Key, now: u64) -> Result<(), Problem> {
         let Some(key) = find_claim_key(view, key)? else { return Ok(()) };
         let Some(mut claim) = WatchedClaim::read(view, &key, now)? else {
@@ -163,7 +167,8 @@ impl ClusterSurvey {
             return Ok(());
         };
 
-        // What the first pass finds may have been waiting for any time.
+        // A claim that the first pass finds may have been waiting for any time, so only later claims get a grace
+        // period.
         if self.complete_at.is_some() {
             claim.continue_from(self.claims.get(&key), now);
         }
@@ -171,7 +176,8 @@ impl ClusterSurvey {
         Ok(())
     }
 
-    /// Adds its claims to the numbers of the report. Returns those at risk that have had no good backup for the longest time.
+    /// Adds this cluster's claims to the numbers of the report. Returns the claims at risk that have had no good backup
+    /// for the longest time.
     fn judge_claims(&self, report: &mut ClaimBackups) -> Vec<ClaimAtRisk> {
         let now = self.complete_at.unwrap_or(self.queued_at);
 
@@ -206,7 +212,7 @@ impl ClusterSurvey {
     }
 }
 
-/// Returns the objects of a kind that were written after a revision, or `None` if the history does not tell.
+/// Returns the objects of a kind that were written after a revision, or `None` if the history cannot say.
 fn list_written_keys(
     view: &View,
     kind: &ResourceKind,
@@ -220,7 +226,7 @@ fn list_written_keys(
     view.written_keys(&prefix, after?, CHANGES_MAX).ok()?
 }
 
-/// Returns the key of a claim as it is, and for the key of a volume that of its claim.
+/// Returns the key of a claim unchanged, and for the key of a volume the key of its claim.
 fn find_claim_key(view: &View, key: &Key) -> Result<Option<Key>, Problem> {
     if key.parts().resource == PERSISTENT_VOLUME_CLAIMS.resource {
         return Ok(Some(key.clone()));

@@ -1,7 +1,9 @@
-//! [`Owners`]: which namespace has the directory with its plain name.
+//! [`Owners`]: decides which namespace owns the directory `CLUSTER/NAME` in the bucket. A namespace can be deleted and
+//! created again with the same name. Only the first one owns that directory, and later ones get `NAME_UID`.
 //!
-//! The state of a restored control plane may be out of date. So what the leader presumes holds only for its epoch, until a node
-//! stores a file. That confirms the owner for later epochs too. An earlier epoch may still run, and can confirm a second owner.
+//! The state of a restored control plane may be out of date. So an owner that the leader *presumes* holds only for its
+//! *epoch* (the time between two restores), until a node stores a file. That *confirms* the owner for later epochs too.
+//! An earlier epoch may still run, and can confirm a second owner.
 
 use quilt_kube_api::http::problem::Problem;
 
@@ -38,7 +40,9 @@ impl Owners {
         self.is_confirmed() || self.presumed.is_some()
     }
 
-    pub(super) fn choose_directory(&self, Namespace { name, uid }: &Namespace) -> String {
+    /// Returns the name of the directory that has the repositories of `namespace`.
+    pub(super) fn choose_directory(&self, namespace: &Namespace) -> String {
+        let Namespace { name, uid } = namespace;
         let is_owner = self.presumed.as_ref() == Some(uid) || self.list_confirmed().any(|(owner, _)| owner == uid);
         if is_owner || !self.is_known() { name.clone() } else { format!("{name}_{uid}") }
     }

@@ -1,4 +1,5 @@
-//! [`Policy`]: what the annotations of a claim and its class ask for, and which task follows from it when.
+//! [`Policy`]: the backups that the annotations of a PersistentVolumeClaim and its StorageClass ask for, and which task
+//! is due when.
 
 use quilt_api_types::volume_backups::{BackupTask, Outcome, REQUEST, Retention, Verb, VolumeStatus};
 use quilt_kube_api::store::StoredObject;
@@ -10,9 +11,9 @@ use crate::response::refuse::clip;
 const KEEP: &str = "volumes.quilt.sh/backup-keep";
 const KEEP_DAILY: &str = "volumes.quilt.sh/backup-keep-daily";
 const KEEP_WEEKLY: &str = "volumes.quilt.sh/backup-keep-weekly";
-/// A backup starts restic at least once, which takes about a second.
+/// The shortest period. A backup starts restic at least once, which takes about a second.
 const EVERY_SECS_MIN: u64 = 10;
-/// After a failed backup, and for a new volume, which is empty at first.
+/// The delay after a failed backup, and before the first backup of a new volume, which is empty at first.
 const RETRY_SECS: u64 = 300;
 const MAINTENANCE_RETRY_SECS: u64 = 3_600;
 const DAY_SECS: u64 = 86_400;
@@ -24,18 +25,20 @@ pub(super) struct Policy {
     every_secs: Option<u64>,
     keep: Retention,
     request: Option<(Verb, String)>,
-    /// About the first annotation that is invalid.
+    /// The message about the first annotation that is invalid.
     error: Option<String>,
 }
 
 impl Policy {
-    /// Each annotation of the claim takes the place of that of the class.
+    /// Reads the annotations. An annotation of the claim overrides the same annotation of the class.
     pub(super) fn read(claim: &StoredObject, class: Option<&StoredObject>) -> Self {
         let find = |name: &str| claim.annotation(name).or_else(|| class?.annotation(name));
+
         let mut error = None;
         let mut refuse = |name: &str, text: &str, expected: &str| {
             error.get_or_insert_with(|| format!("the annotation {name} is \"{}\": expected {expected}", clip(text)));
         };
+
         let every_secs = find(BACKUP_EVERY).filter(|text| *text != "off").map(|text| {
             let secs = duration::parse(text).and_then(|nanos| u64::try_from(nanos / 1_000_000_000).ok());
             secs.filter(|secs| *secs >= EVERY_SECS_MIN).unwrap_or_else(|| {
@@ -43,6 +46,7 @@ impl Policy {
                 RETRY_SECS
             })
         });
+
         let mut count = |name: &str, least: u16, default: u16| {
             let Some(text) = find(name) else { return default };
             text.parse().ok().filter(|count| *count >= least).unwrap_or_else(|| {
@@ -52,6 +56,7 @@ impl Policy {
         };
         let keep =
             Retention { last: count(KEEP, 1, 24), daily: count(KEEP_DAILY, 0, 7), weekly: count(KEEP_WEEKLY, 0, 4) };
+
         let request = claim.annotation(REQUEST).map(|text| {
             let verb = text.split(' ').next().and_then(Verb::parse).filter(|verb| *verb != Verb::Fill);
             if verb.is_none() {
@@ -59,6 +64,7 @@ impl Policy {
             }
             (verb.unwrap_or_default(), text.to_owned())
         });
+
         Self { every_secs, keep, request, error }
     }
 
@@ -70,7 +76,7 @@ impl Policy {
         self.every_secs.is_some() || self.request.is_some()
     }
 
-    /// The next task, without the names of its volume, and when it is due. Times are Unix seconds.
+    /// Returns when the next task is due, and that task without the names of its volume. Times are Unix seconds.
     pub(super) fn plan(&self, status: &VolumeStatus, created_at: u64, now: u64) -> Option<(u64, BackupTask)> {
         let task = |verb, part: String| BackupTask {
             verb,
@@ -80,15 +86,19 @@ impl Policy {
             ..BackupTask::default()
         };
         let whole = || "1/1".to_owned();
+
         if let Some((verb, request)) = &self.request {
-            // Requests that follow each other must not keep other claims of the node waiting.
+            // A request is due at the end of the last one, so that a series of requests cannot keep other claims of the
+            // node waiting.
             let at = status.answer.as_ref().map_or(0, |(_, last)| last.at.min(now));
             return Some((at, BackupTask { request: Some(request.clone()), ..task(*verb, whole()) }));
         }
+
         let every = self.every_secs?;
         // A time in the future comes from a clock that was wrong, and must not put off all backups until then.
         let after = |at: u64, secs: u64| if at > now.saturating_add(RETRY_SECS) { 0 } else { at.saturating_add(secs) };
         let backup_at = match &status.backup {
+            // A new error in the annotations is reported at once.
             last if self.error.is_some() && last.as_ref().map(|last| &last.message) != self.error.as_ref() => 0,
             // The next backup repairs the repository, and reads all of it for that.
             Some(Outcome { at, .. }) if status.is_damaged => after(*at, every.min(MAINTENANCE_RETRY_SECS)),
@@ -96,14 +106,16 @@ impl Policy {
             Some(Outcome { at, .. }) => after(*at, every.min(RETRY_SECS)),
             None => after(created_at, every.min(RETRY_SECS)),
         };
+
         let has_backup = status.backed_up_at.is_some() || status.backup.as_ref().is_some_and(|last| !last.is_failed);
         let (maintenance_at, part) = match &status.maintenance {
             _ if !has_backup || status.is_damaged || self.error.is_some() => (u64::MAX, whole()),
             None => (0, whole()),
-            // Another part would hide the damage that was found.
+            // After a failure all data is verified, because another part alone would hide the damage that was found.
             Some(Outcome { at, is_failed: true, .. }) => (after(*at, MAINTENANCE_RETRY_SECS), whole()),
             Some(Outcome { at, .. }) => (after(*at, DAY_SECS), format!("{}/{PARTS}", now / DAY_SECS % PARTS + 1)),
         };
+
         Some(if backup_at <= maintenance_at {
             (backup_at, task(Verb::Take, whole()))
         } else {
@@ -132,11 +144,13 @@ mod tests {
     fn a_claim_overrules_its_class() {
         let class = json!({BACKUP_EVERY: "1h", KEEP: "3"});
         let policy = read(&json!({KEEP_DAILY: "0"}), &class);
-        assert_eq!((policy.every_secs, policy.keep), (Some(3_600), Retention { last: 3, daily: 0, weekly: 4 }));
+
+        assert_eq!(policy.every_secs, Some(3_600));
+        assert_eq!(policy.keep, Retention { last: 3, daily: 0, weekly: 4 });
         assert!(!read(&json!({BACKUP_EVERY: "off"}), &class).is_wanted());
     }
 
-    /// So nothing is pruned by a number that the user has not meant.
+    /// The task fails at once, so that nothing is pruned by a number that the user has not meant.
     #[test]
     fn an_invalid_annotation_fails_at_once() {
         let done = Outcome { at: NOW, ..Outcome::default() };
@@ -158,13 +172,15 @@ mod tests {
         let status = VolumeStatus { backed_up_at: Some(NOW), backup, is_damaged: true, ..VolumeStatus::default() };
 
         let (at, task) = policy.plan(&status, NOW, NOW).expect("a task");
-        assert_eq!((at, task.verb), (NOW + 3_600, Verb::Take));
+        assert_eq!(at, NOW + 3_600);
+        assert_eq!(task.verb, Verb::Take);
     }
 
     #[test]
     fn tasks_follow_the_outcomes() {
         let policy = read(&json!({BACKUP_EVERY: "48h"}), &json!({}));
         let ended = |at, is_failed| Some(Outcome { at, is_failed, message: String::new() });
+
         for (backup, maintenance, expected) in [
             (None, None, (NOW + 300, Verb::Take, "1/1")),
             (ended(NOW, true), None, (NOW + 300, Verb::Take, "1/1")),

@@ -1,5 +1,6 @@
-//! `POST /api/clusters/{c}/volume-backups/undelete` and `.../erase`: an owner takes back what nodes have deleted, or removes
-//! backups for good. A request that is interrupted continues when it is repeated.
+//! `POST /api/clusters/{c}/volume-backups/undelete` and `.../erase`: an owner brings back backups from the *trash*,
+//! where deleted files stay for a week, or removes backups for good. A request that is interrupted continues when it is
+//! repeated.
 
 use futures::stream::BoxStream;
 use futures::{TryFutureExt, TryStreamExt, future};
@@ -17,7 +18,7 @@ use quilt_values::field;
 use serde_json::{Map, Value};
 
 use super::deadline::read_bound_pair;
-use super::layout::{CATALOG, Day, TRASH, namespace_of};
+use super::layout::{CATALOG, Day, TRASH, namespace_name};
 use super::selection::{Selection, authorize, list_trash};
 use super::store::{BackupStore, StoredFile};
 use super::{BackupState, account, conflict, open_store};
@@ -41,20 +42,21 @@ async fn open_managed_store<'a>(backups: &'a BackupState, call: &Call<'_>) -> Re
 pub(crate) async fn undelete(
     backups: &BackupState,
     call: &Call<'_>,
-    (cluster, is_admin): (&str, bool),
+    cluster: &str,
+    is_admin: bool,
     body: &Map<String, Value>,
 ) -> Result<Reply, Problem> {
     let UndeleteBackups { namespace, claim } = fields::read(body)?;
-    let access = call.read(|view| authorize(call, view, (cluster, is_admin), Role::Owner)).await?;
+    let access = call.read(|view| authorize(call, view, cluster, is_admin, Role::Owner)).await?;
     let selection = Selection::new(cluster, namespace.as_deref(), claim.as_deref())?;
     let store = open_managed_store(backups, call).await?;
     let _room = backups.transfers.wait_for_room(&access.holder).await?;
 
-    let today = Day::of(call.replica().wall_ms());
+    let today = Day::from_wall_ms(call.replica().wall_ms());
     let mut total = ChangedFiles::default();
     for repository in selection.require_repositories(call, store, &access).await? {
         let days = list_trash(store, &repository.path).await?;
-        // A file comes back after those that it refers to.
+        // A file comes back after the files that it refers to.
         for kind in ["data", "index", CATALOG, "snapshots"] {
             for day in &days {
                 let bring_back = |path| undelete_file(store, path, day, &repository.path, today);
@@ -63,7 +65,9 @@ pub(crate) async fn undelete(
         }
     }
 
-    if let Some(tenant) = access.tenant.as_ref().filter(|_| total.files > 0) {
+    if let Some(tenant) = &access.tenant
+        && total.files > 0
+    {
         // A measurement that is under way may have missed the files.
         account::adjust(call.api, tenant, total.counted_bytes).await?;
         account::measure(call.api, store, tenant, backups.epoch, call.replica().wall_ms()).await?;
@@ -86,7 +90,7 @@ async fn undelete_file(
     }
 
     // A recent copy stays: a node's request may have just made it, and be about to delete the original.
-    if Day::of_trash(trash).is_some_and(|day| day.is_closed(today)) {
+    if Day::from_trash_path(trash).is_some_and(|day| day.is_closed(today)) {
         store.delete(path).await?;
     }
     Ok(is_missing)
@@ -95,11 +99,12 @@ async fn undelete_file(
 pub(crate) async fn erase(
     backups: &BackupState,
     call: &Call<'_>,
-    (cluster, is_admin): (&str, bool),
+    cluster: &str,
+    is_admin: bool,
     body: &Map<String, Value>,
 ) -> Result<Reply, Problem> {
     let EraseBackups { which, namespace, claim } = fields::read(body)?;
-    let access = call.read(|view| authorize(call, view, (cluster, is_admin), Role::Owner)).await?;
+    let access = call.read(|view| authorize(call, view, cluster, is_admin, Role::Owner)).await?;
     let which = BackupSet::parse(&which).ok_or_else(|| refuse::unknown_word("which", BackupSet::NAMES, &which))?;
     let selection = Selection::new(cluster, namespace.as_deref(), claim.as_deref())?;
     let store = open_managed_store(backups, call).await?;
@@ -113,7 +118,7 @@ pub(crate) async fn erase(
         }
 
         if which == BackupSet::All && !repository.is_of_earlier_namespace {
-            forget_backups(call, cluster, namespace_of(&repository.directory), &repository.claim).await?;
+            forget_backups(call, cluster, namespace_name(&repository.directory), &repository.claim).await?;
         }
 
         let mut parents = list_trash(store, &path).await?;
@@ -126,7 +131,7 @@ pub(crate) async fn erase(
         directories.extend(rest);
     }
 
-    // The owners of directories are needed for as long as the cluster can have namespaces.
+    // The files that name the owners of directories are needed for as long as the cluster can have namespaces.
     let is_stored = match &access.tenant {
         Some(tenant) => backup_records::is_cluster_stored(&call.replica().own_view(), tenant, cluster)?,
         None => false,
@@ -146,7 +151,7 @@ pub(crate) async fn erase(
     Ok(Reply::ok(&total.summary))
 }
 
-/// Makes a claim one that has never been backed up, so that its next backup is due, and its absence an alarm.
+/// Resets a claim to never having been backed up, so that its next backup is due, and a missing one raises an alarm.
 async fn forget_backups(call: &Call<'_>, cluster: &str, namespace: &str, name: &str) -> Result<(), Problem> {
     let plan = |view: &View| {
         if directory::find(view, cluster)?.is_none() {
@@ -156,7 +161,8 @@ async fn forget_backups(call: &Call<'_>, cluster: &str, namespace: &str, name: &
             return Ok(WritePlan::Unchanged(()));
         };
         let Some((_, mut volume)) = read_bound_pair(view, &key)? else { return Ok(WritePlan::Unchanged(())) };
-        if field::remove(&mut volume.value, &["metadata", "annotations", STATUS]).is_none() {
+        let removed = field::remove(&mut volume.value, &["metadata", "annotations", STATUS]);
+        if removed.is_none() {
             return Ok(WritePlan::Unchanged(()));
         }
 
@@ -165,8 +171,8 @@ async fn forget_backups(call: &Call<'_>, cluster: &str, namespace: &str, name: &
     backup_records::commit(call.api, plan).await
 }
 
-/// Returns the directories in `parents` that must be deleted first, in order. A file goes before those that it refers to, so
-/// that an interrupted deletion leaves no backup and no index without its data.
+/// Returns the directories in `parents` that must be deleted first, in order. A file goes before the files that it
+/// refers to, so that an interrupted deletion leaves no backup and no index without its data.
 pub(super) fn locate_referring_files(parents: &[String]) -> Vec<String> {
     let mut directories = Vec::new();
     for kind in ["snapshots", "index"] {
@@ -199,7 +205,7 @@ where
         let results = future::try_join_all(changes).await?;
         for (file, is_changed) in batch.iter().zip(results) {
             if is_changed {
-                total.add(ChangedFiles::of(file));
+                total.add(ChangedFiles::from_file(file));
             }
         }
     }
@@ -215,7 +221,7 @@ pub(super) struct ChangedFiles {
 }
 
 impl ChangedFiles {
-    fn of(file: &StoredFile) -> Self {
+    fn from_file(file: &StoredFile) -> Self {
         let is_backup = file.path.split('/').skip(3).any(|segment| segment == "snapshots");
         let summary = ChangedBackups { backups: is_backup.into(), bytes: file.bytes };
         Self { files: 1, counted_bytes: account::count_file(file.bytes), summary }

@@ -1,8 +1,9 @@
-//! `.../nodes/{n}/volumes/{v}/restic/{own|source}/FILE`: version 2 of restic's REST protocol, and the files `password`
-//! and `check`.
+//! `.../nodes/{n}/volumes/{v}/restic/{own|source}/FILE`: serves version 2 of restic's REST protocol to nodes, and
+//! passes the files on to the bucket. Two extra files are the repository's `password`, and `check`, the result of its
+//! last verification.
 //!
-//! A node writes only the repository of a claim that it keeps and that asks for backups. It reads another one only while
-//! a new directory waits to be filled from it.
+//! A node writes only the repository of a claim that it keeps and that asks for backups. It reads another repository
+//! only while a new directory waits to be filled from it.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -35,14 +36,16 @@ use crate::request::call::Call;
 use crate::request::query::query_value;
 use crate::response::refuse;
 
+/// The kinds of files in a restic repository, which are also its directories.
 const KINDS: [&str; 5] = ["data", "index", "keys", "locks", "snapshots"];
 const LIST_TYPE: &str = "application/vnd.x.restic.rest.v2";
-/// A pack has 16 MiB and one more blob, which is larger than 8 MiB only for a directory with very many files.
+/// The maximum size of a file. A pack has 16 MiB and one more blob, which is larger than 8 MiB only for a directory
+/// with very many files.
 const FILE_BYTES_MAX: usize = 64 << 20;
-/// It has room for the IDs of about a thousand damaged backups.
+/// The maximum size of the file `check`. It has room for the IDs of about a thousand damaged backups.
 const CHECK_BYTES_MAX: usize = 64 << 10;
 const FILES_PER_CHUNK: usize = 256;
-/// `/api/agent/clusters/{c}/nodes/{n}/volumes/{v}/restic/` has so many.
+/// The number of slashes in `/api/agent/clusters/{c}/nodes/{n}/volumes/{v}/restic/`.
 const SLASHES_BEFORE_SIDE: usize = 10;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -64,7 +67,7 @@ fn parse_path(path: &str) -> Option<(Side, &str)> {
 }
 
 /// The repository that a node asks for, as far as the state knows it.
-struct Target {
+struct RequestedRepository {
     /// The tenant of the node.
     tenant: String,
     cluster: String,
@@ -73,23 +76,24 @@ struct Target {
     grant: Option<String>,
 }
 
-impl Target {
-    fn find(view: &View, call: &Call<'_>, [cluster, node, volume]: [&str; 3], side: Side) -> Result<Self, Problem> {
+impl RequestedRepository {
+    fn find(view: &View, call: &Call<'_>, ids: [&str; 3], side: Side) -> Result<Self, Problem> {
+        let [cluster, node, volume] = ids;
         let agent = call.agent(view, cluster, node)?;
         let (volume, directory) = find(view, &agent, volume)?;
         let claim = find_claim(view, &volume)?.ok_or_else(|| conflict("the volume has no claim any more"))?;
 
         let source = if side == Side::Source {
-            read_source(&volume)
-                .filter(|_| directory.mark.is_none())
-                .ok_or_else(|| conflict("the volume waits for no backup"))?
+            let waits_for = if directory.mark.is_none() { read_source(&volume) } else { None };
+            waits_for.ok_or_else(|| conflict("the volume waits for no backup"))?
         } else if read_policy(view, &claim)?.is_wanted() {
             VolumeSource { claim: Some(claim.name().to_owned()), ..VolumeSource::default() }
         } else {
             return Err(conflict("the claim asks for no backups"));
         };
 
-        // The controller copies no namespace from a ConfigMap, so only who may write PersistentVolumes can name one.
+        // The controller never copies a namespace from a ConfigMap into the source, so only a user who may write
+        // PersistentVolumes can name one.
         let namespace =
             Namespace::find(view, cluster, source.namespace.as_deref().unwrap_or_else(|| claim.namespace()))?;
         let namespace =
@@ -117,7 +121,7 @@ impl Target {
         let grant = self.grant.as_deref().unwrap_or_default();
         let (signature, directory) = grant.split_once('.').unwrap_or((grant, &self.namespace.name));
         let path = self.locate_in(directory);
-        if layout::namespace_of(directory) != self.namespace.name || !keys.is_grant(&path, reader, signature) {
+        if layout::namespace_name(directory) != self.namespace.name || !keys.is_grant(&path, reader, signature) {
             let message = "the backup is of another cluster or an earlier namespace, and its grant is not valid";
             return Err(refuse::with(Code::Forbidden, message));
         }
@@ -125,7 +129,7 @@ impl Target {
     }
 }
 
-/// `ids` are those of the cluster, the node and the volume.
+/// Authorizes and serves one request of restic. `ids` are the ids of the cluster, the node and the volume.
 pub(crate) async fn serve(
     backups: &BackupState,
     call: &Call<'_>,
@@ -134,15 +138,17 @@ pub(crate) async fn serve(
     body: Body,
 ) -> Result<Response<Body>, Problem> {
     let (side, file) = parse_path(parts.uri.path()).ok_or_else(|| refuse::not_found("repository"))?;
-    let target = call.read(|view| Target::find(view, call, ids, side)).await?;
+    let target = call.read(|view| RequestedRepository::find(view, call, ids, side)).await?;
     let (store, keys) = open_store(backups, call).await?;
     let granted = target.check_grant(&keys, ids[0])?;
+
     if side == Side::Source && ![Method::GET, Method::HEAD].contains(&parts.method) {
         return Err(refuse::with(Code::Forbidden, "the source of a volume can only be read"));
     }
     if side == Side::Own {
         keys.check_writable()?;
     }
+
     match (parts.method.as_str(), file) {
         ("GET", "password") => return Ok(Response::new(keys.derive_password(&target.cluster).into())),
         // A bucket has no directories to create.
@@ -173,7 +179,8 @@ pub(crate) async fn serve(
     };
     let range = parts.headers.get(header::RANGE).map(parse_range).transpose()?.flatten();
 
-    // The pools count the buffers, so they are allocated outside of the request's task. Dropping the set ends the work.
+    // The pools count the buffers, so they are allocated in a task of their own, and not charged to the request.
+    // Dropping the set aborts that task.
     let mut task = JoinSet::new();
     task.spawn(request.answer(parts.method.clone(), range, body).in_current_span());
     let answer = task.join_next().await.and_then(Result::ok);
@@ -188,13 +195,14 @@ struct FileRequest {
     unrecorded: UnrecordedBytes,
     epoch: u64,
     holder: Holder,
-    /// Whether [`Feature::BackupBudgets`] is active.
+    /// Whether [`Feature::BackupBudgets`] is active, so that files count against a budget and deleted files go to the
+    /// trash.
     is_managed: bool,
-    target: Target,
+    target: RequestedRepository,
     /// The path of the repository, if a grant names it.
     granted: Option<String>,
     file: String,
-    /// What the catalogue gets if the request stores a snapshot.
+    /// The entry for the catalog, if the request stores a snapshot.
     entry: Entry,
 }
 
@@ -219,6 +227,7 @@ impl FileRequest {
         self.is_managed && self.kind() == "locks"
     }
 
+    /// Returns the path of the file within its repository.
     fn place(&self) -> Result<String, Problem> {
         find_place(&self.file).ok_or_else(|| refuse::not_found("file"))
     }
@@ -236,7 +245,8 @@ impl FileRequest {
         Owners::read(&*self.store, &self.target.cluster, &self.target.namespace.name, self.epoch).await
     }
 
-    /// As [`FileRequest::locate_repository`], and confirms the owner of the directory. One without any goes to the namespace.
+    /// Like [`FileRequest::locate_repository`], and confirms the owner of the directory. A directory without an owner
+    /// goes to this namespace.
     async fn prepare_repository(&self) -> Result<String, Problem> {
         let namespace = &self.target.namespace;
         let owners = self.read_owners().await?;
@@ -257,7 +267,7 @@ impl FileRequest {
         let _room = self.pools.wait_for_room(&self.holder).await?;
         let StoredFile { bytes, .. } =
             self.store.measure(self.locate_file().await?).await?.ok_or_else(|| refuse::not_found("file"))?;
-        Ok(respond(StatusCode::OK, (header::CONTENT_LENGTH, bytes.into()), Body::empty()))
+        Ok(respond(StatusCode::OK, header::CONTENT_LENGTH, bytes.into(), Body::empty()))
     }
 
     async fn send(&self, range: Option<Range<u64>>) -> Result<Response<Body>, Problem> {
@@ -271,7 +281,7 @@ impl FileRequest {
         };
 
         let (bytes, chunks) = found.ok_or_else(|| refuse::not_found("file"))?;
-        Ok(respond(status, (header::CONTENT_LENGTH, bytes.into()), send_chunks(chunks, room)))
+        Ok(respond(status, header::CONTENT_LENGTH, bytes.into(), send_chunks(chunks, room)))
     }
 
     async fn ends_before(&self, path: String, range: Option<Range<u64>>) -> bool {
@@ -319,7 +329,8 @@ impl FileRequest {
         };
         Ok(respond(
             StatusCode::OK,
-            (header::CONTENT_TYPE, HeaderValue::from_static(LIST_TYPE)),
+            header::CONTENT_TYPE,
+            HeaderValue::from_static(LIST_TYPE),
             send_chunks(chunks, room),
         ))
     }
@@ -338,7 +349,8 @@ impl FileRequest {
         Err(problem)
     }
 
-    /// No room for a request to the bucket is held while the client is awaited.
+    /// Receives a file, and stores it in one or several parts. No memory for a request to the bucket is held while
+    /// waiting for the client.
     async fn store_file(&self, upload: &mut Upload<'_>) -> Result<(), Problem> {
         let place = self.place()?;
         let mut part = upload.receive_part().await?;
@@ -372,7 +384,8 @@ impl FileRequest {
         file.complete().await
     }
 
-    /// A snapshot that is stored again gets no new entry, which would make it the newest backup.
+    /// Adds a snapshot to the catalog. A snapshot that is stored again gets no new entry, which would make it the
+    /// newest backup.
     async fn add_to_catalog(&self, repository: &str, id: &str) -> Result<(), Problem> {
         let is_stored = self.store.measure(format!("{repository}/{}", self.file)).await?.is_some();
         if is_stored || self.store.list(Entry::locate_directory(repository, id)).try_next().await?.is_some() {
@@ -422,6 +435,7 @@ impl FileRequest {
         let _room = self.pools.wait_for_room(&self.holder).await?;
         let repository = self.locate_repository().await?;
         let path = format!("{repository}/{place}");
+
         if !self.is_managed {
             self.store.delete(path).await?;
             return self.delete_files(self.list_entries(&repository).await?).await;
@@ -439,10 +453,10 @@ impl FileRequest {
         if self.store.measure(path.clone()).await?.is_none() {
             return Ok(());
         }
-        let Day(today) = Day::of(self.api.replica.wall_ms());
+        let Day(today) = Day::from_wall_ms(self.api.replica.wall_ms());
         let trash = format!("{repository}/{TRASH}/{today}");
 
-        // A snapshot is never without its entry.
+        // The entries are copied first and deleted last, so that a snapshot is never without its entry.
         let entries = self.list_entries(&repository).await?;
         for entry in &entries {
             self.store.copy(entry.path.clone(), entry.path.replacen(&repository, &trash, 1)).await?;
@@ -451,7 +465,7 @@ impl FileRequest {
         self.delete_files(entries).await
     }
 
-    /// Only a snapshot has an entry in the catalogue.
+    /// Lists the catalog entries of the file. Only a snapshot has any.
     async fn list_entries(&self, repository: &str) -> Result<Vec<StoredFile>, Problem> {
         let Some(id) = self.file.strip_prefix("snapshots/") else { return Ok(Vec::new()) };
         self.store.list(Entry::locate_directory(repository, id)).try_collect().await
@@ -473,22 +487,25 @@ fn render_list(first: &StoredFile, others: StoreItems<StoredFile>) -> StoreItems
     chunks.map_ok(|texts| texts.concat().into()).map_err(|error| error.1).boxed()
 }
 
-/// Where restic's own client for S3 looks for a file.
+/// Returns the path at which restic's own client for S3 looks for a file, or `None` for an invalid name.
 fn find_place(file: &str) -> Option<String> {
     let Some((kind, name)) = file.split_once('/') else { return (file == "config").then(|| file.to_owned()) };
     let is_hash = name.len() == 64 && name.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-    (is_hash && KINDS.contains(&kind))
-        .then(|| if kind == "data" { format!("data/{}/{name}", &name[..2]) } else { file.to_owned() })
+    if !is_hash || !KINDS.contains(&kind) {
+        return None;
+    }
+
+    Some(if kind == "data" { format!("data/{}/{name}", &name[..2]) } else { file.to_owned() })
 }
 
-fn respond(status: StatusCode, (name, value): (header::HeaderName, HeaderValue), body: Body) -> Response<Body> {
+fn respond(status: StatusCode, name: header::HeaderName, value: HeaderValue, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     *response.status_mut() = status;
     response.headers_mut().insert(name, value);
     response
 }
 
-/// `None` for the whole file.
+/// Parses the header `Range`. `None` means the whole file.
 fn parse_range(header: &HeaderValue) -> Result<Option<Range<u64>>, Problem> {
     let parse = || match header.to_str().ok()?.strip_prefix("bytes=")?.split_once('-')? {
         ("0", "") => Some(None),

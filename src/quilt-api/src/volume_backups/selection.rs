@@ -1,4 +1,5 @@
-//! [`Selection`]: the repositories that a request of a user is about.
+//! Authorizes a user for the volume backups of a cluster, and finds the repositories that the request's [`Selection`]
+//! of a namespace and a claim names.
 
 use std::collections::BTreeMap;
 
@@ -20,17 +21,19 @@ use crate::tenancy::backup_records;
 /// A caller that may use the backups of a cluster.
 pub(super) struct Access {
     pub(super) holder: Holder,
-    /// It is unknown to an operator if the cluster has no record of backups.
+    /// The tenant of the cluster. For an operator it is `None` if the cluster has no record of backups.
     pub(super) tenant: Option<String>,
     /// The tenant's deleted clusters with backups, as far as the key may see them.
     pub(super) deleted_clusters: Vec<String>,
 }
 
-/// The backups of a cluster outlive it. If no record says whose they are, only an admin key gets them.
+/// Checks that the caller may use the backups of `cluster` with this role. Backups outlive their cluster. If no record
+/// says whose they are, only an admin key gets them.
 pub(super) fn authorize(
     call: &Call<'_>,
     view: &View,
-    (cluster, is_admin): (&str, bool),
+    cluster: &str,
+    is_admin: bool,
     role: Role,
 ) -> Result<Access, Problem> {
     if is_admin {
@@ -55,6 +58,7 @@ pub(super) fn authorize(
     if !deleted_clusters.iter().any(|id| id == cluster) {
         call.tenant_cluster(view, cluster)?;
     }
+
     tenant.must_have(role)?;
     Ok(Access { holder: Holder::tenant(tenant.id.as_str()), tenant: Some(tenant.id), deleted_clusters })
 }
@@ -101,7 +105,7 @@ impl<'a> Selection<'a> {
         let cluster = self.cluster;
         let mut by_name = BTreeMap::<String, Vec<String>>::new();
         for directory in store.list_directories(cluster.to_owned()).await? {
-            let name = layout::namespace_of(&directory).to_owned();
+            let name = layout::namespace_name(&directory).to_owned();
             if self.namespace.is_none_or(|wanted| wanted == name) {
                 by_name.entry(name).or_default().push(directory);
             }
@@ -131,7 +135,8 @@ impl<'a> Selection<'a> {
         Ok(found)
     }
 
-    /// A deleted cluster has its namespaces for as long as it can be undeleted.
+    /// Finds a namespace, if the cluster's data still exists. A deleted cluster has its namespaces for as long as it
+    /// can be undeleted.
     fn find_namespace(&self, view: &View, name: &str) -> Result<Option<Namespace>, Problem> {
         match Namespace::find(view, self.cluster, name) {
             Err(no_cluster) if no_cluster.code() == 404 => Ok(None),
@@ -139,7 +144,7 @@ impl<'a> Selection<'a> {
         }
     }
 
-    /// As [`Selection::find_repositories`], but a name that matches nothing is an error.
+    /// Like [`Selection::find_repositories`], but a name that matches nothing is an error.
     pub(super) async fn require_repositories(
         &self,
         call: &Call<'_>,
@@ -176,7 +181,8 @@ impl<'a> Selection<'a> {
                 let mut parents = list_trash(store, &repository).await?;
                 parents.push(repository);
 
-                // A backup without an entry is older than the first directory of a later namespace.
+                // A backup without a catalog entry is from release 0.4.0, and so older than the first directory of a
+                // later namespace.
                 let snapshots = catalog::list_snapshots(store, parents).await?.into_values();
                 let newest = snapshots.map(|snapshot| snapshot.entry.map_or(0, |entry| entry.taken_at_ms)).max();
                 last = last.max((newest, directory.clone()));

@@ -1,7 +1,8 @@
-//! [`SnapshotReader`]: reads the time and the volume of a backup that has no entry in the catalogue from restic's own files.
+//! [`SnapshotReader`]: decrypts restic's own snapshot files, to learn the time and the volume of a backup that has no
+//! entry in the catalog.
 //!
-//! The password opens a key file with scrypt, and that has the key of all other files. No MAC is checked: the node that has
-//! written the files knows the keys anyway, and a wrong key gives no JSON.
+//! The password opens a key file with scrypt, and the key file has the key of all other files. No MAC is checked: the
+//! node that has written the files knows the keys anyway, and a wrong key gives no JSON.
 
 use std::io::Read;
 use std::sync::Arc;
@@ -21,12 +22,12 @@ use super::store::BackupStore;
 use crate::agent::volumes::is_segment;
 use crate::response::refuse;
 
-/// Key files and snapshots have less than 1 KiB.
+/// The maximum size of a file that is read. Real key files and snapshots have less than 1 KiB.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 const KEY_FILES_MAX: usize = 2;
-/// For scrypt's `N` times `r`, which makes 64 MiB of memory. restic chooses at most half of that.
+/// The maximum of scrypt's `N` times `r`, which needs 64 MiB of memory. restic chooses at most half of that.
 const MEMORY_COST_MAX: u64 = 1 << 19;
-/// For that times `p`, which makes a few seconds. restic aims at half a second.
+/// The maximum of scrypt's `N` times `r` times `p`, which takes a few seconds. restic aims at half a second.
 const TIME_COST_MAX: u64 = 1 << 23;
 /// restic compresses with a window of 512 KiB.
 const WINDOW_BYTES_MAX: u64 = 1 << 20;
@@ -40,28 +41,32 @@ type Key = [u8; 32];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SnapshotFacts {
-    /// By the clock of the node.
+    /// When the backup began, by the clock of the node.
     pub(super) began_at_ms: u64,
     pub(super) volume: Option<String>,
 }
 
 pub(crate) struct SnapshotReader {
-    /// By path, which ends with the hash of the content.
+    /// The facts of each snapshot, by its path. A path ends with the hash of the content, so an entry never goes stale.
     cache: Cache<String, Option<SnapshotFacts>>,
-    /// What each key file opens, by its path.
+    /// The key in each key file, by its path. `None` if the password does not open the file.
     keys: Cache<String, Option<Key>>,
-    /// One key is derived at a time.
-    turn: Arc<Semaphore>,
+    /// Lets only one scrypt derivation run at a time.
+    derivation: Arc<Semaphore>,
 }
 
 impl Default for SnapshotReader {
     fn default() -> Self {
-        Self { cache: Cache::new(CACHED_SNAPSHOTS), keys: Cache::new(CACHED_KEYS), turn: Arc::new(Semaphore::new(1)) }
+        Self {
+            cache: Cache::new(CACHED_SNAPSHOTS),
+            keys: Cache::new(CACHED_KEYS),
+            derivation: Arc::new(Semaphore::new(1)),
+        }
     }
 }
 
 impl SnapshotReader {
-    /// Returns the facts of the snapshot at each path, or `None` for a file that is none of this repository.
+    /// Returns the facts of the snapshot at each path, or `None` for a file that is not a snapshot of this repository.
     pub(super) async fn read(
         &self,
         store: &dyn BackupStore,
@@ -109,10 +114,10 @@ impl SnapshotReader {
             }
             let Some(content) = read_small_file(store, &file.path).await? else { continue };
 
-            let turn = Arc::clone(&self.turn).acquire_owned().await.map_err(refuse::internal)?;
+            let derivation = Arc::clone(&self.derivation).acquire_owned().await.map_err(refuse::internal)?;
             let password = password.to_owned();
             let opened = tokio::task::spawn_blocking(move || {
-                let _turn = turn;
+                let _turn = derivation;
                 open_key_file(&content, &password)
             });
             let key = opened.await.map_err(refuse::internal)?;
@@ -163,7 +168,7 @@ fn open_key_file(content: &[u8], password: &str) -> Option<Key> {
     STANDARD.decode(master.encrypt).ok()?.try_into().ok()
 }
 
-/// The content is a counter, the text under AES-256-CTR, and a MAC.
+/// Decrypts a file of restic, which consists of a counter, the text under AES-256-CTR, and a MAC.
 fn decrypt(key: &Key, content: &[u8]) -> Option<Vec<u8>> {
     let (counter, rest) = content.split_first_chunk::<BLOCK_BYTES>()?;
     let (encrypted, _mac) = rest.split_last_chunk::<BLOCK_BYTES>()?;
@@ -198,7 +203,8 @@ mod tests {
 
     use super::*;
 
-    /// restic 0.18 has written them with the password `example`, in the repository formats 1 and 2.
+    /// Returns a key file and a snapshot for each of the repository formats 1 and 2. restic 0.18 has written them with
+    /// the password `example`.
     fn read_samples() -> Vec<Value> {
         serde_json::from_str(include_str!("snapshots/samples.json")).expect("JSON")
     }
@@ -211,10 +217,9 @@ mod tests {
             let content = STANDARD.decode(sample["snapshot"].as_str().expect("text")).expect("base64");
 
             let facts = parse_snapshot(&key, &content).expect("a snapshot");
-            assert_eq!(
-                (Timestamp(facts.began_at_ms).rfc3339().as_str(), facts.volume.as_deref()),
-                (time, Some(volume))
-            );
+            assert_eq!(Timestamp(facts.began_at_ms).rfc3339(), time);
+            assert_eq!(facts.volume.as_deref(), Some(volume));
+
             for length in [0, BLOCK_BYTES, 2 * BLOCK_BYTES, content.len() / 2] {
                 assert_eq!(parse_snapshot(&key, &content[..length]), None);
             }
@@ -222,7 +227,7 @@ mod tests {
         }
     }
 
-    /// Each of them would take minutes or gigabytes.
+    /// Each of these scrypt parameters would take minutes or gigabytes.
     #[test]
     fn a_costly_key_file_is_not_opened() {
         let max = u64::from(u32::MAX);

@@ -1,4 +1,4 @@
-//! [`BackupStore`]: what the backups of volumes need of the bucket.
+//! [`BackupStore`]: the interface through which the backups of volumes use the S3 bucket. The server implements it.
 
 use std::ops::Range;
 
@@ -15,20 +15,20 @@ pub type StoreItems<T> = BoxStream<'static, Result<T, Problem>>;
 
 /// The files of all repositories. A path is relative to their common prefix. No call waits for another one.
 pub trait BackupStore: Send + Sync {
-    /// Fails with 409 if no bucket is set.
+    /// Returns the location and the secret of the bucket. Fails with 409 if no bucket is set.
     fn open(&self) -> StoreAnswer<'_, StoreKeys>;
     /// Returns the length and the chunks of a file or of a part of it, if the file exists.
     fn read(&self, path: String, range: Option<Range<u64>>) -> StoreAnswer<'_, Option<(u64, StoreItems<Bytes>)>>;
     /// Describes a file, if it exists.
     fn measure(&self, path: String) -> StoreAnswer<'_, Option<StoredFile>>;
-    /// The file appears whole or not at all.
+    /// Writes a file, which appears whole or not at all.
     fn write(&self, path: String, content: Vec<Bytes>) -> StoreAnswer<'_, ()>;
     fn begin_file(&self, path: String) -> StoreAnswer<'_, Box<dyn UnfinishedFile>>;
     fn copy(&self, from: String, to: String) -> StoreAnswer<'_, ()>;
     fn delete(&self, path: String) -> StoreAnswer<'_, ()>;
-    /// All files below a directory, in the order of their paths.
+    /// Lists all files below a directory, in the order of their paths.
     fn list(&self, directory: String) -> StoreItems<StoredFile>;
-    /// The names of the directories in `parent`.
+    /// Lists the names of the directories in `parent`.
     fn list_directories(&self, parent: String) -> StoreAnswer<'_, Vec<String>>;
     /// Counts the end of a task, for the metrics.
     fn count(&self, verb: &'static str, result: &'static str);
@@ -36,7 +36,7 @@ pub trait BackupStore: Send + Sync {
 
 /// A file that is written in parts. If it is dropped before it is completed, it never appears.
 pub trait UnfinishedFile: Send {
-    /// Each part but the last has 5 MiB.
+    /// Adds a part. Each part but the last has 5 MiB.
     fn append(&mut self, part: Vec<Bytes>) -> StoreAnswer<'_, ()>;
     fn complete(&mut self) -> StoreAnswer<'_, ()>;
 }
@@ -45,7 +45,7 @@ pub trait UnfinishedFile: Send {
 pub struct StoredFile {
     pub path: String,
     pub bytes: u64,
-    /// In Unix seconds.
+    /// When the file was written, in Unix seconds.
     pub written_at: u64,
 }
 

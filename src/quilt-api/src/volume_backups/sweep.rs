@@ -1,4 +1,5 @@
-//! The leader's part: presumes owners, empties the trash, measures each tenant's backups, and purges those of deleted tenants.
+//! The leader's hourly maintenance of the volume backups in the bucket. [`SweepJob`] lists its four jobs. The *epoch*
+//! of a control plane changes with each restore, and other epochs may use the same bucket.
 //!
 //! Each step can be repeated, and a record goes only after its files. So a bucket that is down only delays the work.
 
@@ -29,17 +30,19 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_MS: u64 = 60_000;
 const HOUR_MS: u64 = 3_600_000;
 const TENANTS_AT_ONCE: usize = 4;
-/// A round deletes at most so many files of one tenant.
+/// The maximum number of files of one tenant that a round deletes.
 pub(crate) const FILES_PER_ROUND: usize = 1_000;
-/// A round skips at most so many repositories or owners of one tenant that fail. Each failure can take a timeout.
+/// The maximum number of failing repositories or owners of one tenant that a round skips. Each failure can take a
+/// timeout.
 const FAILURES_PER_ROUND: usize = 8;
 /// The owner of a directory whose namespace was deleted before owners were recorded.
 const NO_OWNER: &str = "none";
 
-/// Works whenever this replica leads, until `stop` completes.
+/// Runs all jobs whenever this replica leads, until `stop` completes.
 pub async fn sweep_backups(api: Arc<Api>, store: Arc<dyn BackupStore>, stop: impl Future<Output = ()>) {
     let api = &*api;
     let store = &*store;
+
     let repeat = |job| async move {
         let mut schedule = SweepSchedule::default();
         loop {
@@ -50,18 +53,23 @@ pub async fn sweep_backups(api: Arc<Api>, store: Arc<dyn BackupStore>, stop: imp
             tokio::time::sleep(INTERVAL).await;
         }
     };
+
     let lead = |_| async move {
         let _: Vec<()> = future::join_all(SweepJob::ALL.map(repeat)).await;
     };
     api.replica.while_leading(stop, lead).await;
 }
 
-/// Each has its own rounds, so that none waits for another.
+/// A job of the maintenance. Each job has its own rounds, so that none waits for another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SweepJob {
+    /// Notes in the bucket which tenants this epoch has, so that other epochs do not delete their backups.
     WriteNotes,
+    /// Records which namespace owns each directory that release 0.4.0 has written.
     PresumeOwners,
+    /// Deletes old files from the trash, and measures the size of each tenant's backups.
     ExpireAndMeasure,
+    /// Deletes the backups of tenants that are deleted for good.
     Purge,
 }
 
@@ -76,7 +84,7 @@ pub(crate) struct SweepSchedule {
     opening_failed_at_ms: Option<u64>,
     has_recorded_clusters: bool,
     recording_failed_at_ms: Option<u64>,
-    /// Each tenant, and whether it was active. A change of that makes it due again.
+    /// The tenants that are done, each with whether it was active. A change of that makes the tenant due again.
     finished: HashSet<(String, bool)>,
     failed_at_ms: HashMap<String, u64>,
 }
@@ -95,12 +103,13 @@ pub(crate) struct Sweep<'a> {
     pub(crate) api: &'a Api,
     pub(crate) store: &'a dyn BackupStore,
     pub(crate) epoch: u64,
-    /// Wall time.
+    /// The wall-clock time, in Unix milliseconds.
     pub(crate) now_ms: u64,
 }
 
 impl Sweep<'_> {
-    /// An error with one tenant does not keep the others waiting.
+    /// Runs one round of a job for all tenants that are due. An error with one tenant does not keep the other tenants
+    /// waiting.
     pub(crate) async fn run(self, job: SweepJob, schedule: &mut SweepSchedule) -> Result<(), Problem> {
         if self.must_wait(schedule.opening_failed_at_ms) {
             return Ok(());
@@ -120,7 +129,8 @@ impl Sweep<'_> {
             *schedule = SweepSchedule { began_at_ms: Some(self.now_ms), ..SweepSchedule::default() };
         }
 
-        // No job leaves this to another: it could finish a tenant for this hour before all its clusters are recorded.
+        // Each job records the clusters itself. Otherwise it could finish a tenant for this hour before all its
+        // clusters are recorded.
         let lacks_clusters = job != SweepJob::Purge && !schedule.has_recorded_clusters;
         let mut outcome = Ok(());
         if lacks_clusters && !self.must_wait(schedule.recording_failed_at_ms) {
@@ -131,7 +141,7 @@ impl Sweep<'_> {
 
         let resource = if job == SweepJob::Purge { PURGE_ORDERS } else { BACKUP_ACCOUNTS };
         let tenants = backup_records::list_names(&self.view(), &kept::prefix(resource)?)?;
-        let mut due = Vec::from_iter(tenants.iter().map(|tenant| (tenant.clone(), self.is_active(tenant))));
+        let mut due: Vec<_> = tenants.iter().map(|tenant| (tenant.clone(), self.is_active(tenant))).collect();
         schedule.failed_at_ms.retain(|_, at_ms| self.must_wait(Some(*at_ms)));
         due.retain(|entry| !schedule.finished.contains(entry) && !schedule.failed_at_ms.contains_key(&entry.0));
 
@@ -140,7 +150,9 @@ impl Sweep<'_> {
 
         for (result, entry) in results {
             match result {
-                Ok(SweepProgress::Finished) => drop(schedule.finished.insert(entry)),
+                Ok(SweepProgress::Finished) => {
+                    schedule.finished.insert(entry);
+                }
                 Ok(SweepProgress::Unfinished) => {}
                 Err(problem) => {
                     schedule.failed_at_ms.insert(entry.0, self.now_ms);
@@ -179,7 +191,7 @@ impl Sweep<'_> {
         failed_at_ms.is_some_and(|at_ms| self.now_ms.abs_diff(at_ms) < RETRY_MS)
     }
 
-    /// Lets each round begin elsewhere, so that items which always fail cannot keep the later ones waiting.
+    /// Rotates `items` by the time, so that items which always fail cannot keep the later ones waiting.
     fn rotate<T>(self, items: &mut [T]) {
         let first = usize::try_from(self.now_ms).unwrap_or_default() % items.len().max(1);
         items.rotate_left(first);
@@ -210,7 +222,7 @@ impl Sweep<'_> {
     }
 
     async fn write_notes(self, tenant: &str) -> Result<SweepProgress, Problem> {
-        let today = Day::of(self.now_ms);
+        let today = Day::from_wall_ms(self.now_ms);
         Note::Epoch(self.epoch).write(self.store, tenant, today).await?;
         if !self.is_active(tenant) {
             Note::Inactive.write(self.store, tenant, today).await?;
@@ -229,7 +241,8 @@ impl Sweep<'_> {
         progress
     }
 
-    /// A file that cannot be deleted keeps the rest of its repository's trash, to which it may refer, but no other trash.
+    /// Deletes the expired trash of all repositories. If a file cannot be deleted, the rest of its repository's trash
+    /// stays, since the file may refer to it. Other repositories go on.
     async fn expire_trash(self, tenant: &str, clusters: &[String]) -> Result<SweepProgress, Problem> {
         let mut files_left = FILES_PER_ROUND;
         let mut failures = 0;
@@ -259,10 +272,11 @@ impl Sweep<'_> {
         Ok(())
     }
 
-    /// An owner has a week to undelete after a restore, and after its tenant was inactive in any epoch.
+    /// Whether the trash must stay. An owner has a week to undelete after a restore, and after its tenant was inactive
+    /// in any epoch.
     async fn is_trash_held(self, tenant: &str) -> Result<bool, Problem> {
-        let today = Day::of(self.now_ms);
-        let is_newly_restored = !Day::of(self.epoch / 1_000).is_expired(today);
+        let today = Day::from_wall_ms(self.now_ms);
+        let is_newly_restored = !Day::from_wall_ms(self.epoch / 1_000).is_expired(today);
         Ok(is_newly_restored || !self.is_active(tenant) || Note::Inactive.is_recent(self.store, tenant, today).await?)
     }
 
@@ -277,10 +291,12 @@ impl Sweep<'_> {
         Ok(repositories)
     }
 
-    /// Returns the directories in the order in which they must be deleted.
+    /// Returns the expired directories in a repository's trash, in the order in which they must be deleted.
     async fn list_expired_trash(self, repository: &str) -> Result<Vec<String>, Problem> {
         let mut days = list_trash(self.store, repository).await?;
-        days.retain(|path| Day::of_trash(path).is_some_and(|day| day.is_expired(Day::of(self.now_ms))));
+        days.retain(|path| {
+            Day::from_trash_path(path).is_some_and(|day| day.is_expired(Day::from_wall_ms(self.now_ms)))
+        });
         Ok([locate_referring_files(&days), days].concat())
     }
 
@@ -298,7 +314,8 @@ impl Sweep<'_> {
 
     /// Gives each directory of release 0.4.0 to the namespace that has its name now, for this epoch.
     ///
-    /// Until then, a new namespace with that name would get the directory. So one that fails does not keep the others waiting.
+    /// Until then, a new namespace with that name would get the directory. So a directory that fails does not keep the
+    /// others waiting.
     async fn presume_earlier_owners(self, tenant: &str) -> Result<SweepProgress, Problem> {
         let mut directories = self.list_plain_directories(tenant).await?;
         self.rotate(&mut directories);
@@ -329,7 +346,7 @@ impl Sweep<'_> {
             }
 
             let mut names = self.store.list_directories(cluster.clone()).await?;
-            names.retain(|name| layout::namespace_of(name) == name);
+            names.retain(|name| layout::namespace_name(name) == name);
             directories.extend(names.into_iter().map(|name| (cluster.clone(), name)));
         }
         Ok(directories)
@@ -395,10 +412,13 @@ impl Sweep<'_> {
         Ok(SweepProgress::Finished)
     }
 
-    /// A control plane that was restored from this one may have taken over the tenant.
+    /// Whether another epoch has had the tenant within a week. A control plane that was restored from this one may have
+    /// taken it over.
     async fn is_used_elsewhere(self, tenant: &str) -> Result<bool, Problem> {
         for epoch in notes::list_epochs(self.store, tenant).await? {
-            if epoch != self.epoch && Note::Epoch(epoch).is_recent(self.store, tenant, Day::of(self.now_ms)).await? {
+            if epoch != self.epoch
+                && Note::Epoch(epoch).is_recent(self.store, tenant, Day::from_wall_ms(self.now_ms)).await?
+            {
                 return Ok(true);
             }
         }
@@ -406,7 +426,7 @@ impl Sweep<'_> {
     }
 }
 
-/// Returns the order for a tenant that can no longer be undeleted. That is final, so `view` may be of any age.
+/// Returns the purge order of a tenant that can no longer be undeleted. That is final, so `view` may be of any age.
 fn read_final_order(view: &View, tenant: &str) -> Result<Option<PurgeOrder>, Problem> {
     for resource in ["tenants", DELETED_TENANTS] {
         if view.revision_of(&record_key(resource, "", tenant)?)?.is_some() {

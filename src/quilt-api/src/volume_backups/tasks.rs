@@ -1,5 +1,6 @@
-//! `GET .../backup-tasks` and `POST .../volumes/{v}/report`: a node waits until work on one of its volumes is due, and reports
-//! on it. Reports are kept on the PersistentVolume, and the end of a task is an Event of the claim.
+//! `GET .../backup-tasks` and `POST .../volumes/{v}/report`: a node waits until a backup or other work on one of its
+//! volumes is due, and reports on that work. Reports are kept on the PersistentVolume, and the end of a task is an
+//! Event of the claim.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,10 +24,10 @@ use super::account::check_tenant_is_active;
 use super::policy::Policy;
 use super::{BackupState, conflict, find_claim};
 use crate::agent::changes::wait_for_change;
-use crate::agent::volumes::{directory_of, find, is_segment};
+use crate::agent::volumes::{find, find_directory, is_segment};
 use crate::request::call::{Agent, Call};
 use crate::request::fields;
-use crate::request::objects::Target;
+use crate::request::objects::ObjectTarget;
 use crate::request::query::{query_value, wait_secs};
 use crate::response::refuse::{self, clip};
 use crate::response::reply::Reply;
@@ -45,26 +46,28 @@ pub(super) fn read_policy(view: &View, claim: &StoredObject) -> Result<Policy, P
     Ok(Policy::read(claim, class.as_ref()))
 }
 
-/// The next task of each volume, and what they depend on.
-struct Planned {
+/// The next task of each volume, and the keys whose change could alter them.
+struct PlannedTasks {
     node: Key,
     revision: Revision,
-    /// The earliest first.
+    /// Each task with the time at which it is due, the earliest first.
     tasks: Vec<(u64, BackupTask)>,
     dependencies: Vec<Key>,
     /// The names that are no volumes of the node.
     unknown: Vec<String>,
 }
 
-fn plan_tasks(view: &View, agent: Agent, names: &[&str], now_ms: u64) -> Result<Planned, Problem> {
-    let mut unknown = Vec::new();
+fn plan_tasks(view: &View, agent: Agent, names: &[&str], now_ms: u64) -> Result<PlannedTasks, Problem> {
     let cluster = agent.node.key.cluster();
+
+    let mut unknown = Vec::new();
     let mut tasks = Vec::new();
     let mut dependencies = BTreeSet::new();
     for name in names {
         dependencies.extend(PERSISTENT_VOLUMES.key(cluster, "", name));
         let volume = PERSISTENT_VOLUMES.get(view, cluster, "", name)?;
-        let Some((directory, volume)) = volume.and_then(|volume| Some((directory_of(&volume, &agent)?, volume))) else {
+        let Some((directory, volume)) = volume.and_then(|volume| Some((find_directory(&volume, &agent)?, volume)))
+        else {
             unknown.push((*name).to_owned());
             continue;
         };
@@ -73,7 +76,8 @@ fn plan_tasks(view: &View, agent: Agent, names: &[&str], now_ms: u64) -> Result<
 
         let status = VolumeStatus::read(&volume.value);
         if let Some((at, task)) = read_policy(view, &claim)?.plan(&status, volume.created_at(), now_ms / 1_000) {
-            // A claim is created again whenever it gets another volume.
+            // A claim is created again whenever it gets another volume. So if it has no backup since its creation,
+            // locks may be from its former volume.
             let clears_locks = status.backed_up_at.is_none_or(|backed_up_at| backed_up_at <= claim.created_at());
             let volume = (*name).to_owned();
             tasks.push((
@@ -83,21 +87,23 @@ fn plan_tasks(view: &View, agent: Agent, names: &[&str], now_ms: u64) -> Result<
         }
         dependencies.insert(claim.key);
     }
+
     tasks.sort_by_key(|(at, _)| *at);
-    Ok(Planned {
+    Ok(PlannedTasks {
         node: agent.node.key,
         revision: view.revision(),
         tasks,
-        dependencies: Vec::from_iter(dependencies),
+        dependencies: dependencies.into_iter().collect(),
         unknown,
     })
 }
 
-/// Has the tasks that are due. Without any, it waits until there may be one.
+/// Returns the tasks that are due. If there are none, waits until there may be one.
 pub(crate) async fn list(
     backups: &BackupState,
     call: &Call<'_>,
-    [cluster, node]: [&str; 2],
+    cluster: &str,
+    node: &str,
     query: &str,
 ) -> Result<Reply, Problem> {
     call.check(|view| call.agent(view, cluster, node).map(drop)).await?;
@@ -107,56 +113,71 @@ pub(crate) async fn list(
         let expected = format!("1 to {VOLUMES_MAX} names, separated by commas");
         return Err(refuse::invalid("volumes", format!("volumes must have {expected}"), &[&expected], clip(&asked)));
     }
+
     let wait = wait_secs(query)?;
     let now_ms = call.replica().wall_ms();
     let now = now_ms / 1_000;
+
     let plan = |view: &View| {
         let agent = call.agent(view, cluster, node)?;
         let refusal = check_tenant_is_active(view, &agent.entry.cluster.tenant_id).err();
         let mut planned = plan_tasks(view, agent, &names, now_ms)?;
-        // The node then reports the cause, and pauses no application for a backup that cannot be stored.
+        // The tasks of an inactive tenant get an error. The node then reports the cause, and pauses no application for
+        // a backup that cannot be stored.
         if let Some(refusal) = refusal
             && call.replica().is_active(Feature::BackupBudgets)
         {
-            planned.tasks.iter_mut().for_each(|(_, task)| task.error = Some(refusal.to_string()));
+            for (_, task) in &mut planned.tasks {
+                task.error = Some(refusal.to_string());
+            }
         }
         Ok(planned)
     };
+
     let planned = call.read(plan).await?;
     let wait = planned.tasks.first().map_or(wait, |(at, _)| at.saturating_sub(now).min(wait));
     let mut unknown = planned.unknown;
+
     if wait > 0 {
         tokio::select! {
             _ = wait_for_change(call.replica(), &planned.node, &planned.dependencies, planned.revision) => {
-                // The next poll would wait before it says that a volume has gone.
+                // Say at once that a volume has gone, because the next poll would wait first.
                 unknown = plan(&call.replica().own_view()).map_or(unknown, |changed| changed.unknown);
             }
             () = tokio::time::sleep(Duration::from_secs(wait)) => {}
             () = call.api.unavailable() => {}
         }
     }
+
     let tasks = planned.tasks.into_iter().filter(|(at, _)| *at <= now).map(|(_, task)| task).collect();
     Ok(Reply::ok(&BackupTasks { tasks, unknown: Some(unknown), epoch: backups.epoch }))
 }
 
+/// Records the progress or the outcome of a task. An outcome also creates an Event, and removes the user's request from
+/// the claim.
 pub(crate) async fn report(
     backups: &BackupState,
     call: &Call<'_>,
-    [cluster, node, name]: [&str; 3],
+    cluster: &str,
+    node: &str,
+    name: &str,
     body: &Map<String, Value>,
 ) -> Result<Reply, Problem> {
     call.check(|view| call.agent(view, cluster, node).map(drop)).await?;
     let TaskReport { verb, state, message, request, consistency, is_damaged } = fields::read(body)?;
+
     let consistency = consistency.as_deref().and_then(Consistency::parse).unwrap_or_default();
     let verb = Verb::parse(&verb).ok_or_else(|| refuse::unknown_word("verb", &Verb::ALL.map(Verb::name), &verb))?;
     let states = [TaskReport::RUNNING, TaskReport::SUCCEEDED, TaskReport::FAILED];
     let state =
         states.into_iter().find(|it| *it == state).ok_or_else(|| refuse::unknown_word("state", &states, &state))?;
+
     let outcome = Outcome {
         at: call.replica().wall_ms() / 1_000,
         is_failed: state == TaskReport::FAILED,
         message: message.chars().take(MESSAGE_CHARS_MAX).collect(),
     };
+
     let find_bound = |view: &View| {
         let agent = call.agent(view, cluster, node)?;
         let (volume, _) = find(view, &agent, name)?;
@@ -164,55 +185,65 @@ pub(crate) async fn report(
         Ok::<_, Problem>((agent, claim))
     };
     let is_asked = |claim: &StoredObject| request.is_some() && claim.annotation(REQUEST) == request.as_deref();
-    // First, so that who sees the outcome finds the Event.
+
+    // The Event is written first, so that a client that sees the outcome also finds the Event.
     if state != TaskReport::RUNNING {
         let uid = fresh_id();
         let announced = call.write_plain(|view| {
             let (agent, claim) = find_bound(view)?;
             let event = build_event(&claim, &uid, verb, &outcome, consistency);
-            Target::new(call, agent.authorized(), EVENTS.kind(), claim.namespace(), "").create(view, event, &uid)
+            ObjectTarget::new(call, agent.authorized(), EVENTS.kind(), claim.namespace(), "").create(view, event, &uid)
         });
-        // A namespace that is being deleted takes none.
+        // The Event is optional: a namespace that is being deleted takes none.
         if let Err(problem) = announced.await {
             tracing::debug!(%problem, "the end of a task has no Event");
         }
     }
+
     let recorded = call.write_plain(|view| {
         let (agent, claim) = find_bound(view)?;
         let annotate = |volume: &mut Value| {
             let mut status = VolumeStatus::read(volume);
             status.progress = (state == TaskReport::RUNNING).then(|| outcome.message.clone());
             if status.progress.is_none() {
-                note_outcome(&mut status, verb, request.as_ref().filter(|_| is_asked(&claim)), &outcome);
+                let answered = if is_asked(&claim) { request.as_ref() } else { None };
+                note_outcome(&mut status, verb, answered, &outcome);
                 note_findings(&mut status, verb, &outcome, consistency, is_damaged);
             }
             field::set(volume, &["metadata", "annotations", STATUS], json!(status).to_string());
             Ok(())
         };
-        Target::new(call, agent.authorized(), PERSISTENT_VOLUMES.kind(), "", name).update(view, Part::Whole, annotate)
+        ObjectTarget::new(call, agent.authorized(), PERSISTENT_VOLUMES.kind(), "", name).update(
+            view,
+            Part::Whole,
+            annotate,
+        )
     });
     recorded.await?;
+
     if state == TaskReport::RUNNING {
         return Ok(Reply::success());
     }
+
     let answered = call.write_plain(|view| {
         let (agent, claim) = find_bound(view)?;
         if !is_asked(&claim) {
             return Ok(WritePlan::Unchanged(()));
         }
+
+        let remove_request = |claim: &mut Value| {
+            field::remove(claim, &["metadata", "annotations", REQUEST]);
+            Ok(())
+        };
         let kind = PERSISTENT_VOLUME_CLAIMS.kind();
-        let plan = Target::new(call, agent.authorized(), kind, claim.namespace(), claim.name()).update(
-            view,
-            Part::Whole,
-            |claim| {
-                field::remove(claim, &["metadata", "annotations", REQUEST]);
-                Ok(())
-            },
-        );
-        Ok(plan?.map(drop))
+        let target = ObjectTarget::new(call, agent.authorized(), kind, claim.namespace(), claim.name());
+        Ok(target.update(view, Part::Whole, remove_request)?.map(drop))
     });
     answered.await?;
-    backups.store.iter().for_each(|store| store.count(verb.name(), state));
+
+    if let Some(store) = &backups.store {
+        store.count(verb.name(), state);
+    }
     Ok(Reply::success())
 }
 
@@ -235,7 +266,7 @@ fn note_findings(
     consistency: Consistency,
     is_damaged: Option<bool>,
 ) {
-    // Without its command, a backup may have a dump of any age.
+    // A backup whose preparing command was skipped does not count, because it may contain a database dump of any age.
     if verb == Verb::Take && !outcome.is_failed && consistency != Consistency::CommandSkipped {
         status.backed_up_at = Some(outcome.at);
     }
@@ -243,7 +274,7 @@ fn note_findings(
     let Some(is_damaged) = is_damaged else { return };
     let is_cured = !is_damaged && (status.is_damaged || verb == Verb::Verify);
     if is_cured && verb != Verb::Maintain {
-        // The maintenance that has failed is due again at once.
+        // Forget a failed maintenance, so that it is due again at once.
         status.maintenance.take_if(|last| last.is_failed);
     }
     status.is_damaged = is_damaged;
@@ -262,6 +293,7 @@ fn build_event(claim: &StoredObject, uid: &str, verb: Verb, outcome: &Outcome, c
     } else {
         ("Normal", "Succeeded")
     };
+
     let now = Timestamp(outcome.at.saturating_mul(1_000)).rfc3339();
     json!({
         "apiVersion": EVENTS.api_version, "kind": EVENTS.kind,

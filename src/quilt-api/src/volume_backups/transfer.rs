@@ -1,8 +1,9 @@
-//! Streams files between nodes and the bucket, within two pools.
+//! Streams the files of volume backups between nodes and the bucket. Two *pools*, which are budgets of memory that
+//! tenants share, limit the buffers.
 //!
-//! An upload takes [`BACKUP_UPLOADS`] as its bytes arrive, and never waits for it. If it gets no more, it waits once for all
-//! that it can need from [`BACKUP_TRANSFERS`]. Whoever holds a part of that pool waits for no pool, so uploads cannot wait
-//! for each other for ever.
+//! An upload takes from [`BACKUP_UPLOADS`] as its bytes arrive, and never waits for that pool. If it gets no more, it
+//! waits once for all that it can need from [`BACKUP_TRANSFERS`]. A holder of that second pool waits for no pool, so
+//! uploads cannot deadlock.
 
 use std::io;
 use std::sync::Arc;
@@ -37,13 +38,15 @@ pub(crate) const BACKUP_TRANSFERS: PoolSpec = PoolSpec {
     beyond: "the request waits for up to 2 min, and then gets 429",
 };
 
-/// The buffers of a connection to the bucket, with one page of a list or the chunks that a client has not read.
+/// The memory of one request to the bucket: the buffers of the connection, with one page of a list or the chunks that a
+/// client has not read.
 const REQUEST_BYTES: usize = 1 << 20;
 /// The smallest part that S3 accepts.
 const PART_BYTES: usize = 5 << 20;
 const BLOCK_BYTES: usize = 32 << 10;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(120);
-/// A transfer ends when one step takes longer than this. Single bytes are no progress: they would keep memory for ever.
+/// A transfer ends when [`STEP_BYTES`] take longer than this. Single bytes do not count as progress, since they could
+/// hold memory for ever.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 const STEP_BYTES: usize = 256 << 10;
 
@@ -81,18 +84,20 @@ pub(super) fn send_chunks(mut chunks: StoreItems<Bytes>, room: Claim) -> Body {
                         return sender.send_timeout(Err(io::Error::other(problem.to_string())), STEP_TIMEOUT).await;
                     }
                 };
-                // A slice would keep the whole buffer of the connection.
+                // The block is copied, because a slice would keep the whole buffer of the connection alive.
                 for block in chunk.chunks(BLOCK_BYTES) {
                     sender.send_timeout(Ok(Bytes::copy_from_slice(block)), STEP_TIMEOUT).await?;
                 }
             }
             Ok(())
         };
+
         tokio::select! {
             _ = forward => {}
             () = sender.closed() => {}
         }
     });
+
     Body::from_stream(futures::stream::poll_fn(move |context| receiver.poll_recv(context)))
 }
 
@@ -100,7 +105,7 @@ pub(super) fn send_chunks(mut chunks: StoreItems<Bytes>, room: Claim) -> Body {
 enum UploadMemory {
     /// One claim for each block.
     Received(Vec<Claim>),
-    /// Enough for a part and a request.
+    /// One claim that is enough for a whole part and a request to the bucket.
     Whole { _claim: Claim },
 }
 
@@ -115,7 +120,7 @@ pub(super) struct Upload<'a> {
     hash: Context,
     bytes_max: usize,
     step_timeout: Duration,
-    /// How long the client has been awaited in this step. Waits for a pool or for the bucket are not its fault.
+    /// How long the upload has waited for the client in this step. Waits for a pool or for the bucket do not count.
     waited: Duration,
     pub(super) received_bytes: usize,
     pub(super) has_ended: bool,
@@ -138,7 +143,7 @@ impl<'a> Upload<'a> {
         }
     }
 
-    /// Returns the next part. The one before must have been dropped.
+    /// Receives the next part of up to 5 MiB. The previous part must have been dropped.
     pub(super) async fn receive_part(&mut self) -> Result<Vec<Bytes>, Problem> {
         let mut blocks = Vec::new();
         while self.wait_for_bytes().await? && blocks.len() < PART_BYTES / BLOCK_BYTES {
@@ -195,7 +200,7 @@ impl<'a> Upload<'a> {
         Ok(())
     }
 
-    /// Returns false at the end of the file.
+    /// Waits until `unread` has bytes. Returns false at the end of the file.
     async fn wait_for_bytes(&mut self) -> Result<bool, Problem> {
         while self.unread.is_empty() && !self.has_ended {
             let start = Instant::now();

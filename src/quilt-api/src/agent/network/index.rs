@@ -1,4 +1,5 @@
-//! [`Network`]: the index from which the polls of all nodes of a cluster are answered.
+//! [`Network`]: the in-memory index of a cluster's nodes, Services and NetworkPolicies, from which the network polls of
+//! all its nodes are answered.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -27,7 +28,7 @@ use crate::response::reply::is_known;
 
 const ZONE: &str = "topology.kubernetes.io/zone";
 
-/// In this order, building the index renders each Service once.
+/// The kinds in the index. In this order, building the index renders each Service only once.
 const KINDS: [ResourceKind; 6] = [NODES, ENDPOINT_SLICES, SERVICES, NAMESPACES, PODS, NETWORK_POLICIES];
 
 #[derive(Debug, Default)]
@@ -35,20 +36,22 @@ pub(crate) struct Network {
     nodes: Journal,
     services: Services,
     policies: Policies,
-    /// Of the nodes that have polled here, by name.
+    /// The policies of the Pods of each node that has polled this replica, by node name.
     pods: HashMap<String, NodePods>,
-    /// Of the nodes that have one, by name.
+    /// The zone of each node that has one, by node name.
     zones: HashMap<String, String>,
     /// The field `dns` of the document, and its hash.
     dns: Option<(String, u128)>,
-    /// Of nodes and Services.
+    /// Signals a change that concerns all nodes: of nodes, Services or DNS settings.
     changed: watch::Sender<()>,
+    /// The lock of the one poll that keeps the index up to date.
     follower: Arc<Mutex<()>>,
 }
 
 #[derive(Debug, Default)]
 struct NodePods {
-    /// Only the hash of each policy: the rules of all nodes together can be very large.
+    /// The hash of each Pod's policy, by uid. The rules themselves are not kept, since those of all nodes together can
+    /// be very large.
     journal: Journal,
     is_current: bool,
     changed: watch::Sender<()>,
@@ -69,31 +72,40 @@ impl NodePods {
 
 pub(super) struct Answer {
     pub(super) tag: String,
-    /// `None` if the agent has it.
+    /// `None` if the agent has the current document.
     pub(super) document: Option<String>,
     pub(super) changes: Changes,
 }
 
-/// Tells of changes after an answer, as long as a poll keeps the index up to date.
+/// Signals the changes after an answer, as long as some poll keeps the index up to date.
 pub(super) struct Changes {
     pub(super) of_cluster: watch::Receiver<()>,
     pub(super) of_node: watch::Receiver<()>,
-    /// Held by the one who does.
+    /// The lock of the one poll that keeps the index up to date.
     pub(super) follower: Arc<Mutex<()>>,
 }
 
 impl Network {
+    /// Answers one poll: with nothing, with a delta since the tag in `headers`, or with the whole document.
     pub(super) fn answer(&mut self, agent: &Agent, headers: &HeaderMap) -> Answer {
         let node = agent.node.name();
         let cluster = &agent.entry.cluster;
         let own = self.pods.entry(node.to_owned()).or_default();
-        let mut compute = || self.policies.of_node(node, &cluster.pod_cidr, &cluster.service_cidr);
-        let computed = (!own.is_current).then(&mut compute).inspect(|pods| own.replace(pods));
+
+        let mut compute = || self.policies.for_node(node, &cluster.pod_cidr, &cluster.service_cidr);
+        let mut computed = None;
+        if !own.is_current {
+            let pods = compute();
+            own.replace(&pods);
+            computed = Some(pods);
+        }
+
         let follower = Arc::clone(&self.follower);
         let changes = Changes { of_cluster: self.changed.subscribe(), of_node: own.changed.subscribe(), follower };
+
         let journals = [&self.nodes, &self.services.journal, &own.journal];
-        // The tag of another node, such as an earlier one of this agent, matches nothing. Nor does that of another zone,
-        // or of other settings of DNS.
+        // The tag is salted, so that it matches nothing if it comes from another node (such as an earlier one of this
+        // agent), another zone, or other DNS settings.
         let zone = self.zones.get(node).map_or("", String::as_str);
         let salt = hash(&format!("{}{zone}", agent.node.uid())) ^ self.dns.as_ref().map_or(0, |(_, hash)| *hash);
         let zone = if zone.is_empty() { String::new() } else { format!(r#""zone":{},"#, Value::from(zone)) };
@@ -101,15 +113,22 @@ impl Network {
         if is_known(headers, &tag) {
             return Answer { tag, document: None, changes };
         }
+
         let delta = known_digests(headers).and_then(|digests| {
             let since = |index: usize| journals[index].changed_since(digests[index] ^ salt);
             Some([since(0)?, since(1)?, since(2)?])
         });
         let is_delta = delta.is_some();
         let [nodes, services, uids] = delta.unwrap_or_else(|| journals.map(|journal| journal.names().collect()));
-        let policies = computed.or_else(|| (!uids.is_empty()).then(compute)).unwrap_or_default();
+
+        let policies = match computed {
+            Some(policies) => policies,
+            None if uids.is_empty() => BTreeMap::new(),
+            None => compute(),
+        };
         let pods: BTreeMap<_, _> = uids.into_iter().map(|uid| (uid, policies.get(uid))).collect();
-        let dns = self.dns.as_ref().filter(|_| !is_delta).map_or("", |(text, _)| text);
+        let dns = if is_delta { "" } else { self.dns.as_ref().map_or("", |(text, _)| text) };
+
         let document = format!(
             r#"{{"is_delta":{is_delta},{zone}{dns}"pod_cidr":{},"service_cidr":{},"nodes":{},"services":{},"pods":{}}}"#,
             to_text(&cluster.pod_cidr),
@@ -131,6 +150,7 @@ impl Network {
     }
 }
 
+/// Parses the digests of nodes, Services and Pods from the tag in `If-None-Match`.
 fn known_digests(headers: &HeaderMap) -> Option<[u128; 3]> {
     let tag = headers.get(IF_NONE_MATCH)?.to_str().ok()?.trim_start_matches("W/").trim_matches('"');
     let digests: Option<Vec<u128>> = tag.split('-').map(|digest| u128::from_str_radix(digest, 16).ok()).collect();
@@ -147,6 +167,7 @@ impl Index for Network {
         let object = record.map(|record| store::parse(&key, record)).transpose()?;
         let value = object.as_ref().map(|object| &object.value);
         let parts = key.parts();
+
         let mut is_changed = false;
         let mut affected = Affected::new();
         match KINDS.into_iter().find(|kind| kind.resource == parts.resource) {
@@ -170,10 +191,12 @@ impl Index for Network {
             None if (parts.namespace, parts.name) == dns::CONFIG_MAP => {
                 let text = value.map(|map| format!(r#""dns":{},"#, to_text(&DnsSettings::read(map).0)));
                 let digest = text.as_deref().map(hash);
-                (self.dns, is_changed) = (text.zip(digest), true);
+                self.dns = text.zip(digest);
+                is_changed = true;
             }
             _ => {}
         }
+
         if is_changed {
             self.changed.send_replace(());
         }
@@ -182,8 +205,12 @@ impl Index for Network {
     }
 }
 
-/// `None` for a node that is being deleted, since its subnet is free.
+/// Returns the route to a node's Pods. `None` for a node that is being deleted, since its subnet is free.
 fn route(node: &StoredObject) -> Option<NodeRoute> {
-    let address = routable(reachable(node)?).filter(|_| !node.is_terminating())?;
+    if node.is_terminating() {
+        return None;
+    }
+
+    let address = routable(reachable(node)?)?;
     Some(NodeRoute { address, subnet: Ipv4Block::parse_leniently(node.text(&["spec", "podCIDR"]))?.to_string() })
 }

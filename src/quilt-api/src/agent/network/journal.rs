@@ -1,4 +1,5 @@
-//! [`Journal`]: a map of the document as JSON text, which knows what has changed since its recent states.
+//! [`Journal`]: one map of the network document, such as the Services, kept as JSON text. It remembers its recent
+//! changes, so that it can say which entries differ from an earlier state.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -6,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use ring::digest::{SHA256, digest};
 use serde::Serialize;
 
-/// Changes that are remembered besides two for each entry. After more, a delta would save little.
+/// The journal remembers this many changes, plus two for each entry. After more changes, a delta would save little.
 const CHANGES_MIN: usize = 64;
 
 #[derive(Debug, Default)]
@@ -20,7 +21,7 @@ pub(super) struct Journal {
 
 #[derive(Debug, PartialEq)]
 struct Member {
-    /// `"name":value`
+    /// The entry as JSON text, `"name":value`.
     text: String,
     hash: u128,
 }
@@ -29,13 +30,13 @@ pub(super) fn hash(text: &str) -> u128 {
     digest(&SHA256, text.as_bytes()).as_ref().first_chunk().map_or(0, |first| u128::from_be_bytes(*first))
 }
 
-/// Serializing fails only for maps whose keys are not text, which the document does not have.
+/// Serializes a value. That could fail only for maps whose keys are not text, which the document does not have.
 pub(super) fn to_text(value: &impl Serialize) -> String {
     serde_json::to_string(value).unwrap_or_default()
 }
 
 impl Journal {
-    /// Identifies the content, in whatever order it came about.
+    /// Returns a digest of the content, which does not depend on the order of the changes.
     pub(super) const fn digest(&self) -> u128 {
         self.digest
     }
@@ -51,6 +52,7 @@ impl Journal {
         if self.entries.get(name) == new.as_ref() {
             return false;
         }
+
         self.changes.push_back((self.digest, name.to_owned()));
         let added = new.as_ref().map_or(0, |new| new.hash);
         let old = match new {
@@ -58,20 +60,23 @@ impl Journal {
             None => self.entries.remove(name),
         };
         self.digest = self.digest.wrapping_add(added).wrapping_sub(old.map_or(0, |old| old.hash));
+
         self.changes.drain(..self.changes.len().saturating_sub(CHANGES_MIN + 2 * self.entries.len()));
         true
     }
 
-    /// The names that may have changed since the content had this digest; `None` if that is not remembered.
+    /// Returns the names that may have changed since the content had this digest; `None` if that state is not
+    /// remembered.
     pub(super) fn changed_since(&self, digest: u128) -> Option<BTreeSet<&String>> {
         if digest == self.digest {
             return Some(BTreeSet::new());
         }
+
         let first = self.changes.iter().rposition(|(before, _)| *before == digest)?;
         Some(self.changes.range(first..).map(|(_, name)| name).collect())
     }
 
-    /// A JSON object with these names, and null for those without an entry.
+    /// Renders a JSON object with these names. A name without an entry gets null.
     pub(super) fn render<'a>(&self, names: impl Iterator<Item = &'a String>) -> String {
         let member = |name: &String| match self.entries.get(name) {
             Some(member) => Cow::Borrowed(member.text.as_str()),
@@ -94,6 +99,7 @@ mod tests {
         let mut journal = Journal::default();
         let mut present = BTreeMap::<String, u64>::new();
         let mut states = Vec::new();
+
         for _ in 0..200 {
             states.push((journal.digest(), present.clone()));
             let name = format!("\"{}", rng.below(6));
@@ -103,6 +109,7 @@ mod tests {
                 None => present.remove(&name),
             };
             assert_eq!(journal.set(&name, value), before != value);
+
             for (digest, state) in states.iter().rev().take(CHANGES_MIN) {
                 assert_eq!(*digest == journal.digest(), *state == present);
                 let text = journal.render(journal.changed_since(*digest).expect("remembered").into_iter());
@@ -112,6 +119,7 @@ mod tests {
                 assert_eq!(kept.chain(set).collect::<BTreeMap<_, _>>(), present);
             }
         }
+
         assert!(states.iter().any(|(digest, _)| journal.changed_since(*digest).is_none()));
     }
 }

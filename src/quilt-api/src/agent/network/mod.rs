@@ -1,7 +1,15 @@
-//! `GET .../network`: the other nodes, the Services with their endpoints, and the policies of the node's Pods.
+//! `GET .../network`: a node's long poll for the other nodes, the Services with their endpoints, and the policies of
+//! its Pods.
 //!
 //! The entity tag consists of digests of the content, so it means the same on every replica and after a restore. A
-//! replica that has recently had that content answers with the changes since then, and any other with the whole document.
+//! replica that has recently had that content answers with the changes since then. Any other replica answers with the
+//! whole document.
+//!
+//! - `index`: the state of a cluster's network, from which all polls are answered.
+//! - `journal`: a map that remembers its recent changes, for the deltas.
+//! - `services`: joins Services with their EndpointSlices.
+//! - `policy`: one NetworkPolicy. `policies`: what all of them together allow each Pod.
+//! - `ports`: parses ports and protocols.
 
 mod index;
 mod journal;
@@ -43,8 +51,11 @@ pub(crate) async fn get(
     let mut timeout = pin!(tokio::time::sleep_until(Instant::now() + Duration::from_secs(wait_secs)));
     call.build_index(&agents.network, cluster, node).await?;
     let authenticate = |view: &View| Ok((view.clone(), call.agent(view, cluster, node)?));
-    // Linearizable, so that it is not older than what another replica has answered.
-    let mut current = answer(agents, call, call.read(authenticate).await?).await?;
+
+    // The read is linearizable, so that the answer is not older than what another replica has answered.
+    let (view, agent) = call.read(authenticate).await?;
+    let mut current = answer(agents, call, view, agent).await?;
+
     // Respond early if this replica stops or is cut off, so that the agent can use another one.
     let mut unavailable = call.api.unavailable();
     while wait_secs > 0 && current.document.is_none() {
@@ -56,25 +67,27 @@ pub(crate) async fn get(
         if !changed {
             break;
         }
+
         // An error on local state may be wrong. End the wait: the next poll uses a linearizable view.
         let view = call.replica().read(Consistency::Stale, VIEW_TIMEOUT).await?;
-        let Ok(authenticated) = authenticate(&view) else { break };
-        current = answer(agents, call, authenticated).await?;
+        let Ok((view, agent)) = authenticate(&view) else { break };
+        current = answer(agents, call, view, agent).await?;
     }
+
     Ok(match current.document {
         Some(document) => Reply::text(document.into()).with_etag(current.tag),
         None => Reply::not_modified(current.tag),
     })
 }
 
-async fn answer(agents: &AgentState, call: &Call<'_>, (view, agent): (View, Agent)) -> Result<Answer, Problem> {
+async fn answer(agents: &AgentState, call: &Call<'_>, view: View, agent: Agent) -> Result<Answer, Problem> {
     let cluster = agent.entry.cluster.id.clone();
     let headers = call.headers.clone();
     with_index(agents, call.api, view, cluster, move |network| network.answer(&agent, &headers)).await
 }
 
-/// Updates the index and reads it. Resolving policies can take long, and whoever needs the index waits meanwhile, so in a
-/// cluster that has any this is not done on a thread that serves connections.
+/// Updates the index and reads it. Resolving policies can take long, and other users of the index wait meanwhile. So in
+/// a cluster that has policies, this runs on a worker thread.
 async fn with_index<T: Send + 'static>(
     agents: &AgentState,
     api: &Api,
@@ -85,22 +98,24 @@ async fn with_index<T: Send + 'static>(
     let first =
         NETWORK_POLICIES.prefix(&cluster).map(|prefix| view.scan(&prefix, None, Limit { records: 1, bytes: 1 }));
     let has_policies = first.transpose()?.is_some_and(|page| !page.records.is_empty());
+
     let place = api.store.parsers.place(Some(&cluster), if has_policies { usize::MAX } else { 0 });
     let network = Arc::clone(&agents.network);
     let read = place.run(async move { network.update(&view, &cluster, read) }).await;
     Ok(read.ok_or_else(|| Problem::unavailable("this replica is stopping"))??)
 }
 
-/// Waits until the answer may be another one. Returns `false` if changes may have been missed.
+/// Waits until the answer may have changed. Returns `false` if changes may have been missed.
 ///
-/// One of the waiting polls keeps the index up to date, and the index wakes those that a change concerns. So the status
-/// of a Pod or a Node costs the same however many nodes wait.
+/// One of the waiting polls keeps the index up to date, and the index wakes the polls that a change concerns. So a
+/// status update of a Pod or a Node costs the same however many nodes wait.
 async fn wait_for_change(agents: &AgentState, api: &Api, cluster: &str, changes: &mut Changes) -> bool {
     let Changes { of_cluster, of_node, follower } = changes;
     let follow = async {
         let _only_one = follower.lock().await;
         Box::pin(follow(agents, api, cluster)).await;
     };
+
     // A rebuilt index has dropped the senders, which counts as a change.
     tokio::select! {
         _ = of_cluster.changed() => true,
@@ -114,6 +129,7 @@ async fn follow(agents: &AgentState, api: &Api, cluster: &str) -> Option<()> {
     let replica = &api.replica;
     let mut view = replica.read(Consistency::Stale, VIEW_TIMEOUT).await.ok()?;
     directory::find(&view, cluster).ok()??;
+
     let watches = Network::prefixes(cluster).into_iter().map(|prefix| batches(replica.watch(prefix, view.revision())));
     let mut changes = select_all(watches.chain(watch_entry(replica, cluster, view.revision())));
     loop {

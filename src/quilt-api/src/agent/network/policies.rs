@@ -1,5 +1,6 @@
-//! [`Policies`]: what all NetworkPolicies together allow each Pod. A policy is resolved when a node asks for it, and
-//! again only after something that it depends on has changed.
+//! [`Policies`]: computes what all NetworkPolicies together allow each Pod. To *resolve* a policy is to turn its
+//! selectors into address ranges. That happens when a node asks, and again only after something that the policy depends
+//! on has changed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
@@ -11,27 +12,28 @@ use serde_json::Value;
 
 use super::policy::{Candidates, Labels, Namespace, Pod, Policy, RANGES_MAX, Resolved, first_rules};
 
-/// Most ranges that the Pods of a node are allowed together in one direction. Each has the same share.
+/// The maximum number of ranges that all Pods of a node together are allowed in one direction. Each Pod has an equal
+/// share.
 const NODE_RANGES_MAX: usize = 400_000;
-/// Most address ranges of resolved policies that are kept. Further policies are resolved for each use.
+/// The maximum number of address ranges in the cache of resolved policies. Further policies are resolved for each use.
 const CACHED_RANGES_MAX: usize = 4_000_000;
 
-/// Names of nodes for which [`Policies::of_node`] may have another result than when it was last called.
+/// The names of the nodes for which [`Policies::for_node`] may have another result than at its last call.
 pub(super) type Affected = BTreeSet<String>;
 
 #[derive(Debug, Default)]
 pub(super) struct Policies {
     namespaces: BTreeMap<String, Namespace>,
-    /// By namespace and name.
-    policies: BTreeMap<String, BTreeMap<String, Cached>>,
+    /// The policies by namespace and name.
+    policies: BTreeMap<String, BTreeMap<String, CachedPolicy>>,
     /// The namespaces and names of the Pods of each node.
     nodes: HashMap<String, BTreeSet<(String, String)>>,
 }
 
 #[derive(Debug)]
-struct Cached {
+struct CachedPolicy {
     policy: Policy,
-    /// Whether a node has a result that depends on it.
+    /// Whether a node has got a result that depends on this policy.
     is_used: bool,
     resolved: Option<Resolved>,
 }
@@ -40,7 +42,9 @@ impl Policies {
     pub(super) fn put_namespace(&mut self, name: &str, namespace: Option<&Value>) -> Affected {
         let labels = namespace.map(Labels::read).unwrap_or_default();
         let known = &mut self.namespaces.entry(name.to_owned()).or_default().labels;
-        let is_changed = std::mem::replace(known, labels) != *known;
+        let is_changed = *known != labels;
+        *known = labels;
+
         self.forget_if_empty(name);
         if is_changed { self.invalidate(|_, _| true) } else { Affected::new() }
     }
@@ -50,12 +54,14 @@ impl Policies {
         let old = match policy {
             Some(policy) => policies.insert(
                 name.to_owned(),
-                Cached { policy: Policy::read(namespace, policy), is_used: false, resolved: None },
+                CachedPolicy { policy: Policy::read(namespace, policy), is_used: false, resolved: None },
             ),
             None => policies.remove(name),
         };
+
         let versions = old.iter().chain(policies.get(name));
-        let affected = versions.flat_map(|cached| nodes_of(&cached.policy, self.namespaces.get(namespace))).collect();
+        let affected =
+            versions.flat_map(|cached| restricted_nodes(&cached.policy, self.namespaces.get(namespace))).collect();
         if policies.is_empty() {
             self.policies.remove(namespace);
         }
@@ -67,28 +73,36 @@ impl Policies {
         if self.namespaces.get(namespace).and_then(|known| known.pods.get(name)) == new.as_ref() {
             return Affected::new();
         }
+
         let pods = &mut self.namespaces.entry(namespace.to_owned()).or_default().pods;
         if let Some(new) = &mut new {
-            // The Pods of one owner are neighbours by name.
+            // Pods of one owner are neighbours by name and mostly have equal labels and ports, so they can share that
+            // memory.
             let before = pods.range::<str, _>((Bound::Unbounded, Bound::Included(name))).next_back();
             let after = pods.range::<str, _>((Bound::Excluded(name), Bound::Unbounded)).next();
-            before.into_iter().chain(after).for_each(|(_, neighbour)| new.share(neighbour));
+            for (_, neighbour) in before.into_iter().chain(after) {
+                new.share(neighbour);
+            }
         }
+
         let old = match &new {
             Some(new) => pods.insert(name.to_owned(), new.clone()),
             None => pods.remove(name),
         };
+
         let place = (namespace.to_owned(), name.to_owned());
         if let Some(old) = &old
             && let Some(pods) = self.nodes.get_mut(&old.node)
-            && pods.remove(&place)
-            && pods.is_empty()
         {
-            self.nodes.remove(&old.node);
+            let was_listed = pods.remove(&place);
+            if was_listed && pods.is_empty() {
+                self.nodes.remove(&old.node);
+            }
         }
         if let Some(new) = &new {
             self.nodes.entry(new.node.clone()).or_default().insert(place);
         }
+
         let versions = || old.iter().chain(&new);
         let mut affected = self.invalidate(|policy, namespaces| {
             let labels = namespaces.get(namespace).map(|known| &known.labels);
@@ -105,44 +119,50 @@ impl Policies {
         }
     }
 
+    /// Drops the resolved form of each used policy that `is_outdated`, and returns the nodes that this affects.
     fn invalidate(&mut self, is_outdated: impl Fn(&Policy, &BTreeMap<String, Namespace>) -> bool) -> Affected {
         let mut affected = Affected::new();
         for (namespace, policies) in &mut self.policies {
-            for Cached { policy, is_used, resolved } in policies.values_mut() {
+            for CachedPolicy { policy, is_used, resolved } in policies.values_mut() {
                 if *is_used && is_outdated(policy, &self.namespaces) {
-                    (*is_used, *resolved) = (false, None);
-                    affected.extend(nodes_of(policy, self.namespaces.get(namespace)));
+                    *is_used = false;
+                    *resolved = None;
+                    affected.extend(restricted_nodes(policy, self.namespaces.get(namespace)));
                 }
             }
         }
         affected
     }
 
-    /// The policy of each Pod of `node` that has not ended, by uid. The CIDRs are the same in every call.
-    pub(super) fn of_node(&mut self, node: &str, pod_cidr: &str, service_cidr: &str) -> BTreeMap<String, PodPolicy> {
+    /// Returns the policy of each Pod of `node` that has not ended, by uid. The CIDRs must be the same in every call.
+    pub(super) fn for_node(&mut self, node: &str, pod_cidr: &str, service_cidr: &str) -> BTreeMap<String, PodPolicy> {
         let dns = Pod::dns(dns_address(service_cidr));
         let candidates =
             Candidates { namespaces: &self.namespaces, dns: &dns, pod_cidr: Ipv4Block::parse_leniently(pod_cidr) };
         let known = self.policies.values().flat_map(BTreeMap::values).filter_map(|cached| cached.resolved.as_ref());
         let mut cached_ranges: usize = known.map(Resolved::size).sum();
+
         let Some(places) = self.nodes.get(node) else { return BTreeMap::new() };
         let share = RANGES_MAX.min(NODE_RANGES_MAX / places.len().max(1));
+
         let mut all = BTreeMap::new();
         for (namespace, name) in places {
             let Some(pod) = self.namespaces.get(namespace).and_then(|known| known.pods.get(name)) else { continue };
             let mut allowed = PodPolicy::default();
             let mut ingress_left = share;
             let mut egress_left = share;
+
             let policies = self.policies.get_mut(namespace).into_iter().flat_map(BTreeMap::values_mut);
             for cached in policies.filter(|cached| cached.policy.applies_to(pod)) {
                 let is_new = cached.resolved.is_none();
                 let resolved = cached.resolved.take().unwrap_or_else(|| cached.policy.resolve(&candidates));
-                add_rules(&mut allowed.ingress, resolved.ingress_of(pod), &mut ingress_left);
+                add_rules(&mut allowed.ingress, resolved.ingress_rules_for(pod), &mut ingress_left);
                 add_rules(&mut allowed.egress, resolved.egress(), &mut egress_left);
                 cached_ranges += if is_new { resolved.size() } else { 0 };
                 cached.is_used = true;
                 cached.resolved = (!is_new || cached_ranges <= CACHED_RANGES_MAX).then_some(resolved);
             }
+
             if ingress_left.min(egress_left) == 0 {
                 tracing::warn!(
                     namespace,
@@ -153,16 +173,19 @@ impl Policies {
             }
             all.insert(pod.uid.clone(), allowed);
         }
+
         all
     }
 }
 
-/// The nodes with Pods that a policy of this namespace restricts.
-fn nodes_of<'a>(policy: &'a Policy, namespace: Option<&'a Namespace>) -> impl Iterator<Item = String> {
+/// Returns the nodes of the Pods that a policy of this namespace restricts.
+fn restricted_nodes<'a>(policy: &'a Policy, namespace: Option<&'a Namespace>) -> impl Iterator<Item = String> {
     let pods = namespace.into_iter().flat_map(|namespace| namespace.pods.values());
     pods.filter(|pod| policy.applies_to(pod)).map(|pod| pod.node.clone())
 }
 
+/// Adds the rules of one policy to a direction, as far as ranges are `left`. Without `rules`, the policy does not
+/// restrict that direction.
 fn add_rules(
     direction: &mut Option<Vec<PolicyRule>>,
     rules: Option<impl Iterator<Item = PolicyRule>>,

@@ -1,4 +1,4 @@
-//! [`Policy`]: a NetworkPolicy, and how its rules become addresses and ports.
+//! [`Policy`]: parses a Kubernetes NetworkPolicy, and *resolves* its rules into ranges of addresses and ports.
 //!
 //! Earlier releases have stored policies without validating them. A part that is invalid allows nothing.
 
@@ -19,8 +19,8 @@ use super::ports::{NamedPort, port, protocol};
 pub(super) const DNS_NAMESPACE: &str = "kube-system";
 const DNS_LABEL: (&str, &str) = ("k8s-app", "kube-dns");
 
-/// Most ranges of addresses and ports that a Pod is allowed in one direction. Rules and Pods multiply, so without a limit
-/// small objects could fill the memory of a replica.
+/// The maximum number of ranges of addresses and ports that a Pod is allowed in one direction. Rules and Pods multiply,
+/// so without a limit small objects could fill the memory of a replica.
 pub(super) const RANGES_MAX: usize = 20_000;
 
 /// The first and the last address.
@@ -43,7 +43,7 @@ impl Labels {
     }
 }
 
-/// What policies need to know of a Pod.
+/// The fields of a Pod that policies need.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Pod {
     pub(super) uid: String,
@@ -52,17 +52,18 @@ pub(super) struct Pod {
     host_network: bool,
     address: Option<Ipv4Addr>,
     labels: Labels,
-    /// Sorted by name and protocol.
+    /// The named ports, sorted by name and protocol.
     ports: Arc<[NamedPort]>,
 }
 
 impl Pod {
-    /// `None` if it has no node, or has ended: another Pod may have its address by now.
+    /// Reads a Pod. `None` if it has no node, or has ended: another Pod may have its address by now.
     pub(super) fn read(pod: &Value) -> Option<Self> {
         let node = field::text(pod, &["spec", "nodeName"]).filter(|node| !node.is_empty())?;
         if phase::terminal(field::text_or_empty(pod, &["status", "phase"])).is_some() {
             return None;
         }
+
         let sidecars = field::items(pod, &["spec", "initContainers"]).iter();
         let sidecars = sidecars.filter(|container| container["restartPolicy"] == "Always");
         let containers = field::items(pod, &["spec", "containers"]).iter().chain(sidecars);
@@ -70,26 +71,29 @@ impl Pod {
         let ports = ports.filter_map(|port| NamedPort::read(port, "containerPort"));
         let mut ports: Vec<NamedPort> = ports.filter(|port| !port.name.is_empty()).collect();
         ports.sort_by(|one, other| (&one.name, one.protocol).cmp(&(&other.name, other.protocol)));
+
         let host_network = field::flag(pod, &["spec", "hostNetwork"]);
         let further = field::items(pod, &["status", "podIPs"]).iter().map(|entry| &entry["ip"]);
         let mut addresses = [&pod["status"]["podIP"]].into_iter().chain(further);
+
         Some(Self {
             uid: field::text_or_empty(pod, &["metadata", "uid"]).to_owned(),
             node: node.to_owned(),
             host_network,
-            address: addresses.find_map(|address| routable(address.as_str()?)).filter(|_| !host_network),
+            address: if host_network { None } else { addresses.find_map(|address| routable(address.as_str()?)) },
             labels: Labels::read(pod),
             ports: ports.into(),
         })
     }
 
-    /// Uses the memory of `other` for what is the same in both.
+    /// Shares the memory of `other` for the labels and ports that are equal in both.
     pub(super) fn share(&mut self, other: &Self) {
         share(&mut self.labels, &other.labels);
         share(&mut self.ports, &other.ports);
     }
 
-    /// The agents answer DNS queries themselves. For policies they are the usual Pod of CoreDNS, at this address.
+    /// Returns a stand-in for the usual CoreDNS Pod at this address. The agents answer DNS queries themselves, but
+    /// policies select that Pod.
     pub(super) fn dns(address: Option<Ipv4Addr>) -> Self {
         let ports = [("dns", Protocol::Udp), ("dns-tcp", Protocol::Tcp)];
         Self {
@@ -108,7 +112,7 @@ pub(super) struct Namespace {
     pub(super) pods: BTreeMap<String, Pod>,
 }
 
-/// What rules can select.
+/// The Pods and addresses that rules can select as peers.
 pub(super) struct Candidates<'a> {
     pub(super) namespaces: &'a BTreeMap<String, Namespace>,
     pub(super) dns: &'a Pod,
@@ -119,7 +123,7 @@ pub(super) struct Candidates<'a> {
 pub(super) struct Policy {
     namespace: String,
     pods: LabelSelector,
-    /// `None` if it says nothing about that direction.
+    /// `None` if the policy says nothing about that direction.
     ingress: Option<Vec<Rule>>,
     egress: Option<Vec<Rule>>,
 }
@@ -142,7 +146,7 @@ struct PeerSelector {
 struct Ports {
     all: bool,
     numbered: Vec<PortRange>,
-    /// They are ports of the Pod that receives the connection.
+    /// The named ports, which are looked up in the Pod that receives the connection.
     named: Vec<(String, Protocol)>,
 }
 
@@ -154,9 +158,9 @@ pub(super) struct Resolved {
 }
 
 impl Resolved {
-    pub(super) fn ingress_of(&self, pod: &Pod) -> Option<impl Iterator<Item = PolicyRule>> {
+    pub(super) fn ingress_rules_for(&self, pod: &Pod) -> Option<impl Iterator<Item = PolicyRule>> {
         Some(self.ingress.as_ref()?.iter().filter_map(|(peers, ports)| {
-            let ranges = ports.numbered.iter().copied().chain(ports.named_of(pod)).collect();
+            let ranges = ports.numbered.iter().copied().chain(ports.resolve_named(pod)).collect();
             ports.allow(peers.clone(), ranges)
         }))
     }
@@ -165,14 +169,14 @@ impl Resolved {
         Some(self.egress.as_ref()?.iter().cloned())
     }
 
-    /// The number of address ranges.
+    /// Returns the number of address ranges.
     pub(super) fn size(&self) -> usize {
         let ingress = self.ingress.iter().flatten().map(|(peers, _)| peers.len());
         ingress.chain(self.egress.iter().flatten().map(|rule| rule.peers.len())).sum()
     }
 }
 
-/// The first rules, with about as many ranges as are `left`. They allow a part of what all would.
+/// Takes the first rules, with about as many ranges as are `left`. They allow a subset of what all rules would allow.
 pub(super) fn first_rules(mut rules: impl Iterator<Item = PolicyRule>, left: &mut usize) -> Vec<PolicyRule> {
     let mut first = Vec::new();
     while *left > 0
@@ -201,7 +205,7 @@ impl Policy {
         }
     }
 
-    /// Whether it restricts a Pod of its namespace.
+    /// Whether the policy restricts this Pod, which must be of its namespace.
     pub(super) fn applies_to(&self, pod: &Pod) -> bool {
         !pod.host_network && pod.labels.satisfy(&self.pods)
     }
@@ -210,7 +214,7 @@ impl Policy {
     pub(super) fn depends_on(&self, namespace: &str, labels: &Labels, pod: &Pod) -> bool {
         let mut selectors = self.ingress.iter().chain(&self.egress).flatten().flat_map(|rule| &rule.selectors);
         let is_selected = |peer: &PeerSelector| self.covers(peer, namespace, labels) && pod.labels.satisfy(&peer.pods);
-        let has_named_port = |rule: &Rule| rule.ports.named_of(pod).next().is_some();
+        let has_named_port = |rule: &Rule| rule.ports.resolve_named(pod).next().is_some();
         pod.address.is_some() && (selectors.any(is_selected) || self.egress.iter().flatten().any(has_named_port))
     }
 
@@ -221,62 +225,77 @@ impl Policy {
     pub(super) fn resolve(&self, candidates: &Candidates<'_>) -> Resolved {
         let mut left = RANGES_MAX;
         let ingress = |rule: &Rule| {
-            let peers = (left > 0).then(|| self.peers(rule, candidates, None))?;
+            if left == 0 {
+                return None;
+            }
+            let peers = self.peers(rule, candidates, None);
             left = left.saturating_sub(peers.len());
             Some((peers, rule.ports.clone()))
         };
+
         let egress = |rules: &Vec<Rule>| {
-            first_rules(rules.iter().flat_map(|rule| self.egress_rules(rule, candidates)), &mut { RANGES_MAX })
+            let mut left = RANGES_MAX;
+            first_rules(rules.iter().flat_map(|rule| self.egress_rules(rule, candidates)), &mut left)
         };
+
         Resolved {
             ingress: self.ingress.as_ref().map(|rules| rules.iter().map_while(ingress).collect()),
             egress: self.egress.as_ref().map(egress),
         }
     }
 
+    /// Returns the addresses of a rule's peers. `dns` is the stand-in for CoreDNS, if the rule can select it.
     fn peers(&self, rule: &Rule, candidates: &Candidates<'_>, dns: Option<&Pod>) -> Vec<Range> {
         let mut ranges = rule.blocks.clone();
         for (name, namespace) in candidates.namespaces {
             let selectors: Vec<_> =
                 rule.selectors.iter().filter(|peer| self.covers(peer, name, &namespace.labels)).collect();
             if !selectors.is_empty() {
-                let pods = namespace.pods.values().chain(dns.filter(|_| name == DNS_NAMESPACE));
+                let dns_here = if name == DNS_NAMESPACE { dns } else { None };
+                let pods = namespace.pods.values().chain(dns_here);
                 let selected = pods.filter(|pod| selectors.iter().any(|peer| pod.labels.satisfy(&peer.pods)));
                 ranges.extend(selected.filter_map(|pod| Some([pod.address?; 2])));
             }
         }
-        // A Pod of CoreDNS would be somewhere among the Pods.
+
+        // A real CoreDNS Pod would have an address in the Pod CIDR, so a rule that allows all of that allows DNS.
         if let Some((address, pods)) = dns.and_then(|dns| dns.address).zip(candidates.pod_cidr)
-            && includes(&rule.blocks, range_of(pods))
+            && includes(&rule.blocks, block_range(pods))
         {
             ranges.push([address; 2]);
         }
         merge(ranges)
     }
 
-    /// One rule for the numbered ports, and one for each number that a named port has among the peers.
+    /// Resolves an egress rule into one rule for the numbered ports, and one for each number that a named port has
+    /// among the peers.
     fn egress_rules(&self, rule: &Rule, candidates: &Candidates<'_>) -> Vec<PolicyRule> {
         let peers = self.peers(rule, candidates, Some(candidates.dns));
         let mut by_port = BTreeMap::<PortRange, Vec<Range>>::new();
+
         if !rule.ports.named.is_empty() {
             let pods = candidates.namespaces.values().flat_map(|namespace| namespace.pods.values());
             for pod in pods.chain([candidates.dns]) {
                 if let Some(address) = pod.address.filter(|address| includes(&peers, [*address; 2])) {
-                    rule.ports.named_of(pod).for_each(|port| by_port.entry(port).or_default().push([address; 2]));
+                    for port in rule.ports.resolve_named(pod) {
+                        by_port.entry(port).or_default().push([address; 2]);
+                    }
                 }
             }
         }
+
         let named = by_port.into_iter().map(|(port, peers)| PolicyRule { peers: merge(peers), ports: vec![port] });
         rule.ports.allow(peers, rule.ports.numbered.clone()).into_iter().chain(named).collect()
     }
 }
 
 impl Rule {
-    /// `field` has its peers.
+    /// Parses a rule whose peers are in `field`, which is `from` or `to`.
     fn read(rule: &Value, field: &str) -> Self {
         let peers = field::items(rule, &[field]);
-        let mut blocks = Vec::from_iter(peers.is_empty().then_some(EVERYWHERE));
+        let mut blocks = if peers.is_empty() { vec![EVERYWHERE] } else { Vec::new() };
         let mut selectors = Vec::new();
+
         for peer in peers {
             match (field::get(peer, &["ipBlock"]), selector(peer, "namespaceSelector"), selector(peer, "podSelector")) {
                 (Some(block), None, None) => blocks.extend(read_block(block).into_iter().flatten()),
@@ -302,22 +321,28 @@ impl Ports {
                 (_, None) => (port(value, "port"), port(value, "port")),
                 (_, Some(_)) => (port(value, "port"), port(value, "endPort")),
             };
-            let bounds = first.zip(last).filter(|(first, last)| first <= last);
-            ports.numbered.extend(bounds.map(|(first, last)| PortRange { protocol, first, last }));
+            if let Some((first, last)) = first.zip(last)
+                && first <= last
+            {
+                ports.numbered.push(PortRange { protocol, first, last });
+            }
         }
+
         ports.named.sort_unstable();
         ports.named.dedup();
         ports
     }
 
-    fn named_of(&self, pod: &Pod) -> impl Iterator<Item = PortRange> {
+    /// Returns the numbers that the named ports have in `pod`.
+    fn resolve_named(&self, pod: &Pod) -> impl Iterator<Item = PortRange> {
         self.named.iter().filter_map(|(name, protocol)| {
             let number = NamedPort::find(&pod.ports, name, *protocol)?;
             Some(PortRange { protocol: *protocol, first: number, last: number })
         })
     }
 
-    /// `None` if it would allow nothing. In particular, a rule whose ports do not exist must not become one for all ports.
+    /// Builds a rule, or `None` if it would allow nothing. In particular, a rule whose ports do not exist must not
+    /// become a rule for all ports.
     fn allow(&self, peers: Vec<Range>, mut ports: Vec<PortRange>) -> Option<PolicyRule> {
         ports.sort_unstable();
         ports.dedup_by(|next, kept| {
@@ -327,34 +352,41 @@ impl Ports {
             }
             overlaps
         });
+
         (!peers.is_empty() && (self.all || !ports.is_empty())).then_some(PolicyRule { peers, ports })
     }
 }
 
-/// `None` if it is absent.
+/// Parses a label selector; `None` if it is absent. An invalid selector matches nothing.
 fn selector(parent: &Value, field: &str) -> Option<LabelSelector> {
     let selector = field::get(parent, &[field])?;
     Some(LabelSelector::from_object(Some(selector)).unwrap_or_else(|_| LabelSelector::nothing()))
 }
 
-/// The addresses of an `ipBlock`; `None` if it is invalid, or not for IPv4.
+/// Returns the addresses of an `ipBlock` without its exceptions; `None` if it is invalid, or not for IPv4.
 fn read_block(value: &Value) -> Option<Vec<Range>> {
-    let read = |cidr: &Value| Ipv4Block::parse_leniently(cidr.as_str()?).map(range_of);
+    let read = |cidr: &Value| Ipv4Block::parse_leniently(cidr.as_str()?).map(block_range);
     let [first, last] = read(&value["cidr"])?;
     let exceptions: Vec<Range> = field::items(value, &["except"]).iter().map(read).collect::<Option<_>>()?;
+
     let mut ranges = Vec::new();
     let mut next = Some(first);
     for [from, to] in merge(exceptions) {
         let before = from.to_bits().checked_sub(1).map(Ipv4Addr::from_bits);
-        ranges.extend(next.zip(before).map(|(next, before)| [next, before.min(last)]));
+        if let Some((next, before)) = next.zip(before) {
+            ranges.push([next, before.min(last)]);
+        }
         next = to.to_bits().checked_add(1).map(|after| Ipv4Addr::from_bits(after).max(first));
     }
-    ranges.extend(next.map(|next| [next, last]));
+    if let Some(next) = next {
+        ranges.push([next, last]);
+    }
+
     ranges.retain(|[first, last]| first <= last);
     Some(ranges)
 }
 
-fn range_of(block: Ipv4Block) -> Range {
+fn block_range(block: Ipv4Block) -> Range {
     [block.address(0), block.address(u32::MAX.checked_shr(block.prefix().into()).unwrap_or(0))]
 }
 
@@ -371,7 +403,8 @@ fn merge(mut ranges: Vec<Range>) -> Vec<Range> {
     ranges
 }
 
-/// `ranges` are merged.
-fn includes(ranges: &[Range], [first, last]: Range) -> bool {
+/// Whether `ranges`, which must be merged, contain all of `range`. It is a binary search.
+fn includes(ranges: &[Range], range: Range) -> bool {
+    let [first, last] = range;
     ranges.get(ranges.partition_point(|[_, end]| *end < last)).is_some_and(|[start, _]| *start <= first)
 }

@@ -1,4 +1,5 @@
-//! Ports and protocols of objects. The API does not validate all of them, so only what can be parsed is passed on.
+//! Parses the ports and protocols in Kubernetes objects. The API does not validate all of them, so only valid ones are
+//! passed on to nodes.
 
 use quilt_api_types::network::Protocol;
 use quilt_values::field;
@@ -26,13 +27,13 @@ pub(super) struct NamedPort {
 }
 
 impl NamedPort {
-    /// `field` has its number.
+    /// Parses a port whose number is in `field`.
     pub(super) fn read(value: &Value, field: &str) -> Option<Self> {
         let name = field::text_or_empty(value, &["name"]).to_owned();
         Some(Self { name, protocol: protocol(value)?, number: port(value, field)? })
     }
 
-    /// `ports` must be sorted by name and protocol.
+    /// Finds the number of a port by binary search. `ports` must be sorted by name and protocol.
     pub(super) fn find(ports: &[Self], name: &str, protocol: Protocol) -> Option<u16> {
         let first = ports.get(ports.partition_point(|port| (port.name.as_str(), port.protocol) < (name, protocol)))?;
         (first.name == name && first.protocol == protocol).then_some(first.number)

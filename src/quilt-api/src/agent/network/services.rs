@@ -1,4 +1,4 @@
-//! [`Services`]: joins Services with their EndpointSlices.
+//! [`Services`]: joins Kubernetes Services with their EndpointSlices, into the form in which nodes get them.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::Ipv4Addr;
@@ -13,24 +13,24 @@ use serde_json::Value;
 use super::journal::Journal;
 use super::ports::{NamedPort, port, protocol};
 
-/// What `spec.loadBalancerSourceRanges` has replaced.
+/// The annotation that `spec.loadBalancerSourceRanges` has replaced.
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
-/// A Service with one of these labels gets no rules.
-const OF_OTHER_PROXIES: [&str; 2] = ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"];
+/// A Service with one of these labels is left to another proxy, and gets no rules.
+const OTHER_PROXY_LABELS: [&str; 2] = ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"];
 /// A source range that no client is in.
 const NO_CLIENT: &str = "0.0.0.0/32";
-/// Most endpoints of a Service, times its ports, times its external IPs.
+/// The maximum of a Service's endpoints times its ports times its external IPs.
 const TARGETS_MAX: usize = 100_000;
-/// Validation allows no more.
+/// The maximum number of topology hints of an endpoint. Validation allows no more.
 const HINTS_MAX: usize = 8;
 const AFFINITY_SECS_DEFAULT: u32 = 10_800;
 const AFFINITY_SECS_MAX: u32 = 86_400;
 
-/// Everything is by `NAMESPACE/NAME` of the Service.
+/// The Services of a cluster. The maps are keyed by the Service's `NAMESPACE/NAME`.
 #[derive(Debug, Default)]
 pub(super) struct Services {
     pub(super) journal: Journal,
-    /// Without endpoints.
+    /// The Services, without their endpoints.
     specs: HashMap<String, Service>,
     slices: HashMap<String, BTreeMap<Key, Slice>>,
     service_of_slice: HashMap<Key, String>,
@@ -39,12 +39,12 @@ pub(super) struct Services {
 #[derive(Debug, PartialEq)]
 struct Slice {
     ports: Vec<NamedPort>,
-    /// Without ports.
+    /// The endpoints, with their field `ports` still empty.
     endpoints: Vec<Endpoint>,
 }
 
 impl Services {
-    /// Returns whether the journal has changed.
+    /// Stores or removes a Service. Returns whether the journal has changed.
     pub(super) fn put_service(&mut self, key: &Key, service: Option<&Value>) -> bool {
         let name = format!("{}/{}", key.parts().namespace, key.parts().name);
         match service {
@@ -54,16 +54,18 @@ impl Services {
         self.render(&name)
     }
 
-    /// Returns whether the journal has changed.
+    /// Stores or removes an EndpointSlice. Returns whether the journal has changed.
     pub(super) fn put_slice(&mut self, key: Key, slice: Option<&Value>) -> bool {
         let service = slice.and_then(|slice| field::text(slice, &["metadata", "labels", SERVICE_NAME]));
         let now = service.map(|service| format!("{}/{service}", key.parts().namespace));
         let slice = slice.map(read_slice);
-        // Nodes get a Service as a whole, and it is not rendered for what they do not see, such as a Pod that is not ready.
+
+        // A Service is not rendered again for a change that nodes do not see, such as a Pod that is not ready.
         let known = now.as_ref().and_then(|name| self.slices.get(name)?.get(&key));
         if known.is_some() && known == slice.as_ref() {
             return false;
         }
+
         let before = self.service_of_slice.remove(&key);
         if let Some(name) = &before
             && let Some(slices) = self.slices.get_mut(name)
@@ -73,17 +75,29 @@ impl Services {
                 self.slices.remove(name);
             }
         }
+
         if let Some((name, slice)) = now.as_ref().zip(slice) {
             self.slices.entry(name.clone()).or_default().insert(key.clone(), slice);
             self.service_of_slice.insert(key, name.clone());
         }
-        let has_left = before.filter(|before| Some(before) != now.as_ref()).is_some_and(|name| self.render(&name));
-        now.is_some_and(|name| self.render(&name)) || has_left
+
+        // The slice may have moved from one Service to another. Then both are rendered.
+        let mut is_changed = false;
+        if let Some(name) = &before
+            && before != now
+        {
+            is_changed |= self.render(name);
+        }
+        if let Some(name) = &now {
+            is_changed |= self.render(name);
+        }
+        is_changed
     }
 
+    /// Writes a Service with its endpoints into the journal. Returns whether that is a change.
     fn render(&mut self, name: &str) -> bool {
         let service = self.specs.get(name).map(|spec| {
-            let slices = self.slices.get(name).filter(|_| spec.external_name.is_none());
+            let slices = if spec.external_name.is_none() { self.slices.get(name) } else { None };
             let endpoints = endpoints(spec, slices.into_iter().flat_map(BTreeMap::values));
             limit_external_ips(name, Service { endpoints, ..spec.clone() })
         });
@@ -91,7 +105,8 @@ impl Services {
     }
 }
 
-/// Every node has a rule for each external IP, port and endpoint, so without a limit one Service could fill its memory.
+/// Limits the external IPs. Every node has a rule for each external IP, port and endpoint, so without a limit one
+/// Service could fill a node's memory.
 fn limit_external_ips(name: &str, mut service: Service) -> Service {
     let most = (TARGETS_MAX / service.ports.len().max(1) / service.endpoints.len().max(1)).max(1);
     if service.external_ips.len() > most {
@@ -101,6 +116,7 @@ fn limit_external_ips(name: &str, mut service: Service) -> Service {
     service
 }
 
+/// Returns the distinct endpoints of all slices, each with its port for every port of the Service.
 fn endpoints<'a>(service: &Service, slices: impl Iterator<Item = &'a Slice>) -> Vec<Endpoint> {
     let with_ports = slices.filter(|slice| !slice.endpoints.is_empty()).flat_map(|slice| {
         let numbers: HashMap<_, _> =
@@ -109,11 +125,13 @@ fn endpoints<'a>(service: &Service, slices: impl Iterator<Item = &'a Slice>) -> 
         let ports: Vec<Option<u16>> = service.ports.iter().map(find).collect();
         slice.endpoints.iter().map(move |endpoint| Endpoint { ports: ports.clone(), ..endpoint.clone() })
     });
+
     let mut all: Vec<Endpoint> = with_ports.take(TARGETS_MAX / service.ports.len().max(1)).collect();
     // An endpoint can be in two slices for a while, and a new Pod can have the address of a terminating one.
     fn identity(endpoint: &Endpoint) -> (Ipv4Addr, &[Option<u16>], &Option<String>) {
         (endpoint.address, &endpoint.ports, &endpoint.hostname)
     }
+
     all.sort_by(|one, two| (identity(one), !one.ready).cmp(&(identity(two), !two.ready)));
     all.dedup_by(|next, first| identity(next) == identity(first));
     all
@@ -122,8 +140,8 @@ fn endpoints<'a>(service: &Service, slices: impl Iterator<Item = &'a Slice>) -> 
 fn read_slice(slice: &Value) -> Slice {
     let ports = field::items(slice, &["ports"]).iter().filter_map(|port| NamedPort::read(port, "port"));
     let is_ipv4 = field::text(slice, &["addressType"]) == Some("IPv4");
-    let endpoints = field::items(slice, &["endpoints"]).iter().filter(|_| is_ipv4).filter_map(read_endpoint);
-    Slice { ports: ports.collect(), endpoints: endpoints.collect() }
+    let listed = if is_ipv4 { field::items(slice, &["endpoints"]) } else { &[] };
+    Slice { ports: ports.collect(), endpoints: listed.iter().filter_map(read_endpoint).collect() }
 }
 
 fn read_endpoint(endpoint: &Value) -> Option<Endpoint> {
@@ -135,8 +153,9 @@ fn read_endpoint(endpoint: &Value) -> Option<Endpoint> {
         let hints = field::items(endpoint, &["hints", list]).iter().take(HINTS_MAX);
         hints.map(|hint| field::text_or_empty(hint, &["name"]).to_owned()).collect()
     };
+
     (ready || is_draining).then_some(Endpoint {
-        // Further addresses are those of the same endpoint.
+        // Any further addresses belong to the same endpoint.
         address: routable(field::items(endpoint, &["addresses"]).first()?.as_str()?)?,
         ports: Vec::new(),
         ready,
@@ -153,23 +172,28 @@ fn read_service(service: &Value) -> Service {
     if text("type") == "ExternalName" {
         return Service { external_name: Some(text("externalName").to_owned()), ..Service::default() };
     }
+
     let read_port = |value: &Value| {
         let NamedPort { name, protocol, number } = NamedPort::read(value, "port")?;
         Some(ServicePort { name, protocol, port: number, node_port: port(value, "nodePort") })
     };
+
     let is_balanced = text("type") == "LoadBalancer";
     let external_local = text("externalTrafficPolicy") == "Local";
     let is_left_alone = text("clusterIP") != "None"
-        && OF_OTHER_PROXIES.iter().any(|label| field::get(service, &["metadata", "labels", label]).is_some());
-    let ports = field::items(spec, &["ports"]).iter().filter(|_| !is_left_alone);
-    let ports: Vec<ServicePort> = ports.filter_map(read_port).collect();
-    // With `Proxy`, traffic has to pass the load balancer.
+        && OTHER_PROXY_LABELS.iter().any(|label| field::get(service, &["metadata", "labels", label]).is_some());
+    let ports = if is_left_alone { &[] } else { field::items(spec, &["ports"]) };
+    let ports: Vec<ServicePort> = ports.iter().filter_map(read_port).collect();
+
+    // With the `ipMode` `Proxy`, traffic has to pass the load balancer, so nodes get no rule for that address.
     let ingress = field::items(service, &["status", "loadBalancer", "ingress"]).iter();
     let ingress = ingress.filter(|entry| is_balanced && entry["ipMode"] != "Proxy" && is_granted(entry, &ports));
     let load_balancer_ips = routable_addresses(ingress.map(|entry| &entry["ip"]));
+
     let affinity_secs = field::int(spec, &["sessionAffinityConfig", "clientIP", "timeoutSeconds"])
         .and_then(|secs| u32::try_from(secs).ok())
         .map_or(AFFINITY_SECS_DEFAULT, |secs| secs.clamp(1, AFFINITY_SECS_MAX));
+
     Service {
         cluster_ip: routable(text("clusterIP")),
         external_name: None,
@@ -178,16 +202,19 @@ fn read_service(service: &Value) -> Service {
         source_ranges: if is_balanced { source_ranges(service) } else { Vec::new() },
         internal_local: text("internalTrafficPolicy") == "Local",
         external_local,
-        health_check_node_port: port(spec, "healthCheckNodePort")
-            .filter(|_| is_balanced && external_local && !is_left_alone),
+        health_check_node_port: if is_balanced && external_local && !is_left_alone {
+            port(spec, "healthCheckNodePort")
+        } else {
+            None
+        },
         affinity_secs: (text("sessionAffinity") == "ClientIP").then_some(affinity_secs),
         ports,
         endpoints: Vec::new(),
     }
 }
 
-/// An address of a load balancer that lists ports is only for these. It may be that of a node, where a port that was
-/// just added to the Service belongs to something else.
+/// Whether an address of a load balancer serves all `ports`. If it lists ports, it is only for those. It may be the
+/// address of a node, where a port that was just added to the Service belongs to something else.
 fn is_granted(entry: &Value, ports: &[ServicePort]) -> bool {
     let listed: HashSet<_> =
         field::items(entry, &["ports"]).iter().map(|it| (port(it, "port"), protocol(it))).collect();
@@ -195,7 +222,7 @@ fn is_granted(entry: &Value, ports: &[ServicePort]) -> bool {
     listed.is_empty() || ports.iter().all(is_listed)
 }
 
-/// In order, and each once.
+/// Returns the routable addresses, sorted and without duplicates.
 fn routable_addresses<'a>(values: impl Iterator<Item = &'a Value>) -> Vec<Ipv4Addr> {
     let mut addresses: Vec<Ipv4Addr> = values.filter_map(|value| routable(value.as_str()?)).collect();
     addresses.sort_unstable();
@@ -203,7 +230,8 @@ fn routable_addresses<'a>(values: impl Iterator<Item = &'a Value>) -> Vec<Ipv4Ad
     addresses
 }
 
-/// A Service that has ranges, but no valid one for IPv4, admits nobody rather than everybody.
+/// Returns the CIDRs of the allowed clients. A Service that has ranges, but no valid one for IPv4, admits no client
+/// rather than all.
 fn source_ranges(service: &Value) -> Vec<String> {
     let listed = field::items(service, &["spec", "loadBalancerSourceRanges"]);
     let mut given: Vec<&str> = listed.iter().filter_map(Value::as_str).collect();
@@ -211,6 +239,7 @@ fn source_ranges(service: &Value) -> Vec<String> {
         let annotation = field::text_or_empty(service, &["metadata", "annotations", SOURCE_RANGES]);
         given.extend(annotation.split(',').filter(|range| !range.trim().is_empty()));
     }
+
     let valid: Vec<String> =
         given.iter().filter_map(|range| Some(Ipv4Block::parse_leniently(range)?.to_string())).collect();
     if valid.is_empty() && !given.is_empty() { vec![NO_CLIENT.to_owned()] } else { valid }

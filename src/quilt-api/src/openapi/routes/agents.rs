@@ -1,4 +1,4 @@
-//! Routes for programs that run placements on a node.
+//! The table of routes for agents, the programs that run Pods on a node.
 
 use quilt_api_types::agents::{
     Assignments, Events, Heartbeat, NodeObjects, ObjectRevisions, Peers, PlacementReport, PodTokens, Registered,

@@ -1,4 +1,4 @@
-//! Clusters, and the tokens with which nodes join them.
+//! The table of routes for clusters, and for the tokens with which nodes join them.
 
 use quilt_api_types::clusters::{
     Capabilities, Cluster, Clusters, DeletedClusters, JoinToken, JoinTokens, NewCluster, NewJoinToken, Undelete,

@@ -1,5 +1,5 @@
-//! Routes that need more than this crate has. `quilt-server` makes its router of the operator's routes from this table, and
-//! `quilt-kube-api` serves history and restores, to the users of a cluster.
+//! The table of routes that the OpenAPI document describes, but other crates serve. `quilt-server` builds its router
+//! for `/api/admin` from this table. `quilt-kube-api` serves the history and the restores of a cluster.
 
 use quilt_api_types::admin_keys::{
     AdminKeys, CreatedAdminKey, ExportedRootKey, Login, LoginToken, NewAdminKey, NewLoginToken, RootKeyStatus,
@@ -21,10 +21,11 @@ use quilt_kube_api::limits::Settings;
 use self::Access::{Admin, Anybody, User};
 use crate::openapi::operation::{Operation, Parameter, action, delete, download, get, patch, post, put};
 
-/// A tag of the document, and a section of the reference.
+/// A group of routes: a tag of the OpenAPI document, and a section of the reference.
 pub(crate) struct Group {
     pub(crate) name: &'static str,
     pub(crate) about: &'static str,
+    /// The path template, the required credential and the operation of each route.
     pub(crate) routes: &'static [(&'static str, Access, Operation)],
 }
 
@@ -35,7 +36,7 @@ pub(crate) enum Access {
     Admin,
     ReplicaToken,
     LoginToken,
-    /// Whoever the Kubernetes API accepts, as far as their roles allow.
+    /// Any user that the cluster's Kubernetes API accepts, as far as RBAC allows.
     User,
 }
 

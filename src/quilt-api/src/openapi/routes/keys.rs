@@ -1,4 +1,4 @@
-//! The API keys and the budget of a tenant, for the tenant itself.
+//! The table of routes with which a tenant manages its own API keys, and reads its budget.
 
 use quilt_api_types::keys::{CreatedKey, Keys, NewKey};
 use quilt_api_types::tenants::OwnTenant;

@@ -1,4 +1,4 @@
-//! Manifests, and the objects of the applications that they describe.
+//! The table of routes below `/api/k8s`: manifests, and the objects of the applications that they describe.
 
 use quilt_api_types::manifests::{
     AppliedManifest, Apply, Differences, Export, ExportedManifest, Manifest, ManifestSchema, ResourceDetail, Resources,

@@ -1,4 +1,4 @@
-//! The nodes of a cluster, for its tenant.
+//! The table of routes with which a tenant manages the nodes of a cluster.
 
 use quilt_api_types::nodes::{NodeDetails, Nodes};
 use quilt_kube_api::access::authn::Role;

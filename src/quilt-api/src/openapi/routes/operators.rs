@@ -1,4 +1,4 @@
-//! Routes for operators: tenants, their credentials and budgets, and settings of clusters.
+//! The table of routes for operators: tenants, their credentials and budgets, and settings of clusters.
 
 use quilt_api_types::clusters::{Cluster, ClusterTimeouts, Undelete};
 use quilt_api_types::keys::{CreatedKey, Keys, NewKey, TokenKey, TokenKeys};

@@ -1,4 +1,4 @@
-//! Routes about the server itself, which need no credential.
+//! The table of routes about the server itself, which need no credential.
 
 use quilt_api_types::service::{Document, Health};
 

@@ -1,4 +1,5 @@
-//! Backups of the directories of claims, for users and for nodes.
+//! The table of routes for backups of PersistentVolumeClaims: for tenants, for operators, and for the nodes that run
+//! restic.
 
 use quilt_api_types::volume_backups::{
     BackupPassword, BackupTasks, ChangedBackups, DirectoryReport, DirectoryVerdict, EraseBackups, TaskReport,
@@ -146,7 +147,7 @@ pub(super) static GROUP: Group = Group {
                 download("readRepositoryFile", "Get a file, or with `Range` a part of it", FILE_TYPE)
                     .refuses(RESTIC_ERRORS),
                 action("writeRepositoryFile", "Store a file under its SHA-256")
-                    .query(OF_SNAPSHOT)
+                    .query(SNAPSHOT_DETAILS)
                     .taking_file()
                     .refuses(RESTIC_ERRORS),
                 delete("deleteRepositoryFile", "Delete a file; an owner can undelete it for a week")
@@ -159,7 +160,7 @@ pub(super) static GROUP: Group = Group {
 
 const RESTIC_ERRORS: &[Code] = &[Code::NotFound, Code::Conflict];
 
-const OF_SNAPSHOT: &[Parameter] = &[
+const SNAPSHOT_DETAILS: &[Parameter] = &[
     Parameter::text("bytes", "For a snapshot, the size of its files."),
     Parameter::text("moment", "For a snapshot, `one-moment`, `files-changed` or `command-skipped`."),
 ];

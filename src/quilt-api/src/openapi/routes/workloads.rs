@@ -1,4 +1,4 @@
-//! Workloads, and the placements of their replicas.
+//! The table of routes for workloads, and for the placements of their replicas.
 
 use quilt_api_types::workloads::{Moves, NewWorkload, Placements, Workload, Workloads};
 use quilt_kube_api::http::problem::Code;

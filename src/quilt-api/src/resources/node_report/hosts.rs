@@ -1,7 +1,9 @@
-//! Finds two hosts that act as one node, such as a virtual machine and its copy.
+//! Detects two hosts that act as one node, such as a virtual machine and its copy.
 //!
-//! A host that boots has a new ID, as has a copy. So the new ID is accepted, and it is a copy only if an earlier host is
-//! still alive. A heartbeat does not prove that, since it may have waited in a replica that hung. An answer to a refusal does.
+//! A host chooses a new ID when it boots, and so does a copy. So a new ID is accepted, and it belongs to a copy only if
+//! an earlier host is still alive. A plain heartbeat of the earlier host does not prove that, since it may have waited
+//! in a replica that hung. Its answer to a refusal does. Two annotations of the Node list the accepted IDs, the current
+//! one last, and the refused IDs.
 
 use quilt_api_types::agents::HostClaim;
 use quilt_kube_api::http::problem::{Code, Problem};
@@ -11,7 +13,7 @@ use serde_json::Value;
 
 use crate::response::refuse::{self, clip};
 
-/// Of each list. So many copies can start at once.
+/// The maximum number of IDs in each of the two lists, and so of copies that can start at once.
 const HOSTS_MAX: usize = 32;
 const ID_BYTES_MAX: usize = 32;
 
@@ -29,10 +31,13 @@ pub(crate) fn claim_node(node: &mut Value, host: &HostClaim) -> Result<(), Probl
         let expected = format!("1 to {ID_BYTES_MAX} letters and digits");
         return Err(refuse::invalid("host.id", format!("host.id must have {expected}"), &[&expected], clip(id)));
     }
+
     let mut hosts = read_ids(node, HOSTS);
     let mut refused = read_ids(node, REFUSED_HOSTS);
     match hosts.iter().position(|known| *known == id) {
+        // The current host.
         Some(at) if at + 1 == hosts.len() => return Ok(()),
+        // A replaced host has proved that it is alive, so the hosts after it are copies.
         Some(at) if host.is_alive == Some(true) => refused.extend(hosts.drain(at + 1..)),
         Some(_) => {
             let problem = refuse::with(Code::Conflict, "another host has sent a heartbeat for this node");
@@ -44,6 +49,7 @@ pub(crate) fn claim_node(node: &mut Value, host: &HostClaim) -> Result<(), Probl
         }
         None => hosts.push(id),
     }
+
     let [hosts, refused] = [hosts, refused].map(|ids| ids[ids.len().saturating_sub(HOSTS_MAX)..].join(" "));
     for (annotation, ids) in [(HOSTS, hosts), (REFUSED_HOSTS, refused)] {
         field::set_or_remove(node, &["metadata", "annotations", annotation], (!ids.is_empty()).then(|| ids.into()));
@@ -55,8 +61,8 @@ pub(crate) fn claim_node(node: &mut Value, host: &HostClaim) -> Result<(), Probl
 mod tests {
     use super::*;
 
-    /// Each word is a heartbeat of that host, with `!` if it says that it is alive. The answers are `ok`, `?` for a host
-    /// that was replaced, and `no` for one that is refused.
+    /// In `heartbeats`, each word is a heartbeat of that host, with `!` if it sets `is_alive`. The answers are `ok`,
+    /// `?` for a host that was replaced, and `no` for a host that is refused.
     #[test]
     fn a_newcomer_is_refused_only_while_an_earlier_host_is_alive() {
         for (case, heartbeats, answers) in [
@@ -76,6 +82,7 @@ mod tests {
                     Err(_) => "?",
                 }
             };
+
             assert_eq!(heartbeats.split(' ').map(answer).collect::<Vec<_>>().join(" "), answers, "{case}");
         }
     }

@@ -1,7 +1,8 @@
-//! The labels and taints that an agent reports, beside those that others have set on its Node.
+//! Merges the labels and taints that an agent reports with those that users have set on its Node.
 //!
-//! An annotation has what was last accepted from the agent. A label or taint is the agent's own while the Node has it with
-//! that value. What the agent reports about others is not accepted, so that it cannot make them its own by repeating them.
+//! An annotation holds the last accepted report. A label or taint is the agent's *own* while the Node has it with that
+//! reported value. A report about a label or taint that a user has set is not accepted, so that the agent cannot take
+//! it over by repeating it. A *restricted* label is one that Kubernetes does not let a kubelet set.
 
 use quilt_api_types::Strings;
 use quilt_api_types::service::ErrorDetails;
@@ -13,15 +14,16 @@ use serde_json::{Value, json};
 
 use crate::response::refuse::{self, clip};
 
-/// Which labels and taints a report changes.
+/// Which labels and taints a report may change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reach {
-    /// The agent's own ones, and new ones that are not restricted.
+    /// Only the agent's own, and new ones that are not restricted.
     Own,
-    /// For a new Node, and while a replica of an earlier release is a member.
+    /// All of them. This applies to a new Node, and while a replica of an earlier release is a member.
     All,
 }
 
+/// Reads the last accepted report from its annotation.
 fn accepted_before<T: DeserializeOwned + Default>(node: &Value, annotation: &str) -> T {
     let text = field::text(node, &["metadata", "annotations", annotation]);
     text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
@@ -42,6 +44,7 @@ pub(crate) fn is_own_label(name: &str, value: &str) -> bool {
     is_label(name, value) && !is_restricted_label(name)
 }
 
+/// Returns the first restricted label in `sent` that the Node neither has nor has accepted before.
 pub(super) fn restricted<'a>(sent: &'a Strings, node: &Value) -> Option<&'a str> {
     let before: Strings = accepted_before(node, well_known::LABELS);
     let is_new = |name: &String, value: &String| before.get(name) != Some(value) && label(node, name) != Some(value);
@@ -50,7 +53,7 @@ pub(super) fn restricted<'a>(sent: &'a Strings, node: &Value) -> Option<&'a str>
     found.map(|(name, _)| name.as_str())
 }
 
-/// `outcome` says what has become of the request.
+/// Returns the 403 for a restricted label. `outcome` says what has become of the request.
 pub(crate) fn refuse_label(name: &str, outcome: &str) -> Problem {
     let name = clip(name);
     refuse::with(Code::Forbidden, format!("a node is not allowed to set the label {name}; {outcome}"))
@@ -64,40 +67,46 @@ pub(super) fn apply_labels(sent: &Strings, node: &mut Value, reach: Reach) {
         reach == Reach::All || label(node, name).is_none_or(|value| before.get(name).is_some_and(|own| own == value))
     };
     let may_set = |name: &str| is_own(name) && (reach == Reach::All || !is_restricted_label(name));
+
     let mut accepted = sent.clone();
     accepted.retain(|name, value| before.get(name) == Some(value) || !is_label(name, value) || may_set(name));
+
     let changed = before.iter().filter(|(name, value)| accepted.get(*name) != Some(value));
     let removed: Vec<&String> =
         changed.map(|(name, _)| name).filter(|name| is_label(name, "") && is_own(name)).collect();
     for name in removed {
         field::remove(node, &["metadata", "labels", name]);
     }
-    for (name, value) in
-        accepted.iter().filter(|(name, value)| before.get(*name) != Some(value) && is_label(name, value))
-    {
+
+    let added = accepted.iter().filter(|(name, value)| before.get(*name) != Some(value) && is_label(name, value));
+    for (name, value) in added {
         field::set(node, &["metadata", "labels", name], value.as_str());
     }
+
     field::set(node, &["metadata", "annotations", well_known::LABELS], json!(accepted).to_string());
 }
 
 pub(super) fn apply_taints(sent: &[Value], node: &mut Value, reach: Reach) {
     let before: Vec<Value> = accepted_before(node, well_known::REPORTED_TAINTS);
-    let same = |one: &Value, two: &Value| one["key"] == two["key"] && one["effect"] == two["effect"];
-    let equal = |one: &Value, two: &Value| {
-        same(one, two) && field::text_or_empty(one, &["value"]) == field::text_or_empty(two, &["value"])
+    let is_same_key = |one: &Value, two: &Value| one["key"] == two["key"] && one["effect"] == two["effect"];
+    let is_same_value = |one: &Value, two: &Value| {
+        is_same_key(one, two) && field::text_or_empty(one, &["value"]) == field::text_or_empty(two, &["value"])
     };
-    let is_own = |taint: &Value| reach == Reach::All || before.iter().any(|own| equal(own, taint));
+    let is_own = |taint: &Value| reach == Reach::All || before.iter().any(|own| is_same_value(own, taint));
+
     let mut all = field::items(node, &["spec", "taints"]).to_vec();
-    let is_free = |taint: &Value| all.iter().all(|other| !same(other, taint) || is_own(other));
+    let is_free = |taint: &Value| all.iter().all(|other| !is_same_key(other, taint) || is_own(other));
     let accepted: Vec<&Value> = sent.iter().filter(|taint| before.contains(taint) || is_free(taint)).collect();
     let added: Vec<&Value> = accepted.iter().copied().filter(|taint| !before.contains(taint)).collect();
+
     let dropped = before.iter().filter(|taint| !accepted.contains(taint));
     let changed: Vec<&Value> = dropped.chain(added.iter().copied()).collect();
     if !changed.is_empty() {
-        all.retain(|taint| !(is_own(taint) && changed.iter().any(|other| same(other, taint))));
+        all.retain(|taint| !(is_own(taint) && changed.iter().any(|other| is_same_key(other, taint))));
         all.extend(added.into_iter().cloned());
         field::set(node, &["spec", "taints"], all);
     }
+
     field::set(node, &["metadata", "annotations", well_known::REPORTED_TAINTS], json!(accepted).to_string());
 }
 
@@ -111,7 +120,8 @@ mod tests {
         serde_json::from_value(labels).expect("labels")
     }
 
-    /// No sequence of three reports changes a label or a taint of the owner, also if it has replaced one of the agent.
+    /// No sequence of three reports changes a label or a taint of the cluster's owner, even one that has replaced the
+    /// agent's.
     #[test]
     fn what_an_owner_has_set_stays() {
         let values = [None, Some("owner"), Some("agent"), Some("other")];
@@ -121,6 +131,7 @@ mod tests {
             apply_labels(&labels, node, Reach::Own);
             apply_taints(value.map(taint).as_slice(), node, Reach::Own);
         };
+
         for first in [None, Some("agent")] {
             for sequence in 0..64_usize {
                 let mut node = json!({});
@@ -135,6 +146,7 @@ mod tests {
                 }
             }
         }
+
         let mut node = json!({});
         for value in [Some("agent"), Some("other"), None] {
             report(&mut node, value);
@@ -149,13 +161,18 @@ mod tests {
         let sent = strings(json!({PCI: "true", "zone": "a"}));
         let other = strings(json!({PCI: "yes"}));
         let mut node = json!({});
+
         assert_eq!(restricted(&sent, &node), Some(PCI));
         apply_labels(&sent, &mut node, Reach::Own);
         assert_eq!(node["metadata"]["labels"], json!({"zone": "a"}));
+
         apply_labels(&sent, &mut node, Reach::All);
-        assert_eq!((restricted(&sent, &node), restricted(&other, &node)), (None, Some(PCI)));
+        assert_eq!(restricted(&sent, &node), None);
+        assert_eq!(restricted(&other, &node), Some(PCI));
+
         apply_labels(&sent, &mut node, Reach::Own);
         assert_eq!(label(&node, PCI), Some("true"));
+
         field::remove(&mut node, &["metadata", "labels", PCI]);
         apply_labels(&strings(json!({PCI: "true"})), &mut node, Reach::Own);
         assert_eq!(label(&node, PCI), None);

@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 use crate::response::refuse::{self, clip};
 
 const NATIVE: [&str; 4] = ["cpu", "memory", "ephemeral-storage", "pods"];
-const OF_DEVICES: [&str; 3] = ["metadata", "annotations", DEVICE_RESOURCES];
+/// The path of the annotation that lists the resources which come from device plugins, separated by commas.
+const DEVICE_ANNOTATION: [&str; 3] = ["metadata", "annotations", DEVICE_RESOURCES];
 
 #[derive(Debug, Default)]
 pub(super) struct ResourceReport {
@@ -41,6 +42,7 @@ impl ResourceReport {
                 }
             }
         }
+
         if self.allocatable.is_some() && self.capacity.is_none() {
             return Err(refuse::invalid(
                 "allocatable",
@@ -49,6 +51,7 @@ impl ResourceReport {
                 Value::Null,
             ));
         }
+
         let is_wrong = |(index, name): &(usize, &String)| {
             *index >= DEVICE_RESOURCES_MAX || !names::is_extended_resource(name) || name.starts_with(PREFIX)
         };
@@ -56,42 +59,54 @@ impl ResourceReport {
             let expected = format!("at most {DEVICE_RESOURCES_MAX} resources with names such as example.com/gpu");
             return Err(refuse::invalid("devices", format!("devices must have {expected}"), &[&expected], clip(name)));
         }
+
         Ok(())
     }
 
-    /// A report that `is_whole` has all devices of the node.
+    /// Writes the resources into the status of the Node. If the report `is_whole`, it lists all devices of the node, so
+    /// other devices are removed.
     pub(super) fn apply(&self, node: &mut Value, gpus: Option<usize>, is_whole: bool) {
-        let set = |node: &mut Value, name: &str, amounts: Option<[String; 2]>| {
-            for (index, list) in ["capacity", "allocatable"].into_iter().enumerate() {
-                field::set_or_remove(node, &["status", list, name], amounts.as_ref().map(|both| json!(both[index])));
-            }
-        };
         for (name, amount) in self.capacity.iter().flatten() {
             let allocatable = self.allocatable.as_ref().and_then(|all| all.get(name)).unwrap_or(amount);
-            set(node, name, Some([amount.clone(), allocatable.clone()]));
+            set_amounts(node, name, Some(&[amount.clone(), allocatable.clone()]));
         }
+
         if let Some(count) = gpus {
-            set(node, GPU, (count > 0).then(|| [count.to_string(), count.to_string()]));
+            let amounts = (count > 0).then(|| [count.to_string(), count.to_string()]);
+            set_amounts(node, GPU, amounts.as_ref());
         }
+
         if is_whole || self.devices.is_some() {
-            let before = field::text_or_empty(node, &OF_DEVICES).to_owned();
+            let before = field::text_or_empty(node, &DEVICE_ANNOTATION).to_owned();
             let now = self.devices.clone().unwrap_or_default();
-            before.split_terminator(',').for_each(|name| set(node, name, None));
-            now.iter().for_each(|(name, count)| {
-                set(node, name, Some([count.capacity, count.healthy].map(|it| it.to_string())));
-            });
+
+            for name in before.split_terminator(',') {
+                set_amounts(node, name, None);
+            }
+            for (name, count) in &now {
+                set_amounts(node, name, Some(&[count.capacity.to_string(), count.healthy.to_string()]));
+            }
+
             let names = now.into_keys().collect::<Vec<_>>().join(",");
-            field::set_or_remove(node, &OF_DEVICES, (!names.is_empty()).then(|| names.into()));
+            field::set_or_remove(node, &DEVICE_ANNOTATION, (!names.is_empty()).then(|| names.into()));
         }
+    }
+}
+
+/// Sets the capacity and the allocatable amount of a resource, in this order, or removes both.
+fn set_amounts(node: &mut Value, name: &str, amounts: Option<&[String; 2]>) {
+    for (index, list) in ["capacity", "allocatable"].into_iter().enumerate() {
+        field::set_or_remove(node, &["status", list, name], amounts.map(|both| json!(both[index])));
     }
 }
 
 /// Makes the extended resources that an administrator has put into the capacity allocatable, as a kubelet does.
 pub(crate) fn copy_extended(node: &mut Value) {
-    let of_devices: Vec<&str> = field::text_or_empty(node, &OF_DEVICES).split(',').collect();
-    let is_copied = |name: &String| names::is_extended_resource(name) && !of_devices.contains(&name.as_str());
+    let device_resources: Vec<&str> = field::text_or_empty(node, &DEVICE_ANNOTATION).split(',').collect();
+    let is_copied = |name: &String| names::is_extended_resource(name) && !device_resources.contains(&name.as_str());
     let Some(mut allocatable) = field::map(node, &["status", "allocatable"]).cloned() else { return };
     let capacity = field::map(node, &["status", "capacity"]).cloned().unwrap_or_default();
+
     allocatable.retain(|name, _| !is_copied(name) || capacity.contains_key(name));
     allocatable.extend(capacity.into_iter().filter(|(name, _)| is_copied(name)));
     field::set(node, &["status", "allocatable"], allocatable);
@@ -106,10 +121,12 @@ mod tests {
         let mut node = json!({"status": {"capacity": {"a.io/dongle": "4"}, "allocatable": {"a.io/gone": "1"}}});
         let cpu = |amount: &str| Some(Strings::from([("cpu".to_owned(), amount.to_owned())]));
         let devices = Some([("a.io/gpu".to_owned(), DeviceCount { capacity: 3, healthy: 2 })].into());
+
         ResourceReport { capacity: cpu("2"), allocatable: cpu("1500m"), devices }.apply(&mut node, None, true);
         copy_extended(&mut node);
         assert_eq!(node["status"]["capacity"], json!({"a.io/dongle": "4", "a.io/gpu": "3", "cpu": "2"}));
         assert_eq!(node["status"]["allocatable"], json!({"a.io/dongle": "4", "a.io/gpu": "2", "cpu": "1500m"}));
+
         ResourceReport { capacity: cpu("2"), ..ResourceReport::default() }.apply(&mut node, None, true);
         assert_eq!(node["status"]["allocatable"], json!({"a.io/dongle": "4", "cpu": "2"}));
     }

@@ -1,7 +1,7 @@
-//! [`SystemReport`]: the software, the pressure and the network settings in the report of a node.
+//! [`SystemReport`]: the software, the pressure conditions and the network settings in the report of a node.
 //!
-//! An agent that reports its software reports the other two with it, if it has them. So a node whose agent is started
-//! with another runtime loses what only the former one had.
+//! A report that has the software is complete: whatever else it lacks is removed from the Node. So a node whose agent
+//! is restarted with another runtime loses what only the former runtime had.
 
 use quilt_api_types::agents::{NodeFeatures, NodeImage, NodeNetwork, Pressure, SystemInfo};
 use quilt_api_types::nodes::NetworkSettings;
@@ -9,11 +9,11 @@ use quilt_kube_api::http::problem::Problem;
 use quilt_values::{condition, field, well_known};
 use serde_json::{Value, json};
 
-use crate::request::fields::{in_range, of_length};
+use crate::request::fields::{check_length, in_range};
 use crate::response::refuse::{self, clip};
 
 const SOFTWARE_CHARACTERS_MAX: usize = 256;
-/// More than 50 images take with five of the longest names each.
+/// The maximum size of `features` and of `images`. It is more than 50 images need with five of the longest names each.
 const LIST_BYTES_MAX: usize = 128 << 10;
 
 /// The reason and the message of a condition.
@@ -56,7 +56,7 @@ pub(super) struct SystemReport {
     pub(super) images: Option<Vec<NodeImage>>,
 }
 
-/// Each field with its name in a report, and in the `nodeInfo` of a Node.
+/// Returns, for each field, its name in a report, its name in the `nodeInfo` of a Node, and its value.
 fn software_fields(software: &SystemInfo) -> [(&'static str, &'static str, &str); 6] {
     let SystemInfo { os_image, kernel_version, container_runtime_version, machine_id, boot_id, kubelet_version } =
         software;
@@ -70,10 +70,30 @@ fn software_fields(software: &SystemInfo) -> [(&'static str, &'static str, &str)
     ]
 }
 
+fn apply_software(software: &SystemInfo, node: &mut Value) {
+    for (_, field, text) in software_fields(software) {
+        // Without a reported kubelet version, the Node keeps showing the version of the agent.
+        if field != "kubeletVersion" || !text.is_empty() {
+            field::set(node, &["status", "nodeInfo", field], text);
+        }
+    }
+
+    let architecture = field::text_or_empty(node, &["metadata", "labels", well_known::ARCH]).to_owned();
+    field::set(node, &["status", "nodeInfo", "architecture"], architecture);
+
+    // Older Helm charts still select nodes by the `beta.` forms of these labels.
+    for name in ["kubernetes.io/os", well_known::ARCH] {
+        if let Some(value) = field::get(node, &["metadata", "labels", name]).cloned() {
+            field::set(node, &["metadata", "labels", &format!("beta.{name}")], value);
+        }
+    }
+}
+
 fn apply_features(features: Option<&NodeFeatures>, node: &mut Value) {
     let handlers = features.into_iter().flat_map(|features| &features.runtime_handlers).map(|it| {
         json!({"name": it.name, "features": {"recursiveReadOnlyMounts": it.recursive_read_only_mounts, "userNamespaces": it.user_namespaces}})
     });
+
     for (name, value) in [
         ("declaredFeatures", features.map(|features| json!(features.declared))),
         ("features", features.map(|features| json!({"supplementalGroupsPolicy": features.supplemental_groups_policy}))),
@@ -85,51 +105,48 @@ fn apply_features(features: Option<&NodeFeatures>, node: &mut Value) {
 
 impl SystemReport {
     pub(super) fn check(&self) -> Result<(), Problem> {
-        for (field, bytes) in [("features", json!(self.features)), ("images", json!(self.images))]
-            .map(|(field, it)| (field, it.to_string().len()))
-        {
+        for (field, value) in [("features", json!(self.features)), ("images", json!(self.images))] {
+            let bytes = value.to_string().len();
             if bytes > LIST_BYTES_MAX {
                 let range = format!("at most {LIST_BYTES_MAX} bytes");
                 return Err(refuse::invalid(field, format!("{field} must have {range}"), &[&range], bytes));
             }
         }
+
         for (field, _, text) in self.software.iter().flat_map(software_fields) {
             if text.chars().count() > SOFTWARE_CHARACTERS_MAX || text.chars().any(char::is_control) {
                 let range = format!("at most {SOFTWARE_CHARACTERS_MAX} printable characters");
                 return Err(refuse::invalid(field, format!("{field} must have {range}"), &[&range], clip(text)));
             }
         }
+
         if let Some(NodeNetwork { bridge_name, dns_port, egress_limit_mbit }) = &self.network {
-            of_length("network.bridge_name", bridge_name, 15)?;
+            check_length("network.bridge_name", bridge_name, 15)?;
             in_range("network.dns_port", *dns_port, 1, 65_535)?;
             in_range("network.egress_limit_mbit", *egress_limit_mbit, 0, u32::MAX.into())?;
         }
+
         Ok(())
     }
 
     pub(super) fn apply(&self, node: &mut Value, now: &str) {
         if let Some(software) = &self.software {
-            let is_sent = |(_, field, text): &(_, &str, &str)| *field != "kubeletVersion" || !text.is_empty();
-            for (_, field, text) in software_fields(software).into_iter().filter(is_sent) {
-                field::set(node, &["status", "nodeInfo", field], text);
-            }
-            let architecture = field::text_or_empty(node, &["metadata", "labels", well_known::ARCH]).to_owned();
-            field::set(node, &["status", "nodeInfo", "architecture"], architecture);
-            // Older charts still select nodes by these.
-            for name in ["kubernetes.io/os", well_known::ARCH] {
-                if let Some(value) = field::get(node, &["metadata", "labels", name]).cloned() {
-                    field::set(node, &["metadata", "labels", &format!("beta.{name}")], value);
-                }
-            }
+            apply_software(software, node);
         }
         if self.software.is_some() || self.features.is_some() {
             apply_features(self.features.as_ref(), node);
         }
-        if self.images.is_some() || self.software.is_some() && self.features.is_none() {
+        if self.images.is_some() || (self.software.is_some() && self.features.is_none()) {
             let images =
                 self.images.iter().flatten().map(|image| json!({"names": image.names, "sizeBytes": image.size_bytes}));
             field::set_or_remove(node, &["status", "images"], Some(images.collect()).filter(|all| *all != json!([])));
         }
+
+        self.apply_pressure(node, now);
+        self.apply_network(node);
+    }
+
+    fn apply_pressure(&self, node: &mut Value, now: &str) {
         for (pressure, kind, [if_true, if_false]) in CONDITIONS {
             let (status, (reason, message)) = match &self.pressure {
                 Some(reported) if reported.contains(&pressure) => ("True", if_true),
@@ -141,12 +158,16 @@ impl SystemReport {
                     continue;
                 }
             };
+
             if condition::get(node, kind).is_none_or(|known| known["status"] != status) {
                 let new = json!({"type": kind, "status": status, "reason": reason, "message": message,
                     "lastHeartbeatTime": now, "lastTransitionTime": now});
                 condition::set(node, new);
             }
         }
+    }
+
+    fn apply_network(&self, node: &mut Value) {
         let annotation = |name| ["metadata", "annotations", name];
         if let Some(network) = &self.network {
             let known = serde_json::from_str(field::text_or_empty(node, &annotation(well_known::ALLOCATION)));
@@ -173,10 +194,12 @@ mod tests {
         let mut node = json!({"metadata": {"annotations": {well_known::ALLOCATION: r#"{"allocated_at": 7}"#}}});
         let software = || Some(SystemInfo { os_image: "Debian".into(), ..SystemInfo::default() });
         let network = Some(NodeNetwork { bridge_name: "pods0".into(), dns_port: 53, egress_limit_mbit: 50 });
+
         SystemReport { software: software(), pressure: Some(Vec::new()), network, ..SystemReport::default() }
             .apply(&mut node, "t1");
         SystemReport { pressure: Some(vec![Pressure::Disk]), ..SystemReport::default() }.apply(&mut node, "t2");
         SystemReport::default().apply(&mut node, "t3");
+
         let conditions = field::items(&node, &["status", "conditions"]).iter();
         assert_eq!(
             conditions.map(|it| json!([it["type"], it["status"], it["lastTransitionTime"]])).collect::<Value>(),

@@ -1,4 +1,4 @@
-//! What a heartbeat says about the CPU and memory that a node and its Pods use.
+//! Validates the field `metrics` of a heartbeat: the CPU and memory that a node and its Pods use.
 
 use quilt_api_types::agents::{self, NodeReport};
 use quilt_api_types::field;
@@ -6,14 +6,15 @@ use quilt_proto::usage::{ContainerUsage, NodeUsage, PodUsage};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-/// Name of the field.
+/// The name of the field in a heartbeat.
 pub(crate) const METRICS: &str = field!(NodeReport.metrics);
-/// Pods of one node, and containers of all of them.
+/// The maximum number of Pods in one report.
 const PODS_MAX: usize = 5_000;
+/// The maximum number of containers of all Pods in one report.
 const CONTAINERS_MAX: usize = 10_000;
-/// Bytes in the uid of a Pod or the name of a container.
+/// The maximum length of the uid of a Pod or the name of a container.
 const NAME_BYTES_MAX: usize = 253;
-/// A hundred years of a million CPUs still have a sum that a number can hold.
+/// The largest plausible measurement. It keeps the sums of measurements from overflowing.
 const VALUE_MAX: u64 = 1 << 53;
 
 /// Reads the value of the field. `None` if it is not valid.
@@ -21,10 +22,9 @@ fn parse(value: &Value) -> Option<NodeUsage> {
     check(agents::NodeUsage::deserialize(value).ok()?)
 }
 
-/// The values as replicas send them to the leader. `None` if they are not plausible.
-pub(crate) fn check(
-    agents::NodeUsage { window_ms, cpu_nano, memory_kib, pods }: agents::NodeUsage,
-) -> Option<NodeUsage> {
+/// Converts the values to the form in which replicas send them to the leader. `None` if they are not plausible.
+pub(crate) fn check(sent: agents::NodeUsage) -> Option<NodeUsage> {
+    let agents::NodeUsage { window_ms, cpu_nano, memory_kib, pods } = sent;
     let container =
         |agents::ContainerUsage { name, cpu_nano, memory_kib }| ContainerUsage { name, cpu_nano, memory_kib };
     let pod = |agents::PodUsage { uid, containers }| PodUsage {
@@ -32,6 +32,7 @@ pub(crate) fn check(
         containers: containers.into_iter().map(container).collect(),
     };
     let usage = NodeUsage { window_ms, cpu_nano, memory_kib, pods: pods.into_iter().map(pod).collect() };
+
     let is_name = |name: &String| !name.is_empty() && name.len() <= NAME_BYTES_MAX;
     let is_amount = |cpu_nano: u64, memory_kib: u64| cpu_nano <= VALUE_MAX && memory_kib <= VALUE_MAX;
     let is_valid = usage.pods.len() <= PODS_MAX
@@ -44,14 +45,15 @@ pub(crate) fn check(
             .iter()
             .flat_map(|pod| &pod.containers)
             .all(|container| is_name(&container.name) && is_amount(container.cpu_nano, container.memory_kib));
+
     is_valid.then_some(usage)
 }
 
-/// What a heartbeat has measured, if anything.
+/// Reads the metrics in the body of a heartbeat, if it has any.
 ///
 /// # Errors
 /// The field is not valid.
-pub(crate) fn of(body: &Map<String, Value>) -> Result<Option<NodeUsage>, Invalid> {
+pub(crate) fn read_metrics(body: &Map<String, Value>) -> Result<Option<NodeUsage>, Invalid> {
     match body.get(METRICS) {
         None | Some(Value::Null) => Ok(None),
         Some(value) => parse(value).map(Some).ok_or(Invalid),
@@ -73,7 +75,9 @@ mod tests {
         let with = |container: Value| json!({"window_ms": 10, "cpu_nano": 1, "memory_kib": 2, "pods": [{"uid": "u", "containers": [container]}]});
         let container = json!({"name": "main", "cpu_nano": 1, "memory_kib": 2});
         let usage = parse(&with(container.clone())).expect("valid");
-        assert_eq!((usage.containers(), usage.pods[0].containers[0].memory_kib), (1, 2));
+        assert_eq!(usage.containers(), 1);
+        assert_eq!(usage.pods[0].containers[0].memory_kib, 2);
+
         for (field, value) in [
             ("name", json!("")),
             ("name", json!("x".repeat(NAME_BYTES_MAX + 1))),
@@ -85,8 +89,9 @@ mod tests {
             invalid[field] = value;
             assert_eq!(parse(&with(invalid)), None, "{field}");
         }
+
         let body = json!({"metrics": {}, "none": null});
-        assert_eq!(of(body.as_object().expect("an object")), Err(Invalid));
-        assert_eq!(of(&Map::new()), Ok(None));
+        assert_eq!(read_metrics(body.as_object().expect("an object")), Err(Invalid));
+        assert_eq!(read_metrics(&Map::new()), Ok(None));
     }
 }

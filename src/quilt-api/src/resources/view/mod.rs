@@ -1,4 +1,8 @@
 //! Renders Kubernetes objects as resources of the Quilt API.
+//!
+//! - `node`: a Node as a node.
+//! - `workload`: a Workload, or another owner of Pods, as a workload.
+//! - `placement`: the status of a Pod as the state of a placement, and the reverse for the reports of agents.
 
 pub(crate) mod node;
 pub(crate) mod placement;

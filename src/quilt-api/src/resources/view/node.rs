@@ -1,4 +1,4 @@
-//! Renders Node objects.
+//! Renders Kubernetes Node objects as the nodes of the Quilt API.
 
 use quilt_api_types::nodes::{Allocation, Node, NodeState, Taint};
 use quilt_kube_api::store::StoredObject;
@@ -7,11 +7,12 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-/// The `state` of a node.
+/// Derives the `state` of a node from its condition `Ready` and its taints.
 pub(crate) fn state(node: &Value) -> NodeState {
     if is_draining(node) {
         return NodeState::Draining;
     }
+
     match condition::get(node, "Ready") {
         Some(ready) if ready["status"] == "True" => NodeState::Ready,
         Some(ready) if ready["status"] == "False" && ready["reason"] == "NodeRegistered" => NodeState::Registered,
@@ -32,7 +33,7 @@ fn taints(node: &Value) -> impl Iterator<Item = &Value> {
     field::items(node, &["spec", "taints"]).iter()
 }
 
-/// The text of an address of `kind`.
+/// Returns the address of a type such as `InternalIP`.
 pub(crate) fn address<'a>(node: &'a Value, kind: &str) -> Option<&'a str> {
     let addresses = field::items(node, &["status", "addresses"]);
     addresses.iter().find(|address| address["type"] == kind)?["address"].as_str()
@@ -43,7 +44,8 @@ pub(crate) fn is_pod_agent(node: &StoredObject) -> bool {
     node.annotation(well_known::POD_AGENT) == Some("true")
 }
 
-/// Its exact Quilt name.
+/// Returns the name with which the node has registered. The name of its object may differ, since it must be a valid
+/// Kubernetes name.
 pub(crate) fn exact_name(node: &StoredObject) -> &str {
     node.annotation(well_known::NAME).unwrap_or_else(|| node.name())
 }
@@ -52,18 +54,19 @@ fn json_annotation<T: DeserializeOwned>(node: &StoredObject, name: &str) -> Opti
     serde_json::from_str(node.annotation(name)?).ok()
 }
 
-/// Taints that the control plane sets. They are not shown, because `state` has the same information.
+/// Whether the control plane sets this taint. Such taints are not shown, because `state` has the same information.
 fn is_own_taint(taint: &Value) -> bool {
     let key = field::text_or_empty(taint, &["key"]);
     key.starts_with(well_known::PREFIX) || key.starts_with("node.kubernetes.io/")
 }
 
-/// The node, without its last heartbeat.
+/// Renders a node, without the time of its last heartbeat.
 pub(crate) fn render(cluster: &str, node: &StoredObject) -> Node {
     let state = state(&node.value);
     let labels = json_annotation(node, well_known::LABELS)
         .or_else(|| Deserialize::deserialize(&node.value["metadata"]["labels"]).ok());
     let taints = taints(&node.value).filter(|taint| !is_own_taint(taint));
+
     Node {
         id: node.uid().to_owned(),
         cluster_id: cluster.to_owned(),
@@ -83,7 +86,7 @@ pub(crate) fn render(cluster: &str, node: &StoredObject) -> Node {
     }
 }
 
-/// The allocation of a node; `None` if no agent has registered it.
+/// Returns the subnet and the network settings of a node; `None` if no agent has registered it.
 pub(crate) fn allocation(cluster: &str, node: &StoredObject) -> Option<Allocation> {
     Some(Allocation {
         node_id: node.uid().to_owned(),
@@ -106,6 +109,7 @@ mod tests {
             json!({"spec": {"unschedulable": cordoned, "taints": taint.map(|key| vec![json!({"key": key, "effect": "NoSchedule"})])},
                    "status": {"conditions": [{"type": "Ready", "status": status, "reason": reason}]}})
         };
+
         assert_eq!(state(&node("True", "", false, None)).name(), "ready");
         assert_eq!(state(&node("True", "", true, None)).name(), "ready");
         assert_eq!(state(&node("False", "NodeRegistered", false, None)).name(), "registered");

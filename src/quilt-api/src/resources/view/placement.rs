@@ -1,4 +1,5 @@
-//! The state of a placement, derived from the status of its Pod, and the status that an agent's report gives a Pod.
+//! Converts between the status of a Pod and the state of its *placement*, the Quilt API's view of that Pod.
+//! [`derive_state`] derives the state from a Pod, and [`Report`] writes an agent's report into a Pod.
 
 use quilt_api_types::workloads::PlacementState;
 use quilt_kube_api::http::problem::Problem;
@@ -18,8 +19,8 @@ pub(crate) fn parse_state(word: &str) -> Result<PlacementState, Problem> {
     PlacementState::parse(word).ok_or_else(|| refuse::unknown_word("state", PlacementState::NAMES, word))
 }
 
-/// The state as the reason of a condition.
-const fn reason_of(state: PlacementState) -> &'static str {
+/// Returns the state in the form of a condition's `reason`.
+const fn condition_reason(state: PlacementState) -> &'static str {
     match state {
         PlacementState::Pending => "Pending",
         PlacementState::Assigned => "Assigned",
@@ -30,15 +31,18 @@ const fn reason_of(state: PlacementState) -> &'static str {
     }
 }
 
-/// The state of a Pod.
-pub(crate) fn state_of(pod: &Value) -> PlacementState {
+/// Derives the state of a Pod's placement. The states before `running` can be refined by a condition that stores the
+/// reported one.
+pub(crate) fn derive_state(pod: &Value) -> PlacementState {
     if field::text_or_empty(pod, &["spec", "nodeName"]).is_empty() {
         return PlacementState::Pending;
     }
+
     let reported = condition::get(pod, well_known::PLACEMENT_STATE);
     let reported = reported.and_then(|condition| {
         PlacementState::parse(&field::text_or_empty(condition, &["reason"]).to_ascii_lowercase())
     });
+
     match (state_of_status(&pod["status"]), reported) {
         (derived, Some(reported)) if derived.is_before_running() && reported.is_before_running() => reported,
         (derived, _) => derived,
@@ -57,28 +61,32 @@ fn state_of_status(status: &Value) -> PlacementState {
         "Failed" => return PlacementState::Failed,
         _ => {}
     }
+
     let containers: Vec<&Value> = field::items(status, &["containerStatuses"]).iter().collect();
-    let code = |container: &Value| {
+    let exit_code = |container: &Value| {
         field::get(container, &["state", "terminated"]).map(|end| end["exitCode"].as_i64().unwrap_or(1))
     };
-    let waits = |container: &Value| {
+    let waiting_reason = |container: &Value| {
         field::get(container, &["state", "waiting"]).map(|wait| field::text_or_empty(wait, &["reason"]).to_owned())
     };
-    let failing = |container: &&Value| {
-        code(container).is_some_and(|code| code != 0)
-            || waits(container).is_some_and(|reason| well_known::FAILING_REASONS.contains(&reason.as_str()))
+    let is_failing = |container: &&Value| {
+        exit_code(container).is_some_and(|exit_code| exit_code != 0)
+            || waiting_reason(container).is_some_and(|reason| well_known::FAILING_REASONS.contains(&reason.as_str()))
     };
-    if containers.iter().any(failing) {
+
+    if containers.iter().any(is_failing) {
         return PlacementState::Failed;
     }
+
     if field::text_or_empty(status, &["phase"]) == "Running" {
-        if !containers.is_empty() && containers.iter().all(|container| code(container) == Some(0)) {
+        if !containers.is_empty() && containers.iter().all(|container| exit_code(container) == Some(0)) {
             return PlacementState::Stopped;
         }
-        let waiting = containers.iter().any(|container| waits(container).is_some());
+        let waiting = containers.iter().any(|container| waiting_reason(container).is_some());
         return if waiting { PlacementState::Starting } else { PlacementState::Running };
     }
-    let mut reasons = containers.iter().filter_map(|container| waits(container)).peekable();
+
+    let mut reasons = containers.iter().filter_map(|container| waiting_reason(container)).peekable();
     match reasons.peek().map(String::as_str) {
         None if containers.is_empty() => PlacementState::Assigned,
         None | Some("ContainerCreating" | "PodInitializing") => PlacementState::Starting,
@@ -86,7 +94,7 @@ fn state_of_status(status: &Value) -> PlacementState {
     }
 }
 
-/// The message of the last report, or else why the placement was moved or is waiting.
+/// Returns the message of the last report, or else why the placement was moved or is waiting.
 pub(crate) fn message(pod: &Value) -> Option<String> {
     let status = &pod["status"];
     let containers = field::items(status, &["containerStatuses"]).iter();
@@ -99,40 +107,43 @@ pub(crate) fn message(pod: &Value) -> Option<String> {
     if let Some(reported) = own.or(of_containers) {
         return Some(reported.to_owned());
     }
+
     let moved = field::text(pod, &["metadata", "annotations", well_known::MESSAGE]);
     let found: Vec<&str> = [moved, unscheduled(pod)].into_iter().flatten().filter(|text| !text.is_empty()).collect();
     (!found.is_empty()).then(|| found.join("; "))
 }
 
-/// Why the Pod cannot be scheduled.
+/// Returns why the Pod cannot be scheduled.
 fn unscheduled(pod: &Value) -> Option<&str> {
     let scheduled = condition::get(pod, "PodScheduled")?;
     (scheduled["status"] == "False").then(|| field::text_or_empty(scheduled, &["message"]))
 }
 
-/// Id of the first container.
+/// Returns the first container id in the status of a Pod.
 pub(crate) fn container_id(pod: &Value) -> Option<&str> {
     let containers = field::items(pod, &["status", "containerStatuses"]);
     containers.iter().map(|container| field::text_or_empty(container, &["containerID"])).find(|id| !id.is_empty())
 }
 
-/// Ids of the GPUs that were assigned to a bound Pod.
+/// Returns the ids of the GPUs that were assigned to a bound Pod.
 pub(crate) fn gpu_ids(pod: &Value) -> Vec<String> {
     let ids = field::text(pod, &["metadata", "annotations", well_known::GPU_IDS]).unwrap_or_default();
     ids.split(',').filter(|id| !id.is_empty()).map(str::to_owned).collect()
 }
 
-/// Unix seconds of the last visible change of the placement.
+/// Returns the time of the last visible change of the placement, in Unix seconds.
 pub(crate) fn updated_at(pod: &StoredObject) -> u64 {
     let conditions = field::items(&pod.value, &["status", "conditions"]).iter();
     let containers = field::items(&pod.value, &["status", "containerStatuses"]).iter();
-    let times = conditions.map(|condition| field::text_or_empty(condition, &["lastTransitionTime"])).chain(
-        containers.flat_map(|container| {
-            [["running", "startedAt"], ["terminated", "finishedAt"]]
-                .map(|[state, time]| field::text_or_empty(container, &["state", state, time]))
-        }),
-    );
-    let times = times.filter_map(Timestamp::parse).map(Timestamp::unix_secs);
+
+    let transitions = conditions.map(|condition| field::text_or_empty(condition, &["lastTransitionTime"]));
+    let starts_and_ends = containers.flat_map(|container| {
+        [["running", "startedAt"], ["terminated", "finishedAt"]]
+            .map(|[state, time]| field::text_or_empty(container, &["state", state, time]))
+    });
+
+    let times = transitions.chain(starts_and_ends).filter_map(Timestamp::parse).map(Timestamp::unix_secs);
+
     times.chain([pod.created_at()]).max().unwrap_or(0)
 }
 
@@ -148,7 +159,7 @@ pub(crate) struct Report<'a> {
     pub(crate) pod_status: Option<&'a Map<String, Value>>,
 }
 
-/// The fields of a reported status that replace those of the Pod.
+/// The fields of a reported status that replace the same fields of the Pod.
 const STATUS_FIELDS: [&str; 14] = [
     "observedGeneration",
     "allocatedResources",
@@ -173,7 +184,8 @@ impl Report<'_> {
     /// 400 with both states.
     pub(crate) fn check(&self, is_terminating: bool) -> Result<(), Problem> {
         let Some(status) = self.pod_status else { return Ok(()) };
-        for (field, right) in [
+
+        for (field, has_right_type) in [
             ("conditions", Value::is_array as fn(&Value) -> bool),
             ("observedGeneration", Value::is_u64),
             ("allocatedResources", Value::is_object),
@@ -191,12 +203,13 @@ impl Report<'_> {
             ("message", Value::is_string),
         ] {
             if let Some(value) = status.get(field).filter(|value| !value.is_null())
-                && !right(value)
+                && !has_right_type(value)
             {
                 let message = format!("pod_status.{field} has the wrong type");
                 return Err(refuse::invalid(&format!("pod_status.{field}"), message, &["a v1 PodStatus"], Value::Null));
             }
         }
+
         let phase = status.get("phase").and_then(Value::as_str).unwrap_or_default();
         if phase.is_empty() {
             return Ok(());
@@ -204,15 +217,17 @@ impl Report<'_> {
 
         let status = Value::Object(status.clone());
         let derived = state_of_status(&status);
-        let same = derived == self.state
+        let is_consistent = derived == self.state
             || (derived.is_before_running() && self.state.is_before_running())
             // While a container waits for a restart, the agent may report how it ended.
             || (self.state.is_end() && phase == "Running" && derived != PlacementState::Running)
-            // A state that is an end would remove a terminating Pod before its last container has stopped.
+            // Reporting an end would remove a terminating Pod before its last container has stopped, so the agent says
+            // `running`.
             || (is_terminating && self.state == PlacementState::Running && phase == "Running" && has_running_container(&status));
-        if same {
+        if is_consistent {
             return Ok(());
         }
+
         let message = format!("state '{}' contradicts pod_status, which means '{}'", self.state.name(), derived.name());
         Err(refuse::invalid("state", message, &[derived.name()], self.state.name()))
     }
@@ -221,22 +236,24 @@ impl Report<'_> {
     pub(crate) fn apply(&self, pod: &mut Value, now: &str) {
         let ended = phase::terminal(field::text_or_empty(pod, &["status", "phase"]));
         match self.pod_status {
-            Some(status) if status.get("phase").is_some_and(Value::is_string) => self.take(pod, status),
+            Some(status) if status.get("phase").is_some_and(Value::is_string) => self.copy_status(pod, status),
             Some(status) => {
-                self.make(pod, now);
-                self.take(pod, status);
+                self.derive_status(pod, now);
+                self.copy_status(pod, status);
             }
-            None => self.make(pod, now),
+            None => self.derive_status(pod, now),
         }
+
         if let Some(phase) = ended {
             field::set(pod, &["status", "phase"], phase);
         }
         match self.message {
-            // An empty message removes the old one.
             None => {}
+            // An empty message removes the old one.
             Some("") => drop(field::remove(pod, &["status", "message"])),
             Some(message) => field::set(pod, &["status", "message"], message),
         }
+
         if let Some(id) = self.container_id {
             let container = field::items(pod, &["spec", "containers"]).first().cloned().unwrap_or_default();
             if let Some(statuses) = field::ensure_items(pod, &["status", "containerStatuses"]) {
@@ -248,33 +265,39 @@ impl Report<'_> {
                 statuses[0]["containerID"] = json!(id);
             }
         }
-        // The status may not distinguish the states before `running`. Then a condition stores the reported one.
+
+        // The status may not distinguish the states before `running`. In that case a condition stores the reported
+        // state.
         if condition::get(pod, well_known::PLACEMENT_STATE)
-            .is_some_and(|condition| condition["reason"] != reason_of(self.state))
+            .is_some_and(|condition| condition["reason"] != condition_reason(self.state))
         {
             condition::remove(pod, well_known::PLACEMENT_STATE);
         }
-        if ended.is_none() && self.state != PlacementState::Running && state_of(pod) != self.state {
-            let condition = json!({"type": well_known::PLACEMENT_STATE, "status": "True", "reason": reason_of(self.state), "lastTransitionTime": now});
+        if ended.is_none() && self.state != PlacementState::Running && derive_state(pod) != self.state {
+            let condition = json!({"type": well_known::PLACEMENT_STATE, "status": "True", "reason": condition_reason(self.state), "lastTransitionTime": now});
             condition::set(pod, condition);
         }
     }
 
-    fn take(&self, pod: &mut Value, reported: &Map<String, Value>) {
+    /// Copies the fields and conditions of a reported status into the Pod.
+    fn copy_status(&self, pod: &mut Value, reported: &Map<String, Value>) {
         for field in STATUS_FIELDS {
             if let Some(value) = reported.get(field).filter(|value| !value.is_null()) {
                 field::set(pod, &["status", field], value.clone());
             }
         }
+
         let conditions = reported.get("conditions").and_then(Value::as_array);
-        // These two exist only while they are true. The conditions of other writers stay.
+        // The two resize conditions exist only while they are true. The conditions of other writers stay.
         for kind in ["PodResizePending", "PodResizeInProgress"] {
             if conditions.is_some_and(|all| all.iter().all(|condition| condition["type"] != kind)) {
                 condition::remove(pod, kind);
             }
         }
+
         for condition in conditions.into_iter().flatten() {
-            // Each one is compared with all others. The report of a request that has to stop is not stored.
+            // Each condition is compared with all others, so the loop is charged to the request's CPU allowance. If
+            // that runs out, the request fails and the report is not stored.
             if allowance::charge().is_err() {
                 return;
             }
@@ -285,7 +308,7 @@ impl Report<'_> {
     }
 
     /// Derives a status from `state`, for agents that do not report one.
-    fn make(&self, pod: &mut Value, now: &str) {
+    fn derive_status(&self, pod: &mut Value, now: &str) {
         let restarts = matches!(field::text_or_empty(pod, &["spec", "restartPolicy"]), "" | "Always");
         let (phase, ready) = match self.state {
             PlacementState::Running => ("Running", true),
@@ -294,6 +317,7 @@ impl Report<'_> {
             PlacementState::Stopped | PlacementState::Failed => ("Running", false),
             _ => ("Pending", false),
         };
+
         let message = self.message.unwrap_or_default();
         let started = field::items(pod, &["status", "containerStatuses"]).first();
         let started = started.and_then(|status| field::text(status, &["state", "running", "startedAt"]));
@@ -314,6 +338,7 @@ impl Report<'_> {
                 json!({"terminated": {"exitCode": 1, "reason": "Error", "message": message, "startedAt": started, "finishedAt": now}})
             }
         };
+
         let containers: Vec<Value> = field::items(pod, &["spec", "containers"]).to_vec();
         let old: Vec<Value> = field::items(pod, &["status", "containerStatuses"]).to_vec();
         let statuses: Vec<Value> = containers
@@ -329,22 +354,21 @@ impl Report<'_> {
                 status
             })
             .collect();
+
         let met = if ready { "True" } else { "False" };
         let transition = |kind: &str| json!({"type": kind, "status": met, "lastTransitionTime": now});
-        let initialized = if self.state.is_before_running() {
-            None
-        } else {
-            Some(json!({"type": "Initialized", "status": "True", "lastTransitionTime": now}))
-        };
-        let conditions = initialized.into_iter().chain([transition("Ready"), transition("ContainersReady")]);
+
         field::set(pod, &["status", "phase"], phase);
         field::set(pod, &["status", "containerStatuses"], statuses);
         if !self.state.is_before_running() && field::get(pod, &["status", "startTime"]).is_none() {
             field::set(pod, &["status", "startTime"], now);
         }
-        for condition in conditions {
-            condition::set(pod, condition);
+
+        if !self.state.is_before_running() {
+            condition::set(pod, json!({"type": "Initialized", "status": "True", "lastTransitionTime": now}));
         }
+        condition::set(pod, transition("Ready"));
+        condition::set(pod, transition("ContainersReady"));
     }
 }
 
@@ -367,9 +391,11 @@ mod tests {
                 let mut pod = pod(policy);
                 let report = Report { state, container_id: Some("ctr-1"), message: Some("m"), pod_status: None };
                 report.apply(&mut pod, "2026-01-01T00:00:00Z");
-                assert_eq!(state_of(&pod), state, "{word} under {policy}: {}", pod["status"]);
+
+                assert_eq!(derive_state(&pod), state, "{word} under {policy}: {}", pod["status"]);
                 assert_eq!(container_id(&pod), Some("ctr-1"));
                 assert_eq!(message(&pod).as_deref(), Some("m"));
+
                 let again = Report { state, container_id: None, message: None, pod_status: None };
                 again.apply(&mut pod, "2026-01-01T00:00:09Z");
                 assert_eq!(container_id(&pod), Some("ctr-1"), "{word}");
@@ -377,8 +403,9 @@ mod tests {
                 assert_eq!(pod["status"]["conditions"][0]["type"], "PodScheduled");
             }
         }
-        assert_eq!(state_of(&pod("Always")), PlacementState::Assigned);
-        assert_eq!(state_of(&json!({"spec": {}})), PlacementState::Pending);
+
+        assert_eq!(derive_state(&pod("Always")), PlacementState::Assigned);
+        assert_eq!(derive_state(&json!({"spec": {}})), PlacementState::Pending);
     }
 
     #[test]
@@ -392,6 +419,7 @@ mod tests {
             pod["status"]["phase"] = json!(before);
             let state = PlacementState::parse(word).expect("word");
             let status = status.as_object().cloned().expect("object");
+
             Report { state, container_id: None, message: None, pod_status: Some(&status) }.apply(&mut pod, "now");
             assert_eq!(pod["status"]["phase"], before);
         }
@@ -421,6 +449,7 @@ mod tests {
             let status = status.as_object().cloned().expect("object");
             Report { state, container_id: None, message: None, pod_status: Some(&status) }.check(false).is_ok()
         };
+
         assert!(check("running", json!({"phase": "Running"})));
         assert!(check("starting", json!({"phase": "Pending"})));
         assert!(check("stopped", json!({"phase": "Succeeded"})));

@@ -53,7 +53,7 @@ impl Source {
         }
     }
 
-    /// Unix seconds.
+    /// Returns the time of the creation in Unix seconds.
     pub(crate) fn created_at(&self) -> u64 {
         match self {
             Self::Own(object) | Self::Projected { object, .. } => object.created_at(),
@@ -61,15 +61,16 @@ impl Source {
         }
     }
 
-    /// The desired number of replicas.
+    /// Returns the desired number of replicas.
     pub(crate) fn replicas(&self) -> u64 {
         let at = |object: &StoredObject, part: &str, field: &str| field::get(&object.value, &[part, field])?.as_u64();
+
         match self {
             Self::Own(object) => at(object, "spec", "replicas").unwrap_or(0),
             Self::Projected { kind, object, .. } => match kind.as_str() {
                 "Pod" => 1,
                 "DaemonSet" => at(object, "status", "desiredNumberScheduled").unwrap_or(0),
-                // It wants no Pods once it has finished, or while it is suspended.
+                // A Job wants no Pods once it has finished, or while it is suspended.
                 "Job" if is_finished(&object.value) || field::flag(&object.value, &["spec", "suspend"]) => 0,
                 "Job" => at(object, "spec", "parallelism").unwrap_or(1),
                 _ => at(object, "spec", "replicas").unwrap_or(1),
@@ -78,11 +79,12 @@ impl Source {
         }
     }
 
-    /// The workload as Quilt shows it, its placements being in `states`.
+    /// Renders the workload. `states` has the state of each of its placements.
     pub(crate) fn render(&self, cluster: &str, states: &[PlacementState]) -> Workload {
         let count = |wanted: &[PlacementState]| states.iter().filter(|state| wanted.contains(state)).count() as u64;
         let replicas = self.replicas();
-        // A slot no one has made yet is pending as well.
+
+        // A replica that has no placement yet is pending as well.
         let missing = replicas.saturating_sub(states.len() as u64);
         let status = WorkloadStatus {
             replicas,
@@ -92,16 +94,18 @@ impl Source {
             failed: count(&[PlacementState::Failed]),
             observed_generation: 0,
         };
+
         self.render_with(cluster, status)
     }
 
-    /// The workload with the counts its controller wrote last: for agents, who are told of it with every placement and
-    /// whose question must not cost a look at all of its Pods.
+    /// Renders the workload with the counts that its controller wrote last. Agents get a workload with every placement,
+    /// and their polls must not have to read all of its Pods.
     pub(crate) fn render_as_stored(&self, cluster: &str) -> Workload {
         let replicas = self.replicas();
         let counted = |object: &StoredObject, field: &str| {
             field::get(&object.value, &["status", field]).and_then(Value::as_u64).unwrap_or(0)
         };
+
         let [pending, assigned, running, failed] = match self {
             Self::Own(object) => ["pending", "assigned", "running", "failed"].map(|field| counted(object, field)),
             Self::Projected { object, .. } => {
@@ -110,13 +114,14 @@ impl Source {
             }
             Self::Foreign { .. } => [0, replicas, 0, 0],
         };
+
         let status = WorkloadStatus { replicas, pending, assigned, running, failed, observed_generation: 0 };
         self.render_with(cluster, status)
     }
 
     fn render_with(&self, cluster: &str, mut status: WorkloadStatus) -> Workload {
         let replicas = self.replicas();
-        let common = |object: &StoredObject| {
+        let generation_and_times = |object: &StoredObject| {
             let created_at = object.created_at();
             let updated_at =
                 object.annotation(well_known::UPDATED_AT).and_then(|text| text.parse().ok()).unwrap_or(created_at);
@@ -130,15 +135,20 @@ impl Source {
             let [api_version, kind, namespace, name] = names.map(str::to_owned);
             Some(WorkloadSource { api_version, kind, namespace, name })
         };
+
         let (spec, source, (generation, created_at, updated_at)) = match self {
             Self::Own(object) => {
                 let observed = field::get(&object.value, &["status", "observed_generation"]).and_then(Value::as_u64);
                 status.observed_generation = observed.unwrap_or(0);
-                // The schema of the kind has the same types.
-                (WorkloadSpec::deserialize(&object.value["spec"]).unwrap_or_default(), None, common(object))
+                // This cannot fail for a stored Workload, because the schema of its kind has the same types.
+                (
+                    WorkloadSpec::deserialize(&object.value["spec"]).unwrap_or_default(),
+                    None,
+                    generation_and_times(object),
+                )
             }
             Self::Projected { api_version, kind, object } => {
-                let facts = common(object);
+                let facts = generation_and_times(object);
                 let observed = field::get(&object.value, &["status", "observedGeneration"]).and_then(Value::as_u64);
                 status.observed_generation = observed.unwrap_or(facts.0);
                 let source = source([api_version, kind, object.namespace(), object.name()]);
@@ -150,6 +160,7 @@ impl Source {
                 (spec, source([api_version, kind, namespace, name]), (1, pod.created_at(), pod.created_at()))
             }
         };
+
         let id = self.id().to_owned();
         let cluster_id = cluster.to_owned();
         let name = spec.name.clone();
@@ -170,6 +181,7 @@ fn projected_spec(kind: &str, object: &StoredObject, replicas: u64) -> WorkloadS
         Some((field::text_or_empty(variable, &["name"]).to_owned(), variable["value"].as_str()?.to_owned()))
     });
     let image = container["image"].as_str().filter(|image| !image.is_empty() && *image != well_known::NO_IMAGE);
+
     WorkloadSpec {
         name: object.name().to_owned(),
         replicas,
@@ -205,8 +217,10 @@ mod tests {
             });
             let object = StoredObject::new(key.clone(), job);
             let source = Source::Projected { api_version: "batch/v1".into(), kind: "Job".into(), object };
+
             let status = source.render("c", &[]).status;
-            assert_eq!((status.replicas, status.pending), (wanted, wanted), "{conditions}");
+            assert_eq!(status.replicas, wanted, "{conditions}");
+            assert_eq!(status.pending, wanted, "{conditions}");
         }
     }
 }

@@ -1,4 +1,7 @@
 //! `/api/admin/tenants/{t}/keys`, and `/api/keys` for the tenant itself: creates, lists and revokes API keys.
+//!
+//! A key that is created with a short-lived credential gets that credential's *bound*, so it cannot outlive its
+//! creator.
 
 use quilt_api_types::keys::{self, CreatedKey, KEY_TTL_SECS_MAX, NewKey};
 use quilt_kube_api::access::authn::bound::{GENERATIONS_MAX, limit_expiry};
@@ -15,30 +18,30 @@ use serde_json::{Map, Value};
 
 use super::tenants::all;
 use crate::request::call::Call;
-use crate::request::fields::{self, in_range, of_length};
+use crate::request::fields::{self, check_length, in_range};
 use crate::request::lookup::find_tenant;
 use crate::response::refuse;
 use crate::response::reply::Reply;
 
-/// Most keys of a tenant.
+/// The maximum number of valid keys of a tenant.
 const KEYS_MAX: usize = 1_000;
-/// Most expired keys that are deleted with the creation of another one.
+/// The maximum number of expired keys that the creation of a key cleans up.
 const EXPIRED_MAX: usize = 100;
 
 /// Whose keys a request manages.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Keys<'a> {
-    /// Those of the tenant with this id, for operators.
-    Of(&'a str),
-    /// Those of the tenant that sends the request.
+    /// The keys of the tenant with this id, managed by an operator.
+    OfTenant(&'a str),
+    /// The keys of the tenant that sends the request.
     Own,
 }
 
 impl Keys<'_> {
-    /// The tenant's id, and compares for the transaction.
+    /// Authenticates the request. Returns the tenant's id, and the preconditions for the transaction.
     fn tenant(self, call: &Call<'_>, view: &View) -> Result<(String, Vec<Compare>), Problem> {
         match self {
-            Self::Of(id) => {
+            Self::OfTenant(id) => {
                 let mut compares = call.operator(view)?;
                 let (_, key, _) = find_tenant(view, id)?;
                 compares.push(Compare::exists(&key));
@@ -48,26 +51,29 @@ impl Keys<'_> {
         }
     }
 
-    /// The bound of a new key.
+    /// Returns the bound that a new key inherits from the credential of the request.
     fn bound(self, call: &Call<'_>, view: &View) -> Result<Option<Bound>, Problem> {
         let bound = match self {
-            Self::Of(_) => call.admin_key(view)?.0.bound,
+            Self::OfTenant(_) => call.admin_key(view)?.0.bound,
             Self::Own => call.tenant(view)?.bound,
         };
+
         if bound.as_ref().is_some_and(|bound| bound.keys.len() >= GENERATIONS_MAX) {
             let message = format!("this key is the last of {GENERATIONS_MAX} short-lived keys that created each other");
             return Err(refuse::with(Code::Forbidden, message).hint("create the key with one that does not expire"));
         }
+
         Ok(bound.as_deref().cloned())
     }
 }
 
-/// The record of a new tenant's first key, which has the bound of the admin key.
+/// Returns the record of a new tenant's first key, which inherits the bound of the admin key.
 pub(super) fn first_key(call: &Call<'_>, view: &View, tenant: &str, key_id: &str) -> Result<Value, Problem> {
     let created_at = call.replica().wall_ms() / 1000;
-    let Some(bound) = Keys::Of(tenant).bound(call, view)? else {
+    let Some(bound) = Keys::OfTenant(tenant).bound(call, view)? else {
         return Ok(api_key_record(tenant, key_id, created_at));
     };
+
     let record = KeyRecord {
         kind: KeyKind::Limited,
         key_id: key_id.into(),
@@ -82,14 +88,14 @@ pub(super) fn first_key(call: &Call<'_>, view: &View, tenant: &str, key_id: &str
     Ok(record.to_json())
 }
 
-/// The records of a tenant's keys.
-pub(crate) fn keys_of(view: &View, tenant: &str) -> Result<Vec<(Key, KeyRecord, Revision)>, Problem> {
+/// Returns the records of a tenant's keys.
+pub(crate) fn list_key_records(view: &View, tenant: &str) -> Result<Vec<(Key, KeyRecord, Revision)>, Problem> {
     let mut keys = all::<KeyRecord>(view, "credentials")?;
     keys.retain(|(_, credential, _)| credential.tenant_id.as_deref() == Some(tenant));
     Ok(keys)
 }
 
-/// The key without its secret, which is not stored.
+/// Renders a key without its secret, which is not stored.
 fn render(record: KeyRecord) -> keys::Key {
     keys::Key {
         key_id: record.key_id,
@@ -104,12 +110,14 @@ fn render(record: KeyRecord) -> keys::Key {
 pub(crate) async fn list(call: &Call<'_>, keys: Keys<'_>) -> Result<Reply, Problem> {
     call.read(|view| {
         let (tenant, _) = keys.tenant(call, view)?;
+
         let mut keys = Vec::new();
-        for (_, record, _) in keys_of(view, &tenant)? {
+        for (_, record, _) in list_key_records(view, &tenant)? {
             if !record.is_revoked(view)? {
                 keys.push(render(record));
             }
         }
+
         Ok(Reply::ok(&keys::Keys { keys }))
     })
     .await
@@ -118,22 +126,29 @@ pub(crate) async fn list(call: &Call<'_>, keys: Keys<'_>) -> Result<Reply, Probl
 pub(crate) async fn create(call: &Call<'_>, keys: Keys<'_>, body: &Map<String, Value>) -> Result<Reply, Problem> {
     call.check(|view| keys.tenant(call, view)).await?;
     let NewKey { name, role, cluster_id: cluster, ttl_secs } = fields::read(body)?;
+
     let replica = call.replica();
     let is_limited = role.is_some() || cluster.is_some() || ttl_secs.is_some();
     if is_limited {
         call.api.store.wait_for_first_level().await;
     }
+
     let key_id = fresh_id();
     let secret = Secret::generate(SecretKind::ApiKey);
     let created_at = replica.wall_ms() / 1000;
     let now_ms = replica.cluster_time_ms();
+
     let written = call
         .write(|view| {
             let (tenant, mut compares) = keys.tenant(call, view)?;
-            name.as_ref().map_or(Ok(()), |name| of_length("name", name, 128))?;
+
+            if let Some(name) = &name {
+                check_length("name", name, 128)?;
+            }
             let role = role.as_deref().map_or(Ok(Role::Owner), parse_role)?;
             let ttl_secs = ttl_secs.map(|secs| in_range("ttl_secs", secs, 60, KEY_TTL_SECS_MAX)).transpose()?;
             let ttl_secs = ttl_secs.map(i64::unsigned_abs);
+
             if let Some(cluster) = &cluster {
                 let entry = directory::find_owned(view, cluster, &tenant)?;
                 compares.push(entry.ok_or_else(|| refuse::not_found("cluster"))?.exists());
@@ -142,16 +157,19 @@ pub(crate) async fn create(call: &Call<'_>, keys: Keys<'_>, body: &Map<String, V
                     return Err(refuse::invalid("role", message, &["view", "edit", "admin"], role.name()));
                 }
             }
+
             let has_ended = |key: &KeyRecord| key.has_expired(now_ms) || key.is_revoked(view).unwrap_or(false);
             let (expired, valid): (Vec<_>, Vec<_>) =
-                keys_of(view, &tenant)?.into_iter().partition(|(_, credential, _)| has_ended(credential));
+                list_key_records(view, &tenant)?.into_iter().partition(|(_, credential, _)| has_ended(credential));
             if valid.len() >= KEYS_MAX {
                 return Err(refuse::with(Code::UnprocessableEntity, format!("the tenant has {KEYS_MAX} keys already"))
                     .hint("revoke keys that are no longer used"));
             }
+
             let key = tenant_range("credentials", "", secret.digest().as_str())
                 .ok_or_else(|| refuse::internal("credential key"))?;
             compares.push(Compare::absent(&key));
+
             let bound = keys.bound(call, view)?;
             let asked = ttl_secs.map(|secs| (now_ms + secs * 1000, created_at + secs));
             let (expires_at_cluster_ms, expires_at) = limit_expiry(asked, bound.as_ref()).unzip();
@@ -167,15 +185,18 @@ pub(crate) async fn create(call: &Call<'_>, keys: Keys<'_>, body: &Map<String, V
                 expires_at_cluster_ms,
                 bound,
             };
+
             let mut ops = vec![put_record(&key, &record.to_json())];
             for (key, _, revision) in expired.iter().take(EXPIRED_MAX) {
                 compares.push(Compare::at(key, *revision));
                 ops.push(Op::delete(key));
             }
+
             let answer = CreatedKey { key: render(record), api_key: secret.plain().to_owned() };
             call.record_reply(WritePlan::commit(compares, ops, answer), Reply::created)
         })
         .await?;
+
     Ok(Reply::created(&written.answer))
 }
 
@@ -186,9 +207,10 @@ fn parse_role(name: &str) -> Result<Role, Problem> {
 pub(crate) async fn revoke(call: &Call<'_>, keys: Keys<'_>, key_id: &str) -> Result<Reply, Problem> {
     call.write(|view| {
         let (tenant, mut compares) = keys.tenant(call, view)?;
-        let found = keys_of(view, &tenant)?.into_iter().find(|(_, credential, _)| credential.key_id == key_id);
+        let found = list_key_records(view, &tenant)?.into_iter().find(|(_, credential, _)| credential.key_id == key_id);
         let (key, _, revision) = found.ok_or_else(|| refuse::not_found("key"))?;
-        // A key may revoke itself.
+
+        // A key may revoke itself. Its own precondition is then replaced by the one for the deletion.
         compares.retain(|compare| compare.key != *key.bytes());
         compares.push(Compare::at(&key, revision));
         Ok(WritePlan::commit(compares, vec![Op::delete(&key)], ()))

@@ -1,4 +1,10 @@
-//! `/api/admin/...`: routes for the operator, which require the admin key.
+//! `/api/admin/...`: routes for the operator, which require an admin key.
+//!
+//! - `tenants`: creates, lists and disables tenants.
+//! - `keys`: the API keys of a tenant. A tenant can also manage its own.
+//! - `tokens`: short-lived JWTs of a tenant.
+//! - `policies`: the budget and the Pod Security floor of a tenant.
+//! - `token_keys`: the keys that sign the service-account tokens of a cluster.
 
 pub(crate) mod keys;
 pub(crate) mod policies;

@@ -1,4 +1,5 @@
-//! What only the operator decides about tenants: their budgets, whether those are enforced, and their Pod Security floor.
+//! The routes for a tenant's *policy*, which only an operator can change: its budget, and its Pod Security *floor* (the
+//! level that all its new Pods must meet). Also the switch that enforces the budgets of all tenants.
 
 use quilt_api_types::tenants::{Budget, Enforcement, LIMIT_MAX, PodSecurityFloor, PodSecurityLevel, UNLIMITED};
 use quilt_kube_api::http::problem::Problem;
@@ -17,16 +18,19 @@ use crate::request::lookup::find_tenant;
 use crate::response::refuse;
 use crate::response::reply::Reply;
 
-/// Clusters whose floor one transaction changes.
+/// The maximum number of clusters whose floor one transaction changes.
 const CLUSTERS_AT_ONCE: usize = 500;
 
-/// The policy of a tenant, and the precondition that it has not changed.
+/// Returns the policy of a tenant, and the precondition that it has not changed.
 pub(crate) fn read(view: &View, tenant: &str) -> Result<(TenantPolicy, Compare), Problem> {
     let key = TenantPolicy::key(tenant).ok_or_else(|| refuse::not_found("tenant"))?;
-    Ok((TenantPolicy::read(view, tenant)?, Compare::at(&key, view.revision_of(&key)?.unwrap_or(Revision::ZERO))))
+    let policy = TenantPolicy::read(view, tenant)?;
+    let revision = view.revision_of(&key)?.unwrap_or(Revision::ZERO);
+    Ok((policy, Compare::at(&key, revision)))
 }
 
-async fn require(call: &Call<'_>, feature: Feature, what: &str) -> Result<(), Problem> {
+/// Fails with 503 unless all replicas support `feature`.
+async fn require_feature(call: &Call<'_>, feature: Feature, what: &str) -> Result<(), Problem> {
     if call.has_feature(feature).await {
         return Ok(());
     }
@@ -41,10 +45,16 @@ async fn change(call: &Call<'_>, tenant: &str, edit: impl Fn(&mut TenantPolicy))
         let (record, key, _) = find_tenant(view, tenant)?;
         let (before, unchanged) = read(view, tenant)?;
         compares.extend([Compare::exists(&key), unchanged]);
+
         let mut policy = before;
         edit(&mut policy);
-        let changed = TenantPolicy::key(tenant).filter(|_| policy != before);
-        let mut ops = Vec::from_iter(changed.map(|key| put_record(&key, &json!(policy))));
+        let mut ops = Vec::new();
+        if policy != before
+            && let Some(key) = TenantPolicy::key(tenant)
+        {
+            ops.push(put_record(&key, &json!(policy)));
+        }
+
         let floor = policy.pod_security_floor;
         let mut clusters = all::<Cluster>(view, "clusters")?;
         clusters.retain(|(_, cluster, _)| cluster.tenant_id == tenant && cluster.pod_security_floor != floor);
@@ -52,14 +62,16 @@ async fn change(call: &Call<'_>, tenant: &str, edit: impl Fn(&mut TenantPolicy))
             compares.push(Compare::at(&key, revision));
             ops.push(put_record(&key, &json!(Cluster { pod_security_floor: floor, ..cluster })));
         }
+
         Ok(if ops.is_empty() {
             WritePlan::Unchanged(Some(render(call, view, record)?))
         } else {
             WritePlan::commit(compares, ops, None)
         })
     };
+
     call.api.budgets.wait_for_count().await;
-    // A cluster may have been created between the plan and its transaction, so only a plan without changes is the end.
+    // A cluster may have been created between a plan and its transaction. So repeat until a plan has nothing to change.
     loop {
         if let Some(tenant) = call.write(&plan).await?.answer {
             return Ok(Reply::ok(&tenant));
@@ -70,13 +82,17 @@ async fn change(call: &Call<'_>, tenant: &str, edit: impl Fn(&mut TenantPolicy))
 pub(crate) async fn set_budget(call: &Call<'_>, tenant: &str, body: &Map<String, Value>) -> Result<Reply, Problem> {
     call.check(|view| call.operator(view)).await?;
     let budget: Budget = fields::read(body)?;
+
     call.check(|view| find_tenant(view, tenant)).await?;
     for (name, limit) in budget.limits() {
-        limit.map(|limit| in_range(name, limit, UNLIMITED, LIMIT_MAX)).transpose()?;
+        if let Some(limit) = limit {
+            in_range(name, limit, UNLIMITED, LIMIT_MAX)?;
+        }
     }
-    require(call, Feature::TenantBudgets, "a budget").await?;
+
+    require_feature(call, Feature::TenantBudgets, "a budget").await?;
     if budget.backup_bytes.is_some() {
-        require(call, Feature::BackupBudgets, "a budget for backups").await?;
+        require_feature(call, Feature::BackupBudgets, "a budget for backups").await?;
     }
     change(call, tenant, |policy| policy.budget = overlay(budget, policy.budget)).await
 }
@@ -88,10 +104,12 @@ pub(crate) async fn reset_budget(call: &Call<'_>, tenant: &str) -> Result<Reply,
 pub(crate) async fn set_floor(call: &Call<'_>, tenant: &str, body: &Map<String, Value>) -> Result<Reply, Problem> {
     call.check(|view| call.operator(view)).await?;
     let PodSecurityFloor { floor } = fields::read(body)?;
+
     call.check(|view| find_tenant(view, tenant)).await?;
     let floor = PodSecurityLevel::parse(&floor)
         .ok_or_else(|| refuse::unknown_word("floor", PodSecurityLevel::NAMES, &floor))?;
-    require(call, Feature::PodSecurity, "a Pod Security floor").await?;
+
+    require_feature(call, Feature::PodSecurity, "a Pod Security floor").await?;
     change(call, tenant, |policy| policy.pod_security_floor = floor).await
 }
 
@@ -99,17 +117,20 @@ pub(crate) async fn enforce(call: &Call<'_>, body: &Map<String, Value>) -> Resul
     call.check(|view| call.operator(view)).await?;
     let Enforcement { enforced } = fields::read(body)?;
     if enforced {
-        require(call, Feature::TenantBudgets, "a budget").await?;
+        require_feature(call, Feature::TenantBudgets, "a budget").await?;
     }
+
     let key = enforcement_key().ok_or_else(|| refuse::internal("the key of the setting"))?;
     call.write(|view| {
         let compares = call.operator(view)?;
         if are_budgets_enforced(view)? == enforced {
             return Ok(WritePlan::Unchanged(()));
         }
+
         let op = if enforced { put_record(&key, &json!({})) } else { Op::delete(&key) };
         Ok(WritePlan::commit(compares, vec![op], ()))
     })
     .await?;
+
     Ok(Reply::success())
 }

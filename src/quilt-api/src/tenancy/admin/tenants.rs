@@ -15,7 +15,7 @@ use serde_json::{Map, Value, json};
 
 use super::keys::first_key;
 use crate::request::call::Call;
-use crate::request::fields::{self, of_length};
+use crate::request::fields::{self, check_length};
 use crate::request::lookup::find_tenant;
 use crate::response::refuse::{self, clip};
 use crate::response::reply::Reply;
@@ -33,14 +33,14 @@ pub(crate) fn render_with(record: TenantRecord, policy: &TenantPolicy, usage: Op
     Tenant { tenant_id: id, name, disabled, created_at, budget, usage, pod_security_floor }
 }
 
-/// The key of the record that reserves a name.
+/// Checks that no tenant has this name, and returns the key of the record that would reserve it.
 pub(crate) fn name_is_free(view: &View, name: &str, hint: &str) -> Result<Key, Problem> {
     let key = tenant_range("tenantnames", "", name)
         .ok_or_else(|| refuse::invalid("name", "name is too long", &["1 to 128 characters"], clip(name)))?;
     if view.get(&key)?.is_some() { Err(refuse::name_taken("tenant", name, hint)) } else { Ok(key) }
 }
 
-/// All records of `resource` in the tenant range, the oldest first.
+/// Returns all records of `resource` in the tenant range (the keys outside of any cluster), the oldest first.
 pub(crate) fn all<T: DeserializeOwned>(view: &View, resource: &str) -> Result<Vec<(Key, T, Revision)>, Problem> {
     let mut found = Vec::new();
     let prefix = KeyPrefix::resource("", "quilt.sh", resource).map_err(refuse::internal)?;
@@ -55,6 +55,7 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Problem> {
     call.api.budgets.wait_for_count().await;
     call.read(|view| {
         call.operator(view)?;
+
         let tenants = all(view, "tenants")?.into_iter().map(|(_, tenant, _)| render(call, view, tenant));
         let tenants = tenants.collect::<Result<Vec<_>, _>>()?;
         Ok(Reply::ok(&Tenants { tenants, budgets_enforced: Some(are_budgets_enforced(view)?) }))
@@ -62,10 +63,11 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Problem> {
     .await
 }
 
-/// Every key of the tenant may ask, because a full budget refuses the writes of all of them.
+/// Shows a tenant to itself. Every key of the tenant may ask, because a full budget refuses the writes of all keys.
 pub(crate) async fn show_own(call: &Call<'_>) -> Result<Reply, Problem> {
     call.check(|view| call.tenant(view)).await?;
     call.api.budgets.wait_for_count().await;
+
     call.read(|view| {
         let (record, ..) = find_tenant(view, &call.tenant(view)?.id)?;
         Ok(Reply::ok(&OwnTenant { tenant: render(call, view, record)?, budgets_enforced: are_budgets_enforced(view)? }))
@@ -76,11 +78,13 @@ pub(crate) async fn show_own(call: &Call<'_>) -> Result<Reply, Problem> {
 pub(crate) async fn create(call: &Call<'_>, body: &Map<String, Value>) -> Result<Reply, Problem> {
     call.check(|view| call.operator(view)).await?;
     let NewTenant { name } = fields::read(body)?;
-    of_length("name", &name, 128)?;
+    check_length("name", &name, 128)?;
+
     let id = fresh_id();
     let key_id = fresh_id();
     let secret = Secret::generate(SecretKind::ApiKey);
     let created_at = call.replica().wall_ms() / 1000;
+
     let written = call
         .write(|view| {
             let mut compares = call.operator(view)?;
@@ -90,23 +94,27 @@ pub(crate) async fn create(call: &Call<'_>, body: &Map<String, Value>) -> Result
             let tenant_key = key("tenants", &id)?;
             let credential_key = key("credentials", secret.digest().as_str())?;
             compares.extend([&name_key, &tenant_key, &credential_key].map(Compare::absent));
+
             let tenant = TenantRecord { id: id.clone(), name: name.clone(), created_at, ..TenantRecord::default() };
             let ops = vec![
                 put_record(&tenant_key, &json!(tenant)),
                 put_record(&name_key, &json!({"tenant_id": id})),
                 put_record(&credential_key, &first_key(call, view, &id, &key_id)?),
             ];
+
             let api_key = secret.plain().to_owned();
             let answer = CreatedTenant { tenant_id: tenant.id, name: tenant.name, key_id: key_id.clone(), api_key };
             call.record_reply(WritePlan::commit(compares, ops, answer), Reply::created)
         })
         .await?;
+
     Ok(Reply::created(&written.answer))
 }
 
 pub(crate) async fn set(call: &Call<'_>, tenant: &str, body: &Map<String, Value>) -> Result<Reply, Problem> {
     call.check(|view| call.operator(view)).await?;
     let TenantChange { disabled } = fields::read(body)?;
+
     let written = call
         .write(|view| {
             let mut compares = call.operator(view)?;
@@ -114,10 +122,12 @@ pub(crate) async fn set(call: &Call<'_>, tenant: &str, body: &Map<String, Value>
             if record.disabled == disabled {
                 return Ok(WritePlan::Unchanged(render(call, view, record)?));
             }
+
             record.disabled = disabled;
             compares.push(Compare::at(&key, revision));
             Ok(WritePlan::commit(compares, vec![put_record(&key, &json!(record))], render(call, view, record)?))
         })
         .await?;
+
     Ok(Reply::ok(&written.answer))
 }

@@ -1,4 +1,4 @@
-//! `/api/admin/tenants/{t}/tokens`: issues tokens of a tenant, and revokes all of them.
+//! `/api/admin/tenants/{t}/tokens`: issues short-lived JWTs of a tenant, and revokes all of them.
 
 use quilt_api_types::tenants::{NewToken, TOKEN_TTL_SECS, Token};
 use quilt_kube_api::access::authn::issuer::TENANT_TOKENS;
@@ -19,15 +19,18 @@ pub(crate) async fn create(call: &Call<'_>, tenant: &str, body: &Map<String, Val
     call.check(|view| call.operator(view)).await?;
     let NewToken { ttl_secs } = fields::read(body)?;
     let ttl_secs = ttl_secs.unwrap_or(TOKEN_TTL_SECS);
+
     let replica = call.replica();
     call.api.store.wait_for_first_level().await;
     // The id of the control plane never changes.
     let issuer = replica.status().cluster;
+
     let written = call
         .write(|view| {
             let (sender, mut compares) = call.admin_key(view)?;
             let (record, tenant_key, revision) = find_tenant(view, tenant)?;
             let ttl_secs = in_range("ttl_secs", ttl_secs, 60, TTL_SECS_MAX.cast_signed())?.unsigned_abs();
+
             let wall_ms = replica.wall_ms();
             let cluster_ms = replica.cluster_time_ms();
             let bound = sender.bound.as_deref();
@@ -42,7 +45,8 @@ pub(crate) async fn create(call: &Call<'_>, tenant: &str, body: &Map<String, Val
             };
             let token = new.sign(&signer).map_err(refuse::internal)?;
             let answer = Token { token, expires_at: new.expires_at() };
-            // Most tokens change nothing. The reply to a request with an idempotency key is stored.
+
+            // Usually nothing is written: only a new signing key, or the reply to a request with an idempotency key.
             let plan = if signer.ops.is_empty() && call.idempotency.is_none() {
                 WritePlan::Unchanged(answer)
             } else {
@@ -53,18 +57,21 @@ pub(crate) async fn create(call: &Call<'_>, tenant: &str, body: &Map<String, Val
             call.record_reply(plan, Reply::created)
         })
         .await?;
+
     Ok(Reply::created(&written.answer))
 }
 
-/// Begins a new epoch: tokens of earlier ones are refused.
+/// Increments the tenant's token epoch. Tokens of earlier epochs are refused.
 pub(crate) async fn revoke_all(call: &Call<'_>, tenant: &str) -> Result<Reply, Problem> {
     call.write(|view| {
         let mut compares = call.operator(view)?;
         let (mut record, key, revision) = find_tenant(view, tenant)?;
+
         record.token_epoch += 1;
         compares.push(Compare::at(&key, revision));
         Ok(WritePlan::commit(compares, vec![put_record(&key, &json!(record))], ()))
     })
     .await?;
+
     Ok(Reply::success())
 }

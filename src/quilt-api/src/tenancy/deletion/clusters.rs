@@ -1,4 +1,5 @@
-//! Deletes and undeletes clusters, and lists the deleted ones.
+//! Deletes and undeletes clusters, and lists the deleted ones. A deleted cluster is *kept* for a day, during which it
+//! can be undeleted, unless it is deleted *for good*.
 
 use quilt_api_types::clusters::{DeletedCluster, DeletedClusters, Undelete};
 use quilt_kube_api::Api;
@@ -14,13 +15,13 @@ use serde_json::{Map, Value, json};
 use super::kept::{self, KEPT_SECS, Kept, KeptCluster};
 use super::{Deletion, MARKS, commit, keep_since, kept_secs, record_key};
 use crate::request::call::Call;
-use crate::request::fields::{self, of_length};
+use crate::request::fields::{self, check_length};
 use crate::response::refuse;
 use crate::response::reply::Reply;
 use crate::tenancy::admin::policies;
 use crate::tenancy::clusters::{name_is_free, render};
 
-/// Most deleted clusters that are kept for a tenant.
+/// The maximum number of deleted clusters that are kept for a tenant.
 pub(crate) const KEPT_MAX: usize = 100;
 
 impl Kept<KeptCluster> {
@@ -29,10 +30,11 @@ impl Kept<KeptCluster> {
         deletion.answer.push(self.id().to_owned());
     }
 
-    /// Enters it into the directory again, as `cluster`.
+    /// Enters the cluster into the directory again, with the record `cluster`.
     pub(super) fn undelete<A>(&self, cluster: &Cluster, change: &mut Change<A>) -> Result<(), Problem> {
         let key = record_key("clusters", "", self.id())?;
         let name_key = record_key("clusternames", &cluster.tenant_id, &cluster.name)?;
+
         self.remove(change);
         change.compares.push(Compare::absent(&name_key));
         change.ops.extend([
@@ -44,7 +46,7 @@ impl Kept<KeptCluster> {
     }
 }
 
-/// Removes a cluster from the directory. Without `kept` that is for good.
+/// Removes a cluster from the directory. If `kept` is `None`, the cluster is deleted for good.
 pub(super) fn leave_directory(
     entry: &Entry,
     kept: Option<KeptCluster>,
@@ -57,6 +59,7 @@ pub(super) fn leave_directory(
         Op::delete(&record_key("clusternames", tenant_id, name)?),
         put_record(&record_key(MARKS, "", id)?, &json!({"id": id})),
     ]);
+
     match kept {
         Some(kept) => {
             let key = record_key(DELETED_CLUSTERS, tenant_id, id)?;
@@ -67,7 +70,7 @@ pub(super) fn leave_directory(
     Ok(())
 }
 
-/// Deletes one cluster. If it is kept, clusters that its tenant has deleted earlier make room for it.
+/// Plans the deletion of one cluster. If it is kept, clusters that its tenant has deleted earlier make room for it.
 pub(super) fn plan_deletion(
     api: &Api,
     view: &View,
@@ -76,30 +79,35 @@ pub(super) fn plan_deletion(
 ) -> Result<Deletion, Problem> {
     let mut deletion = Deletion { compares: Vec::new(), ops: Vec::new(), answer: Vec::new() };
     let Cluster { id, tenant_id, .. } = &entry.cluster;
+
     if keep_since.is_some() {
         let budget = TenantPolicy::read(view, tenant_id)?.budget_of(tenant_id);
         let bytes_left = budget.bytes.filter(|bytes| *bytes >= 0).unwrap_or(i64::MAX) - api.budgets.cluster_bytes(id);
-        let mut earlier = kept::clusters_of(api, view, tenant_id)?;
-        // Test runs must not displace a cluster that was meant to stay.
+        let mut earlier = kept::list_kept_clusters(api, view, tenant_id)?;
+        // Clusters with a time to live go first, so that test runs do not displace a cluster that was meant to stay.
         earlier.sort_by_key(|kept| kept.value.cluster.expiry.is_some());
         for excess in kept::find_excess(api, earlier, KEPT_MAX - 1, bytes_left) {
             excess.delete_for_good(&mut deletion);
         }
     }
+
     let keep = |deleted_at| KeptCluster { cluster: entry.cluster.clone(), deleted_at, with_tenant: false };
     leave_directory(entry, keep_since.map(keep), &mut deletion)?;
     Ok(deletion)
 }
 
 fn find(api: &Api, view: &View, tenant: &str, id: &str) -> Result<Option<Kept<KeptCluster>>, Problem> {
-    Ok(kept::clusters_of(api, view, tenant)?.into_iter().find(|kept| kept.id() == id))
+    Ok(kept::list_kept_clusters(api, view, tenant)?.into_iter().find(|kept| kept.id() == id))
 }
 
 pub(crate) async fn delete(call: &Call<'_>, id: &str, query: &str) -> Result<Reply, Problem> {
     call.check(|view| call.tenant(view)).await?;
     let keep_since = keep_since(call, query).await?;
+
     commit(call, |view| {
         let tenant = call.tenant(view)?;
+
+        // `?now=true` also applies to a cluster that is deleted already.
         if keep_since.is_none()
             && let Some(kept) = find(call.api, view, &tenant.id, id)?
         {
@@ -107,15 +115,18 @@ pub(crate) async fn delete(call: &Call<'_>, id: &str, query: &str) -> Result<Rep
             kept.delete_for_good(&mut deletion);
             return Ok(deletion);
         }
+
         let (_, entry) = call.tenant_cluster(view, id)?;
         if entry.cluster.id == ClusterId::built_in().as_str() {
             return Err(refuse::with(Code::BuiltIn, "the built-in cluster cannot be deleted"));
         }
+
         let mut deletion = plan_deletion(call.api, view, &entry, keep_since)?;
         deletion.compares.extend(tenant.compares);
         Ok(deletion)
     })
     .await?;
+
     Ok(Reply::success())
 }
 
@@ -123,9 +134,12 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Problem> {
     call.check(|view| call.tenant(view)).await?;
     let kept_secs = kept_secs(call).await;
     call.api.budgets.wait_for_count().await;
+
     call.read(|view| {
         let tenant = call.tenant(view)?;
-        let kept = kept::clusters_of(call.api, view, &tenant.id)?.into_iter().filter(|kept| tenant.sees(kept.id()));
+
+        let kept =
+            kept::list_kept_clusters(call.api, view, &tenant.id)?.into_iter().filter(|kept| tenant.sees(kept.id()));
         let clusters = kept.map(|kept| {
             let KeptCluster { cluster: Cluster { id, name, .. }, deleted_at, .. } = kept.value;
             let bytes = call.api.budgets.cluster_bytes(&id);
@@ -138,12 +152,15 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Problem> {
 
 pub(crate) async fn undelete(call: &Call<'_>, id: &str, body: &Map<String, Value>) -> Result<Reply, Problem> {
     let Undelete { name } = fields::read(body)?;
+
     let plan = |view: &View| {
         let tenant = call.tenant(view)?;
         let kept = find(call.api, view, &tenant.id, id)?.ok_or_else(|| refuse::not_found("deleted cluster"))?;
+
         let name = name.clone().unwrap_or_else(|| kept.value.cluster.name.clone());
-        of_length("name", &name, 128)?;
+        check_length("name", &name, 128)?;
         name_is_free(view, &tenant.id, &name, "give it another name: quiltd cluster undelete CLUSTER --name NAME")?;
+
         let (TenantPolicy { pod_security_floor, .. }, same_policy) = policies::read(view, &tenant.id)?;
         let cluster = Cluster { name, pod_security_floor, expiry: None, ..kept.value.cluster.clone() };
         let mut change = Change { compares: tenant.compares, ops: Vec::new(), answer: render(&cluster) };
@@ -151,5 +168,6 @@ pub(crate) async fn undelete(call: &Call<'_>, id: &str, body: &Map<String, Value
         kept.undelete(&cluster, &mut change)?;
         call.record_reply(WritePlan::Commit(change), Reply::ok)
     };
+
     Ok(Reply::ok(&call.write(plan).await?.answer))
 }

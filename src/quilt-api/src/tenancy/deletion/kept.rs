@@ -1,4 +1,4 @@
-//! [`Kept`]: the expiring records from which clusters and tenants are undeleted.
+//! [`Kept`]: the records from which deleted clusters and tenants are undeleted. They expire after [`KEPT_SECS`].
 
 use quilt_kube_api::Api;
 use quilt_kube_api::http::problem::Problem;
@@ -14,7 +14,7 @@ use crate::response::refuse;
 
 pub(super) const KEPT_SECS: u64 = 24 * 3600;
 
-/// As stored. It has no field `tenant_id`, so it counts for no budget.
+/// The stored form of a deleted cluster. It has no top-level field `tenant_id`, so it counts for no budget.
 #[derive(Serialize, Deserialize)]
 pub(super) struct KeptCluster {
     pub(super) cluster: Cluster,
@@ -24,11 +24,12 @@ pub(super) struct KeptCluster {
     pub(super) with_tenant: bool,
 }
 
+/// A kept record that has been read, with its key and revision.
 pub(super) struct Kept<T> {
     key: Key,
     revision: Revision,
     pub(super) value: T,
-    /// Unix seconds. It moves when cluster time has stood still, as it does in a backup.
+    /// When the record expires, in Unix seconds. This moves when cluster time has stood still, as it does in a backup.
     pub(super) until: u64,
 }
 
@@ -41,17 +42,19 @@ impl<T> Kept<T> {
         Compare::at(&self.key, self.revision)
     }
 
-    /// Of an undelete, a deletion for good and the expiry, only the first gets the record.
+    /// Deletes the record, with a precondition, so that only the first of an undelete, a deletion for good and the
+    /// expiry succeeds.
     pub(super) fn remove<A>(&self, change: &mut Change<A>) {
         change.compares.push(self.unchanged());
         change.ops.push(Op::delete(&self.key));
     }
 }
 
-/// The records under `prefix` that have not expired, the last deleted first.
+/// Reads the records under `prefix` that have not expired, the last deleted first.
 pub(super) fn read<T: DeserializeOwned>(api: &Api, view: &View, prefix: &KeyPrefix) -> Result<Vec<Kept<T>>, Problem> {
     let now_ms = api.replica.cluster_time_ms();
     let wall_ms = api.replica.wall_ms();
+
     let mut found = Vec::new();
     for (key, record) in read_oldest_first(view, prefix)?.into_iter().rev() {
         if let Some(left_ms) = record.expires_at_ms.checked_sub(now_ms) {
@@ -66,26 +69,28 @@ pub(crate) fn prefix(resource: &str) -> Result<KeyPrefix, Problem> {
     KeyPrefix::resource("", "quilt.sh", resource).map_err(refuse::internal)
 }
 
-pub(super) fn clusters_of(api: &Api, view: &View, tenant: &str) -> Result<Vec<Kept<KeptCluster>>, Problem> {
+pub(super) fn list_kept_clusters(api: &Api, view: &View, tenant: &str) -> Result<Vec<Kept<KeptCluster>>, Problem> {
     let Ok(prefix) = KeyPrefix::namespace("", "quilt.sh", DELETED_CLUSTERS, tenant) else { return Ok(Vec::new()) };
     read(api, view, &prefix)
 }
 
-/// Keeps each of `clusters` in turn that still fits into the limits, and returns the others.
+/// Goes through `clusters` in order, lets each one stay that still fits into the limits, and returns the rest.
 pub(super) fn find_excess(
     api: &Api,
-    mut clusters: Vec<Kept<KeptCluster>>,
+    clusters: Vec<Kept<KeptCluster>>,
     mut count_left: usize,
     mut bytes_left: i64,
 ) -> Vec<Kept<KeptCluster>> {
-    clusters.retain(|kept| {
+    let mut excess = Vec::new();
+    for kept in clusters {
         let bytes = api.budgets.cluster_bytes(kept.id());
-        let fits = count_left > 0 && bytes <= bytes_left;
-        if fits {
+        if count_left > 0 && bytes <= bytes_left {
             count_left -= 1;
             bytes_left -= bytes;
+        } else {
+            excess.push(kept);
         }
-        !fits
-    });
-    clusters
+    }
+
+    excess
 }

@@ -1,8 +1,13 @@
-//! Deletes and undeletes clusters and tenants (decision 60).
+//! Deletes and undeletes clusters and tenants.
 //!
-//! A deleted cluster leaves the directory and gets a *mark*, which says that its data has to be dropped. While it also
-//! has a [`kept`] record, the drop waits and the cluster can be undeleted. That record expires by itself. A mark without
-//! it is final, so whoever sees one may drop the data, on any replica and any number of times.
+//! A deleted cluster leaves the directory of clusters and gets a *mark*, a record which says that its data has to be
+//! dropped. While it also has a *kept* record, the drop waits and the cluster can be undeleted. The kept record expires
+//! by itself. A mark without a kept record is final, so any replica that sees one may drop the data, any number of
+//! times.
+//!
+//! - `clusters`, `tenants`: the routes that delete, list and undelete.
+//! - `kept`: the kept records.
+//! - `sweep`: the leader's loops, which delete expired clusters and drop data.
 
 pub(crate) mod clusters;
 pub(crate) mod kept;
@@ -19,10 +24,10 @@ use crate::request::call::Call;
 use crate::request::query::query_value;
 use crate::response::refuse::{self, clip};
 
-/// Resource of the marks.
+/// The resource of the marks.
 const MARKS: &str = "doomedclusters";
 
-/// Its answer is the ids of the clusters that it deletes for good.
+/// A transaction that deletes clusters or a tenant. Its answer is the ids of the clusters that it deletes for good.
 type Deletion = Change<Vec<String>>;
 
 pub(crate) fn record_key(resource: &str, namespace: &str, name: &str) -> Result<Key, Problem> {
@@ -35,16 +40,21 @@ pub(crate) async fn is_active(call: &Call<'_>, feature: Feature) -> bool {
     call.has_feature(Feature::LevelInData).await && call.replica().is_active(feature)
 }
 
-/// For how long what is deleted now is kept.
+/// Returns how long a cluster or tenant that is deleted now can be undeleted.
 async fn kept_secs(call: &Call<'_>) -> u64 {
     if is_active(call, Feature::Undelete).await { kept::KEPT_SECS } else { 0 }
 }
 
-/// The time of the deletion in Unix seconds, or `None` if nothing is to be kept.
+/// Returns the time of the deletion in Unix seconds, or `None` if the deletion is for good.
 async fn keep_since(call: &Call<'_>, query: &str) -> Result<Option<u64>, Problem> {
     match query_value(query, "now") {
         Some("true") => Ok(None),
-        None | Some("false") => Ok((kept_secs(call).await > 0).then(|| call.replica().wall_ms() / 1000)),
+        None | Some("false") => {
+            if kept_secs(call).await == 0 {
+                return Ok(None);
+            }
+            Ok(Some(call.replica().wall_ms() / 1000))
+        }
         Some(other) => Err(refuse::invalid("now", "now must be true or false", &["true", "false"], clip(other))),
     }
 }
@@ -53,11 +63,13 @@ fn is_disk_full(problem: &Problem) -> bool {
     problem.code() == 429 && problem.to_string().contains(DISK_RESERVE)
 }
 
-/// The cure is in the message, because clients that wait for room show no hint.
+/// Explains a deletion that a full disk has refused. The advice is in the message, because clients that wait for room
+/// show no hint.
 fn explain_full_disk(problem: Problem) -> Problem {
     if !is_disk_full(&problem) {
         return problem;
     }
+
     let message = format!(
         "the disk of a replica is too full to keep this for an undelete (limit {DISK_RESERVE}); make room, or delete it \
          for good with --now or ?now=true"
@@ -66,9 +78,10 @@ fn explain_full_disk(problem: Problem) -> Problem {
     problem.with_envelope(envelope)
 }
 
-/// Commits a deletion, and drops what it does not keep.
+/// Commits a deletion, and drops the data of the clusters that it deletes for good.
 async fn commit(call: &Call<'_>, plan: impl Fn(&View) -> Result<Deletion, Problem>) -> Result<(), Problem> {
     let written = call.write(|view| plan(view).map(WritePlan::Commit)).await.map_err(explain_full_disk)?;
+
     for cluster in written.answer {
         sweep::drop_data(call.replica(), &cluster, call.remaining()).await;
     }

@@ -1,4 +1,5 @@
-//! The leader's part: deletes clusters whose time to live has ended, and drops the data of those that are not kept.
+//! The leader's loops for deleted clusters. One deletes clusters whose time to live has ended. The other drops the data
+//! of deleted clusters that are no longer *kept* for an undelete.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -24,10 +25,10 @@ use crate::response::refuse;
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 const DROP_INTERVAL: Duration = Duration::from_secs(10);
 const DEADLINE: Duration = Duration::from_secs(10);
-/// So much is kept even on a full disk, which dropping it would not cure.
+/// This much data of deleted clusters is kept even on a full disk, because dropping it would not help.
 const FULL_DISK_BYTES_MAX: i64 = 16 << 20;
 
-/// Works whenever this replica leads, until `stop` completes.
+/// Runs both loops whenever this replica leads, until `stop` completes.
 pub async fn sweep_clusters(api: Arc<Api>, stop: impl Future<Output = ()>) {
     let api = &*api;
     let lead = |_| async move {
@@ -49,10 +50,13 @@ async fn keep_expiring(api: &Api) {
 async fn keep_dropping(api: &Api) {
     loop {
         tokio::time::sleep(DROP_INTERVAL).await;
+
         let members = api.replica.status().members;
         let is_full = members.iter().any(|member| member.voter && member.disk_room > Some(Room::Enough));
         let shrunk = if is_full { shrink_kept(api, FULL_DISK_BYTES_MAX).await } else { Ok(()) };
-        if let Err(error) = finish_drops(&api.replica, &api.replica.own_view()).await.and(shrunk) {
+
+        let dropped = finish_drops(&api.replica, &api.replica.own_view()).await;
+        if let Err(error) = dropped.and(shrunk) {
             tracing::warn!(%error, "cannot drop the data of deleted clusters; retrying later");
         }
     }
@@ -66,15 +70,19 @@ pub(crate) struct Expiring {
 }
 
 impl Expiring {
-    /// `now_ms` is cluster time.
+    /// Deletes the clusters whose time to live has ended at the cluster time `now_ms`.
     pub(crate) async fn delete_due(&mut self, api: &Api, now_ms: u64) -> Result<(), Problem> {
         let view = api.replica.own_view();
-        if directory::prefix().zip(self.listed).is_none_or(|(prefix, listed)| !view.is_unchanged(&prefix, listed)) {
+        let is_outdated =
+            directory::prefix().zip(self.listed).is_none_or(|(prefix, listed)| !view.is_unchanged(&prefix, listed));
+        if is_outdated {
             self.clusters = list_clusters(&view, |cluster| cluster.expiry.is_some())?;
         }
         self.listed = Some(view.revision());
+
         for cluster in &self.clusters {
             if cluster.expiry.is_some_and(|expiry| expiry.cluster_ms <= now_ms) {
+                // On a full disk the cluster cannot be kept, so it is deleted for good.
                 match delete_expired(api, cluster, Some(api.replica.wall_ms() / 1000)).await {
                     Err(problem) if is_disk_full(&problem) => delete_expired(api, cluster, None).await?,
                     other => other?,
@@ -93,8 +101,10 @@ async fn delete_expired(api: &Api, cluster: &Cluster, keep_since: Option<u64>) -
         }
         _ => Ok(WritePlan::Unchanged(Vec::new())),
     };
+
     let until = Instant::now() + DEADLINE;
-    if plan_and_commit(&api.replica, until, DryRun::Off, plan, refuse::contended).await?.last.is_some() {
+    let outcome = plan_and_commit(&api.replica, until, DryRun::Off, plan, refuse::contended).await?;
+    if outcome.last.is_some() {
         tracing::info!(
             cluster = cluster.id,
             tenant = cluster.tenant_id,
@@ -104,10 +114,11 @@ async fn delete_expired(api: &Api, cluster: &Cluster, keep_since: Option<u64>) -
     Ok(())
 }
 
-/// Deletes the largest kept clusters for good, until the others have `bytes_max` together.
+/// Deletes the largest kept clusters for good, until the rest have at most `bytes_max` together.
 pub(crate) async fn shrink_kept(api: &Api, bytes_max: i64) -> Result<(), Problem> {
     let mut all = kept::read::<KeptCluster>(api, &api.replica.own_view(), &kept::prefix(DELETED_CLUSTERS)?)?;
     all.sort_by_cached_key(|kept| api.budgets.cluster_bytes(kept.id()));
+
     for excess in kept::find_excess(api, all, usize::MAX, bytes_max) {
         let mut deletion = Deletion { compares: Vec::new(), ops: Vec::new(), answer: Vec::new() };
         excess.delete_for_good(&mut deletion);
@@ -125,6 +136,7 @@ pub(crate) async fn shrink_kept(api: &Api, bytes_max: i64) -> Result<(), Problem
 pub(crate) async fn finish_drops(replica: &Replica, view: &View) -> Result<(), Problem> {
     let kept = view.revisions(&kept::prefix(DELETED_CLUSTERS)?)?;
     let kept: HashSet<&str> = kept.iter().map(|(key, _)| key.parts().name).collect();
+
     for (mark, _) in view.revisions(&kept::prefix(MARKS)?)? {
         let cluster = mark.parts().name;
         if !kept.contains(cluster) {
@@ -134,13 +146,16 @@ pub(crate) async fn finish_drops(replica: &Replica, view: &View) -> Result<(), P
     Ok(())
 }
 
-/// Drops the data of a cluster that is neither in the directory nor kept, and then its mark. After an error,
-/// [`finish_drops`] tries again.
+/// Drops the data of a cluster that is neither in the directory nor kept, and then the mark that asks for this. After
+/// an error, [`finish_drops`] tries again.
 pub(crate) async fn drop_data(replica: &Replica, cluster: &str, deadline: Duration) {
     let request = DropClusterRequest { cluster: cluster.to_owned() };
     if let Err(error) = replica.request_leader(&request, deadline).await {
         tracing::warn!(%error, cluster, "cannot delete the data of a deleted cluster; retrying later");
-    } else if let Some(key) = tenant_range(MARKS, "", cluster)
+        return;
+    }
+
+    if let Some(key) = tenant_range(MARKS, "", cluster)
         && let Err(error) = replica.propose(Txn::new(vec![], vec![Op::delete(&key)]), deadline).await
     {
         tracing::debug!(?error, cluster, "cannot delete the record of a finished cluster deletion; retrying later");

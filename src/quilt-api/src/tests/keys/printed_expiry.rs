@@ -1,5 +1,6 @@
-//! A credential ends at its printed expiry even if cluster time has stood still, as it does in a backup and while all
-//! replicas are stopped.
+//! Tests that a credential ends at the expiry that its creator was shown, in wall-clock time. That holds even if
+//! *cluster time* (the clock of the replicated state) has stood still, as it does in a backup and while all replicas
+//! are stopped.
 
 use quilt_kube_api::access::authn::token::internal;
 use quilt_kube_api::access::authn::{Digest, PresentedKeys};
@@ -26,7 +27,7 @@ async fn set_field(plane: &Plane, key: &Key, field: &str, value: Value) {
     write(plane, put_record(key, &record)).await;
 }
 
-/// Returns an API key for a day of cluster time, and the key of its record.
+/// Creates an API key that is valid for a day of cluster time. Returns its secret, and the key of its record.
 async fn create_key(plane: &Plane) -> (String, Key) {
     let created = plane.tenant("POST", "/api/keys", json!({"ttl_secs": 86_400})).await.expect(201);
     let secret = text(&created["api_key"]);
@@ -57,7 +58,7 @@ async fn wall_time_refuses_a_key_but_does_not_delete_it() {
     set_field(&plane, &record, "expires_at", json!(1)).await;
     plane.send("GET", "/api/clusters", &[("X-Api-Key", &secret)], "").await.refused(401, "UNAUTHORIZED");
 
-    // This deletes the keys that have expired in cluster time.
+    // Creating a key deletes the keys that have expired in cluster time.
     create_key(&plane).await;
     assert!(plane.view().await.get(&record).expect("readable").is_some());
 }

@@ -1,4 +1,4 @@
-//! Keys and join tokens that a tenant token or a key with an expiry has created.
+//! Tests the keys and join tokens that a short-lived credential (a tenant token, or a key with an expiry) has created.
 
 use quilt_kube_api::access::authn::PresentedKeys;
 use serde_json::{Value, json};
@@ -16,13 +16,14 @@ fn text<'a>(answer: &'a Value, field: &str) -> &'a str {
     answer[field].as_str().expect("a text")
 }
 
-/// Keys, the keys of these, and their join tokens expire with the first credential, and are revoked with it.
+/// Keys, the keys that those create, and their join tokens expire with the first credential, and are revoked with it.
 #[tokio::test]
 async fn what_a_short_lived_credential_creates_ends_with_it() {
     let plane = Plane::start().await;
     let token = plane.operator("POST", TOKENS, json!({"ttl_secs": 600})).await.expect(201);
     let key = plane.tenant("POST", "/api/keys", json!({"ttl_secs": 600})).await.expect(201);
     let of_key = format!("/api/admin/tenants/default/keys/{}", text(&key, "key_id"));
+
     for (first, field, revocation) in [(&token, "token", TOKENS), (&key, "api_key", of_key.as_str())] {
         let child = send(&plane, text(first, field), "POST", "/api/keys", "{}").await.expect(201);
         let longer = r#"{"role": "admin", "ttl_secs": 86400}"#;
@@ -31,10 +32,13 @@ async fn what_a_short_lived_credential_creates_ends_with_it() {
         let join =
             send(&plane, text(&grandchild, "api_key"), "POST", JOIN_TOKENS, r#"{"ttl_secs": 86400, "max_uses": 2}"#);
         let join = join.await.expect(201);
+
         let end = |made: &Value| made["expires_at"].as_u64().expect("a time");
-        assert_eq!((end(&child), end(&grandchild)), (end(first), end(first)));
+        assert_eq!(end(&child), end(first));
+        assert_eq!(end(&grandchild), end(first));
         assert!(end(&shorter.expect(201)) < end(first), "{join}");
         assert!(end(&join) < end(first) + 60, "{join}");
+
         let later = PresentedKeys::of_text(text(&child, "api_key"), plane.replica.cluster_time_ms() + 600_000);
         assert!(later.authenticate(&plane.view().await, |_| true).expect("read").is_none());
         plane.try_register("default", text(&join, "join_token"), registration(field)).await.expect(201);
@@ -52,20 +56,23 @@ async fn what_a_short_lived_credential_creates_ends_with_it() {
     }
 }
 
-/// A key that does not expire creates keys that outlive it, so that it can be replaced. A token cannot get them by
-/// repeating the request, and chains of short-lived keys are limited.
+/// A key that does not expire creates keys that outlive it, so that it can be replaced. A token cannot get those keys
+/// by repeating the request, and chains of short-lived keys are limited.
 #[tokio::test]
 async fn only_a_lasting_key_creates_lasting_keys() {
     let plane = Plane::start().await;
     let old = plane.tenant("POST", "/api/keys", json!({})).await.expect(201);
     let token = plane.operator("POST", TOKENS, json!({})).await.expect(201);
+
     let mut made = Vec::new();
     for credential in [text(&old, "api_key"), text(&token, "token")] {
         let bearer = format!("Bearer {credential}");
         let headers = [("Authorization", bearer.as_str()), ("Idempotency-Key", "same")];
         made.push(plane.send("POST", "/api/keys", &headers, "{}").await.expect(201));
     }
-    assert_eq!((&made[0]["expires_at"], &made[1]["expires_at"]), (&Value::Null, &token["expires_at"]));
+    assert_eq!(made[0]["expires_at"], Value::Null);
+    assert_eq!(made[1]["expires_at"], token["expires_at"]);
+
     plane.tenant("DELETE", &format!("/api/keys/{}", text(&old, "key_id")), Value::Null).await.expect(200);
     send(&plane, text(&made[0], "api_key"), "GET", "/api/clusters", "").await.expect(200);
 

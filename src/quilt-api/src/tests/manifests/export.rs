@@ -1,4 +1,5 @@
-//! An export has what users have asked for, and nothing that the cluster has added.
+//! Tests that the export of an application contains the fields that users have applied, and none that the cluster has
+//! added.
 
 use quilt_kube_api::store::{PODS, ResourceKind, StoredObject};
 use quilt_objects::codec::record::put_back;
@@ -9,7 +10,7 @@ use quilt_values::{field, manifest};
 use super::*;
 use crate::tests::LONG;
 
-/// Each field whose name ends with `?` is left out at random.
+/// Templates of objects. Each field whose name ends with `?` is left out at random.
 const OBJECTS: &str = r#"
 {apiVersion: v1, kind: Namespace, metadata: {name: default, labels: {team: a}}}
 ---
@@ -45,37 +46,44 @@ const OBJECTS: &str = r#"
   aggregationRule: {clusterRoleSelectors: [{matchLabels: {a: b}}]}}
 "#;
 
+/// Fills in a template: keeps each optional field with a probability of one half.
 fn choose(value: &Value, rng: &mut Rng) -> Value {
     match value {
         Value::Array(items) => items.iter().map(|item| choose(item, rng)).collect(),
         Value::Object(map) => {
-            let chosen = |(key, value): (&String, &Value)| {
-                (!key.ends_with('?') || rng.percent(50))
-                    .then(|| (key.trim_end_matches('?').to_owned(), choose(value, rng)))
-            };
-            map.iter().filter_map(chosen).collect()
+            let mut chosen = serde_json::Map::new();
+            for (key, value) in map {
+                let is_optional = key.ends_with('?');
+                if !is_optional || rng.percent(50) {
+                    chosen.insert(key.trim_end_matches('?').to_owned(), choose(value, rng));
+                }
+            }
+            Value::Object(chosen)
         }
         _ => value.clone(),
     }
 }
 
-fn sorted(mut objects: Vec<Value>) -> Vec<Value> {
+fn sorted_by_kind(mut objects: Vec<Value>) -> Vec<Value> {
     objects.sort_by_key(|object| object["kind"].to_string());
     objects
 }
 
 impl World {
+    /// Exports the application `shop`. Returns the manifest's text and its objects.
     async fn export(&self, cluster: &str) -> (String, Vec<Value>) {
         let body = json!({"cluster_id": cluster, "application": "shop", "include_secrets": true});
         let text = self.post("export", body).await.expect(200)["output"].as_str().expect("text").to_owned();
+
         let objects = manifest::read(&text).expect("a manifest").into_iter().map(|document| document.parsed.value);
-        (text, sorted(objects.collect()))
+        (text, sorted_by_kind(objects.collect()))
     }
 
     /// Changes an object as controllers do: without a record of who owns the fields.
-    async fn control(&self, key: Key, change: impl FnOnce(&mut Value)) {
+    async fn change_as_controller(&self, key: Key, change: impl FnOnce(&mut Value)) {
         let record = self.next().view().await.get(&key).expect("readable").expect("it exists");
         let mut object = StoredObject::parse(key, &record).expect("an object");
+
         change(&mut object.value);
         self.next().replica.propose(Txn::new(vec![], vec![Op::from(put_back(&object))]), LONG).await.expect("written");
     }
@@ -83,19 +91,22 @@ impl World {
     /// Binds the claim and places the Pod.
     async fn bind(&self) {
         let key = |resource, namespace| Key::new(&self.cluster, "", resource, namespace, "books").expect("a key");
-        self.control(key("persistentvolumes", ""), |volume| {
+
+        self.change_as_controller(key("persistentvolumes", ""), |volume| {
             volume["spec"]["claimRef"] = json!({"namespace": "default", "name": "books", "uid": "u"});
             field::set(volume, &["metadata", "annotations", "pv.kubernetes.io/bound-by-controller"], "yes");
             field::push(volume, &["metadata", "finalizers"], "kubernetes.io/pv-protection");
         })
         .await;
-        self.control(key("persistentvolumeclaims", "default"), |claim| {
+
+        self.change_as_controller(key("persistentvolumeclaims", "default"), |claim| {
             claim["spec"]["volumeName"] = json!("books");
             field::fill(&mut claim["spec"], "storageClassName", "local-path");
             field::set(claim, &["metadata", "annotations", "volume.kubernetes.io/selected-node"], "edge");
         })
         .await;
-        self.control(self.key(PODS, "p"), |pod| pod["spec"]["nodeName"] = json!("edge")).await;
+
+        self.change_as_controller(self.key(PODS, "p"), |pod| pod["spec"]["nodeName"] = json!("edge")).await;
     }
 
     fn key(&self, kind: ResourceKind, name: &str) -> Key {
@@ -103,7 +114,8 @@ impl World {
     }
 }
 
-/// The export equals the manifest, changes nothing where it comes from, and is the same again from another cluster.
+/// The export equals the manifest. Applying the export changes nothing in its own cluster, and another cluster to which
+/// it is applied exports the same text.
 #[tokio::test]
 async fn an_export_is_what_was_applied() {
     let templates = manifest::read(OBJECTS).expect("a manifest");
@@ -113,26 +125,31 @@ async fn an_export_is_what_was_applied() {
         let mut objects: Vec<Value> = templates.iter().map(|document| choose(&document.parsed.value, rng)).collect();
         let report = world.apply_objects(&json!(objects), json!({})).await;
         assert_eq!(report["status"], "succeeded", "seed {seed}: {report}");
+
         world.bind().await;
         let (text, exported) = world.export(&world.cluster).await;
         for object in &mut objects {
             field::set(object, &["metadata", "labels", "quilt.sh/application"], "shop");
         }
         assert_eq!(exported.len(), objects.len());
-        for (exported, applied) in exported.iter().zip(sorted(objects)) {
+        for (exported, applied) in exported.iter().zip(sorted_by_kind(objects)) {
             assert_eq!(*exported, applied, "seed {seed}");
         }
+
         let again = world.apply(&text, json!({"prune": true})).await;
         assert_eq!(again["summary"]["unchanged"], exported.len(), "seed {seed}: {again}");
+
         let other = world.next().cluster("d", "10.43.0.0/16", 24).await;
         let copied = world.apply(&text, json!({"cluster_id": other})).await;
         assert_eq!(copied["status"], "succeeded", "seed {seed}: {copied}");
         assert_eq!(world.export(&other).await.0, text, "seed {seed}");
+
         world.next().replica.shutdown().await;
     }
 }
 
-/// What a person has changed since is exported; a debug container and an operator's copy of the label are not.
+/// Later changes by a user are exported. A debug container is not, nor an object to which an operator has copied the
+/// application's label.
 #[tokio::test]
 async fn an_export_has_later_changes() {
     const POD: &str = "/api/v1/namespaces/default/pods/p";
@@ -140,12 +157,15 @@ async fn an_export_has_later_changes() {
     let mut pod = json!({"apiVersion": "v1", "kind": "Pod", "spec": {"containers": [{"name": "a", "image": "b"}]},
         "metadata": {"name": "p", "namespace": "default", "labels": {"quilt.sh/application": "shop"}}});
     world.apply_objects(&json!([pod]), json!({})).await;
+
     world.write("PATCH", POD, &json!({"metadata": {"labels": {"a": "b"}}})).await;
     let debug = json!({"spec": {"ephemeralContainers": [{"name": "e", "image": "b"}]}});
     world.write("PATCH", &format!("{POD}/ephemeralcontainers"), &debug).await;
+
     let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "u"});
     let copy = json!({"metadata": {"name": "copy", "labels": pod["metadata"]["labels"], "ownerReferences": [owner]}});
     world.write("POST", "/api/v1/namespaces/default/secrets", &copy).await;
+
     pod["metadata"]["labels"]["a"] = json!("b");
     assert_eq!(world.export(&world.cluster).await.1, [pod]);
 }

@@ -1,4 +1,5 @@
-//! Pod Security through both APIs: refusals, warnings, and the feature level.
+//! Tests Pod Security admission through the Kubernetes API and through manifests: refusals, warnings, and the feature
+//! level that turns it on.
 
 use quilt_proto::ReplicaId;
 use quilt_raft::{Options, Parts, Replica};
@@ -27,18 +28,21 @@ fn namespace(level: &str) -> Value {
 async fn clients_get_refusals_and_warnings() {
     const NAMESPACE: &str = "/api/v1/namespaces/default";
     let world = World::start().await;
+
     for path in [format!("{NAMESPACE}?dryRun=All"), NAMESPACE.to_owned()] {
         let name = if path == NAMESPACE { "later" } else { "early" };
         world.write("POST", PODS, &pod(name)).await;
         let warnings = world.write("PATCH", &path, &namespace("baseline")).await;
-        assert!(warnings.len() == 2, "{warnings:?}");
+        assert_eq!(warnings.len(), 2, "{warnings:?}");
         assert!(warnings[1].contains("early"), "{warnings:?}");
     }
+
     let refused = world.send(&world.cluster, "POST", PODS, &pod("p")).await;
     assert_eq!(refused.expect(403)["message"], format!("pods \"p\" is forbidden: violates {HOST_PID}"));
     world.send(&world.cluster, "PATCH", NAMESPACE, &namespace("nonsense")).await.expect(422);
     let debug = json!({"spec": {"ephemeralContainers": [{"name": "e", "image": "b"}]}});
     world.send(&world.cluster, "PATCH", &format!("{PODS}/early/ephemeralcontainers"), &debug).await.expect(403);
+
     let deployments = "/apis/apps/v1/namespaces/default/deployments";
     for (method, rest) in [("POST", ""), ("PUT", "/web"), ("PATCH", "/web"), ("APPLY", "/web?fieldManager=m")] {
         let warnings = world.write(method, &format!("{deployments}{rest}"), &deployment()).await;
@@ -46,15 +50,15 @@ async fn clients_get_refusals_and_warnings() {
     }
 }
 
-/// The label counts although it comes in the same manifest.
+/// The namespace's label applies to Pods that come in the same manifest.
 #[tokio::test]
 async fn manifests_get_errors_and_warnings() {
     let world = World::start().await;
+
     let report = world.apply_objects(&json!([pod("p"), deployment(), namespace("baseline")]), json!({})).await;
-    assert_eq!(
-        (codes(&report["errors"]), codes(&report["warnings"])),
-        (vec!["FORBIDDEN"], vec!["ADOPTED", "POD_SECURITY"])
-    );
+
+    assert_eq!(codes(&report["errors"]), vec!["FORBIDDEN"]);
+    assert_eq!(codes(&report["warnings"]), vec!["ADOPTED", "POD_SECURITY"]);
     assert!(report["errors"][0]["message"].as_str().expect("text").ends_with(HOST_PID), "{report}");
 }
 
@@ -64,6 +68,7 @@ async fn labels_wait_for_their_feature_level() {
     let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
     replica.admin().initialize([(ReplicaId(1), String::new())].into()).await.expect("it has no data");
     let world = World::on(Plane::start_on(replica).await).await;
+
     for level in ["nonsense", "restricted"] {
         let report = world.apply_objects(&json!([pod(level), namespace(level)]), json!({})).await;
         assert_eq!(report["status"], "succeeded", "{report}");

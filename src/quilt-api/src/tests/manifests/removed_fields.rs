@@ -1,4 +1,5 @@
-//! A field that leaves a manifest leaves the object, and what others have added stays.
+//! Tests that a field which is removed from a manifest is removed from the object, and that fields added by other
+//! clients stay.
 
 use quilt_values::field;
 use quilt_values::well_known::LAST_APPLIED;
@@ -20,13 +21,14 @@ fn deployment() -> Value {
 }
 
 impl World {
-    /// Creates an object as a tool does.
+    /// Creates an object in the way of the client whose field manager is `tool`.
     async fn create_with(&self, tool: &str, path: &str, object: &Value) {
         let (collection, _) = path.rsplit_once('/').expect("a name");
         let mut sent = object.clone();
         if tool == "kubectl-client-side-apply" {
             field::set(&mut sent, &["metadata", "annotations", LAST_APPLIED], object.to_string());
         }
+
         let (method, path) =
             if matches!(tool, "kubectl" | "quilt-apply") { ("APPLY", path) } else { ("POST", collection) };
         self.write(method, &format!("{path}?fieldManager={tool}"), &sent).await;
@@ -50,12 +52,15 @@ async fn a_key_of_a_secret_is_removed_whoever_has_created_it() {
         let world = World::start().await;
         world.create_with(tool, SECRET, &secret(&["first", "new", "old"])).await;
         world.write("PATCH", SECRET, &json!({"stringData": {"patched": "1"}})).await;
+
         world.apply_one(&secret(&["new", "old"])).await;
         world.apply_one(&secret(&["new"])).await;
-        // No manifest has had `first` if the Secret was only created.
+
+        // A plain create records no applied fields, so the key `first` then stays.
         let expected = ["first", "new", "patched"];
         assert_eq!(world.keys_of_secret().await, expected[usize::from(tool != "kubectl-create")..], "{tool}");
         assert!(world.object(SECRET).await["metadata"]["annotations"][LAST_APPLIED].is_null());
+
         let again = world.apply_objects(&json!([secret(&["new"])]), json!({})).await;
         assert_eq!(again["summary"]["unchanged"], 1, "{tool} {again}");
     }
@@ -67,12 +72,14 @@ async fn a_secret_of_an_earlier_release_is_unchanged() {
     let mut stored = secret(&["a"]);
     stored["metadata"]["labels"] = json!({"quilt.sh/application": "shop"});
     world.create_with("quilt-apply", SECRET, &stored).await;
+
     let before = world.object(SECRET).await;
     let again = world.apply_objects(&json!([secret(&["a"])]), json!({})).await;
-    assert_eq!((&again["summary"]["unchanged"], world.object(SECRET).await), (&json!(1), before), "{again}");
+    assert_eq!(again["summary"]["unchanged"], 1, "{again}");
+    assert_eq!(world.object(SECRET).await, before, "{again}");
 }
 
-/// In the end the object is as if the second manifest had created it.
+/// After the second manifest, the object is the same as if that manifest had created it.
 #[tokio::test]
 async fn fields_go_with_their_defaults() {
     let mut full = deployment();
@@ -84,24 +91,28 @@ async fn fields_go_with_their_defaults() {
             {"name": "a", "image": "a:1", "args": ["x"], "env": [{"name": "A", "value": "1"}], "ports": [{"containerPort": 80}],
                 "livenessProbe": {"httpGet": {"port": 80}}, "resources": {"limits": {"cpu": "1"}}},
             {"name": "b", "image": "b:1"}]});
+
     let mut plain = deployment();
     plain["spec"]["strategy"] = json!({"type": "Recreate"});
     let fresh = World::start().await;
     fresh.apply_one(&plain).await;
     let expected = fresh.object(WEB).await;
+
     for tool in ["quilt-apply", "kubectl-client-side-apply", "kubectl", "helm"] {
         let world = World::start().await;
         world.create_with(tool, WEB, &full).await;
         world.write("PATCH", WEB, &json!({"metadata": {"annotations": {"theirs": "1"}}})).await;
+
         world.apply_one(&full).await;
         world.apply_one(&plain).await;
+
         let stored = world.object(WEB).await;
         assert_eq!(stored["spec"], expected["spec"], "{tool}");
         assert_eq!(stored["metadata"]["annotations"], json!({"theirs": "1"}), "{tool}");
     }
 }
 
-/// That is how `replicas` is handed to an autoscaler, or a field to an operator.
+/// Removing a shared field from the manifest is how `replicas` is handed to an autoscaler, or a field to an operator.
 #[tokio::test]
 async fn a_field_stays_while_an_autoscaler_or_another_applier_has_it() {
     let world = World::start().await;
@@ -109,10 +120,14 @@ async fn a_field_stays_while_an_autoscaler_or_another_applier_has_it() {
     world.write("PATCH", &format!("{WEB}/scale"), &json!({"spec": {"replicas": 5}})).await;
     let theirs = json!({"apiVersion": "apps/v1", "kind": "Deployment", "spec": {"minReadySeconds": 7}});
     world.write("APPLY", &format!("{WEB}?fieldManager=operator"), &theirs).await;
+
     let mut both = deployment();
-    (both["spec"]["replicas"], both["spec"]["minReadySeconds"]) = (json!(5), json!(7));
+    both["spec"]["replicas"] = json!(5);
+    both["spec"]["minReadySeconds"] = json!(7);
     world.apply_one(&both).await;
     world.apply_one(&deployment()).await;
+
     let spec = &world.object(WEB).await["spec"];
-    assert_eq!([&spec["replicas"], &spec["minReadySeconds"]], [5, 7]);
+    assert_eq!(spec["replicas"], 5);
+    assert_eq!(spec["minReadySeconds"], 7);
 }

@@ -1,4 +1,5 @@
-//! Bugs planted into watches of the Kubernetes API. They are caught by a client that keeps a list up to date by a watch.
+//! Tests bugs planted into watches of the Kubernetes API. They are caught by a client that keeps a list up to date
+//! through a watch.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +25,7 @@ enum Bug {
 }
 
 impl Bug {
-    /// What a watch from the initial state would send with this bug.
+    /// Changes the events of a watch that began with the initial state to those that a server with this bug would send.
     fn distort(self, events: &mut Vec<(String, Value)>) {
         match self {
             Self::InitialEndEarly => {
@@ -38,11 +39,12 @@ impl Bug {
     }
 }
 
-fn ends_initial_state((kind, object): &(String, Value)) -> bool {
+fn ends_initial_state(event: &(String, Value)) -> bool {
+    let (kind, object) = event;
     kind == "BOOKMARK" && object["metadata"]["annotations"]["k8s.io/initial-events-end"] == "true"
 }
 
-/// A client of one cluster's namespaces, which no controller has to do anything for.
+/// A client for the namespaces of one cluster. Namespaces are used because they need no controller.
 struct Client {
     server: Server,
     key: String,
@@ -50,7 +52,7 @@ struct Client {
 }
 
 impl Client {
-    async fn ask(&self, method: Method, rest: &str, body: Value) -> (u16, Body) {
+    async fn send(&self, method: Method, rest: &str, body: Value) -> (u16, Body) {
         let request = Request::builder()
             .method(method)
             .uri(format!("{}{rest}", self.path))
@@ -63,14 +65,14 @@ impl Client {
     }
 
     async fn expect(&self, method: Method, rest: &str, body: Value) -> Value {
-        let (status, body) = self.ask(method, rest, body).await;
+        let (status, body) = self.send(method, rest, body).await;
         let bytes = body.collect().await.expect("body").to_bytes();
         let value: Value = serde_json::from_slice(&bytes).expect("JSON");
         assert!(status < 300, "{status}: {value}");
         value
     }
 
-    async fn make(&self, name: &str, team: &str) {
+    async fn create(&self, name: &str, team: &str) {
         let made = json!({"metadata": {"name": name, "labels": {"team": team}}});
         self.expect(Method::POST, "", made).await;
     }
@@ -81,29 +83,30 @@ impl Client {
         self.expect(Method::PUT, &format!("/{name}"), object).await;
     }
 
-    /// The names of a team, and the revision of the list.
+    /// Returns the names of the namespaces of `team`, and the revision of the list.
     async fn list(&self, team: &str) -> (BTreeSet<String>, u64) {
         let list = self.expect(Method::GET, &format!("?labelSelector=team%3D{team}"), Value::Null).await;
-        let names = list["items"].as_array().expect("items").iter().map(name_of);
-        (names.collect(), revision_of(&list))
+        let names = list["items"].as_array().expect("items").iter().map(object_name);
+        (names.collect(), resource_version(&list))
     }
 
     /// Opens a watch that ends after a second.
     async fn watch(&self, query: &str) -> Body {
-        let (status, body) = self.ask(Method::GET, &format!("?watch=1&timeoutSeconds=1&{query}"), Value::Null).await;
+        let (status, body) = self.send(Method::GET, &format!("?watch=1&timeoutSeconds=1&{query}"), Value::Null).await;
         assert_eq!(status, 200);
         body
     }
 }
 
-fn name_of(object: &Value) -> String {
+fn object_name(object: &Value) -> String {
     object["metadata"]["name"].as_str().expect("a name").to_owned()
 }
 
-fn revision_of(object: &Value) -> u64 {
+fn resource_version(object: &Value) -> u64 {
     object["metadata"]["resourceVersion"].as_str().and_then(|text| text.parse().ok()).expect("a revision")
 }
 
+/// Reads a watch to its end. Returns the type and the object of each event.
 async fn events(body: Body) -> Vec<(String, Value)> {
     let bytes = body.collect().await.expect("body").to_bytes();
     let lines = bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
@@ -114,10 +117,12 @@ async fn events(body: Body) -> Vec<(String, Value)> {
     lines.map(read).collect()
 }
 
-/// Keeps a list by the events of a watch. Fails unless the initial state is marked as complete when it is.
+/// Returns the names that a client holds after `events`. Fails unless the initial state is marked as complete exactly
+/// when the client holds `at_first`.
 fn follow(events: &[(String, Value)], at_first: &BTreeSet<String>) -> Result<BTreeSet<String>, String> {
     let mut held = BTreeSet::new();
     let mut complete = false;
+
     for event in events {
         let (kind, object) = event;
         match kind.as_str() {
@@ -128,81 +133,89 @@ fn follow(events: &[(String, Value)], at_first: &BTreeSet<String>) -> Result<BTr
                 complete = true;
             }
             "BOOKMARK" => {}
-            "DELETED" => drop(held.remove(&name_of(object))),
-            _ => drop(held.insert(name_of(object))),
+            "DELETED" => drop(held.remove(&object_name(object))),
+            _ => drop(held.insert(object_name(object))),
         }
     }
+
     if complete { Ok(held) } else { Err("InitialEvents: never marked as complete".into()) }
 }
 
-/// Watches while objects are created and begin or cease to match a selector. Returns the first thing that is wrong.
-async fn wrong(bug: Option<Bug>) -> Option<String> {
+/// Watches while objects are created and begin or cease to match a selector. Returns the first violation that the
+/// client sees.
+async fn find_violation(bug: Option<Bug>) -> Option<String> {
     let plane = Plane::start().await;
     let cluster = plane.cluster("c", "10.42.0.0/16", 24).await;
     let path = format!("/clusters/{cluster}/api/v1/namespaces");
     let client = Client { server: plane.kubernetes(), key: plane.key.clone(), path };
+
     for number in 0..4 {
-        client.make(&format!("red-{number}"), "red").await;
-        client.make(&format!("blue-{number}"), "blue").await;
+        client.create(&format!("red-{number}"), "red").await;
+        client.create(&format!("blue-{number}"), "blue").await;
     }
+
     let (at_first, listed) = client.list("red").await;
     let from_state = "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true";
     let state = client.watch(&format!("{from_state}&labelSelector=team%3Dred")).await;
     let from = if bug == Some(Bug::StartTooEarly) { listed - 2 } else { listed };
     let after = client.watch(&format!("resourceVersion={from}")).await;
+
     let (mut state, after, ()) = tokio::join!(events(state), events(after), async {
         client.move_to("red-1", "blue").await;
         client.move_to("blue-2", "red").await;
-        client.make("red-4", "red").await;
+        client.create("red-4", "red").await;
         client.move_to("red-2", "blue").await;
         client.move_to("red-2", "red").await;
     });
     if let Some(bug) = bug {
         bug.distort(&mut state);
     }
-    if let Some((kind, object)) = after.iter().find(|(_, object)| revision_of(object) <= listed) {
-        let name = name_of(object);
-        let at = revision_of(object);
+
+    if let Some((kind, object)) = after.iter().find(|(_, object)| resource_version(object) <= listed) {
+        let name = object_name(object);
+        let at = resource_version(object);
         return Some(format!("ListThenWatch: {kind} {name} at {at}, which the list at {listed} had"));
     }
+
     let held = match follow(&state, &at_first) {
         Ok(held) => held,
         Err(what) => return Some(what),
     };
+
     let (at_last, _) = client.list("red").await;
     (held != at_last).then(|| format!("Transition: the watch leads to {held:?}, the list has {at_last:?}"))
 }
 
-async fn is_caught(bug: Bug, name: &str, rule: &str) {
-    let found = wrong(Some(bug)).await.filter(|found| found.starts_with(rule));
+async fn assert_caught(bug: Bug, name: &str, rule: &str) {
+    let found = find_violation(Some(bug)).await.filter(|found| found.starts_with(rule));
     must_be_caught("watch", name, found.map(|found| format!("one client: {found}")));
 }
 
 #[tokio::test]
 async fn a_watch_leads_to_what_a_list_has() {
-    assert_eq!(wrong(None).await, None);
+    assert_eq!(find_violation(None).await, None);
 }
 
 /// A client would delete the objects that it has not received yet.
 #[tokio::test]
 async fn an_early_end_of_the_initial_state_is_caught() {
-    is_caught(Bug::InitialEndEarly, "initial-events bookmark too early", "InitialEvents").await;
+    assert_caught(Bug::InitialEndEarly, "initial-events bookmark too early", "InitialEvents").await;
 }
 
 /// A client would wait forever for the end of the initial state.
 #[tokio::test]
 async fn a_missing_end_of_the_initial_state_is_caught() {
-    is_caught(Bug::InitialEndMissing, "initial-events bookmark missing", "InitialEvents").await;
+    assert_caught(Bug::InitialEndMissing, "initial-events bookmark missing", "InitialEvents").await;
 }
 
 /// A client would keep an object that no longer matches.
 #[tokio::test]
 async fn an_object_that_leaves_a_selector_unnoticed_is_caught() {
-    is_caught(Bug::LeavingNotSent, "object leaving a selector not sent as DELETED", "Transition").await;
+    assert_caught(Bug::LeavingNotSent, "object leaving a selector not sent as DELETED", "Transition").await;
 }
 
 /// A client would get changes again that its list already has.
 #[tokio::test]
 async fn a_watch_that_starts_too_early_is_caught() {
-    is_caught(Bug::StartTooEarly, "delivery below the list revision", "ListThenWatch").await;
+    assert_caught(Bug::StartTooEarly, "delivery below the list revision", "ListThenWatch").await;
 }

@@ -1,4 +1,5 @@
-//! Errors that do not depend on what a route does: foreign clusters, malformed options, unknown ids, and no leader.
+//! Tests errors that do not depend on what a route does: another tenant's cluster, malformed options, unknown ids, and
+//! no leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,13 +20,16 @@ async fn foreign_clusters_do_not_exist() {
     let world = World::start().await;
     let cluster = world.node.cluster.as_str();
     let headers = [("X-Api-Key", world.other_tenant.1.as_str()), ("X-Request-Id", "same")];
+
     for case in world.cases.iter().filter(|case| case.who == Who::Tenant) {
         let body = case.good.to_string();
         if !case.path.contains(cluster) && !body.contains(cluster) {
             continue;
         }
+
         let foreign = world.send(case, &headers, body.clone()).await;
         foreign.refused(404, "NOT_FOUND");
+
         let [path, body] = [&case.path, &body].map(|text| text.replace(cluster, "nowhere"));
         let unknown = world.plane.send(case.method, &path, &headers, body).await;
         assert_eq!(foreign.body, unknown.body, "{} {path}", case.method);
@@ -37,21 +41,25 @@ async fn foreign_clusters_do_not_exist() {
 async fn malformed_options_are_refused() {
     let world = World::start().await;
     let before = world.plane.view().await.revision();
+
     for case in &world.cases {
         let what = format!("{} {}", case.method, case.path);
         let own = world.credential(case.who);
         let body = case.good.to_string();
+
         let separator = if case.path.contains('?') { '&' } else { '?' };
         let path = format!("{}{separator}consistency=none", case.path);
         let refused = world.plane.send(case.method, &path, &[own], body.clone()).await;
         refused.refused(400, "VALIDATION_FAILED");
         assert_eq!(refused.body["details"]["field"], "consistency", "{what}");
+
         if case.method == "POST" {
             let refused = world.send(case, &[own, ("Idempotency-Key", "a b")], body).await;
             refused.refused(400, "BAD_REQUEST");
             assert_eq!(refused.body["details"]["field"], "Idempotency-Key", "{what}");
         }
     }
+
     assert_eq!(world.plane.view().await.revision(), before, "something was stored");
 }
 
@@ -62,9 +70,11 @@ async fn manifest_queries_need_a_cluster() {
     for case in world.cases.iter().filter(|case| case.path.contains("?cluster_id=")) {
         let own = [world.credential(case.who)];
         let (path, _) = case.path.split_once('?').expect("a query");
+
         let refused = world.plane.send(case.method, path, &own, "").await;
         refused.refused(422, "UNPROCESSABLE_ENTITY");
         assert_eq!(refused.body["details"]["field"], "cluster_id", "{} {path}", case.method);
+
         let with_typo = format!("{}&include_secrets=maybe", case.path);
         let refused = world.plane.send(case.method, &with_typo, &own, "").await;
         if path.ends_with("/none") {
@@ -74,6 +84,7 @@ async fn manifest_queries_need_a_cluster() {
             refused.refused(400, "VALIDATION_FAILED");
         }
     }
+
     let tenant = format!("/api/admin/tenants/{}", world.other_tenant.0);
     for path in ["/api/admin/tenants/none", "/api/admin/tenants/none/keys/none", &format!("{tenant}/keys/none")] {
         world.plane.operator("DELETE", path, Value::Null).await.refused(404, "NOT_FOUND");
@@ -91,6 +102,7 @@ async fn every_route_waits_for_a_leader() {
     let plane = &Plane { quilt, replica, admin: secret(SecretKind::AdminKey), key: secret(SecretKind::ApiKey) };
     let join = &secret(SecretKind::JoinToken);
     let node = &secret(SecretKind::NodeToken);
+
     let cases = routes("c", "n", "p", "w", "t");
     let answers = cases.iter().map(|case| async move {
         let credential = match case.who {
@@ -101,6 +113,7 @@ async fn every_route_waits_for_a_leader() {
         };
         (case, plane.send(case.method, &case.path, &[credential], case.good.to_string()).await)
     });
+
     let begun = std::time::Instant::now();
     for (case, answer) in join_all(answers).await {
         assert_eq!(answer.status, 503, "{} {}: {}", case.method, case.path, answer.body);
@@ -108,5 +121,6 @@ async fn every_route_waits_for_a_leader() {
         assert_eq!(answer.headers["retry-after"], "1");
         assert_eq!(answer.body["retry_after"], 1);
     }
+
     assert!(begun.elapsed() >= deadline, "refused after {:?}", begun.elapsed());
 }

@@ -1,4 +1,4 @@
-//! What a key with a role may do on each route.
+//! Tests what an API key may do on each route, depending on its role.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,8 @@ use super::{Who, World};
 use crate::openapi::route::Credential;
 use crate::openapi::{find, paths};
 
-/// Every route for tenants refuses keys whose role is too low, before anything else, and accepts the others.
+/// Every route for tenants refuses a key whose role is too low before it checks anything else, and accepts all other
+/// keys.
 #[tokio::test]
 async fn roles_decide_on_every_route() {
     let world = World::start().await;
@@ -18,10 +19,12 @@ async fn roles_decide_on_every_route() {
         let role = Role::parse(name).expect("a role");
         let made = world.plane.operator("POST", "/api/admin/tenants/default/keys", json!({"role": name})).await;
         let key = made.expect(201)["api_key"].as_str().expect("a key").to_owned();
+
         for case in world.cases.iter().filter(|case| case.who == Who::Tenant) {
             let (path, _) = find(case.path.split('?').next().unwrap_or_default()).expect("a route");
             let needed = path.role(case.method);
             let what = format!("{} {} with the role {name}", case.method, path.template);
+
             if role < needed {
                 let before = world.plane.view().await.revision();
                 // The broken body is not read.
@@ -36,6 +39,7 @@ async fn roles_decide_on_every_route() {
             tried.insert((case.method, path.template));
         }
     }
+
     for path in paths().filter(|path| path.credential() == Credential::Tenant) {
         for operation in path.operations {
             assert!(tried.contains(&(operation.method, path.template)), "{} {}", operation.method, path.template);
@@ -43,22 +47,23 @@ async fn roles_decide_on_every_route() {
     }
 }
 
-/// Reading changes nothing, so the role `view` opens only routes that do not write; and nobody but an owner can make keys
-/// or clusters.
+/// The role `view` opens only routes that do not write, and only an owner can create keys or clusters.
 #[test]
 fn roles_are_as_documented() {
-    let with = |role: Role| {
+    let operations_with_role = |role: Role| {
         let operations = paths().filter(|path| path.credential() == Credential::Tenant).flat_map(|path| {
             let own = path.operations.iter().filter(move |operation| operation.role == role);
             own.map(move |operation| format!("{} {}", operation.method, path.template))
         });
         operations.collect::<BTreeSet<_>>()
     };
-    let reads = with(Role::View);
+
+    let reads = operations_with_role(Role::View);
     let posts: Vec<&String> = reads.iter().filter(|operation| !operation.starts_with("GET ")).collect();
     assert_eq!(posts, ["POST /api/k8s/export", "POST /api/k8s/validate"]);
+
     assert_eq!(
-        with(Role::Admin).into_iter().collect::<Vec<_>>(),
+        operations_with_role(Role::Admin).into_iter().collect::<Vec<_>>(),
         [
             "DELETE /api/clusters/{cluster}/join-tokens/{token}",
             "DELETE /api/clusters/{cluster}/nodes/{node}",
@@ -68,8 +73,9 @@ fn roles_are_as_documented() {
             "POST /api/clusters/{cluster}/nodes/{node}/uncordon",
         ]
     );
+
     assert_eq!(
-        with(Role::Owner).into_iter().collect::<Vec<_>>(),
+        operations_with_role(Role::Owner).into_iter().collect::<Vec<_>>(),
         [
             "DELETE /api/clusters/{cluster}",
             "DELETE /api/keys/{key}",

@@ -1,13 +1,15 @@
-//! Wrong values at every place of every body. The routes and the places come from the schemas.
+//! Tests wrong values at every position of every request body. The routes and the positions come from the OpenAPI
+//! schemas.
 
 use serde_json::{Value, json};
 
 use super::{Who, World, refused_by_name};
 use crate::openapi::paths;
 use crate::openapi::route::Credential;
-use crate::openapi::schemas::{REQUESTS, fields, is_nullable, reference, referenced, type_of};
+use crate::openapi::schemas::{REQUESTS, fields, is_nullable, json_type, reference, referenced};
 use crate::request::fields::type_name;
 
+/// Follows the reference if `schema` is one.
 fn resolve(schema: &Value) -> &Value {
     referenced(schema).map_or(schema, |name| &REQUESTS[name])
 }
@@ -15,7 +17,7 @@ fn resolve(schema: &Value) -> &Value {
 /// Builds a value of the right type, without optional fields.
 fn build_sample(schema: &Value) -> Value {
     let schema = resolve(schema);
-    match type_of(schema) {
+    match json_type(schema) {
         _ if schema["enum"].is_array() => schema["enum"][0].clone(),
         "string" => json!("a"),
         "integer" | "number" => json!(1),
@@ -28,14 +30,15 @@ fn build_sample(schema: &Value) -> Value {
     }
 }
 
-/// Builds values that have one of `choose` at one place, for each place in `schema`.
+/// Builds values that match `schema` except at one position, for each position. `choose` returns the wrong values for a
+/// type.
 fn build_variants(schema: &Value, choose: fn(&str) -> Vec<Value>) -> Vec<Value> {
     let schema = resolve(schema);
-    if type_of(schema).is_empty() {
+    if json_type(schema).is_empty() {
         return Vec::new();
     }
 
-    let mut variants = choose(type_of(schema));
+    let mut variants = choose(json_type(schema));
     variants.extend(build_variants(&schema["items"], choose).into_iter().map(|item| json!([item, item])));
     for (name, field) in fields(schema).chain([("example.com/a", &schema["additionalProperties"])]) {
         for value in build_variants(field, choose) {
@@ -47,7 +50,7 @@ fn build_variants(schema: &Value, choose: fn(&str) -> Vec<Value>) -> Vec<Value> 
     variants
 }
 
-/// Sends each variant of each body. `check` gets the answer, the field of the body, and the request as text.
+/// Sends each variant of each body. `check` gets the response, the name of the changed field, and the request as text.
 async fn send_variants(choose: fn(&str) -> Vec<Value>, check: fn(&crate::tests::Answer, &str, &str)) {
     let mut world = World::start().await;
     world.join = world.plane.join_token(&world.node.cluster, 1_000).await;

@@ -1,4 +1,4 @@
-//! What the catalogue says about backups, and what the findings of a node change.
+//! Tests what the catalogue, which lists a cluster's backups, says about them, and what the findings of a node change.
 
 use axum::body::Body;
 use quilt_api_types::volume_backups::VolumeStatus;
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::customer::{Customer, name_file};
 use super::restored::serve_nodes_in;
 
-/// Returns the ID of the backup.
+/// Uploads a restic snapshot file. Returns the id of the backup.
 async fn upload_snapshot(customer: &Customer, content: &'static [u8], query: &str) -> String {
     let file = name_file("snapshots", content);
     let answer = customer.request("POST", &format!("{file}{query}"), content.into()).await;
@@ -16,6 +16,7 @@ async fn upload_snapshot(customer: &Customer, content: &'static [u8], query: &st
     file.replace("snapshots/", "")
 }
 
+/// Sends a node's report about a task. Returns the volume's status after it.
 async fn report(customer: &Customer, report: Value) -> VolumeStatus {
     customer.plane.agent(&customer.node, "POST", "volumes/pvc-data/report", report).await.expect(200);
     let volume = PERSISTENT_VOLUMES.get(&customer.plane.view().await, &customer.node.cluster, "", "pvc-data");
@@ -42,7 +43,8 @@ async fn a_backup_keeps_its_facts_when_its_files_are_copied() {
     assert_eq!(customer.list("").await, before);
 }
 
-/// The epoch 1 is the own one, and then a successor of it. No state has ever been in the epoch 2.
+/// A backup comes from a copy of the control plane if its epoch is neither the current one nor a predecessor of it. The
+/// current epoch is first 1 and then a successor of 1; this control plane has never been in the epoch 2.
 #[tokio::test]
 async fn only_the_backups_of_other_epochs_are_those_of_copies() {
     let mut customer = Customer::start().await;
@@ -117,7 +119,8 @@ async fn damage_is_remembered_until_a_task_has_repaired_it() {
     assert!(report(&customer, end("take", "failed", None)).await.is_damaged);
 
     let repaired = report(&customer, end("take", "succeeded", Some(false))).await;
-    assert_eq!((repaired.is_damaged, repaired.maintenance), (false, None));
+    assert!(!repaired.is_damaged);
+    assert_eq!(repaired.maintenance, None);
 }
 
 #[tokio::test]

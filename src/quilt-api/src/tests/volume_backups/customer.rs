@@ -1,4 +1,5 @@
-//! [`Customer`]: a tenant with a node, whose claim `data` asks for backups.
+//! [`Customer`], the fixture of the backup tests: a tenant with one cluster and one node, on which the claim `data`
+//! asks for backups.
 
 use std::sync::Arc;
 
@@ -22,10 +23,12 @@ use crate::volume_backups::sweep::{Sweep, SweepJob, SweepSchedule};
 pub(super) struct Customer {
     pub(super) plane: Plane,
     pub(super) store: Memory,
+    /// The id of the tenant.
     pub(super) id: String,
     pub(super) node: Joined,
 }
 
+/// Returns the path of a file in a restic repository, which is named after the SHA-256 of its content.
 pub(super) fn name_file(kind: &str, content: &[u8]) -> String {
     format!("{kind}/{}", hex::encode(ring::digest::digest(&ring::digest::SHA256, content)))
 }
@@ -45,6 +48,7 @@ impl Customer {
         Self::join(&plane, &store, "acme").await
     }
 
+    /// Creates another customer on the same control plane and store.
     pub(super) async fn join(plane: &Plane, store: &Memory, name: &str) -> Self {
         let made = plane.operator("POST", "/api/admin/tenants", json!({"name": name})).await.expect(201);
         let [id, key] = ["tenant_id", "api_key"].map(|field| made[field].as_str().expect("text").to_owned());
@@ -61,6 +65,7 @@ impl Customer {
         self.plane.quilt = open_api(&self.plane, &self.store);
     }
 
+    /// Sends the node's request for a file in the repository of the claim `data`.
     pub(super) fn request(&self, method: &str, file: &str, body: Body) -> BoxFuture<'static, Response<Body>> {
         let request =
             Request::builder().method(method).uri(self.node.path(&format!("volumes/pvc-data/restic/own/{file}")));
@@ -69,7 +74,7 @@ impl Customer {
         async move { quilt.serve(request).await }.boxed()
     }
 
-    /// Returns the status.
+    /// Sends the node's request for the file with this `content`. Returns the status.
     pub(super) async fn send(&self, method: &str, kind: &str, content: &[u8]) -> u16 {
         self.request(method, &name_file(kind, content), content.to_vec().into()).await.status().as_u16()
     }
@@ -79,6 +84,7 @@ impl Customer {
         axum::body::to_bytes(body, usize::MAX).await.expect("a body")
     }
 
+    /// Sends the tenant's request to a path below the cluster's `volume-backups`.
     pub(super) async fn ask(&self, method: &str, rest: &str, body: Value) -> Value {
         self.plane
             .tenant(method, &format!("/api/clusters/{}/volume-backups{rest}", self.node.cluster), body)
@@ -90,6 +96,7 @@ impl Customer {
         self.ask("GET", query, Value::Null).await["backups"].take()
     }
 
+    /// Sends an operator's request to a path below the tenant.
     pub(super) async fn administer(&self, method: &str, rest: &str, body: Value) -> Value {
         self.plane.operator(method, &format!("/api/admin/tenants/{}{rest}", self.id), body).await.expect(200)
     }
@@ -98,13 +105,13 @@ impl Customer {
         self.administer("PATCH", "/budget", json!({})).await["usage"]["backup_bytes"].take()
     }
 
-    /// Stores a file that was deleted so many `days` ago.
+    /// Stores a file in the trash, as if it had been deleted `days` ago.
     pub(super) fn put_in_trash(&self, file: &str, days: u64) {
         let day = self.plane.replica.wall_ms() / 86_400_000 - days;
         self.store.put(format!("{}/default/data/trash/{day}/{file}", self.node.cluster), "x".into());
     }
 
-    /// Does the leader's work as it would be done in `days`, in this `epoch`.
+    /// Runs the leader's sweep as it would run `days` from now, in this `epoch`.
     pub(super) async fn try_sweep(&self, days: u64, epoch: u64) -> Result<(), Problem> {
         let api = &*self.plane.quilt.api;
         let now_ms = api.replica.wall_ms() + days * 86_400_000;

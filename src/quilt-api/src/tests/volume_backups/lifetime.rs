@@ -1,4 +1,4 @@
-//! The budget of backups, and what deletions of files, namespaces, clusters and tenants do to them.
+//! Tests the budget of backups, and what happens to backups when files, namespaces, clusters and tenants are deleted.
 
 use std::sync::Arc;
 
@@ -16,6 +16,7 @@ use crate::tenancy::backup_records::{self, PurgeOrder};
 use crate::tests::LONG;
 use crate::volume_backups::sweep::{FILES_PER_ROUND, Sweep, SweepJob, SweepSchedule, sweep_backups};
 
+/// Starts a customer whose claim has one backup, with the content `x`.
 pub(super) async fn start_with_backup() -> Customer {
     let customer = Customer::start().await;
     assert_eq!(customer.send("POST", "snapshots", b"x").await, 200);
@@ -26,11 +27,13 @@ pub(super) async fn start_with_backup() -> Customer {
 pub(super) async fn start_with_earlier_backup(bytes: u64) -> Customer {
     let customer = Customer::start().await;
     customer.store.put(format!("{}/default/data/snapshots/{HASH}", customer.node.cluster), "x".into());
-    customer.store.0.lock().files.values_mut().for_each(|(file, _)| file.bytes = bytes);
+    for (file, _) in customer.store.0.lock().files.values_mut() {
+        file.bytes = bytes;
+    }
     customer
 }
 
-/// A leader that remembers its earlier rounds.
+/// A leader that keeps the schedules of its sweep jobs from one round to the next.
 struct Leader<'a> {
     customer: &'a Customer,
     start_ms: u64,
@@ -43,7 +46,7 @@ impl<'a> Leader<'a> {
         Self { customer, start_ms: customer.plane.replica.wall_ms(), jobs }
     }
 
-    /// Runs a round of each job as it would be run after so many `seconds`. Returns whether one has failed.
+    /// Runs a round of each job as it would run `seconds` after the start. Returns whether any job has failed.
     async fn fails_after(&mut self, seconds: u64) -> bool {
         let api = &*self.customer.plane.quilt.api;
         let sweep = Sweep { api, store: &self.customer.store, epoch: 0, now_ms: self.start_ms + seconds * 1_000 };
@@ -69,6 +72,7 @@ pub(super) async fn replace_namespace(customer: &Customer, uid: Value) -> Value 
 async fn the_budget_holds_on_every_replica_until_the_owner_makes_room() {
     let mut customer = Customer::start().await;
     customer.administer("PATCH", "/budget", json!({"backup_bytes": 250_000})).await;
+
     let packs = [1, 2, 3].map(|byte: u8| vec![byte; 100_000]);
     for (pack, status) in packs.iter().zip([200, 200, 403]) {
         customer.change_replica();
@@ -97,6 +101,7 @@ async fn the_budget_holds_on_every_replica_until_the_owner_makes_room() {
 async fn a_tenant_beyond_its_budget_can_prune() {
     let customer = start_with_backup().await;
     customer.administer("PATCH", "/budget", json!({"backup_bytes": 0})).await;
+
     for (kind, status) in [("locks", 200), ("index", 200), ("data", 403), ("snapshots", 403)] {
         assert_eq!(customer.send("POST", kind, b"y").await, status, "{kind}");
     }
@@ -118,6 +123,7 @@ async fn large_backups_of_an_earlier_release_get_no_limit() {
 async fn the_node_of_a_disabled_tenant_only_reads() {
     let customer = start_with_backup().await;
     customer.administer("PATCH", "", json!({"disabled": true})).await;
+
     for (method, status) in [("POST", 403), ("DELETE", 403), ("GET", 200)] {
         assert_eq!(customer.send(method, "snapshots", b"x").await, status, "{method}");
     }
@@ -127,6 +133,7 @@ async fn the_node_of_a_disabled_tenant_only_reads() {
 async fn what_a_node_deletes_comes_back_with_its_time_for_a_week() {
     let customer = start_with_backup().await;
     let listed = customer.list("").await;
+
     for (days, expected) in [(1, &listed), (6, &listed), (8, &json!([]))] {
         assert_eq!(customer.send("DELETE", "snapshots", b"x").await, 200);
         assert_eq!(customer.list("").await, json!([]));
@@ -154,6 +161,7 @@ async fn a_new_namespace_needs_a_grant_for_the_backups_of_an_earlier_one() {
     upgraded.sweep(0).await;
     for customer in [start_with_backup().await, upgraded] {
         let Customer { plane, node, .. } = &customer;
+
         let first = replace_namespace(&customer, json!("second")).await;
         assert_eq!(customer.send("GET", "snapshots", b"x").await, 404);
         assert_eq!(customer.send("POST", "snapshots", b"y").await, 200);
@@ -220,6 +228,7 @@ async fn backups_go_with_the_final_deletion_of_their_tenant() {
 async fn only_the_epoch_that_deleted_a_tenant_purges_its_backups() {
     let customer = start_with_earlier_backup(1).await;
     customer.administer("DELETE", "?now=true", Value::Null).await;
+
     for (epoch, left) in [(1, 1), (0, 0)] {
         customer.try_sweep(30, epoch).await.expect("swept");
         assert_eq!(customer.store.count_snapshots(), left);
@@ -231,6 +240,7 @@ async fn a_purge_waits_while_another_control_plane_has_the_tenant() {
     let customer = start_with_backup().await;
     customer.try_sweep(0, 1).await.expect("swept");
     customer.administer("DELETE", "?now=true", Value::Null).await;
+
     for (days, left) in [(6, 1), (8, 0)] {
         customer.sweep(days).await;
         assert_eq!(customer.store.count_snapshots(), left);
@@ -242,9 +252,11 @@ async fn an_undelete_leaves_only_recent_copies_in_the_trash() {
     for (days, copies) in [(0, 2), (2, 1)] {
         let customer = Customer::start().await;
         customer.put_in_trash(&name_file("snapshots", b"x"), days);
+
         for backups in [1, 0] {
             assert_eq!(customer.ask("POST", "/undelete", json!({})).await["backups"], backups);
         }
+
         assert_eq!(customer.store.count_snapshots(), copies);
         assert_eq!(customer.list("?deleted=true").await, json!([]));
     }
@@ -254,6 +266,7 @@ async fn an_undelete_leaves_only_recent_copies_in_the_trash() {
 async fn an_erase_does_not_delay_the_expiry() {
     let customer = start_with_backup().await;
     customer.put_in_trash("data/old", 30);
+
     customer.ask("POST", "/erase", json!({"which": "earlier"})).await;
     customer.sweep(0).await;
     assert_eq!(customer.store.count_paths_with("data/old"), 0);
@@ -262,8 +275,10 @@ async fn an_erase_does_not_delay_the_expiry() {
 #[tokio::test]
 async fn backups_stay_earlier_after_the_deletion_of_their_cluster() {
     let customer = start_with_backup().await;
+
     replace_namespace(&customer, json!("second")).await;
     customer.plane.tenant("DELETE", &format!("/api/clusters/{}", customer.node.cluster), Value::Null).await.expect(200);
+
     assert_eq!(customer.list("").await[0]["is_of_earlier_namespace"], true);
 }
 
@@ -280,6 +295,7 @@ async fn backups_stay_earlier_after_the_deletion_of_the_later_namespace() {
     backup_records::commit(api, |_| Ok(WritePlan::commit(Vec::new(), vec![Op::delete(&key)], ())))
         .await
         .expect("deleted");
+
     assert_eq!(customer.ask("POST", "/erase", json!({"which": "earlier"})).await["backups"], 2);
     assert_eq!(customer.list("").await[0]["repository"], "default_last/data");
 }
@@ -476,6 +492,7 @@ async fn jobs_that_record_a_cluster_at_the_same_time_do_not_fail() {
 async fn a_mistyped_name_is_not_found() {
     let customer = start_with_backup().await;
     let own = customer.node.cluster.as_str();
+
     for (cluster, namespace, claim) in [(own, None, Some("typo")), (own, Some("typo"), None), ("typo", None, None)] {
         for verb in ["undelete", "erase"] {
             let path = format!("/api/admin/clusters/{cluster}/volume-backups/{verb}");

@@ -1,4 +1,4 @@
-//! [`Memory`]: a bucket in memory.
+//! [`Memory`]: a backup store in memory, into which tests can inject failures and pauses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -20,15 +20,16 @@ pub(super) struct Memory(pub(super) Arc<Mutex<State>>);
 #[derive(Default)]
 pub(super) struct State {
     pub(super) files: BTreeMap<String, (StoredFile, Bytes)>,
-    /// No file whose path contains this can be deleted.
+    /// Deleting a file fails if its path contains this text.
     pub(super) undeletable: Option<&'static str>,
-    /// No file whose path contains this can be read.
+    /// Reading a file fails if its path contains this text.
     pub(super) unreadable: Option<&'static str>,
     pub(super) fails_to_open: bool,
     pub(super) is_read_only: bool,
     pub(super) fails_to_list_directories: bool,
+    /// The path at which the next copy or listing pauses, and the barrier at which it waits twice.
     pause: Option<(String, Arc<Barrier>)>,
-    /// It advances with each write.
+    /// A logical clock for the files' times, which advances with each write.
     clock: u64,
 }
 
@@ -53,6 +54,7 @@ impl Memory {
     pub(super) async fn interleave(&self, path: String, first: impl Future, second: impl Future) {
         let barrier = Arc::new(Barrier::new(2));
         self.0.lock().pause = Some((path, Arc::clone(&barrier)));
+
         tokio::join!(first, async {
             barrier.wait().await;
             second.await;
@@ -75,6 +77,7 @@ impl Memory {
     }
 }
 
+/// A multipart upload.
 struct Parts {
     store: Memory,
     path: String,
@@ -98,6 +101,7 @@ impl BackupStore for Memory {
         if self.0.lock().fails_to_open {
             return err(Problem::unavailable("the bucket has failed")).boxed();
         }
+
         ok(StoreKeys { location: "s3:b".into(), secret: vec![7; 32], is_read_only: self.0.lock().is_read_only }).boxed()
     }
 
@@ -108,6 +112,7 @@ impl BackupStore for Memory {
         if self.get(&path).zip(range).is_some_and(|((file, _), range)| range.start >= file.bytes) {
             return err(Problem::unavailable("the range is not satisfiable")).boxed();
         }
+
         ok(self.get(&path).map(|(file, content)| (file.bytes, stream::iter([Ok(content)]).boxed()))).boxed()
     }
 
@@ -135,6 +140,7 @@ impl BackupStore for Memory {
         if state.undeletable.is_some_and(|part| path.contains(part)) {
             return err(Problem::unavailable("the bucket has failed")).boxed();
         }
+
         state.files.remove(&path);
         ok(()).boxed()
     }

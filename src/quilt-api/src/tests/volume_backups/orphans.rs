@@ -1,4 +1,4 @@
-//! The directories of a node that the state does not know.
+//! Tests the reports of orphans: volume directories on a node that belong to no PersistentVolume.
 
 use quilt_api_types::volume_backups::{ORPHANS_MAX, Orphans};
 use quilt_kube_api::store::NODES;
@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::{bind, start};
 use crate::tests::{Joined, Plane};
 
+/// Reports these directories from the node. Returns the orphans that its Node then lists.
 async fn report(plane: &Plane, node: &Joined, handles: &[String]) -> Orphans {
     let unknown = Vec::from_iter(
         handles.iter().map(|handle| json!({"handle": handle, "claim": "shop/data", "bytes": 1, "changed_at": 1})),
@@ -36,7 +37,8 @@ async fn only_a_directory_without_a_volume_is_an_orphan() {
 async fn a_long_report_is_cut_and_counted() {
     let (plane, node) = start().await;
     let orphans = report(&plane, &node, &Vec::from_iter((0..ORPHANS_MAX + 5).map(|n| format!("pvc-{n}")))).await;
-    assert_eq!((orphans.directories.len(), orphans.omitted), (ORPHANS_MAX, 5));
+    assert_eq!(orphans.directories.len(), ORPHANS_MAX);
+    assert_eq!(orphans.omitted, 5);
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Which claims raise the alarm, and when.
+//! Tests which claims raise the alarm for overdue or damaged backups, and when.
 
 use std::time::Duration;
 
@@ -17,9 +17,10 @@ use crate::tests::LONG;
 use crate::volume_backups::overdue::ClaimSurvey;
 use crate::volume_backups::tasks::CLASSES;
 
+/// The Unix time at which each test starts. Other times are seconds after it.
 const START: u64 = 1_000_000;
 const HOUR: u64 = 3_600;
-/// Of a claim with a period of one hour.
+/// The age at which the last backup of a claim with a period of one hour becomes overdue.
 const LIMIT: u64 = 2 * HOUR + 30;
 
 /// A tenant whose claim `data` asks for a backup every hour. No Pod has used it.
@@ -33,6 +34,7 @@ impl Bench {
         Self { customer: Customer::start().await, survey: ClaimSurvey::new(Duration::MAX) }
     }
 
+    /// Runs a round of the survey `after` seconds after the start.
     async fn judge(&mut self, after: u64) -> ClaimBackups {
         self.survey.run_round(&self.customer.plane.view().await, START + after)
     }
@@ -46,7 +48,7 @@ impl Bench {
         counts
     }
 
-    async fn change(&self, kind: ResourceKind, [namespace, name]: [&str; 2], path: &[&str], value: Value) {
+    async fn change(&self, kind: ResourceKind, namespace: &str, name: &str, path: &[&str], value: Value) {
         let Customer { plane, node, .. } = &self.customer;
         let mut object = kind.get(&plane.view().await, &node.cluster, namespace, name).expect("read").expect("found");
         field::set(&mut object.value, path, value);
@@ -54,18 +56,18 @@ impl Bench {
     }
 
     async fn change_volume(&self, path: &[&str], value: Value) {
-        self.change(PERSISTENT_VOLUMES, ["", "pvc-data"], path, value).await;
+        self.change(PERSISTENT_VOLUMES, "", "pvc-data", path, value).await;
     }
 
     async fn change_claim(&self, path: &[&str], value: Value) {
-        self.change(PERSISTENT_VOLUME_CLAIMS, ["default", "data"], path, value).await;
+        self.change(PERSISTENT_VOLUME_CLAIMS, "default", "data", path, value).await;
     }
 
     async fn set_period(&self, every: &str) {
         self.change_claim(&["metadata", "annotations", BACKUP_EVERY], json!(every)).await;
     }
 
-    /// Also gives the volume its directory.
+    /// Sets the volume's backup status, and marks its directory as created.
     async fn set_status(&self, status: Value) {
         self.change_volume(&["metadata", "annotations"], json!({CREATED: "mark", STATUS: status.to_string()})).await;
     }
@@ -108,7 +110,7 @@ async fn only_a_claim_with_data_needs_a_backup() {
 #[tokio::test]
 async fn a_directory_of_an_old_agent_may_have_data() {
     let mut bench = Bench::start().await;
-    bench.change(NODES, ["", "n1"], &["metadata", "annotations", AGENT_VERSION], json!("quilt-agent/0.3.0")).await;
+    bench.change(NODES, "", "n1", &["metadata", "annotations", AGENT_VERSION], json!("quilt-agent/0.3.0")).await;
     assert_eq!(bench.count_overdue([0, LIMIT]).await, [0, 1]);
 }
 
@@ -179,6 +181,7 @@ async fn a_failed_verification_is_an_alarm_at_once() {
     let mut bench = Bench::start().await;
     let failed = json!({"backed_up_at": START, "maintenance": {"is_failed": true}});
     let damaged = json!({"backed_up_at": START, "is_damaged": true});
+
     // Without a schedule, no later maintenance would end the alarm.
     for (every, status, expected) in
         [("1h", &failed, 1), ("1h", &damaged, 1), ("off", &failed, 0), ("off", &damaged, 1)]
@@ -186,7 +189,9 @@ async fn a_failed_verification_is_an_alarm_at_once() {
         bench.set_period(every).await;
         bench.set_status(status.clone()).await;
         let report = bench.judge(0).await;
-        assert_eq!([report.unverified, report.at_risk, report.overdue], [expected, expected, 0], "{every} {status}");
+        assert_eq!(report.unverified, expected, "{every} {status}");
+        assert_eq!(report.at_risk, expected, "{every} {status}");
+        assert_eq!(report.overdue, 0, "{every} {status}");
     }
 }
 
@@ -207,6 +212,7 @@ async fn what_is_disabled_or_deleted_is_no_alarm() {
 
     bind_damaged(&bench.customer, "data").await;
     assert_eq!(bench.judge(0).await.at_risk, 1);
+
     bench.customer.plane.tenant("DELETE", &format!("/api/clusters/{cluster}"), Value::Null).await;
     assert_eq!(bench.judge(0).await.at_risk, 0);
 }
@@ -226,7 +232,7 @@ async fn a_tenant_with_many_claims_neither_delays_nor_hides_another() {
         bind_damaged(&bench.customer, name).await;
     }
 
-    // Without any time, a round reads one claim of each cluster.
+    // With a time budget of zero, a round reads one claim of each cluster.
     for expected in [2, 3, 4, 5, 6, 7, 8, 8] {
         assert_eq!(bench.judge(0).await.at_risk, expected);
     }

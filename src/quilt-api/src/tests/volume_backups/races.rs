@@ -1,4 +1,4 @@
-//! An undelete in the middle of other work on the same files.
+//! Tests an undelete of backups in the middle of other work on the same files.
 
 use futures::FutureExt;
 use serde_json::json;

@@ -1,4 +1,5 @@
-//! A control plane and its restored copy, which have the same bucket. The original has the epoch 0.
+//! Tests a control plane and its restored copy, which share one bucket. Each restore starts a new epoch; the original
+//! has the epoch 0.
 
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use super::lifetime::{replace_namespace, start_with_backup, start_with_earlier_b
 use crate::server::Quilt;
 use crate::tenancy::backup_records::{self, PurgeOrder};
 
-/// Returns the epoch of a restore in so many `minutes`.
+/// Returns the epoch of a restore that happens `minutes` from now.
 fn choose_epoch(customer: &Customer, minutes: i64) -> u64 {
     customer.plane.replica.wall_ms().saturating_add_signed(minutes * 60_000) * 1_000
 }
@@ -25,6 +26,7 @@ pub(super) fn serve_nodes_in(customer: &mut Customer, epoch: u64) {
     customer.plane.quilt = Arc::new(quilt);
 }
 
+/// Deletes the tenant permanently, as if the control plane were in `epoch`.
 async fn delete_tenant_in(customer: &Customer, epoch: u64) {
     customer.administer("DELETE", "?now=true", Value::Null).await;
 

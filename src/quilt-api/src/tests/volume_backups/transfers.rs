@@ -1,4 +1,4 @@
-//! What slow and large transfers hold, and what they leave to others.
+//! Tests how much of the shared pools slow and large transfers hold, and that they leave room for other tenants.
 
 use std::convert::Infallible;
 
@@ -14,11 +14,12 @@ use tokio::time::timeout;
 use super::customer::{Customer, name_file};
 use crate::tests::LONG;
 
+/// Returns a body that sends `content` and then never ends.
 fn stall_after(content: Bytes) -> Body {
     Body::from_stream(stream::iter([Ok::<_, Infallible>(content)]).chain(stream::once(pending())))
 }
 
-/// Waits for a state of the pools of uploads and of transfers.
+/// Waits until `is_reached` holds for the usage of the pools of uploads and of transfers.
 async fn wait_for_pools(customer: &Customer, is_reached: impl Fn(&PoolUsage, &PoolUsage) -> bool) {
     let measure = |name: &str| {
         customer.plane.replica.pools().measure().into_iter().rfind(|pool| pool.spec.name == name).expect("a pool")
@@ -66,7 +67,7 @@ async fn four_tenants_with_stalled_transfers_leave_room_for_a_fifth() {
         assert!(quiet.download(&name_file("snapshots", &pack)).await == pack);
         assert_eq!(quiet.list("").await[0]["claim"], "data");
     };
-    // That is less than the time after which the others lose what they hold.
+    // The limit is below the time after which the stalled transfers lose what they hold.
     timeout(6 * LONG, Box::pin(work)).await.expect("the fifth tenant does not wait for the others");
 }
 

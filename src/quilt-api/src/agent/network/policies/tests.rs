@@ -1,4 +1,5 @@
-//! Compares compiled policies with a plain model, which answers "may A connect to B on this port?" from the objects.
+//! Compares resolved NetworkPolicies with a plain model, which answers "may A connect to B on this port?" directly from
+//! the objects.
 
 use std::net::Ipv4Addr;
 
@@ -30,7 +31,7 @@ struct Model {
 #[derive(Clone, Copy, Debug)]
 struct Peer<'a> {
     address: Ipv4Addr,
-    /// With its namespace.
+    /// The Pod that has the address, with its namespace.
     pod: Option<(&'a str, &'a Value)>,
 }
 
@@ -61,6 +62,7 @@ impl Model {
             let is_excepted = items(block, &["except"]).iter().any(|except| is_in(except, peer.address));
             return is_in(&block["cidr"], peer.address) && !is_excepted;
         }
+
         let Some((other, pod)) = peer.pod else { return false };
         let in_namespace = match listed.get("namespaceSelector") {
             Some(selector) => selects(selector, self.namespaces.get(other).unwrap_or(&Value::Null)),
@@ -70,9 +72,10 @@ impl Model {
     }
 
     /// Whether the policies of `pod` allow a connection from or to `peer`.
-    fn allows(&self, (namespace, pod): (&str, &Value), is_egress: bool, peer: Peer<'_>, port: (&str, u16)) -> bool {
+    fn allows(&self, namespace: &str, pod: &Value, is_egress: bool, peer: Peer<'_>, port: (&str, u16)) -> bool {
         let (name, rules, peers) = if is_egress { ("Egress", "egress", "to") } else { ("Ingress", "ingress", "from") };
         let receiver = if is_egress { peer.pod.map_or(&Value::Null, |(_, pod)| pod) } else { pod };
+
         let matches_port = |listed: &Value| {
             listed["protocol"] == port.0
                 && match &listed["port"] {
@@ -85,12 +88,14 @@ impl Model {
                     }
                 }
         };
+
         let matches_rule = |rule: &Value| {
             let peers = items(rule, &[peers]);
             let ports = items(rule, &["ports"]);
             (peers.is_empty() || peers.iter().any(|listed| self.matches_peer(namespace, listed, peer)))
                 && (ports.is_empty() || ports.iter().any(matches_port))
         };
+
         let specs = self.policies.iter().filter(|((own, _), _)| own == namespace).map(|(_, policy)| &policy["spec"]);
         let applies =
             |spec: &&Value| selects(&spec["podSelector"], pod) && items(spec, &["policyTypes"]).contains(&json!(name));
@@ -100,7 +105,7 @@ impl Model {
             || specs.iter().any(|spec| items(spec, &[rules]).iter().any(matches_rule))
     }
 
-    /// Every address that a Pod has or had, and some that are outside.
+    /// Returns every address that a Pod has or had, and some addresses outside of the cluster.
     fn peers(&self) -> Vec<Peer<'_>> {
         let pods = self.pods.iter().filter_map(|((namespace, _), pod)| {
             let is_itself = !has_ended(pod) && pod["spec"]["hostNetwork"] != true;
@@ -113,6 +118,7 @@ impl Model {
     }
 }
 
+/// Whether resolved rules allow an address and a port.
 fn allows(rules: Option<&Vec<PolicyRule>>, address: Ipv4Addr, protocol: Protocol, port: u16) -> bool {
     rules.is_none_or(|rules| {
         rules.iter().any(|rule| {
@@ -123,6 +129,7 @@ fn allows(rules: Option<&Vec<PolicyRule>>, address: Ipv4Addr, protocol: Protocol
     })
 }
 
+/// Generates a random list of up to `most` items.
 fn some<T>(rng: &mut Rng, most: u64, make: impl Fn(&mut Rng) -> T) -> Vec<T> {
     (0..rng.between(0, most)).map(|_| make(rng)).collect()
 }
@@ -187,7 +194,7 @@ fn pod(rng: &mut Rng, number: usize) -> Value {
     })
 }
 
-/// Makes one random change of both.
+/// Makes the same random change in the model and in `policies`.
 fn change(rng: &mut Rng, model: &mut Model, policies: &mut Policies) -> Affected {
     let space = rng.index(NAMESPACES.len());
     let number = rng.index(3);
@@ -198,6 +205,7 @@ fn change(rng: &mut Rng, model: &mut Model, policies: &mut Policies) -> Affected
         Some(object) => objects.insert((namespace.to_owned(), name.clone()), object),
         None => objects.remove(&(namespace.to_owned(), name.clone())),
     };
+
     match rng.below(10) {
         0 => {
             let object = exists.then(|| json!({"metadata": {"labels": labels(rng)}}));
@@ -217,7 +225,7 @@ fn change(rng: &mut Rng, model: &mut Model, policies: &mut Policies) -> Affected
     }
 }
 
-/// Nodes ask again only after a change that affects them, and not after each.
+/// A node asks again only after a change that affects it, so a missed invalidation fails this test too.
 #[test]
 fn policies_allow_what_the_model_allows() {
     let mut verdicts = [0_u32; 2];
@@ -227,12 +235,14 @@ fn policies_allow_what_the_model_allows() {
         let mut policies = Policies::default();
         let mut known = BTreeMap::new();
         let mut outdated = Affected::new();
+
         for step in 0..80 {
             outdated.extend(change(&mut rng, &mut model, &mut policies));
             let node = *rng.one(&NODES);
             if outdated.remove(node) {
-                known.insert(node, policies.of_node(node, POD_CIDR, SERVICE_CIDR));
+                known.insert(node, policies.for_node(node, POD_CIDR, SERVICE_CIDR));
             }
+
             let mut known = known.get(node).cloned().unwrap_or_default();
             let own = model.pods.iter().filter(|(_, pod)| pod["spec"]["nodeName"] == node && !has_ended(pod));
             for ((namespace, _), pod) in own {
@@ -245,7 +255,7 @@ fn policies_allow_what_the_model_allows() {
                     for peer in model.peers() {
                         let &(name, protocol) = rng.one(&PROTOCOLS);
                         let port = *rng.one(&[79, 80, 80, 81, 81, 82, 83]);
-                        let expected = model.allows((namespace, pod), is_egress, peer, (name, port));
+                        let expected = model.allows(namespace, pod, is_egress, peer, (name, port));
                         let what = (seed, step, is_egress, peer.address, name, port);
                         assert_eq!(allows(rules, peer.address, protocol, port), expected, "{what:?} {compiled:?}");
                         verdicts[usize::from(expected)] += u32::from(rules.is_some());
@@ -255,25 +265,27 @@ fn policies_allow_what_the_model_allows() {
             assert_eq!(known, BTreeMap::new(), "seed {seed}: Pods that have ended or are elsewhere");
         }
     }
+
     assert!(verdicts.iter().all(|count| *count > 1_000), "{verdicts:?}");
 }
 
-/// What a policy with one egress rule allows a Pod of namespace `a`.
+/// Returns what a policy with one egress rule allows a Pod of namespace `a`.
 fn egress(rule: &Value) -> Option<Vec<PolicyRule>> {
     let mut policies = Policies::default();
     let labels = json!({"kubernetes.io/metadata.name": "kube-system"});
     policies.put_namespace("kube-system", Some(&json!({"metadata": {"labels": labels}})));
     policies.put_pod("a", "p", Some(&json!({"metadata": {"uid": "u"}, "spec": {"nodeName": "n"}})));
     policies.put_policy("a", "p", Some(&json!({"spec": {"policyTypes": ["Egress"], "egress": [rule]}})));
-    policies.of_node("n", POD_CIDR, SERVICE_CIDR).remove("u").expect("it is listed").egress
+    policies.for_node("n", POD_CIDR, SERVICE_CIDR).remove("u").expect("it is listed").egress
 }
 
-/// The rules with which people allow DNS in Kubernetes do so here, where no Pod answers.
+/// The usual rules that allow DNS in Kubernetes work here too, although the agent answers DNS queries, and not a Pod.
 #[test]
 fn rules_for_the_usual_dns_pods_allow_the_dns_address() {
     let system = json!({"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}});
     let pods = |app: &str| json!({"matchLabels": {"k8s-app": app}});
     let udp = |port: Value| json!([{"protocol": "UDP", "port": port}]);
+
     for (rule, expected) in [
         (json!({"ports": udp(json!(53))}), true),
         (json!({"ports": udp(json!("dns"))}), true),
@@ -303,11 +315,13 @@ fn the_rules_of_a_node_are_limited() {
             "status": {"podIP": format!("10.42.{number}.2")}});
         policies.put_pod("a", &number.to_string(), Some(&pod));
     }
+
     let peers = json!([{"podSelector": {}}]);
     let rules = vec![json!({"from": peers, "to": peers, "ports": [{"port": 80}]}); 1_000];
     let policy = json!({"spec": {"policyTypes": ["Ingress", "Egress"], "ingress": rules, "egress": rules}});
     policies.put_policy("a", "p", Some(&policy));
-    for PodPolicy { ingress, egress } in policies.of_node("n", POD_CIDR, SERVICE_CIDR).into_values() {
+
+    for PodPolicy { ingress, egress } in policies.for_node("n", POD_CIDR, SERVICE_CIDR).into_values() {
         for rules in [ingress, egress] {
             let ranges: usize = rules.iter().flatten().map(|rule| rule.peers.len()).sum();
             assert!((1..=NODE_RANGES_MAX / 100).contains(&ranges), "{ranges}");
