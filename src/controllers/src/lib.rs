@@ -3,33 +3,37 @@
 //! Each controller is a pure function `(view, key, context) → plan`; the runtime owns queues, back-off, leadership and
 //! writes. This crate must not know HTTP, the API, the scheduler or the storage: all it sees is the replica's handle
 //! and the object model.
+//!
+//! The folders are layers: each imports only from those that are listed before it. Read them in this order:
+//!
+//! 1. `typed` reads the fields of JSON objects, with one type for each kind.
+//! 2. `cache` holds a few fields of every object that controllers act on, with indexes.
+//! 3. `memory` holds what only the leader knows, such as the heartbeats of nodes.
+//! 4. [`view`] gathers all inputs of a reconcile.
+//! 5. [`plan`] is the result of a reconcile: writes that have passed admission, and Events.
+//! 6. [`reconcile`] has one file for each controller. `reconcile/ephemeral.rs` is a short one to begin with.
+//! 7. [`route`] decides which controllers a changed object wakes.
+//! 8. `world` is a whole cluster in memory, for tests.
+//! 9. [`runtime`] follows the replica's state, queues the work, and writes the plans.
+//! 10. `tests` runs the controllers against a `world`.
 #![forbid(unsafe_code)]
 
-pub mod adapters;
-pub mod admission;
-pub mod brake;
-pub mod definition;
-pub mod deletion;
-pub mod entropy;
-mod failures;
-pub mod heartbeats;
-mod label_index;
-pub mod object;
-mod outages;
-mod pace;
+mod cache;
+mod memory;
 pub mod plan;
-pub mod pods;
 pub mod reconcile;
 pub mod route;
-pub mod runaway;
 pub mod runtime;
-pub mod scaling;
-mod tally;
+#[cfg(test)]
+mod tests;
 mod typed;
-mod usage;
 pub mod view;
 #[cfg(test)]
 mod world;
 
-pub use heartbeats::Heartbeats;
+pub use cache::{definition, object};
+pub use memory::heartbeats::Heartbeats;
+pub use memory::{adapters, heartbeats, scaling};
+pub use plan::{admission, deletion, pods, runaway};
 pub use runtime::{Controllers, Metrics};
+pub use view::{brake, entropy};

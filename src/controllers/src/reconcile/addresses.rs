@@ -12,9 +12,10 @@ use quilt_values::well_known::INTERNAL_GROUP;
 use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
-use crate::plan::Plan;
+use crate::plan::{Plan, deletion};
+use crate::typed;
+pub use crate::view::ip_range::Range;
 use crate::view::{LoadError, ReconcileContext, View};
-use crate::{deletion, typed};
 
 /// The records of the allocated cluster IPs.
 const ALLOCATED: &str = "serviceips";
@@ -71,25 +72,9 @@ pub(super) fn create_default_range(
     Ok(())
 }
 
-/// An IPv4 network.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Range {
-    first: Ipv4Addr,
-    prefix: u32,
-}
-
 impl Range {
-    pub(crate) fn parse(cidr: &str) -> Option<Self> {
-        let (first, prefix) = cidr.split_once('/')?;
-        Some(Self { first: first.parse().ok()?, prefix: prefix.parse().ok()? })
-    }
-
     fn of(object: &Value) -> Option<Self> {
         typed::ServiceCidr(object).cidrs().iter().find_map(|cidr| Self::parse(cidr.as_str()?))
-    }
-
-    const fn contains(self, ip: Ipv4Addr) -> bool {
-        (self.first.to_bits() ^ ip.to_bits()).leading_zeros() >= self.prefix
     }
 }
 

@@ -10,13 +10,12 @@ use quilt_values::label_selector::LabelSelector;
 use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
 
-use crate::object::{Facts, Labels};
+use crate::cache::markers::{CLUSTER_ROLES, RBAC_GROUP};
+use crate::cache::object::{Facts, Labels};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::typed;
 use crate::view::{LoadError, View, parse};
 
-pub(crate) const GROUP: &str = "rbac.authorization.k8s.io";
-pub(crate) const RESOURCE: &str = "clusterroles";
 /// The label of default roles. Most have no other and are not cached.
 const DEFAULT_LABEL: (&str, &str) = ("kubernetes.io/bootstrapping", "rbac-defaults");
 
@@ -24,12 +23,6 @@ const DEFAULT_LABEL: (&str, &str) = ("kubernetes.io/bootstrapping", "rbac-defaul
 const PAGE: u32 = 100;
 /// A role cannot be larger than a transaction allows.
 const BYTES_MAX: usize = 768 << 10;
-
-/// The selectors of an `aggregationRule`. Invalid ones match nothing.
-pub(crate) fn selectors(rule: &Value) -> Vec<LabelSelector> {
-    let selectors = typed::AggregationRule(rule).cluster_role_selectors().iter();
-    selectors.filter_map(|selector| LabelSelector::from_object(Some(selector)).ok()).collect()
-}
 
 /// Whether a role is cached: to find out which aggregated roles change with it, its labels are needed.
 pub(crate) fn is_cached(labels: &Labels, facts: &Facts) -> bool {
@@ -66,7 +59,9 @@ pub fn reconcile(view: &View<'_>, key: &Key, now: Timestamp) -> Result<Plan, Loa
 
 /// The rules for the role at `key`, each once, in the order of the selectors and names. `None` if they are too many.
 fn gather(view: &View<'_>, key: &Key, selectors: &[LabelSelector]) -> Result<Option<Vec<Value>>, LoadError> {
-    let Ok(prefix) = KeyPrefix::resource(view.cluster.id(), GROUP, RESOURCE) else { return Ok(Some(Vec::new())) };
+    let Ok(prefix) = KeyPrefix::resource(view.cluster.id(), RBAC_GROUP, CLUSTER_ROLES) else {
+        return Ok(Some(Vec::new()));
+    };
     let mut found: Vec<Vec<Value>> = vec![Vec::new(); selectors.len()];
     let mut after = None;
     let mut bytes = 0;

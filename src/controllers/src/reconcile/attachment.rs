@@ -11,8 +11,8 @@ use quilt_values::well_known::LOCAL_VOLUMES;
 use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
-use crate::deletion::{delete_object, rely_on_absent_node};
-use crate::object::{AttachmentFacts, Facts, Object, Phase, Ready, VolumeFacts};
+use crate::cache::object::{AttachmentFacts, Facts, Object, Phase, Ready, VolumeFacts};
+use crate::plan::deletion::{delete_object, rely_on_absent_node};
 use crate::plan::{EventType, Plan};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};

@@ -22,9 +22,9 @@ use serde_json::{Value, json};
 
 use self::limits::Range;
 use self::metrics::{Subject, recommend};
-use crate::adapters::Times;
+use crate::memory::adapters::Times;
+use crate::memory::scaling::{History, HistoryChange};
 use crate::plan::{EventType, ObjectReference, Plan};
-use crate::scaling::{History, HistoryChange};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, Urgency, View};
 
@@ -343,7 +343,7 @@ fn find_target(view: &View<'_>, namespace: &str, spec: &Value) -> Result<Result<
 
 /// The kind of a custom resource, in the version in which its objects are stored.
 fn custom_kind(view: &View<'_>, group: &str, name: &str) -> Result<Option<Arc<Kind>>, LoadError> {
-    let is_named = |definition: &crate::definition::Definition| {
+    let is_named = |definition: &crate::cache::definition::Definition| {
         definition.group == group && definition.accepted.kind == name && definition.is_established()
     };
     let found = view.cluster.definitions().find(|(_, definition)| is_named(definition));

@@ -17,10 +17,9 @@ use quilt_values::{condition, field};
 use serde_json::{Map, Value, json};
 
 use self::scale::{ScaleError, sum_scales};
-pub(crate) use self::stale_target::DISRUPTION_TARGET;
-use crate::object::{Object, Owner, label_selector};
+use crate::cache::object::{Object, Owner, label_selector};
+use crate::cache::tally::{Tally, add};
 use crate::plan::{EventType, ObjectReference, Plan};
-use crate::tally::{Tally, add};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 

@@ -18,8 +18,8 @@ use serde_json::{Value, json};
 
 use self::source::Source;
 use super::volume::set_phase;
-use crate::deletion::remove_finalizer;
-use crate::object::{Object, Phase};
+use crate::cache::object::{Object, Phase};
+use crate::plan::deletion::remove_finalizer;
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};

@@ -15,11 +15,11 @@ use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use super::job::is_finished;
-use crate::admission::Report;
-use crate::deletion::delete_object;
-use crate::object::Object;
+use crate::cache::object::Object;
+use crate::plan::admission::Report;
+use crate::plan::deletion::delete_object;
+use crate::plan::pods::controller_reference;
 use crate::plan::{EventType, ObjectReference, Plan};
-use crate::pods::controller_reference;
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 

@@ -10,12 +10,12 @@ use serde_json::{Value, json};
 
 use super::definition::is_built_in;
 use super::garbage;
-use crate::definition::{Definition, FINALIZER};
-use crate::deletion::{delete_object, remove_finalizer};
-use crate::object::Object;
-use crate::plan::{Plan, WRITES_MAX};
+use crate::cache::definition::{Definition, FINALIZER};
+use crate::cache::object::Object;
+use crate::plan::Plan;
+use crate::plan::deletion::{delete_object, remove_finalizer};
 use crate::typed;
-use crate::view::{LoadError, ReconcileContext, View, parse};
+use crate::view::{LoadError, ReconcileContext, View, WRITES_MAX, parse};
 
 /// Status, reason and message of condition `Terminating`.
 type Progress<'a> = (&'a str, &'a str, &'a str);

@@ -14,11 +14,11 @@ use quilt_values::stored::StoredObject;
 use quilt_values::well_known::{TAINT_NOT_READY, TAINT_UNREACHABLE, TAINT_UNSCHEDULABLE};
 use serde_json::{Value, json};
 
-use crate::admission::Report;
-use crate::deletion::rely_on_absent_node;
-use crate::object::{Object, Phase, Ready};
+use crate::cache::object::{Object, Phase, Ready};
+use crate::plan::admission::Report;
+use crate::plan::deletion::rely_on_absent_node;
+use crate::plan::pods::{self, Readiness};
 use crate::plan::{EventType, ObjectReference, Plan};
-use crate::pods::{self, Readiness};
 use crate::reconcile::node::readiness::is_in_doubt;
 use crate::reconcile::replicaset;
 use crate::reconcile::revision::{History, Revision};

@@ -14,8 +14,8 @@ use quilt_values::timestamp::Timestamp;
 use quilt_values::{condition, field, well_known};
 use serde_json::{Value, json};
 
-use crate::definition::{Definition, FINALIZER, Names};
-use crate::object::Object;
+use crate::cache::definition::{Definition, FINALIZER, Names};
+use crate::cache::object::Object;
 use crate::plan::Plan;
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};

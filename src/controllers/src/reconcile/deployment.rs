@@ -11,7 +11,6 @@ mod scaling;
 mod sets;
 mod status;
 
-use quilt_objects::rules::hooks::default_host_ports;
 use quilt_proto::Key;
 use quilt_values::field;
 use quilt_values::int_or_string::RollingBounds;
@@ -20,12 +19,12 @@ use quilt_values::stored::StoredObject;
 use serde_json::Value;
 
 use self::sets::Set;
-use crate::object::{Object, Phase, label_selector};
+use crate::cache::object::{Object, Phase, label_selector};
+use crate::plan::templates::{HASH, comparable_template};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
-const HASH: &str = "pod-template-hash";
 const REVISION: &str = "deployment.kubernetes.io/revision";
 const HISTORY: &str = "deployment.kubernetes.io/revision-history";
 const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
@@ -101,16 +100,6 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         Ok(()) | Err(Stop::Postponed) => Ok(rollout.finish()),
         Err(Stop::Unreadable(error)) => Err(error),
     }
-}
-
-/// The template of a set or a Deployment, without what differs between the two.
-pub(crate) fn comparable_template(object: &Value) -> Value {
-    let mut template = typed::Deployment(object).template().cloned().unwrap_or_default();
-    field::remove(&mut template, &["metadata", "labels", HASH]);
-    if let Some(spec) = field::get_mut(&mut template, &["spec"]) {
-        default_host_ports(spec);
-    }
-    template
 }
 
 /// Why a reconcile ends early.

@@ -9,7 +9,7 @@ use quilt_values::field;
 use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
 
-use crate::object::{Facts, Object};
+use crate::cache::object::{Facts, Object};
 use crate::plan::Plan;
 use crate::typed;
 use crate::view::{LoadError, View};

@@ -15,10 +15,10 @@ use serde_json::{Value, json};
 use self::members::{Member, Members};
 use super::mirroring;
 use super::slices::{self, Group, POD_MANAGER, Slices, Unchanged};
-use crate::object::{Object, map_selector};
-use crate::plan::{EventType, ObjectReference, PendingEvent, Plan};
+use crate::cache::object::{Object, map_selector};
+use crate::plan::{EventType, ObjectReference, PendingEvent, Plan, deletion, pods};
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
-use crate::{deletion, pods, typed};
 
 const SLICE_MAX: usize = 100;
 const HEADLESS: &str = "service.kubernetes.io/headless";

@@ -5,9 +5,9 @@ use quilt_values::field;
 use quilt_values::volumes::ephemeral_claim_name;
 use serde_json::json;
 
-use crate::admission::Report;
+use crate::plan::admission::Report;
+use crate::plan::pods::controller_reference;
 use crate::plan::{EventType, Plan};
-use crate::pods::controller_reference;
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 

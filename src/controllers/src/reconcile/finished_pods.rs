@@ -4,15 +4,14 @@
 use quilt_proto::Key;
 use quilt_values::timestamp::Timestamp;
 
-use crate::deletion::delete_pod;
-use crate::object::{Object, Phase};
+use crate::cache::Cluster;
+use crate::cache::object::{Object, Phase};
 use crate::plan::Plan;
+use crate::plan::deletion::delete_pod;
 use crate::reconcile::job::backoff;
 use crate::reconcile::termination::is_kept_by_workload;
-use crate::view::{Cluster, LoadError, ReconcileContext, View};
+use crate::view::{LoadError, ReconcileContext, View};
 
-/// The default of upstream's `--terminated-pod-gc-threshold`.
-pub(crate) const KEPT_MAX: usize = 12_500;
 /// A small budget must not take the logs of Pods that have just ended, nor the failures that a Job backs off from.
 pub(crate) const KEPT_MIN: usize = 10;
 /// The limit also depends on the tenant's budget and on its other clusters, whose changes queue nothing here.

@@ -14,16 +14,15 @@ use quilt_values::field;
 use quilt_values::stored::StoredObject;
 use serde_json::Value;
 
-use crate::definition::Definition;
-use crate::deletion::{delete_object, remove_finalizer};
-use crate::object::{Object, Owner};
+use crate::cache::Unresolvable;
+use crate::cache::definition::Definition;
+use crate::cache::markers::{FOREGROUND, ORPHAN, is_node_lease};
+use crate::cache::object::{Object, Owner};
+use crate::plan::deletion::{delete_object, remove_finalizer};
 use crate::plan::{EventType, ObjectReference, Plan, Write};
-use crate::route::is_node_lease;
 use crate::typed;
-use crate::view::{LoadError, ReconcileContext, Unresolvable, View};
+use crate::view::{LoadError, ReconcileContext, View};
 
-const FOREGROUND: &str = "foregroundDeletion";
-const ORPHAN: &str = "orphan";
 /// Nothing tells when a webhook stops to undo the removal of a reference.
 const ORPHAN_RETRY_SECS: u64 = 30;
 /// Most namespaces that are searched for an owner that is not in its dependent's namespace.
@@ -64,11 +63,6 @@ fn collect_node_lease(view: &View<'_>, key: &Key, context: &ReconcileContext) ->
 
     follow_owners(&mut plan, view, &lease, context)?;
     Ok(plan)
-}
-
-/// Whether its deletion waits for this controller.
-pub(crate) fn is_finalizing(object: &Object) -> bool {
-    object.deletion.is_some() && object.finalizers.iter().any(|held| held == ORPHAN || held == FOREGROUND)
 }
 
 /// Removes the references to the owner from its dependents, then the finalizer from the owner.

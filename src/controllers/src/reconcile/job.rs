@@ -18,13 +18,13 @@ use quilt_proto::Key;
 use serde_json::Value;
 
 use super::ownership::Claimant;
-use crate::object::{Object, label_selector};
-use crate::plan::Plan;
-use crate::view::{Cluster, LoadError, ReconcileContext, View};
-use crate::{pods, typed};
+use crate::cache::Cluster;
+pub use crate::cache::markers::{JOB_FINALIZER as FINALIZER, is_tracked};
+use crate::cache::object::{Object, label_selector};
+use crate::plan::{Plan, pods};
+use crate::typed;
+use crate::view::{LoadError, ReconcileContext, View};
 
-/// Keeps a Pod until its Job has counted it.
-pub const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 /// `spec.managedBy` of Jobs that this controller runs, if it is set.
 const CONTROLLER: &str = "kubernetes.io/job-controller";
 /// The label and the annotation with the index of an indexed Job's Pod.
@@ -59,12 +59,6 @@ fn is_managed_elsewhere(job: &Value) -> bool {
 #[must_use]
 pub fn is_finished(job: &Value) -> bool {
     finish::finished_at(job).is_some()
-}
-
-/// Whether a Job still has to count the Pod.
-#[must_use]
-pub fn is_tracked(pod: &Object) -> bool {
-    pod.finalizers.iter().any(|held| held == FINALIZER)
 }
 
 /// Whether the Pod waits for a Job that does not exist or no longer owns it.

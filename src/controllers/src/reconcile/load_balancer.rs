@@ -15,12 +15,13 @@ use quilt_values::well_known::{API_SERVICE, INTERNAL_GROUP};
 use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
-use crate::object::{NodeNetwork, Object, Port, Ready};
+use crate::cache::Cluster;
+pub(crate) use crate::cache::markers::LOAD_BALANCER_CONDITION as CONDITION;
+use crate::cache::object::{NodeNetwork, Object, Port, Ready};
 use crate::plan::{EventType, ObjectReference, Plan, Write};
 use crate::typed;
-use crate::view::{Cluster, LoadError, ReconcileContext, View};
+use crate::view::{LoadError, ReconcileContext, View};
 
-pub(crate) const CONDITION: &str = "quilt.sh/NodeAddresses";
 /// Nodes with this label are left out.
 pub(crate) const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 const INGRESS: [&str; 3] = ["status", "loadBalancer", "ingress"];

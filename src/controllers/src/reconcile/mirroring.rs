@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 
 use super::slices::{self, Group, MIRROR_MANAGER, Slices};
 use super::subsets;
-use crate::plan::{EventType, ObjectReference, Plan};
+use crate::plan::{EventType, ObjectReference, Plan, deletion, pods};
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
-use crate::{deletion, pods, typed};
 
 /// Label of Endpoints that are not mirrored.
 const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";

@@ -13,11 +13,11 @@ use quilt_values::timestamp::Timestamp;
 use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
-use crate::admission::Refusal;
-use crate::deletion::{delete_object, delete_pod, remove};
-use crate::plan::{Plan, WRITES_MAX, Write};
+use crate::plan::admission::Refusal;
+use crate::plan::deletion::{delete_object, delete_pod, remove};
+use crate::plan::{Plan, Write};
 use crate::typed;
-use crate::view::{LoadError, ReconcileContext, View, parse};
+use crate::view::{LoadError, ReconcileContext, View, WRITES_MAX, parse};
 
 const FINALIZER: &str = "kubernetes";
 const CONTENT_FAILURE: &str = "NamespaceDeletionContentFailure";

@@ -1,5 +1,5 @@
 //! Node lifecycle: a node without heartbeats becomes unreachable and its Pods not ready, taints follow its state and evict
-//! Pods, and draining nodes are emptied. The [brake](crate::brake) decides when a node that is not ready gets the taint
+//! Pods, and draining nodes are emptied. The [brake](crate::view::brake) decides when a node that is not ready gets the taint
 //! that evicts.
 //!
 //! Pods of Workloads are left to the Workload's controller.
@@ -14,8 +14,8 @@ use quilt_values::well_known::AGENT;
 use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
-use crate::deletion::disrupt_pod;
-use crate::object::{Object, Ready};
+use crate::cache::object::{Object, Ready};
+use crate::plan::deletion::disrupt_pod;
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::reconcile::{disruption, taint};
 use crate::typed;
@@ -161,8 +161,20 @@ fn update_node(
     // Nothing is held against a node before its first report or its timeout.
     let facts = object.node().filter(|_| condition::get(&node.value, "Ready").is_some());
     let ready = facts.map_or(Ready::Yes, |facts| facts.ready);
-    let is_lost = view.brake.allows_taint(plan, view, object, ready, context);
-    let standing = if is_lost { taint::Standing::Lost } else { taint::Standing::Kept };
+    let decision = view.brake.decide_taint(view, object, ready, context);
+    if let Some(at) = decision.recheck_at {
+        plan.requeue(at);
+    }
+    if let Some(message) = decision.warning {
+        let identity = json!({"metadata": {"name": object.name(), "uid": object.uid}});
+        plan.record_event(
+            ObjectReference::of("v1", "Node", &identity),
+            EventType::Warning,
+            "EvictionHeldBack",
+            message,
+        );
+    }
+    let standing = if decision.is_tainted { taint::Standing::Lost } else { taint::Standing::Kept };
 
     let before = node.value.clone();
     taints::sync_taints(&mut node.value, ready, standing, context.now);
@@ -184,7 +196,7 @@ fn update_node(
     let group = plan.begin_group();
     plan.update(node);
     plan.admit_group(group, view, context.now)?;
-    if is_lost && !plan.writes.is_empty() && !plan.lacks_answers() {
+    if decision.is_tainted && !plan.writes.is_empty() && !plan.lacks_answers() {
         view.brake.take_turn(object, context.cluster_ms);
     }
     Ok(standing)

@@ -7,9 +7,9 @@ use quilt_values::field;
 use quilt_values::label_selector::LabelSelector;
 use serde_json::Value;
 
-use crate::deletion::remove_finalizer;
-use crate::object::Object;
+use crate::cache::object::Object;
 use crate::plan::Plan;
+use crate::plan::deletion::remove_finalizer;
 use crate::typed;
 use crate::view::{LoadError, View};
 

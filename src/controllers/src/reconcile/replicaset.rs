@@ -15,11 +15,10 @@ use serde_json::{Value, json};
 
 use self::counts::Counts;
 pub(super) use self::counts::active_pods;
-use crate::admission::Report;
-use crate::deletion::delete_pod;
-use crate::object::{Object, Phase, label_selector, map_selector};
-use crate::plan::{EventType, ObjectReference, Plan};
-use crate::pods;
+use crate::cache::object::{Object, Phase, label_selector, map_selector};
+use crate::plan::admission::Report;
+use crate::plan::deletion::delete_pod;
+use crate::plan::{EventType, ObjectReference, Plan, pods};
 use crate::typed;
 use crate::view::{Allowance, LoadError, ReconcileContext, View};
 

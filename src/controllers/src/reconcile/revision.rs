@@ -10,11 +10,11 @@ use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
 use super::folded::Folded;
-use crate::deletion::delete_object;
-use crate::object::Object;
-use crate::plan::Plan;
+use crate::cache::object::Object;
+use crate::plan::deletion::delete_object;
+use crate::plan::{Plan, pods};
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View, complete};
-use crate::{pods, typed};
 
 const GROUP: &str = "apps";
 const RESOURCE: &str = "controllerrevisions";

@@ -7,13 +7,13 @@ use quilt_values::field;
 use quilt_values::stored::StoredObject;
 use serde_json::Value;
 
-use crate::object::{Object, label_selector};
-use crate::plan::{ObjectReference, Plan};
+use crate::cache::object::{Object, label_selector};
+use crate::plan::{ObjectReference, Plan, pods};
 use crate::reconcile::ownership::Claimant;
 use crate::reconcile::replicaset::note_refusal;
 use crate::reconcile::revision::History;
+use crate::typed;
 use crate::view::{Allowance, LoadError, ReconcileContext, View};
-use crate::{pods, typed};
 
 pub(super) struct Set {
     pub(super) loaded: StoredObject,

@@ -10,11 +10,11 @@ use quilt_values::timestamp::Timestamp;
 use quilt_values::well_known::{MANAGED_BY, SERVICE_NAME};
 use serde_json::{Map, Value, json};
 
-use crate::admission::Refusal;
-use crate::object::Object;
-use crate::plan::Plan;
+use crate::cache::object::Object;
+use crate::plan::admission::Refusal;
+use crate::plan::{Plan, deletion};
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
-use crate::{deletion, typed};
 
 pub(crate) const SLICES: (&str, &str) = ("discovery.k8s.io", "endpointslices");
 /// The values of the label that says which controller maintains a slice.

@@ -15,11 +15,11 @@ use quilt_values::timestamp::Timestamp;
 use quilt_values::{field, names};
 use serde_json::{Value, json};
 
-use crate::admission::Report;
-use crate::deletion::delete_pod;
-use crate::object::{Object, Phase};
+use crate::cache::object::{Object, Phase};
+use crate::plan::admission::Report;
+use crate::plan::deletion::delete_pod;
+use crate::plan::pods::{self, Readiness};
 use crate::plan::{EventType, ObjectReference, Plan};
-use crate::pods::{self, Readiness};
 use crate::reconcile::node::readiness::is_in_doubt;
 use crate::reconcile::replicaset::note_refused_plan;
 use crate::reconcile::revision::Revision;

@@ -12,8 +12,8 @@ use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
-use crate::admission::Report;
-use crate::object::{Object, Owner};
+use crate::cache::object::{Object, Owner};
+use crate::plan::admission::Report;
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::reconcile::set::{is_barred, try_despite_refusal};
 use crate::typed;

@@ -9,10 +9,10 @@ use quilt_values::disruption::Disruption;
 use quilt_values::timestamp::Timestamp;
 use quilt_values::well_known::{AGENT, TAINT_NOT_READY, TAINT_UNREACHABLE};
 
-use crate::deletion::delete_pod;
-use crate::object::{NodeFacts, Object, PodFacts, Ready, Taint};
+use crate::cache::markers::DISRUPTION_TARGET;
+use crate::cache::object::{NodeFacts, Object, PodFacts, Ready, Taint};
+use crate::plan::deletion::delete_pod;
 use crate::plan::{EventType, Plan};
-use crate::reconcile::budget::DISRUPTION_TARGET;
 use crate::reconcile::termination::{has_identity, is_kept_by_workload, record_disruption};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};

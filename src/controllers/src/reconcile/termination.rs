@@ -12,12 +12,12 @@ use quilt_values::well_known::{AGENT, POD_AGENT};
 use quilt_values::{condition, field};
 use serde_json::Value;
 
-use super::budget::DISRUPTION_TARGET;
 use super::{job, taint};
-use crate::deletion::{mark_deleted, rely_on_absent_node, remove_finalizer};
-use crate::object::{Object, Phase, Ready};
+use crate::cache::markers::DISRUPTION_TARGET;
+use crate::cache::object::{Object, Phase, Ready};
+use crate::cache::tally::NodeAbsence;
+use crate::plan::deletion::{mark_deleted, rely_on_absent_node, remove_finalizer};
 use crate::plan::{EventType, Plan};
-use crate::tally::NodeAbsence;
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, Urgency, View};
 

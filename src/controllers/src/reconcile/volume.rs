@@ -14,10 +14,10 @@ use quilt_values::well_known::{LOCAL_VOLUMES, NO_IMAGE};
 use serde_json::{Value, json};
 
 use super::claim::{has_finalizer, restore_finalizer};
-use crate::deletion::{delete_pod, rely_on_absent_node, remove_finalizer};
-use crate::object::{Facts, Object, Phase};
+use crate::cache::object::{Facts, Object, Phase};
+use crate::plan::deletion::{delete_pod, rely_on_absent_node, remove_finalizer};
+use crate::plan::pods::{controller_reference, from_template};
 use crate::plan::{EventType, ObjectReference, Plan};
-use crate::pods::{controller_reference, from_template};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 

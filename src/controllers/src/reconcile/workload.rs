@@ -17,14 +17,14 @@ use quilt_values::workload_rebalance::{moves_left, set_moves_left};
 use quilt_values::{field, names};
 use serde_json::{Value, json};
 
-use crate::admission::Report;
-use crate::deletion::{delete_pod, rely_on_absent_node};
-use crate::object::{Object, Phase, Ready};
-use crate::plan::{EventType, ObjectReference, PendingEvent, Plan};
+use crate::cache::object::{Object, Phase, Ready};
+use crate::plan::admission::Report;
+use crate::plan::deletion::{delete_pod, rely_on_absent_node};
+use crate::plan::{EventType, ObjectReference, PendingEvent, Plan, pods};
 use crate::reconcile::replicaset::note_refusal;
 use crate::reconcile::taint;
+use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
-use crate::{pods, typed};
 
 /// Which Pods a plan may create.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::Work;
+use crate::cache::{Change, Cluster};
 use crate::reconcile::endpoints::zones;
-use crate::reconcile::{Controller, slices};
-use crate::view::{Change, Cluster};
+use crate::reconcile::slices;
+use crate::view::work::Controller;
 
 pub(super) fn work_of(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
     // A slice may have the labels of a Service that does not own it.

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use quilt_proto::Key;
 
 use super::Work;
-use crate::object::{Facts, Object};
-use crate::reconcile::Controller;
+use crate::cache::object::{Facts, Object};
+use crate::cache::{Change, Cluster};
 use crate::reconcile::attachment::MANAGED;
-use crate::view::{Change, Cluster};
+use crate::view::work::Controller;
 
 pub(super) fn work_of(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
     let is_gone = change.after.is_none();

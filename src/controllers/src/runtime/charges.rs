@@ -9,7 +9,7 @@ use quilt_raft::{Decision, ProposeError};
 use tokio::time::Instant;
 
 use crate::plan::{Plan, Write};
-use crate::route::Work;
+use crate::view::work::Work;
 
 /// After this time a plan is made again that had to wait for another one.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -65,7 +65,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::reconcile::Controller;
+    use crate::view::work::Controller;
 
     /// A plan waits while another one writes the same quota, and until its own view shows what that has written.
     #[tokio::test]

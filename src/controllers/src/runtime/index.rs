@@ -11,12 +11,13 @@ use quilt_values::summary::Text;
 use quilt_values::well_known;
 use tokio::time::Instant;
 
-use crate::heartbeats::HeartbeatError;
-use crate::object::Object;
-use crate::reconcile::Controller;
-use crate::route::{Work, is_cached, is_followed, is_ignored, is_node_lease, is_plain, work_of, work_of_uncached};
+use crate::cache::markers::is_node_lease;
+use crate::cache::object::Object;
+use crate::cache::{Change, Cluster};
+use crate::memory::heartbeats::HeartbeatError;
+use crate::route::{is_cached, is_followed, is_ignored, is_plain, work_of, work_of_uncached};
 use crate::runtime::runner::{Memory, Runner, Shared};
-use crate::view::{Change, Cluster};
+use crate::view::work::{Controller, Work};
 
 /// A new leader begins with the changes of this last time, and with about this many of them.
 pub(super) const RECENT: Duration = Duration::from_secs(3);

@@ -5,7 +5,7 @@ use std::collections::{HashMap, VecDeque};
 use quilt_proto::Revision;
 use tokio::time::Instant;
 
-use crate::route::Work;
+use crate::view::work::Work;
 
 #[derive(Debug, Default)]
 pub(super) struct LargePlans {
@@ -71,7 +71,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::reconcile::Controller;
+    use crate::view::work::Controller;
     use crate::world::World;
 
     fn make_work(name: &str) -> Work {

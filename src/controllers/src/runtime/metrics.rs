@@ -7,7 +7,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 
-use crate::reconcile::Controller;
+use crate::view::work::Controller;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Counter {

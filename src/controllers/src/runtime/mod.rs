@@ -31,12 +31,12 @@ use quilt_values::event::{PendingEvent, WAITING_MAX};
 pub use metrics::{Counter, Metrics};
 use quilt_objects::admission::review::Reviewer;
 
-use crate::adapters::MetricReader;
-use crate::admission::Reviewers;
-use crate::heartbeats::Heartbeats;
-use crate::heartbeats::copy::CopyRequest;
-use crate::pace::WritePaces;
-use crate::reconcile::Controller;
+use crate::memory::adapters::MetricReader;
+use crate::memory::heartbeats::Heartbeats;
+use crate::memory::heartbeats::copy::CopyRequest;
+use crate::plan::pace::WritePaces;
+use crate::view::reviews::Reviewers;
+use crate::view::work::Controller;
 use index::Index;
 use runner::Shared;
 

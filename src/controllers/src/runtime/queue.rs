@@ -8,8 +8,8 @@ use std::time::Duration;
 use quilt_proto::Revision;
 use tokio::time::Instant;
 
-use crate::route::Work;
 use crate::runtime::metrics::{QueueMetrics, Queued};
+use crate::view::work::Work;
 
 const RETRY_MIN: Duration = Duration::from_millis(5);
 const RETRY_MAX: Duration = Duration::from_secs(30);
@@ -223,7 +223,7 @@ impl Queue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::reconcile::Controller;
+    use crate::view::work::Controller;
     use quilt_proto::Key;
 
     fn work(name: &str) -> Work {

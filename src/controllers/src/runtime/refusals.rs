@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::plan::WRITES_MAX;
-use crate::route::Work;
-use crate::view::Allowance;
+use crate::view::work::Work;
+use crate::view::{Allowance, WRITES_MAX};
 
 /// The pause doubles with every refusal.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
@@ -78,7 +77,7 @@ mod tests {
     use quilt_proto::Key;
 
     use super::*;
-    use crate::reconcile::Controller;
+    use crate::view::work::Controller;
 
     /// Any room is filled exactly, with few plans. Then the pauses grow, and the first reason stays.
     #[test]

@@ -6,10 +6,10 @@ use std::time::Duration;
 use quilt_proto::Key;
 use tokio::time::Instant;
 
-use crate::reconcile::Controller;
-use crate::route::{Work, work_of_cached};
+use crate::cache::Cluster;
+use crate::route::work_of_cached;
 use crate::runtime::queue::Queue;
-use crate::view::Cluster;
+use crate::view::work::{Controller, Work};
 
 /// For how long one step collects work, and how much one adds to an empty queue.
 const STEP: Duration = if cfg!(test) { Duration::ZERO } else { Duration::from_millis(1) };

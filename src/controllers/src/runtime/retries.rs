@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use crate::route::Work;
+use crate::view::work::Work;
 
 #[derive(Debug, Default)]
 pub(super) struct Retries {
@@ -26,7 +26,7 @@ impl Retries {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::reconcile::Controller;
+    use crate::view::work::Controller;
     use crate::world::World;
 
     #[test]

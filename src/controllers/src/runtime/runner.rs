@@ -22,16 +22,13 @@ use serde::Deserialize;
 use tokio::time::Instant;
 use tracing::Span;
 
-use crate::adapters::MetricReader;
-use crate::admission::{AccountReviews, FAILED_ADMISSION, Reviewers};
-use crate::brake::Brake;
-use crate::entropy::Entropy;
-use crate::heartbeats::Heartbeats;
-use crate::pace::WritePaces;
+use crate::memory::adapters::MetricReader;
+use crate::memory::heartbeats::Heartbeats;
+use crate::memory::scaling::{HistoryChange, ScalingHistory};
+use crate::plan::admission::FAILED_ADMISSION;
+use crate::plan::pace::WritePaces;
+use crate::plan::runaway::Runaways;
 use crate::plan::{EventType, PendingEvent, Plan};
-use crate::reconcile::Controller;
-use crate::route::Work;
-use crate::runaway::Runaways;
 use crate::runtime::charges::Charges;
 use crate::runtime::index::{Cache, Index, Noted, RECENT};
 use crate::runtime::large_plans::LargePlans;
@@ -40,7 +37,10 @@ use crate::runtime::queue::Queue;
 use crate::runtime::refusals::Refusals;
 use crate::runtime::resync::Resync;
 use crate::runtime::retries::Retries;
-use crate::scaling::{HistoryChange, ScalingHistory};
+use crate::view::brake::Brake;
+use crate::view::entropy::Entropy;
+use crate::view::reviews::{AccountReviews, Reviewers};
+use crate::view::work::{Controller, Work};
 use crate::view::{LoadError, ReconcileContext, Settings, Source, Urgency, View};
 
 /// Transactions of one cluster in flight at once.
@@ -615,7 +615,7 @@ fn read_settings(Shared { replica, history_window, .. }: &Shared, record: &[u8])
             .or(record.placement_grace_secs)
             .unwrap_or(defaults.pod_toleration_secs),
         api_address: record.service_cidr.as_deref().and_then(system_objects::api_address),
-        service_range: record.service_cidr.as_deref().and_then(crate::reconcile::addresses::Range::parse),
+        service_range: record.service_cidr.as_deref().and_then(crate::view::ip_range::Range::parse),
         node_load_balancers: replica.is_active(Feature::NodeLoadBalancers),
         rules: Rules::at(replica.feature_level()),
         storage_protocol: replica.is_active(Feature::StorageProtocol),

@@ -13,9 +13,9 @@ use tokio::time::Instant;
 use super::queue::Queue;
 use super::resync::Resync;
 use super::*;
-use crate::object::Object;
+use crate::cache::object::Object;
+use crate::cache::{Change, Cluster};
 use crate::route::work_of;
-use crate::view::{Change, Cluster};
 
 const KINDS: [(&str, &str); 6] =
     [("", "pods"), ("", "pods"), ("", "nodes"), ("", "services"), ("", "configmaps"), ("apps", "replicasets")];

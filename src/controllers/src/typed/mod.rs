@@ -34,7 +34,7 @@ macro_rules! views {
         )+
 
         #[cfg(test)]
-        pub(super) const ROWS: &[super::tests::Row] = &[$($(super::tests::Row {
+        pub(super) const ROWS: &[crate::typed::tests::Row] = &[$($(crate::typed::tests::Row {
             view: stringify!($view),
             type_name: $type,
             reader: stringify!($reader),

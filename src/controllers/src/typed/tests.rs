@@ -35,7 +35,7 @@ const OTHER_DOCUMENTS: &[(&str, &[&str])] = &[
 
 /// Controllers that write a type which they read through no view.
 const WRITTEN: &[(&str, &str)] = &[
-    ("controllers/src/pods.rs", "core.v1.Pod"),
+    ("controllers/src/plan/pods.rs", "core.v1.Pod"),
     ("controllers/src/reconcile/autoscaler/metrics.rs", "autoscaling.v2.MetricStatus"),
     ("controllers/src/reconcile/endpoints/members.rs", "discovery.v1.Endpoint"),
     ("controllers/src/reconcile/node.rs", "core.v1.NodeCondition"),

@@ -12,18 +12,19 @@ use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
 use self::reviewer::Webhook;
-use crate::admission::AccountReviews;
-use crate::brake::Brake;
-use crate::entropy::Entropy;
-use crate::heartbeats::Heartbeats;
-use crate::heartbeats::copy::CopyRequest;
-use crate::object::Object;
+use crate::cache::object::Object;
+use crate::cache::{Change, Cluster};
+use crate::memory::heartbeats::Heartbeats;
+use crate::memory::heartbeats::copy::CopyRequest;
+use crate::memory::scaling::ScalingHistory;
+use crate::plan::runaway::Runaways;
 use crate::plan::{PendingEvent, Plan};
-use crate::reconcile::Controller;
-use crate::route::{Work, is_cached, is_ignored, work_of, work_of_uncached};
-use crate::runaway::Runaways;
-use crate::scaling::ScalingHistory;
-use crate::view::{Allowance, Change, Cluster, LoadError, Settings, Source, Urgency, View};
+use crate::route::{is_cached, is_ignored, work_of, work_of_uncached};
+use crate::view::brake::Brake;
+use crate::view::entropy::Entropy;
+use crate::view::reviews::AccountReviews;
+use crate::view::work::{Controller, Work};
+use crate::view::{Allowance, LoadError, Settings, Source, Urgency, View};
 
 pub(crate) struct World {
     pub(crate) cluster: Cluster,

@@ -13,11 +13,11 @@ use quilt_values::status::Status;
 use serde_json::Value;
 
 use super::World;
-use crate::admission::{AccountReviews, Reviewers};
-use crate::entropy::Entropy;
 use crate::plan::Plan;
-use crate::route::Work;
 use crate::view::ReconcileContext;
+use crate::view::entropy::Entropy;
+use crate::view::reviews::{AccountReviews, Reviewers};
+use crate::view::work::Work;
 
 /// Answers the question of an account. It may return another object in the phase [`Phase::Mutate`].
 pub(crate) type Webhook = Arc<dyn Fn(&str, &Question) -> Result<Option<Value>, Status> + Send + Sync>;

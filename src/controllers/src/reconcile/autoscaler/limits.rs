@@ -5,7 +5,7 @@ use std::cmp::{max, min};
 use quilt_values::field;
 use serde_json::Value;
 
-use crate::scaling::History;
+use crate::memory::scaling::History;
 use crate::typed;
 
 /// How long the highest recommendation counts before replicas are removed, unless the autoscaler says otherwise.

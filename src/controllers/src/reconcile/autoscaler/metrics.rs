@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::adapted::{Adapted, Unknown};
 use super::proposal::{Measurement, PodState, Proposal, Target, Tolerance, clamp_to_i64, propose};
-use crate::adapters::Times;
+use crate::memory::adapters::Times;
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 

@@ -9,7 +9,7 @@ use quilt_objects::kinds::split_api_version;
 use quilt_proto::Key;
 use quilt_values::field;
 
-use crate::object::{Object, Owner};
+use crate::cache::object::{Object, Owner};
 use crate::view::{LoadError, View};
 
 #[derive(Debug, thiserror::Error)]

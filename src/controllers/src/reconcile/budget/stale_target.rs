@@ -6,12 +6,11 @@ use quilt_values::timestamp::Timestamp;
 use serde_json::json;
 
 use super::EVICTION_TIMEOUT_SECS;
-use crate::object::Object;
+use crate::cache::markers::DISRUPTION_TARGET;
+use crate::cache::object::Object;
 use crate::plan::Plan;
 use crate::typed;
 use crate::view::{LoadError, View};
-
-pub(crate) const DISRUPTION_TARGET: &str = "DisruptionTarget";
 
 pub(super) fn reconcile(view: &View<'_>, pod: &Object, now: Timestamp) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();

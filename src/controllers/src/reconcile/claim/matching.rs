@@ -4,7 +4,7 @@ use quilt_values::stored::StoredObject;
 use quilt_values::volumes::{Claim, Volume};
 use serde_json::Value;
 
-use crate::object::Facts;
+use crate::cache::object::Facts;
 use crate::typed;
 use crate::view::{LoadError, View};
 

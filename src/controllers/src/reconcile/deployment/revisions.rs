@@ -7,10 +7,10 @@ use serde_json::{Map, Value, json};
 
 use super::status::PROGRESSING;
 use super::{DESIRED, HASH, HISTORY, MAX, REVISION, Rollout, Set, Stop, annotate, annotation, raise_generation};
-use crate::deletion::delete_object;
-use crate::plan::EventType;
+use crate::plan::deletion::delete_object;
+use crate::plan::{EventType, pods};
+use crate::typed;
 use crate::view::Allowance;
-use crate::{pods, typed};
 
 /// Asks for the template of a revision, as `spec.rollbackTo` of older APIs did.
 const ROLLBACK_TO: &str = "deprecated.deployment.rollback.to";

@@ -7,12 +7,12 @@ use quilt_values::{condition, field};
 use serde_json::Value;
 
 use super::{DESIRED, HISTORY, REVISION, Rollout, Stop, annotation, comparable_template, raise_generation};
-use crate::object::Object;
-use crate::plan::Write;
+use crate::cache::object::Object;
+use crate::plan::{Write, pods};
 use crate::reconcile::folded::Folded;
 use crate::reconcile::replicaset::{self, FAILED_DELETE, REPLICA_FAILURE};
+use crate::typed;
 use crate::view::View;
-use crate::{pods, typed};
 
 pub(super) struct Set {
     /// The set without its template and selector, which are in `folded`.

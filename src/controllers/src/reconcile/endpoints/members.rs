@@ -11,9 +11,10 @@ use serde_json::{Value, json};
 
 use super::legacy::Addresses;
 use super::resolve;
-use super::zones::{self, ZoneShares};
-use crate::object::{Object, Phase};
-use crate::tally::{self, Tally};
+use super::zones::ZoneShares;
+use crate::cache::markers::requests_zone_hints;
+use crate::cache::object::{Object, Phase};
+use crate::cache::tally::{self, Tally};
 use crate::typed;
 use crate::view::{LoadError, View};
 
@@ -95,7 +96,7 @@ impl Members {
                 loose: BTreeSet::new(),
                 settled: BTreeMap::new(),
                 addresses: Addresses::new(service),
-                zones: (view.settings.upstream_objects && zones::are_requested(&service.value)).then(ZoneShares::new),
+                zones: (view.settings.upstream_objects && requests_zone_hints(&service.value)).then(ZoneShares::new),
                 port_lists: BTreeSet::new(),
             })
         });

@@ -11,13 +11,12 @@ use quilt_values::stored::StoredObject;
 use serde_json::{Value, json};
 
 use super::members::Member;
-use crate::object::{Object, Ready};
+use crate::cache::object::{Object, Ready};
+use crate::cache::tally;
 use crate::plan::{EventType, ObjectReference, Plan};
+use crate::typed;
 use crate::view::View;
-use crate::{tally, typed};
 
-/// The annotations that choose the mode. The older one is first, and has precedence.
-const MODES: [&str; 2] = ["service.kubernetes.io/topology-aware-hints", "service.kubernetes.io/topology-mode"];
 /// Nodes with one of these labels are not expected to send traffic.
 const CONTROL_PLANE_ROLES: [&str; 2] = ["node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/master"];
 const CPU: &str = "cpu";
@@ -42,12 +41,6 @@ pub(super) struct ZoneShares {
     /// The ready members by their zone, which is empty if they have none.
     ready: BTreeMap<Box<str>, BTreeSet<Key>>,
     loans: Result<Loans, Obstacle>,
-}
-
-/// Whether the annotations of a Service ask for these hints.
-pub(crate) fn are_requested(service: &Value) -> bool {
-    let mode = MODES.iter().find_map(|name| field::text(service, &["metadata", "annotations", name]));
-    matches!(mode, Some("Auto" | "auto"))
 }
 
 /// Returns the zone and the allocatable resources of a node that counts for the shares.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use quilt_values::condition;
 use quilt_values::timestamp::Timestamp;
 
-use crate::object::{Object, Phase};
+use crate::cache::object::{Object, Phase};
 use crate::typed;
 use crate::view::{LoadError, View};
 

@@ -6,9 +6,10 @@ use serde_json::{Value, json};
 
 use super::ended::{Ended, FAILURES, IGNORED_FAILURES};
 use super::{FINALIZER, INDEX};
-use crate::object::Object;
+use crate::cache::object::Object;
+use crate::plan::pods;
+use crate::typed;
 use crate::view::{ReconcileContext, View};
-use crate::{pods, typed};
 
 /// Longest part of a Pod's name before its random suffix.
 const PREFIX_BYTES_MAX: usize = 58;

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::policy::{self, Action};
 use super::spec::Spec;
-use crate::object::{Object, Phase};
+use crate::cache::object::{Object, Phase};
 use crate::typed;
 use crate::view::{LoadError, View};
 

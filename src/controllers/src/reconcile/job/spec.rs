@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::object::{Object, Phase};
+use crate::cache::object::{Object, Phase};
 use crate::typed;
 
 pub(super) struct Spec {

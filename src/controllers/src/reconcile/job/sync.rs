@@ -18,13 +18,13 @@ use super::indexes::Indexes;
 use super::ledger::{Ledger, release_pod};
 use super::spec::Spec;
 use super::{FINALIZER, backoff, is_tracked};
-use crate::admission::Report;
-use crate::deletion::delete_object;
-use crate::object::{Object, Phase};
-use crate::plan::{EventType, ObjectReference, Plan, WRITES_MAX};
+use crate::cache::object::{Object, Phase};
+use crate::plan::admission::Report;
+use crate::plan::deletion::delete_object;
+use crate::plan::{EventType, ObjectReference, Plan, pods};
 use crate::reconcile::replicaset::note_refused_plan;
-use crate::view::{LoadError, ReconcileContext, View};
-use crate::{pods, typed};
+use crate::typed;
+use crate::view::{LoadError, ReconcileContext, View, WRITES_MAX};
 
 /// Most Pods that one plan counts, so that it has room to replace them.
 const COUNTED_MAX: usize = 90;

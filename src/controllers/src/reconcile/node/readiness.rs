@@ -9,9 +9,9 @@ use quilt_values::well_known::AGENT;
 use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
-use crate::object::{Object, Phase, Ready};
+use crate::cache::object::{Object, Phase, Ready};
+use crate::plan::pods::Readiness;
 use crate::plan::{EventType, Plan};
-use crate::pods::Readiness;
 use crate::typed;
 use crate::view::{LoadError, View};
 

@@ -5,7 +5,7 @@ use quilt_values::well_known::{TAINT_DRAINING, TAINT_NOT_READY, TAINT_UNREACHABL
 use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
-use crate::object::Ready;
+use crate::cache::object::Ready;
 use crate::reconcile::taint::{EFFECT, Standing};
 use crate::typed;
 

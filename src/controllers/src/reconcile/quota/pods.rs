@@ -10,9 +10,9 @@ use quilt_values::field;
 use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
 
-use crate::object::Object;
+use crate::cache::object::Object;
+use crate::cache::tally::{PODS_MIN, Tally};
 use crate::plan::Plan;
-use crate::tally::{PODS_MIN, Tally};
 use crate::view::{LoadError, View};
 
 pub(super) const PODS: Resource<'_> = Resource::new("", "pods");

@@ -8,9 +8,9 @@ use quilt_values::label_selector::LabelSelector;
 use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
-use crate::object::{Labels, Object, Phase};
+use crate::cache::object::{Labels, Object, Phase};
+use crate::cache::tally::{Tally, add};
 use crate::plan::Plan;
-use crate::tally::{Tally, add};
 use crate::typed;
 use crate::view::View;
 

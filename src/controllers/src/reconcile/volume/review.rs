@@ -6,7 +6,7 @@ use quilt_values::stored::StoredObject;
 use quilt_values::volumes::{REVIEWED_IN_EPOCH, awaits_review};
 
 use super::build_claim_key;
-use crate::object::Object;
+use crate::cache::object::Object;
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::typed;
 use crate::view::{LoadError, View};

@@ -9,7 +9,7 @@ use quilt_values::well_known::{AGENT, POD_AGENT, TAINT_DRAINING};
 use serde_json::{Value, json};
 
 use super::Random;
-use crate::object::{Object, Phase, Ready};
+use crate::cache::object::{Object, Phase, Ready};
 use crate::world::World;
 
 /// Pods of the Deployment that has a disruption budget, and how many of them it protects.

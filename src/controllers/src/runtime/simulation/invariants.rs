@@ -8,7 +8,7 @@ use quilt_proto::Key;
 use serde_json::Value;
 
 use super::environment::{COMPLETIONS, Environment, GUARDED, MIN_AVAILABLE, PARALLELISM, app, key, pods};
-use crate::object::{Object, Phase, Ready};
+use crate::cache::object::{Object, Phase, Ready};
 use crate::reconcile::job;
 use crate::world::{World, Written};
 

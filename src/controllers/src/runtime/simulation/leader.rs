@@ -11,8 +11,8 @@ use super::Random;
 use super::invariants::Violation;
 use super::outage::Outages;
 use crate::plan::Plan;
-use crate::route::Work;
 use crate::runtime::queue::Queue;
+use crate::view::work::Work;
 use crate::world::{START, World};
 
 pub(super) struct Leader {

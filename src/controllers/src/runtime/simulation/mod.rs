@@ -21,8 +21,8 @@ use self::environment::Environment;
 use self::invariants::{Invariants, Violation};
 use self::leader::Leader;
 use self::outage::Outages;
-use crate::entropy::Entropy;
 use crate::plan::Plan;
+use crate::view::entropy::Entropy;
 use crate::world::World;
 
 /// Seeds of every test run, and of a long one.

@@ -2,7 +2,7 @@
 
 use super::invariants::GRACE_RULE;
 use super::{Commit, Counts, SEEDS, Simulation, outage};
-use crate::brake::EXCLUDED;
+use crate::view::brake::EXCLUDED;
 use crate::world::World;
 
 /// Pods with a finalizer are deleted without their grace period.

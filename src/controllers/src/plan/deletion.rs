@@ -1,0 +1,195 @@
+//! Deletes objects as the API does: Pods with their grace period, objects with finalizers by setting their deletion
+//! timestamp, the rest at once. Each deletion is admitted at once, and its refusal is returned.
+
+use quilt_objects::rules::system_objects::SYSTEM_NAMESPACES;
+use quilt_objects::rules::system_objects::addresses::IP_ADDRESSES;
+use quilt_proto::{Key, Revision};
+use quilt_values::disruption::Disruption;
+use quilt_values::field;
+use quilt_values::stored::StoredObject;
+
+use crate::typed;
+pub use quilt_values::stored::mark_deleted;
+use quilt_values::timestamp::Timestamp;
+use serde_json::Value;
+
+use crate::cache::Cluster;
+use crate::cache::object::{Object, Phase};
+use crate::plan::admission::Refusal;
+use crate::plan::{Plan, Write};
+use crate::view::{LoadError, View};
+
+/// Group of the control plane's own records in a cluster's range.
+const INTERNAL: &str = quilt_values::well_known::INTERNAL_GROUP;
+
+/// Deletes a Pod: at once when no node runs it or its grace period is 0, else with that period, and its node then removes it.
+///
+/// # Errors
+/// The Pod cannot be loaded.
+pub fn delete_pod(
+    plan: &mut Plan,
+    view: &View<'_>,
+    pod: &Object,
+    now: Timestamp,
+) -> Result<Option<Refusal>, LoadError> {
+    let group = plan.begin_group();
+    delete_pod_with(plan, view, pod, now, |_| {})?;
+    plan.admit_group(group, view, now)
+}
+
+/// Deletes a Pod like [`delete_pod`]. While it still exists, its status says why.
+///
+/// # Errors
+/// The Pod cannot be loaded.
+pub fn disrupt_pod(
+    plan: &mut Plan,
+    view: &View<'_>,
+    pod: &Object,
+    disruption: Disruption<'_>,
+    now: Timestamp,
+) -> Result<Option<Refusal>, LoadError> {
+    let group = plan.begin_group();
+    delete_pod_with(plan, view, pod, now, |pod| disruption.record(pod, &now.rfc3339()))?;
+    plan.admit_group(group, view, now)
+}
+
+fn delete_pod_with(
+    plan: &mut Plan,
+    view: &View<'_>,
+    pod: &Object,
+    now: Timestamp,
+    change: impl FnOnce(&mut Value),
+) -> Result<(), LoadError> {
+    if pod.deletion.is_some() {
+        return Ok(());
+    }
+
+    if !is_running(pod) && pod.finalizers.is_empty() {
+        plan.delete_cached(pod);
+    } else if let Some(mut loaded) = view.load_if_current(pod)? {
+        change(&mut loaded.value);
+        delete_loaded_pod(plan, pod, loaded, now);
+    }
+    Ok(())
+}
+
+/// Whether a node may run containers of the Pod.
+fn is_running(pod: &Object) -> bool {
+    pod.pod().is_some_and(|facts| !facts.node.is_empty() && facts.phase < Phase::Succeeded)
+}
+
+fn delete_loaded_pod(plan: &mut Plan, pod: &Object, mut loaded: StoredObject, now: Timestamp) {
+    let wanted_secs = typed::Pod(&loaded.value).termination_grace_period_seconds().unwrap_or(30);
+    let grace_secs = if is_running(pod) { u64::try_from(wanted_secs).unwrap_or_default() } else { 0 };
+
+    if grace_secs == 0 && !loaded.has_finalizers() {
+        plan.delete_cached(pod);
+    } else {
+        mark_deleted(&mut loaded.value, now, grace_secs);
+        plan.update(loaded);
+    }
+}
+
+/// Deletes any loaded object: at once, together with the addresses it holds, or when its last finalizer is removed. A
+/// Pod gets its grace period in any case.
+///
+/// # Errors
+/// State could not be read.
+pub fn delete_object(
+    plan: &mut Plan,
+    view: &View<'_>,
+    mut loaded: StoredObject,
+    now: Timestamp,
+) -> Result<Option<Refusal>, LoadError> {
+    let group = plan.begin_group();
+    if let Some(pod) = view.cluster.get(&loaded.key).filter(|object| object.pod().is_some()) {
+        if pod.revision == loaded.revision && pod.deletion.is_none() {
+            delete_loaded_pod(plan, pod, loaded, now);
+        }
+    } else if is_namespace(&loaded.key) {
+        delete_namespace(plan, view, loaded, now);
+    } else if !loaded.has_finalizers() {
+        remove(plan, view.cluster, &loaded);
+    } else if typed::Metadata(&loaded.value).deletion_timestamp().is_none() {
+        mark_deleted(&mut loaded.value, now, 0);
+        plan.update(loaded);
+    }
+    plan.admit_group(group, view, now)
+}
+
+/// If the cache lacks this Node, the plan holds only while the state lacks it too. It may have been created again.
+pub(crate) fn rely_on_absent_node(plan: &mut Plan, cluster: &Cluster, node: &str) {
+    if !node.is_empty()
+        && let Some(key) = cluster.key("", "nodes", "", node)
+        && cluster.get(&key).is_none()
+    {
+        plan.rely_on(&key, Revision::ZERO);
+    }
+}
+
+fn is_namespace(key: &Key) -> bool {
+    let parts = key.parts();
+    parts.group.is_empty() && parts.resource == "namespaces"
+}
+
+/// A Namespace is removed once it is empty, and never if the control plane needs it.
+fn delete_namespace(plan: &mut Plan, view: &View<'_>, mut loaded: StoredObject, now: Timestamp) {
+    let terminating = typed::Metadata(&loaded.value).deletion_timestamp().is_some();
+    if terminating || SYSTEM_NAMESPACES.contains(&loaded.key.parts().name) {
+        return;
+    }
+    if typed::Namespace(&loaded.value).finalizers().is_empty() && !loaded.has_finalizers() {
+        remove(plan, view.cluster, &loaded);
+        return;
+    }
+    mark_deleted(&mut loaded.value, now, 0);
+    field::set(&mut loaded.value, &["status", "phase"], "Terminating");
+    plan.update(loaded);
+}
+
+/// Removes a loaded object from storage, with the addresses and ports that a Service holds.
+pub fn remove(plan: &mut Plan, cluster: &Cluster, loaded: &StoredObject) {
+    plan.delete_loaded(loaded);
+    let parts = loaded.key.parts();
+    if parts.group.is_empty() && parts.resource == "services" {
+        for key in held_by_service(cluster, &loaded.value) {
+            plan.writes.push(Write::Free { key });
+        }
+    }
+}
+
+/// Removes `finalizer` from a loaded object, and the object itself if it is being deleted and this was the last one.
+pub fn remove_finalizer(plan: &mut Plan, cluster: &Cluster, mut loaded: StoredObject, finalizer: &str) {
+    field::retain(&mut loaded.value, &["metadata", "finalizers"], |held| held.as_str() != Some(finalizer));
+    let last = typed::Metadata(&loaded.value).finalizers_json().is_none();
+    let ends = typed::Metadata(&loaded.value).deletion_timestamp().is_some();
+    let grace = typed::Metadata(&loaded.value).deletion_grace_period_seconds().unwrap_or_default();
+    // The content of a Namespace is deleted before it.
+    let emptied = !is_namespace(&loaded.key) || typed::Namespace(&loaded.value).finalizers().is_empty();
+    if last && ends && grace == 0 && emptied {
+        remove(plan, cluster, &loaded);
+    } else {
+        plan.update(loaded);
+    }
+}
+
+/// Keys of the records by which a Service holds its addresses and ports.
+fn held_by_service(cluster: &Cluster, service: &Value) -> Vec<Key> {
+    let mut held: Vec<(&str, String)> = Vec::new();
+    let given = |ip: &&str| !ip.is_empty() && *ip != "None";
+    let addresses = typed::Service(service).cluster_ips().iter().filter_map(Value::as_str).filter(given);
+    held.extend(addresses.map(|ip| ("serviceips", ip.to_owned())));
+    let balancers =
+        typed::Service(service).status_load_balancer_ingress().iter().map(|at| typed::LoadBalancerIngress(at).ip());
+    held.extend(balancers.filter(given).map(|ip| ("loadbalancerips", ip.to_owned())));
+    let ports = typed::Service(service).ports().iter().filter_map(|port| typed::ServicePort(port).node_port());
+    let ports = ports.chain(typed::Service(service).health_check_node_port());
+    held.extend(ports.filter(|port| *port > 0).map(|port| ("nodeports", port.to_string())));
+    let keys = held.into_iter().filter_map(|(resource, name)| cluster.key(INTERNAL, resource, "", &name));
+    let mut keys: Vec<Key> = keys.collect();
+    let address = typed::Service(service).cluster_ip().filter(given);
+    keys.extend(address.and_then(|ip| cluster.key(IP_ADDRESSES.0, IP_ADDRESSES.1, "", ip)));
+    keys.sort();
+    keys.dedup();
+    keys
+}

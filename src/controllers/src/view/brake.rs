@@ -1,0 +1,339 @@
+//! [`Brake`]: decides when a node that is not ready gets the taint that evicts its Pods, by the rules of upstream's node
+//! lifecycle controller. When many nodes are silent, the fault is more likely between them and the control plane, and
+//! there is no room for their Pods.
+//!
+//! Unlike upstream it also looks ahead. Nodes reach their timeouts seconds apart, and a grace period may be zero: the
+//! first of them must not be taken for the only one.
+
+mod sightings;
+
+use std::collections::{BTreeMap, HashMap};
+
+use parking_lot::Mutex;
+use quilt_values::timestamp::Timestamp;
+
+use self::sightings::Sightings;
+use crate::cache::object::{Object, Ready};
+use crate::view::{ReconcileContext, Urgency, View};
+
+/// A zone is partly disrupted if this share of its nodes is not ready, and these are at least three.
+const DISRUPTED_PERCENT: usize = 55;
+const DISRUPTED_NODES_MIN: usize = 3;
+/// Evictions stop in such a zone unless it has more nodes than this.
+const SMALL_ZONE_MAX: usize = 50;
+/// The time between two nodes of a zone, usually and when it is partly disrupted.
+const INTERVAL_MS: u64 = 10_000;
+const SLOW_INTERVAL_MS: u64 = 100_000;
+/// Nodes with this label are not counted.
+pub(crate) const EXCLUDED: &str = "node.kubernetes.io/exclude-disruption";
+/// The labels of the region and of the zone. The deprecated one of each pair wins.
+const ZONE_LABELS: [[&str; 2]; 2] = [
+    ["failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"],
+    ["failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"],
+];
+
+/// How often a node that is not ready is reconciled, since the state of others decides on it.
+const POLL_MS: u64 = 5_000;
+/// The same while other nodes are about to send a heartbeat or to reach their timeout.
+const RETRY_MS: u64 = 1_000;
+/// Nodes are counted again after a millisecond for each this many, so that an outage does not take quadratic time.
+const NODES_PER_MS: usize = 50;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Pace {
+    #[default]
+    Normal,
+    Slow,
+    /// No further node gets the taint.
+    Stopped,
+    /// No node of the cluster is ready. Those that have the taint lose it.
+    Outage,
+}
+
+impl Pace {
+    /// Of a zone. One that is lost as a whole is emptied as usual, if another one has a node.
+    const fn of(nodes: usize, lost: usize, is_outage: bool) -> Self {
+        let is_partial = lost < nodes && lost >= DISRUPTED_NODES_MIN && lost * 100 >= nodes * DISRUPTED_PERCENT;
+        match (is_outage, is_partial) {
+            (true, _) => Self::Outage,
+            (false, true) if nodes > SMALL_ZONE_MAX => Self::Slow,
+            (false, true) => Self::Stopped,
+            (false, false) => Self::Normal,
+        }
+    }
+
+    /// `None` if evictions are stopped.
+    const fn interval_ms(self) -> Option<u64> {
+        match self {
+            Self::Normal => Some(INTERVAL_MS),
+            Self::Slow => Some(SLOW_INTERVAL_MS),
+            Self::Stopped | Self::Outage => None,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Count {
+    nodes: usize,
+    /// Not ready, or silent for the whole timeout.
+    lost: usize,
+    /// These, and those that are silent for half of it.
+    suspect: usize,
+}
+
+#[derive(Debug, Default)]
+struct Zone {
+    count: Count,
+    pace: Pace,
+    /// The pace if all suspect nodes are lost.
+    expected: Pace,
+    /// When evictions ceased to be stopped.
+    resumed_ms: u64,
+    /// The last node that was to get the taint, and when.
+    last: Option<(String, u64)>,
+}
+
+#[derive(Debug, Default)]
+struct BrakeState {
+    zones: BTreeMap<String, Zone>,
+    /// Until when the counts are used.
+    counted_until_ms: u64,
+    /// What the last Event of each node was about, and the time of its reconcile, which may be repeated.
+    reported: HashMap<String, (Pace, u64)>,
+}
+
+/// What the leader remembers of the nodes of one cluster. A new one counts them again.
+#[derive(Debug, Default)]
+pub struct Brake {
+    state: Mutex<BrakeState>,
+    pub(crate) sightings: Sightings,
+}
+
+fn zone_of(node: &Object) -> String {
+    let values = ZONE_LABELS.iter().filter_map(|pair| pair.iter().find_map(|label| node.labels.get(label)));
+    values.map(String::as_str).collect::<Vec<_>>().join("/")
+}
+
+impl BrakeState {
+    fn count(&mut self, view: &View<'_>, now_ms: u64) {
+        if now_ms < self.counted_until_ms {
+            return;
+        }
+        let timeout_ms = view.settings.node_timeout_secs * 1000;
+        let mut counts: BTreeMap<String, Count> = BTreeMap::new();
+        for node in view.cluster.resource("", "nodes", "") {
+            let count = counts.entry(zone_of(node)).or_default();
+            let silence_ms = match node.node().map(|facts| facts.ready) {
+                _ if node.labels.contains_key(EXCLUDED) => continue,
+                None | Some(Ready::Registered) => continue,
+                Some(Ready::Yes) => view.heartbeats.silence_ms(view.cluster.id(), node.name(), now_ms).unwrap_or(0),
+                Some(Ready::No | Ready::Unknown) => timeout_ms,
+            };
+            count.nodes += 1;
+            count.lost += usize::from(silence_ms >= timeout_ms);
+            count.suspect += usize::from(silence_ms >= timeout_ms / 2);
+        }
+        let sum = |field: fn(&Count) -> usize| counts.values().map(field).sum::<usize>();
+        let nodes = sum(|it| it.nodes);
+        let lost = sum(|it| it.lost);
+        let suspect = sum(|it| it.suspect);
+        self.counted_until_ms = now_ms + (nodes / NODES_PER_MS) as u64;
+        self.zones.retain(|name, _| counts.contains_key(name));
+        for (name, count) in counts {
+            let pace = Pace::of(count.nodes, count.lost, nodes > 0 && lost == nodes);
+            let zone = self.zones.entry(name.clone()).or_default();
+            zone.resumed_ms = zone.resumed_ms.max(view.heartbeats.stopped_until_ms(view.cluster.id(), &name));
+            if pace != zone.pace {
+                log(view, &name, count, pace);
+            }
+            if zone.pace.interval_ms().is_none() || pace.interval_ms().is_none() {
+                zone.resumed_ms = now_ms;
+            }
+            zone.expected = Pace::of(count.nodes, count.suspect, nodes > 0 && suspect == nodes);
+            (zone.count, zone.pace) = (count, pace);
+        }
+
+        let stops = self.zones.iter().map(|(name, zone)| (name.clone(), zone.resumed_ms));
+        view.heartbeats.note_stops(view.cluster.id(), stops.collect());
+    }
+}
+
+fn log(view: &View<'_>, zone: &str, count: Count, pace: Pace) {
+    let cluster = view.cluster.id();
+    let zone = Some(zone).filter(|zone| !zone.is_empty());
+    match explain(count, pace) {
+        Some(why) => tracing::warn!(cluster, zone, "{why}"),
+        None => tracing::info!(cluster, zone, "enough nodes are ready: Pods are evicted from lost nodes again"),
+    }
+}
+
+fn explain(Count { nodes, lost, .. }: Count, pace: Pace) -> Option<String> {
+    let many = format!("{lost} of {nodes} nodes in the zone are not ready");
+    match pace {
+        Pace::Normal => None,
+        Pace::Slow => Some(format!("{many}: Pods are evicted from one node every {} s", SLOW_INTERVAL_MS / 1000)),
+        Pace::Stopped => Some(format!("{many}: Pods are evicted from no further node")),
+        Pace::Outage => Some("no node is ready: no Pod is evicted".to_owned()),
+    }
+}
+
+/// How much longer a node has to be silent before that is held against it. After an outage,
+/// one node is back before the others.
+fn doubt_ms(view: &View<'_>, node: &Object, ready: Ready, now_ms: u64) -> u64 {
+    let timeout_ms = view.settings.node_timeout_secs * 1000;
+    if ready != Ready::Unknown {
+        return 0;
+    }
+    timeout_ms.saturating_sub(view.heartbeats.own_silence_ms(view.cluster.id(), node.name(), timeout_ms, now_ms))
+}
+
+/// The brake's decision about one node.
+#[derive(Debug, Default)]
+pub(crate) struct TaintDecision {
+    /// Whether the node is to have the taint that evicts its Pods.
+    pub(crate) is_tainted: bool,
+    /// When the decision may change.
+    pub(crate) recheck_at: Option<Timestamp>,
+    /// The message of an Event that says why the taint is held back.
+    pub(crate) warning: Option<String>,
+}
+
+impl Brake {
+    /// Decides whether a node in the state `ready` is to have the taint that evicts its Pods.
+    pub(crate) fn decide_taint(
+        &self,
+        view: &View<'_>,
+        node: &Object,
+        ready: Ready,
+        context: &ReconcileContext,
+    ) -> TaintDecision {
+        let mut state = self.state.lock();
+        let now_ms = context.cluster_ms;
+        if matches!(ready, Ready::Yes | Ready::Registered) {
+            state.reported.remove(node.name());
+            if state.zones.values().any(|zone| zone.pace != Pace::Normal) {
+                state.count(view, now_ms);
+            }
+            return TaintDecision::default();
+        }
+        state.count(view, now_ms);
+        let BrakeState { zones, reported, .. } = &mut *state;
+        let zone = zones.entry(zone_of(node)).or_default();
+        let has_pods = view.cluster.on_node(node.name()).any(|pod| pod.is_active_pod());
+        let has_taint = node.node().is_some_and(|facts| facts.unavailable_since.is_some());
+        if has_taint && zone.pace != Pace::Outage {
+            let recheck_at = has_pods.then(|| context.after_ms(POLL_MS));
+            return TaintDecision { is_tainted: true, recheck_at, warning: None };
+        }
+        let wait_ms = zone.wait_ms(view, node.name(), ready, now_ms).max(doubt_ms(view, node, ready, now_ms));
+        if wait_ms == 0 {
+            return TaintDecision { is_tainted: true, ..TaintDecision::default() };
+        }
+
+        let recheck_at = Some(context.after_ms(wait_ms.min(POLL_MS)));
+        let mut decision = TaintDecision { is_tainted: false, recheck_at, warning: None };
+        if !has_pods {
+            return decision;
+        }
+
+        let Some(why) = explain(zone.count, zone.pace) else { return decision };
+        let report = (zone.pace, now_ms);
+        let last = reported.entry(node.name().to_owned()).or_insert(report);
+        if last.0 != zone.pace || *last == report {
+            *last = report;
+            let message = format!("{why}. If this node is gone for good, run: kubectl delete node {}", node.name());
+            decision.warning = Some(message);
+        }
+        decision
+    }
+
+    /// Makes the other nodes of the zone wait, because admission has allowed the taint of this one.
+    pub(crate) fn take_turn(&self, node: &Object, now_ms: u64) {
+        if node.node().is_some_and(|facts| facts.unavailable_since.is_none()) {
+            self.state.lock().zones.entry(zone_of(node)).or_default().last = Some((node.name().to_owned(), now_ms));
+        }
+    }
+
+    /// When a Pod has to leave a node that has had the taint `since` then, if it tolerates that for `seconds`. Only time
+    /// in which a leader has served counts, and none before the node was last ready.
+    pub(crate) fn due(
+        &self,
+        view: &View<'_>,
+        node: &Object,
+        since: Timestamp,
+        seconds: u64,
+        context: &ReconcileContext,
+    ) -> Timestamp {
+        let now_ms = context.cluster_ms;
+        let tainted_ms = now_ms.saturating_sub(context.now.0.saturating_sub(since.0));
+        let since_ms = tainted_ms.max(self.sightings.find_return(node).unwrap_or_default());
+        let seconds = if view.urgency == Urgency::Now { 0 } else { seconds };
+        let tolerated_ms = seconds.saturating_mul(1000).saturating_sub(view.heartbeats.served_ms(since_ms, now_ms));
+        let ready = node.node().map(|facts| facts.ready).unwrap_or_default();
+        // Admission may keep the taint on a node that is back.
+        if ready == Ready::Yes {
+            return context.after_ms(POLL_MS);
+        }
+
+        let mut wait_ms = tolerated_ms.max(doubt_ms(view, node, ready, now_ms));
+        if wait_ms == 0 {
+            let mut state = self.state.lock();
+            state.count(view, now_ms);
+            if state.zones.values().any(|zone| zone.expected == Pace::Outage) {
+                wait_ms = RETRY_MS;
+            }
+        }
+        context.after_ms(wait_ms)
+    }
+
+    /// Forgets a node that was removed.
+    pub(crate) fn forget(&self, node: &str) {
+        self.state.lock().reported.remove(node);
+    }
+}
+
+impl Zone {
+    /// How long `node` has to wait for its taint, at least.
+    fn wait_ms(&self, view: &View<'_>, node: &str, ready: Ready, now_ms: u64) -> u64 {
+        // A node that says itself that it is not ready leaves no doubt.
+        let has_reported = ready == Ready::No;
+        if has_reported && view.urgency == Urgency::Now && self.pace != Pace::Outage {
+            return 0;
+        }
+        if self.pace.interval_ms().is_none() {
+            return POLL_MS;
+        }
+        let Some(interval_ms) = self.expected.interval_ms() else { return RETRY_MS };
+        // The write of its own taint may have failed.
+        let other = self.last.as_ref().filter(|(last, _)| last != node);
+        let turn_ms = other.map_or(0, |(_, at_ms)| (at_ms + interval_ms).saturating_sub(now_ms));
+        if has_reported {
+            return turn_ms;
+        }
+        // When some nodes have returned, the others may be about to.
+        let resumed_for_ms = view.heartbeats.served_ms(self.resumed_ms, now_ms);
+        turn_ms.max((view.settings.node_timeout_secs * 1000).saturating_sub(resumed_for_ms))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pace_follows_the_share_of_lost_nodes() {
+        for (nodes, lost, pace) in [
+            (2, 1, Pace::Normal),
+            (3, 2, Pace::Normal),
+            (6, 3, Pace::Normal),
+            (5, 3, Pace::Stopped),
+            (20, 11, Pace::Stopped),
+            (50, 49, Pace::Stopped),
+            (51, 28, Pace::Normal),
+            (51, 29, Pace::Slow),
+            (5, 5, Pace::Normal),
+        ] {
+            assert_eq!(Pace::of(nodes, lost, false), pace, "{lost} of {nodes}");
+        }
+    }
+}

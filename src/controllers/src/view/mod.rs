@@ -1,0 +1,253 @@
+//! The inputs of a reconcile. A [`View`] has the cached objects of a cluster, the leader's memory and the cluster's
+//! settings, and loads whole objects from the replica's own state. A [`ReconcileContext`] has the time and random numbers.
+//!
+//! - `work.rs` lists the controllers. A controller and a key are one unit of work.
+//! - `entropy.rs` has the seeded random numbers.
+//! - `reviews.rs` keeps the answers of admission webhooks and policies between the runs of one reconcile.
+//! - `pause.rs` describes the pause of an owner that does not converge.
+//! - `brake.rs` limits how fast Pods are evicted from lost nodes.
+//! - `ip_range.rs` has the IPv4 network from which Services get their addresses.
+
+pub mod brake;
+pub mod entropy;
+pub(crate) mod ip_range;
+pub(crate) mod pause;
+pub(crate) mod reviews;
+pub(crate) mod work;
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quilt_objects::admission::pod_security::Level;
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::rules::hooks;
+use quilt_objects::rules::validate::Rules;
+use quilt_proto::{Key, KeyPrefix, Record};
+use quilt_values::stored::StoredObject;
+use quilt_values::timestamp::Timestamp;
+use serde_json::{Value, json};
+
+use self::brake::Brake;
+use self::entropy::Entropy;
+use self::ip_range::Range;
+use self::pause::Pause;
+use self::reviews::AccountReviews;
+use crate::cache::object::Object;
+use crate::cache::tally;
+pub use crate::cache::{Change, Cluster, Unresolvable};
+use crate::memory::heartbeats::Heartbeats;
+use crate::memory::scaling::ScalingHistory;
+
+/// Most objects that one plan writes; the next plan writes the rest. Keeps a transaction far below the limits of the
+/// state machine (5,000 operations, 1 MiB).
+pub const WRITES_MAX: usize = 200;
+/// The most finished Pods that a cluster keeps: the default of upstream's `--terminated-pod-gc-threshold`.
+pub(crate) const FINISHED_PODS_MAX: usize = 12_500;
+
+/// Whole objects, from the replica's own state.
+pub trait Source: Send + Sync {
+    /// The record at `key`.
+    ///
+    /// # Errors
+    /// The state could not be read.
+    fn record(&self, key: &Key) -> Result<Option<Record>, LoadError>;
+
+    /// Up to `limit` records under `prefix` in key order, starting after `after`. Only an empty page is the end.
+    ///
+    /// # Errors
+    /// The state could not be read.
+    fn page(&self, prefix: &KeyPrefix, after: Option<&Key>, limit: u32) -> Result<Vec<(Key, Record)>, LoadError>;
+
+    /// The CAs that Pods verify the API with, in PEM format. `None` if only the operator knows them.
+    fn root_ca(&self) -> Option<Arc<str>> {
+        None
+    }
+}
+
+/// An object could not be loaded. The reconcile is retried later.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    #[error("reading {key:?} failed: {reason}")]
+    Read { key: Bytes, reason: String },
+    #[error("webhooks and policies could not be read: {reason}")]
+    Admission { reason: String },
+    #[error("{key:?} is corrupt")]
+    Corrupt {
+        key: Key,
+        #[source]
+        source: serde_json::Error,
+    },
+}
+
+/// What a reconcile reads.
+#[derive(Clone, Copy)]
+pub struct View<'a> {
+    pub cluster: &'a Cluster,
+    pub source: &'a dyn Source,
+    pub settings: Settings,
+    pub heartbeats: &'a Heartbeats,
+    pub brake: &'a Brake,
+    pub scaling: &'a ScalingHistory,
+    pub urgency: Urgency,
+    pub reviews: &'a AccountReviews,
+    pub allowance: Allowance<'a>,
+    /// The pause that the reconciled object is in, because it does not converge.
+    pub pause: Option<&'a Pause>,
+}
+
+/// What a plan may create, after earlier ones were refused as a whole.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Allowance<'a> {
+    /// At most this many objects.
+    Objects(usize),
+    /// Nothing, for this reason.
+    Refused(&'a str),
+}
+
+impl Default for Allowance<'_> {
+    fn default() -> Self {
+        Self::Objects(WRITES_MAX)
+    }
+}
+
+/// Settings from the cluster's record, and what the feature level permits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// Time without a heartbeat after which a node is not ready.
+    pub node_timeout_secs: u64,
+    /// Further time until the Pods of Workloads are moved away from it.
+    pub placement_grace_secs: u64,
+    /// The same for other Pods, unless they have tolerations of their own.
+    pub pod_toleration_secs: u64,
+    /// Address of Service `default/kubernetes`, once the record is known.
+    pub api_address: Option<Ipv4Addr>,
+    /// The cluster's own range of cluster IPs, once the record is known.
+    pub service_range: Option<Range>,
+    /// Whether every replica gives load balancers the addresses of nodes.
+    pub node_load_balancers: bool,
+    /// The defaults and validation that every replica has.
+    pub rules: Rules,
+    /// Whether every replica attaches volumes, and leaves claims to their provisioners.
+    pub storage_protocol: bool,
+    /// Whether every replica updates upstream's built-in objects, and the zones of slices.
+    pub upstream_objects: bool,
+    /// Whether every replica takes back the conditions that controllers write about lost nodes.
+    pub written_conditions: bool,
+    /// The Pod Security level that no namespace goes below; `None` until every replica enforces their labels.
+    pub pod_security_floor: Option<Level>,
+    /// For how long the data of a deleted claim is kept.
+    pub history_window_secs: u64,
+    /// The epoch of the control plane, which is 0 unless it was restored.
+    pub epoch: u64,
+    /// How many finished Pods are kept; `None` until every replica deletes the others.
+    pub finished_pods_max: Option<usize>,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            node_timeout_secs: 40,
+            placement_grace_secs: 30,
+            pod_toleration_secs: 30,
+            api_address: None,
+            service_range: None,
+            node_load_balancers: true,
+            rules: Rules::LATEST,
+            storage_protocol: true,
+            upstream_objects: true,
+            written_conditions: true,
+            pod_security_floor: Some(Level::Privileged),
+            history_window_secs: 3_600,
+            epoch: 0,
+            finished_pods_max: Some(FINISHED_PODS_MAX),
+        }
+    }
+}
+
+/// Whether Pods stay on an unavailable node for their grace period.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Urgency {
+    #[default]
+    Normal,
+    /// A run was requested: nothing waits for a grace period.
+    Now,
+}
+
+/// The clock and the random numbers of one reconcile.
+#[derive(Clone, Debug)]
+pub struct ReconcileContext {
+    /// Wall time, for timestamps in objects.
+    pub now: Timestamp,
+    /// Cluster time, which never jumps: for the time since a heartbeat.
+    pub cluster_ms: u64,
+    /// For names and uids.
+    pub entropy: Entropy,
+}
+
+impl ReconcileContext {
+    /// When to look again at a time that has `left_ms` to run. It stands still while the leader has no majority, so the
+    /// last moments are not awaited exactly.
+    pub(crate) fn after_ms(&self, left_ms: u64) -> Timestamp {
+        const PAUSE_MIN_MS: u64 = 100;
+        Timestamp(self.now.0.saturating_add(if left_ms == 0 { 0 } else { left_ms.max(PAUSE_MIN_MS) }))
+    }
+
+    pub(crate) fn new_metadata(&mut self, namespace: &str, name: &str) -> Value {
+        json!({
+            "name": name, "namespace": namespace, "uid": self.entropy.uid(), "creationTimestamp": self.now.rfc3339(),
+        })
+    }
+}
+
+impl View<'_> {
+    /// Whether a Pod is ready by its own condition, on a node that is available.
+    #[must_use]
+    pub fn is_ready(&self, pod: &Object) -> bool {
+        pod.pod().is_some_and(|facts| facts.ready_since.is_some() && !self.is_unavailable(&facts.node))
+    }
+
+    /// Whether the node sends no heartbeats, or is an agent that reports that it is not ready.
+    #[must_use]
+    pub fn is_unavailable(&self, node: &str) -> bool {
+        !tally::is_available(self.cluster.node(node).map(|node| &**node))
+    }
+
+    /// Loads the whole object at `key`.
+    ///
+    /// # Errors
+    /// It cannot be read, or is corrupt.
+    pub fn load(&self, key: &Key) -> Result<Option<StoredObject>, LoadError> {
+        let Some(record) = self.source.record(key)? else { return Ok(None) };
+        parse(key, &record).map(Some)
+    }
+
+    /// Loads a cached object if the cached version is the current one. If not, the watch will bring the change, and
+    /// with it another reconcile.
+    ///
+    /// # Errors
+    /// It cannot be read, or is corrupt.
+    pub fn load_if_current(&self, object: &Object) -> Result<Option<StoredObject>, LoadError> {
+        Ok(self.load(&object.key)?.filter(|loaded| loaded.revision == object.revision))
+    }
+}
+
+/// Fills in the defaults of the kind that is stored at `key`. Objects get them when they are created and when they are
+/// loaded: one that is older than a default must still equal what would be written today.
+pub(crate) fn complete(key: &Key, value: &mut Value) {
+    let parts = key.parts();
+    if let Some(kind) = registry().stored(parts.group, parts.resource) {
+        hooks::complete(kind, value);
+    }
+}
+
+/// Parses a record, with the defaults of this release.
+///
+/// # Errors
+/// [`LoadError::Corrupt`].
+pub fn parse(key: &Key, record: &Record) -> Result<StoredObject, LoadError> {
+    let object = StoredObject::parse(key.clone(), record);
+    let mut object = object.map_err(|source| LoadError::Corrupt { key: key.clone(), source })?;
+    complete(key, &mut object.value);
+    Ok(object)
+}
