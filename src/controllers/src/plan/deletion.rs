@@ -8,7 +8,7 @@ use quilt_values::disruption::Disruption;
 use quilt_values::field;
 use quilt_values::stored::StoredObject;
 
-use crate::typed;
+use crate::typed::{self, Kind, Loaded, kind};
 pub use quilt_values::stored::mark_deleted;
 use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
@@ -66,7 +66,7 @@ fn delete_pod_with(
 
     if !is_running(pod) && pod.finalizers.is_empty() {
         plan.delete_cached(pod);
-    } else if let Some(mut loaded) = view.load_if_current(pod)? {
+    } else if let Some(mut loaded) = view.load_current_as::<kind::Pod>(pod)? {
         change(&mut loaded.value);
         delete_loaded_pod(plan, pod, loaded, now);
     }
@@ -78,8 +78,8 @@ fn is_running(pod: &Object) -> bool {
     pod.pod().is_some_and(|facts| !facts.node.is_empty() && facts.phase < Phase::Succeeded)
 }
 
-fn delete_loaded_pod(plan: &mut Plan, pod: &Object, mut loaded: StoredObject, now: Timestamp) {
-    let wanted_secs = typed::Pod(&loaded.value).termination_grace_period_seconds().unwrap_or(30);
+fn delete_loaded_pod(plan: &mut Plan, pod: &Object, mut loaded: Loaded<kind::Pod>, now: Timestamp) {
+    let wanted_secs = loaded.fields().termination_grace_period_seconds().unwrap_or(30);
     let grace_secs = if is_running(pod) { u64::try_from(wanted_secs).unwrap_or_default() } else { 0 };
 
     if grace_secs == 0 && !loaded.has_finalizers() {
@@ -98,16 +98,17 @@ fn delete_loaded_pod(plan: &mut Plan, pod: &Object, mut loaded: StoredObject, no
 pub fn delete_object(
     plan: &mut Plan,
     view: &View<'_>,
-    mut loaded: StoredObject,
+    loaded: impl Into<StoredObject>,
     now: Timestamp,
 ) -> Result<Option<Refusal>, LoadError> {
+    let mut loaded = loaded.into();
     let group = plan.begin_group();
     if let Some(pod) = view.cluster.get(&loaded.key).filter(|object| object.pod().is_some()) {
         if pod.revision == loaded.revision && pod.deletion.is_none() {
-            delete_loaded_pod(plan, pod, loaded, now);
+            delete_loaded_pod(plan, pod, Loaded::new(loaded), now);
         }
-    } else if is_namespace(&loaded.key) {
-        delete_namespace(plan, view, loaded, now);
+    } else if kind::Namespace::is_stored_at(&loaded.key) {
+        delete_namespace(plan, view, Loaded::new(loaded), now);
     } else if !loaded.has_finalizers() {
         remove(plan, view.cluster, &loaded);
     } else if typed::Metadata(&loaded.value).deletion_timestamp().is_none() {
@@ -127,18 +128,13 @@ pub(crate) fn rely_on_absent_node(plan: &mut Plan, cluster: &Cluster, node: &str
     }
 }
 
-fn is_namespace(key: &Key) -> bool {
-    let parts = key.parts();
-    parts.group.is_empty() && parts.resource == "namespaces"
-}
-
 /// A Namespace is removed once it is empty, and never if the control plane needs it.
-fn delete_namespace(plan: &mut Plan, view: &View<'_>, mut loaded: StoredObject, now: Timestamp) {
+fn delete_namespace(plan: &mut Plan, view: &View<'_>, mut loaded: Loaded<kind::Namespace>, now: Timestamp) {
     let terminating = typed::Metadata(&loaded.value).deletion_timestamp().is_some();
     if terminating || SYSTEM_NAMESPACES.contains(&loaded.key.parts().name) {
         return;
     }
-    if typed::Namespace(&loaded.value).finalizers().is_empty() && !loaded.has_finalizers() {
+    if loaded.fields().finalizers().is_empty() && !loaded.has_finalizers() {
         remove(plan, view.cluster, &loaded);
         return;
     }
@@ -150,22 +146,22 @@ fn delete_namespace(plan: &mut Plan, view: &View<'_>, mut loaded: StoredObject, 
 /// Removes a loaded object from storage, with the addresses and ports that a Service holds.
 pub fn remove(plan: &mut Plan, cluster: &Cluster, loaded: &StoredObject) {
     plan.delete_loaded(loaded);
-    let parts = loaded.key.parts();
-    if parts.group.is_empty() && parts.resource == "services" {
-        for key in held_by_service(cluster, &loaded.value) {
+    if let Some(service) = kind::Service::fields_of(loaded) {
+        for key in held_by_service(cluster, service) {
             plan.writes.push(Write::Free { key });
         }
     }
 }
 
 /// Removes `finalizer` from a loaded object, and the object itself if it is being deleted and this was the last one.
-pub fn remove_finalizer(plan: &mut Plan, cluster: &Cluster, mut loaded: StoredObject, finalizer: &str) {
+pub fn remove_finalizer(plan: &mut Plan, cluster: &Cluster, loaded: impl Into<StoredObject>, finalizer: &str) {
+    let mut loaded = loaded.into();
     field::retain(&mut loaded.value, &["metadata", "finalizers"], |held| held.as_str() != Some(finalizer));
     let last = typed::Metadata(&loaded.value).finalizers_json().is_none();
     let ends = typed::Metadata(&loaded.value).deletion_timestamp().is_some();
     let grace = typed::Metadata(&loaded.value).deletion_grace_period_seconds().unwrap_or_default();
     // The content of a Namespace is deleted before it.
-    let emptied = !is_namespace(&loaded.key) || typed::Namespace(&loaded.value).finalizers().is_empty();
+    let emptied = kind::Namespace::fields_of(&loaded).is_none_or(|namespace| namespace.finalizers().is_empty());
     if last && ends && grace == 0 && emptied {
         remove(plan, cluster, &loaded);
     } else {
@@ -174,20 +170,19 @@ pub fn remove_finalizer(plan: &mut Plan, cluster: &Cluster, mut loaded: StoredOb
 }
 
 /// Keys of the records by which a Service holds its addresses and ports.
-fn held_by_service(cluster: &Cluster, service: &Value) -> Vec<Key> {
+fn held_by_service(cluster: &Cluster, service: typed::Service<'_>) -> Vec<Key> {
     let mut held: Vec<(&str, String)> = Vec::new();
     let given = |ip: &&str| !ip.is_empty() && *ip != "None";
-    let addresses = typed::Service(service).cluster_ips().iter().filter_map(Value::as_str).filter(given);
+    let addresses = service.cluster_ips().iter().filter_map(Value::as_str).filter(given);
     held.extend(addresses.map(|ip| ("serviceips", ip.to_owned())));
-    let balancers =
-        typed::Service(service).status_load_balancer_ingress().iter().map(|at| typed::LoadBalancerIngress(at).ip());
+    let balancers = service.status_load_balancer_ingress().iter().map(|at| typed::LoadBalancerIngress(at).ip());
     held.extend(balancers.filter(given).map(|ip| ("loadbalancerips", ip.to_owned())));
-    let ports = typed::Service(service).ports().iter().filter_map(|port| typed::ServicePort(port).node_port());
-    let ports = ports.chain(typed::Service(service).health_check_node_port());
+    let ports = service.ports().iter().filter_map(|port| typed::ServicePort(port).node_port());
+    let ports = ports.chain(service.health_check_node_port());
     held.extend(ports.filter(|port| *port > 0).map(|port| ("nodeports", port.to_string())));
     let keys = held.into_iter().filter_map(|(resource, name)| cluster.key(INTERNAL, resource, "", &name));
     let mut keys: Vec<Key> = keys.collect();
-    let address = typed::Service(service).cluster_ip().filter(given);
+    let address = service.cluster_ip().filter(given);
     keys.extend(address.and_then(|ip| cluster.key(IP_ADDRESSES.0, IP_ADDRESSES.1, "", ip)));
     keys.sort();
     keys.dedup();

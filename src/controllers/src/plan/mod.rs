@@ -116,7 +116,8 @@ impl Plan {
         self.writes.push(Write::Create { key, value });
     }
 
-    pub fn update(&mut self, mut loaded: StoredObject) {
+    pub fn update(&mut self, loaded: impl Into<StoredObject>) {
+        let mut loaded = loaded.into();
         let key = loaded.key.parts();
         if let Some(kind) = registry().stored(key.group, key.resource) {
             apply::own_status(kind, &mut loaded.value);

@@ -11,7 +11,7 @@ pub(crate) const HASH: &str = "pod-template-hash";
 
 /// The template of a set or a Deployment, without what differs between the two.
 pub(crate) fn comparable_template(object: &Value) -> Value {
-    let mut template = typed::Deployment(object).template().cloned().unwrap_or_default();
+    let mut template = typed::DeploymentOrReplicaSet(object).template().cloned().unwrap_or_default();
     field::remove(&mut template, &["metadata", "labels", HASH]);
     if let Some(spec) = field::get_mut(&mut template, &["spec"]) {
         default_host_ports(spec);

@@ -13,7 +13,7 @@ use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use crate::plan::{Plan, deletion};
-use crate::typed;
+use crate::typed::{self, kind};
 pub use crate::view::ip_range::Range;
 use crate::view::{LoadError, ReconcileContext, View};
 
@@ -30,13 +30,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         SERVICE_CIDRS => protect_range(&mut plan, view, key, context)?,
         IP_ADDRESSES => create_address(&mut plan, view, parts.name, context)?,
         _ => {
-            if let Some(service) = view.load(key)? {
-                create_address(
-                    &mut plan,
-                    view,
-                    typed::Service(&service.value).cluster_ip().unwrap_or_default(),
-                    context,
-                )?;
+            if let Some(service) = view.load_as::<kind::Service>(key)? {
+                create_address(&mut plan, view, service.fields().cluster_ip().unwrap_or_default(), context)?;
             }
         }
     }
@@ -73,13 +68,13 @@ pub(super) fn create_default_range(
 }
 
 impl Range {
-    fn of(object: &Value) -> Option<Self> {
-        typed::ServiceCidr(object).cidrs().iter().find_map(|cidr| Self::parse(cidr.as_str()?))
+    fn of(object: typed::ServiceCidr<'_>) -> Option<Self> {
+        object.cidrs().iter().find_map(|cidr| Self::parse(cidr.as_str()?))
     }
 }
 
 fn protect_range(plan: &mut Plan, view: &View<'_>, key: &Key, context: &ReconcileContext) -> Result<(), LoadError> {
-    let Some(mut range) = view.load(key)? else { return Ok(()) };
+    let Some(mut range) = view.load_as::<kind::ServiceCidr>(key)? else { return Ok(()) };
     let is_kept = typed::Metadata(&range.value).finalizers().iter().any(|own| own == RANGE_FINALIZER);
     let (status, reason, message) = if !range.is_terminating() {
         if is_kept && condition::is_true(&range.value, "Ready") {
@@ -91,7 +86,7 @@ fn protect_range(plan: &mut Plan, view: &View<'_>, key: &Key, context: &Reconcil
         ("True", "", "Kubernetes Service CIDR is ready")
     } else if !is_kept {
         return Ok(());
-    } else if is_needed(plan, view, Range::of(&range.value))? {
+    } else if is_needed(plan, view, Range::of(range.fields()))? {
         let message =
             "There are still IPAddresses referencing the ServiceCIDR, please remove them or create a new ServiceCIDR";
         ("False", "Terminating", message)
@@ -118,9 +113,12 @@ fn is_needed(plan: &mut Plan, view: &View<'_>, range: Option<Range>) -> Result<b
     };
     let mut others = Vec::new();
     for other in view.cluster.resource(SERVICE_CIDRS.0, SERVICE_CIDRS.1, "").filter(|other| other.deletion.is_none()) {
-        let Some(other) = view.load(&other.key)?.filter(|other| !other.is_terminating()) else { continue };
+        let Some(other) = view.load_as::<kind::ServiceCidr>(&other.key)?.filter(|other| !other.is_terminating()) else {
+            continue;
+        };
         let overlaps = |own: &Range| own.contains(range.first) || range.contains(own.first);
-        if let Some(own) = Range::of(&other.value).filter(overlaps) {
+        if let Some(own) = Range::of(other.fields()).filter(overlaps) {
+            let other = other.into_stored();
             others.push((own, other.key, other.revision));
         }
     }

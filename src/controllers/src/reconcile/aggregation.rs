@@ -13,8 +13,8 @@ use serde_json::Value;
 use crate::cache::markers::{CLUSTER_ROLES, RBAC_GROUP};
 use crate::cache::object::{Facts, Labels};
 use crate::plan::{EventType, ObjectReference, Plan};
-use crate::typed;
-use crate::view::{LoadError, View, parse};
+use crate::typed::kind;
+use crate::view::{LoadError, View, parse_as};
 
 /// The label of default roles. Most have no other and are not cached.
 const DEFAULT_LABEL: (&str, &str) = ("kubernetes.io/bootstrapping", "rbac-defaults");
@@ -39,7 +39,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, now: Timestamp) -> Result<Plan, Loa
     let mut plan = Plan::nothing();
     let Some(role) = view.cluster.get(key) else { return Ok(plan) };
     let Facts::Gathers(selectors) = &role.facts else { return Ok(plan) };
-    let Some(mut loaded) = view.load_if_current(role)? else { return Ok(plan) };
+    let Some(mut loaded) = view.load_current_as::<kind::ClusterRole>(role)? else { return Ok(plan) };
     let Some(rules) = gather(view, key, selectors)? else {
         tracing::warn!(?key, "the rules that an aggregated role gathers are too many; it stays as it is");
         let role = ObjectReference::of("rbac.authorization.k8s.io/v1", "ClusterRole", &loaded.value);
@@ -49,7 +49,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, now: Timestamp) -> Result<Plan, Loa
     };
     // Earlier releases have left the rules to whoever had applied the role.
     let is_unowned = !rules.is_empty() && apply::lacks_owner_of_rules(&loaded.value);
-    if is_unowned || typed::ClusterRole(&loaded.value).rules() != rules {
+    if is_unowned || loaded.fields().rules() != rules {
         field::set(&mut loaded.value, &["rules"], rules);
         apply::own_rules(&mut loaded.value, &now.rfc3339());
         plan.update(loaded);
@@ -71,14 +71,14 @@ fn gather(view: &View<'_>, key: &Key, selectors: &[LabelSelector]) -> Result<Opt
         after = Some(last.clone());
         let may_match = |stored| selectors.iter().any(|selector| has_labels(selector, stored) != Some(false));
         for (other, record) in page.iter().filter(|(other, record)| other != key && may_match(&record.value)) {
-            let role = parse(other, record)?;
+            let role = parse_as::<kind::ClusterRole>(other, record)?;
             for (selector, rules) in selectors.iter().zip(&mut found) {
                 if selector.matches_object(&role.value) {
                     bytes += record.value.len();
                     if bytes > BYTES_MAX {
                         return Ok(None);
                     }
-                    rules.extend_from_slice(typed::ClusterRole(&role.value).rules());
+                    rules.extend_from_slice(role.fields().rules());
                 }
             }
         }

@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quilt_proto::Key;
-use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
 use quilt_values::volumes::{attachment_name, name_in_use};
 use quilt_values::well_known::LOCAL_VOLUMES;
@@ -14,7 +13,7 @@ use serde_json::{Value, json};
 use crate::cache::object::{AttachmentFacts, Facts, Object, Phase, Ready, VolumeFacts};
 use crate::plan::deletion::{delete_object, rely_on_absent_node};
 use crate::plan::{EventType, Plan};
-use crate::typed;
+use crate::typed::{self, Loaded, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// Node, annotation: its kubelet leaves attaching to this controller.
@@ -73,7 +72,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     if !view.settings.storage_protocol || cached.is_some_and(|node| node.annotation(MANAGED).is_none()) {
         return Ok(plan);
     }
-    let node = view.load(key)?;
+    let node = view.load_as::<kind::Node>(key)?;
     if node.as_ref().map(|node| node.revision) != cached.map(|node| node.revision) {
         return Ok(plan);
     }
@@ -88,11 +87,9 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         if object.deletion.is_some() {
             continue;
         }
-        let is_listed = |node: &StoredObject| {
-            let mut listed = typed::Node(&node.value)
-                .status_volumes_attached()
-                .iter()
-                .filter_map(|it| typed::AttachedVolume(it).name());
+        let is_listed = |node: &Loaded<kind::Node>| {
+            let mut listed =
+                node.fields().status_volumes_attached().iter().filter_map(|it| typed::AttachedVolume(it).name());
             listed.any(|name| name == volume.name_in_status())
         };
         if let Some(pod) = user.filter(|_| facts.is_attached && !node.as_ref().is_some_and(is_listed)) {
@@ -148,9 +145,9 @@ fn wanted_volumes<'a>(view: &View<'a>, node: &str) -> Result<BTreeMap<String, (&
                 continue;
             }
             if !attaches.contains_key(volume.driver) {
-                let driver = view.cluster.key(GROUP, "csidrivers", "", volume.driver);
-                let driver = driver.map_or(Ok(None), |key| view.load(&key))?;
-                let is_required = driver.is_none_or(|driver| typed::CsiDriver(&driver.value).attach_required());
+                let driver = view.load_named::<kind::CsiDriver>("", volume.driver)?;
+
+                let is_required = driver.is_none_or(|driver| driver.fields().attach_required());
                 attaches.insert(volume.driver, is_required);
             }
             if attaches.get(volume.driver) == Some(&true) {
@@ -165,13 +162,13 @@ fn wanted_volumes<'a>(view: &View<'a>, node: &str) -> Result<BTreeMap<String, (&
 fn is_mounted(
     plan: &mut Plan,
     view: &View<'_>,
-    node: Option<&StoredObject>,
+    node: Option<&Loaded<kind::Node>>,
     volume: CsiVolume<'_>,
     context: &ReconcileContext,
 ) -> bool {
     let Some(node) = node else { return false };
     let Some(facts) = view.cluster.get(&node.key).and_then(|node| node.node()) else { return false };
-    let in_use = typed::Node(&node.value).status_volumes_in_use();
+    let in_use = node.fields().status_volumes_in_use();
     if facts.out_of_service || !in_use.contains(&volume.name_in_status().into()) {
         return false;
     }
@@ -235,8 +232,8 @@ fn report_failure(plan: &mut Plan, pod: &Object, volume: &str, cause: &str) {
 }
 
 /// Leaves the volumes of other plugins. A volume is detached only in a plan that has seen the node as it is.
-fn report_attached(plan: &mut Plan, mut node: StoredObject, attached: BTreeSet<String>) {
-    let before = typed::Node(&node.value).status_volumes_attached();
+fn report_attached(plan: &mut Plan, mut node: Loaded<kind::Node>, attached: BTreeSet<String>) {
+    let before = node.fields().status_volumes_attached();
     let others = before
         .iter()
         .filter(|volume| !typed::AttachedVolume(volume).name().unwrap_or_default().starts_with(PLUGIN))

@@ -25,7 +25,7 @@ use self::metrics::{Subject, recommend};
 use crate::memory::adapters::Times;
 use crate::memory::scaling::{History, HistoryChange};
 use crate::plan::{EventType, ObjectReference, Plan};
-use crate::typed;
+use crate::typed::{self, Document, kind};
 use crate::view::{LoadError, ReconcileContext, Urgency, View};
 
 /// How often an autoscaler looks at its metrics.
@@ -52,9 +52,9 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         plan.scaling = Some(HistoryChange::Forget(key.clone()));
         return Ok(plan);
     };
-    let Some(mut stored) = view.load_if_current(object)? else { return Ok(plan) };
+    let Some(mut stored) = view.load_current_as::<kind::Autoscaler>(object)? else { return Ok(plan) };
 
-    let spec = typed::Autoscaler(&stored.value).spec().cloned().unwrap_or_default();
+    let spec = stored.fields().spec().cloned().unwrap_or_default();
     let spec_text = spec.to_string();
     let mut history = view.scaling.copy_history(key, context.cluster_ms);
     if let Some((at, known)) = &history.evaluated
@@ -73,7 +73,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let begun_ms = history.waiting.take().filter(is_same_wait).map_or(context.cluster_ms, |(since, _)| since);
     let waited_ms = context.cluster_ms.saturating_sub(begun_ms);
 
-    let value = stored.value.clone();
+    let value = stored.clone_document();
     let mut scaler = Scaler { view, key, value, context, plan, history, begun_ms, is_waiting: false };
     scaler.evaluate(&spec)?;
     let Scaler { mut value, mut plan, mut history, is_waiting, .. } = scaler;
@@ -91,8 +91,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     } else {
         history.evaluated = Some((context.cluster_ms, spec_text));
         history.timed_out_ms = (waited_ms >= WAIT_MS_MAX).then_some(context.cluster_ms);
-        if value != stored.value {
-            stored.value = value;
+        if *value != stored.value {
+            stored.value = value.into_json();
             plan.update(stored);
         }
     }
@@ -105,7 +105,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 struct Scaler<'a> {
     view: &'a View<'a>,
     key: &'a Key,
-    value: Value,
+    value: Document<kind::Autoscaler>,
     context: &'a ReconcileContext,
     plan: Plan,
     history: History,
@@ -289,7 +289,7 @@ impl Scaler<'_> {
 
     /// Begins a new status. Until there is a decision, the desired replicas are those of the last one.
     fn reset_status(&mut self, current: i64) {
-        let desired = typed::Autoscaler(&self.value).status_desired_replicas().unwrap_or_default();
+        let desired = self.value.fields().status_desired_replicas().unwrap_or_default();
         field::set(&mut self.value, &["status", "desiredReplicas"], desired);
         field::set_or_remove(&mut self.value, &["status", "currentReplicas"], (current != 0).then(|| current.into()));
         field::remove(&mut self.value, &["status", "currentMetrics"]);

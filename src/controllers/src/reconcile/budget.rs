@@ -11,7 +11,6 @@ use std::sync::Arc;
 use quilt_proto::Key;
 use quilt_values::int_or_string::{self, Rounding};
 use quilt_values::label_selector::LabelSelector;
-use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
 use quilt_values::{condition, field};
 use serde_json::{Map, Value, json};
@@ -20,7 +19,7 @@ use self::scale::{ScaleError, sum_scales};
 use crate::cache::object::{Object, Owner, label_selector};
 use crate::cache::tally::{Tally, add};
 use crate::plan::{EventType, ObjectReference, Plan};
-use crate::typed;
+use crate::typed::{self, Loaded, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// How long an allowed eviction counts against the budget while its Pod is not being deleted.
@@ -119,27 +118,27 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     if object.pod().is_some() {
         return stale_target::reconcile(view, object, context.now);
     }
-    let Some(mut budget) = view.load(key)? else { return Ok(plan) };
+    let Some(mut budget) = view.load_as::<kind::PodDisruptionBudget>(key)? else { return Ok(plan) };
     let before = budget.value.clone();
     let reference = ObjectReference::of("policy/v1", "PodDisruptionBudget", &before);
 
     // Without a selector a budget covers nothing.
-    let selector = label_selector(typed::PodDisruptionBudget(&before).selector());
+    let selector = label_selector(budget.fields().selector());
     let covered = Covered::take(view, key, selector.unwrap_or_else(LabelSelector::nothing));
     if covered.pods == 0 {
         plan.record_event(reference.clone(), EventType::Normal, "NoPods", "No matching pods found".to_owned());
     }
 
-    match count_expected(&mut plan, view, object, &before, &covered, &reference) {
+    match count_expected(&mut plan, view, object, budget.fields(), &covered, &reference) {
         Ok(expected) => {
             let evicted = expire_evictions(&mut plan, view, &mut budget, &covered, context.now);
             let healthy = i64::try_from(covered.ready.saturating_sub(evicted)).unwrap_or(i64::MAX);
-            write_counts(&mut budget.value, expected, healthy, context.now);
+            write_counts(&mut budget, expected, healthy, context.now);
         }
         Err(ScaleError::Unreadable(error)) => return Err(error),
         Err(error) => {
             field::set(&mut budget.value, &["status", "disruptionsAllowed"], 0);
-            set_condition(&mut budget.value, "False", "SyncFailed", &error.to_string(), context.now);
+            set_condition(&mut budget, "False", "SyncFailed", &error.to_string(), context.now);
             let message = format!("Failed to calculate the number of expected pods: {error}");
             plan.record_event(reference, EventType::Warning, "CalculateExpectedPodCountFailed", message);
             plan.requeue(context.now.plus_secs(RETRY_SECS));
@@ -162,11 +161,10 @@ fn count_expected(
     plan: &mut Plan,
     view: &View<'_>,
     object: &Object,
-    budget: &Value,
+    budget: typed::PodDisruptionBudget<'_>,
     covered: &Covered,
     reference: &ObjectReference,
 ) -> Result<i64, ScaleError> {
-    let budget = typed::PodDisruptionBudget(budget);
     match (budget.max_unavailable(), budget.min_available()) {
         (None, None) => return Ok(0),
         (None, Some(Value::Number(_))) => return Ok(i64::try_from(covered.pods).unwrap_or(i64::MAX)),
@@ -189,14 +187,14 @@ fn count_expected(
 fn expire_evictions(
     plan: &mut Plan,
     view: &View<'_>,
-    budget: &mut StoredObject,
+    budget: &mut Loaded<kind::PodDisruptionBudget>,
     covered: &Covered,
     now: Timestamp,
 ) -> usize {
     let parts = budget.key.parts();
     let mut awaited = Map::new();
     let mut ready = 0;
-    for (name, since) in typed::PodDisruptionBudget(&budget.value).status_disrupted_pods().into_iter().flatten() {
+    for (name, since) in budget.fields().status_disrupted_pods().into_iter().flatten() {
         let pod = view.cluster.key("", "pods", parts.namespace, name).and_then(|key| view.cluster.get(&key));
         let Some(pod) = pod.filter(|pod| pod.deletion.is_none() && covered.contains(pod)) else { continue };
 
@@ -220,12 +218,12 @@ fn expire_evictions(
     ready
 }
 
-fn write_counts(budget: &mut Value, expected: i64, healthy: i64, now: Timestamp) {
+fn write_counts(budget: &mut Loaded<kind::PodDisruptionBudget>, expected: i64, healthy: i64, now: Timestamp) {
     // Validation allows only numbers and percentages.
     let resolve = |bound| int_or_string::resolve(bound, expected, Rounding::Up).unwrap_or_default();
-    let desired = match typed::PodDisruptionBudget(budget).max_unavailable() {
+    let desired = match budget.fields().max_unavailable() {
         Some(most) => (expected - resolve(most)).max(0),
-        None => typed::PodDisruptionBudget(budget).min_available().map_or(0, resolve),
+        None => budget.fields().min_available().map_or(0, resolve),
     };
     let allowed = if expected > 0 { (healthy - desired).max(0) } else { 0 };
 
@@ -233,25 +231,31 @@ fn write_counts(budget: &mut Value, expected: i64, healthy: i64, now: Timestamp)
         ("currentHealthy", healthy),
         ("desiredHealthy", desired),
         ("expectedPods", expected),
-        ("observedGeneration", typed::Metadata(budget).generation().unwrap_or_default()),
+        ("observedGeneration", typed::Metadata(&budget.value).generation().unwrap_or_default()),
     ] {
-        field::set(budget, &["status", name], value);
+        field::set(&mut budget.value, &["status", name], value);
     }
     write_allowed(budget, allowed, now);
 }
 
 /// Writes how many disruptions a budget allows, as a number and as a condition.
-pub(super) fn write_allowed(budget: &mut Value, allowed: i64, now: Timestamp) {
-    field::set(budget, &["status", "disruptionsAllowed"], allowed);
+pub(super) fn write_allowed(budget: &mut Loaded<kind::PodDisruptionBudget>, allowed: i64, now: Timestamp) {
+    field::set(&mut budget.value, &["status", "disruptionsAllowed"], allowed);
     let (status, reason) = if allowed > 0 { ("True", "SufficientPods") } else { ("False", "InsufficientPods") };
     set_condition(budget, status, reason, "", now);
 }
 
-fn set_condition(budget: &mut Value, status: &str, reason: &str, message: &str, now: Timestamp) {
+fn set_condition(
+    budget: &mut Loaded<kind::PodDisruptionBudget>,
+    status: &str,
+    reason: &str,
+    message: &str,
+    now: Timestamp,
+) {
     let mut allowed = json!({
         "type": "DisruptionAllowed", "status": status, "reason": reason, "message": message, "lastTransitionTime": now,
     });
-    let observed = typed::PodDisruptionBudget(budget).status_observed_generation();
+    let observed = budget.fields().status_observed_generation();
     field::set_or_remove(&mut allowed, &["observedGeneration"], observed.map(Value::from));
-    condition::set(budget, allowed);
+    condition::set(&mut budget.value, allowed);
 }

@@ -21,7 +21,7 @@ use super::volume::set_phase;
 use crate::cache::object::{Object, Phase};
 use crate::plan::deletion::remove_finalizer;
 use crate::plan::{EventType, ObjectReference, Plan};
-use crate::typed;
+use crate::typed::{self, Loaded, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// Annotations by which a provisioner finds its claims.
@@ -35,12 +35,12 @@ const NEEDS_AGENT: &str = "only nodes of quiltd agent serve this class. For kube
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    let Some(mut claim) = view.load(key)? else { return Ok(plan) };
+    let Some(mut claim) = view.load_as::<kind::Claim>(key)? else { return Ok(plan) };
     if claim.is_terminating() && has_finalizer(&claim.value, CLAIM_PROTECTION) && !is_in_use(view, &claim)? {
         remove_finalizer(&mut plan, view.cluster, claim, CLAIM_PROTECTION);
         return Ok(plan);
     }
-    let is_bound = typed::Claim(&claim.value).status_phase() == "Bound";
+    let is_bound = claim.fields().status_phase() == "Bound";
     if claim.is_terminating() && !is_bound {
         return Ok(plan);
     }
@@ -54,7 +54,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
             binder.follow_volume()?;
             binder.warn_without_backups()?;
         }
-    } else if typed::Claim(&before).volume_name().is_empty() {
+    } else if binder.claim.fields().volume_name().is_empty() {
         binder.find_volume()?;
     } else {
         binder.take_named_volume()?;
@@ -63,7 +63,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let is_provisioning =
         plan.creates_objects() || plan.events.iter().any(|event| event.reason == EXTERNAL_PROVISIONING);
     if claim.value == before {
-        restore_finalizer(&mut plan, view, claim, CLAIM_PROTECTION);
+        restore_finalizer(&mut plan, view, claim.into_stored(), CLAIM_PROTECTION);
     } else {
         plan.update(claim);
     }
@@ -118,7 +118,7 @@ pub(super) fn has_finalizer(object: &Value, name: &str) -> bool {
 struct Binder<'a> {
     view: &'a View<'a>,
     plan: &'a mut Plan,
-    claim: &'a mut StoredObject,
+    claim: &'a mut Loaded<kind::Claim>,
     context: &'a mut ReconcileContext,
 }
 
@@ -137,21 +137,23 @@ impl<'a> Binder<'a> {
         field::set(&mut self.claim.value, &["metadata", "annotations", name], value);
     }
 
-    fn load(&self, group: &str, resource: &str, name: &str) -> Result<Option<StoredObject>, LoadError> {
-        let key = self.view.cluster.key(group, resource, "", name).filter(|_| !name.is_empty());
-        key.map_or(Ok(None), |key| self.view.load(&key))
+    fn load<K: typed::Kind>(&self, name: &str) -> Result<Option<Loaded<K>>, LoadError> {
+        if name.is_empty() {
+            return Ok(None);
+        }
+        self.view.load_named("", name)
     }
 
     /// A claim that was created before there was a default class gets it now.
-    fn class(&mut self) -> Result<Option<StoredObject>, LoadError> {
+    fn class(&mut self) -> Result<Option<Loaded<kind::StorageClass>>, LoadError> {
         if let Some(name) = volumes::class_name(&self.claim.value) {
-            return self.load("storage.k8s.io", "storageclasses", name);
+            return self.load(name);
         }
         let mut classes = Vec::new();
         for class in self.view.cluster.resource("storage.k8s.io", "storageclasses", "") {
             classes.extend(self.view.load(&class.key)?);
         }
-        let class = volumes::default_class(classes);
+        let class = volumes::default_class(classes).map(Loaded::<kind::StorageClass>::new);
         if let Some(class) = &class {
             field::set(&mut self.claim.value, &["spec", "storageClassName"], class.name());
         }
@@ -239,7 +241,7 @@ impl<'a> Binder<'a> {
     /// Binds the claim to the volume in its `volumeName`. If that fails, a claim that was bound before is lost.
     fn take_named_volume(&mut self) -> Result<(), LoadError> {
         let was_bound = self.view.settings.storage_protocol && self.claim.annotation(BIND_COMPLETED).is_some();
-        let Some(volume) = self.load("", "persistentvolumes", typed::Claim(&self.claim.value).volume_name())? else {
+        let Some(volume) = self.load::<kind::PersistentVolume>(self.claim.fields().volume_name())? else {
             if was_bound {
                 self.mark_lost("ClaimLost", "Bound claim has lost its PersistentVolume. Data on the volume is lost!");
             }
@@ -247,7 +249,7 @@ impl<'a> Binder<'a> {
         };
 
         // The data of a deleted volume may be going already.
-        if volume.is_terminating() && typed::PersistentVolume(&volume.value).csi_driver() == LOCAL_VOLUMES {
+        if volume.is_terminating() && volume.fields().csi_driver() == LOCAL_VOLUMES {
             return Ok(());
         }
 
@@ -272,7 +274,7 @@ impl<'a> Binder<'a> {
                 );
             }
             // Anybody can write the annotation, so only the status shows that the claim has had this volume.
-            None if was_bound && typed::Claim(&self.claim.value).status_phase() == "Bound" => self.take(volume),
+            None if was_bound && self.claim.fields().status_phase() == "Bound" => self.take(volume),
             None => match matching::find_mismatch(&volume, self.claim) {
                 Some(mismatch) => {
                     self.report(
@@ -288,14 +290,14 @@ impl<'a> Binder<'a> {
     }
 
     fn mark_lost(&mut self, reason: &'static str, message: &str) {
-        if typed::Claim(&self.claim.value).status_phase() != "Lost" {
+        if self.claim.fields().status_phase() != "Lost" {
             field::set(&mut self.claim.value, &["status"], json!({"phase": "Lost"}));
             self.report(EventType::Warning, reason, message);
         }
     }
 
     /// Binds the claim to a volume that exists.
-    fn take(&mut self, mut volume: StoredObject) {
+    fn take(&mut self, mut volume: Loaded<kind::PersistentVolume>) {
         self.bind(&Claim::read(&self.claim.value), &mut volume.value);
         self.plan.rely_on(&self.claim.key, self.claim.revision);
         self.plan.update(volume);
@@ -349,13 +351,13 @@ impl<'a> Binder<'a> {
     }
 
     /// Creates a volume for a directory of a node.
-    fn provision(&mut self, wanted: &Claim, class: &StoredObject, node: &str, source: Option<&Source>) {
-        let modes = typed::Claim(&self.claim.value).access_modes().to_vec();
+    fn provision(&mut self, wanted: &Claim, class: &Loaded<kind::StorageClass>, node: &str, source: Option<&Source>) {
+        let modes = self.claim.fields().access_modes().to_vec();
         let agent = self.view.cluster.node(node).filter(|node| node.labels.contains_key(AGENT));
         let selector = &self.claim.value["spec"]["selector"];
         let selects = typed::LabelSelector(selector).match_labels().is_some_and(|labels| !labels.is_empty())
             || !typed::LabelSelector(selector).match_expressions().is_empty();
-        let usable = if typed::Claim(&self.claim.value).volume_mode() == "Block" {
+        let usable = if self.claim.fields().volume_mode() == "Block" {
             Err("only volume mode Filesystem is supported")
         } else if !modes.iter().all(|mode| matches!(mode.as_str(), Some("ReadWriteOnce" | "ReadWriteOncePod"))) {
             Err("only access mode ReadWriteOnce is supported: the volume is a directory of one node")
@@ -383,21 +385,16 @@ impl<'a> Binder<'a> {
         if let Some(source) = source {
             field::set(&mut metadata, &["annotations", SOURCE], source.consume(self.plan).to_string());
         }
-        let policy =
-            typed::StorageClass(&class.value).reclaim_policy().filter(|policy| !policy.is_empty()).unwrap_or("Delete");
+        let policy = class.fields().reclaim_policy().filter(|policy| !policy.is_empty()).unwrap_or("Delete");
         let mut volume = json!({
             "metadata": metadata,
             "spec": {
-                "accessModes": modes, "capacity": {"storage": typed::Claim(&self.claim.value).resources_requests_storage()},
+                "accessModes": modes, "capacity": {"storage": self.claim.fields().resources_requests_storage()},
                 "persistentVolumeReclaimPolicy": policy, "storageClassName": class.name(),
             },
         });
         volumes::place_directory(&mut volume, &name, node.name(), host);
-        field::set_or_remove(
-            &mut volume,
-            &["spec", "mountOptions"],
-            typed::StorageClass(&class.value).mount_options().cloned(),
-        );
+        field::set_or_remove(&mut volume, &["spec", "mountOptions"], class.fields().mount_options().cloned());
         self.bind(wanted, &mut volume);
         self.annotate(SELECTED_NODE, node.name());
         self.plan.create(key, volume);
@@ -406,12 +403,12 @@ impl<'a> Binder<'a> {
 
     /// Agents back up only the directories of our provisioner.
     fn warn_without_backups(&mut self) -> Result<(), LoadError> {
-        let volume = self.load("", "persistentvolumes", typed::Claim(&self.claim.value).volume_name())?;
-        if volume.is_none_or(|volume| typed::PersistentVolume(&volume.value).csi_driver() == LOCAL_VOLUMES) {
+        let volume = self.load::<kind::PersistentVolume>(self.claim.fields().volume_name())?;
+        if volume.is_none_or(|volume| volume.fields().csi_driver() == LOCAL_VOLUMES) {
             return Ok(());
         }
         let class = volumes::class_name(&self.claim.value).unwrap_or_default();
-        let class = self.load("storage.k8s.io", "storageclasses", class)?;
+        let class = self.load::<kind::StorageClass>(class)?;
         let every = self.claim.annotation(BACKUP_EVERY).or_else(|| class.as_ref()?.annotation(BACKUP_EVERY));
         if every.is_some_and(|every| every != "off") {
             let message = format!("{BACKUP_EVERY} has no effect: only volumes of {LOCAL_VOLUMES} are backed up");
@@ -425,9 +422,9 @@ impl<'a> Binder<'a> {
         if self.claim.annotation(BIND_COMPLETED).is_none() {
             return Ok(());
         }
-        let name = typed::Claim(&self.claim.value).volume_name();
-        let is_own = |volume: &StoredObject| typed::PersistentVolume(&volume.value).claim_ref_uid() == self.claim.uid();
-        let Some(mut volume) = self.load("", "persistentvolumes", name)?.filter(is_own) else {
+        let name = self.claim.fields().volume_name();
+        let is_own = |volume: &Loaded<kind::PersistentVolume>| volume.fields().claim_ref_uid() == self.claim.uid();
+        let Some(mut volume) = self.load::<kind::PersistentVolume>(name)?.filter(is_own) else {
             return self.take_named_volume();
         };
 
@@ -435,9 +432,9 @@ impl<'a> Binder<'a> {
         if volumes::bytes(&self.claim.value, &REQUEST) <= volumes::bytes(&volume.value, &capacity) {
             return Ok(());
         }
-        if typed::PersistentVolume(&volume.value).csi_driver() == LOCAL_VOLUMES {
+        if volume.fields().csi_driver() == LOCAL_VOLUMES {
             // Nothing limits the size of a directory.
-            let size = typed::Claim(&self.claim.value).resources_requests_storage().cloned();
+            let size = self.claim.fields().resources_requests_storage().cloned();
             field::set_or_remove(&mut volume.value, &capacity, size.clone());
             field::set_or_remove(&mut self.claim.value, &["status", "capacity", "storage"], size);
             self.plan.update(volume);

@@ -20,7 +20,7 @@ use crate::plan::admission::Report;
 use crate::plan::deletion::delete_object;
 use crate::plan::pods::controller_reference;
 use crate::plan::{EventType, ObjectReference, Plan};
-use crate::typed;
+use crate::typed::{self, Loaded, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
@@ -33,16 +33,16 @@ const UNEXPECTED_MAX: usize = 10;
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key) else { return Ok(plan) };
-    let Some(mut cron) = view.load_if_current(object)? else { return Ok(plan) };
+    let Some(mut cron) = view.load_current_as::<kind::CronJob>(object)? else { return Ok(plan) };
     let before = cron.value.get("status").cloned();
 
     let mut jobs = jobs_of(view, object)?;
-    delete_old(&mut plan, view, &mut cron.value, &mut jobs, context.now)?;
-    observe(&mut plan, view, &mut cron.value, &jobs)?;
+    delete_old(&mut plan, view, &mut cron, &mut jobs, context.now)?;
+    observe(&mut plan, view, &mut cron, &jobs)?;
     jobs.retain(|job| !is_finished(&job.value));
-    report_unexpected_jobs(&mut plan, &cron.value, &jobs);
+    report_unexpected_jobs(&mut plan, &cron, &jobs);
     if object.deletion.is_none() {
-        start_due(&mut plan, view, object, &mut cron.value, &jobs, context)?;
+        start_due(&mut plan, view, object, &mut cron, &jobs, context)?;
     }
 
     if cron.value.get("status") != before.as_ref() || plan.creates_objects() {
@@ -54,7 +54,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 }
 
 /// The Jobs that the CronJob controls. There may be many, so they lack their specs and managed fields.
-fn jobs_of(view: &View<'_>, cron: &Object) -> Result<Vec<StoredObject>, LoadError> {
+fn jobs_of(view: &View<'_>, cron: &Object) -> Result<Vec<Loaded<kind::Job>>, LoadError> {
     let mut jobs = Vec::new();
     for job in view.cluster.owned_by(&cron.uid) {
         let parts = job.key.parts();
@@ -62,7 +62,9 @@ fn jobs_of(view: &View<'_>, cron: &Object) -> Result<Vec<StoredObject>, LoadErro
             && parts.namespace == cron.namespace()
             && job.controller().is_some_and(|owner| owner.uid == cron.uid)
         {
-            let Some(mut job) = view.load(&job.key)?.filter(|loaded| loaded.uid() == job.uid) else { continue };
+            let Some(mut job) = view.load_as::<kind::Job>(&job.key)?.filter(|loaded| loaded.uid() == job.uid) else {
+                continue;
+            };
             field::remove(&mut job.value, &["spec"]);
             field::remove(&mut job.value, &["metadata", "managedFields"]);
             jobs.push(job);
@@ -71,14 +73,19 @@ fn jobs_of(view: &View<'_>, cron: &Object) -> Result<Vec<StoredObject>, LoadErro
     Ok(jobs)
 }
 
-fn record(plan: &mut Plan, cron: &Value, kind: EventType, reason: &'static str, message: String) {
-    plan.record_event(ObjectReference::of("batch/v1", "CronJob", cron), kind, reason, message);
+fn record(plan: &mut Plan, cron: &Loaded<kind::CronJob>, kind: EventType, reason: &'static str, message: String) {
+    plan.record_event(ObjectReference::of("batch/v1", "CronJob", &cron.value), kind, reason, message);
 }
 
 /// Removes Jobs that have finished or do not exist from the active ones, and notes the last success.
-fn observe(plan: &mut Plan, view: &View<'_>, cron: &mut Value, jobs: &[StoredObject]) -> Result<(), LoadError> {
-    let mut active = typed::CronJob(cron).status_active().to_vec();
-    let by_uid: HashMap<&str, &StoredObject> = jobs.iter().map(|job| (job.uid(), job)).collect();
+fn observe(
+    plan: &mut Plan,
+    view: &View<'_>,
+    cron: &mut Loaded<kind::CronJob>,
+    jobs: &[Loaded<kind::Job>],
+) -> Result<(), LoadError> {
+    let mut active = cron.fields().status_active().to_vec();
+    let by_uid: HashMap<&str, &Loaded<kind::Job>> = jobs.iter().map(|job| (job.uid(), job)).collect();
     let mut gone = HashSet::new();
     let mut uids_by_name = HashMap::new();
     for entry in &active {
@@ -92,7 +99,7 @@ fn observe(plan: &mut Plan, view: &View<'_>, cron: &mut Value, jobs: &[StoredObj
             }
             Some(_) => continue,
             None => {
-                let namespace = typed::Metadata(cron).namespace();
+                let namespace = cron.namespace();
                 let key = view.cluster.key("batch", "jobs", namespace, name);
                 if let Some(key) = key.filter(|_| !uids_by_name.contains_key(name)) {
                     uids_by_name.insert(name, view.load(&key)?.map(|job| job.uid().to_owned()));
@@ -106,24 +113,23 @@ fn observe(plan: &mut Plan, view: &View<'_>, cron: &mut Value, jobs: &[StoredObj
         gone.insert(uid.to_owned());
     }
     active.retain(|entry| !gone.contains(typed::ObjectReference(entry).uid().unwrap_or_default()));
-    field::set_or_remove(cron, &ACTIVE, (!active.is_empty()).then(|| json!(active)));
+    field::set_or_remove(&mut cron.value, &ACTIVE, (!active.is_empty()).then(|| json!(active)));
     let successes = jobs.iter().filter(|job| condition::is_true(&job.value, "Complete"));
-    let last =
-        successes.filter_map(|job| typed::Job(&job.value).status_completion_time().and_then(Timestamp::parse)).max();
+    let last = successes.filter_map(|job| job.fields().status_completion_time().and_then(Timestamp::parse)).max();
     if let Some(last) = last.filter(|last| {
-        typed::CronJob(cron).status_last_successful_time().and_then(Timestamp::parse).is_none_or(|known| *last > known)
+        cron.fields().status_last_successful_time().and_then(Timestamp::parse).is_none_or(|known| *last > known)
     }) {
-        field::set(cron, &["status", "lastSuccessfulTime"], last);
+        field::set(&mut cron.value, &["status", "lastSuccessfulTime"], last);
     }
     Ok(())
 }
 
-fn list_active_uids(cron: &Value) -> HashSet<&str> {
-    typed::CronJob(cron).status_active().iter().filter_map(|entry| typed::ObjectReference(entry).uid()).collect()
+fn list_active_uids(cron: &Loaded<kind::CronJob>) -> HashSet<&str> {
+    cron.fields().status_active().iter().filter_map(|entry| typed::ObjectReference(entry).uid()).collect()
 }
 
 /// Reports running Jobs that the status does not list, such as those of `kubectl create job --from`.
-fn report_unexpected_jobs(plan: &mut Plan, cron: &Value, unfinished: &[StoredObject]) {
+fn report_unexpected_jobs(plan: &mut Plan, cron: &Loaded<kind::CronJob>, unfinished: &[Loaded<kind::Job>]) {
     let active = list_active_uids(cron);
     for job in unfinished.iter().filter(|job| !active.contains(job.uid())).take(UNEXPECTED_MAX) {
         let message = format!("Saw a job that is not among the active ones: {}", job.name());
@@ -132,8 +138,8 @@ fn report_unexpected_jobs(plan: &mut Plan, cron: &Value, unfinished: &[StoredObj
 }
 
 /// Whether a Job was created for a time that the status lacks, because admission has refused the status.
-fn is_unrecorded(cron: &Value, job: &StoredObject) -> bool {
-    let last = typed::CronJob(cron).status_last_schedule_time().and_then(Timestamp::parse);
+fn is_unrecorded(cron: &Loaded<kind::CronJob>, job: &Loaded<kind::Job>) -> bool {
+    let last = cron.fields().status_last_schedule_time().and_then(Timestamp::parse);
     job.annotation(SCHEDULED_AT).and_then(Timestamp::parse) > last
 }
 
@@ -141,20 +147,20 @@ fn is_unrecorded(cron: &Value, job: &StoredObject) -> bool {
 fn delete_old(
     plan: &mut Plan,
     view: &View<'_>,
-    cron: &mut Value,
-    jobs: &mut [StoredObject],
+    cron: &mut Loaded<kind::CronJob>,
+    jobs: &mut [Loaded<kind::Job>],
     now: Timestamp,
 ) -> Result<(), LoadError> {
     jobs.sort_by_cached_key(|job| {
-        let started = typed::Job(&job.value).status_start_time().and_then(Timestamp::parse);
+        let started = job.fields().status_start_time().and_then(Timestamp::parse);
         Reverse((started.unwrap_or(Timestamp(u64::MAX)), job.key.clone()))
     });
     // Without this Job, nothing would tell that its time has had one.
-    let kept = jobs.iter().find(|job| is_unrecorded(cron, job)).map(StoredObject::uid);
+    let kept = jobs.iter().find(|job| is_unrecorded(cron, job)).map(|job| job.uid());
 
     let limits = [
-        ("Complete", typed::CronJob(cron).successful_jobs_history_limit()),
-        ("Failed", typed::CronJob(cron).failed_jobs_history_limit()),
+        ("Complete", cron.fields().successful_jobs_history_limit()),
+        ("Failed", cron.fields().failed_jobs_history_limit()),
     ];
     for (outcome, limit) in limits {
         let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else {
@@ -177,19 +183,19 @@ fn delete_old(
 fn delete_job(
     plan: &mut Plan,
     view: &View<'_>,
-    cron: &mut Value,
-    job: &StoredObject,
+    cron: &mut Loaded<kind::CronJob>,
+    job: &Loaded<kind::Job>,
     now: Timestamp,
 ) -> Result<bool, LoadError> {
     // The plan fails if the Job has changed since the decision.
-    let whole = view.load(&job.key)?.unwrap_or_else(|| job.clone());
+    let whole = view.load(&job.key)?.unwrap_or_else(|| StoredObject::clone(job));
     if let Some(refusal) = delete_object(plan, view, StoredObject { revision: job.revision, ..whole }, now)? {
         record(plan, cron, EventType::Warning, "FailedDelete", format!("Error deleting job: {}", refusal.message));
         return Ok(false);
     }
 
     record(plan, cron, EventType::Normal, "SuccessfulDelete", format!("Deleted job {}", job.name()));
-    field::retain(cron, &ACTIVE, |entry| typed::ObjectReference(entry).uid() != Some(job.uid()));
+    field::retain(&mut cron.value, &ACTIVE, |entry| typed::ObjectReference(entry).uid() != Some(job.uid()));
     Ok(true)
 }
 
@@ -197,22 +203,22 @@ fn delete_job(
 fn delete_replaced_jobs(
     plan: &mut Plan,
     view: &View<'_>,
-    cron: &mut Value,
-    unfinished: &[StoredObject],
+    cron: &mut Loaded<kind::CronJob>,
+    unfinished: &[Loaded<kind::Job>],
     successor: &Key,
     now: Timestamp,
 ) -> Result<bool, LoadError> {
     let active = list_active_uids(cron);
     let is_replaced =
-        |job: &&StoredObject| job.key != *successor && (active.contains(job.uid()) || is_unrecorded(cron, job));
-    let replaced: Vec<&StoredObject> = unfinished.iter().filter(is_replaced).collect();
+        |job: &&Loaded<kind::Job>| job.key != *successor && (active.contains(job.uid()) || is_unrecorded(cron, job));
+    let replaced: Vec<&Loaded<kind::Job>> = unfinished.iter().filter(is_replaced).collect();
 
     for job in replaced {
         if plan.is_full() || !delete_job(plan, view, cron, job, now)? {
             return Ok(false);
         }
     }
-    field::remove(cron, &ACTIVE);
+    field::remove(&mut cron.value, &ACTIVE);
     Ok(true)
 }
 
@@ -221,16 +227,16 @@ fn start_due(
     plan: &mut Plan,
     view: &View<'_>,
     object: &Object,
-    cron: &mut Value,
-    unfinished: &[StoredObject],
+    cron: &mut Loaded<kind::CronJob>,
+    unfinished: &[Loaded<kind::Job>],
     context: &mut ReconcileContext,
 ) -> Result<(), LoadError> {
     let now = context.now;
-    if typed::CronJob(cron).suspend() || view.cluster.is_terminating(object.namespace()) {
+    if cron.fields().suspend() || view.cluster.is_terminating(object.namespace()) {
         return Ok(());
     }
-    let text = typed::CronJob(cron).schedule();
-    let schedule = match Schedule::parse(text, typed::CronJob(cron).time_zone()) {
+    let text = cron.fields().schedule();
+    let schedule = match Schedule::parse(text, cron.fields().time_zone()) {
         Ok(schedule) => schedule,
         Err(error) => {
             let message = format!("unparseable schedule: {text:?} : {error}");
@@ -250,8 +256,8 @@ fn start_due(
     };
     plan.requeue(next);
 
-    let last = typed::CronJob(cron).status_last_schedule_time().and_then(Timestamp::parse);
-    let deadline = typed::CronJob(cron).starting_deadline_seconds().and_then(|secs| u64::try_from(secs).ok());
+    let last = cron.fields().status_last_schedule_time().and_then(Timestamp::parse);
+    let deadline = cron.fields().starting_deadline_seconds().and_then(|secs| u64::try_from(secs).ok());
     let since = last.unwrap_or(object.created);
     let since = deadline.map_or(since, |deadline| since.max(now.minus_secs(deadline)));
     let Some(due) = schedule.latest(since, now) else { return Ok(()) };
@@ -263,12 +269,12 @@ fn start_due(
 
     let name = format!("{}-{}", object.name(), due.unix_secs() / 60);
     let Some(key) = view.cluster.key("batch", "jobs", object.namespace(), &name) else { return Ok(()) };
-    let active = typed::CronJob(cron).status_active();
+    let active = cron.fields().status_active();
     if active.iter().any(|entry| typed::ObjectReference(entry).name() == name) {
         return Ok(());
     }
 
-    let policy = typed::CronJob(cron).concurrency_policy();
+    let policy = cron.fields().concurrency_policy();
     let is_busy = !active.is_empty() || unfinished.iter().any(|job| job.key != key && is_unrecorded(cron, job));
     if policy == "Forbid" && is_busy {
         let message = "Not starting job because prior execution is running and concurrency policy is Forbid";
@@ -289,32 +295,38 @@ fn start_due(
     } else {
         let job = job(cron, object, &name, &schedule.format(due), context);
         let uid = typed::Metadata(&job).uid().to_owned();
-        let owner = ObjectReference::of("batch/v1", "CronJob", cron);
+        let owner = ObjectReference::of("batch/v1", "CronJob", &cron.value);
         let report = Report { owner: &owner, created: format!("Created job {name}"), refused: "Error creating job: " };
         if !plan.admit(view, key, job, now, report)? {
             return Ok(());
         }
         list_as_active(cron, &name, &uid);
     }
-    field::set(cron, &["status", "lastScheduleTime"], due);
+    field::set(&mut cron.value, &["status", "lastScheduleTime"], due);
     Ok(())
 }
 
-fn list_as_active(cron: &mut Value, name: &str, uid: &str) {
-    let namespace = typed::Metadata(cron).namespace();
+fn list_as_active(cron: &mut Loaded<kind::CronJob>, name: &str, uid: &str) {
+    let namespace = cron.namespace();
     let entry = json!({ "apiVersion": "batch/v1", "kind": "Job", "namespace": namespace, "name": name, "uid": uid });
-    field::push(cron, &ACTIVE, entry);
+    field::push(&mut cron.value, &ACTIVE, entry);
 }
 
 /// The Job for one time, as the API would make it from the template.
-fn job(cron: &Value, object: &Object, name: &str, scheduled_at: &str, context: &mut ReconcileContext) -> Value {
-    let template = typed::CronJob(cron).job_template().unwrap_or(&Value::Null);
+fn job(
+    cron: &Loaded<kind::CronJob>,
+    object: &Object,
+    name: &str,
+    scheduled_at: &str,
+    context: &mut ReconcileContext,
+) -> Value {
+    let template = cron.fields().job_template().unwrap_or(&Value::Null);
     let mut metadata = context.new_metadata(object.namespace(), name);
     for field in ["labels", "annotations"] {
         field::keep(&mut metadata, typed::Metadata(template).metadata().unwrap_or(&Value::Null), &[field]);
     }
     field::set(&mut metadata, &["annotations", SCHEDULED_AT], scheduled_at);
-    field::set(&mut metadata, &["ownerReferences"], json!([controller_reference("batch/v1", "CronJob", cron)]));
+    field::set(&mut metadata, &["ownerReferences"], json!([controller_reference("batch/v1", "CronJob", &cron.value)]));
     let spec = typed::JobTemplateSpec(template).spec().cloned().unwrap_or_default();
     let mut job = json!({ "metadata": metadata, "spec": spec });
     if let Some(kind) = registry().stored("batch", "jobs") {

@@ -10,7 +10,6 @@ use quilt_proto::Key;
 use quilt_values::field;
 use quilt_values::int_or_string::{Rounding, resolve};
 use quilt_values::node_rules::NodeRules;
-use quilt_values::stored::StoredObject;
 use quilt_values::well_known::{TAINT_NOT_READY, TAINT_UNREACHABLE, TAINT_UNSCHEDULABLE};
 use serde_json::{Value, json};
 
@@ -24,7 +23,7 @@ use crate::reconcile::replicaset;
 use crate::reconcile::revision::{History, Revision};
 use crate::reconcile::set::{self, Set};
 use crate::reconcile::taint::is_of_unavailable_node;
-use crate::typed;
+use crate::typed::{self, Loaded, WholeObject, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// Label of Pods and revisions with the hash of the template.
@@ -86,7 +85,7 @@ impl Site {
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    let set = Set::load(&mut plan, view, key, ("DaemonSet", REVISION_HASH), |_| true, context)?;
+    let set = Set::<kind::DaemonSet>::load(&mut plan, view, key, REVISION_HASH, |_| true, context)?;
     let Some(Set { loaded: set, owner, reference, pods, history }) = set else { return Ok(plan) };
     let Some(newest) = history.newest().filter(|_| !set::is_ending(view, &set)) else { return Ok(plan) };
 
@@ -101,7 +100,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 
     let rules = NodeRules::of(typed::PodTemplateSpec(&template).spec().unwrap_or(&Value::Null));
     let sites = sites(&mut plan, view, &set, pods, &rules, recognise_new_pods(&history, generation), context);
-    let mut status = status(&set.value, &sites, history.collisions);
+    let mut status = status(set.fields(), &sites, history.collisions);
     view.cluster.failures.forget_quiet_places(set.uid(), context.now);
     let mut reconciler = Reconciler { view, set: &set, owner: &owner, reference, template, plan: &mut plan };
     reconciler.run(&sites, context)?;
@@ -157,13 +156,13 @@ fn pod_template(template: &Value, hash: &str) -> Value {
 fn sites(
     plan: &mut Plan,
     view: &View<'_>,
-    set: &StoredObject,
+    set: &Loaded<kind::DaemonSet>,
     claimed: Vec<Arc<Object>>,
     rules: &NodeRules,
     is_new: impl Fn(&Object) -> bool,
     context: &ReconcileContext,
 ) -> Vec<Site> {
-    let min_ready_secs = typed::DaemonSet(&set.value).min_ready_seconds().unwrap_or_default();
+    let min_ready_secs = set.fields().min_ready_seconds().unwrap_or_default();
     let min_ready_secs = u64::try_from(min_ready_secs).unwrap_or_default();
     let mut sites: BTreeMap<String, Site> = BTreeMap::new();
     for node in view.cluster.resource("", "nodes", "") {
@@ -213,7 +212,7 @@ fn is_updating(sites: &[Site]) -> bool {
 
 struct Reconciler<'a, 'v> {
     view: &'a View<'v>,
-    set: &'a StoredObject,
+    set: &'a Loaded<kind::DaemonSet>,
     owner: &'a Value,
     reference: ObjectReference,
     template: Value,
@@ -222,14 +221,12 @@ struct Reconciler<'a, 'v> {
 
 impl Reconciler<'_, '_> {
     fn run(&mut self, sites: &[Site], context: &mut ReconcileContext) -> Result<(), LoadError> {
-        let on_delete = typed::DaemonSet(&self.set.value).update_strategy_type().is_some_and(|kind| kind == "OnDelete");
+        let on_delete = self.set.fields().update_strategy_type().is_some_and(|kind| kind == "OnDelete");
         let wanted = i64::try_from(sites.iter().filter(|site| site.is_wanted).count()).unwrap_or(i64::MAX);
         // No node is wanted during an outage. A percentage must still allow the surge that has begun.
         let wanted = wanted.max(1);
         let bound = |field: &str| {
-            let value = typed::DaemonSet(&self.set.value)
-                .update_strategy_rolling_update()
-                .and_then(|rolling| rolling.get(field));
+            let value = self.set.fields().update_strategy_rolling_update().and_then(|rolling| rolling.get(field));
             value.and_then(|value| resolve(value, wanted, Rounding::Up).ok()).unwrap_or_default().max(0)
         };
         let max_surge = if on_delete { 0 } else { bound("maxSurge") };
@@ -459,7 +456,7 @@ fn try_candidates<T>(
     Ok(())
 }
 
-fn status(set: &Value, sites: &[Site], collisions: i64) -> Value {
+fn status(set: typed::DaemonSet<'_>, sites: &[Site], collisions: i64) -> Value {
     let count = |counts: &dyn Fn(&Site) -> bool| sites.iter().filter(|site| counts(site)).count();
     let has_pod = |site: &Site| site.exists && !site.members.is_empty();
     let first = |site: &Site, is: &dyn Fn(&Member) -> bool| site.is_wanted && site.members.first().is_some_and(is);
@@ -480,7 +477,7 @@ fn status(set: &Value, sites: &[Site], collisions: i64) -> Value {
     for (name, count) in counts {
         field::set_or_remove(&mut status, &[name], (count > 0).then(|| json!(count)));
     }
-    field::set_or_remove(&mut status, &["observedGeneration"], typed::Metadata(set).generation_json().cloned());
-    field::keep(&mut status, typed::DaemonSet(set).status().unwrap_or(&Value::Null), &["conditions"]);
+    field::set_or_remove(&mut status, &["observedGeneration"], typed::Metadata(set.json()).generation_json().cloned());
+    field::keep(&mut status, set.status().unwrap_or(&Value::Null), &["conditions"]);
     status
 }

@@ -173,7 +173,7 @@ fn describe(
     let mut outline = definition.outline.clone();
     field::set(&mut outline, &["status", "acceptedNames"], json!(accepted));
     if let Some(version) = definition.storage_version() {
-        let stored = typed::CustomResourceDefinition(&outline).status_stored_versions();
+        let stored = typed::DefinitionOutline(&outline).status_stored_versions();
         if !stored.iter().any(|stored| stored.as_str() == Some(version)) {
             field::push(&mut outline, &["status", "storedVersions"], version);
         }

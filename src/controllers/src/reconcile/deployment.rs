@@ -15,14 +15,13 @@ use quilt_proto::Key;
 use quilt_values::field;
 use quilt_values::int_or_string::RollingBounds;
 use quilt_values::label_selector::LabelSelector;
-use quilt_values::stored::StoredObject;
 use serde_json::Value;
 
 use self::sets::Set;
 use crate::cache::object::{Object, Phase, label_selector};
 use crate::plan::templates::{HASH, comparable_template};
 use crate::plan::{EventType, ObjectReference, Plan};
-use crate::typed;
+use crate::typed::{self, Document, Loaded, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
 const REVISION: &str = "deployment.kubernetes.io/revision";
@@ -51,18 +50,14 @@ struct Desired {
 }
 
 impl Desired {
-    fn of(deployment: &Value) -> Self {
-        let replicas = typed::Deployment(deployment).replicas().unwrap_or(1).max(0);
-        let recreate = typed::Deployment(deployment).strategy_type() == "Recreate";
+    fn of(deployment: typed::Deployment<'_>) -> Self {
+        let replicas = deployment.replicas().unwrap_or(1).max(0);
+        let recreate = deployment.strategy_type() == "Recreate";
         // Recreate has no bounds: the Deployment is available when all of its Pods are.
         let mut bounds = if recreate {
             RollingBounds::default()
         } else {
-            RollingBounds::new(
-                typed::Deployment(deployment).max_surge(),
-                typed::Deployment(deployment).max_unavailable(),
-                replicas,
-            )
+            RollingBounds::new(deployment.max_surge(), deployment.max_unavailable(), replicas)
         };
         bounds.max_surge = bounds.max_surge.min(i32::MAX.into());
         Self { replicas, recreate, bounds }
@@ -80,8 +75,8 @@ impl Desired {
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let plan = Plan::nothing();
     let Some(object) = view.cluster.get(key) else { return Ok(plan) };
-    let Some(deployment) = view.load_if_current(object)? else { return Ok(plan) };
-    let Some(selector) = label_selector(typed::Deployment(&deployment.value).selector()) else {
+    let Some(deployment) = view.load_current_as::<kind::Deployment>(object)? else { return Ok(plan) };
+    let Some(selector) = label_selector(deployment.fields().selector()) else {
         return Ok(plan);
     };
 
@@ -89,8 +84,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         view,
         context,
         reference: ObjectReference::of("apps/v1", "Deployment", &deployment.value),
-        before: deployment.value.clone(),
-        desired: Desired::of(&deployment.value),
+        before: deployment.clone_document(),
+        desired: Desired::of(deployment.fields()),
         deployment,
         sets: Vec::new(),
         new: None,
@@ -121,8 +116,8 @@ struct Rollout<'a> {
     context: &'a mut ReconcileContext,
     reference: ObjectReference,
     /// The Deployment as it is stored.
-    before: Value,
-    deployment: StoredObject,
+    before: Document<kind::Deployment>,
+    deployment: Loaded<kind::Deployment>,
     /// The oldest set is first.
     sets: Vec<Set>,
     /// The position of the set that has the Deployment's template.
@@ -146,7 +141,7 @@ impl Rollout<'_> {
     }
 
     fn take_step(&mut self) -> Result<(), Stop> {
-        if typed::Deployment(&self.before).paused() {
+        if self.before.fields().paused() {
             self.scale()?;
             self.report_counts();
             return self.prune_old_sets();
@@ -229,7 +224,7 @@ impl Rollout<'_> {
 
     fn finish(self) -> Plan {
         let Self { before, deployment, sets, mut plan, .. } = self;
-        if deployment.value != before {
+        if deployment.value != *before {
             plan.update(deployment);
         } else if plan.writes.is_empty() {
             return plan;

@@ -6,12 +6,11 @@ use std::collections::BTreeMap;
 
 use quilt_proto::Key;
 use quilt_values::field;
-use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
 
 use crate::cache::object::{Facts, Object};
 use crate::plan::Plan;
-use crate::typed;
+use crate::typed::{self, Loaded, kind};
 use crate::view::{LoadError, View};
 
 /// The budgets that one plan uses.
@@ -21,26 +20,21 @@ pub struct Budgets<'a, 'v> {
 }
 
 struct Budget {
-    loaded: StoredObject,
+    loaded: Loaded<kind::PodDisruptionBudget>,
     is_changed: bool,
 }
 
 impl Budget {
     /// Disruptions left; 0 while the status is about an earlier spec.
     fn allowed(&self) -> i64 {
-        let is_current =
-            typed::PodDisruptionBudget(&self.loaded.value).status_observed_generation().unwrap_or_default()
-                >= typed::Metadata(&self.loaded.value).generation().unwrap_or_default();
-        if is_current {
-            typed::PodDisruptionBudget(&self.loaded.value).status_disruptions_allowed().unwrap_or_default()
-        } else {
-            0
-        }
+        let is_current = self.loaded.fields().status_observed_generation().unwrap_or_default()
+            >= typed::Metadata(&self.loaded.value).generation().unwrap_or_default();
+        if is_current { self.loaded.fields().status_disruptions_allowed().unwrap_or_default() } else { 0 }
     }
 
     fn spend(&mut self, pod: &str, now: Timestamp) {
         let left = self.allowed() - 1;
-        super::budget::write_allowed(&mut self.loaded.value, left, now);
+        super::budget::write_allowed(&mut self.loaded, left, now);
         field::set(&mut self.loaded.value, &["status", "disruptedPods", pod], now.rfc3339());
         self.is_changed = true;
     }
@@ -71,7 +65,7 @@ impl<'a, 'v> Budgets<'a, 'v> {
         let covering: Vec<&Key> = budgets.filter(|budget| covers(budget)).map(|budget| &budget.key).collect();
         for &key in &covering {
             if !self.loaded.contains_key(key)
-                && let Some(loaded) = self.view.load(key)?
+                && let Some(loaded) = self.view.load_as::<kind::PodDisruptionBudget>(key)?
             {
                 self.loaded.insert(key.clone(), Budget { loaded, is_changed: false });
             }

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use quilt_proto::Key;
 use quilt_values::field;
-use quilt_values::stored::StoredObject;
 use serde_json::{Value, json};
 
 use self::members::{Member, Members};
@@ -17,7 +16,7 @@ use super::mirroring;
 use super::slices::{self, Group, POD_MANAGER, Slices, Unchanged};
 use crate::cache::object::{Object, map_selector};
 use crate::plan::{EventType, ObjectReference, PendingEvent, Plan, deletion, pods};
-use crate::typed;
+use crate::typed::{self, Loaded, WholeObject, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
 const SLICE_MAX: usize = 100;
@@ -28,7 +27,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let kept = view.cluster.tallies.take::<Members>(key);
     let parts = key.parts();
     let Some(endpoints_key) = view.cluster.key("", "endpoints", parts.namespace, parts.name) else { return Ok(plan) };
-    let Some(service) = view.load(key)? else {
+    let Some(service) = view.load_as::<kind::Service>(key)? else {
         // Endpoints have the Service's name but no owner reference, so garbage collection does not delete them.
         if let Some(endpoints) = view.load(&endpoints_key)? {
             mirroring::remove(&mut plan, view, endpoints.uid(), context.now)?;
@@ -38,8 +37,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     };
 
     // A Service that a finalizer keeps still carries traffic, so its endpoints follow its Pods.
-    if let Some(selector) = map_selector(typed::Service(&service.value).selector()) {
-        if typed::Service(&service.value).r#type() == "ExternalName" {
+    if let Some(selector) = map_selector(service.fields().selector()) {
+        if service.fields().r#type() == "ExternalName" {
             return Ok(plan);
         }
 
@@ -68,7 +67,7 @@ pub(super) fn name_component(event: &PendingEvent) -> &'static str {
 }
 
 /// The Service's ports as one Pod serves them, without named ports that the Pod does not have.
-fn resolve(ports: &[Value], pod: Option<&Value>) -> Value {
+fn resolve(ports: &[Value], pod: Option<typed::Pod<'_>>) -> Value {
     let mut resolved = Vec::new();
     for port in ports {
         let protocol = match typed::ServicePort(port).protocol() {
@@ -92,12 +91,12 @@ fn resolve(ports: &[Value], pod: Option<&Value>) -> Value {
     Value::Array(resolved)
 }
 
-fn container_port(pod: &Value, name: &str, protocol: &str) -> Option<i64> {
-    let sidecars = typed::Pod(pod).init_containers();
+fn container_port(pod: typed::Pod<'_>, name: &str, protocol: &str) -> Option<i64> {
+    let sidecars = pod.init_containers();
     let sidecars = sidecars
         .iter()
         .filter(|container| typed::Container(container).restart_policy().unwrap_or_default() == "Always");
-    typed::Pod(pod).containers().iter().chain(sidecars).find_map(|container| {
+    pod.containers().iter().chain(sidecars).find_map(|container| {
         let port = typed::Container(container).ports().iter().find(|port| {
             let of = typed::ServicePort(port).protocol();
             typed::ServicePort(port).name() == name && (of.is_empty() || of == protocol)
@@ -107,9 +106,9 @@ fn container_port(pod: &Value, name: &str, protocol: &str) -> Option<i64> {
 }
 
 /// Labels of the Service, which its Endpoints and slices have too.
-fn labels(service: &Value) -> serde_json::Map<String, Value> {
-    let mut labels = typed::Metadata(service).labels().cloned().unwrap_or_default();
-    if typed::Service(service).cluster_ip().unwrap_or_default() == "None" {
+fn labels(service: typed::Service<'_>) -> serde_json::Map<String, Value> {
+    let mut labels = typed::Metadata(service.json()).labels().cloned().unwrap_or_default();
+    if service.cluster_ip().unwrap_or_default() == "None" {
         labels.insert(HEADLESS.into(), "".into());
     } else {
         labels.remove(HEADLESS);
@@ -121,7 +120,7 @@ fn labels(service: &Value) -> serde_json::Map<String, Value> {
 fn write_slices(
     plan: &mut Plan,
     view: &View<'_>,
-    service: &StoredObject,
+    service: &Loaded<kind::Service>,
     members: &mut Members,
     context: &mut ReconcileContext,
 ) -> Result<(), LoadError> {
@@ -159,7 +158,7 @@ fn write_slices(
         service: service.name(),
         owner: pods::controller_reference("v1", "Service", &service.value),
         is_terminating: service.is_terminating(),
-        labels: labels(&service.value),
+        labels: labels(service.fields()),
         annotations: None,
     };
     let mut unwritten = slices.write(plan, view, open.existing, open.wanted, context)?;
@@ -183,7 +182,7 @@ fn write_slices(
 
 /// The slices that are not settled, and what they have to list.
 struct OpenSlices {
-    existing: Vec<StoredObject>,
+    existing: Vec<Loaded<kind::EndpointSlice>>,
     /// The members of each group in `wanted`.
     loose: Vec<Vec<Arc<Member>>>,
     wanted: Vec<Group>,
@@ -192,12 +191,17 @@ struct OpenSlices {
 }
 
 impl OpenSlices {
-    fn load(view: &View<'_>, service: &StoredObject, cached: &[&Object], members: &Members) -> Result<Self, LoadError> {
+    fn load(
+        view: &View<'_>,
+        service: &Loaded<kind::Service>,
+        cached: &[&Object],
+        members: &Members,
+    ) -> Result<Self, LoadError> {
         let existing = slices::load(view, cached.iter().copied().filter(|slice| !members.is_settled(&slice.key)))?;
         let mut loose = members.loose();
         let skipped = skip_members_without_node(&mut loose, &existing);
 
-        let distribution = typed::Service(&service.value).traffic_distribution();
+        let distribution = service.fields().traffic_distribution();
         let make_endpoint = |member: &Arc<Member>| match &members.zones {
             Some(zones) => zones.make_endpoint(member),
             None => member.endpoint(distribution),
@@ -215,12 +219,15 @@ impl OpenSlices {
 
 /// A Pod whose Node is missing enters no slice. It stays in its slice until it changes, since the Node may register again
 /// at once. Returns one of the members that are taken out.
-fn skip_members_without_node(members: &mut Vec<Arc<Member>>, existing: &[StoredObject]) -> Option<Arc<Member>> {
+fn skip_members_without_node(
+    members: &mut Vec<Arc<Member>>,
+    existing: &[Loaded<kind::EndpointSlice>],
+) -> Option<Arc<Member>> {
     if !members.iter().any(|member| member.lacks_node) {
         return None;
     }
 
-    let endpoints = existing.iter().flat_map(|slice| typed::EndpointSlice(&slice.value).endpoints());
+    let endpoints = existing.iter().flat_map(|slice| slice.fields().endpoints());
     let listed: HashMap<&str, &Value> =
         endpoints.map(|endpoint| (typed::Endpoint(endpoint).target_ref_name(), &endpoint["conditions"])).collect();
     let is_listed = |member: &Member| listed.get(member.key.parts().name) == Some(&&member.conditions());

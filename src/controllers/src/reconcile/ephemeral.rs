@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::plan::admission::Report;
 use crate::plan::pods::controller_reference;
 use crate::plan::{EventType, Plan};
-use crate::typed;
+use crate::typed::{self, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// Pause before it is checked again whether the claim of another owner still has the name.
@@ -18,10 +18,10 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut plan = Plan::nothing();
     let object = view.cluster.get(key).filter(|pod| view.settings.storage_protocol && pod.is_active_pod());
     let Some(object) = object else { return Ok(plan) };
-    let Some(pod) = view.load_if_current(object)? else { return Ok(plan) };
+    let Some(pod) = view.load_current_as::<kind::Pod>(object)? else { return Ok(plan) };
     let namespace = pod.namespace();
     let reference = object.reference();
-    for volume in typed::Pod(&pod.value).volumes() {
+    for volume in pod.fields().volumes() {
         let Some(template) = typed::Volume(volume).ephemeral_volume_claim_template() else { continue };
         let volume = typed::Volume(volume).name();
         let name = ephemeral_claim_name(pod.name(), volume);

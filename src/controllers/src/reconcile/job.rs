@@ -22,7 +22,7 @@ use crate::cache::Cluster;
 pub use crate::cache::markers::{JOB_FINALIZER as FINALIZER, is_tracked};
 use crate::cache::object::{Object, label_selector};
 use crate::plan::{Plan, pods};
-use crate::typed;
+use crate::typed::{self, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// `spec.managedBy` of Jobs that this controller runs, if it is set.
@@ -33,17 +33,17 @@ const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key) else { return Ok(plan) };
-    let Some(job) = view.load_if_current(object)? else { return Ok(plan) };
+    let Some(job) = view.load_current_as::<kind::Job>(object)? else { return Ok(plan) };
     // The time to live applies also to a Job that another controller has run.
     if is_finished(&job.value) {
         view.cluster.failures.forget_owner(&object.uid);
         finish::clean_up(&mut plan, view, object, job, context.now)?;
         return Ok(plan);
     }
-    if is_managed_elsewhere(&job.value) {
+    if is_managed_elsewhere(job.fields()) {
         return Ok(plan);
     }
-    let Some(selector) = label_selector(typed::Job(&job.value).selector()) else { return Ok(plan) };
+    let Some(selector) = label_selector(job.fields().selector()) else { return Ok(plan) };
 
     let reference = pods::controller_reference("batch/v1", "Job", &job.value);
     let claimant = Claimant { object, reference: &reference, selector: &selector, finalizer: Some(FINALIZER) };
@@ -51,8 +51,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     sync::JobSync::new(view, object, job, pods).run(context)
 }
 
-fn is_managed_elsewhere(job: &Value) -> bool {
-    typed::Job(job).managed_by().is_some_and(|name| name != CONTROLLER)
+fn is_managed_elsewhere(job: typed::Job<'_>) -> bool {
+    job.managed_by().is_some_and(|name| name != CONTROLLER)
 }
 
 /// Whether a Job has finished.

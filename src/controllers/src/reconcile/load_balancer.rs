@@ -9,7 +9,6 @@ use std::net::Ipv4Addr;
 
 use quilt_objects::rules::system_objects::API_PORT;
 use quilt_proto::Key;
-use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
 use quilt_values::well_known::{API_SERVICE, INTERNAL_GROUP};
 use quilt_values::{condition, field};
@@ -19,7 +18,7 @@ use crate::cache::Cluster;
 pub(crate) use crate::cache::markers::LOAD_BALANCER_CONDITION as CONDITION;
 use crate::cache::object::{NodeNetwork, Object, Port, Ready};
 use crate::plan::{EventType, ObjectReference, Plan, Write};
-use crate::typed;
+use crate::typed::{self, Loaded, WholeObject, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// Nodes with this label are left out.
@@ -68,14 +67,14 @@ pub fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, Lo
     for object in view.cluster.resource("", "services", "") {
         let balancer = object.service().and_then(|service| service.balancer);
         if balancer.is_some_and(|balancer| balancer.is_managed || !carriers.is_empty()) {
-            let Some(service) = view.load_if_current(object)? else { return Ok(plan) };
+            let Some(service) = view.load_current_as::<kind::Service>(object)? else { return Ok(plan) };
             services.push((object, service));
         }
     }
     // Who has a port keeps it. Of the others, the oldest gets it.
-    services.sort_by_cached_key(|(object, service)| (!has_its_ports(&service.value), object.created));
-    let api = view.cluster.key("", "endpoints", API_SERVICE.0, API_SERVICE.1);
-    let api = api.map(|key| view.load(&key)).transpose()?.flatten().map(|api| api.value).unwrap_or_default();
+    services.sort_by_cached_key(|(object, service)| (!has_its_ports(service.fields()), object.created));
+    let api = view.load_named::<kind::Endpoints>(API_SERVICE.0, API_SERVICE.1)?;
+    let api_subsets = api.as_ref().map(|api| api.fields().subsets()).unwrap_or_default();
     let mut holders = BTreeMap::<Port, String>::new();
     for (object, mut service) in services {
         if plan.is_full() {
@@ -83,9 +82,9 @@ pub fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, Lo
         }
         let before = service.value["status"].clone();
         let placeholder = placeholder(view, &service)?;
-        let is_foreign = placeholder.is_none() && has_foreign_address(&service.value);
+        let is_foreign = placeholder.is_none() && has_foreign_address(service.fields());
         let holder = format!("Service {}/{}", object.namespace(), object.name());
-        let served_ports = list_served_ports(&service.value);
+        let served_ports = list_served_ports(service.fields());
 
         let group = plan.begin_group();
         if carriers.is_empty() {
@@ -103,13 +102,13 @@ pub fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, Lo
                 );
             }
         } else {
-            let ports = ports_of(&service.value);
-            let outcome = check_ports(&service.value, &ports, &holders).and_then(|()| {
+            let ports = ports_of(service.fields());
+            let outcome = check_ports(service.fields(), &ports, &holders).and_then(|()| {
                 // Also while it waits for a node, so that a rollout does not give its ports to another Service.
                 holders.extend(ports.iter().map(|port| (port.clone(), holder.clone())));
-                choose_addresses(view, &carriers, (object, &service.value), &ports, &api)
+                choose_addresses(view, &carriers, (object, service.fields()), &ports, api_subsets)
             });
-            write_status(&mut plan, &mut service.value, &ports, outcome, context.now);
+            write_status(&mut plan, &mut service, &ports, outcome, context.now);
         }
         if service.value["status"] != before {
             plan.update(service);
@@ -124,31 +123,30 @@ pub fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, Lo
     Ok(plan)
 }
 
-fn ports_of(service: &Value) -> BTreeSet<Port> {
-    typed::Service(service).ports().iter().filter_map(|port| Port::read(port, "port")).collect()
+fn ports_of(service: typed::Service<'_>) -> BTreeSet<Port> {
+    service.ports().iter().filter_map(|port| Port::read(port, "port")).collect()
 }
 
-fn ingress_addresses(service: &Value) -> impl Iterator<Item = &str> {
-    typed::Service(service).status_load_balancer_ingress().iter().map(|entry| typed::LoadBalancerIngress(entry).ip())
+fn ingress_addresses(service: typed::Service<'_>) -> impl Iterator<Item = &str> {
+    service.status_load_balancer_ingress().iter().map(|entry| typed::LoadBalancerIngress(entry).ip())
 }
 
 /// Whether the last reconcile gave it the ports that it wants now.
-fn has_its_ports(service: &Value) -> bool {
-    if typed::Service(service).status_load_balancer_ingress().is_empty() {
-        return condition::get(service, CONDITION).is_some_and(|condition| condition["reason"] == NO_NODE);
+fn has_its_ports(service: typed::Service<'_>) -> bool {
+    if service.status_load_balancer_ingress().is_empty() {
+        return condition::get(service.json(), CONDITION).is_some_and(|condition| condition["reason"] == NO_NODE);
     }
     ports_of(service).is_subset(&list_served_ports(service))
 }
 
-fn list_served_ports(service: &Value) -> BTreeSet<Port> {
-    let Some(entry) = typed::Service(service).status_load_balancer_ingress().first() else { return BTreeSet::new() };
+fn list_served_ports(service: typed::Service<'_>) -> BTreeSet<Port> {
+    let Some(entry) = service.status_load_balancer_ingress().first() else { return BTreeSet::new() };
     typed::LoadBalancerIngress(entry).ports().iter().filter_map(|port| Port::read(port, "port")).collect()
 }
 
 /// The record of the address that the API has given a Service before the cluster had such nodes. Nothing answers there.
-fn placeholder(view: &View<'_>, service: &StoredObject) -> Result<Option<Key>, LoadError> {
-    let ([entry], None) =
-        (typed::Service(&service.value).status_load_balancer_ingress(), condition::get(&service.value, CONDITION))
+fn placeholder(view: &View<'_>, service: &Loaded<kind::Service>) -> Result<Option<Key>, LoadError> {
+    let ([entry], None) = (service.fields().status_load_balancer_ingress(), condition::get(&service.value, CONDITION))
     else {
         return Ok(None);
     };
@@ -158,21 +156,20 @@ fn placeholder(view: &View<'_>, service: &StoredObject) -> Result<Option<Key>, L
     Ok((holder == Some(json!({"namespace": service.namespace(), "name": service.name()}))).then_some(key))
 }
 
-fn has_foreign_address(service: &Value) -> bool {
-    let own = condition::get(service, CONDITION).filter(|condition| condition["reason"] == ASSIGNED);
+fn has_foreign_address(service: typed::Service<'_>) -> bool {
+    let own = condition::get(service.json(), CONDITION).filter(|condition| condition["reason"] == ASSIGNED);
     let message = own.map_or("", |condition| typed::Condition(condition).message());
     let written: BTreeSet<&str> = message.split([' ', ',']).filter(|word| !word.is_empty()).collect();
     ingress_addresses(service).any(|address| !written.contains(address))
 }
 
 fn check_ports(
-    service: &Value,
+    service: typed::Service<'_>,
     ports: &BTreeSet<Port>,
     holders: &BTreeMap<Port, String>,
 ) -> Result<(), (&'static str, String)> {
-    let is_own_node_port = |number: u16| {
-        typed::Service(service).ports().iter().any(|port| port["port"] == number && port["nodePort"] == number)
-    };
+    let is_own_node_port =
+        |number: u16| service.ports().iter().any(|port| port["port"] == number && port["nodePort"] == number);
     for port in ports {
         let reserved = RESERVED.iter().find(|(protocol, number, _)| port.is(protocol, *number)).map(|(.., user)| *user);
         let node_ports = (NODE_PORTS.contains(&port.number) && !is_own_node_port(port.number)).then_some("node ports");
@@ -183,16 +180,16 @@ fn check_ports(
     Ok(())
 }
 
-/// `api` are the Endpoints of the API.
+/// `api_subsets` are the subsets of the Endpoints of the API.
 fn choose_addresses(
     view: &View<'_>,
     carriers: &[Carrier<'_>],
-    (object, service): (&Object, &Value),
+    (object, service): (&Object, typed::Service<'_>),
     ports: &BTreeSet<Port>,
-    api: &Value,
+    api_subsets: &[Value],
 ) -> Outcome {
     let allowed = carriers.iter().filter(|carrier| !carrier.node.labels.contains_key(EXCLUDED));
-    let is_free = |carrier: &&Carrier<'_>| !ports.iter().any(|port| uses_port(view, carrier, port, api));
+    let is_free = |carrier: &&Carrier<'_>| !ports.iter().any(|port| uses_port(view, carrier, port, api_subsets));
     let with_endpoints = nodes_with_endpoints(view, object, service);
     let ready = allowed.clone().filter(|carrier| carrier.ready == Ready::Yes);
     let serving =
@@ -220,20 +217,24 @@ fn choose_addresses(
 }
 
 /// `None` if every node will do.
-fn nodes_with_endpoints<'a>(view: &View<'a>, object: &Object, service: &Value) -> Option<BTreeSet<&'a str>> {
+fn nodes_with_endpoints<'a>(
+    view: &View<'a>,
+    object: &Object,
+    service: typed::Service<'_>,
+) -> Option<BTreeSet<&'a str>> {
     let facts = object.service().filter(|facts| facts.balancer.is_some_and(|balancer| balancer.is_local))?;
-    let publishes_all = typed::Service(service).publish_not_ready_addresses();
+    let publishes_all = service.publish_not_ready_addresses();
     let pods = view.cluster.pods_matching(object.namespace(), facts.selector.as_ref()?).into_iter();
     let serving = pods.filter(|pod| pod.is_active_pod() && (publishes_all || view.is_ready(pod)));
     Some(serving.filter_map(|pod| Some(pod.pod()?.node.as_str())).collect())
 }
 
 /// Whether something else answers at this port of the node.
-fn uses_port(view: &View<'_>, carrier: &Carrier<'_>, port: &Port, api: &Value) -> bool {
+fn uses_port(view: &View<'_>, carrier: &Carrier<'_>, port: &Port, api_subsets: &[Value]) -> bool {
     let is_own = |entry: &Value| {
         typed::LoadBalancerIngress(entry).ip().parse().is_ok_and(|ip| carrier.network.addresses.contains(&ip))
     };
-    let serves_api = typed::Endpoints(api).subsets().iter().any(|subset| {
+    let serves_api = api_subsets.iter().any(|subset| {
         typed::EndpointSubset(subset).ports().iter().any(|own| Port::read(own, "port").as_ref() == Some(port))
             && typed::EndpointSubset(subset).addresses().iter().any(is_own)
     });
@@ -251,13 +252,19 @@ fn set_condition(service: &mut Value, reason: &str, message: &str, now: Timestam
     condition::set(service, new)
 }
 
-fn write_status(plan: &mut Plan, service: &mut Value, ports: &BTreeSet<Port>, outcome: Outcome, now: Timestamp) {
-    let reference = ObjectReference::of("v1", "Service", service);
+fn write_status(
+    plan: &mut Plan,
+    service: &mut Loaded<kind::Service>,
+    ports: &BTreeSet<Port>,
+    outcome: Outcome,
+    now: Timestamp,
+) {
+    let reference = ObjectReference::of("v1", "Service", &service.value);
     let addresses = match outcome {
         Ok(addresses) => addresses,
         Err((reason, message)) => {
-            field::remove(service, &INGRESS);
-            if set_condition(service, reason, &message, now) {
+            field::remove(&mut service.value, &INGRESS);
+            if set_condition(&mut service.value, reason, &message, now) {
                 plan.record_event(reference, EventType::Warning, "SyncLoadBalancerFailed", message);
             }
             return;
@@ -266,14 +273,14 @@ fn write_status(plan: &mut Plan, service: &mut Value, ports: &BTreeSet<Port>, ou
     // Nodes take an address only for the ports that are listed with it, so never for one that is not checked yet.
     let ports: Vec<Value> = ports.iter().map(|port| json!({"port": port.number, "protocol": port.protocol})).collect();
     let ingress = addresses.iter().map(|address| json!({"ip": address, "ipMode": "VIP", "ports": ports}));
-    field::set(service, &INGRESS, ingress.collect::<Vec<_>>());
+    field::set(&mut service.value, &INGRESS, ingress.collect::<Vec<_>>());
     let message = format!("Served at {}", addresses.iter().map(Ipv4Addr::to_string).collect::<Vec<_>>().join(", "));
-    if !condition::is_true(service, CONDITION) {
-        if !typed::Service(service).load_balancer_ip().is_empty() {
+    if !condition::is_true(&service.value, CONDITION) {
+        if !service.fields().load_balancer_ip().is_empty() {
             let ignored = "spec.loadBalancerIP has no effect; use spec.externalIPs for another address".to_owned();
             plan.record_event(reference.clone(), EventType::Warning, "LoadBalancerIPIgnored", ignored);
         }
         plan.record_event(reference, EventType::Normal, "EnsuredLoadBalancer", message.clone());
     }
-    set_condition(service, ASSIGNED, &message, now);
+    set_condition(&mut service.value, ASSIGNED, &message, now);
 }

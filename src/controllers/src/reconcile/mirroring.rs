@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::slices::{self, Group, MIRROR_MANAGER, Slices};
 use super::subsets;
 use crate::plan::{EventType, ObjectReference, Plan, deletion, pods};
-use crate::typed;
+use crate::typed::{self, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// Label of Endpoints that are not mirrored.
@@ -32,7 +32,7 @@ pub(super) fn mirror(
     context: &mut ReconcileContext,
 ) -> Result<(), LoadError> {
     // The slices of deleted Endpoints are deleted as their dependents.
-    let Some(endpoints) = view.load(key)? else { return Ok(()) };
+    let Some(endpoints) = view.load_as::<kind::Endpoints>(key)? else { return Ok(()) };
     let labels = typed::Metadata(&endpoints.value).labels().cloned().unwrap_or_default();
     let mut annotations = typed::Metadata(&endpoints.value).annotations().cloned().unwrap_or_default();
     if annotations.contains_key(LEADER) || labels.get(SKIP).is_some_and(|skip| skip == "true") {
@@ -50,7 +50,7 @@ pub(super) fn mirror(
         labels,
         annotations: Some(annotations),
     };
-    let Mirrored { groups, invalid, surplus } = Mirrored::of(&endpoints.value);
+    let Mirrored { groups, invalid, surplus } = Mirrored::of(endpoints.fields());
     let existing = slices::load(view, slices::cached(view, endpoints.uid(), MIRROR_MANAGER))?;
     slices.write(plan, view, existing, groups, context)?;
     if plan.writes.is_empty() {
@@ -94,11 +94,11 @@ struct Mirrored {
 }
 
 impl Mirrored {
-    fn of(endpoints: &Value) -> Self {
+    fn of(endpoints: typed::Endpoints<'_>) -> Self {
         let mut mirrored = Self::default();
         // One slice has one type of address and one list of ports.
         let mut groups: BTreeMap<(&'static str, String), (Value, Vec<Value>)> = BTreeMap::new();
-        for subset in &subsets::repack(typed::Endpoints(endpoints).subsets().to_vec()) {
+        for subset in &subsets::repack(endpoints.subsets().to_vec()) {
             let ports = typed::EndpointSubset(subset).ports_json().cloned().unwrap_or_else(|| json!([]));
             let group = ports.to_string();
             let addresses = subsets::ADDRESS_LISTS

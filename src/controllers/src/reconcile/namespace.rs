@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::plan::admission::Refusal;
 use crate::plan::deletion::{delete_object, delete_pod, remove};
 use crate::plan::{Plan, Write};
-use crate::typed;
+use crate::typed::{self, kind};
 use crate::view::{LoadError, ReconcileContext, View, WRITES_MAX, parse};
 
 const FINALIZER: &str = "kubernetes";
@@ -28,11 +28,11 @@ const REPORT_SECS: u64 = 10;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    let Some(mut namespace) = view.load(key)? else { return Ok(plan) };
+    let Some(mut namespace) = view.load_as::<kind::Namespace>(key)? else { return Ok(plan) };
     if typed::Metadata(&namespace.value).deletion_timestamp().is_none() {
         return Ok(plan);
     }
-    if typed::Namespace(&namespace.value).status_phase() != "Terminating" {
+    if namespace.fields().status_phase() != "Terminating" {
         field::set(&mut namespace.value, &["status", "phase"], "Terminating");
         plan.update(namespace);
         plan.more = true;
@@ -65,9 +65,9 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         }
         return Ok(plan);
     }
-    let held = typed::Namespace(&namespace.value).finalizers().len();
+    let held = namespace.fields().finalizers().len();
     field::retain(&mut namespace.value, &["spec", "finalizers"], |finalizer| finalizer.as_str() != Some(FINALIZER));
-    let left = typed::Namespace(&namespace.value).finalizers().len();
+    let left = namespace.fields().finalizers().len();
     changed |= left != held;
     if left == 0 && typed::Metadata(&namespace.value).finalizers().is_empty() {
         remove(&mut plan, view.cluster, &namespace);

@@ -18,7 +18,7 @@ use crate::cache::object::{Object, Ready};
 use crate::plan::deletion::disrupt_pod;
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::reconcile::{disruption, taint};
-use crate::typed;
+use crate::typed::{self, Loaded, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// The conditions that a kubelet reports with its heartbeats.
@@ -37,7 +37,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key) else { return Ok(report_removal(view, key.parts().name, context)) };
     let Some(facts) = object.node() else { return Ok(plan) };
-    let Some(node) = view.load_if_current(object)? else { return Ok(plan) };
+    let Some(node) = view.load_current_as::<kind::Node>(object)? else { return Ok(plan) };
     report_changes(&mut plan, view, object, &node.value, context);
 
     let is_silent = check_heartbeat(&mut plan, view, object, context);
@@ -155,7 +155,7 @@ fn update_node(
     plan: &mut Plan,
     view: &View<'_>,
     object: &Object,
-    mut node: StoredObject,
+    mut node: Loaded<kind::Node>,
     context: &ReconcileContext,
 ) -> Result<taint::Standing, LoadError> {
     // Nothing is held against a node before its first report or its timeout.
@@ -177,7 +177,7 @@ fn update_node(
     let standing = if decision.is_tainted { taint::Standing::Lost } else { taint::Standing::Kept };
 
     let before = node.value.clone();
-    taints::sync_taints(&mut node.value, ready, standing, context.now);
+    taints::sync_taints(&mut node, ready, standing, context.now);
     if taint::has_countdown(view, object) {
         taints::date_taints(&mut node.value, |key| view.brake.sightings.find_taint(object, key).unwrap_or(context.now));
     }

@@ -13,7 +13,7 @@ use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
 
 use crate::plan::Plan;
-use crate::typed;
+use crate::typed::kind;
 use crate::view::{LoadError, View};
 
 /// Usage is also counted after this time, whatever has changed.
@@ -23,11 +23,11 @@ const PAGE: u32 = 500;
 pub fn reconcile(view: &View<'_>, key: &Key, now: Timestamp) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key) else { return Ok(plan) };
-    let Some(mut stored) = view.load_if_current(object)? else {
+    let Some(mut stored) = view.load_current_as::<kind::ResourceQuota>(object)? else {
         return Ok(plan);
     };
     let mut count = Count::new(&stored.value);
-    let spec = typed::ResourceQuota(&stored.value).spec();
+    let spec = stored.fields().spec();
     let mut of_pods = Amounts::default();
     for (group, plural) in quota::users(spec) {
         let resource = Resource::new(&group, &plural);

@@ -19,7 +19,7 @@ use crate::cache::object::{Object, Phase, label_selector, map_selector};
 use crate::plan::admission::Report;
 use crate::plan::deletion::delete_pod;
 use crate::plan::{EventType, ObjectReference, Plan, pods};
-use crate::typed;
+use crate::typed::{self, kind};
 use crate::view::{Allowance, LoadError, ReconcileContext, View};
 
 /// The condition of a set that cannot create or delete its Pods.
@@ -30,8 +30,8 @@ pub(super) const FAILED_DELETE: &str = "FailedDelete";
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key) else { return Ok(plan) };
-    let Some(mut set) = view.load_if_current(object)? else { return Ok(plan) };
-    let selector = typed::ReplicaSet(&set.value).selector();
+    let Some(mut set) = view.load_current_as::<kind::AnyReplicaSet>(object)? else { return Ok(plan) };
+    let selector = set.fields().selector();
     let (api_version, kind, selector) = match key.parts().group {
         "apps" => ("apps/v1", "ReplicaSet", label_selector(selector)),
         _ => ("v1", "ReplicationController", map_selector(selector)),
@@ -40,11 +40,11 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let owner = pods::controller_reference(api_version, kind, &set.value);
     let reference = ObjectReference::of(api_version, kind, &set.value);
 
-    let desired = usize::try_from(typed::ReplicaSet(&set.value).replicas().unwrap_or(1)).unwrap_or_default();
-    let counts = Counts::take(view, object, &set.value, &selector);
+    let desired = usize::try_from(set.fields().replicas().unwrap_or(1)).unwrap_or_default();
+    let counts = Counts::take(view, object, set.fields(), &selector);
     let present = counts.active;
     let has_strays = counts.strays > 0;
-    let mut status = counts.status(&set.value, context.now, &mut plan);
+    let mut status = counts.status(set.fields(), context.now, &mut plan);
     if kind == "ReplicaSet" {
         field::set(&mut status, &["terminatingReplicas"], counts.terminating);
     }
@@ -66,7 +66,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         let message = "Back-off creating pods: the last ones have failed, and their status has the reason";
         plan.record_event(reference, EventType::Warning, "BackOff", message.to_owned());
     } else if present < desired && !view.cluster.is_terminating(key.parts().namespace) {
-        let template = typed::ReplicaSet(&set.value).template().cloned().unwrap_or_default();
+        let template = set.fields().template().cloned().unwrap_or_default();
         let parts = key.parts();
         for _ in present..desired {
             if plan.is_full() {

@@ -13,7 +13,7 @@ use super::folded::Folded;
 use crate::cache::object::Object;
 use crate::plan::deletion::delete_object;
 use crate::plan::{Plan, pods};
-use crate::typed;
+use crate::typed::{self, Loaded, Revisioned, kind};
 use crate::view::{LoadError, ReconcileContext, View, complete};
 
 const GROUP: &str = "apps";
@@ -25,7 +25,7 @@ const OWNER_BYTES_MAX: usize = 223;
 /// One ControllerRevision.
 pub(super) struct Revision {
     /// Without what is in `folded`.
-    object: StoredObject,
+    object: Loaded<kind::ControllerRevision>,
     folded: Folded,
     owner: Key,
     has_wanted_template: bool,
@@ -59,14 +59,14 @@ impl Revision {
         self.has_wanted_template
     }
 
-    fn unfold(&self) -> StoredObject {
+    fn unfold(&self) -> Loaded<kind::ControllerRevision> {
         let mut whole = self.object.clone();
         self.folded.restore(&mut whole.value);
         whole
     }
 
     fn number(&self) -> i64 {
-        typed::ControllerRevision(&self.object.value).revision().unwrap_or_default()
+        self.object.fields().revision().unwrap_or_default()
     }
 }
 
@@ -85,7 +85,7 @@ impl History {
     /// One cannot be loaded.
     pub(super) fn load(
         view: &View<'_>,
-        owner: &StoredObject,
+        owner: &Loaded<impl Revisioned>,
         selector: &LabelSelector,
         reference: &Value,
     ) -> Result<Option<Self>, LoadError> {
@@ -95,12 +95,12 @@ impl History {
             if !is_own && !is_orphan(object, selector) {
                 continue;
             }
-            let Some(mut loaded) = view.load_if_current(object)? else { return Ok(None) };
+            let Some(mut loaded) = view.load_current_as::<kind::ControllerRevision>(object)? else { return Ok(None) };
             if !is_own {
                 field::push(&mut loaded.value, &["metadata", "ownerReferences"], reference.clone());
             }
             let has_wanted_template =
-                template_of(&loaded.value, &owner.key) == *typed::StatefulSet(&owner.value).template_or_null();
+                template_of(&loaded.value, &owner.key) == *owner.revisioned_fields().template_or_null();
             let folded = Folded::take(&mut loaded.value, &[&["data"]]);
             let change = if is_own { Change::None } else { Change::Updated };
             revisions.push(Revision {
@@ -113,7 +113,7 @@ impl History {
             });
         }
         revisions.sort_by(|a, b| (a.number(), a.name()).cmp(&(b.number(), b.name())));
-        let collisions = typed::StatefulSet(&owner.value).status_collision_count().unwrap_or_default();
+        let collisions = owner.revisioned_fields().status_collision_count().unwrap_or_default();
         Ok(Some(Self { revisions, collisions }))
     }
 
@@ -122,12 +122,12 @@ impl History {
     pub(super) fn record(
         &mut self,
         view: &View<'_>,
-        owner: &StoredObject,
+        owner: &Loaded<impl Revisioned>,
         reference: &Value,
         hash_label: &str,
         context: &mut ReconcileContext,
     ) {
-        let template = typed::StatefulSet(&owner.value).template().cloned().unwrap_or_default();
+        let template = owner.revisioned_fields().template().cloned().unwrap_or_default();
         let number = self.revisions.last().map_or(0, Revision::number).saturating_add(1);
 
         // 0.4.0 has given a revision that was being deleted a successor, whose number may be lower. The Pods name that one.
@@ -157,7 +157,7 @@ impl History {
         field::set(&mut metadata, &["ownerReferences"], json!([reference]));
         let value = json!({ "metadata": metadata, "data": data, "revision": number });
         self.revisions.push(Revision {
-            object: StoredObject::new(key, value),
+            object: Loaded::new(StoredObject::new(key, value)),
             folded: Folded::default(),
             owner: owner.key.clone(),
             has_wanted_template: true,

@@ -12,11 +12,11 @@ use crate::plan::{ObjectReference, Plan, pods};
 use crate::reconcile::ownership::Claimant;
 use crate::reconcile::replicaset::note_refusal;
 use crate::reconcile::revision::History;
-use crate::typed;
+use crate::typed::{Loaded, Revisioned};
 use crate::view::{Allowance, LoadError, ReconcileContext, View};
 
-pub(super) struct Set {
-    pub(super) loaded: StoredObject,
+pub(super) struct Set<K> {
+    pub(super) loaded: Loaded<K>,
     /// The reference to the set in the objects that it owns.
     pub(super) owner: Value,
     /// The set, as the subject of Events.
@@ -26,7 +26,7 @@ pub(super) struct Set {
     pub(super) history: History,
 }
 
-impl Set {
+impl<K: Revisioned> Set<K> {
     /// Loads the set at `key`, claims its Pods, and records its template. `hash_label` is the label of revisions with the
     /// hash in their name. `None` if there is nothing to do now: the plan is then complete.
     ///
@@ -36,30 +36,30 @@ impl Set {
         plan: &mut Plan,
         view: &View<'_>,
         key: &Key,
-        (kind, hash_label): (&'static str, &str),
+        hash_label: &str,
         may_own: impl Fn(&Object) -> bool,
         context: &mut ReconcileContext,
     ) -> Result<Option<Self>, LoadError> {
         let Some(object) = view.cluster.get(key) else { return Ok(None) };
-        let Some(loaded) = view.load_if_current(object)? else { return Ok(None) };
-        let Some(selector) = label_selector(typed::StatefulSet(&loaded.value).selector()) else {
+        let Some(loaded) = view.load_current_as::<K>(object)? else { return Ok(None) };
+        let Some(selector) = label_selector(loaded.revisioned_fields().selector()) else {
             return Ok(None);
         };
 
-        let owner = pods::controller_reference("apps/v1", kind, &loaded.value);
+        let owner = pods::controller_reference("apps/v1", K::NAME, &loaded.value);
         let claimant = Claimant { object, reference: &owner, selector: &selector, finalizer: None };
         let pods = claimant.claim_pods(plan, view, may_own)?;
 
         let Some(mut history) = History::load(view, &loaded, &selector, &owner)? else { return Ok(None) };
         // As in Kubernetes, a StatefulSet records its template only once it has its Pods.
-        if pods.is_some() || kind == "DaemonSet" {
+        if pods.is_some() || K::NAME == "DaemonSet" {
             history.record(view, &loaded, &owner, hash_label, context);
         }
         let is_admitted = is_ending(view, &loaded) || history.write_changes(plan, view, context.now)?;
         // No webhook is asked about Pods while their revision may yet be refused.
         if !is_admitted || plan.lacks_answers() {
             plan.withdraw_writes(|written| written.parts().resource == "pods");
-            let mut status = typed::StatefulSet(&loaded.value).status().cloned().unwrap_or_default();
+            let mut status = loaded.revisioned_fields().status().cloned().unwrap_or_default();
             if let Allowance::Refused(why) = view.allowance {
                 note_refusal(&mut status, Some(why), context.now);
             }
@@ -68,7 +68,7 @@ impl Set {
         }
 
         let Some(pods) = pods else { return Ok(None) };
-        let reference = ObjectReference::of("apps/v1", kind, &loaded.value);
+        let reference = ObjectReference::of("apps/v1", K::NAME, &loaded.value);
         Ok(Some(Self { loaded, owner, reference, pods, history }))
     }
 }
@@ -79,11 +79,11 @@ pub(super) fn is_ending(view: &View<'_>, set: &StoredObject) -> bool {
 }
 
 /// Returns how many earlier revisions a set keeps. A negative limit keeps all.
-pub(super) fn read_history_limit(set: &StoredObject) -> usize {
-    usize::try_from(typed::StatefulSet(&set.value).revision_history_limit().unwrap_or(10)).unwrap_or(usize::MAX)
+pub(super) fn read_history_limit(set: &Loaded<impl Revisioned>) -> usize {
+    usize::try_from(set.revisioned_fields().revision_history_limit().unwrap_or(10)).unwrap_or(usize::MAX)
 }
 
-pub(super) fn write_status(plan: &mut Plan, mut set: StoredObject, status: Value) {
+pub(super) fn write_status(plan: &mut Plan, mut set: Loaded<impl Revisioned>, status: Value) {
     if *field::at(&set.value, &["status"]) != status || plan.creates_objects() {
         field::set(&mut set.value, &["status"], status);
         plan.update(set);

@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 use crate::cache::object::Object;
 use crate::plan::admission::Refusal;
 use crate::plan::{Plan, deletion};
-use crate::typed;
+use crate::typed::{self, Loaded, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
 pub(crate) const SLICES: (&str, &str) = ("discovery.k8s.io", "endpointslices");
@@ -88,7 +88,7 @@ impl Slices<'_> {
         mut self,
         plan: &mut Plan,
         view: &View<'_>,
-        existing: Vec<StoredObject>,
+        existing: Vec<Loaded<kind::EndpointSlice>>,
         mut groups: Vec<Group>,
         context: &mut ReconcileContext,
     ) -> Result<Unwritten, LoadError> {
@@ -112,6 +112,7 @@ impl Slices<'_> {
                     Difference::Content => plan.update(known),
                     Difference::Metadata => relabeled.push(known),
                     Difference::Nowhere => {
+                        let known = known.into_stored();
                         unwritten.unchanged.push(Unchanged {
                             key: known.key,
                             revision: known.revision,
@@ -159,10 +160,9 @@ impl Slices<'_> {
         plan.create(key, value);
     }
 
-    fn update(&self, known: &mut StoredObject, slice: Group) -> Difference {
+    fn update(&self, known: &mut Loaded<kind::EndpointSlice>, slice: Group) -> Difference {
         let metadata = known.value.get("metadata").cloned();
-        let has_content =
-            typed::EndpointSlice(&known.value).endpoints() == slice.endpoints && slice.has_ports_of(known);
+        let has_content = known.fields().endpoints() == slice.endpoints && slice.has_ports_of(known);
         if !has_content || typed::Metadata(&known.value).labels() != Some(&self.labels) {
             let generation = typed::Metadata(&known.value).generation().unwrap_or_default();
             field::set(&mut known.value, &["metadata", "generation"], generation + 1);
@@ -194,12 +194,12 @@ impl Group {
     }
 
     /// The type of a slice never changes.
-    fn fits(&self, slice: &StoredObject) -> bool {
-        typed::EndpointSlice(&slice.value).address_type() == self.address_type
+    fn fits(&self, slice: &Loaded<kind::EndpointSlice>) -> bool {
+        slice.fields().address_type() == self.address_type
     }
 
-    fn has_ports_of(&self, slice: &StoredObject) -> bool {
-        typed::EndpointSlice(&slice.value).ports() == field::items(&self.ports, &[])
+    fn has_ports_of(&self, slice: &Loaded<kind::EndpointSlice>) -> bool {
+        slice.fields().ports() == field::items(&self.ports, &[])
     }
 
     /// Moves some endpoints to a group of their own.
@@ -216,7 +216,11 @@ fn identity(endpoint: &Value) -> (&str, &str) {
 }
 
 /// Leaves endpoints where they are. Returns what stays in each slice, and the endpoints of each group that are in none.
-fn leave_in_place(existing: &[StoredObject], groups: &[Group], capacity: usize) -> (Vec<Slice>, Vec<Vec<usize>>) {
+fn leave_in_place(
+    existing: &[Loaded<kind::EndpointSlice>],
+    groups: &[Group],
+    capacity: usize,
+) -> (Vec<Slice>, Vec<Vec<usize>>) {
     let mut slices: Vec<Slice> = existing.iter().map(|_| Slice::default()).collect();
     let mut unplaced = Vec::with_capacity(groups.len());
     for (number, group) in groups.iter().enumerate() {
@@ -225,7 +229,7 @@ fn leave_in_place(existing: &[StoredObject], groups: &[Group], capacity: usize) 
             if slice.group.is_some() || !group.fits(known) || !group.has_ports_of(known) {
                 continue;
             }
-            let endpoints = typed::EndpointSlice(&known.value).endpoints().iter();
+            let endpoints = known.fields().endpoints().iter();
             slice.members = endpoints.filter_map(|endpoint| left.remove(&identity(endpoint))).take(capacity).collect();
             slice.group = (!slice.members.is_empty()).then_some(number);
         }
@@ -237,13 +241,17 @@ fn leave_in_place(existing: &[StoredObject], groups: &[Group], capacity: usize) 
 }
 
 /// How many endpoints of each group are in none of these slices.
-pub(super) fn count_unplaced(existing: &[StoredObject], groups: &[Group], capacity: usize) -> Vec<usize> {
+pub(super) fn count_unplaced(
+    existing: &[Loaded<kind::EndpointSlice>],
+    groups: &[Group],
+    capacity: usize,
+) -> Vec<usize> {
     leave_in_place(existing, groups, capacity).1.iter().map(Vec::len).collect()
 }
 
 /// The contents of the existing slices, and then of new ones. New endpoints fill the slices of their group, then slices
 /// without a use, then new ones.
-fn distribute(existing: &[StoredObject], groups: &[Group], capacity: usize) -> Vec<Slice> {
+fn distribute(existing: &[Loaded<kind::EndpointSlice>], groups: &[Group], capacity: usize) -> Vec<Slice> {
     let (mut slices, unplaced) = leave_in_place(existing, groups, capacity);
     for (number, (group, left)) in groups.iter().zip(unplaced).enumerate() {
         let mut left = left.into_iter();
@@ -311,8 +319,8 @@ pub(super) fn delete_strays(
 pub(super) fn load<'a>(
     view: &View<'_>,
     slices: impl IntoIterator<Item = &'a Object>,
-) -> Result<Vec<StoredObject>, LoadError> {
-    slices.into_iter().filter_map(|slice| view.load(&slice.key).transpose()).collect()
+) -> Result<Vec<Loaded<kind::EndpointSlice>>, LoadError> {
+    slices.into_iter().filter_map(|slice| view.load_as::<kind::EndpointSlice>(&slice.key).transpose()).collect()
 }
 
 /// Clients rely on every port of a slice having a name, even an empty one.

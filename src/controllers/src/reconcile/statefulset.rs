@@ -25,7 +25,7 @@ use crate::reconcile::replicaset::note_refused_plan;
 use crate::reconcile::revision::Revision;
 use crate::reconcile::set::{self, Set};
 use crate::reconcile::statefulset_claims::{Claims, OwnerChange, Supply};
-use crate::typed;
+use crate::typed::{self, Loaded, WholeObject, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// Label of a Pod with the name of its revision.
@@ -55,20 +55,19 @@ struct Desired {
 }
 
 impl Desired {
-    fn of(set: &Value) -> Self {
-        let replicas = typed::StatefulSet(set).replicas().unwrap_or(1).max(0);
-        let start = typed::StatefulSet(set).ordinals_start().unwrap_or_default().max(0);
+    fn of(set: typed::StatefulSet<'_>) -> Self {
+        let replicas = set.replicas().unwrap_or(1).max(0);
+        let start = set.ordinals_start().unwrap_or_default().max(0);
         let end = start.saturating_add(replicas);
-        let max_unavailable = typed::StatefulSet(set).max_unavailable();
+        let max_unavailable = set.max_unavailable();
         Self {
             ordinals: start..end,
-            partition: start.saturating_add(typed::StatefulSet(set).partition().unwrap_or_default().max(0)).min(end),
-            on_delete: typed::StatefulSet(set).update_strategy_type() == "OnDelete",
-            ordered: typed::StatefulSet(set).pod_management_policy() != "Parallel",
+            partition: start.saturating_add(set.partition().unwrap_or_default().max(0)).min(end),
+            on_delete: set.update_strategy_type() == "OnDelete",
+            ordered: set.pod_management_policy() != "Parallel",
             max_unavailable: max_unavailable
                 .map(|bound| RollingBounds::new(None, Some(bound), replicas).max_unavailable),
-            min_ready_secs: u64::try_from(typed::StatefulSet(set).min_ready_seconds().unwrap_or_default().max(0))
-                .unwrap_or_default(),
+            min_ready_secs: u64::try_from(set.min_ready_seconds().unwrap_or_default().max(0)).unwrap_or_default(),
         }
     }
 
@@ -119,26 +118,26 @@ impl Member {
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let may_own = |pod: &Object| ordinal(key.parts().name, pod.name()).is_some();
-    let set = Set::load(&mut plan, view, key, ("StatefulSet", REVISION_HASH), may_own, context)?;
+    let set = Set::<kind::StatefulSet>::load(&mut plan, view, key, REVISION_HASH, may_own, context)?;
     let Some(Set { loaded: set, owner, reference, pods, history }) = set else { return Ok(plan) };
     let Some(newest) = history.newest() else { return Ok(plan) };
-    let current = history.get(typed::StatefulSet(&set.value).status_current_revision()).unwrap_or(newest);
+    let current = history.get(set.fields().status_current_revision()).unwrap_or(newest);
 
-    let desired = Desired::of(&set.value);
+    let desired = Desired::of(set.fields());
     let members = members(&mut plan, view, &set, pods, desired.min_ready_secs, context.now);
     let mut live: BTreeSet<String> =
         members.values().filter_map(|member| member.pod.labels.get(REVISION).cloned()).collect();
     live.extend([current.name().to_owned(), newest.name().to_owned()]);
-    let mut status = status(&set.value, &desired, &members, current, newest, history.collisions);
+    let mut status = status(set.fields(), &desired, &members, current, newest, history.collisions);
     if set::is_ending(view, &set) {
         // Its revisions may be gone already, which completes no update.
-        field::keep(&mut status, typed::StatefulSet(&set.value).status().unwrap_or(&Value::Null), &["currentRevision"]);
+        field::keep(&mut status, set.fields().status().unwrap_or(&Value::Null), &["currentRevision"]);
         set::write_status(&mut plan, set, status);
         return Ok(plan);
     }
 
     // A strategy without `rollingUpdate` has no partition. Its update has got as far as the Pods that it has replaced.
-    let first_updated = if desired.on_delete || typed::StatefulSet(&set.value).partition().is_some() {
+    let first_updated = if desired.on_delete || set.fields().partition().is_some() {
         desired.partition
     } else {
         let outdated = members.values().filter(|member| member.has(current) && !member.is_terminating());
@@ -194,7 +193,7 @@ fn members(
 
 struct Reconciler<'a, 'v> {
     view: &'a View<'v>,
-    set: &'a StoredObject,
+    set: &'a Loaded<kind::StatefulSet>,
     owner: &'a Value,
     reference: &'a ObjectReference,
     claims: Claims<'a, 'v>,
@@ -249,8 +248,8 @@ impl Reconciler<'_, '_> {
     /// would otherwise take its claims with it. Returns the first ordinal for which that is refused.
     fn keep_claims(&mut self, now: Timestamp) -> Result<Option<i64>, LoadError> {
         // Only a changed policy is reported as an update. The first owner of a claim is a part of its creation.
-        let set = &self.set.value;
-        let is_spec_new = typed::StatefulSet(set).status_observed_generation() != typed::Metadata(set).generation();
+        let set = self.set.fields();
+        let is_spec_new = set.status_observed_generation() != typed::Metadata(set.json()).generation();
 
         let mut blocked = None;
         for (ordinal, member) in self.members.range(self.desired.ordinals.clone()) {
@@ -448,7 +447,7 @@ impl Reconciler<'_, '_> {
         }
         field::set(&mut template, &["metadata", "labels", REVISION], revision.name());
         field::set(&mut template, &["spec", "hostname"], name.as_str());
-        let service = typed::StatefulSet(&self.set.value).service_name();
+        let service = self.set.fields().service_name();
         if !service.is_empty() {
             field::set(&mut template, &["spec", "subdomain"], service);
         }
@@ -515,7 +514,7 @@ fn identity(name: &str, ordinal: i64) -> [(&'static str, String); 2] {
 }
 
 fn status(
-    set: &Value,
+    set: typed::StatefulSet<'_>,
     desired: &Desired,
     members: &BTreeMap<i64, Member>,
     current: &Revision,
@@ -539,7 +538,7 @@ fn status(
     for (name, count) in [("readyReplicas", ready), ("currentReplicas", of(current)), ("updatedReplicas", updated)] {
         field::set_or_remove(&mut status, &[name], (count > 0).then(|| json!(count)));
     }
-    field::set_or_remove(&mut status, &["observedGeneration"], typed::Metadata(set).generation_json().cloned());
-    field::keep(&mut status, typed::StatefulSet(set).status().unwrap_or(&Value::Null), &["conditions"]);
+    field::set_or_remove(&mut status, &["observedGeneration"], typed::Metadata(set.json()).generation_json().cloned());
+    field::keep(&mut status, set.status().unwrap_or(&Value::Null), &["conditions"]);
     status
 }

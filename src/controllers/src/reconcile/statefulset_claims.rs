@@ -8,7 +8,6 @@ use quilt_objects::admission::check_alone;
 use quilt_objects::kinds::registry::registry;
 use quilt_proto::Key;
 use quilt_values::field;
-use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
@@ -16,7 +15,7 @@ use crate::cache::object::{Object, Owner};
 use crate::plan::admission::Report;
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::reconcile::set::{is_barred, try_despite_refusal};
-use crate::typed;
+use crate::typed::{self, Loaded, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
 const VOLUMES: [&str; 2] = ["spec", "volumes"];
@@ -47,7 +46,7 @@ pub(super) enum OwnerChange {
 
 pub(super) struct Claims<'a, 'v> {
     view: &'a View<'v>,
-    set: &'a StoredObject,
+    set: &'a Loaded<kind::StatefulSet>,
     /// The owner reference to the set.
     owner: &'a Value,
     reference: &'a ObjectReference,
@@ -58,12 +57,12 @@ pub(super) struct Claims<'a, 'v> {
 impl<'a, 'v> Claims<'a, 'v> {
     pub(super) fn new(
         view: &'a View<'v>,
-        set: &'a StoredObject,
+        set: &'a Loaded<kind::StatefulSet>,
         owner: &'a Value,
         reference: &'a ObjectReference,
     ) -> Self {
         let mut names = HashSet::new();
-        let templates = typed::StatefulSet(&set.value).volume_claim_templates().iter();
+        let templates = set.fields().volume_claim_templates().iter();
         let templates = templates.filter(|template| names.insert(template_name(template))).collect();
         Self { view, set, owner, reference, templates }
     }
@@ -152,7 +151,7 @@ impl<'a, 'v> Claims<'a, 'v> {
     fn new_claim(&self, template: &Value, name: &str, context: &mut ReconcileContext) -> Value {
         let mut metadata = context.new_metadata(self.set.namespace(), name);
         let mut labels = typed::Metadata(template).labels().cloned().unwrap_or_default();
-        let selected = typed::StatefulSet(&self.set.value).selector_match_labels().cloned();
+        let selected = self.set.fields().selector_match_labels().cloned();
         labels.extend(selected.unwrap_or_default());
         field::set_or_remove(&mut metadata, &["labels"], (!labels.is_empty()).then(|| labels.into()));
         for kept in ["annotations", "finalizers", "ownerReferences"] {
@@ -160,7 +159,7 @@ impl<'a, 'v> Claims<'a, 'v> {
         }
 
         json!({
-            "metadata": metadata, "spec": typed::Claim(template).spec().cloned().unwrap_or_default(),
+            "metadata": metadata, "spec": typed::ClaimTemplate(template).spec().cloned().unwrap_or_default(),
             "status": { "phase": "Pending" },
         })
     }
@@ -193,8 +192,8 @@ impl<'a, 'v> Claims<'a, 'v> {
         is_wanted: bool,
         now: Timestamp,
     ) -> Result<OwnerChange, LoadError> {
-        let deletes_scaled = typed::StatefulSet(&self.set.value).when_scaled() == "Delete";
-        let deletes_all = typed::StatefulSet(&self.set.value).when_deleted() == "Delete";
+        let deletes_scaled = self.set.fields().when_scaled() == "Delete";
+        let deletes_all = self.set.fields().when_deleted() == "Delete";
         let is_ours = |uid: &str| uid == self.set.uid() || uid == pod.uid;
 
         let mut change = OwnerChange::None;

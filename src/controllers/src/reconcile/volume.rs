@@ -18,7 +18,7 @@ use crate::cache::object::{Facts, Object, Phase};
 use crate::plan::deletion::{delete_pod, rely_on_absent_node, remove_finalizer};
 use crate::plan::pods::{controller_reference, from_template};
 use crate::plan::{EventType, ObjectReference, Plan};
-use crate::typed;
+use crate::typed::{Loaded, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
 const PHASE_TIME: [&str; 2] = ["status", "lastPhaseTransitionTime"];
@@ -27,7 +27,7 @@ const NAMESPACE: &str = "kube-system";
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    let Some(mut volume) = view.load(key)? else { return Ok(plan) };
+    let Some(mut volume) = view.load_as::<kind::PersistentVolume>(key)? else { return Ok(plan) };
     if review::is_due(view, &volume)? {
         return review::review_volume(view, volume);
     }
@@ -51,7 +51,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         }
     }
 
-    let has_failed = typed::PersistentVolume(&volume.value).status_phase() == Some("Failed");
+    let has_failed = volume.fields().status_phase() == Some("Failed");
     let phase = match relation {
         Relation::Reserved if !volume.is_terminating() => return Ok(plan),
         Relation::Free | Relation::Reserved => "Available",
@@ -84,7 +84,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         }
         plan.update(volume);
     } else {
-        restore_finalizer(&mut plan, view, volume, VOLUME_PROTECTION);
+        restore_finalizer(&mut plan, view, volume.into_stored(), VOLUME_PROTECTION);
     }
     Ok(plan)
 }
@@ -112,7 +112,7 @@ pub fn release_attributes_class(view: &View<'_>, key: &Key) -> Result<Plan, Load
 
 /// Returns whether it had another phase.
 pub(super) fn set_phase(view: &View<'_>, volume: &mut Value, phase: &str, now: Timestamp) -> bool {
-    let is_changed = typed::PersistentVolume(volume).status_phase() != Some(phase);
+    let is_changed = field::text(volume, &["status", "phase"]) != Some(phase);
     field::set(volume, &["status", "phase"], phase);
     if is_changed {
         field::remove(volume, &["status", "message"]);
@@ -136,29 +136,32 @@ enum Relation {
     Left,
 }
 
-fn build_claim_key(view: &View<'_>, volume: &StoredObject) -> Option<Key> {
-    let volume = typed::PersistentVolume(&volume.value);
+fn build_claim_key(view: &View<'_>, volume: &Loaded<kind::PersistentVolume>) -> Option<Key> {
+    let volume = volume.fields();
     view.cluster.key("", "persistentvolumeclaims", volume.claim_ref_namespace(), volume.claim_ref_name())
 }
 
 /// Returns whether the claim of a volume is gone. The plan then holds only until an undo brings it back.
-fn rely_on_absent_claim(plan: &mut Plan, view: &View<'_>, volume: &StoredObject) -> Result<bool, LoadError> {
+fn rely_on_absent_claim(
+    plan: &mut Plan,
+    view: &View<'_>,
+    volume: &Loaded<kind::PersistentVolume>,
+) -> Result<bool, LoadError> {
     let Some(key) = build_claim_key(view, volume) else { return Ok(true) };
     let claim = view.load(&key)?;
     plan.rely_on(&key, claim.as_ref().map_or(Revision::ZERO, |claim| claim.revision));
-    Ok(claim.is_none_or(|claim| claim.uid() != typed::PersistentVolume(&volume.value).claim_ref_uid()))
+    Ok(claim.is_none_or(|claim| claim.uid() != volume.fields().claim_ref_uid()))
 }
 
-fn relation(view: &View<'_>, volume: &StoredObject) -> Relation {
-    if typed::PersistentVolume(&volume.value).claim_ref_uid().is_empty() {
+fn relation(view: &View<'_>, volume: &Loaded<kind::PersistentVolume>) -> Relation {
+    if volume.fields().claim_ref_uid().is_empty() {
         return Relation::Free;
     }
     let claim = build_claim_key(view, volume)
         .and_then(|key| view.cluster.get(&key))
-        .filter(|claim| claim.uid == typed::PersistentVolume(&volume.value).claim_ref_uid());
+        .filter(|claim| claim.uid == volume.fields().claim_ref_uid());
     // The volume may be newer than the cached claim, so its own phase counts too.
-    let is_bound = !view.settings.storage_protocol
-        || typed::PersistentVolume(&volume.value).status_phase().unwrap_or_default() == "Bound";
+    let is_bound = !view.settings.storage_protocol || volume.fields().status_phase().unwrap_or_default() == "Bound";
     match claim.map(|claim| &claim.facts) {
         None => Relation::Left,
         Some(_) if is_bound => Relation::Bound,
@@ -169,26 +172,29 @@ fn relation(view: &View<'_>, volume: &StoredObject) -> Relation {
 }
 
 /// Whether the data goes with the claim. Other drivers than ours do that themselves.
-fn is_deleted(volume: &StoredObject) -> bool {
-    typed::PersistentVolume(&volume.value).csi_driver() == LOCAL_VOLUMES
-        && typed::PersistentVolume(&volume.value).persistent_volume_reclaim_policy() == "Delete"
+fn is_deleted(volume: &Loaded<kind::PersistentVolume>) -> bool {
+    volume.fields().csi_driver() == LOCAL_VOLUMES && volume.fields().persistent_volume_reclaim_policy() == "Delete"
 }
 
 /// Whether a volume that its claim has not taken is offered to other claims.
-fn is_reusable(volume: &StoredObject) -> bool {
-    let is_retained = typed::PersistentVolume(&volume.value).persistent_volume_reclaim_policy() != "Delete";
+fn is_reusable(volume: &Loaded<kind::PersistentVolume>) -> bool {
+    let is_retained = volume.fields().persistent_volume_reclaim_policy() != "Delete";
     volume.annotation(PROVISIONED_BY).is_none_or(|provisioner| is_retained && provisioner != LOCAL_VOLUMES)
 }
 
 /// Whether the data should go with the claim, although no provisioner or driver is responsible for it.
-fn lacks_deleter(volume: &StoredObject) -> bool {
-    typed::PersistentVolume(&volume.value).persistent_volume_reclaim_policy() == "Delete"
-        && typed::PersistentVolume(&volume.value).csi_driver().is_empty()
+fn lacks_deleter(volume: &Loaded<kind::PersistentVolume>) -> bool {
+    volume.fields().persistent_volume_reclaim_policy() == "Delete"
+        && volume.fields().csi_driver().is_empty()
         && volume.annotation(PROVISIONED_BY).is_none()
 }
 
 /// When the data of a volume whose claim is gone is to be deleted, if that is still to come.
-fn find_end_of_keeping(view: &View<'_>, volume: &StoredObject, now: Timestamp) -> Result<Option<Timestamp>, LoadError> {
+fn find_end_of_keeping(
+    view: &View<'_>,
+    volume: &Loaded<kind::PersistentVolume>,
+    now: Timestamp,
+) -> Result<Option<Timestamp>, LoadError> {
     let class =
         class_name(&volume.value).and_then(|name| view.cluster.key("storage.k8s.io", "storageclasses", "", name));
     let class = class.map_or(Ok(None), |key| view.load(&key))?;
@@ -196,30 +202,32 @@ fn find_end_of_keeping(view: &View<'_>, volume: &StoredObject, now: Timestamp) -
     if wish == Some("false") || !view.settings.storage_protocol {
         return Ok(None);
     }
-    let is_released = typed::PersistentVolume(&volume.value).status_phase() == Some("Released");
+    let is_released = volume.fields().status_phase() == Some("Released");
     let since = if is_released { Timestamp::parse(volume.text(&PHASE_TIME)) } else { Some(now) };
     Ok(since.map(|since| since.plus_secs(view.settings.history_window_secs)).filter(|end| now < *end))
 }
 
 /// An undo looks for this Pod, and binds no claim to a volume that has it.
-fn cleaner_key(view: &View<'_>, volume: &StoredObject) -> Option<Key> {
+fn cleaner_key(view: &View<'_>, volume: &Loaded<kind::PersistentVolume>) -> Option<Key> {
     view.cluster.key("", "pods", NAMESPACE, &format!("delete-{}", volume.name()))
 }
 
 /// The Pod that removes the directory of this volume, and not that of an earlier one with its name.
-fn find_cleaner<'a>(view: &View<'a>, volume: &StoredObject) -> Option<&'a Object> {
+fn find_cleaner<'a>(view: &View<'a>, volume: &Loaded<kind::PersistentVolume>) -> Option<&'a Object> {
     let pod = view.cluster.get(&cleaner_key(view, volume)?)?;
     pod.controller().is_some_and(|owner| owner.uid == volume.uid()).then_some(pod)
 }
 
 /// Another volume that names the same directory.
-fn find_heir(view: &View<'_>, volume: &StoredObject) -> Result<Option<StoredObject>, LoadError> {
-    let own = Some((LOCAL_VOLUMES.to_owned(), typed::PersistentVolume(&volume.value).csi_volume_handle().to_owned()));
+fn find_heir(
+    view: &View<'_>,
+    volume: &Loaded<kind::PersistentVolume>,
+) -> Result<Option<Loaded<kind::PersistentVolume>>, LoadError> {
+    let own = Some((LOCAL_VOLUMES.to_owned(), volume.fields().csi_volume_handle().to_owned()));
     for other in view.cluster.resource("", "persistentvolumes", "") {
         if matches!(&other.facts, Facts::Volume(facts) if facts.csi == own && other.key != volume.key)
-            && let Some(heir) = view.load(&other.key)?.filter(|other| {
-                typed::PersistentVolume(&other.value).csi_volume_attributes_node()
-                    == typed::PersistentVolume(&volume.value).csi_volume_attributes_node()
+            && let Some(heir) = view.load_as::<kind::PersistentVolume>(&other.key)?.filter(|other| {
+                other.fields().csi_volume_attributes_node() == volume.fields().csi_volume_attributes_node()
             })
         {
             return Ok(Some(heir));
@@ -233,11 +241,11 @@ fn find_heir(view: &View<'_>, volume: &StoredObject) -> Result<Option<StoredObje
 fn clean(
     mut plan: Plan,
     view: &View<'_>,
-    mut volume: StoredObject,
+    mut volume: Loaded<kind::PersistentVolume>,
     is_early: bool,
     context: &mut ReconcileContext,
 ) -> Result<Plan, LoadError> {
-    let node = typed::PersistentVolume(&volume.value).csi_volume_attributes_node();
+    let node = volume.fields().csi_volume_attributes_node();
     let Some(key) = cleaner_key(view, &volume) else { return Ok(plan) };
     let is_done =
         find_cleaner(view, &volume).and_then(Object::pod).is_some_and(|facts| facts.phase == Phase::Succeeded);

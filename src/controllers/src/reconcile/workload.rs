@@ -23,7 +23,7 @@ use crate::plan::deletion::{delete_pod, rely_on_absent_node};
 use crate::plan::{EventType, ObjectReference, PendingEvent, Plan, pods};
 use crate::reconcile::replicaset::note_refusal;
 use crate::reconcile::taint;
-use crate::typed;
+use crate::typed::{self, WholeObject, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// Which Pods a plan may create.
@@ -55,9 +55,9 @@ fn plan_slots(
     context: &mut ReconcileContext,
 ) -> Result<Option<PendingEvent>, LoadError> {
     let Some(object) = view.cluster.get(key).filter(|object| object.deletion.is_none()) else { return Ok(None) };
-    let Some(mut workload) = view.load_if_current(object)? else { return Ok(None) };
+    let Some(mut workload) = view.load_current_as::<kind::Workload>(object)? else { return Ok(None) };
     let uid = typed::Metadata(&workload.value).uid().to_owned();
-    let replicas = typed::Workload(&workload.value).replicas().unwrap_or_default().max(0);
+    let replicas = workload.fields().replicas().unwrap_or_default().max(0);
     let moves_left = moves_left(&workload.value);
     let mut reconciler = SlotReconciler {
         view,
@@ -76,12 +76,8 @@ fn plan_slots(
             reconciler.by_placement.entry(placement).or_default().push(Arc::clone(pod));
         }
     }
-    let mut slots: BTreeMap<i64, Slot> = typed::Workload(&workload.value)
-        .status_slots()
-        .iter()
-        .filter_map(Slot::read)
-        .map(|slot| (slot.index, slot))
-        .collect();
+    let mut slots: BTreeMap<i64, Slot> =
+        workload.fields().status_slots().iter().filter_map(Slot::read).map(|slot| (slot.index, slot)).collect();
 
     reconciler.delete_surplus_slots(&mut slots, replicas, context)?;
     reconciler.delete_strays(&slots, context)?;
@@ -107,7 +103,7 @@ fn plan_slots(
         reconciler.spread(&slots, context)?;
     }
 
-    let mut status = status(&workload.value, &slots, &reconciler.live);
+    let mut status = status(workload.fields(), &slots, &reconciler.live);
     let moves = reconciler.moves_left;
     let regarding = reconciler.reference;
     note_refusal(&mut status, plan.refusal.as_deref(), context.now);
@@ -479,7 +475,7 @@ fn template(workload: &Value) -> Value {
 }
 
 /// The Workload's status: its slots, and the states of their Pods.
-fn status(workload: &Value, slots: &BTreeMap<i64, Slot>, live: &HashMap<String, Arc<Object>>) -> Value {
+fn status(workload: typed::Workload<'_>, slots: &BTreeMap<i64, Slot>, live: &HashMap<String, Arc<Object>>) -> Value {
     let mut pending = 0;
     let mut assigned = 0;
     let mut running = 0;
@@ -498,8 +494,8 @@ fn status(workload: &Value, slots: &BTreeMap<i64, Slot>, live: &HashMap<String, 
         "replicas": slots.len(), "pending": pending, "assigned": assigned, "running": running, "failed": failed,
         "slots": slots.values().map(Slot::write).collect::<Vec<_>>(),
     });
-    let generation = typed::Metadata(workload).generation_json().cloned().unwrap_or_else(|| json!(1));
+    let generation = typed::Metadata(workload.json()).generation_json().cloned().unwrap_or_else(|| json!(1));
     field::set(&mut status, &["observed_generation"], generation);
-    field::keep(&mut status, typed::Workload(workload).status().unwrap_or(&Value::Null), &["conditions"]);
+    field::keep(&mut status, workload.status().unwrap_or(&Value::Null), &["conditions"]);
     status
 }

@@ -8,15 +8,19 @@ use quilt_objects::kinds::registry::registry;
 use quilt_objects::kinds::schema::{Node, Shape, TypeId};
 use regex::Regex;
 
-use super::ROWS;
+use super::{kinds, views};
 
-/// One method of a view.
-pub(super) struct Row {
-    pub view: &'static str,
-    /// The end of the type's name in the kinds table.
-    pub type_name: &'static str,
-    pub reader: &'static str,
-    pub path: &'static [&'static str],
+/// A view as `kinds.rs` or `views.rs` declares it.
+pub(super) struct DeclaredView {
+    pub name: &'static str,
+    /// The ends of the names of its types in the kinds table.
+    pub type_names: &'static [&'static str],
+    /// The reader and the path of each method.
+    pub fields: &'static [(&'static str, &'static [&'static str])],
+}
+
+fn list_views() -> impl Iterator<Item = &'static DeclaredView> {
+    kinds::DECLARED.iter().chain(views::DECLARED)
 }
 
 /// Literal paths into documents that are no objects of a kind: the file, and the first keys.
@@ -33,13 +37,19 @@ const OTHER_DOCUMENTS: &[(&str, &[&str])] = &[
     ("values/src/condition.rs", &["status"]),
 ];
 
-/// Controllers that write a type which they read through no view.
-const WRITTEN: &[(&str, &str)] = &[
+/// Files that read or write a type without naming its view or its kind.
+const UNNAMED_TYPES: &[(&str, &str)] = &[
     ("controllers/src/plan/pods.rs", "core.v1.Pod"),
     ("controllers/src/reconcile/autoscaler/metrics.rs", "autoscaling.v2.MetricStatus"),
+    ("controllers/src/reconcile/deployment/revisions.rs", "apps.v1.Deployment"),
+    ("controllers/src/reconcile/deployment/revisions.rs", "apps.v1.ReplicaSet"),
+    ("controllers/src/reconcile/deployment/scaling.rs", "apps.v1.ReplicaSet"),
+    ("controllers/src/reconcile/deployment/status.rs", "apps.v1.Deployment"),
     ("controllers/src/reconcile/endpoints/members.rs", "discovery.v1.Endpoint"),
     ("controllers/src/reconcile/node.rs", "core.v1.NodeCondition"),
     ("controllers/src/reconcile/ownership.rs", "core.v1.Pod"),
+    ("controllers/src/reconcile/revision.rs", "apps.v1.StatefulSet"),
+    ("controllers/src/reconcile/set.rs", "apps.v1.StatefulSet"),
     ("controllers/src/reconcile/workload.rs", "core.v1.Pod"),
 ];
 
@@ -73,11 +83,15 @@ fn can_read(reader: &str, shape: &Shape) -> bool {
 
 #[test]
 fn each_view_reads_fields_of_its_type() {
-    for row in ROWS {
-        let view = row.view;
-        let path = row.path.join(".");
-        let node = follow(find_type(row.type_name), row.path).unwrap_or_else(|| panic!("{view} has no field {path}"));
-        assert!(can_read(row.reader, node.shape()), "{view}: {} cannot read {path}, a {node:?}", row.reader);
+    for view in list_views() {
+        for type_name in view.type_names {
+            for (reader, keys) in view.fields {
+                let path = keys.join(".");
+                let node = follow(find_type(type_name), keys);
+                let node = node.unwrap_or_else(|| panic!("{}: {type_name} has no field {path}", view.name));
+                assert!(can_read(reader, node.shape()), "{}: {reader} cannot read {path}, a {node:?}", view.name);
+            }
+        }
     }
 }
 
@@ -118,16 +132,25 @@ fn add_with_parts(types: &mut BTreeSet<TypeId>, node: Node<'_>) {
     }
 }
 
+/// Whether `source` wraps a value in the view `name`, has that view in a signature, or names its kind.
+fn mentions_view(source: &str, name: &str) -> bool {
+    let mentions = [format!("typed::{name}("), format!("typed::{name}<"), format!("kind::{name}>")];
+    mentions.iter().any(|mention| source.contains(mention))
+}
+
 /// The literal paths of `source` that no type has. A file that uses views is about their types, so only those count.
 fn find_unknown_paths<'a>(file: &str, source: &'a str) -> Vec<Vec<&'a str>> {
     let schema = registry().types();
     let mut types = BTreeSet::new();
-    let used: Vec<&Row> = ROWS.iter().filter(|row| source.contains(&format!("typed::{}(", row.view))).collect();
-    if used.iter().all(|row| row.view == "Metadata") {
+    let used: Vec<&DeclaredView> = list_views().filter(|view| mentions_view(source, view.name)).collect();
+    let unnamed: Vec<&str> = UNNAMED_TYPES.iter().filter(|(user, _)| *user == file).map(|(_, name)| *name).collect();
+    if unnamed.is_empty() && used.iter().all(|view| view.name == "Metadata") {
         types.extend(schema.types().map(|(id, _)| id));
     }
-    let written = WRITTEN.iter().filter(|(writer, _)| *writer == file).map(|(_, name)| *name);
-    used.iter().map(|row| row.type_name).chain(written).for_each(|name| add_with_parts(&mut types, find_type(name)));
+    for name in used.iter().flat_map(|view| view.type_names).chain(&unnamed) {
+        add_with_parts(&mut types, find_type(name));
+    }
+
     let objects: Vec<_> = types.into_iter().map(|id| schema.node(id)).filter(|node| node.object().is_some()).collect();
     let mut paths = find_literal_paths(source, file.starts_with("controllers/"));
     paths.retain(|path| objects.iter().all(|node| follow(*node, path).is_none()));

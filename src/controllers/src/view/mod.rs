@@ -38,6 +38,7 @@ use crate::cache::tally;
 pub use crate::cache::{Change, Cluster, Unresolvable};
 use crate::memory::heartbeats::Heartbeats;
 use crate::memory::scaling::ScalingHistory;
+use crate::typed::{Kind, Loaded};
 
 /// Most objects that one plan writes; the next plan writes the rest. Keeps a transaction far below the limits of the
 /// state machine (5,000 operations, 1 MiB).
@@ -230,6 +231,23 @@ impl View<'_> {
     pub fn load_if_current(&self, object: &Object) -> Result<Option<StoredObject>, LoadError> {
         Ok(self.load(&object.key)?.filter(|loaded| loaded.revision == object.revision))
     }
+
+    /// Loads the object at `key`, which must be a key of the kind `K`.
+    pub(crate) fn load_as<K: Kind>(&self, key: &Key) -> Result<Option<Loaded<K>>, LoadError> {
+        Ok(self.load(key)?.map(Loaded::new))
+    }
+
+    /// Loads a cached object of the kind `K` like [`View::load_if_current`].
+    pub(crate) fn load_current_as<K: Kind>(&self, object: &Object) -> Result<Option<Loaded<K>>, LoadError> {
+        Ok(self.load_if_current(object)?.map(Loaded::new))
+    }
+
+    /// Loads an object of the kind `K` by its name. The namespace is empty for a cluster-scoped kind.
+    pub(crate) fn load_named<K: Kind>(&self, namespace: &str, name: &str) -> Result<Option<Loaded<K>>, LoadError> {
+        let (group, resource) = K::RESOURCES[0];
+        let Some(key) = self.cluster.key(group, resource, namespace, name) else { return Ok(None) };
+        self.load_as(&key)
+    }
 }
 
 /// Fills in the defaults of the kind that is stored at `key`. Objects get them when they are created and when they are
@@ -250,4 +268,9 @@ pub fn parse(key: &Key, record: &Record) -> Result<StoredObject, LoadError> {
     let mut object = object.map_err(|source| LoadError::Corrupt { key: key.clone(), source })?;
     complete(key, &mut object.value);
     Ok(object)
+}
+
+/// Parses the record of an object of the kind `K` like [`parse`].
+pub(crate) fn parse_as<K: Kind>(key: &Key, record: &Record) -> Result<Loaded<K>, LoadError> {
+    parse(key, record).map(Loaded::new)
 }

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::cache::markers;
 use crate::cache::object::{Facts, Object, label_selector};
 use crate::plan::templates::comparable_template;
-use crate::typed;
+use crate::typed::kind;
 use crate::view::{self, LoadError, View};
 
 /// The fields of `metadata` that only record that a write has happened.
@@ -111,9 +111,9 @@ pub(super) fn find_estranging_change(
     }
 
     if reference.kind == "Deployment"
-        && let Some(deployment) = view.load(&owner.key)?
+        && let Some(deployment) = view.load_as::<kind::Deployment>(&owner.key)?
     {
-        let selector = label_selector(typed::Deployment(&deployment.value).selector());
+        let selector = label_selector(deployment.fields().selector());
         if selector.is_some_and(|selector| !selector.matches_labels(&after.labels)) {
             return Ok(Some(EstrangingChange::Labels));
         }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::metrics::Subject;
 use super::proposal::{Measurement, PodState, Target, Tolerance, clamp_to_i64, propose, propose_for_total};
-use crate::typed;
+use crate::typed::{self, kind};
 use crate::view::LoadError;
 
 const CUSTOM: &str = "custom.metrics.k8s.io";
@@ -52,8 +52,8 @@ impl Adapted<'_, '_> {
         let values: HashMap<String, i128> = values.into_iter().collect();
         let mut pods = Vec::new();
         for pod in view.cluster.pods_matching(namespace, selector) {
-            let Some(loaded) = view.load(&pod.key).map_err(Unknown::Load)? else { continue };
-            let state = match (typed::Pod(&loaded.value).status_phase(), values.get(pod.key.parts().name)) {
+            let Some(loaded) = view.load_as::<kind::Pod>(&pod.key).map_err(Unknown::Load)? else { continue };
+            let state = match (loaded.fields().status_phase(), values.get(pod.key.parts().name)) {
                 _ if pod.deletion.is_some() => PodState::Gone,
                 ("Failed", _) => PodState::Gone,
                 ("Pending" | "", _) => PodState::Unready,

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::adapted::{Adapted, Unknown};
 use super::proposal::{Measurement, PodState, Proposal, Target, Tolerance, clamp_to_i64, propose};
 use crate::memory::adapters::Times;
-use crate::typed;
+use crate::typed::{self, WholeObject, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// The CPU that a Pod uses after its start says little about its load.
@@ -213,15 +213,15 @@ fn measure(
     let mut pods = Vec::new();
     let mut has_values = false;
     for pod in view.cluster.pods_matching(namespace, selector) {
-        let (Some(facts), Some(loaded)) = (pod.pod(), view.load(&pod.key)?) else { continue };
+        let (Some(facts), Some(loaded)) = (pod.pod(), view.load_as::<kind::Pod>(&pod.key)?) else { continue };
         let usage = view.heartbeats.usage_of_pod(view.cluster.id(), &facts.node, &pod.uid, context.cluster_ms);
         let used = usage.as_ref().and_then(|usage| used(usage, resource, container));
         has_values |= used.is_some();
-        let state = match (typed::Pod(&loaded.value).status_phase(), used, &usage) {
+        let state = match (loaded.fields().status_phase(), used, &usage) {
             _ if pod.deletion.is_some() => PodState::Gone,
             ("Failed", ..) => PodState::Gone,
             ("Pending" | "", ..) => PodState::Unready,
-            (_, Some(_), Some(usage)) if resource == "cpu" && is_starting(&loaded.value, usage, context.now) => {
+            (_, Some(_), Some(usage)) if resource == "cpu" && is_starting(loaded.fields(), usage, context.now) => {
                 PodState::Unready
             }
             (_, Some(used), _) => PodState::Ready(used),
@@ -277,10 +277,10 @@ fn request(pod: &Value, resource: &str, only: Option<&str>) -> Result<i128, Stri
 }
 
 /// Whether the CPU usage of a Pod is still that of its start.
-fn is_starting(pod: &Value, usage: &Measured<PodUsage>, now: Timestamp) -> bool {
+fn is_starting(pod: typed::Pod<'_>, usage: &Measured<PodUsage>, now: Timestamp) -> bool {
     let time = |text: Option<&str>| text.and_then(Timestamp::parse);
-    let started = time(typed::Pod(pod).status_start_time());
-    let (Some(started), Some(ready)) = (started, condition::get(pod, "Ready")) else { return true };
+    let started = time(pod.status_start_time());
+    let (Some(started), Some(ready)) = (started, condition::get(pod.json(), "Ready")) else { return true };
     let since = time(typed::Condition(ready).last_transition_time()).unwrap_or_default();
     let is_unready = typed::Condition(ready).status() == Some("False");
     if started.plus_secs(CPU_INITIALIZATION_SECS) > now {

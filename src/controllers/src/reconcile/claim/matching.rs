@@ -5,7 +5,7 @@ use quilt_values::volumes::{Claim, Volume};
 use serde_json::Value;
 
 use crate::cache::object::Facts;
-use crate::typed;
+use crate::typed::{Loaded, kind};
 use crate::view::{LoadError, View};
 
 /// Why a volume cannot serve a claim.
@@ -26,12 +26,12 @@ pub(super) enum Mismatch {
 }
 
 /// Returns why a claim cannot have the free volume that it names. Its selector does not matter.
-pub(super) fn find_mismatch(volume: &StoredObject, claim: &StoredObject) -> Option<Mismatch> {
+pub(super) fn find_mismatch(volume: &StoredObject, claim: &Loaded<kind::Claim>) -> Option<Mismatch> {
     const ATTRIBUTES_CLASS: [&str; 2] = ["spec", "volumeAttributesClassName"];
     let offered = Volume::read(&volume.value);
     let wanted = Claim::read(&claim.value).storage;
     let is_block = |object: &StoredObject| object.text(&["spec", "volumeMode"]) == "Block";
-    let mut modes = typed::Claim(&claim.value).access_modes().iter().filter_map(Value::as_str);
+    let mut modes = claim.fields().access_modes().iter().filter_map(Value::as_str);
 
     if volume.is_terminating() {
         Some(Mismatch::Terminating)
@@ -56,7 +56,7 @@ pub(super) fn find_best_volume(
     view: &View<'_>,
     claim: &StoredObject,
     permitted: impl Fn(&Volume) -> bool,
-) -> Result<Option<StoredObject>, LoadError> {
+) -> Result<Option<Loaded<kind::PersistentVolume>>, LoadError> {
     let wanted = Claim::read(&claim.value);
 
     let mut best = None;
@@ -67,10 +67,10 @@ pub(super) fn find_best_volume(
             continue;
         }
 
-        let Some(stored) = view.load(&object.key)? else { continue };
+        let Some(stored) = view.load_as::<kind::PersistentVolume>(&object.key)? else { continue };
         let volume = Volume::read(&stored.value);
         let is_free = volume.claim.is_none();
-        let modes = typed::PersistentVolumeSpec(&stored.value["spec"]).access_modes().len();
+        let modes = stored.fields().access_modes().len();
         let rank = (is_free, modes, volume.storage.bytes);
         if best.as_ref().is_some_and(|(lowest, _)| *lowest <= rank) || !volume.suits(&wanted) {
             continue;

@@ -60,8 +60,8 @@ impl Rollout<'_> {
         let Some(new) = self.new else { return Ok(()) };
         let mut changed = self.sets[new].loaded.value.clone();
 
-        let wait = typed::Deployment(&self.before).min_ready_seconds().unwrap_or_default();
-        if typed::ReplicaSet(&changed).min_ready_seconds().unwrap_or_default() != wait {
+        let wait = self.before.fields().min_ready_seconds().unwrap_or_default();
+        if self.sets[new].loaded.fields().min_ready_seconds().unwrap_or_default() != wait {
             field::set_or_remove(&mut changed, &["spec", "minReadySeconds"], (wait > 0).then(|| wait.into()));
         }
 
@@ -86,8 +86,8 @@ impl Rollout<'_> {
     }
 
     pub(super) fn create_new_set(&mut self) -> Result<(), Stop> {
-        let collisions = typed::Deployment(&self.before).status_collision_count();
-        let template = typed::Deployment(&self.before).template().cloned().unwrap_or_default();
+        let collisions = self.before.fields().status_collision_count();
+        let template = self.before.fields().template().cloned().unwrap_or_default();
         let hash = pods::hash_of(&template, collisions);
         let parts = self.deployment.key.parts();
         let name = format!("{}-{hash}", &parts.name[..parts.name.floor_char_boundary(240)]);
@@ -133,7 +133,7 @@ impl Rollout<'_> {
     fn build_set(&mut self, name: &str, hash: &str, mut template: Value, replicas: i64, number: i64) -> Value {
         let deployment = &self.deployment.value;
         field::set(&mut template, &["metadata", "labels", HASH], hash);
-        let mut selector = typed::Deployment(deployment).selector().cloned().unwrap_or_default();
+        let mut selector = self.deployment.fields().selector().cloned().unwrap_or_default();
         field::set(&mut selector, &["matchLabels", HASH], hash);
         let mut annotations = copy_annotations(deployment);
         annotations.insert(REVISION.into(), number.to_string().into());
@@ -141,7 +141,7 @@ impl Rollout<'_> {
         annotations.insert(MAX.into(), self.desired.max_pods().to_string().into());
         let labels = typed::Metadata(&template).labels_json().cloned().unwrap_or_default();
         let mut spec = json!({ "replicas": replicas, "selector": selector, "template": template });
-        if let Some(wait) = typed::Deployment(deployment).min_ready_seconds().filter(|wait| *wait > 0) {
+        if let Some(wait) = self.deployment.fields().min_ready_seconds().filter(|wait| *wait > 0) {
             field::set(&mut spec, &["minReadySeconds"], wait);
         }
         json!({
@@ -158,7 +158,7 @@ impl Rollout<'_> {
     /// Deletes the oldest sets beyond `revisionHistoryLimit`, as far as they are empty. A refusal does not hold back the
     /// status, as it does in upstream: the rollout is complete.
     pub(super) fn prune_old_sets(&mut self) -> Result<(), Stop> {
-        let keep = typed::Deployment(&self.before).revision_history_limit().unwrap_or(10);
+        let keep = self.before.fields().revision_history_limit().unwrap_or(10);
         let is_alive = |set: &Set| typed::Metadata(&set.loaded.value).deletion_timestamp().is_none();
         let mut surplus: Vec<usize> = self.list_old_sets().filter(|old| is_alive(&self.sets[*old])).collect();
         surplus.sort_by_key(|old| self.sets[*old].revision());
@@ -182,8 +182,7 @@ impl Rollout<'_> {
     /// Returns the revision in [`ROLLBACK_TO`]. A request that an earlier release has seen and ignored does not count, since
     /// an upgrade replaces no Pod.
     pub(super) fn find_requested_rollback(&self) -> Option<i64> {
-        let is_new =
-            typed::Metadata(&self.before).generation() > typed::Deployment(&self.before).status_observed_generation();
+        let is_new = typed::Metadata(&self.before).generation() > self.before.fields().status_observed_generation();
         annotation(&self.before, ROLLBACK_TO).parse().ok().filter(|_| is_new)
     }
 

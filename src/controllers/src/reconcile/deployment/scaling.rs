@@ -6,7 +6,6 @@ use quilt_values::field;
 
 use super::{DESIRED, MAX, Rollout, Set, Stop, annotate, annotation};
 use crate::plan::EventType;
-use crate::typed;
 
 impl Rollout<'_> {
     /// Whether `spec.replicas` has changed since the sets were last scaled.
@@ -120,7 +119,7 @@ impl Rollout<'_> {
         }
 
         let before = annotation(&set.loaded.value, MAX).parse::<i64>().ok().filter(|before| *before > 0);
-        let before = before.or_else(|| typed::Deployment(&self.deployment.value).status_replicas());
+        let before = before.or_else(|| self.deployment.fields().status_replicas());
         let before = i128::from(before.unwrap_or_default());
         let pods = i128::from(size) * i128::from(self.desired.max_pods());
         let part = (2 * pods + before).checked_div(2 * before);

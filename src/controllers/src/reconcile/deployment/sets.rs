@@ -11,12 +11,12 @@ use crate::cache::object::Object;
 use crate::plan::{Write, pods};
 use crate::reconcile::folded::Folded;
 use crate::reconcile::replicaset::{self, FAILED_DELETE, REPLICA_FAILURE};
-use crate::typed;
+use crate::typed::{self, Kind, Loaded, kind};
 use crate::view::View;
 
 pub(super) struct Set {
     /// The set without its template and selector, which are in `folded`.
-    pub(super) loaded: StoredObject,
+    pub(super) loaded: Loaded<kind::ReplicaSet>,
     folded: Folded,
     created: Timestamp,
     has_wanted_template: bool,
@@ -28,7 +28,7 @@ pub(super) struct Set {
 }
 
 impl Set {
-    fn new(view: &View<'_>, object: &Object, mut loaded: StoredObject, wanted_template: &Value) -> Self {
+    fn new(view: &View<'_>, object: &Object, mut loaded: Loaded<kind::ReplicaSet>, wanted_template: &Value) -> Self {
         let failure = condition::get(&loaded.value, REPLICA_FAILURE).map(|failure| typed::Condition(failure).reason());
         let can_delete = object.deletion.is_none() && failure != Some(FAILED_DELETE);
         let active = if can_delete { replicaset::active_pods(view, object) } else { 0 };
@@ -44,18 +44,18 @@ impl Set {
     }
 
     /// Returns the whole object.
-    pub(super) fn unfold(&self) -> StoredObject {
+    pub(super) fn unfold(&self) -> Loaded<kind::ReplicaSet> {
         let mut whole = self.loaded.clone();
         self.folded.restore(&mut whole.value);
         whole
     }
 
     pub(super) fn replicas(&self) -> i64 {
-        typed::ReplicaSet(&self.loaded.value).replicas().unwrap_or(1)
+        self.loaded.fields().replicas().unwrap_or(1)
     }
 
     pub(super) fn available(&self) -> i64 {
-        typed::ReplicaSet(&self.loaded.value).status_available_replicas().unwrap_or_default().min(self.replicas())
+        self.loaded.fields().status_available_replicas().unwrap_or_default().min(self.replicas())
     }
 
     /// The number of Pods that exist or may still be created.
@@ -104,7 +104,7 @@ impl Rollout<'_> {
             let matches = selector.matches_labels(&object.labels);
 
             if is_own && matches {
-                let loaded = view.load_if_current(object)?.ok_or(Stop::Postponed)?;
+                let loaded = view.load_current_as::<kind::ReplicaSet>(object)?.ok_or(Stop::Postponed)?;
                 self.sets.push(Set::new(view, object, loaded, &wanted));
             } else if is_own != matches && deployment.deletion.is_none() {
                 is_settled = false;
@@ -136,14 +136,14 @@ impl Rollout<'_> {
         }
         set.folded.restore(&mut changed);
         let group = self.plan.begin_group();
-        self.plan.update(StoredObject { value: changed, ..set.loaded.clone() });
+        self.plan.update(StoredObject { value: changed, ..set.loaded.clone().into_stored() });
         if self.plan.admit_group(group, self.view, self.context.now)?.is_some() {
             return Err(Stop::Postponed);
         }
 
         // A mutation may have changed the size, or have undone the whole update.
         if let Some(Write::Update(admitted)) = self.plan.writes.iter().rfind(|write| *write.key() == set.loaded.key) {
-            let replicas = typed::ReplicaSet(&admitted.value).replicas();
+            let replicas = kind::ReplicaSet::fields_of(admitted).and_then(typed::ReplicaSet::replicas);
             field::set(&mut set.loaded.value, &["spec", "replicas"], replicas);
             set.is_written = true;
         }

@@ -39,7 +39,7 @@ fn renew_condition(deployment: &mut Value, kind: &str, status: &str, reason: &st
 impl Rollout<'_> {
     /// Returns `progressDeadlineSeconds`. The largest number means that progress is not reported.
     fn deadline_secs(&self) -> Option<u64> {
-        let secs = typed::Deployment(&self.deployment.value).progress_deadline_seconds()?;
+        let secs = self.deployment.fields().progress_deadline_seconds()?;
         u64::try_from(secs).ok().filter(|_| secs < i64::from(i32::MAX))
     }
 
@@ -55,7 +55,7 @@ impl Rollout<'_> {
 
     /// The time of a pause does not count towards the deadline. A pause does not hide that the deadline has passed.
     pub(super) fn report_pause(&mut self) {
-        let is_paused = typed::Deployment(&self.deployment.value).paused();
+        let is_paused = self.deployment.fields().paused();
         let reason = self.progress().reason();
         if is_paused && reason != TIMED_OUT {
             self.set_progress("Unknown", PAUSED, "Deployment is paused");
@@ -154,7 +154,7 @@ impl Rollout<'_> {
     }
 
     fn has_progressed(&self) -> bool {
-        let before = typed::Deployment(&self.before);
+        let before = self.before.fields();
         let updated_before = before.status_updated_replicas().unwrap_or_default();
         let old_before = before.status_replicas().unwrap_or_default() - updated_before;
 

@@ -7,14 +7,13 @@ use std::sync::Arc;
 use quilt_proto::{Key, Record};
 use quilt_values::canonical::{self, Canonical};
 use quilt_values::field;
-use quilt_values::stored::StoredObject;
 use serde_json::{Value, json};
 
 use super::members::Member;
 use super::{SLICE_MAX, labels};
 use crate::plan::{EventType, ObjectReference, Plan, size};
 use crate::reconcile::{mirroring, subsets};
-use crate::typed;
+use crate::typed::{self, Loaded, kind};
 use crate::view::{self, LoadError, ReconcileContext, Urgency, View};
 
 /// Endpoints with more than this would not fit into an object. They keep as many addresses as in Kubernetes, ready ones
@@ -60,8 +59,8 @@ enum Compared {
 }
 
 impl Addresses {
-    pub(super) fn new(service: &StoredObject) -> Self {
-        Self { needs_port: !typed::Service(&service.value).ports().is_empty(), ..Self::default() }
+    pub(super) fn new(service: &Loaded<kind::Service>) -> Self {
+        Self { needs_port: !service.fields().ports().is_empty(), ..Self::default() }
     }
 
     pub(super) fn insert(&mut self, member: &Arc<Member>) {
@@ -98,7 +97,7 @@ impl Addresses {
         plan: &mut Plan,
         view: &View<'_>,
         key: &Key,
-        service: &StoredObject,
+        service: &Loaded<kind::Service>,
         context: &mut ReconcileContext,
     ) -> Result<(), LoadError> {
         let Some(record) = view.source.record(key)? else {
@@ -144,7 +143,7 @@ impl Addresses {
         plan: &mut Plan,
         view: &View<'_>,
         key: &Key,
-        service: &StoredObject,
+        service: &Loaded<kind::Service>,
         context: &mut ReconcileContext,
     ) -> Result<(), LoadError> {
         self.compared = Compared::Nothing;
@@ -192,13 +191,13 @@ impl Addresses {
     }
 
     /// Returns whether that changes anything.
-    fn fill(&mut self, endpoints: &mut Value, service: &StoredObject) -> bool {
+    fn fill(&mut self, endpoints: &mut Value, service: &Loaded<kind::Service>) -> bool {
         let all = (self.bytes <= SUBSETS_BYTES_MAX).then(|| self.subsets(usize::MAX));
         let all = all.filter(|all| all.iter().map(size).sum::<usize>() <= SUBSETS_BYTES_MAX);
         let is_truncated = all.is_none();
         self.last = if is_truncated { self.all.iter().nth(TRUNCATED_ADDRESSES - 1).cloned() } else { None };
         let subsets = all.unwrap_or_else(|| self.subsets(TRUNCATED_ADDRESSES));
-        let mut labels = labels(&service.value);
+        let mut labels = labels(service.fields());
         labels.insert("endpoints.kubernetes.io/managed-by".into(), "endpoint-controller".into());
         let fields: [(&[&str], Option<Value>); 3] = [
             (&["subsets"], (!subsets.is_empty()).then(|| subsets.into())),

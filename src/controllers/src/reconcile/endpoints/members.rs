@@ -6,7 +6,6 @@ use std::sync::Arc;
 use quilt_proto::{Key, Revision};
 use quilt_values::field;
 use quilt_values::label_selector::LabelSelector;
-use quilt_values::stored::StoredObject;
 use serde_json::{Value, json};
 
 use super::legacy::Addresses;
@@ -15,7 +14,7 @@ use super::zones::ZoneShares;
 use crate::cache::markers::requests_zone_hints;
 use crate::cache::object::{Object, Phase};
 use crate::cache::tally::{self, Tally};
-use crate::typed;
+use crate::typed::{Loaded, kind};
 use crate::view::{LoadError, View};
 
 /// For the different lists of ports of one Service. With named target ports each Pod can have its own, and Pods beyond this
@@ -82,7 +81,7 @@ impl Members {
     pub(super) fn update(
         kept: Option<Box<Self>>,
         view: &View<'_>,
-        service: &StoredObject,
+        service: &Loaded<kind::Service>,
         selector: LabelSelector,
     ) -> Result<Box<Self>, LoadError> {
         let made_for = (service.revision, view.settings.upstream_objects);
@@ -224,7 +223,7 @@ impl Members {
 
 /// Makes members of Pods.
 struct Reader<'a> {
-    service: &'a StoredObject,
+    service: &'a Loaded<kind::Service>,
     ports: &'a [Value],
     /// Those of the member before, to share them. The same for all unless a target port has a name.
     resolved: Arc<str>,
@@ -233,14 +232,14 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    fn new(service: &'a StoredObject) -> Self {
-        let ports = typed::Service(&service.value).ports();
+    fn new(service: &'a Loaded<kind::Service>) -> Self {
+        let ports = service.fields().ports();
         Self {
             service,
             ports,
             resolved: resolve(ports, None).to_string().into(),
             by_name: ports.iter().any(|port| port.get("targetPort").is_some_and(Value::is_string)),
-            publish_all: typed::Service(&service.value).publish_not_ready_addresses(),
+            publish_all: service.fields().publish_not_ready_addresses(),
         }
     }
 
@@ -248,7 +247,7 @@ impl<'a> Reader<'a> {
         let Some(facts) = pod.pod() else { return Ok(None) };
         let is_named = facts.subdomain.as_deref() == Some(self.service.name());
         let is_ipv6 = facts.ip.contains(':');
-        let loaded = if self.by_name || is_named || is_ipv6 { view.load(&pod.key)? } else { None };
+        let loaded = if self.by_name || is_named || is_ipv6 { view.load_as::<kind::Pod>(&pod.key)? } else { None };
 
         // Services have only IPv4, which may be the second family of a Pod.
         let ip = if is_ipv6 { loaded.as_ref().and_then(find_ipv4_address) } else { Some(&*facts.ip) };
@@ -256,12 +255,12 @@ impl<'a> Reader<'a> {
 
         if self.by_name {
             let Some(loaded) = &loaded else { return Ok(None) };
-            let resolved = resolve(self.ports, Some(&loaded.value)).to_string();
+            let resolved = resolve(self.ports, Some(loaded.fields())).to_string();
             if *self.resolved != *resolved {
                 self.resolved = resolved.into();
             }
         }
-        let hostname = loaded.as_ref().filter(|_| is_named).map(|pod| typed::Pod(&pod.value).hostname());
+        let hostname = loaded.as_ref().filter(|_| is_named).map(|pod| pod.fields().hostname());
         let hostname = hostname.filter(|hostname| !hostname.is_empty()).map(Into::into);
         let node = view.cluster.node(&facts.node);
         let serving = view.is_ready(pod);
@@ -282,7 +281,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-fn find_ipv4_address(pod: &StoredObject) -> Option<&str> {
+fn find_ipv4_address(pod: &Loaded<kind::Pod>) -> Option<&str> {
     let entries = field::items(&pod.value, &["status", "podIPs"]);
     entries.iter().filter_map(|entry| entry["ip"].as_str()).find(|ip| !ip.contains(':'))
 }

@@ -7,14 +7,13 @@ use quilt_proto::Key;
 use quilt_values::amounts::Amounts;
 use quilt_values::field;
 use quilt_values::quantity::Quantity;
-use quilt_values::stored::StoredObject;
 use serde_json::{Value, json};
 
 use super::members::Member;
 use crate::cache::object::{Object, Ready};
 use crate::cache::tally;
 use crate::plan::{EventType, ObjectReference, Plan};
-use crate::typed;
+use crate::typed::{Loaded, kind};
 use crate::view::View;
 
 /// Nodes with one of these labels are not expected to send traffic.
@@ -137,8 +136,14 @@ impl ZoneShares {
     }
 
     /// Reports why there are no hints, or that they begin. The Service has the `open` slices, and `settled` others.
-    pub(super) fn report(&self, plan: &mut Plan, service: &ObjectReference, open: &[StoredObject], settled: usize) {
-        let mut endpoints = open.iter().flat_map(|slice| typed::EndpointSlice(&slice.value).endpoints());
+    pub(super) fn report(
+        &self,
+        plan: &mut Plan,
+        service: &ObjectReference,
+        open: &[Loaded<kind::EndpointSlice>],
+        settled: usize,
+    ) {
+        let mut endpoints = open.iter().flat_map(|slice| slice.fields().endpoints());
         if let Err(obstacle) = self.loans {
             let message = format!("Traffic is not kept in its zone: {obstacle}");
             plan.record_event(service.clone(), EventType::Warning, "TopologyAwareHintsDisabled", message);

@@ -18,14 +18,14 @@ pub(super) struct Counts {
 }
 
 impl Counts {
-    pub(super) fn read(job: &Value, spec: &Spec) -> Self {
+    pub(super) fn read(job: typed::Job<'_>, spec: &Spec) -> Self {
         let end = spec.completions.unwrap_or_default();
         let indexes = |text| Indexes::parse(text, end);
         Self {
-            successes: typed::Job(job).status_succeeded().unwrap_or_default().max(0),
-            failed: typed::Job(job).status_failed().unwrap_or_default().max(0),
-            completed: indexes(typed::Job(job).status_completed_indexes()),
-            failed_indexes: indexes(typed::Job(job).status_failed_indexes()),
+            successes: job.status_succeeded().unwrap_or_default().max(0),
+            failed: job.status_failed().unwrap_or_default().max(0),
+            completed: indexes(job.status_completed_indexes()),
+            failed_indexes: indexes(job.status_failed_indexes()),
         }
     }
 

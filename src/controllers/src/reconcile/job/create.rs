@@ -8,7 +8,7 @@ use super::ended::{Ended, FAILURES, IGNORED_FAILURES};
 use super::{FINALIZER, INDEX};
 use crate::cache::object::Object;
 use crate::plan::pods;
-use crate::typed;
+use crate::typed::{self, WholeObject};
 use crate::view::{ReconcileContext, View};
 
 /// Longest part of a Pod's name before its random suffix.
@@ -21,12 +21,12 @@ pub(super) struct JobPodBuilder {
 }
 
 impl JobPodBuilder {
-    pub(super) fn new(job: &Value) -> Self {
-        let mut template = typed::Job(job).template().cloned().unwrap_or_default();
+    pub(super) fn new(job: typed::Job<'_>) -> Self {
+        let mut template = job.template().cloned().unwrap_or_default();
         if !typed::Metadata(&template).finalizers().iter().any(|held| held == FINALIZER) {
             field::push(&mut template, &["metadata", "finalizers"], FINALIZER);
         }
-        Self { template, owner: pods::controller_reference("batch/v1", "Job", job) }
+        Self { template, owner: pods::controller_reference("batch/v1", "Job", job.json()) }
     }
 
     /// A Pod, for `index` if the Job has indexes. `replaced` is the failed Pod whose failures are counted on.

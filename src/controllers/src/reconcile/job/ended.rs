@@ -2,12 +2,10 @@
 
 use std::sync::Arc;
 
-use serde_json::Value;
-
 use super::policy::{self, Action};
 use super::spec::Spec;
 use crate::cache::object::{Object, Phase};
-use crate::typed;
+use crate::typed::{self, kind};
 use crate::view::{LoadError, View};
 
 /// Failures of an index before this Pod.
@@ -42,7 +40,7 @@ impl Ended {
     /// How `pod` has ended, if it has. `None` also if it has changed meanwhile: another reconcile follows.
     pub(super) fn read(
         view: &View<'_>,
-        job: &Value,
+        job: typed::Job<'_>,
         spec: &Spec,
         pod: &Arc<Object>,
     ) -> Result<Option<Self>, LoadError> {
@@ -50,9 +48,9 @@ impl Ended {
             End::Success
         } else if !spec.has_failed(pod) {
             return Ok(None);
-        } else if let Some(policy) = typed::Job(job).pod_failure_policy() {
-            let Some(loaded) = view.load_if_current(pod)? else { return Ok(None) };
-            End::Failure(policy::on_failure(policy, &loaded.value))
+        } else if let Some(policy) = job.pod_failure_policy() {
+            let Some(loaded) = view.load_current_as::<kind::Pod>(pod)? else { return Ok(None) };
+            End::Failure(policy::on_failure(policy, loaded.fields()))
         } else {
             End::Failure(Action::Count)
         };

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
 use quilt_values::{condition, field};
 use serde_json::{Value, json};
@@ -15,7 +14,7 @@ use super::{FINALIZER, is_managed_elsewhere, is_tracked};
 use crate::cache::object::{Object, Phase};
 use crate::plan::deletion::{mark_deleted, remove_finalizer};
 use crate::plan::{EventType, ObjectReference, Plan};
-use crate::typed;
+use crate::typed::{self, Loaded, WholeObject, kind};
 use crate::view::{LoadError, View};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,21 +92,21 @@ impl Finish {
     }
 
     /// Sets the conditions. The last one waits until every Pod has ended and is counted.
-    pub(super) fn write(&self, job: &mut Value, all_ended: bool, now: Timestamp, plan: &mut Plan) {
+    pub(super) fn write(&self, job: &mut Loaded<kind::Job>, all_ended: bool, now: Timestamp, plan: &mut Plan) {
         let set =
             |job: &mut Value, kind| condition::set(job, job_condition(kind, "True", &self.reason, &self.message, now));
-        if !condition::is_true(job, self.outcome.announcement()) {
-            set(job, self.outcome.announcement());
+        if !condition::is_true(&job.value, self.outcome.announcement()) {
+            set(&mut job.value, self.outcome.announcement());
         }
         if !all_ended {
             return;
         }
-        set(job, self.outcome.condition());
-        let reference = ObjectReference::of("batch/v1", "Job", job);
+        set(&mut job.value, self.outcome.condition());
+        let reference = ObjectReference::of("batch/v1", "Job", &job.value);
         if self.outcome == Outcome::Complete {
-            field::set(job, &["status", "completionTime"], now);
-            let succeeded = typed::Job(job).status_succeeded().unwrap_or_default();
-            if typed::Job(job).completions().is_some_and(|completions| succeeded > completions) {
+            field::set(&mut job.value, &["status", "completionTime"], now);
+            let succeeded = job.fields().status_succeeded().unwrap_or_default();
+            if job.fields().completions().is_some_and(|completions| succeeded > completions) {
                 let message = "More pods have succeeded than the job has completions".to_owned();
                 plan.record_event(reference.clone(), EventType::Warning, "TooManySucceededPods", message);
             }
@@ -129,14 +128,14 @@ pub(super) fn job_condition(kind: &str, status: &str, reason: &str, message: &st
 
 /// Whether the Job is to finish before it has its completions. `counts` includes the Pods in `ended`.
 pub(super) fn decide(
-    job: &Value,
+    job: typed::Job<'_>,
     spec: &Spec,
     pods: &[Arc<Object>],
     ended: &[Ended],
     counts: &Counts,
     now: Timestamp,
 ) -> Option<Finish> {
-    if let Some(finish) = Finish::announced(job) {
+    if let Some(finish) = Finish::announced(job.json()) {
         return Some(finish);
     }
     let fatal = ended.iter().find_map(|ended| match &ended.end {
@@ -161,14 +160,14 @@ pub(super) fn decide(
     if failed > 0 && failed + counts.completed.len() >= completions {
         return Some(Finish::failed("FailedIndexes", "Job has failed indexes"));
     }
-    let rule = policy::on_success(typed::Job(job).success_policy()?, completions, &counts.completed)?;
+    let rule = policy::on_success(job.success_policy()?, completions, &counts.completed)?;
     let message = format!("Matched rules at index {rule}");
     Some(Finish { outcome: Outcome::Complete, reason: "SuccessPolicy".to_owned(), message })
 }
 
 /// Whether containers that are restarted in their Pods have failed too often.
-fn restarts_too_often(job: &Value, spec: &Spec, pods: &[Arc<Object>]) -> bool {
-    if typed::Job(job).template_restart_policy() != Some("OnFailure") {
+fn restarts_too_often(job: typed::Job<'_>, spec: &Spec, pods: &[Arc<Object>]) -> bool {
+    if job.template_restart_policy() != Some("OnFailure") {
         return false;
     }
     let unfinished = pods.iter().filter_map(|pod| pod.pod()).filter(|facts| facts.phase < Phase::Succeeded);
@@ -177,9 +176,9 @@ fn restarts_too_often(job: &Value, spec: &Spec, pods: &[Arc<Object>]) -> bool {
 }
 
 /// When the Job has been active for too long.
-pub(super) fn deadline(job: &Value, spec: &Spec) -> Option<Timestamp> {
-    let allowed = typed::Job(job).active_deadline_seconds().filter(|_| !spec.is_suspended)?;
-    let started = typed::Job(job).status_start_time().and_then(Timestamp::parse)?;
+pub(super) fn deadline(job: typed::Job<'_>, spec: &Spec) -> Option<Timestamp> {
+    let allowed = job.active_deadline_seconds().filter(|_| !spec.is_suspended)?;
+    let started = job.status_start_time().and_then(Timestamp::parse)?;
     Some(started.plus_secs(u64::try_from(allowed).unwrap_or_default()))
 }
 
@@ -196,18 +195,18 @@ pub(super) fn clean_up(
     plan: &mut Plan,
     view: &View<'_>,
     object: &Object,
-    mut job: StoredObject,
+    mut job: Loaded<kind::Job>,
     now: Timestamp,
 ) -> Result<(), LoadError> {
     for pod in view.cluster.pods_of(&object.uid).filter(|pod| is_tracked(pod)) {
-        if is_managed_elsewhere(&job.value) || plan.is_full() {
+        if is_managed_elsewhere(job.fields()) || plan.is_full() {
             break;
         }
         if let Some(loaded) = view.load_if_current(pod)? {
             remove_finalizer(plan, view.cluster, loaded, FINALIZER);
         }
     }
-    let ttl = typed::Job(&job.value).ttl_seconds_after_finished();
+    let ttl = job.fields().ttl_seconds_after_finished();
     let Some(ttl) = ttl.and_then(|ttl| u64::try_from(ttl).ok()).filter(|_| object.deletion.is_none()) else {
         return Ok(());
     };

@@ -19,7 +19,7 @@ use super::{FINALIZER, is_tracked};
 use crate::cache::object::{Object, Phase};
 use crate::plan::deletion::remove_finalizer;
 use crate::plan::{Plan, Write};
-use crate::typed;
+use crate::typed::{self, Kind, kind};
 use crate::view::{LoadError, View};
 
 /// Most uids that the status lists.
@@ -38,7 +38,7 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    pub(super) fn read(job: &Value, spec: &Spec, pods: &[Arc<Object>]) -> Self {
+    pub(super) fn read(job: typed::Job<'_>, spec: &Spec, pods: &[Arc<Object>]) -> Self {
         let tracked: HashSet<&str> = pods.iter().filter(|pod| is_tracked(pod)).map(|pod| pod.uid.as_str()).collect();
         // A listed Pod from which someone else has taken the finalizer is counted now.
         let read_list = |uids: &[Value], counter: &mut i64| {
@@ -54,8 +54,8 @@ impl Ledger {
         };
 
         let mut counts = Counts::read(job, spec);
-        let succeeded = read_list(typed::Job(job).status_uncounted_succeeded(), &mut counts.successes);
-        let failed = read_list(typed::Job(job).status_uncounted_failed(), &mut counts.failed);
+        let succeeded = read_list(job.status_uncounted_succeeded(), &mut counts.successes);
+        let failed = read_list(job.status_uncounted_failed(), &mut counts.failed);
         Self { counts, succeeded, failed, counted: HashSet::new() }
     }
 
@@ -107,7 +107,7 @@ impl Ledger {
     /// Leaves the counted Pods their finalizers, unless the plan stores the counters as they are here.
     pub(super) fn confirm_counts(&self, plan: &mut Plan, spec: &Spec, job: &Key, stored: &Counts) {
         let written = plan.writes.iter().rev().find_map(|write| match write {
-            Write::Update(written) if written.key == *job => Some(Counts::read(&written.value, spec)),
+            Write::Update(written) if written.key == *job => Some(Counts::read(kind::Job::fields_of(written)?, spec)),
             _ => None,
         });
         if !self.counts.agree_with(written.as_ref().unwrap_or(stored), spec) {

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::indexes::Indexes;
-use crate::typed;
+use crate::typed::{self, WholeObject};
 
 /// What the failure of a Pod means.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,8 +16,8 @@ pub(super) enum Action {
 }
 
 /// Applies the first rule that matches a failed Pod.
-pub(super) fn on_failure(policy: &Value, pod: &Value) -> Action {
-    let name = format!("{}/{}", typed::Metadata(pod).namespace(), typed::Metadata(pod).name());
+pub(super) fn on_failure(policy: &Value, pod: typed::Pod<'_>) -> Action {
+    let name = format!("{}/{}", typed::Metadata(pod.json()).namespace(), typed::Metadata(pod.json()).name());
     for (at, rule) in typed::PodFailurePolicy(policy).rules().iter().enumerate() {
         let action = typed::PodFailurePolicyRule(rule).action();
         let found = match typed::PodFailurePolicyRule(rule).on_exit_codes() {
@@ -37,11 +37,11 @@ pub(super) fn on_failure(policy: &Value, pod: &Value) -> Action {
 }
 
 /// The first container whose exit code the rule names. Zero is never a failure.
-fn exit_code<'a>(rule: &Value, pod: &'a Value) -> Option<(&'a str, i64)> {
+fn exit_code<'a>(rule: &Value, pod: typed::Pod<'a>) -> Option<(&'a str, i64)> {
     let container = typed::OnExitCodesRequirement(rule).container_name();
     let listed = typed::OnExitCodesRequirement(rule).values();
     let wanted = typed::OnExitCodesRequirement(rule).operator() == Some("In");
-    let containers = [typed::Pod(pod).status_container_statuses(), typed::Pod(pod).status_init_container_statuses()];
+    let containers = [pod.status_container_statuses(), pod.status_init_container_statuses()];
     let statuses = containers.into_iter().flatten();
     statuses
         .filter_map(|status| {
@@ -56,7 +56,7 @@ fn exit_code<'a>(rule: &Value, pod: &'a Value) -> Option<(&'a str, i64)> {
 }
 
 /// The type of the Pod's first condition that the rule names.
-fn condition<'a>(rule: &Value, pod: &'a Value) -> Option<&'a str> {
+fn condition<'a>(rule: &Value, pod: typed::Pod<'a>) -> Option<&'a str> {
     let patterns = typed::PodFailurePolicyRule(rule).on_pod_conditions();
     let matches = |condition: &&Value| {
         patterns.iter().any(|pattern| {
@@ -64,7 +64,7 @@ fn condition<'a>(rule: &Value, pod: &'a Value) -> Option<&'a str> {
                 && typed::OnPodConditionsPattern(pattern).status() == typed::Condition(condition).status()
         })
     };
-    typed::Condition(typed::Pod(pod).status_conditions().iter().find(matches)?).r#type()
+    typed::Condition(pod.status_conditions().iter().find(matches)?).r#type()
 }
 
 /// The position of the first rule that the successful indexes fulfil.
@@ -112,7 +112,7 @@ mod tests {
             (pod("main", 1, "Ready"), Action::Count),
             (pod("main", 0, "Ready"), Action::Count),
         ] {
-            assert_eq!(on_failure(&policy, &pod), expected, "{pod}");
+            assert_eq!(on_failure(&policy, typed::Pod::for_test(&pod)), expected, "{pod}");
         }
     }
 

@@ -1,7 +1,5 @@
 //! [`Spec`]: what a Job asks for.
 
-use serde_json::Value;
-
 use crate::cache::object::{Object, Phase};
 use crate::typed;
 
@@ -20,18 +18,17 @@ pub(super) struct Spec {
 }
 
 impl Spec {
-    pub(super) fn read(job: &Value) -> Self {
-        let is_indexed = typed::Job(job).completion_mode() == Some("Indexed");
+    pub(super) fn read(job: typed::Job<'_>) -> Self {
+        let is_indexed = job.completion_mode() == Some("Indexed");
         Self {
-            parallelism: usize::try_from(typed::Job(job).parallelism().unwrap_or(1)).unwrap_or_default(),
-            completions: typed::Job(job).completions(),
-            backoff_limit: typed::Job(job).backoff_limit().unwrap_or(6),
-            backoff_limit_per_index: typed::Job(job).backoff_limit_per_index().filter(|_| is_indexed),
-            max_failed_indexes: typed::Job(job).max_failed_indexes(),
+            parallelism: usize::try_from(job.parallelism().unwrap_or(1)).unwrap_or_default(),
+            completions: job.completions(),
+            backoff_limit: job.backoff_limit().unwrap_or(6),
+            backoff_limit_per_index: job.backoff_limit_per_index().filter(|_| is_indexed),
+            max_failed_indexes: job.max_failed_indexes(),
             is_indexed,
-            is_suspended: typed::Job(job).suspend(),
-            replaces_only_failed: typed::Job(job).pod_replacement_policy() == Some("Failed")
-                || typed::Job(job).pod_failure_policy().is_some(),
+            is_suspended: job.suspend(),
+            replaces_only_failed: job.pod_replacement_policy() == Some("Failed") || job.pod_failure_policy().is_some(),
         }
     }
 

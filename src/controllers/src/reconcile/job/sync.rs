@@ -5,7 +5,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
 use quilt_values::{condition, field};
 use serde_json::{Value, json};
@@ -23,7 +22,7 @@ use crate::plan::admission::Report;
 use crate::plan::deletion::delete_object;
 use crate::plan::{EventType, ObjectReference, Plan, pods};
 use crate::reconcile::replicaset::note_refused_plan;
-use crate::typed;
+use crate::typed::{Loaded, kind};
 use crate::view::{LoadError, ReconcileContext, View, WRITES_MAX};
 
 /// Most Pods that one plan counts, so that it has room to replace them.
@@ -32,7 +31,7 @@ const COUNTED_MAX: usize = 90;
 pub(super) struct JobSync<'a> {
     view: &'a View<'a>,
     object: &'a Object,
-    job: StoredObject,
+    job: Loaded<kind::Job>,
     spec: Spec,
     pods: Vec<Arc<Object>>,
     /// Pods that run or will run, without those that this plan deletes.
@@ -50,15 +49,15 @@ pub(super) struct JobSync<'a> {
 }
 
 impl<'a> JobSync<'a> {
-    pub(super) fn new(view: &'a View<'a>, object: &'a Object, job: StoredObject, pods: Vec<Arc<Object>>) -> Self {
-        let spec = Spec::read(&job.value);
+    pub(super) fn new(view: &'a View<'a>, object: &'a Object, job: Loaded<kind::Job>, pods: Vec<Arc<Object>>) -> Self {
+        let spec = Spec::read(job.fields());
         let is_terminating = |pod: &&Arc<Object>| {
             pod.deletion.is_some() && pod.pod().is_some_and(|facts| facts.phase < Phase::Succeeded)
         };
         Self {
             view,
             object,
-            ledger: Ledger::read(&job.value, &spec, &pods),
+            ledger: Ledger::read(job.fields(), &spec, &pods),
             reference: ObjectReference::of("batch/v1", "Job", &job.value),
             has_uncounted: false,
             spec,
@@ -76,14 +75,14 @@ impl<'a> JobSync<'a> {
         let now = context.now;
         let before = self.job.value.get("status").cloned();
         let is_deleted = self.object.deletion.is_some();
-        if !self.spec.is_suspended && typed::Job(&self.job.value).status_start_time_json().is_none() {
+        if !self.spec.is_suspended && self.job.fields().status_start_time_json().is_none() {
             field::set(&mut self.job.value, &["status", "startTime"], now);
         }
 
         let ended = self.find_ended_pods()?;
         let mut expected = self.ledger.counts.clone();
         ended.iter().for_each(|ended| expected.add(&self.spec, ended));
-        let mut finish = finish::decide(&self.job.value, &self.spec, &self.pods, &ended, &expected, now);
+        let mut finish = finish::decide(self.job.fields(), &self.spec, &self.pods, &ended, &expected, now);
 
         let held = if finish.is_none() && !is_deleted { self.held(&ended, &expected) } else { BTreeMap::new() };
         let mut due = ended.iter().filter(|ended| !is_held(&held, ended));
@@ -117,19 +116,19 @@ impl<'a> JobSync<'a> {
         finish: Option<&Finish>,
         now: Timestamp,
     ) -> Result<Plan, LoadError> {
-        let stored = Counts::read(&self.job.value, &self.spec);
+        let stored = Counts::read(self.job.fields(), &self.spec);
         self.write_status();
         if let Some(status) = field::get_mut(&mut self.job.value, &["status"]) {
             note_refused_plan(status, self.view, &self.plan, now);
         }
-        if let Some(deadline) = finish::deadline(&self.job.value, &self.spec).filter(|deadline| *deadline > now) {
+        if let Some(deadline) = finish::deadline(self.job.fields(), &self.spec).filter(|deadline| *deadline > now) {
             self.plan.requeue(deadline);
         }
 
         let group = self.plan.begin_group();
         if let Some(finish) = finish {
             let all_ended = !self.is_partial && !self.has_uncounted && self.active.is_empty() && self.terminating == 0;
-            finish.write(&mut self.job.value, all_ended, now, &mut self.plan);
+            finish.write(&mut self.job, all_ended, now, &mut self.plan);
         }
         if self.job.value.get("status") != before || self.plan.creates_objects() {
             self.plan.update(self.job);
@@ -164,7 +163,7 @@ impl<'a> JobSync<'a> {
             if let Some(outcome) = announced.filter(|_| pod.deletion.is_some()) {
                 new.push(Ended::new(&self.spec, pod, end_of_stopped_pod(outcome)));
             } else if has_ended {
-                let ended = Ended::read(self.view, &self.job.value, &self.spec, pod)?;
+                let ended = Ended::read(self.view, self.job.fields(), &self.spec, pod)?;
                 self.is_partial |= ended.is_none();
                 new.extend(ended);
             } else if self.object.deletion.is_some() {
@@ -299,7 +298,7 @@ impl<'a> JobSync<'a> {
         if indexes.is_empty() {
             return Ok(());
         }
-        let builder = JobPodBuilder::new(&self.job.value);
+        let builder = JobPodBuilder::new(self.job.fields());
         let counts_failures = self.spec.backoff_limit_per_index.is_some();
         for index in indexes {
             if self.plan.is_full() {

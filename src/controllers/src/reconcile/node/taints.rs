@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::cache::object::Ready;
 use crate::reconcile::taint::{EFFECT, Standing};
-use crate::typed;
+use crate::typed::{self, Loaded, WholeObject, kind};
 
 const NO_SCHEDULE: &str = "NoSchedule";
 /// Conditions that keep new Pods away while they are true, with their taints.
@@ -22,10 +22,10 @@ const CONDITION_TAINTS: [(&str, &str); 4] = [
 type TaintId<'a> = (&'a str, &'a str);
 
 /// Sets the taints that follow from the node's state, and leaves all others as they are.
-pub(super) fn sync_taints(node: &mut Value, ready: Ready, standing: Standing, now: Timestamp) {
-    let wanted = list_wanted(node, ready, standing);
-    let is_cordoned = typed::Node(node).unschedulable();
-    let before = typed::Node(node).taints();
+pub(super) fn sync_taints(node: &mut Loaded<kind::Node>, ready: Ready, standing: Standing, now: Timestamp) {
+    let wanted = list_wanted(node.fields(), ready, standing);
+    let is_cordoned = node.fields().unschedulable();
+    let before = node.fields().taints();
 
     // When a node changes between unreachable and not ready, the grace period is not started again.
     let lost = before.iter().find(|taint| matches!(identify(taint), (TAINT_NOT_READY | TAINT_UNREACHABLE, EFFECT)));
@@ -45,7 +45,7 @@ pub(super) fn sync_taints(node: &mut Value, ready: Ready, standing: Standing, no
     }
 
     if taints != before {
-        field::set_or_remove(node, &["spec", "taints"], (!taints.is_empty()).then(|| taints.into()));
+        field::set_or_remove(&mut node.value, &["spec", "taints"], (!taints.is_empty()).then(|| taints.into()));
     }
 }
 
@@ -60,7 +60,7 @@ pub(super) fn date_taints(node: &mut Value, find_time: impl Fn(&str) -> Timestam
     }
 }
 
-fn list_wanted(node: &Value, ready: Ready, standing: Standing) -> Vec<TaintId<'static>> {
+fn list_wanted(node: typed::Node<'_>, ready: Ready, standing: Standing) -> Vec<TaintId<'static>> {
     let unavailable = match ready {
         Ready::Yes => None,
         Ready::Registered | Ready::No => Some(TAINT_NOT_READY),
@@ -75,11 +75,11 @@ fn list_wanted(node: &Value, ready: Ready, standing: Standing) -> Vec<TaintId<'s
         }
     }
     for (kind, key) in CONDITION_TAINTS {
-        if condition::is_true(node, kind) {
+        if condition::is_true(node.json(), kind) {
             wanted.push((key, NO_SCHEDULE));
         }
     }
-    if typed::Node(node).unschedulable() {
+    if node.unschedulable() {
         wanted.push((TAINT_UNSCHEDULABLE, NO_SCHEDULE));
     }
     wanted

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::cache::object::{Labels, Object, Phase};
 use crate::cache::tally::{Tally, add};
 use crate::plan::Plan;
-use crate::typed;
+use crate::typed::{self, WholeObject};
 use crate::view::View;
 
 /// A failed Pod delays new ones only for this long after its creation.
@@ -44,8 +44,13 @@ pub(super) struct Counts {
 
 impl Counts {
     /// Those that were kept for the set, or new ones.
-    pub(super) fn take(view: &View<'_>, object: &Object, set: &Value, selector: &LabelSelector) -> Box<Self> {
-        let labels = typed::ReplicaSet(set).template_labels().into_iter().flatten();
+    pub(super) fn take(
+        view: &View<'_>,
+        object: &Object,
+        set: typed::AnyReplicaSet<'_>,
+        selector: &LabelSelector,
+    ) -> Box<Self> {
+        let labels = set.template_labels().into_iter().flatten();
         let template: Labels =
             labels.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect();
         if let Some(kept) = view.cluster.tallies.take::<Self>(&object.key)
@@ -105,8 +110,8 @@ impl Counts {
         Some(newest.plus_secs(1 << doublings)).filter(|end| *end > now)
     }
 
-    pub(super) fn status(&self, set: &Value, now: Timestamp, plan: &mut Plan) -> Value {
-        let wait = u64::try_from(typed::ReplicaSet(set).min_ready_seconds().unwrap_or_default()).unwrap_or_default();
+    pub(super) fn status(&self, set: typed::AnyReplicaSet<'_>, now: Timestamp, plan: &mut Plan) -> Value {
+        let wait = u64::try_from(set.min_ready_seconds().unwrap_or_default()).unwrap_or_default();
         let mut available = self.ready;
         let newest_first = self.ready_since.iter().rev();
         for (since, count) in newest_first.take_while(|(since, _)| wait > 0 && since.plus_secs(wait) > now) {
@@ -121,9 +126,9 @@ impl Counts {
                 field::set(&mut status, &[name], json!(count));
             }
         }
-        let generation = typed::Metadata(set).generation_json().cloned();
+        let generation = typed::Metadata(set.json()).generation_json().cloned();
         field::set_or_remove(&mut status, &["observedGeneration"], generation);
-        field::keep(&mut status, typed::ReplicaSet(set).status(), &["conditions"]);
+        field::keep(&mut status, set.status(), &["conditions"]);
         status
     }
 }

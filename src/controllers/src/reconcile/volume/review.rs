@@ -8,7 +8,7 @@ use quilt_values::volumes::{REVIEWED_IN_EPOCH, awaits_review};
 use super::build_claim_key;
 use crate::cache::object::Object;
 use crate::plan::{EventType, ObjectReference, Plan};
-use crate::typed;
+use crate::typed::{Loaded, kind};
 use crate::view::{LoadError, View};
 
 /// A claim with more owners than this, counting those of its owners, is taken to be doomed.
@@ -25,10 +25,10 @@ pub(super) fn is_due(view: &View<'_>, volume: &StoredObject) -> Result<bool, Loa
     Ok(record.is_some_and(|record| awaits_review(&volume.value, record.create_revision, view.settings.epoch)))
 }
 
-pub(super) fn review_volume(view: &View<'_>, mut volume: StoredObject) -> Result<Plan, LoadError> {
+pub(super) fn review_volume(view: &View<'_>, mut volume: Loaded<kind::PersistentVolume>) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
 
-    let is_deleted = typed::PersistentVolume(&volume.value).persistent_volume_reclaim_policy() == "Delete";
+    let is_deleted = volume.fields().persistent_volume_reclaim_policy() == "Delete";
     if is_deleted && is_doomed(view, &volume)? {
         field::set(&mut volume.value, &["spec", "persistentVolumeReclaimPolicy"], "Retain");
         let regarding = ObjectReference::of("v1", "PersistentVolume", &volume.value);
@@ -41,20 +41,20 @@ pub(super) fn review_volume(view: &View<'_>, mut volume: StoredObject) -> Result
 }
 
 /// Whether the volume has lost its claim, or will lose it without any further request.
-fn is_doomed(view: &View<'_>, volume: &StoredObject) -> Result<bool, LoadError> {
+fn is_doomed(view: &View<'_>, volume: &Loaded<kind::PersistentVolume>) -> Result<bool, LoadError> {
     if volume.is_terminating() {
         return Ok(true);
     }
 
-    let holder = typed::PersistentVolume(&volume.value).claim_ref_uid();
+    let holder = volume.fields().claim_ref_uid();
     if holder.is_empty() {
         return Ok(false);
     }
 
     let claim = build_claim_key(view, volume).and_then(|key| view.cluster.get(&key));
     let Some(claim) = claim.filter(|claim| claim.uid == holder) else { return Ok(true) };
-    let Some(stored) = view.load(&claim.key)? else { return Ok(true) };
-    let has_another = !["", volume.name()].contains(&typed::Claim(&stored.value).volume_name());
+    let Some(stored) = view.load_as::<kind::Claim>(&claim.key)? else { return Ok(true) };
+    let has_another = !["", volume.name()].contains(&stored.fields().volume_name());
 
     Ok(has_another
         || view.cluster.is_terminating(claim.namespace())
@@ -94,12 +94,12 @@ fn is_scaled_away(view: &View<'_>, claim: &Object) -> Result<bool, LoadError> {
         let Some(key) = view.cluster.key("apps", "statefulsets", claim.namespace(), &prefix[hyphen + 1..]) else {
             continue;
         };
-        let Some(set) = view.load(&key)? else { continue };
+        let Some(set) = view.load_as::<kind::StatefulSet>(&key)? else { continue };
 
         let first = field::int(&set.value, &["spec", "ordinals", "start"]).unwrap_or(0);
         let replicas = field::int(&set.value, &["spec", "replicas"]).unwrap_or(1);
         let is_wanted = (first..first.saturating_add(replicas)).contains(&ordinal);
-        if !is_wanted && typed::StatefulSet(&set.value).when_scaled() == "Delete" {
+        if !is_wanted && set.fields().when_scaled() == "Delete" {
             return Ok(true);
         }
     }
