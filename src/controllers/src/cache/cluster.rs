@@ -21,7 +21,7 @@ use crate::cache::tally::Tallies;
 
 type Keys = BTreeSet<Arc<Key>>;
 
-/// Looking up one Pod takes at least as long as scanning this many.
+/// Looking up one Pod by its key takes at least as long as scanning this many Pods.
 const SCANNED_PER_LOOKUP: usize = 4;
 
 /// The cached objects of one cluster, as of one revision.
@@ -32,7 +32,8 @@ pub struct Cluster {
     objects: BTreeMap<Arc<Key>, Arc<Object>>,
     by_owner: HashMap<String, Keys>,
     by_node: HashMap<String, Keys>,
-    /// Holds clones of the keys of `objects`, which stay the same through all versions of a Pod.
+    /// Pods by label. It holds clones of the `Arc`s that are the keys of `objects`, which stay the same through all
+    /// versions of a Pod.
     by_label: LabelIndex,
     /// Definitions by group and kind.
     by_kind: HashMap<(String, String), Keys>,
@@ -52,7 +53,7 @@ pub struct Change {
 }
 
 impl Change {
-    /// The versions before and after.
+    /// Returns the versions before and after the change, as far as they exist.
     pub fn versions(&self) -> impl Iterator<Item = &Arc<Object>> {
         self.before.iter().chain(self.after.iter())
     }
@@ -75,23 +76,28 @@ impl Cluster {
         self.revision
     }
 
-    /// To be called once every change up to `revision` is included.
+    /// Notes that every change up to `revision` is included.
     pub fn advance_to(&mut self, revision: Revision) {
         self.revision = self.revision.max(revision);
     }
 
+    /// Adds or replaces an object, and updates the indexes.
     pub fn put(&mut self, mut object: Object) -> Change {
         let (handle, known) = self.objects.get_key_value(&object.key).unzip();
         let handle = Arc::clone(handle.unwrap_or(&object.handle));
+
+        // Equal labels and owners share their memory with the previous version, or else with a sibling.
         let sibling = || self.objects.get(self.by_owner.get(&object.owners.first()?.uid)?.first()?);
         if let Some(similar) = known.or_else(sibling) {
             object.share(similar);
         }
+
         let key = object.key.clone();
         let object = Arc::new(object);
         let before = self.objects.insert(Arc::clone(&handle), Arc::clone(&object));
+
         match before.as_deref().map(|before| (before, before.pod().zip(object.pod()))) {
-            // Most changes are those of a Pod's status, or its binding.
+            // Most changes concern a Pod's status or its binding, which leaves the other indexes as they are.
             Some((before, Some((old, new)))) if before.owners == object.owners && before.labels == object.labels => {
                 if old.node != new.node {
                     remove_from_index(&mut self.by_node, old.node.as_str(), &key);
@@ -104,6 +110,7 @@ impl Cluster {
             }
             None => self.index(&handle, &object),
         }
+
         let change = Change { key, before, after: Some(object) };
         self.count_change(&change);
         change
@@ -115,6 +122,7 @@ impl Cluster {
             self.unindex(handle, before);
             self.failures.forget_owner(&before.uid);
         }
+
         let change = Change { key: key.clone(), before: before.map(|(_, object)| object), after: None };
         self.count_change(&change);
         change
@@ -171,7 +179,7 @@ impl Cluster {
         self.objects.values()
     }
 
-    /// The cached objects after a key, or all.
+    /// Returns the cached objects after a key, or all of them.
     pub fn after(&self, key: Option<&Key>) -> impl Iterator<Item = &Arc<Object>> + use<'_> {
         let from = key.map_or(Bound::Unbounded, Bound::Excluded);
         self.objects.range::<Key, _>((from, Bound::Unbounded)).map(|(_, object)| object)
@@ -243,13 +251,16 @@ impl Cluster {
     #[must_use]
     pub fn pods_matching(&self, namespace: &str, selector: &LabelSelector) -> Vec<&Arc<Object>> {
         let limit = self.objects.len() / SCANNED_PER_LOOKUP;
-        if let Some(keys) = selector.pinned().and_then(|label| self.by_label.find_pods(namespace, label, limit)) {
+        if let Some(keys) =
+            selector.pinned().and_then(|(label, value)| self.by_label.find_pods(namespace, label, value, limit))
+        {
             return keys
                 .into_iter()
                 .filter_map(|key| self.objects.get(key))
                 .filter(|object| selector.matches_labels(&object.labels))
                 .collect();
         }
+
         self.resource("", "pods", namespace).filter(|object| selector.matches_labels(&object.labels)).collect()
     }
 
@@ -288,7 +299,7 @@ impl Cluster {
         key.and_then(|key| self.get(&key)).is_some_and(|namespace| namespace.deletion.is_some())
     }
 
-    /// Where an owner of `object` is stored: in the object's own namespace, or in none.
+    /// Returns the key of an owner of `object`, which is in the object's own namespace or in none.
     ///
     /// # Errors
     /// The reference cannot be followed. That does not say whether the owner exists.
@@ -301,6 +312,7 @@ impl Cluster {
             let definition = self.served_definition(group, version, &owner.kind).ok_or(Unresolvable::UnknownKind)?;
             (group, definition.names.plural.as_str(), definition.scope)
         };
+
         let namespace = match scope {
             Scope::Cluster => "",
             Scope::Namespaced if object.namespace().is_empty() => return Err(Unresolvable::NamespacedOwner),
@@ -336,7 +348,8 @@ fn remove_from_index<K: Borrow<Q> + Hash + Eq, Q: Hash + Eq + ?Sized>(
     }
 }
 
-/// The lowest possible key under a prefix: the missing parts are empty.
+/// Returns the lowest possible key under a prefix. A key has five parts, each ended by a zero byte, and the missing
+/// parts are empty.
 fn lowest_key(prefix: &Bytes) -> Bytes {
     let parts = prefix.iter().filter(|byte| **byte == 0).count();
     let mut bytes = prefix.to_vec();

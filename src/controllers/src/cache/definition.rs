@@ -1,5 +1,5 @@
-//! [`Definition`]: the part of a `CustomResourceDefinition` that controllers cache. It has no schemas, which may be one
-//! megabyte large each.
+//! [`Definition`]: the part of a `CustomResourceDefinition` that controllers cache. It leaves out the schemas, which
+//! may take a megabyte each.
 
 use quilt_objects::kinds::Scope;
 use quilt_objects::rules::custom::ca_bundle;
@@ -62,7 +62,7 @@ pub struct Version {
     pub subresources: Value,
 }
 
-/// A null is the same as an absent field.
+/// Deserializes a null like an absent field.
 fn or_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(from: D) -> Result<T, D::Error> {
     Ok(Option::deserialize(from)?.unwrap_or_default())
 }
@@ -120,6 +120,7 @@ impl Definition {
         let accepted = status.map_or_else(|| Ok(RawStatus::default()), |status| serde_json::from_str(status.get()))?;
         let status: Value = status.map_or(Ok(Value::Null), |status| serde_json::from_str(status.get()))?;
         let ca_bundle = conversion.webhook.client_config.ca_bundle;
+
         Ok(Self {
             has_valid_ca_bundle: ca_bundle.is_empty() || ca_bundle::certificates(&ca_bundle).is_ok(),
             group,
@@ -132,13 +133,13 @@ impl Definition {
         })
     }
 
-    /// Whether its objects are served. An established definition stays so until it is deleted.
+    /// Whether the definition's objects are served. An established definition stays so until it is deleted.
     #[must_use]
     pub fn is_established(&self) -> bool {
         condition::is_true(&self.outline, "Established")
     }
 
-    /// Since when its objects are served, if that is known.
+    /// Returns since when the definition's objects are served, if that is known.
     #[must_use]
     pub fn established_at(&self) -> Option<Timestamp> {
         let established = condition::get(&self.outline, "Established")?;
@@ -156,7 +157,7 @@ impl Definition {
         self.versions.iter().find(|version| version.storage).map(|version| version.name.as_str())
     }
 
-    /// Whether both serve the same versions of the same kind.
+    /// Whether both definitions serve the same versions of the same kind.
     #[must_use]
     pub fn serves_the_same(&self, other: &Self) -> bool {
         self.is_established() == other.is_established()

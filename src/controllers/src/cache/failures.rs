@@ -11,7 +11,7 @@ use quilt_values::timestamp::Timestamp;
 
 /// Every back-off has reached its limit after this many failures.
 const KEPT_MAX: usize = 12;
-/// A place without a failure for this long begins its back-off again.
+/// A place, such as a node, without a failure for this long begins its back-off again.
 const QUIET_SECS: u64 = 1800;
 
 #[derive(Clone)]
@@ -42,6 +42,7 @@ impl Failures {
             failures.sort_by_key(|failure| failure.at);
             failures.drain(..failures.len().saturating_sub(KEPT_MAX));
         }
+
         failures.iter().position(|known| known.pod_uid == pod_uid).unwrap_or(KEPT_MAX)
     }
 

@@ -10,7 +10,7 @@ use std::sync::{Arc, LazyLock};
 use quilt_proto::Key;
 use quilt_values::labels::Labels;
 
-/// Its seed is secret, so that nobody can choose labels with the same hash.
+/// The hasher of labels. Its seed is secret, so that no client can choose labels whose hashes collide.
 static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
 /// The keys of Pods by the hash of namespace, label and value.
@@ -53,7 +53,7 @@ impl LabelIndex {
         }
     }
 
-    /// `key` must be a clone of the `Arc` that was added.
+    /// Removes a Pod from the index. `key` must be a clone of the `Arc` that was added.
     pub(crate) fn remove_pod(&mut self, key: &Arc<Key>, labels: &Labels) {
         let namespace = key.parts().namespace;
         let pod = ByAddress(Arc::clone(key));
@@ -67,12 +67,14 @@ impl LabelIndex {
         }
     }
 
-    /// Returns the sorted keys of the Pods of `namespace` that may have this label, or `None` if they are more than `limit`.
-    pub(crate) fn find_pods(&self, namespace: &str, (label, value): (&str, &str), limit: usize) -> Option<Vec<&Key>> {
+    /// Returns the sorted keys of the Pods of `namespace` that may have this label, or `None` if they are more than
+    /// `limit`. Labels with the same hash are not distinguished.
+    pub(crate) fn find_pods(&self, namespace: &str, label: &str, value: &str, limit: usize) -> Option<Vec<&Key>> {
         let pods = self.0.get(&hash_label(namespace, label, value));
         if pods.is_some_and(|pods| pods.len() > limit) {
             return None;
         }
+
         let keys = pods.into_iter().flatten().map(|pod| &*pod.0);
         let mut keys: Vec<&Key> = keys.filter(|key| key.parts().namespace == namespace).collect();
         keys.sort_unstable();
@@ -103,12 +105,14 @@ mod tests {
                 let rare = rng.below(8).to_string();
                 let common = rng.below(2).to_string();
                 let pod = json!({"metadata": {"labels": {"rare": rare, "common": common}}}).to_string();
+
                 if rng.percent(20) {
                     cluster.remove(&key);
                 } else {
                     // Versions that are read out of order may have their keys at different addresses.
                     cluster.put(Object::read(&key, Revision::new(rng.draw() % 100), pod.as_bytes()).expect("a Pod"));
                 }
+
                 for text in [format!("rare={rare}"), format!("common={common}"), format!("rare={rare},common!=0")] {
                     let selector = LabelSelector::parse(&text).expect("valid");
                     let scanned = cluster.resource("", "pods", namespace);
@@ -117,6 +121,7 @@ mod tests {
                     assert!(found.iter().map(|pod| &pod.key).eq(scanned), "seed {seed}: {text}");
                 }
             }
+
             let keys: Vec<Key> = cluster.all().map(|pod| pod.key.clone()).collect();
             for key in &keys {
                 cluster.remove(key);

@@ -1,4 +1,5 @@
-//! What every replica caches of a cluster: a few fields of each object that controllers act on, and indexes over them.
+//! The cache that every replica keeps of a cluster: a few fields of each object that controllers act on, and indexes
+//! over them.
 //!
 //! - `object.rs` has the cached form of one object, and `definition.rs` that of a `CustomResourceDefinition`.
 //! - `cluster.rs` holds the objects of one cluster, and finds them by key, owner, node, label and kind.

@@ -1,5 +1,5 @@
-//! [`Object`]: what controllers cache of one object. A few dozen fields, read from the stored bytes without building a
-//! document; the whole object is loaded from the replica when a plan needs to change it.
+//! [`Object`]: the part of one object that controllers cache. It has a few dozen fields, which are read from the stored
+//! bytes without building a document. The whole object is loaded from the replica when a plan needs to change it.
 
 mod read;
 
@@ -19,12 +19,12 @@ use crate::cache::definition::Definition;
 
 #[derive(Clone, Debug)]
 pub struct Object {
-    /// For a Pod or a Node, the one in `facts`.
+    /// The metadata. A Pod or a Node shares this summary with `facts`.
     summary: Arc<Summary<dyn Debug + Send + Sync>>,
     pub facts: Facts,
     /// The size of the whole object.
     pub(crate) stored_bytes: usize,
-    /// Whether it is a Pod whose text mentions the condition `DisruptionTarget`.
+    /// Whether the object is a Pod whose text mentions the condition `DisruptionTarget`.
     pub(crate) may_be_disrupted: bool,
 }
 
@@ -36,7 +36,7 @@ impl Deref for Object {
     }
 }
 
-/// What is cached besides metadata, by kind.
+/// The fields that are cached besides the metadata, by kind.
 #[derive(Clone, Debug)]
 pub enum Facts {
     Plain,
@@ -48,10 +48,10 @@ pub enum Facts {
     Definition(Box<Definition>),
     Priority(Box<Class>),
     Quota(Box<QuotaFacts>),
-    /// The selectors of a ClusterRole that gathers the rules of others.
+    /// The selectors of an aggregated ClusterRole, which gathers the rules of other roles.
     Gathers(Vec<LabelSelector>),
     Claim {
-        /// The PersistentVolume that it has or asks for; empty for none.
+        /// The PersistentVolume that the claim has or asks for; empty for none.
         volume: Box<str>,
         is_bound: bool,
     },
@@ -61,13 +61,13 @@ pub enum Facts {
 
 #[derive(Clone, Debug)]
 pub struct VolumeFacts {
-    /// The claim that it is bound to or reserved for.
+    /// The claim that the volume is bound to or reserved for.
     pub claim: Option<Key>,
-    /// Empty if no claim has had it yet.
+    /// The uid of that claim; empty if no claim has had the volume yet.
     pub claim_uid: String,
-    /// Its driver and its handle.
+    /// The volume's CSI driver and its handle.
     pub csi: Option<(String, String)>,
-    /// Several nodes can use it at once.
+    /// Several nodes can use the volume at once.
     pub is_shared: bool,
 }
 
@@ -76,16 +76,16 @@ pub struct AttachmentFacts {
     pub node: String,
     pub volume: String,
     pub is_attached: bool,
-    /// Why the driver has not attached it; empty if it has not failed.
+    /// Why the driver has not attached the volume; empty if it has not failed.
     pub error: String,
 }
 
 #[derive(Clone, Debug)]
 pub struct ServiceFacts {
     pub selector: Option<LabelSelector>,
-    /// If it has the type `LoadBalancer`, and no class.
+    /// The facts of a Service with the type `LoadBalancer` and no `loadBalancerClass`.
     pub balancer: Option<Balancer>,
-    /// Its hints depend on all nodes.
+    /// The Service has the topology mode `Auto`, so its hints depend on all nodes.
     pub has_zone_shares: bool,
 }
 
@@ -93,7 +93,7 @@ pub struct ServiceFacts {
 pub struct Balancer {
     /// `externalTrafficPolicy` is `Local`.
     pub is_local: bool,
-    /// It has the condition of the controller of load balancers.
+    /// The Service has the condition of the controller of load balancers.
     pub is_managed: bool,
 }
 
@@ -136,7 +136,7 @@ impl Object {
         }
     }
 
-    /// This Pod, as the subject of an Event.
+    /// Returns this Pod as the subject of an Event.
     #[must_use]
     pub fn reference(&self) -> ObjectReference {
         ObjectReference::pod(self.namespace(), self.name(), &self.uid)
@@ -159,7 +159,8 @@ impl Object {
         self.pod().is_some_and(|pod| pod.claims.iter().any(|claim| **claim == *name))
     }
 
-    /// Uses the memory of another object for what is the same in both. Pods and Nodes do already.
+    /// Shares the memory of metadata that is equal in another object. The summaries of Pods and Nodes are shared
+    /// already.
     pub(crate) fn share(&mut self, other: &Self) {
         if let Some(summary) = Arc::get_mut(&mut self.summary) {
             summary.meta.share(other);
@@ -167,14 +168,16 @@ impl Object {
     }
 }
 
-/// The selector of a controller; `None`, which selects nothing, when it is absent or malformed.
+/// Parses the selector of a workload or a budget. Returns `None`, which selects nothing, when it is absent or
+/// malformed.
 #[must_use]
 pub fn label_selector(selector: Option<&Value>) -> Option<LabelSelector> {
     let selector = selector.filter(|selector| selector.is_object())?;
     LabelSelector::from_object(Some(selector)).ok()
 }
 
-/// A Service's selector, a plain map; `None`, which selects nothing, when it is absent or empty.
+/// Parses a Service's selector, which is a plain map. Returns `None`, which selects nothing, when it is absent or
+/// empty.
 #[must_use]
 pub fn map_selector(map: Option<&Value>) -> Option<LabelSelector> {
     let map = map?.as_object().filter(|map| !map.is_empty())?;

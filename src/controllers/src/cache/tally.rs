@@ -1,5 +1,5 @@
-//! [`Tallies`]: what controllers remember of many Pods between two reconciles, so that one changed Pod costs the same
-//! however many others there are.
+//! [`Tallies`]: counts over many Pods that controllers keep between two reconciles, so that one changed Pod costs the
+//! same however many others there are.
 //!
 //! A tally follows from the cached objects alone. A controller that finds none, as after a change of the leader, makes it
 //! by noting each Pod, with the code that also notes changes.
@@ -20,26 +20,26 @@ use crate::cache::object::{Object, Ready};
 use crate::cache::{Change, Cluster, markers};
 
 const ZONE: &str = "topology.kubernetes.io/zone";
-/// Fewer Pods are counted anew each time. Tests have few Pods, and are to use tallies.
+/// A tally of fewer Pods is not kept, but counted anew each time. Tests have few Pods, and are to use tallies.
 pub(crate) const PODS_MIN: usize = if cfg!(test) { 2 } else { 32 };
 /// A Pod is in this many tallies at most, on average over the cached objects. That bounds their memory.
 const TALLIES_PER_OBJECT: usize = 8;
 
-/// Something that is derived from Pods of one namespace.
+/// A result that is derived from the Pods of one namespace, and updated for each changed Pod.
 pub(crate) trait Tally: Any + Send {
-    /// Notes that a version of a Pod has come (`by` is 1) or gone (-1). It may be any Pod of the namespace. `is_ready` is
-    /// what `View::is_ready` says of it meanwhile.
+    /// Notes that a version of a Pod has come (`by` is 1) or gone (-1). It may be any Pod of the namespace. `is_ready`
+    /// is the result of `View::is_ready` for that version.
     fn note(&mut self, pod: &Object, is_ready: bool, by: isize);
 }
 
-/// Those of one cluster, each under the key of the object that it is for.
+/// The tallies of one cluster, each under the key of the object that it is for.
 #[derive(Default)]
 pub(crate) struct Tallies(Mutex<Kept>);
 
 #[derive(Default)]
 struct Kept {
     by_namespace: HashMap<String, HashMap<Key, Entry>>,
-    /// Of all entries.
+    /// The number of Pods in all entries.
     pods: usize,
     /// The number of cached objects.
     objects: usize,
@@ -65,7 +65,8 @@ impl fmt::Debug for Tallies {
 }
 
 impl Tallies {
-    /// Takes the tally for `key` out. To be put back with [`Tallies::keep`] before the cluster changes, or never.
+    /// Takes the tally for `key` out. The caller puts it back with [`Tallies::keep`] before the cluster changes, or
+    /// never.
     pub(crate) fn take<T: Tally>(&self, key: &Key) -> Option<Box<T>> {
         let tally: Box<dyn Any> = self.0.lock().remove(key)?;
         tally.downcast().ok()
@@ -92,10 +93,11 @@ impl Tallies {
     /// Drops all tallies. Controllers make those that they need again.
     pub(crate) fn clear(&self) {
         let mut kept = self.0.lock();
-        (kept.by_namespace, kept.pods) = (HashMap::new(), 0);
+        kept.by_namespace = HashMap::new();
+        kept.pods = 0;
     }
 
-    /// The dependents of the owner `uid` whose deletion waits for garbage collection.
+    /// Returns the dependents of the owner `uid` whose deletion waits for garbage collection.
     pub(crate) fn finalizing(&self, uid: &str) -> Vec<Key> {
         self.0.lock().finalizing.get(uid).into_iter().flatten().cloned().collect()
     }
@@ -105,15 +107,21 @@ impl Tallies {
         self.0.lock().orphans.note_pod(pod, now_ms)
     }
 
-    /// Notes a change that `cluster` has already.
+    /// Updates all tallies for a change that `cluster` already includes.
     pub(crate) fn note(&self, cluster: &Cluster, change: &Change) {
         let mut kept = self.0.lock();
         let before = change.before.as_deref();
         let after = change.after.as_deref();
+
         kept.objects = (kept.objects + usize::from(after.is_some())).saturating_sub(usize::from(before.is_some()));
         kept.note_finalizing(before, after);
         kept.orphans.note_change(cluster, change);
-        let Some(object) = after.or(before).filter(|_| !kept.by_namespace.is_empty()) else { return };
+
+        if kept.by_namespace.is_empty() {
+            return;
+        }
+
+        let Some(object) = after.or(before) else { return };
         if object.pod().is_some() {
             for (pod, by) in [(before, -1), (after, 1)] {
                 let Some(pod) = pod else { continue };
@@ -125,6 +133,7 @@ impl Tallies {
             }
         } else if object.node().is_some() {
             if node_traits(before) != node_traits(after) {
+                // Each Pod leaves the tallies with the node's old state, and enters them with the new one.
                 for pod in cluster.on_node(object.name()) {
                     kept.note_pod(pod, || is_available(before), -1);
                     kept.note_pod(pod, || is_available(after), 1);
@@ -151,7 +160,9 @@ impl Kept {
     fn note_pod(&mut self, pod: &Object, has_available_node: impl FnOnce() -> bool, by: isize) {
         let Some(entries) = self.by_namespace.get_mut(pod.namespace()) else { return };
         let is_ready = pod.pod().is_some_and(|facts| facts.ready_since.is_some()) && has_available_node();
-        entries.values_mut().for_each(|entry| entry.tally.note(pod, is_ready, by));
+        for entry in entries.values_mut() {
+            entry.tally.note(pod, is_ready, by);
+        }
     }
 
     fn note_finalizing(&mut self, before: Option<&Object>, after: Option<&Object>) {
@@ -165,6 +176,7 @@ impl Kept {
                 }
             }
         }
+
         if let Some(after) = after.filter(is_finalizing) {
             for owner in after.owners.iter() {
                 self.finalizing.entry(owner.uid.clone()).or_default().insert(after.key.clone());
@@ -173,8 +185,8 @@ impl Kept {
     }
 }
 
-/// Whether the Pods of a node are as ready as they say. That holds while a Node is missing, and for a kubelet that is not
-/// ready, because it still reports on each Pod.
+/// Whether the readiness that the Pods of a node report can be trusted. It can also while the Node is missing, and for
+/// a kubelet that is not ready, because that still reports on each Pod.
 pub(crate) fn is_available(node: Option<&Object>) -> bool {
     let Some(node) = node else { return true };
     match node.node().map(|facts| facts.ready) {
@@ -184,12 +196,12 @@ pub(crate) fn is_available(node: Option<&Object>) -> bool {
     }
 }
 
-/// Empty if the node has none.
+/// Returns the zone of a node, which is empty if it has none.
 pub(crate) fn zone(node: &Object) -> &str {
     node.labels.get(ZONE).map_or("", String::as_str)
 }
 
-/// All of a node that a tally may depend on.
+/// Returns the properties of a node that a tally may depend on.
 fn node_traits(node: Option<&Object>) -> (bool, Option<&str>) {
     (is_available(node), node.map(zone))
 }

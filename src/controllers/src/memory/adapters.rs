@@ -1,5 +1,6 @@
-//! [`Adapters`]: what the servers of custom and external metrics have answered the autoscalers of one cluster. A reconcile
-//! never waits for them: it asks, and looks again a moment later.
+//! [`Adapters`]: the requests of one cluster's autoscalers to metrics adapters, which are the servers of custom and
+//! external metrics, and their answers. A reconcile never waits for an adapter: it asks, and looks again a moment
+//! later.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use serde_json::Value;
 /// How long an answer can be used after its request, and how long a request stays queued after an autoscaler has last asked
 /// for it. That is long enough for an autoscaler that has given up waiting to begin its next evaluation.
 const KEPT_MS: u64 = 30_000;
-/// Requests of one cluster to one API at a time.
+/// Most requests of one cluster to one API at a time.
 const ASKED_MAX: usize = 32;
 /// No further request joins the queue of an API once its paths are this long together. That is about 3,000 requests.
 const QUEUED_BYTES_MAX: usize = 256 << 10;
@@ -29,7 +30,7 @@ const SWEEP_MS: u64 = 1_000;
 
 /// A list of values, or a text for the user.
 pub type Answer = Result<Value, String>;
-/// What is kept of an answer: the name of each described object, with its value in thousandths.
+/// The part of an answer that is kept: the name of each described object, with its value in thousandths.
 type Values = Result<Vec<(String, i128)>, String>;
 
 /// Starts a request, given a cluster, an API group and a path below its version. The request goes on without being polled,
@@ -50,7 +51,7 @@ struct Requests {
     pending: HashMap<String, u64>,
     queued: VecDeque<String>,
     queued_bytes: usize,
-    /// Each with the time at which it was sent.
+    /// The requests in flight, each with its path and the time at which it was sent.
     asked: Vec<(String, u64, BoxFuture<'static, Answer>)>,
     answers: HashMap<String, Reading>,
     kept_bytes: usize,
@@ -58,15 +59,16 @@ struct Requests {
     swept_ms: u64,
 }
 
+/// An answer that is kept.
 struct Reading {
     values: Arc<Values>,
     sent_ms: u64,
     arrived_ms: u64,
-    /// Its part of `kept_bytes`.
+    /// The answer's share of [`Requests::kept_bytes`].
     bytes: usize,
 }
 
-/// The times of an evaluation.
+/// The times of an autoscaler's evaluation, which decide whether it can use an answer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Times {
     pub(crate) now_ms: u64,
@@ -96,7 +98,7 @@ impl Adapters {
         Self { reader, groups: Mutex::default() }
     }
 
-    /// Returns `None` until the answer is there.
+    /// Returns the values at `path`. Until a usable answer is there, it requests one and returns `None`.
     pub(crate) fn read(&self, cluster: &str, group: &'static str, path: &str, times: Times) -> Option<Arc<Values>> {
         let Some(reader) = &self.reader else {
             let kind = group.split('.').next().unwrap_or_default();
@@ -152,7 +154,7 @@ impl Adapters {
 }
 
 impl Requests {
-    /// Collects the answers that have arrived, and removes what has expired.
+    /// Collects the answers that have arrived, and removes the requests and answers that have expired.
     fn update(&mut self, now_ms: u64) {
         self.collect_answers(now_ms);
 
@@ -248,6 +250,7 @@ fn parse_values(list: &Value) -> Values {
         let name = field::text_or_empty(item, &["describedObject", "name"]);
         values.push((name.to_owned(), i128::from(amount.milli_value())));
     }
+
     Ok(values)
 }
 

@@ -26,26 +26,26 @@ pub struct Heartbeats {
     table: Mutex<Table>,
 }
 
-/// What is known of nodes. Times are cluster time.
+/// The records of all nodes and clusters. Times are cluster time.
 #[derive(Debug, Default)]
 struct Table {
-    /// `None` while this replica does not lead.
+    /// When this replica became leader; `None` while it does not lead.
     leads_since_ms: Option<u64>,
-    /// `None` until this replica has led or has got a copy.
+    /// The times in which a leader has served; `None` until this replica has led or has got a copy.
     uptime: Option<Uptime>,
     clusters: HashMap<String, ClusterRecord>,
-    /// By cluster and name.
+    /// The nodes, by cluster and name.
     nodes: HashMap<(String, String), NodeRecord>,
-    /// Counts the changes of records. Each record has the number of its last one.
+    /// A counter of the changes of records. Each record has the number of its last change.
     version: u64,
     usage: UsageTable,
 }
 
 #[derive(Debug, Default)]
 struct ClusterRecord {
-    /// `None` before the first heartbeat.
+    /// The times without a heartbeat of any node; `None` before the first heartbeat.
     silences: Option<Silences>,
-    /// By zone, until when the brake has stopped evictions.
+    /// Until when the eviction brake has stopped evictions, by zone.
     stopped_until_ms: BTreeMap<String, u64>,
     version: u64,
 }
@@ -89,7 +89,8 @@ impl Table {
         record
     }
 
-    /// A node without a record has its whole timeout from the election on. `None` while this replica does not lead.
+    /// Returns when a node was last alive. One without a record has its whole timeout from the election on. Returns
+    /// `None` while this replica does not lead.
     fn alive_ms(&self, cluster: &str, node: &str) -> Option<u64> {
         let elected_ms = self.leads_since_ms?;
         Some(self.nodes.get(&(cluster.to_owned(), node.to_owned())).map_or(elected_ms, |record| record.alive_ms))
@@ -106,7 +107,7 @@ impl Heartbeats {
         if table.leads_since_ms.is_some() { Ok(table) } else { Err(HeartbeatError::NotLeading) }
     }
 
-    /// To be called when this replica becomes leader. Unless it has led before or has a copy, every node has its full
+    /// Notes that this replica has become leader. Unless it has led before or has a copy, every node has its full
     /// timeout from `cluster_ms` on.
     pub fn gained(&self, cluster_ms: u64) {
         let mut table = self.table.lock();
@@ -114,7 +115,7 @@ impl Heartbeats {
         table.uptime.get_or_insert_with(|| Uptime::new(cluster_ms)).end();
     }
 
-    /// To be called whenever a majority has confirmed this leader. The next `valid_ms` count against silent nodes.
+    /// Notes that a majority has confirmed this leader. The next `valid_ms` count against silent nodes.
     pub fn confirm(&self, cluster_ms: u64, valid_ms: u64) {
         if let Ok(mut table) = self.lock_as_leader()
             && let Some(uptime) = &mut table.uptime
@@ -123,12 +124,14 @@ impl Heartbeats {
         }
     }
 
-    /// To be called when this replica no longer leads.
+    /// Notes that this replica no longer leads.
     pub fn lost(&self) {
         let mut table = self.table.lock();
         table.leads_since_ms = None;
         table.usage = UsageTable::default();
-        table.nodes.values_mut().for_each(|record| record.beat_wall_ms = None);
+        for record in table.nodes.values_mut() {
+            record.beat_wall_ms = None;
+        }
     }
 
     /// Records a heartbeat of `node`.
@@ -159,6 +162,7 @@ impl Heartbeats {
         let mut table = self.table.lock();
         let assumed_ms = table.leads_since_ms.unwrap_or(now_ms);
         let Ok(record) = table.change_node((cluster.to_owned(), after.name().to_owned()), assumed_ms) else { return };
+
         // Every object seems new to an index that is being loaded.
         if after.revision.get() > record.revision && before.is_none_or(has_reported) {
             record.alive_ms = record.alive_ms.max(now_ms);
@@ -179,14 +183,16 @@ impl Heartbeats {
         }
     }
 
-    /// For how long leaders have served without a heartbeat of `node`. `None` while this replica does not lead.
+    /// Returns for how long leaders have served without a heartbeat of `node`, or `None` while this replica does not
+    /// lead.
     #[must_use]
     pub fn silence_ms(&self, cluster: &str, node: &str, cluster_ms: u64) -> Option<u64> {
         let table = self.table.lock();
         Some(table.served_ms(table.alive_ms(cluster, node)?, cluster_ms))
     }
 
-    /// As [`Heartbeats::silence_ms`], but only since all nodes of the cluster were last silent together.
+    /// Returns the silence of a node like [`Heartbeats::silence_ms`], but only since all nodes of the cluster were last
+    /// silent together.
     pub(crate) fn own_silence_ms(&self, cluster: &str, node: &str, timeout_ms: u64, cluster_ms: u64) -> u64 {
         let table = self.table.lock();
         let Some(alive_ms) = table.alive_ms(cluster, node) else { return 0 };
@@ -194,12 +200,13 @@ impl Heartbeats {
         table.served_ms(silences.map_or(alive_ms, |all| all.own_since_ms(alive_ms, timeout_ms, cluster_ms)), cluster_ms)
     }
 
-    /// For how long leaders have served between two times. 0 while this replica does not lead.
+    /// Returns for how long leaders have served between two times, or 0 while this replica does not lead.
     pub(crate) fn served_ms(&self, from_ms: u64, to_ms: u64) -> u64 {
         self.lock_as_leader().map_or(0, |table| table.served_ms(from_ms, to_ms))
     }
 
-    /// Until when the brake of this or an earlier leader has stopped the evictions in a zone. 0 if none has.
+    /// Returns until when the eviction brake of this or an earlier leader has stopped the evictions in a zone, or 0 if
+    /// none has.
     pub(crate) fn stopped_until_ms(&self, cluster: &str, zone: &str) -> u64 {
         self.table
             .lock()
@@ -209,7 +216,7 @@ impl Heartbeats {
             .unwrap_or(0)
     }
 
-    /// Replaces those times for all zones of a cluster.
+    /// Notes until when evictions were stopped, for all zones of a cluster.
     pub(crate) fn note_stops(&self, cluster: &str, until_ms: BTreeMap<String, u64>) {
         if let Ok(mut table) = self.lock_as_leader() {
             table.change_cluster(cluster).stopped_until_ms = until_ms;
@@ -252,9 +259,11 @@ impl Heartbeats {
         if self.table.lock().leads_since_ms.is_none() {
             return Err(HeartbeatError::NotLeading);
         }
+
         for NodeName { cluster, node } in &request.beat {
             self.beat(cluster, node, cluster_ms, wall_ms)?;
         }
+
         if let Ok(mut table) = self.lock_as_leader() {
             for report in &request.usage {
                 // A node that was removed meanwhile, or has no room in the table, has no usage either.
@@ -263,11 +272,12 @@ impl Heartbeats {
                 }
             }
         }
+
         let last = request.last.iter().map(|NodeName { cluster, node }| self.last_secs(cluster, node)).collect();
         Ok(HeartbeatsReply { last })
     }
 
-    /// What a Pod uses, as its node has reported it. `None` without a recent report.
+    /// Returns a Pod's usage as its node has reported it, or `None` without a recent report.
     #[must_use]
     pub fn usage_of_pod(&self, cluster: &str, node: &str, uid: &str, cluster_ms: u64) -> Option<Measured<PodUsage>> {
         self.table.lock().usage.pod(cluster, node, uid, cluster_ms)
@@ -293,17 +303,22 @@ mod tests {
         let node = |node: &str| NodeName { cluster: "c".into(), node: node.into() };
         let beat = HeartbeatsRequest { beat: vec![node("n")], ..HeartbeatsRequest::default() };
         assert!(matches!(table.answer(&beat, 5, 5), Err(HeartbeatError::NotLeading)));
+
         table.gained(1_000);
         table.confirm(1_000, 10_000);
         assert_eq!(table.silence_ms("c", "n", 3_000), Some(2_000));
+
         let reply = table.answer(&beat, 9_000, 1_767_866_400_000).expect("leads");
         assert_eq!(reply, HeartbeatsReply::default());
         assert_eq!(table.silence_ms("c", "n", 9_500), Some(500));
+
         let last = HeartbeatsRequest { last: vec![node("n"), node("x")], ..HeartbeatsRequest::default() };
         assert_eq!(table.answer(&last, 0, 0).expect("leads").last, [Some(1_767_866_400), None]);
+
         table.confirm(9_500, 10_000);
         table.lost();
         assert_eq!(table.silence_ms("c", "n", 9_500), None);
+
         table.gained(20_000);
         table.confirm(20_000, 10_000);
         assert_eq!(table.silence_ms("c", "n", 21_000), Some(1_500));

@@ -1,5 +1,6 @@
-//! Times that say nothing about a single node: those in which the control plane did not serve ([`Uptime`]), and those in
-//! which it heard no node of a cluster at all ([`Silences`]). All times are cluster time.
+//! The times in which a missing heartbeat says nothing about a single node: those in which the control plane did not
+//! serve ([`Uptime`]), and those in which it heard no node of a cluster at all ([`Silences`]). All times are cluster
+//! time.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -9,14 +10,14 @@ use serde::{Deserialize, Serialize};
 /// Most periods that either type remembers.
 const PERIODS_MAX: usize = 64;
 
-/// When a leader could have received heartbeats. That is only while it runs and a majority confirms it.
+/// The times in which a leader could have received heartbeats. That is only while it runs and a majority confirms it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Uptime {
-    /// Nothing before this counts.
+    /// The start of the uptime.
     pub(crate) since_ms: u64,
-    /// Nor anything after this, until the next confirmation.
+    /// The end of the uptime, until the next confirmation extends it.
     until_ms: u64,
-    /// The last confirmation.
+    /// The time of the last confirmation.
     confirmed_ms: u64,
     gaps: VecDeque<Range<u64>>,
 }
@@ -26,11 +27,12 @@ impl Uptime {
         Self { since_ms: now_ms, until_ms: now_ms, confirmed_ms: now_ms, gaps: VecDeque::new() }
     }
 
-    /// The leader serves now, and is taken to do so for `valid_ms`.
+    /// Notes that the leader serves now, and assumes that it does so for `valid_ms`.
     pub(crate) fn confirm(&mut self, now_ms: u64, valid_ms: u64) {
         if now_ms > self.until_ms {
             self.gaps.push_back(self.until_ms..now_ms);
         }
+
         if self.gaps.len() > PERIODS_MAX
             && let Some(oldest) = self.gaps.pop_front()
             && let Some(next) = self.gaps.front_mut()
@@ -38,16 +40,17 @@ impl Uptime {
             // The oldest gap moves up to the next one. That keeps their sum, and makes no time up to now count for more.
             next.start -= oldest.end - oldest.start;
         }
+
         self.confirmed_ms = self.confirmed_ms.max(now_ms);
         self.until_ms = self.until_ms.max(now_ms.saturating_add(valid_ms));
     }
 
-    /// The leadership has ended, at an unknown time after its last confirmation.
+    /// Notes that the leadership has ended, at an unknown time after its last confirmation.
     pub(crate) const fn end(&mut self) {
         self.until_ms = self.confirmed_ms;
     }
 
-    /// For how long it has served between two times.
+    /// Returns for how long leaders have served between two times.
     pub(crate) fn served_ms(&self, from_ms: u64, to_ms: u64) -> u64 {
         let from_ms = from_ms.max(self.since_ms);
         let to_ms = to_ms.min(self.until_ms);
@@ -60,7 +63,7 @@ impl Uptime {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Silences {
     heard_ms: u64,
-    /// Each is longer than all later ones, so the last one of any length is here.
+    /// A monotonic queue: each period is longer than all later ones, so it has the last silence of any minimum length.
     periods: VecDeque<Range<u64>>,
 }
 
@@ -74,6 +77,7 @@ impl Silences {
         while self.periods.back().is_some_and(|period| period.end - period.start <= length) {
             self.periods.pop_back();
         }
+
         // If there is no room, the shortest is the least important.
         if self.periods.len() < PERIODS_MAX {
             self.periods.push_back(self.heard_ms..now_ms);
@@ -81,15 +85,17 @@ impl Silences {
         self.heard_ms = now_ms;
     }
 
-    /// From when on the silence of a node is its own: its last heartbeat, or the end of a later silence of all nodes.
+    /// Returns from when on a node's silence is its own: its last heartbeat, or the end of a later silence of all
+    /// nodes.
     ///
-    /// Such a silence may be shorter than the timeout if it began together with that of the node. Otherwise it may not:
-    /// it could be the usual time between the heartbeats of the only other node.
+    /// A silence of all nodes counts even if it is shorter than the timeout, if it began together with the node's
+    /// silence. Otherwise it does not: it could be the usual time between the heartbeats of the only other node.
     pub(crate) fn own_since_ms(&self, alive_ms: u64, timeout_ms: u64, now_ms: u64) -> u64 {
         let counts = |period: &&Range<u64>| {
             let began_together = period.start <= alive_ms + timeout_ms / 2;
             period.end - period.start >= if began_together { timeout_ms / 2 } else { timeout_ms }
         };
+
         // After an outage of the control plane, the first heartbeat may still be to come.
         if now_ms >= self.heard_ms + timeout_ms {
             return now_ms;
@@ -108,8 +114,10 @@ mod tests {
         uptime.confirm(100, 20);
         uptime.confirm(110, 20);
         assert_eq!([115, 130, 500].map(|now| uptime.served_ms(0, now)), [15, 30, 30]);
+
         uptime.confirm(500, 20);
         assert_eq!([0, 120, 300, 505].map(|from| uptime.served_ms(from, 510)), [40, 20, 10, 5]);
+
         for now in (600..).step_by(100).take(2 * PERIODS_MAX) {
             uptime.confirm(now, 20);
         }
@@ -120,9 +128,12 @@ mod tests {
     fn a_silence_of_all_nodes_is_that_of_none() {
         let own_since = |heartbeats: &[u64]| {
             let mut silences = Silences::new(0);
-            heartbeats.iter().for_each(|at| silences.hear(*at));
+            for at in heartbeats {
+                silences.hear(*at);
+            }
             silences.own_since_ms(0, 40, silences.heard_ms)
         };
+
         assert_eq!(own_since(&[10, 20, 30, 40, 50]), 0);
         assert_eq!(own_since(&[5, 38, 48]), 38, "an outage that ended just before the timeout");
         assert_eq!(own_since(&[10, 20, 30, 60, 70]), 0, "the node was lost before a short one");

@@ -1,4 +1,5 @@
-//! [`ScalingHistory`]: what autoscalers have recommended and done, in the leader's memory. As in upstream, a new leader
+//! [`ScalingHistory`]: the recent recommendations and changes of autoscalers, in the leader's memory. As in Kubernetes,
+//! a new leader
 //! starts with the present number of replicas.
 //!
 //! A reconcile may be repeated or rejected, so it changes only a copy of its history. Its plan carries that copy as a
@@ -12,12 +13,12 @@ use quilt_values::label_selector::LabelSelector;
 
 use crate::memory::adapters::{Adapters, MetricReader};
 
-/// Longer than any stabilization window or period of a policy.
+/// The history is kept this long, which is longer than any stabilization window or period of a policy.
 const KEPT_MS: u64 = 3_600_000;
 
 #[derive(Default)]
 pub struct ScalingHistory {
-    /// By the key of the autoscaler.
+    /// The histories, by the key of their autoscaler.
     histories: Mutex<HashMap<Key, History>>,
     pub(crate) adapters: Adapters,
 }
@@ -35,7 +36,7 @@ pub(crate) struct History {
     pub(crate) waiting: Option<(u64, String)>,
     /// When the last evaluation has stopped waiting for an adapter, if it did.
     pub(crate) timed_out_ms: Option<u64>,
-    /// The replicas of the target at the last look, unless the autoscaler has changed them since.
+    /// The replicas of the target at the last evaluation, unless the autoscaler has changed them since.
     pub(crate) replicas: Option<i64>,
     /// When that number of replicas was first seen.
     pub(crate) scaled_ms: u64,
@@ -55,7 +56,7 @@ impl ScalingHistory {
         Self { histories: Mutex::default(), adapters: Adapters::new(reader) }
     }
 
-    /// Returns a copy of what still matters of an autoscaler's history.
+    /// Returns a copy of an autoscaler's history, without the entries that are too old to matter.
     pub(crate) fn copy_history(&self, key: &Key, now_ms: u64) -> History {
         let mut history = self.histories.lock().get(key).cloned().unwrap_or_default();
 
@@ -89,7 +90,7 @@ impl ScalingHistory {
 }
 
 impl History {
-    /// Notes the present number of replicas. Without earlier recommendations, it counts as one.
+    /// Notes the present number of replicas. Without earlier recommendations, that number counts as a recommendation.
     pub(crate) fn note_replicas(&mut self, replicas: i64, now_ms: u64) {
         if self.replicas != Some(replicas) {
             self.replicas = Some(replicas);

@@ -5,18 +5,18 @@ use std::collections::HashMap;
 
 use quilt_proto::usage::{Measured, NodeUsage, PodUsage, ReportedUsage, UsageReply, UsageRequest};
 
-/// Agents report every half minute. Older values say nothing about the present.
+/// A report is used for this long. Agents report every half minute, and older values say nothing about the present.
 const KEPT_MS: u64 = 90_000;
 /// Most containers in the table. The Pods of further nodes are left out.
 const CONTAINERS_MAX: usize = 1_000_000;
-/// Containers in one reply, which has to fit into a message between replicas.
+/// Most containers in one reply, which has to fit into a message between replicas.
 const REPLY_CONTAINERS_MAX: usize = 20_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct UsageTable {
-    /// By cluster, then by node.
+    /// The last reports, by cluster and then by node.
     clusters: HashMap<String, HashMap<String, Reported>>,
-    /// In all of them.
+    /// The number of containers in all reports.
     containers: usize,
 }
 
@@ -26,19 +26,21 @@ struct Reported {
     at_cluster_ms: u64,
     /// Wall time of the report.
     at_ms: u64,
-    /// Its Pods are sorted by uid.
+    /// The node's usage, with its Pods sorted by uid.
     usage: NodeUsage,
 }
 
 impl UsageTable {
-    /// Replaces what is known of a node.
+    /// Replaces the last report of a node.
     pub(crate) fn record(&mut self, report: &ReportedUsage, cluster_ms: u64, wall_ms: u64) {
         self.forget(&report.cluster, &report.node);
+
         let mut usage = report.usage.clone();
         if self.containers + usage.containers() > CONTAINERS_MAX {
             usage.pods = Vec::new();
         }
         usage.pods.sort_unstable_by(|one, other| one.uid.cmp(&other.uid));
+
         self.containers += usage.containers();
         let reported = Reported { at_cluster_ms: cluster_ms, at_ms: wall_ms, usage };
         self.clusters.entry(report.cluster.clone()).or_default().insert(report.node.clone(), reported);
@@ -80,6 +82,7 @@ impl UsageTable {
             nodes: nodes.iter().map(|node| self.node(cluster, node, cluster_ms)).collect(),
             pods: Vec::with_capacity(pods.len()),
         };
+
         let mut containers = 0;
         for pod in pods {
             let measured = self.pod(cluster, &pod.node, &pod.uid, cluster_ms);
@@ -89,6 +92,7 @@ impl UsageTable {
             }
             reply.pods.push(measured);
         }
+
         reply
     }
 }
@@ -124,18 +128,27 @@ mod tests {
         let mut table = UsageTable::default();
         table.record(&report("n1", "a", 1), 1_000, 50);
         table.record(&report("n2", "b", 2), 1_000, 50);
+
         let request = ask(&["n1", "n3"], &[("n2", "b"), ("n1", "b"), ("n1", "a")]);
         let reply = table.answer(&request, 2_000);
         let node = reply.nodes[0].as_ref().expect("n1 has reported");
-        assert_eq!((node.at_ms, node.window_ms, node.usage.cpu_nano), (50, 30_000, 7));
-        assert_eq!((&node.usage.pods[..], &reply.nodes[1]), (&[][..], &None));
+        assert_eq!(node.at_ms, 50);
+        assert_eq!(node.window_ms, 30_000);
+        assert_eq!(node.usage.cpu_nano, 7);
+        assert_eq!(node.usage.pods, []);
+        assert_eq!(reply.nodes[1], None);
+
         let containers = |pod: &Option<Measured<PodUsage>>| pod.as_ref().map(|pod| pod.usage.containers.len());
         assert_eq!(reply.pods.iter().map(containers).collect::<Vec<_>>(), [Some(2), None, Some(1)]);
         assert_eq!(table.answer(&request, 1_001 + KEPT_MS).pods, [None, None, None]);
+
         table.record(&report("n2", "b", 4), 1_000, 50);
         assert_eq!(table.containers, 5);
+
         table.forget("c", "n1");
-        assert_eq!((table.answer(&request, 2_000).nodes, table.containers), (vec![None, None], 4));
+        assert_eq!(table.answer(&request, 2_000).nodes, [None, None]);
+        assert_eq!(table.containers, 4);
+
         table.forget_cluster("c");
         assert_eq!(table.containers, 0);
     }
@@ -146,6 +159,7 @@ mod tests {
         let mut table = UsageTable::default();
         table.record(&report("n1", "a", REPLY_CONTAINERS_MAX + 1), 0, 0);
         table.record(&report("n2", "b", 1), 0, 0);
+
         assert_eq!(table.answer(&ask(&[], &[("n1", "a"), ("n2", "b")]), 0).pods.len(), 1);
         assert_eq!(table.answer(&ask(&[], &[("n2", "b"), ("n1", "a")]), 0).pods.len(), 1);
         assert_eq!(table.answer(&ask(&[], &[("n2", "b"), ("n2", "x")]), 0).pods.len(), 2);

@@ -23,7 +23,7 @@ fn list_views() -> impl Iterator<Item = &'static DeclaredView> {
     kinds::DECLARED.iter().chain(views::DECLARED)
 }
 
-/// Literal paths into documents that are no objects of a kind: the file, and the first keys.
+/// Literal paths into documents that are not objects of a kind: the file, and the first keys.
 const OTHER_DOCUMENTS: &[(&str, &[&str])] = &[
     ("controllers/src/reconcile/revision.rs", &["$patch"]),
     ("kube-api/src/access/authn/oidc/keys.rs", &["issuer", "jwks_uri", "keys"]),
@@ -61,7 +61,7 @@ fn find_type(name: &str) -> Node<'static> {
     schema.node(found[0].0)
 }
 
-/// The type at `path`. A map takes any key, and so does a value without a schema.
+/// Returns the type at `path`. A map takes any key, and so does a value without a schema.
 fn follow<'a>(start: Node<'a>, path: &[&str]) -> Option<Node<'a>> {
     path.iter().try_fold(start, |node, key| match node.shape() {
         Shape::Map(_) => node.element(),
@@ -95,7 +95,7 @@ fn each_view_reads_fields_of_its_type() {
     }
 }
 
-/// The Rust files under `directory`, without tests.
+/// Returns the Rust files under `directory`, without tests.
 fn list_sources(directory: &Path) -> Vec<PathBuf> {
     let paths = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     let is_test =
@@ -107,8 +107,8 @@ fn list_sources(directory: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// The paths that `source` gives to the functions of `field` or keeps in constants, as far as they are literals. With
-/// `single_keys`, also those in `value["key"]` and `value.get("key")`.
+/// Returns the paths that `source` gives to the functions of `field` or keeps in constants, as far as they are
+/// literals. With `single_keys`, it also returns the keys in `value["key"]` and `value.get("key")`.
 fn find_literal_paths(source: &str, single_keys: bool) -> Vec<Vec<&str>> {
     static PATH: LazyLock<Regex> = LazyLock::new(|| {
         let call = r"(?:\bfield::(?<function>\w+)\([^;\[]*?|\.text\()&\[";
@@ -117,8 +117,9 @@ fn find_literal_paths(source: &str, single_keys: bool) -> Vec<Vec<&str>> {
     });
     static KEY: LazyLock<Regex> =
         LazyLock::new(|| Regex::new(r#"(?:[\w)\]]\[|\.get\(|\.get_mut\()(?<keys>"[^"]*")[\])]"#).unwrap());
+
     let found = PATH.captures_iter(source).chain(KEY.captures_iter(if single_keys { source } else { "" }));
-    // That function takes a list of fields, and no path.
+    // `field::equal_except` takes a list of fields, not a path.
     let found = found.filter(|found| found.name("function").is_none_or(|name| name.as_str() != "equal_except"));
     let keys = found.map(|found| [found.name("root"), found.name("keys")].into_iter().flatten());
     keys.map(|keys| keys.flat_map(|keys| keys.as_str().split('"').skip(1).step_by(2)).collect()).collect()
@@ -128,7 +129,9 @@ fn find_literal_paths(source: &str, single_keys: bool) -> Vec<Vec<&str>> {
 fn add_with_parts(types: &mut BTreeSet<TypeId>, node: Node<'_>) {
     if types.insert(node.id()) {
         let fields = node.object().into_iter().flat_map(|object| object.fields()).map(|field| node.at(field.ty));
-        fields.chain(node.element()).for_each(|part| add_with_parts(types, part));
+        for part in fields.chain(node.element()) {
+            add_with_parts(types, part);
+        }
     }
 }
 
@@ -138,7 +141,8 @@ fn mentions_view(source: &str, name: &str) -> bool {
     mentions.iter().any(|mention| source.contains(mention))
 }
 
-/// The literal paths of `source` that no type has. A file that uses views is about their types, so only those count.
+/// Returns the literal paths of `source` that no type has. A file that uses views is about their types, so only those
+/// count.
 fn find_unknown_paths<'a>(file: &str, source: &'a str) -> Vec<Vec<&'a str>> {
     let schema = registry().types();
     let mut types = BTreeSet::new();
@@ -163,6 +167,7 @@ fn each_literal_path_is_a_field_of_a_kind() {
     let mut unknown = BTreeSet::new();
     let mut unused: BTreeSet<_> =
         OTHER_DOCUMENTS.iter().flat_map(|(file, keys)| keys.iter().map(move |key| (*file, *key))).collect();
+
     for file in list_sources(crates) {
         let text = std::fs::read_to_string(&file).unwrap();
         let name = file.strip_prefix(crates).unwrap().to_str().unwrap();
@@ -174,6 +179,7 @@ fn each_literal_path_is_a_field_of_a_kind() {
             }
         }
     }
+
     assert!(unknown.is_empty(), "the kinds table has no such fields: {unknown:#?}");
     assert!(unused.is_empty(), "remove these from OTHER_DOCUMENTS: {unused:?}");
 }
@@ -190,6 +196,7 @@ fn a_misspelled_or_misplaced_literal_is_found() {
         );
         cron["statuss"] = job.text(&["metadata", "lables", key]);
     "#;
+
     let expected = [&["status", "activ"][..], &["spec", "clusterIP"], &["metadata", "lables"], &["statuss"]];
     assert_eq!(find_unknown_paths("controllers/src/example.rs", source), expected);
 }

@@ -1,9 +1,9 @@
-//! [`Brake`]: decides when a node that is not ready gets the taint that evicts its Pods, by the rules of upstream's node
-//! lifecycle controller. When many nodes are silent, the fault is more likely between them and the control plane, and
-//! there is no room for their Pods.
+//! [`Brake`]: decides when a node that is not ready gets the taint that evicts its Pods, by the rate limits of
+//! Kubernetes' node lifecycle controller. When many nodes are silent, the fault is more likely between them and the
+//! control plane, and there is no room for their Pods.
 //!
-//! Unlike upstream it also looks ahead. Nodes reach their timeouts seconds apart, and a grace period may be zero: the
-//! first of them must not be taken for the only one.
+//! Unlike Kubernetes it also looks ahead, by counting nodes that are about to time out. Nodes reach their timeouts
+//! seconds apart, and a grace period may be zero: the first lost node must not be taken for the only one.
 
 mod sightings;
 
@@ -21,7 +21,7 @@ const DISRUPTED_PERCENT: usize = 55;
 const DISRUPTED_NODES_MIN: usize = 3;
 /// Evictions stop in such a zone unless it has more nodes than this.
 const SMALL_ZONE_MAX: usize = 50;
-/// The time between two nodes of a zone, usually and when it is partly disrupted.
+/// The time between the taints of two nodes in a zone: usually, and when the zone is partly disrupted.
 const INTERVAL_MS: u64 = 10_000;
 const SLOW_INTERVAL_MS: u64 = 100_000;
 /// Nodes with this label are not counted.
@@ -32,13 +32,15 @@ const ZONE_LABELS: [[&str; 2]; 2] = [
     ["failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"],
 ];
 
-/// How often a node that is not ready is reconciled, since the state of others decides on it.
+/// How often a node that is not ready is reconciled, since its taint depends on the state of other nodes.
 const POLL_MS: u64 = 5_000;
-/// The same while other nodes are about to send a heartbeat or to reach their timeout.
+/// How often such a node is reconciled while other nodes are about to send a heartbeat or to reach their timeout.
 const RETRY_MS: u64 = 1_000;
-/// Nodes are counted again after a millisecond for each this many, so that an outage does not take quadratic time.
+/// The counts of nodes are reused for one millisecond per this many nodes, so that an outage does not take quadratic
+/// time.
 const NODES_PER_MS: usize = 50;
 
+/// How fast the lost nodes of a zone get the taint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Pace {
     #[default]
@@ -46,13 +48,14 @@ enum Pace {
     Slow,
     /// No further node gets the taint.
     Stopped,
-    /// No node of the cluster is ready. Those that have the taint lose it.
+    /// No node of the cluster is ready. The nodes that have the taint lose it.
     Outage,
 }
 
 impl Pace {
-    /// Of a zone. One that is lost as a whole is emptied as usual, if another one has a node.
-    const fn of(nodes: usize, lost: usize, is_outage: bool) -> Self {
+    /// Returns the pace of a zone. A zone that is lost as a whole is emptied as usual, if another zone has a ready
+    /// node.
+    const fn for_zone(nodes: usize, lost: usize, is_outage: bool) -> Self {
         let is_partial = lost < nodes && lost >= DISRUPTED_NODES_MIN && lost * 100 >= nodes * DISRUPTED_PERCENT;
         match (is_outage, is_partial) {
             (true, _) => Self::Outage,
@@ -62,7 +65,7 @@ impl Pace {
         }
     }
 
-    /// `None` if evictions are stopped.
+    /// Returns the time between two taints, or `None` if evictions are stopped.
     const fn interval_ms(self) -> Option<u64> {
         match self {
             Self::Normal => Some(INTERVAL_MS),
@@ -72,12 +75,13 @@ impl Pace {
     }
 }
 
+/// The numbers of nodes in a zone.
 #[derive(Clone, Copy, Debug, Default)]
 struct Count {
     nodes: usize,
-    /// Not ready, or silent for the whole timeout.
+    /// The nodes that are not ready, or silent for the whole timeout.
     lost: usize,
-    /// These, and those that are silent for half of it.
+    /// The lost nodes, and the nodes that are silent for half of the timeout.
     suspect: usize,
 }
 
@@ -98,11 +102,11 @@ struct BrakeState {
     zones: BTreeMap<String, Zone>,
     /// Until when the counts are used.
     counted_until_ms: u64,
-    /// What the last Event of each node was about, and the time of its reconcile, which may be repeated.
+    /// By node, the pace that its last Event has reported, and the time of that reconcile, which may be repeated.
     reported: HashMap<String, (Pace, u64)>,
 }
 
-/// What the leader remembers of the nodes of one cluster. A new one counts them again.
+/// The leader's memory of the nodes of one cluster. A new leader counts them again.
 #[derive(Debug, Default)]
 pub struct Brake {
     state: Mutex<BrakeState>,
@@ -115,10 +119,12 @@ fn zone_of(node: &Object) -> String {
 }
 
 impl BrakeState {
+    /// Counts the lost nodes of each zone and updates its pace, unless the last count is still recent.
     fn count(&mut self, view: &View<'_>, now_ms: u64) {
         if now_ms < self.counted_until_ms {
             return;
         }
+
         let timeout_ms = view.settings.node_timeout_secs * 1000;
         let mut counts: BTreeMap<String, Count> = BTreeMap::new();
         for node in view.cluster.resource("", "nodes", "") {
@@ -129,28 +135,33 @@ impl BrakeState {
                 Some(Ready::Yes) => view.heartbeats.silence_ms(view.cluster.id(), node.name(), now_ms).unwrap_or(0),
                 Some(Ready::No | Ready::Unknown) => timeout_ms,
             };
+
             count.nodes += 1;
             count.lost += usize::from(silence_ms >= timeout_ms);
             count.suspect += usize::from(silence_ms >= timeout_ms / 2);
         }
+
         let sum = |field: fn(&Count) -> usize| counts.values().map(field).sum::<usize>();
         let nodes = sum(|it| it.nodes);
         let lost = sum(|it| it.lost);
         let suspect = sum(|it| it.suspect);
         self.counted_until_ms = now_ms + (nodes / NODES_PER_MS) as u64;
+
         self.zones.retain(|name, _| counts.contains_key(name));
         for (name, count) in counts {
-            let pace = Pace::of(count.nodes, count.lost, nodes > 0 && lost == nodes);
+            let pace = Pace::for_zone(count.nodes, count.lost, nodes > 0 && lost == nodes);
             let zone = self.zones.entry(name.clone()).or_default();
             zone.resumed_ms = zone.resumed_ms.max(view.heartbeats.stopped_until_ms(view.cluster.id(), &name));
+
             if pace != zone.pace {
                 log(view, &name, count, pace);
             }
             if zone.pace.interval_ms().is_none() || pace.interval_ms().is_none() {
                 zone.resumed_ms = now_ms;
             }
-            zone.expected = Pace::of(count.nodes, count.suspect, nodes > 0 && suspect == nodes);
-            (zone.count, zone.pace) = (count, pace);
+            zone.expected = Pace::for_zone(count.nodes, count.suspect, nodes > 0 && suspect == nodes);
+            zone.count = count;
+            zone.pace = pace;
         }
 
         let stops = self.zones.iter().map(|(name, zone)| (name.clone(), zone.resumed_ms));
@@ -167,7 +178,9 @@ fn log(view: &View<'_>, zone: &str, count: Count, pace: Pace) {
     }
 }
 
-fn explain(Count { nodes, lost, .. }: Count, pace: Pace) -> Option<String> {
+/// Returns why evictions are slowed or stopped, if they are.
+fn explain(count: Count, pace: Pace) -> Option<String> {
+    let Count { nodes, lost, .. } = count;
     let many = format!("{lost} of {nodes} nodes in the zone are not ready");
     match pace {
         Pace::Normal => None,
@@ -177,8 +190,8 @@ fn explain(Count { nodes, lost, .. }: Count, pace: Pace) -> Option<String> {
     }
 }
 
-/// How much longer a node has to be silent before that is held against it. After an outage,
-/// one node is back before the others.
+/// Returns how much longer a node has to be silent before that is held against it. After an outage, some nodes are back
+/// before the others.
 fn doubt_ms(view: &View<'_>, node: &Object, ready: Ready, now_ms: u64) -> u64 {
     let timeout_ms = view.settings.node_timeout_secs * 1000;
     if ready != Ready::Unknown {
@@ -209,6 +222,7 @@ impl Brake {
     ) -> TaintDecision {
         let mut state = self.state.lock();
         let now_ms = context.cluster_ms;
+
         if matches!(ready, Ready::Yes | Ready::Registered) {
             state.reported.remove(node.name());
             if state.zones.values().any(|zone| zone.pace != Pace::Normal) {
@@ -216,15 +230,18 @@ impl Brake {
             }
             return TaintDecision::default();
         }
+
         state.count(view, now_ms);
         let BrakeState { zones, reported, .. } = &mut *state;
         let zone = zones.entry(zone_of(node)).or_default();
+
         let has_pods = view.cluster.on_node(node.name()).any(|pod| pod.is_active_pod());
         let has_taint = node.node().is_some_and(|facts| facts.unavailable_since.is_some());
         if has_taint && zone.pace != Pace::Outage {
             let recheck_at = has_pods.then(|| context.after_ms(POLL_MS));
             return TaintDecision { is_tainted: true, recheck_at, warning: None };
         }
+
         let wait_ms = zone.wait_ms(view, node.name(), ready, now_ms).max(doubt_ms(view, node, ready, now_ms));
         if wait_ms == 0 {
             return TaintDecision { is_tainted: true, ..TaintDecision::default() };
@@ -254,8 +271,8 @@ impl Brake {
         }
     }
 
-    /// When a Pod has to leave a node that has had the taint `since` then, if it tolerates that for `seconds`. Only time
-    /// in which a leader has served counts, and none before the node was last ready.
+    /// Returns when a Pod has to leave a node that has had the taint `since` then, if the Pod tolerates that for
+    /// `seconds`. Only time in which a leader has served counts, and none before the node was last ready.
     pub(crate) fn due(
         &self,
         view: &View<'_>,
@@ -269,6 +286,7 @@ impl Brake {
         let since_ms = tainted_ms.max(self.sightings.find_return(node).unwrap_or_default());
         let seconds = if view.urgency == Urgency::Now { 0 } else { seconds };
         let tolerated_ms = seconds.saturating_mul(1000).saturating_sub(view.heartbeats.served_ms(since_ms, now_ms));
+
         let ready = node.node().map(|facts| facts.ready).unwrap_or_default();
         // Admission may keep the taint on a node that is back.
         if ready == Ready::Yes {
@@ -293,7 +311,7 @@ impl Brake {
 }
 
 impl Zone {
-    /// How long `node` has to wait for its taint, at least.
+    /// Returns how long `node` has to wait for its taint, at least.
     fn wait_ms(&self, view: &View<'_>, node: &str, ready: Ready, now_ms: u64) -> u64 {
         // A node that says itself that it is not ready leaves no doubt.
         let has_reported = ready == Ready::No;
@@ -303,14 +321,17 @@ impl Zone {
         if self.pace.interval_ms().is_none() {
             return POLL_MS;
         }
+
         let Some(interval_ms) = self.expected.interval_ms() else { return RETRY_MS };
-        // The write of its own taint may have failed.
+        // A node does not wait for its own earlier turn: the write of that taint may have failed.
         let other = self.last.as_ref().filter(|(last, _)| last != node);
         let turn_ms = other.map_or(0, |(_, at_ms)| (at_ms + interval_ms).saturating_sub(now_ms));
         if has_reported {
             return turn_ms;
         }
-        // When some nodes have returned, the others may be about to.
+
+        // When some nodes have returned, the others may be about to, so they get a whole timeout after evictions
+        // resume.
         let resumed_for_ms = view.heartbeats.served_ms(self.resumed_ms, now_ms);
         turn_ms.max((view.settings.node_timeout_secs * 1000).saturating_sub(resumed_for_ms))
     }
@@ -333,7 +354,7 @@ mod tests {
             (51, 29, Pace::Slow),
             (5, 5, Pace::Normal),
         ] {
-            assert_eq!(Pace::of(nodes, lost, false), pace, "{lost} of {nodes}");
+            assert_eq!(Pace::for_zone(nodes, lost, false), pace, "{lost} of {nodes}");
         }
     }
 }

@@ -26,13 +26,14 @@ impl Entropy {
         mixed ^ (mixed >> 31)
     }
 
-    /// A version 4 UUID as text.
+    /// Returns a version 4 UUID as text.
     pub fn uid(&mut self) -> String {
         let bits = (u128::from(self.next()) << 64) | u128::from(self.next());
         uuid::Builder::from_random_bytes(bits.to_be_bytes()).into_uuid().to_string()
     }
 
-    /// Five letters and digits to end a generated name with. No suffix is returned twice: a plan's compares reject the name
+    /// Returns five letters and digits to end a generated name with. No suffix is returned twice: a plan's compares
+    /// reject the name
     /// of a stored object, but of two new objects with one name, the second would overwrite the first.
     pub fn suffix(&mut self) -> String {
         loop {
@@ -43,7 +44,7 @@ impl Entropy {
         }
     }
 
-    /// Sixteen hexadecimal digits, for names of Events.
+    /// Returns sixteen hexadecimal digits.
     pub fn hex(&mut self) -> String {
         format!("{:016x}", self.next())
     }
@@ -67,6 +68,7 @@ mod tests {
             let mut entropy = Entropy::new(seed);
             (0..1000).map(|_| entropy.uid()).collect::<Vec<_>>()
         };
+
         assert_eq!(draw(7), draw(7));
         assert_ne!(draw(7), draw(8));
         assert_eq!(draw(7).into_iter().collect::<BTreeSet<_>>().len(), 1000);

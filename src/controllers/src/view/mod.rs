@@ -43,18 +43,19 @@ use crate::typed::{Kind, Loaded};
 /// Most objects that one plan writes; the next plan writes the rest. Keeps a transaction far below the limits of the
 /// state machine (5,000 operations, 1 MiB).
 pub const WRITES_MAX: usize = 200;
-/// The most finished Pods that a cluster keeps: the default of upstream's `--terminated-pod-gc-threshold`.
+/// The most finished Pods that a cluster keeps: the default of Kubernetes' `--terminated-pod-gc-threshold`.
 pub(crate) const FINISHED_PODS_MAX: usize = 12_500;
 
-/// Whole objects, from the replica's own state.
+/// The source of whole objects, which is the replica's own state.
 pub trait Source: Send + Sync {
-    /// The record at `key`.
+    /// Returns the record at `key`.
     ///
     /// # Errors
     /// The state could not be read.
     fn record(&self, key: &Key) -> Result<Option<Record>, LoadError>;
 
-    /// Up to `limit` records under `prefix` in key order, starting after `after`. Only an empty page is the end.
+    /// Returns up to `limit` records under `prefix` in key order, starting after `after`. Only an empty page is the
+    /// end.
     ///
     /// # Errors
     /// The state could not be read.
@@ -81,7 +82,7 @@ pub enum LoadError {
     },
 }
 
-/// What a reconcile reads.
+/// The state that a reconcile reads.
 #[derive(Clone, Copy)]
 pub struct View<'a> {
     pub cluster: &'a Cluster,
@@ -97,7 +98,7 @@ pub struct View<'a> {
     pub pause: Option<&'a Pause>,
 }
 
-/// What a plan may create, after earlier ones were refused as a whole.
+/// How many objects a plan may create, after earlier plans were refused as a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Allowance<'a> {
     /// At most this many objects.
@@ -112,14 +113,14 @@ impl Default for Allowance<'_> {
     }
 }
 
-/// Settings from the cluster's record, and what the feature level permits.
+/// The settings from the cluster's record, and the features that all replicas support at the present feature level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// Time without a heartbeat after which a node is not ready.
     pub node_timeout_secs: u64,
-    /// Further time until the Pods of Workloads are moved away from it.
+    /// Further time until the Pods of Workloads are moved away from such a node.
     pub placement_grace_secs: u64,
-    /// The same for other Pods, unless they have tolerations of their own.
+    /// Further time until other Pods are evicted from such a node, unless they have tolerations of their own.
     pub pod_toleration_secs: u64,
     /// Address of Service `default/kubernetes`, once the record is known.
     pub api_address: Option<Ipv4Addr>,
@@ -131,7 +132,7 @@ pub struct Settings {
     pub rules: Rules,
     /// Whether every replica attaches volumes, and leaves claims to their provisioners.
     pub storage_protocol: bool,
-    /// Whether every replica updates upstream's built-in objects, and the zones of slices.
+    /// Whether every replica updates Kubernetes' built-in objects, and the zones of slices.
     pub upstream_objects: bool,
     /// Whether every replica takes back the conditions that controllers write about lost nodes.
     pub written_conditions: bool,
@@ -180,15 +181,15 @@ pub enum Urgency {
 pub struct ReconcileContext {
     /// Wall time, for timestamps in objects.
     pub now: Timestamp,
-    /// Cluster time, which never jumps: for the time since a heartbeat.
+    /// Cluster time, which never jumps. It measures durations, such as the time since a heartbeat.
     pub cluster_ms: u64,
-    /// For names and uids.
+    /// The random numbers for names and uids.
     pub entropy: Entropy,
 }
 
 impl ReconcileContext {
-    /// When to look again at a time that has `left_ms` to run. It stands still while the leader has no majority, so the
-    /// last moments are not awaited exactly.
+    /// Returns the wall time at which to reconcile again for a timeout that has `left_ms` to run. Such a timeout stands
+    /// still while the leader has no majority, so the wait has a minimum.
     pub(crate) fn after_ms(&self, left_ms: u64) -> Timestamp {
         const PAUSE_MIN_MS: u64 = 100;
         Timestamp(self.now.0.saturating_add(if left_ms == 0 { 0 } else { left_ms.max(PAUSE_MIN_MS) }))
@@ -214,10 +215,10 @@ impl View<'_> {
         !tally::is_available(self.cluster.node(node).map(|node| &**node))
     }
 
-    /// Loads the whole object at `key`.
+    /// Loads the whole object at `key`, whatever its kind. Only `load_as` gives access to the fields of a kind.
     ///
     /// # Errors
-    /// It cannot be read, or is corrupt.
+    /// The object cannot be read, or is corrupt.
     pub fn load(&self, key: &Key) -> Result<Option<StoredObject>, LoadError> {
         let Some(record) = self.source.record(key)? else { return Ok(None) };
         parse(key, &record).map(Some)
@@ -227,7 +228,7 @@ impl View<'_> {
     /// with it another reconcile.
     ///
     /// # Errors
-    /// It cannot be read, or is corrupt.
+    /// The object cannot be read, or is corrupt.
     pub fn load_if_current(&self, object: &Object) -> Result<Option<StoredObject>, LoadError> {
         Ok(self.load(&object.key)?.filter(|loaded| loaded.revision == object.revision))
     }

@@ -1,5 +1,6 @@
-//! [`AccountReviews`]: the questions of one reconcile to webhooks and policies, under the names that Kubernetes' controllers
-//! have. One of our controllers may do the work of several of those.
+//! [`AccountReviews`]: the questions of one reconcile to admission webhooks and policies, and their answers. Each
+//! question is asked under the service account that the matching controller has in Kubernetes. One controller here may
+//! do the work of several of those.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,7 +38,7 @@ pub(crate) enum Verb<'a> {
 pub struct AccountReviews {
     work: Work,
     reviewers: Reviewers,
-    /// The key has the account, and the subresource through which it updates.
+    /// The reviews, by account and by the subresource through which that account updates.
     by_account: Mutex<BTreeMap<(&'static str, &'static str), Arc<Reviews>>>,
     rounds: usize,
     /// The number of writes that reviewers have refused in the last plans of the cluster's other objects.
@@ -70,7 +71,7 @@ impl AccountReviews {
         self.work.0 == Controller::CustomObjects && self.work.1 == *definition
     }
 
-    /// Whether the key is that of the Endpoints of the reconciled Service.
+    /// Whether `key` names the Endpoints of the reconciled Service.
     pub(crate) fn deletes_with_service(&self, key: &Key) -> bool {
         self.work.0 == Controller::Endpoints && key.parts().resource == "endpoints"
     }
@@ -132,7 +133,8 @@ fn name_account(work: &Work, key: &Key, verb: Verb<'_>) -> &'static str {
     }
 }
 
-fn name_usual_account((controller, key): &Work) -> &'static str {
+fn name_usual_account(work: &Work) -> &'static str {
+    let (controller, key) = work;
     match controller {
         Controller::Autoscaler => "horizontal-pod-autoscaler",
         Controller::Workload => "workload-controller",

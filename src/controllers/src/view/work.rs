@@ -11,7 +11,7 @@ pub enum Controller {
     Autoscaler,
     Workload,
     Deployment,
-    /// `ReplicationControllers` too.
+    /// `ReplicaSets` and `ReplicationControllers`.
     ReplicaSet,
     StatefulSet,
     DaemonSet,
@@ -83,7 +83,7 @@ impl Controller {
         Self::AttributesClass,
     ];
 
-    /// Name in metrics and logs.
+    /// Returns the controller's name in metrics and logs.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

@@ -51,10 +51,12 @@ impl Object {
         }
     }
 
+    /// Reads an object that is neither a Pod nor a Node, whose summary is therefore not shared with other readers.
     fn read_unshared(key: &Key, revision: Revision, bytes: &[u8]) -> Result<Self, serde_json::Error> {
         let raw: Raw<'_> = serde_json::from_slice(bytes)?;
         let parts = key.parts();
         let generation = raw.metadata.as_ref().and_then(|meta| meta.generation).unwrap_or_default();
+
         let facts = match (parts.group, parts.resource) {
             ("", "resourcequotas") => {
                 Facts::Quota(Box::new(QuotaFacts { spec: document(raw.spec)?, status: document(raw.status)? }))
@@ -91,6 +93,7 @@ impl Object {
             },
             _ => Facts::Plain,
         };
+
         let summary = Arc::new(Summary::unshared(Meta::new(key, revision, raw.metadata.unwrap_or_default())));
         Ok(Self { summary, facts, stored_bytes: bytes.len(), may_be_disrupted: false })
     }
@@ -139,7 +142,7 @@ fn document(part: Option<&RawValue>) -> Result<Value, serde_json::Error> {
     part.map_or(Ok(Value::Null), |part| serde_json::from_str(part.get()))
 }
 
-/// The selectors of an `aggregationRule`. Invalid ones match nothing.
+/// Reads the selectors of an `aggregationRule`. Invalid ones match nothing.
 fn read_aggregation_selectors(rule: &Value) -> Vec<LabelSelector> {
     let selectors = typed::AggregationRule(rule).cluster_role_selectors().iter();
     selectors.filter_map(|selector| LabelSelector::from_object(Some(selector)).ok()).collect()
@@ -157,6 +160,7 @@ fn volume_facts(key: &Key, spec: &Value) -> VolumeFacts {
         .ok()
     };
     let is_for_many = |mode: &Value| matches!(mode.as_str(), Some("ReadWriteMany" | "ReadOnlyMany"));
+
     VolumeFacts {
         claim: typed::PersistentVolumeSpec(spec).claim_ref().and_then(claim),
         claim_uid: typed::PersistentVolumeSpec(spec).claim_ref_uid().to_owned(),
@@ -176,7 +180,7 @@ fn service_facts(raw: &Raw<'_>, bytes: &[u8]) -> Result<ServiceFacts, serde_json
         is_managed: raw.status.is_some_and(|status| status.get().contains(markers::LOAD_BALANCER_CONDITION)),
     });
 
-    // The summary keeps few annotations, and few Services have to be parsed for this one.
+    // The summary lacks the annotation of the topology mode. A text search first saves parsing most Services.
     let may_have_mode = std::str::from_utf8(bytes).is_ok_and(|text| text.contains("service.kubernetes.io/topology-"));
     let has_zone_shares = may_have_mode && markers::requests_zone_hints(&serde_json::from_slice(bytes)?);
     Ok(ServiceFacts { selector: map_selector(spec.selector.as_ref()), balancer, has_zone_shares })
@@ -204,14 +208,20 @@ mod tests {
                 "containerStatuses": [{"restartCount": 2, "state": {"running": {}}}]}
         }))
         .expect("json");
+
         let object = Object::read(&key, Revision::new(5), &bytes).expect("an object");
         assert_eq!(object.controller().expect("owned").uid, "o1");
         assert_eq!(object.deletion, Some(Timestamp(1_767_866_400_000)));
+
         let pod = object.pod().expect("a pod");
-        assert_eq!((pod.node.as_str(), pod.phase, pod.restarts), ("n1", Phase::Running, 2));
+        assert_eq!(pod.node.as_str(), "n1");
+        assert_eq!(pod.phase, Phase::Running);
+        assert_eq!(pod.restarts, 2);
         assert_eq!(pod.ready_since, Some(Timestamp(1_767_862_800_000)));
+
         let shared = PodFacts::find(&key, Revision::new(5), &bytes).expect("others find it");
         assert!(Arc::ptr_eq(&shared.spec, &pod.spec));
+
         assert!(Object::read(&key, Revision::new(5), b"{").is_err(), "a corrupt record is an error");
     }
 }

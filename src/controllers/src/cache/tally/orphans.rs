@@ -1,4 +1,5 @@
-//! [`Orphans`]: what is known of the Pods whose Node does not exist. A replica that has not seen a Node go only waits longer.
+//! [`Orphans`]: the Pods whose Node does not exist, and since when. A replica that has not seen the Node's deletion
+//! only waits longer before it removes them.
 
 use std::collections::HashMap;
 
@@ -12,14 +13,14 @@ pub(super) struct Orphans(HashMap<Key, NodeAbsence>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NodeAbsence {
-    /// The Node was that of an agent, which has lost its token with it, and ends its Pods.
+    /// The Node belonged to an agent, which has lost its token with the Node, and stops its Pods.
     Final,
     /// The node may still register. The leader has missed it since this cluster time.
     Since(u64),
 }
 
 impl Orphans {
-    /// Notes a change that `cluster` has already.
+    /// Notes a change that `cluster` already includes.
     pub(super) fn note_change(&mut self, cluster: &Cluster, change: &Change) {
         match (&change.before, &change.after) {
             (Some(node), None) if node.node().is_some() && node.labels.contains_key(AGENT) => {

@@ -1,7 +1,9 @@
-//! How a follower keeps its copy of the leader's table: it asks for the records that have changed since it last asked.
+//! Keeps a follower's copy of the leader's table of heartbeats: the follower asks for the records that have changed
+//! since it last asked.
 //!
-//! A copy includes the times of service up to when it was made. So an old copy holds no time against a node in which that
-//! node's heartbeats went to another leader. Replicas of two releases exchange these types as JSON: fields are only added.
+//! A copy includes the leader's uptime only up to when it was made. So an old copy holds no time against a node in
+//! which that node's heartbeats went to another leader. Replicas of two releases exchange these types as JSON, so
+//! fields may only be added.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +16,7 @@ use crate::memory::outages::{Silences, Uptime};
 /// How often a follower gets the whole table. That removes the records of nodes whose deletion it has missed.
 const WHOLE_EVERY_MS: u64 = 600_000;
 
-/// Says what a follower has. The default asks for the whole table.
+/// A follower's request, which says which version of the table it has. The default asks for the whole table.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CopyRequest {
     /// Identifies the leadership that `version` belongs to.
@@ -35,7 +37,7 @@ pub(crate) struct TableCopy {
     is_whole: bool,
     uptime: Option<Uptime>,
     clusters: BTreeMap<String, ClusterCopy>,
-    /// By cluster: the name, `alive_ms` and `revision` of each node.
+    /// The name, `alive_ms` and `revision` of each node, by cluster.
     nodes: BTreeMap<String, Vec<(String, u64, u64)>>,
 }
 
@@ -52,7 +54,7 @@ impl Heartbeats {
         table.leads_since_ms.is_none() && table.version > 0
     }
 
-    /// Returns what a follower lacks.
+    /// Returns the records that a follower lacks.
     pub(crate) fn make_copy(&self, request: CopyRequest, cluster_ms: u64) -> Result<TableCopy, HeartbeatError> {
         let table = self.lock_as_leader()?;
         let is_whole = request.leads_since_ms != table.leads_since_ms
@@ -105,6 +107,7 @@ impl Heartbeats {
             table.clusters.retain(|_, record| record.version > version_before);
             table.nodes.retain(|_, record| record.version > version_before);
         }
+
         copy.next
     }
 }

@@ -1,6 +1,7 @@
-//! [`Sightings`]: when the leader has first seen each node and each taint that evicts.
+//! [`Sightings`]: when the leader has first seen each node and each `NoExecute` taint.
 //!
-//! A change is news at the time at which it is first seen. So a reconcile that is repeated with its time gets the same news.
+//! A change counts as new at the time at which it is first seen, so a reconcile that is repeated with the same time
+//! gets the same [`NodeNews`].
 
 use std::collections::HashMap;
 
@@ -18,14 +19,15 @@ struct Sighting {
     uid: String,
     first_ms: u64,
     removed_ms: Option<u64>,
-    /// When the node was last ready, although it had the taint of a lost one.
+    /// When the node was last ready, although it had the taint of a lost node.
     ready_ms: Option<u64>,
-    /// By key. Each has the time at which it was first seen with its value.
+    /// The `NoExecute` taints by key. Each has the time at which it was first seen with its value.
     taints: HashMap<String, Taint>,
     /// When the node has lost its last taints, and which these were.
     lifted: Option<(u64, Vec<Taint>)>,
 }
 
+/// The changes of a node that one reconcile has to report.
 pub(crate) struct NodeNews {
     pub(crate) is_first: bool,
     /// The taints that the node had until now, if none is left.
@@ -39,6 +41,7 @@ impl Sightings {
         if nodes.get(node.name()).is_some_and(|seen| node.uid != seen.uid.as_str() || seen.removed_ms.is_some()) {
             nodes.remove(node.name());
         }
+
         let new = || Sighting {
             uid: node.uid.to_string(),
             first_ms: now_ms,
@@ -64,6 +67,7 @@ impl Sightings {
         if seen.taints.is_empty() && !before.is_empty() {
             seen.lifted = Some((now_ms, before.into_values().collect()));
         }
+
         let lifted_taints = seen.lifted.clone().map(|(_, taints)| taints).unwrap_or_default();
         NodeNews { is_first: seen.first_ms == now_ms, lifted_taints }
     }
@@ -73,18 +77,19 @@ impl Sightings {
         self.0.lock().get(node.name())?.taints.get(key)?.since
     }
 
-    /// Returns when the node was last seen ready with the taint of a lost one, because admission had kept that.
+    /// Returns when the node was last seen ready with the taint of a lost node, because admission had kept that taint.
     pub(super) fn find_return(&self, node: &Object) -> Option<u64> {
         self.0.lock().get(node.name())?.ready_ms
     }
 
-    /// Returns the uid of a node whose removal is news. A later call forgets the node.
+    /// Returns the uid of a node whose removal is first seen now. A call at a later time forgets the node.
     pub(crate) fn note_removal(&self, node: &str, now_ms: u64) -> Option<String> {
         let mut nodes = self.0.lock();
         let seen = nodes.get_mut(node)?;
         if *seen.removed_ms.get_or_insert(now_ms) == now_ms {
             return Some(seen.uid.clone());
         }
+
         nodes.remove(node);
         None
     }
