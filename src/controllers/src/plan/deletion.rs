@@ -22,7 +22,8 @@ use crate::view::{LoadError, View};
 /// Group of the control plane's own records in a cluster's range.
 const INTERNAL: &str = quilt_values::well_known::INTERNAL_GROUP;
 
-/// Deletes a Pod: at once when no node runs it or its grace period is 0, else with that period, and its node then removes it.
+/// Deletes a Pod: at once if no node runs it or its grace period is 0. Otherwise the Pod is marked as deleted, and its
+/// node removes it after the grace period.
 ///
 /// # Errors
 /// The Pod cannot be loaded.
@@ -53,6 +54,7 @@ pub fn disrupt_pod(
     plan.admit_group(group, view, now)
 }
 
+/// Deletes a Pod, and applies `change` to it if it stays for a grace period or a finalizer.
 fn delete_pod_with(
     plan: &mut Plan,
     view: &View<'_>,
@@ -115,10 +117,12 @@ pub fn delete_object(
         mark_deleted(&mut loaded.value, now, 0);
         plan.update(loaded);
     }
+
     plan.admit_group(group, view, now)
 }
 
-/// If the cache lacks this Node, the plan holds only while the state lacks it too. It may have been created again.
+/// Makes the plan hold only while a Node that the cache lacks is absent from the state too. It may have been created
+/// again.
 pub(crate) fn rely_on_absent_node(plan: &mut Plan, cluster: &Cluster, node: &str) {
     if !node.is_empty()
         && let Some(key) = cluster.key("", "nodes", "", node)
@@ -128,16 +132,18 @@ pub(crate) fn rely_on_absent_node(plan: &mut Plan, cluster: &Cluster, node: &str
     }
 }
 
-/// A Namespace is removed once it is empty, and never if the control plane needs it.
+/// Begins the deletion of a Namespace. It is removed once it is empty, and never if the control plane needs it.
 fn delete_namespace(plan: &mut Plan, view: &View<'_>, mut loaded: Loaded<kind::Namespace>, now: Timestamp) {
     let terminating = typed::Metadata(&loaded.value).deletion_timestamp().is_some();
     if terminating || SYSTEM_NAMESPACES.contains(&loaded.key.parts().name) {
         return;
     }
+
     if loaded.fields().finalizers().is_empty() && !loaded.has_finalizers() {
         remove(plan, view.cluster, &loaded);
         return;
     }
+
     mark_deleted(&mut loaded.value, now, 0);
     field::set(&mut loaded.value, &["status", "phase"], "Terminating");
     plan.update(loaded);
@@ -146,8 +152,9 @@ fn delete_namespace(plan: &mut Plan, view: &View<'_>, mut loaded: Loaded<kind::N
 /// Removes a loaded object from storage, with the addresses and ports that a Service holds.
 pub fn remove(plan: &mut Plan, cluster: &Cluster, loaded: &StoredObject) {
     plan.delete_loaded(loaded);
+
     if let Some(service) = kind::Service::fields_of(loaded) {
-        for key in held_by_service(cluster, service) {
+        for key in list_held_records(cluster, service) {
             plan.writes.push(Write::Free { key });
         }
     }
@@ -157,33 +164,41 @@ pub fn remove(plan: &mut Plan, cluster: &Cluster, loaded: &StoredObject) {
 pub fn remove_finalizer(plan: &mut Plan, cluster: &Cluster, loaded: impl Into<StoredObject>, finalizer: &str) {
     let mut loaded = loaded.into();
     field::retain(&mut loaded.value, &["metadata", "finalizers"], |held| held.as_str() != Some(finalizer));
-    let last = typed::Metadata(&loaded.value).finalizers_json().is_none();
-    let ends = typed::Metadata(&loaded.value).deletion_timestamp().is_some();
+
+    let was_last = typed::Metadata(&loaded.value).finalizers_json().is_none();
+    let is_terminating = typed::Metadata(&loaded.value).deletion_timestamp().is_some();
     let grace = typed::Metadata(&loaded.value).deletion_grace_period_seconds().unwrap_or_default();
+
     // The content of a Namespace is deleted before it.
-    let emptied = kind::Namespace::fields_of(&loaded).is_none_or(|namespace| namespace.finalizers().is_empty());
-    if last && ends && grace == 0 && emptied {
+    let is_emptied = kind::Namespace::fields_of(&loaded).is_none_or(|namespace| namespace.finalizers().is_empty());
+
+    if was_last && is_terminating && grace == 0 && is_emptied {
         remove(plan, cluster, &loaded);
     } else {
         plan.update(loaded);
     }
 }
 
-/// Keys of the records by which a Service holds its addresses and ports.
-fn held_by_service(cluster: &Cluster, service: typed::Service<'_>) -> Vec<Key> {
+/// Returns the keys of the records by which a Service holds its addresses and ports.
+fn list_held_records(cluster: &Cluster, service: typed::Service<'_>) -> Vec<Key> {
     let mut held: Vec<(&str, String)> = Vec::new();
-    let given = |ip: &&str| !ip.is_empty() && *ip != "None";
-    let addresses = service.cluster_ips().iter().filter_map(Value::as_str).filter(given);
+    let is_address = |ip: &&str| !ip.is_empty() && *ip != "None";
+
+    let addresses = service.cluster_ips().iter().filter_map(Value::as_str).filter(is_address);
     held.extend(addresses.map(|ip| ("serviceips", ip.to_owned())));
+
     let balancers = service.status_load_balancer_ingress().iter().map(|at| typed::LoadBalancerIngress(at).ip());
-    held.extend(balancers.filter(given).map(|ip| ("loadbalancerips", ip.to_owned())));
+    held.extend(balancers.filter(is_address).map(|ip| ("loadbalancerips", ip.to_owned())));
+
     let ports = service.ports().iter().filter_map(|port| typed::ServicePort(port).node_port());
     let ports = ports.chain(service.health_check_node_port());
     held.extend(ports.filter(|port| *port > 0).map(|port| ("nodeports", port.to_string())));
+
     let keys = held.into_iter().filter_map(|(resource, name)| cluster.key(INTERNAL, resource, "", &name));
     let mut keys: Vec<Key> = keys.collect();
-    let address = service.cluster_ip().filter(given);
+    let address = service.cluster_ip().filter(is_address);
     keys.extend(address.and_then(|ip| cluster.key(IP_ADDRESSES.0, IP_ADDRESSES.1, "", ip)));
+
     keys.sort();
     keys.dedup();
     keys

@@ -37,13 +37,15 @@ use serde_json::Value;
 
 /// A plan is full once its objects reach this size.
 const BYTES_MAX: usize = 1 << 20;
-/// It is also full once the objects that it removes reach this size. A watch loads all those of a transaction at once.
+/// A plan is also full once the objects that it removes reach this size, because a watch loads all deleted objects of a
+/// transaction at once.
 const DELETED_BYTES_MAX: usize = 2 << 20;
-/// A plan admits no further object beyond this size. Such plans come in long rows, and other tenants wait for each.
+/// A plan admits no further object beyond this size. Such plans come in long series, and other tenants wait for each.
 const ADMITTED_BYTES_MAX: usize = 256 << 10;
-/// Nor does it once its large objects have caused this [`Size::pause`].
+/// A plan admits no further object either once its large objects have caused this [`Size::pause`].
 const PAUSE_MAX: Duration = Duration::from_millis(125);
 
+/// The writes and Events that one reconcile has decided on.
 #[derive(Debug, Default)]
 pub struct Plan {
     /// Admission knows writes by their position, so only [`Plan::withdraw_writes`] may remove any.
@@ -58,19 +60,19 @@ pub struct Plan {
     pub(crate) scaling: Option<HistoryChange>,
     /// More is left to do than fits into one plan: reconcile again as soon as the view shows the writes.
     pub more: bool,
-    /// The writes only count what others have done. Several such plans for one key in a row may become one.
+    /// The writes only update counts in a status. The runtime may merge several such plans for one key into one.
     pub can_wait: bool,
     /// Why the plan does not create all that it should: admission has refused an object.
     pub refusal: Option<String>,
     pub(crate) size: Size,
     pub(crate) decisions: Decisions,
-    /// The spec that the plan was made for, if [the brake](runaway) has to follow the plan.
+    /// The version of the owner's spec that the plan was made for, if [`runaway`] has to follow the plan's outcome.
     pub(crate) owner_spec: Option<SpecVersion>,
-    /// It counts as full.
+    /// Whether the plan counts as full, whatever its size.
     is_closed: bool,
 }
 
-/// What the writes of a plan add up to.
+/// The totals of a plan's writes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Size {
     /// The number of objects that [`Plan::admit`] has created.
@@ -116,12 +118,15 @@ impl Plan {
         self.writes.push(Write::Create { key, value });
     }
 
+    /// Replaces the version of the object that was loaded.
     pub fn update(&mut self, loaded: impl Into<StoredObject>) {
         let mut loaded = loaded.into();
+
         let key = loaded.key.parts();
         if let Some(kind) = registry().stored(key.group, key.resource) {
             apply::own_status(kind, &mut loaded.value);
         }
+
         self.size.bytes += size(&loaded.value);
         self.writes.push(Write::Update(loaded));
     }
@@ -141,7 +146,7 @@ impl Plan {
         self.delete(&object.key, object.revision);
     }
 
-    /// The plan holds only while `key` is at `revision`.
+    /// Makes the plan hold only while `key` is at `revision`.
     pub fn rely_on(&mut self, key: &Key, revision: Revision) {
         self.relies_on.push((key.clone(), revision));
     }
@@ -176,7 +181,7 @@ impl Plan {
         self.is_closed = true;
     }
 
-    /// Whether the plan may admit one more of at most `objects`. If not, it is full.
+    /// Whether the plan may admit one more object, if it may create at most `objects`. If not, the plan is now full.
     pub(crate) fn may_admit(&mut self, objects: usize) -> bool {
         let is_large = self.size.bytes >= ADMITTED_BYTES_MAX || self.size.pause >= PAUSE_MAX;
         self.is_closed |= self.size.admitted > 0 && (self.size.admitted >= objects || is_large);
@@ -184,9 +189,11 @@ impl Plan {
         !self.is_closed
     }
 
+    /// Returns the transaction that applies the plan.
     #[must_use]
     pub fn txn(&self) -> Txn {
         let mut compares: Vec<Compare> = self.relies_on.iter().map(|(key, at)| Compare::at(key, *at)).collect();
+
         let mut ops = Vec::with_capacity(self.writes.len());
         for write in &self.writes {
             match write {
@@ -209,11 +216,12 @@ impl Plan {
                 Write::Free { key } => ops.push(Op::delete(key)),
             }
         }
+
         Txn::new(compares, ops)
     }
 }
 
-/// The approximate length of a document as JSON.
+/// Returns the approximate length of a document as JSON.
 pub(crate) fn size(value: &Value) -> usize {
     match value {
         Value::Null | Value::Bool(_) | Value::Number(_) => 6,
@@ -231,6 +239,7 @@ impl fmt::Display for Plan {
             let group = if parts.group.is_empty() { String::new() } else { format!("{}/", parts.group) };
             format!("{group}{} {}/{}", parts.resource, parts.namespace, parts.name)
         };
+
         for write in &self.writes {
             match write {
                 Write::Create { key, .. } | Write::Claim { key, .. } => writeln!(f, "+ {}", place(key))?,
@@ -243,18 +252,21 @@ impl fmt::Display for Plan {
                 Write::Free { key } => writeln!(f, "- {}", place(key))?,
             }
         }
+
         for event in &self.events {
             writeln!(f, "! {} {}: {}", event.regarding.name, event.reason, event.message)?;
         }
+
         if let Some(at) = self.requeue_at {
             writeln!(f, "? {}", at.rfc3339())?;
         }
+
         Ok(())
     }
 }
 
 impl Write {
-    /// The object that it stores.
+    /// Returns the object that the write stores.
     pub(crate) const fn value(&self) -> Option<&Value> {
         match self {
             Self::Create { value, .. } | Self::Update(StoredObject { value, .. }) => Some(value),

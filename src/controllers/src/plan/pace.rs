@@ -1,4 +1,6 @@
-//! How fast the controllers of one tenant may write. All tenants wait for the same disks and CPUs.
+//! Limits how fast the controllers of one tenant write, because all tenants wait for the same disks and CPUs.
+//!
+//! Each tenant has a token bucket, which is kept as the time at which its writes so far would be done.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -10,11 +12,11 @@ use tokio::time::Instant;
 
 use crate::plan::{Plan, size};
 
-/// What the controllers of one tenant write in a second.
+/// The number of bytes that the controllers of one tenant may write in a second.
 const BYTES_PER_SECOND: u64 = 8 << 20;
-/// For how long they may save that up.
+/// The size of the bucket: unused capacity is saved for this long.
 const BURST: Duration = Duration::from_secs(2);
-/// What objects have beyond an ordinary size is written more slowly.
+/// The bytes of an object beyond this size are written at the lower rate [`LARGE_BYTES_PER_SECOND`].
 const ORDINARY_OBJECT_BYTES: usize = 8 << 10;
 const LARGE_BYTES_PER_SECOND: u64 = 3 << 19;
 /// Every replica parses and indexes each field of a new Pod, which costs more CPU time than its bytes suggest.
@@ -31,10 +33,10 @@ struct UsedTime {
     paused_until: Instant,
 }
 
-/// When a cluster may go on after a plan.
+/// The times at which a cluster may write again after a plan.
 pub(crate) struct Resumption {
     pub(crate) any_plan: Instant,
-    /// When it may create large objects again, if this plan has created some.
+    /// When the cluster may create large objects again, if this plan has created some.
     pub(crate) large_plan: Option<Instant>,
 }
 
@@ -46,6 +48,7 @@ impl WritePaces {
         if !tenants.contains_key(tenant) {
             tenants.retain(|_, used| used.written_until.max(used.paused_until) > now);
         }
+
         let used = tenants.entry(tenant.clone()).or_insert(UsedTime { written_until: now, paused_until: now });
 
         used.written_until = used.written_until.max(now) + estimate_write_time(plan.writes.len(), plan.size.bytes);
@@ -65,17 +68,17 @@ impl WritePaces {
 /// Returns the share of a tenant's time that the writing of these objects uses up.
 fn estimate_write_time(objects: usize, bytes: usize) -> Duration {
     let ordinary = bytes.min(objects * ORDINARY_OBJECT_BYTES);
-    divide(ordinary, BYTES_PER_SECOND) + divide(bytes - ordinary, LARGE_BYTES_PER_SECOND)
+    time_to_write(ordinary, BYTES_PER_SECOND) + time_to_write(bytes - ordinary, LARGE_BYTES_PER_SECOND)
 }
 
 /// Returns how long further large objects wait after the creation of this object. An ordinary object causes no
 /// pause. Unlike the time for writes, a pause cannot be saved up, so a long series of large objects begins without a burst.
 pub(crate) fn choose_pause(object: &Value) -> Duration {
     let weight = size(object) + count_fields(object) * BYTES_PER_FIELD;
-    divide(weight.saturating_sub(ORDINARY_OBJECT_BYTES), LARGE_BYTES_PER_SECOND)
+    time_to_write(weight.saturating_sub(ORDINARY_OBJECT_BYTES), LARGE_BYTES_PER_SECOND)
 }
 
-const fn divide(bytes: usize, bytes_per_second: u64) -> Duration {
+const fn time_to_write(bytes: usize, bytes_per_second: u64) -> Duration {
     Duration::from_micros(bytes as u64 * 1_000_000 / bytes_per_second)
 }
 

@@ -1,4 +1,5 @@
-//! Creates Pods from templates, deletes them and tells their readiness, for every controller.
+//! The operations on Pods that several controllers share: creating them from templates, deleting them, and deciding
+//! whether they are ready.
 
 use quilt_objects::rules::hooks::{default_service_account, initial_pod_status};
 use quilt_values::timestamp::Timestamp;
@@ -12,7 +13,7 @@ use crate::plan::{EventType, ObjectReference, Plan};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
-/// The owner reference that makes `owner` the managing controller of an object.
+/// Returns the owner reference that makes `owner` the managing controller of an object.
 #[must_use]
 pub fn controller_reference(api_version: &str, kind: &str, owner: &Value) -> Value {
     json!({
@@ -22,7 +23,7 @@ pub fn controller_reference(api_version: &str, kind: &str, owner: &Value) -> Val
     })
 }
 
-/// A new Pod. Admission adds what it gets from its cluster.
+/// Builds a new Pod from a template. Admission later adds the defaults of the Pod's cluster.
 #[must_use]
 pub fn from_template(
     template: &Value,
@@ -39,8 +40,10 @@ pub fn from_template(
             field::set(&mut metadata, &[kept], value.clone());
         }
     }
+
     let mut spec = template.get("spec").cloned().unwrap_or_else(|| json!({}));
     default_service_account(&mut spec);
+
     let mut pod = Value::from_iter([("metadata", metadata), ("spec", spec)]);
     let status = initial_pod_status(&pod);
     field::set(&mut pod, &["status"], status);
@@ -53,8 +56,9 @@ pub(crate) fn set_name_prefix(pod: &mut Value) {
     if !matches!(typed::OwnerReference(owner).api_version(), "v1" | "apps/v1" | "batch/v1") {
         return;
     }
+
     let owner = typed::OwnerReference(owner).name();
-    // The Pods of an indexed Job have their index in it. A long name is cut.
+    // The name of an indexed Job's Pod has its index after the owner's name. A long owner's name is cut in it.
     let start = typed::Metadata(pod).name().rsplit_once('-').map(|(start, _)| start);
     let prefix = format!("{}-", start.filter(|start| start.starts_with(owner)).unwrap_or(owner));
     field::set(pod, &["metadata", "generateName"], prefix);
@@ -79,6 +83,7 @@ pub(crate) fn delete_owned_pod(
     Ok(is_deleted)
 }
 
+/// Records the owner's Event about the deletion of a Pod, or about its refusal.
 pub(crate) fn report_deletion(plan: &mut Plan, owner: &ObjectReference, pod: &Object, refusal: Option<&Refusal>) {
     let (kind, reason, message) = match refusal {
         Some(refusal) => (EventType::Warning, "FailedDelete", format!("Error deleting: {}", refusal.message)),
@@ -91,24 +96,27 @@ pub(crate) fn report_deletion(plan: &mut Plan, owner: &ObjectReference, pod: &Ob
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Readiness {
     pub is_ready: bool,
-    /// It has been ready for `minReadySeconds`.
+    /// The Pod has been ready for `minReadySeconds`.
     pub is_available: bool,
 }
 
-/// The readiness of a Pod. The plan looks again when a ready one becomes available.
+/// Returns the readiness of a Pod. If it is ready but not available yet, the plan is requeued for that moment.
 #[must_use]
 pub fn readiness(plan: &mut Plan, view: &View<'_>, pod: &Object, min_ready_secs: u64, now: Timestamp) -> Readiness {
     let facts = pod.pod().filter(|facts| facts.phase == Phase::Running && view.is_ready(pod));
     let Some(since) = facts.map(|facts| facts.ready_since.unwrap_or_default()) else { return Readiness::default() };
+
     let available_from = since.plus_secs(min_ready_secs);
     let is_available = min_ready_secs == 0 || available_from <= now;
     if !is_available {
         plan.requeue(available_from);
     }
+
     Readiness { is_ready: true, is_available }
 }
 
-/// A short stable hash of a part of an object: FNV-1a over its canonical JSON, in the letters of generated names.
+/// Returns a short stable hash of a part of an object: FNV-1a over its canonical JSON, in the letters of generated
+/// names.
 #[must_use]
 pub fn hash_of(part: &Value, salt: Option<i64>) -> String {
     // serde_json writes maps in key order, so equal values give equal text.
@@ -118,5 +126,6 @@ pub fn hash_of(part: &Value, salt: Option<i64>) -> String {
         .bytes()
         .chain(salt)
         .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3));
+
     names::encode_hash(hash)
 }

@@ -1,4 +1,4 @@
-//! [`Runaways`]: the brake for owners that do not converge.
+//! [`Runaways`]: exponential backoff for owners, such as ReplicaSets, that do not converge.
 //!
 //! An owner has a *setback* whenever it has to repeat its work although its spec has not changed:
 //!
@@ -32,30 +32,32 @@ const FORGIVEN_MS: u64 = 70_000;
 /// An owner is forgotten after this time without a setback or a new Pod.
 const KEPT_MS: u64 = 180_000;
 
-/// All times are cluster time.
+/// The owners of one cluster that have recently created Pods or had setbacks. All times are cluster time.
 #[derive(Debug, Default)]
 pub(crate) struct Runaways {
-    owners: HashMap<Work, Owner>,
+    owners: HashMap<Work, OwnerHistory>,
     /// The owner of each Pod that is watched.
     watched: HashMap<Key, Work>,
     swept_ms: u64,
 }
 
 #[derive(Debug)]
-struct Owner {
+struct OwnerHistory {
     spec: SpecVersion,
     setbacks: u32,
     pause: Option<Pause>,
-    /// The oldest and the newest Pod that has not run yet. They stand for all Pods since the last setback, so a thousand Pods
-    /// that are lost together are one setback.
+    /// The oldest and the newest Pod that have not run yet. They stand for all Pods since the last setback, so a
+    /// thousand Pods that are lost together are one setback.
     pods: Vec<Key>,
     /// The webhooks and policies that have changed objects of the last plan.
     mutators: String,
-    /// The setback that the proposed plan is, once it is applied.
+    /// The setback that the proposed plan counts as, once it is applied.
     proposed: Option<Cause>,
+    /// When the owner last had a setback, or proposed a plan that can lead to one.
     active_ms: u64,
 }
 
+/// Why an owner has had a setback.
 #[derive(Debug, thiserror::Error)]
 enum Cause {
     #[error("new Pods are deleted, because their node {0:?} does not exist")]
@@ -105,21 +107,24 @@ impl Runaways {
         if let Some(owner) = self.owners.get_mut(work) {
             owner.proposed = None;
         }
+
         let Some(spec) = &plan.owner_spec else { return };
 
         if self.owners.get(work).is_some_and(|owner| owner.spec != *spec) {
             self.unwatch_pods(work, |_| true);
             self.owners.remove(work);
         }
+
         // The Pods of a rejected plan never appear.
         self.unwatch_pods(work, |pod| cluster.get(pod).is_none());
 
-        let owner = self.owners.entry(work.clone()).or_insert_with(|| Owner::new(spec.clone()));
+        let owner = self.owners.entry(work.clone()).or_insert_with(|| OwnerHistory::new(spec.clone()));
         owner.active_ms = now_ms;
-        owner.mutators = Vec::from_iter(plan.decisions.mutators.iter().cloned()).join(" and ");
+        owner.mutators = plan.decisions.mutators.iter().cloned().collect::<Vec<_>>().join(" and ");
         owner.proposed = find_repetition(plan);
 
         if let Some(pod) = list_created(plan).find(|key| is_pod(key)) {
+            // The oldest Pod stays watched, and the new one replaces the newest.
             for replaced in owner.pods.split_off(owner.pods.len().min(1)) {
                 self.watched.remove(&replaced);
             }
@@ -137,6 +142,7 @@ impl Runaways {
         }
     }
 
+    /// Notes the change of a watched Pod: its loss is a setback, and its start forgives one.
     pub(crate) fn note_change(&mut self, cluster: &Cluster, change: &Change, now_ms: impl FnOnce() -> u64) {
         let Some(work) = self.watched.get(&change.key).cloned() else { return };
         let Some(pod) = change.versions().last() else { return };
@@ -177,7 +183,7 @@ impl Runaways {
     }
 }
 
-impl Owner {
+impl OwnerHistory {
     const fn new(spec: SpecVersion) -> Self {
         Self { spec, setbacks: 0, pause: None, pods: Vec::new(), mutators: String::new(), proposed: None, active_ms: 0 }
     }
@@ -225,7 +231,7 @@ fn restores_owned_claim(plan: &Plan) -> bool {
     !list_created(plan).any(is_pod) && plan.writes.iter().any(creates_owned_claim)
 }
 
-/// Finds a write that one spec needs only once, if at all.
+/// Finds a write of the plan that an unchanged spec needs only once, if at all.
 fn find_repetition(plan: &Plan) -> Option<Cause> {
     if let Some(key) = &plan.decisions.overridden {
         let parts = key.parts();
@@ -240,6 +246,7 @@ fn find_repetition(plan: &Plan) -> Option<Cause> {
     Some(Cause::Revision(revision.parts().resource.to_owned()))
 }
 
+/// Whether a Pod has come far enough for its end not to count as a setback.
 fn has_run(controller: Controller, pod: &Object) -> bool {
     match pod.pod().map(|facts| facts.phase) {
         Some(Phase::Running) => true,
@@ -251,6 +258,7 @@ fn has_run(controller: Controller, pod: &Object) -> bool {
     }
 }
 
+/// Returns the most likely reason why a new Pod was deleted.
 fn explain_deletion(cluster: &Cluster, pod: &Object) -> Cause {
     let Some(facts) = pod.pod().filter(|facts| !facts.node.is_empty()) else { return Cause::Deleted };
     let Some(node) = cluster.node(&facts.node).and_then(|node| node.node()) else {

@@ -6,10 +6,10 @@ use serde_json::Value;
 
 use crate::typed;
 
-/// The label by which the ReplicaSets of one Deployment tell their Pods apart.
+/// The label with the hash of the template, which distinguishes the Pods of a Deployment's ReplicaSets.
 pub(crate) const HASH: &str = "pod-template-hash";
 
-/// The template of a set or a Deployment, without what differs between the two.
+/// Returns the Pod template of a ReplicaSet or a Deployment, without the fields that differ between the two kinds.
 pub(crate) fn comparable_template(object: &Value) -> Value {
     let mut template = typed::DeploymentOrReplicaSet(object).template().cloned().unwrap_or_default();
     field::remove(&mut template, &["metadata", "labels", HASH]);

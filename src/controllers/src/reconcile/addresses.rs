@@ -17,16 +17,19 @@ use crate::typed::{self, kind};
 pub use crate::view::ip_range::Range;
 use crate::view::{LoadError, ReconcileContext, View};
 
-/// The records of the allocated cluster IPs.
+/// The internal resource whose records are the allocated cluster IPs.
 const ALLOCATED: &str = "serviceips";
 const PAGE_RECORDS: u32 = 500;
 
-/// `key` is that of a Service, an IPAddress or a ServiceCIDR.
+/// Reconciles the Service, the IPAddress or the ServiceCIDR at `key`.
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
+    if !view.settings.upstream_objects {
+        return Ok(plan);
+    }
+
     let parts = key.parts();
     match (parts.group, parts.resource) {
-        _ if !view.settings.upstream_objects => {}
         SERVICE_CIDRS => protect_range(&mut plan, view, key, context)?,
         IP_ADDRESSES => create_address(&mut plan, view, parts.name, context)?,
         _ => {
@@ -38,9 +41,11 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     Ok(plan)
 }
 
+/// Creates the IPAddress of `ip`, if that is allocated and has none.
 fn create_address(plan: &mut Plan, view: &View<'_>, ip: &str, context: &mut ReconcileContext) -> Result<(), LoadError> {
     let key = |(group, resource): (&str, &str)| view.cluster.key(group, resource, "", ip);
     let Some((address, claim)) = key(IP_ADDRESSES).zip(key((INTERNAL_GROUP, ALLOCATED))) else { return Ok(()) };
+
     if view.source.record(&address)?.is_none()
         && let Some(record) = view.source.record(&claim)?
     {
@@ -57,7 +62,8 @@ pub(super) fn create_default_range(
     view: &View<'_>,
     context: &mut ReconcileContext,
 ) -> Result<(), LoadError> {
-    if let Some(Range { first, prefix }) = view.settings.service_range.filter(|_| view.settings.upstream_objects)
+    if view.settings.upstream_objects
+        && let Some(Range { first, prefix }) = view.settings.service_range
         && let Some(key) = view.cluster.key(SERVICE_CIDRS.0, SERVICE_CIDRS.1, "", DEFAULT_RANGE)
         && view.source.record(&key)?.is_none()
     {
@@ -68,14 +74,16 @@ pub(super) fn create_default_range(
 }
 
 impl Range {
-    fn of(object: typed::ServiceCidr<'_>) -> Option<Self> {
+    fn from_service_cidr(object: typed::ServiceCidr<'_>) -> Option<Self> {
         object.cidrs().iter().find_map(|cidr| Self::parse(cidr.as_str()?))
     }
 }
 
+/// Keeps the finalizer and the condition `Ready` of a ServiceCIDR, and lets a deleted one go once no Service needs it.
 fn protect_range(plan: &mut Plan, view: &View<'_>, key: &Key, context: &ReconcileContext) -> Result<(), LoadError> {
     let Some(mut range) = view.load_as::<kind::ServiceCidr>(key)? else { return Ok(()) };
     let is_kept = typed::Metadata(&range.value).finalizers().iter().any(|own| own == RANGE_FINALIZER);
+
     let (status, reason, message) = if !range.is_terminating() {
         if is_kept && condition::is_true(&range.value, "Ready") {
             return Ok(());
@@ -86,7 +94,7 @@ fn protect_range(plan: &mut Plan, view: &View<'_>, key: &Key, context: &Reconcil
         ("True", "", "Kubernetes Service CIDR is ready")
     } else if !is_kept {
         return Ok(());
-    } else if is_needed(plan, view, Range::of(range.fields()))? {
+    } else if is_needed(plan, view, Range::from_service_cidr(range.fields()))? {
         let message =
             "There are still IPAddresses referencing the ServiceCIDR, please remove them or create a new ServiceCIDR";
         ("False", "Terminating", message)
@@ -94,10 +102,12 @@ fn protect_range(plan: &mut Plan, view: &View<'_>, key: &Key, context: &Reconcil
         deletion::remove_finalizer(plan, view.cluster, range, RANGE_FINALIZER);
         return Ok(());
     };
+
     let now = context.now.rfc3339();
     let ready =
         json!({"type": "Ready", "status": status, "reason": reason, "message": message, "lastTransitionTime": now});
-    if condition::set(&mut range.value, ready) || !is_kept {
+    let is_changed = condition::set(&mut range.value, ready);
+    if is_changed || !is_kept {
         // A range is ready only if its finalizer protects the addresses that it hands out.
         let group = plan.begin_group();
         plan.update(range);
@@ -106,25 +116,29 @@ fn protect_range(plan: &mut Plan, view: &View<'_>, key: &Key, context: &Reconcil
     Ok(())
 }
 
-/// Whether a Service has an address that is in no other range. If not, the plan relies on those that have taken over.
+/// Whether a Service has an address in `range` that is in no other range. If not, the plan relies on the ranges that
+/// overlap it.
 fn is_needed(plan: &mut Plan, view: &View<'_>, range: Option<Range>) -> Result<bool, LoadError> {
     let (Some(range), Ok(prefix)) = (range, KeyPrefix::resource(view.cluster.id(), INTERNAL_GROUP, ALLOCATED)) else {
         return Ok(false);
     };
+
     let mut others = Vec::new();
     for other in view.cluster.resource(SERVICE_CIDRS.0, SERVICE_CIDRS.1, "").filter(|other| other.deletion.is_none()) {
         let Some(other) = view.load_as::<kind::ServiceCidr>(&other.key)?.filter(|other| !other.is_terminating()) else {
             continue;
         };
         let overlaps = |own: &Range| own.contains(range.first) || range.contains(own.first);
-        if let Some(own) = Range::of(other.fields()).filter(overlaps) {
+        if let Some(own) = Range::from_service_cidr(other.fields()).filter(overlaps) {
             let other = other.into_stored();
             others.push((own, other.key, other.revision));
         }
     }
+
     let is_covered = |ip: Ipv4Addr| {
         view.settings.service_range.iter().chain(others.iter().map(|(own, ..)| own)).any(|own| own.contains(ip))
     };
+
     let mut after = None;
     loop {
         let mut page = view.source.page(&prefix, after.as_ref(), PAGE_RECORDS)?;
@@ -132,9 +146,13 @@ fn is_needed(plan: &mut Plan, view: &View<'_>, range: Option<Range>) -> Result<b
         if ips.any(|ip| range.contains(ip) && !is_covered(ip)) {
             return Ok(true);
         }
+
         let Some((last, _)) = page.pop() else { break };
         after = Some(last);
     }
-    others.iter().for_each(|(_, key, revision)| plan.rely_on(key, *revision));
+
+    for (_, key, revision) in &others {
+        plan.rely_on(key, *revision);
+    }
     Ok(false)
 }

@@ -19,7 +19,7 @@ use crate::view::{LoadError, View, parse_as};
 /// The label of default roles. Most have no other and are not cached.
 const DEFAULT_LABEL: (&str, &str) = ("kubernetes.io/bootstrapping", "rbac-defaults");
 
-/// Roles that are read at a time.
+/// The number of roles that are read at a time.
 const PAGE: u32 = 100;
 /// A role cannot be larger than a transaction allows.
 const BYTES_MAX: usize = 768 << 10;
@@ -29,7 +29,7 @@ pub(crate) fn is_cached(labels: &Labels, facts: &Facts) -> bool {
     matches!(facts, Facts::Gathers(_)) || labels.iter().any(|(label, _)| label != DEFAULT_LABEL.0)
 }
 
-/// Whether a role with these selectors gathers the rules of one that is not cached.
+/// Whether an aggregated role with these selectors may gather the rules of a role that is not cached.
 pub(crate) fn matches_uncached(selectors: &[LabelSelector]) -> bool {
     let default = Labels::from_iter([(DEFAULT_LABEL.0.to_owned(), DEFAULT_LABEL.1.to_owned())]);
     selectors.iter().any(|selector| selector.matches_labels(&default) || selector.matches_labels(&Labels::default()))
@@ -40,28 +40,33 @@ pub fn reconcile(view: &View<'_>, key: &Key, now: Timestamp) -> Result<Plan, Loa
     let Some(role) = view.cluster.get(key) else { return Ok(plan) };
     let Facts::Gathers(selectors) = &role.facts else { return Ok(plan) };
     let Some(mut loaded) = view.load_current_as::<kind::ClusterRole>(role)? else { return Ok(plan) };
-    let Some(rules) = gather(view, key, selectors)? else {
+
+    let Some(rules) = gather_rules(view, key, selectors)? else {
         tracing::warn!(?key, "the rules that an aggregated role gathers are too many; it stays as it is");
         let role = ObjectReference::of("rbac.authorization.k8s.io/v1", "ClusterRole", &loaded.value);
         let message = format!("the selected roles have more than {} KiB together; select fewer", BYTES_MAX >> 10);
         plan.record_event(role, EventType::Warning, "FailedAggregation", message);
         return Ok(plan);
     };
-    // Earlier releases have left the rules to whoever had applied the role.
+
+    // Earlier releases have left the field `rules` to the manager that had applied the role.
     let is_unowned = !rules.is_empty() && apply::lacks_owner_of_rules(&loaded.value);
     if is_unowned || loaded.fields().rules() != rules {
         field::set(&mut loaded.value, &["rules"], rules);
         apply::own_rules(&mut loaded.value, &now.rfc3339());
         plan.update(loaded);
     }
+
     Ok(plan)
 }
 
-/// The rules for the role at `key`, each once, in the order of the selectors and names. `None` if they are too many.
-fn gather(view: &View<'_>, key: &Key, selectors: &[LabelSelector]) -> Result<Option<Vec<Value>>, LoadError> {
+/// Returns the rules for the role at `key`, each once, in the order of the selectors and names. `None` if they are too
+/// many.
+fn gather_rules(view: &View<'_>, key: &Key, selectors: &[LabelSelector]) -> Result<Option<Vec<Value>>, LoadError> {
     let Ok(prefix) = KeyPrefix::resource(view.cluster.id(), RBAC_GROUP, CLUSTER_ROLES) else {
         return Ok(Some(Vec::new()));
     };
+
     let mut found: Vec<Vec<Value>> = vec![Vec::new(); selectors.len()];
     let mut after = None;
     let mut bytes = 0;
@@ -69,6 +74,7 @@ fn gather(view: &View<'_>, key: &Key, selectors: &[LabelSelector]) -> Result<Opt
         let page = view.source.page(&prefix, after.as_ref(), PAGE)?;
         let Some((last, _)) = page.last() else { break };
         after = Some(last.clone());
+
         let may_match = |stored| selectors.iter().any(|selector| has_labels(selector, stored) != Some(false));
         for (other, record) in page.iter().filter(|(other, record)| other != key && may_match(&record.value)) {
             let role = parse_as::<kind::ClusterRole>(other, record)?;
@@ -83,6 +89,7 @@ fn gather(view: &View<'_>, key: &Key, selectors: &[LabelSelector]) -> Result<Opt
             }
         }
     }
+
     let mut known = HashSet::new();
     Ok(Some(found.iter().flatten().filter(|rule| known.insert(*rule)).cloned().collect()))
 }

@@ -1,5 +1,6 @@
-//! VolumeAttachments: asks CSI drivers to attach the volumes of a node's Pods, tells the kubelet which are attached, and has
-//! them detached when it no longer uses them. The key is that of the node, which may be gone.
+//! VolumeAttachments: asks CSI drivers to attach the volumes of a node's Pods, lists the attached volumes in the Node's
+//! status for its kubelet, and has them detached when the kubelet no longer uses them. The key is that of the Node,
+//! which may be gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,11 +17,11 @@ use crate::plan::{EventType, Plan};
 use crate::typed::{self, Loaded, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
-/// Node, annotation: its kubelet leaves attaching to this controller.
+/// The annotation of a Node whose kubelet leaves attaching to this controller.
 pub(crate) const MANAGED: &str = quilt_values::summary::ATTACH_MANAGED;
 const GROUP: &str = "storage.k8s.io";
 const ATTACHED: [&str; 2] = ["status", "volumesAttached"];
-/// What the names of CSI volumes begin with in a node's status.
+/// The prefix of the names of CSI volumes in a node's status.
 const PLUGIN: &str = "kubernetes.io/csi/";
 /// After a node was unavailable for so long, its volumes are detached even if it has not unmounted them.
 const UNMOUNT_SECS_MAX: u64 = 360;
@@ -42,8 +43,8 @@ impl<'a> CsiVolume<'a> {
         Some(Self { object, facts, driver, handle })
     }
 
-    /// The volume that is bound to a claim.
-    fn of_claim(view: &View<'a>, namespace: &str, name: &str) -> Option<(&'a Object, Self)> {
+    /// Returns a claim and the CSI volume that is bound to it.
+    fn find_for_claim(view: &View<'a>, namespace: &str, name: &str) -> Option<(&'a Object, Self)> {
         let claim = view.cluster.get(&view.cluster.key("", "persistentvolumeclaims", namespace, name)?)?;
         let Facts::Claim { volume, is_bound: true } = &claim.facts else { return None };
         Some((claim, Self::find(view, volume).filter(|volume| volume.facts.claim_uid == claim.uid)?))
@@ -58,7 +59,7 @@ impl<'a> CsiVolume<'a> {
     }
 }
 
-fn attachments<'a>(view: &View<'a>) -> impl Iterator<Item = (&'a Object, &'a AttachmentFacts)> + use<'a> {
+fn list_attachments<'a>(view: &View<'a>) -> impl Iterator<Item = (&'a Object, &'a AttachmentFacts)> + use<'a> {
     view.cluster.resource(GROUP, "volumeattachments", "").filter_map(|object| match &object.facts {
         Facts::Attachment(facts) => Some((&**object, &**facts)),
         _ => None,
@@ -72,36 +73,44 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     if !view.settings.storage_protocol || cached.is_some_and(|node| node.annotation(MANAGED).is_none()) {
         return Ok(plan);
     }
+
     let node = view.load_as::<kind::Node>(key)?;
     if node.as_ref().map(|node| node.revision) != cached.map(|node| node.revision) {
         return Ok(plan);
     }
-    let mut wanted = if node.is_some() { wanted_volumes(view, name)? } else { BTreeMap::new() };
+
+    let mut wanted = if node.is_some() { find_wanted_volumes(view, name)? } else { BTreeMap::new() };
     let mut attached = BTreeSet::new();
     let mut unused = Vec::new();
-    for (object, facts) in attachments(view).filter(|(_, facts)| facts.node == name) {
+    for (object, facts) in list_attachments(view).filter(|(_, facts)| facts.node == name) {
         let volume = CsiVolume::find(view, &facts.volume);
-        // Those with other names were made by others.
+        // An attachment with another name was not made by this controller.
         let Some(volume) = volume.filter(|volume| volume.attachment_name(name) == object.name()) else { continue };
         let user = wanted.remove(object.name()).map(|(pod, _)| pod);
         if object.deletion.is_some() {
             continue;
         }
+
         let is_listed = |node: &Loaded<kind::Node>| {
             let mut listed =
                 node.fields().status_volumes_attached().iter().filter_map(|it| typed::AttachedVolume(it).name());
             listed.any(|name| name == volume.name_in_status())
         };
-        if let Some(pod) = user.filter(|_| facts.is_attached && !node.as_ref().is_some_and(is_listed)) {
-            let message = format!("AttachVolume.Attach succeeded for volume \"{}\" ", facts.volume);
-            plan.record_event(pod.reference(), EventType::Normal, "SuccessfulAttachVolume", message);
-        }
-        if let Some(pod) = user.filter(|_| !facts.is_attached && !facts.error.is_empty()) {
-            report_failure(&mut plan, pod, &facts.volume, &facts.error);
+
+        if let Some(pod) = user {
+            if facts.is_attached && !node.as_ref().is_some_and(is_listed) {
+                let message = format!("AttachVolume.Attach succeeded for volume \"{}\" ", facts.volume);
+                plan.record_event(pod.reference(), EventType::Normal, "SuccessfulAttachVolume", message);
+            }
+            if !facts.is_attached && !facts.error.is_empty() {
+                report_failure(&mut plan, pod, &facts.volume, &facts.error);
+            }
         }
 
         if user.is_some() || is_mounted(&mut plan, view, node.as_ref(), volume, context) {
-            attached.extend(facts.is_attached.then(|| volume.name_in_status()));
+            if facts.is_attached {
+                attached.insert(volume.name_in_status());
+            }
         } else {
             unused.push(object);
         }
@@ -109,7 +118,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 
     for (attachment, (pod, volume)) in wanted {
         if !plan.is_full() {
-            attach(&mut plan, view, (name, &attachment), pod, volume, context)?;
+            attach(&mut plan, view, name, &attachment, pod, volume, context)?;
         }
     }
 
@@ -130,31 +139,39 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
             delete_object(&mut plan, view, loaded, context.now)?;
         }
     }
+
     Ok(plan)
 }
 
-/// By the names of their attachments, each with a Pod that uses it.
-fn wanted_volumes<'a>(view: &View<'a>, node: &str) -> Result<BTreeMap<String, (&'a Object, CsiVolume<'a>)>, LoadError> {
+/// Returns the volumes that a node needs, by the names of their attachments, each with a Pod that uses it.
+fn find_wanted_volumes<'a>(
+    view: &View<'a>,
+    node: &str,
+) -> Result<BTreeMap<String, (&'a Object, CsiVolume<'a>)>, LoadError> {
     let mut wanted = BTreeMap::new();
-    let mut attaches = BTreeMap::new();
+    let mut needs_attachment = BTreeMap::new();
     for pod in view.cluster.on_node(node) {
         let Some(facts) = pod.pod().filter(|facts| facts.phase < Phase::Succeeded) else { continue };
         for (position, name) in facts.claims.iter().enumerate() {
-            let Some((claim, volume)) = CsiVolume::of_claim(view, pod.namespace(), name) else { continue };
+            let Some((claim, volume)) = CsiVolume::find_for_claim(view, pod.namespace(), name) else { continue };
+            // The claim of an ephemeral volume counts only if the Pod owns it.
             if position < facts.ephemeral_claims && claim.controller().is_none_or(|owner| owner.uid != pod.uid) {
                 continue;
             }
-            if !attaches.contains_key(volume.driver) {
+
+            if !needs_attachment.contains_key(volume.driver) {
                 let driver = view.load_named::<kind::CsiDriver>("", volume.driver)?;
 
                 let is_required = driver.is_none_or(|driver| driver.fields().attach_required());
-                attaches.insert(volume.driver, is_required);
+                needs_attachment.insert(volume.driver, is_required);
             }
-            if attaches.get(volume.driver) == Some(&true) {
+
+            if needs_attachment.get(volume.driver) == Some(&true) {
                 wanted.insert(volume.attachment_name(node), (&**pod, volume));
             }
         }
     }
+
     Ok(wanted)
 }
 
@@ -187,10 +204,12 @@ fn is_mounted(
     context.now < end
 }
 
+/// Creates the VolumeAttachment `name`, unless another node has the volume exclusively.
 fn attach(
     plan: &mut Plan,
     view: &View<'_>,
-    (node, name): (&str, &str),
+    node: &str,
+    name: &str,
     pod: &Object,
     volume: CsiVolume<'_>,
     context: &mut ReconcileContext,
@@ -203,7 +222,7 @@ fn attach(
 
     let group = plan.begin_group();
     if !volume.facts.is_shared {
-        if attachments(view).any(|(_, other)| other.volume == volume_name && other.node != node) {
+        if list_attachments(view).any(|(_, other)| other.volume == volume_name && other.node != node) {
             let message = format!(
                 "Multi-Attach error for volume \"{volume_name}\" Volume is already exclusively attached to one node and \
                  can't be attached to another"
@@ -211,10 +230,12 @@ fn attach(
             plan.record_event(pod.reference(), EventType::Warning, "FailedAttachVolume", message);
             return Ok(());
         }
-        // Of the plans for two nodes, only one can write this version.
+
+        // The unchanged volume is an optimistic lock: if two nodes want it, only one plan can write this version.
         let Some(unchanged) = view.load_if_current(volume.object)? else { return Ok(()) };
         plan.update(unchanged);
     }
+
     let mut metadata = context.new_metadata("", name);
     field::remove(&mut metadata, &["namespace"]);
     let spec = json!({"attacher": volume.driver, "nodeName": node, "source": {"persistentVolumeName": volume_name}});
@@ -231,7 +252,8 @@ fn report_failure(plan: &mut Plan, pod: &Object, volume: &str, cause: &str) {
     plan.record_event(pod.reference(), EventType::Warning, "FailedAttachVolume", message);
 }
 
-/// Leaves the volumes of other plugins. A volume is detached only in a plan that has seen the node as it is.
+/// Lists the attached CSI volumes in the Node's status, and keeps the entries of other plugins. If nothing changes, the
+/// plan relies on the Node's version, so that no volume is detached on an outdated view.
 fn report_attached(plan: &mut Plan, mut node: Loaded<kind::Node>, attached: BTreeSet<String>) {
     let before = node.fields().status_volumes_attached();
     let others = before
@@ -240,6 +262,7 @@ fn report_attached(plan: &mut Plan, mut node: Loaded<kind::Node>, attached: BTre
         .cloned();
     let after: Vec<Value> =
         others.chain(attached.into_iter().map(|name| json!({"name": name, "devicePath": ""}))).collect();
+
     if after != before {
         field::set_or_remove(&mut node.value, &ATTACHED, (!after.is_empty()).then(|| after.into()));
         plan.update(node);

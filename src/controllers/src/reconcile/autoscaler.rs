@@ -1,5 +1,5 @@
-//! `HorizontalPodAutoscalers`: set the replicas of their target by what its Pods use, or by the metrics of adapters. The
-//! rules, conditions and Events are those of upstream.
+//! `HorizontalPodAutoscalers`: set the replicas of their target by the resource usage of its Pods, or by the metrics of
+//! *adapters*, the servers of custom and external metrics. The rules, conditions and Events are those of Kubernetes.
 
 mod adapted;
 mod limits;
@@ -30,10 +30,10 @@ use crate::view::{LoadError, ReconcileContext, Urgency, View};
 
 /// How often an autoscaler looks at its metrics.
 const INTERVAL_MS: u64 = 15_000;
-/// How soon it looks again for the answer of an adapter: at first, and after it has waited for a while.
+/// How soon an autoscaler looks again for the answer of an adapter: at first, and after it has waited for a while.
 const ANSWER_MS: u64 = 250;
 const LATE_ANSWER_MS: u64 = 2_000;
-/// After this long, a metric without an answer has failed, and the others decide.
+/// After this long, a metric without an answer has failed, and the other metrics decide.
 const WAIT_MS_MAX: u64 = 15_000;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
@@ -49,14 +49,17 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
                 plan.requeue(context.after_ms(INTERVAL_MS));
             }
         }
+
         plan.scaling = Some(HistoryChange::Forget(key.clone()));
         return Ok(plan);
     };
+
     let Some(mut stored) = view.load_current_as::<kind::Autoscaler>(object)? else { return Ok(plan) };
 
     let spec = stored.fields().spec().cloned().unwrap_or_default();
     let spec_text = spec.to_string();
     let mut history = view.scaling.copy_history(key, context.cluster_ms);
+    // An unchanged spec is evaluated only once in each interval.
     if let Some((at, known)) = &history.evaluated
         && *known == spec_text
         && context.cluster_ms < at + INTERVAL_MS
@@ -67,16 +70,16 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         return Ok(plan);
     }
 
-    // A wait is left over if the plan that has ended it was not carried out.
+    // An earlier wait for adapters continues, unless it is left over from a plan that was not applied.
     let is_same_wait =
         |(since, known): &(u64, String)| *known == spec_text && context.cluster_ms < since + 2 * WAIT_MS_MAX;
     let begun_ms = history.waiting.take().filter(is_same_wait).map_or(context.cluster_ms, |(since, _)| since);
     let waited_ms = context.cluster_ms.saturating_sub(begun_ms);
 
     let value = stored.clone_document();
-    let mut scaler = Scaler { view, key, value, context, plan, history, begun_ms, is_waiting: false };
-    scaler.evaluate(&spec)?;
-    let Scaler { mut value, mut plan, mut history, is_waiting, .. } = scaler;
+    let mut evaluation = Evaluation { view, key, value, context, plan, history, begun_ms, is_waiting: false };
+    evaluation.evaluate(&spec)?;
+    let Evaluation { mut value, mut plan, mut history, is_waiting, .. } = evaluation;
 
     // `AbleToScale` is true for a moment in an evaluation that fails to scale. That is no transition.
     if let Some(known) = condition::get(&stored.value, "AbleToScale")
@@ -96,13 +99,14 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
             plan.update(stored);
         }
     }
+
     plan.requeue(context.after_ms(INTERVAL_MS));
     plan.scaling = Some(HistoryChange::Replace(key.clone(), Box::new(history)));
     Ok(plan)
 }
 
 /// An autoscaler that is being evaluated.
-struct Scaler<'a> {
+struct Evaluation<'a> {
     view: &'a View<'a>,
     key: &'a Key,
     value: Document<kind::Autoscaler>,
@@ -115,15 +119,16 @@ struct Scaler<'a> {
     is_waiting: bool,
 }
 
-/// What an autoscaler scales.
-struct Target {
+/// The object that an autoscaler scales.
+struct ScaleTarget {
     kind: Arc<Kind>,
     object: StoredObject,
-    /// Its `autoscaling/v1` Scale.
+    /// The object's `autoscaling/v1` Scale.
     scale: Value,
 }
 
-impl Scaler<'_> {
+impl Evaluation<'_> {
+    /// Decides on the target's replicas, scales it, and updates the autoscaler's status.
     fn evaluate(&mut self, spec: &Value) -> Result<(), LoadError> {
         let target = match find_target(self.view, self.key.parts().namespace, spec)? {
             Ok(target) => target,
@@ -135,6 +140,7 @@ impl Scaler<'_> {
                 return Ok(());
             }
         };
+
         let found = "the HPA controller was able to get the target's current scale";
         self.set("AbleToScale", true, "SucceededGetScale", found);
 
@@ -144,6 +150,7 @@ impl Scaler<'_> {
 
         let least = typed::AutoscalerSpec(spec).min_replicas().unwrap_or(1);
         let most = typed::AutoscalerSpec(spec).max_replicas().unwrap_or(least);
+
         let decision = if current == 0 && least != 0 {
             let message = "scaling is disabled since the replica count of the target is zero";
             self.set("ScalingActive", false, "ScalingDisabled", message);
@@ -155,6 +162,7 @@ impl Scaler<'_> {
         } else {
             self.follow_metrics(spec, &target.scale, Range { current, least, most })?
         };
+
         let Some((desired, reason)) = decision else { return Ok(()) };
 
         if desired != current {
@@ -172,23 +180,29 @@ impl Scaler<'_> {
             if typed::AutoscalerSpec(spec).behavior().is_some() {
                 self.history.note_change(desired - current, self.context.cluster_ms);
             }
+
             let message = format!("the HPA controller was able to update the target scale to {desired}");
             self.set("AbleToScale", true, "SucceededRescale", &message);
             field::set(&mut self.value, &["status", "lastScaleTime"], self.context.now);
             self.record(EventType::Normal, "SuccessfulRescale", format!("New size: {desired}; reason: {reason}"));
         }
+
         field::set(&mut self.value, &["status", "desiredReplicas"], desired);
         Ok(())
     }
 
-    /// Returns the replicas that the metrics lead to, and the reason. Returns `None` if the metrics say nothing.
+    /// Returns the replicas that the metrics lead to, and the reason. Returns `None` if the metrics allow no decision.
     fn follow_metrics(
         &mut self,
         spec: &Value,
         scale: &Value,
         range: Range,
     ) -> Result<Option<(i64, String)>, LoadError> {
-        let Some(selector) = self.read_selector(scale).filter(|own| self.is_alone(own)) else { return Ok(None) };
+        let Some(selector) = self.read_selector(scale) else { return Ok(None) };
+        if !self.is_alone(&selector) {
+            return Ok(None);
+        }
+
         let now_ms = self.context.cluster_ms;
         let History { timed_out_ms, scaled_ms, .. } = self.history;
         let subject = Subject {
@@ -200,6 +214,7 @@ impl Scaler<'_> {
             times: Times { now_ms, begun_ms: self.begun_ms, timed_out_ms, scaled_ms },
             may_wait: now_ms < self.begun_ms + WAIT_MS_MAX,
         };
+
         let Some(recommendation) = recommend(&subject, spec, self.context)? else {
             self.is_waiting = true;
             return Ok(None);
@@ -208,11 +223,14 @@ impl Scaler<'_> {
         for failure in &recommendation.failures {
             self.warn(failure.reason, failure.message.clone());
         }
+
         let error = recommendation.error(range.current);
         if !recommendation.statuses.is_empty() {
             field::set(&mut self.value, &["status", "currentMetrics"], recommendation.statuses);
         }
-        let Some((recommended, metric)) = recommendation.highest.filter(|_| error.is_none()) else {
+
+        let highest = if error.is_none() { recommendation.highest } else { None };
+        let Some((recommended, metric)) = highest else {
             if let Some(first) = recommendation.failures.first() {
                 let message = format!("the HPA was unable to compute the replica count: {}", first.message);
                 self.set("ScalingActive", false, first.reason, &message);
@@ -220,6 +238,7 @@ impl Scaler<'_> {
             self.warn("FailedComputeMetricsReplicas", error.unwrap_or_default());
             return Ok(None);
         };
+
         let message = format!("the HPA was able to successfully calculate a replica count from {metric}");
         self.set("ScalingActive", true, "ValidMetricFound", &message);
 
@@ -250,13 +269,15 @@ impl Scaler<'_> {
         None
     }
 
-    /// Whether no other autoscaler has one of its Pods. Two would undo each other's changes.
+    /// Whether no other autoscaler selects one of the target's Pods. Two would undo each other's changes, so that is
+    /// reported.
     fn is_alone(&mut self, selector: &LabelSelector) -> bool {
         self.history.selector = Some(selector.clone());
         let namespace = self.key.parts().namespace;
         let pods = self.view.cluster.pods_matching(namespace, selector);
         let shares_pods = |other: &LabelSelector| pods.iter().any(|pod| other.matches_labels(&pod.labels));
         let rivals = self.view.scaling.find_rivals(self.key, shares_pods);
+
         if rivals.is_empty() || self.view.settings.rules < Rules::LEVEL_2 {
             return true;
         }
@@ -271,23 +292,25 @@ impl Scaler<'_> {
         false
     }
 
-    fn rescale(&mut self, target: Target, replicas: i64) {
-        let Target { kind, mut object, .. } = target;
+    fn rescale(&mut self, target: ScaleTarget, replicas: i64) {
+        let ScaleTarget { kind, mut object, .. } = target;
         let old = object.value.clone();
-        // The range of the autoscaler is valid, so its numbers are.
+        // The autoscaler's range of replicas is validated, so this write does not fail.
         if scale::write(&kind, &mut object.value, &json!({"spec": {"replicas": replicas}})).is_err() {
             return;
         }
+
         if let Some(generation) = typed::Metadata(&old).generation() {
             field::set(&mut object.value, &["metadata", "generation"], generation + 1);
         }
+
         let now = self.context.now.rfc3339();
         let writer = Writer { manager: "kube-controller-manager", subresource: "scale", now: &now };
         apply::track(&kind, Some(&old), &mut object.value, writer);
         self.plan.update(object);
     }
 
-    /// Begins a new status. Until there is a decision, the desired replicas are those of the last one.
+    /// Begins a new status. Until there is a decision, the desired replicas are those of the last decision.
     fn reset_status(&mut self, current: i64) {
         let desired = self.value.fields().status_desired_replicas().unwrap_or_default();
         field::set(&mut self.value, &["status", "desiredReplicas"], desired);
@@ -313,41 +336,46 @@ impl Scaler<'_> {
     }
 }
 
-/// Finds `spec.scaleTargetRef`, whatever version it names. The inner error is for the user.
-fn find_target(view: &View<'_>, namespace: &str, spec: &Value) -> Result<Result<Target, String>, LoadError> {
+/// Finds the object of `spec.scaleTargetRef`, whatever version that names. The inner error is a message for the user.
+fn find_target(view: &View<'_>, namespace: &str, spec: &Value) -> Result<Result<ScaleTarget, String>, LoadError> {
     let api_version = typed::AutoscalerSpec(spec).scale_target_ref_api_version();
-    let name = typed::AutoscalerSpec(spec).scale_target_ref_kind();
+    let kind_name = typed::AutoscalerSpec(spec).scale_target_ref_kind();
     let target = typed::AutoscalerSpec(spec).scale_target_ref_name();
     let (group, _) = split_api_version(api_version);
-    let unknown = || Ok(Err(format!("no matches for kind \"{name}\" in group \"{group}\"")));
-    let kind = match registry().kinds().iter().find(|known| known.group == group && known.kind == name) {
+    let unknown = || Ok(Err(format!("no matches for kind \"{kind_name}\" in group \"{group}\"")));
+
+    let kind = match registry().kinds().iter().find(|known| known.group == group && known.kind == kind_name) {
         Some(kind) => Some(Arc::clone(kind)),
-        None => custom_kind(view, group, name)?,
+        None => find_custom_kind(view, group, kind_name)?,
     };
     let Some(kind) = kind.filter(|kind| kind.is_namespaced()) else { return unknown() };
+
     if kind.subresource("scale").is_none() {
         return Ok(Err("the server could not find the requested resource".to_owned()));
     }
+
     let key = view.cluster.key(&kind.storage_group, &kind.plural, namespace, target);
     let object = match key {
         Some(key) => view.load(&key)?,
         None => None,
     };
+
     let qualified = if group.is_empty() { kind.plural.to_string() } else { format!("{}.{group}", kind.plural) };
     let Some(object) = object else { return Ok(Err(format!("{qualified} \"{target}\" not found"))) };
     Ok(match scale::read(&kind, &object.value) {
-        Ok(scale) => Ok(Target { kind, object, scale }),
+        Ok(scale) => Ok(ScaleTarget { kind, object, scale }),
         Err(status) => Err(status.to_string()),
     })
 }
 
-/// The kind of a custom resource, in the version in which its objects are stored.
-fn custom_kind(view: &View<'_>, group: &str, name: &str) -> Result<Option<Arc<Kind>>, LoadError> {
+/// Returns the kind of a custom resource, in the version in which its objects are stored.
+fn find_custom_kind(view: &View<'_>, group: &str, name: &str) -> Result<Option<Arc<Kind>>, LoadError> {
     let is_named = |definition: &crate::cache::definition::Definition| {
         definition.group == group && definition.accepted.kind == name && definition.is_established()
     };
     let found = view.cluster.definitions().find(|(_, definition)| is_named(definition));
     let Some((object, definition)) = found else { return Ok(None) };
+
     let Some(loaded) = view.load(&object.key)? else { return Ok(None) };
     let stored = definition.storage_version().unwrap_or_default();
     Ok(custom::kind::kinds(&loaded.value).into_iter().find(|kind| kind.version == stored))

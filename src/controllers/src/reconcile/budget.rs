@@ -24,24 +24,24 @@ use crate::view::{LoadError, ReconcileContext, View};
 
 /// How long an allowed eviction counts against the budget while its Pod is not being deleted.
 const EVICTION_TIMEOUT_SECS: u64 = 120;
-/// How soon a scale that is unknown is looked for again. No change of a Pod may tell that it has appeared.
+/// The time until an unknown scale is looked up again. It may appear without any change of a Pod.
 const RETRY_SECS: u64 = 30;
 
 /// The Pods that a budget covers: all that it selects, even if they are being deleted or have finished.
-struct Covered {
+struct CoveredPods {
     selector: LabelSelector,
     pods: usize,
-    /// Those that are ready, and not being deleted.
+    /// The number of Pods that are ready, and not being deleted.
     ready: usize,
-    /// How many of them each controller has.
-    by_controller: HashMap<ControllerOf, usize>,
+    /// The number of Pods of each controller.
+    by_controller: HashMap<PodController, usize>,
 }
 
-/// The controller among the owners of a Pod. They are shared with the Pod, because each budget keeps them.
+/// The controller of a Pod, as a key of a map. It shares the Pod's list of owners, because each budget keeps such keys.
 #[derive(Clone)]
-struct ControllerOf(Arc<[Owner]>);
+struct PodController(Arc<[Owner]>);
 
-impl ControllerOf {
+impl PodController {
     fn owner(&self) -> Option<&Owner> {
         self.0.iter().find(|owner| owner.controller)
     }
@@ -51,38 +51,42 @@ impl ControllerOf {
     }
 }
 
-impl PartialEq for ControllerOf {
+impl PartialEq for PodController {
     fn eq(&self, other: &Self) -> bool {
         self.id() == other.id()
     }
 }
 
-impl Eq for ControllerOf {}
+impl Eq for PodController {}
 
-impl Hash for ControllerOf {
+impl Hash for PodController {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.id().hash(state);
     }
 }
 
-impl Covered {
-    /// Those that were kept for the budget, or new ones.
+impl CoveredPods {
+    /// Takes the counts that were kept for the budget at `key`, or counts its Pods anew.
     fn take(view: &View<'_>, key: &Key, selector: LabelSelector) -> Box<Self> {
-        view.cluster.tallies.take::<Self>(key).filter(|kept| kept.selector == selector).unwrap_or_else(|| {
-            let pods = view.cluster.pods_matching(key.parts().namespace, &selector);
-            let mut covered = Box::new(Self { selector, pods: 0, ready: 0, by_controller: HashMap::new() });
-            for pod in pods {
-                covered.note(pod, view.is_ready(pod), 1);
-            }
-            covered
-        })
+        if let Some(kept) = view.cluster.tallies.take::<Self>(key)
+            && kept.selector == selector
+        {
+            return kept;
+        }
+
+        let pods = view.cluster.pods_matching(key.parts().namespace, &selector);
+        let mut covered = Box::new(Self { selector, pods: 0, ready: 0, by_controller: HashMap::new() });
+        for pod in pods {
+            covered.note(pod, view.is_ready(pod), 1);
+        }
+        covered
     }
 
     /// Returns the controllers in a fixed order, so that the same one is blamed for a failure each time.
     fn list_controllers(&self) -> impl Iterator<Item = &Owner> {
-        let mut all: Vec<&ControllerOf> = self.by_controller.keys().collect();
+        let mut all: Vec<&PodController> = self.by_controller.keys().collect();
         all.sort_unstable_by_key(|controller| controller.id());
-        all.into_iter().filter_map(ControllerOf::owner)
+        all.into_iter().filter_map(PodController::owner)
     }
 
     fn count_unmanaged(&self) -> usize {
@@ -94,15 +98,17 @@ impl Covered {
     }
 }
 
-impl Tally for Covered {
+impl Tally for CoveredPods {
     fn note(&mut self, pod: &Object, is_ready: bool, by: isize) {
         if !self.contains(pod) {
             return;
         }
+
         add(&mut self.pods, by);
         add(&mut self.ready, if is_ready && pod.is_active_pod() { by } else { 0 });
+
         if pod.controller().is_some() {
-            let id = ControllerOf(Arc::clone(&pod.owners));
+            let id = PodController(Arc::clone(&pod.owners));
             let count = self.by_controller.entry(id.clone()).or_default();
             add(count, by);
             if *count == 0 {
@@ -118,13 +124,14 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     if object.pod().is_some() {
         return stale_target::reconcile(view, object, context.now);
     }
+
     let Some(mut budget) = view.load_as::<kind::PodDisruptionBudget>(key)? else { return Ok(plan) };
     let before = budget.value.clone();
     let reference = ObjectReference::of("policy/v1", "PodDisruptionBudget", &before);
 
     // Without a selector a budget covers nothing.
     let selector = label_selector(budget.fields().selector());
-    let covered = Covered::take(view, key, selector.unwrap_or_else(LabelSelector::nothing));
+    let covered = CoveredPods::take(view, key, selector.unwrap_or_else(LabelSelector::nothing));
     if covered.pods == 0 {
         plan.record_event(reference.clone(), EventType::Normal, "NoPods", "No matching pods found".to_owned());
     }
@@ -144,6 +151,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
             plan.requeue(context.now.plus_secs(RETRY_SECS));
         }
     }
+
     let pods = covered.pods;
     view.cluster.tallies.keep(key, covered, pods);
 
@@ -162,7 +170,7 @@ fn count_expected(
     view: &View<'_>,
     object: &Object,
     budget: typed::PodDisruptionBudget<'_>,
-    covered: &Covered,
+    covered: &CoveredPods,
     reference: &ObjectReference,
 ) -> Result<i64, ScaleError> {
     match (budget.max_unavailable(), budget.min_available()) {
@@ -182,18 +190,19 @@ fn count_expected(
     Ok(expected)
 }
 
-/// Keeps in `disruptedPods` only those whose eviction was allowed recently and that are not being deleted yet. Returns how
-/// many of them are ready.
+/// Keeps in `disruptedPods` only the Pods whose eviction was allowed recently and that are not being deleted yet.
+/// Returns how many of them are ready.
 fn expire_evictions(
     plan: &mut Plan,
     view: &View<'_>,
     budget: &mut Loaded<kind::PodDisruptionBudget>,
-    covered: &Covered,
+    covered: &CoveredPods,
     now: Timestamp,
 ) -> usize {
     let parts = budget.key.parts();
     let mut awaited = Map::new();
     let mut ready = 0;
+
     for (name, since) in budget.fields().status_disrupted_pods().into_iter().flatten() {
         let pod = view.cluster.key("", "pods", parts.namespace, name).and_then(|key| view.cluster.get(&key));
         let Some(pod) = pod.filter(|pod| pod.deletion.is_none() && covered.contains(pod)) else { continue };

@@ -1,5 +1,6 @@
-//! PersistentVolumeClaims: each gets a PersistentVolume that exists, or a new one from its class's provisioner. Ours makes
-//! a directory on the node of the first Pod that uses the claim. A claim that a Pod still uses is not removed.
+//! PersistentVolumeClaims: each is bound to a PersistentVolume that exists, or to a new one from its class's
+//! provisioner. The built-in provisioner makes a directory on the node of the first Pod that uses the claim. A claim
+//! that a Pod still uses is not removed.
 
 mod matching;
 mod source;
@@ -40,6 +41,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         remove_finalizer(&mut plan, view.cluster, claim, CLAIM_PROTECTION);
         return Ok(plan);
     }
+
     let is_bound = claim.fields().status_phase() == "Bound";
     if claim.is_terminating() && !is_bound {
         return Ok(plan);
@@ -48,7 +50,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     // The claim, its volume and the order to restore a backup change together or not at all.
     let group = plan.begin_group();
     let before = claim.value.clone();
-    let mut binder = Binder { view, plan: &mut plan, claim: &mut claim, context };
+    let mut binder = ClaimBinder { view, plan: &mut plan, claim: &mut claim, context };
     if is_bound {
         if view.settings.storage_protocol {
             binder.follow_volume()?;
@@ -67,16 +69,18 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     } else {
         plan.update(claim);
     }
+
     if let Some(refusal) = plan.admit_group(group, view, context.now)?
         && is_provisioning
     {
         let regarding = ObjectReference::of("v1", "PersistentVolumeClaim", &before);
         plan.record_event(regarding, EventType::Warning, "ProvisioningFailed", refusal.message);
     }
+
     Ok(plan)
 }
 
-/// Protects a claim or a volume again whose finalizer a client has removed.
+/// Adds the protecting finalizer to a claim or a volume again, if a client has removed it.
 pub(super) fn restore_finalizer(plan: &mut Plan, view: &View<'_>, mut object: StoredObject, finalizer: &str) {
     if view.settings.storage_protocol && !object.is_terminating() && !has_finalizer(&object.value, finalizer) {
         field::push(&mut object.value, &["metadata", "finalizers"], finalizer);
@@ -89,7 +93,7 @@ fn has_only_kubelets(view: &View<'_>) -> bool {
     nodes.peek().is_some() && nodes.all(|node| !node.labels.contains_key(AGENT))
 }
 
-/// The Pods on nodes that use a claim.
+/// Returns the Pods that use a claim, are bound to a node and have not ended.
 fn users<'a>(view: &View<'a>, key: &Key) -> Vec<&'a Arc<Object>> {
     let is_running =
         |pod: &&Arc<Object>| pod.pod().is_some_and(|facts| !facts.node.is_empty() && facts.phase < Phase::Succeeded);
@@ -98,7 +102,8 @@ fn users<'a>(view: &View<'a>, key: &Key) -> Vec<&'a Arc<Object>> {
     pods.filter(|pod| pod.uses_claim(parts.name)).filter(is_running).collect()
 }
 
-/// A Pod that has stopped and is deleted in the foreground waits for the claims that it owns.
+/// Whether a Pod still uses the claim. A stopped Pod that owns it does not count, because its deletion in the
+/// foreground waits for the claim.
 fn is_in_use(view: &View<'_>, claim: &StoredObject) -> Result<bool, LoadError> {
     for pod in users(view, &claim.key) {
         let may_wait = pod.deletion.is_some() && claim.controller().is_some_and(|owner| owner.uid == pod.uid);
@@ -114,15 +119,15 @@ pub(super) fn has_finalizer(object: &Value, name: &str) -> bool {
     typed::Metadata(object).finalizers().iter().any(|finalizer| finalizer.as_str() == Some(name))
 }
 
-/// Changes one claim, which its caller writes.
-struct Binder<'a> {
+/// Binds one claim to a volume. The caller writes the changed claim.
+struct ClaimBinder<'a> {
     view: &'a View<'a>,
     plan: &'a mut Plan,
     claim: &'a mut Loaded<kind::Claim>,
     context: &'a mut ReconcileContext,
 }
 
-impl<'a> Binder<'a> {
+impl<'a> ClaimBinder<'a> {
     fn report(&mut self, kind: EventType, reason: &'static str, message: impl Into<String>) {
         let subject = ObjectReference::of("v1", "PersistentVolumeClaim", &self.claim.value);
         self.plan.record_event(subject, kind, reason, message.into());
@@ -144,15 +149,19 @@ impl<'a> Binder<'a> {
         self.view.load_named("", name)
     }
 
-    /// A claim that was created before there was a default class gets it now.
+    /// Returns the claim's StorageClass. A claim that was created before there was a default class gets that class now.
     fn class(&mut self) -> Result<Option<Loaded<kind::StorageClass>>, LoadError> {
         if let Some(name) = volumes::class_name(&self.claim.value) {
             return self.load(name);
         }
+
         let mut classes = Vec::new();
         for class in self.view.cluster.resource("storage.k8s.io", "storageclasses", "") {
-            classes.extend(self.view.load(&class.key)?);
+            if let Some(class) = self.view.load(&class.key)? {
+                classes.push(class);
+            }
         }
+
         let class = volumes::default_class(classes).map(Loaded::<kind::StorageClass>::new);
         if let Some(class) = &class {
             field::set(&mut self.claim.value, &["spec", "storageClassName"], class.name());
@@ -160,13 +169,15 @@ impl<'a> Binder<'a> {
         Ok(class)
     }
 
-    /// The node of the first Pod that uses the claim. A Pod that was created with its node has met no scheduler.
+    /// Returns the node of the first Pod that uses the claim. A Pod that was created with its node has met no
+    /// scheduler, which would have selected a node for the claim.
     fn node_of_first_user(&self) -> Option<&'a Arc<Object>> {
         let users = users(self.view, &self.claim.key).into_iter().filter(|pod| pod.deletion.is_none());
         let first = users.min_by_key(|pod| (pod.created, pod.name().to_owned()))?;
         self.view.cluster.node(&first.pod()?.node)
     }
 
+    /// Binds a claim that names no volume: to the best existing volume, or else to a new one from its provisioner.
     fn find_volume(&mut self) -> Result<(), LoadError> {
         let has_protocol = self.view.settings.storage_protocol;
 
@@ -182,6 +193,7 @@ impl<'a> Binder<'a> {
         let class = stored_class.as_ref().map(|class| Class::read(&class.value)).unwrap_or_default();
         let wanted = Claim::read(&self.claim.value);
         let first_node = self.node_of_first_user();
+
         // The scheduler chooses among the volumes of such a class.
         let waits = has_protocol && class.waits_for_consumer;
         let is_near = |volume: &Volume| first_node.is_some_and(|node| volume.is_usable_on(node.name(), &node.labels));
@@ -189,9 +201,11 @@ impl<'a> Binder<'a> {
             self.take(volume);
             return Ok(());
         }
+
         if !(has_protocol || class.is_local()) {
             return Ok(());
         }
+
         let Some(stored_class) = stored_class else {
             if wanted.storage.class.is_empty() {
                 let message = "no persistent volumes available for this claim and no storage class is set";
@@ -202,17 +216,21 @@ impl<'a> Binder<'a> {
             }
             return Ok(());
         };
-        let selected = Some(wanted.selected_node.as_str()).filter(|node| has_protocol && !node.is_empty());
-        let source = match if class.is_local() { source::find(self.view, self.claim)? } else { Ok(None) } {
+
+        let has_selected_node = has_protocol && !wanted.selected_node.is_empty();
+        let selected = has_selected_node.then_some(wanted.selected_node.as_str());
+        let found = if class.is_local() { source::find(self.view, self.claim)? } else { Ok(None) };
+        let source = match found {
             Ok(source) => source,
             Err(reason) => {
-                // Nothing else says when the source is there.
+                // No change wakes this controller when the source appears.
                 self.plan.requeue(self.context.now.plus_secs(SOURCE_RETRY_SECS));
                 self.report_failure(&stored_class, &reason);
                 return Ok(());
             }
         };
-        // A clone is made beside its source, and takes its Pods there.
+
+        // A clone is made on the node of its source, and its Pods follow it there.
         let node = source.as_ref().and_then(Source::node).or(selected).or_else(|| first_node.map(|node| node.name()));
         match node {
             None if class.is_local() && has_only_kubelets(self.view) => self.report_failure(&stored_class, NEEDS_AGENT),
@@ -273,7 +291,7 @@ impl<'a> Binder<'a> {
                     format!("volume {name:?} already bound to a different claim."),
                 );
             }
-            // Anybody can write the annotation, so only the status shows that the claim has had this volume.
+            // Any client can write the annotation, so only the status shows that the claim has had this volume.
             None if was_bound && self.claim.fields().status_phase() == "Bound" => self.take(volume),
             None => match matching::find_mismatch(&volume, self.claim) {
                 Some(mismatch) => {
@@ -307,16 +325,19 @@ impl<'a> Binder<'a> {
     fn bind(&mut self, wanted: &Claim, volume: &mut Value) {
         volumes::reserve(volume, &wanted.reference);
         set_phase(self.view, volume, "Bound", self.context.now);
+
         if wanted.volume.is_empty() && self.view.settings.storage_protocol {
             self.annotate(BOUND_BY_CONTROLLER, "yes");
         }
         self.annotate(BIND_COMPLETED, "yes");
+
         let claim = &mut self.claim.value;
         for (object, finalizer) in [(&mut *volume, VOLUME_PROTECTION), (&mut *claim, CLAIM_PROTECTION)] {
             if !has_finalizer(object, finalizer) && typed::Metadata(object).deletion_timestamp().is_none() {
                 field::push(object, &["metadata", "finalizers"], finalizer);
             }
         }
+
         field::set(claim, &["spec", "volumeName"], typed::Metadata(volume).name());
         field::set(claim, &["status", "phase"], "Bound");
         for (field, source) in [
@@ -328,20 +349,27 @@ impl<'a> Binder<'a> {
         }
     }
 
+    /// Annotates the claim so that the external provisioner of its class creates a volume.
     fn ask_provisioner(&mut self, class: &Class, node: Option<&str>) {
         let provisioner = &class.provisioner;
         if provisioner.starts_with("kubernetes.io/") {
             let message = format!("no volume plugin matched name: {provisioner}");
             return self.report(EventType::Warning, "ProvisioningFailed", message);
         }
+
         let is_asked = PROVISIONER.iter().any(|name| self.claim.annotation(name).is_some());
         for name in PROVISIONER {
             self.annotate(name, provisioner);
         }
+
         // A provisioner that has been asked removes the node if it cannot serve it.
-        if let Some(node) = node.filter(|_| class.needs_node() && !is_asked) {
+        if let Some(node) = node
+            && class.needs_node()
+            && !is_asked
+        {
             self.annotate(SELECTED_NODE, node);
         }
+
         let message = format!(
             "Waiting for a volume to be created either by the external provisioner '{provisioner}' or manually by the \
              system administrator. If volume creation is delayed, please verify that the provisioner is running and \
@@ -350,7 +378,7 @@ impl<'a> Binder<'a> {
         self.report(EventType::Normal, EXTERNAL_PROVISIONING, message);
     }
 
-    /// Creates a volume for a directory of a node.
+    /// Creates a volume for a directory of `node`, and binds the claim to it.
     fn provision(&mut self, wanted: &Claim, class: &Loaded<kind::StorageClass>, node: &str, source: Option<&Source>) {
         let modes = self.claim.fields().access_modes().to_vec();
         let agent = self.view.cluster.node(node).filter(|node| node.labels.contains_key(AGENT));
@@ -368,6 +396,7 @@ impl<'a> Binder<'a> {
         } else {
             agent.ok_or(NEEDS_AGENT)
         };
+
         let node = match usable {
             Ok(node) => node,
             Err(reason) => {
@@ -377,6 +406,7 @@ impl<'a> Binder<'a> {
                 return self.report_failure(class, reason);
             }
         };
+
         let name = format!("pvc-{}", self.claim.uid());
         let Some(key) = self.view.cluster.key("", "persistentvolumes", "", &name) else { return };
         let host = node.labels.get(HOSTNAME).map_or_else(|| node.name(), String::as_str);
@@ -385,6 +415,7 @@ impl<'a> Binder<'a> {
         if let Some(source) = source {
             field::set(&mut metadata, &["annotations", SOURCE], source.consume(self.plan).to_string());
         }
+
         let policy = class.fields().reclaim_policy().filter(|policy| !policy.is_empty()).unwrap_or("Delete");
         let mut volume = json!({
             "metadata": metadata,
@@ -395,18 +426,21 @@ impl<'a> Binder<'a> {
         });
         volumes::place_directory(&mut volume, &name, node.name(), host);
         field::set_or_remove(&mut volume, &["spec", "mountOptions"], class.fields().mount_options().cloned());
+
         self.bind(wanted, &mut volume);
         self.annotate(SELECTED_NODE, node.name());
         self.plan.create(key, volume);
         self.report(EventType::Normal, "ProvisioningSucceeded", format!("Successfully provisioned volume {name}"));
     }
 
-    /// Agents back up only the directories of our provisioner.
+    /// Warns if backups are requested for a volume of another driver. Agents back up only the directories of the
+    /// built-in provisioner.
     fn warn_without_backups(&mut self) -> Result<(), LoadError> {
         let volume = self.load::<kind::PersistentVolume>(self.claim.fields().volume_name())?;
         if volume.is_none_or(|volume| volume.fields().csi_driver() == LOCAL_VOLUMES) {
             return Ok(());
         }
+
         let class = volumes::class_name(&self.claim.value).unwrap_or_default();
         let class = self.load::<kind::StorageClass>(class)?;
         let every = self.claim.annotation(BACKUP_EVERY).or_else(|| class.as_ref()?.annotation(BACKUP_EVERY));
@@ -417,11 +451,13 @@ impl<'a> Binder<'a> {
         Ok(())
     }
 
-    /// Notices that the volume of a bound claim is gone, taken or too small. The sidecar of a CSI driver expands its volumes.
+    /// Reacts if the volume of a bound claim is gone, belongs to another claim, or is too small. The sidecar of a CSI
+    /// driver expands that driver's volumes.
     fn follow_volume(&mut self) -> Result<(), LoadError> {
         if self.claim.annotation(BIND_COMPLETED).is_none() {
             return Ok(());
         }
+
         let name = self.claim.fields().volume_name();
         let is_own = |volume: &Loaded<kind::PersistentVolume>| volume.fields().claim_ref_uid() == self.claim.uid();
         let Some(mut volume) = self.load::<kind::PersistentVolume>(name)?.filter(is_own) else {

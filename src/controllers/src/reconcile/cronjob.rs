@@ -1,6 +1,6 @@
 //! CronJobs: create a Job at each time of a schedule, and delete old ones.
 //!
-//! The name of a Job is made from its time, so there is one for each time, whichever replica leads.
+//! The name of a Job is made from its scheduled time, so each time has one Job, whichever replica leads.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -25,7 +25,7 @@ use crate::view::{LoadError, ReconcileContext, View};
 
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 const ACTIVE: [&str; 2] = ["status", "active"];
-/// More missed times than this are reported.
+/// If more start times than this were missed, an Event warns of it.
 const MISSED_MAX: usize = 100;
 /// Most unexpected Jobs that one reconcile reports.
 const UNEXPECTED_MAX: usize = 10;
@@ -36,13 +36,13 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let Some(mut cron) = view.load_current_as::<kind::CronJob>(object)? else { return Ok(plan) };
     let before = cron.value.get("status").cloned();
 
-    let mut jobs = jobs_of(view, object)?;
-    delete_old(&mut plan, view, &mut cron, &mut jobs, context.now)?;
-    observe(&mut plan, view, &mut cron, &jobs)?;
+    let mut jobs = load_jobs(view, object)?;
+    delete_old_jobs(&mut plan, view, &mut cron, &mut jobs, context.now)?;
+    observe_jobs(&mut plan, view, &mut cron, &jobs)?;
     jobs.retain(|job| !is_finished(&job.value));
     report_unexpected_jobs(&mut plan, &cron, &jobs);
     if object.deletion.is_none() {
-        start_due(&mut plan, view, object, &mut cron, &jobs, context)?;
+        start_due_job(&mut plan, view, object, &mut cron, &jobs, context)?;
     }
 
     if cron.value.get("status") != before.as_ref() || plan.creates_objects() {
@@ -53,8 +53,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     Ok(plan)
 }
 
-/// The Jobs that the CronJob controls. There may be many, so they lack their specs and managed fields.
-fn jobs_of(view: &View<'_>, cron: &Object) -> Result<Vec<Loaded<kind::Job>>, LoadError> {
+/// Returns the Jobs that the CronJob controls. There may be many, so they lack their specs and managed fields.
+fn load_jobs(view: &View<'_>, cron: &Object) -> Result<Vec<Loaded<kind::Job>>, LoadError> {
     let mut jobs = Vec::new();
     for job in view.cluster.owned_by(&cron.uid) {
         let parts = job.key.parts();
@@ -70,6 +70,7 @@ fn jobs_of(view: &View<'_>, cron: &Object) -> Result<Vec<Loaded<kind::Job>>, Loa
             jobs.push(job);
         }
     }
+
     Ok(jobs)
 }
 
@@ -77,8 +78,8 @@ fn record(plan: &mut Plan, cron: &Loaded<kind::CronJob>, kind: EventType, reason
     plan.record_event(ObjectReference::of("batch/v1", "CronJob", &cron.value), kind, reason, message);
 }
 
-/// Removes Jobs that have finished or do not exist from the active ones, and notes the last success.
-fn observe(
+/// Removes the Jobs that have finished or do not exist from `status.active`, and notes the last success.
+fn observe_jobs(
     plan: &mut Plan,
     view: &View<'_>,
     cron: &mut Loaded<kind::CronJob>,
@@ -86,6 +87,7 @@ fn observe(
 ) -> Result<(), LoadError> {
     let mut active = cron.fields().status_active().to_vec();
     let by_uid: HashMap<&str, &Loaded<kind::Job>> = jobs.iter().map(|job| (job.uid(), job)).collect();
+
     let mut gone = HashSet::new();
     let mut uids_by_name = HashMap::new();
     for entry in &active {
@@ -99,9 +101,11 @@ fn observe(
             }
             Some(_) => continue,
             None => {
-                let namespace = cron.namespace();
-                let key = view.cluster.key("batch", "jobs", namespace, name);
-                if let Some(key) = key.filter(|_| !uids_by_name.contains_key(name)) {
+                // A Job that the CronJob no longer controls stays in the list as long as it exists.
+                let key = view.cluster.key("batch", "jobs", cron.namespace(), name);
+                if let Some(key) = key
+                    && !uids_by_name.contains_key(name)
+                {
                     uids_by_name.insert(name, view.load(&key)?.map(|job| job.uid().to_owned()));
                 }
                 if uids_by_name.get(name).and_then(Option::as_deref) == Some(uid) {
@@ -112,13 +116,16 @@ fn observe(
         }
         gone.insert(uid.to_owned());
     }
+
     active.retain(|entry| !gone.contains(typed::ObjectReference(entry).uid().unwrap_or_default()));
     field::set_or_remove(&mut cron.value, &ACTIVE, (!active.is_empty()).then(|| json!(active)));
+
     let successes = jobs.iter().filter(|job| condition::is_true(&job.value, "Complete"));
     let last = successes.filter_map(|job| job.fields().status_completion_time().and_then(Timestamp::parse)).max();
-    if let Some(last) = last.filter(|last| {
-        cron.fields().status_last_successful_time().and_then(Timestamp::parse).is_none_or(|known| *last > known)
-    }) {
+    let known = cron.fields().status_last_successful_time().and_then(Timestamp::parse);
+    if let Some(last) = last
+        && known.is_none_or(|known| last > known)
+    {
         field::set(&mut cron.value, &["status", "lastSuccessfulTime"], last);
     }
     Ok(())
@@ -144,7 +151,7 @@ fn is_unrecorded(cron: &Loaded<kind::CronJob>, job: &Loaded<kind::Job>) -> bool 
 }
 
 /// Deletes the oldest finished Jobs beyond the limits of the history.
-fn delete_old(
+fn delete_old_jobs(
     plan: &mut Plan,
     view: &View<'_>,
     cron: &mut Loaded<kind::CronJob>,
@@ -155,7 +162,8 @@ fn delete_old(
         let started = job.fields().status_start_time().and_then(Timestamp::parse);
         Reverse((started.unwrap_or(Timestamp(u64::MAX)), job.key.clone()))
     });
-    // Without this Job, nothing would tell that its time has had one.
+
+    // This Job is the only record that its scheduled time was served, so it must stay.
     let kept = jobs.iter().find(|job| is_unrecorded(cron, job)).map(|job| job.uid());
 
     let limits = [
@@ -166,6 +174,7 @@ fn delete_old(
         let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else {
             continue;
         };
+
         let finished = jobs.iter().filter(|job| condition::is_true(&job.value, outcome));
         for job in finished.skip(limit) {
             if plan.is_full() {
@@ -179,7 +188,7 @@ fn delete_old(
     Ok(())
 }
 
-/// Deletes a Job and takes it from the active ones. Returns whether admission allows that.
+/// Deletes a Job and removes it from `status.active`. Returns whether admission allows that.
 fn delete_job(
     plan: &mut Plan,
     view: &View<'_>,
@@ -199,7 +208,7 @@ fn delete_job(
     Ok(true)
 }
 
-/// Deletes the Jobs that the one at `successor` replaces. Returns whether none is left.
+/// Deletes the Jobs that the Job at `successor` replaces. Returns whether none is left.
 fn delete_replaced_jobs(
     plan: &mut Plan,
     view: &View<'_>,
@@ -223,7 +232,7 @@ fn delete_replaced_jobs(
 }
 
 /// Creates the Job of the last time that has passed, if there is one. Earlier times that were missed get none.
-fn start_due(
+fn start_due_job(
     plan: &mut Plan,
     view: &View<'_>,
     object: &Object,
@@ -235,6 +244,7 @@ fn start_due(
     if cron.fields().suspend() || view.cluster.is_terminating(object.namespace()) {
         return Ok(());
     }
+
     let text = cron.fields().schedule();
     let schedule = match Schedule::parse(text, cron.fields().time_zone()) {
         Ok(schedule) => schedule,
@@ -244,6 +254,7 @@ fn start_due(
             return Ok(());
         }
     };
+
     let Some(next) = schedule.next(now) else {
         record(
             plan,
@@ -261,6 +272,7 @@ fn start_due(
     let since = last.unwrap_or(object.created);
     let since = deadline.map_or(since, |deadline| since.max(now.minus_secs(deadline)));
     let Some(due) = schedule.latest(since, now) else { return Ok(()) };
+
     let missed = std::iter::successors(schedule.next(since), |time| schedule.next(*time));
     if missed.take_while(|time| *time <= now).take(MISSED_MAX + 1).count() > MISSED_MAX {
         let message = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
@@ -293,7 +305,7 @@ fn start_due(
             list_as_active(cron, &name, &existing.uid);
         }
     } else {
-        let job = job(cron, object, &name, &schedule.format(due), context);
+        let job = build_job(cron, object, &name, &schedule.format(due), context);
         let uid = typed::Metadata(&job).uid().to_owned();
         let owner = ObjectReference::of("batch/v1", "CronJob", &cron.value);
         let report = Report { owner: &owner, created: format!("Created job {name}"), refused: "Error creating job: " };
@@ -302,6 +314,7 @@ fn start_due(
         }
         list_as_active(cron, &name, &uid);
     }
+
     field::set(&mut cron.value, &["status", "lastScheduleTime"], due);
     Ok(())
 }
@@ -312,8 +325,8 @@ fn list_as_active(cron: &mut Loaded<kind::CronJob>, name: &str, uid: &str) {
     field::push(&mut cron.value, &ACTIVE, entry);
 }
 
-/// The Job for one time, as the API would make it from the template.
-fn job(
+/// Builds the Job for one scheduled time, as the API would make it from the template.
+fn build_job(
     cron: &Loaded<kind::CronJob>,
     object: &Object,
     name: &str,
@@ -327,8 +340,10 @@ fn job(
     }
     field::set(&mut metadata, &["annotations", SCHEDULED_AT], scheduled_at);
     field::set(&mut metadata, &["ownerReferences"], json!([controller_reference("batch/v1", "CronJob", &cron.value)]));
+
     let spec = typed::JobTemplateSpec(template).spec().cloned().unwrap_or_default();
     let mut job = json!({ "metadata": metadata, "spec": spec });
+
     if let Some(kind) = registry().stored("batch", "jobs") {
         hooks::complete(kind, &mut job);
         hooks::prepare_for_create(kind, &mut job);

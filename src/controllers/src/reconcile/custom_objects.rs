@@ -25,10 +25,14 @@ const IN_PROGRESS: Progress<'_> = ("True", "InstanceDeletionInProgress", "Custom
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key) else { return Ok(plan) };
-    let Some(definition) = object.definition().filter(|_| object.deletion.is_some()) else { return Ok(plan) };
+    let Some(definition) = object.definition() else { return Ok(plan) };
+    if object.deletion.is_none() {
+        return Ok(plan);
+    }
     if !object.finalizers.iter().any(|finalizer| finalizer == FINALIZER) {
         return Ok(plan);
     }
+
     if is_built_in(definition) {
         let overlap = ("False", "OverlappingBuiltInResource", "instances overlap with built-in resources in storage");
         finish(&mut plan, view, object, overlap, context.now)?;
@@ -38,6 +42,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         finish(&mut plan, view, object, ("False", "NeverEstablished", "resource was never established"), context.now)?;
         return Ok(plan);
     }
+
     let remain = delete_objects(&mut plan, view, definition, context.now)?;
     if !remain {
         delete_dependents(&mut plan, view, definition, context)?;
@@ -47,11 +52,13 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
             return Ok(plan);
         }
     }
+
     if !plan.writes.is_empty() {
-        // A restore can stop the deletion.
+        // A restore can stop the deletion, so the plan depends on the definition's version.
         plan.rely_on(key, object.revision);
         plan.more = true;
     }
+
     let reported = condition::get(&definition.outline, "Terminating");
     if reported.is_none_or(|reported| typed::Condition(reported).reason() != IN_PROGRESS.1)
         && let Some(mut loaded) = view.load_if_current(object)?
@@ -72,11 +79,13 @@ fn delete_objects(
 ) -> Result<bool, LoadError> {
     let objects = KeyPrefix::resource(view.cluster.id(), &definition.group, &definition.names.plural);
     let Ok(objects) = objects else { return Ok(false) };
+
     let mut after: Option<Key> = None;
     loop {
         let page = view.source.page(&objects, after.as_ref(), u32::try_from(WRITES_MAX).unwrap_or(u32::MAX))?;
         let Some((last, _)) = page.last() else { return Ok(after.is_some()) };
         after = Some(last.clone());
+
         for (place, record) in &page {
             if plan.is_full() {
                 return Ok(true);
@@ -89,8 +98,8 @@ fn delete_objects(
     }
 }
 
-/// Deletes the objects that the deleted ones owned. Once the definition is gone, their references can no longer be
-/// resolved.
+/// Deletes the objects that the deleted custom objects owned. Once the definition is gone, their owner references can
+/// no longer be resolved.
 fn delete_dependents(
     plan: &mut Plan,
     view: &View<'_>,
@@ -106,6 +115,7 @@ fn delete_dependents(
         if plan.is_full() {
             break;
         }
+
         garbage::follow_owners(plan, view, dependent, context)?;
     }
     Ok(())
@@ -126,7 +136,8 @@ fn finish(
     Ok(())
 }
 
-fn report(definition: &mut Value, (status, reason, message): Progress<'_>, now: Timestamp) {
+fn report(definition: &mut Value, progress: Progress<'_>, now: Timestamp) {
+    let (status, reason, message) = progress;
     let condition = json!({
         "type": "Terminating", "status": status, "reason": reason, "message": message, "lastTransitionTime": now,
     });

@@ -39,7 +39,7 @@ const TOLERATED: [(&str, &str); 6] = [
     ("node.kubernetes.io/pid-pressure", "NoSchedule"),
     (TAINT_UNSCHEDULABLE, "NoSchedule"),
 ];
-/// Only with the node's own network.
+/// The taint that a Pod tolerates in addition if it uses the node's own network.
 const TOLERATED_ON_HOST_NETWORK: (&str, &str) = ("node.kubernetes.io/network-unavailable", "NoSchedule");
 /// The longest time between the creation of a Pod that ends at once and that of its successor.
 const RESTART_SECS_MAX: u64 = 900;
@@ -47,7 +47,7 @@ const RESTART_SECS_MAX: u64 = 900;
 /// One Pod of the set.
 struct Member {
     pod: Arc<Object>,
-    /// It has the newest template.
+    /// The Pod has the newest template.
     is_new: bool,
     readiness: Readiness,
 }
@@ -58,13 +58,13 @@ struct Site {
     node: String,
     /// The Node exists.
     exists: bool,
-    /// It is to have a Pod.
+    /// The node is to have a Pod.
     is_wanted: bool,
-    /// A Pod that is there may stay.
+    /// A Pod that is already on the node may stay.
     may_stay: bool,
-    /// It is ready again, and is not wanted only because it still has the taint of its absence.
+    /// The node is ready again, and is not wanted only because it still has the taint of its absence.
     is_returning: bool,
-    /// The longest-lived one first.
+    /// The Pods on the node: bound ones before unbound ones, and the oldest first.
     members: Vec<Member>,
 }
 
@@ -87,7 +87,10 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut plan = Plan::nothing();
     let set = Set::<kind::DaemonSet>::load(&mut plan, view, key, REVISION_HASH, |_| true, context)?;
     let Some(Set { loaded: set, owner, reference, pods, history }) = set else { return Ok(plan) };
-    let Some(newest) = history.newest().filter(|_| !set::is_ending(view, &set)) else { return Ok(plan) };
+    let Some(newest) = history.newest() else { return Ok(plan) };
+    if set::is_ending(view, &set) {
+        return Ok(plan);
+    }
 
     let hash = newest.label(REVISION_HASH);
     let mut template = pod_template(newest.template(), hash);
@@ -95,14 +98,16 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     if let Some(generation) = generation {
         field::set(&mut template, &["metadata", "labels", GENERATION], generation);
     }
+
     let mut live: BTreeSet<String> = pods.iter().filter_map(|pod| pod.labels.get(REVISION_HASH).cloned()).collect();
     live.insert(hash.to_owned());
 
     let rules = NodeRules::of(typed::PodTemplateSpec(&template).spec().unwrap_or(&Value::Null));
-    let sites = sites(&mut plan, view, &set, pods, &rules, recognise_new_pods(&history, generation), context);
-    let mut status = status(set.fields(), &sites, history.collisions);
+    let sites = list_sites(&mut plan, view, &set, pods, &rules, recognise_new_pods(&history, generation), context);
+    let mut status = build_status(set.fields(), &sites, history.collisions);
     view.cluster.failures.forget_quiet_places(set.uid(), context.now);
-    let mut reconciler = Reconciler { view, set: &set, owner: &owner, reference, template, plan: &mut plan };
+
+    let mut reconciler = DaemonSetReconciler { view, set: &set, owner: &owner, reference, template, plan: &mut plan };
     reconciler.run(&sites, context)?;
     replicaset::note_refused_plan(&mut status, view, &plan, context.now);
 
@@ -111,11 +116,12 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let live_earlier = history.revisions().iter().filter(|revision| is_live(revision)).count().saturating_sub(1);
     let kept = set::read_history_limit(&set).saturating_sub(live_earlier);
     history.delete_unused(&mut plan, view, kept, is_live, context.now)?;
+
     set::write_status(&mut plan, set, status);
     Ok(plan)
 }
 
-/// Returns a test of whether a Pod has the newest template. Its revision tells, or without one its generation.
+/// Returns a test of whether a Pod has the newest template. The Pod's revision decides, or without one its generation.
 fn recognise_new_pods<'a>(history: &'a History, generation: Option<&'a str>) -> impl Fn(&Object) -> bool + 'a {
     let revisions = history.revisions().iter();
     let by_hash: BTreeMap<&str, &Revision> =
@@ -127,15 +133,16 @@ fn recognise_new_pods<'a>(history: &'a History, generation: Option<&'a str>) -> 
     }
 }
 
-/// The template with what all Pods of a DaemonSet have.
+/// Returns the template with the label and the tolerations that all Pods of a DaemonSet have.
 fn pod_template(template: &Value, hash: &str) -> Value {
     let mut template = template.clone();
     field::set(&mut template, &["metadata", "labels", REVISION_HASH], hash);
+
     let on_host = typed::PodTemplateSpec(&template).host_network();
     let tolerations = ["spec", "tolerations"];
     for (key, effect) in TOLERATED.into_iter().chain(on_host.then_some(TOLERATED_ON_HOST_NETWORK)) {
         let toleration = json!({ "key": key, "operator": "Exists", "effect": effect });
-        // One with a time limit is replaced.
+        // A toleration of the same taint is replaced, since it may have a time limit.
         let is_same =
             |known: &Value| ["key", "operator", "effect"].iter().all(|part| known[*part] == toleration[*part]);
         let mut is_known = false;
@@ -152,8 +159,8 @@ fn pod_template(template: &Value, hash: &str) -> Value {
     template
 }
 
-/// All nodes, and those that only Pods name.
-fn sites(
+/// Returns a site for each node, and for each missing node that a Pod still names.
+fn list_sites(
     plan: &mut Plan,
     view: &View<'_>,
     set: &Loaded<kind::DaemonSet>,
@@ -164,6 +171,7 @@ fn sites(
 ) -> Vec<Site> {
     let min_ready_secs = set.fields().min_ready_seconds().unwrap_or_default();
     let min_ready_secs = u64::try_from(min_ready_secs).unwrap_or_default();
+
     let mut sites: BTreeMap<String, Site> = BTreeMap::new();
     for node in view.cluster.resource("", "nodes", "") {
         let is_selected = rules.select(node.name(), &node.labels);
@@ -182,6 +190,7 @@ fn sites(
         };
         sites.insert(site.node.clone(), site);
     }
+
     for pod in claimed {
         let Some(facts) = pod.pod() else { continue };
         let node: &str =
@@ -202,6 +211,7 @@ fn sites(
             (is_unbound, member.pod.created, member.pod.key.clone())
         });
     }
+
     sites
 }
 
@@ -210,7 +220,8 @@ fn is_updating(sites: &[Site]) -> bool {
     sites.iter().any(|site| site.is_wanted && site.old_member().is_some())
 }
 
-struct Reconciler<'a, 'v> {
+/// Creates and deletes the Pods of one DaemonSet.
+struct DaemonSetReconciler<'a, 'v> {
     view: &'a View<'v>,
     set: &'a Loaded<kind::DaemonSet>,
     owner: &'a Value,
@@ -219,9 +230,10 @@ struct Reconciler<'a, 'v> {
     plan: &'a mut Plan,
 }
 
-impl Reconciler<'_, '_> {
+impl DaemonSetReconciler<'_, '_> {
     fn run(&mut self, sites: &[Site], context: &mut ReconcileContext) -> Result<(), LoadError> {
         let on_delete = self.set.fields().update_strategy_type().is_some_and(|kind| kind == "OnDelete");
+
         let wanted = i64::try_from(sites.iter().filter(|site| site.is_wanted).count()).unwrap_or(i64::MAX);
         // No node is wanted during an outage. A percentage must still allow the surge that has begun.
         let wanted = wanted.max(1);
@@ -229,6 +241,7 @@ impl Reconciler<'_, '_> {
             let value = self.set.fields().update_strategy_rolling_update().and_then(|rolling| rolling.get(field));
             value.and_then(|value| resolve(value, wanted, Rounding::Up).ok()).unwrap_or_default().max(0)
         };
+
         let max_surge = if on_delete { 0 } else { bound("maxSurge") };
         let max_unavailable = bound("maxUnavailable").max(1);
 
@@ -251,6 +264,7 @@ impl Reconciler<'_, '_> {
                 self.replace(sites, max_unavailable, context)
             };
         }
+
         for (site, member) in surplus {
             if self.plan.is_full() {
                 break;
@@ -259,6 +273,7 @@ impl Reconciler<'_, '_> {
             self.report_end(site, &member.pod);
             self.delete(&member.pod, context)?;
         }
+
         try_candidates(lacking, i64::MAX, context, |site, context| self.create(&site.node, context))
     }
 
@@ -274,6 +289,7 @@ impl Reconciler<'_, '_> {
             let unbound = site.live().filter(|member| member.pod.pod().is_some_and(|facts| facts.node.is_empty()));
             return Ok(unbound.collect());
         }
+
         if !site.may_stay {
             return Ok(site.live().collect());
         }
@@ -301,8 +317,8 @@ impl Reconciler<'_, '_> {
         Ok(surplus)
     }
 
-    /// Whether a Pod that has ended is replaced now. The first one on a node is replaced at once, the second one when it is
-    /// a second old, and each further one at twice the age.
+    /// Whether a Pod that has ended is replaced now. The backoff is exponential: the first such Pod on a node is
+    /// replaced at once, the second when it is a second old, and each further one at twice the age.
     fn is_restart_due(&mut self, site: &Site, pod: &Object, context: &ReconcileContext) -> bool {
         let earlier = self.view.cluster.failures.note_pod(self.set.uid(), &site.node, &pod.uid, context.now);
         let due = pod.created.plus_secs(((1_u64 << earlier) / 2).min(RESTART_SECS_MAX));
@@ -318,6 +334,7 @@ impl Reconciler<'_, '_> {
             Some(Phase::Succeeded) if site.may_stay => (EventType::Normal, "SucceededDaemonPod", "succeeded"),
             _ => return,
         };
+
         let message = format!("Daemon pod {} on node {} has {end} and is deleted", pod.name(), site.node);
         self.plan.record_event(self.reference.clone(), kind, reason, message);
     }
@@ -332,7 +349,7 @@ impl Reconciler<'_, '_> {
     ) -> Result<(), LoadError> {
         let is_updating = is_updating(sites);
         let mut occupied: Vec<&Site> = sites.iter().filter(|site| !site.members.is_empty()).collect();
-        // Leftovers go first, because they would stay once the other nodes are updated.
+        // Pods on unwanted nodes go first, because they would stay once the other nodes are updated.
         occupied.sort_by_key(|site| site.is_wanted);
 
         let mut left = max_unavailable;
@@ -360,8 +377,8 @@ impl Reconciler<'_, '_> {
         is_in_doubt(self.view, &member.pod, member.readiness)
     }
 
-    /// Whether an old Pod is from 0.4.0, which gave Pods no generation. Its updates have skipped the nodes that would get no
-    /// new Pod, and an upgrade must not delete the Pods there.
+    /// Whether an old Pod is from release 0.4.0, which gave Pods no generation. That release's updates have skipped the
+    /// nodes that would get no new Pod, and an upgrade must not delete the Pods there.
     fn is_leftover(&self, pod: &Object) -> Result<bool, LoadError> {
         let generation = self.view.load(&pod.key)?.and_then(|loaded| typed::Metadata(&loaded.value).generation());
         Ok(generation.unwrap_or_default() == 0)
@@ -370,12 +387,14 @@ impl Reconciler<'_, '_> {
     /// Creates new Pods beside available old ones on up to `max_surge` nodes, and beside all other old ones.
     fn surge(&mut self, sites: &[Site], max_surge: i64, context: &mut ReconcileContext) -> Result<(), LoadError> {
         let is_updating = is_updating(sites);
+
         let mut left = max_surge;
         // The number of available Pods beyond those that are wanted.
         let mut spare = 0;
         let mut candidates = Vec::new();
         let mut unavailable = Vec::new();
         let mut unwanted = Vec::new();
+
         for site in sites {
             let needs_pod = site.is_wanted || site.is_returning;
             spare += i64::from(site.live().any(|member| member.readiness.is_available)) - i64::from(needs_pod);
@@ -405,12 +424,12 @@ impl Reconciler<'_, '_> {
         try_candidates(candidates, left, context, |site, context| self.create(&site.node, context))
     }
 
-    /// Returns whether the plan deletes the Pod.
+    /// Deletes a Pod if the plan has room. Returns whether the plan deletes it.
     fn delete(&mut self, pod: &Object, context: &ReconcileContext) -> Result<bool, LoadError> {
         Ok(!self.plan.is_full() && pods::delete_owned_pod(self.plan, self.view, &self.reference, pod, context.now)?)
     }
 
-    /// Returns whether the plan creates a Pod for the node.
+    /// Creates a Pod for the node if the plan has room. Returns whether the plan creates it.
     fn create(&mut self, node: &str, context: &mut ReconcileContext) -> Result<bool, LoadError> {
         if self.plan.is_full() {
             return Ok(false);
@@ -419,6 +438,7 @@ impl Reconciler<'_, '_> {
         let namespace = self.set.namespace();
         let name = replicaset::generated_name(self.set.name(), context);
         let Some(key) = self.view.cluster.key("", "pods", namespace, &name) else { return Ok(false) };
+
         let mut pod = pods::from_template(&self.template, namespace, &name, self.owner, context);
         let named = json!({ "key": "metadata.name", "operator": "In", "values": [node] });
         let required = json!({ "nodeSelectorTerms": [{ "matchFields": [named] }] });
@@ -456,18 +476,20 @@ fn try_candidates<T>(
     Ok(())
 }
 
-fn status(set: typed::DaemonSet<'_>, sites: &[Site], collisions: i64) -> Value {
+fn build_status(set: typed::DaemonSet<'_>, sites: &[Site], collisions: i64) -> Value {
     let count = |counts: &dyn Fn(&Site) -> bool| sites.iter().filter(|site| counts(site)).count();
     let has_pod = |site: &Site| site.exists && !site.members.is_empty();
     let first = |site: &Site, is: &dyn Fn(&Member) -> bool| site.is_wanted && site.members.first().is_some_and(is);
     let wanted = count(&|site| site.is_wanted);
     let available = count(&|site| first(site, &|member| member.readiness.is_available));
+
     let mut status = json!({
         "desiredNumberScheduled": wanted,
         "currentNumberScheduled": count(&|site| site.is_wanted && has_pod(site)),
         "numberMisscheduled": count(&|site| !site.is_wanted && has_pod(site)),
         "numberReady": count(&|site| first(site, &|member| member.readiness.is_ready)),
     });
+
     let counts = [
         ("updatedNumberScheduled", count(&|site| first(site, &|member| member.is_new))),
         ("numberAvailable", available),
@@ -477,6 +499,7 @@ fn status(set: typed::DaemonSet<'_>, sites: &[Site], collisions: i64) -> Value {
     for (name, count) in counts {
         field::set_or_remove(&mut status, &[name], (count > 0).then(|| json!(count)));
     }
+
     field::set_or_remove(&mut status, &["observedGeneration"], typed::Metadata(set.json()).generation_json().cloned());
     field::keep(&mut status, set.status().unwrap_or(&Value::Null), &["conditions"]);
     status

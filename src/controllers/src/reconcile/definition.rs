@@ -28,28 +28,35 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let group = key.parts().name;
     let mut definitions: Vec<(&Object, &Definition)> =
         view.cluster.definitions().filter(|(_, definition)| definition.group == group).collect();
+
     // If several definitions request the same free name, the oldest gets it.
     definitions.sort_by_key(|(object, _)| (object.created, &object.key));
-    let mut in_use = InUse::built_in(group);
+
+    let mut in_use = NamesInUse::built_in(group);
     for (_, definition) in &definitions {
         in_use.add(&definition.accepted);
     }
+
     for (object, definition) in definitions {
         if object.deletion.is_some() {
-            continue; // it keeps its names until its objects are deleted
+            // The definition keeps its names until its objects are deleted.
+            continue;
         }
         if plan.is_full() {
             break;
         }
+
         in_use.remove(&definition.accepted);
         let (accepted, conflict) = accept(&definition.names, &definition.accepted, &in_use);
         in_use.add(&accepted);
+
         let mut outline = describe(object, definition, &accepted, conflict.as_ref(), context.now);
         let is_kept = object.finalizers.iter().any(|finalizer| finalizer == FINALIZER);
         let is_checked = is_schema_checked(definition);
         if outline == definition.outline && is_kept && is_checked {
             continue;
         }
+
         let Some(mut loaded) = view.load_if_current(object)? else { continue };
         if !is_checked {
             check_schema(&mut outline, &loaded.value, definition.generation, context.now);
@@ -67,18 +74,20 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
             in_use.add(&definition.accepted);
         }
     }
+
     Ok(plan)
 }
 
 /// The names and kinds in use in a group, with the number of their users.
-struct InUse {
+struct NamesInUse {
     /// Plural, singular and short names.
     resources: HashMap<String, usize>,
     kinds: HashMap<String, usize>,
+    /// Whether no name at all is free, as in the control plane's own group.
     everything: bool,
 }
 
-impl InUse {
+impl NamesInUse {
     fn built_in(group: &str) -> Self {
         let mut in_use = Self { resources: HashMap::new(), kinds: HashMap::new(), everything: group == INTERNAL };
         for kind in registry().kinds().iter().filter(|kind| kind.group == group) {
@@ -109,14 +118,19 @@ impl InUse {
                 *count = count.saturating_sub(1);
             }
         };
-        resource_names(names).for_each(|name| release(&mut self.resources, name));
-        [&names.kind, &names.list_kind].into_iter().for_each(|kind| release(&mut self.kinds, kind));
+        for name in resource_names(names) {
+            release(&mut self.resources, name);
+        }
+        for kind in [&names.kind, &names.list_kind] {
+            release(&mut self.kinds, kind);
+        }
     }
 
-    /// The message of Kubernetes about the names in `wanted` that others use, if any.
+    /// Returns the message of Kubernetes about the names in `wanted` that are in use, if any.
     fn conflict(&self, users: &HashMap<String, usize>, wanted: &[&String]) -> Option<String> {
         let taken =
             |name: &str| !name.is_empty() && (self.everything || users.get(name).is_some_and(|users| *users > 0));
+
         let mut messages: Vec<String> =
             wanted.iter().filter(|name| taken(name)).map(|name| format!("{name:?} is already in use")).collect();
         if messages.len() > 1 { Some(format!("[{}]", messages.join(", "))) } else { messages.pop() }
@@ -130,9 +144,10 @@ fn resource_names(names: &Names) -> impl Iterator<Item = &str> {
 /// Reason and message of condition `NamesAccepted`.
 type Conflict = (&'static str, String);
 
-/// The names that a definition gets: those that it requests, except that it keeps an old name if the new one is in use.
+/// Returns the names that a definition gets: those that it requests, except that it keeps an old name if the new one is
+/// in use.
 /// If there are several conflicts, the last one is reported.
-fn accept(wanted: &Names, held: &Names, in_use: &InUse) -> (Names, Option<Conflict>) {
+fn accept(wanted: &Names, held: &Names, in_use: &NamesInUse) -> (Names, Option<Conflict>) {
     let mut accepted = Names { categories: wanted.categories.clone(), ..held.clone() };
     let mut conflict = None;
     let mut is_free = |users, names: &[&String], reason| match in_use.conflict(users, names) {
@@ -142,6 +157,7 @@ fn accept(wanted: &Names, held: &Names, in_use: &InUse) -> (Names, Option<Confli
             false
         }
     };
+
     let resources = &in_use.resources;
     let kinds = &in_use.kinds;
     if is_free(resources, &[&wanted.plural], "PluralConflict") {
@@ -159,10 +175,11 @@ fn accept(wanted: &Names, held: &Names, in_use: &InUse) -> (Names, Option<Confli
     if is_free(kinds, &[&wanted.list_kind], "ListKindConflict") {
         accepted.list_kind.clone_from(&wanted.list_kind);
     }
+
     (accepted, conflict)
 }
 
-/// The outline of a definition with its new status.
+/// Returns the outline of a definition, which is its cached part, with its new status.
 fn describe(
     object: &Object,
     definition: &Definition,
@@ -172,12 +189,14 @@ fn describe(
 ) -> Value {
     let mut outline = definition.outline.clone();
     field::set(&mut outline, &["status", "acceptedNames"], json!(accepted));
+
     if let Some(version) = definition.storage_version() {
         let stored = typed::DefinitionOutline(&outline).status_stored_versions();
         if !stored.iter().any(|stored| stored.as_str() == Some(version)) {
             field::push(&mut outline, &["status", "storedVersions"], version);
         }
     }
+
     let mut set = |kind: &str, (status, reason, message): (&str, &str, &str)| {
         let condition =
             json!({"type": kind, "status": status, "reason": reason, "message": message, "lastTransitionTime": now});
@@ -194,11 +213,13 @@ fn describe(
     } else if !definition.is_established() {
         set("Established", establish::ESTABLISHED);
     }
+
     if approval::is_needed(&definition.group) {
         let annotation = object.annotation(well_known::API_APPROVAL).unwrap_or_default();
         let (status, reason, message) = approval(annotation);
         set("KubernetesAPIApprovalPolicyConformant", (status, reason, &message));
     }
+
     outline
 }
 
@@ -207,7 +228,7 @@ pub(super) fn is_built_in(definition: &Definition) -> bool {
     definition.group == INTERNAL || registry().stored(&definition.group, &definition.names.plural).is_some()
 }
 
-/// Status, reason and message of condition `KubernetesAPIApprovalPolicyConformant`.
+/// Returns the status, reason and message of the condition `KubernetesAPIApprovalPolicyConformant`.
 fn approval(annotation: &str) -> (&'static str, &'static str, String) {
     let (approval, message) = Approval::of(annotation);
     let (status, reason) = match approval {
@@ -235,6 +256,7 @@ fn check_schema(outline: &mut Value, definition: &Value, generation: i64, now: T
         condition::remove(outline, NON_STRUCTURAL);
         return;
     };
+
     let condition = json!({
         "type": NON_STRUCTURAL, "status": status, "reason": reason, "message": message,
         "observedGeneration": generation, "lastTransitionTime": now,

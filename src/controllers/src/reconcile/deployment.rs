@@ -42,7 +42,7 @@ fn raise_generation(object: &mut Value) {
     field::set(object, &["metadata", "generation"], generation + 1);
 }
 
-/// What the Deployment's spec says.
+/// The size and the strategy that the Deployment's spec asks for.
 struct Desired {
     replicas: i64,
     recreate: bool,
@@ -50,9 +50,10 @@ struct Desired {
 }
 
 impl Desired {
-    fn of(deployment: typed::Deployment<'_>) -> Self {
+    fn from_deployment(deployment: typed::Deployment<'_>) -> Self {
         let replicas = deployment.replicas().unwrap_or(1).max(0);
         let recreate = deployment.strategy_type() == "Recreate";
+
         // Recreate has no bounds: the Deployment is available when all of its Pods are.
         let mut bounds = if recreate {
             RollingBounds::default()
@@ -85,7 +86,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         context,
         reference: ObjectReference::of("apps/v1", "Deployment", &deployment.value),
         before: deployment.clone_document(),
-        desired: Desired::of(deployment.fields()),
+        desired: Desired::from_deployment(deployment.fields()),
         deployment,
         sets: Vec::new(),
         new: None,
@@ -99,7 +100,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 
 /// Why a reconcile ends early.
 enum Stop {
-    /// The rest is left to a later plan: a write was refused, does not fit, or has to be stored first. As in upstream,
+    /// The rest is left to a later plan: a write was refused, does not fit, or has to be stored first. As in
+    /// Kubernetes,
     /// `observedGeneration` then does not claim that the spec has been acted on.
     Postponed,
     Unreadable(LoadError),
@@ -111,6 +113,7 @@ impl From<LoadError> for Stop {
     }
 }
 
+/// One reconcile of a Deployment. Its methods are spread over the files of this folder.
 struct Rollout<'a> {
     view: &'a View<'a>,
     context: &'a mut ReconcileContext,
@@ -118,7 +121,7 @@ struct Rollout<'a> {
     /// The Deployment as it is stored.
     before: Document<kind::Deployment>,
     deployment: Loaded<kind::Deployment>,
-    /// The oldest set is first.
+    /// The Deployment's ReplicaSets, the oldest first.
     sets: Vec<Set>,
     /// The position of the set that has the Deployment's template.
     new: Option<usize>,
@@ -140,12 +143,14 @@ impl Rollout<'_> {
         self.pass_annotations_on()
     }
 
+    /// Does the one thing that the Deployment needs now: it scales, rolls back, or continues the rollout.
     fn take_step(&mut self) -> Result<(), Stop> {
         if self.before.fields().paused() {
             self.scale()?;
             self.report_counts();
             return self.prune_old_sets();
         }
+
         if let Some(revision) = self.find_requested_rollback() {
             return self.roll_back(revision);
         }
@@ -172,6 +177,7 @@ impl Rollout<'_> {
 
     fn recreate_pods(&mut self) -> Result<(), Stop> {
         let active = self.list_active_old_sets();
+
         for old in &active {
             self.scale_set(*old, 0)?;
         }
@@ -206,6 +212,7 @@ impl Rollout<'_> {
         self.list_old_sets().filter(|old| self.sets[*old].replicas() > 0).collect()
     }
 
+    /// Returns the number of Pods that exist or may still be created, in all sets.
     fn possible(&self) -> i64 {
         self.sets.iter().map(Set::possible).sum()
     }
@@ -222,6 +229,7 @@ impl Rollout<'_> {
         self.plan.record_event(self.reference.clone(), kind, reason, message);
     }
 
+    /// Completes the plan with the changed Deployment, and with the versions of the objects that it does not write.
     fn finish(self) -> Plan {
         let Self { before, deployment, sets, mut plan, .. } = self;
         if deployment.value != *before {

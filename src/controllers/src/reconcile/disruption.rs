@@ -13,7 +13,7 @@ use crate::plan::Plan;
 use crate::typed::{self, Loaded, kind};
 use crate::view::{LoadError, View};
 
-/// The budgets that one plan uses.
+/// The disruption budgets that the evictions of one plan count against.
 pub struct Budgets<'a, 'v> {
     view: &'a View<'v>,
     loaded: BTreeMap<Key, Budget>,
@@ -25,7 +25,7 @@ struct Budget {
 }
 
 impl Budget {
-    /// Disruptions left; 0 while the status is about an earlier spec.
+    /// Returns the number of disruptions that are left, or 0 while the status is about an earlier spec.
     fn allowed(&self) -> i64 {
         let is_current = self.loaded.fields().status_observed_generation().unwrap_or_default()
             >= typed::Metadata(&self.loaded.value).generation().unwrap_or_default();
@@ -47,7 +47,7 @@ impl<'a, 'v> Budgets<'a, 'v> {
     }
 
     /// Counts the eviction of `pod` against every budget that covers it, if all of them allow it. Returns whether they
-    /// do.
+    /// allow it.
     ///
     /// # Errors
     /// State could not be read.
@@ -57,12 +57,14 @@ impl<'a, 'v> Budgets<'a, 'v> {
         if !self.view.is_ready(pod) && !super::node::readiness::may_serve(self.view, pod)? {
             return Ok(true);
         }
+
         let budgets = self.view.cluster.resource("policy", "poddisruptionbudgets", pod.namespace());
         let covers = |budget: &Object| match &budget.facts {
             Facts::Selects(Some(selector)) => selector.matches_labels(&pod.labels),
             _ => false,
         };
         let covering: Vec<&Key> = budgets.filter(|budget| covers(budget)).map(|budget| &budget.key).collect();
+
         for &key in &covering {
             if !self.loaded.contains_key(key)
                 && let Some(loaded) = self.view.load_as::<kind::PodDisruptionBudget>(key)?
@@ -70,11 +72,13 @@ impl<'a, 'v> Budgets<'a, 'v> {
                 self.loaded.insert(key.clone(), Budget { loaded, is_changed: false });
             }
         }
+
         let exhausted = covering.iter().find(|key| self.loaded.get(key).is_some_and(|budget| budget.allowed() <= 0));
         if let Some(key) = exhausted {
             tracing::debug!(pod = pod.name(), budget = key.parts().name, "eviction waits for a disruption budget");
             return Ok(false);
         }
+
         for key in covering {
             if let Some(budget) = self.loaded.get_mut(key) {
                 budget.spend(pod.name(), now);

@@ -19,6 +19,7 @@ use crate::plan::{EventType, ObjectReference, PendingEvent, Plan, deletion, pods
 use crate::typed::{self, Loaded, WholeObject, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
+/// Most endpoints in one slice.
 const SLICE_MAX: usize = 100;
 const HEADLESS: &str = "service.kubernetes.io/headless";
 
@@ -27,6 +28,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let kept = view.cluster.tallies.take::<Members>(key);
     let parts = key.parts();
     let Some(endpoints_key) = view.cluster.key("", "endpoints", parts.namespace, parts.name) else { return Ok(plan) };
+
     let Some(service) = view.load_as::<kind::Service>(key)? else {
         // Endpoints have the Service's name but no owner reference, so garbage collection does not delete them.
         if let Some(endpoints) = view.load(&endpoints_key)? {
@@ -43,14 +45,16 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         }
 
         let mut members = Members::update(kept, view, &service, selector)?;
-        // The slices first: large Endpoints alone fill a plan.
+        // The slices are written first, because large Endpoints alone fill a plan.
         write_slices(&mut plan, view, &service, &mut members, context)?;
         members.addresses.write(&mut plan, view, &endpoints_key, &service, context)?;
+
         let count = members.count();
         view.cluster.tallies.keep(key, members, count);
     } else {
         mirroring::mirror(&mut plan, view, &endpoints_key, context)?;
     }
+
     if !plan.writes.is_empty() {
         plan.rely_on(key, service.revision);
     }
@@ -66,7 +70,7 @@ pub(super) fn name_component(event: &PendingEvent) -> &'static str {
     }
 }
 
-/// The Service's ports as one Pod serves them, without named ports that the Pod does not have.
+/// Returns the Service's ports as one Pod serves them, without named ports that the Pod does not have.
 fn resolve(ports: &[Value], pod: Option<typed::Pod<'_>>) -> Value {
     let mut resolved = Vec::new();
     for port in ports {
@@ -80,6 +84,7 @@ fn resolve(ports: &[Value], pod: Option<typed::Pod<'_>>) -> Value {
             _ => typed::ServicePort(port).port(),
         };
         let Some(target) = target else { continue };
+
         let mut out = json!({ "port": target, "protocol": protocol });
         for name in ["name", "appProtocol"] {
             if let Some(value) = port.get(name).filter(|value| !value.is_null()) {
@@ -91,11 +96,13 @@ fn resolve(ports: &[Value], pod: Option<typed::Pod<'_>>) -> Value {
     Value::Array(resolved)
 }
 
+/// Returns the number of a named port of a Pod's containers or sidecars.
 fn container_port(pod: typed::Pod<'_>, name: &str, protocol: &str) -> Option<i64> {
     let sidecars = pod.init_containers();
     let sidecars = sidecars
         .iter()
         .filter(|container| typed::Container(container).restart_policy().unwrap_or_default() == "Always");
+
     pod.containers().iter().chain(sidecars).find_map(|container| {
         let port = typed::Container(container).ports().iter().find(|port| {
             let of = typed::ServicePort(port).protocol();
@@ -105,7 +112,7 @@ fn container_port(pod: typed::Pod<'_>, name: &str, protocol: &str) -> Option<i64
     })
 }
 
-/// Labels of the Service, which its Endpoints and slices have too.
+/// Returns the labels that the Endpoints and the slices of a Service inherit from it.
 fn labels(service: typed::Service<'_>) -> serde_json::Map<String, Value> {
     let mut labels = typed::Metadata(service.json()).labels().cloned().unwrap_or_default();
     if service.cluster_ip().unwrap_or_default() == "None" {
@@ -116,7 +123,8 @@ fn labels(service: typed::Service<'_>) -> serde_json::Map<String, Value> {
     labels
 }
 
-/// Distributes the members over the slices. Those that are settled take no part, unless their room is needed.
+/// Distributes the members, which are the Service's Pods, over its slices. A *settled* slice is known to be right, and
+/// is neither loaded nor written unless its free room is needed.
 fn write_slices(
     plan: &mut Plan,
     view: &View<'_>,
@@ -161,12 +169,14 @@ fn write_slices(
         labels: labels(service.fields()),
         annotations: None,
     };
+
     let mut unwritten = slices.write(plan, view, open.existing, open.wanted, context)?;
     for Unchanged { key, revision, group, listed } in unwritten.unchanged {
         if let Some(alike) = open.loose.get(group) {
             members.settle(key, revision, listed.iter().filter_map(|at| alike.get(*at).cloned()).collect());
         }
     }
+
     if unwritten.refusal.is_none() && !service.is_terminating() {
         unwritten.refusal = slices::delete_strays(plan, view, service, context.now)?;
     }
@@ -180,7 +190,7 @@ fn write_slices(
     Ok(())
 }
 
-/// The slices that are not settled, and what they have to list.
+/// The slices that are not known to be right, and the endpoints that they have to list.
 struct OpenSlices {
     existing: Vec<Loaded<kind::EndpointSlice>>,
     /// The members of each group in `wanted`.

@@ -1,4 +1,4 @@
-//! The claims of `ephemeral` volumes. Each belongs to its Pod, and so goes with it.
+//! Creates the PersistentVolumeClaims of a Pod's `ephemeral` volumes. The Pod owns them, so they are deleted with it.
 
 use quilt_proto::Key;
 use quilt_values::field;
@@ -11,7 +11,7 @@ use crate::plan::{EventType, Plan};
 use crate::typed::{self, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
-/// Pause before it is checked again whether the claim of another owner still has the name.
+/// The time until the next check, if a claim of another owner has the name that the Pod needs.
 const RETRY_SECS: u64 = 5;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
@@ -19,6 +19,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let object = view.cluster.get(key).filter(|pod| view.settings.storage_protocol && pod.is_active_pod());
     let Some(object) = object else { return Ok(plan) };
     let Some(pod) = view.load_current_as::<kind::Pod>(object)? else { return Ok(plan) };
+
     let namespace = pod.namespace();
     let reference = object.reference();
     for volume in pod.fields().volumes() {
@@ -27,6 +28,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         let name = ephemeral_claim_name(pod.name(), volume);
         let Some(claim_key) = view.cluster.key("", "persistentvolumeclaims", namespace, &name) else { continue };
         let refused = format!("ephemeral volume {volume}: ");
+
         if let Some(claim) = view.cluster.get(&claim_key) {
             if claim.controller().is_none_or(|owner| owner.uid != object.uid) {
                 let owner = format!("{namespace}/{}", pod.name());
@@ -37,11 +39,13 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
             }
             continue;
         }
+
         let mut claim = json!({"metadata": context.new_metadata(namespace, &name), "status": {"phase": "Pending"}});
         for path in [&["metadata", "labels"][..], &["metadata", "annotations"], &["spec"]] {
             field::keep(&mut claim, template, path);
         }
         field::push(&mut claim, &["metadata", "ownerReferences"], controller_reference("v1", "Pod", &pod.value));
+
         let report = Report { owner: &reference, created: String::new(), refused: &refused };
         plan.admit(view, claim_key, claim, context.now, report)?;
     }

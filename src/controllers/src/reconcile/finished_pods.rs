@@ -1,4 +1,5 @@
-//! Deletes the finished Pods of a cluster beyond a limit, as upstream's Pod garbage collector does: evicted Pods first,
+//! Deletes the finished Pods of a cluster beyond a limit, as Kubernetes' Pod garbage collector does: evicted Pods
+//! first,
 //! and then those that have ended first.
 
 use quilt_proto::Key;
@@ -12,14 +13,16 @@ use crate::reconcile::job::backoff;
 use crate::reconcile::termination::is_kept_by_workload;
 use crate::view::{LoadError, ReconcileContext, View};
 
-/// A small budget must not take the logs of Pods that have just ended, nor the failures that a Job backs off from.
+/// The lowest limit. A tenant's small budget must not delete the logs of Pods that have just ended, nor the failures
+/// that a Job backs off from.
 pub(crate) const KEPT_MIN: usize = 10;
-/// The limit also depends on the tenant's budget and on its other clusters, whose changes queue nothing here.
+/// The interval of checks. The limit also depends on the tenant's budget and on its other clusters, whose changes do
+/// not wake this controller.
 const CHECK_EVERY_SECS: u64 = 20;
 /// An end that is further in the future comes from a wrong clock, and would let its Pod outlast all later ones.
 const CLOCK_SKEW_SECS: u64 = 120;
 
-/// The key under which this work is queued. No Pod has it, since it has no namespace.
+/// Returns the key under which this work is queued. No Pod has it, since it has no namespace.
 pub(crate) fn key(cluster: &Cluster) -> Option<Key> {
     cluster.key("", "pods", "", "finished")
 }
@@ -40,6 +43,7 @@ fn rank_pod(pod: &Object, now: Timestamp) -> Option<Timestamp> {
 pub(super) fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let Some(kept_max) = view.settings.finished_pods_max else { return Ok(plan) };
+
     let count = view.cluster.count_finished_pods();
     if count > 0 {
         plan.requeue(context.now.plus_secs(CHECK_EVERY_SECS));

@@ -23,7 +23,7 @@ use crate::plan::{EventType, ObjectReference, Plan, Write};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
-/// Nothing tells when a webhook stops to undo the removal of a reference.
+/// The time until orphaning is tried again. No change signals when a webhook stops undoing the removal of a reference.
 const ORPHAN_RETRY_SECS: u64 = 30;
 /// Most namespaces that are searched for an owner that is not in its dependent's namespace.
 const NAMESPACES_MAX: usize = 100;
@@ -39,22 +39,24 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key) else { return Ok(plan) };
+
     if object.deletion.is_some() {
         let holds = |finalizer: &str| object.finalizers.iter().any(|held| held == finalizer);
         if holds(ORPHAN) {
-            orphan(&mut plan, view, object, context)?;
+            orphan_dependents(&mut plan, view, object, context)?;
         } else if holds(FOREGROUND) {
-            take_dependents(&mut plan, view, object, context)?;
+            delete_dependents(&mut plan, view, object, context)?;
         }
         return Ok(plan);
     }
+
     if !object.owners.is_empty() {
         follow_owners(&mut plan, view, object, context)?;
     }
     Ok(plan)
 }
 
-/// The Leases of kubelets change too often for the cache, so the deletion of a Node has its Lease read.
+/// Collects the Lease of a deleted Node. Such Leases change too often for the cache, so it is read from the state.
 fn collect_node_lease(view: &View<'_>, key: &Key, context: &ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let Some(record) = view.source.record(key)? else { return Ok(plan) };
@@ -66,7 +68,12 @@ fn collect_node_lease(view: &View<'_>, key: &Key, context: &ReconcileContext) ->
 }
 
 /// Removes the references to the owner from its dependents, then the finalizer from the owner.
-fn orphan(plan: &mut Plan, view: &View<'_>, owner: &Object, context: &ReconcileContext) -> Result<(), LoadError> {
+fn orphan_dependents(
+    plan: &mut Plan,
+    view: &View<'_>,
+    owner: &Object,
+    context: &ReconcileContext,
+) -> Result<(), LoadError> {
     for dependent in view.cluster.owned_by(&owner.uid) {
         if plan.is_full() {
             return Ok(());
@@ -99,7 +106,7 @@ fn orphan(plan: &mut Plan, view: &View<'_>, owner: &Object, context: &ReconcileC
 }
 
 /// Deletes the dependents that have no other owner; removes the owner's finalizer once none is left that blocks it.
-fn take_dependents(
+fn delete_dependents(
     plan: &mut Plan,
     view: &View<'_>,
     owner: &Object,
@@ -115,10 +122,12 @@ fn take_dependents(
             let resolves_here = || view.cluster.owner_key(dependent, reference).is_ok_and(|key| key == owner.key);
             reference.uid == owner.uid && reference.blocks && resolves_here()
         });
+
         if dependent.deletion.is_none() {
             follow_owners(plan, view, dependent, context)?;
         }
     }
+
     if !blocked && let Some(loaded) = view.load_if_current(owner)? {
         remove_finalizer(plan, view.cluster, loaded, FOREGROUND);
     }
@@ -157,13 +166,13 @@ fn waits_for_dependents(object: &Object) -> bool {
 /// The state of an object's owners.
 #[derive(Default)]
 struct Owners<'a> {
-    /// Whether one of them exists and is not waiting for its dependents.
+    /// Whether an owner exists that is not waiting for its dependents.
     exists: bool,
-    /// Those that wait until their dependents are deleted.
+    /// The owners that wait until their dependents are deleted.
     waiting: Vec<&'a Owner>,
-    /// Those that do not exist.
+    /// The owners that do not exist.
     missing: Vec<&'a Owner>,
-    /// The revisions of the waiting and the absent ones. A restore can bring them back with their uids.
+    /// The revisions of the waiting and the absent owners. A restore can bring them back with their uids.
     versions: Vec<(Key, Revision)>,
 }
 
@@ -178,20 +187,25 @@ pub(super) fn follow_owners(
     if owners.missing.is_empty() && owners.waiting.is_empty() {
         return Ok(());
     }
+
     let Some(mut loaded) = view.load_if_current(object)? else { return Ok(()) };
     plan.relies_on.extend(owners.versions.iter().take(GUARDED_OWNERS_MAX).cloned());
+
     if owners.exists {
         let useless: HashSet<&str> =
             owners.missing.iter().chain(&owners.waiting).map(|owner| owner.uid.as_str()).collect();
         remove_owners(&mut loaded.value, |reference| useless.contains(typed::OwnerReference(reference).uid()));
+
         let request = plan.begin_group();
         plan.update(loaded);
         plan.admit_group(request, view, context.now)?;
         return Ok(());
     }
+
     if !owners.waiting.is_empty() {
         return delete_with_dependents(plan, view, object, loaded, context);
     }
+
     for owner in owners.missing.iter().take(SEARCHED_OWNERS_MAX) {
         if is_in_another_namespace(view, object, owner)? {
             report_invalid(plan, view, object, owner);
@@ -218,14 +232,17 @@ fn find_owners<'a>(plan: &mut Plan, view: &View<'_>, object: &'a Object) -> Resu
                 continue;
             }
         };
+
         if view.cluster.get(&key).is_some_and(|cached| cached.uid == owner.uid && cached.deletion.is_none()) {
             owners.exists = true;
             continue;
         }
-        // From the whole state: most kinds are not cached.
+
+        // Most kinds are not cached, so the owner is looked up in the whole state.
         if !loaded.contains_key(&key) {
-            loaded.insert(key.clone(), view.load(&key)?.as_ref().map(StoredOwner::of));
+            loaded.insert(key.clone(), view.load(&key)?.as_ref().map(StoredOwner::new));
         }
+
         let found = loaded.get(&key).and_then(Option::as_ref);
         if found.is_none() {
             owners.versions.push((key.clone(), Revision::ZERO));
@@ -238,6 +255,7 @@ fn find_owners<'a>(plan: &mut Plan, view: &View<'_>, object: &'a Object) -> Resu
             }
             continue;
         };
+
         if found.is_waiting {
             owners.waiting.push(owner);
             owners.versions.push((key, found.revision));
@@ -245,19 +263,20 @@ fn find_owners<'a>(plan: &mut Plan, view: &View<'_>, object: &'a Object) -> Resu
             owners.exists = true;
         }
     }
+
     Ok(resolvable.then_some(owners))
 }
 
-/// What matters of the object that an owner reference names.
+/// The identity and the state of the object that an owner reference names.
 struct StoredOwner {
     uid: String,
     revision: Revision,
-    /// Its deletion waits for its dependents.
+    /// The object is being deleted, and waits for its dependents.
     is_waiting: bool,
 }
 
 impl StoredOwner {
-    fn of(object: &StoredObject) -> Self {
+    fn new(object: &StoredObject) -> Self {
         let finalizers = typed::Metadata(&object.value).finalizers();
         let is_waiting = object.is_terminating() && finalizers.iter().any(|held| held == FOREGROUND);
         Self { uid: object.uid().to_owned(), revision: object.revision, is_waiting }
@@ -270,6 +289,7 @@ fn was_served(view: &View<'_>, object: &Object, key: &Key) -> bool {
     if registry().stored(parts.group, parts.resource).is_some() {
         return true;
     }
+
     let definition = view.cluster.definition(parts.group, parts.resource).and_then(|found| found.definition());
     let since = definition.and_then(Definition::established_at);
     since.is_some_and(|since| since <= object.created)
@@ -281,11 +301,13 @@ fn is_in_another_namespace(view: &View<'_>, object: &Object, owner: &Owner) -> R
     if owner.controller {
         return Ok(false);
     }
+
     let Ok(here) = view.cluster.owner_key(object, owner) else { return Ok(false) };
     let parts = here.parts();
     if parts.namespace.is_empty() {
         return Ok(false);
     }
+
     for namespace in view.cluster.resource("", "namespaces", "").take(NAMESPACES_MAX) {
         let Some(key) = view.cluster.key(parts.group, parts.resource, namespace.name(), parts.name) else { continue };
         if view.load(&key)?.is_some_and(|found| typed::Metadata(&found.value).uid() == owner.uid) {
@@ -307,12 +329,13 @@ fn report_invalid(plan: &mut Plan, view: &View<'_>, object: &Object, owner: &Own
     plan.record_event(reference, EventType::Warning, "OwnerRefInvalidNamespace", message);
 }
 
-/// An object of any kind, as the subject of an Event.
+/// Returns an object of any kind as the subject of an Event.
 fn reference(view: &View<'_>, object: &Object) -> Option<ObjectReference> {
     let parts = object.key.parts();
     if let Some(kind) = registry().stored(parts.group, parts.resource) {
         return Some(kind.refer_to(parts.namespace, parts.name, &object.uid));
     }
+
     let definition = view.cluster.definition(parts.group, parts.resource)?.definition()?;
     Some(ObjectReference {
         field_path: String::new(),

@@ -25,7 +25,7 @@ use crate::plan::{Plan, pods};
 use crate::typed::{self, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
-/// `spec.managedBy` of Jobs that this controller runs, if it is set.
+/// The value of `spec.managedBy` in Jobs that this controller runs, if the field is set.
 const CONTROLLER: &str = "kubernetes.io/job-controller";
 /// The label and the annotation with the index of an indexed Job's Pod.
 const INDEX: &str = "batch.kubernetes.io/job-completion-index";
@@ -34,12 +34,14 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key) else { return Ok(plan) };
     let Some(job) = view.load_current_as::<kind::Job>(object)? else { return Ok(plan) };
+
     // The time to live applies also to a Job that another controller has run.
     if is_finished(&job.value) {
         view.cluster.failures.forget_owner(&object.uid);
         finish::clean_up(&mut plan, view, object, job, context.now)?;
         return Ok(plan);
     }
+
     if is_managed_elsewhere(job.fields()) {
         return Ok(plan);
     }

@@ -21,14 +21,16 @@ use crate::plan::{EventType, ObjectReference, Plan, Write};
 use crate::typed::{self, Loaded, WholeObject, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
-/// Nodes with this label are left out.
+/// The label of nodes whose addresses no Service gets.
 pub(crate) const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 const INGRESS: [&str; 3] = ["status", "loadBalancer", "ingress"];
-/// Every node gets the list with each change of an endpoint, so it must not grow with the cluster.
+/// Most nodes of one Service. Every node gets the list with each change of an endpoint, so it must not grow with the
+/// cluster.
 const NODES_MAX: usize = 100;
-/// Each address lists all ports. More than this would not fit into a Service.
+/// Most ports in the status of a Service, in which each address lists all ports. More would not fit into an object.
 const LISTED_PORTS_MAX: usize = 40_000;
-/// Without these ports, hosts could not be reached or not reach each other.
+/// The ports that no Service gets, each with its user. Without them, hosts could not be reached or not reach each
+/// other.
 const RESERVED: [(&str, u16, &str); 4] =
     [("TCP", 22, "SSH"), ("TCP", API_PORT, "the API"), ("TCP", 7443, "Raft"), ("UDP", 4789, "the Pod network")];
 const NODE_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
@@ -39,7 +41,7 @@ const PORT_TAKEN: &str = "PortTaken";
 const NO_NODE: &str = "NoNode";
 const OTHER_CONTROLLER: &str = "OtherController";
 
-/// The one key of this controller.
+/// Returns the only key of this controller.
 pub(crate) fn key(cluster: &Cluster) -> Option<Key> {
     cluster.key("", "services", "", "load-balancers")
 }
@@ -59,10 +61,12 @@ pub fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, Lo
     if !view.settings.node_load_balancers {
         return Ok(plan);
     }
+
     let nodes = view.cluster.resource("", "nodes", "").filter(|node| node.deletion.is_none());
     let carriers: Vec<Carrier<'_>> = nodes
         .filter_map(|node| Some(Carrier { node, ready: node.node()?.ready, network: node.node()?.network.as_deref()? }))
         .collect();
+
     let mut services = Vec::new();
     for object in view.cluster.resource("", "services", "") {
         let balancer = object.service().and_then(|service| service.balancer);
@@ -71,15 +75,19 @@ pub fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, Lo
             services.push((object, service));
         }
     }
-    // Who has a port keeps it. Of the others, the oldest gets it.
+
+    // A Service that has a port keeps it. Among the other Services, the oldest gets it.
     services.sort_by_cached_key(|(object, service)| (!has_its_ports(service.fields()), object.created));
+
     let api = view.load_named::<kind::Endpoints>(API_SERVICE.0, API_SERVICE.1)?;
     let api_subsets = api.as_ref().map(|api| api.fields().subsets()).unwrap_or_default();
+
     let mut holders = BTreeMap::<Port, String>::new();
     for (object, mut service) in services {
         if plan.is_full() {
             break;
         }
+
         let before = service.value["status"].clone();
         let placeholder = placeholder(view, &service)?;
         let is_foreign = placeholder.is_none() && has_foreign_address(service.fields());
@@ -103,16 +111,23 @@ pub fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, Lo
             }
         } else {
             let ports = ports_of(service.fields());
-            let outcome = check_ports(service.fields(), &ports, &holders).and_then(|()| {
-                // Also while it waits for a node, so that a rollout does not give its ports to another Service.
-                holders.extend(ports.iter().map(|port| (port.clone(), holder.clone())));
-                choose_addresses(view, &carriers, (object, service.fields()), &ports, api_subsets)
-            });
+            let outcome = match check_ports(service.fields(), &ports, &holders) {
+                Ok(()) => {
+                    // The Service holds its ports also while it waits for a node, so that a rollout does not give them to
+                    // another Service.
+                    holders.extend(ports.iter().map(|port| (port.clone(), holder.clone())));
+                    choose_addresses(view, &carriers, object, service.fields(), &ports, api_subsets)
+                }
+                Err(conflict) => Err(conflict),
+            };
             write_status(&mut plan, &mut service, &ports, outcome, context.now);
         }
+
         if service.value["status"] != before {
             plan.update(service);
-            plan.writes.extend(placeholder.map(|key| Write::Free { key }));
+            if let Some(key) = placeholder {
+                plan.writes.push(Write::Free { key });
+            }
         }
 
         if plan.admit_group(group, view, context.now)?.is_some() && !is_foreign {
@@ -120,6 +135,7 @@ pub fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, Lo
             holders.extend(served_ports.into_iter().map(|port| (port, holder.clone())));
         }
     }
+
     Ok(plan)
 }
 
@@ -131,7 +147,7 @@ fn ingress_addresses(service: typed::Service<'_>) -> impl Iterator<Item = &str> 
     service.status_load_balancer_ingress().iter().map(|entry| typed::LoadBalancerIngress(entry).ip())
 }
 
-/// Whether the last reconcile gave it the ports that it wants now.
+/// Whether the last reconcile gave the Service the ports that it wants now.
 fn has_its_ports(service: typed::Service<'_>) -> bool {
     if service.status_load_balancer_ingress().is_empty() {
         return condition::get(service.json(), CONDITION).is_some_and(|condition| condition["reason"] == NO_NODE);
@@ -144,18 +160,21 @@ fn list_served_ports(service: typed::Service<'_>) -> BTreeSet<Port> {
     typed::LoadBalancerIngress(entry).ports().iter().filter_map(|port| Port::read(port, "port")).collect()
 }
 
-/// The record of the address that the API has given a Service before the cluster had such nodes. Nothing answers there.
+/// Returns the key of the placeholder address that the API has given a Service before any node could carry its traffic.
+/// Nothing answers at that address.
 fn placeholder(view: &View<'_>, service: &Loaded<kind::Service>) -> Result<Option<Key>, LoadError> {
     let ([entry], None) = (service.fields().status_load_balancer_ingress(), condition::get(&service.value, CONDITION))
     else {
         return Ok(None);
     };
+
     let address = typed::LoadBalancerIngress(entry).ip();
     let Some(key) = view.cluster.key(INTERNAL_GROUP, "loadbalancerips", "", address) else { return Ok(None) };
     let holder = view.source.record(&key)?.and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
     Ok((holder == Some(json!({"namespace": service.namespace(), "name": service.name()}))).then_some(key))
 }
 
+/// Whether the Service has an address that another controller has written.
 fn has_foreign_address(service: typed::Service<'_>) -> bool {
     let own = condition::get(service.json(), CONDITION).filter(|condition| condition["reason"] == ASSIGNED);
     let message = own.map_or("", |condition| typed::Condition(condition).message());
@@ -163,6 +182,8 @@ fn has_foreign_address(service: typed::Service<'_>) -> bool {
     ingress_addresses(service).any(|address| !written.contains(address))
 }
 
+/// Checks that no port is reserved, a node port, or held by another Service. The error has the condition's reason and
+/// message.
 fn check_ports(
     service: typed::Service<'_>,
     ports: &BTreeSet<Port>,
@@ -170,6 +191,7 @@ fn check_ports(
 ) -> Result<(), (&'static str, String)> {
     let is_own_node_port =
         |number: u16| service.ports().iter().any(|port| port["port"] == number && port["nodePort"] == number);
+
     for port in ports {
         let reserved = RESERVED.iter().find(|(protocol, number, _)| port.is(protocol, *number)).map(|(.., user)| *user);
         let node_ports = (NODE_PORTS.contains(&port.number) && !is_own_node_port(port.number)).then_some("node ports");
@@ -180,11 +202,12 @@ fn check_ports(
     Ok(())
 }
 
-/// `api_subsets` are the subsets of the Endpoints of the API.
+/// Chooses the addresses of the nodes that serve a Service. `api_subsets` are the subsets of the API's own Endpoints.
 fn choose_addresses(
     view: &View<'_>,
     carriers: &[Carrier<'_>],
-    (object, service): (&Object, typed::Service<'_>),
+    object: &Object,
+    service: typed::Service<'_>,
     ports: &BTreeSet<Port>,
     api_subsets: &[Value],
 ) -> Outcome {
@@ -194,6 +217,7 @@ fn choose_addresses(
     let ready = allowed.clone().filter(|carrier| carrier.ready == Ready::Yes);
     let serving =
         ready.clone().filter(|carrier| with_endpoints.as_ref().is_none_or(|nodes| nodes.contains(carrier.node.name())));
+
     let mut chosen: Vec<&Carrier<'_>> = serving.clone().filter(is_free).take(NODES_MAX).collect();
     if chosen.is_empty() {
         // Nodes that are silent may only be cut off from the control plane, and go on serving.
@@ -201,6 +225,7 @@ fn choose_addresses(
         let is_listed = |carrier: &&Carrier<'_>| carrier.network.addresses.iter().any(|own| listed.contains(own));
         chosen = allowed.filter(|carrier| carrier.ready == Ready::Unknown).filter(is_listed).filter(is_free).collect();
     }
+
     let mut seen = BTreeSet::new();
     let most = (LISTED_PORTS_MAX / ports.len().max(1)).max(1);
     let addresses = chosen.iter().flat_map(|carrier| carrier.network.addresses.iter().copied());
@@ -208,6 +233,7 @@ fn choose_addresses(
     if !addresses.is_empty() {
         return Ok(addresses);
     }
+
     let why = match (ready.count(), serving.count()) {
         (0, _) => format!("No node that runs containers is ready and without the label {EXCLUDED}"),
         (_, 0) => "No node has a ready endpoint, and externalTrafficPolicy is Local".to_owned(),
@@ -216,7 +242,7 @@ fn choose_addresses(
     Err((NO_NODE, why))
 }
 
-/// `None` if every node will do.
+/// Returns the nodes with ready endpoints, if `externalTrafficPolicy` is `Local`. Returns `None` if every node will do.
 fn nodes_with_endpoints<'a>(
     view: &View<'a>,
     object: &Object,
@@ -238,13 +264,14 @@ fn uses_port(view: &View<'_>, carrier: &Carrier<'_>, port: &Port, api_subsets: &
         typed::EndpointSubset(subset).ports().iter().any(|own| Port::read(own, "port").as_ref() == Some(port))
             && typed::EndpointSubset(subset).addresses().iter().any(is_own)
     });
+
     let mut pods = view.cluster.on_node(carrier.node.name()).filter(|pod| pod.is_active_pod());
     serves_api
         || carrier.network.agent_port.is_some_and(|number| port.is("TCP", number))
         || pods.any(|pod| pod.pod().is_some_and(|pod| pod.host_ports.contains(port)))
 }
 
-/// Returns whether that changes it.
+/// Sets this controller's condition. Returns whether that changes the Service.
 fn set_condition(service: &mut Value, reason: &str, message: &str, now: Timestamp) -> bool {
     let status = if reason == ASSIGNED { "True" } else { "False" };
     let new =
@@ -270,10 +297,12 @@ fn write_status(
             return;
         }
     };
+
     // Nodes take an address only for the ports that are listed with it, so never for one that is not checked yet.
     let ports: Vec<Value> = ports.iter().map(|port| json!({"port": port.number, "protocol": port.protocol})).collect();
     let ingress = addresses.iter().map(|address| json!({"ip": address, "ipMode": "VIP", "ports": ports}));
     field::set(&mut service.value, &INGRESS, ingress.collect::<Vec<_>>());
+
     let message = format!("Served at {}", addresses.iter().map(Ipv4Addr::to_string).collect::<Vec<_>>().join(", "));
     if !condition::is_true(&service.value, CONDITION) {
         if !service.fields().load_balancer_ip().is_empty() {

@@ -24,7 +24,7 @@ const OWN_ANNOTATIONS: [&str; 2] = [LAST_APPLIED, "endpoints.kubernetes.io/last-
 /// Most addresses of one subset that are mirrored, and of one slice.
 const ADDRESSES_MAX: usize = 1000;
 
-/// Makes the slices of the Endpoints at `key` what their subsets say.
+/// Makes the slices of the Endpoints at `key` match their subsets.
 pub(super) fn mirror(
     plan: &mut Plan,
     view: &View<'_>,
@@ -33,12 +33,14 @@ pub(super) fn mirror(
 ) -> Result<(), LoadError> {
     // The slices of deleted Endpoints are deleted as their dependents.
     let Some(endpoints) = view.load_as::<kind::Endpoints>(key)? else { return Ok(()) };
+
     let labels = typed::Metadata(&endpoints.value).labels().cloned().unwrap_or_default();
     let mut annotations = typed::Metadata(&endpoints.value).annotations().cloned().unwrap_or_default();
     if annotations.contains_key(LEADER) || labels.get(SKIP).is_some_and(|skip| skip == "true") {
         return remove(plan, view, endpoints.uid(), context.now);
     }
     annotations.retain(|name, _| !OWN_ANNOTATIONS.contains(&name.as_str()));
+
     let parts = key.parts();
     let slices = Slices {
         manager: MIRROR_MANAGER,
@@ -50,12 +52,14 @@ pub(super) fn mirror(
         labels,
         annotations: Some(annotations),
     };
-    let Mirrored { groups, invalid, surplus } = Mirrored::of(endpoints.fields());
+
+    let Mirrored { groups, invalid, surplus } = Mirrored::from_endpoints(endpoints.fields());
     let existing = slices::load(view, slices::cached(view, endpoints.uid(), MIRROR_MANAGER))?;
     slices.write(plan, view, existing, groups, context)?;
     if plan.writes.is_empty() {
         return Ok(());
     }
+
     plan.rely_on(key, endpoints.revision);
     let reference = ObjectReference::of("v1", "Endpoints", &endpoints.value);
     if invalid > 0 {
@@ -83,24 +87,25 @@ pub(super) fn remove(plan: &mut Plan, view: &View<'_>, uid: &str, now: Timestamp
     Ok(())
 }
 
-/// What the subsets of Endpoints become.
+/// The endpoints of slices that the subsets of Endpoints become.
 #[derive(Default)]
 struct Mirrored {
     groups: Vec<Group>,
-    /// Addresses that are none.
+    /// The number of addresses that are not valid IP addresses.
     invalid: usize,
-    /// Addresses beyond the limit.
+    /// The number of addresses beyond the limit.
     surplus: usize,
 }
 
 impl Mirrored {
-    fn of(endpoints: typed::Endpoints<'_>) -> Self {
+    fn from_endpoints(endpoints: typed::Endpoints<'_>) -> Self {
         let mut mirrored = Self::default();
         // One slice has one type of address and one list of ports.
         let mut groups: BTreeMap<(&'static str, String), (Value, Vec<Value>)> = BTreeMap::new();
         for subset in &subsets::repack(endpoints.subsets().to_vec()) {
             let ports = typed::EndpointSubset(subset).ports_json().cloned().unwrap_or_else(|| json!([]));
             let group = ports.to_string();
+
             let addresses = subsets::ADDRESS_LISTS
                 .into_iter()
                 .flat_map(|(list, is_ready)| field::items(subset, &[list]).iter().map(move |one| (one, is_ready)));
@@ -115,12 +120,14 @@ impl Mirrored {
                     continue;
                 }
                 added += 1;
+
                 let address_type = if ip.to_canonical().is_ipv4() { "IPv4" } else { "IPv6" };
                 let (_, endpoints) =
                     groups.entry((address_type, group.clone())).or_insert_with(|| (ports.clone(), Vec::new()));
                 endpoints.push(endpoint(address, is_ready));
             }
         }
+
         let group = |((address_type, _), (ports, endpoints))| Group::new(address_type, ports, endpoints);
         mirrored.groups = groups.into_iter().map(group).collect();
         mirrored

@@ -1,4 +1,14 @@
-//! One controller per file, as a pure function `(view, key, context) → plan`.
+//! The controllers. Each is a pure function `(view, key, context) → plan`, which [`Controller::reconcile`] calls.
+//!
+//! - Workloads: `deployment.rs`, `replicaset.rs`, `statefulset.rs`, `daemonset.rs`, `job.rs`, `cronjob.rs`,
+//!   `workload.rs` and `autoscaler.rs`. They share `set.rs`, `revision.rs`, `ownership.rs` and `folded.rs`;
+//!   `statefulset_claims.rs` has the claims of StatefulSets.
+//! - Nodes and evictions: `node.rs`, `taint.rs`, `termination.rs`, `finished_pods.rs`, `budget.rs` and `disruption.rs`.
+//! - Services: `endpoints.rs`, `mirroring.rs`, `load_balancer.rs` and `addresses.rs`. They share `slices.rs` and
+//!   `subsets.rs`.
+//! - Storage: `claim.rs`, `volume.rs`, `attachment.rs` and `ephemeral.rs`.
+//! - Namespaces and deletion: `namespace.rs`, `namespace_defaults.rs`, `quota.rs` and `garbage.rs`.
+//! - Extensions and roles: `definition.rs`, `custom_objects.rs`, `local_api_service.rs` and `aggregation.rs`.
 
 pub mod addresses;
 pub mod aggregation;
@@ -46,7 +56,7 @@ pub use crate::view::work::Controller;
 use crate::view::{Allowance, LoadError, ReconcileContext, View};
 
 impl Controller {
-    /// The source of one of its Events: the name of the controller that reports it in Kubernetes.
+    /// Returns the source of one of this controller's Events: the name of the controller that reports it in Kubernetes.
     #[must_use]
     pub fn component(self, event: &PendingEvent) -> &'static str {
         match self {
@@ -85,6 +95,7 @@ impl Controller {
     /// # Errors
     /// State could not be read.
     pub fn reconcile(self, view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
+        // A pause ends when its owner gets another spec.
         let view = &match view.pause {
             Some(pause) if pause.spec == SpecVersion::load(view, key)? => {
                 View { allowance: Allowance::Refused(&pause.message), ..*view }
@@ -93,16 +104,19 @@ impl Controller {
         };
 
         let mut plan = self.plan(view, key, context)?;
-        // The API refuses this to clients too: a namespace that is being deleted would never become empty.
+
+        // The API refuses creations there to clients too: a namespace that is being deleted would never become empty.
         if plan.creates_objects() && view.cluster.is_terminating(key.parts().namespace) {
             return Ok(Plan::nothing());
         }
+
         plan.finish_admission(view, key, context.now)?;
 
         plan.owner_spec = SpecVersion::find_in_plan(&plan, view, key)?;
         if let Some(pause) = view.pause {
             plan.requeue(context.after_ms(pause.until_ms.saturating_sub(context.cluster_ms)));
         }
+
         Ok(plan)
     }
 

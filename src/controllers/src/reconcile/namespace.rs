@@ -21,7 +21,7 @@ use crate::view::{LoadError, ReconcileContext, View, WRITES_MAX, parse};
 
 const FINALIZER: &str = "kubernetes";
 const CONTENT_FAILURE: &str = "NamespaceDeletionContentFailure";
-/// When to check again what remains, if no change requires it before.
+/// The time until the remaining objects are checked again, if no change causes a reconcile before.
 const REQUEUE_SECS: u64 = 5;
 /// Time that a node has after a Pod's grace period to report its end, before the Pod counts as stuck.
 const REPORT_SECS: u64 = 10;
@@ -32,6 +32,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     if typed::Metadata(&namespace.value).deletion_timestamp().is_none() {
         return Ok(plan);
     }
+
     if namespace.fields().status_phase() != "Terminating" {
         field::set(&mut namespace.value, &["status", "phase"], "Terminating");
         plan.update(namespace);
@@ -42,20 +43,22 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut content = Content { is_retry: condition::is_true(&namespace.value, CONTENT_FAILURE), ..Content::default() };
     content.delete_pods(&mut plan, view, key.parts().name, context.now)?;
     if content.remains.is_empty() {
-        for (group, resource) in resources(view) {
-            content.delete_resource(&mut plan, view, key.parts().name, (&group, &resource), context.now)?;
+        for (group, resource) in list_namespaced_resources(view) {
+            content.delete_resource(&mut plan, view, key.parts().name, &group, &resource, context.now)?;
             if plan.is_full() {
                 break;
             }
         }
     }
+
     if !plan.writes.is_empty() {
-        // A restore can stop the deletion.
+        // A restore can stop the deletion, so the plan depends on the namespace's version.
         plan.rely_on(key, namespace.revision);
-        // What remains is counted once all of it is being deleted.
+        // The remaining objects are counted once all of them are being deleted.
         plan.more = true;
         return Ok(plan);
     }
+
     let mut changed = content.describe(&mut namespace.value, context.now);
     if !content.remains.is_empty() || plan.has_refusals() {
         // Objects with finalizers or a grace period are removed later, which causes another reconcile.
@@ -65,6 +68,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         }
         return Ok(plan);
     }
+
     let held = namespace.fields().finalizers().len();
     field::retain(&mut namespace.value, &["spec", "finalizers"], |finalizer| finalizer.as_str() != Some(FINALIZER));
     let left = namespace.fields().finalizers().len();
@@ -77,16 +81,16 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     Ok(plan)
 }
 
-/// What a namespace still contains.
+/// The objects that a namespace still contains.
 #[derive(Default)]
 struct Content {
-    /// Objects by resource and group.
+    /// The number of objects, by resource and group.
     remains: BTreeMap<(String, String), usize>,
-    /// Objects by the finalizer that holds them.
+    /// The number of objects, by the finalizer that holds them.
     held: BTreeMap<String, usize>,
-    /// What is not removed although no finalizer holds it.
+    /// The objects that are not removed although no finalizer holds them.
     failures: BTreeSet<String>,
-    /// What admission has said about those that it has refused.
+    /// The messages of the deletions that admission has refused.
     refusals: Vec<String>,
     /// An earlier attempt has failed.
     is_retry: bool,
@@ -147,15 +151,18 @@ impl Content {
         plan: &mut Plan,
         view: &View<'_>,
         namespace: &str,
-        (group, resource): (&str, &str),
+        group: &str,
+        resource: &str,
         now: Timestamp,
     ) -> Result<(), LoadError> {
         let Ok(prefix) = KeyPrefix::namespace(view.cluster.id(), group, resource, namespace) else { return Ok(()) };
+
         let mut after: Option<Key> = None;
         loop {
             let page = view.source.page(&prefix, after.as_ref(), u32::try_from(WRITES_MAX).unwrap_or(u32::MAX))?;
             let Some((last, _)) = page.last() else { return Ok(()) };
             after = Some(last.clone());
+
             for (place, record) in &page {
                 if plan.is_full() {
                     return Ok(());
@@ -184,7 +191,7 @@ impl Content {
             return None;
         }
 
-        let failures = Vec::from_iter(self.failures.iter().cloned()).join(", ");
+        let failures = self.failures.iter().cloned().collect::<Vec<_>>().join(", ");
         let summary = format!("Failed to delete all resource types, {} remaining: {failures}", self.failures.len());
         if self.refusals.is_empty() {
             return Some(summary);
@@ -209,6 +216,7 @@ impl Content {
         let remains = list(remains.collect());
         let held = list(held.collect());
         let failures = self.describe_failures(namespace);
+
         let mut changed = false;
         for (kind, problem, reason, ok_reason, ok_message) in [
             (
@@ -262,8 +270,8 @@ impl Content {
     }
 }
 
-/// Every namespaced resource of the cluster: the built-in ones and its custom resources.
-fn resources(view: &View<'_>) -> BTreeSet<(String, String)> {
+/// Returns the group and the name of every namespaced resource of the cluster, built-in or custom.
+fn list_namespaced_resources(view: &View<'_>) -> BTreeSet<(String, String)> {
     let built_in = registry()
         .kinds()
         .iter()

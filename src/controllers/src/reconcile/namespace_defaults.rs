@@ -1,4 +1,5 @@
-//! Objects that every namespace has: the service account `default`, and the CA that its Pods verify the API with;
+//! Creates the objects that every namespace has: the service account `default`, and the CA that its Pods verify the API
+//! with;
 //! namespace `default` also has the Service of the API. As long as `kube-system` exists, so do the default roles and the
 //! other objects that every cluster has. Deleted ones are created again, and a changed CA is repaired.
 
@@ -20,18 +21,21 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let Some(namespace) = view.cluster.get(key).filter(|namespace| namespace.deletion.is_none()) else {
         return Ok(plan);
     };
+
     let name = namespace.name();
-    if let Some(place) = missing(view, "serviceaccounts", name, system_objects::SERVICE_ACCOUNT)? {
+    if let Some(place) = find_missing(view, "serviceaccounts", name, system_objects::SERVICE_ACCOUNT)? {
         let account = system_objects::service_account(&context.new_metadata(name, system_objects::SERVICE_ACCOUNT));
         plan.create(place, account);
     }
-    if let Some(place) = missing(view, "configmaps", name, system_objects::ROOT_CA)?
-        && let Some(data) = ca(view)?
+
+    if let Some(place) = find_missing(view, "configmaps", name, system_objects::ROOT_CA)?
+        && let Some(data) = find_ca_data(view)?
     {
         let map = system_objects::root_ca(&context.new_metadata(name, system_objects::ROOT_CA), &data);
         plan.create(place, map);
     }
     repair_ca(&mut plan, view, name)?;
+
     if name == well_known::API_SERVICE.0 {
         create_api_service(&mut plan, view, context)?;
         super::addresses::create_default_range(&mut plan, view, context)?;
@@ -39,6 +43,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     if name == system_objects::CLUSTER_OBJECTS_NAMESPACE {
         create_cluster_objects(&mut plan, view, context)?;
     }
+
     if !plan.writes.is_empty() {
         // The namespace may be deleted at the same moment.
         plan.rely_on(key, namespace.revision);
@@ -46,29 +51,34 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     Ok(plan)
 }
 
-/// The key of an object, if it does not exist.
-fn missing(view: &View<'_>, resource: &str, namespace: &str, name: &str) -> Result<Option<Key>, LoadError> {
+/// Returns the key of an object in the core group, if that object does not exist.
+fn find_missing(view: &View<'_>, resource: &str, namespace: &str, name: &str) -> Result<Option<Key>, LoadError> {
     let Some(key) = view.cluster.key("", resource, namespace, name) else { return Ok(None) };
     Ok(if view.source.record(&key)?.is_none() { Some(key) } else { None })
 }
 
+/// Restores the CA in a namespace's ConfigMap, if a client has changed it.
 fn repair_ca(plan: &mut Plan, view: &View<'_>, namespace: &str) -> Result<(), LoadError> {
     let key = view.cluster.key("", "configmaps", namespace, system_objects::ROOT_CA);
     let Some((key, pem)) = key.zip(view.source.root_ca()) else { return Ok(()) };
+
     let data = json!({"ca.crt": &*pem});
     let Some(mut map) = view.load(&key)?.filter(|map| map.value.get("data") != Some(&data)) else { return Ok(()) };
+
     field::set(&mut map.value, &["data"], data);
-    // Its key may have moved there, and no key may be in both.
+    // The client may have moved `ca.crt` to `binaryData`, and no key may be in both maps.
     field::remove(&mut map.value, &["binaryData"]);
     field::remove(&mut map.value, &["immutable"]);
     plan.update(map);
     Ok(())
 }
 
-fn ca(view: &View<'_>) -> Result<Option<Value>, LoadError> {
+/// Returns the data of the ConfigMap with the CA.
+fn find_ca_data(view: &View<'_>) -> Result<Option<Value>, LoadError> {
     if let Some(pem) = view.source.root_ca() {
         return Ok(Some(json!({"ca.crt": &*pem})));
     }
+
     for namespace in HAVE_CA {
         let Some(key) = view.cluster.key("", "configmaps", namespace, system_objects::ROOT_CA) else { continue };
         let data = view.load(&key)?.and_then(|map| map.value.get("data").cloned());
@@ -79,7 +89,7 @@ fn ca(view: &View<'_>) -> Result<Option<Value>, LoadError> {
     Ok(None)
 }
 
-/// Creates what is missing of the objects that every cluster has, and adds what is missing in its default roles.
+/// Creates the missing ones of the objects that every cluster has, and adds missing rules to its default roles.
 fn create_cluster_objects(plan: &mut Plan, view: &View<'_>, context: &mut ReconcileContext) -> Result<(), LoadError> {
     for own in
         system_objects::cluster_objects().iter().filter(|own| view.settings.upstream_objects || !own.needs_feature)
@@ -92,6 +102,7 @@ fn create_cluster_objects(plan: &mut Plan, view: &View<'_>, context: &mut Reconc
         if own.is_intact(&record.value) {
             continue;
         }
+
         let mut stored = parse(&place, &record)?;
         if own.binds_another_role(&stored.value) {
             // Its deletion causes another reconcile, which creates it again.
@@ -106,13 +117,14 @@ fn create_cluster_objects(plan: &mut Plan, view: &View<'_>, context: &mut Reconc
 fn create_api_service(plan: &mut Plan, view: &View<'_>, context: &mut ReconcileContext) -> Result<(), LoadError> {
     let (namespace, name) = well_known::API_SERVICE;
     let Some(address) = view.settings.api_address else { return Ok(()) };
-    let Some(place) = missing(view, "services", namespace, name)? else { return Ok(()) };
+    let Some(place) = find_missing(view, "services", namespace, name)? else { return Ok(()) };
     let Some(claim) = view.cluster.key(INTERNAL, "serviceips", "", &address.to_string()) else { return Ok(()) };
     if view.source.record(&claim)?.is_some() {
         // The deletion of any Service causes another reconcile.
         tracing::warn!(%address, "cannot create Service default/kubernetes: another Service has its address");
         return Ok(());
     }
+
     let service = system_objects::api_service(context.new_metadata(namespace, name), address);
     plan.writes.push(Write::Claim { key: claim, holder: json!({"namespace": namespace, "name": name}) });
     plan.create(place, service);

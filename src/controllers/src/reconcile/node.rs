@@ -28,9 +28,11 @@ const TWIN_LABELS: [(&str, &str); 2] =
     [("kubernetes.io/os", "beta.kubernetes.io/os"), ("kubernetes.io/arch", "beta.kubernetes.io/arch")];
 /// Pause before an eviction that a disruption budget does not allow is retried.
 const EVICTION_RETRY_SECS: u64 = 5;
-/// An older node was announced by an earlier leader.
+/// A node counts as new for this long. An older node was announced by an earlier leader.
 const NEW_NODE_SECS: u64 = 60;
 
+/// Reconciles the Node at `key`.
+///
 /// A plan ends with the first step that writes, so that no step waits for the webhooks of a later one. A step that
 /// admission refuses writes nothing, and so does not hold up the later ones either.
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
@@ -93,7 +95,8 @@ fn report_removal(view: &View<'_>, name: &str, context: &ReconcileContext) -> Pl
     plan
 }
 
-/// Returns whether the node has been silent for its whole timeout. If not, the plan looks again when it would be.
+/// Returns whether the node has been silent for its whole timeout. If not, the plan is requeued for the end of the
+/// timeout.
 fn check_heartbeat(plan: &mut Plan, view: &View<'_>, node: &Object, context: &ReconcileContext) -> bool {
     let silence_ms = view.heartbeats.silence_ms(view.cluster.id(), node.name(), context.cluster_ms);
     let Some(silence_ms) = silence_ms else { return false };
@@ -159,8 +162,12 @@ fn update_node(
     context: &ReconcileContext,
 ) -> Result<taint::Standing, LoadError> {
     // Nothing is held against a node before its first report or its timeout.
-    let facts = object.node().filter(|_| condition::get(&node.value, "Ready").is_some());
-    let ready = facts.map_or(Ready::Yes, |facts| facts.ready);
+    let has_reported = condition::get(&node.value, "Ready").is_some();
+    let ready = match object.node() {
+        Some(facts) if has_reported => facts.ready,
+        _ => Ready::Yes,
+    };
+
     let decision = view.brake.decide_taint(view, object, ready, context);
     if let Some(at) = decision.recheck_at {
         plan.requeue(at);
@@ -181,11 +188,16 @@ fn update_node(
     if taint::has_countdown(view, object) {
         taints::date_taints(&mut node.value, |key| view.brake.sightings.find_taint(object, key).unwrap_or(context.now));
     }
-    if let Some(generation) = typed::Metadata(&before).generation().filter(|_| node.value != before) {
+    if node.value != before
+        && let Some(generation) = typed::Metadata(&before).generation()
+    {
         field::set(&mut node.value, &["metadata", "generation"], generation + 1);
     }
+
     for (label, twin) in TWIN_LABELS {
-        if let Some(value) = object.labels.get(label).filter(|_| !object.labels.contains_key(AGENT)) {
+        if !object.labels.contains_key(AGENT)
+            && let Some(value) = object.labels.get(label)
+        {
             field::set(&mut node.value, &["metadata", "labels", twin], value.as_str());
         }
     }
@@ -233,6 +245,7 @@ fn drain(plan: &mut Plan, view: &View<'_>, node: &Object, context: &ReconcileCon
             plan.requeue(context.now.plus_secs(EVICTION_RETRY_SECS));
         }
     }
+
     budgets.write(plan);
     plan.admit_group(group, view, context.now).map(drop)
 }

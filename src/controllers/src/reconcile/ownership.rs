@@ -1,5 +1,5 @@
-//! [`Claimant`]: which Pods a StatefulSet, a DaemonSet or a Job has. Unlike ReplicaSets, they also adopt Pods that have
-//! ended.
+//! [`Claimant`]: decides which Pods belong to a StatefulSet, a DaemonSet or a Job, adopts matching orphans, and
+//! releases Pods that no longer match. Unlike ReplicaSets, these kinds also adopt Pods that have ended.
 
 use std::sync::Arc;
 
@@ -18,15 +18,15 @@ const FINALIZERS: [&str; 2] = ["metadata", "finalizers"];
 
 pub(super) struct Claimant<'a> {
     pub(super) object: &'a Object,
-    /// The owner reference to it.
+    /// The owner reference to `object`.
     pub(super) reference: &'a Value,
     pub(super) selector: &'a LabelSelector,
-    /// The finalizer that comes and goes with the reference.
+    /// The finalizer that is added and removed together with the owner reference.
     pub(super) finalizer: Option<&'static str>,
 }
 
 impl Claimant<'_> {
-    /// Returns the Pods that it owns and selects. `may_own` is a condition besides the selector.
+    /// Returns the Pods that the claimant owns and selects. `may_own` is a condition besides the selector.
     ///
     /// Returns `None` if Pods have to be adopted or released first. The plan then does that, and their changes cause
     /// another reconcile.
@@ -70,6 +70,7 @@ impl Claimant<'_> {
                 _ => plan.update(loaded),
             }
         }
+
         plan.rely_on(&self.object.key, self.object.revision);
         Ok(None)
     }

@@ -1,5 +1,5 @@
-//! Usage of quotas. Whoever creates an object charges the quotas for it, so usage is counted again only when it may have
-//! become less, and for new and changed quotas.
+//! Counts the usage of ResourceQuotas. Admission charges the quotas for each new object, so usage is counted again only
+//! when it may have become less, and for new and changed quotas.
 
 mod pods;
 
@@ -26,6 +26,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, now: Timestamp) -> Result<Plan, Loa
     let Some(mut stored) = view.load_current_as::<kind::ResourceQuota>(object)? else {
         return Ok(plan);
     };
+
     let mut count = Count::new(&stored.value);
     let spec = stored.fields().spec();
     let mut of_pods = Amounts::default();
@@ -34,24 +35,27 @@ pub fn reconcile(view: &View<'_>, key: &Key, now: Timestamp) -> Result<Plan, Loa
         if resource == pods::PODS {
             of_pods = pods::count(&mut plan, view, key, spec, now)?;
         } else if let Some(prefix) = prefix(view, resource, key.parts().namespace) {
-            add(view, &mut count, resource, &prefix, now)?;
+            count_objects(view, &mut count, resource, &prefix, now)?;
         }
     }
+
     let mut status = count.status();
     for (name, amount) in of_pods.iter() {
         if let Some(used) = field::get_mut(&mut status, &["used", name]) {
             *used = amount.to_string().into();
         }
     }
+
     if stored.value.get("status") != Some(&status) {
         field::set(&mut stored.value, &["status"], status);
         plan.update(stored);
     }
+
     plan.requeue(now.plus_secs(AGAIN_SECS));
     Ok(plan)
 }
 
-/// Where the objects of a kind are stored.
+/// Returns the prefix under which the objects of a resource are stored in a namespace.
 fn prefix(view: &View<'_>, resource: Resource<'_>, namespace: &str) -> Option<KeyPrefix> {
     let mut kinds = registry().kinds().iter();
     let known = kinds.find(|kind| kind.group == resource.group && kind.plural == resource.plural);
@@ -59,23 +63,26 @@ fn prefix(view: &View<'_>, resource: Resource<'_>, namespace: &str) -> Option<Ke
     KeyPrefix::namespace(view.cluster.id(), group, resource.plural, namespace).ok()
 }
 
-fn add(
+/// Adds the objects under `prefix` to the count. They are parsed only if the quota limits more than their number.
+fn count_objects(
     view: &View<'_>,
     count: &mut Count<'_>,
     resource: Resource<'_>,
     prefix: &KeyPrefix,
     now: Timestamp,
 ) -> Result<(), LoadError> {
-    let reads = count.needs_objects(resource);
+    let needs_objects = count.needs_objects(resource);
     let mut after: Option<Key> = None;
     loop {
         let page = view.source.page(prefix, after.as_ref(), PAGE)?;
         let Some((last, _)) = page.last() else { return Ok(()) };
         after = Some(last.clone());
-        if !reads {
+
+        if !needs_objects {
             count.add_count(resource, page.len());
             continue;
         }
+
         for (key, record) in page {
             let object: Value =
                 serde_json::from_slice(&record.value).map_err(|source| LoadError::Corrupt { key, source })?;

@@ -1,4 +1,5 @@
-//! `ReplicaSets`, and `ReplicationControllers`, their predecessors with a plain map as selector: keep `spec.replicas` Pods, adopt matching orphans, release Pods that no longer match.
+//! `ReplicaSets` keep `spec.replicas` Pods, adopt matching orphans, and release Pods that no longer match. So do
+//! `ReplicationControllers`, their predecessors, whose selector is a plain map.
 
 mod counts;
 
@@ -24,19 +25,21 @@ use crate::view::{Allowance, LoadError, ReconcileContext, View};
 
 /// The condition of a set that cannot create or delete its Pods.
 pub(super) const REPLICA_FAILURE: &str = "ReplicaFailure";
-/// Its reason if a deletion was refused.
+/// The reason of that condition if a deletion was refused.
 pub(super) const FAILED_DELETE: &str = "FailedDelete";
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key) else { return Ok(plan) };
     let Some(mut set) = view.load_current_as::<kind::AnyReplicaSet>(object)? else { return Ok(plan) };
+
     let selector = set.fields().selector();
     let (api_version, kind, selector) = match key.parts().group {
         "apps" => ("apps/v1", "ReplicaSet", label_selector(selector)),
         _ => ("v1", "ReplicationController", map_selector(selector)),
     };
     let Some(selector) = selector else { return Ok(plan) };
+
     let owner = pods::controller_reference(api_version, kind, &set.value);
     let reference = ObjectReference::of(api_version, kind, &set.value);
 
@@ -48,6 +51,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     if kind == "ReplicaSet" {
         field::set(&mut status, &["terminatingReplicas"], counts.terminating);
     }
+
     // A set that is being deleted only counts its Pods.
     let desired = if object.deletion.is_some() { present } else { desired };
     let backoff = counts.find_end_of_backoff(desired.saturating_sub(present), context.now);
@@ -88,6 +92,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         Some(refusal) => note_failure(&mut status, FAILED_DELETE, Some(&refusal), context.now),
         None => note_refusal(&mut status, plan.refusal.as_deref(), context.now),
     }
+
     if set.value.get("status") == Some(&status) && !plan.creates_objects() {
         if !plan.writes.is_empty() {
             plan.rely_on(key, set.revision);
@@ -109,7 +114,7 @@ fn choose_surplus_pods<'a>(view: &View<'a>, set: &'a Object, count: usize) -> Ve
     pods
 }
 
-/// Deletes each Pod that admission lets go. Returns the first refusal.
+/// Deletes each Pod whose deletion admission allows. Returns the first refusal.
 fn delete_pods(
     plan: &mut Plan,
     view: &View<'_>,
@@ -140,7 +145,7 @@ fn delete_pods(
     Ok(first_refusal)
 }
 
-/// Says in the status why Pods are missing. The message names one of them, and stays while others are refused.
+/// Reports in the status why Pods are missing. The message names one refused Pod, and stays while others are refused.
 pub(super) fn note_refusal(status: &mut Value, refusal: Option<&str>, now: Timestamp) {
     note_failure(status, "FailedCreate", refusal, now);
 }
@@ -163,14 +168,15 @@ fn note_failure(status: &mut Value, reason: &str, refusal: Option<&str>, now: Ti
     }
 }
 
-/// As [`note_refusal`], for kinds that have no such condition in Kubernetes: only if the whole plan was refused, or the
-/// owner is braked.
+/// Reports a refusal like [`note_refusal`], for kinds that have no such condition in Kubernetes. They get it only if
+/// the whole plan was refused, the owner is paused, or a mutation has estranged a new object from it.
 pub(super) fn note_refused_plan(status: &mut Value, view: &View<'_>, plan: &Plan, now: Timestamp) {
     let is_refused = matches!(view.allowance, Allowance::Refused(_)) || plan.decisions.has_estranged_object;
-    note_refusal(status, plan.refusal.as_deref().filter(|_| is_refused), now);
+    let refusal = if is_refused { plan.refusal.as_deref() } else { None };
+    note_refusal(status, refusal, now);
 }
 
-/// `name` with a random suffix, within the length of a Pod's name.
+/// Returns `name` with a random suffix, within the length of a Pod's name.
 pub(super) fn generated_name(name: &str, context: &mut ReconcileContext) -> String {
     format!("{}-{}", &name[..name.floor_char_boundary(57)], context.entropy.suffix())
 }
@@ -220,7 +226,8 @@ pub(super) fn replace_owner(
     Ok(())
 }
 
-/// Counts, for each node, the Pods of all sets that have the same controller as `set`. As in upstream, a set without a
+/// Counts, for each node, the Pods of all sets that have the same controller as `set`. As in Kubernetes, a set without
+/// a
 /// controller does not look at nodes.
 fn count_pods_per_node(view: &View<'_>, set: &Object) -> HashMap<String, usize> {
     let sets = set.controller().into_iter().flat_map(|owner| view.cluster.owned_by(&owner.uid));
@@ -235,7 +242,8 @@ fn count_pods_per_node(view: &View<'_>, set: &Object) -> HashMap<String, usize> 
 
 type Rank = (bool, Phase, bool, i64, Reverse<usize>, Reverse<Timestamp>, Reverse<(u32, u32)>, Reverse<Timestamp>, Key);
 
-/// The order in which surplus Pods are deleted: first those that are unbound, pending, not ready, of low deletion cost,
+/// Returns the key by which surplus Pods are deleted: first those that are unbound, pending, not ready, of low deletion
+/// cost,
 /// on a node with many others of the Deployment, ready for the shortest time, restarted most often, youngest.
 fn deletion_rank(view: &View<'_>, pod: &Object, pods_per_node: &HashMap<String, usize>) -> Rank {
     let facts = pod.pod().cloned().unwrap_or_default();

@@ -24,7 +24,7 @@ const OWNER_BYTES_MAX: usize = 223;
 
 /// One ControllerRevision.
 pub(super) struct Revision {
-    /// Without what is in `folded`.
+    /// The object without its data, which is kept as text in `folded` to save memory.
     object: Loaded<kind::ControllerRevision>,
     folded: Folded,
     owner: Key,
@@ -33,6 +33,7 @@ pub(super) struct Revision {
     change: Change,
 }
 
+/// What the plan has to write of a revision.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Change {
     None,
@@ -49,12 +50,12 @@ impl Revision {
         typed::Metadata(&self.object.value).label(name).unwrap_or_default()
     }
 
-    /// The Pod template, with the defaults of this release.
+    /// Returns the Pod template, with the defaults of this release.
     pub(super) fn template(&self) -> &Value {
         self.template.get_or_init(|| template_of(&self.unfold().value, &self.owner))
     }
 
-    /// Whether it has the present template of its owner.
+    /// Whether the revision has the present template of its owner.
     pub(super) const fn has_wanted_template(&self) -> bool {
         self.has_wanted_template
     }
@@ -78,11 +79,11 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Loads the revisions of `owner`, and adopts matching orphans. `None` if the cached version of one is outdated: its
-    /// change will cause another reconcile.
+    /// Loads the revisions of `owner`, and adopts matching orphans. Returns `None` if the cached version of a revision
+    /// is outdated: its change will cause another reconcile.
     ///
     /// # Errors
-    /// One cannot be loaded.
+    /// A revision cannot be loaded.
     pub(super) fn load(
         view: &View<'_>,
         owner: &Loaded<impl Revisioned>,
@@ -95,10 +96,12 @@ impl History {
             if !is_own && !is_orphan(object, selector) {
                 continue;
             }
+
             let Some(mut loaded) = view.load_current_as::<kind::ControllerRevision>(object)? else { return Ok(None) };
             if !is_own {
                 field::push(&mut loaded.value, &["metadata", "ownerReferences"], reference.clone());
             }
+
             let has_wanted_template =
                 template_of(&loaded.value, &owner.key) == *owner.revisioned_fields().template_or_null();
             let folded = Folded::take(&mut loaded.value, &[&["data"]]);
@@ -112,13 +115,14 @@ impl History {
                 change,
             });
         }
+
         revisions.sort_by(|a, b| (a.number(), a.name()).cmp(&(b.number(), b.name())));
         let collisions = owner.revisioned_fields().status_collision_count().unwrap_or_default();
         Ok(Some(Self { revisions, collisions }))
     }
 
-    /// Makes the owner's template the newest revision: gives the one that has it the highest number, or creates it.
-    /// `hash_label` gets the hash that the name ends with.
+    /// Makes the owner's template the newest revision: gives the revision that has it the highest number, or creates
+    /// one. The label `hash_label` gets the hash that the name ends with.
     pub(super) fn record(
         &mut self,
         view: &View<'_>,
@@ -130,7 +134,8 @@ impl History {
         let template = owner.revisioned_fields().template().cloned().unwrap_or_default();
         let number = self.revisions.last().map_or(0, Revision::number).saturating_add(1);
 
-        // 0.4.0 has given a revision that was being deleted a successor, whose number may be lower. The Pods name that one.
+        // Release 0.4.0 has given a revision that was being deleted a successor, whose number may be lower. The Pods
+        // name the successor.
         let equal = self.revisions.iter().enumerate().filter(|(_, revision)| revision.has_wanted_template);
         if let Some((index, _)) = equal.max_by_key(|(_, revision)| !revision.object.is_terminating()) {
             if index + 1 < self.revisions.len() {
@@ -143,11 +148,13 @@ impl History {
             }
             return;
         }
+
         let mut replacing = template.clone();
         field::set(&mut replacing, &["$patch"], "replace");
         // `kubectl rollout undo` sends this as a patch.
         let data = json!({ "spec": { "template": replacing } });
         let Some((hash, key)) = self.free_name(view, owner, &data) else { return };
+
         let mut metadata = context.new_metadata(owner.namespace(), key.parts().name);
         let mut labels = typed::Metadata(&template).labels().cloned().unwrap_or_default();
         labels.insert(hash_label.to_owned(), hash.into());
@@ -155,6 +162,7 @@ impl History {
         let annotations = typed::Metadata(&owner.value).annotations_json().cloned();
         field::set_or_remove(&mut metadata, &["annotations"], annotations);
         field::set(&mut metadata, &["ownerReferences"], json!([reference]));
+
         let value = json!({ "metadata": metadata, "data": data, "revision": number });
         self.revisions.push(Revision {
             object: Loaded::new(StoredObject::new(key, value)),
@@ -166,7 +174,7 @@ impl History {
         });
     }
 
-    /// The hash of `data`, and a key that ends with it and is not taken.
+    /// Returns the hash of `data`, and a key that ends with it and is not taken. Each collision changes the hash.
     fn free_name(&mut self, view: &View<'_>, owner: &StoredObject, data: &Value) -> Option<(String, Key)> {
         let name = owner.name();
         let prefix = &name[..name.floor_char_boundary(OWNER_BYTES_MAX)];
@@ -180,7 +188,7 @@ impl History {
         }
     }
 
-    /// The revision with the owner's template, once it is recorded.
+    /// Returns the revision with the owner's template, once that is recorded.
     pub(super) fn newest(&self) -> Option<&Revision> {
         self.revisions.last()
     }
@@ -211,7 +219,7 @@ impl History {
         Ok(plan.admit_group(group, view, now)?.is_none())
     }
 
-    /// Deletes the revisions that are not live, but for the newest `kept` of them.
+    /// Deletes the revisions that are not live, except for the newest `kept` of them.
     pub(super) fn delete_unused(
         &self,
         plan: &mut Plan,
@@ -223,7 +231,7 @@ impl History {
         let unused: Vec<&Revision> = self.revisions.iter().filter(|revision| !is_live(revision)).collect();
         let surplus = unused.iter().take(unused.len().saturating_sub(kept));
 
-        // One that this plan adopts is left to the next plan.
+        // A revision that this plan adopts is left to the next plan.
         let deletable = surplus.filter(|revision| revision.change == Change::None && !revision.object.is_terminating());
         for revision in deletable {
             if plan.is_full() {
@@ -239,7 +247,7 @@ fn is_orphan(object: &Object, selector: &LabelSelector) -> bool {
     object.controller().is_none() && object.deletion.is_none() && selector.matches_labels(&object.labels)
 }
 
-/// The Pod template of a revision, as the owner at `owner` would have it today.
+/// Returns the Pod template of a revision, with the defaults that the owner at `owner` would give it today.
 fn template_of(revision: &Value, owner: &Key) -> Value {
     let mut template = field::get(revision, &["data", "spec", "template"]).cloned().unwrap_or_default();
     field::remove(&mut template, &["$patch"]);

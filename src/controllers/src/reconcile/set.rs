@@ -1,4 +1,5 @@
-//! [`Set`]: what the controllers of StatefulSets and DaemonSets begin with, and [`write_status`], what they end with.
+//! The steps that the controllers of StatefulSets and DaemonSets share. [`Set::load`] claims a set's Pods and records
+//! its template in a ControllerRevision, and [`write_status`] ends the reconcile.
 
 use std::sync::Arc;
 
@@ -15,6 +16,7 @@ use crate::reconcile::revision::History;
 use crate::typed::{Loaded, Revisioned};
 use crate::view::{Allowance, LoadError, ReconcileContext, View};
 
+/// A StatefulSet or a DaemonSet, with its Pods and revisions.
 pub(super) struct Set<K> {
     pub(super) loaded: Loaded<K>,
     /// The reference to the set in the objects that it owns.
@@ -22,7 +24,7 @@ pub(super) struct Set<K> {
     /// The set, as the subject of Events.
     pub(super) reference: ObjectReference,
     pub(super) pods: Vec<Arc<Object>>,
-    /// The newest revision has the template of the set.
+    /// The revisions, of which the newest has the template of the set.
     pub(super) history: History,
 }
 
@@ -55,6 +57,7 @@ impl<K: Revisioned> Set<K> {
         if pods.is_some() || K::NAME == "DaemonSet" {
             history.record(view, &loaded, &owner, hash_label, context);
         }
+
         let is_admitted = is_ending(view, &loaded) || history.write_changes(plan, view, context.now)?;
         // No webhook is asked about Pods while their revision may yet be refused.
         if !is_admitted || plan.lacks_answers() {
@@ -83,6 +86,8 @@ pub(super) fn read_history_limit(set: &Loaded<impl Revisioned>) -> usize {
     usize::try_from(set.revisioned_fields().revision_history_limit().unwrap_or(10)).unwrap_or(usize::MAX)
 }
 
+/// Writes the status if it has changed or the plan creates objects. Otherwise a plan with writes relies on the set's
+/// version.
 pub(super) fn write_status(plan: &mut Plan, mut set: Loaded<impl Revisioned>, status: Value) {
     if *field::at(&set.value, &["status"]) != status || plan.creates_objects() {
         field::set(&mut set.value, &["status"], status);
@@ -92,7 +97,8 @@ pub(super) fn write_status(plan: &mut Plan, mut set: Loaded<impl Revisioned>, st
     }
 }
 
-/// Makes an attempt to create objects although the plan has had another one refused. The first refusal stays the plan's.
+/// Makes an attempt to create objects although another creation of the plan was refused. The plan keeps its first
+/// refusal.
 pub(super) fn try_despite_refusal<T>(plan: &mut Plan, attempt: impl FnOnce(&mut Plan) -> T) -> T {
     let first = plan.refusal.take();
     let result = attempt(plan);

@@ -17,10 +17,10 @@ use crate::typed::{self, Loaded, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
 pub(crate) const SLICES: (&str, &str) = ("discovery.k8s.io", "endpointslices");
-/// The values of the label that says which controller maintains a slice.
+/// The values of the label `managed-by`, which says which controller maintains a slice.
 pub(super) const POD_MANAGER: &str = "endpointslice-controller.k8s.io";
 pub(super) const MIRROR_MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
-/// A generated name begins with at most so much of the name of the Service.
+/// A generated name begins with at most this many bytes of the Service's name.
 const BASE_BYTES_MAX: usize = 57;
 
 /// Endpoints that can share a slice.
@@ -31,11 +31,11 @@ pub(super) struct Group {
     endpoints: Vec<Value>,
 }
 
-/// What all slices of one owner have in common.
+/// The properties that all slices of one owner have in common.
 pub(super) struct Slices<'a> {
-    /// Value of the label that says which controller maintains them.
+    /// The value of the label that says which controller maintains the slices.
     pub(super) manager: &'static str,
-    /// Most endpoints in one of them.
+    /// Most endpoints in one slice.
     pub(super) capacity: usize,
     pub(super) namespace: &'a str,
     pub(super) service: &'a str,
@@ -44,14 +44,14 @@ pub(super) struct Slices<'a> {
     /// The owner is being deleted, so it gets no new slices.
     pub(super) is_terminating: bool,
     pub(super) labels: Map<String, Value>,
-    /// `None` leaves them as they are.
+    /// The annotations of the slices. `None` leaves theirs as they are.
     pub(super) annotations: Option<Map<String, Value>>,
 }
 
-/// What one slice is to contain.
+/// The endpoints that one slice is to contain.
 #[derive(Default)]
 struct Slice {
-    /// Index of its group; `None` if it has no use.
+    /// The index of the slice's group; `None` if the slice is not needed.
     group: Option<usize>,
     /// Indexes of endpoints in that group.
     members: Vec<usize>,
@@ -61,13 +61,13 @@ struct Slice {
 pub(super) struct Unchanged {
     pub(super) key: Key,
     pub(super) revision: Revision,
-    /// Index of its group.
+    /// The index of the slice's group.
     pub(super) group: usize,
     /// Indexes of endpoints in that group.
     pub(super) listed: Vec<usize>,
 }
 
-/// What [`Slices::write`] has not written.
+/// The slices that [`Slices::write`] has not written.
 #[derive(Default)]
 pub(super) struct Unwritten {
     pub(super) unchanged: Vec<Unchanged>,
@@ -139,6 +139,7 @@ impl Slices<'_> {
             plan.update(slice);
             unwritten.refusal = unwritten.refusal.or(plan.admit_group(request, view, context.now)?);
         }
+
         Ok(unwritten)
     }
 
@@ -146,6 +147,7 @@ impl Slices<'_> {
         let base = &self.service[..self.service.floor_char_boundary(BASE_BYTES_MAX)];
         let name = format!("{base}-{}", context.entropy.suffix());
         let Some(key) = view.cluster.key(SLICES.0, SLICES.1, self.namespace, &name) else { return };
+
         let mut value = json!({
             "metadata": {
                 "name": name, "generateName": format!("{}-", self.service), "namespace": self.namespace,
@@ -160,6 +162,7 @@ impl Slices<'_> {
         plan.create(key, value);
     }
 
+    /// Gives a stored slice its endpoints and metadata, and returns where it differed.
     fn update(&self, known: &mut Loaded<kind::EndpointSlice>, slice: Group) -> Difference {
         let metadata = known.value.get("metadata").cloned();
         let has_content = known.fields().endpoints() == slice.endpoints && slice.has_ports_of(known);
@@ -167,6 +170,7 @@ impl Slices<'_> {
             let generation = typed::Metadata(&known.value).generation().unwrap_or_default();
             field::set(&mut known.value, &["metadata", "generation"], generation + 1);
         }
+
         field::set(&mut known.value, &["metadata", "labels"], self.labels.clone());
         self.annotate(&mut known.value);
 
@@ -187,13 +191,13 @@ impl Slices<'_> {
 }
 
 impl Group {
-    /// `ports` are those of Endpoints.
+    /// Creates a group. `ports` have the form that they have in Endpoints.
     pub(super) fn new(address_type: &'static str, mut ports: Value, endpoints: Vec<Value>) -> Self {
         name_ports(&mut ports);
         Self { address_type, ports, endpoints }
     }
 
-    /// The type of a slice never changes.
+    /// Whether a slice can hold this group. The address type of a slice never changes.
     fn fits(&self, slice: &Loaded<kind::EndpointSlice>) -> bool {
         slice.fields().address_type() == self.address_type
     }
@@ -209,7 +213,7 @@ impl Group {
     }
 }
 
-/// What distinguishes an endpoint from the others, whatever its conditions are.
+/// Returns the address and the name of the target, which identify an endpoint whatever its conditions are.
 fn identity(endpoint: &Value) -> (&str, &str) {
     let address = typed::Endpoint(endpoint).addresses().first().and_then(Value::as_str);
     (address.unwrap_or_default(), typed::Endpoint(endpoint).target_ref_name())
@@ -233,6 +237,7 @@ fn leave_in_place(
             slice.members = endpoints.filter_map(|endpoint| left.remove(&identity(endpoint))).take(capacity).collect();
             slice.group = (!slice.members.is_empty()).then_some(number);
         }
+
         let mut left: Vec<usize> = left.into_values().collect();
         left.sort_unstable();
         unplaced.push(left);
@@ -240,7 +245,7 @@ fn leave_in_place(
     (slices, unplaced)
 }
 
-/// How many endpoints of each group are in none of these slices.
+/// Counts, for each group, the endpoints that are in none of these slices.
 pub(super) fn count_unplaced(
     existing: &[Loaded<kind::EndpointSlice>],
     groups: &[Group],
@@ -249,8 +254,8 @@ pub(super) fn count_unplaced(
     leave_in_place(existing, groups, capacity).1.iter().map(Vec::len).collect()
 }
 
-/// The contents of the existing slices, and then of new ones. New endpoints fill the slices of their group, then slices
-/// without a use, then new ones.
+/// Returns the contents of the existing slices, and then of new ones. New endpoints fill the slices of their group,
+/// then slices that are not needed, then new ones.
 fn distribute(existing: &[Loaded<kind::EndpointSlice>], groups: &[Group], capacity: usize) -> Vec<Slice> {
     let (mut slices, unplaced) = leave_in_place(existing, groups, capacity);
     for (number, (group, left)) in groups.iter().zip(unplaced).enumerate() {
@@ -258,8 +263,10 @@ fn distribute(existing: &[Loaded<kind::EndpointSlice>], groups: &[Group], capaci
         for slice in slices.iter_mut().filter(|slice| slice.group == Some(number)) {
             slice.members.extend(left.by_ref().take(capacity - slice.members.len()));
         }
+
         let mut needs_empty_slice = group.endpoints.is_empty();
-        while left.len() > 0 || std::mem::take(&mut needs_empty_slice) {
+        while left.len() > 0 || needs_empty_slice {
+            needs_empty_slice = false;
             let filled = Slice { group: Some(number), members: left.by_ref().take(capacity).collect() };
             match slices.iter().zip(existing).position(|(slice, known)| slice.group.is_none() && group.fits(known)) {
                 Some(unused) => slices[unused] = filled,
@@ -270,15 +277,15 @@ fn distribute(existing: &[Loaded<kind::EndpointSlice>], groups: &[Group], capaci
     slices
 }
 
-/// The slices of the owner `uid` that `manager` maintains, in the order of their keys. One that is being deleted is
-/// replaced, and so left out.
+/// Returns the cached slices of the owner `uid` that `manager` maintains, in the order of their keys. A slice that is
+/// being deleted is replaced, and so left out.
 pub(super) fn cached<'a>(view: &View<'a>, uid: &str, manager: &str) -> Vec<&'a Object> {
     let owned = view.cluster.owned_by(uid).filter(|object| object.key.parts().resource == SLICES.1);
     let own = owned.filter(|object| object.labels.get(MANAGED_BY).is_some_and(|by| by == manager));
     own.filter(|object| object.deletion.is_none()).map(|object| &**object).collect()
 }
 
-/// Returns the name of the Service, if the object is a slice that has the labels of one with the Service's Pods.
+/// Returns the name of the Service, if the object is a slice whose labels say that it lists the Pods of that Service.
 pub(crate) fn find_service(object: &Object) -> Option<&str> {
     let parts = object.key.parts();
     if (parts.group, parts.resource) != SLICES || object.labels.get(MANAGED_BY)? != POD_MANAGER {
@@ -313,6 +320,7 @@ pub(super) fn delete_strays(
             return Ok(Some(refusal));
         }
     }
+
     Ok(None)
 }
 
@@ -323,7 +331,7 @@ pub(super) fn load<'a>(
     slices.into_iter().filter_map(|slice| view.load_as::<kind::EndpointSlice>(&slice.key).transpose()).collect()
 }
 
-/// Clients rely on every port of a slice having a name, even an empty one.
+/// Gives each port without a name an empty one. Clients rely on every port of a slice having a name.
 fn name_ports(ports: &mut Value) {
     for port in ports.as_array_mut().into_iter().flatten().filter(|port| port.get("name").is_none()) {
         field::set(port, &["name"], "");

@@ -41,21 +41,21 @@ const RETRY_SECS: u64 = 10;
 /// Most ordinals in a batch of a parallel set.
 const BATCH_MAX: i64 = 500;
 
-/// What the spec says.
-struct Desired {
+/// The ordinals and the strategy that the spec asks for.
+struct DesiredPods {
     ordinals: Range<i64>,
     /// The first ordinal that gets the newest template in a rolling update.
     partition: i64,
-    /// Outdated Pods are replaced only once someone deletes them.
+    /// Outdated Pods are replaced only once a client deletes them.
     on_delete: bool,
-    /// Each Pod waits for those before it.
+    /// Each Pod waits for the Pods with lower ordinals.
     ordered: bool,
     max_unavailable: Option<i64>,
     min_ready_secs: u64,
 }
 
-impl Desired {
-    fn of(set: typed::StatefulSet<'_>) -> Self {
+impl DesiredPods {
+    fn from_spec(set: typed::StatefulSet<'_>) -> Self {
         let replicas = set.replicas().unwrap_or(1).max(0);
         let start = set.ordinals_start().unwrap_or_default().max(0);
         let end = start.saturating_add(replicas);
@@ -84,7 +84,7 @@ impl Desired {
     }
 }
 
-/// What the handling of one ordinal means for the next ones.
+/// The outcome of one ordinal, and its consequence for the next ordinals.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Progress {
     Done,
@@ -105,7 +105,7 @@ impl Member {
         self.pod.deletion.is_some()
     }
 
-    /// Whether it serves, and will go on doing so.
+    /// Whether the Pod is available and not being deleted.
     fn is_up(&self) -> bool {
         self.readiness.is_available && !self.is_terminating()
     }
@@ -123,12 +123,13 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let Some(newest) = history.newest() else { return Ok(plan) };
     let current = history.get(set.fields().status_current_revision()).unwrap_or(newest);
 
-    let desired = Desired::of(set.fields());
-    let members = members(&mut plan, view, &set, pods, desired.min_ready_secs, context.now);
+    let desired = DesiredPods::from_spec(set.fields());
+    let members = list_members(&mut plan, view, &set, pods, desired.min_ready_secs, context.now);
     let mut live: BTreeSet<String> =
         members.values().filter_map(|member| member.pod.labels.get(REVISION).cloned()).collect();
     live.extend([current.name().to_owned(), newest.name().to_owned()]);
-    let mut status = status(set.fields(), &desired, &members, current, newest, history.collisions);
+
+    let mut status = build_status(set.fields(), &desired, &members, current, newest, history.collisions);
     if set::is_ending(view, &set) {
         // Its revisions may be gone already, which completes no update.
         field::keep(&mut status, set.fields().status().unwrap_or(&Value::Null), &["currentRevision"]);
@@ -143,7 +144,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         let outdated = members.values().filter(|member| member.has(current) && !member.is_terminating());
         desired.ordinals.start.saturating_add(i64::try_from(outdated.count()).unwrap_or(i64::MAX))
     };
-    let mut reconciler = Reconciler {
+
+    let mut reconciler = StatefulSetReconciler {
         first_updated,
         written: BTreeSet::new(),
         view,
@@ -166,15 +168,15 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     Ok(plan)
 }
 
-/// The ordinal in the name of a Pod of `set`.
+/// Returns the ordinal in the name of a Pod of `set`.
 fn ordinal(set: &str, pod: &str) -> Option<i64> {
     let digits = pod.strip_prefix(set)?.strip_prefix('-')?;
     let ordinal = digits.parse::<i64>().ok()?;
-    // Only the name that the set itself would give.
+    // Only the spelling that the set itself would give counts, so `01` is no ordinal.
     (ordinal >= 0 && ordinal.to_string() == digits).then_some(ordinal)
 }
 
-fn members(
+fn list_members(
     plan: &mut Plan,
     view: &View<'_>,
     set: &StoredObject,
@@ -191,13 +193,14 @@ fn members(
     members
 }
 
-struct Reconciler<'a, 'v> {
+/// Creates, updates and deletes the Pods of one StatefulSet.
+struct StatefulSetReconciler<'a, 'v> {
     view: &'a View<'v>,
     set: &'a Loaded<kind::StatefulSet>,
     owner: &'a Value,
     reference: &'a ObjectReference,
     claims: Claims<'a, 'v>,
-    desired: Desired,
+    desired: DesiredPods,
     /// The revision that all Pods had after the last complete update.
     current: &'a Revision,
     newest: &'a Revision,
@@ -205,12 +208,12 @@ struct Reconciler<'a, 'v> {
     first_updated: i64,
     /// The Pods that the plan changes or deletes.
     written: BTreeSet<Key>,
-    /// By ordinal.
+    /// The set's Pods, by ordinal.
     members: BTreeMap<i64, Member>,
     plan: &'a mut Plan,
 }
 
-impl Reconciler<'_, '_> {
+impl StatefulSetReconciler<'_, '_> {
     fn run(&mut self, context: &mut ReconcileContext) -> Result<(), LoadError> {
         // A longer name leaves no room for the labels of Pods.
         if let Some(problem) = names::label_value(self.newest.name()).first() {
@@ -230,11 +233,14 @@ impl Reconciler<'_, '_> {
         if !self.fill(blocked, context)? || !self.shrink(context)? || self.desired.on_delete {
             return Ok(());
         }
+
         let written_before = self.written.len();
         match self.desired.max_unavailable {
             Some(max_unavailable) => self.update_several_pods(max_unavailable, context)?,
             None => self.update_next_pod(context)?,
         }
+
+        // An update holds only while the Pods that it counted as available stay unchanged.
         if self.written.len() > written_before {
             let up = self.members.values().filter(|member| member.is_up() && !self.written.contains(&member.pod.key));
             for member in up.take(RELIES_ON_MAX) {
@@ -272,7 +278,8 @@ impl Reconciler<'_, '_> {
         Ok(blocked)
     }
 
-    /// Creates missing Pods and replaces those that have ended. Returns whether Pods may be deleted now.
+    /// Creates missing Pods and replaces those that have ended. `blocked` is the first ordinal whose claims could not
+    /// be updated. Returns whether Pods may be deleted now.
     fn fill(&mut self, blocked: Option<i64>, context: &mut ReconcileContext) -> Result<bool, LoadError> {
         let mut has_failed = false;
         let mut ordinals = self.desired.ordinals.clone();
@@ -308,6 +315,7 @@ impl Reconciler<'_, '_> {
         if is_unbound && self.claims.create(self.plan, ordinal, pod.name(), context)? == Supply::Lacking {
             return Ok(Progress::Failed);
         }
+
         if self.desired.ordered && !member.is_up() {
             return Ok(Progress::Waiting);
         }
@@ -369,7 +377,7 @@ impl Reconciler<'_, '_> {
     }
 
     /// Deletes outdated Pods, from the highest ordinal down to the partition, so that no more than `max_unavailable` are
-    /// down. One that is down already is replaced even if others are, or an update could not repair a set.
+    /// down. A Pod that is down already is replaced even if others are, or an update could not repair a set.
     fn update_several_pods(&mut self, max_unavailable: i64, context: &ReconcileContext) -> Result<(), LoadError> {
         let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         let all = || self.members.range(self.desired.ordinals.clone()).map(|(_, member)| member);
@@ -383,6 +391,7 @@ impl Reconciler<'_, '_> {
             .collect();
         let complete = count(updated().filter(|member| member.has(self.newest) && member.is_up()).count());
         let being_replaced = self.desired.ordinals.end - self.desired.partition - count(outdated.len()) - complete;
+
         let mut replaceable = max_unavailable - being_replaced;
         let mut stoppable = max_unavailable - down;
 
@@ -390,6 +399,7 @@ impl Reconciler<'_, '_> {
             if replaceable <= 0 || self.plan.is_full() {
                 break;
             }
+
             let is_up = readiness.is_available;
             if stoppable <= 0 && (is_up || is_in_doubt(self.view, &pod, readiness)?) {
                 continue;
@@ -421,6 +431,7 @@ impl Reconciler<'_, '_> {
             DELETE.report(self.plan, self.reference, pod, Some(&refusal.message));
             return Ok(Progress::Failed);
         }
+
         if self.plan.writes.len() > writes_before {
             DELETE.report(self.plan, self.reference, pod, None);
             self.written.insert(pod.key.clone());
@@ -433,6 +444,7 @@ impl Reconciler<'_, '_> {
         let namespace = self.set.namespace();
         let name = format!("{}-{ordinal}", self.set.name());
         let Some(key) = self.view.cluster.key("", "pods", namespace, &name) else { return Ok(Progress::Failed) };
+
         match self.claims.create(self.plan, ordinal, &name, context)? {
             Supply::Complete if self.view.cluster.get(&key).is_none() => {}
             Supply::Stale => return Ok(Progress::Waiting),
@@ -452,6 +464,7 @@ impl Reconciler<'_, '_> {
             field::set(&mut template, &["spec", "subdomain"], service);
         }
         self.claims.mount(&mut template, ordinal);
+
         let pod = pods::from_template(&template, namespace, &name, self.owner, context);
         let of_set = format!("create Pod {name} in StatefulSet {}", self.set.name());
         let refused = format!("{of_set} failed error: ");
@@ -466,6 +479,7 @@ impl Reconciler<'_, '_> {
         if pod.labels.get(POD_NAME).is_some_and(|name| name == pod.name()) {
             return Ok(Progress::Done);
         }
+
         let Some(mut loaded) = self.view.load_if_current(pod)? else { return Ok(Progress::Done) };
         for (label, value) in identity(pod.name(), ordinal) {
             field::set(&mut loaded.value, &["metadata", "labels", label], value);
@@ -478,6 +492,7 @@ impl Reconciler<'_, '_> {
             UPDATE.report(self.plan, self.reference, pod, Some(&refusal.message));
             return Ok(Progress::Failed);
         }
+
         // A mutation may have restored the Pod.
         if self.plan.writes.len() > writes_before {
             UPDATE.report(self.plan, self.reference, pod, None);
@@ -487,7 +502,7 @@ impl Reconciler<'_, '_> {
     }
 }
 
-/// What a set does to a Pod, with the reasons of its Events.
+/// An operation of a set on a Pod, with the reasons of its Events.
 struct PodOperation {
     verb: &'static str,
     succeeded: &'static str,
@@ -509,13 +524,14 @@ impl PodOperation {
     }
 }
 
+/// Returns the labels that say which Pod of its set a Pod is.
 fn identity(name: &str, ordinal: i64) -> [(&'static str, String); 2] {
     [(POD_NAME, name.to_owned()), (POD_INDEX, ordinal.to_string())]
 }
 
-fn status(
+fn build_status(
     set: typed::StatefulSet<'_>,
-    desired: &Desired,
+    desired: &DesiredPods,
     members: &BTreeMap<i64, Member>,
     current: &Revision,
     newest: &Revision,
@@ -526,16 +542,20 @@ fn status(
     };
     let replicas = count(&|_| true);
     let ready = count(&|member| member.readiness.is_ready);
-    let of = |revision: &Revision| count(&|member| member.has(revision) && !member.is_terminating());
-    let updated = of(newest);
+    let count_with = |revision: &Revision| count(&|member| member.has(revision) && !member.is_terminating());
+    let updated = count_with(newest);
     // The update is complete: the newest revision becomes the current one.
     let is_complete = !desired.on_delete && [replicas, ready, updated].iter().all(|count| *count == desired.replicas());
     let current = if is_complete { newest } else { current };
+
     let mut status = json!({
         "replicas": replicas, "availableReplicas": count(&|member| member.readiness.is_available),
         "currentRevision": current.name(), "updateRevision": newest.name(), "collisionCount": collisions,
     });
-    for (name, count) in [("readyReplicas", ready), ("currentReplicas", of(current)), ("updatedReplicas", updated)] {
+
+    for (name, count) in
+        [("readyReplicas", ready), ("currentReplicas", count_with(current)), ("updatedReplicas", updated)]
+    {
         field::set_or_remove(&mut status, &[name], (count > 0).then(|| json!(count)));
     }
     field::set_or_remove(&mut status, &["observedGeneration"], typed::Metadata(set.json()).generation_json().cloned());

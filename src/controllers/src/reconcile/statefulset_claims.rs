@@ -1,5 +1,5 @@
 //! The PersistentVolumeClaims of a StatefulSet: one for each template and ordinal. Deleting them is left to garbage
-//! collection: as the retention policy says, they belong to the set, to a Pod that is scaled away, or to nobody.
+//! collection: as the retention policy says, their owner is the set or a Pod that is scaled away, or they have none.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub(super) enum Supply {
     Lacking,
 }
 
-/// What a plan does about the owners of a Pod's claims.
+/// The change that a plan makes to the owners of a Pod's claims.
 pub(super) enum OwnerChange {
     None,
     /// A claim that belonged to neither the set nor the Pod gets one of them as its owner.
@@ -40,7 +40,7 @@ pub(super) enum OwnerChange {
     Replaced,
     /// The plan is full.
     Postponed,
-    /// With the message of the refusal.
+    /// Admission has refused the change, with this message.
     Refused(String),
 }
 
@@ -67,8 +67,8 @@ impl<'a, 'v> Claims<'a, 'v> {
         Self { view, set, owner, reference, templates }
     }
 
-    /// Each template with the key of its claim.
-    fn of(&self, ordinal: i64) -> impl Iterator<Item = (&'a Value, Key)> {
+    /// Returns each template with the key of its claim for this ordinal.
+    fn list_claims(&self, ordinal: i64) -> impl Iterator<Item = (&'a Value, Key)> {
         let view = self.view;
         let set = self.set;
         self.templates.iter().filter_map(move |&template| {
@@ -87,11 +87,12 @@ impl<'a, 'v> Claims<'a, 'v> {
     ) -> Result<Supply, LoadError> {
         let mut supply = Supply::Complete;
         let mut missing = Vec::new();
-        for (template, key) in self.of(ordinal) {
+        for (template, key) in self.list_claims(ordinal) {
             let Some(claim) = self.view.load(&key)? else {
                 missing.push((template, key));
                 continue;
             };
+
             let is_of_earlier_pod = typed::Metadata(&claim.value).owner_references().iter().any(|owner| {
                 typed::OwnerReference(owner).kind() == "Pod"
                     && typed::OwnerReference(owner).name() == pod
@@ -110,6 +111,7 @@ impl<'a, 'v> Claims<'a, 'v> {
             if plan.is_full() || is_barred(plan, self.view) {
                 return Ok(Supply::Lacking);
             }
+
             let name = key.parts().name.to_owned();
             let of_pod = format!("create Claim {name} Pod {pod} in StatefulSet {}", self.set.name());
             let refused = format!("{of_pod} failed error: ");
@@ -127,7 +129,7 @@ impl<'a, 'v> Claims<'a, 'v> {
         Ok(supply)
     }
 
-    /// A Pod that exists waits for its new claim, and the scheduler reports that.
+    /// Reports that a claim which is being deleted blocks a new Pod. For a Pod that exists, the scheduler reports that.
     fn report_terminating_claim(&self, plan: &mut Plan, pod: &str, claim: &str) {
         if self.find_pod(pod).is_some() {
             return;
@@ -167,7 +169,7 @@ impl<'a, 'v> Claims<'a, 'v> {
     /// Puts the claims before the volumes of a Pod template, and in place of those with the same names.
     pub(super) fn mount(&self, template: &mut Value, ordinal: i64) {
         let claims: Vec<Value> = self
-            .of(ordinal)
+            .list_claims(ordinal)
             .map(|(claim, key)| {
                 json!({ "name": template_name(claim), "persistentVolumeClaim": { "claimName": key.parts().name } })
             })
@@ -175,6 +177,7 @@ impl<'a, 'v> Claims<'a, 'v> {
         if claims.is_empty() {
             return;
         }
+
         let names: HashSet<&Value> = claims.iter().map(|claim| &claim["name"]).collect();
         field::retain(template, &VOLUMES, |volume| !names.contains(&volume["name"]));
         if let Some(volumes) = field::ensure_items(template, &VOLUMES) {
@@ -182,7 +185,8 @@ impl<'a, 'v> Claims<'a, 'v> {
         }
     }
 
-    /// Makes the claims of `pod` belong to whom the retention policy says. `is_wanted` says whether the set still has the
+    /// Gives the claims of `pod` the owner that the retention policy asks for. `is_wanted` says whether the set still
+    /// has the
     /// Pod's ordinal.
     pub(super) fn set_owners(
         &self,
@@ -197,10 +201,10 @@ impl<'a, 'v> Claims<'a, 'v> {
         let is_ours = |uid: &str| uid == self.set.uid() || uid == pod.uid;
 
         let mut change = OwnerChange::None;
-        for (_, key) in self.of(ordinal) {
+        for (_, key) in self.list_claims(ordinal) {
             let Some(cached) = self.view.cluster.get(&key) else { continue };
             if cached.owners.iter().any(|owner| !is_ours(&owner.uid) && self.names_set_or_pod(owner, pod)) {
-                // It belongs to an earlier set or Pod, and goes with that.
+                // The claim belongs to an earlier set or Pod with the same name, and is deleted with that.
                 continue;
             }
 
@@ -212,6 +216,7 @@ impl<'a, 'v> Claims<'a, 'v> {
                 );
                 plan.record_event(self.reference.clone(), EventType::Warning, "ConflictingController", message);
             }
+
             let by_pod = !is_managed_elsewhere && !is_wanted && deletes_scaled;
             let by_set = !is_managed_elsewhere && !by_pod && deletes_all;
             let is_right = |uid: &str, owns: bool| {
@@ -253,7 +258,7 @@ impl<'a, 'v> Claims<'a, 'v> {
     }
 
     pub(super) fn is_any_owned_by(&self, ordinal: i64, pod: &Object) -> bool {
-        let mut claims = self.of(ordinal).filter_map(|(_, key)| self.view.cluster.get(&key));
+        let mut claims = self.list_claims(ordinal).filter_map(|(_, key)| self.view.cluster.get(&key));
         claims.any(|claim| claim.owners.iter().any(|owner| owner.uid == pod.uid))
     }
 
@@ -266,11 +271,13 @@ impl<'a, 'v> Claims<'a, 'v> {
     }
 }
 
-/// Returns why a claim with owners or finalizers is invalid. Those of its template were not validated with the set.
+/// Returns why a claim with owners or finalizers is invalid. These fields of its template were not validated with the
+/// set.
 fn find_invalid_metadata(claim: &Value) -> Option<String> {
     if typed::Metadata(claim).owner_references().is_empty() && typed::Metadata(claim).finalizers().is_empty() {
         return None;
     }
+
     let kind = registry().stored("", "persistentvolumeclaims")?;
     check_alone(kind, &mut claim.clone()).err().map(|status| status.message)
 }

@@ -23,6 +23,7 @@ pub(super) fn repack(subsets: Vec<Value>) -> Vec<Value> {
         return subsets;
     }
 
+    // First find the addresses that serve each port, then merge the ports that have the same addresses.
     let mut addresses = BTreeMap::new();
     let mut by_port: BTreeMap<String, (&Value, Readiness<'_>)> = BTreeMap::new();
     for subset in &subsets {

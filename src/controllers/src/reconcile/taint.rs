@@ -104,11 +104,12 @@ fn evict_pod(plan: &mut Plan, view: &View<'_>, pod: &Object, now: Timestamp) -> 
     delete_pod(plan, view, pod, now).map(drop)
 }
 
-/// Tells the Pods whose time was running that the node has lost these taints.
+/// Records an Event for each Pod whose toleration period was running, when the node has lost these taints.
 pub(super) fn report_cancellations(plan: &mut Plan, view: &View<'_>, node: &Object, lifted: &[Taint]) {
     if lifted.is_empty() {
         return;
     }
+
     for pod in view.cluster.on_node(node.name()).filter(|pod| pod.deletion.is_none() && is_evictable(view, pod)) {
         if lifted.iter().any(|taint| counts_down(view, pod, taint)) {
             report_pod(plan, pod, "Cancelling deletion of");
@@ -121,7 +122,7 @@ fn report_pod(plan: &mut Plan, pod: &Object, action: &str) {
     plan.record_event(pod.reference(), EventType::Normal, EVICTED, message);
 }
 
-/// Whether the time of a Pod runs from a taint that does not say when it was added.
+/// Whether the toleration period of a Pod runs from a taint that does not say when it was added.
 pub(super) fn has_countdown(view: &View<'_>, node: &Object) -> bool {
     let taints = node.node().into_iter().flat_map(|facts| &facts.taints);
     let mut undated = taints.filter(|taint| taint.effect == EFFECT && taint.since.is_none());
@@ -133,7 +134,7 @@ fn counts_down(view: &View<'_>, pod: &Object, taint: &Taint) -> bool {
     pod.pod().and_then(|facts| find_tolerated_secs(view, facts, taint)).is_some_and(|seconds| seconds > 0)
 }
 
-/// Returns `None` if the Pod tolerates the taint for ever.
+/// Returns for how long the Pod tolerates the taint, or `None` if for ever.
 fn find_tolerated_secs(view: &View<'_>, pod: &PodFacts, taint: &Taint) -> Option<u64> {
     match pod.tolerations.iter().find(|one| one.tolerates(&taint.key, &taint.value, &taint.effect)) {
         Some(toleration) => toleration.seconds(),
@@ -171,7 +172,7 @@ fn find_due<'a>(
     due.min_by_key(|(due, _)| *due)
 }
 
-/// Why a Workload has to move a Pod off the node, if a taint that someone has set demands it now.
+/// Returns why a Workload has to move a Pod off the node, if a taint that a client has set demands it now.
 pub(super) fn reason_to_leave(
     plan: &mut Plan,
     view: &View<'_>,
@@ -187,7 +188,7 @@ pub(super) fn reason_to_leave(
     Some(format!("node {} has taint {}", pod.node, taint.key))
 }
 
-/// Whether nothing runs on the node any more, as someone who has set the taint `out-of-service` says.
+/// Whether a client has declared by the taint `out-of-service` that nothing runs on the unready node any more.
 pub(super) fn is_out_of_service(node: &Object) -> bool {
     node.node().is_some_and(|facts| facts.out_of_service && facts.ready != Ready::Yes)
 }

@@ -1,5 +1,5 @@
 //! Removes Pods whose end no node will report: their node was removed, or its agent is unreachable or leaves the
-//! removal of deleted Pods to the control plane. Those of a kubelet stay until it is back, as in Kubernetes.
+//! removal of deleted Pods to the control plane. The Pods of a silent kubelet stay until it is back, as in Kubernetes.
 //!
 //! A Pod of a StatefulSet is not removed from a node that exists but is silent: it may still run there, and its
 //! successor would have the same name and claims. The taint `node.kubernetes.io/out-of-service` says that it does not.
@@ -28,32 +28,37 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut plan = Plan::nothing();
     let Some(pod) = view.cluster.get(key) else { return Ok(plan) };
     let Some(facts) = pod.pod() else { return Ok(plan) };
+
     if job::is_abandoned(view.cluster, pod) {
         if let Some(loaded) = view.load_if_current(pod)? {
             remove_finalizer(&mut plan, view.cluster, loaded, job::FINALIZER);
         }
         return Ok(plan);
     }
+
     if facts.node.is_empty() {
         if pod.deletion.is_some() {
             collect_pod(&mut plan, view, pod, None, context.now)?;
         }
         return Ok(plan);
     }
+
     let Some(node) = view.cluster.node(&facts.node) else {
         collect_orphan(&mut plan, view, pod, &facts.node, context)?;
         return Ok(plan);
     };
+
     let Some(deletion) = pod.deletion else { return Ok(plan) };
     if taint::is_out_of_service(node) {
         collect_pod(&mut plan, view, pod, None, context.now)?;
         return Ok(plan);
     }
+
     if !node.labels.contains_key(AGENT) {
         return Ok(plan);
     }
     if facts.phase >= Phase::Succeeded {
-        end(&mut plan, view, pod, None, context.now)?;
+        end_pod(&mut plan, view, pod, None, context.now)?;
         return Ok(plan);
     }
 
@@ -66,14 +71,15 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         // The node cannot report the Pod's end.
         let due = since.plus_secs(view.settings.placement_grace_secs).max(deletion);
         if due <= context.now || view.urgency == Urgency::Now {
-            end(&mut plan, view, pod, None, context.now)?;
+            end_pod(&mut plan, view, pod, None, context.now)?;
             return Ok(plan);
         }
         plan.requeue(due);
     }
+
     if node.annotation(POD_AGENT) != Some("true") {
         if deletion <= context.now {
-            end(&mut plan, view, pod, None, context.now)?;
+            end_pod(&mut plan, view, pod, None, context.now)?;
         } else {
             plan.requeue(deletion);
         }
@@ -105,7 +111,7 @@ fn collect_orphan(
         }
         NodeAbsence::Since(_) | NodeAbsence::Final => {
             let group = plan.begin_group();
-            if end(plan, view, pod, Some(Disruption::NodeGone), context.now)? {
+            if end_pod(plan, view, pod, Some(Disruption::NodeGone), context.now)? {
                 plan.record_event(pod.reference(), EventType::Warning, "NodeGone", format!("Node {node} is gone"));
             }
             // A Pod that must not be deleted still fails, so that its owner replaces it.
@@ -114,11 +120,13 @@ fn collect_orphan(
             }
         }
     }
+
     rely_on_absent_node(plan, view.cluster, node);
     Ok(())
 }
 
-/// Marks a Pod as failed, and in the next plan deletes it without a grace period, as upstream's Pod garbage collector does.
+/// Marks a Pod as failed, and in the next plan deletes it without a grace period, as Kubernetes' Pod garbage collector
+/// does.
 fn collect_pod(
     plan: &mut Plan,
     view: &View<'_>,
@@ -167,14 +175,19 @@ pub(super) fn record_disruption(pod: &mut Value, disruption: Disruption<'_>, now
     }
 }
 
-/// Since when a node is not ready, whether or not its Pods are evicted.
+/// Returns since when a node is not ready, whether or not its Pods are evicted.
 fn unavailable_since(view: &View<'_>, node: &Object) -> Option<Timestamp> {
-    let facts = node.node().filter(|_| view.is_unavailable(node.name()))?;
+    if !view.is_unavailable(node.name()) {
+        return None;
+    }
+
+    let facts = node.node()?;
     let taints = facts.taints.iter().filter(|taint| taint::is_of_unavailable_node(taint));
     taints.map(|taint| taint.since.unwrap_or_default()).min()
 }
 
-/// Whether no two Pods of its name may run: its owner chooses the name, and may give it to a successor. StatefulSets do
+/// Whether no two Pods with this Pod's name may run: its owner chooses the name, and may give it to a successor.
+/// StatefulSets do
 /// that, and so do custom resources, such as those of databases.
 #[must_use]
 pub fn has_identity(pod: &Object) -> bool {
@@ -187,7 +200,7 @@ pub fn has_identity(pod: &Object) -> bool {
 
 /// Removes a Pod whose end no agent reports. One with finalizers, such as that of its Job, is marked as failed instead, and
 /// removed with the last of them. Returns whether the plan changes anything.
-fn end(
+fn end_pod(
     plan: &mut Plan,
     view: &View<'_>,
     pod: &Object,
@@ -198,10 +211,12 @@ fn end(
         plan.delete_cached(pod);
         return Ok(true);
     }
+
     let has_ended = pod.pod().is_some_and(|facts| facts.phase >= Phase::Succeeded);
     if has_ended && pod.deletion.is_some() {
         return Ok(false);
     }
+
     let Some(mut loaded) = view.load_if_current(pod)? else { return Ok(false) };
     if !has_ended {
         mark_failed(&mut loaded.value, disruption, now);

@@ -1,5 +1,5 @@
-//! PersistentVolumes: their phase, and what happens once their claim is gone. A directory with the policy `Delete` stays
-//! for as long as the history can bring its claim back. Then a Pod on its node removes it.
+//! PersistentVolumes: their phase, and their reclamation once their claim is gone. A local directory with the policy
+//! `Delete` stays for as long as an undo can bring its claim back. Then a *cleaner* Pod on its node removes it.
 
 mod review;
 
@@ -19,16 +19,17 @@ use crate::plan::deletion::{delete_pod, rely_on_absent_node, remove_finalizer};
 use crate::plan::pods::{controller_reference, from_template};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::typed::{Loaded, kind};
-use crate::view::{LoadError, ReconcileContext, View};
+use crate::view::{LoadError, ReconcileContext, View, parse_as};
 
 const PHASE_TIME: [&str; 2] = ["status", "lastPhaseTransitionTime"];
-/// Where the Pods run that remove directories. The agent gives only Pods of this namespace a volume without its claim.
+/// The namespace of the cleaner Pods. The agent gives only Pods of this namespace a volume without its claim.
 const NAMESPACE: &str = "kube-system";
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    let Some(mut volume) = view.load_as::<kind::PersistentVolume>(key)? else { return Ok(plan) };
-    if review::is_due(view, &volume)? {
+    let Some(record) = view.source.record(key)? else { return Ok(plan) };
+    let mut volume = parse_as::<kind::PersistentVolume>(key, &record)?;
+    if review::is_due(view, &volume, &record) {
         return review::review_volume(view, volume);
     }
 
@@ -39,10 +40,10 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         return Ok(plan);
     }
 
-    let is_left = matches!(relation, Relation::Left) && is_deleted(&volume);
+    let is_left = matches!(relation, Relation::Left) && deletes_data(&volume);
     let kept_until = if is_left { find_end_of_keeping(view, &volume, context.now)? } else { None };
     let is_kept = kept_until.is_some() && !volume.is_terminating();
-    if is_kept || !(matches!(relation, Relation::Unwanted | Relation::Left) && is_deleted(&volume)) {
+    if is_kept || !(matches!(relation, Relation::Unwanted | Relation::Left) && deletes_data(&volume)) {
         // The volume was rescued before its node has deleted the data.
         if let Some(pod) = find_cleaner(view, &volume)
             && delete_pod(&mut plan, view, pod, context.now)?.is_some()
@@ -64,15 +65,18 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
             return Ok(plan);
         }
         Relation::Left if is_kept => {
-            kept_until.into_iter().for_each(|end| plan.requeue(end));
+            if let Some(end) = kept_until {
+                plan.requeue(end);
+            }
             "Released"
         }
-        Relation::Unwanted | Relation::Left if is_deleted(&volume) => {
+        Relation::Unwanted | Relation::Left if deletes_data(&volume) => {
             return clean(plan, view, volume, kept_until.is_some(), context);
         }
         Relation::Unwanted | Relation::Left if has_failed || lacks_deleter(&volume) => "Failed",
         Relation::Unwanted | Relation::Left => "Released",
     };
+
     if phase != "Bound" && volume.is_terminating() && has_finalizer(&volume.value, VOLUME_PROTECTION) {
         remove_finalizer(&mut plan, view.cluster, volume, VOLUME_PROTECTION);
     } else if set_phase(view, &mut volume.value, phase, context.now) {
@@ -96,9 +100,11 @@ pub fn release_attributes_class(view: &View<'_>, key: &Key) -> Result<Plan, Load
         &["status", "currentVolumeAttributesClassName"],
         &["status", "modifyVolumeStatus", "targetVolumeAttributesClassName"],
     ];
+
     let mut plan = Plan::nothing();
     let is_held = |class: &StoredObject| class.is_terminating() && has_finalizer(&class.value, ATTRIBUTES_PROTECTION);
     let Some(class) = view.load(key)?.filter(is_held) else { return Ok(plan) };
+
     for resource in ["persistentvolumeclaims", "persistentvolumes"] {
         for user in view.cluster.resource("", resource, "") {
             if view.load(&user.key)?.is_some_and(|user| REFERENCES.iter().any(|path| user.text(path) == class.name())) {
@@ -106,11 +112,12 @@ pub fn release_attributes_class(view: &View<'_>, key: &Key) -> Result<Plan, Load
             }
         }
     }
+
     remove_finalizer(&mut plan, view.cluster, class, ATTRIBUTES_PROTECTION);
     Ok(plan)
 }
 
-/// Returns whether it had another phase.
+/// Sets the phase of a volume. Returns whether it had another phase.
 pub(super) fn set_phase(view: &View<'_>, volume: &mut Value, phase: &str, now: Timestamp) -> bool {
     let is_changed = field::text(volume, &["status", "phase"]) != Some(phase);
     field::set(volume, &["status", "phase"], phase);
@@ -123,11 +130,11 @@ pub(super) fn set_phase(view: &View<'_>, volume: &mut Value, phase: &str, now: T
     is_changed
 }
 
-/// Between a volume and the claim that it names.
+/// The relation between a volume and the claim that it names.
 enum Relation {
-    /// It has never had one.
+    /// The volume has never had a claim.
     Free,
-    /// The claim is about to get it.
+    /// The claim is about to get the volume.
     Reserved,
     Bound,
     /// The claim has got another volume.
@@ -157,11 +164,13 @@ fn relation(view: &View<'_>, volume: &Loaded<kind::PersistentVolume>) -> Relatio
     if volume.fields().claim_ref_uid().is_empty() {
         return Relation::Free;
     }
+
     let claim = build_claim_key(view, volume)
         .and_then(|key| view.cluster.get(&key))
         .filter(|claim| claim.uid == volume.fields().claim_ref_uid());
     // The volume may be newer than the cached claim, so its own phase counts too.
     let is_bound = !view.settings.storage_protocol || volume.fields().status_phase().unwrap_or_default() == "Bound";
+
     match claim.map(|claim| &claim.facts) {
         None => Relation::Left,
         Some(_) if is_bound => Relation::Bound,
@@ -171,8 +180,9 @@ fn relation(view: &View<'_>, volume: &Loaded<kind::PersistentVolume>) -> Relatio
     }
 }
 
-/// Whether the data goes with the claim. Other drivers than ours do that themselves.
-fn is_deleted(volume: &Loaded<kind::PersistentVolume>) -> bool {
+/// Whether this controller deletes the data together with the claim. Other drivers than the built-in one do that
+/// themselves.
+fn deletes_data(volume: &Loaded<kind::PersistentVolume>) -> bool {
     volume.fields().csi_driver() == LOCAL_VOLUMES && volume.fields().persistent_volume_reclaim_policy() == "Delete"
 }
 
@@ -189,7 +199,7 @@ fn lacks_deleter(volume: &Loaded<kind::PersistentVolume>) -> bool {
         && volume.annotation(PROVISIONED_BY).is_none()
 }
 
-/// When the data of a volume whose claim is gone is to be deleted, if that is still to come.
+/// Returns when the data of a volume whose claim is gone is to be deleted, if that is still to come.
 fn find_end_of_keeping(
     view: &View<'_>,
     volume: &Loaded<kind::PersistentVolume>,
@@ -202,23 +212,24 @@ fn find_end_of_keeping(
     if wish == Some("false") || !view.settings.storage_protocol {
         return Ok(None);
     }
+
     let is_released = volume.fields().status_phase() == Some("Released");
     let since = if is_released { Timestamp::parse(volume.text(&PHASE_TIME)) } else { Some(now) };
     Ok(since.map(|since| since.plus_secs(view.settings.history_window_secs)).filter(|end| now < *end))
 }
 
-/// An undo looks for this Pod, and binds no claim to a volume that has it.
+/// Returns the key of the volume's cleaner Pod. An undo looks for this Pod, and binds no claim to a volume that has it.
 fn cleaner_key(view: &View<'_>, volume: &Loaded<kind::PersistentVolume>) -> Option<Key> {
     view.cluster.key("", "pods", NAMESPACE, &format!("delete-{}", volume.name()))
 }
 
-/// The Pod that removes the directory of this volume, and not that of an earlier one with its name.
+/// Returns the Pod that removes the directory of this volume, and not that of an earlier volume with its name.
 fn find_cleaner<'a>(view: &View<'a>, volume: &Loaded<kind::PersistentVolume>) -> Option<&'a Object> {
     let pod = view.cluster.get(&cleaner_key(view, volume)?)?;
     pod.controller().is_some_and(|owner| owner.uid == volume.uid()).then_some(pod)
 }
 
-/// Another volume that names the same directory.
+/// Returns another volume that names the same directory.
 fn find_heir(
     view: &View<'_>,
     volume: &Loaded<kind::PersistentVolume>,
@@ -237,7 +248,7 @@ fn find_heir(
 }
 
 /// Has the node remove the directory, and removes the volume after that, or at once if the node is gone or another volume
-/// has the directory. It `is_early` if a user or the node has deleted a volume that would still be kept.
+/// has the directory. `is_early` says that a user or the node has deleted a volume that would still be kept.
 fn clean(
     mut plan: Plan,
     view: &View<'_>,
@@ -247,9 +258,14 @@ fn clean(
 ) -> Result<Plan, LoadError> {
     let node = volume.fields().csi_volume_attributes_node();
     let Some(key) = cleaner_key(view, &volume) else { return Ok(plan) };
+
     let is_done =
         find_cleaner(view, &volume).and_then(Object::pod).is_some_and(|facts| facts.phase == Phase::Succeeded);
-    let heir = find_heir(view, &volume)?.inspect(|heir| plan.rely_on(&heir.key, heir.revision));
+    let heir = find_heir(view, &volume)?;
+    if let Some(heir) = &heir {
+        plan.rely_on(&heir.key, heir.revision);
+    }
+
     if is_done || heir.is_some() || view.cluster.node(node).is_none() {
         rely_on_absent_node(&mut plan, view.cluster, node);
         // The Pod belongs to the volume and goes with it.
@@ -258,8 +274,9 @@ fn clean(
     }
 
     if view.cluster.get(&key).is_none() {
-        // A rule against deleting the volume is meant for its data, which goes first. The trial is never written: it is
-        // returned only without the deletion, or to have its questions answered.
+        // An admission rule against deleting the volume is meant for its data, which goes first, so a trial plan asks
+        // about the deletion now. The trial is never written: it is returned only without the deletion, or to have its
+        // questions answered.
         let mut trial = Plan::nothing();
         let request = trial.begin_group();
         trial.delete(&volume.key, volume.revision);
@@ -290,6 +307,7 @@ fn clean(
     Ok(plan)
 }
 
+/// Returns the template of the Pod that removes the directory of `volume` on `node`.
 fn cleaner(volume: &str, node: &str) -> Value {
     json!({"spec": {
         "nodeName": node, "restartPolicy": "OnFailure", "terminationGracePeriodSeconds": 1,

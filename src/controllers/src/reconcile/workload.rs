@@ -3,7 +3,7 @@
 //! A slot keeps its id when its Pod is replaced. To move a slot, an unbound replacement Pod is created that names the
 //! Pod it replaces; the scheduler binds it, deletes the old Pod and updates the slot in one transaction. A Pod that may
 //! stay on its node is never moved, unless a client has requested to spread the Pods again: then they move one after
-//! the other, and the scheduler refuses moves that make no difference.
+//! the other, and the scheduler refuses moves that make no difference. A slot's id is called its *placement id*.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -56,6 +56,7 @@ fn plan_slots(
 ) -> Result<Option<PendingEvent>, LoadError> {
     let Some(object) = view.cluster.get(key).filter(|object| object.deletion.is_none()) else { return Ok(None) };
     let Some(mut workload) = view.load_current_as::<kind::Workload>(object)? else { return Ok(None) };
+
     let uid = typed::Metadata(&workload.value).uid().to_owned();
     let replicas = workload.fields().replicas().unwrap_or_default().max(0);
     let moves_left = moves_left(&workload.value);
@@ -69,6 +70,7 @@ fn plan_slots(
         by_placement: HashMap::new(),
         plan,
     };
+
     for pod in view.cluster.pods_of(&uid) {
         if pod.deletion.is_none() {
             reconciler.live.insert(pod.name().to_owned(), Arc::clone(pod));
@@ -76,6 +78,7 @@ fn plan_slots(
             reconciler.by_placement.entry(placement).or_default().push(Arc::clone(pod));
         }
     }
+
     let mut slots: BTreeMap<i64, Slot> =
         workload.fields().status_slots().iter().filter_map(Slot::read).map(|slot| (slot.index, slot)).collect();
 
@@ -99,6 +102,7 @@ fn plan_slots(
             }
         }
     }
+
     if reach == Reach::All {
         reconciler.spread(&slots, context)?;
     }
@@ -107,6 +111,7 @@ fn plan_slots(
     let moves = reconciler.moves_left;
     let regarding = reconciler.reference;
     note_refusal(&mut status, plan.refusal.as_deref(), context.now);
+
     if workload.value.get("status") == Some(&status) && moves == moves_left && !plan.creates_objects() {
         if !plan.writes.is_empty() {
             plan.rely_on(key, workload.revision);
@@ -163,13 +168,14 @@ impl Slot {
     }
 }
 
-/// Hash of what Pods are created from: the spec without `replicas`.
+/// Returns the hash of the fields that Pods are created from: the spec without `replicas`.
 fn spec_hash(workload: &Value) -> String {
     let mut spec = workload.get("spec").cloned().unwrap_or_default();
     field::remove(&mut spec, &["replicas"]);
     pods::hash_of(&spec, None)
 }
 
+/// Creates, replaces and deletes the Pods of one Workload.
 struct SlotReconciler<'a, 'v> {
     view: &'a View<'v>,
     moves_left: u32,
@@ -178,7 +184,7 @@ struct SlotReconciler<'a, 'v> {
     workload: &'a Value,
     /// Pods that are not being deleted, by name.
     live: HashMap<String, Arc<Object>>,
-    /// The same, by the placement they fill or are to fill.
+    /// The live Pods, by the placement id of the slot that they fill or are to fill.
     by_placement: HashMap<String, Vec<Arc<Object>>>,
     plan: &'a mut Plan,
 }
@@ -188,13 +194,13 @@ impl SlotReconciler<'_, '_> {
         pod.annotation(SPEC_HASH) == Some(&self.hash)
     }
 
-    /// A Pod that is to replace the slot's present one.
+    /// Returns the Pod that is to replace the slot's present Pod.
     fn replacement(&self, slot: &Slot) -> Option<Arc<Object>> {
         let pods = self.by_placement.get(&slot.placement_id);
         pods.into_iter().flatten().find(|pod| pod.name() != slot.pod_name).cloned()
     }
 
-    /// Deletes the slots beyond `replicas`, from the highest index down. A slot stays as long as one of its Pods has to.
+    /// Deletes the slots beyond `replicas`, from the highest index down. A slot stays until all its Pods are deleted.
     fn delete_surplus_slots(
         &mut self,
         slots: &mut BTreeMap<i64, Slot>,
@@ -204,8 +210,9 @@ impl SlotReconciler<'_, '_> {
         for (index, slot) in slots.split_off(&replicas).into_iter().rev() {
             let mut is_empty = true;
             for pod in self.by_placement.remove(&slot.placement_id).unwrap_or_default() {
-                is_empty &= !self.plan.is_full()
+                let is_deleted = !self.plan.is_full()
                     && pods::delete_owned_pod(self.plan, self.view, &self.reference, &pod, context.now)?;
+                is_empty &= is_deleted;
             }
             if !is_empty {
                 slots.insert(index, slot);
@@ -252,7 +259,7 @@ impl SlotReconciler<'_, '_> {
         // In a Workload that 0.3.0 has written, two slots may name the same Pod. Agents go by the Pod's placement id.
         let named = self.live.get(&slot.pod_name);
         let Some(pod) = named.filter(|pod| pod.annotation(PLACEMENT_ID) == Some(&slot.placement_id)).cloned() else {
-            // The Pod was deleted by someone else: its replacement fills the slot, or a new Pod if there is none.
+            // Another client has deleted the Pod: its replacement fills the slot, or a new Pod if there is none.
             match replacement {
                 Some(replacement) => replacement.name().clone_into(&mut slot.pod_name),
                 None => {
@@ -265,6 +272,7 @@ impl SlotReconciler<'_, '_> {
             }
             return Ok(slot);
         };
+
         let node = pod.pod().map(|facts| facts.node.clone()).unwrap_or_default();
         let node_removed = !node.is_empty() && self.view.cluster.node(&node).is_none();
         if node_removed || (node.is_empty() && !self.is_current(&pod)) {
@@ -280,17 +288,18 @@ impl SlotReconciler<'_, '_> {
                 Some(replacement) => Some(replacement.name().to_owned()),
                 None => self.create_pod(&slot, if node_removed { &message } else { &[] }, context)?,
             };
-            // If none may be created now, the next reconcile finds that the Pod is gone.
+            // If no Pod may be created now, the next reconcile finds that the slot's Pod is gone.
             slot.pod_name = name.unwrap_or(slot.pod_name);
             return Ok(slot);
         }
+
         let reason = self.reason_to_move(&pod, &node, context);
         let waiting = replacement.filter(|replacement| replacement.pod().is_some_and(|facts| facts.node.is_empty()));
         match (reason, waiting) {
             (Some(reason), None) => {
                 self.create_pod(&slot, &[(REPLACES, &pod.uid), (MESSAGE, &reason)], context)?;
             }
-            // One that only spreads the Pods better may find no node.
+            // A replacement that only spreads the Pods better may never find a node, so it gives way.
             (Some(reason), Some(waiting)) if !self.is_current(&waiting) || spreads(&waiting) => {
                 if self.discard_pod(&waiting, context)? {
                     self.create_pod(&slot, &[(REPLACES, &pod.uid), (MESSAGE, &reason)], context)?;
@@ -310,7 +319,7 @@ impl SlotReconciler<'_, '_> {
         Ok(slot)
     }
 
-    /// Why `pod` must be replaced, if it must.
+    /// Returns why `pod` must be replaced, if it must.
     fn reason_to_move(&mut self, pod: &Object, node: &str, context: &ReconcileContext) -> Option<String> {
         if let Some(object) = self.view.cluster.node(node)
             && let Some(facts) = object.node()
@@ -343,6 +352,7 @@ impl SlotReconciler<'_, '_> {
         if self.plan.creates_objects() || self.plan.is_full() || self.live.values().any(is_moving) {
             return Ok(());
         }
+
         let mut nodes: BTreeMap<&str, Vec<(&Slot, &Arc<Object>)>> = BTreeMap::new();
         for slot in slots.values() {
             let Some((pod, facts)) = self.live.get(&slot.pod_name).and_then(|pod| Some((pod, pod.pod()?))) else {
@@ -353,11 +363,13 @@ impl SlotReconciler<'_, '_> {
                 nodes.entry(&facts.node).or_default().push((slot, pod));
             }
         }
+
         let fullest = nodes.into_values().max_by_key(Vec::len).filter(|held| held.len() > 1);
         let Some((slot, uid)) = fullest.and_then(|held| held.last().map(|(slot, pod)| (*slot, pod.uid.clone()))) else {
             self.moves_left = 0;
             return Ok(());
         };
+
         let message = "moved to spread the workload evenly";
         if self.create_pod(slot, &[(REPLACES, &uid), (SPREAD, "true"), (MESSAGE, message)], context)?.is_some() {
             self.moves_left -= 1;
@@ -372,15 +384,17 @@ impl SlotReconciler<'_, '_> {
         annotations: &[(&str, &str)],
         context: &mut ReconcileContext,
     ) -> Result<Option<String>, LoadError> {
-        // Thousands of slots may be left.
+        // After one refusal no further Pod is built, since thousands of slots may be left.
         if self.plan.refusal.is_some() {
             return Ok(None);
         }
+
         let namespace = typed::Metadata(self.workload).namespace();
         let base = typed::Metadata(self.workload).name();
         let base = &base[..base.floor_char_boundary(57)];
         let name = format!("{}-{}", base.trim_end_matches(['-', '.']), context.entropy.suffix());
         let Some(key) = self.view.cluster.key("", "pods", namespace, &name) else { return Ok(None) };
+
         let owner = pods::controller_reference("quilt.sh/v1", "Workload", self.workload);
         let mut template = template(self.workload);
         let index = slot.index.to_string();
@@ -392,11 +406,13 @@ impl SlotReconciler<'_, '_> {
         for (annotation, value) in own.iter().chain(annotations) {
             field::set(&mut template, &["metadata", "annotations", *annotation], *value);
         }
+
         if let Some(spec) = field::get_mut(&mut template, &["spec"]) {
             default_tolerations(spec, self.view.settings.placement_grace_secs);
             // Workloads have no use for the Kubernetes API.
             field::set(spec, &["automountServiceAccountToken"], false);
         }
+
         let pod = pods::from_template(&template, namespace, &name, &owner, context);
         let report = Report::pod(&self.reference, &name);
         Ok(self.plan.admit(self.view, key, pod, context.now, report)?.then_some(name))
@@ -412,7 +428,7 @@ fn has_started(pod: &Object) -> bool {
     pod.pod().is_some_and(|facts| facts.phase >= Phase::Running && !facts.failing)
 }
 
-/// The Pod template of a Workload: one container `main`.
+/// Returns the Pod template of a Workload, which has one container, `main`.
 fn template(workload: &Value) -> Value {
     let spec = workload.get("spec").cloned().unwrap_or_default();
     let image = typed::WorkloadSpec(&spec).image();
@@ -424,6 +440,7 @@ fn template(workload: &Value) -> Value {
         "terminationMessagePolicy": "File",
         "resources": {},
     });
+
     // Without a command, the image's own one runs.
     let command = typed::WorkloadSpec(&spec).command();
     if !command.is_empty() {
@@ -433,6 +450,7 @@ fn template(workload: &Value) -> Value {
         let env: Vec<Value> = environment.iter().map(|(name, value)| json!({ "name": name, "value": value })).collect();
         field::set(&mut container, &["env"], env);
     }
+
     let mut limits = serde_json::Map::new();
     if let Some(mebibytes) = typed::WorkloadSpec(&spec).memory_limit_mb() {
         limits.insert("memory".into(), format!("{mebibytes}Mi").into());
@@ -449,6 +467,7 @@ fn template(workload: &Value) -> Value {
         field::set(&mut container, &["resources", "limits"], limits.clone());
         field::set(&mut container, &["resources", "requests"], limits);
     }
+
     let mut labels = serde_json::Map::new();
     let mut others = serde_json::Map::new();
     for (name, value) in typed::WorkloadSpec(&spec).labels().into_iter().flatten() {
@@ -458,6 +477,7 @@ fn template(workload: &Value) -> Value {
         place.insert(name.clone(), value.clone());
     }
     labels.insert(WORKLOAD.into(), typed::Metadata(workload).uid().into());
+
     let mut annotations = serde_json::Map::new();
     if !others.is_empty() {
         annotations.insert(LABELS.into(), Value::Object(others).to_string().into());
@@ -466,6 +486,7 @@ fn template(workload: &Value) -> Value {
     if !gpu_ids.is_empty() {
         annotations.insert(GPU_IDS.into(), gpu_ids.join(",").into());
     }
+
     json!({
         "metadata": { "labels": labels, "annotations": annotations },
         "spec": {
@@ -474,7 +495,7 @@ fn template(workload: &Value) -> Value {
     })
 }
 
-/// The Workload's status: its slots, and the states of their Pods.
+/// Returns the Workload's status: its slots, and the states of their Pods.
 fn status(workload: typed::Workload<'_>, slots: &BTreeMap<i64, Slot>, live: &HashMap<String, Arc<Object>>) -> Value {
     let mut pending = 0;
     let mut assigned = 0;
@@ -490,6 +511,7 @@ fn status(workload: typed::Workload<'_>, slots: &BTreeMap<i64, Slot>, live: &Has
             Some(_) => assigned += 1,
         }
     }
+
     let mut status = json!({
         "replicas": slots.len(), "pending": pending, "assigned": assigned, "running": running, "failed": failed,
         "slots": slots.values().map(Slot::write).collect::<Vec<_>>(),

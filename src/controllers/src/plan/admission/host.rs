@@ -50,18 +50,23 @@ impl Host for ControllerHost<'_> {
     fn list(&self, resource: Resource<'_>, namespace: &str) -> Result<Vec<StoredObject>, Stop> {
         let all = || self.view.cluster.resource(resource.group, resource.plural, namespace);
         let records: Result<Vec<_>, _> = all().map(|cached| self.view.source.record(&cached.key)).collect();
-        if !document::fit_when_parsed(
-            records.map_err(Stop::Unreadable)?.iter().flatten().map(|record| &record.value[..]),
-        ) {
+        let records = records.map_err(Stop::Unreadable)?;
+        if !document::fit_when_parsed(records.iter().flatten().map(|record| &record.value[..])) {
             return Err(Status::too_large(document::TOO_MANY_VALUES).into());
         }
+
+        drop(records);
+
         let mut found = Vec::new();
         for cached in all() {
-            found.extend(match self.quotas.iter().find(|charged| charged.key == cached.key) {
-                Some(charged) => Some(StoredObject::clone(charged)),
-                None => self.view.load_if_current(cached).map_err(Stop::Unreadable)?,
-            });
+            // A quota that this plan has charged is newer than the stored one.
+            if let Some(charged) = self.quotas.iter().find(|charged| charged.key == cached.key) {
+                found.push(StoredObject::clone(charged));
+            } else if let Some(stored) = self.view.load_if_current(cached).map_err(Stop::Unreadable)? {
+                found.push(stored);
+            }
         }
+
         Ok(found)
     }
 

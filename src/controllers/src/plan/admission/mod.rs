@@ -26,9 +26,9 @@ use crate::plan::{EventType, ObjectReference, Plan, Size, Write, pods};
 pub use crate::view::reviews::AccountReviews;
 use crate::view::{Allowance, LoadError, View};
 
-/// A refused object is tried again after this time. What makes room for it wakes its owner before.
+/// A refused object is tried again after this time. A change that frees quota wakes its owner earlier.
 const RETRY_SECS: u64 = 30;
-/// The same if a webhook or a policy has refused it. Nothing tells when that would allow it.
+/// The time until a retry if a webhook or a policy has refused the object. No change signals when it would be allowed.
 const REVIEW_RETRY_SECS: u64 = 5;
 /// The retries of one cluster repeat about this many refused writes a second, unless that would take longer than the maximum.
 const RETRIED_PER_SEC: u64 = 50;
@@ -60,7 +60,7 @@ impl From<Status> for Refusal {
     }
 }
 
-/// How the owner of a new object reports about it.
+/// The Events in which the owner of a new object reports its creation.
 pub struct Report<'a> {
     pub owner: &'a ObjectReference,
     /// The message if the object is created.
@@ -77,7 +77,7 @@ impl<'a> Report<'a> {
     }
 }
 
-/// The state of a plan before writes that depend on each other. A refusal takes the plan back to it.
+/// The state of a plan before writes that depend on each other. A refusal rolls the plan back to this state.
 #[derive(Debug)]
 #[must_use = "a group ends with `Plan::admit_group`"]
 pub struct Group {
@@ -108,17 +108,18 @@ pub(crate) struct Decisions {
     is_starting_slowly: bool,
     /// The webhooks and policies that have changed an object.
     pub(crate) mutators: BTreeSet<String>,
-    /// A new object was refused, because its owner would not recognize it.
+    /// A new object was refused, because a mutation has changed it so that its owner would not recognize it.
     pub(crate) has_estranged_object: bool,
     /// An object of which a mutation has undone every change that the controller has made.
     pub(crate) overridden: Option<Key>,
 }
 
+/// How far a write has come in admission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     New,
     Admitted,
-    /// The controller writes the stored object back. See [`Plan::creates_objects`].
+    /// The controller writes the stored object back unchanged, as an optimistic lock. See [`Plan::creates_objects`].
     Lock,
 }
 
@@ -153,12 +154,14 @@ impl Plan {
                 self.keep_write(write, stage);
             }
         }
+
         let Some(refusal) = self.decisions.refusals.get(group.refusals).cloned() else { return Ok(None) };
 
         for (write, _) in self.take_writes(group.writes) {
             self.decisions.refused_writes += 1;
             self.drop_write(&write);
         }
+
         self.events.truncate(group.events);
         self.decisions.refused_bytes += self.size.count_bytes().saturating_sub(group.size.count_bytes());
         self.decisions.quotas = group.quotas;
@@ -184,6 +187,7 @@ impl Plan {
         if self.refusal.is_some() {
             return Ok(false);
         }
+
         if view.settings.rules >= Rules::LEVEL_2 && key.parts().resource == "pods" {
             pods::set_name_prefix(&mut value);
         }
@@ -196,6 +200,7 @@ impl Plan {
             Allowance::Objects(most) if !self.may_admit(most) => return Ok(false),
             Allowance::Objects(_) => self.admit_new_object(view, key, value, now)?.map(|refusal| refusal.message),
         };
+
         if let Some(refusal) = refusal {
             let message = format!("{}{refusal}", report.refused);
             self.record_event(report.owner.clone(), EventType::Warning, "FailedCreate", message);
@@ -271,6 +276,7 @@ impl Plan {
 
         self.admit_single_writes(view, now)?;
         self.settle_locks(view, key)?;
+
         let quotas = std::mem::take(&mut self.decisions.quotas);
         self.writes.extend(quotas.into_iter().map(|quota| Write::Update(Arc::unwrap_or_clone(quota))));
 
@@ -278,13 +284,15 @@ impl Plan {
         if self.writes.is_empty() && (self.has_refusals() || !self.decisions.dropped.is_empty()) {
             self.more = false;
         }
+
         self.relies_on.append(&mut self.decisions.dropped);
 
         self.report_refusals(view, key, now);
         Ok(())
     }
 
-    /// A claim of an address falls with the write after it, and a release falls with the write before it.
+    /// Admits the writes that are in no group. A [`Write::Claim`] is dropped together with the write after it, and a
+    /// [`Write::Free`] together with the write before it.
     fn admit_single_writes(&mut self, view: &View<'_>, now: Timestamp) -> Result<(), LoadError> {
         let mut claims = Vec::new();
         let mut is_last_stored = true;
@@ -313,7 +321,7 @@ impl Plan {
         Ok(())
     }
 
-    /// Puts a write back into the plan, as far as it is admitted. Returns whether all of it is.
+    /// Admits a write, and puts the admitted part back into the plan. Returns whether the whole write is admitted.
     fn admit_write(&mut self, mut write: Write, view: &View<'_>, now: Timestamp) -> Result<bool, LoadError> {
         let refusals = self.decisions.refusals.len();
         let planned_bytes = write.count_bytes();
@@ -347,14 +355,16 @@ impl Plan {
         self.decisions.stages.push(stage);
     }
 
-    /// The rest of the plan was decided on the version that the write would have replaced.
+    /// Discards a write. The plan still relies on the version that the write would have replaced, because its other
+    /// writes were decided on that version.
     fn drop_write(&mut self, write: &Write) {
         if let Write::Update(StoredObject { key, revision, .. }) | Write::Delete { key, at: revision } = write {
             self.decisions.dropped.push((key.clone(), *revision));
         }
     }
 
-    /// Only a plan that creates objects writes an unchanged object, and it writes their owner even if its status is refused.
+    /// Decides which locks stay. Only a plan that creates objects writes an unchanged object, and such a plan writes
+    /// the objects' owner even if the owner's status is refused.
     fn settle_locks(&mut self, view: &View<'_>, owner: &Key) -> Result<(), LoadError> {
         let creates_objects = self.creates_objects();
         for (write, stage) in self.take_writes(0) {
@@ -366,8 +376,13 @@ impl Plan {
         }
 
         let was_dropped = self.decisions.dropped.iter().any(|(key, _)| key == owner);
-        if creates_objects && was_dropped && self.writes.iter().all(|write| write.key() != owner) {
-            self.writes.extend(view.load(owner)?.map(Write::Update));
+        let is_written = || self.writes.iter().any(|write| write.key() == owner);
+        if creates_objects
+            && was_dropped
+            && !is_written()
+            && let Some(unchanged) = view.load(owner)?
+        {
+            self.writes.push(Write::Update(unchanged));
         }
         Ok(())
     }
@@ -388,8 +403,8 @@ impl Plan {
         }
     }
 
-    /// A new quota rewrites its namespace, as a Pod Security label does. So an object that was planned without either is not
-    /// created after it.
+    /// Makes the plan depend on the version of a namespace. A new quota rewrites its namespace, as a Pod Security label
+    /// does, so an object that was planned before either is not created after it.
     fn rely_on_namespace(&mut self, view: &View<'_>, namespace: &str) {
         if !namespace.is_empty()
             && let Some(key) = view.cluster.key("", "namespaces", "", namespace)

@@ -1,4 +1,5 @@
-//! Finds the mutations of webhooks and policies that keep a controller from ever finishing its work.
+//! Finds the mutations of webhooks and policies that keep a controller from ever finishing its work: those that undo an
+//! update, and those that *estrange* a new object, so that its owner does not recognize it and creates another.
 
 use bytes::Bytes;
 use quilt_objects::codec::record::put;
@@ -16,7 +17,7 @@ use crate::view::{self, LoadError, View};
 
 /// The fields of `metadata` that only record that a write has happened.
 const BOOKKEEPING: [&str; 3] = ["generation", "managedFields", "resourceVersion"];
-/// The labels by which an owner tells its objects apart, each after its resource.
+/// The labels by which an owner identifies its objects, as pairs of resource and label.
 const IDENTIFIERS: [(&str, &str); 4] = [
     ("pods", "controller-revision-hash"),
     ("pods", "batch.kubernetes.io/job-completion-index"),
@@ -39,6 +40,7 @@ pub(super) enum EstrangingChange {
     Template,
 }
 
+/// Whether two versions of an object are equal except for their [`BOOKKEEPING`] fields.
 pub(super) fn has_same_content(one: &Value, other: &Value) -> bool {
     field::equal_except(one, other, &["metadata"])
         && field::equal_except(field::at(one, &["metadata"]), field::at(other, &["metadata"]), &BOOKKEEPING)
@@ -68,7 +70,8 @@ pub(super) fn undoes_all_changes(old: &Value, planned: &Value, admitted: &Value)
     }
 }
 
-/// Compares a new object as its controller has planned it with what the controller would read back.
+/// Compares a new object as its controller has planned it with the admitted object, which the controller would read
+/// back.
 pub(super) fn find_estranging_change(
     view: &View<'_>,
     key: &Key,
@@ -121,6 +124,7 @@ pub(super) fn find_estranging_change(
             return Ok(Some(EstrangingChange::Template));
         }
     }
+
     Ok(None)
 }
 

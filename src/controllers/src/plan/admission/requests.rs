@@ -32,7 +32,7 @@ const DELETION_MARKS: [[&str; 2]; 2] = [["metadata", "deletionTimestamp"], ["met
 /// The finalizer that a deletion in the foreground adds.
 const FOREGROUND: &str = "foregroundDeletion";
 
-/// What becomes of a write. Its refusals are in the [`Decisions`].
+/// The outcome of a write's admission. Its refusals are in the [`Decisions`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Store,
@@ -42,6 +42,7 @@ pub(super) enum Verdict {
     Drop,
 }
 
+/// The sender of the admission requests of one plan.
 pub(super) struct Requests<'a> {
     pub(super) view: &'a View<'a>,
     pub(super) now: Timestamp,
@@ -49,7 +50,8 @@ pub(super) struct Requests<'a> {
 }
 
 impl Requests<'_> {
-    /// Completes the object of the write, and charges its quotas. Only a reviewer has a say in updates and deletions.
+    /// Admits a write: completes its object, and charges its quotas. Updates and deletions are checked only by webhooks
+    /// and policies.
     pub(super) fn admit(&mut self, write: &mut Write) -> Result<Verdict, LoadError> {
         let is_stored = match write {
             Write::Create { key, value } => self.admit_creation(key, value)?,
@@ -60,11 +62,13 @@ impl Requests<'_> {
             Write::Delete { key, .. } => self.review_stored(key, Self::admit_removal)?,
             Write::Claim { .. } | Write::Free { .. } => true,
         };
+
         Ok(if is_stored { Verdict::Store } else { Verdict::Drop })
     }
 
     fn is_unchanged(&self, object: &StoredObject) -> Result<bool, LoadError> {
         let Some(record) = self.view.source.record(&object.key)? else { return Ok(false) };
+
         let put = put_back(object);
         let encoded = Canonical { bytes: put.value, splice_at: put.splice_at };
         Ok(encoded.splice_at > 0 && encoded.splice(record.mod_revision) == record.value)
@@ -73,7 +77,8 @@ impl Requests<'_> {
     fn admit_creation(&mut self, key: &Key, value: &mut Value) -> Result<bool, LoadError> {
         let parts = key.parts();
         let Some(kind) = registry().stored(parts.group, parts.resource) else { return Ok(true) };
-        if runaway::is_revision(key) && self.refuse_if_braked() {
+
+        if runaway::is_revision(key) && self.refuse_if_paused() {
             return Ok(false);
         }
 
@@ -136,9 +141,10 @@ impl Requests<'_> {
         admit(self, kind, &old)
     }
 
-    /// Leaves in `new` what is admitted of it, and returns whether that differs from the stored object.
+    /// Admits an update. Leaves the admitted object in `new`, and returns whether it differs from the stored object.
     fn admit_change(&mut self, kind: &Kind, old: &StoredObject, new: &mut Value) -> Result<bool, LoadError> {
         field::keep(new, &old.value, &["kind"]);
+
         if DELETION_MARKS.iter().any(|mark| field::get(new, mark) != field::get(&old.value, mark)) {
             return self.admit_graceful_deletion(kind, old, new);
         }
@@ -153,7 +159,7 @@ impl Requests<'_> {
         }
 
         if self.decisions.refusals.len() == refusals && mutations::undoes_all_changes(&old.value, new, &admitted) {
-            if self.refuse_if_braked() {
+            if self.refuse_if_paused() {
                 return Ok(false);
             }
             self.decisions.overridden = Some(old.key.clone());
@@ -162,7 +168,8 @@ impl Requests<'_> {
         Ok(true)
     }
 
-    /// Admits a write that marks an object as deleted. Its other changes, such as a Pod's condition, fall with the deletion.
+    /// Admits a write that marks an object as deleted. Its other changes, such as a Pod's condition, are dropped if the
+    /// deletion is refused.
     fn admit_graceful_deletion(&mut self, kind: &Kind, old: &StoredObject, new: &mut Value) -> Result<bool, LoadError> {
         let is_foreground = |object: &Value| field::items(object, &FINALIZERS).iter().any(|held| held == FOREGROUND);
         let adds_finalizer = is_foreground(new) && !is_foreground(&old.value);
@@ -178,6 +185,7 @@ impl Requests<'_> {
         for mark in &marks {
             field::keep(&mut unmarked, &old.value, mark);
         }
+
         let refusals = self.decisions.refusals.len();
         let mut admitted = self.admit_updates(kind, old, &unmarked)?;
         if self.decisions.refusals.len() > refusals || !self.send_deletion(kind, old)? {
@@ -191,7 +199,7 @@ impl Requests<'_> {
         Ok(true)
     }
 
-    /// An object with finalizers is removed by the update that takes the last of them away.
+    /// Admits the removal of an object. If it has finalizers, that is the update which takes the last of them away.
     fn admit_removal(&mut self, kind: &Kind, old: &StoredObject) -> Result<bool, LoadError> {
         let mut released = old.value.clone();
         field::remove(&mut released, &FINALIZERS);
@@ -209,10 +217,12 @@ impl Requests<'_> {
                 return Ok(true);
             }
         }
+
         self.send_deletion(kind, old)
     }
 
-    /// Returns the stored object with the changes that are admitted: those of its status, the others, both or none.
+    /// Returns the stored object with the admitted changes: those of its status, those of its other fields, both or
+    /// none.
     fn admit_updates(&mut self, kind: &Kind, old: &StoredObject, new: &Value) -> Result<Value, LoadError> {
         let StoredObject { key, value: old, .. } = old;
         // Only the controller of Deployments sends annotations with a status.
@@ -264,6 +274,7 @@ impl Requests<'_> {
         Ok(Some(admitted))
     }
 
+    /// Asks the webhooks and policies about the deletion of an object. Returns whether it counts as allowed.
     fn send_deletion(&mut self, kind: &Kind, old: &StoredObject) -> Result<bool, LoadError> {
         // Kubernetes deletes Endpoints in its storage, together with their Service.
         if self.view.reviews.deletes_with_service(&old.key) {
@@ -291,7 +302,7 @@ impl Requests<'_> {
         self.conclude(outcome.map(|_| Vec::new()))
     }
 
-    /// Completes an object, and returns the quotas that are charged for it.
+    /// Runs the admission chain, which completes the object in `value`. Returns the quotas that are charged for it.
     fn run_chain(
         &self,
         reviews: &Reviews,
@@ -301,12 +312,14 @@ impl Requests<'_> {
         value: &mut Value,
     ) -> Result<Vec<StoredObject>, Stop> {
         let view = self.view;
+
         // With `Part::Whole`, the chain would choose the subresource again after the mutation.
         let part = match old {
             None => Part::Whole,
             Some(old) if reviews.update(kind, Part::Whole, old, value).subresource == "status" => Part::Status,
             Some(_) => Part::Subresource,
         };
+
         let request = Request {
             cluster: view.cluster.id(),
             kind,
@@ -325,6 +338,7 @@ impl Requests<'_> {
             },
             reviews,
         };
+
         chain::admit(&mut ControllerHost { view, quotas: &self.decisions.quotas }, &request, value)
     }
 
@@ -356,7 +370,8 @@ impl Requests<'_> {
         }
     }
 
-    fn refuse_if_braked(&mut self) -> bool {
+    /// Refuses the write if its owner is paused for not converging. Returns whether it does.
+    fn refuse_if_paused(&mut self) -> bool {
         let Some(pause) = self.view.pause else { return false };
         self.decisions.refusals.push(Refusal::new(pause.message.clone()));
         true

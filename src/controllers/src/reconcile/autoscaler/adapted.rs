@@ -1,4 +1,5 @@
-//! Metrics of the types `Pods`, `Object` and `External`, which adapters serve as aggregated APIs.
+//! Evaluates an autoscaler's metrics of the types `Pods`, `Object` and `External`. Their values come from *adapters*,
+//! which are aggregated API servers.
 
 use std::collections::HashMap;
 
@@ -17,7 +18,7 @@ use crate::view::LoadError;
 const CUSTOM: &str = "custom.metrics.k8s.io";
 const EXTERNAL: &str = "external.metrics.k8s.io";
 
-/// Why a metric asks for no number of replicas.
+/// Why a metric proposes no number of replicas.
 pub(super) enum Unknown {
     /// The adapter has not answered yet.
     Waiting,
@@ -31,25 +32,28 @@ impl From<String> for Unknown {
     }
 }
 
-/// The replicas, what the metric is called in conditions, and its `current` for the status.
+/// The proposed replicas, the metric's name in conditions, and its field `current` in the status.
 type Proposed = Result<(i64, String, Value), Unknown>;
 
 /// One metric of an autoscaler.
 pub(super) struct Adapted<'a, 'v> {
     pub(super) subject: &'a Subject<'a, 'v>,
-    /// Its field `pods`, `object` or `external`.
+    /// The metric's field `pods`, `object` or `external`.
     pub(super) source: &'a Value,
     pub(super) tolerance: Tolerance,
 }
 
 impl Adapted<'_, '_> {
+    /// Evaluates a metric that has one value for each Pod.
     pub(super) fn pods(&self) -> Proposed {
         let Subject { view, namespace, selector, replicas, .. } = self.subject;
         let name = self.name();
         let failed = |why: String| format!("unable to get metric {name}: {why}");
+
         let query = [("labelSelector", selector.to_string()), ("metricLabelSelector", self.selector()?)];
         let values = self.read(CUSTOM, &["pods", "*", name], &query, failed)?;
         let values: HashMap<String, i128> = values.into_iter().collect();
+
         let mut pods = Vec::new();
         for pod in view.cluster.pods_matching(namespace, selector) {
             let Some(loaded) = view.load_as::<kind::Pod>(&pod.key).map_err(Unknown::Load)? else { continue };
@@ -62,11 +66,13 @@ impl Adapted<'_, '_> {
             };
             pods.push(Measurement { state, request: 0 });
         }
+
         let target = self.target("averageValue").ok_or_else(|| "no average value target was set".to_owned())?;
         let proposal = propose(&pods, *replicas, Target::Average(target), self.tolerance)?;
         Ok((proposal.replicas, format!("pods metric {name}"), json!({"averageValue": quantity(proposal.average)})))
     }
 
+    /// Evaluates a metric of one object, such as an Ingress.
     pub(super) fn object(&self) -> Proposed {
         let Subject { view, namespace, .. } = self.subject;
         let name = self.name();
@@ -74,6 +80,7 @@ impl Adapted<'_, '_> {
         let object = typed::ObjectMetricSource(self.source).described_object_name();
         let (group, _) = split_api_version(typed::ObjectMetricSource(self.source).described_object_api_version());
         let failed = |why: String| format!("unable to get metric {name}: {kind} on {namespace} {object}/{why}");
+
         let built_in = registry().kinds().iter().find(|known| known.group == group && known.kind == kind);
         let plural = built_in.map(|known| known.plural.to_string()).or_else(|| {
             let (_, custom) =
@@ -82,6 +89,7 @@ impl Adapted<'_, '_> {
         });
         let plural = plural.ok_or_else(|| failed(format!("no matches for kind {kind:?} in group {group:?}")))?;
         let resource = if group.is_empty() { plural } else { format!("{plural}.{group}") };
+
         // An autoscaler sees no namespace but its own, whatever it names.
         let path = if resource == "namespaces" { vec!["metrics", name] } else { vec![resource.as_str(), object, name] };
         let values = self.read(CUSTOM, &path, &[("metricLabelSelector", self.selector()?)], failed)?;
@@ -91,19 +99,21 @@ impl Adapted<'_, '_> {
             );
         };
 
-        let (replicas, current) = self.for_total(value)?;
+        let (replicas, current) = self.evaluate_total(value)?;
         Ok((replicas, format!("{kind} metric {name}"), current))
     }
 
+    /// Evaluates a metric from outside the cluster, whose values are added up.
     pub(super) fn external(&self) -> Proposed {
         let name = self.name();
         let selector = self.selector()?;
         let shown = if selector.is_empty() { "nil" } else { selector.as_str() };
         let failed =
             |why: String| format!("unable to get external metric {}/{name}/{shown}: {why}", self.subject.namespace);
+
         // The name stands for a resource in the path, and adapters expect those in lower case.
         let values = self.read(EXTERNAL, &[&name.to_lowercase()], &[("labelSelector", selector.clone())], failed)?;
-        let (replicas, current) = self.for_total(values.iter().map(|(_, value)| value).sum())?;
+        let (replicas, current) = self.evaluate_total(values.iter().map(|(_, value)| value).sum())?;
         Ok((replicas, format!("external metric {name}({shown})"), current))
     }
 
@@ -111,27 +121,30 @@ impl Adapted<'_, '_> {
         typed::ObjectMetricSource(self.source).metric_name()
     }
 
-    /// Of the metric's own labels. Empty if there is none.
+    /// Returns the selector of the metric's own labels, which is empty if there is none.
     fn selector(&self) -> Result<String, String> {
         let Some(selector) = typed::ObjectMetricSource(self.source).metric_selector() else { return Ok(String::new()) };
         LabelSelector::from_object(Some(selector)).map(|parsed| parsed.to_string()).map_err(|error| error.to_string())
     }
 
-    /// In thousandths.
+    /// Returns a field of the metric's target, in thousandths.
     fn target(&self, field: &str) -> Option<i128> {
         milli(field::get(self.source, &["target", field])?)
     }
 
-    /// For a metric that is one value for all Pods.
-    fn for_total(&self, total: i128) -> Result<(i64, Value), String> {
+    /// Returns the replicas and the status for a metric that is one value for all Pods.
+    fn evaluate_total(&self, total: i128) -> Result<(i64, Value), String> {
         let Subject { view, namespace, selector, replicas, observed, .. } = self.subject;
         let is_average = typed::ObjectMetricSource(self.source).target_type() == Some("AverageValue");
-        if let Some(target) = self.target("averageValue").filter(|_| is_average || self.target("value").is_none()) {
+        if let Some(target) = self.target("averageValue")
+            && (is_average || self.target("value").is_none())
+        {
             let count = (*observed).max(1);
             let proposed = propose_for_total(total, target * i128::from(count), count, *observed, self.tolerance);
             let average = (total + i128::from(count) - 1).div_euclid(count.into());
             return Ok((proposed, json!({"averageValue": quantity(average)})));
         }
+
         let target = self.target("value").ok_or("neither a value target nor an average value target was set")?;
         let pods = view.cluster.pods_matching(namespace, selector);
         if pods.is_empty() && *replicas != 0 && !self.tolerance.permits(total, target) {
@@ -139,12 +152,14 @@ impl Adapted<'_, '_> {
                 "unable to calculate ready pods: no pods returned by selector while calculating replica count".into()
             );
         }
+
         let ready = pods.into_iter().filter(|pod| view.is_ready(pod)).count();
         let count = if *replicas == 0 { 1 } else { i64::try_from(ready).unwrap_or(i64::MAX) };
         Ok((propose_for_total(total, target, count, *replicas, self.tolerance), json!({"value": quantity(total)})))
     }
 
-    /// The values at a path below the namespace, each with the name of its object. There is at least one.
+    /// Asks the adapter for the values at a path below the namespace. Returns at least one, each with the name of its
+    /// object.
     fn read(
         &self,
         group: &'static str,
@@ -156,11 +171,13 @@ impl Adapted<'_, '_> {
         if let Some(wrong) = path.iter().find(|part| matches!(**part, "" | "." | "..") || part.contains(['/', '%'])) {
             return Err(failed(format!("{wrong:?} cannot be a part of a path")).into());
         }
+
         let path: Vec<String> = path.iter().map(|part| escape(part)).collect();
         let query = query.iter().filter(|(_, value)| !value.is_empty());
         let query: Vec<String> = query.map(|(name, value)| format!("{name}={}", escape(value))).collect();
         let target = format!("/namespaces/{namespace}/{}?{}", path.join("/"), query.join("&"));
         let target = target.trim_end_matches('?');
+
         let api = group.split('.').next().unwrap_or_default();
         let answer = match view.scaling.adapters.read(view.cluster.id(), group, target, times) {
             Some(answer) => answer,
@@ -191,7 +208,7 @@ fn quantity(milli: i128) -> String {
     Quantity::milli(clamp_to_i64(milli)).to_string()
 }
 
-/// For a part of a URL.
+/// Percent-encodes a part of a URL.
 fn escape(text: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.*".contains(&byte);
     text.bytes()

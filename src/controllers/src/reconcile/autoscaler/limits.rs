@@ -1,4 +1,5 @@
-//! How fast an autoscaler follows its metrics: stabilization windows, policies, and the range of replicas.
+//! Limits how fast an autoscaler follows its metrics: by stabilization windows, scaling policies, and its range of
+//! replicas.
 
 use std::cmp::{max, min};
 
@@ -14,6 +15,7 @@ const DOWNSCALE_WINDOW_SECS: i64 = 300;
 /// Status, reason and message of a condition.
 pub(super) type Verdict = (bool, &'static str, &'static str);
 
+/// The target's current replicas, and the autoscaler's `minReplicas` and `maxReplicas`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Range {
     pub(super) current: i64,
@@ -21,7 +23,7 @@ pub(super) struct Range {
     pub(super) most: i64,
 }
 
-/// What is done about a recommendation.
+/// The replicas that a recommendation leads to, and the conditions that explain them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Decision {
     pub(super) replicas: i64,
@@ -37,7 +39,7 @@ const TOO_FAST_UP: (&str, &str) =
 const TOO_FAST_DOWN: (&str, &str) =
     ("ScaleDownLimit", "the desired replica count is decreasing faster than the maximum scale rate");
 
-/// Limits a recommendation. `behavior` is the field of the autoscaler.
+/// Limits a recommendation. `behavior` is the autoscaler's `spec.behavior`.
 pub(super) fn limit(
     recommended: i64,
     range: Range,
@@ -64,11 +66,12 @@ pub(super) fn limit(
 
     let (reason, message) =
         if stable == recommended { ("ReadyForNewScale", "recommended size matches current size") } else { reason };
-    let (replicas, (why, text)) = in_range(stable, range, behavior, history, now_ms);
+    let (replicas, (why, text)) = apply_limits(stable, range, behavior, history, now_ms);
     Decision { replicas, able_to_scale: (true, reason, message), limited: (replicas != stable, why, text) }
 }
 
-fn in_range(
+/// Limits the wanted replicas by the policies and the range. Returns them with the reason and the message of the limit.
+fn apply_limits(
     wanted: i64,
     range: Range,
     behavior: Option<&Value>,
@@ -77,6 +80,7 @@ fn in_range(
 ) -> (i64, (&'static str, &'static str)) {
     let Range { current, least, most } = range;
     let rules = |direction: &str| behavior.and_then(|rules| field::get(rules, &[direction]));
+
     if wanted > current {
         let fastest = match rules("scaleUp") {
             Some(rules) => max(fastest(rules, Direction::Up, current, history, now_ms), current),
@@ -96,6 +100,7 @@ fn in_range(
             return (lowest, why);
         }
     }
+
     (wanted, IN_RANGE)
 }
 
@@ -105,12 +110,13 @@ enum Direction {
     Down,
 }
 
-/// The number of replicas that the policies permit now.
+/// Returns the number of replicas that the policies permit now.
 fn fastest(rules: &Value, direction: Direction, current: i64, history: &History, now_ms: u64) -> i64 {
     let select = typed::HpaScalingRules(rules).select_policy();
     if select == "Disabled" {
         return current;
     }
+
     let permitted = typed::HpaScalingRules(rules).policies().iter().map(|policy| {
         let policy = typed::HpaScalingPolicy(policy);
         let start = current - history.sum_changes(policy.period_seconds().unwrap_or_default(), now_ms);
@@ -131,6 +137,7 @@ fn fastest(rules: &Value, direction: Direction, current: i64, history: &History,
             }
         }
     });
+
     // `Min` selects the smallest change, everything else the largest.
     let selected = if (select == "Min") == (direction == Direction::Up) { permitted.min() } else { permitted.max() };
     selected.unwrap_or(current)
@@ -165,6 +172,7 @@ mod tests {
             json!({"stabilizationWindowSeconds": 120, "policies": [{"type": "Pods", "value": 9, "periodSeconds": 1}]});
         let behavior = json!({"scaleUp": rules, "scaleDown": rules});
         let recent = history(&[(2, 60), (18, 30)], None);
+
         for recommended in [5, 10, 15] {
             assert_eq!(limit(recommended, range(10), Some(&behavior), &recent, NOW).replicas, 10, "{recommended}");
         }
@@ -174,6 +182,7 @@ mod tests {
     fn a_policy_counts_from_the_replicas_at_the_start_of_its_period() {
         let behavior = json!({"scaleUp": {"policies": [{"type": "Pods", "value": 1, "periodSeconds": 60}]}});
         let shrunk = history(&[], Some((10, 4)));
+
         assert_eq!(limit(20, range(4), Some(&behavior), &shrunk, NOW).replicas, 11);
     }
 
@@ -184,12 +193,14 @@ mod tests {
             let decision = limit(recommended, range(current), None, history, NOW);
             (decision.replicas, decision.able_to_scale.1, decision.limited.1)
         };
+
         let recent = history(&[(5, 299), (8, 301)], None);
         assert_eq!(decide(2, 6, &recent), (5, "ScaleDownStabilized", "DesiredWithinRange"));
         assert_eq!(decide(4, 3, &recent), (5, "ScaleDownStabilized", "DesiredWithinRange"));
         assert_eq!(decide(9, 6, &recent), (9, "ReadyForNewScale", "DesiredWithinRange"));
         assert_eq!(decide(15, 6, &recent), (12, "ReadyForNewScale", "ScaleUpLimit"));
         assert_eq!(decide(30, 15, &recent), (20, "ReadyForNewScale", "TooManyReplicas"));
+
         let old = history(&[(5, 400)], None);
         assert_eq!(decide(0, 6, &old), (1, "ReadyForNewScale", "TooFewReplicas"));
     }
@@ -207,14 +218,17 @@ mod tests {
             let decision = limit(recommended, range(current), Some(&rules(select)), history, NOW);
             (decision.replicas, decision.limited.1)
         };
+
         let quiet = history(&[(10, 100)], None);
         assert_eq!(decide(20, 10, "Max", &quiet), (15, "ScaleUpLimit"));
         assert_eq!(decide(20, 10, "Min", &quiet), (12, "ScaleUpLimit"));
         assert_eq!(decide(20, 10, "Disabled", &quiet), (10, "ScaleUpLimit"));
         assert_eq!(decide(1, 10, "Max", &quiet), (5, "ScaleDownLimit"));
         assert_eq!(decide(1, 10, "Min", &quiet), (8, "ScaleDownLimit"));
+
         let grown = history(&[(10, 100)], Some((8, 10)));
         assert_eq!(decide(20, 10, "Min", &grown), (10, "ScaleUpLimit"), "two were added in this period");
+
         let slow = json!({"scaleUp": {"selectPolicy": "Max", "policies": [policy("Pods", 9)],
             "stabilizationWindowSeconds": 120}});
         let decision = limit(15, range(10), Some(&slow), &history(&[(12, 100)], None), NOW);

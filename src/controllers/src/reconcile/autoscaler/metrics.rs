@@ -1,4 +1,5 @@
-//! Looks at the metrics of an autoscaler: which number of replicas each of them asks for.
+//! Evaluates the metrics of an autoscaler: which number of replicas each of them proposes. Resource metrics are
+//! computed here from the usage that nodes report, and the other types are asked of metrics adapters.
 
 use quilt_proto::usage::{Measured, PodUsage};
 use quilt_values::amounts::{Amounts, List};
@@ -20,28 +21,29 @@ const CPU_INITIALIZATION_SECS: u64 = 300;
 const INITIAL_READINESS_SECS: u64 = 30;
 /// Most metrics of one autoscaler that are evaluated. Each may read all Pods of the target.
 const METRICS_MAX: usize = 32;
-/// A tenth, in billionths.
+/// The default tolerance, a tenth, in billionths.
 const TOLERANCE: i128 = 100_000_000;
 
-/// The Pods of a target, and how many there should be.
+/// The Pods of an autoscaler's target, and the state of the evaluation.
 pub(super) struct Subject<'a, 'v> {
     pub(super) view: &'a View<'v>,
     pub(super) namespace: &'a str,
     pub(super) selector: &'a LabelSelector,
+    /// The number of Pods that the target's spec asks for.
     pub(super) replicas: i64,
-    /// How many there are, by the status of the target.
+    /// The number of Pods in the target's status.
     pub(super) observed: i64,
     pub(super) times: Times,
     /// Whether the evaluation can still wait for adapters.
     pub(super) may_wait: bool,
 }
 
-/// A metric that says nothing.
+/// A metric that could not be evaluated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Failure {
     pub(super) reason: &'static str,
     pub(super) message: String,
-    /// What could not be read.
+    /// The name of the value that could not be read.
     value: String,
 }
 
@@ -49,18 +51,20 @@ pub(super) struct Failure {
 pub(super) struct Recommendation {
     /// `status.currentMetrics`. Clients find an entry by its position, so a metric that has failed has an empty one.
     pub(super) statuses: Vec<Value>,
-    /// The highest number that a metric asks for, and that metric.
+    /// The highest number of replicas that a metric proposes, and the name of that metric.
     pub(super) highest: Option<(i64, String)>,
     pub(super) failures: Vec<Failure>,
 }
 
 impl Recommendation {
-    /// Why the metrics together say nothing. Without some of them, replicas may be added, but not removed.
+    /// Returns why the metrics allow no decision, if so. While some have failed, replicas may be added, but not
+    /// removed.
     pub(super) fn error(&self, replicas: i64) -> Option<String> {
         let first = self.failures.first()?;
         if self.highest.as_ref().is_some_and(|(highest, _)| *highest >= replicas) {
             return None;
         }
+
         let invalid = self.failures.len();
         let all = self.statuses.len().max(invalid);
         let Failure { value, message, .. } = first;
@@ -81,16 +85,19 @@ pub(super) fn recommend(
         own.and_then(|own| Quantity::from_value(own).ok()).map_or(TOLERANCE, Quantity::nano)
     };
     let tolerance = Tolerance { up: tolerance("scaleUp"), down: tolerance("scaleDown") };
+
     let mut all = Recommendation::default();
     let mut is_waiting = false;
     let metrics = typed::AutoscalerSpec(spec).metrics();
     for metric in metrics.iter().take(METRICS_MAX) {
         let evaluated = match typed::MetricSpec(metric).r#type() {
-            "Resource" | "ContainerResource" => Some(evaluate(subject, metric, tolerance, context)?),
+            "Resource" | "ContainerResource" => Some(evaluate_resource(subject, metric, tolerance, context)?),
             _ => ask_adapter(subject, metric, tolerance)?,
         };
-        is_waiting |= evaluated.is_none();
-        let Some(evaluated) = evaluated else { continue };
+        let Some(evaluated) = evaluated else {
+            is_waiting = true;
+            continue;
+        };
         match evaluated {
             Ok((replicas, name, status)) => {
                 all.statuses.push(status);
@@ -104,16 +111,20 @@ pub(super) fn recommend(
             }
         }
     }
+
     if metrics.len() > METRICS_MAX {
         let message = format!("only the first {METRICS_MAX} metrics are evaluated; remove the others");
         all.failures.push(Failure { reason: "TooManyMetrics", message, value: "a further".to_owned() });
     }
+
     Ok((!is_waiting).then_some(all))
 }
 
+/// The proposed replicas, the metric's name in conditions, and its entry in `status.currentMetrics`.
 type Evaluated = Result<(i64, String, Value), Failure>;
 
-fn evaluate(
+/// Evaluates a metric of the type `Resource` or `ContainerResource`.
+fn evaluate_resource(
     subject: &Subject<'_, '_>,
     metric: &Value,
     tolerance: Tolerance,
@@ -123,6 +134,7 @@ fn evaluate(
         "Resource" => ("resource", "resource", "FailedGetResourceMetric"),
         _ => ("container resource", "containerResource", "FailedGetContainerResourceMetric"),
     };
+
     let source = &metric[field];
     let resource = typed::ContainerResourceMetricSource(source).name();
     let container = typed::ContainerResourceMetricSource(source).container();
@@ -133,11 +145,13 @@ fn evaluate(
         (Some(average), _) => Target::Average(i128::from(average.milli_value())),
         (None, percent) => Target::Utilization(percent.unwrap_or_default()),
     };
+
     let failed = |error: String| Failure {
         reason,
         message: format!("failed to get {resource} utilization: {error}"),
         value: format!("{resource} {kind}"),
     };
+
     let pods = match measure(subject, resource, container, target, context)? {
         Ok(pods) => pods,
         Err(error) => return Ok(Err(failed(error))),
@@ -146,6 +160,7 @@ fn evaluate(
         Ok(proposal) => proposal,
         Err(error) => return Ok(Err(failed(error))),
     };
+
     let mut current = json!({"name": resource, "current": {"averageValue": format_usage(resource, average)}});
     let mut name = format!("{resource} {kind}");
     if let Some(percent) = utilization {
@@ -155,6 +170,7 @@ fn evaluate(
     if let Some(container) = container {
         field::set(&mut current, &["container"], container);
     }
+
     let status = json!({"type": typed::MetricSpec(metric).type_json(), (field): current});
     Ok(Ok((replicas, name, status)))
 }
@@ -168,7 +184,7 @@ fn format_usage(resource: &str, milli: i128) -> String {
     Quantity::milli(milli).to_string()
 }
 
-/// `None` until the adapter has answered.
+/// Evaluates a metric that an adapter serves. Returns `None` until the adapter has answered.
 fn ask_adapter(
     subject: &Subject<'_, '_>,
     metric: &Value,
@@ -178,16 +194,18 @@ fn ask_adapter(
     let field = kind.to_lowercase();
     let source = &metric[&field];
     let adapted = Adapted { subject, source, tolerance };
+
     let (reason, proposed) = match kind {
         "Pods" => ("FailedGetPodsMetric", adapted.pods()),
         "Object" => ("FailedGetObjectMetric", adapted.object()),
         "External" => ("FailedGetExternalMetric", adapted.external()),
         _ => ("InvalidMetricSourceType", Err(format!("unknown metric source type {kind:?}").into())),
     };
+
     match proposed {
         Ok((replicas, name, current)) => {
             let mut status = json!({"metric": source["metric"], "current": current});
-            let described = source.get("describedObject").filter(|_| kind == "Object").cloned();
+            let described = if kind == "Object" { source.get("describedObject").cloned() } else { None };
             field::set_or_remove(&mut status, &["describedObject"], described);
             Ok(Some(Ok((replicas, name, json!({"type": kind, (field): status})))))
         }
@@ -201,7 +219,8 @@ fn ask_adapter(
     }
 }
 
-/// What the Pods of the target use of a resource.
+/// Returns the usage and the request of a resource for each Pod of the target. The inner error is a message for the
+/// user.
 fn measure(
     subject: &Subject<'_, '_>,
     resource: &str,
@@ -217,6 +236,7 @@ fn measure(
         let usage = view.heartbeats.usage_of_pod(view.cluster.id(), &facts.node, &pod.uid, context.cluster_ms);
         let used = usage.as_ref().and_then(|usage| used(usage, resource, container));
         has_values |= used.is_some();
+
         let state = match (loaded.fields().status_phase(), used, &usage) {
             _ if pod.deletion.is_some() => PodState::Gone,
             ("Failed", ..) => PodState::Gone,
@@ -227,6 +247,7 @@ fn measure(
             (_, Some(used), _) => PodState::Ready(used),
             _ => PodState::Missing,
         };
+
         let request = match (target, request(&loaded.value, resource, container)) {
             (_, Ok(request)) => request,
             (Target::Average(_), Err(_)) => 0,
@@ -234,6 +255,7 @@ fn measure(
         };
         pods.push(Measurement { state, request });
     }
+
     if !has_values {
         let error =
             format!("unable to get metrics for resource {resource}: no metrics returned from resource metrics API");
@@ -242,7 +264,7 @@ fn measure(
     Ok(Ok(pods))
 }
 
-/// The usage in thousandths, of one container or of all.
+/// Returns the usage of one container or of all, in thousandths.
 fn used(usage: &Measured<PodUsage>, resource: &str, container: Option<&str>) -> Option<i128> {
     let containers = usage.usage.containers.iter().filter(|own| container.is_none_or(|name| own.name == name));
     let amounts = containers.map(|own| match resource {
@@ -253,16 +275,19 @@ fn used(usage: &Measured<PodUsage>, resource: &str, container: Option<&str>) -> 
     amounts.collect::<Option<Vec<_>>>().filter(|amounts| !amounts.is_empty()).map(|amounts| amounts.iter().sum())
 }
 
-/// What a Pod requests, or `only` one of its containers, in thousandths. Without requests at the Pod level, init containers
+/// Returns the request of a Pod, or of `only` one of its containers, in thousandths. Without requests at the Pod level,
+/// init containers
 /// and overhead do not count, and every container needs a request of its own.
 fn request(pod: &Value, resource: &str, only: Option<&str>) -> Result<i128, String> {
     let spec = &pod["spec"];
     let pod = typed::Metadata(pod).name();
     let milli = |amounts: Amounts| amounts.get(resource).map(|amount| i128::from(amount.milli_value()));
+
     if only.is_none() && !List::Requests.at_pod_level(spec).is_empty() {
         let missing = || format!("missing pod-level request for {resource} in Pod {pod}");
         return milli(List::Requests.with_overhead(spec)).ok_or_else(missing);
     }
+
     let is_sidecar = |container: &&Value| typed::Container(container).restart_policy() == Some("Always");
     let sidecars = typed::PodSpec(spec).init_containers().iter().filter(is_sidecar);
     let mut sum = 0;
@@ -273,16 +298,18 @@ fn request(pod: &Value, resource: &str, only: Option<&str>) -> Result<i128, Stri
             sum += milli(List::Requests.of(container)).ok_or_else(missing)?;
         }
     }
+
     Ok(sum)
 }
 
-/// Whether the CPU usage of a Pod is still that of its start.
+/// Whether a Pod is still starting, so that its CPU usage says nothing about its load.
 fn is_starting(pod: typed::Pod<'_>, usage: &Measured<PodUsage>, now: Timestamp) -> bool {
     let time = |text: Option<&str>| text.and_then(Timestamp::parse);
     let started = time(pod.status_start_time());
     let (Some(started), Some(ready)) = (started, condition::get(pod.json(), "Ready")) else { return true };
     let since = time(typed::Condition(ready).last_transition_time()).unwrap_or_default();
     let is_unready = typed::Condition(ready).status() == Some("False");
+
     if started.plus_secs(CPU_INITIALIZATION_SECS) > now {
         return is_unready || usage.at_ms < since.0.saturating_add(usage.window_ms);
     }
@@ -307,6 +334,7 @@ mod tests {
         let main = json!({"name": "main", "resources": {"requests": {"cpu": "1"}}});
         let mut pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [main, {"name": "bare"}]}});
         assert_eq!(request(&pod, "cpu", None), Err("missing request for cpu in container bare of Pod p".into()));
+
         pod["spec"]["resources"] = json!({"requests": {"cpu": "2"}});
         assert_eq!(request(&pod, "cpu", None), Ok(2_000));
         assert_eq!(request(&pod, "cpu", Some("main")), Ok(1_000));

@@ -1,7 +1,7 @@
-//! How many replicas a metric asks for, from the usage of the Pods. The rules for Pods that are not ready or have no
-//! values are those of upstream. All amounts are in thousandths.
+//! Computes how many replicas one metric proposes, from the usage of the Pods. The rules for Pods that are not ready or
+//! have no values are those of Kubernetes. All amounts are in thousandths.
 
-/// A Pod of the target.
+/// The state and the request of one Pod of the autoscaler's target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Measurement {
     pub(super) state: PodState,
@@ -10,21 +10,22 @@ pub(super) struct Measurement {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PodState {
-    /// It counts with what it uses.
+    /// The Pod counts with this usage.
     Ready(i128),
-    /// It is starting, so its usage says nothing yet.
+    /// The Pod is starting, so its usage says nothing yet.
     Unready,
-    /// It has no values.
+    /// The metric has no value for the Pod.
     Missing,
-    /// It is being deleted, or has failed.
+    /// The Pod is being deleted, or has failed.
     Gone,
 }
 
+/// The usage that an autoscaler aims at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Target {
-    /// Percent of what the Pods request.
+    /// A percentage of the Pods' requests.
     Utilization(i64),
-    /// For each Pod.
+    /// An amount for each Pod.
     Average(i128),
 }
 
@@ -44,9 +45,9 @@ impl Tolerance {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Proposal {
     pub(super) replicas: i64,
-    /// Percent of the requests.
+    /// The usage as a percentage of the requests.
     pub(super) utilization: Option<i64>,
-    /// For each Pod.
+    /// The average usage of a Pod.
     pub(super) average: i128,
 }
 
@@ -72,7 +73,7 @@ impl Ratio {
             && difference.saturating_neg() <= self.target.saturating_mul(tolerance.down)
     }
 
-    /// The replicas among which the usage of `count` Pods reaches the target.
+    /// Returns the number of replicas among which the usage of `count` Pods meets the target.
     fn replicas(self, count: usize) -> i64 {
         let usage = self.usage.saturating_mul(i128::try_from(count).unwrap_or(i128::MAX));
         let replicas = usage.saturating_add(self.target - 1) / self.target;
@@ -84,10 +85,11 @@ pub(super) fn clamp_to_i64(number: i128) -> i64 {
     i64::try_from(number).unwrap_or(if number < 0 { i64::MIN } else { i64::MAX })
 }
 
-/// The ratio of Pods with this usage and these requests, and the values for the status.
+/// Takes each Pod's usage and request. Returns the ratio to the target, the utilization and the average usage.
 fn measure(pods: &[(i128, i128)], target: Target) -> Result<(Ratio, Option<i64>, i128), String> {
     let used: i128 = pods.iter().map(|(used, _)| *used).sum();
     let average = used / i128::try_from(pods.len().max(1)).unwrap_or(1);
+
     match target {
         Target::Average(target) => Ok((Ratio { usage: average, target: target.max(1) }, None, average)),
         Target::Utilization(target) => {
@@ -102,8 +104,10 @@ fn measure(pods: &[(i128, i128)], target: Target) -> Result<(Ratio, Option<i64>,
     }
 }
 
+/// Proposes the number of replicas that brings the usage of the Pods to the target.
+///
 /// # Errors
-/// The reason why the Pods say nothing.
+/// A message for the user, if no Pod has a usable value.
 pub(super) fn propose(
     pods: &[Measurement],
     current: i64,
@@ -118,6 +122,7 @@ pub(super) fn propose(
     if counted.is_empty() {
         return Err("did not receive metrics for targeted pods (pods might be unready)".to_owned());
     }
+
     let (ratio, utilization, average) = measure(&counted, target)?;
     let proposal = |replicas| Proposal { replicas, utilization, average };
     let counts_unready = count(PodState::Unready) > 0 && ratio.is_above();
@@ -125,7 +130,8 @@ pub(super) fn propose(
     if !counts_unready && !counts_missing {
         return Ok(proposal(if ratio.is_within(tolerance) { current } else { ratio.replicas(counted.len()) }));
     }
-    // Pods that say nothing are assumed to use what makes the change smaller.
+
+    // Pods without a usable value are assumed to have the usage that makes the change smaller.
     let assumed = |pod: &Measurement| match target {
         _ if !ratio.is_below() => 0,
         Target::Utilization(target) => pod.request.saturating_mul(i128::from(target.max(100))) / 100,
@@ -137,6 +143,7 @@ pub(super) fn propose(
         let unready = pods.iter().filter(|pod| pod.state == PodState::Unready);
         counted.extend(unready.map(|pod| (0, pod.request)));
     }
+
     let (again, ..) = measure(&counted, target)?;
     let turns = ratio.is_below() && again.is_above() || ratio.is_above() && again.is_below();
     let replicas = again.replicas(counted.len());
@@ -144,7 +151,8 @@ pub(super) fn propose(
     Ok(proposal(if again.is_within(tolerance) || turns || reverses { current } else { replicas }))
 }
 
-/// For a metric that is one value: the replicas that bring it to `target`, if `count` of them have led to `total`.
+/// Proposes replicas for a metric that is one value: those that bring it to `target`, if `count` replicas have led to
+/// `total`.
 pub(super) fn propose_for_total(total: i128, target: i128, count: i64, current: i64, tolerance: Tolerance) -> i64 {
     let ratio = Ratio { usage: total, target: target.max(1) };
     if current != 0 && ratio.is_within(tolerance) {
@@ -176,6 +184,7 @@ mod tests {
         assert_eq!(replicas(&[Ready(550), Ready(550)], 2), 2, "within the tolerance");
         assert_eq!(replicas(&[Ready(560), Ready(560)], 2), 3);
         assert_eq!(replicas(&[Ready(1_000), Gone], 1), 2);
+
         let average = propose(&pods(&[Ready(300), Ready(100)]), 2, Target::Average(100), TOLERANCE);
         assert_eq!(average, Ok(Proposal { replicas: 4, utilization: None, average: 200 }));
     }
@@ -190,6 +199,7 @@ mod tests {
         assert_eq!(replicas(&[Ready(100), Missing], 2), 2);
         assert_eq!(replicas(&[Ready(100), Ready(100), Ready(100), Unready], 4), 1);
         assert_eq!(replicas(&[Ready(500), Missing], 2), 2, "exactly on target");
+
         let nothing = propose(&pods(&[Unready, Missing]), 2, Target::Utilization(50), TOLERANCE);
         assert_eq!(nothing, Err("did not receive metrics for targeted pods (pods might be unready)".to_owned()));
     }

@@ -1,4 +1,5 @@
-//! How many Pods a budget expects: the sum of the scales of their controllers. A scale that is unknown is never guessed,
+//! Counts the Pods that a disruption budget expects: the sum of the scales of their controllers. A scale that is
+//! unknown is never guessed,
 //! since a guess from the Pods that are left would shrink with each eviction.
 
 use std::collections::BTreeMap;
@@ -67,6 +68,7 @@ fn find_key(view: &View<'_>, budget: &Object, owner: &Owner) -> Option<Key> {
     view.cluster.key("apps", resource, budget.namespace(), &owner.name)
 }
 
+/// Returns the number of replicas that an owner's spec asks for.
 fn read_scale(view: &View<'_>, budget: &Object, owner: &Owner) -> Result<i64, ScaleError> {
     let Some(key) = find_key(view, budget, owner) else {
         return Err(ScaleError::UnknownKind { kind: owner.kind.clone(), api_version: owner.api_version.clone() });

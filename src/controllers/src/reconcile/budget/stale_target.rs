@@ -14,7 +14,11 @@ use crate::view::{LoadError, View};
 
 pub(super) fn reconcile(view: &View<'_>, pod: &Object, now: Timestamp) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    let Some(mut loaded) = view.load_if_current(pod)?.filter(|_| pod.is_active_pod()) else { return Ok(plan) };
+    let Some(mut loaded) = view.load_if_current(pod)? else { return Ok(plan) };
+    if !pod.is_active_pod() {
+        return Ok(plan);
+    }
+
     let Some(target) = condition::get(&loaded.value, DISRUPTION_TARGET).map(typed::Condition) else { return Ok(plan) };
     // A kubelet ends its Pods without deleting them.
     if target.status() != Some("True") || target.reason() == "TerminationByKubelet" {
@@ -32,6 +36,7 @@ pub(super) fn reconcile(view: &View<'_>, pod: &Object, now: Timestamp) -> Result
     if let Some(generation) = typed::Metadata(&loaded.value).generation() {
         withdrawn["observedGeneration"] = generation.into();
     }
+
     condition::set(&mut loaded.value, withdrawn);
     plan.update(loaded);
     Ok(plan)

@@ -1,4 +1,4 @@
-//! Which of the existing volumes a claim gets.
+//! Chooses the existing PersistentVolume that a claim is bound to.
 
 use quilt_values::stored::StoredObject;
 use quilt_values::volumes::{Claim, Volume};
@@ -80,5 +80,6 @@ pub(super) fn find_best_volume(
             best = Some((rank, stored));
         }
     }
+
     Ok(best.map(|(_, volume)| volume))
 }

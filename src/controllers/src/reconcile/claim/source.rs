@@ -1,4 +1,4 @@
-//! [`Source`]: what the directory of a new claim is filled with.
+//! [`Source`]: the data that the directory of a new claim is filled with, which is another claim's or a backup's.
 
 use quilt_objects::rules::validate::Rules;
 use quilt_values::stored::StoredObject;
@@ -11,7 +11,7 @@ use crate::plan::Plan;
 use crate::view::{LoadError, View};
 
 pub(super) enum Source {
-    /// The directory of another claim, with the name of its volume and its uid.
+    /// The directory of another claim. `original` has the name of that claim's volume, and the claim's uid.
     Clone { handle: String, node: String, original: [String; 2] },
     /// The ConfigMap that names a backup. It is an object of its own, since a StatefulSet may be the one that creates the claim.
     Backup(StoredObject),
@@ -22,7 +22,8 @@ impl Source {
         if let Self::Clone { node, .. } = self { Some(node) } else { None }
     }
 
-    /// What the agent is told. A backup is restored once, so its ConfigMap goes when the volume comes.
+    /// Returns the description of the source for the agent. A backup is restored once, so the plan that creates the
+    /// volume deletes its ConfigMap.
     pub(super) fn consume(&self, plan: &mut Plan) -> Value {
         match self {
             Self::Clone { handle, original, .. } => json!({"volume": handle, "original": original}),
@@ -35,37 +36,46 @@ impl Source {
     }
 }
 
-/// The inner error says why the claim has to wait.
+/// Finds the data source of a claim, if it has one. The inner error says why the claim has to wait.
 pub(super) fn find(view: &View<'_>, claim: &StoredObject) -> Result<Result<Option<Source>, String>, LoadError> {
     let load = |resource, namespace, name: &str| {
-        let key = view.cluster.key("", resource, namespace, name).filter(|_| !name.is_empty());
-        key.map_or(Ok(None), |key| view.load(&key))
+        if name.is_empty() {
+            return Ok(None);
+        }
+        view.cluster.key("", resource, namespace, name).map_or(Ok(None), |key| view.load(&key))
     };
+
     let order = load("configmaps", claim.namespace(), &format!("{}{RESTORE_SUFFIX}", claim.name()))?;
     let named =
         ["dataSource", "dataSourceRef"].map(|field| &claim.value["spec"][field]).into_iter().find(|it| it.is_object());
     if view.settings.rules < Rules::LEVEL_3 && (order.is_some() || named.is_some()) {
         return Ok(Err("a data source needs feature level 3: finish the upgrade".to_owned()));
     }
+
     if let Some(order) = order {
-        let lacking = ["claim", "backup"].into_iter().find(|key| order.text(&["data", key]).is_empty());
-        let error = lacking.map(|key| format!("ConfigMap \"{}\" lacks the key {key}", order.name()));
-        return Ok(error.map_or(Ok(Some(Source::Backup(order))), Err));
+        if let Some(key) = ["claim", "backup"].into_iter().find(|key| order.text(&["data", key]).is_empty()) {
+            return Ok(Err(format!("ConfigMap \"{}\" lacks the key {key}", order.name())));
+        }
+        return Ok(Ok(Some(Source::Backup(order))));
     }
+
     let Some(named) = named else { return Ok(Ok(None)) };
     let [group, kind, name] = ["apiGroup", "kind", "name"].map(|field| named[field].as_str().unwrap_or_default());
     if (group, kind) != ("", "PersistentVolumeClaim") {
         return Ok(Err(format!("a {kind} is not supported as a data source, only a PersistentVolumeClaim")));
     }
+
     let refuse = |why: &str| Ok(Err(format!("the data source \"{name}\" {why}")));
     let Some(original) = load("persistentvolumeclaims", claim.namespace(), name)? else {
         return refuse("does not exist");
     };
+
     // A claim can name any volume, also one with the data of another namespace.
     let volume = load("persistentvolumes", "", original.text(&["spec", "volumeName"]))?;
     let Some(volume) = volume.filter(|volume| volume.text(&["spec", "claimRef", "uid"]) == original.uid()) else {
         return refuse("is not bound");
     };
+
     match BoundVolume::read(&volume.value).location {
         _ if original.is_terminating() => refuse("is being deleted"),
         _ if volumes::bytes(&claim.value, &REQUEST) < volumes::bytes(&original.value, &REQUEST) => {

@@ -12,7 +12,7 @@ use crate::plan::{EventType, pods};
 use crate::typed;
 use crate::view::Allowance;
 
-/// Asks for the template of a revision, as `spec.rollbackTo` of older APIs did.
+/// The annotation that asks for the template of a revision, as `spec.rollbackTo` of older APIs did.
 const ROLLBACK_TO: &str = "deprecated.deployment.rollback.to";
 /// Annotations of a Deployment that are not copied to its sets.
 const OWN_ANNOTATIONS: [&str; 6] = [LAST_APPLIED, REVISION, HISTORY, DESIRED, MAX, ROLLBACK_TO];
@@ -55,7 +55,8 @@ impl Rollout<'_> {
         self.update_set(new, changed)
     }
 
-    /// Gives the set of the current template the Deployment's `minReadySeconds`, and both the highest revision number.
+    /// Gives the set of the current template the Deployment's `minReadySeconds`. Gives that set and the Deployment the
+    /// highest revision number.
     pub(super) fn update_new_set(&mut self) -> Result<(), Stop> {
         let Some(new) = self.new else { return Ok(()) };
         let mut changed = self.sets[new].loaded.value.clone();
@@ -85,6 +86,7 @@ impl Rollout<'_> {
         Ok(())
     }
 
+    /// Creates the ReplicaSet of the current template, as large as `maxSurge` allows.
     pub(super) fn create_new_set(&mut self) -> Result<(), Stop> {
         let collisions = self.before.fields().status_collision_count();
         let template = self.before.fields().template().cloned().unwrap_or_default();
@@ -92,6 +94,7 @@ impl Rollout<'_> {
         let parts = self.deployment.key.parts();
         let name = format!("{}-{hash}", &parts.name[..parts.name.floor_char_boundary(240)]);
         let key = self.view.cluster.key("apps", "replicasets", parts.namespace, &name).ok_or(Stop::Postponed)?;
+
         if self.view.cluster.is_terminating(parts.namespace) {
             return Err(Stop::Postponed);
         }
@@ -108,6 +111,7 @@ impl Rollout<'_> {
         let number = self.find_highest_old_revision().saturating_add(1);
         let replicas = (self.desired.max_pods() - self.possible()).clamp(0, self.desired.replicas);
         let set = self.build_set(&name, &hash, template, replicas, number);
+
         let group = self.plan.begin_group();
         self.plan.create(key, set);
         if let Some(refusal) = self.plan.admit_group(group, self.view, self.context.now)? {
@@ -135,15 +139,18 @@ impl Rollout<'_> {
         field::set(&mut template, &["metadata", "labels", HASH], hash);
         let mut selector = self.deployment.fields().selector().cloned().unwrap_or_default();
         field::set(&mut selector, &["matchLabels", HASH], hash);
+
         let mut annotations = copy_annotations(deployment);
         annotations.insert(REVISION.into(), number.to_string().into());
         annotations.insert(DESIRED.into(), self.desired.replicas.to_string().into());
         annotations.insert(MAX.into(), self.desired.max_pods().to_string().into());
+
         let labels = typed::Metadata(&template).labels_json().cloned().unwrap_or_default();
         let mut spec = json!({ "replicas": replicas, "selector": selector, "template": template });
         if let Some(wait) = self.deployment.fields().min_ready_seconds().filter(|wait| *wait > 0) {
             field::set(&mut spec, &["minReadySeconds"], wait);
         }
+
         json!({
             "metadata": {
                 "name": name, "namespace": typed::Metadata(deployment).namespace(),
@@ -155,8 +162,8 @@ impl Rollout<'_> {
         })
     }
 
-    /// Deletes the oldest sets beyond `revisionHistoryLimit`, as far as they are empty. A refusal does not hold back the
-    /// status, as it does in upstream: the rollout is complete.
+    /// Deletes the oldest sets beyond `revisionHistoryLimit`, as far as they are empty. Unlike in Kubernetes, a refusal
+    /// does not hold back the status: the rollout is complete.
     pub(super) fn prune_old_sets(&mut self) -> Result<(), Stop> {
         let keep = self.before.fields().revision_history_limit().unwrap_or(10);
         let is_alive = |set: &Set| typed::Metadata(&set.loaded.value).deletion_timestamp().is_none();
@@ -183,7 +190,10 @@ impl Rollout<'_> {
     /// an upgrade replaces no Pod.
     pub(super) fn find_requested_rollback(&self) -> Option<i64> {
         let is_new = typed::Metadata(&self.before).generation() > self.before.fields().status_observed_generation();
-        annotation(&self.before, ROLLBACK_TO).parse().ok().filter(|_| is_new)
+        if !is_new {
+            return None;
+        }
+        annotation(&self.before, ROLLBACK_TO).parse().ok()
     }
 
     /// Removes a request that an earlier release has ignored. The next change of the spec would make it seem new.
@@ -206,7 +216,9 @@ impl Rollout<'_> {
         raise_generation(&mut changed.value);
 
         let group = self.plan.begin_group();
-        if let Some(old) = found.filter(|_| found != self.new) {
+        if let Some(old) = found
+            && found != self.new
+        {
             restore_revision(&mut changed.value, &self.sets[old].unfold().value);
             let message = format!("Rolled back deployment \"{}\" to revision {revision}", self.reference.name);
             self.record_event(EventType::Normal, "DeploymentRollback", message);

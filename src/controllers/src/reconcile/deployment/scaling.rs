@@ -1,4 +1,4 @@
-//! The sizes of a Deployment's `ReplicaSets`: in a rolling update, and when `replicas` changes during one.
+//! Sizes a Deployment's `ReplicaSets`: in a rolling update, and when `replicas` changes during one.
 
 use std::cmp::Reverse;
 
@@ -110,7 +110,7 @@ impl Rollout<'_> {
         sizes.into_iter().map(|(index, size)| (index, size.clamp(0, i32::MAX.into()))).collect()
     }
 
-    /// By how much a set grows or shrinks to keep its share of the Deployment, rounded.
+    /// Returns by how much a set grows or shrinks to keep its share of the Deployment, rounded.
     fn share(&self, index: usize) -> i64 {
         let set = &self.sets[index];
         let size = set.replicas();
@@ -126,11 +126,13 @@ impl Rollout<'_> {
         part.and_then(|part| u32::try_from(part).ok()).map_or(0, |part| i64::from(part) - size)
     }
 
+    /// Grows the set of the current template as far as `maxSurge` allows.
     pub(super) fn grow_new_set(&mut self, new: usize) -> Result<(), Stop> {
         let room = (self.desired.max_pods() - self.possible()).max(0);
         self.scale_set(new, (self.sets[new].replicas() + room).min(self.desired.replicas))
     }
 
+    /// Shrinks the old sets as far as `maxUnavailable` allows.
     pub(super) fn shrink_old_sets(&mut self, new: usize) -> Result<(), Stop> {
         let old = self.list_active_old_sets();
         let old_replicas: i64 = old.iter().map(|index| self.sets[*index].replicas()).sum();

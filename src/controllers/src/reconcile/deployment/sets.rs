@@ -15,14 +15,15 @@ use crate::typed::{self, Kind, Loaded, kind};
 use crate::view::View;
 
 pub(super) struct Set {
-    /// The set without its template and selector, which are in `folded`.
+    /// The set without its template and selector, which are kept as text in `folded` to save memory.
     pub(super) loaded: Loaded<kind::ReplicaSet>,
     folded: Folded,
     created: Timestamp,
     has_wanted_template: bool,
-    /// Whether the plan updates or deletes it.
+    /// Whether the plan updates or deletes the set.
     pub(super) is_written: bool,
-    /// Pods that are neither being deleted nor finished. They are not counted if the set cannot delete them, since a
+    /// The number of Pods that are neither being deleted nor finished. They are not counted if the set cannot delete
+    /// them, since a
     /// rollout would wait for ever.
     pub(super) active: i64,
 }
@@ -58,7 +59,7 @@ impl Set {
         self.loaded.fields().status_available_replicas().unwrap_or_default().min(self.replicas())
     }
 
-    /// The number of Pods that exist or may still be created.
+    /// Returns the number of Pods that exist or may still be created.
     pub(super) fn possible(&self) -> i64 {
         self.replicas().max(self.active)
     }
@@ -81,6 +82,7 @@ impl Set {
         earliest.and_then(|number| number.parse().ok()).unwrap_or_else(|| self.revision())
     }
 
+    /// Returns a number from the set's status.
     pub(super) fn count(&self, field: &str) -> i64 {
         field::int(&self.loaded.value, &["status", field]).unwrap_or_default()
     }
@@ -113,7 +115,7 @@ impl Rollout<'_> {
             }
         }
 
-        // Sets may well be created within one second.
+        // Several sets may be created within one second, so the revision breaks ties.
         self.sets.sort_by_cached_key(|set| (set.created, set.first_revision()));
         let candidates = self.sets.iter().enumerate().filter(|(_, set)| set.has_wanted_template);
         self.new = candidates.min_by_key(|(_, set)| (set.created, set.name())).map(|(index, _)| index);
@@ -121,7 +123,8 @@ impl Rollout<'_> {
         if is_settled { Ok(()) } else { Err(Stop::Postponed) }
     }
 
-    /// Replaces a set by `changed`, which is folded too. A plan can write each set once.
+    /// Replaces a set by `changed`, which lacks the template and the selector like `loaded`. A plan can write each set
+    /// once.
     pub(super) fn update_set(&mut self, index: usize, mut changed: Value) -> Result<(), Stop> {
         let set = &mut self.sets[index];
         if changed == set.loaded.value {
@@ -135,6 +138,7 @@ impl Rollout<'_> {
             raise_generation(&mut changed);
         }
         set.folded.restore(&mut changed);
+
         let group = self.plan.begin_group();
         self.plan.update(StoredObject { value: changed, ..set.loaded.clone().into_stored() });
         if self.plan.admit_group(group, self.view, self.context.now)?.is_some() {

@@ -13,7 +13,8 @@ const COMPLETE: &str = "NewReplicaSetAvailable";
 const PAUSED: &str = "DeploymentPaused";
 const TIMED_OUT: &str = "ProgressDeadlineExceeded";
 
-/// Sets a condition as upstream does for Deployments: it is left alone, message included, while status and reason stay
+/// Sets a condition as Kubernetes does for Deployments: it is left alone, message included, while status and reason
+/// stay
 /// the same. Otherwise it moves to the end of the list.
 fn set_condition(deployment: &mut Value, kind: &str, status: &str, reason: &str, message: &str, now: Timestamp) {
     let known = condition::get(deployment, kind).map(typed::DeploymentCondition);
@@ -40,7 +41,10 @@ impl Rollout<'_> {
     /// Returns `progressDeadlineSeconds`. The largest number means that progress is not reported.
     fn deadline_secs(&self) -> Option<u64> {
         let secs = self.deployment.fields().progress_deadline_seconds()?;
-        u64::try_from(secs).ok().filter(|_| secs < i64::from(i32::MAX))
+        if secs >= i64::from(i32::MAX) {
+            return None;
+        }
+        u64::try_from(secs).ok()
     }
 
     fn progress(&self) -> typed::DeploymentCondition<'_> {
@@ -53,7 +57,8 @@ impl Rollout<'_> {
         }
     }
 
-    /// The time of a pause does not count towards the deadline. A pause does not hide that the deadline has passed.
+    /// Reports a pause or its end, so that its time does not count towards the deadline. A pause does not hide that the
+    /// deadline has passed.
     pub(super) fn report_pause(&mut self) {
         let is_paused = self.deployment.fields().paused();
         let reason = self.progress().reason();
@@ -129,6 +134,7 @@ impl Rollout<'_> {
         if self.deadline_secs().is_none() {
             return condition::remove(&mut self.deployment.value, PROGRESSING);
         }
+
         // Scaling and the loss of Pods are no rollout, and have no deadline.
         if self.progress().reason() == COMPLETE && self.count("replicas") == self.count_updated() {
             return;

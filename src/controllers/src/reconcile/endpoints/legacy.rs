@@ -1,5 +1,6 @@
-//! [`Addresses`]: the Endpoints of a Service. They are one object however many Pods there are, so large ones are not
-//! written for every change. Slices never wait for them.
+//! [`Addresses`]: the Endpoints of a Service, which preceded EndpointSlices. They are one object however many Pods
+//! there are, so large ones are not written for every change: a pause follows each write. Slices never wait for that
+//! pause.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,8 +17,8 @@ use crate::reconcile::{mirroring, subsets};
 use crate::typed::{self, Loaded, kind};
 use crate::view::{self, LoadError, ReconcileContext, Urgency, View};
 
-/// Endpoints with more than this would not fit into an object. They keep as many addresses as in Kubernetes, ready ones
-/// first, and say so with its annotation.
+/// Endpoints with larger subsets would not fit into an object. They are truncated to as many addresses as in
+/// Kubernetes, ready ones first, and get the annotation [`OVER_CAPACITY`].
 const SUBSETS_BYTES_MAX: usize = 1_400 << 10;
 const TRUNCATED_ADDRESSES: usize = 1_000;
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
@@ -28,7 +29,7 @@ const PAUSE_MS_MAX: usize = 1_000;
 pub(super) const FAILED_TO_CREATE: &str = "FailedToCreateEndpoint";
 pub(super) const FAILED_TO_UPDATE: &str = "FailedToUpdateEndpoint";
 
-/// Whether it is not ready, and the member. This is the order in which addresses get a place.
+/// Whether the member is not ready, and the member. Addresses sort in the order in which truncated Endpoints keep them.
 type Address = (bool, Arc<Member>);
 
 #[derive(Default)]
@@ -36,9 +37,9 @@ pub(super) struct Addresses {
     /// The Service has ports, so a Pod that serves none of them is left out.
     needs_port: bool,
     all: BTreeSet<Address>,
-    /// Their size as JSON.
+    /// The size of all addresses as JSON.
     bytes: usize,
-    /// The last one with a place, if they were truncated.
+    /// The last address that is kept, if the Endpoints were truncated.
     last: Option<Address>,
     compared: Compared,
     /// The revision and the uid that the Endpoints had last.
@@ -47,14 +48,14 @@ pub(super) struct Addresses {
     paused_until_ms: u64,
 }
 
-/// What is known of the Endpoints since an address with a place has last changed.
+/// The result of comparing the stored Endpoints with the addresses, since a kept address has last changed.
 #[derive(Default)]
 enum Compared {
     #[default]
     Nothing,
-    /// They are right once they are this.
+    /// The Endpoints are right once they have this content.
     Planned(Canonical),
-    /// They are right at this revision.
+    /// The Endpoints are right at this revision.
     Right(u64),
 }
 
@@ -103,17 +104,20 @@ impl Addresses {
         let Some(record) = view.source.record(key)? else {
             return self.create(plan, view, key, service, context);
         };
+
         let uid = self.observe(key, &record, context.cluster_ms)?;
-        // They may be of a time when the Service had no selector.
+        // Mirrored slices may be left from a time when the Service had no selector.
         mirroring::remove(plan, view, &uid, context.now)?;
         if matches!(self.compared, Compared::Right(revision) if revision == record.mod_revision) {
             return Ok(());
         }
+
         let left_ms = self.paused_until_ms.saturating_sub(context.cluster_ms);
         if left_ms > 0 && self.all.len() > SLICE_MAX && view.urgency == Urgency::Normal {
             plan.requeue(context.after_ms(left_ms));
             return Ok(());
         }
+
         let mut endpoints = view::parse(key, &record)?;
         if self.fill(&mut endpoints.value, service) {
             let is_large = self.all.len() > SLICE_MAX;
@@ -170,7 +174,7 @@ impl Addresses {
         Ok(())
     }
 
-    /// Begins a pause if the Endpoints have been written: a plan alone may still be rejected. Returns their uid.
+    /// Begins a pause if the stored Endpoints have changed; a plan alone may still be rejected. Returns their uid.
     fn observe(&mut self, key: &Key, record: &Record, cluster_ms: u64) -> Result<String, LoadError> {
         let revision = record.mod_revision;
         let is_planned =
@@ -180,23 +184,26 @@ impl Addresses {
             Some((_, uid)) if is_planned => uid.clone(),
             _ => read_uid(key, record)?,
         };
+
         if is_planned {
             self.compared = Compared::Right(revision);
         }
         if self.seen.is_some() {
             self.paused_until_ms = cluster_ms + self.all.len().min(PAUSE_MS_MAX) as u64;
         }
+
         self.seen = Some((revision, uid.clone()));
         Ok(uid)
     }
 
-    /// Returns whether that changes anything.
+    /// Writes the subsets, the labels and the annotation into `endpoints`. Returns whether that changes anything.
     fn fill(&mut self, endpoints: &mut Value, service: &Loaded<kind::Service>) -> bool {
         let all = (self.bytes <= SUBSETS_BYTES_MAX).then(|| self.subsets(usize::MAX));
         let all = all.filter(|all| all.iter().map(size).sum::<usize>() <= SUBSETS_BYTES_MAX);
         let is_truncated = all.is_none();
         self.last = if is_truncated { self.all.iter().nth(TRUNCATED_ADDRESSES - 1).cloned() } else { None };
         let subsets = all.unwrap_or_else(|| self.subsets(TRUNCATED_ADDRESSES));
+
         let mut labels = labels(service.fields());
         labels.insert("endpoints.kubernetes.io/managed-by".into(), "endpoint-controller".into());
         let fields: [(&[&str], Option<Value>); 3] = [
@@ -204,12 +211,15 @@ impl Addresses {
             (&["metadata", "labels"], Some(labels.into())),
             (&["metadata", "annotations", OVER_CAPACITY], is_truncated.then(|| "truncated".into())),
         ];
+
         let is_changed = fields.iter().any(|(path, value)| field::get(endpoints, path) != value.as_ref());
-        fields.into_iter().for_each(|(path, value)| field::set_or_remove(endpoints, path, value));
+        for (path, value) in fields {
+            field::set_or_remove(endpoints, path, value);
+        }
         is_changed
     }
 
-    /// The subsets of Endpoints, with at most `most` addresses together.
+    /// Returns the subsets of the Endpoints, with at most `most` addresses together.
     fn subsets(&self, most: usize) -> Vec<Value> {
         let mut subsets: BTreeMap<&str, Value> = BTreeMap::new();
         for (_, member) in self.all.iter().take(most) {
@@ -225,13 +235,14 @@ impl Addresses {
     }
 }
 
-/// Builds no document of the addresses.
+/// Reads the uid of stored Endpoints without building a document of their addresses.
 fn read_uid(key: &Key, record: &Record) -> Result<String, LoadError> {
     #[derive(serde::Deserialize)]
     struct Head {
         #[serde(default)]
         metadata: Value,
     }
+
     let head: Head =
         serde_json::from_slice(&record.value).map_err(|source| LoadError::Corrupt { key: key.clone(), source })?;
     Ok(typed::ObjectMeta(&head.metadata).uid().to_owned())

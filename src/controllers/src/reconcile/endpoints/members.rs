@@ -1,4 +1,6 @@
-//! [`Members`]: the Pods that a Service selects, and what has been compared with them since they have last changed.
+//! [`Members`]: the Pods that a Service selects, kept between reconciles so that one changed Pod costs one slice.
+//!
+//! A slice is *settled* if it is known to list its members correctly. Members that no settled slice lists are *loose*.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -17,23 +19,24 @@ use crate::cache::tally::{self, Tally};
 use crate::typed::{Loaded, kind};
 use crate::view::{LoadError, View};
 
-/// For the different lists of ports of one Service. With named target ports each Pod can have its own, and Pods beyond this
-/// are no members.
+/// The most bytes of the different lists of ports of one Service. With named target ports each Pod can have its own
+/// list, and a Pod whose list does not fit is left out.
 const PORT_LISTS_BYTES_MAX: usize = 2 << 20;
 
-/// All that Endpoints and slices say of a Pod. They list members in the order of the fields.
+/// The data of one Pod in Endpoints and slices, which list members in the order of these fields.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Member {
-    /// The ports that it serves, as JSON: named target ports may differ from Pod to Pod.
+    /// The ports that the Pod serves, as JSON: named target ports may differ from Pod to Pod.
     pub(super) ports: Arc<str>,
     ip: Box<str>,
     pub(super) key: Key,
     uid: Box<str>,
     pub(super) node: Box<str>,
-    /// Its Node does not exist, and the Service does not publish all addresses.
+    /// The Pod's Node does not exist, and the Service does not publish all addresses.
     pub(super) lacks_node: bool,
     hostname: Option<Box<str>>,
-    /// Empty if its node has none. `None` if it has no node, or slices say nothing of zones yet.
+    /// The zone of the Pod's node, empty if that has none. `None` without a node, or while the feature level has no
+    /// zones in slices.
     pub(super) zone: Option<Box<str>>,
     pub(super) ready: bool,
     serving: bool,
@@ -52,15 +55,15 @@ pub(super) struct Members {
     selector: LabelSelector,
     /// Pods that may have changed since the last reconcile.
     changed: BTreeSet<Key>,
-    /// Each with the settled slice that lists it, if any does.
+    /// Each member by the key of its Pod, with the settled slice that lists it, if any does.
     all: HashMap<Key, (Arc<Member>, Option<Key>)>,
-    /// Those that no settled slice lists.
+    /// The members that no settled slice lists.
     loose: BTreeSet<Arc<Member>>,
     settled: BTreeMap<Key, Settled>,
     pub(super) addresses: Addresses,
-    /// Only a Service with the topology mode `Auto` has them.
+    /// The zones' shares of the endpoints, if the Service has the topology mode `Auto`.
     pub(super) zones: Option<ZoneShares>,
-    /// Members with the same ports share them.
+    /// The distinct lists of ports, which members with the same ports share.
     port_lists: BTreeSet<Arc<str>>,
 }
 
@@ -77,7 +80,7 @@ fn has_address(pod: &Object) -> bool {
 }
 
 impl Members {
-    /// Brings the members that were kept up to date. Any change of the Service begins anew.
+    /// Brings the members that were kept up to date. After any change of the Service, they are collected anew.
     pub(super) fn update(
         kept: Option<Box<Self>>,
         view: &View<'_>,
@@ -99,9 +102,10 @@ impl Members {
                 port_lists: BTreeSet::new(),
             })
         });
+
         members.port_lists.retain(|list| Arc::strong_count(list) > 1);
         let mut bytes = members.port_lists.iter().map(|list| list.len()).sum();
-        let mut reader = Reader::new(service);
+        let mut reader = MemberReader::new(service);
         for key in std::mem::take(&mut members.changed) {
             let pod =
                 view.cluster.get(&key).filter(|pod| has_address(pod) && members.selector.matches_labels(&pod.labels));
@@ -112,13 +116,19 @@ impl Members {
             let member = member.and_then(|member| members.share_ports(member, &mut bytes));
             members.replace(&key, member);
         }
+
         Ok(members)
     }
 
-    /// `bytes` are those of all lists. `None` if a new one does not fit.
+    /// Makes a member share its list of ports with others. `bytes` is the size of all lists. Returns `None` if the
+    /// member has a new list that does not fit.
     fn share_ports(&mut self, member: Member, bytes: &mut usize) -> Option<Member> {
         if !self.port_lists.contains(&member.ports) {
-            *bytes = Some(*bytes + member.ports.len()).filter(|bytes| *bytes <= PORT_LISTS_BYTES_MAX)?;
+            let total = *bytes + member.ports.len();
+            if total > PORT_LISTS_BYTES_MAX {
+                return None;
+            }
+            *bytes = total;
             self.port_lists.insert(Arc::clone(&member.ports));
         }
         Some(Member { ports: Arc::clone(self.port_lists.get(&member.ports)?), ..member })
@@ -128,6 +138,7 @@ impl Members {
         if self.all.get(key).map(|(old, _)| &**old) == new.as_ref() {
             return;
         }
+
         if let Some((old, slice)) = self.all.remove(key) {
             if let Some(slice) = slice {
                 self.unsettle(&slice);
@@ -138,6 +149,7 @@ impl Members {
                 zones.remove(&old);
             }
         }
+
         if let Some(new) = new.map(Arc::new) {
             self.addresses.insert(&new);
             if let Some(zones) = &mut self.zones {
@@ -152,7 +164,7 @@ impl Members {
         self.all.len()
     }
 
-    /// The members that no settled slice lists, in the order of their ports.
+    /// Returns the members that no settled slice lists, in the order of their ports.
     pub(super) fn loose(&self) -> Vec<Arc<Member>> {
         self.loose.iter().cloned().collect()
     }
@@ -171,7 +183,7 @@ impl Members {
         self.settled.contains_key(slice)
     }
 
-    /// Notes that this version of a slice lists exactly these members, and says the right things of them.
+    /// Notes that this version of a slice lists exactly these members, with the right data.
     pub(super) fn settle(&mut self, slice: Key, revision: Revision, members: Vec<Arc<Member>>) {
         for member in &members {
             self.loose.remove(member);
@@ -191,7 +203,8 @@ impl Members {
         }
     }
 
-    /// Unsettles the slices that someone has changed or deleted. `slices` are the present ones, in the order of their keys.
+    /// Unsettles the slices that a client has changed or deleted. `slices` are the present ones, in the order of their
+    /// keys.
     pub(super) fn unsettle_changed(&mut self, slices: &[&Object]) {
         let is_same = |key: &Key, settled: &Settled| {
             let found = slices.binary_search_by(|slice| slice.key.cmp(key));
@@ -205,7 +218,7 @@ impl Members {
     }
 
     /// Unsettles the first slices with these ports that have room, until that is enough for `wanted` further members.
-    /// Returns whether there are any.
+    /// Returns whether it has unsettled any.
     pub(super) fn make_room(&mut self, ports: &str, mut wanted: usize, capacity: usize) -> bool {
         let mut found = Vec::new();
         for (key, Settled { members, .. }) in &self.settled {
@@ -221,17 +234,18 @@ impl Members {
     }
 }
 
-/// Makes members of Pods.
-struct Reader<'a> {
+/// Builds the [`Member`] of each Pod of one Service.
+struct MemberReader<'a> {
     service: &'a Loaded<kind::Service>,
     ports: &'a [Value],
-    /// Those of the member before, to share them. The same for all unless a target port has a name.
+    /// The resolved ports of the previous member, which the next one shares. They differ only if a target port has a
+    /// name.
     resolved: Arc<str>,
     by_name: bool,
     publish_all: bool,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> MemberReader<'a> {
     fn new(service: &'a Loaded<kind::Service>) -> Self {
         let ports = service.fields().ports();
         Self {
@@ -260,11 +274,17 @@ impl<'a> Reader<'a> {
                 self.resolved = resolved.into();
             }
         }
-        let hostname = loaded.as_ref().filter(|_| is_named).map(|pod| pod.fields().hostname());
-        let hostname = hostname.filter(|hostname| !hostname.is_empty()).map(Into::into);
+
+        let hostname = match &loaded {
+            Some(pod) if is_named && !pod.fields().hostname().is_empty() => Some(pod.fields().hostname().into()),
+            _ => None,
+        };
+
         let node = view.cluster.node(&facts.node);
+        let zone = if view.settings.upstream_objects { node.map(|node| tally::zone(node).into()) } else { None };
         let serving = view.is_ready(pod);
         let terminating = pod.deletion.is_some();
+
         Ok(Some(Member {
             ports: Arc::clone(&self.resolved),
             ip: ip.into(),
@@ -273,7 +293,7 @@ impl<'a> Reader<'a> {
             node: Box::from(&*facts.node),
             hostname,
             lacks_node: node.is_none() && !self.publish_all,
-            zone: node.filter(|_| view.settings.upstream_objects).map(|node| tally::zone(node).into()),
+            zone,
             ready: (serving && !terminating) || self.publish_all,
             serving,
             terminating,
@@ -313,10 +333,12 @@ impl Member {
         self.describe(json!({ "ip": self.ip }))
     }
 
-    /// With its zone, and the hints that the Service's `trafficDistribution` asks for.
+    /// Returns the member's entry in a slice, with its zone and the hints that the Service's `trafficDistribution` asks
+    /// for.
     pub(super) fn endpoint(&self, distribution: &str) -> Value {
         let mut endpoint = self.describe(json!({ "addresses": [self.ip] }));
         field::set(&mut endpoint, &["conditions"], self.conditions());
+
         let Some(zone) = self.zone.as_deref() else { return endpoint };
         let has_hints = self.ready && matches!(distribution, "PreferClose" | "PreferSameZone" | "PreferSameNode");
         if !zone.is_empty() {

@@ -87,12 +87,13 @@ impl ZoneShares {
         changed
     }
 
+    /// Lends endpoints from the zones with the largest surplus to those with the largest shortage, one at a time.
     fn choose_loans(&self, cpu: &BTreeMap<&str, u128>) -> Result<Loans, Obstacle> {
         if self.ready.contains_key("") {
             return Err(Obstacle::EndpointWithoutZone);
         }
 
-        // Parts of an endpoint are counted in whole numbers: one endpoint is the CPU of all zones.
+        // Fractions of an endpoint are counted in whole numbers: one endpoint has as many units as all zones have CPU.
         let whole: u128 = cpu.values().sum();
         let endpoints = self.ready.values().map(BTreeSet::len).sum::<usize>() as u128;
         let count_least = |cpu: &u128| (cpu * endpoints * 100).div_ceil(whole * LOAD_PERCENT_MAX).max(1);
@@ -135,7 +136,8 @@ impl ZoneShares {
         endpoint
     }
 
-    /// Reports why there are no hints, or that they begin. The Service has the `open` slices, and `settled` others.
+    /// Reports why there are no hints, or that hints begin. The Service has the `open` slices, and `settled` further
+    /// ones.
     pub(super) fn report(
         &self,
         plan: &mut Plan,
@@ -171,5 +173,6 @@ fn sum_cpu_by_zone<'a>(view: &View<'a>) -> Result<BTreeMap<&'a str, u128>, Obsta
         }
         *by_zone.entry(zone).or_default() += u128::from(cpu.unsigned_abs()) * nodes;
     }
+
     if by_zone.len() < 2 { Err(Obstacle::Nodes) } else { Ok(by_zone) }
 }

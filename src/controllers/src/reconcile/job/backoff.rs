@@ -1,5 +1,5 @@
-//! When the Pod that replaces a failed one may be created: 10 seconds after the first failure, twice as long after each
-//! further one, at most 10 minutes.
+//! The exponential backoff of a Job. The Pod that replaces a failed one is created 10 seconds after the first failure,
+//! twice as long after each further one, and after 10 minutes at most.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,13 +14,13 @@ use crate::view::{LoadError, View};
 const FIRST_SECS: u64 = 10;
 pub(crate) const MAX_SECS: u64 = 600;
 
-/// When the delay after the last of `failures` ends.
+/// Returns when the delay after a number of `failures` ends, if the last of them was at `last`.
 pub(super) fn end(failures: usize, last: Timestamp) -> Timestamp {
     let doublings = u32::try_from(failures.saturating_sub(1)).unwrap_or(u32::MAX).min(10);
     last.plus_secs(if failures == 0 { 0 } else { (FIRST_SECS << doublings).min(MAX_SECS) })
 }
 
-/// When a Pod has ended.
+/// Returns when a Pod has ended, or else when it was created.
 pub(crate) fn ended_at(pod: &Object) -> Timestamp {
     pod.pod().and_then(|facts| facts.ended).unwrap_or(pod.created)
 }
@@ -39,6 +39,7 @@ pub(super) fn find_failure_time(view: &View<'_>, pod: &Object) -> Result<Timesta
     {
         return Ok(since);
     }
+
     let grace = typed::Metadata(&loaded.value).deletion_grace_period_seconds().unwrap_or_default();
     Ok(pod.deletion.map_or(pod.created, |end| end.minus_secs(u64::try_from(grace).unwrap_or_default())))
 }
@@ -49,8 +50,8 @@ pub(super) fn note_failure(view: &View<'_>, job: &Object, pod: &Object) -> Resul
     Ok(())
 }
 
-/// When the next Pod may be created after the failures since the last success. A new leader waits as long, but for Pods
-/// that were deleted.
+/// Returns when the next Pod may be created after the failures since the last success. A new leader waits as long,
+/// except that it does not know the failed Pods that were deleted.
 pub(super) fn after_failures(view: &View<'_>, job: &Object, pods: &[Arc<Object>]) -> Option<Timestamp> {
     let in_phase = |phase: Phase| {
         pods.iter().filter(move |pod| pod.deletion.is_none() && pod.pod().is_some_and(|facts| facts.phase == phase))

@@ -1,4 +1,4 @@
-//! [`Counts`]: the Pods that a Job has counted.
+//! [`Counts`]: the succeeded and failed Pods and indexes in the status of a Job.
 
 use quilt_values::field;
 use serde_json::{Value, json};
@@ -10,7 +10,7 @@ use crate::typed;
 
 #[derive(Clone)]
 pub(super) struct Counts {
-    /// Of Jobs without indexes.
+    /// The number of Pods that have succeeded, in a Job without indexes.
     pub(super) successes: i64,
     pub(super) failed: i64,
     pub(super) completed: Indexes,
@@ -43,7 +43,7 @@ impl Counts {
         }
     }
 
-    /// Adds what the end of a Pod means for its index. Doing that twice changes nothing.
+    /// Marks the index of an ended Pod as completed or failed, if it is. Doing that twice changes nothing.
     pub(super) fn add_index(&mut self, spec: &Spec, ended: &Ended) {
         let Some(index) = ended.index else { return };
         if ended.end == End::Success {
@@ -53,7 +53,7 @@ impl Counts {
         }
     }
 
-    /// Whether both have counted the same Pods.
+    /// Whether both counts have the same numbers of successes and failures.
     pub(super) fn agree_with(&self, other: &Self, spec: &Spec) -> bool {
         self.succeeded(spec) == other.succeeded(spec) && self.failed == other.failed
     }
@@ -62,6 +62,7 @@ impl Counts {
         let some = |count: i64| (count > 0).then(|| json!(count));
         field::set_or_remove(job, &["status", "succeeded"], some(self.succeeded(spec)));
         field::set_or_remove(job, &["status", "failed"], some(self.failed));
+
         if spec.is_indexed {
             let completed = Some(self.completed.to_string()).filter(|text| !text.is_empty());
             field::set_or_remove(job, &["status", "completedIndexes"], completed.map(Value::from));

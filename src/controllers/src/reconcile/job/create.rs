@@ -29,7 +29,8 @@ impl JobPodBuilder {
         Self { template, owner: pods::controller_reference("batch/v1", "Job", job.json()) }
     }
 
-    /// A Pod, for `index` if the Job has indexes. `replaced` is the failed Pod whose failures are counted on.
+    /// Builds a Pod with its key, for `index` if the Job has indexes. If `counts_failures`, the Pod is annotated with
+    /// the failures of its index up to the Pod that it has `replaced`.
     pub(super) fn pod(
         &self,
         view: &View<'_>,
@@ -43,6 +44,7 @@ impl JobPodBuilder {
         let base = job.name();
         let base = &base[..base.floor_char_boundary(PREFIX_BYTES_MAX - 1 - number.len())];
         let name = format!("{base}{number}-{}", context.entropy.suffix());
+
         let mut template = self.template.clone();
         if let Some(index) = index {
             add_index(&mut template, job.name(), index);
@@ -54,6 +56,7 @@ impl JobPodBuilder {
                 field::set(&mut template, &["metadata", "annotations", IGNORED_FAILURES], ignored.to_string());
             }
         }
+
         let pod = pods::from_template(&template, job.namespace(), &name, &self.owner, context);
         Some((view.cluster.key("", "pods", job.namespace(), &name)?, pod))
     }
@@ -66,11 +69,12 @@ fn add_index(template: &mut Value, job: &str, index: i64) {
         field::set(template, &["metadata", place_of_index, INDEX], index.to_string());
     }
     field::set(template, &["spec", "hostname"], format!("{job}-{index}"));
+
     let field = format!("metadata.labels['{INDEX}']");
     for list in ["initContainers", "containers"] {
         for container in field::items_mut(template, &["spec", list]) {
-            let is_it = |variable: &Value| typed::EnvVar(variable).name() == Some(VARIABLE);
-            if !typed::Container(container).env().iter().any(is_it) {
+            let is_index_variable = |variable: &Value| typed::EnvVar(variable).name() == Some(VARIABLE);
+            if !typed::Container(container).env().iter().any(is_index_variable) {
                 let source = json!({"fieldRef": {"apiVersion": "v1", "fieldPath": field}});
                 field::push(container, &["env"], json!({"name": VARIABLE, "valueFrom": source}));
             }

@@ -1,4 +1,4 @@
-//! [`Ended`]: a Pod that has ended and is not counted yet.
+//! [`Ended`]: a Pod of a Job that has ended, and that the Job's status does not count yet.
 
 use std::sync::Arc;
 
@@ -8,9 +8,9 @@ use crate::cache::object::{Object, Phase};
 use crate::typed::{self, kind};
 use crate::view::{LoadError, View};
 
-/// Failures of an index before this Pod.
+/// The annotation of a Pod with the number of earlier failures of its index.
 pub(super) const FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
-/// The same for failures that `podFailurePolicy` ignores.
+/// The annotation with the number of earlier failures that `podFailurePolicy` has ignored.
 pub(super) const IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
 
 pub(super) struct Ended {
@@ -19,6 +19,7 @@ pub(super) struct Ended {
     pub(super) end: End,
 }
 
+/// How a Pod has ended, for its Job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum End {
     Success,
@@ -37,7 +38,8 @@ impl Ended {
         Self { pod: Arc::clone(pod), index, end }
     }
 
-    /// How `pod` has ended, if it has. `None` also if it has changed meanwhile: another reconcile follows.
+    /// Reads how `pod` has ended, if it has. Returns `None` also if it has changed meanwhile: another reconcile
+    /// follows.
     pub(super) fn read(
         view: &View<'_>,
         job: typed::Job<'_>,
@@ -61,7 +63,7 @@ impl Ended {
         !matches!(self.end, End::Success | End::Dismissed | End::Failure(Action::Ignore))
     }
 
-    /// Failures of its index with this one: those that count, and those that are ignored.
+    /// Returns the failures of the Pod's index, including its own: those that count, and those that are ignored.
     pub(super) fn failures_of_index(&self) -> (i64, i64) {
         let before = |name| self.pod.annotation(name).and_then(|count| count.parse().ok()).unwrap_or(0_i64).max(0);
         let counted = before(FAILURES);
@@ -73,7 +75,7 @@ impl Ended {
         }
     }
 
-    /// Whether no other Pod gets its index.
+    /// Whether the Pod's index has failed for good, so that no other Pod gets it.
     pub(super) fn fails_index(&self, spec: &Spec) -> bool {
         spec.backoff_limit_per_index.is_some_and(|limit| {
             self.end == End::Failure(Action::FailIndex)

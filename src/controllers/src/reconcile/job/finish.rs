@@ -1,4 +1,4 @@
-//! When and why a Job finishes, and what happens after that.
+//! Decides when and why a Job finishes, writes its final conditions, and deletes it after its time to live.
 
 use std::sync::Arc;
 
@@ -42,6 +42,7 @@ impl Outcome {
     }
 }
 
+/// The decision that a Job finishes, with the reason and the message of its conditions.
 #[derive(Clone, Debug)]
 pub(super) struct Finish {
     pub(super) outcome: Outcome,
@@ -67,31 +68,29 @@ impl Finish {
         Self { outcome: Outcome::Failed, reason: reason.to_owned(), message: message.to_owned() }
     }
 
-    /// Enough Pods have succeeded.
+    /// Returns the finish of a Job of which enough Pods have succeeded.
     pub(super) fn completed() -> Self {
         let message = "Reached expected number of succeeded pods".to_owned();
         Self { outcome: Outcome::Complete, reason: COMPLETIONS_REACHED.to_owned(), message }
     }
 
-    /// Whether its cause is one Pod, which is not read again once it is counted.
+    /// Whether the cause is a single Pod, which is not read again once it is counted.
     pub(super) fn is_caused_by_pod(&self) -> bool {
         self.reason == POD_FAILURE_POLICY
     }
 
-    /// What an earlier plan has decided.
+    /// Returns the finish that an earlier plan has announced in the Job's conditions.
     pub(super) fn announced(job: &Value) -> Option<Self> {
         Outcome::ALL.into_iter().find_map(|outcome| {
-            let known = condition::get(job, outcome.announcement())?;
-            let reason = typed::Condition(known).reason().to_owned();
-            (typed::Condition(known).status().unwrap_or_default() == "True").then(|| Self {
-                outcome,
-                reason,
-                message: typed::Condition(known).message().to_owned(),
-            })
+            let known = typed::Condition(condition::get(job, outcome.announcement())?);
+            if known.status() != Some("True") {
+                return None;
+            }
+            Some(Self { outcome, reason: known.reason().to_owned(), message: known.message().to_owned() })
         })
     }
 
-    /// Sets the conditions. The last one waits until every Pod has ended and is counted.
+    /// Sets the announcing condition, and the final one once every Pod has ended and is counted.
     pub(super) fn write(&self, job: &mut Loaded<kind::Job>, all_ended: bool, now: Timestamp, plan: &mut Plan) {
         let set =
             |job: &mut Value, kind| condition::set(job, job_condition(kind, "True", &self.reason, &self.message, now));
@@ -101,6 +100,7 @@ impl Finish {
         if !all_ended {
             return;
         }
+
         set(&mut job.value, self.outcome.condition());
         let reference = ObjectReference::of("batch/v1", "Job", &job.value);
         if self.outcome == Outcome::Complete {
@@ -118,7 +118,7 @@ impl Finish {
     }
 }
 
-/// A condition of a Job.
+/// Builds a condition of a Job.
 pub(super) fn job_condition(kind: &str, status: &str, reason: &str, message: &str, now: Timestamp) -> Value {
     json!({
         "type": kind, "status": status, "reason": reason, "message": message, "lastProbeTime": now,
@@ -126,7 +126,7 @@ pub(super) fn job_condition(kind: &str, status: &str, reason: &str, message: &st
     })
 }
 
-/// Whether the Job is to finish before it has its completions. `counts` includes the Pods in `ended`.
+/// Decides whether the Job is to finish before it has its completions. `counts` includes the Pods in `ended`.
 pub(super) fn decide(
     job: typed::Job<'_>,
     spec: &Spec,
@@ -138,6 +138,7 @@ pub(super) fn decide(
     if let Some(finish) = Finish::announced(job.json()) {
         return Some(finish);
     }
+
     let fatal = ended.iter().find_map(|ended| match &ended.end {
         End::Failure(Action::FailJob(message)) => Some(message),
         _ => None,
@@ -145,12 +146,14 @@ pub(super) fn decide(
     if let Some(message) = fatal {
         return Some(Finish::failed(POD_FAILURE_POLICY, message));
     }
+
     if counts.failed > spec.backoff_limit || restarts_too_often(job, spec, pods) {
         return Some(Finish::failed("BackoffLimitExceeded", "Job has reached the specified backoff limit"));
     }
     if deadline(job, spec).is_some_and(|deadline| deadline <= now) {
         return Some(Finish::failed("DeadlineExceeded", "Job was active longer than specified deadline"));
     }
+
     let completions = spec.completions.filter(|_| spec.is_indexed)?;
     let failed = counts.failed_indexes.len();
     if spec.max_failed_indexes.is_some_and(|most| failed > most) {
@@ -160,6 +163,7 @@ pub(super) fn decide(
     if failed > 0 && failed + counts.completed.len() >= completions {
         return Some(Finish::failed("FailedIndexes", "Job has failed indexes"));
     }
+
     let rule = policy::on_success(job.success_policy()?, completions, &counts.completed)?;
     let message = format!("Matched rules at index {rule}");
     Some(Finish { outcome: Outcome::Complete, reason: "SuccessPolicy".to_owned(), message })
@@ -170,19 +174,24 @@ fn restarts_too_often(job: typed::Job<'_>, spec: &Spec, pods: &[Arc<Object>]) ->
     if job.template_restart_policy() != Some("OnFailure") {
         return false;
     }
+
     let unfinished = pods.iter().filter_map(|pod| pod.pod()).filter(|facts| facts.phase < Phase::Succeeded);
     let restarts = unfinished.map(|facts| facts.restarts).fold(0_u64, u64::saturating_add);
     restarts > 0 && i64::try_from(restarts).unwrap_or(i64::MAX) >= spec.backoff_limit
 }
 
-/// When the Job has been active for too long.
+/// Returns when the Job exceeds its `activeDeadlineSeconds`.
 pub(super) fn deadline(job: typed::Job<'_>, spec: &Spec) -> Option<Timestamp> {
-    let allowed = job.active_deadline_seconds().filter(|_| !spec.is_suspended)?;
+    if spec.is_suspended {
+        return None;
+    }
+
+    let allowed = job.active_deadline_seconds()?;
     let started = job.status_start_time().and_then(Timestamp::parse)?;
     Some(started.plus_secs(u64::try_from(allowed).unwrap_or_default()))
 }
 
-/// When the Job has finished, if it has.
+/// Returns when the Job has finished, if it has.
 pub(super) fn finished_at(job: &Value) -> Option<Timestamp> {
     Outcome::ALL.into_iter().filter(|outcome| condition::is_true(job, outcome.condition())).find_map(|outcome| {
         let since = typed::Condition(condition::get(job, outcome.condition())?).last_transition_time();
@@ -190,7 +199,8 @@ pub(super) fn finished_at(job: &Value) -> Option<Timestamp> {
     })
 }
 
-/// Lets go of Pods that a finished Job did not count, and deletes the Job `ttlSecondsAfterFinished` after its end.
+/// Removes the finalizers of Pods that a finished Job did not count, and deletes the Job `ttlSecondsAfterFinished`
+/// after its end.
 pub(super) fn clean_up(
     plan: &mut Plan,
     view: &View<'_>,
@@ -206,10 +216,13 @@ pub(super) fn clean_up(
             remove_finalizer(plan, view.cluster, loaded, FINALIZER);
         }
     }
-    let ttl = job.fields().ttl_seconds_after_finished();
-    let Some(ttl) = ttl.and_then(|ttl| u64::try_from(ttl).ok()).filter(|_| object.deletion.is_none()) else {
+
+    if object.deletion.is_some() {
         return Ok(());
-    };
+    }
+    let ttl = job.fields().ttl_seconds_after_finished();
+    let Some(ttl) = ttl.and_then(|ttl| u64::try_from(ttl).ok()) else { return Ok(()) };
+
     let due = finished_at(&job.value).unwrap_or_default().plus_secs(ttl);
     if due > now {
         plan.requeue(due);

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-/// Prints like `1,3-5,7`.
+/// Sorted, disjoint ranges, each with its first and its last index. They print like `1,3-5,7`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Indexes(Vec<(i64, i64)>);
 
 impl Indexes {
-    /// The indexes below `end` that `text` lists. What is not a number is ignored.
+    /// Parses the indexes below `end` that `text` lists. Parts that are not numbers or ranges are ignored.
     pub(super) fn parse(text: &str, end: i64) -> Self {
         let range = |part: &str| {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
@@ -16,8 +16,10 @@ impl Indexes {
             let last = last.parse::<i64>().ok()?.min(end.saturating_sub(1));
             (0 <= first && first <= last).then_some((first, last))
         };
+
         let mut ranges: Vec<(i64, i64)> = text.split(',').filter_map(range).collect();
         ranges.sort_unstable();
+
         let mut merged: Vec<(i64, i64)> = Vec::with_capacity(ranges.len());
         for (first, last) in ranges {
             match merged.last_mut() {
@@ -33,6 +35,7 @@ impl Indexes {
         if self.0.get(at).is_some_and(|(first, _)| *first <= index) {
             return;
         }
+
         let before = at.checked_sub(1).filter(|before| self.0.get(*before).is_some_and(|range| range.1 + 1 == index));
         let joins_next = self.0.get(at).is_some_and(|(first, _)| *first == index + 1);
         let last = if joins_next { self.0.remove(at).1 } else { index };
@@ -42,7 +45,7 @@ impl Indexes {
         }
     }
 
-    /// The last index of the range that has `index`.
+    /// Returns the last index of the range that has `index`, by binary search.
     fn end_of_range_with(&self, index: i64) -> Option<i64> {
         let range = self.0.get(self.0.partition_point(|(_, last)| *last < index))?;
         (range.0 <= index).then_some(range.1)
@@ -56,7 +59,7 @@ impl Indexes {
         self.0.iter().map(|(first, last)| last - first + 1).sum()
     }
 
-    /// How many indexes are in both sets.
+    /// Counts the indexes that are in both sets.
     pub(super) fn common(&self, other: &Self) -> i64 {
         let mut own = self.0.iter().peekable();
         let mut others = other.0.iter().peekable();
@@ -72,7 +75,7 @@ impl Indexes {
         common
     }
 
-    /// The first `count` indexes below `end` that are in none of `sets` and not `taken`.
+    /// Returns the first `count` indexes below `end` that are in none of `sets` and not `taken`.
     pub(super) fn missing(sets: &[&Self], taken: &BTreeSet<i64>, end: i64, count: usize) -> Vec<i64> {
         let mut missing = Vec::new();
         let mut next = 0;
@@ -115,10 +118,13 @@ mod tests {
         for index in [7, 4, 1, 3, 5, 3, 11, 10] {
             indexes.insert(index);
         }
+
         assert_eq!(indexes.to_string(), "1,3-5,7,10,11");
         assert_eq!(Indexes::parse("10,11,3-4,1,x,4-5,7,9-8", 100), indexes);
         assert_eq!(Indexes::parse("0-9999999999", 5).to_string(), "0-4");
-        assert_eq!((indexes.len(), indexes.contains(4), indexes.contains(6)), (7, true, false));
+        assert_eq!(indexes.len(), 7);
+        assert!(indexes.contains(4));
+        assert!(!indexes.contains(6));
         assert_eq!(indexes.common(&Indexes::parse("0-3,5-10", 100)), 5);
         assert_eq!(Indexes::parse("", 9), Indexes::default());
     }
@@ -130,6 +136,7 @@ mod tests {
         let failed = Indexes::parse("1000000000", i64::MAX);
         let taken = BTreeSet::from([1_000_000_003]);
         let end = 1_000_000_006;
+
         assert_eq!(Indexes::missing(&[&done, &failed], &taken, end, 2), [1_000_000_001, 1_000_000_004]);
         assert_eq!(Indexes::missing(&[&done, &failed], &taken, end, 9).len(), 3);
     }

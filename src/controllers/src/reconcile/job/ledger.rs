@@ -40,7 +40,7 @@ pub(super) struct Ledger {
 impl Ledger {
     pub(super) fn read(job: typed::Job<'_>, spec: &Spec, pods: &[Arc<Object>]) -> Self {
         let tracked: HashSet<&str> = pods.iter().filter(|pod| is_tracked(pod)).map(|pod| pod.uid.as_str()).collect();
-        // A listed Pod from which someone else has taken the finalizer is counted now.
+        // A listed Pod whose finalizer another client has removed is counted now.
         let read_list = |uids: &[Value], counter: &mut i64| {
             let mut listed = BTreeSet::new();
             for uid in uids.iter().filter_map(Value::as_str) {
@@ -59,7 +59,7 @@ impl Ledger {
         Self { counts, succeeded, failed, counted: HashSet::new() }
     }
 
-    /// Returns the end that the status has for a Pod. It holds whatever the Pod reports later.
+    /// Returns the end that the status has recorded for a Pod. That holds whatever the Pod reports later.
     pub(super) fn find_recorded_end(&self, spec: &Spec, pod: &Object) -> Option<End> {
         if pod.is_active_pod() {
             return None;
@@ -104,7 +104,8 @@ impl Ledger {
         self.counts.write(spec, job);
     }
 
-    /// Leaves the counted Pods their finalizers, unless the plan stores the counters as they are here.
+    /// Withdraws the removal of the counted Pods' finalizers, unless the plan stores the counters as this ledger has
+    /// them.
     pub(super) fn confirm_counts(&self, plan: &mut Plan, spec: &Spec, job: &Key, stored: &Counts) {
         let written = plan.writes.iter().rev().find_map(|write| match write {
             Write::Update(written) if written.key == *job => Some(Counts::read(kind::Job::fields_of(written)?, spec)),

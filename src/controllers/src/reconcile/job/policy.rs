@@ -1,17 +1,17 @@
-//! The rules of `podFailurePolicy` and `successPolicy`.
+//! Evaluates the rules of a Job's `podFailurePolicy` and `successPolicy`.
 
 use serde_json::Value;
 
 use super::indexes::Indexes;
 use crate::typed::{self, WholeObject};
 
-/// What the failure of a Pod means.
+/// The consequence of a Pod's failure for its Job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     Count,
     Ignore,
     FailIndex,
-    /// With the reason.
+    /// The whole Job fails, with this message.
     FailJob(String),
 }
 
@@ -26,6 +26,7 @@ pub(super) fn on_failure(policy: &Value, pod: typed::Pod<'_>) -> Action {
             None => condition(rule, pod).map(|kind| format!("Pod {name} has condition {kind}")),
         };
         let Some(found) = found else { continue };
+
         return match action {
             "Ignore" => Action::Ignore,
             "FailIndex" => Action::FailIndex,
@@ -36,11 +37,12 @@ pub(super) fn on_failure(policy: &Value, pod: typed::Pod<'_>) -> Action {
     Action::Count
 }
 
-/// The first container whose exit code the rule names. Zero is never a failure.
+/// Returns the first container whose exit code matches the rule, with that code. Zero is never a failure.
 fn exit_code<'a>(rule: &Value, pod: typed::Pod<'a>) -> Option<(&'a str, i64)> {
     let container = typed::OnExitCodesRequirement(rule).container_name();
     let listed = typed::OnExitCodesRequirement(rule).values();
     let wanted = typed::OnExitCodesRequirement(rule).operator() == Some("In");
+
     let containers = [pod.status_container_statuses(), pod.status_init_container_statuses()];
     let statuses = containers.into_iter().flatten();
     statuses
@@ -55,7 +57,7 @@ fn exit_code<'a>(rule: &Value, pod: typed::Pod<'a>) -> Option<(&'a str, i64)> {
         })
 }
 
-/// The type of the Pod's first condition that the rule names.
+/// Returns the type of the Pod's first condition that matches the rule.
 fn condition<'a>(rule: &Value, pod: typed::Pod<'a>) -> Option<&'a str> {
     let patterns = typed::PodFailurePolicyRule(rule).on_pod_conditions();
     let matches = |condition: &&Value| {
@@ -67,11 +69,12 @@ fn condition<'a>(rule: &Value, pod: typed::Pod<'a>) -> Option<&'a str> {
     typed::Condition(pod.status_conditions().iter().find(matches)?).r#type()
 }
 
-/// The position of the first rule that the successful indexes fulfil.
+/// Returns the position of the first rule that the successful indexes fulfil.
 pub(super) fn on_success(policy: &Value, completions: i64, succeeded: &Indexes) -> Option<usize> {
     if succeeded.len() == 0 {
         return None;
     }
+
     typed::SuccessPolicy(policy).rules().iter().position(|rule| {
         let count = typed::SuccessPolicyRule(rule).succeeded_count();
         match typed::SuccessPolicyRule(rule).succeeded_indexes() {
@@ -103,6 +106,7 @@ mod tests {
                 "conditions": [{"type": condition, "status": "True"}],
                 "containerStatuses": [{"name": name, "state": {"terminated": {"exitCode": code}}}, {"name": "other"}]}})
         };
+
         let message = "Container main for pod d/p failed with exit code 42 matching FailJob rule at index 0";
         for (pod, expected) in [
             (pod("main", 42, "DisruptionTarget"), Action::FailJob(message.into())),
@@ -130,6 +134,7 @@ mod tests {
             let policy = json!({"rules": [{"succeededIndexes": "9"}, rule]});
             assert_eq!(on_success(&policy, 10, &succeeded), expected.then_some(1), "{policy}");
         }
+
         assert_eq!(on_success(&json!({"rules": [{"succeededCount": 0}]}), 10, &Indexes::default()), None);
     }
 }

@@ -1,4 +1,4 @@
-//! [`Spec`]: what a Job asks for.
+//! [`Spec`]: the fields of a Job's spec that decide how many Pods run and when the Job ends, with their defaults.
 
 use crate::cache::object::{Object, Phase};
 use crate::typed;
@@ -6,7 +6,8 @@ use crate::typed;
 pub(super) struct Spec {
     /// Most Pods that run at a time.
     pub(super) parallelism: usize,
-    /// Successful Pods that complete the Job. Without it, the first success does, once the other Pods have ended.
+    /// The number of successful Pods that completes the Job. Without it, the first success does, once the other Pods
+    /// have ended.
     pub(super) completions: Option<i64>,
     pub(super) backoff_limit: i64,
     pub(super) backoff_limit_per_index: Option<i64>,
@@ -24,7 +25,7 @@ impl Spec {
             parallelism: usize::try_from(job.parallelism().unwrap_or(1)).unwrap_or_default(),
             completions: job.completions(),
             backoff_limit: job.backoff_limit().unwrap_or(6),
-            backoff_limit_per_index: job.backoff_limit_per_index().filter(|_| is_indexed),
+            backoff_limit_per_index: if is_indexed { job.backoff_limit_per_index() } else { None },
             max_failed_indexes: job.max_failed_indexes(),
             is_indexed,
             is_suspended: job.suspend(),
@@ -38,7 +39,7 @@ impl Spec {
         phase == Phase::Failed || (!self.replaces_only_failed && pod.deletion.is_some() && phase != Phase::Succeeded)
     }
 
-    /// The Pod's completion index, if it is one of an indexed Job's.
+    /// Returns the Pod's completion index, if the Job is indexed and the index is valid.
     pub(super) fn index_of(&self, pod: &Object) -> Option<i64> {
         let index = pod.labels.get(super::INDEX)?.parse().ok()?;
         (self.is_indexed && (0..self.completions?).contains(&index)).then_some(index)

@@ -37,13 +37,13 @@ pub(super) struct JobSync<'a> {
     /// Pods that run or will run, without those that this plan deletes.
     active: Vec<Arc<Object>>,
     created: usize,
-    /// Pods that are being deleted and have not ended.
+    /// The number of Pods that are being deleted and have not ended.
     terminating: usize,
     ledger: Ledger,
     reference: ObjectReference,
     /// A Pod that should be counted keeps its finalizer, so the Job cannot finish yet.
     has_uncounted: bool,
-    /// Not every Pod was read. Others are created, and the Job finishes, only after that.
+    /// Not every ended Pod was read. New Pods are created, and the Job finishes, only once all were.
     is_partial: bool,
     plan: Plan,
 }
@@ -81,10 +81,13 @@ impl<'a> JobSync<'a> {
 
         let ended = self.find_ended_pods()?;
         let mut expected = self.ledger.counts.clone();
-        ended.iter().for_each(|ended| expected.add(&self.spec, ended));
+        for ended in &ended {
+            expected.add(&self.spec, ended);
+        }
         let mut finish = finish::decide(self.job.fields(), &self.spec, &self.pods, &ended, &expected, now);
 
-        let held = if finish.is_none() && !is_deleted { self.held(&ended, &expected) } else { BTreeMap::new() };
+        let held =
+            if finish.is_none() && !is_deleted { self.find_held_pods(&ended, &expected) } else { BTreeMap::new() };
         let mut due = ended.iter().filter(|ended| !is_held(&held, ended));
         for ended in due.by_ref().take(COUNTED_MAX) {
             self.count_pod(ended, now)?;
@@ -97,7 +100,7 @@ impl<'a> JobSync<'a> {
             }
         } else {
             if !is_deleted {
-                self.manage(&expected, &held, context)?;
+                self.scale_pods(&expected, &held, context)?;
             }
             if self.is_complete(&expected) {
                 finish = Some(Finish::completed());
@@ -121,6 +124,7 @@ impl<'a> JobSync<'a> {
         if let Some(status) = field::get_mut(&mut self.job.value, &["status"]) {
             note_refused_plan(status, self.view, &self.plan, now);
         }
+
         if let Some(deadline) = finish::deadline(self.job.fields(), &self.spec).filter(|deadline| *deadline > now) {
             self.plan.requeue(deadline);
         }
@@ -141,7 +145,7 @@ impl<'a> JobSync<'a> {
         Ok(self.plan)
     }
 
-    /// Returns the Pods that should lose their finalizer. Those whose end the status has already come last.
+    /// Returns the Pods that should lose their finalizer. The Pods whose end the status has recorded already come last.
     fn find_ended_pods(&mut self) -> Result<Vec<Ended>, LoadError> {
         let announced = Finish::announced(&self.job.value).map(|finish| finish.outcome);
 
@@ -153,19 +157,24 @@ impl<'a> JobSync<'a> {
                 recorded.push(Ended::new(&self.spec, pod, if is_stopped { End::Stopped } else { end }));
                 continue;
             }
-            // Those of Jobs with a limit per index may have to wait for their replacement, so all of them are read.
+
+            // With a limit per index, a failed Pod may have to wait for its replacement, so all Pods of such a Job are
+            // read.
             if new.len() >= COUNTED_MAX && self.spec.backoff_limit_per_index.is_none() {
                 self.is_partial = true;
                 continue;
             }
 
             let has_ended = self.spec.has_failed(pod) || pod.pod().is_some_and(|facts| facts.phase == Phase::Succeeded);
-            if let Some(outcome) = announced.filter(|_| pod.deletion.is_some()) {
+            if let Some(outcome) = announced
+                && pod.deletion.is_some()
+            {
                 new.push(Ended::new(&self.spec, pod, end_of_stopped_pod(outcome)));
             } else if has_ended {
-                let ended = Ended::read(self.view, self.job.fields(), &self.spec, pod)?;
-                self.is_partial |= ended.is_none();
-                new.extend(ended);
+                match Ended::read(self.view, self.job.fields(), &self.spec, pod)? {
+                    Some(ended) => new.push(ended),
+                    None => self.is_partial = true,
+                }
             } else if self.object.deletion.is_some() {
                 new.push(Ended::new(&self.spec, pod, End::Dismissed));
             }
@@ -176,17 +185,19 @@ impl<'a> JobSync<'a> {
                 backoff::note_failure(self.view, self.object, &ended.pod)?;
             }
         }
+
         new.append(&mut recorded);
         Ok(new)
     }
 
-    /// Failed Pods whose index gets another one. They are counted when that is created, because it gets their number of
-    /// failures.
-    fn held<'e>(&self, ended: &'e [Ended], expected: &Counts) -> BTreeMap<i64, &'e Ended> {
+    /// Returns the *held* Pods by index: failed Pods whose index gets another Pod. They are counted only when that
+    /// replacement is created, because it inherits their number of failures.
+    fn find_held_pods<'e>(&self, ended: &'e [Ended], expected: &Counts) -> BTreeMap<i64, &'e Ended> {
         let mut held: BTreeMap<i64, &Ended> = BTreeMap::new();
         if self.spec.backoff_limit_per_index.is_none() {
             return held;
         }
+
         let active: BTreeSet<i64> = self.active.iter().filter_map(|pod| self.spec.index_of(pod)).collect();
         for ended in ended {
             let Some(index) = ended.index else { continue };
@@ -199,6 +210,7 @@ impl<'a> JobSync<'a> {
                 held.insert(index, ended);
             }
         }
+
         held
     }
 
@@ -240,8 +252,8 @@ impl<'a> JobSync<'a> {
         Ok(refusal.is_none())
     }
 
-    /// Brings the number of Pods to what is wanted.
-    fn manage(
+    /// Creates or deletes Pods until as many run as the Job wants.
+    fn scale_pods(
         &mut self,
         expected: &Counts,
         held: &BTreeMap<i64, &Ended>,
@@ -257,6 +269,7 @@ impl<'a> JobSync<'a> {
                 usize::try_from(left).unwrap_or_default().min(self.spec.parallelism)
             }
         };
+
         let surplus = self.take_surplus(active.saturating_sub(wanted));
         if !surplus.is_empty() {
             for pod in surplus {
@@ -268,11 +281,13 @@ impl<'a> JobSync<'a> {
             }
             return Ok(());
         }
+
         let terminating = if self.spec.replaces_only_failed { self.terminating } else { 0 };
         let missing = wanted.saturating_sub(active + terminating);
         if missing == 0 || self.is_partial || self.view.cluster.is_terminating(self.object.namespace()) {
             return Ok(());
         }
+
         if self.spec.backoff_limit_per_index.is_none()
             && let Some(due) = backoff::after_failures(self.view, self.object, &self.pods)
             && due > context.now
@@ -280,6 +295,7 @@ impl<'a> JobSync<'a> {
             self.plan.requeue(due);
             return Ok(());
         }
+
         self.create(missing, expected, held, context)
     }
 
@@ -298,18 +314,21 @@ impl<'a> JobSync<'a> {
         if indexes.is_empty() {
             return Ok(());
         }
+
         let builder = JobPodBuilder::new(self.job.fields());
         let counts_failures = self.spec.backoff_limit_per_index.is_some();
         for index in indexes {
             if self.plan.is_full() {
                 break;
             }
+
             let replaced = index.and_then(|index| held.get(&index)).copied();
             if let Some(replaced) = replaced
                 && !self.is_due(replaced, context.now)?
             {
                 continue;
             }
+
             let Some((key, pod)) = builder.pod(self.view, self.object, index, counts_failures, replaced, context)
             else {
                 break;
@@ -319,11 +338,13 @@ impl<'a> JobSync<'a> {
             {
                 break;
             }
+
             let report = Report::pod(&self.reference, key.parts().name);
             if !self.plan.admit(self.view, key, pod, context.now, report)? {
                 break;
             }
             self.created += 1;
+
             if let Some(replaced) = replaced {
                 // If the plan is full, the next one counts it: its replacement has its number of failures already.
                 self.count_pod(replaced, context.now)?;
@@ -332,7 +353,7 @@ impl<'a> JobSync<'a> {
         Ok(())
     }
 
-    /// Whether the delay after the failure of an index is over. If not, the plan looks again then.
+    /// Whether the delay after the failure of an index is over. If not, the plan is requeued for its end.
     fn is_due(&mut self, failed: &Ended, now: Timestamp) -> Result<bool, LoadError> {
         let (counted, ignored) = failed.failures_of_index();
         let failures = usize::try_from(counted.saturating_add(ignored)).unwrap_or(usize::MAX);
@@ -343,7 +364,7 @@ impl<'a> JobSync<'a> {
         Ok(due <= now)
     }
 
-    /// The first indexes that need a Pod.
+    /// Returns the first indexes that need a Pod.
     fn pending_indexes(&self, missing: usize, expected: &Counts) -> Vec<i64> {
         let waits_for = |pod: &&Arc<Object>| {
             pod.is_active_pod()
@@ -356,8 +377,8 @@ impl<'a> JobSync<'a> {
         Indexes::missing(&done, &taken, self.spec.completions.unwrap_or_default(), missing)
     }
 
-    /// Takes Pods to be deleted from the active ones: all whose index is invalid or has another Pod, and at least `count`.
-    /// Those that have done the least go first.
+    /// Takes the Pods to be deleted from the active ones: all whose index is invalid or has another Pod, and at least
+    /// `count`. The Pods that have made the least progress go first.
     fn take_surplus(&mut self, count: usize) -> Vec<Arc<Object>> {
         let view = self.view;
         self.active.sort_by_cached_key(|pod| {
@@ -366,15 +387,17 @@ impl<'a> JobSync<'a> {
             let progress = (!facts.node.is_empty(), facts.phase, view.is_ready(pod));
             (progress, Reverse(ready_since), Reverse(facts.most_restarts), Reverse(pod.created), pod.key.clone())
         });
+
         let mut surplus = Vec::new();
         let mut kept = Vec::new();
         let mut taken = BTreeSet::new();
-        // The Pod that has done the most keeps its index.
+        // Of several Pods with one index, the one that has made the most progress stays.
         for pod in std::mem::take(&mut self.active).into_iter().rev() {
             let is_wanted = !self.spec.is_indexed || self.spec.index_of(&pod).is_some_and(|index| taken.insert(index));
             let list = if is_wanted { &mut kept } else { &mut surplus };
             list.push(pod);
         }
+
         kept.reverse();
         let more = count.saturating_sub(surplus.len()).min(kept.len());
         surplus.extend(kept.drain(..more));
@@ -397,12 +420,14 @@ impl<'a> JobSync<'a> {
         if is_suspended == self.spec.is_suspended {
             return;
         }
+
         let (status, reason, message, event) = if self.spec.is_suspended {
             ("True", "JobSuspended", "Job suspended", "Suspended")
         } else {
             field::set(&mut self.job.value, &["status", "startTime"], now);
             ("False", "JobResumed", "Job resumed", "Resumed")
         };
+
         condition::set(&mut self.job.value, finish::job_condition("Suspended", status, reason, message, now));
         self.plan.record_event(self.reference.clone(), EventType::Normal, event, message.to_owned());
     }
@@ -410,6 +435,7 @@ impl<'a> JobSync<'a> {
     fn write_status(&mut self) {
         let ready = self.active.iter().filter(|pod| self.view.is_ready(pod)).count();
         let active = self.active.len() + self.created;
+
         let job = &mut self.job.value;
         field::set_or_remove(job, &["status", "active"], (active > 0).then(|| json!(active)));
         field::set(job, &["status", "ready"], ready);

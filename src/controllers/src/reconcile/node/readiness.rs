@@ -1,4 +1,4 @@
-//! The condition `Ready` of the Pods on a silent node.
+//! Marks the Pods on a node without heartbeats as not ready, by their condition `Ready`.
 //!
 //! A kubelet that returns corrects the status of its Pods. The Quilt API does not ask an agent to repeat its reports, so
 //! there the mark has a reason, by which the controller finds it again and takes it back.
@@ -22,6 +22,7 @@ pub(super) fn mark_pods(plan: &mut Plan, view: &View<'_>, node: &Object, now: Ti
     if !view.settings.written_conditions {
         return Ok(());
     }
+
     let mut mark = json!({"type": "Ready", "status": "False", "lastTransitionTime": now});
     if node.labels.contains_key(AGENT) {
         field::set(&mut mark, &["reason"], NODE_NOT_READY);
@@ -60,7 +61,8 @@ pub(super) fn restore_pods(plan: &mut Plan, view: &View<'_>, node: &Object, now:
     Ok(())
 }
 
-/// Whether a Pod may only seem unavailable, because of an outage of the control plane. An update must not take it for down.
+/// Whether a Pod may only seem unavailable, because of an outage of the control plane. A rolling update must not count
+/// it as down.
 pub(in crate::reconcile) fn is_in_doubt(
     view: &View<'_>,
     pod: &Object,
@@ -78,6 +80,7 @@ pub(in crate::reconcile) fn is_in_doubt(
 pub(in crate::reconcile) fn may_serve(view: &View<'_>, pod: &Object) -> Result<bool, LoadError> {
     let Some(facts) = pod.pod() else { return Ok(false) };
     let Some(node) = view.cluster.node(&facts.node).and_then(|node| node.node()) else { return Ok(false) };
+
     let is_in_doubt = node.ready == Ready::Unknown && node.unavailable_since.is_none();
     if !is_in_doubt && node.ready != Ready::Yes {
         return Ok(false);

@@ -1,4 +1,4 @@
-//! The taints that follow from the state of a node.
+//! Sets the taints that follow from the state of a node: from its readiness, its pressure conditions and its cordon.
 
 use quilt_values::timestamp::Timestamp;
 use quilt_values::well_known::{TAINT_DRAINING, TAINT_NOT_READY, TAINT_UNREACHABLE, TAINT_UNSCHEDULABLE};
@@ -39,7 +39,7 @@ pub(super) fn sync_taints(node: &mut Loaded<kind::Node>, ready: Ready, standing:
     });
     for (key, effect) in wanted {
         if !taints.iter().any(|taint| identify(taint) == (key, effect)) {
-            let since = lost_since.filter(|_| effect == EFFECT).unwrap_or(now);
+            let since = if effect == EFFECT { lost_since.unwrap_or(now) } else { now };
             taints.push(json!({"key": key, "effect": effect, "timeAdded": since}));
         }
     }
@@ -49,7 +49,8 @@ pub(super) fn sync_taints(node: &mut Loaded<kind::Node>, ready: Ready, standing:
     }
 }
 
-/// Gives each taint that evicts a time, by its key, so that the next leader continues the tolerations.
+/// Sets `timeAdded` in each `NoExecute` taint that lacks it, so that the next leader continues the Pods' toleration
+/// periods.
 pub(super) fn date_taints(node: &mut Value, find_time: impl Fn(&str) -> Timestamp) {
     for taint in field::items_mut(node, &["spec", "taints"]) {
         let (key, effect) = identify(taint);

@@ -1,4 +1,5 @@
-//! [`PodUsage`]: what the Pods of a namespace use of one quota. Only those that have changed are read again.
+//! [`PodUsage`]: how much of one quota the Pods of a namespace use. It is kept between reconciles, and only the Pods
+//! that have changed are read again.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -19,13 +20,13 @@ pub(super) const PODS: Resource<'_> = Resource::new("", "pods");
 
 #[derive(Default)]
 struct PodUsage {
-    /// Of the quota.
+    /// The spec of the quota.
     spec: Value,
-    /// Pods that may use something else than they did at the last count.
+    /// The Pods whose usage may have changed since the last count.
     changed: BTreeSet<Key>,
-    /// What each Pod in the scope of the quota uses, as text.
+    /// The usage of each Pod in the scope of the quota, as text.
     pods: HashMap<Key, Arc<str>>,
-    /// The Pods that use the same, by that text.
+    /// Each distinct usage with the Pods that have it, by that text.
     alike: HashMap<Arc<str>, (Amounts, BTreeSet<Key>)>,
 }
 
@@ -39,7 +40,7 @@ impl Tally for PodUsage {
     }
 }
 
-/// What the Pods in the scope of the quota at `key` use together.
+/// Returns the total usage of the Pods in the scope of the quota at `key`.
 pub(super) fn count(
     plan: &mut Plan,
     view: &View<'_>,
@@ -52,11 +53,13 @@ pub(super) fn count(
         let changed = view.cluster.resource("", "pods", key.parts().namespace).map(|pod| pod.key.clone()).collect();
         Box::new(PodUsage { spec: spec.clone(), changed, ..PodUsage::default() })
     });
+
     for key in std::mem::take(&mut tally.changed) {
         tally.remove(&key);
         let Some(record) = view.source.record(&key)? else { continue };
         let pod: Value =
             serde_json::from_slice(&record.value).map_err(|source| LoadError::Corrupt { key: key.clone(), source })?;
+
         if let Some(released) = usage::released_at(&pod).filter(|released| *released >= now) {
             plan.requeue(released.plus_secs(1));
             tally.changed.insert(key.clone());
@@ -67,7 +70,8 @@ pub(super) fn count(
             tally.insert(key, limited);
         }
     }
-    // It also saves reading the Pods that are out of scope.
+
+    // The tally also saves reading the Pods that are out of scope, so those count when deciding whether to keep it.
     let some = view.cluster.resource("", "pods", key.parts().namespace).take(PODS_MIN).count();
     let sum = tally.sum();
     let pods = tally.pods.len().max(some);
@@ -77,7 +81,7 @@ pub(super) fn count(
 
 impl PodUsage {
     fn insert(&mut self, key: Key, usage: Amounts) {
-        // With the format of each quantity, which comparisons ignore.
+        // The text includes the format of each quantity, which comparisons of amounts ignore.
         let entry = self.alike.entry(format!("{usage:?}").into());
         self.pods.insert(key.clone(), Arc::clone(entry.key()));
         entry.or_insert_with(|| (usage, BTreeSet::new())).1.insert(key);
@@ -97,6 +101,7 @@ impl PodUsage {
         // A sum has the format of its first amount, so the order must not depend on history.
         let mut alike: Vec<_> = self.alike.values().collect();
         alike.sort_unstable_by(|(_, one), (_, other)| one.first().cmp(&other.first()));
+
         let mut sum = Amounts::default();
         for (usage, keys) in alike {
             sum.add(&multiply(usage, keys.len()));
@@ -105,6 +110,7 @@ impl PodUsage {
     }
 }
 
+/// Multiplies amounts by repeated doubling, since they can only be added.
 fn multiply(amounts: &Amounts, factor: usize) -> Amounts {
     let mut product = Amounts::default();
     if factor > 1 {

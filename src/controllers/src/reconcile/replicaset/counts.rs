@@ -1,4 +1,5 @@
-//! [`Counts`]: the numbers in the status of a set.
+//! [`Counts`]: the numbers in the status of a ReplicaSet. They are kept between reconciles, and updated for each
+//! changed Pod.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,18 +25,18 @@ pub(super) struct Counts {
     uid: String,
     selector: LabelSelector,
     template: Labels,
-    /// Its own Pods that match, and are neither being deleted nor finished.
+    /// The number of the set's own Pods that match, and are neither being deleted nor finished.
     pub(super) active: usize,
-    /// Those of them that have all labels of the template.
+    /// The number of active Pods that have all labels of the template.
     labelled: usize,
     ready: usize,
-    /// Its own Pods that match, are being deleted, and have not finished.
+    /// The number of the set's own Pods that match, are being deleted, and have not finished.
     pub(super) terminating: usize,
-    /// How many have become ready at each time.
+    /// The number of Pods that have become ready at each time.
     ready_since: BTreeMap<Timestamp, usize>,
-    /// How many of its failed Pods were created at each time.
+    /// The number of failed Pods that were created at each time.
     failed: BTreeMap<Timestamp, usize>,
-    /// Pods to adopt or to release.
+    /// The number of Pods to adopt or to release.
     pub(super) strays: usize,
     /// The labels that were compared with the template last, and the result. The Pods of a set mostly share their labels,
     /// which may be thousands.
@@ -43,7 +44,7 @@ pub(super) struct Counts {
 }
 
 impl Counts {
-    /// Those that were kept for the set, or new ones.
+    /// Takes the counts that were kept for the set, or counts its Pods anew.
     pub(super) fn take(
         view: &View<'_>,
         object: &Object,
@@ -53,11 +54,13 @@ impl Counts {
         let labels = set.template_labels().into_iter().flatten();
         let template: Labels =
             labels.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect();
+
         if let Some(kept) = view.cluster.tallies.take::<Self>(&object.key)
             && (&*kept.uid, &kept.selector, &kept.template) == (&*object.uid, selector, &template)
         {
             return kept;
         }
+
         let mut counts = Box::new(Self {
             uid: String::from(&*object.uid),
             selector: selector.clone(),
@@ -71,6 +74,7 @@ impl Counts {
             strays: 0,
             compared: None,
         });
+
         let matching = view.cluster.pods_matching(object.namespace(), selector);
         let orphans = matching.into_iter().filter(|pod| pod.controller().is_none());
         let own = view.cluster.pods_of(&object.uid).filter(|pod| pod.namespace() == object.namespace());
@@ -83,6 +87,7 @@ impl Counts {
     /// Counts an active Pod of the set.
     fn count(&mut self, pod: &Object, is_ready: bool, by: isize) {
         add(&mut self.active, by);
+
         if !self.compared.as_ref().is_some_and(|(labels, _)| Arc::ptr_eq(labels, &pod.labels)) {
             let has_all = self.template.iter().all(|(name, value)| pod.labels.get(name) == Some(value));
             self.compared = Some((Arc::clone(&pod.labels), has_all));
@@ -90,6 +95,7 @@ impl Counts {
         if matches!(self.compared, Some((_, true))) {
             add(&mut self.labelled, by);
         }
+
         if is_ready {
             add(&mut self.ready, by);
             let since = pod.pod().and_then(|facts| facts.ready_since).unwrap_or_default();
@@ -97,13 +103,19 @@ impl Counts {
         }
     }
 
-    /// When the `missing` Pods may be created, if that is after `now`. Nodes may reject each Pod at once.
+    /// Returns when the `missing` Pods may be created, if that is after `now`. The backoff is needed because nodes may
+    /// reject each Pod at once.
     pub(super) fn find_end_of_backoff(&self, missing: usize, now: Timestamp) -> Option<Timestamp> {
-        let (newest, _) = self.failed.last_key_value().filter(|_| missing > 0)?;
+        if missing == 0 {
+            return None;
+        }
+
+        let (newest, _) = self.failed.last_key_value()?;
         // A Pod that has become ready since shows that new ones can run.
         if self.ready_since.last_key_value().is_some_and(|(ready, _)| ready > newest) {
             return None;
         }
+
         let recent = self.failed.iter().rev().take_while(|(created, _)| created.plus_secs(FAILURE_WINDOW_SECS) > now);
         let rounds = recent.map(|(_, count)| count).sum::<usize>() / missing;
         let doublings = rounds.checked_sub(FREE_FAILURES + 1)?.min(DOUBLINGS_MAX);
@@ -118,6 +130,7 @@ impl Counts {
             available = available.saturating_sub(*count);
             plan.requeue(since.plus_secs(wait));
         }
+
         let mut status = json!({ "replicas": self.active });
         let counts =
             [("fullyLabeledReplicas", self.labelled), ("readyReplicas", self.ready), ("availableReplicas", available)];
@@ -126,6 +139,7 @@ impl Counts {
                 field::set(&mut status, &[name], json!(count));
             }
         }
+
         let generation = typed::Metadata(set.json()).generation_json().cloned();
         field::set_or_remove(&mut status, &["observedGeneration"], generation);
         field::keep(&mut status, set.status(), &["conditions"]);
@@ -164,7 +178,7 @@ fn count_at(counts: &mut BTreeMap<Timestamp, usize>, time: Timestamp, by: isize)
     }
 }
 
-/// The number of Pods that a set controls, and that are neither being deleted nor finished.
+/// Returns the number of Pods that a set controls, and that are neither being deleted nor finished.
 pub(in crate::reconcile) fn active_pods(view: &View<'_>, set: &Object) -> usize {
     let exact = |counts: &Counts| (*counts.uid == *set.uid && counts.strays == 0).then_some(counts.active);
     let kept = view.cluster.tallies.read(&set.key, exact).flatten();

@@ -1,6 +1,7 @@
 //! The review of the volumes that a restored control plane has inherited. Its backup may have caught a deletion that was
 //! undone later. So a volume that such a deletion would reach gets the policy `Retain`, which every provisioner obeys.
 
+use quilt_proto::Record;
 use quilt_values::field;
 use quilt_values::stored::StoredObject;
 use quilt_values::volumes::{REVIEWED_IN_EPOCH, awaits_review};
@@ -11,20 +12,18 @@ use crate::plan::{EventType, ObjectReference, Plan};
 use crate::typed::{Loaded, kind};
 use crate::view::{LoadError, View};
 
-/// A claim with more owners than this, counting those of its owners, is taken to be doomed.
+/// A claim with more owners than this, counting the owners of its owners, is assumed to be deleted soon.
 const OWNERS_MAX: usize = 32;
 const RETAINED: &str = "The restored state of the control plane would delete this volume, but the deletion may have been \
     undone since. So the volume now has the policy Retain. To confirm the deletion, set the policy Delete again";
 
-pub(super) fn is_due(view: &View<'_>, volume: &StoredObject) -> Result<bool, LoadError> {
-    if view.settings.epoch == 0 {
-        return Ok(false);
-    }
-
-    let record = view.source.record(&volume.key)?;
-    Ok(record.is_some_and(|record| awaits_review(&volume.value, record.create_revision, view.settings.epoch)))
+/// Whether a volume, which was parsed from `record`, is inherited from a backup and has not been reviewed since the
+/// restore.
+pub(super) fn is_due(view: &View<'_>, volume: &StoredObject, record: &Record) -> bool {
+    view.settings.epoch != 0 && awaits_review(&volume.value, record.create_revision, view.settings.epoch)
 }
 
+/// Marks a volume as reviewed, and gives it the policy `Retain` if the restored state would delete it.
 pub(super) fn review_volume(view: &View<'_>, mut volume: Loaded<kind::PersistentVolume>) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
 
