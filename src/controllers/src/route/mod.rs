@@ -1,4 +1,7 @@
-//! Which keys to reconcile after a change.
+//! Decides which objects are cached, and which controllers have to reconcile which keys after an object has changed.
+//!
+//! [`work_of`] is the entry point. Its helpers each add the work for one reason to a set. `services.rs` and
+//! `storage.rs` have the reasons that concern Services and volumes.
 
 mod services;
 mod storage;
@@ -21,7 +24,7 @@ use crate::reconcile::{aggregation, finished_pods, job, load_balancer, slices, t
 use crate::view::work::Controller;
 pub use crate::view::work::Work;
 
-/// Whether controllers act on a kind. `group` is the one that it is stored in.
+/// Whether controllers act on a kind. `group` is the group that the kind is stored in.
 #[must_use]
 pub fn acts_on(group: &str, resource: &str) -> bool {
     matches!(
@@ -84,14 +87,16 @@ pub fn is_plain(key: &Key, stored: &[u8]) -> bool {
     !is_acted_on(key) && !is_followed(key) && !is_slice && std::str::from_utf8(stored).is_ok_and(lacks_reasons)
 }
 
-/// Records that no controller reads: the control plane's own, and kinds that change often and matter to no controller.
+/// Whether no controller reads a record: the control plane's own records, and kinds that change often and matter to no
+/// controller.
 #[must_use]
 pub fn is_ignored(key: &Key) -> bool {
     let parts = key.parts();
     matches!((parts.group, parts.resource), ("internal.quilt.sh", _) | ("", "events")) || is_node_lease(key)
 }
 
-/// Whether changes of this object cause work even if it is not cached: the roles that an aggregated one may gather.
+/// Whether changes of this object cause work even if it is not cached. That holds for the ClusterRoles, which an
+/// aggregated role may gather.
 #[must_use]
 pub fn is_followed(key: &Key) -> bool {
     let parts = key.parts();
@@ -106,9 +111,10 @@ pub fn work_of(cluster: &Cluster, change: &Change, deleted_uid: Option<&str>, in
         if change.after.is_none() {
             let (group, resource, namespace) = NODE_LEASES;
             let lease = cluster.key(group, resource, namespace, change.key.parts().name);
-            into.extend(lease.map(|key| (Controller::Garbage, key)));
+            queue_key(Controller::Garbage, lease, into);
         }
     }
+
     work_without_pods_of_node(cluster, change, deleted_uid, into);
 }
 
@@ -120,13 +126,15 @@ pub fn work_of_cached(cluster: &Cluster, object: &Arc<Object>, into: &mut BTreeS
 
 fn work_without_pods_of_node(cluster: &Cluster, change: &Change, deleted_uid: Option<&str>, into: &mut BTreeSet<Work>) {
     for object in change.versions().skip(usize::from(affects_the_same(change))) {
-        own_controller(cluster, object, into);
-        owning_controllers(cluster, object, into);
+        queue_own_controller(cluster, object, into);
+        queue_owners(cluster, object, into);
     }
+
     if let Some(after) = &change.after {
         if after.is_finished_pod() && !change.before.as_deref().is_some_and(Object::is_finished_pod) {
-            into.extend(finished_pods::key(cluster).map(|key| (Controller::Termination, key)));
+            queue_key(Controller::Termination, finished_pods::key(cluster), into);
         }
+
         let finalizing = after.deletion.is_some() && !after.finalizers.is_empty();
         if finalizing || (change.before.is_none() && !after.owners.is_empty()) || owners_changed(change) {
             into.insert((Controller::Garbage, change.key.clone()));
@@ -138,6 +146,7 @@ fn work_without_pods_of_node(cluster: &Cluster, change: &Change, deleted_uid: Op
             }
         }
     }
+
     if let Some(uid) = deleted_uid {
         for dependent in cluster.owned_by(uid) {
             into.insert((Controller::Garbage, dependent.key.clone()));
@@ -147,27 +156,38 @@ fn work_without_pods_of_node(cluster: &Cluster, change: &Change, deleted_uid: Op
             }
         }
     }
+
     affected_by_definition(cluster, change, into);
     affected_by_address(cluster, change, into);
     affected_by_role(cluster, change, into);
-    affected_by_rules(cluster, change, into);
+    affected_by_node_rules(cluster, change, into);
     affected_by_limits(cluster, change, into);
-    count_again(cluster, change, into);
+    queue_quota_recounts(cluster, change, into);
     services::work_of(cluster, change, into);
     storage::work_of(cluster, change, into);
     if affects_load_balancers(change) {
         queue_load_balancers(cluster, into);
     }
+
     if change.after.is_none() {
         continue_definition_deletion(cluster, &change.key, into);
         continue_namespace_deletion(cluster, &change.key, into);
         restore_defaults(cluster, &change.key, into);
         wake_stateful_set(cluster, &change.key, into);
     }
+
     wake_waiting_owners(cluster, change, into);
 }
 
-/// Queues what may lack an IPAddress, a changed ServiceCIDR, and those whose deletion may have waited for this change.
+/// Queues a key for a controller. The key is `None` if its name cannot be in a key, or there is nothing to queue.
+fn queue_key(controller: Controller, key: Option<Key>, into: &mut BTreeSet<Work>) {
+    if let Some(key) = key {
+        into.insert((controller, key));
+    }
+}
+
+/// Queues a new Service or a changed IPAddress or ServiceCIDR, and the ServiceCIDRs whose deletion may have waited for
+/// this change.
 fn affected_by_address(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
     let parts = change.key.parts();
     match (parts.group, parts.resource) {
@@ -179,14 +199,15 @@ fn affected_by_address(cluster: &Cluster, change: &Change, into: &mut BTreeSet<W
         }
         _ => return,
     }
+
     into.insert((Controller::Addresses, change.key.clone()));
 }
 
 fn queue_load_balancers(cluster: &Cluster, into: &mut BTreeSet<Work>) {
-    into.extend(load_balancer::key(cluster).map(|key| (Controller::LoadBalancer, key)));
+    queue_key(Controller::LoadBalancer, load_balancer::key(cluster), into);
 }
 
-/// Whether it is a change of a load balancer, of a node that carries them, or of who takes ports of a node.
+/// Whether a change concerns a load balancer, a node that carries load balancers, or a Pod that takes ports of a node.
 fn affects_load_balancers(change: &Change) -> bool {
     let is_affected = |object: &Arc<Object>| match &object.facts {
         Facts::Service(service) => service.balancer.is_some(),
@@ -194,6 +215,7 @@ fn affects_load_balancers(change: &Change) -> bool {
         Facts::Pod(pod) => !pod.host_ports.is_empty(),
         _ => false,
     };
+
     let place = |pod: &Object| pod.pod().map(|facts| (facts.node.clone(), pod.is_active_pod()));
     let stays = || {
         change.before.as_deref().and_then(place).is_some_and(|old| Some(old) == change.after.as_deref().and_then(place))
@@ -210,14 +232,14 @@ fn affects_the_same(change: &Change) -> bool {
         && (old.node.is_empty() || old.node == new.node)
 }
 
-/// Adds the work after a change of kinds that are not cached. The controller of their Service corrects what others write
-/// into Endpoints, or mirrors it. Pods may wait for their service account or their runtime class. A changed CA is repaired.
+/// Adds the work after a change of a kind that is not cached. The Service's controller corrects or mirrors changed
+/// Endpoints. Owners may wait for the service account or the runtime class of their Pods. A changed CA is repaired.
 pub fn work_of_uncached(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>) {
     let parts = key.parts();
     match (parts.group, parts.resource) {
         ("", "endpoints") => {
             let service = cluster.key("", "services", parts.namespace, parts.name);
-            into.extend(service.filter(|key| cluster.get(key).is_some()).map(|key| (Controller::Endpoints, key)));
+            queue_key(Controller::Endpoints, service.filter(|key| cluster.get(key).is_some()), into);
             if (parts.namespace, parts.name) == well_known::API_SERVICE {
                 queue_load_balancers(cluster, into);
             }
@@ -231,7 +253,7 @@ pub fn work_of_uncached(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>)
 }
 
 /// Queues all DaemonSets when a node comes or goes, or may begin or cease to match their rules.
-fn affected_by_rules(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
+fn affected_by_node_rules(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
     let mut nodes = change.versions().filter_map(|object| Some((&object.labels, &object.node()?.taints)));
     let (Some(one), other) = (nodes.next(), nodes.next()) else { return };
     if other != Some(one) {
@@ -240,7 +262,8 @@ fn affected_by_rules(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Wor
     }
 }
 
-/// Queues all who may create now what was refused before, in `namespace` or, when that is empty, in all.
+/// Queues the owners whose refused creations may now be allowed, in `namespace` or, when that is empty, in all
+/// namespaces.
 fn wake_owners(cluster: &Cluster, namespace: &str, into: &mut BTreeSet<Work>) {
     const OWNERS: [(Controller, &str, &str); 8] = [
         (Controller::Workload, "quilt.sh", "workloads"),
@@ -252,13 +275,14 @@ fn wake_owners(cluster: &Cluster, namespace: &str, into: &mut BTreeSet<Work>) {
         (Controller::CronJob, "batch", "cronjobs"),
         (Controller::Job, "batch", "jobs"),
     ];
+
     for (controller, group, resource) in OWNERS {
         let owners = cluster.resource(group, resource, namespace);
         into.extend(owners.map(|owner| (controller, owner.key.clone())));
     }
 }
 
-/// Queues a new or changed quota, and those whom a change of limits concerns.
+/// Queues a new or changed quota, and the owners that a change of limits may allow to create more.
 fn affected_by_limits(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
     let parts = change.key.parts();
     if let ("", "namespaces", Some(before), Some(after)) = (parts.group, parts.resource, &change.before, &change.after)
@@ -267,6 +291,7 @@ fn affected_by_limits(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Wo
         // Pod Security may allow more now.
         wake_owners(cluster, parts.name, into);
     }
+
     let facts = |version: &Option<Arc<Object>>| match version.as_ref().map(|object| &object.facts) {
         Some(Facts::Quota(facts)) => Some(facts.clone()),
         _ => None,
@@ -284,6 +309,7 @@ fn affected_by_limits(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Wo
         }
         _ => false,
     };
+
     if permits_more {
         wake_owners(cluster, parts.namespace, into);
         let read_limits = |version| facts(version).map(|quota| quota.status["hard"].clone());
@@ -296,7 +322,7 @@ fn affected_by_limits(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Wo
 /// Queues the controllers of a namespace's Endpoints, defaults and ephemeral claims. That is too much work for each
 /// change of a quota's usage, so only new limits cause it.
 fn wake_other_creators(cluster: &Cluster, namespace: &str, into: &mut BTreeSet<Work>) {
-    into.extend(cluster.key("", "namespaces", "", namespace).map(|key| (Controller::NamespaceDefaults, key)));
+    queue_key(Controller::NamespaceDefaults, cluster.key("", "namespaces", "", namespace), into);
     into.extend(
         cluster.resource("", "services", namespace).map(|service| (Controller::Endpoints, service.key.clone())),
     );
@@ -308,10 +334,12 @@ fn wake_other_creators(cluster: &Cluster, namespace: &str, into: &mut BTreeSet<W
     }
 }
 
-/// Queues the quotas of which a deleted object, a Pod that has ended or was resized, or a changed Service may use less.
-fn count_again(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
+/// Queues the quotas whose usage may have fallen: after a deletion, the end or resize of a Pod, or the change of a
+/// Service.
+fn queue_quota_recounts(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
     let has_ended = |object: &Object| object.pod().is_some_and(|pod| pod.phase >= Phase::Succeeded);
     let parts = change.key.parts();
+
     let uses_less = match (&change.before, &change.after) {
         (_, None) => true,
         (Some(before), Some(after)) => {
@@ -322,9 +350,11 @@ fn count_again(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
         }
         (None, Some(_)) => false,
     };
+
     if !uses_less || parts.namespace.is_empty() {
         return;
     }
+
     for quota in cluster.resource("", "resourcequotas", parts.namespace) {
         if let Facts::Quota(facts) = &quota.facts
             && quota::users(&facts.spec).contains(&(parts.group.to_owned(), parts.resource.to_owned()))
@@ -334,11 +364,12 @@ fn count_again(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
     }
 }
 
-/// Queues the aggregated roles that gather the rules of a changed one, and a changed aggregated role itself.
+/// Queues the aggregated roles that gather the rules of a changed role, and a changed aggregated role itself.
 fn affected_by_role(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
     if !is_followed(&change.key) {
         return;
     }
+
     for role in cluster.resource(RBAC_GROUP, CLUSTER_ROLES, "") {
         let Facts::Gathers(selectors) = &role.facts else { continue };
         let gathers = |labels: &Labels| selectors.iter().any(|selector| selector.matches_labels(labels));
@@ -355,18 +386,21 @@ fn affected_by_role(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work
 fn affected_by_definition(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
     for definition in change.versions().filter_map(|object| object.definition()) {
         let group = cluster.key(definition::GROUP, definition::RESOURCE, "", &definition.group);
-        into.extend(group.map(|group| (Controller::Definition, group)));
+        queue_key(Controller::Definition, group, into);
         let names = definition.versions.iter().map(|version| format!("{}.{}", version.name, definition.group));
         let keys = names.filter_map(|name| cluster.key(API_SERVICES.0, API_SERVICES.1, "", &name));
         into.extend(keys.map(|key| (Controller::Definition, key)));
     }
+
     if is_api_service(&change.key) {
         into.insert((Controller::Definition, change.key.clone()));
     }
+
     let Some(after) = &change.after else { return };
     if after.deletion.is_some() && after.definition().is_some() {
         into.insert((Controller::CustomObjects, after.key.clone()));
     }
+
     if let (Some(before), Some(after)) =
         (change.before.as_ref().and_then(|before| before.definition()), after.definition())
         && !before.serves_the_same(after)
@@ -396,7 +430,7 @@ fn owners_changed(change: &Change) -> bool {
     }
 }
 
-/// An owner that waits for its dependents is reconciled when one was deleted or has changed its reference.
+/// Queues an owner that waits for its dependents, when a dependent was deleted or has changed its reference.
 fn wake_waiting_owners(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
     let Some(before) = &change.before else { return };
     let after = change.after.as_ref().map_or(&[][..], |after| &after.owners);
@@ -409,7 +443,8 @@ fn wake_waiting_owners(cluster: &Cluster, change: &Change, into: &mut BTreeSet<W
     }
 }
 
-fn own_controller(cluster: &Cluster, object: &Object, into: &mut BTreeSet<Work>) {
+/// Queues an object for the controller of its own kind.
+fn queue_own_controller(cluster: &Cluster, object: &Object, into: &mut BTreeSet<Work>) {
     let parts = object.key.parts();
     let controller = match (parts.group, parts.resource) {
         ("quilt.sh", "workloads") => Controller::Workload,
@@ -437,14 +472,16 @@ fn own_controller(cluster: &Cluster, object: &Object, into: &mut BTreeSet<Work>)
         }
         _ => return,
     };
+
     into.insert((controller, object.key.clone()));
 }
 
-/// The state of a node affects the Pods on it, their owners, and the Services that send them traffic.
+/// Queues the work for the Pods on a node, because its state affects them, their owners, and the Services that send
+/// them traffic.
 fn affected_by_node(cluster: &Cluster, node: &str, into: &mut BTreeSet<Work>) {
     for pod in cluster.on_node(node) {
         affected_by_pod(cluster, pod, into);
-        owning_controllers(cluster, pod, into);
+        queue_owners(cluster, pod, into);
     }
 }
 
@@ -454,16 +491,19 @@ fn affected_by_pod(cluster: &Cluster, pod: &Object, into: &mut BTreeSet<Work>) {
     if pod.deletion.is_some() || node_removed || job::is_abandoned(cluster, pod) {
         into.insert((Controller::Termination, pod.key.clone()));
     }
+
     if let Some(facts) = facts
         && let Some(node) = cluster.node(&facts.node)
         && node.node().is_some_and(|node| node.draining || taint::evicts(node))
     {
         into.insert((Controller::Node, node.key.clone()));
     }
+
     for claim in facts.into_iter().flat_map(|facts| facts.claims.iter()) {
         let claim = cluster.key("", "persistentvolumeclaims", pod.namespace(), claim);
-        into.extend(claim.map(|claim| (Controller::Claim, claim)));
+        queue_key(Controller::Claim, claim, into);
     }
+
     for service in cluster.resource("", "services", pod.namespace()) {
         if let Some(facts) = service.service()
             && facts.selector.as_ref().is_some_and(|selector| selector.matches_labels(&pod.labels))
@@ -474,6 +514,7 @@ fn affected_by_pod(cluster: &Cluster, pod: &Object, into: &mut BTreeSet<Work>) {
             }
         }
     }
+
     if pod.may_be_disrupted && pod.is_active_pod() {
         into.insert((Controller::Budget, pod.key.clone()));
     }
@@ -484,8 +525,9 @@ fn affected_by_pod(cluster: &Cluster, pod: &Object, into: &mut BTreeSet<Work>) {
             into.insert((Controller::Budget, budget.key.clone()));
         }
     }
+
     if pod.controller().is_none() {
-        // It may be adopted.
+        // A Pod without a controller may be adopted.
         let adopting = [
             (Controller::ReplicaSet, "apps", "replicasets"),
             (Controller::ReplicaSet, "", "replicationcontrollers"),
@@ -505,8 +547,8 @@ fn affected_by_pod(cluster: &Cluster, pod: &Object, into: &mut BTreeSet<Work>) {
     }
 }
 
-/// The controllers of the object's owner, and of the owner's owner for Pods of a Deployment's `ReplicaSet`.
-fn owning_controllers(cluster: &Cluster, object: &Object, into: &mut BTreeSet<Work>) {
+/// Queues the object's owner, and also the Deployment for a Pod of a `ReplicaSet`.
+fn queue_owners(cluster: &Cluster, object: &Object, into: &mut BTreeSet<Work>) {
     let Some(owner) = object.controller() else {
         let parts = object.key.parts();
         if (parts.group, parts.resource) == ("apps", "replicasets") {
@@ -517,6 +559,7 @@ fn owning_controllers(cluster: &Cluster, object: &Object, into: &mut BTreeSet<Wo
         }
         return;
     };
+
     let (controller, group, resource) = match (split_api_version(&owner.api_version).0, owner.kind.as_str()) {
         ("quilt.sh", "Workload") => (Controller::Workload, "quilt.sh", "workloads"),
         ("apps", "Deployment") => (Controller::Deployment, "apps", "deployments"),
@@ -531,30 +574,35 @@ fn owning_controllers(cluster: &Cluster, object: &Object, into: &mut BTreeSet<Wo
         ("", "PersistentVolume") => (Controller::Volume, "", "persistentvolumes"),
         _ => return,
     };
+
     let namespace = if controller == Controller::Volume { "" } else { object.namespace() };
     let Some(key) = cluster.key(group, resource, namespace, &owner.name) else { return };
-    // Only from a Pod, since sets can name each other as their controller.
+
+    // The owner's owner is followed only from a Pod, since sets can name each other as their controller.
     if controller == Controller::ReplicaSet
         && object.pod().is_some()
         && let Some(set) = cluster.get(&key)
     {
-        owning_controllers(cluster, set, into);
+        queue_owners(cluster, set, into);
     }
+
     into.insert((controller, key));
 }
 
-/// A StatefulSet may wait for the name of a Pod or of a claim that was deleted.
+/// Queues the StatefulSets that may wait for the name of a deleted Pod or claim.
 fn wake_stateful_set(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>) {
     let parts = key.parts();
     if !matches!((parts.group, parts.resource), ("", "pods" | "persistentvolumeclaims")) {
         return;
     }
+
     let Some((owner, _)) = parts.name.rsplit_once('-') else { return };
     let sets = cluster.resource("apps", "statefulsets", parts.namespace);
     into.extend(sets.filter(|set| owner.ends_with(set.name())).map(|set| (Controller::StatefulSet, set.key.clone())));
 }
 
-/// Restores what every namespace has by default. Any deleted Service may have held the address of Service
+/// Queues the namespace in which a default object has to be restored. Any deleted Service may have held the address of
+/// Service
 /// `default/kubernetes`.
 fn restore_defaults(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>) {
     let parts = key.parts();
@@ -568,6 +616,7 @@ fn restore_defaults(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>) {
         }
         _ => return,
     };
+
     let namespace = cluster.key("", "namespaces", "", namespace);
     if let Some(key) = namespace.filter(|key| cluster.get(key).is_some_and(|namespace| namespace.deletion.is_none())) {
         into.insert((Controller::NamespaceDefaults, key));
@@ -601,6 +650,7 @@ mod tests {
         let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "x", "uid": "u", "controller": true});
         let stored = json!({"metadata": {"uid": "u", "ownerReferences": [owner]}}).to_string();
         let change = cluster.put(Object::read(&key, Revision::new(1), stored.as_bytes()).expect("an object"));
+
         work_of(&cluster, &change, None, &mut work);
         assert_eq!(work, [(Controller::ReplicaSet, key.clone()), (Controller::Garbage, key)].into());
     }
@@ -615,9 +665,11 @@ mod tests {
             let cached = is_cached(&Object::read(&key, Revision::new(1), stored.as_bytes()).expect("an object"));
             assert!(!(expected && cached), "{key:?} {stored}");
         };
+
         let managed = json!([{"fieldsV1": {"f:metadata": {"f:finalizers": {}, "f:ownerReferences": {}}}}]);
         check("", "configmaps", &json!({"metadata": {"uid": "u", "managedFields": managed}}), true);
         check("", "configmaps", &json!({"data": {"finalizers": "a"}, "metadata": {}}), false);
+
         let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "u"});
         for metadata in [
             json!({"finalizers": ["a/b"]}),
@@ -626,6 +678,7 @@ mod tests {
         ] {
             check("example.com", "things", &json!({"metadata": metadata}), false);
         }
+
         check("", "pods", &json!({"metadata": {}}), false);
         check(RBAC_GROUP, CLUSTER_ROLES, &json!({"metadata": {}}), false);
     }

@@ -1,4 +1,4 @@
-//! Which Services to reconcile after a change of something else than their Pods.
+//! Decides which Services to reconcile after a change of a slice or of a node.
 
 use std::collections::BTreeSet;
 

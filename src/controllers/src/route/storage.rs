@@ -1,11 +1,11 @@
-//! Which keys to reconcile after a change that concerns storage.
+//! Decides which claims, volumes and attachments to reconcile after a change.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quilt_proto::Key;
 
-use super::Work;
+use super::{Work, queue_key};
 use crate::cache::object::{Facts, Object};
 use crate::cache::{Change, Cluster};
 use crate::reconcile::attachment::MANAGED;
@@ -16,17 +16,22 @@ pub(super) fn work_of(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Wo
     for object in change.versions() {
         match &object.facts {
             Facts::Pod(pod) if !pod.claims.is_empty() => {
-                into.extend((pod.ephemeral_claims > 0).then(|| (Controller::Ephemeral, object.key.clone())));
+                if pod.ephemeral_claims > 0 {
+                    into.insert((Controller::Ephemeral, object.key.clone()));
+                }
                 queue_attachments(cluster.node(&pod.node).into_iter(), into);
             }
             Facts::Node(_) if object.annotation(MANAGED).is_some() => {
                 into.insert((Controller::Attachment, object.key.clone()));
             }
             Facts::Volume(volume) => {
-                into.extend(volume.claim.clone().map(|claim| (Controller::Claim, claim)));
+                queue_key(Controller::Claim, volume.claim.clone(), into);
                 if volume.claim_uid.is_empty() {
                     wake_claims(cluster, object.name(), into);
-                } else if let (Some(claim), Some(_), true) = (&volume.claim, &change.before, volume.csi.is_some()) {
+                } else if change.before.is_some()
+                    && volume.csi.is_some()
+                    && let Some(claim) = &volume.claim
+                {
                     attach_claim(cluster, claim, into);
                 }
                 release_attributes_classes(cluster, into);
@@ -34,22 +39,24 @@ pub(super) fn work_of(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Wo
             Facts::Claim { .. } => release_attributes_classes(cluster, into),
             Facts::Attachment(attachment) => {
                 let node = cluster.key("", "nodes", "", &attachment.node);
-                into.extend(node.map(|node| (Controller::Attachment, node)));
-                let volume = cluster.key("", "persistentvolumes", "", &attachment.volume).filter(|_| is_gone);
-                if let Some(Facts::Volume(volume)) = volume.and_then(|key| cluster.get(&key)).map(|found| &found.facts)
+                queue_key(Controller::Attachment, node, into);
+                if is_gone
+                    && let Some(volume_key) = cluster.key("", "persistentvolumes", "", &attachment.volume)
+                    && let Some(Facts::Volume(volume)) = cluster.get(&volume_key).map(|found| &found.facts)
                     && let Some(claim) = &volume.claim
                 {
-                    // Another node may wait for it.
+                    // Another node may wait for the volume.
                     attach_claim(cluster, claim, into);
                 }
             }
             _ => {}
         }
     }
+
     let parts = change.key.parts();
     match (parts.group, parts.resource) {
         ("", "persistentvolumeclaims") => affected_by_claim(cluster, change, into),
-        // It may have had their directories.
+        // The deleted node may have had the directories of volumes.
         ("", "nodes") if is_gone => {
             let volumes = cluster.resource("", "persistentvolumes", "");
             into.extend(volumes.map(|volume| (Controller::Volume, volume.key.clone())));
@@ -60,7 +67,7 @@ pub(super) fn work_of(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Wo
     }
 }
 
-/// Of these nodes, queues those whose volumes are attached here.
+/// Queues those of the nodes whose kubelets leave attaching to the controller.
 pub(super) fn queue_attachments<'a>(nodes: impl Iterator<Item = &'a Arc<Object>>, into: &mut BTreeSet<Work>) {
     let managed = nodes.filter(|node| node.annotation(MANAGED).is_some());
     into.extend(managed.map(|node| (Controller::Attachment, node.key.clone())));
@@ -73,7 +80,7 @@ fn attach_claim(cluster: &Cluster, claim: &Key, into: &mut BTreeSet<Work>) {
     queue_attachments(users.filter_map(|pod| cluster.node(&pod.pod()?.node)), into);
 }
 
-/// Queues the claims that may get a new volume: those that wait for any, and those that wait for this one.
+/// Queues the claims that may get a new volume: those that wait for any volume, and those that wait for this one.
 fn wake_claims(cluster: &Cluster, volume: &str, into: &mut BTreeSet<Work>) {
     for claim in cluster.resource("", "persistentvolumeclaims", "") {
         if matches!(&claim.facts, Facts::Claim { volume: wanted, .. } if wanted.is_empty() || **wanted == *volume) {
@@ -82,28 +89,33 @@ fn wake_claims(cluster: &Cluster, volume: &str, into: &mut BTreeSet<Work>) {
     }
 }
 
-/// Queues those who wait until a claim is bound or gone.
+/// Queues the volumes, nodes and Pods that wait until a claim is bound or gone.
 fn affected_by_claim(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
     let Some(before) = &change.before else {
         // A restored claim is bound from the start, to a volume that may have been released.
         if let Some(Facts::Claim { volume, is_bound: true }) = change.after.as_ref().map(|after| &after.facts) {
-            into.extend(cluster.key("", "persistentvolumes", "", volume).map(|volume| (Controller::Volume, volume)));
+            queue_key(Controller::Volume, cluster.key("", "persistentvolumes", "", volume), into);
         }
         return;
     };
+
     let Facts::Claim { volume, is_bound: was_bound } = &before.facts else { return };
     match change.after.as_ref().map(|after| &after.facts) {
         None => {
-            into.extend(cluster.key("", "persistentvolumes", "", volume).map(|volume| (Controller::Volume, volume)));
+            queue_key(Controller::Volume, cluster.key("", "persistentvolumes", "", volume), into);
             let owner = before.controller().filter(|owner| owner.kind == "Pod");
             let pod = owner.and_then(|owner| cluster.key("", "pods", before.namespace(), &owner.name));
-            into.extend(pod.map(|pod| (Controller::Ephemeral, pod)));
+            queue_key(Controller::Ephemeral, pod, into);
         }
         Some(Facts::Claim { is_bound: true, .. }) if !was_bound => attach_claim(cluster, &change.key, into),
         Some(_) => return,
     }
+
     if !was_bound {
-        let is_reserved = |volume: &&Arc<Object>| matches!(&volume.facts, Facts::Volume(facts) if facts.claim.as_ref() == Some(&change.key));
+        let is_reserved = |volume: &&Arc<Object>| match &volume.facts {
+            Facts::Volume(facts) => facts.claim.as_ref() == Some(&change.key),
+            _ => false,
+        };
         let reserved = cluster.resource("", "persistentvolumes", "").filter(is_reserved);
         into.extend(reserved.map(|volume| (Controller::Volume, volume.key.clone())));
     }

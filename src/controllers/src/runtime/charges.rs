@@ -1,5 +1,5 @@
-//! [`Charges`]: when quotas are charged. Plans that charge the same quota wait for each other, since only one of them could
-//! succeed.
+//! [`Charges`]: serializes the plans that charge the same ResourceQuota. Only one of them could succeed, so the others
+//! wait for it.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use tokio::time::Instant;
 use crate::plan::{Plan, Write};
 use crate::view::work::Work;
 
-/// After this time a plan is made again that had to wait for another one.
+/// A plan that had to wait for another one is made again after this time.
 const PAUSE: Duration = Duration::from_millis(5);
 
 #[derive(Debug, Default)]
 pub(super) struct Charges {
-    /// Who writes a quota, and at which revision it did.
+    /// For each quota, the work that writes it, and the revision of that write once it is applied.
     writes: HashMap<Key, (Work, Option<Revision>)>,
 }
 
@@ -32,22 +32,27 @@ impl Charges {
         if quotas.is_empty() {
             return None;
         }
+
         self.writes.retain(|_, (_, written)| written.is_none_or(|written| written > reached));
         if quotas.iter().any(|key| self.writes.contains_key(*key)) {
             return Some(Instant::now() + PAUSE);
         }
+
         self.writes.extend(quotas.into_iter().map(|key| (key.clone(), (work.clone(), None))));
         None
     }
 
-    /// To be called with the result of every plan.
+    /// Notes the result of a plan. The runner calls this for every plan.
     pub(super) fn end(&mut self, work: &Work, result: &Result<Decision, ProposeError>) {
         if self.writes.is_empty() {
             return;
         }
+
         if let Ok(Decision::Applied { last, .. }) = result {
             let own = self.writes.values_mut().filter(|(writer, written)| writer == work && written.is_none());
-            own.for_each(|(_, written)| *written = Some(*last));
+            for (_, written) in own {
+                *written = Some(*last);
+            }
         } else {
             self.writes.retain(|_, (writer, written)| writer != work || written.is_some());
         }
@@ -77,15 +82,19 @@ mod tests {
             plan.update(StoredObject::new(key("resourcequotas", quota), json!({})));
             plan
         };
+
         let mut charges = Charges::default();
         let at = Revision::new;
+
         assert!(charges.begin(&work("a"), &plan("q"), at(5)).is_none());
         assert!(charges.begin(&work("b"), &plan("q"), at(5)).is_some());
         assert!(charges.begin(&work("b"), &plan("other"), at(5)).is_none());
+
         let applied = Ok(Decision::Applied { first: at(7), last: at(8), ranges: Vec::new() });
         charges.end(&work("a"), &applied);
         assert!(charges.begin(&work("c"), &plan("q"), at(7)).is_some());
         assert!(charges.begin(&work("c"), &plan("q"), at(8)).is_none());
+
         charges.end(&work("c"), &Err(ProposeError::NotApplied));
         assert!(charges.begin(&work("a"), &plan("q"), at(8)).is_none());
     }

@@ -1,4 +1,5 @@
-//! [`Index`]: what the controllers know of one cluster. Every replica keeps it current, and the leader runs on it.
+//! [`Index`]: the controllers' cache of one cluster. Every replica keeps it current, and the leader runs the
+//! controllers on it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use crate::route::{is_cached, is_followed, is_ignored, is_plain, work_of, work_o
 use crate::runtime::runner::{Memory, Runner, Shared};
 use crate::view::work::{Controller, Work};
 
-/// A new leader begins with the changes of this last time, and with about this many of them.
+/// A new leader first handles the changes that are no older than this, and about `RECENT_MAX` of them at most.
 pub(super) const RECENT: Duration = Duration::from_secs(3);
 const RECENT_MAX: usize = 256;
 
@@ -29,20 +30,20 @@ pub(super) struct Index {
     pub(super) cache: Cache,
     /// The last changes that were followed without acting on them.
     pub(super) recent: VecDeque<(Instant, Noted)>,
-    /// `None` on a follower.
+    /// The memory of the present leadership; `None` on a follower.
     pub(super) memory: Option<Box<Memory>>,
 }
 
-/// The cached objects, and how records get there.
+/// The cached objects, with the methods that apply records and watch events to them.
 pub(super) struct Cache {
     pub(super) cluster: Cluster,
 }
 
-/// What an event has changed in the cache.
+/// The change that a watch event has made in the cache.
 pub(super) struct Noted {
     key: Key,
     revision: Revision,
-    /// `None` for an object that is neither cached nor followed.
+    /// The change; `None` for an object that is neither cached nor followed.
     pub(super) change: Option<Change>,
     deleted_uid: Option<Text>,
 }
@@ -60,8 +61,8 @@ impl ClusterRunner for Index {
         Ok(vec![KeyPrefix::cluster(cluster)?])
     }
 
-    /// The addresses of the API are written into all clusters when a replica is lost, and make no work in one without nodes.
-    /// Leases are renewed all the time.
+    /// Whether a change wakes an idle cluster. The addresses of the API do not: they are written into all clusters when
+    /// a replica is lost, and make no work in a cluster without nodes. Nor do Leases, which are renewed all the time.
     fn is_woken_by(key: &Key) -> bool {
         !is_ignored(key) && !is_address_of_api(key) && key.parts().group != "coordination.k8s.io"
     }
@@ -70,7 +71,12 @@ impl ClusterRunner for Index {
         if is_node_lease(key) {
             self.cache.observe_lease(key, record, &self.shared);
         }
-        if !is_ignored(key) && self.cache.put(key, record, &self.shared).is_some_and(|change| change.after.is_some()) {
+        if is_ignored(key) {
+            return;
+        }
+
+        let change = self.cache.put(key, record, &self.shared);
+        if change.is_some_and(|change| change.after.is_some()) {
             self.inbox.cache_size.replace(None, Some(record));
         }
     }
@@ -79,7 +85,7 @@ impl ClusterRunner for Index {
         let now = Instant::now();
         for event in &batch.events {
             let Some(noted) = self.cache.take(event, &self.shared, &mut self.inbox.cache_size) else { continue };
-            // No resync finds what a deletion leaves to do.
+            // A deletion is kept beyond `RECENT_MAX`, because no resync finds the work that it leaves.
             while self.recent.front().is_some_and(|(at, oldest)| {
                 *at + RECENT < now || (self.recent.len() >= RECENT_MAX && oldest.deleted_uid.is_none())
             }) {
@@ -87,6 +93,7 @@ impl ClusterRunner for Index {
             }
             self.recent.push_back((now, noted));
         }
+
         if self.recent.back().is_some_and(|(at, _)| *at + RECENT < now) {
             self.recent = VecDeque::new();
         }
@@ -118,11 +125,15 @@ impl ClusterRunner for Index {
     }
 }
 
-/// Whether it is the Endpoints of the API or one of their slices, whose names may end in a port.
+/// Whether `key` names the Endpoints of the API or one of their slices, whose names may end in a port.
 fn is_address_of_api(key: &Key) -> bool {
     let parts = key.parts();
     let (namespace, name) = well_known::API_SERVICE;
-    let Some(rest) = parts.name.strip_prefix(name).filter(|_| parts.namespace == namespace) else { return false };
+    if parts.namespace != namespace {
+        return false;
+    }
+
+    let Some(rest) = parts.name.strip_prefix(name) else { return false };
     let is_port = || rest.trim_start_matches("-v6").strip_prefix('-').is_some_and(|port| port.parse::<u16>().is_ok());
     match (parts.group, parts.resource) {
         ("", "endpoints") => rest.is_empty(),
@@ -138,23 +149,27 @@ fn read(key: &Key, record: &Record) -> Option<Object> {
 }
 
 impl Cache {
+    /// Whether the cluster has objects that may need a reconcile merely because time passes.
     pub(super) fn has_timed_objects(&self) -> bool {
         let kinds = [("", "nodes"), ("", "pods"), ("batch", "cronjobs"), ("autoscaling", "horizontalpodautoscalers")];
         kinds.into_iter().any(|(group, resource)| self.cluster.resource(group, resource, "").next().is_some())
     }
 
+    /// Caches a record, or removes its key if the object is not to be cached. Returns the change, if controllers care.
     fn put(&mut self, key: &Key, record: &Record, shared: &Shared) -> Option<Change> {
         if is_plain(key, &record.value) {
             let change = self.cluster.remove(key);
             return change.before.is_some().then_some(change);
         }
+
         let object = read(key, record)?;
         if is_cached(&object) {
             let change = self.cluster.put(object);
-            // Before any controller sees a node: one that has just reported is reachable.
+            // This comes before any controller sees the node, because a node that has just reported is reachable.
             shared.heartbeats.observe(self.cluster.id(), &change, || shared.replica.cluster_time_ms());
             return Some(change);
         }
+
         let change = self.cluster.remove(key);
         (change.before.is_some() || is_followed(key)).then_some(change)
     }
@@ -168,12 +183,14 @@ impl Cache {
             self.take_heartbeat(parts.name, shared);
             self.observe_lease(key, record, shared);
         } else if is_lease && self.cluster.node(parts.name).is_none() {
-            // The kubelet may have renewed it after its Node was deleted.
+            // The kubelet may have renewed the Lease after its Node was deleted.
             shared.heartbeats.forget(self.cluster.id(), parts.name);
         }
+
         if is_ignored(key) {
             return None;
         }
+
         let (change, deleted_uid) = if let Some(record) = &event.record {
             (self.put(key, record, shared), None)
         } else {
@@ -184,33 +201,38 @@ impl Cache {
             let cached = change.before.as_ref().map(|before| before.uid.clone());
             (Some(change), cached.or_else(|| Some(read(key, event.previous.as_ref()?)?.uid.clone())))
         };
+
         if let Some(Change { before, after, .. }) = &change {
-            let before = event.previous.as_deref().filter(|_| before.is_some());
-            size.replace(before, event.record.as_deref().filter(|_| after.is_some()));
+            let removed = if before.is_some() { event.previous.as_deref() } else { None };
+            let added = if after.is_some() { event.record.as_deref() } else { None };
+            size.replace(removed, added);
         }
         Some(Noted { key: key.clone(), revision: event.revision, change, deleted_uid })
     }
 
-    fn observe_lease(&self, key: &Key, record: &Record, Shared { replica, heartbeats, .. }: &Shared) {
+    fn observe_lease(&self, key: &Key, record: &Record, shared: &Shared) {
+        let Shared { replica, heartbeats, .. } = shared;
         heartbeats.observe_lease(self.cluster.id(), key.parts().name, record.mod_revision, replica.cluster_time_ms());
     }
 
-    /// A kubelet renews its lease as its heartbeat.
-    fn take_heartbeat(&self, node: &str, Shared { replica, heartbeats, .. }: &Shared) {
+    /// Records the renewal of a kubelet's Lease as its heartbeat.
+    fn take_heartbeat(&self, node: &str, shared: &Shared) {
+        let Shared { replica, heartbeats, .. } = shared;
         let taken = heartbeats.beat(self.cluster.id(), node, replica.cluster_time_ms(), replica.wall_ms());
         if let Err(error @ HeartbeatError::Full) = taken {
             tracing::warn!(%error, node, "heartbeat ignored");
         }
     }
 
-    /// As [`Cache::find_work`], for an event that another leader may have acted on. Endpoints go with their Service, but not
-    /// those that were created after its deletion.
+    /// Finds work like [`Cache::find_work`], for an event that another leader may have acted on. Endpoints are deleted
+    /// with their Service, but not Endpoints that were created after its deletion.
     pub(super) fn find_remaining_work(&self, noted: &Noted, replica: &Replica) -> BTreeSet<Work> {
         let has_older_endpoints = |service: &Key| {
             let key = self.cluster.key("", "endpoints", service.parts().namespace, service.parts().name);
             let endpoints = key.and_then(|key| replica.own_view().get(&key).ok().flatten());
             endpoints.is_some_and(|record| record.create_revision < noted.revision.get())
         };
+
         let mut work = self.find_work(noted);
         work.retain(|(controller, key)| {
             let is_gone = *controller == Controller::Endpoints && self.cluster.get(key).is_none();
@@ -219,7 +241,7 @@ impl Cache {
         work
     }
 
-    /// The work that an event makes.
+    /// Returns the work that an event causes.
     pub(super) fn find_work(&self, noted: &Noted) -> BTreeSet<Work> {
         let mut work = BTreeSet::new();
         work_of_uncached(&self.cluster, &noted.key, &mut work);
@@ -255,7 +277,7 @@ mod tests {
         (replica, created)
     }
 
-    /// The deletion or the creation of their Service.
+    /// Returns the deletion or the creation of the Service of those Endpoints.
     fn note_service(is_deleted: bool, revision: u64) -> Noted {
         let key = make_key("services");
         let version = Object::read(&key, Revision::new(1), br#"{"metadata":{"uid":"u"}}"#).ok().map(Arc::new);
@@ -274,23 +296,27 @@ mod tests {
             let work = Cache { cluster: Cluster::new("default") }.find_remaining_work(&noted, &replica);
             work.contains(&(Controller::Endpoints, noted.key))
         };
+
         assert!(deletes(true, created + 1));
         assert!(!deletes(true, created - 1));
         assert!(!deletes(false, created + 1));
         replica.shutdown().await;
     }
 
-    /// No resync finds this work. A new leader does it whether it queues the deletion at once or in a later turn.
+    /// A new leader finishes a recent deletion, whether it queues it at once or in a later turn. No resync finds this
+    /// work.
     #[tokio::test]
     async fn a_new_leader_finishes_recent_deletions() {
         for age in [Duration::ZERO, UNSEEN] {
             let (replica, created) = start_with_endpoints().await;
+
             let controllers = Controllers::new(replica.clone(), ClusterMemory::unlimited());
             let shared = controllers.share();
             let new = move |cluster: &str, inbox| Index {
                 recent: [(Instant::now() - age, note_service(true, created + 1))].into(),
                 ..Index::new(Arc::clone(&shared), cluster, inbox)
             };
+
             let leader = replica.leadership().borrow().held().expect("a leader");
             let mut watch = replica.watch(KeyPrefix::exact(&make_key("endpoints")), Revision::new(created));
             let deleted =
@@ -300,6 +326,7 @@ mod tests {
                 () = controllers.runners.keep_running(&replica, new, |_| {}) => false,
                 waited = tokio::time::timeout(DEADLINE, deleted) => waited.is_ok(),
             };
+
             assert!(is_deleted, "after {age:?}");
             replica.shutdown().await;
         }

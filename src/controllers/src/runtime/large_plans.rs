@@ -39,7 +39,7 @@ impl LargePlans {
         self.planned_at.get(work).is_some_and(|planned_at| owner().is_some_and(|changed_at| changed_at <= *planned_at))
     }
 
-    /// Returns the work whose turn has come. To be followed by [`LargePlans::end_turn`].
+    /// Returns the work whose turn has come. The caller then calls [`LargePlans::end_turn`].
     pub(super) fn begin_turn(&mut self, now: Instant) -> Option<Work> {
         if self.next_due(now)? > now {
             return None;

@@ -24,7 +24,7 @@ const COUNTERS: [(Counter, &str, &str); 4] = [
     (Counter::Failed, "quiltd_controller_errors", "Reconciles and transactions that failed for another reason"),
 ];
 
-/// Those of client-go's work queues from a microsecond on.
+/// The buckets of client-go's work queues, from a microsecond on.
 const BUCKETS: [f64; 8] = [1e-6, 1e-5, 1e-4, 1e-3, 0.01, 0.1, 1.0, 10.0];
 
 type ByName<M> = Family<[(&'static str, &'static str); 1], M>;
@@ -56,7 +56,7 @@ fn series_of<M: Clone>(family: &ByName<M>, controller: Controller) -> M {
     family.get_or_create_owned(&[("name", controller.name())])
 }
 
-/// Counts in the depth of a queue until it is dropped.
+/// A guard that counts one entry in the depth of a queue until it is dropped.
 #[derive(Debug)]
 pub(super) struct Queued {
     depth: Gauge,
@@ -95,6 +95,7 @@ impl QueueMetrics {
             series_of(&self.adds, controller);
             series_of(&self.retries, controller);
         }
+
         registry.register("workqueue_depth", "Objects that wait to be reconciled", self.depth.clone());
         registry.register("workqueue_adds", "Objects queued", self.adds.clone());
         registry.register("workqueue_retries", "Objects queued again after a failure", self.retries.clone());
@@ -138,6 +139,7 @@ impl Metrics {
             }
             registry.register(name, help, self.families[counter as usize].clone());
         }
+
         let help = "Events dropped because too many were waiting to be written";
         registry.register("quiltd_controller_dropped_events", help, self.events_dropped.clone());
     }

@@ -1,7 +1,14 @@
-//! Where controllers run: every replica keeps an index of each cluster that is not idle, and the leader acts on it.
+//! Runs the controllers: every replica keeps an index of each cluster that is not idle, and the leader acts on it.
 //!
 //! All writes go through `propose_local`, which fails once the leadership has ended: a runner that has not noticed the
 //! end yet can do no harm.
+//!
+//! - `index.rs` keeps the cache of one cluster current, on every replica.
+//! - `runner.rs` is the leader's loop for one cluster: watch, reconcile, write.
+//! - `queue.rs` decides which key is reconciled next, and `resync.rs` queues all keys for a new leader.
+//! - `charges.rs`, `large_plans.rs`, `refusals.rs` and `retries.rs` each delay plans for one reason: a shared quota,
+//!   large objects, a refusal of the whole plan, or refusals by webhooks.
+//! - `metrics.rs` has the Prometheus metrics, and `simulation/` tests all controllers under faults.
 
 mod charges;
 mod index;
@@ -68,12 +75,12 @@ pub struct Controllers {
     root_ca: RootCa,
     finished_pods_share: FinishedPodsShare,
     history_window: Option<Duration>,
-    /// They also receive the Events that nodes report.
+    /// The runners of the clusters. They also receive the Events that nodes report.
     runners: Arc<ClusterRunners<Box<PendingEvent>>>,
 }
 
 impl Controllers {
-    /// The controllers of `replica`; registers the services for [`HeartbeatsRequest`], [`UsageRequest`] and
+    /// Creates the controllers of `replica`, and registers the services for [`HeartbeatsRequest`], [`UsageRequest`] and
     /// [`EventsRequest`].
     #[must_use]
     pub fn new(replica: Replica, memory: Arc<ClusterMemory>) -> Self {
@@ -89,28 +96,34 @@ impl Controllers {
             history_window: None,
             runners: Arc::new(ClusterRunners::new("controllers", WAITING_MAX, memory)),
         };
+
         let heartbeats = Arc::clone(&controllers.heartbeats);
         let clock = controllers.replica.clone();
         controllers.replica.serve_requests(move |request: HeartbeatsRequest| {
             let reply = heartbeats.answer(&request, clock.cluster_time_ms(), clock.wall_ms());
             ready(reply.map_err(|error| error.to_string()))
         });
+
         let heartbeats = Arc::clone(&controllers.heartbeats);
         let clock = controllers.replica.clone();
         controllers.replica.serve_requests(move |request: UsageRequest| {
             ready(heartbeats.usage(&request, clock.cluster_time_ms()).map_err(|error| error.to_string()))
         });
+
         let heartbeats = Arc::clone(&controllers.heartbeats);
         let clock = controllers.replica.clone();
         controllers.replica.serve_requests(move |request: CopyRequest| {
             ready(heartbeats.make_copy(request, clock.cluster_time_ms()).map_err(|error| error.to_string()))
         });
+
         let runners = Arc::clone(&controllers.runners);
         controllers.replica.serve_requests(move |request: EventsRequest| ready(take_events(&runners, &request)));
+
         controllers
     }
 
-    /// Has what they write reviewed as a part of admission, by the reviewer for a cluster and a service account.
+    /// Has the controllers' writes reviewed in admission. `reviewers` returns the reviewer for a cluster and a service
+    /// account.
     #[must_use]
     pub fn reviewed_by(self, reviewers: impl Fn(&str, &str) -> FoundReviewer + Send + Sync + 'static) -> Self {
         Self { reviewers: Arc::new(reviewers), ..self }
@@ -191,6 +204,7 @@ impl Controllers {
         let new = move |cluster: &str, inbox| Index::new(Arc::clone(&shared), cluster, inbox);
         // When the cluster is served again, each of its nodes has its whole timeout.
         let stopped = |cluster: &str| self.heartbeats.forget_cluster(cluster);
+
         tokio::select! {
             () = self.runners.keep_running(&self.replica, new, stopped) => {}
             () = self.replica.while_leading(shutdown, |leader| self.lead(leader)) => {}
@@ -252,7 +266,7 @@ impl Controllers {
     }
 }
 
-/// Tells the table of heartbeats when the leadership is lost.
+/// Notifies the table of heartbeats when the leadership is lost.
 struct LeadershipGuard<'a>(&'a Heartbeats);
 
 impl Drop for LeadershipGuard<'_> {
@@ -261,7 +275,8 @@ impl Drop for LeadershipGuard<'_> {
     }
 }
 
-/// Passes the Events that nodes report to the runner that writes them; drops what the runner has no room for.
+/// Passes the Events that nodes report to the runner that writes them. Drops the Events that the runner has no room
+/// for.
 fn take_events(runners: &ClusterRunners<Box<PendingEvent>>, request: &EventsRequest) -> Result<Done, String> {
     let runner = runners.messages(&request.cluster).map_err(|error| error.to_string())?;
     for event in &request.events {

@@ -1,5 +1,6 @@
-//! [`Queue`]: which key is reconciled next. Work is queued once however often it is pushed, is never done twice at the
-//! same time, backs off after failures, and waits until the view shows its own last write.
+//! [`Queue`]: the work queue of one cluster, which decides which key is reconciled next. Work is queued once however
+//! often it is pushed, is never done twice at the same time, backs off exponentially after failures, and waits until
+//! the view shows its own last write.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -13,32 +14,32 @@ use crate::view::work::Work;
 
 const RETRY_MIN: Duration = Duration::from_millis(5);
 const RETRY_MAX: Duration = Duration::from_secs(30);
-/// Work that took long is not repeated before this many times as long. Otherwise a Service would count its thousand Pods
-/// a thousand times while they start.
+/// Work that took long *rests*: it is not repeated before this many times as long. Otherwise a Service would count its
+/// thousand Pods a thousand times while they start.
 const REST: u32 = 20;
 /// Shorter rests are omitted.
 const REST_MIN: Duration = Duration::from_millis(10);
 const REST_MAX: Duration = Duration::from_secs(1);
-/// Works whose rest is remembered, before those that have ended are removed.
+/// Once this many rests are remembered, the ended ones are removed.
 const RESTING: usize = 1_000;
-/// Between two writes of one key that can wait.
+/// The least time between two writes of one key, if the writes can wait.
 const PACE: Duration = Duration::from_secs(1);
-/// Keys whose last such write is remembered, before those that are no longer needed are removed.
+/// Once this many such writes are remembered, the ones that no longer delay anything are removed.
 const PACED: usize = 1_000;
-/// Writes that are remembered, before those that the view shows are removed.
+/// Once this many last writes are remembered, the ones that the view shows are removed.
 const WRITTEN: usize = 1_000;
-/// Room for work that an empty queue keeps.
+/// The capacity that an empty queue keeps.
 const KEPT_CAPACITY: usize = 1_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     ready: VecDeque<Work>,
     queued: HashMap<Work, Queued>,
-    /// Being done; `true` when it was pushed again meanwhile.
+    /// The work that is being done, with whether it was pushed again meanwhile.
     busy: HashMap<Work, bool>,
-    /// Revision of the last write that each made.
+    /// The revision of the last write of each work.
     written: HashMap<Work, Revision>,
-    /// Ready, but the view does not show their own last write yet.
+    /// The work that is ready, but whose own last write the view does not show yet.
     unseen: BTreeMap<(Revision, u64), Work>,
     later: BTreeMap<(Instant, u64), Work>,
     due: HashMap<Work, (Instant, u64)>,
@@ -48,7 +49,7 @@ pub(super) struct Queue {
     /// When the last write that could wait was made.
     paced: HashMap<Work, Instant>,
     sequence: u64,
-    /// How much has left `ready`.
+    /// The number of entries that have left `ready`.
     taken: u64,
     metrics: QueueMetrics,
 }
@@ -63,6 +64,7 @@ impl Queue {
             *again = true;
             return;
         }
+
         if let Entry::Vacant(entry) = self.queued.entry(work.clone()) {
             entry.insert(self.metrics.count_add(work.0));
             self.ready.push_back(work);
@@ -77,18 +79,20 @@ impl Queue {
             }
             self.later.remove(known);
         }
+
         self.sequence += 1;
         self.later.insert((at, self.sequence), work.clone());
         self.due.insert(work, (at, self.sequence));
     }
 
-    /// The next work that may be done on a view at `reached`. To be followed by [`Queue::done`], [`Queue::wrote`] or
-    /// [`Queue::failed`].
+    /// Returns the next work that may be done on a view at `reached`. The caller then calls [`Queue::done`],
+    /// [`Queue::wrote`] or [`Queue::failed`].
     pub(super) fn pop(&mut self, now: Instant, reached: Revision) -> Option<Work> {
         // Work that has deleted its object may never be queued again.
         if self.written.len() >= WRITTEN {
             self.written.retain(|_, written| *written > reached);
         }
+
         while let Some(entry) = self.later.first_entry() {
             if entry.key().0 > now {
                 break;
@@ -97,6 +101,7 @@ impl Queue {
             self.due.remove(&work);
             self.push(work);
         }
+
         while let Some(entry) = self.unseen.first_entry() {
             if entry.key().0 > reached {
                 break;
@@ -104,6 +109,7 @@ impl Queue {
             let work = entry.remove();
             self.ready.push_back(work);
         }
+
         while let Some(work) = self.ready.pop_front() {
             self.taken += 1;
             if let Some(until) = self.resting.get(&work).copied().filter(|until| *until > now) {
@@ -111,6 +117,7 @@ impl Queue {
                 self.push_at(work, until);
                 continue;
             }
+
             self.resting.remove(&work);
             match self.written.get(&work) {
                 Some(written) if *written > reached => {
@@ -127,9 +134,11 @@ impl Queue {
                 }
             }
         }
-        // After a start everything is queued once.
+
+        // Everything is queued once after a start, so that capacity is given back.
         if self.queued.is_empty() && self.queued.capacity() > KEPT_CAPACITY {
-            (self.ready, self.queued) = (VecDeque::new(), HashMap::new());
+            self.ready = VecDeque::new();
+            self.queued = HashMap::new();
         }
         None
     }
@@ -140,13 +149,14 @@ impl Queue {
         if pause < REST_MIN {
             return;
         }
+
         if self.resting.len() >= RESTING {
             self.resting.retain(|_, until| *until > now);
         }
         self.resting.insert(work, now + pause);
     }
 
-    /// Ends all rests, and queues what has waited for that.
+    /// Ends all rests, and queues the work that has waited for their end.
     pub(super) fn hurry(&mut self) {
         for (work, _) in std::mem::take(&mut self.resting) {
             if self.due.contains_key(&work) {
@@ -166,7 +176,7 @@ impl Queue {
         self.release(work);
     }
 
-    /// Done, with writes up to `revision`: the same work waits until the view shows them.
+    /// Ends work that has written up to `revision`. The same work then waits until the view shows these writes.
     pub(super) fn wrote(&mut self, work: &Work, revision: Revision) {
         self.failures.remove(work);
         self.written.insert(work.clone(), revision);
@@ -180,6 +190,7 @@ impl Queue {
             self.push_at(work.clone(), due);
             return false;
         }
+
         if self.paced.len() >= PACED {
             self.paced.retain(|_, last| *last + PACE > now);
         }
@@ -192,6 +203,7 @@ impl Queue {
         let failures = self.failures.entry(work.clone()).or_default();
         let pause = RETRY_MIN.saturating_mul(1 << (*failures).min(13)).min(RETRY_MAX);
         *failures += 1;
+
         self.metrics.count_retry(work.0);
         self.busy.remove(work);
         self.push_at(work.clone(), now + pause);
@@ -239,8 +251,10 @@ mod tests {
         queue.push(work("a"));
         assert_eq!(queue.pop(now, Revision::ZERO), Some(work("a")));
         assert_eq!(queue.pop(now, Revision::ZERO), None);
+
         queue.push(work("a"));
         assert_eq!(queue.pop(now, Revision::ZERO), None, "not while it is being done");
+
         queue.done(&work("a"));
         assert_eq!(queue.pop(now, Revision::ZERO), Some(work("a")), "but afterwards");
     }
@@ -253,8 +267,10 @@ mod tests {
         queue.push(work("a"));
         assert!(queue.pop(now, Revision::new(4)).is_some());
         queue.wrote(&work("a"), Revision::new(9));
+
         queue.push(work("a"));
         queue.push(work("b"));
+
         assert_eq!(queue.pop(now, Revision::new(8)), Some(work("b")));
         assert_eq!(queue.pop(now, Revision::new(8)), None);
         assert_eq!(queue.pop(now, Revision::new(9)), Some(work("a")));
@@ -266,12 +282,16 @@ mod tests {
         let mut queue = Queue::default();
         let now = Instant::now();
         assert!(queue.is_quiet());
+
         queue.push(work("a"));
         assert!(!queue.is_quiet(), "ready");
+
         assert!(queue.pop(now, Revision::new(4)).is_some());
         assert!(!queue.is_quiet(), "being done");
+
         queue.wrote(&work("a"), Revision::new(9));
         assert!(queue.is_quiet());
+
         queue.push(work("a"));
         assert_eq!(queue.pop(now, Revision::new(8)), None);
         assert!(!queue.is_quiet(), "waits for the view");
@@ -285,11 +305,13 @@ mod tests {
         queue.push(work("a"));
         assert!(queue.pop(now, Revision::ZERO).is_some());
         assert!(queue.is_due(&work("a"), now));
+
         queue.wrote(&work("a"), Revision::ZERO);
         queue.push(work("a"));
         assert!(queue.pop(now, Revision::ZERO).is_some());
         assert!(!queue.is_due(&work("a"), now));
         assert_eq!(queue.pop(now, Revision::ZERO), None);
+
         assert_eq!(queue.pop(now + PACE, Revision::ZERO), Some(work("a")));
         assert!(queue.is_due(&work("a"), now + PACE));
     }
@@ -309,9 +331,11 @@ mod tests {
             assert_eq!(queue.pop(now, Revision::ZERO).is_none(), is_delayed);
             queue.done(&work("a"));
         }
+
         queue.push(work("a"));
         assert_eq!(queue.pop(now, Revision::ZERO), None);
         assert_eq!(queue.next_due(), Some(now + Duration::from_millis(100)));
+
         queue.hurry();
         assert_eq!(queue.pop(now, Revision::ZERO), Some(work("a")));
     }
@@ -324,9 +348,11 @@ mod tests {
         queue.push(work("a"));
         assert!(queue.pop(now, Revision::ZERO).is_some());
         queue.failed(&work("a"), now);
+
         assert_eq!(queue.pop(now, Revision::ZERO), None);
         assert_eq!(queue.next_due(), Some(now + RETRY_MIN));
         assert_eq!(queue.pop(now + RETRY_MIN, Revision::ZERO), Some(work("a")));
+
         queue.done(&work("a"));
         queue.push_at(work("a"), now + RETRY_MAX);
         queue.push_at(work("a"), now + RETRY_MIN);
@@ -341,6 +367,7 @@ mod tests {
             let taken = queue.pop(Instant::now(), Revision::new(number)).expect("ready");
             queue.wrote(&taken, Revision::new(number + 1));
         }
+
         assert!(queue.written.len() <= WRITTEN, "{}", queue.written.len());
     }
 }

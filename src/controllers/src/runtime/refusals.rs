@@ -1,6 +1,6 @@
-//! [`Refusals`]: what follows when a plan is refused as a whole: it exceeds the tenant's budget, the memory or the disk,
-//! or it is too large. It is tried with half as many new objects, down to one, so that all room is used. If that is
-//! refused too, the controller is told why, and creates nothing until a pause has ended.
+//! [`Refusals`]: handles plans that are refused as a whole, because they exceed the tenant's budget, the memory or the
+//! disk, or are too large. Such a plan is tried with half as many new objects, down to one, so that all room is used.
+//! If that is refused too, the controller gets the reason, and creates nothing until a pause has ended.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -33,7 +33,7 @@ pub(super) struct Pause {
 }
 
 impl Refusals {
-    /// The pause that the work is in.
+    /// Returns the pause that the work is in.
     pub(super) fn pause(&self, work: &Work, now: Instant) -> Option<&Pause> {
         match self.0.get(work) {
             Some(Refused::Paused(pause)) if now < pause.until => Some(pause),
@@ -50,7 +50,8 @@ impl Refusals {
         }
     }
 
-    /// A plan with this many admitted objects was refused, which was made outside a pause. Returns the pause that begins.
+    /// Notes that a plan with this many admitted objects, which was made outside a pause, was refused. Returns the
+    /// pause that begins, if any.
     pub(super) fn refuse(&mut self, work: &Work, admitted: usize, why: String, now: Instant) -> Option<&Pause> {
         let next = match self.0.remove(work) {
             _ if admitted > 1 => Refused::Smaller(admitted / 2),
@@ -60,13 +61,15 @@ impl Refusals {
             }
             _ => Refused::Paused(Pause { why, until: now + PAUSE_MIN, count: 1 }),
         };
+
         self.0.insert(work.clone(), next);
         self.pause(work, now)
     }
 
-    /// A plan with this many admitted objects was applied or had no writes, which was made outside a pause.
+    /// Notes that a plan with this many admitted objects, which was made outside a pause, was applied or had no writes.
     pub(super) fn accept(&mut self, work: &Work, admitted: usize) {
-        if self.0.remove(work).is_some() && (1..WRITES_MAX / 2).contains(&admitted) {
+        let was_refused = self.0.remove(work).is_some();
+        if was_refused && (1..WRITES_MAX / 2).contains(&admitted) {
             self.0.insert(work.clone(), Refused::Smaller(admitted * 2));
         }
     }
@@ -88,6 +91,7 @@ mod tests {
             let mut now = Instant::now();
             let mut created = 0;
             let mut plans = 0;
+
             while let Allowance::Objects(objects) = refusals.allowance(&work, now) {
                 plans += 1;
                 if created + objects <= room {
@@ -97,8 +101,10 @@ mod tests {
                     refusals.refuse(&work, objects, "first".into(), now);
                 }
             }
+
             assert!(created == room, "{created} of {room} with {plans} plans");
             assert!(plans < 30, "{created} of {room} with {plans} plans");
+
             let pauses = [0; 7].map(|_| {
                 now = refusals.pause(&work, now).expect("paused").until;
                 assert_eq!(refusals.allowance(&work, now), Allowance::Objects(1));
@@ -106,6 +112,7 @@ mod tests {
             });
             assert_eq!(pauses, [1, 2, 4, 8, 16, 30, 30]);
             assert_eq!(refusals.allowance(&work, now), Allowance::Refused("first"));
+
             refusals.accept(&work, 0);
             assert!(refusals.0.is_empty());
         }

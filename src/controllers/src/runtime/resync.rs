@@ -11,7 +11,7 @@ use crate::route::work_of_cached;
 use crate::runtime::queue::Queue;
 use crate::view::work::{Controller, Work};
 
-/// For how long one step collects work, and how much one adds to an empty queue.
+/// For how long one step collects work, and how many entries one step adds to an empty queue.
 const STEP: Duration = if cfg!(test) { Duration::ZERO } else { Duration::from_millis(1) };
 const WORK_MAX: usize = if cfg!(test) { 2 } else { 32 };
 
@@ -20,14 +20,15 @@ const WORK_MAX: usize = if cfg!(test) { 2 } else { 32 };
 pub(super) struct Resync {
     /// The last object whose work was collected.
     after: Option<Key>,
-    /// With its [`rank`].
+    /// The collected work, each with its [`rank`].
     work: BTreeSet<(u8, Work)>,
     is_collected: bool,
-    /// When this much has been taken from the queue, it is past the last step.
+    /// The value of [`Queue::count_taken`] at which the queue has handed out the work of the last step.
     taken: u64,
 }
 
-/// What has a deadline comes first. Garbage collection, which looks at every owned Pod, comes last.
+/// Returns the order of a controller's work. Work with a deadline comes first. Garbage collection, which looks at every
+/// owned Pod, comes last.
 const fn rank(controller: Controller) -> u8 {
     match controller {
         Controller::Node | Controller::CronJob => 0,
@@ -51,21 +52,37 @@ impl Resync {
     /// Does one step. Returns whether it was the last.
     pub(super) fn advance(&mut self, cluster: &Cluster, queue: &mut Queue) -> bool {
         if !self.is_collected {
-            let begun = Instant::now();
-            let last = cluster.after(self.after.as_ref()).find(|object| {
-                let mut work = BTreeSet::new();
-                work_of_cached(cluster, object, &mut work);
-                self.work.extend(work.into_iter().map(|work| (rank(work.0), work)));
-                begun.elapsed() >= STEP
-            });
-            (self.after, self.is_collected) = (last.map(|object| object.key.clone()), last.is_none());
+            self.collect_work(cluster);
         }
+
         if self.is_collected {
             // A busy queue gets as much as it has, so that the resync ends under load too.
             let count = WORK_MAX.max(queue.count_ready());
-            std::iter::from_fn(|| self.work.pop_first()).take(count).for_each(|(_, work)| queue.push(work));
+            for _ in 0..count {
+                let Some((_, work)) = self.work.pop_first() else { break };
+                queue.push(work);
+            }
             self.taken = queue.count_taken() + queue.count_ready() as u64;
         }
+
         self.is_collected && self.work.is_empty()
+    }
+
+    /// Collects the work of the next objects, for one [`STEP`].
+    fn collect_work(&mut self, cluster: &Cluster) {
+        let begun = Instant::now();
+        for object in cluster.after(self.after.as_ref()) {
+            let mut work = BTreeSet::new();
+            work_of_cached(cluster, object, &mut work);
+            self.work.extend(work.into_iter().map(|work| (rank(work.0), work)));
+
+            if begun.elapsed() >= STEP {
+                self.after = Some(object.key.clone());
+                return;
+            }
+        }
+
+        self.after = None;
+        self.is_collected = true;
     }
 }

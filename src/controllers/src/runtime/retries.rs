@@ -18,6 +18,7 @@ impl Retries {
         self.total = self.total + writes - before.unwrap_or_default();
     }
 
+    /// Counts the refused writes of all other work.
     pub(super) fn count_others(&self, work: &Work) -> usize {
         self.total - self.by_work.get(work).copied().unwrap_or_default()
     }

@@ -1,4 +1,5 @@
-//! The controllers of one cluster while this replica leads: watch, reconcile, write.
+//! [`Runner`]: runs the controllers of one cluster while this replica leads. Its loop applies the changes of the watch
+//! to the cache, reconciles the keys that they queue, and proposes the resulting plans.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -43,23 +44,24 @@ use crate::view::reviews::{AccountReviews, Reviewers};
 use crate::view::work::{Controller, Work};
 use crate::view::{LoadError, ReconcileContext, Settings, Source, Urgency, View};
 
-/// Transactions of one cluster in flight at once.
+/// Most transactions of one cluster in flight at once.
 const IN_FLIGHT_MAX: usize = 16;
-/// Bytes read at a time from one prefix.
+/// Most bytes that are read at a time from one prefix.
 const PAGE_BYTES: usize = 1 << 20;
-/// Reconciles between two reads of the watch.
+/// Most reconciles between two reads of the watch.
 const STEPS_MAX: usize = 64;
 /// After this time the runners of other clusters get the thread.
 const TURN_MAX: Duration = Duration::from_millis(5);
 /// The reason of Events about a tenant's budget. They are accepted beyond it, if no others are written with them.
 const BUDGET_EXCEEDED: &str = "BudgetExceeded";
-/// A runner that has reported a lasting problem stays for as long as that Event. A new one would report it as another.
+/// A runner that has reported a lasting problem stays for as long as that Event is kept. A new runner would report the
+/// problem in another Event.
 const REPORTING: Duration = Duration::from_secs(3_600);
 const READ_DEADLINE: Duration = Duration::from_secs(5);
-/// The last leader has probably not seen the changes of this last time, so their work does not wait for a turn.
+/// The last leader has probably not seen changes that are younger than this, so their work does not wait for a turn.
 pub(super) const UNSEEN: Duration = Duration::from_millis(250);
 
-/// What the runners of all clusters share.
+/// The state that the runners of all clusters share.
 pub(super) struct Shared {
     pub(super) replica: Replica,
     pub(super) enabled: &'static [Controller],
@@ -73,32 +75,34 @@ pub(super) struct Shared {
     pub(super) history_window: Option<Duration>,
 }
 
-/// What stays the same while a key is reconciled again for the answers of a reviewer: time, names and uids.
+/// The inputs that stay the same while a key is reconciled again for the answers of webhooks: the time, and the random
+/// numbers for names and uids.
 struct Attempt {
     context: ReconcileContext,
     reviews: AccountReviews,
 }
 
-/// What is kept of a plan while it is written.
+/// The parts of a plan that are kept while its transaction is in flight.
 struct Proposed {
     work: Work,
     events: Vec<PendingEvent>,
     scaling: Option<HistoryChange>,
     more: bool,
-    /// Whether it creates large objects.
+    /// Whether the plan creates large objects.
     is_large: bool,
-    /// The number of its admitted objects; `None` if it was made in a pause after a refusal.
+    /// The number of the plan's admitted objects; `None` if it was made in a pause after a refusal.
     admitted: Option<usize>,
     /// The span of the reconcile that has made the plan.
     span: Span,
 }
 
+/// The outcome of a transaction that was in flight.
 enum Done {
     Plan(Proposed, Result<Decision, ProposeError>),
     Events(Result<(), ProposeError>),
 }
 
-/// What is kept for a whole leadership, also through an error.
+/// The state that is kept for a whole leadership, also when the runner is restarted after an error.
 pub(super) struct Memory {
     brake: Brake,
     runaways: Runaways,
@@ -108,7 +112,7 @@ pub(super) struct Memory {
     node_recorder: Recorder,
     /// Events about refused plans. They do not wait behind the others.
     refusal_recorder: Recorder,
-    /// Events about refused writes. Each retry repeats them, so they would fill the queue of the others.
+    /// Events about refused writes. Each retry repeats them, so they would fill the queue of the other Events.
     admission_recorder: Recorder,
 }
 
@@ -136,7 +140,7 @@ pub(super) struct Runner<'a> {
     queue: Queue,
     /// Changes that the last leader may not have finished. They stay in the index until their work is queued, before the resync.
     recent: &'a mut VecDeque<(Instant, Noted)>,
-    /// `None` once every object has been queued.
+    /// The resync of all objects; `None` once every object has been queued.
     resync: Option<Resync>,
     /// See [`REPORTING`].
     reporting_until: Option<Instant>,
@@ -148,7 +152,7 @@ pub(super) struct Runner<'a> {
     resume_at: Instant,
     large_plans: LargePlans,
     in_flight: FuturesUnordered<BoxFuture<'static, Done>>,
-    /// Keys that wait for a reviewer. They do not keep others from writing.
+    /// The keys that wait for a webhook. They do not keep other keys from writing.
     in_review: FuturesUnordered<BoxFuture<'static, (Work, Result<Attempt, Unanswered>)>>,
     reviewed: HashMap<Work, Attempt>,
 }
@@ -158,13 +162,17 @@ impl<'a> Runner<'a> {
         let Index { shared, inbox, cache, recent, memory, .. } = index;
         let settings = read_settings(shared, &inbox.record.borrow_and_update());
         let mut queue = Queue::new(shared.metrics.queues.clone());
+
         recent.retain(|(at, noted)| {
             let age = at.elapsed();
             if age < UNSEEN {
-                cache.find_remaining_work(noted, &shared.replica).into_iter().for_each(|work| queue.push(work));
+                for work in cache.find_remaining_work(noted, &shared.replica) {
+                    queue.push(work);
+                }
             }
             (UNSEEN..RECENT).contains(&age)
         });
+
         Self {
             leader,
             settings,
@@ -188,44 +196,41 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// Returns when nothing is left to do in an idle cluster.
+    /// Runs the loop. Returns when nothing is left to do in an idle cluster.
     pub(super) async fn run(&mut self, changes: &mut Changes) -> Result<(), RunnerError> {
         let mut awaited_turn = None::<BoxFuture<'static, Turn>>;
         let mut turn = None;
         loop {
             self.reconcile_ready(changes).await?;
             drop(turn.take());
+
             if self.queue.is_quiet() && self.large_plans.is_empty() {
                 self.inbox.run_requests.answer(self.cache.cluster.revision());
             }
             if awaited_turn.is_none() && self.resync.as_ref().is_some_and(|resync| resync.is_due(&self.queue)) {
                 awaited_turn = Some(changes.take_turn());
             }
-            // One turn takes only so much; what is ready beyond it gets its turn right after the watch.
-            let due = if self.queue.has_ready() { Some(Instant::now()) } else { self.queue.next_due() };
-            let due = due.into_iter().chain(self.large_plans.next_due(Instant::now())).min();
-            let due = due.filter(|_| self.in_flight.len() < IN_FLIGHT_MAX).map(|due| due.max(self.resume_at));
-            // The runner stays until then, because a new one would not wait.
-            let due = due.or_else(|| (self.resume_at > Instant::now()).then_some(self.resume_at));
-            self.reporting_until.take_if(|until| *until <= Instant::now());
-            let wake = [due, self.events_due(), self.reporting_until].into_iter().flatten().min();
+
+            let wake = self.find_wake_time();
             if wake.is_none() && changes.is_idle() && self.has_finished() {
                 return Ok(());
             }
+
             tokio::select! {
                 batch = changes.next() => {
                     let batch = batch?;
-                    batch.events.iter().for_each(|event| self.take(event));
+                    for event in &batch.events {
+                        self.take(event);
+                    }
                     self.cache.cluster.advance_to(batch.upto);
                 }
                 Some(done) = self.in_flight.next(), if !self.in_flight.is_empty() => self.settle(done)?,
                 Some((work, attempt)) = self.in_review.next(), if !self.in_review.is_empty() => self.resume(work, attempt),
                 () = sleep_until(wake), if wake.is_some() => {}
                 Some(granted) = OptionFuture::from(awaited_turn.as_mut()) => {
-                    (awaited_turn, turn) = (None, Some(granted));
-                    if self.recent.is_empty() {
-                        self.resync.take_if(|resync| resync.advance(&self.cache.cluster, &mut self.queue));
-                    }
+                    awaited_turn = None;
+                    turn = Some(granted);
+                    self.advance_resync();
                     self.queue_recent();
                 }
                 Some(request) = self.inbox.run_requests.recv() => {
@@ -241,10 +246,39 @@ impl<'a> Runner<'a> {
         }
     }
 
+    /// Returns when the loop has something to do even if nothing changes.
+    fn find_wake_time(&mut self) -> Option<Instant> {
+        // One turn takes only so much work. The rest that is ready gets its turn right after the watch.
+        let queued = if self.queue.has_ready() { Some(Instant::now()) } else { self.queue.next_due() };
+        let work_due = queued.into_iter().chain(self.large_plans.next_due(Instant::now())).min();
+        let due = match work_due {
+            Some(due) if self.in_flight.len() < IN_FLIGHT_MAX => Some(due.max(self.resume_at)),
+            // The runner stays until `resume_at`, because a new runner would not wait for it.
+            _ => (self.resume_at > Instant::now()).then_some(self.resume_at),
+        };
+
+        self.reporting_until.take_if(|until| *until <= Instant::now());
+        [due, self.events_due(), self.reporting_until].into_iter().flatten().min()
+    }
+
+    /// Does one step of the resync, unless recent changes have to be queued first.
+    fn advance_resync(&mut self) {
+        if !self.recent.is_empty() {
+            return;
+        }
+        let Some(resync) = &mut self.resync else { return };
+
+        let is_finished = resync.advance(&self.cache.cluster, &mut self.queue);
+        if is_finished {
+            self.resync = None;
+        }
+    }
+
     fn queue_recent(&mut self) {
         for (_, noted) in std::mem::take(self.recent) {
-            let work = self.cache.find_remaining_work(&noted, &self.shared.replica);
-            work.into_iter().for_each(|work| self.queue.push(work));
+            for work in self.cache.find_remaining_work(&noted, &self.shared.replica) {
+                self.queue.push(work);
+            }
         }
     }
 
@@ -258,11 +292,13 @@ impl<'a> Runner<'a> {
     fn update_settings(&mut self) {
         let settings = read_settings(self.shared, &self.inbox.record.borrow_and_update());
         if settings != self.settings {
-            (self.settings, self.resync) = (settings, Some(Resync::default()));
+            self.settings = settings;
+            self.resync = Some(Resync::default());
         }
     }
 
-    /// Returns the settings with what follows from the tenant's current usage, if the controller needs that.
+    /// Returns the settings, with the limit of finished Pods that follows from the tenant's current usage if the
+    /// controller needs it.
     fn complete_settings(&self, controller: Controller) -> Settings {
         let mut settings = self.settings;
         if controller == Controller::Termination
@@ -277,7 +313,9 @@ impl<'a> Runner<'a> {
     /// Applies one change to the cache and queues the work that it makes.
     fn take(&mut self, event: &Event) {
         let Some(noted) = self.cache.take(event, self.shared, &mut self.inbox.cache_size) else { return };
-        self.cache.find_work(&noted).into_iter().for_each(|work| self.queue.push(work));
+        for work in self.cache.find_work(&noted) {
+            self.queue.push(work);
+        }
         if let Some(change) = &noted.change {
             self.memory.runaways.note_change(&self.cache.cluster, change, || self.shared.replica.cluster_time_ms());
         }
@@ -288,13 +326,14 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// Reconciles what is ready, up to the limits of one turn.
+    /// Reconciles the work that is ready, up to the limits of one turn.
     async fn reconcile_ready(&mut self, changes: &Changes) -> Result<(), RunnerError> {
         self.cache.cluster.advance_to(changes.position());
         let newest = self.shared.replica.read(Consistency::Stale, READ_DEADLINE).await?;
-        // The revision of the cache: nothing is decided on two different states.
+        // Whole objects are read at the revision of the cache, so that nothing is decided on two different states.
         let view = newest.at(self.cache.cluster.revision())?;
         let source = Applied(view, (self.shared.root_ca)());
+
         let turn = Instant::now();
         for _ in 0..STEPS_MAX {
             let is_over = turn.elapsed() > TURN_MAX || self.resume_at > Instant::now();
@@ -304,12 +343,14 @@ impl<'a> Runner<'a> {
             if let Some(work) = self.large_plans.begin_turn(Instant::now()) {
                 self.queue.push(work);
             }
+
             let Some(work) = self.queue.pop(Instant::now(), self.cache.cluster.revision()) else { break };
             let find_owner = || self.cache.cluster.get(&work.1).map(|owner| owner.revision);
             if !self.shared.enabled.contains(&work.0) || self.large_plans.is_deferred(&work, find_owner) {
                 self.queue.done(&work);
                 continue;
             }
+
             let begun = Instant::now();
             let done = work.clone();
             let can_wait = create_span(&work).in_scope(|| self.step(work, &source));
@@ -318,8 +359,9 @@ impl<'a> Runner<'a> {
                 self.queue.rest(done, begun.elapsed(), Instant::now());
             }
         }
+
         self.write_events();
-        // More is ready than one turn takes: the watch gets its turn first.
+        // More work may be ready than one turn takes, and the watch gets its turn first.
         tokio::task::yield_now().await;
         Ok(())
     }
@@ -352,6 +394,7 @@ impl<'a> Runner<'a> {
             allowance: self.refusals.allowance(&work, now),
             pause: self.memory.runaways.find_pause(&work, context.cluster_ms),
         };
+
         let plan = match work.0.reconcile(&view, &work.1, &mut context) {
             Ok(plan) => plan,
             Err(error) => {
@@ -361,6 +404,7 @@ impl<'a> Runner<'a> {
                 return false;
             }
         };
+
         if plan.lacks_answers() {
             self.in_review.push(Box::pin(async move { (work, attempt.reviews.fetch().await.map(|()| attempt)) }));
             return false;
@@ -375,6 +419,7 @@ impl<'a> Runner<'a> {
             let pause = Duration::from_millis(again.0.saturating_sub(context.now.0));
             self.queue.push_at(work.clone(), Instant::now() + pause);
         }
+
         self.carry_out(work, plan, now);
         may_rest
     }
@@ -397,6 +442,7 @@ impl<'a> Runner<'a> {
             self.queue.push_at(work.clone(), until);
         }
         let admitted = paused_until.is_none().then_some(plan.size.admitted);
+
         if plan.writes.is_empty() {
             if admitted.is_some() {
                 self.refusals.accept(&work, 0);
@@ -412,17 +458,23 @@ impl<'a> Runner<'a> {
             }
             return;
         }
+
         let requested = self.inbox.run_requests.is_waiting();
         if plan.can_wait && !requested && !self.queue.is_due(&work, Instant::now()) {
             return;
         }
-        if let Some(why) = plan.creates_objects().then(|| self.inbox.cache_size.refuse_growth()).flatten() {
+
+        if plan.creates_objects()
+            && let Some(why) = self.inbox.cache_size.refuse_growth()
+        {
             return self.refuse(work, admitted.map(|_| 1), "FailedWrite", why);
         }
+
         if let Some(at) = self.charges.begin(&work, &plan, self.cache.cluster.revision()) {
             self.queue.done(&work);
             return self.queue.push_at(work, at);
         }
+
         self.propose(work, plan, admitted);
     }
 
@@ -430,6 +482,7 @@ impl<'a> Runner<'a> {
     fn refuse(&mut self, work: Work, admitted: Option<usize>, reason: &'static str, why: String) {
         self.shared.metrics.count(work.0, Counter::Failed);
         self.queue.done(&work);
+
         // The end of the pause is in the queue already.
         let Some(admitted) = admitted else { return };
         // The condition is written during the pause, so that must not pass while the cluster waits.
@@ -443,6 +496,7 @@ impl<'a> Runner<'a> {
                 self.memory.refusal_recorder.add(work.0.component(&event), event);
             }
         }
+
         self.queue.push(work);
     }
 
@@ -479,7 +533,7 @@ impl<'a> Runner<'a> {
         self.in_flight.push(Box::pin(async move { Done::Plan(proposed, replica.propose_local(leader, txn).await) }));
     }
 
-    /// The most urgent first.
+    /// Returns the recorders of Events, the most urgent first.
     const fn recorders(&mut self) -> [&mut Recorder; 4] {
         let Memory { refusal_recorder, recorder, node_recorder, admission_recorder, .. } = &mut *self.memory;
         [refusal_recorder, recorder, node_recorder, admission_recorder]
@@ -495,11 +549,12 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// When Events are to be written, unless some are being written.
+    /// Returns when Events are to be written, unless some are being written.
     fn events_due(&mut self) -> Option<Instant> {
         if self.writing_events {
             return None;
         }
+
         let now = self.shared.replica.cluster_time_ms();
         let due = self.recorders().into_iter().filter_map(|recorder| recorder.due_ms(now)).min()?;
         Some(Instant::now() + Duration::from_millis(due.saturating_sub(now)))
@@ -510,6 +565,7 @@ impl<'a> Runner<'a> {
         if self.writing_events {
             return;
         }
+
         let replica = self.shared.replica.clone();
         let leader = self.leader;
         let mut draw = || uuid::Uuid::new_v4().as_u128();
@@ -517,10 +573,12 @@ impl<'a> Runner<'a> {
         let wall = replica.wall_ms();
         let batch = self.recorders().into_iter().find_map(|recorder| recorder.batch(now, wall, &mut draw));
         let Some(txn) = batch else { return };
+
         self.writing_events = true;
         self.in_flight.push(Box::pin(async move { Done::Events(replica.propose_background(leader, txn).await) }));
     }
 
+    /// Handles the outcome of a transaction.
     fn settle(&mut self, done: Done) -> Result<(), RunnerError> {
         let (Proposed { work, events, scaling, more, is_large, admitted, span }, result) = match done {
             Done::Events(result) => {
@@ -579,10 +637,11 @@ impl<'a> Runner<'a> {
     }
 }
 
-/// Creates the span of one reconcile. Its id tells it from the other reconciles of this process.
-fn create_span((controller, key): &Work) -> Span {
+/// Creates the span of one reconcile. Its id distinguishes it from the other reconciles of this process.
+fn create_span(work: &Work) -> Span {
     static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
+    let (controller, key) = work;
     let parts = key.parts();
     tracing::error_span!(
         "reconcile",
@@ -596,7 +655,7 @@ fn create_span((controller, key): &Work) -> Span {
 }
 
 /// Reads the settings from the cluster's record and the feature level. Uses defaults for what the record omits.
-fn read_settings(Shared { replica, history_window, .. }: &Shared, record: &[u8]) -> Settings {
+fn read_settings(shared: &Shared, record: &[u8]) -> Settings {
     #[derive(Default, Deserialize)]
     struct ClusterRecord {
         node_timeout_secs: Option<u64>,
@@ -605,6 +664,8 @@ fn read_settings(Shared { replica, history_window, .. }: &Shared, record: &[u8])
         service_cidr: Option<String>,
         pod_security_floor: Option<String>,
     }
+
+    let Shared { replica, history_window, .. } = shared;
     let record: ClusterRecord = serde_json::from_slice(record).unwrap_or_default();
     let defaults = Settings::default();
     Settings {
@@ -626,11 +687,11 @@ fn read_settings(Shared { replica, history_window, .. }: &Shared, record: &[u8])
             .then(|| record.pod_security_floor.as_deref().and_then(Level::parse).unwrap_or_default()),
         history_window_secs: history_window.map_or(defaults.history_window_secs, |window| window.as_secs()),
         epoch: replica.status().epoch,
-        finished_pods_max: defaults.finished_pods_max.filter(|_| replica.is_active(Feature::FinishedPods)),
+        finished_pods_max: if replica.is_active(Feature::FinishedPods) { defaults.finished_pods_max } else { None },
     }
 }
 
-/// Without a time it completes at once.
+/// Sleeps until `time`. Without a time it completes at once.
 async fn sleep_until(time: Option<Instant>) {
     // The timer would round a time that has come up to its next millisecond.
     if let Some(time) = time.filter(|time| *time > Instant::now()) {

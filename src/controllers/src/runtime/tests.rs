@@ -1,4 +1,4 @@
-//! The index through changes of the leader, and the resync of a new one.
+//! Tests of the index through changes of the leader, and of the resync of a new leader.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ use crate::route::work_of;
 const KINDS: [(&str, &str); 6] =
     [("", "pods"), ("", "pods"), ("", "nodes"), ("", "services"), ("", "configmaps"), ("apps", "replicasets")];
 
-/// One of a few objects that own, select and run each other.
+/// Draws one of a few objects that own, select and run each other.
 fn draw_object(rng: &mut Rng) -> (Key, Value) {
     let (group, resource) = *rng.one(&KINDS);
     let number = rng.below(3);
@@ -28,6 +28,7 @@ fn draw_object(rng: &mut Rng) -> (Key, Value) {
     let namespace = if resource == "nodes" { "" } else { "default" };
     let labels = json!({"app": rng.below(2).to_string()});
     let mut metadata = json!({"name": name, "namespace": namespace, "uid": name, "labels": labels});
+
     if resource != "nodes" && rng.percent(50) {
         let set = format!("replicasets-{}", rng.below(3));
         metadata["ownerReferences"] =
@@ -37,6 +38,7 @@ fn draw_object(rng: &mut Rng) -> (Key, Value) {
         metadata["finalizers"] = json!(["foregroundDeletion"]);
         metadata["deletionTimestamp"] = json!("2026-01-08T10:00:00Z");
     }
+
     let containers = json!([{"name": "main", "image": "web:1"}]);
     let spec = match resource {
         "pods" => json!({"nodeName": format!("nodes-{}", rng.below(3)), "containers": containers}),
@@ -45,6 +47,7 @@ fn draw_object(rng: &mut Rng) -> (Key, Value) {
             "template": {"metadata": {"labels": labels}, "spec": {"containers": containers}}}),
         _ => json!({}),
     };
+
     (
         Key::new("default", group, resource, namespace, &name).expect("valid"),
         json!({"metadata": metadata, "spec": spec}),
@@ -63,6 +66,7 @@ async fn a_kept_index_equals_a_listed_one() {
             (1, (key, _)) => AuditStep::Write(Op::delete(&key)),
             (_, (key, value)) => AuditStep::Write(put(&key, &value, Bytes::new()).into()),
         });
+
         let controllers = Controllers::new(replica.clone(), ClusterMemory::unlimited());
         let shared = controllers.share();
         let audit = Audit {
@@ -70,12 +74,17 @@ async fn a_kept_index_equals_a_listed_one() {
             new: Box::new(move |inbox| Index::new(Arc::clone(&shared), "default", inbox)),
             describe: |index| (index.cache.cluster.revision(), sort_debug(&index.cache.cluster)),
         };
+
         let compared = audit.run(steps.collect()).await;
         assert!(compared.len() > 4, "seed {seed}");
-        compared.iter().for_each(|[kept, listed]| assert_eq!(kept, listed, "seed {seed}"));
+        for [kept, listed] in &compared {
+            assert_eq!(kept, listed, "seed {seed}");
+        }
+
         reconciles += Controller::ALL.iter().map(|one| controllers.metrics.get(*one, Counter::Reconciles)).sum::<u64>();
         replica.shutdown().await;
     }
+
     assert!(reconciles > 100, "only {reconciles} reconciles");
 }
 
@@ -91,6 +100,7 @@ fn a_resync_in_steps_queues_everything() {
             let (key, value) = draw_object(&mut rng);
             cluster.put(Object::read(&key, Revision::new(1), value.to_string().as_bytes()).expect("an object"));
         }
+
         let mut whole = BTreeSet::new();
         let mut queue = Queue::default();
         let mut resync = Resync::default();
@@ -98,6 +108,7 @@ fn a_resync_in_steps_queues_everything() {
             let change = Change { key: object.key.clone(), before: None, after: Some(Arc::clone(object)) };
             work_of(&cluster, &change, None, &mut whole);
         }
+
         let mut found = Vec::new();
         let mut is_done = false;
         while !is_done {
@@ -107,6 +118,7 @@ fn a_resync_in_steps_queues_everything() {
             assert!(resync.is_due(&queue) != queue.has_ready());
             found.extend(drain(&mut queue));
         }
+
         assert!(found.is_sorted_by_key(|work| (work.0 != Controller::Node, work.0 == Controller::Garbage)));
         found.sort();
         assert_eq!(found, Vec::from_iter(whole), "seed {seed}");
@@ -124,11 +136,15 @@ fn a_resync_keeps_up_with_a_busy_queue() {
         let node = Object::read(&key(format!("cached-{number}")), Revision::new(1), br#"{"metadata":{}}"#);
         cluster.put(node.expect("an object"));
     }
-    (0..200).for_each(|number| queue.push((Controller::Node, key(format!("changed-{number}")))));
+    for number in 0..200 {
+        queue.push((Controller::Node, key(format!("changed-{number}"))));
+    }
+
     let mut is_done = false;
     while !is_done && queue.count_ready() == 200 {
         is_done = resync.advance(&cluster, &mut queue);
     }
+
     assert!(is_done, "the first step with work has queued all of it");
     assert!(queue.count_ready() >= 220, "the first step with work has queued all of it");
 }
@@ -139,6 +155,7 @@ fn an_idle_cluster_sleeps_through_the_loss_of_a_replica() {
     use quilt_raft::ClusterRunner;
     let wakes =
         |group, resource, name| Index::is_woken_by(&Key::new("c", group, resource, "default", name).expect("valid"));
+
     let slices = ["kubernetes", "kubernetes-6443", "kubernetes-v6-6443", "kubernetes-x7b2k", "web"];
     assert_eq!(slices.map(|name| wakes("discovery.k8s.io", "endpointslices", name)), [false, false, false, true, true]);
     assert_eq!(["kubernetes", "kubernetes-1"].map(|name| wakes("", "endpoints", name)), [false, true]);

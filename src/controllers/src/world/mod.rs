@@ -1,4 +1,6 @@
 //! A whole cluster in memory for tests: records, the view over them, and a loop that reconciles until nothing changes.
+//!
+//! `reviewer.rs` gives such a [`World`] admission webhooks.
 
 pub(crate) mod reviewer;
 
@@ -51,7 +53,7 @@ pub(crate) struct World {
 /// A key and its new value, or `None` if it was deleted.
 pub(crate) type Written = (Key, Option<canonical::Canonical>);
 
-/// With the CA of the control plane.
+/// The stored records, and the CA of the control plane.
 #[derive(Default)]
 pub(crate) struct Records(pub(crate) BTreeMap<Key, Record>, pub(crate) Option<&'static str>);
 
@@ -115,6 +117,7 @@ impl World {
         if value["metadata"]["creationTimestamp"].is_null() {
             value["metadata"]["creationTimestamp"] = json!(self.now.rfc3339());
         }
+
         let encoded = canonical::encode(&value);
         self.store(key, &encoded);
     }
@@ -122,6 +125,7 @@ impl World {
     fn store(&mut self, key: &Key, encoded: &canonical::Canonical) {
         self.revision += 1;
         self.history.push((key.clone(), Some(encoded.clone())));
+
         let created = self.records.0.get(key).map_or(self.revision, |record| record.create_revision);
         let record = Record {
             create_revision: created,
@@ -132,9 +136,11 @@ impl World {
             ..Record::default()
         };
         self.records.0.insert(key.clone(), record.clone());
+
         if is_ignored(key) {
             return;
         }
+
         let object = Object::read(key, Revision::new(self.revision), &record.value).expect("an object");
         let change = if is_cached(&object) { self.cluster.put(object) } else { self.cluster.remove(key) };
         self.heartbeats.observe("c", &change, || self.cluster_ms);
@@ -148,6 +154,7 @@ impl World {
         self.revision += 1;
         self.history.push((key.clone(), None));
         let Some(record) = self.records.0.remove(key) else { return };
+
         let change = self.cluster.remove(key);
         let value: Value = serde_json::from_slice(&record.value).expect("json");
         self.runaways.note_change(&self.cluster, &change, || self.cluster_ms);
@@ -160,14 +167,14 @@ impl World {
         self.records.0.get(key).map(|record| serde_json::from_slice(&record.value).expect("json"))
     }
 
-    /// Reads, changes and writes back.
+    /// Reads an object, changes it and writes it back.
     pub(crate) fn change(&mut self, key: &Key, change: impl FnOnce(&mut Value)) {
         let mut value = self.get(key).expect("present");
         change(&mut value);
         self.put(key, value);
     }
 
-    /// All objects of a resource, by key.
+    /// Returns all objects of a resource, in the order of their keys.
     pub(crate) fn all(&self, group: &str, resource: &str) -> Vec<(Key, Value)> {
         let prefix = KeyPrefix::resource("c", group, resource).expect("valid");
         let found = self.records.0.iter().filter(|(key, _)| prefix.contains(key));
@@ -216,6 +223,7 @@ impl World {
             let found = self.records.0.get(&key).map_or(0, |record| record.mod_revision);
             wanted.condition == Some(compare::Condition::ModRevision(found))
         });
+
         if holds {
             self.write(&txn);
         }
@@ -232,7 +240,7 @@ impl World {
         }
     }
 
-    /// What a new leader knows after it has listed all records.
+    /// Returns the world as a new leader knows it after it has listed all records.
     pub(crate) fn listed(&self) -> Self {
         let mut world = Self {
             records: Records(self.records.0.clone(), self.records.1),
@@ -242,6 +250,7 @@ impl World {
             heartbeats: Heartbeats::default(),
             ..Self::new()
         };
+
         world.heartbeats.gained(self.cluster_ms);
         world.restart();
         world
@@ -283,22 +292,27 @@ impl World {
             self.later.remove(&work);
             self.work.insert(work);
         }
+
         let work = self.work.pop_first()?;
         let plan = self.plan(work.0, &work.1);
+
         if let Some(at) = plan.requeue_at {
             self.later.insert(work.clone(), at);
         }
+
         let writes = !plan.writes.is_empty();
         if writes {
             self.runaways.note_proposal(&self.cluster, &work, &plan, self.cluster_ms);
             self.apply(&plan);
             self.runaways.note_success(&work, self.cluster_ms);
         }
+
         self.events.extend(plan.events.iter().cloned());
         self.scaling.apply_change(plan.scaling.clone());
         if plan.more {
             self.work.insert(work);
         }
+
         Some(writes)
     }
 
@@ -318,13 +332,16 @@ impl World {
     pub(crate) fn restart(&mut self) {
         self.cluster = Cluster::new("c");
         self.runaways = Runaways::default();
-        (self.work, self.later) = (BTreeSet::new(), BTreeMap::new());
+        self.work = BTreeSet::new();
+        self.later = BTreeMap::new();
+
         for (key, record) in self.records.0.iter().filter(|(key, _)| !is_ignored(key)) {
             let object = Object::read(key, Revision::new(record.mod_revision), &record.value).expect("an object");
             if is_cached(&object) {
                 self.cluster.put(object);
             }
         }
+
         self.cluster.advance_to(Revision::new(self.revision));
         for object in self.cluster.all() {
             let change = Change { key: object.key.clone(), before: None, after: Some(Arc::clone(object)) };
@@ -344,6 +361,7 @@ impl World {
 
     pub(crate) fn pass_time(&mut self, seconds: u64, alive: &[&str]) {
         self.heartbeats.confirm(self.cluster_ms, seconds * 1000);
+
         let pauses = std::iter::repeat_n(HEARTBEAT_SECS, usize::try_from(seconds / HEARTBEAT_SECS).expect("small"));
         for pause in pauses.chain([seconds % HEARTBEAT_SECS]) {
             self.suspend(pause);
@@ -351,6 +369,7 @@ impl World {
                 self.heartbeats.beat("c", node, self.cluster_ms, self.now.0).expect("leads");
             }
         }
+
         self.heartbeats.confirm(self.cluster_ms, 0);
     }
 
@@ -360,7 +379,7 @@ impl World {
         self.cluster_ms += seconds * 1000;
     }
 
-    /// A ready node of a Quilt agent.
+    /// Adds a ready node of a Quilt agent.
     pub(crate) fn node(&mut self, name: &str) -> Key {
         let key = Self::key("", "nodes", "", name);
         self.put(

@@ -103,7 +103,7 @@ impl World {
         None
     }
 
-    /// Repeats the reconcile of `plan` under a webhook that allows everything. Describes the result if it is another one.
+    /// Repeats the reconcile of `plan` under a webhook that allows everything. Describes both plans if they differ.
     pub(crate) fn find_effect_of_review(&self, plan: &Plan, work: &Work, entropy: &Entropy) -> Option<String> {
         let reviewed = self.plan_under(Some(Arc::new(|_, _| Ok(None))), work, entropy);
         let describe = |plan: &Plan| (plan.to_string(), plan.more, plan.txn().ops);

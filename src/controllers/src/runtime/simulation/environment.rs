@@ -1,4 +1,4 @@
-//! [`Environment`]: all who write besides the controllers: users, the scheduler and the agents of nodes.
+//! [`Environment`]: the simulated writers besides the controllers: users, the scheduler and the agents of nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::world::World;
 /// Pods of the Deployment that has a disruption budget, and how many of them it protects.
 pub(super) const GUARDED: usize = 4;
 pub(super) const MIN_AVAILABLE: usize = 3;
-/// Its nodes, which are drained but never fail: a budget limits only evictions.
+/// The nodes of that Deployment, which are drained but never fail: a budget limits only evictions.
 const DRAINED_NODES: [&str; 3] = ["m0", "m1", "m2"];
 const ENDLESS: &str = "endless";
 const FAILING_NODES: usize = 3;
@@ -66,12 +66,12 @@ pub(super) struct Process {
 }
 
 pub(super) struct Environment {
-    /// What really runs, by the uid of its Pod.
+    /// The containers that really run, by the uid of their Pod.
     pub(super) processes: BTreeMap<String, Process>,
     /// The quota of Pods.
     pub(super) pods_max: usize,
     pub(super) surge: usize,
-    /// What the specs of the Deployment `web` and the StatefulSet `db` say.
+    /// The replicas in the specs of the Deployment `web` and the StatefulSet `db`.
     pub(super) web_replicas: usize,
     pub(super) db_replicas: usize,
     pub(super) nodes: BTreeSet<String>,
@@ -79,7 +79,7 @@ pub(super) struct Environment {
     pub(super) silent: BTreeSet<String>,
     /// Nodes that an outage of the control plane keeps from reaching it.
     pub(super) cut_off: BTreeSet<String>,
-    /// Makes names of nodes and images unique.
+    /// A counter that makes the names of nodes and images unique.
     serial: usize,
 }
 
@@ -96,20 +96,25 @@ impl Environment {
             cut_off: BTreeSet::new(),
             serial: FAILING_NODES,
         };
+
         let failing = (0..FAILING_NODES).map(|number| format!("n{number}"));
         for node in failing.chain(DRAINED_NODES.map(str::to_owned)) {
             environment.register(state, node);
         }
+
         let hard = json!({"pods": environment.pods_max.to_string()});
         state.put(&key("resourcequotas", "pods"), json!({"spec": {"hard": hard}}));
+
         let rolling =
             json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": environment.surge, "maxUnavailable": 1}});
         deploy(state, "deployments", "web", json!({"replicas": environment.web_replicas, "strategy": rolling}));
+
         deploy(state, "deployments", "guarded", json!({"replicas": GUARDED}));
         let bounds = [("minAvailable", MIN_AVAILABLE), ("maxUnavailable", GUARDED - MIN_AVAILABLE)];
         let (bound, pods) = bounds[random.below(bounds.len())];
         let budget = json!({bound: pods, "selector": {"matchLabels": {"app": "guarded"}}});
         state.put(&key("poddisruptionbudgets", "guarded"), json!({"metadata": {"generation": 1}, "spec": budget}));
+
         let policy = random.one(&["OrderedReady", "Parallel"]);
         deploy(
             state,
@@ -117,14 +122,18 @@ impl Environment {
             "db",
             json!({"replicas": environment.db_replicas, "podManagementPolicy": policy}),
         );
+
         deploy(state, "daemonsets", "log", json!({}));
+
         let job = json!({"parallelism": PARALLELISM, "completions": COMPLETIONS, "backoffLimit": 1_000,
             "completionMode": random.one(&["Indexed", "NonIndexed"])});
         deploy(state, "jobs", "sum", job);
+
         let cron = json!({"schedule": "* * * * *", "concurrencyPolicy": "Forbid", "successfulJobsHistoryLimit": 0,
             "jobTemplate": {"spec": {"template": template("backup", "Never")}}});
         state.put(&key("cronjobs", "backup"), json!({"metadata": {"generation": 1}, "spec": cron}));
         environment.replace_endless_job(state);
+
         environment
     }
 
@@ -158,7 +167,7 @@ impl Environment {
         self.nodes.difference(&self.silent).filter(|node| !self.cut_off.contains(*node)).map(String::as_str).collect()
     }
 
-    /// One action of a user, or one fault.
+    /// Makes one action of a user, or causes one fault.
     pub(super) fn disturb(&mut self, state: &mut World, random: &mut Random) {
         self.serial += 1;
         match random.below(9) {
@@ -192,7 +201,7 @@ impl Environment {
         }
     }
 
-    /// A node falls silent. One that is silent returns, or is switched off and replaced.
+    /// Lets a node fall silent. A node that is silent already returns, or is switched off and replaced.
     fn change_node(&mut self, state: &mut World, random: &mut Random) {
         let failing: Vec<&String> = self.nodes.iter().filter(|node| !DRAINED_NODES.contains(&node.as_str())).collect();
         let node = random.one(&failing).expect("a node").clone();
@@ -216,7 +225,7 @@ impl Environment {
         }
     }
 
-    /// One write of the scheduler or of an agent.
+    /// Makes one write of the scheduler or of an agent.
     pub(super) fn work(&mut self, state: &mut World, random: &mut Random) {
         let living = self.living_nodes();
         let is_ready = |node: &str| state.cluster.node(node).and_then(|node| node.node()).map(|node| node.ready);
@@ -224,6 +233,7 @@ impl Environment {
             return state
                 .change(&key("nodes", returned), |node| node["status"]["conditions"][0]["status"] = json!("True"));
         }
+
         let needs_work = |pod: &&Arc<Object>| {
             let facts = pod.pod().expect("a Pod");
             let is_of_job = pod.controller().is_some_and(|owner| owner.kind == "Job") && app(pod) != ENDLESS;
@@ -233,10 +243,12 @@ impl Environment {
                 && (facts.node.is_empty() || living.contains(&facts.node.as_str()))
         };
         let candidates: Vec<Arc<Object>> = pods(state).filter(needs_work).cloned().collect();
+
         // Agents that are connected stop the containers of Pods that are gone.
         let exists = |uid: &str, pod: &Key| state.cluster.get(pod).is_some_and(|pod| pod.uid == uid);
         let is_away = |node: &String| self.silent.contains(node) || self.cut_off.contains(node);
         self.processes.retain(|uid, process| is_away(&process.node) || exists(uid, &process.pod));
+
         let Some(pod) = random.one(&candidates) else { return };
         let facts = pod.pod().expect("a Pod");
         if facts.node.is_empty() {
@@ -273,9 +285,12 @@ fn bind(state: &mut World, pod: &Object, random: &mut Random) {
             is_open && DRAINED_NODES.contains(&node.name()) == (app(pod) == "guarded")
         }
     };
+
     let nodes = state.cluster.resource("", "nodes", "").filter(takes);
     let nodes: Vec<String> = nodes.map(|node| node.name().to_owned()).collect();
-    if let Some(node) = random.one(&nodes).filter(|_| pod.deletion.is_none()) {
+    if let Some(node) = random.one(&nodes)
+        && pod.deletion.is_none()
+    {
         state.change(&pod.key, |pod| pod["spec"]["nodeName"] = json!(node));
     }
 }

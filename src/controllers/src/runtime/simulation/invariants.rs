@@ -1,4 +1,5 @@
-//! [`Invariants`]: what has to hold after every transaction; and [`at_rest`], what has to hold in the end.
+//! The rules of the simulation. [`Invariants`] have to hold after every transaction, and [`at_rest`] checks the state
+//! at the end.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -25,7 +26,7 @@ pub(super) fn require(holds: bool, rule: &'static str, detail: impl FnOnce() -> 
     if holds { Ok(()) } else { Err(Violation { rule, detail: detail() }) }
 }
 
-/// The Pods of an application that have not ended and are not being deleted.
+/// Returns the Pods of an application that have not ended and are not being deleted.
 fn active<'a>(state: &'a World, name: &'a str) -> impl Iterator<Item = &'a Arc<Object>> {
     pods(state).filter(move |pod| app(pod) == name && pod.is_active_pod())
 }
@@ -69,6 +70,7 @@ impl Invariants {
     ) -> Result<(), Violation> {
         let written = &state.history[revisions];
         let writes = |resource: &str| written.iter().any(|(key, _)| key.parts().resource == resource);
+
         self.surge(state, environment)?;
         one_pod_per_ordinal(environment)?;
         one_daemon_per_node(state)?;
@@ -160,7 +162,8 @@ impl Invariants {
     }
 }
 
-/// As in Kubernetes, the success of an index counts even while admission makes its Pod keep the finalizer.
+/// Whether the status has the index of a Pod as completed. As in Kubernetes, that success counts even while admission
+/// makes the Pod keep its finalizer.
 fn has_completed_index(pod: &Object, status: &Value) -> bool {
     let Some(index) = pod.labels.get("batch.kubernetes.io/job-completion-index") else { return false };
     let parse = |text: &str| text.parse::<usize>().expect("an index");
@@ -183,10 +186,12 @@ fn count_wanted_pods(state: &World, name: &str) -> usize {
         wanted +=
             own.filter(|pod| app(pod) == name && pod.is_active_pod()).count().min(number(&set["spec"]["replicas"]));
     }
+
     wanted
 }
 
-/// Counts what really runs, also on silent nodes, whose Pods may be gone.
+/// Checks that one process runs for each ordinal. It counts the containers that really run, also on silent nodes, whose
+/// Pods may be gone.
 fn one_pod_per_ordinal(environment: &Environment) -> Result<(), Violation> {
     let mut nodes = BTreeMap::new();
     for process in environment.processes.values().filter(|process| process.pod.parts().name.starts_with("db-")) {
@@ -207,7 +212,7 @@ fn one_daemon_per_node(state: &World) -> Result<(), Violation> {
     Ok(())
 }
 
-/// A Pod counts until it has ended or its grace period is over.
+/// Checks the quota of Pods. A Pod counts until it has ended or its grace period is over.
 fn quota(state: &World, environment: &Environment) -> Result<(), Violation> {
     let counts = |pod: &&Arc<Object>| {
         pod.pod().is_some_and(|facts| facts.phase < Phase::Succeeded) && pod.deletion.is_none_or(|end| end > state.now)
@@ -217,7 +222,8 @@ fn quota(state: &World, environment: &Environment) -> Result<(), Violation> {
     require(used <= most, "a quota is kept", || format!("{used} Pods, at most {most}"))
 }
 
-/// All Pods that should exist are ready and have the newest template, there are no others, and the Job is complete.
+/// Checks that all Pods that should exist are ready and have the newest template, there are no others, and the Job is
+/// complete.
 pub(super) fn at_rest(state: &World, environment: &Environment) -> Result<(), Violation> {
     const RULE: &str = "a healed cluster comes to rest";
     for (resource, name, desired) in [
@@ -234,6 +240,7 @@ pub(super) fn at_rest(state: &World, environment: &Environment) -> Result<(), Vi
         let is_done = is_updated && ready(state, name) == desired && own.len() == desired;
         require(is_done, RULE, || format!("{name} has {} Pods and wants {desired}: {}", own.len(), owner["status"]))?;
     }
+
     let job = object(state, "jobs", "sum");
     let is_complete = job::is_finished(&job) && number(&job["status"]["succeeded"]) == COMPLETIONS;
     require(is_complete, RULE, || job["status"].to_string())

@@ -17,11 +17,11 @@ use crate::world::{START, World};
 
 pub(super) struct Leader {
     pub(super) cache: World,
-    /// Transactions that the cache has.
+    /// The number of transactions that the cache has applied.
     seen: usize,
     queue: Queue,
     proposals: Vec<(Work, Plan)>,
-    /// What the queue takes for [`START`].
+    /// The instant that stands for [`START`] in the queue.
     start: Instant,
 }
 
@@ -48,11 +48,12 @@ impl Leader {
         }
     }
 
-    /// Reconciles the next key, and proposes what that writes. Returns how many Pods it is to evict.
+    /// Reconciles the next key, and proposes the plan if it writes. Returns how many Pods the plan evicts.
     pub(super) fn reconcile(&mut self, random: &mut Random, outages: &Outages) -> Result<u32, Violation> {
         for work in std::mem::take(&mut self.cache.work) {
             self.queue.push(work);
         }
+
         let Some(work) = self.queue.pop(self.instant(self.cache.now), self.cache.cluster.revision()) else {
             return Ok(0);
         };
@@ -70,6 +71,7 @@ impl Leader {
         if let Some(at) = plan.requeue_at {
             self.queue.push_at(work.clone(), self.instant(at));
         }
+
         if plan.writes.is_empty() {
             self.settle(work, &plan, Some(self.cache.cluster.revision()));
         } else {
@@ -79,12 +81,15 @@ impl Leader {
         Ok(evicted)
     }
 
-    /// Any of the proposals. To be followed by [`Leader::settle`].
+    /// Takes a random proposal. The caller then calls [`Leader::settle`].
     pub(super) fn take_proposal(&mut self, random: &mut Random) -> Option<(Work, Plan)> {
-        (!self.proposals.is_empty()).then(|| self.proposals.swap_remove(random.below(self.proposals.len())))
+        if self.proposals.is_empty() {
+            return None;
+        }
+        Some(self.proposals.swap_remove(random.below(self.proposals.len())))
     }
 
-    /// `applied` is the revision after the plan, or `None` if it was rejected.
+    /// Notes the outcome of a plan. `applied` is the revision after the plan, or `None` if it was rejected.
     pub(super) fn settle(&mut self, work: Work, plan: &Plan, applied: Option<Revision>) {
         let Some(revision) = applied else { return self.queue.failed(&work, self.instant(self.cache.now)) };
         self.queue.wrote(&work, revision);

@@ -25,10 +25,10 @@ use crate::plan::Plan;
 use crate::view::entropy::Entropy;
 use crate::world::World;
 
-/// Seeds of every test run, and of a long one.
+/// The number of seeds in every test run, and in a long run.
 const SEEDS: u64 = 6;
 const MANY_SEEDS: u64 = 100;
-/// Stretches of one world under faults. In each the leader has another pace.
+/// The number of phases of one world under faults, and of steps in each. In each phase the leader has another pace.
 const PHASES: u32 = 60;
 const STEPS: u32 = 50;
 /// Rounds of ten seconds in which a healed world has to come to rest.
@@ -54,7 +54,7 @@ impl Random {
 /// Commits a plan. Returns whether it was applied.
 type Commit = fn(&mut World, &Plan) -> bool;
 
-/// What has happened. A run without it would prove nothing.
+/// The numbers of the events that have happened. A run in which one of them stays zero would prove nothing.
 #[derive(Debug, Default)]
 struct Counts {
     leaders: u32,
@@ -99,6 +99,7 @@ impl<'a> Simulation<'a> {
         let invariants = Invariants::default();
         let late = Vec::new();
         let outages = Outages::default();
+
         Self {
             random,
             state,
@@ -131,6 +132,7 @@ impl<'a> Simulation<'a> {
             if self.has_webhooks && self.random.below(3) == 0 {
                 self.leader.cache.webhook = webhooks::draw_webhook(&mut self.random);
             }
+
             for _ in 0..STEPS {
                 match self.random.below(200) {
                     0 => self.replace_leader(),
@@ -146,6 +148,7 @@ impl<'a> Simulation<'a> {
                 self.check()?;
             }
         }
+
         self.heal()?;
         self.check_rest()
     }
@@ -165,7 +168,8 @@ impl<'a> Simulation<'a> {
         Ok(())
     }
 
-    /// The control plane runs but no node reaches it, or it is suspended, or it is down and has another leader afterwards.
+    /// Begins an outage: the control plane runs but no node reaches it, or it is suspended, or it is down and has
+    /// another leader afterwards.
     fn begin_outage(&mut self) {
         let seconds = 1 + self.random.below(300) as u64;
         let runs = self.random.below(2) == 0;
@@ -177,6 +181,7 @@ impl<'a> Simulation<'a> {
                 self.replace_leader();
             }
         }
+
         self.outages.begin(if runs { seconds } else { 0 }, &mut self.environment, &mut self.random);
         self.counts.outages += 1;
     }
@@ -195,7 +200,11 @@ impl<'a> Simulation<'a> {
     fn commit_proposal(&mut self) {
         let Some((work, plan)) = self.leader.take_proposal(&mut self.random) else { return };
         let is_applied = (self.commit)(&mut self.state, &plan);
-        *(if is_applied { &mut self.counts.applied } else { &mut self.counts.rejected }) += 1;
+        if is_applied {
+            self.counts.applied += 1;
+        } else {
+            self.counts.rejected += 1;
+        }
         self.counts.refused += u32::from(plan.refusal.is_some());
         self.leader.settle(work, &plan, is_applied.then(|| self.state.cluster.revision()));
     }
@@ -221,6 +230,7 @@ impl<'a> Simulation<'a> {
         self.leader.cache.stop_reviewing();
         self.environment.heal(&mut self.state);
         self.check()?;
+
         for _ in 0..HEALING_ROUNDS {
             self.pass(10);
             for _ in 0..STEPS {
@@ -235,6 +245,7 @@ impl<'a> Simulation<'a> {
                 break;
             }
         }
+
         invariants::at_rest(&self.state, &self.environment)
     }
 }
@@ -246,6 +257,7 @@ fn run_worlds(seeds: Range<u64>, prepare: fn(Simulation<'_>) -> Simulation<'_>) 
             panic!("seed {seed} breaks the rule \"{rule}\": {detail}");
         }
     }
+
     println!("{counts:?}");
     let Counts { leaders, applied, rejected, late, refused, outages, evicted } = counts;
     assert!([leaders, applied, rejected, late, refused, outages, evicted].iter().all(|count| *count > 0), "{counts:?}");
@@ -276,6 +288,7 @@ fn ignored_compares_are_caught() {
         state.write(&plan.txn());
         true
     };
+
     let run = |seed| Simulation::new(seed, blindly, &mut Counts::default()).run().expect_err("a violation").rule;
     let rules: BTreeSet<&str> = (0..SEEDS).map(run).collect();
     println!("{rules:?}");

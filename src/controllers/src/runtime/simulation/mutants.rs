@@ -1,4 +1,4 @@
-//! Planted bugs, which the simulation has to catch.
+//! Planted bugs, which the simulation of the controllers has to catch.
 
 use super::invariants::GRACE_RULE;
 use super::{Commit, Counts, SEEDS, Simulation, outage};
@@ -36,6 +36,7 @@ fn a_missing_brake_is_caught() {
         }
         simulation.run().err().filter(|violation| violation.rule == outage::RULE).map(|found| (seed, found.detail))
     };
+
     // In some worlds another rule is broken first.
     let (seed, detail) = (0..4 * SEEDS).find_map(run).unwrap_or_else(|| panic!("{NAME} survived"));
     println!("caught    {:<14} {NAME:<50} by seed {seed}: {detail}", "product");

@@ -26,20 +26,21 @@ impl Outages {
         self.cut_off.is_empty()
     }
 
-    /// No node reaches the control plane for `seconds`, and each for a few more.
+    /// Cuts all nodes off from the control plane for `seconds`, and each for a few more.
     pub(super) fn begin(&mut self, seconds: u64, environment: &mut Environment, random: &mut Random) {
         let until = |node: &String| (node.clone(), seconds + random.below(RETURN_SECS) as u64);
         self.cut_off = environment.nodes.iter().map(until).collect();
         environment.cut_off = self.cut_off.keys().cloned().collect();
     }
 
-    /// Lets time pass while the control plane runs. To be followed by the heartbeats of the living nodes.
+    /// Lets time pass while the control plane runs. The caller then sends the heartbeats of the living nodes.
     pub(super) fn pass(&mut self, seconds: u64, environment: &mut Environment) {
         self.cut_off.retain(|_, left| {
             *left = left.saturating_sub(seconds);
             *left > 0
         });
         environment.cut_off = self.cut_off.keys().cloned().collect();
+
         for node in &environment.silent {
             *self.own_fault.entry(node.clone()).or_default() += seconds;
         }
@@ -67,6 +68,7 @@ impl Outages {
             }
             evicted += 1;
         }
+
         Ok(evicted)
     }
 }

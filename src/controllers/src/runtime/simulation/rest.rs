@@ -1,4 +1,4 @@
-//! The end of a simulated world: an owner that cannot converge is braked, and nothing else is written any more.
+//! Checks the end of a simulated world: an owner that cannot converge is paused, and nothing else is written any more.
 
 use quilt_values::condition;
 use serde_json::json;
