@@ -1,4 +1,5 @@
-//! The controllers on a real single replica, which is changed by transactions only.
+//! Tests of the controllers' runtime on a real single replica. The tests change the cluster only by transactions, and
+//! play the scheduler and the agent themselves.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,8 +20,10 @@ use quilt_raft::{ClusterMemory, Consistency, Decision, Limit, Options, Parts, Re
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, oneshot};
 
+/// How long a test waits for a condition before it fails. Only a hanging test should reach it.
 const DEADLINE: Duration = Duration::from_secs(60);
 
+/// A replica with controllers that run in a task of their own.
 struct Bench {
     replica: Replica,
     controllers: Controllers,
@@ -28,6 +31,7 @@ struct Bench {
     running: tokio::task::JoinHandle<()>,
 }
 
+/// Returns the key of an object of the cluster `default`, in the namespace `default` if its resource has namespaces.
 fn key(group: &str, resource: &str, name: &str) -> Key {
     let namespace = if ["nodes", "customresourcedefinitions"].contains(&resource) { "" } else { "default" };
     Key::new("default", group, resource, namespace, name).expect("valid")
@@ -56,6 +60,7 @@ impl Bench {
         Self { replica, controllers, stop, running }
     }
 
+    /// Stores an object unconditionally, and fills in the metadata that the API server would set.
     async fn put(&self, key: &Key, mut value: Value) {
         value["metadata"]["name"] = json!(key.parts().name);
         value["metadata"]["namespace"] = json!(key.parts().namespace);
@@ -65,6 +70,7 @@ impl Bench {
         if value["metadata"]["creationTimestamp"].is_null() {
             value["metadata"]["creationTimestamp"] = json!("2026-01-08T10:00:00Z");
         }
+
         let txn = Txn::new(Vec::new(), vec![put(key, &value, Bytes::new()).into()]);
         let decision = self.replica.propose(txn, DEADLINE).await.expect("proposed");
         assert!(matches!(decision, Decision::Applied { .. }));
@@ -98,7 +104,7 @@ impl Bench {
         }
     }
 
-    /// Does once what a scheduler and an agent do: binds, starts and removes Pods.
+    /// Does one round of the work of a scheduler and an agent: binds and starts pending Pods, and removes deleted Pods.
     async fn run_pods(&self) {
         for (key, revision, mut pod) in self.list("", "pods").await {
             let op = if pod["metadata"]["deletionTimestamp"].is_string() {
@@ -111,12 +117,13 @@ impl Bench {
             } else {
                 continue;
             };
+
             // A Pod that has changed meanwhile gets its turn in the next round.
             let _ = self.replica.propose(Txn::new(vec![Compare::at(&key, revision)], vec![op]), DEADLINE).await;
         }
     }
 
-    /// Runs Pods until `done`.
+    /// Runs Pods until `done` returns true. Panics with `what` after the deadline.
     async fn until(&self, what: &str, done: impl AsyncFn(&Self) -> bool) {
         let waiting = async {
             while !done(self).await {
@@ -147,6 +154,7 @@ fn deployment(replicas: i64) -> Value {
     }})
 }
 
+/// Returns whether the Deployment `web` has exactly `replicas` Pods, all of them available and with `image`.
 async fn rolled_out(bench: &Bench, replicas: i64, image: &str) -> bool {
     let (_, deployment) = bench.get(&key("apps", "deployments", "web")).await.expect("present");
     let pods = bench.list("", "pods").await;
@@ -158,8 +166,8 @@ async fn rolled_out(bench: &Bench, replicas: i64, image: &str) -> bool {
         && new == pods.len()
 }
 
-/// A Deployment creates its Pods, rolls out within its bounds at every revision of the Pods' watch history, and is
-/// deleted with its sets and Pods. Events report it.
+/// A Deployment creates its Pods, stays within its bounds at every revision of a rollout, and is deleted with its
+/// ReplicaSets and Pods. Events report its work.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deployment_from_creation_to_deletion() {
     let bench = Bench::start().await;
@@ -178,6 +186,8 @@ async fn a_deployment_from_creation_to_deletion() {
         .await;
     bench.until("rolled to web:2", async |bench| rolled_out(bench, 4, "web:2").await).await;
     let end = bench.replica.read(Consistency::Linearizable, DEADLINE).await.expect("read").revision();
+
+    // Replay the history of the Pods, and check the bounds after each transaction.
     let mut pods: BTreeMap<Key, Value> = before.into_iter().map(|(key, _, pod)| (key, pod)).collect();
     let mut history = bench.replica.watch(KeyPrefix::resource("default", "", "pods").expect("valid"), start);
     let mut transactions = 0;
@@ -196,6 +206,7 @@ async fn a_deployment_from_creation_to_deletion() {
                     pods.remove(&event.key);
                 }
             }
+
             if event.revision != event.txn_end {
                 continue;
             }
@@ -206,6 +217,7 @@ async fn a_deployment_from_creation_to_deletion() {
             assert!(ready >= 3, "fewer than replicas - maxUnavailable at {}", event.revision);
         }
     }
+
     assert!(transactions >= 8, "the rollout took {transactions} transactions");
 
     let txn = Txn::new(Vec::new(), vec![Op::delete(&web)]);
@@ -215,6 +227,7 @@ async fn a_deployment_from_creation_to_deletion() {
             bench.list("apps", "replicasets").await.is_empty() && bench.list("", "pods").await.is_empty()
         })
         .await;
+
     bench
         .until("Events report it", async |bench| {
             let events = bench.list("", "events").await;
@@ -244,6 +257,7 @@ async fn a_requested_run_does_not_wait() {
             workload["status"]["running"] == 2
         })
         .await;
+
     let beat = Bytes::from_static(
         br#"{"beat":[{"cluster":"default","node":"n1"}],"last":[{"cluster":"default","node":"n1"}]}"#,
     );
@@ -258,6 +272,7 @@ async fn a_requested_run_does_not_wait() {
             node["status"]["conditions"] = json!([{"type": "Ready", "status": "False", "reason": "Reported"}]);
         })
         .await;
+
     let scheduled = Arc::new(AtomicU32::new(0));
     let counter = Arc::clone(&scheduled);
     bench.controllers.serve_reconcile(move |cluster| {
@@ -265,13 +280,16 @@ async fn a_requested_run_does_not_wait() {
         counter.fetch_add(1, Ordering::SeqCst);
         std::future::ready(Ok(()))
     });
+
     let request = Bytes::from_static(br#"{"cluster":"default"}"#);
     let answer = bench.replica.ask_leader("reconcile", request.clone(), DEADLINE).await.expect("answered");
     assert_eq!(answer.as_ref(), b"{}");
     assert_eq!(scheduled.load(Ordering::SeqCst), 1);
+
     let waiting = bench.list("", "pods").await;
     let waiting = waiting.iter().filter(|(_, _, pod)| pod["metadata"]["annotations"]["quilt.sh/replaces"].is_string());
     assert_eq!(waiting.count(), 2, "a replacement for each slot");
+
     // Another run changes nothing once the controllers have nothing left to do.
     let settled = async {
         loop {
@@ -283,6 +301,7 @@ async fn a_requested_run_does_not_wait() {
         }
     };
     tokio::time::timeout(DEADLINE, settled).await.expect("runs come to an end");
+
     let unknown = Bytes::from_static(br#"{"cluster":"nowhere"}"#);
     let refused = bench.replica.ask_leader("reconcile", unknown, DEADLINE).await.expect_err("no such cluster");
     assert!(refused.to_string().contains("nowhere"), "{refused}");
@@ -302,20 +321,22 @@ async fn is_established(bench: &Bench, key: &Key) -> bool {
     quilt_values::condition::is_true(&definition, "Established")
 }
 
-/// The first transaction after the creation of a definition establishes it, and the second makes its APIService. When it
-/// is deleted, so are its objects.
+/// The first transaction after the creation of a CustomResourceDefinition establishes it, and the second creates its
+/// APIService. When the definition is deleted, so are its objects.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_transaction_establishes_a_definition() {
     let bench = Bench::start().await;
     let key = key("apiextensions.k8s.io", "customresourcedefinitions", "widgets.example.com");
     bench.put(&key, definition()).await;
     bench.until("it is established", async |bench| is_established(bench, &key).await).await;
+
     let metrics = bench.controllers.metrics();
     let applied = || metrics.get(Controller::Definition, Counter::Applied);
     let has_service = async |bench: &Bench| !bench.list("apiregistration.k8s.io", "apiservices").await.is_empty();
     bench.until("it has its APIService", has_service).await;
     bench.until("both transactions are counted", async |_| applied() >= 2).await;
     assert_eq!(applied(), 2);
+
     let widget = Key::new("default", "example.com", "widgets", "", "w").expect("valid");
     bench.put(&widget, json!({})).await;
     bench.change(&key, |definition| definition["metadata"]["deletionTimestamp"] = json!("2026-01-08T10:00:00Z")).await;
@@ -324,7 +345,7 @@ async fn one_transaction_establishes_a_definition() {
     bench.end().await;
 }
 
-/// A definition that an earlier release has stored is established by a later one.
+/// A CustomResourceDefinition that an earlier release has stored is established by a later release.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn definitions_are_established_after_an_upgrade() {
     let key = key("apiextensions.k8s.io", "customresourcedefinitions", "widgets.example.com");
@@ -332,27 +353,31 @@ async fn definitions_are_established_after_an_upgrade() {
     let again =
         Parts { store: Arc::clone(&parts.store), log: Arc::clone(&parts.log), snapshots: Arc::clone(&parts.snapshots) };
     let options = |feature_level| Options { feature_level, ..Options::new(ReplicaId(1), "memory") };
+
     let replica = Replica::open(options(0), parts, None).await.expect("opens");
     replica.admin().initialize([(ReplicaId(1), String::new())].into()).await.expect("it has no data");
-    // The earlier release has no controller for it.
+    // The earlier release has no controller for definitions.
     let controllers = Controllers::new(replica.clone(), ClusterMemory::unlimited()).only(&[]);
     let bench = Bench::run(replica, controllers);
     bench.put(&key, definition()).await;
     assert!(!is_established(&bench, &key).await);
     bench.end().await;
+
     let bench = Bench::start_on(Replica::open(options(1), again, None).await.expect("opens"));
     bench.until("it is established", async |bench| is_established(bench, &key).await).await;
     bench.end().await;
 }
 
-/// Notes in Pods and ReplicaSets which uid it has seen. It answers about Pods only once they are let through.
+/// A mutating reviewer that copies the uid of each Pod and ReplicaSet into an annotation.
 #[derive(Debug)]
-struct Stamper {
+struct StampingReviewer {
+    /// Answers about Pods wait for a permit of this semaphore.
     pods: Semaphore,
+    /// The largest number of Pods in one call of `review`.
     asked_about_pods: AtomicUsize,
 }
 
-impl Reviewer for Stamper {
+impl Reviewer for StampingReviewer {
     fn wants(&self, phase: Phase, action: Action<'_>) -> bool {
         phase == Phase::Mutate
             && action.operation != Operation::Delete
@@ -366,6 +391,7 @@ impl Reviewer for Stamper {
             object["metadata"]["annotations"][field] = object["metadata"]["uid"].clone();
             Answer::from(Ok(Some(object)))
         };
+
         Box::pin(async move {
             let pods = questions.iter().filter(|question| question.kind.plural == "pods").count();
             if pods > 0 {
@@ -377,11 +403,11 @@ impl Reviewer for Stamper {
     }
 }
 
-/// What controllers create and update is reviewed, the first Pod of a plan alone and the others at once.
-/// Other controllers go on meanwhile.
+/// The objects that controllers create and update are reviewed: first the first Pod of a plan alone, then its other
+/// Pods together. Other controllers continue meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn controllers_wait_for_a_reviewer() {
-    let reviewer = Arc::new(Stamper { pods: Semaphore::new(0), asked_about_pods: AtomicUsize::new(0) });
+    let reviewer = Arc::new(StampingReviewer { pods: Semaphore::new(0), asked_about_pods: AtomicUsize::new(0) });
     let bench = Bench::start_with(
         Replica::memory(ReplicaId(1)).await,
         Some(Arc::clone(&reviewer) as _),
@@ -390,13 +416,16 @@ async fn controllers_wait_for_a_reviewer() {
     bench.put(&key("", "nodes", "n1"), node()).await;
     bench.put(&key("apps", "deployments", "web"), deployment(3)).await;
     bench.until("asked about one Pod", async |_| reviewer.asked_about_pods.load(Ordering::Relaxed) == 1).await;
+
     let service = json!({"spec": {"selector": {"app": "web"}, "ports": [{"port": 80}]}});
     bench.put(&key("", "services", "web"), service).await;
     bench.until("Endpoints", async |bench| bench.get(&key("", "endpoints", "web")).await.is_some()).await;
     assert!(bench.list("", "pods").await.is_empty());
+
     reviewer.pods.add_permits(1);
     bench.until("three Pods available", async |bench| rolled_out(bench, 3, "web:1").await).await;
     assert_eq!(reviewer.asked_about_pods.load(Ordering::Relaxed), 2);
+
     let pods = bench.list("", "pods").await;
     let sets = bench.list("apps", "replicasets").await;
     assert_eq!(pods[0].2["metadata"]["generateName"], format!("{}-", sets[0].0.parts().name));
@@ -408,11 +437,11 @@ async fn controllers_wait_for_a_reviewer() {
     bench.end().await;
 }
 
-/// Refuses to delete Pods, and notes what it is asked about Deployments and Pods.
+/// A validating reviewer that refuses deletions, and records the requests that it sees for Deployments and Pods.
 #[derive(Debug, Default)]
-struct Keeper(std::sync::Mutex<std::collections::BTreeSet<String>>);
+struct RefusingReviewer(std::sync::Mutex<std::collections::BTreeSet<String>>);
 
-impl Reviewer for Keeper {
+impl Reviewer for RefusingReviewer {
     fn wants(&self, phase: Phase, action: Action<'_>) -> bool {
         phase == Phase::Check && matches!(&*action.kind.plural, "pods" | "deployments")
     }
@@ -427,20 +456,23 @@ impl Reviewer for Keeper {
     }
 }
 
-/// A reviewer sees the writes of controllers as the requests that those of Kubernetes send, and can refuse a deletion.
+/// A reviewer sees the writes of controllers as the requests that the controllers of Kubernetes would send, and can
+/// refuse a deletion.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reviewer_sees_statuses_and_deletions() {
     let replica = Replica::memory(ReplicaId(1)).await;
-    let keeper = Arc::<Keeper>::default();
-    let bench = Bench::start_with(replica, Some(Arc::clone(&keeper) as _), ClusterMemory::unlimited());
-    let asked = || Vec::from_iter(keeper.0.lock().expect("not poisoned").clone());
+    let reviewer = Arc::<RefusingReviewer>::default();
+    let bench = Bench::start_with(replica, Some(Arc::clone(&reviewer) as _), ClusterMemory::unlimited());
+    let asked = || Vec::from_iter(reviewer.0.lock().expect("not poisoned").clone());
     let web = key("apps", "deployments", "web");
     bench.put(&key("", "nodes", "n1"), node()).await;
     bench.put(&web, deployment(2)).await;
     bench.until("two Pods available", async |bench| rolled_out(bench, 2, "web:1").await).await;
     assert_eq!(asked(), ["CREATE pods/", "UPDATE deployments/status"]);
+
     bench.change(&web, |web| web["spec"]["replicas"] = json!(1)).await;
     bench.until("asked about a deletion", async |_| asked().contains(&"DELETE pods/".to_owned())).await;
+
     let service = json!({"spec": {"selector": {"app": "web"}, "ports": [{"port": 80}]}});
     bench.put(&key("", "services", "web"), service).await;
     bench.until("Endpoints", async |bench| bench.get(&key("", "endpoints", "web")).await.is_some()).await;
@@ -457,13 +489,14 @@ impl Bench {
         self.replica.propose(txn, DEADLINE).await.expect("written");
     }
 
+    /// Returns whether the controllers of the cluster `default` are running.
     async fn are_running(&self) -> bool {
         self.controllers.reconcile_now("default").await.is_ok()
     }
 }
 
-/// The controllers of a disabled tenant do nothing. When it is enabled they go on, and a node that could send no
-/// heartbeats meanwhile has its whole timeout.
+/// The controllers of a disabled tenant do nothing. When the tenant is enabled they continue, and a node that could
+/// send no heartbeats meanwhile has its whole timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disabled_tenant_is_paused() {
     let bench = Bench::start().await;
@@ -487,33 +520,38 @@ async fn a_disabled_tenant_is_paused() {
     bench.end().await;
 }
 
-/// A leader that finds a cluster too large sets it aside and serves the others. The alarm ends with the cluster.
+/// A leader that finds a cluster too large for its memory sets it aside and serves the other clusters. The alarm ends
+/// when that cluster is deleted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_that_does_not_fit_is_set_aside() {
     let replica = Replica::memory(ReplicaId(1)).await;
     let record = Key::new("", "quilt.sh", "clusters", "", "large").expect("valid");
     replica.propose(Txn::new(Vec::new(), vec![Op::put(&record, "{}")]), DEADLINE).await.expect("written");
+
     let labels: BTreeMap<String, &str> = (0..1_000).map(|number| (format!("l{number}"), "v")).collect();
     let pods = (0..50).map(|number| {
         let key = Key::new("large", "", "pods", "default", &format!("p{number}")).expect("valid");
         put(&key, &json!({"metadata": {"labels": labels}}), Bytes::new()).into()
     });
     replica.propose(Txn::new(Vec::new(), pods.collect()), DEADLINE).await.expect("written");
+
     let memory = ClusterMemory::new(10 << 20, || Some(9 << 20));
     let bench = Bench::start_with(replica, None, Arc::clone(&memory));
 
     let is_aside = || memory.alarms().iter().any(|alarm| alarm.starts_with("cluster large does not fit into 10 MiB"));
     bench.until("an alarm", async |_| is_aside()).await;
     bench.until("no runner", async |bench| bench.controllers.reconcile_now("large").await.is_err()).await;
+
     bench.put(&key("", "nodes", "n1"), node()).await;
     bench.put(&key("apps", "deployments", "web"), deployment(2)).await;
     bench.until("two Pods available", async |bench| rolled_out(bench, 2, "web:1").await).await;
+
     bench.replica.propose(Txn::new(Vec::new(), vec![Op::delete(&record)]), DEADLINE).await.expect("deleted");
     bench.until("no alarm", async |_| memory.alarms().is_empty()).await;
     bench.end().await;
 }
 
-/// A Workload whose Pod is larger than an object may be says so, and goes on when its spec is smaller.
+/// A Workload whose Pod is larger than an object may be reports that, and continues when its spec is smaller.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_plan_that_is_too_large_is_reported() {
     let bench = Bench::start().await;
@@ -521,10 +559,12 @@ async fn a_plan_that_is_too_large_is_reported() {
     let environment: BTreeMap<String, &str> = (0..55_000).map(|number| (format!("V{number}"), "value")).collect();
     let spec = json!({"name": "job", "replicas": 2, "command": ["x"], "environment": environment});
     bench.put(&workload, json!({"metadata": {"generation": 1}, "spec": spec})).await;
+
     let failure = async |bench: &Bench| bench.get(&workload).await.expect("present").1["status"]["conditions"].clone();
     bench.until("a condition", async |bench| failure(bench).await.to_string().contains("cannot be stored")).await;
     let is_reported = |(.., event): &(Key, Revision, Value)| event["reason"] == "FailedWrite";
     bench.until("an Event", async |bench| bench.list("", "events").await.iter().any(is_reported)).await;
+
     bench.change(&workload, |workload| workload["spec"]["environment"] = json!({})).await;
     bench.until("two Pods", async |bench| bench.list("", "pods").await.len() == 2).await;
     assert!(failure(&bench).await.is_null());
@@ -540,6 +580,7 @@ async fn a_lasting_problem_keeps_its_event() {
         let events = bench.list("", "events").await.into_iter().map(|(.., event)| event);
         events.filter(|event| event["reason"] == "FailedBinding").filter_map(|event| event["count"].as_u64()).collect()
     };
+
     let claim = json!({"spec": {"storageClassName": ""}, "status": {"phase": "Pending"}});
     bench.put(&key("", "persistentvolumeclaims", "data"), claim).await;
     bench.until("an Event", async |bench| !count_reports(bench).await.is_empty()).await;

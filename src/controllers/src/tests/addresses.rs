@@ -1,4 +1,4 @@
-//! IPAddresses, ServiceCIDRs, and the zones and hints of slices.
+//! Tests of IPAddresses, ServiceCIDRs, and the zones and hints of slices.
 
 use quilt_objects::rules::system_objects::addresses::{IP_ADDRESSES, RANGE_FINALIZER, SERVICE_CIDRS};
 use quilt_proto::Key;
@@ -9,16 +9,18 @@ use crate::plan::{Plan, Write, deletion};
 use crate::view::ip_range::Range;
 use crate::world::World;
 
-fn key((group, resource): (&str, &str), name: &str) -> Key {
+fn key(kind: (&str, &str), name: &str) -> Key {
+    let (group, resource) = kind;
     World::key(group, resource, "", name)
 }
 
-/// As a release without IPAddresses has stored it.
+/// Stores a Service without its IPAddress, as a release without IPAddresses has done.
 fn create_service(world: &mut World, ip: &str) -> Key {
     let holder = json!({"namespace": "default", "name": "web"});
     let mut plan = Plan::nothing();
     plan.writes.push(Write::Claim { key: key((INTERNAL_GROUP, "serviceips"), ip), holder });
     world.apply(&plan);
+
     let service = World::key("", "services", "default", "web");
     world.put(&service, json!({"spec": {"clusterIP": ip, "clusterIPs": [ip]}}));
     world.settle();
@@ -34,7 +36,9 @@ fn missing_addresses_and_the_default_range_are_created() {
     create_service(&mut world, "10.96.0.5");
     let address = key(IP_ADDRESSES, "10.96.0.5");
     let range = key(SERVICE_CIDRS, "kubernetes");
-    assert_eq!((world.get(&address), world.get(&range)), (None, None));
+    assert_eq!(world.get(&address), None);
+    assert_eq!(world.get(&range), None);
+
     world.settings.upstream_objects = true;
     world.restart();
     for _ in 0..2 {
@@ -57,9 +61,11 @@ fn a_range_stays_while_only_it_covers_an_address() {
         let ready = |world: &World| world.get(&range).expect("kept")["status"]["conditions"][0]["status"].take();
         assert_eq!(world.get(&range).expect("kept")["metadata"]["finalizers"], json!([RANGE_FINALIZER]));
         assert_eq!(ready(&world), "True");
+
         world.change(&range, |range| range["metadata"]["deletionTimestamp"] = json!("2026-01-08T10:00:00Z"));
         world.settle();
         assert_eq!(ready(&world), "False");
+
         if is_replaced {
             world.put(&key(SERVICE_CIDRS, "wider"), json!({"spec": {"cidrs": ["10.200.0.0/16"]}}));
         } else {
@@ -71,7 +77,8 @@ fn a_range_stays_while_only_it_covers_an_address() {
             world.apply(&plan);
         }
         world.settle();
-        assert_eq!((world.get(&range), world.get(&key(IP_ADDRESSES, "10.200.0.5")).is_some()), (None, is_replaced));
+        assert_eq!(world.get(&range), None);
+        assert_eq!(world.get(&key(IP_ADDRESSES, "10.200.0.5")).is_some(), is_replaced);
     }
 }
 
@@ -84,6 +91,7 @@ fn endpoints_have_the_zone_of_their_node_and_hints() {
     let pod = World::key("", "pods", "default", "web-1");
     world.put(&pod, json!({"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "main"}]}}));
     world.run_pod(&pod, "n1");
+
     let zones = json!([{"name": "a"}]);
     let nodes = json!([{"name": "n1"}]);
     for (zone, distribution, hints) in [
@@ -98,8 +106,10 @@ fn endpoints_have_the_zone_of_their_node_and_hints() {
         }
         world.change(&service, |service| service["spec"]["trafficDistribution"] = json!(distribution));
         world.settle();
+
         let slices = world.all("discovery.k8s.io", "endpointslices");
         let endpoint = &slices[0].1["endpoints"][0];
-        assert_eq!((endpoint["zone"].as_str(), &endpoint["hints"]), (zone, &hints), "{distribution:?}");
+        assert_eq!(endpoint["zone"].as_str(), zone, "{distribution:?}");
+        assert_eq!(endpoint["hints"], hints, "{distribution:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! What becomes of a plan when a webhook refuses or changes some of its writes.
+//! Tests of plans of which an admission webhook refuses or changes some writes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -200,7 +200,7 @@ fn a_collected_pod_with_a_finalizer_gets_its_grace_period() {
     assert_eq!(world.get(&key).expect("present")["metadata"]["deletionGracePeriodSeconds"], 60);
 }
 
-/// After the allowed Pods, each round of questions finds room for only one more.
+/// After the allowed Pods, each round of questions to the webhook finds room for only one more deletion.
 #[test]
 fn a_long_row_of_refusals_does_not_hold_up_the_allowed_writes() {
     const PROTECTED: usize = 20;

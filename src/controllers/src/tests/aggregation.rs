@@ -1,4 +1,4 @@
-//! Who owns the rules of an aggregated `ClusterRole`.
+//! Tests which field manager owns the rules of an aggregated `ClusterRole`.
 
 use quilt_objects::apply::{Force, Writer, apply};
 use quilt_objects::kinds::registry::registry;
@@ -21,8 +21,10 @@ fn the_controller_owns_the_rules() {
     });
     let mut empty = without_rules.clone();
     empty["rules"] = json!([]);
+
     let writer = Writer { manager: "helm", subresource: "", now: "2026-01-08T10:00:00Z" };
     let send = |current: Option<&Value>, applied: &Value| apply(kind, current, applied, writer, Force::Refuse);
+
     for gathered_before in [json!([]), rules.clone()] {
         let mut world = World::new();
         let mut created = send(None, &empty).expect("created");
@@ -30,6 +32,7 @@ fn the_controller_owns_the_rules() {
         world.put(&all, created);
         world.put(&part, json!({"metadata": {"labels": {"to": "all"}}, "rules": rules}));
         world.settle();
+
         let role = world.get(&all).expect("present");
         let conflict = send(Some(&role), &empty).expect_err("a conflict").to_string();
         assert!(conflict.ends_with(r#"conflict with "clusterrole-aggregation-controller": .rules"#), "{conflict}");

@@ -1,4 +1,4 @@
-//! Autoscalers, with agents that report what the Pods use.
+//! Tests of autoscalers, with agents that report the usage of the Pods.
 
 use std::sync::Arc;
 
@@ -35,7 +35,7 @@ fn web() -> Value {
     json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"})
 }
 
-/// A Deployment whose Pods request one CPU each, and have run for long.
+/// Returns a world with a Deployment whose Pods request one CPU each, and have run for long.
 fn start(replicas: i64) -> (World, Key) {
     let mut world = World::new();
     world.node("n1");
@@ -44,6 +44,7 @@ fn start(replicas: i64) -> (World, Key) {
         let container = &mut object["spec"]["template"]["spec"]["containers"][0];
         container["resources"] = json!({"requests": {"cpu": "1", "memory": "64Mi"}});
     });
+
     world.settle();
     run(&mut world);
     (world, key)
@@ -65,6 +66,7 @@ fn run(world: &mut World) {
 fn pass(world: &mut World, cpu_nano: u64) {
     world.now = world.now.plus_secs(15);
     world.cluster_ms += 15_000;
+
     let pods = world.all("", "pods").into_iter().map(|(_, pod)| PodUsage {
         uid: pod["metadata"]["uid"].as_str().expect("a uid").to_owned(),
         containers: vec![ContainerUsage { name: "main".into(), cpu_nano, memory_kib: 1024 }],
@@ -73,6 +75,7 @@ fn pass(world: &mut World, cpu_nano: u64) {
     let node = NodeName { cluster: "c".into(), node: "n1".into() };
     let usage = vec![ReportedUsage { cluster: "c".into(), node: "n1".into(), usage }];
     let report = HeartbeatsRequest { beat: vec![node], usage, ..HeartbeatsRequest::default() };
+
     world.heartbeats.answer(&report, world.cluster_ms, world.now.0).expect("leads");
     world.settle();
 }
@@ -86,11 +89,14 @@ fn replicas(world: &World, key: &Key) -> i64 {
 fn a_deployment_follows_its_cpu_usage() {
     let (mut world, web_key) = start(2);
     let key = scaler(&mut world, &web(), &json!({}));
+
     pass(&mut world, SECOND);
     assert_eq!(replicas(&world, &web_key), 4);
+
     let seen = status(&world, &key);
     let conditions = ["AbleToScale", "ScalingActive", "ScalingLimited"];
-    assert_eq!((&seen["currentReplicas"], &seen["desiredReplicas"]), (&json!(2), &json!(4)));
+    assert_eq!(seen["currentReplicas"], 2);
+    assert_eq!(seen["desiredReplicas"], 4);
     let current = json!({"averageUtilization": 100, "averageValue": "1"});
     assert_eq!(seen["currentMetrics"][0]["resource"], json!({"name": "cpu", "current": current}));
     assert!(seen["lastScaleTime"].is_string());
@@ -100,29 +106,31 @@ fn a_deployment_follows_its_cpu_usage() {
 
     run(&mut world);
     pass(&mut world, SECOND / 2);
-    assert_eq!(
-        (replicas(&world, &web_key), condition(&world, &key, "AbleToScale").1.as_str()),
-        (4, "ReadyForNewScale")
-    );
+    assert_eq!(replicas(&world, &web_key), 4);
+    assert_eq!(condition(&world, &key, "AbleToScale").1, "ReadyForNewScale");
+
     pass(&mut world, SECOND / 10);
     assert_eq!(replicas(&world, &web_key), 4);
     assert_eq!(condition(&world, &key, "AbleToScale").1, "ScaleDownStabilized");
+
     for _ in 0..21 {
         pass(&mut world, SECOND / 10);
     }
     assert_eq!(replicas(&world, &web_key), 1);
 }
 
-/// A scaler does nothing more than once in 15 seconds, and its plan is the same on a second look.
+/// An autoscaler evaluates its metrics at most once in 15 seconds, unless its spec changes.
 #[test]
 fn metrics_are_looked_at_every_15_seconds() {
     let (mut world, web_key) = start(2);
     let key = scaler(&mut world, &web(), &json!({}));
     pass(&mut world, SECOND);
     assert_eq!(replicas(&world, &web_key), 4);
+
     world.change(&web_key, |object| object["spec"]["replicas"] = json!(3));
     world.change(&key, |object| object["metadata"]["labels"] = json!({"a": "b"}));
     assert!(world.plan(Controller::Autoscaler, &key).writes.is_empty());
+
     world.change(&key, |object| object["spec"]["minReplicas"] = json!(5));
     world.settle();
     assert_eq!(replicas(&world, &web_key), 5, "a new spec counts at once");
@@ -135,6 +143,7 @@ fn reasons_for_not_scaling() {
     let key = scaler(&mut world, &web(), &json!({}));
     world.settle();
     assert_eq!(condition(&world, &key, "ScalingActive"), ("False".into(), "FailedGetResourceMetric".into()));
+
     let events = |world: &mut World, spec: Value| {
         world.change(&key, |object| {
             for (field, value) in spec.as_object().expect("an object") {
@@ -144,17 +153,21 @@ fn reasons_for_not_scaling() {
         let plan = world.plan(Controller::Autoscaler, &key);
         plan.events.iter().map(|event| format!("{}: {}", event.reason, event.message)).collect::<Vec<_>>()
     };
+
     let pods = json!([{"type": "Pods", "pods": {"metric": {"name": "rps"}, "target": {"averageValue": "1"}}}]);
     let unserved = "unable to get metric rps: unable to fetch metrics from custom metrics API: \
                     no custom metrics API (custom.metrics.k8s.io) registered";
     let both = events(&mut world, json!({ "metrics": pods }));
     assert_eq!(both[0], format!("FailedGetPodsMetric: {unserved}"));
     assert!(both[1].starts_with("FailedComputeMetricsReplicas: invalid metrics (1 invalid out of 1)"), "{both:?}");
+
     let none = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "none"});
     let found = events(&mut world, json!({ "scaleTargetRef": none }));
     assert_eq!(found, ["FailedGetScale: deployments.apps \"none\" not found"]);
+
     let found = events(&mut world, json!({"scaleTargetRef": {"apiVersion": "v1", "kind": "Thing", "name": "x"}}));
     assert_eq!(found, ["FailedGetScale: no matches for kind \"Thing\" in group \"\""]);
+
     world.change(&web_key, |object| object["spec"]["replicas"] = json!(0));
     world.change(&key, |object| object["spec"]["scaleTargetRef"] = web());
     world.settle();
@@ -176,14 +189,16 @@ fn custom_resources_are_scaled() {
                 "subresources": {"status": {}, "scale": scale}}]}}),
     );
     world.settle();
+
     let shop = World::key("example.com", "shops", "default", "s");
     world.put(&shop, json!({"apiVersion": "example.com/v1", "kind": "Shop", "metadata": {}, "spec": {"size": 20}}));
     scaler(&mut world, &json!({"apiVersion": "example.com/v1", "kind": "Shop", "name": "s"}), &json!({}));
     world.settle();
+
     assert_eq!(world.get(&shop).expect("present")["spec"]["size"], 10);
 }
 
-/// Each type of metric is read from its path, and asks for its number of replicas. There are two at first.
+/// Each type of metric is read from its path, and asks for its number of replicas. There are two replicas at first.
 #[test]
 fn adapters_provide_metrics() {
     let metric = json!({"name": "rps", "selector": {"matchLabels": {"verb": "GET"}}});
@@ -207,10 +222,12 @@ fn adapters_provide_metrics() {
             assert!(asked.starts_with(path), "{asked}");
             answered.clone().map(|list| list.map_err(|error| error.to_string())).boxed()
         })));
+
         let field = kind.to_lowercase();
         let source = json!({"metric": metric, "target": target, "describedObject": ingress});
         let key = scaler(&mut world, &web(), &json!({"metrics": [{"type": kind, (&field): source}]}));
         assert!(world.plan(Controller::Autoscaler, &key).writes.is_empty(), "nothing is reported without the answer");
+
         answer.send(list).expect("awaited");
         world.settle();
         assert_eq!(status(&world, &key)["currentMetrics"][0][&field]["current"], current, "{kind}");
@@ -226,6 +243,7 @@ fn two_autoscalers_of_the_same_pods_do_nothing() {
     let spec = world.get(&key).expect("present")["spec"].clone();
     world.put(&other, json!({"metadata": {}, "spec": spec}));
     world.settle();
+
     pass(&mut world, SECOND);
     for key in [&key, &other] {
         assert_eq!(condition(&world, key, "ScalingActive"), ("False".into(), "AmbiguousSelector".into()));
@@ -239,9 +257,11 @@ fn only_the_first_metrics_are_evaluated() {
     let resource = json!({"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 50}});
     let key =
         scaler(&mut world, &web(), &json!({"metrics": vec![json!({"type": "Resource", "resource": resource}); 100]}));
+
     let plan = world.plan(Controller::Autoscaler, &key);
     let count = |reason| plan.events.iter().filter(|event| event.reason == reason).count();
-    assert_eq!((count("FailedGetResourceMetric"), count("TooManyMetrics")), (32, 1));
+    assert_eq!(count("FailedGetResourceMetric"), 32);
+    assert_eq!(count("TooManyMetrics"), 1);
 }
 
 #[test]
@@ -310,7 +330,7 @@ fn an_adapter_is_awaited_for_a_limited_time() {
     assert_eq!(replicas(&world, &web_key), 4);
 }
 
-/// An adapter that answers only when the test tells it to.
+/// A metrics adapter that answers only when the test calls [`Adapter::answer`].
 #[derive(Clone, Default)]
 struct Adapter {
     requests: Arc<Mutex<Vec<oneshot::Sender<Value>>>>,

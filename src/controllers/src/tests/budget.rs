@@ -1,4 +1,4 @@
-//! How many Pods a disruption budget expects, by the kind of their owners.
+//! Tests how many Pods a disruption budget expects, by the kind of their owners.
 
 use quilt_proto::Key;
 use serde_json::{Value, json};

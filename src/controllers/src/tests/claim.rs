@@ -1,4 +1,4 @@
-//! Claims, the volumes that they get, and what is left of both.
+//! Tests of PersistentVolumeClaims, the volumes that they get, and the deletion of both.
 
 use quilt_proto::Key;
 use quilt_values::volumes::{ATTRIBUTES_PROTECTION, SELECTED_NODE};
@@ -20,7 +20,7 @@ pub(super) fn claim(world: &mut World, mode: &str, storage: &str) -> Key {
     key
 }
 
-/// A new Pod that uses the claim.
+/// Stores a new Pod that uses the claim.
 pub(super) fn pod(world: &mut World) -> Key {
     let key = World::key("", "pods", "default", "db");
     let volume = json!({"name": "data", "persistentVolumeClaim": {"claimName": "data"}});
@@ -42,20 +42,24 @@ fn a_claim_gets_a_directory_of_a_node() {
     let claim = claim(&mut world, "ReadWriteOnce", "1Gi");
     world.settle();
     assert_eq!(world.get(&claim).expect("present")["spec"]["storageClassName"], Value::Null);
+
     add_default_class(&mut world);
     let pod = pod(&mut world);
     world.settle();
     assert_eq!(world.get(&claim).expect("present")["spec"]["storageClassName"], "local-path");
     assert_eq!(phase(&world, &claim), "Pending", "the Pod has no node");
+
     world.run_pod(&pod, "n1");
     world.settle();
 
     let bound = world.get(&claim).expect("present");
     let name = bound["spec"]["volumeName"].as_str().expect("a volume").to_owned();
-    assert_eq!((&bound["status"]["phase"], &bound["status"]["capacity"]["storage"]), (&json!("Bound"), &json!("1Gi")));
+    assert_eq!(bound["status"]["phase"], "Bound");
+    assert_eq!(bound["status"]["capacity"]["storage"], "1Gi");
     let key = World::key("", "persistentvolumes", "", &name);
     let volume = world.get(&key).expect("present");
-    assert_eq!((&volume["status"]["phase"], &volume["spec"]["claimRef"]["name"]), (&json!("Bound"), &json!("data")));
+    assert_eq!(volume["status"]["phase"], "Bound");
+    assert_eq!(volume["spec"]["claimRef"]["name"], "data");
     let terms = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"];
     assert_eq!(terms[0]["matchExpressions"][0]["values"], json!(["n1"]));
 
@@ -63,17 +67,20 @@ fn a_claim_gets_a_directory_of_a_node() {
     world.change(&claim, |claim| claim["metadata"]["deletionTimestamp"] = json!(now));
     world.settle();
     assert!(world.get(&claim).is_some(), "a Pod uses it");
+
     // Pod Security does not keep the data from being deleted.
     world.settings.pod_security_floor = Some(quilt_objects::admission::pod_security::Level::Restricted);
     world.delete(&pod);
     world.settle();
     assert!(world.get(&claim).is_none());
     assert_eq!(phase(&world, &key), "Released");
+
     let cleaner = World::key("", "pods", "kube-system", &format!("delete-{name}"));
     world.pass(world.settings.history_window_secs - 1, &["n1"]);
     assert!(world.get(&cleaner).is_none(), "an undo can still bring the claim back");
     world.pass(1, &["n1"]);
     assert_eq!(world.get(&cleaner).expect("present")["spec"]["nodeName"], "n1");
+
     world.change(&cleaner, |pod| pod["status"]["phase"] = json!("Succeeded"));
     world.settle();
     assert!(world.get(&key).is_none());
@@ -91,13 +98,16 @@ fn a_volume_belongs_to_one_node() {
     world.run_pod(&pod, "n1");
     world.settle();
     assert_eq!(phase(&world, &key), "Pending");
+
     claim(&mut world, "ReadWriteOncePod", "1Gi");
     world.settle();
     assert_eq!(phase(&world, &key), "Bound");
+
     world.delete(&pod);
     world.delete(&key);
     world.settle();
     assert_eq!(world.all("", "persistentvolumes").len(), 1);
+
     world.delete(&node);
     world.pass(world.settings.history_window_secs, &[]);
     assert!(world.all("", "persistentvolumes").is_empty());
@@ -115,13 +125,14 @@ fn a_data_source_or_a_selector_is_refused() {
         let key = claim(&mut world, "ReadWriteOnce", "1Gi");
         world.change(&key, |claim| claim["spec"][field] = value.clone());
         select_node(&mut world, &key, "n1");
+
         assert_eq!(reasons(&world, &key), ["ProvisioningFailed"], "{field}");
         assert!(phase(&world, &key) == "Pending", "{field}");
         assert!(world.all("", "persistentvolumes").is_empty(), "{field}");
     }
 }
 
-/// A volume whose claim is about to be deleted, and that claim.
+/// Returns a world with a bound claim, the key of its volume, and the key of the claim.
 pub(super) fn bound_volume() -> (World, Key, Key) {
     let mut world = World::new();
     world.node("n1");
@@ -132,7 +143,8 @@ pub(super) fn bound_volume() -> (World, Key, Key) {
     (world, volume, claim)
 }
 
-/// A volume whose claim is deleted, and the Pod that is to delete its data.
+/// Returns a world in which a claim was deleted, the key of its volume, and the key of the Pod that is to delete the
+/// data.
 fn released_volume() -> (World, Key, Key) {
     let (mut world, volume, claim) = bound_volume();
     world.delete(&claim);
@@ -148,18 +160,20 @@ fn data_that_is_not_wanted_is_deleted_at_once() {
         let (mut world, volume, claim) = bound_volume();
         let key = if is_class { World::key("storage.k8s.io", "storageclasses", "", "local-path") } else { volume };
         world.change(&key, |it| it["metadata"]["annotations"]["volumes.quilt.sh/keep-deleted"] = json!("false"));
+
         world.delete(&claim);
         world.settle();
         assert_eq!(world.all("", "pods").len(), 1, "{is_class}");
     }
 }
 
-/// A user or the agent deletes a volume that is kept.
+/// A user or the agent deletes a volume whose data would still be kept for an undo.
 #[test]
 fn an_early_deletion_has_an_event() {
     let (mut world, volume, claim) = bound_volume();
     world.delete(&claim);
     world.settle();
+
     let now = world.now.rfc3339();
     world.change(&volume, |volume| volume["metadata"]["deletionTimestamp"] = json!(now));
     for expected in [&["DataDeletedEarly"][..], &[]] {
@@ -174,6 +188,7 @@ fn an_early_deletion_has_an_event() {
 fn the_cleaner_of_a_rescued_volume_is_taken_back() {
     for (field, value) in [("persistentVolumeReclaimPolicy", json!("Retain")), ("claimRef", json!({}))] {
         let (mut world, volume, cleaner) = released_volume();
+
         world.change(&volume, |volume| volume["spec"][field] = value);
         world.settle();
         assert!(world.get(&cleaner).is_none_or(|pod| pod["metadata"]["deletionTimestamp"].is_string()), "{field}");
@@ -181,7 +196,8 @@ fn the_cleaner_of_a_rescued_volume_is_taken_back() {
     }
 }
 
-/// Otherwise its cleaner would wait, and delete the data as soon as the other volume is deleted, even with `Retain`.
+/// Otherwise the volume's cleaner Pod would wait, and delete the data as soon as the other volume is deleted, even with
+/// `Retain`.
 #[test]
 fn a_volume_leaves_its_directory_to_another_with_the_same_handle() {
     for (node, is_left) in [("n1", true), ("n2", false)] {
@@ -189,6 +205,7 @@ fn a_volume_leaves_its_directory_to_another_with_the_same_handle() {
         let mut csi = world.get(&volume).expect("present")["spec"]["csi"].take();
         csi["volumeAttributes"]["node"] = json!(node);
         world.put(&World::key("", "persistentvolumes", "", "heir"), json!({"spec": {"csi": csi}}));
+
         // The agent reports that it may not delete the data.
         world.change(&cleaner, |pod| pod["status"]["message"] = json!("refused"));
         world.settle();
@@ -196,7 +213,7 @@ fn a_volume_leaves_its_directory_to_another_with_the_same_handle() {
     }
 }
 
-/// Of the volumes that users have created, a claim gets the smallest one that suits it. It is kept after the claim.
+/// A claim gets the smallest suitable volume among those that users have created. The volume outlives the claim.
 #[test]
 fn a_claim_gets_an_existing_volume() {
     let mut world = World::new();
@@ -212,22 +229,27 @@ fn a_claim_gets_an_existing_volume() {
         world.put(&key, json!({"spec": spec}));
         volumes.push(key);
     }
+
     world.settle();
     assert_eq!(phase(&world, &volumes[0]), "Available");
+
     let key = claim(&mut world, "ReadWriteOnce", "2Gi");
     world.settle();
     assert_eq!(world.get(&key).expect("present")["spec"]["volumeName"], "fits");
     let phases = |world: &World| volumes.iter().map(|key| phase(world, key)).collect::<Vec<_>>();
     assert_eq!(phases(&world), ["Available", "Available", "Bound", "Available"]);
+
     let bound = world.get(&key).expect("present");
     world.delete(&key);
     world.settle();
     world.put(&key, bound);
     world.settle();
     assert_eq!(phase(&world, &volumes[2]), "Bound", "a restored claim has its volume again");
+
     world.delete(&key);
     world.settle();
     assert_eq!(phases(&world), ["Available", "Available", "Released", "Available"]);
+
     claim(&mut world, "ReadWriteOnce", "2Gi");
     world.change(&key, |claim| claim["metadata"]["uid"] = json!("another"));
     world.settle();
@@ -247,7 +269,8 @@ pub(super) fn select_node(world: &mut World, claim: &Key, node: &str) {
     world.settle();
 }
 
-/// A volume of the driver `disks`, which a provisioner has made for the claim or a scheduler has reserved for it.
+/// Stores a volume of the driver `disks`, which a provisioner has made for the claim or a scheduler has reserved for
+/// it.
 pub(super) fn reserved_volume(world: &mut World, name: &str) -> Key {
     let key = World::key("", "persistentvolumes", "", name);
     let claim = json!({"namespace": "default", "name": "data", "uid": "uid-persistentvolumeclaims-data"});
@@ -270,13 +293,16 @@ fn a_directory_is_made_on_the_selected_node() {
     let key = claim(&mut world, "ReadWriteOnce", "1Gi");
     select_node(&mut world, &key, "gone");
     assert!(world.get(&key).expect("present")["metadata"]["annotations"][SELECTED_NODE].is_null());
+
     select_node(&mut world, &key, "n1");
     assert_eq!(phase(&world, &key), "Bound");
+
     world.change(&key, |claim| claim["spec"]["resources"]["requests"]["storage"] = json!("2Gi"));
     world.settle();
     let (volume_key, volume) = world.all("", "persistentvolumes").remove(0);
     assert_eq!(volume["spec"]["capacity"]["storage"], "2Gi");
     assert_eq!(world.get(&key).expect("present")["status"]["capacity"]["storage"], "2Gi");
+
     world.delete(&volume_key);
     world.settle();
     assert_eq!(phase(&world, &key), "Lost");
@@ -292,10 +318,12 @@ fn another_provisioner_makes_the_volume() {
     let key = claim(&mut world, "ReadWriteOnce", "1Gi");
     world.settle();
     assert_eq!(reasons(&world, &key), ["WaitForFirstConsumer"]);
+
     select_node(&mut world, &key, "n1");
     assert_eq!(reasons(&world, &key), ["ExternalProvisioning"]);
     let annotations = &world.get(&key).expect("present")["metadata"]["annotations"];
     assert_eq!(annotations["volume.kubernetes.io/storage-provisioner"], "disks");
+
     let made = reserved_volume(&mut world, "made");
     let spare = reserved_volume(&mut world, "spare");
     world.settle();
@@ -310,16 +338,19 @@ fn an_ephemeral_volume_has_a_claim_while_its_pod_exists() {
     let claim = World::key("", "persistentvolumeclaims", "default", "p-tmp");
     let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     let volume = json!({"name": "tmp", "ephemeral": {"volumeClaimTemplate": {"spec": spec}}});
+
     world.settings.storage_protocol = false;
     world.put(&pod, json!({"spec": {"volumes": [volume]}}));
     world.settle();
     assert!(world.get(&claim).is_none());
+
     world.settings.storage_protocol = true;
     world.restart();
     world.settle();
     let made = world.get(&claim).expect("present");
     assert_eq!(made["spec"]["storageClassName"], "local-path");
     assert_eq!(made["metadata"]["ownerReferences"][0]["name"], "p");
+
     world.delete(&pod);
     world.settle();
     assert!(world.get(&claim).is_none());
@@ -336,12 +367,14 @@ fn a_volume_is_attached_where_its_pod_is() {
         world.change(&node, |node| node["metadata"]["annotations"] = managed);
         node
     });
+
     let nodes = |world: &mut World| {
         world.settle();
         let attachments = world.all("storage.k8s.io", "volumeattachments");
         attachments.iter().map(|(_, attachment)| attachment["spec"]["nodeName"].clone()).collect::<Vec<_>>()
     };
     let attached = |world: &World| world.get(&first).expect("present")["status"]["volumesAttached"].clone();
+
     let driver = World::key("storage.k8s.io", "csidrivers", "", "disks");
     world.put(&driver, json!({"spec": {"attachRequired": false}}));
     claim(&mut world, "ReadWriteOnce", "1Gi");
@@ -349,6 +382,7 @@ fn a_volume_is_attached_where_its_pod_is() {
     let key = pod(&mut world);
     world.run_pod(&key, "n1");
     assert!(nodes(&mut world).is_empty());
+
     world.delete(&driver);
     assert_eq!(nodes(&mut world), ["n1"]);
     assert!(attached(&world).is_null());
@@ -384,6 +418,7 @@ fn an_attributes_class_outlives_its_claims() {
     world.put(&class, json!({"metadata": metadata}));
     world.settle();
     assert!(world.get(&class).is_some());
+
     world.delete(&key);
     world.settle();
     assert!(world.get(&class).is_none());
@@ -423,6 +458,7 @@ fn a_claim_that_names_its_volume_gets_no_default_class_later() {
     let key = claim(&mut world, "ReadWriteOnce", "1Gi");
     world.change(&key, |claim| claim["spec"]["volumeName"] = json!("disk"));
     add_default_class(&mut world);
+
     world.settle();
     assert_eq!(world.get(&key).expect("present")["spec"]["storageClassName"], Value::Null);
 }
@@ -432,6 +468,7 @@ fn a_reserved_volume_must_be_large_enough() {
     let mut world = World::new();
     let key = claim(&mut world, "ReadWriteOnce", "2Gi");
     reserved_volume(&mut world, "small");
+
     world.settle();
     assert_eq!(phase(&world, &key), "Pending");
 }
@@ -440,6 +477,7 @@ fn a_reserved_volume_must_be_large_enough() {
 #[test]
 fn a_bound_claim_takes_its_freed_volume_again() {
     let (mut world, volume, _) = bound_volume();
+
     world.change(&volume, |volume| volume["spec"]["claimRef"] = Value::Null);
     world.settle();
     assert_eq!(world.get(&volume).expect("present")["spec"]["claimRef"]["name"], "data");
@@ -448,6 +486,7 @@ fn a_bound_claim_takes_its_freed_volume_again() {
 #[test]
 fn a_claim_whose_volume_names_another_is_lost() {
     let (mut world, volume, claim) = bound_volume();
+
     world.change(&volume, |volume| volume["spec"]["claimRef"]["uid"] = json!("another"));
     world.settle();
     assert_eq!(phase(&world, &claim), "Lost");

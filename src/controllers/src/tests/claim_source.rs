@@ -1,4 +1,4 @@
-//! Claims that begin as a clone or with a backup, and those that ask for backups in vain.
+//! Tests of claims that begin as a clone or with a backup, and of claims that ask for backups in vain.
 
 use quilt_objects::rules::validate::Rules;
 use quilt_proto::Key;
@@ -9,18 +9,18 @@ use serde_json::{Value, json};
 use crate::view::work::Controller;
 use crate::world::World;
 
-/// It has the claim `original` of 2 GiB on the node `n1`.
+/// Returns a world with the claim `original` of 2 GiB on the node `n1`.
 fn start() -> World {
     let mut world = World::new();
     world.node("n1");
     world.node("n2");
     let class = json!({"provisioner": LOCAL_VOLUMES, "volumeBindingMode": "WaitForFirstConsumer"});
     world.put(&World::key("storage.k8s.io", "storageclasses", "", "local"), class);
-    add_claim(&mut world, "original", ("2Gi", "n1"), &Value::Null);
+    add_claim(&mut world, "original", "2Gi", "n1", &Value::Null);
     world
 }
 
-fn add_claim(world: &mut World, name: &str, (size, node): (&str, &str), source: &Value) -> Key {
+fn add_claim(world: &mut World, name: &str, size: &str, node: &str, source: &Value) -> Key {
     let key = World::key("", "persistentvolumeclaims", "default", name);
     let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}},
         "storageClassName": "local", "dataSource": source});
@@ -30,7 +30,7 @@ fn add_claim(world: &mut World, name: &str, (size, node): (&str, &str), source: 
     key
 }
 
-/// The node and the source of the volume of a claim.
+/// Returns the node and the source of the volume of a claim.
 fn describe_volume(world: &World, claim: &Key) -> Option<(Value, Value)> {
     let volume =
         world.get(&World::key("", "persistentvolumes", "", world.get(claim)?["spec"]["volumeName"].as_str()?))?;
@@ -46,7 +46,8 @@ fn list_messages(world: &World, claim: &Key) -> String {
 fn a_clone_is_beside_its_source() {
     let mut world = start();
     let clone =
-        add_claim(&mut world, "clone", ("2Gi", "n2"), &json!({"kind": "PersistentVolumeClaim", "name": "original"}));
+        add_claim(&mut world, "clone", "2Gi", "n2", &json!({"kind": "PersistentVolumeClaim", "name": "original"}));
+
     let uid = "uid-persistentvolumeclaims-original";
     let source = json!({"volume": format!("pvc-{uid}"), "original": [format!("pvc-{uid}"), uid]});
     assert_eq!(describe_volume(&world, &clone), Some((json!("n1"), source)));
@@ -65,7 +66,8 @@ fn a_clone_without_its_data_gets_no_volume() {
         world.settings.rules = rules;
         let thief = json!({"spec": {"volumeName": "pvc-uid-persistentvolumeclaims-original"}});
         world.put(&World::key("", "persistentvolumeclaims", "default", "thief"), thief);
-        let clone = add_claim(&mut world, "clone", (size, "n1"), &json!({"kind": kind, "name": name}));
+
+        let clone = add_claim(&mut world, "clone", size, "n1", &json!({"kind": kind, "name": name}));
         assert_eq!(describe_volume(&world, &clone), None, "{why}");
         assert!(list_messages(&world, &clone).contains(why), "{why}");
     }
@@ -76,12 +78,14 @@ fn a_backup_is_restored_once() {
     let mut world = start();
     let order = World::key("", "configmaps", "default", &format!("data{RESTORE_SUFFIX}"));
     world.put(&order, json!({"data": {"claim": "original"}}));
-    let claim = add_claim(&mut world, "data", ("1Gi", "n2"), &Value::Null);
+    let claim = add_claim(&mut world, "data", "1Gi", "n2", &Value::Null);
     assert!(list_messages(&world, &claim).contains("lacks the key backup"));
+
     world.put(&order, json!({"data": {"claim": "original", "backup": "0123abcd", "volume": "of-another-namespace"}}));
-    add_claim(&mut world, "data", ("1Gi", "n2"), &Value::Null);
+    add_claim(&mut world, "data", "1Gi", "n2", &Value::Null);
     let source = json!({"claim": "original", "backup": "0123abcd"});
-    assert_eq!((describe_volume(&world, &claim), world.get(&order)), (Some((json!("n2"), source)), None));
+    assert_eq!(describe_volume(&world, &claim), Some((json!("n2"), source)));
+    assert_eq!(world.get(&order), None);
 }
 
 #[test]
@@ -90,6 +94,7 @@ fn a_claim_of_another_driver_is_warned() {
     let claim = World::key("", "persistentvolumeclaims", "default", "original");
     world.change(&claim, |claim| claim["metadata"]["annotations"][BACKUP_EVERY] = json!("1h"));
     assert_eq!(list_messages(&world, &claim), "");
+
     let volume = world.all("", "persistentvolumes").remove(0).0;
     world.change(&volume, |volume| volume["spec"]["csi"]["driver"] = json!("disks"));
     assert!(list_messages(&world, &claim).contains("has no effect"));

@@ -1,4 +1,4 @@
-//! Custom objects as owners and dependents, and their deletion with their namespace or definition.
+//! Tests of custom objects as owners and dependents, and of their deletion with their namespace or definition.
 
 use quilt_proto::Key;
 use serde_json::{Value, json};
@@ -60,6 +60,7 @@ fn custom_objects_are_owners_and_dependents() {
         world.settle();
         assert!(world.get(&custom).is_some());
         assert!(world.get(&child).is_some());
+
         if foreground {
             world.change(&child, |child| child["metadata"]["finalizers"] = json!(["example.com/hold"]));
             delete(&mut world, &deployment, &["foregroundDeletion"]);
@@ -71,7 +72,9 @@ fn custom_objects_are_owners_and_dependents() {
             world.delete(&deployment);
         }
         world.settle();
-        assert_eq!((world.get(&deployment), world.get(&custom), world.get(&child)), (None, None, None));
+        assert_eq!(world.get(&deployment), None);
+        assert_eq!(world.get(&custom), None);
+        assert_eq!(world.get(&child), None);
     }
 }
 
@@ -85,6 +88,7 @@ fn owners_that_are_not_served_do_not_count_as_deleted() {
     world.put(&child, owned_by_widget("missing"));
     world.settle();
     assert!(world.get(&child).is_some(), "there is no definition");
+
     world.pass(1, &[]);
     let definition = define(&mut world, "example.com", &names("widgets", "Widget"), "Namespaced");
     assert_eq!(world.plan(Controller::Garbage, &child).to_string(), "", "it is not established");
@@ -92,10 +96,12 @@ fn owners_that_are_not_served_do_not_count_as_deleted() {
     world.settle();
     assert_eq!(condition(&world, &definition, "Established").0, "True");
     assert!(world.get(&child).is_some(), "its owner may be in the cluster that it comes from");
+
     let reference = owner("example.com/v1alpha1", "Widget", "missing", "m");
     world.put(&old, json!({"metadata": {"ownerReferences": [reference]}}));
     world.settle();
     assert!(world.get(&old).is_some(), "that version is not served");
+
     world.change(&definition, |definition| {
         let versions = json!([{"name": "v1", "served": true, "storage": true}, {"name": "v1alpha1", "served": true}]);
         definition["spec"]["versions"] = versions;
@@ -114,14 +120,17 @@ fn objects_from_before_an_upgrade_outlive_it() {
     let secret = World::key("", "secrets", "default", "imported");
     world.put(&secret, owned_by_widget("w"));
     world.pass(60, &[]);
+
     define(&mut world, "example.com", &names("widgets", "Widget"), "Namespaced");
     world.restart();
     world.settle();
     assert!(world.get(&secret).is_some(), "no custom object exists yet");
+
     world.put(&widget("w"), json!({"metadata": {"uid": "new"}}));
     world.restart();
     world.settle();
     assert!(world.get(&secret).is_some(), "the custom object has another uid");
+
     let child = config_map("child");
     world.put(&child, owned_by_widget("w"));
     world.settle();
@@ -136,6 +145,7 @@ fn custom_objects_are_deleted_with_their_namespace() {
     world.put(&namespace, json!({"spec": {"finalizers": ["kubernetes"]}}));
     world.put(&widget("w"), json!({"metadata": {"finalizers": ["example.com/hold"]}}));
     world.settle();
+
     delete(&mut world, &namespace, &[]);
     world.settle();
     let remaining =
@@ -143,13 +153,14 @@ fn custom_objects_are_deleted_with_their_namespace() {
             .expect("a condition")["message"]
             .clone();
     assert_eq!(remaining, "Some resources are remaining: widgets.example.com has 1 resource instances");
+
     world.delete(&widget("w"));
     world.settle();
     assert_eq!(world.get(&namespace), None);
 }
 
 /// Deletes a definition with many objects, one of which has a finalizer until later. Returns how many writes it took,
-/// and what is left.
+/// and the keys that are left.
 fn delete_definition(crash_after: Option<usize>) -> (usize, Vec<Key>) {
     let mut world = with_widgets();
     for index in 0..450 {
@@ -161,6 +172,7 @@ fn delete_definition(crash_after: Option<usize>) -> (usize, Vec<Key>) {
     world.put(&config_map("of-held"), owned_by_widget("a-held"));
     world.put(&config_map("other"), json!({}));
     world.settle();
+
     let definition = definition_key("widgets", "example.com");
     delete(&mut world, &definition, &[]);
     let mut writes = 0;
@@ -173,12 +185,14 @@ fn delete_definition(crash_after: Option<usize>) -> (usize, Vec<Key>) {
         }
     };
     settle(&mut world);
+
     let left = world.all("example.com", "widgets");
     assert_eq!(left.len(), 1, "only the object with a finalizer is left");
     assert!(left[0].1["metadata"]["deletionTimestamp"].is_string());
     let progress = condition(&world, &definition, "Terminating");
     assert_eq!(progress, ("True".into(), "InstanceDeletionInProgress".into()));
     assert!(world.get(&config_map("of-held")).is_some());
+
     world.delete(&held);
     settle(&mut world);
     (writes, world.records.0.keys().cloned().collect())
@@ -191,6 +205,7 @@ fn a_definition_is_deleted_after_its_objects() {
     let (writes, left) = delete_definition(None);
     assert_eq!(left, [config_map("other")]);
     assert!((5..12).contains(&writes), "{writes} transactions");
+
     for crash in 1..=writes {
         assert_eq!(delete_definition(Some(crash)).1, left, "a crash after write {crash}");
     }
@@ -203,6 +218,7 @@ fn only_established_definitions_delete_objects() {
     let deployment = deployment(&mut world, 0, "web:1", &json!({}));
     let definition = define(&mut world, "apps", &names("deployments", "Deployment"), "Namespaced");
     world.settle();
+
     world.change(&definition, |definition| {
         definition["status"]["conditions"] = json!([{"type": "Established", "status": "True"}]);
     });
@@ -232,12 +248,14 @@ fn a_restore_stops_planned_deletions() {
         (Controller::Namespace, namespace.clone(), namespace.clone(), Some("example.com/hold")),
         (Controller::CustomObjects, definition.clone(), definition, Some("example.com/hold")),
     ];
+
     for (controller, deleted, reconciled, finalizer) in cases {
         let mut world = with_widgets();
         world.put(&namespace, json!({"status": {"phase": "Terminating"}}));
         world.put(&widget("a"), json!({}));
         world.put(&config_map("owned"), owned_by_widget("a"));
         let before = world.get(&deleted).expect("present");
+
         match finalizer {
             Some(finalizer) => delete(&mut world, &deleted, &[finalizer]),
             None => world.delete(&deleted),
@@ -246,6 +264,7 @@ fn a_restore_stops_planned_deletions() {
         // Only the first plan of a deletion reports its progress.
         plan.writes.retain(|write| *write.key() != deleted);
         assert!(!plan.writes.is_empty(), "{controller:?}");
+
         world.put(&deleted, before);
         assert!(!world.commit(&plan), "{controller:?}: {plan}");
     }

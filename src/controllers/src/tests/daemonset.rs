@@ -1,4 +1,4 @@
-//! DaemonSets: which nodes have a Pod, and how updates replace it.
+//! Tests of DaemonSets: which nodes have a Pod, and how updates replace it.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ fn rolling(surge: i64, unavailable: i64) -> Value {
     json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}})
 }
 
-/// The node of a Pod, or the only one that it can be bound to.
+/// Returns the node of a Pod, or the only node that it can be bound to.
 fn node_of(pod: &Value) -> String {
     let required = &pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
     let named = &required["nodeSelectorTerms"][0]["matchFields"][0]["values"][0];
@@ -38,7 +38,7 @@ fn node_of(pod: &Value) -> String {
     node.as_str().expect("a node").to_owned()
 }
 
-/// The number of Pods that are not being deleted, by node.
+/// Counts the Pods that are not being deleted, by node.
 fn active(world: &World) -> BTreeMap<String, usize> {
     let mut nodes = BTreeMap::new();
     for (_, pod) in world.all("", "pods") {
@@ -85,6 +85,7 @@ fn each_matching_node_has_a_pod() {
     for node in &nodes[..2] {
         world.change(node, |node| node["metadata"]["labels"]["disk"] = json!("ssd"));
     }
+
     let key = daemon_set(&mut world, &rolling(0, 1), &json!({"nodeSelector": {"disk": "ssd"}}));
     roll_out(&mut world);
     assert_eq!(active(&world), on_each(&["n1", "n2"]));
@@ -94,7 +95,8 @@ fn each_matching_node_has_a_pod() {
     {
         assert_eq!(found[field], 2, "{field}");
     }
-    assert_eq!((&found["numberMisscheduled"], &found["numberUnavailable"]), (&json!(0), &Value::Null));
+    assert_eq!(found["numberMisscheduled"], 0);
+    assert_eq!(found["numberUnavailable"], Value::Null);
     assert!(world.plan(Controller::DaemonSet, &key).writes.is_empty(), "nothing more to do");
 
     world.change(&nodes[2], |node| {
@@ -106,9 +108,11 @@ fn each_matching_node_has_a_pod() {
     roll_out(&mut world);
     assert_eq!(active(&world), on_each(&["n1", "n3"]), "a Pod stays with NoSchedule");
     assert_eq!(status(&world, &key)["numberMisscheduled"], 1);
+
     world.change(&nodes[0], |node| node["metadata"]["labels"]["disk"] = json!("hdd"));
     roll_out(&mut world);
     assert_eq!(active(&world), on_each(&["n3"]));
+
     world.delete(&nodes[2]);
     roll_out(&mut world);
     assert!(active(&world).is_empty());
@@ -124,6 +128,7 @@ fn an_update_stays_within_its_bounds() {
         }
         let key = daemon_set(&mut world, &rolling(surge, unavailable), &json!({}));
         roll_out(&mut world);
+
         set_image(&mut world, &key, "log:2");
         let at = format!("surge {surge}, unavailable {unavailable}");
         let check = |world: &World| {
@@ -137,6 +142,7 @@ fn an_update_stays_within_its_bounds() {
                 ready.filter_map(|pod| pod.pod()).map(|facts| facts.node.as_str()).collect();
             assert!(nodes.len() + usize::try_from(unavailable).expect("small") >= 4, "{at}: {nodes:?}");
         };
+
         for _ in 0..40 {
             world.settle_with(check);
             // One Pod starts or ends at a time.
@@ -149,26 +155,30 @@ fn an_update_stays_within_its_bounds() {
                 None => break,
             }
         }
+
         assert_eq!(images(&world), ["log:2"; 4], "{at}");
         assert_eq!(status(&world, &key)["updatedNumberScheduled"], 4, "{at}");
     }
 }
 
-/// With `OnDelete` a Pod gets the new template once someone deletes the old one. Going back to an earlier template uses its
-/// revision again.
+/// With `OnDelete` a Pod gets the new template once a client deletes the old one. Going back to an earlier template
+/// uses its revision again.
 #[test]
 fn on_delete_waits_and_history_is_kept() {
     let mut world = World::new();
     world.node("n1");
     let key = daemon_set(&mut world, &json!({"type": "OnDelete"}), &json!({}));
     roll_out(&mut world);
+
     set_image(&mut world, &key, "log:2");
     roll_out(&mut world);
     assert_eq!(images(&world), ["log:1"]);
+
     let pod = world.all("", "pods").remove(0).0;
     world.delete(&pod);
     roll_out(&mut world);
     assert_eq!(images(&world), ["log:2"]);
+
     set_image(&mut world, &key, "log:1");
     roll_out(&mut world);
     assert_eq!(revision_numbers(&world), [2, 3]);
@@ -208,11 +218,13 @@ fn random_histories_keep_one_pod_on_each_node() {
         let surge = i64::from(seed % 2 == 1);
         let key =
             daemon_set(&mut world, &rolling(surge, 1 - surge), &json!({"nodeSelector": {"quilt.sh/agent": "true"}}));
+
         let mut late = Vec::new();
         let check = |world: &World, at: &str| {
             let two = active(world).values().filter(|pods| **pods > 1).count();
             assert!(two <= usize::try_from(surge).expect("small"), "{at}: {:?}", active(world));
         };
+
         for step in 0..60 {
             let node = &nodes[usize::try_from(below(3)).expect("small")];
             match below(6) {
@@ -225,6 +237,7 @@ fn random_histories_keep_one_pod_on_each_node() {
                 3 => world.restart(),
                 _ => run(&mut world),
             }
+
             for _ in 0..below(8) {
                 world.step();
                 check(&world, &format!("seed {seed}, step {step}"));
@@ -236,6 +249,7 @@ fn random_histories_keep_one_pod_on_each_node() {
                 check(&world, &format!("seed {seed}, step {step}, late"));
             }
         }
+
         for node in &nodes {
             world.change(node, |node| node["metadata"]["labels"]["quilt.sh/agent"] = json!("true"));
         }
@@ -254,6 +268,7 @@ fn a_surge_deletes_the_pod_of_a_node_that_is_no_longer_tolerated() {
     let key = daemon_set(&mut world, &rolling(1, 0), &json!({"tolerations": [{"key": "mine", "operator": "Exists"}]}));
     roll_out(&mut world);
     assert_eq!(active(&world), on_each(&["n1", "n2"]));
+
     world.change(&key, |set| set["spec"]["template"]["spec"]["tolerations"] = json!([]));
     roll_out(&mut world);
     assert_eq!(active(&world), on_each(&["n1"]));
@@ -265,6 +280,7 @@ fn pods_have_the_generation_of_their_template() {
     world.node("n1");
     let key = daemon_set(&mut world, &rolling(0, 1), &json!({}));
     world.change(&key, |set| set["metadata"]["annotations"] = json!({"deprecated.daemonset.template.generation": "4"}));
+
     world.settle();
     assert_eq!(world.all("", "pods")[0].1["metadata"]["labels"]["pod-template-generation"], "4");
 }

@@ -1,4 +1,4 @@
-//! Names and conditions of definitions of custom resources.
+//! Tests of the names and conditions of definitions of custom resources.
 
 use quilt_objects::rules::custom::establish::establish;
 use quilt_proto::Key;
@@ -13,7 +13,7 @@ pub(super) fn definition_key(plural: &str, group: &str) -> Key {
     World::key("apiextensions.k8s.io", "customresourcedefinitions", "", &format!("{plural}.{group}"))
 }
 
-/// A definition as the API stores it, with one version that is served and stored.
+/// Stores a definition as the API does, with one version that is served and stored.
 pub(super) fn define(world: &mut World, group: &str, names: &Value, scope: &str) -> Key {
     let key = definition_key(names["plural"].as_str().expect("text"), group);
     let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
@@ -36,7 +36,7 @@ fn message(world: &World, key: &Key, kind: &str) -> String {
     quilt_values::condition::get(&object, kind).expect("a condition")["message"].as_str().expect("text").to_owned()
 }
 
-/// The key by which a group is reconciled.
+/// Returns the key by which a group is reconciled.
 fn group_key(group: &str) -> Key {
     World::key("apiextensions.k8s.io", "customresourcedefinitions", "", group)
 }
@@ -50,9 +50,11 @@ fn one_write_establishes_a_definition() {
     wanted["shortNames"] = json!(["wd"]);
     wanted["categories"] = json!(["all"]);
     let key = define(&mut world, "example.com", &wanted, "Namespaced");
+
     let mut writes = 0;
     world.settle_with(|_| writes += 1);
     assert_eq!(writes, 2, "the other one is its APIService");
+
     let now = world.now.rfc3339();
     let condition = |kind: &str, reason: &str, message: &str| json!({"type": kind, "status": "True", "reason": reason, "message": message, "lastTransitionTime": now});
     assert_eq!(
@@ -64,9 +66,11 @@ fn one_write_establishes_a_definition() {
             ],
         })
     );
+
     let metadata = &world.get(&key).expect("present")["metadata"];
     assert_eq!(metadata["finalizers"], json!([FINALIZER]));
     assert_eq!(metadata["generation"], 1, "a status is no change of the specification");
+
     world.records.0.clear();
     assert!(world.plan(Controller::Definition, &group_key("example.com")).writes.is_empty());
 }
@@ -78,9 +82,11 @@ fn a_definition_may_be_established_already() {
     let key = define(&mut world, "example.com", &names("widgets", "Widget"), "Cluster");
     world.change(&key, |definition| establish(definition, "2026-01-08T10:00:00Z"));
     let before = world.get(&key);
+
     let mut writes = 0;
     world.settle_with(|_| writes += 1);
-    assert_eq!((writes, world.get(&key)), (1, before), "only its APIService is written");
+    assert_eq!(writes, 1, "only its APIService is written");
+    assert_eq!(world.get(&key), before, "only its APIService is written");
 }
 
 /// A definition is not served before the certificates for its conversion webhook are valid.
@@ -92,6 +98,7 @@ fn definitions_need_valid_certificates_for_their_webhook() {
     world.change(&key, |definition| definition["spec"]["conversion"] = config("YnJva2Vu"));
     world.settle();
     assert_eq!(condition(&world, &key, "Established"), ("False".into(), "InvalidCABundle".into()));
+
     world.change(&key, |definition| definition["spec"]["conversion"] = config(""));
     world.settle();
     assert_eq!(condition(&world, &key, "Established"), ("True".into(), "InitialNamesAccepted".into()));
@@ -103,6 +110,7 @@ fn definitions_without_a_status_are_established() {
     let mut world = World::new();
     let key = define(&mut world, "example.com", &names("widgets", "Widget"), "Cluster");
     world.change(&key, |definition| definition["status"] = Value::Null);
+
     world.restart();
     world.settle();
     assert_eq!(condition(&world, &key, "Established").0, "True");
@@ -133,6 +141,7 @@ fn names_in_use_are_refused() {
         wanted[field] = value.clone();
         let elsewhere = define(&mut world, "example.org", &wanted, "Cluster");
         world.settle();
+
         let key = define(&mut world, "example.com", &wanted, "Cluster");
         world.settle();
         assert_eq!(condition(&world, &key, "NamesAccepted"), ("False".into(), reason.into()), "{field} {value}");
@@ -144,6 +153,7 @@ fn names_in_use_are_refused() {
         assert_ne!(accepted[field], value);
         assert_eq!(condition(&world, &elsewhere, "Established").0, "True");
     }
+
     let mut world = World::new();
     let deployments = define(&mut world, "apps", &names("deployments", "Deployment"), "Namespaced");
     let pools = define(&mut world, "apps", &names("pools", "ReplicaSet"), "Namespaced");
@@ -171,6 +181,7 @@ fn a_released_name_goes_to_a_waiting_definition() {
         world.settle();
         assert_eq!(condition(&world, &first, "Established").0, "True");
         assert_eq!(condition(&world, &second, "NamesAccepted").1, "ShortNamesConflict");
+
         if is_deleted {
             world.delete(&first);
         } else {
@@ -190,6 +201,7 @@ fn a_definition_stays_established() {
     define(&mut world, "example.com", &names("gadgets", "Gadget"), "Cluster");
     let key = define(&mut world, "example.com", &names("widgets", "Widget"), "Cluster");
     world.settle();
+
     world.change(&key, |definition| definition["spec"]["names"]["singular"] = json!("gadget"));
     world.settle();
     assert_eq!(condition(&world, &key, "NamesAccepted"), ("False".into(), "SingularConflict".into()));
@@ -203,6 +215,7 @@ fn stored_versions_grow() {
     let mut world = World::new();
     let key = define(&mut world, "example.com", &names("widgets", "Widget"), "Cluster");
     world.settle();
+
     world.change(&key, |definition| {
         definition["spec"]["versions"][0]["storage"] = json!(false);
         definition["spec"]["versions"] = json!([
@@ -210,6 +223,7 @@ fn stored_versions_grow() {
     });
     world.settle();
     assert_eq!(status(&world, &key)["storedVersions"], json!(["v1", "v2"]));
+
     world.change(&key, |definition| definition["status"]["storedVersions"] = json!(["v2"]));
     world.settle();
     assert_eq!(status(&world, &key)["storedVersions"], json!(["v2"]));
@@ -252,11 +266,13 @@ fn groups_of_kubernetes_need_an_approval() {
                 definition["metadata"]["annotations"] = json!({"api-approved.kubernetes.io": annotation});
             }
         });
+
         world.settle();
         assert_eq!(condition(&world, &key, KIND), (expected.0.into(), expected.1.into()));
         assert_eq!(self::message(&world, &key, KIND), message);
         assert_eq!(condition(&world, &key, "Established").0, "True");
     }
+
     let mut world = World::new();
     let key = define(&mut world, "notk8s.io", &names("widgets", "Widget"), "Cluster");
     world.settle();
@@ -275,6 +291,7 @@ fn schemas_cost_no_memory_and_plans_stay_small() {
         });
     }
     assert!(world.cluster.definitions().all(|cached| format!("{cached:?}").len() < 4 << 10));
+
     let mut writes = 0;
     world.settle_with(|_| writes += 1);
     assert_eq!(writes, 3 + 1, "four definitions at a time, and their APIService");
@@ -295,14 +312,17 @@ fn schemas_that_are_not_structural_are_reported() {
         });
         world.settle();
     };
+
     set_schema(&mut world, 1, json!({"type": "object", "properties": {"spec": {}}}));
     assert_eq!(condition(&world, &key, "Established").0, "True");
     assert_eq!(condition(&world, &key, KIND), ("True".into(), "Violations".into()));
     let message = "spec.versions[0].schema.openAPIV3Schema.properties[spec].type: Required value: must not be empty for \
                    specified object fields";
     assert_eq!(self::message(&world, &key, KIND), message);
+
     set_schema(&mut world, 2, json!({"type": "object", "$ref": "#/definitions/x"}));
     assert_eq!(condition(&world, &key, KIND), ("Unknown".into(), "StructuralError".into()));
+
     set_schema(&mut world, 3, json!({"type": "object"}));
     assert!(quilt_values::condition::get(&world.get(&key).expect("present"), KIND).is_none());
 }
@@ -318,11 +338,13 @@ fn served_versions_have_api_services() {
     world.change(&gadgets, |gadgets| {
         quilt_values::field::push(gadgets, &["spec", "versions"], json!({"name": "v2", "served": true}));
     });
+
     for deleted in [service("v1.example.com"), gadgets, widgets] {
         world.settle();
         assert!(quilt_values::condition::is_true(&world.get(&service("v1.example.com")).expect("kept"), "Available"));
         world.delete(&deleted);
     }
+
     world.settle();
     assert_eq!(
         world.all("apiregistration.k8s.io", "apiservices").into_iter().map(|(key, _)| key).collect::<Vec<_>>(),

@@ -1,4 +1,4 @@
-//! What deletions rely on, and how much one plan deletes.
+//! Tests which versions a deletion relies on, and how much one plan deletes.
 
 use quilt_proto::Key;
 use quilt_values::well_known::LOCAL_VOLUMES;
@@ -49,6 +49,7 @@ fn nothing_is_deleted_for_a_node_that_has_returned() {
     let mut works = vec![(Controller::Termination, pod), (Controller::Workload, workload(&mut world, 1))];
     world.settle();
     world.run_pods("n1");
+
     // A DaemonSet deletes only those Pods of a missing node that are not bound.
     works.push((Controller::DaemonSet, daemon_set(&mut world, &json!({"type": "OnDelete"}), &json!({}))));
     world.settle();

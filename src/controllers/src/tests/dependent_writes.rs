@@ -1,4 +1,5 @@
-//! Under admission that refuses or mutates: which writes for Services, garbage, namespaces and storage fall together.
+//! Tests which writes for Services, garbage, namespaces and storage are dropped together when admission refuses or
+//! mutates one of them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -57,6 +58,7 @@ fn slices_follow_pods_while_endpoints_are_refused() {
 fn endpoints_go_with_their_service_whatever_admission_says() {
     let (mut world, service) = large_service(1, "");
     refuse(&mut world, Operation::Delete, "endpoints");
+
     world.delete(&service);
     world.settle();
     assert!(world.all("", "endpoints").is_empty());
@@ -100,6 +102,7 @@ fn an_owner_stays_until_all_its_dependents_are_orphans() {
             "child" => Err(Status::bad_request("guarded")),
             _ => Ok(None),
         });
+
         delete(&mut world, &widget("w"), &["orphan"]);
         world.settle();
         assert!(world.get(&widget("w")).is_some(), "{is_undone}");
@@ -144,6 +147,7 @@ fn the_retry_of_a_namespace_asks_once_and_writes_nothing() {
         "configmaps" => Err(Status::bad_request(format!("call {}", counted.fetch_add(1, Ordering::Relaxed)))),
         _ => Ok(None),
     });
+
     delete(&mut world, &namespace, &[]);
     world.settle();
 
@@ -164,7 +168,8 @@ fn a_definition_stays_while_a_dependent_of_its_objects_is_protected() {
     assert!(world.get(&key).is_some());
 
     allow_and_retry(&mut world);
-    assert_eq!((world.get(&key), world.get(&config_map("child"))), (None, None));
+    assert_eq!(world.get(&key), None);
+    assert_eq!(world.get(&config_map("child")), None);
 }
 
 #[test]
@@ -284,5 +289,6 @@ fn a_stray_slice_stays_while_its_replacement_is_refused() {
     assert!(world.get(&slice).is_some());
 
     allow_and_retry(&mut world);
-    assert_eq!((world.get(&slice), slice_lengths(&world)), (None, vec![1]));
+    assert_eq!(world.get(&slice), None);
+    assert_eq!(slice_lengths(&world), [1]);
 }

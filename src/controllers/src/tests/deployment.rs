@@ -1,4 +1,4 @@
-//! Deployments and `ReplicaSets`.
+//! Tests of Deployments and `ReplicaSets`.
 
 use quilt_objects::kinds::registry::registry;
 use quilt_objects::rules::{hooks, validate};
@@ -15,13 +15,16 @@ fn a_deployment_creates_its_pods() {
     let mut world = World::new();
     world.node("n1");
     let key = deployment(&mut world, 3, "web:1", &json!({}));
+
     let plan = world.plan(Controller::Deployment, &key).to_string();
     assert!(plan.starts_with("+ apps/replicasets default/web-"), "{plan}");
     assert!(plan.contains("~ apps/deployments default/web"), "{plan}");
     assert!(plan.contains("! web ScalingReplicaSet: Scaled up replica set web-"), "{plan}");
+
     world.settle();
     assert_eq!(active(&world), 3);
     assert_eq!(condition(&world, &key, "Available").0, "False");
+
     world.run_pods("n1");
     world.settle();
     let status = status(&world, &key);
@@ -40,6 +43,7 @@ fn pods_that_a_node_rejects_are_replaced_ever_more_slowly() {
     let mut world = World::new();
     world.node("n1");
     deployment(&mut world, 1, "web:1", &json!({}));
+
     let mut created_at = Vec::new();
     for second in 0..600 {
         world.pass(u64::from(second > 0), &["n1"]);
@@ -52,6 +56,7 @@ fn pods_that_a_node_rejects_are_replaced_ever_more_slowly() {
             world.settle();
         }
     }
+
     assert_eq!(created_at, [0, 0, 0, 1, 3, 7, 15, 31, 63, 127, 255, 511]);
 }
 
@@ -62,6 +67,7 @@ fn pods_of_controllers_have_all_defaults() {
     deployment(&mut world, 1, "web:1", &json!({"maxSurge": 1, "maxUnavailable": 0}));
     workload(&mut world, 1);
     world.settle();
+
     let pods = world.all("", "pods");
     assert_eq!(pods.len(), 2);
     let kind = registry().kind("", "v1", "Pod").expect("in the table");
@@ -86,6 +92,7 @@ fn a_rolling_update_stays_within_its_bounds() {
         world.settle();
         world.run_pods("n1");
         world.settle();
+
         set_image(&mut world, &key, "web:2");
         let most = usize::try_from(replicas + surge).expect("small");
         let least = usize::try_from(replicas - unavailable).expect("small");
@@ -93,6 +100,7 @@ fn a_rolling_update_stays_within_its_bounds() {
             assert!(active(world) <= most, "{} Pods, surge {surge}", active(world));
             assert!(ready(world) >= least, "{} ready, unavailable {unavailable}", ready(world));
         };
+
         for _ in 0..50 {
             world.settle_with(check);
             let waiting = world.all("", "pods").into_iter().find(|(_, pod)| pod["status"]["phase"] == "Pending");
@@ -107,6 +115,7 @@ fn a_rolling_update_stays_within_its_bounds() {
                 break;
             }
         }
+
         let images: Vec<Value> =
             world.all("", "pods").into_iter().map(|(_, pod)| pod["spec"]["containers"][0]["image"].clone()).collect();
         assert_eq!(images, vec![json!("web:2"); 5], "surge {surge}, unavailable {unavailable}");
@@ -124,6 +133,7 @@ fn a_rollback_reuses_the_old_set() {
     let mut world = World::new();
     world.node("n1");
     let key = deployment(&mut world, 2, "web:1", &json!({}));
+
     for image in ["web:2", "web:1"] {
         for _ in 0..20 {
             world.settle();
@@ -137,6 +147,7 @@ fn a_rollback_reuses_the_old_set() {
         world.run_pods("n1");
     }
     world.settle();
+
     let sets = world.all("apps", "replicasets");
     assert_eq!(sets.len(), 2, "no third set");
     let first = sets.iter().find(|(_, set)| set["spec"]["template"]["spec"]["containers"][0]["image"] == "web:1");
@@ -158,6 +169,7 @@ fn host_ports_of_an_earlier_release_restart_nothing() {
         spec["containers"][0]["ports"] = json!([{"containerPort": 80}]);
     });
     world.settle();
+
     let (set, _) = world.all("apps", "replicasets").remove(0);
     for (older, ports) in [(&set, json!(80)), (&key, json!(80)), (&set, Value::Null)] {
         world.change(older, |object| {
@@ -166,6 +178,7 @@ fn host_ports_of_an_earlier_release_restart_nothing() {
         world.settle();
         assert_eq!(world.all("apps", "replicasets").len(), 1, "{older:?}");
     }
+
     world.change(&key, |object| {
         object["spec"]["template"]["spec"]["containers"][0]["ports"][0]["hostPort"] = json!(81);
     });
@@ -185,9 +198,11 @@ fn annotations_are_copied_to_the_current_set() {
         world.change(&key, |object| object["metadata"]["annotations"]["kubernetes.io/change-cause"] = json!(text));
         world.settle();
     };
+
     cause(&mut world, "first");
     set_image(&mut world, &key, "web:2");
     cause(&mut world, "second");
+
     let mut causes: Vec<(String, Value)> = world
         .all("apps", "replicasets")
         .into_iter()
@@ -209,6 +224,7 @@ fn old_sets_are_deleted_beyond_the_limit() {
     world.node("n1");
     let key = deployment(&mut world, 2, "web:1", &json!({}));
     world.change(&key, |object| object["spec"]["revisionHistoryLimit"] = json!(2));
+
     let rollout = |world: &mut World| {
         for _ in 0..20 {
             world.settle();
@@ -223,17 +239,20 @@ fn old_sets_are_deleted_beyond_the_limit() {
         found.sort();
         found
     };
+
     rollout(&mut world);
     for image in ["web:2", "web:3", "web:4"] {
         set_image(&mut world, &key, image);
         rollout(&mut world);
     }
     assert_eq!(revisions(&world), ["2", "3", "4"]);
+
     set_image(&mut world, &key, "web:5");
     world.settle();
     assert_eq!(revisions(&world), ["2", "3", "4", "5"], "none is deleted while the rollout is in progress");
     rollout(&mut world);
     assert_eq!(revisions(&world), ["3", "4", "5"]);
+
     world.change(&key, |object| object["spec"]["revisionHistoryLimit"] = json!(0));
     rollout(&mut world);
     assert_eq!(revisions(&world), ["5"]);
@@ -247,25 +266,30 @@ fn a_rollout_without_progress_exceeds_its_deadline() {
     world.node("n1");
     let key = deployment(&mut world, 2, "web:1", &json!({}));
     world.settle();
+
     world.pass(599, &["n1"]);
     assert_eq!(condition(&world, &key, "Progressing").0, "True");
     world.pass(2, &["n1"]);
     let stuck = ("False".to_owned(), "ProgressDeadlineExceeded".to_owned());
     assert_eq!(condition(&world, &key, "Progressing"), stuck);
     assert!(world.plan(Controller::Deployment, &key).writes.is_empty(), "the condition is written once");
+
     let first = world.all("", "pods")[0].0.clone();
     world.run_pod(&first, "n1");
     world.settle();
     assert_eq!(condition(&world, &key, "Progressing"), ("True".into(), "ReplicaSetUpdated".into()));
+
     world.pass(599, &["n1"]);
     assert_eq!(condition(&world, &key, "Progressing").0, "True", "progress restarts the time");
     world.pass(2, &["n1"]);
     assert_eq!(condition(&world, &key, "Progressing"), stuck);
+
     world.run_pods("n1");
     world.settle();
     assert_eq!(condition(&world, &key, "Progressing"), ("True".into(), "NewReplicaSetAvailable".into()));
     world.pass(1_000, &["n1"]);
     assert_eq!(condition(&world, &key, "Progressing").0, "True", "a complete rollout has no deadline");
+
     world.change(&key, |object| {
         object["spec"]["paused"] = json!(true);
         object["metadata"]["generation"] = json!(2);
@@ -285,23 +309,29 @@ fn recreate_scale_and_pause() {
     world.settle();
     world.run_pods("n1");
     world.settle();
+
     set_image(&mut world, &key, "web:2");
     world.settle();
     let terminating =
         world.all("", "pods").iter().filter(|(_, pod)| pod["metadata"]["deletionTimestamp"].is_string()).count();
-    assert_eq!((terminating, active(&world)), (2, 0), "the old ones are deleted first");
+    assert_eq!(terminating, 2, "the old ones are deleted first");
+    assert_eq!(active(&world), 0, "the old ones are deleted first");
+
     world.run_pods("n1");
     world.settle();
     assert_eq!(active(&world), 2);
+
     world.change(&key, |object| object["spec"]["replicas"] = json!(4));
     world.settle();
     assert_eq!(active(&world), 4);
+
     world.run_pods("n1");
     world.settle();
     world.change(&key, |object| object["spec"]["paused"] = json!(true));
     set_image(&mut world, &key, "web:3");
     world.settle();
     assert_eq!(world.all("apps", "replicasets").len(), 2, "no third set while paused");
+
     world.change(&key, |object| object["spec"]["replicas"] = json!(1));
     world.settle();
     assert_eq!(active(&world), 1, "but it scales");
@@ -317,6 +347,7 @@ fn availability_follows_the_strategy() {
         if strategy == "Recreate" {
             world.change(&key, |object| object["spec"]["strategy"] = json!({"type": strategy}));
         }
+
         world.settle();
         for (pod, _) in world.all("", "pods").into_iter().take(3) {
             world.run_pod(&pod, "n1");
@@ -341,15 +372,18 @@ fn a_set_adopts_releases_and_deletes_pods() {
         json!({"metadata": {"generation": 1}, "spec": {"replicas": 2, "selector": {"matchLabels": {"app": "db"}},
             "template": {"metadata": {"labels": {"app": "db"}}, "spec": {"containers": []}}}}),
     );
+
     world.settle();
     assert_eq!(world.all("", "pods").len(), 2, "one created, one adopted");
     assert_eq!(world.get(&orphan).expect("present")["metadata"]["ownerReferences"][0]["name"], "db");
+
     world.run_pod(&orphan, "n1");
     world.settle();
     world.change(&set, |set| set["spec"]["replicas"] = json!(1));
     let plan = world.plan(Controller::ReplicaSet, &set).to_string();
     assert!(plan.starts_with("- pods default/db-"), "the one that does not run is deleted: {plan}");
     world.settle();
+
     world.change(&orphan, |pod| pod["metadata"]["labels"]["app"] = json!("other"));
     world.settle();
     let released = world.get(&orphan).expect("released, not deleted");
@@ -372,6 +406,7 @@ fn surplus_pods_leave_crowded_nodes_first() {
                 "spec": {"replicas": replicas, "selector": {"matchLabels": {"set": name}},
                     "template": {"metadata": {"labels": {"set": name}}, "spec": {"containers": []}}}})
         };
+
         let old = "old";
         let new = "new";
         for (name, replicas) in [(old, 1), (new, 2)] {
@@ -382,6 +417,7 @@ fn surplus_pods_leave_crowded_nodes_first() {
             json!({"metadata": {"uid": "d"}, "spec": {"paused": true}}),
         );
         world.settle();
+
         let pods: Vec<(Key, Value)> = world.all("", "pods");
         let of = |name: &str| {
             pods.iter()
@@ -393,6 +429,7 @@ fn surplus_pods_leave_crowded_nodes_first() {
         world.run_pod(&of(new)[0], "n1");
         world.run_pod(&of(new)[1], "n2");
         world.settle();
+
         let key = World::key("apps", "replicasets", "default", new);
         world.change(&key, |set| set["spec"]["replicas"] = json!(1));
         let deleted = if crowded == "n1" { &of(new)[0] } else { &of(new)[1] };
@@ -409,6 +446,7 @@ fn pods_join_their_service_account() {
     world.put(&account, json!({"imagePullSecrets": [{"name": "registry"}]}));
     deployment(&mut world, 1, "i:1", &json!({}));
     world.settle();
+
     let (_, pod) = world.all("", "pods").pop().expect("a Pod");
     let name = pod["spec"]["volumes"][0]["name"].as_str().expect("a volume");
     assert!(name.starts_with("kube-api-access-"), "{name}");
@@ -427,14 +465,19 @@ fn a_replication_controller_keeps_its_pods() {
     let spec = json!({"replicas": 2, "selector": {"app": "old"}, "template": template});
     world.put(&key, json!({"metadata": {"generation": 1}, "spec": spec}));
     world.settle();
+
     let (first, pod) = world.all("", "pods").remove(0);
     let owner = &pod["metadata"]["ownerReferences"][0];
-    assert_eq!((&owner["apiVersion"], &owner["kind"]), (&json!("v1"), &json!("ReplicationController")));
+    assert_eq!(owner["apiVersion"], "v1");
+    assert_eq!(owner["kind"], "ReplicationController");
+
     world.delete(&first);
     world.settle();
     world.run_pods("n1");
     world.settle();
-    assert_eq!((active(&world), &status(&world, &key)["readyReplicas"]), (2, &json!(2)));
+    assert_eq!(active(&world), 2);
+    assert_eq!(status(&world, &key)["readyReplicas"], 2);
+
     world.delete(&key);
     world.settle();
     world.run_pods("n1");
@@ -447,6 +490,7 @@ fn large_pods_are_created_in_parts() {
     let mut world = World::new();
     let key = deployment(&mut world, 30, "web:1", &json!({}));
     world.change(&key, |web| web["spec"]["template"]["spec"]["containers"][0]["args"] = json!(["x".repeat(300 << 10)]));
+
     let mut before = 0;
     world.settle_with(|world| {
         assert!(active(world) <= before + 4, "{} Pods at once", active(world) - before);
@@ -465,6 +509,7 @@ fn the_largest_scale_is_shared_in_proportion() {
     world.run_pods("n1");
     set_image(&mut world, &key, "web:2");
     world.settle();
+
     for replicas in [i32::MAX - 1, i32::MAX] {
         world.change(&key, |web| web["spec"]["replicas"] = json!(replicas));
         let plan = world.plan(Controller::Deployment, &key);
@@ -487,8 +532,10 @@ fn large_sets_are_adopted_in_several_plans_and_stay_whole() {
     for key in &keys {
         world.put(key, set.clone());
     }
+
     let plan = world.plan(Controller::Deployment, &key);
     assert_eq!(plan.writes.iter().filter(|write| keys.contains(write.key())).count(), 2);
+
     world.settle();
     for set in keys.map(|key| world.get(&key).expect("present")) {
         assert_eq!(set["metadata"]["ownerReferences"][0]["name"], "web");
@@ -506,9 +553,12 @@ fn terminating_pods_are_counted() {
         world.change(&key, |it| it["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] = json!(grace));
         world.settle();
         world.run_pods("n1");
+
         world.change(&key, |it| it["spec"]["replicas"] = json!(0));
         world.settle();
-        assert_eq!((world.all("", "pods").len(), &status(&world, &key)["terminatingReplicas"]), (left, &json!(left)));
+        assert_eq!(world.all("", "pods").len(), left);
+        assert_eq!(status(&world, &key)["terminatingReplicas"], left);
+
         world.run_pods("n1");
         world.settle();
         assert_eq!(status(&world, &key)["terminatingReplicas"], 0);

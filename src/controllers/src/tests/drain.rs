@@ -1,4 +1,4 @@
-//! Draining nodes and disruption budgets.
+//! Tests of draining nodes and disruption budgets.
 
 use quilt_proto::Key;
 use serde_json::{Value, json};
@@ -31,7 +31,7 @@ fn terminating(world: &World) -> usize {
     world.all("", "pods").iter().filter(|(_, pod)| pod["metadata"]["deletionTimestamp"].is_string()).count()
 }
 
-/// Four ready Pods, two on each of two nodes.
+/// Returns a world with four ready Pods, two on each of two nodes.
 fn four_on_two_nodes() -> (World, [Key; 2]) {
     let mut world = World::new();
     let nodes = [world.node("n1"), world.node("n2")];
@@ -44,13 +44,14 @@ fn four_on_two_nodes() -> (World, [Key; 2]) {
     (world, nodes)
 }
 
-/// Of two drains that were decided on the same state and need the same disruption, the second is rejected.
+/// If two drains were decided on the same state and need the same disruption, the second is rejected.
 #[test]
 fn two_drains_do_not_use_the_same_disruption() {
     let (mut world, nodes) = four_on_two_nodes();
     let key = budget(&mut world, "web", &json!({"minAvailable": 3}));
     world.settle();
     assert_eq!(status(&world, &key)["disruptionsAllowed"], 1);
+
     for node in &nodes {
         drain(&mut world, node);
     }
@@ -60,10 +61,12 @@ fn two_drains_do_not_use_the_same_disruption() {
     let spent = status(&world, &key);
     assert_eq!(spent["disruptionsAllowed"], 0);
     assert_eq!(spent["disruptedPods"].as_object().expect("a map").len(), 1);
+
     assert!(!world.commit(&plans[1]), "what it was decided on has changed");
     world.settle();
     assert_eq!(terminating(&world), 1);
     assert_eq!(status(&world, &key)["disruptionsAllowed"], 0);
+
     // Once the replacement is ready, the next Pod may be evicted.
     for _ in 0..8 {
         for (pod, object) in world.all("", "pods") {
@@ -78,6 +81,7 @@ fn two_drains_do_not_use_the_same_disruption() {
         world.pass(5, &["n1", "n2", "n3"]);
         assert!(terminating(&world) <= 1);
     }
+
     let left = world.all("", "pods").iter().filter(|(_, pod)| pod["spec"]["nodeName"] != "n3").count();
     assert_eq!(left, 0, "both nodes are empty in the end");
 }
@@ -89,12 +93,14 @@ fn missing_pods_count_against_a_percentage() {
     let key = budget(&mut world, "web", &json!({"minAvailable": "50%"}));
     world.settle();
     assert_eq!(status(&world, &key)["disruptionsAllowed"], 2);
+
     for (pod, _) in world.all("", "pods").into_iter().take(2) {
         world.delete(&pod);
     }
     let plan = world.plan(Controller::Budget, &key);
     world.apply(&plan);
     assert_eq!(status(&world, &key)["disruptionsAllowed"], 0);
+
     for node in &nodes {
         drain(&mut world, node);
         let plan = world.plan(Controller::Node, node);
@@ -111,13 +117,16 @@ fn evicting_a_ready_pod_needs_every_budget() {
     let generous = budget(&mut world, "generous", &json!({"maxUnavailable": 4}));
     let strict = budget(&mut world, "strict", &json!({"maxUnavailable": 0}));
     world.settle();
+
     drain(&mut world, &nodes[0]);
     assert!(world.plan(Controller::Node, &nodes[0]).writes.is_empty());
+
     world.change(&strict, |budget| {
         budget["spec"]["maxUnavailable"] = json!(4);
         budget["metadata"]["generation"] = json!(2);
     });
     assert!(world.plan(Controller::Node, &nodes[0]).writes.is_empty(), "its status is about the spec before");
+
     let plan = world.plan(Controller::Budget, &strict);
     world.apply(&plan);
     let plan = world.plan(Controller::Node, &nodes[0]);

@@ -1,4 +1,4 @@
-//! Which finished Pods are deleted when there are too many.
+//! Tests which finished Pods are deleted when there are too many.
 
 use serde_json::json;
 
@@ -43,6 +43,7 @@ fn evicted_pods_go_first_and_then_the_oldest() {
 #[test]
 fn a_lower_limit_applies_without_a_change_in_the_cluster() {
     let mut world = run_pods(Some(4));
+
     world.settings.finished_pods_max = Some(1);
     world.pass(20, &[]);
     assert_eq!(list_pods(&world), "new running");
@@ -53,6 +54,7 @@ fn a_finalizer_keeps_its_pod_and_costs_no_other() {
     let mut world = run_pods(Some(3));
     let old = World::key("", "pods", "default", "old");
     world.change(&old, |pod| pod["metadata"]["finalizers"] = json!(["example.com/keep"]));
+
     world.settings.finished_pods_max = Some(2);
     world.pass(20, &[]);
     assert_eq!(list_pods(&world), "middle new old running");

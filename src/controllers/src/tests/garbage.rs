@@ -1,4 +1,4 @@
-//! Garbage collection by owner references.
+//! Tests of garbage collection by owner references.
 
 use quilt_proto::Key;
 use serde_json::{Value, json};
@@ -48,6 +48,7 @@ fn a_cluster_scoped_object_is_not_deleted_after_a_namespaced_owner() {
         World::key("", "persistentvolumes", "", "owned"),
         World::key("rbac.authorization.k8s.io", "clusterroles", "", "owned"),
     ];
+
     for child in &children {
         world.put(child, owned(&[owner("v1", "ConfigMap", "parent", "p")]));
         let plan = world.plan(Controller::Garbage, child).to_string();
@@ -55,6 +56,7 @@ fn a_cluster_scoped_object_is_not_deleted_after_a_namespaced_owner() {
                      does not exist in namespace \"\"\n";
         assert_eq!(plan, words);
     }
+
     world.settle();
     delete_foreground(&mut world, &parent);
     assert_eq!(world.get(&parent), None, "it does not wait for dependents that are never deleted");
@@ -65,8 +67,8 @@ fn a_cluster_scoped_object_is_not_deleted_after_a_namespaced_owner() {
     }
 }
 
-/// Whether an object is deleted, keeps or loses references, for every way in which these can be right, wrong or
-/// unresolvable.
+/// Checks whether an object is deleted, keeps its owner references or loses some, for every way in which these can be
+/// right, wrong or unresolvable.
 #[test]
 fn an_object_is_deleted_only_when_all_its_owners_are_known_to_be_missing() {
     let good = || owner("v1", "ConfigMap", "parent", "p");
@@ -101,6 +103,7 @@ fn an_object_is_deleted_only_when_all_its_owners_are_known_to_be_missing() {
             json!({"metadata": {"uid": "w", "finalizers": ["foregroundDeletion", "example.com/hold"],
                 "deletionTimestamp": world.now.rfc3339()}}),
         );
+
         let child = config_map("default", "child");
         world.put(&child, owned(&owners));
         assert_eq!(world.plan(Controller::Garbage, &child).to_string().contains(INVALID), reported, "{what}");
@@ -120,11 +123,14 @@ fn a_shared_dependent_does_not_block_its_owner() {
     world.put(&second, json!({"metadata": {"uid": "2"}}));
     world.put(&child, owned(&[owner("v1", "ConfigMap", "first", "1"), owner("v1", "ConfigMap", "second", "2")]));
     world.settle();
+
     delete_foreground(&mut world, &first);
     assert_eq!(world.get(&first), None);
     assert_eq!(owners_of(&world, &child), 1);
+
     delete_foreground(&mut world, &second);
-    assert_eq!((world.get(&second), world.get(&child)), (None, None));
+    assert_eq!(world.get(&second), None);
+    assert_eq!(world.get(&child), None);
 }
 
 /// Objects that own each other do not wait for each other forever.
@@ -139,8 +145,10 @@ fn objects_that_own_each_other_are_deleted() {
     world.put(&two, second);
     world.change(&one, |one| one["metadata"]["ownerReferences"] = json!([owner("v1", "ConfigMap", "two", "2")]));
     world.settle();
+
     delete_foreground(&mut world, &one);
-    assert_eq!((world.get(&one), world.get(&two)), (None, None));
+    assert_eq!(world.get(&one), None);
+    assert_eq!(world.get(&two), None);
 }
 
 /// A Namespace that is deleted after its owner, or in the foreground, is emptied first; built-in ones are never
@@ -159,11 +167,13 @@ fn a_namespace_is_never_deleted_before_its_content() {
     let held = config_map("team", "held");
     world.put(&held, json!({"metadata": {"finalizers": ["example.com/hold"]}}));
     world.settle();
+
     world.delete(&role);
     world.settle();
     let team = World::key("", "namespaces", "", "team");
     assert_eq!(world.get(&team).expect("not yet empty")["status"]["phase"], "Terminating");
     assert!(world.get(&World::key("", "namespaces", "", "kube-system")).is_some());
+
     world.delete(&held);
     world.settle();
     assert_eq!(world.get(&team), None);
@@ -185,6 +195,7 @@ fn references_to_one_name_are_told_apart_by_uid() {
     let dependent = config_map("default", "dependent");
     world.put(&large, json!({"metadata": {}}));
     let uid = world.get(&large).expect("present")["metadata"]["uid"].as_str().expect("text").to_owned();
+
     world.put(&dependent, owned(&["a", &uid, "b"].map(|uid| owner("v1", "ConfigMap", "large", uid))));
     world.settle();
     assert_eq!(owners_of(&world, &dependent), 1);

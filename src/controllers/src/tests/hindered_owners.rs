@@ -1,4 +1,5 @@
-//! StatefulSets, DaemonSets, Jobs, CronJobs and Workloads while admission refuses or undoes some of their writes.
+//! Tests of StatefulSets, DaemonSets, Jobs, CronJobs and Workloads while admission refuses or undoes some of their
+//! writes.
 
 use quilt_objects::admission::review::{Operation, Phase, Question};
 use quilt_values::status::Status;
@@ -205,7 +206,8 @@ fn a_workload_with_a_refused_status_fills_only_its_stored_slots() {
     assert!(has_event(&world, "FailedUpdate"));
 
     allow_and_retry(&mut world);
-    assert_eq!((active(&world), slots(&world, &key).len()), (3, 3));
+    assert_eq!(active(&world), 3);
+    assert_eq!(slots(&world, &key).len(), 3);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Jobs: which Pods they create, how those are counted, and how a Job finishes.
+//! Tests of Jobs: which Pods they create, how those are counted, and how a Job finishes.
 
 use quilt_proto::Key;
 use serde_json::{Value, json};
@@ -24,7 +24,7 @@ pub(super) fn job(world: &mut World, spec: &Value) -> Key {
     key
 }
 
-/// Pods that have not ended and are not being deleted.
+/// Returns the Pods that have not ended and are not being deleted.
 pub(super) fn running(world: &World) -> Vec<Key> {
     let pods = world.cluster.resource("", "pods", "default").filter(|pod| pod.is_active_pod());
     pods.map(|pod| pod.key.clone()).collect()
@@ -48,7 +48,7 @@ fn end_all(world: &mut World, code: i64) {
     world.settle();
 }
 
-fn of_index(world: &World, index: &str) -> Key {
+fn find_pod_of_index(world: &World, index: &str) -> Key {
     let pods = world.cluster.resource("", "pods", "default");
     let mut pods = pods.filter(|pod| pod.is_active_pod() && pod.labels.get(INDEX).is_some_and(|at| at == index));
     pods.next().expect("a Pod of the index").key.clone()
@@ -72,25 +72,32 @@ fn a_job_completes_after_enough_successes() {
     let mut world = world();
     let key = job(&mut world, &json!({"parallelism": 2, "completions": 3}));
     world.settle();
+
     let pods = running(&world);
     assert_eq!(pods.len(), 2);
     let pod = world.get(&pods[0]).expect("present");
     assert_eq!(pod["metadata"]["finalizers"], json!([FINALIZER]));
     assert_eq!(pod["metadata"]["ownerReferences"][0]["kind"], "Job");
-    assert_eq!((status(&world, &key)["active"].clone(), status(&world, &key)["ready"].clone()), (json!(2), json!(0)));
+    assert_eq!(status(&world, &key)["active"], 2);
+    assert_eq!(status(&world, &key)["ready"], 0);
     assert!(world.plan(Controller::Job, &key).writes.is_empty(), "nothing more to do");
 
     end(&mut world, &pods[0], 0);
     world.settle();
-    assert_eq!((running(&world).len(), status(&world, &key)["succeeded"].clone()), (2, json!(1)));
+    assert_eq!(running(&world).len(), 2);
+    assert_eq!(status(&world, &key)["succeeded"], 1);
+
     end_all(&mut world, 0);
     let status = status(&world, &key);
-    assert_eq!((&status["succeeded"], &status["active"], &status["failed"]), (&json!(3), &Value::Null, &Value::Null));
+    assert_eq!(status["succeeded"], 3);
+    assert_eq!(status["active"], Value::Null);
+    assert_eq!(status["failed"], Value::Null);
     assert!(status["completionTime"].is_string(), "{status}");
     assert!(status["startTime"].is_string(), "{status}");
     for kind in ["SuccessCriteriaMet", "Complete"] {
         assert_eq!(reason(&world, &key, kind), "CompletionsReached");
     }
+
     let pods = world.all("", "pods");
     assert_eq!(pods.len(), 3);
     assert!(pods.iter().all(|(_, pod)| pod["metadata"]["finalizers"].is_null()), "all are counted");
@@ -104,9 +111,11 @@ fn a_work_queue_completes_with_its_last_pod() {
     world.settle();
     let pods = running(&world);
     assert_eq!(pods.len(), 3);
+
     end(&mut world, &pods[0], 0);
     world.settle();
     assert_eq!(running(&world).len(), 2, "no other is created");
+
     end_all(&mut world, 1);
     assert_eq!(reason(&world, &key, "Complete"), "CompletionsReached");
 }
@@ -117,6 +126,7 @@ fn failures_are_retried_with_a_growing_delay() {
     let mut world = world();
     let key = job(&mut world, &json!({"completions": 1, "backoffLimit": 2}));
     world.settle();
+
     for delay in [10, 20] {
         end_all(&mut world, 1);
         assert_eq!(running(&world).len(), 0);
@@ -127,6 +137,7 @@ fn failures_are_retried_with_a_growing_delay() {
         world.pass(1, &["n1"]);
         assert_eq!(running(&world).len(), 1, "{delay}");
     }
+
     end_all(&mut world, 1);
     assert_eq!(status(&world, &key)["failed"], 3);
     for kind in ["FailureTarget", "Failed"] {
@@ -143,6 +154,7 @@ fn restarts_in_place_count_too() {
     let key = job(&mut world, &json!({"completions": 1, "backoffLimit": 2, "template": template}));
     world.settle();
     let pod = running(&world).remove(0);
+
     for restarts in [1, 2] {
         assert_eq!(status(&world, &key)["conditions"], Value::Null);
         world.change(&pod, |pod| pod["status"]["containerStatuses"] = json!([{"restartCount": restarts}]));
@@ -158,21 +170,26 @@ fn every_index_succeeds_once() {
     let mut world = world();
     let key = job(&mut world, &json!({"completionMode": "Indexed", "parallelism": 4, "completions": 4}));
     world.settle();
-    let pod = world.get(&of_index(&world, "2")).expect("present");
+
+    let pod = world.get(&find_pod_of_index(&world, "2")).expect("present");
     assert!(pod["metadata"]["name"].as_str().expect("text").starts_with("sum-2-"));
-    assert_eq!((&pod["spec"]["hostname"], &pod["metadata"]["annotations"][INDEX]), (&json!("sum-2"), &json!("2")));
+    assert_eq!(pod["spec"]["hostname"], "sum-2");
+    assert_eq!(pod["metadata"]["annotations"][INDEX], "2");
     let variable = &pod["spec"]["containers"][0]["env"][0];
     assert_eq!(variable["name"], "JOB_COMPLETION_INDEX");
     assert_eq!(variable["valueFrom"]["fieldRef"]["fieldPath"], format!("metadata.labels['{INDEX}']"));
+
     for (index, code) in [("0", 1), ("1", 0), ("2", 0), ("3", 0)] {
-        let pod = of_index(&world, index);
+        let pod = find_pod_of_index(&world, index);
         end(&mut world, &pod, code);
     }
     world.settle();
     let counted = status(&world, &key);
-    assert_eq!((&counted["completedIndexes"], &counted["failed"]), (&json!("1-3"), &json!(1)));
+    assert_eq!(counted["completedIndexes"], "1-3");
+    assert_eq!(counted["failed"], 1);
+
     world.pass(10, &["n1"]);
-    let pod = of_index(&world, "0");
+    let pod = find_pod_of_index(&world, "0");
     end(&mut world, &pod, 0);
     world.settle();
     assert_eq!(status(&world, &key)["completedIndexes"], "0-3");
@@ -186,21 +203,23 @@ fn an_index_has_its_own_limit() {
     let spec = json!({"completionMode": "Indexed", "parallelism": 3, "completions": 3, "backoffLimitPerIndex": 1});
     let key = job(&mut world, &spec);
     world.settle();
-    let first = of_index(&world, "0");
+
+    let first = find_pod_of_index(&world, "0");
     end(&mut world, &first, 1);
     world.settle();
     assert_eq!(running(&world).len(), 2);
+
     world.pass(10, &["n1"]);
-    let second = of_index(&world, "0");
+    let second = find_pod_of_index(&world, "0");
     let failures = "batch.kubernetes.io/job-index-failure-count";
     assert_eq!(world.get(&second).expect("present")["metadata"]["annotations"][failures], "1");
     assert_eq!(status(&world, &key)["failed"], 1);
+
     end(&mut world, &second, 1);
     world.settle();
-    assert_eq!(
-        (status(&world, &key)["failed"].clone(), status(&world, &key)["failedIndexes"].clone()),
-        (json!(2), json!("0"))
-    );
+    assert_eq!(status(&world, &key)["failed"], 2);
+    assert_eq!(status(&world, &key)["failedIndexes"], "0");
+
     world.pass(600, &["n1"]);
     assert_eq!(running(&world).len(), 2, "the index is not tried again");
     end_all(&mut world, 0);
@@ -220,7 +239,8 @@ fn too_many_failed_indexes_fail_the_job() {
             "maxFailedIndexes": 0, "podFailurePolicy": policy}),
     );
     world.settle();
-    let pod = of_index(&world, "1");
+
+    let pod = find_pod_of_index(&world, "1");
     end(&mut world, &pod, 42);
     world.settle();
     assert_eq!(status(&world, &key)["failedIndexes"], "1");
@@ -238,16 +258,19 @@ fn a_failure_policy_decides_what_counts() {
         {"action": "FailJob", "onExitCodes": {"containerName": "main", "operator": "In", "values": [42]}}]});
     let key = job(&mut world, &json!({"completions": 1, "backoffLimit": 0, "podFailurePolicy": policy}));
     world.settle();
+
     let pod = running(&world).remove(0);
     world.change(&pod, |pod| pod["status"]["conditions"] = json!([{"type": "DisruptionTarget", "status": "True"}]));
     end(&mut world, &pod, 137);
     world.settle();
     assert_eq!(status(&world, &key)["failed"], Value::Null);
+
     world.pass(10, &["n1"]);
     let pod = running(&world).remove(0);
     end(&mut world, &pod, 42);
     world.settle();
     assert_eq!(reason(&world, &key, "Failed"), "PodFailurePolicy");
+
     let object = world.get(&key).expect("present");
     let message = quilt_values::condition::get(&object, "Failed").expect("a condition")["message"].clone();
     let name = pod.parts().name;
@@ -269,12 +292,15 @@ fn a_success_policy_stops_the_other_pods() {
     world.run_pods("n1");
     world.settle();
     assert_eq!(status(&world, &key)["ready"], 3);
-    let pod = of_index(&world, "0");
+
+    let pod = find_pod_of_index(&world, "0");
     end(&mut world, &pod, 0);
     world.settle();
     assert_eq!(reason(&world, &key, "SuccessCriteriaMet"), "SuccessPolicy");
     let stopping = status(&world, &key);
-    assert_eq!((&stopping["terminating"], &stopping["completionTime"]), (&json!(2), &Value::Null));
+    assert_eq!(stopping["terminating"], 2);
+    assert_eq!(stopping["completionTime"], Value::Null);
+
     world.pass(30, &["n1"]);
     assert_eq!(reason(&world, &key, "Complete"), "SuccessPolicy");
     assert_eq!(status(&world, &key)["failed"], Value::Null);
@@ -286,16 +312,21 @@ fn a_job_is_suspended_and_resumed() {
     let mut world = world();
     let key = job(&mut world, &json!({"completions": 1, "suspend": true, "activeDeadlineSeconds": 60}));
     world.settle();
-    assert_eq!((running(&world).len(), reason(&world, &key, "Suspended")), (0, "JobSuspended".into()));
+    assert_eq!(running(&world).len(), 0);
+    assert_eq!(reason(&world, &key, "Suspended"), "JobSuspended");
     assert_eq!(status(&world, &key)["startTime"], Value::Null);
+
     world.pass(100, &["n1"]);
     world.change(&key, |job| job["spec"]["suspend"] = json!(false));
     world.settle();
     assert_eq!(condition(&world, &key, "Suspended"), ("False".into(), "JobResumed".into()));
-    assert_eq!((running(&world).len(), status(&world, &key)["startTime"].clone()), (1, json!(world.now)));
+    assert_eq!(running(&world).len(), 1);
+    assert_eq!(status(&world, &key)["startTime"], json!(world.now));
+
     world.change(&key, |job| job["spec"]["suspend"] = json!(true));
     world.settle();
-    assert_eq!((running(&world).len(), status(&world, &key)["failed"].clone()), (0, Value::Null));
+    assert_eq!(running(&world).len(), 0);
+    assert_eq!(status(&world, &key)["failed"], Value::Null);
 }
 
 /// A Job that is active for too long fails; `ttlSecondsAfterFinished` after that it is deleted with its Pods.
@@ -307,17 +338,18 @@ fn a_job_has_a_deadline_and_is_cleaned_up() {
         &json!({"parallelism": 2, "completions": 2, "activeDeadlineSeconds": 60, "ttlSecondsAfterFinished": 100}),
     );
     world.settle();
+
     let pod = running(&world).remove(0);
     end(&mut world, &pod, 0);
     world.settle();
+
     world.pass(59, &["n1"]);
     assert_eq!(running(&world).len(), 1);
     world.pass(1, &["n1"]);
     assert_eq!(reason(&world, &key, "Failed"), "DeadlineExceeded");
-    assert_eq!(
-        (status(&world, &key)["succeeded"].clone(), status(&world, &key)["failed"].clone()),
-        (json!(1), json!(1))
-    );
+    assert_eq!(status(&world, &key)["succeeded"], 1);
+    assert_eq!(status(&world, &key)["failed"], 1);
+
     world.pass(99, &["n1"]);
     assert!(world.get(&key).is_some());
     world.pass(1, &["n1"]);
@@ -325,7 +357,8 @@ fn a_job_has_a_deadline_and_is_cleaned_up() {
     assert!(world.all("", "pods").is_empty());
 }
 
-/// A deleted Pod is replaced after the delay of a failure, or only after its end if the Job asks for that. A node that is removed ends it.
+/// A deleted Pod is replaced after the delay of a failure, or only after its end if the Job asks for that. The removal
+/// of its node ends the Pod.
 #[test]
 fn a_deleted_pod_is_counted_before_it_is_gone() {
     for (policy, at_once) in [("TerminatingOrFailed", true), ("Failed", false)] {
@@ -333,24 +366,26 @@ fn a_deleted_pod_is_counted_before_it_is_gone() {
         let key = job(&mut world, &json!({"completions": 1, "podReplacementPolicy": policy}));
         world.settle();
         world.run_pods("n1");
+
         let pod = running(&world).remove(0);
         let until = world.now.plus_secs(3_000).rfc3339();
         world.change(&pod, |pod| {
             pod["metadata"]["deletionTimestamp"] = json!(until);
             pod["metadata"]["deletionGracePeriodSeconds"] = json!(3_000);
         });
+
         world.pass(9, &["n1"]);
         assert!(running(&world).is_empty(), "{policy}");
         world.pass(1, &["n1"]);
-        assert_eq!(
-            (running(&world).len(), status(&world, &key)["terminating"].clone()),
-            (usize::from(at_once), json!(1))
-        );
+        assert_eq!(running(&world).len(), usize::from(at_once));
+        assert_eq!(status(&world, &key)["terminating"], 1);
+
         world.delete(&World::key("", "nodes", "", "n1"));
         world.settle();
         assert!(world.get(&pod).is_none(), "{policy}");
         world.pass(10, &["n1"]);
-        assert_eq!((running(&world).len(), status(&world, &key)["failed"].clone()), (1, json!(1)), "{policy}");
+        assert_eq!(running(&world).len(), 1, "{policy}");
+        assert_eq!(status(&world, &key)["failed"], 1, "{policy}");
     }
 }
 
@@ -361,6 +396,7 @@ fn a_deleted_job_holds_no_pods() {
         let mut world = world();
         let key = job(&mut world, &json!({"parallelism": 2, "completions": 2}));
         world.settle();
+
         let now = world.now.rfc3339();
         if let Some(finalizer) = finalizer {
             world.change(&key, |job| {
@@ -371,6 +407,7 @@ fn a_deleted_job_holds_no_pods() {
         } else {
             world.delete(&key);
         }
+
         world.settle();
         assert!(world.get(&key).is_none(), "{finalizer:?}");
         let pods = world.all("", "pods");
@@ -379,14 +416,16 @@ fn a_deleted_job_holds_no_pods() {
     }
 }
 
-/// Jobs of other controllers have no effect.
+/// A Job that another controller manages gets no Pods, but its time to live applies.
 #[test]
 fn only_own_jobs_run() {
     let mut world = world();
     let key = job(&mut world, &json!({"completions": 1}));
     assert!(world.plan(Controller::Job, &key).creates_objects());
+
     world.change(&key, |job| job["spec"]["managedBy"] = json!("example.com/queue"));
     assert!(!world.plan(Controller::Job, &key).creates_objects());
+
     world.change(&key, |job| {
         job["spec"]["ttlSecondsAfterFinished"] = json!(0);
         job["status"] = json!({"conditions": [{"type": "Complete", "status": "True", "lastTransitionTime": "2001-01-01T00:00:00Z"}]});

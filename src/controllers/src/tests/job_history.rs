@@ -1,5 +1,5 @@
-//! Jobs in random histories: Pods end or are deleted, admission refuses writes, leaders change, and plans of former
-//! leaders are committed late.
+//! Tests of Jobs in random histories: Pods end or are deleted, admission refuses writes, leaders change, and plans of
+//! former leaders are committed late.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +15,8 @@ use crate::world::World;
 
 const SEEDS: u64 = 60;
 
-/// At every revision a Job has no more Pods than it may. When it has finished, the Pods that it has counted are those that
-/// there ever were.
+/// At every revision a Job has no more Pods than it may. When it has finished, it has counted every Pod that it ever
+/// had.
 #[test]
 fn every_pod_is_counted_once() {
     for seed in 0..SEEDS {
@@ -24,6 +24,7 @@ fn every_pod_is_counted_once() {
         let mut draw = |below: u64| u64::from_str_radix(&entropy.hex(), 16).expect("a number") % below;
         let mut world = World::new();
         world.node("n1");
+
         let parallelism = 1 + draw(4);
         let completions = 1 + draw(8);
         let is_indexed = draw(2) == 0;
@@ -38,12 +39,14 @@ fn every_pod_is_counted_once() {
             spec["podReplacementPolicy"] = json!("Failed");
         }
         let key = job(&mut world, &spec);
+
         let most = usize::try_from(parallelism.min(completions)).expect("small");
         let mut created = BTreeSet::new();
         let mut check = |world: &World| {
             assert!(running(world).len() <= most, "seed {seed}, {spec}: {:?}", running(world));
             created.extend(world.cluster.resource("", "pods", "").map(|pod| pod.uid.clone()));
         };
+
         let mut finished = false;
         for _ in 0..1_000 {
             match draw(12) {
@@ -77,6 +80,7 @@ fn every_pod_is_counted_once() {
                     world.heartbeats.beat("c", "n1", world.cluster_ms, world.now.0).expect("leads");
                 }
             }
+
             // The controller may be stopped after any of its transactions.
             for _ in 0..draw(12) {
                 if world.step() == Some(true) {
@@ -85,6 +89,7 @@ fn every_pod_is_counted_once() {
             }
             world.commit(&stale);
             check(&world);
+
             let conditions = status(&world, &key)["conditions"].clone();
             let is_final =
                 |condition: &serde_json::Value| condition["type"] == "Complete" || condition["type"] == "Failed";
@@ -93,6 +98,7 @@ fn every_pod_is_counted_once() {
                 break;
             }
         }
+
         assert!(finished, "seed {seed}, {spec}: {}", status(&world, &key));
         world.settle_with(&mut check);
         let status = status(&world, &key);

@@ -1,4 +1,5 @@
-//! Deletion of owners, namespaces and Pods; disruption budgets; defaults of namespaces.
+//! Tests of the deletion of owners, namespaces and Pods, of disruption budgets, and of the default objects of
+//! namespaces.
 
 use quilt_proto::Key;
 use serde_json::{Value, json};
@@ -18,6 +19,7 @@ fn dependents_are_deleted_with_their_owner() {
         world.node("n1");
         let key = deployment(&mut world, 2, "web:1", &json!({}));
         world.settle();
+
         if let Some(finalizer) = finalizer {
             let now = world.now.rfc3339();
             world.change(&key, |object| {
@@ -28,6 +30,7 @@ fn dependents_are_deleted_with_their_owner() {
         } else {
             world.delete(&key);
         }
+
         world.settle();
         assert!(world.get(&key).is_none(), "{finalizer:?}: the owner is deleted");
         assert_eq!(world.all("", "pods").len(), pods_left, "{finalizer:?}");
@@ -48,6 +51,7 @@ fn a_namespace_is_deleted_with_its_content() {
     world.put(&World::key("internal.quilt.sh", "serviceips", "", "10.96.0.7"), json!({}));
     world.put(&World::key("", "configmaps", "default", "other"), json!({}));
     world.settle();
+
     let now = world.now.rfc3339();
     world.change(&key, |namespace| namespace["metadata"]["deletionTimestamp"] = json!(now));
     world.settle();
@@ -56,7 +60,7 @@ fn a_namespace_is_deleted_with_its_content() {
     assert_eq!(left, [&World::key("", "configmaps", "default", "other")]);
 }
 
-/// The conditions that say what the deletion of a namespace waits for.
+/// Returns the conditions that say what the deletion of a namespace waits for.
 fn pending(world: &World, namespace: &Key) -> Vec<String> {
     let conditions = status(world, namespace)["conditions"].as_array().cloned().unwrap_or_default();
     let text = |condition: &Value, field: &str| condition[field].as_str().expect("text").to_owned();
@@ -82,9 +86,11 @@ fn pods_are_deleted_before_the_objects_they_use() {
     world.settle();
     world.run_pods("n1");
     world.settle();
+
     let now = world.now.rfc3339();
     world.change(&key, |namespace| namespace["metadata"]["deletionTimestamp"] = json!(now));
     world.settle();
+
     let pods = world.all("", "pods");
     assert_eq!(pods.len(), 3, "none is created again");
     assert!(pods.iter().all(|(_, pod)| pod["metadata"]["deletionTimestamp"].is_string()));
@@ -94,6 +100,7 @@ fn pods_are_deleted_before_the_objects_they_use() {
     let remain = "SomeResourcesRemain: Some resources are remaining: pods. has 3 resource instances";
     assert_eq!(pending(&world, &key), [remain]);
     assert_eq!(condition(&world, &key, "NamespaceDeletionContentFailure").1, "ContentDeleted");
+
     world.pass(45, &["n1"]);
     let stuck = "ContentDeletionFailed: Failed to delete all resource types, 1 remaining: unexpected items still remain \
                  in namespace: default for gvr: /v1, Resource=pods";
@@ -114,6 +121,7 @@ fn pods_are_deleted_before_the_objects_they_use() {
             "SomeFinalizersRemain: Some content in the namespace has finalizers remaining: example.com/hold in 1 resource instances",
         ]
     );
+
     world.delete(&config);
     world.settle();
     assert_eq!(world.get(&key), None);
@@ -131,6 +139,7 @@ fn objects_with_finalizers_do_not_block_others() {
     }
     let free = World::key("", "configmaps", "team", "z");
     world.put(&free, json!({}));
+
     let now = world.now.rfc3339();
     world.change(&key, |namespace| namespace["metadata"]["deletionTimestamp"] = json!(now));
     world.settle();
@@ -156,6 +165,7 @@ fn deleted_pods_wait_only_for_agents_that_report_their_end() {
             json!({"metadata": {"deletionTimestamp": until}, "spec": {"nodeName": name}, "status": {"phase": "Running"}}),
         );
     }
+
     world.settle();
     world.pass(29, &["n1", "n2"]);
     assert_eq!(world.all("", "pods").len(), 2);
@@ -175,6 +185,7 @@ fn a_budget_counts_the_evictions_it_allows() {
     let selector = json!({"matchLabels": {"app": "web"}});
     world.put(&key, json!({"metadata": {"generation": 1}, "spec": {"minAvailable": 3, "selector": selector}}));
     world.settle();
+
     let counts = |world: &World| {
         let status = status(world, &key);
         let of = |name: &str| status[name].as_i64().expect("a number");
@@ -182,11 +193,13 @@ fn a_budget_counts_the_evictions_it_allows() {
     };
     assert_eq!(counts(&world), (4, 0, 3, 0));
     assert_eq!(condition(&world, &key, "DisruptionAllowed"), ("False".into(), "InsufficientPods".into()));
+
     world.run_pods("n1");
     world.settle();
     assert_eq!(counts(&world), (4, 4, 3, 1));
     assert_eq!(condition(&world, &key, "DisruptionAllowed"), ("True".into(), "SufficientPods".into()));
     assert!(world.plan(Controller::Budget, &key).writes.is_empty(), "nothing more to do");
+
     for (bound, desired, allowed) in [
         (json!({"minAvailable": "50%", "selector": selector}), 2, 2),
         (json!({"maxUnavailable": 1, "selector": selector}), 3, 1),
@@ -205,6 +218,7 @@ fn a_budget_counts_the_evictions_it_allows() {
             world.get(&key).expect("present")["metadata"]["generation"]
         );
     }
+
     world.change(&key, |budget| budget["spec"] = json!({"minAvailable": 3, "selector": selector}));
     world.settle();
     let pod = world.all("", "pods")[0].0.clone();
@@ -216,14 +230,17 @@ fn a_budget_counts_the_evictions_it_allows() {
     world.settle();
     assert_eq!(counts(&world), (4, 3, 3, 0), "the eviction counts before its Pod is deleted");
     assert_eq!(status(&world, &key)["disruptedPods"], evicted);
+
     world.pass(121, &["n1"]);
     assert_eq!(counts(&world), (4, 4, 3, 1), "the eviction has timed out");
     assert_eq!(status(&world, &key)["disruptedPods"], Value::Null);
+
     world.change(&deployment, |object| object["spec"]["replicas"] = json!(2));
     world.settle();
     world.run_pods("n1");
     world.settle();
     assert_eq!(counts(&world), (2, 2, 3, 0));
+
     world.put(&key, json!({"metadata": {"generation": 9}, "spec": {"minAvailable": 1}}));
     world.settle();
     assert_eq!(counts(&world).0, 0, "without a selector it covers nothing");
@@ -240,27 +257,33 @@ fn namespaces_keep_their_defaults() {
     for name in ["kube-system", "team"] {
         world.put(&World::key("", "namespaces", "", name), json!({"spec": {"finalizers": ["kubernetes"]}}));
     }
+
     world.settle();
     assert_eq!(world.get(&ca("team")).expect("created")["data"]["ca.crt"], "the CA");
+
     let first = world.get(&account("team")).expect("created")["metadata"]["uid"].clone();
     world.delete(&account("team"));
     world.delete(&ca("team"));
     world.settle();
     assert_eq!(world.get(&ca("team")).expect("created again")["data"]["ca.crt"], "the CA");
     assert_ne!(world.get(&account("team")).expect("created again")["metadata"]["uid"], first);
+
     world.delete(&account("kube-system"));
     world.delete(&ca("kube-system"));
     world.put(&World::key("", "namespaces", "", "default"), json!({}));
     world.settle();
     assert!(world.get(&account("kube-system")).is_some());
     assert_eq!(world.get(&ca("kube-system")), None, "no namespace is left to copy it from");
+
     let team = World::key("", "namespaces", "", "team");
     world.change(&team, |namespace| {
         namespace["metadata"]["deletionTimestamp"] = json!("2026-01-08T10:00:00Z");
         namespace["status"] = json!({"phase": "Terminating"});
     });
     world.settle();
-    assert_eq!((world.get(&team), world.get(&account("team")), world.get(&ca("team"))), (None, None, None));
+    assert_eq!(world.get(&team), None);
+    assert_eq!(world.get(&account("team")), None);
+    assert_eq!(world.get(&ca("team")), None);
 }
 
 #[test]
@@ -277,9 +300,11 @@ fn a_changed_ca_is_repaired_and_does_not_spread() {
         world.settle();
         world.put(&World::key("", "namespaces", "", name), json!({}));
         world.put(&ca("kube-system"), changed);
+
         world.settle();
         for map in ["kube-system", name].map(|namespace| world.get(&ca(namespace)).expect("there")) {
-            assert_eq!((&map["data"], map.get("binaryData")), (&json!({"ca.crt": "the CA"}), None), "{name}");
+            assert_eq!(map["data"], json!({"ca.crt": "the CA"}), "{name}");
+            assert_eq!(map.get("binaryData"), None, "{name}");
         }
     }
 }
@@ -297,11 +322,14 @@ fn every_cluster_has_the_objects_that_tools_look_up() {
     world.put(&role("view"), json!({"rules": []}));
     world.put(&binding, json!({"roleRef": {"apiGroup": RBAC, "kind": "ClusterRole", "name": "other"}}));
     world.settle();
+
     let rules = |world: &World, name: &str| world.get(&role(name)).expect("present")["rules"].clone();
     let discovery = rules(&world, "system:discovery");
-    assert_eq!((&discovery[0], &discovery[1]["verbs"]), (&own, &json!(["get"])));
+    assert_eq!(discovery[0], own);
+    assert_eq!(discovery[1]["verbs"], json!(["get"]));
     assert_eq!(world.get(&binding).expect("replaced")["roleRef"]["name"], "system:discovery");
-    // The aggregated roles: each has all rules of the one below.
+
+    // Of the aggregated roles, `edit` has all rules of `view`, and `admin` all rules of `edit`.
     let [view, edit, admin] =
         ["view", "edit", "admin"].map(|name| rules(&world, name).as_array().expect("rules").clone());
     assert!(!view.is_empty());
@@ -309,15 +337,18 @@ fn every_cluster_has_the_objects_that_tools_look_up() {
     assert!(edit.len() < admin.len());
     assert!(view.iter().all(|rule| edit.contains(rule)));
     assert!(edit.iter().all(|rule| admin.contains(rule)));
+
     assert!(
         world.get(&World::key(RBAC, "roles", "kube-system", "extension-apiserver-authentication-reader")).is_some()
     );
+
     let class = World::key("scheduling.k8s.io", "priorityclasses", "", "system-node-critical");
     let first = world.get(&class).expect("created");
     assert_eq!(first["value"], 2_000_001_000);
     assert_eq!(first["metadata"].get("namespace"), None);
     let bindings = world.all(RBAC, "clusterrolebindings");
     assert!(bindings.iter().any(|(_, binding)| binding["subjects"][0]["name"] == "system:masters"));
+
     world.delete(&class);
     world.settle();
     assert_ne!(world.get(&class).expect("created again")["metadata"]["uid"], first["metadata"]["uid"]);
@@ -346,18 +377,22 @@ fn aggregated_roles_gather_rules() {
     world.put(&role("all"), json!({"aggregationRule": {"clusterRoleSelectors": selectors}, "rules": [rule("stale")]}));
     world.put(&role("everything"), json!({"aggregationRule": {"clusterRoleSelectors": [{}]}}));
     let gathered = |world: &World, name: &str| world.get(&role(name)).expect("present")["rules"].clone();
+
     world.settle();
     assert_eq!(gathered(&world, "all"), json!([]));
+
     world.put(&role("b"), json!({"metadata": {"labels": {"to": "all"}}, "rules": [rule("b"), rule("shared")]}));
     world.put(&role("a"), json!({"metadata": {"labels": {"plain": ""}}, "rules": [rule("shared"), rule("a")]}));
     world.put(&role("c"), json!({"rules": [rule("c")]}));
     world.settle();
     assert_eq!(gathered(&world, "all"), json!([rule("b"), rule("shared"), rule("a")]));
     assert!(gathered(&world, "everything").as_array().expect("rules").contains(&rule("c")));
+
     world.change(&role("b"), |role| role["rules"] = json!([rule("new")]));
     world.change(&role("a"), |role| role["metadata"]["labels"] = json!({}));
     world.settle();
     assert_eq!(gathered(&world, "all"), json!([rule("new")]));
+
     world.delete(&role("b"));
     world.delete(&role("c"));
     world.settle();

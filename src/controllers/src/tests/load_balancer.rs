@@ -1,4 +1,4 @@
-//! Load balancers on the addresses of nodes.
+//! Tests of Services of type `LoadBalancer`, which get the addresses of nodes.
 
 use quilt_objects::admission::review::Operation;
 use quilt_proto::Key;
@@ -13,7 +13,7 @@ use crate::reconcile::load_balancer::{CONDITION, EXCLUDED};
 use crate::view::work::Controller;
 use crate::world::World;
 
-/// The node `nN` with the address `10.0.0.N`.
+/// Adds the node `nN` with the address `10.0.0.N`, which can carry the traffic of Services.
 fn carrier(world: &mut World, number: u8) -> Key {
     let key = world.node(&format!("n{number}"));
     world.change(&key, |node| {
@@ -45,7 +45,7 @@ fn pod(world: &mut World, app: &str, node: &str, ports: &Value) -> Key {
     key
 }
 
-/// Once the controllers have done everything.
+/// Returns the addresses of a Service, once the controllers have done everything.
 fn addresses(world: &mut World, service: &Key) -> Vec<String> {
     world.settle();
     let ingress = status(world, service)["loadBalancer"]["ingress"].as_array().cloned().unwrap_or_default();
@@ -62,15 +62,21 @@ fn addresses_follow_the_ready_nodes() {
     assert_eq!(addresses(&mut world, &web), BOTH);
     let entry = json!({"ip": "10.0.0.1", "ipMode": "VIP", "ports": [{"port": 80, "protocol": "TCP"}]});
     assert_eq!(status(&world, &web)["loadBalancer"]["ingress"][0], entry);
+
     world.change(&first, |node| node["metadata"]["labels"][EXCLUDED] = json!(""));
     assert_eq!(addresses(&mut world, &web), ["10.0.0.2"]);
+
     world.change(&second, |node| node["status"]["conditions"][0]["status"] = json!("False"));
     assert_eq!(addresses(&mut world, &web), NONE);
+
     let public = carrier(&mut world, 3);
     let address = json!({"type": "ExternalIP", "address": "192.0.2.3"});
     world.change(&public, |node| quilt_values::field::push(node, &["status", "addresses"], address));
     assert_eq!(addresses(&mut world, &web), ["192.0.2.3", "10.0.0.3"]);
-    [first, second, public].iter().for_each(|node| world.delete(node));
+
+    for node in [&first, &second, &public] {
+        world.delete(node);
+    }
     assert_eq!(addresses(&mut world, &web), NONE);
     assert_eq!(quilt_values::condition::get(&world.get(&web).expect("present"), CONDITION), None);
 }
@@ -81,8 +87,10 @@ fn an_outage_does_not_empty_the_list() {
     let (mut world, _) = world_with_two_nodes();
     let web = balancer(&mut world, "web", 80);
     world.settle();
+
     world.pass(60, &["n2"]);
     assert_eq!(addresses(&mut world, &web), ["10.0.0.2"]);
+
     world.pass(10, &["n2"]);
     world.pass(600, &[]);
     assert!(
@@ -100,13 +108,15 @@ fn local_traffic_goes_to_nodes_with_endpoints() {
     let web = balancer(&mut world, "web", 80);
     world.change(&web, |service| service["spec"]["externalTrafficPolicy"] = json!("Local"));
     assert_eq!(addresses(&mut world, &web), NONE);
+
     let endpoint = pod(&mut world, "web", "n2", &json!([]));
     assert_eq!(addresses(&mut world, &web), ["10.0.0.2"]);
+
     world.change(&endpoint, |pod| pod["status"]["conditions"][0]["status"] = json!("False"));
     assert_eq!(addresses(&mut world, &web), NONE);
 }
 
-/// Not even an older Service takes a port away.
+/// Not even an older Service takes a port away from the Service that has it.
 #[test]
 fn a_port_has_one_service() {
     let (mut world, _) = world_with_two_nodes();
@@ -114,6 +124,7 @@ fn a_port_has_one_service() {
     world.pass(1, &[]);
     let holder = balancer(&mut world, "web", 80);
     world.settle();
+
     world.change(&old, |service| service["spec"]["ports"][0]["port"] = json!(80));
     let events = world.plan(Controller::LoadBalancer, &old).events;
     let events: Vec<_> = events.iter().map(|event| (event.kind, &*event.regarding.name, &*event.message)).collect();
@@ -122,6 +133,7 @@ fn a_port_has_one_service() {
     assert_eq!(addresses(&mut world, &old), NONE);
     assert_eq!(addresses(&mut world, &holder), BOTH);
     assert!(world.plan(Controller::LoadBalancer, &old).events.is_empty(), "it is said once");
+
     world.change(&holder, |service| service["spec"]["ports"][0]["protocol"] = json!("UDP"));
     assert_eq!(addresses(&mut world, &old), BOTH);
     assert_eq!(addresses(&mut world, &holder), BOTH);
@@ -134,13 +146,17 @@ fn ports_of_hosts_are_not_taken() {
         let service = balancer(&mut world, &format!("s{port}"), port);
         assert_eq!(addresses(&mut world, &service), NONE, "{port}");
     }
+
     let tls = balancer(&mut world, "tls", 443);
     assert_eq!(addresses(&mut world, &tls), BOTH);
+
     let api = json!([{"addresses": [{"ip": "10.0.0.1"}], "ports": [{"port": 443, "protocol": "TCP"}]}]);
     world.put(&World::key("", "endpoints", "default", "kubernetes"), json!({"subsets": api}));
     assert_eq!(addresses(&mut world, &tls), ["10.0.0.2"]);
+
     let other = pod(&mut world, "other", "n2", &json!([{"containerPort": 1, "hostPort": 443}]));
     assert_eq!(addresses(&mut world, &tls), NONE);
+
     world.change(&other, |pod| pod["status"]["phase"] = json!("Succeeded"));
     assert_eq!(addresses(&mut world, &tls), ["10.0.0.2"]);
 }
@@ -152,14 +168,16 @@ fn other_controllers_keep_their_addresses() {
     let classed = balancer(&mut world, "classed", 81);
     world.change(&classed, |service| service["spec"]["loadBalancerClass"] = json!("example.com/lb"));
     assert_eq!(addresses(&mut world, &classed), NONE);
+
     world.change(&web, |service| service["status"]["loadBalancer"]["ingress"] = json!([{"ip": "192.0.2.7"}]));
     assert_eq!(addresses(&mut world, &web), ["192.0.2.7"]);
     assert_eq!(condition(&world, &web, CONDITION), ("False".into(), "OtherController".into()));
+
     let next = balancer(&mut world, "next", 80);
     assert_eq!(addresses(&mut world, &next), BOTH, "the port is free again");
 }
 
-/// It is replaced only once there is such a node, and every replica would do so.
+/// A placeholder address is replaced only once a node can carry the traffic, and every replica supports that.
 #[test]
 fn an_address_of_the_pool_is_released() {
     let mut world = World::new();
@@ -170,9 +188,11 @@ fn an_address_of_the_pool_is_released() {
     world.write(&quilt_proto::Txn::new(vec![], vec![quilt_proto::Op::put(&record, holder)]));
     world.change(&web, |service| service["status"]["loadBalancer"]["ingress"] = json!([{"ip": "203.0.113.5"}]));
     assert_eq!(addresses(&mut world, &web), ["203.0.113.5"]);
+
     world.settings.node_load_balancers = false;
     carrier(&mut world, 1);
     assert_eq!(addresses(&mut world, &web), ["203.0.113.5"]);
+
     world.settings.node_load_balancers = true;
     world.restart();
     assert_eq!(addresses(&mut world, &web), ["10.0.0.1"]);
@@ -182,7 +202,9 @@ fn an_address_of_the_pool_is_released() {
 #[test]
 fn a_service_with_very_many_ports_gets_fewer_addresses() {
     let mut world = World::new();
-    (1..=9).for_each(|number| drop(carrier(&mut world, number)));
+    for number in 1..=9 {
+        carrier(&mut world, number);
+    }
     let service = balancer(&mut world, "web", 80);
     let ports: Value = (20_000..25_000).map(|port| json!({"port": port, "protocol": "TCP"})).collect();
     world.change(&service, |service| service["spec"]["ports"] = ports.clone());

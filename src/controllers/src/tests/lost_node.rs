@@ -1,4 +1,4 @@
-//! What becomes of the Pods of a silent, tainted or missing node, also while admission refuses writes.
+//! Tests of the Pods on a silent, tainted or missing node, also while admission refuses writes.
 
 use quilt_objects::admission::review::{Operation, Question};
 use quilt_proto::Key;
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::{condition_of_node, deployment, ready, status};
 use crate::world::World;
 
-/// Returns a cluster with the agents `n1` and `n2`, the key of `n1`, and that of a ready Pod there.
+/// Returns a cluster with the agents `n1` and `n2`, the key of `n1`, and the key of a ready Pod there.
 fn start_cluster() -> (World, Key, Key) {
     let mut world = World::new();
     let node = world.node("n1");
@@ -59,6 +59,7 @@ fn pods_of_an_agent_are_not_ready_until_it_is_back() {
 
     world.pass(40, &["n2"]);
     assert_eq!(ready(&world), 0);
+
     world.restart();
     report_node(&mut world, &node, "True");
     assert_eq!(ready(&world), 1);
@@ -102,6 +103,7 @@ fn pods_of_a_kubelet_that_is_not_ready_count_as_it_reports() {
     let web = deployment(&mut world, 1, "v1", &json!({}));
     world.settle();
     world.run_pods("n1");
+
     report_node(&mut world, &node, "False");
     assert_eq!(status(&world, &web)["readyReplicas"], 1);
 }
@@ -220,6 +222,7 @@ fn a_kubelet_that_registers_again_keeps_its_pods() {
         world.pass(39, &["n2"]);
         assert!(is_active(&world, &pod));
     }
+
     world.pass(1, &["n2"]);
     assert_eq!(world.get(&pod), None);
 }

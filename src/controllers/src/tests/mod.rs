@@ -1,4 +1,7 @@
-//! The controllers alone and together, over a cluster in memory.
+//! Tests of the controllers, alone and together, over a cluster in memory. Each file has one topic.
+//!
+//! A test puts objects into a [`World`], lets the controllers run with `settle` or lets time pass with `pass`, and
+//! checks the stored objects. This file has the fixtures that several topics share.
 
 mod addresses;
 mod admission;
@@ -43,6 +46,7 @@ use serde_json::{Value, json};
 
 use crate::world::World;
 
+/// Stores the Deployment `web`, with `rolling` as the parameters of its rolling update.
 fn deployment(world: &mut World, replicas: i64, image: &str, rolling: &Value) -> Key {
     let key = World::key("apps", "deployments", "default", "web");
     world.put(
@@ -65,7 +69,7 @@ fn set_image(world: &mut World, key: &Key, image: &str) {
     });
 }
 
-/// The numbers of all ControllerRevisions, in order.
+/// Returns the numbers of all ControllerRevisions, in order.
 fn revision_numbers(world: &World) -> Vec<i64> {
     let revisions = world.all("apps", "controllerrevisions");
     let mut numbers: Vec<i64> = revisions.iter().map(|(_, one)| one["revision"].as_i64().expect("int")).collect();
@@ -73,10 +77,12 @@ fn revision_numbers(world: &World) -> Vec<i64> {
     numbers
 }
 
+/// Counts the Pods that are neither being deleted nor finished.
 fn active(world: &World) -> usize {
     world.cluster.resource("", "pods", "").filter(|pod| pod.is_active_pod()).count()
 }
 
+/// Counts the active Pods that are ready.
 fn ready(world: &World) -> usize {
     let pods = world.cluster.resource("", "pods", "");
     pods.filter(|pod| pod.is_active_pod() && pod.pod().is_some_and(|pod| pod.ready_since.is_some())).count()
@@ -86,6 +92,7 @@ fn status(world: &World, key: &Key) -> Value {
     world.get(key).expect("present")["status"].clone()
 }
 
+/// Returns the status and the reason of an object's condition.
 fn condition(world: &World, key: &Key, kind: &str) -> (String, String) {
     let object = world.get(key).expect("present");
     let condition = quilt_values::condition::get(&object, kind).expect("a condition");
@@ -102,6 +109,7 @@ fn workload(world: &mut World, replicas: i64) -> Key {
     key
 }
 
+/// Returns the index, the placement id and the Pod's name of each slot of a Workload.
 fn slots(world: &World, key: &Key) -> Vec<(i64, String, String)> {
     let status = status(world, key);
     let slots = status["slots"].as_array().expect("slots").iter();

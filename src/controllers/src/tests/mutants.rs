@@ -1,4 +1,4 @@
-//! A planted bug: a controller that acts on a stale view. It is caught by how many Pods there are.
+//! Tests with a planted bug: a controller that acts on a stale view. The number of Pods reveals it.
 
 use serde_json::json;
 
@@ -7,10 +7,10 @@ use crate::plan::Plan;
 use crate::view::work::Controller;
 use crate::world::World;
 
-/// Interleavings, each with another size and another moment.
+/// The number of interleavings, each with another size and another moment.
 const SEEDS: u64 = 12;
 
-/// Commits a plan. Whether it was applied.
+/// Commits a plan. Returns whether it was applied.
 type Commit = fn(&mut World, &Plan) -> bool;
 
 /// The planted bug: the plan's compares are ignored.
@@ -36,6 +36,7 @@ fn too_many(seed: u64, commit: Commit) -> Option<(usize, i64)> {
         let (set, _) = world.all("apps", "replicasets").pop().expect("the deployment's");
         (Controller::ReplicaSet, set)
     };
+
     let decided = world.plan(controller, &key);
     let mut most = 0;
     world.settle_with(|world| most = most.max(active(world)));
@@ -43,6 +44,7 @@ fn too_many(seed: u64, commit: Commit) -> Option<(usize, i64)> {
         world.run_pods("n1");
         world.settle();
     }
+
     if commit(&mut world, &decided) {
         most = most.max(active(&world));
     }

@@ -1,11 +1,11 @@
-//! When a node is ready, not ready or unreachable, however long the leader has been leading.
+//! Tests when a node is ready, not ready or unreachable, however long the leader has been leading.
 
 use quilt_proto::Key;
 use serde_json::{Value, json};
 
 use crate::world::World;
 
-/// What a Quilt agent's registration writes.
+/// Writes a Node as the registration of a Quilt agent does.
 fn register(world: &mut World, name: &str) -> Key {
     let key = World::key("", "nodes", "", name);
     let ready = json!({"type": "Ready", "status": "False", "reason": "NodeRegistered"});
@@ -13,8 +13,8 @@ fn register(world: &mut World, name: &str) -> Key {
     key
 }
 
-/// What the first heartbeat after a change writes. The table of heartbeats is updated only afterwards, which is left
-/// out here: the object alone must suffice.
+/// Writes the condition `Ready` as the first heartbeat after a change does. The table of heartbeats is updated only
+/// afterwards, which is left out here: the object alone must suffice.
 fn report(world: &mut World, node: &Key, status: &str, reason: &str) {
     let now = world.now.rfc3339();
     let ready = json!({"type": "Ready", "status": status, "reason": reason, "lastHeartbeatTime": now});
@@ -22,7 +22,7 @@ fn report(world: &mut World, node: &Key, status: &str, reason: &str) {
     world.settle();
 }
 
-/// Status and reason of the condition Ready, and the taints.
+/// Returns the status and the reason of the condition `Ready`, and the taints.
 fn state(world: &World, node: &Key) -> (String, String, Vec<String>) {
     let (status, reason) = super::condition(world, node, "Ready");
     let node = world.get(node).expect("present");
@@ -50,12 +50,15 @@ fn a_node_is_ready_from_its_first_heartbeat() {
     assert_eq!(state(&world, &node), registered);
     world.pass(39, &[]);
     assert_eq!(state(&world, &node), registered, "the timeout starts with the registration");
+
     report(&mut world, &node, "True", "AgentReady");
     assert_eq!(state(&world, &node), is("True", "AgentReady", &[]));
     world.pass(39, &[]);
     assert_eq!(state(&world, &node), is("True", "AgentReady", &[]), "the timeout starts with the report");
+
     world.pass(1, &[]);
     assert_eq!(state(&world, &node), is("Unknown", "NodeStatusUnknown", &UNREACHABLE));
+
     world.pass(500, &[]);
     report(&mut world, &node, "True", "AgentReady");
     assert_eq!(state(&world, &node), is("True", "AgentReady", &[]), "one heartbeat is enough");
@@ -80,12 +83,14 @@ fn conditions_of_a_silent_node_are_unknown() {
     world.put(&never, json!({"status": {}}));
     world.pass(40, &[]);
     assert_eq!(state(&world, &never), is("Unknown", "NodeStatusNeverUpdated", &UNREACHABLE));
+
     let node = World::key("", "nodes", "", "kubelet");
     let condition = |kind: &str, status: &str| json!({"type": kind, "status": status, "reason": "Kubelet"});
     let reported = [condition("Ready", "True"), condition("DiskPressure", "True"), condition("PIDPressure", "False")];
     world.put(&node, json!({"status": {"conditions": reported}}));
     world.settle();
     assert_eq!(state(&world, &node), is("True", "Kubelet", &["node.kubernetes.io/disk-pressure:NoSchedule"]));
+
     world.pass(40, &[]);
     for kind in ["Ready", "DiskPressure", "PIDPressure"] {
         assert_eq!(super::condition(&world, &node, kind), ("Unknown".into(), "NodeStatusUnknown".into()), "{kind}");
@@ -103,16 +108,18 @@ fn nodes_get_taints_for_their_pressure() {
     assert_eq!(state(&world, &node), is("True", "Kubelet", &["node.kubernetes.io/memory-pressure:NoSchedule"]));
 }
 
-/// Changes of a Node by others do not count as heartbeats.
+/// Changes of a Node by other clients do not count as heartbeats.
 #[test]
 fn a_cordon_is_not_a_heartbeat() {
     let mut world = World::new();
     let node = register(&mut world, "n1");
     report(&mut world, &node, "True", "AgentReady");
+
     world.pass(39, &[]);
     world.change(&node, |node| node["spec"]["unschedulable"] = json!(true));
     world.pass(1, &[]);
     assert_eq!(state(&world, &node).0, "Unknown");
+
     // A new node of the same name has its full timeout.
     world.delete(&node);
     world.pass(100, &[]);
@@ -130,10 +137,12 @@ fn a_leader_without_a_copy_starts_the_timeouts_again() {
         report(&mut world, node, "True", "AgentReady");
     }
     let ready = |world: &World| nodes.each_ref().map(|node| state(world, node).0);
+
     world.pass(39, &["live"]);
     world = world.listed();
     world.pass(39, &["live"]);
     assert_eq!(ready(&world), ["True", "True"]);
+
     world.pass(1, &["live"]);
     assert_eq!(ready(&world), ["True", "Unknown"]);
 }

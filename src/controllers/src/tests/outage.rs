@@ -1,4 +1,4 @@
-//! What is evicted when many nodes are silent, or the control plane itself was away.
+//! Tests which Pods are evicted when many nodes are silent, or the control plane itself was away.
 
 use serde_json::json;
 
@@ -7,10 +7,12 @@ use crate::view::Urgency;
 use crate::view::work::Controller;
 use crate::world::World;
 
-/// Nodes `n0` and so on of agents, each with a Pod of its name. `grace` is that of the cluster.
+/// Returns a world with the agents `n0` and so on, each with a Pod of its name. `grace` is the cluster's grace period.
 fn cluster(nodes: usize, grace: u64) -> (World, Vec<String>) {
     let mut world = World::new();
-    (world.settings.placement_grace_secs, world.settings.pod_toleration_secs) = (grace, grace);
+    world.settings.placement_grace_secs = grace;
+    world.settings.pod_toleration_secs = grace;
+
     let names: Vec<String> = (0..nodes).map(|number| format!("n{number}")).collect();
     for name in &names {
         world.node(name);
@@ -30,13 +32,14 @@ fn pass(world: &mut World, seconds: u64, alive: &[String]) {
             world.change(&node, |node| node["status"]["conditions"][0]["status"] = json!("True"));
         }
     }
+
     world.pass_time(0, &alive);
     for _ in 0..seconds {
         world.pass(1, &alive);
     }
 }
 
-/// How many of the nodes have lost their Pod.
+/// Counts the nodes that have lost their Pod.
 fn evicted(world: &World, names: &[String]) -> usize {
     let stays = |name: &&String| {
         world.cluster.get(&World::key("", "pods", "default", name)).is_some_and(|pod| pod.is_active_pod())
@@ -60,11 +63,13 @@ fn an_outage_evicts_nothing() {
         world.settle();
         world.run_pods(&names[0]);
         world.urgency = Urgency::Now;
+
         for first in 1..nodes {
             pass(&mut world, 1, &names[first..]);
         }
         pass(&mut world, seconds, &[]);
         assert_eq!(world.all("", "pods").len(), nodes + 1, "{nodes} nodes, {seconds} s");
+
         for first in (0..nodes).rev() {
             pass(&mut world, 12, &names[first..]);
             assert_eq!(world.all("", "pods").len(), nodes + 1, "{nodes} nodes, {seconds} s");
@@ -80,8 +85,10 @@ fn a_node_that_does_not_return_is_emptied() {
     pass(&mut world, 600, &[]);
     pass(&mut world, 69, &names[1..]);
     assert_eq!(evicted(&world, &names), 0);
+
     pass(&mut world, 3, &names[1..]);
-    assert_eq!((evicted(&world, &names[..1]), evicted(&world, &names[1..])), (1, 0));
+    assert_eq!(evicted(&world, &names[..1]), 1);
+    assert_eq!(evicted(&world, &names[1..]), 0);
 }
 
 /// An outage takes the taint from a node that was lost before it. An Event says why its Pods stay, once.
@@ -92,12 +99,15 @@ fn an_outage_ends_evictions_that_have_begun() {
     let effects = |world: &World| world.get(&node).expect("present")["spec"]["taints"].to_string();
     pass(&mut world, 50, &names[1..]);
     assert!(effects(&world).contains("NoExecute"));
+
     world.pass_time(45, &[]);
     let plan = world.plan(Controller::Node, &node).to_string();
     assert!(plan.contains("! n0 EvictionHeldBack: no node is ready: no Pod is evicted. If this node"), "{plan}");
     assert_eq!(world.plan(Controller::Node, &node).to_string(), plan, "a reconcile can be repeated");
+
     world.pass_time(1, &[]);
     assert!(!world.plan(Controller::Node, &node).to_string().contains("EvictionHeldBack"));
+
     pass(&mut world, 600, &[]);
     assert!(effects(&world).contains("NoSchedule"));
     assert!(!effects(&world).contains("NoExecute"));
@@ -111,6 +121,7 @@ fn many_lost_nodes_slow_evictions_down() {
         let (mut world, names) = cluster(nodes, 0);
         pass(&mut world, 45, &names[lost..]);
         assert_eq!(evicted(&world, &names), after_5_s, "{lost} of {nodes}");
+
         pass(&mut world, 100, &names[lost..]);
         assert_eq!(evicted(&world, &names), after_105_s, "{lost} of {nodes}");
     }
@@ -127,6 +138,7 @@ fn a_requested_run_trusts_reports() {
             node["status"]["conditions"][0]["status"] = json!("False");
         });
     }
+
     world.settle();
     assert_eq!(evicted(&world, &names), 3);
 }
@@ -140,6 +152,7 @@ fn a_lost_zone_is_emptied() {
             |node: &mut serde_json::Value| node["metadata"]["labels"]["topology.kubernetes.io/zone"] = json!("a");
         world.change(&World::key("", "nodes", "", name), zone);
     }
+
     pass(&mut world, 75, &names[4..]);
     assert_eq!(evicted(&world, &names), 4);
 }
@@ -150,12 +163,14 @@ fn downtime_counts_against_no_node() {
     for is_replaced in [false, true] {
         let (mut world, names) = cluster(3, 100);
         pass(&mut world, 60, &names[1..]);
+
         world.suspend(600);
         if is_replaced {
             elect(&mut world);
         }
         world.settle();
         assert_eq!(condition_of_node(&world, &World::key("", "nodes", "", "n1")), "True");
+
         // A leader that has just started does not know how much of the toleration was used.
         pass(&mut world, if is_replaced { 99 } else { 79 }, &names[1..]);
         assert_eq!(evicted(&world, &names), 0);
@@ -172,7 +187,7 @@ fn hand_over(world: &mut World) {
     *world = next;
 }
 
-/// The leader loses its lease, and gets it back.
+/// Lets the leader lose its lease, and get it back.
 fn renew_lease(world: &mut World) {
     world.heartbeats.lost();
     world.heartbeats.gained(world.cluster_ms);
@@ -204,6 +219,7 @@ fn an_election_does_not_shorten_the_time_to_return() {
     let (mut world, names) = cluster(5, 0);
     pass(&mut world, 200, &names[3..]);
     pass(&mut world, 10, &names[1..]);
+
     hand_over(&mut world);
     pass(&mut world, 29, &names[1..]);
     assert_eq!(evicted(&world, &names), 0);
@@ -228,6 +244,7 @@ fn nothing_is_forced_on_a_kubelet() {
     let (mut world, names) = cluster(2, 30);
     world.change(&World::key("", "nodes", "", "n0"), |node| node["metadata"]["labels"] = json!({}));
     pass(&mut world, 100, &names[1..]);
+
     let of_kubelet = World::key("", "pods", "default", "n0");
     let of_agent = World::key("", "pods", "default", "n1");
     world.change(&World::key("", "nodes", "", "n1"), |node| {
@@ -235,6 +252,7 @@ fn nothing_is_forced_on_a_kubelet() {
     });
     let now = world.now;
     world.change(&of_agent, |pod| quilt_values::stored::mark_deleted(pod, now, 30));
+
     pass(&mut world, 600, &[]);
     assert!(world.get(&of_kubelet).expect("it may still run")["metadata"]["deletionTimestamp"].is_string());
     assert_eq!(world.get(&of_agent), None);
@@ -252,6 +270,7 @@ fn a_drain_keeps_its_budget_during_an_outage() {
     world.change(&World::key("", "nodes", "", "n0"), |node| {
         node["spec"] = json!({"unschedulable": true, "taints": [{"key": "quilt.sh/draining", "effect": "NoSchedule"}]});
     });
+
     pass(&mut world, 100, &[]);
     assert_eq!(evicted(&world, &names), 0);
 }

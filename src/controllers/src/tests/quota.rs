@@ -1,4 +1,5 @@
-//! Quotas, limit ranges, priority classes and Pod Security for what controllers create.
+//! Tests that the objects which controllers create are subject to quotas, limit ranges, priority classes and Pod
+//! Security.
 
 use quilt_objects::admission::pod_security::Level;
 use quilt_proto::Key;
@@ -10,6 +11,7 @@ use crate::plan::EventType;
 use crate::view::work::Controller;
 use crate::world::World;
 
+/// Creates a ResourceQuota with the limits `hard` and lets the controllers settle.
 fn quota(world: &mut World, name: &str, hard: &Value) -> Key {
     let key = World::key("", "resourcequotas", "default", name);
     world.put(&key, json!({"spec": {"hard": hard}}));
@@ -17,6 +19,7 @@ fn quota(world: &mut World, name: &str, hard: &Value) -> Key {
     key
 }
 
+/// Creates a ReplicaSet whose Pods have the given `spec`.
 fn set(world: &mut World, name: &str, replicas: i64, spec: &Value) -> Key {
     let key = World::key("apps", "replicasets", "default", name);
     let labels = json!({"set": name});
@@ -28,6 +31,7 @@ fn set(world: &mut World, name: &str, replicas: i64, spec: &Value) -> Key {
     key
 }
 
+/// Returns a Pod spec with one container and no resources.
 fn plain() -> Value {
     json!({"containers": [{"name": "main", "image": "i"}]})
 }
@@ -36,12 +40,14 @@ fn scale(world: &mut World, key: &Key, replicas: usize) {
     world.change(key, |object| object["spec"]["replicas"] = json!(replicas));
 }
 
-/// A set creates as many Pods as its quota permits, says why there are no more, and continues when there is room.
+/// A ReplicaSet creates as many Pods as its quota permits, reports why it creates no more, and continues when there is
+/// room.
 #[test]
 fn a_set_fills_its_quota() {
     let mut world = World::new();
     let quota = quota(&mut world, "small", &json!({"pods": "2"}));
     assert_eq!(status(&world, &quota), json!({"hard": {"pods": "2"}, "used": {"pods": "0"}}));
+
     let web = deployment(&mut world, 3, "v1", &json!({"maxSurge": 0, "maxUnavailable": 1}));
     world.settle();
     assert_eq!(active(&world), 2);
@@ -49,14 +55,17 @@ fn a_set_fills_its_quota() {
     let (set, stored) = world.all("apps", "replicasets").pop().expect("the deployment's");
     assert_eq!(condition(&world, &set, "ReplicaFailure"), ("True".into(), "FailedCreate".into()));
     assert_eq!(condition(&world, &web, "ReplicaFailure"), ("True".into(), "FailedCreate".into()));
+
     let plan = world.plan(Controller::ReplicaSet, &set);
     assert!(plan.writes.is_empty());
     let event = plan.events.first().expect("an event");
-    assert_eq!((event.kind, event.reason), (EventType::Warning, "FailedCreate"));
+    assert_eq!(event.kind, EventType::Warning);
+    assert_eq!(event.reason, "FailedCreate");
     let name = stored["metadata"]["name"].as_str().expect("a name");
     assert!(event.message.starts_with(&format!("Error creating: pods \"{name}-")), "{}", event.message);
     let why = "is forbidden: exceeded quota: small, requested: pods=1, used: pods=2, limited: pods=2";
     assert!(event.message.ends_with(why), "{}", event.message);
+
     world.change(&quota, |quota| quota["spec"]["hard"]["pods"] = json!("5"));
     world.settle();
     assert_eq!(active(&world), 3);
@@ -64,8 +73,8 @@ fn a_set_fills_its_quota() {
     assert!(quilt_values::condition::get(&world.get(&web).expect("present"), "ReplicaFailure").is_none());
 }
 
-/// Whatever sets are scaled and whichever Pods are deleted or end, there are never more Pods than the quota permits, and
-/// in the end as many as it permits.
+/// However ReplicaSets are scaled and whichever Pods are deleted or fail, there are never more Pods than the quota
+/// permits. In the end there are exactly as many as it permits.
 #[test]
 fn a_quota_is_never_exceeded() {
     const MOST: usize = 7;
@@ -75,10 +84,14 @@ fn a_quota_is_never_exceeded() {
         let quota = quota(&mut world, "q", &json!({"pods": MOST.to_string(), "count/pods": "100"}));
         let sets = ["a", "b", "c"].map(|name| set(&mut world, name, 0, &plain()));
         let shared = workload(&mut world, 1);
+
         let check = |world: &World| {
             let used = status(world, &quota)["used"]["pods"].as_str().and_then(|used| used.parse::<usize>().ok());
-            assert!(used.is_some_and(|used| active(world) <= used && used <= MOST), "seed {seed}: {used:?}");
+            let used = used.unwrap_or_else(|| panic!("seed {seed}: the quota counts no Pods"));
+            assert!(active(world) <= used, "seed {seed}: {used}");
+            assert!(used <= MOST, "seed {seed}: {used}");
         };
+
         for _ in 0..30 {
             let pods = world.all("", "pods");
             match rng.index(4) {
@@ -90,6 +103,7 @@ fn a_quota_is_never_exceeded() {
                 }
                 _ => {}
             }
+
             // Controllers may be interrupted at any time.
             for _ in 0..rng.index(12) {
                 if world.step().is_none() {
@@ -98,6 +112,7 @@ fn a_quota_is_never_exceeded() {
                 check(&world);
             }
         }
+
         world.settle_with(check);
         scale(&mut world, &sets[0], 9);
         world.settle_with(check);
@@ -105,7 +120,8 @@ fn a_quota_is_never_exceeded() {
     }
 }
 
-/// A Workload that uses all of its quota still leaves a node: a Pod that is to replace another one is not charged yet.
+/// A Workload that uses all of its quota can still be drained from a node, because a replacement Pod is not charged
+/// yet.
 #[test]
 fn a_full_quota_keeps_no_workload_on_a_node() {
     let mut world = World::new();
@@ -115,18 +131,21 @@ fn a_full_quota_keeps_no_workload_on_a_node() {
     world.settle();
     world.run_pods("n1");
     world.settle();
+
     world.change(&node, |node| {
         node["spec"]["unschedulable"] = json!(true);
         node["spec"]["taints"] = json!([{"key": "quilt.sh/draining", "effect": "NoSchedule"}]);
     });
     world.settle();
+
     let pods = world.all("", "pods");
     let is_replacement = |pod: &Value| pod["metadata"]["annotations"]["quilt.sh/replaces"].is_string();
     assert_eq!(pods.iter().filter(|(_, pod)| is_replacement(pod)).count(), 2);
     assert_eq!(status(&world, &quota)["used"]["pods"], "2");
 }
 
-/// Pods of controllers get the defaults of limit ranges and the priority of their class, as those of clients.
+/// A Pod that a controller creates gets the defaults of limit ranges and the priority of its class, like a Pod that a
+/// client creates.
 #[test]
 fn pods_of_controllers_are_admitted() {
     let mut world = World::new();
@@ -136,15 +155,18 @@ fn pods_of_controllers_are_admitted() {
     let limit =
         json!({"type": "Container", "default": {"cpu": "1"}, "defaultRequest": {"cpu": "500m"}, "max": {"cpu": "2"}});
     world.put(&range, json!({"spec": {"limits": [limit]}}));
+
     let mut spec = plain();
     spec["priorityClassName"] = json!("high");
     set(&mut world, "good", 1, &spec);
     world.settle();
     let (_, pod) = world.all("", "pods").pop().expect("a Pod");
-    assert_eq!((&pod["spec"]["priority"], &pod["spec"]["preemptionPolicy"]), (&json!(1000), &json!("Never")));
+    assert_eq!(pod["spec"]["priority"], json!(1000));
+    assert_eq!(pod["spec"]["preemptionPolicy"], json!("Never"));
     let resources = json!({"limits": {"cpu": "1"}, "requests": {"cpu": "500m"}});
     assert_eq!(pod["spec"]["containers"][0]["resources"], resources);
     assert_eq!(pod["status"]["qosClass"], "Burstable");
+
     let mut large = plain();
     large["containers"][0]["resources"] = json!({"limits": {"cpu": "3"}});
     let mut refused = vec![(large, "maximum cpu usage per Container is 2, but limit is 3")];
@@ -160,6 +182,7 @@ fn pods_of_controllers_are_admitted() {
         spec[field] = json!(value);
         refused.push((spec, why));
     }
+
     for (index, (spec, why)) in refused.into_iter().enumerate() {
         let set = set(&mut world, &format!("bad{index}"), 1, &spec);
         let plan = world.plan(Controller::ReplicaSet, &set);
@@ -168,13 +191,14 @@ fn pods_of_controllers_are_admitted() {
     }
     world.settle();
     assert_eq!(active(&world), 1);
+
     world.put(&World::key("", "serviceaccounts", "default", "none"), json!({}));
     world.put(&World::key("scheduling.k8s.io", "priorityclasses", "", "none"), json!({"value": 1}));
     world.settle();
     assert_eq!(active(&world), 3, "what was missing is there");
 }
 
-/// Objects that controllers create beside Pods count too. Before the feature level, nothing does.
+/// Quotas also count the objects other than Pods that controllers create.
 #[test]
 fn other_objects_are_charged() {
     let mut world = World::new();
@@ -182,13 +206,15 @@ fn other_objects_are_charged() {
     deployment(&mut world, 1, "v1", &json!({"maxSurge": 0, "maxUnavailable": 1}));
     world.settle();
     assert!(world.all("apps", "replicasets").is_empty());
+
     world.change(&quota, |quota| quota["spec"]["hard"] = json!({"count/replicasets.apps": "1"}));
     world.settle();
     assert_eq!(active(&world), 1);
     assert_eq!(status(&world, &quota)["used"], json!({"count/replicasets.apps": "1"}));
 }
 
-/// Neither a set nor a Quilt workload gets Pods that their namespace refuses, and both go on as soon as it takes them.
+/// Neither a ReplicaSet nor a Workload gets Pods that the namespace's Pod Security level refuses. Both continue as soon
+/// as the level permits their Pods.
 #[test]
 fn pods_wait_for_pod_security() {
     const LABEL: &str = "pod-security.kubernetes.io/enforce";
@@ -197,14 +223,17 @@ fn pods_wait_for_pod_security() {
     world.put(&namespace, json!({"metadata": {"labels": {LABEL: "restricted"}}}));
     let set = set(&mut world, "a", 2, &json!({"hostPID": true, "containers": plain()["containers"]}));
     let workload = workload(&mut world, 1);
+
     world.settle();
     assert_eq!(active(&world), 0);
     assert_eq!(condition(&world, &set, "ReplicaFailure"), ("True".into(), "FailedCreate".into()));
+
     for (controller, key) in [(Controller::ReplicaSet, &set), (Controller::Workload, &workload)] {
         let event = world.plan(controller, key).events.remove(0);
         assert_eq!(event.reason, "FailedCreate");
         assert!(event.message.contains("violates PodSecurity \"restricted:latest\""), "{}", event.message);
     }
+
     for (floor, label, pods) in
         [(Level::Baseline, "privileged", 1), (Level::Privileged, "baseline", 1), (Level::Privileged, "privileged", 3)]
     {

@@ -1,4 +1,4 @@
-//! What controllers do after a plan was refused as a whole, and that no plan is too large to be accepted.
+//! Tests of what controllers do after a plan was refused as a whole, and that no plan is too large to be accepted.
 
 use quilt_proto::Key;
 use quilt_values::condition;
@@ -12,6 +12,7 @@ use crate::view::work::Controller;
 use crate::view::{Allowance, WRITES_MAX};
 use crate::world::World;
 
+/// Returns the message of the condition of type `kind` of the object at `key`.
 pub(super) fn message(world: &World, key: &Key, kind: &str) -> Option<String> {
     Some(condition::get(&world.get(key)?, kind)?["message"].as_str()?.to_owned())
 }
@@ -24,7 +25,8 @@ pub(super) fn replica_set(world: &mut World, replicas: i64) -> Key {
     key
 }
 
-/// Each owner of Pods says why it creates none, and then writes nothing. With room it goes on, as slowly as it is told.
+/// Each owner of Pods reports why it creates none, and then writes nothing. When there is room it continues, within its
+/// allowance of objects per plan.
 #[test]
 fn owners_report_a_refusal_and_go_on() {
     let owners: [fn(&mut World) -> Key; 5] = [
@@ -39,10 +41,12 @@ fn owners_report_a_refusal_and_go_on() {
         for node in ["a", "b", "c"] {
             world.node(node);
         }
+
         world.allowance = Allowance::Refused("no room");
         let key = owner(&mut world);
         world.settle();
-        assert_eq!((active(&world), message(&world, &key, "ReplicaFailure")), (0, Some("no room".into())), "{key:?}");
+        assert_eq!(active(&world), 0, "{key:?}");
+        assert_eq!(message(&world, &key, "ReplicaFailure"), Some("no room".into()), "{key:?}");
 
         world.allowance = Allowance::Objects(1);
         world.restart();
@@ -51,7 +55,8 @@ fn owners_report_a_refusal_and_go_on() {
             assert!(active(world) <= before + 1, "{key:?}");
             before = active(world);
         });
-        assert_eq!((active(&world), message(&world, &key, "ReplicaFailure")), (3, None), "{key:?}");
+        assert_eq!(active(&world), 3, "{key:?}");
+        assert_eq!(message(&world, &key, "ReplicaFailure"), None, "{key:?}");
     }
 }
 
@@ -63,10 +68,12 @@ fn a_deployment_reports_a_refused_set() {
     world.settle();
     assert_eq!(super::condition(&world, &key, "Progressing"), ("False".into(), "ReplicaSetCreateError".into()));
     assert!(message(&world, &key, "Progressing").is_some_and(|message| message.ends_with(": no room")));
+
     world.allowance = Allowance::default();
     world.restart();
     world.settle();
-    assert_eq!((active(&world), super::condition(&world, &key, "Progressing").0), (2, "True".into()));
+    assert_eq!(active(&world), 2);
+    assert_eq!(super::condition(&world, &key, "Progressing").0, "True");
 }
 
 /// The work of a plan does not depend on how many Pods are asked for.
@@ -75,11 +82,12 @@ fn billions_of_pods_are_not_built() {
     let mut world = World::new();
     let key = stateful_set(&mut world, i32::MAX.into(), &json!({"podManagementPolicy": "Parallel"}));
     assert!(world.plan(Controller::StatefulSet, &key).writes.len() <= WRITES_MAX + 2);
+
     world.allowance = Allowance::Refused("no room");
     assert_eq!(world.plan(Controller::StatefulSet, &key).refusal.as_deref(), Some("no room"));
 }
 
-/// All at once would be more than a transaction may have.
+/// Adopting all the Pods at once would take more writes than a transaction may have.
 #[test]
 fn many_orphans_are_adopted_in_steps() {
     let mut world = World::new();
@@ -88,10 +96,13 @@ fn many_orphans_are_adopted_in_steps() {
         world.put(&World::key("", "pods", "default", &format!("p{number}")), pod);
     }
     let key = replica_set(&mut world, 400);
+
     let plan = world.plan(Controller::ReplicaSet, &key);
     assert!(plan.more);
     assert!(!plan.creates_objects());
     assert!(plan.writes.len() <= WRITES_MAX + 1);
+
     world.settle();
-    assert_eq!((world.cluster.pods_of("uid-replicasets-web").count(), active(&world)), (400, 400));
+    assert_eq!(world.cluster.pods_of("uid-replicasets-web").count(), 400);
+    assert_eq!(active(&world), 400);
 }

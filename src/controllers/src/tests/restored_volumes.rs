@@ -1,4 +1,4 @@
-//! The volumes of a control plane that was restored while their deletion was under way.
+//! Tests of volumes whose deletion was under way in the backup from which the control plane was restored.
 
 use quilt_proto::Key;
 use serde_json::{Value, json};
@@ -6,9 +6,10 @@ use serde_json::{Value, json};
 use super::claim::bound_volume;
 use crate::world::World;
 
+/// Starts the deletion of a volume in some way. The arguments are the keys of the volume and of its claim.
 type Accident = fn(&mut World, &Key, &Key);
 
-/// Makes all that exists older than the epoch.
+/// Simulates a restore: starts a new epoch, so that every existing object belongs to an earlier one.
 fn restore(world: &mut World) {
     world.settings.epoch = world.cluster.revision().get() + 1;
     world.restart();
@@ -23,6 +24,7 @@ fn read_policy(world: &World, volume: &Key) -> Option<Value> {
     Some(world.get(volume)?["spec"]["persistentVolumeReclaimPolicy"].clone())
 }
 
+/// Returns whether there is a Pod that is to delete the data of a volume.
 fn has_cleaner(world: &World) -> bool {
     world
         .all("", "pods")
@@ -64,6 +66,7 @@ fn no_deletion_of_an_earlier_epoch_reaches_the_data() {
             world.change(claim, mark_deleted);
         }),
     ];
+
     for (what, happen) in accidents {
         let (mut world, volume, claim) = bound_volume();
         happen(&mut world, &volume, &claim);

@@ -1,4 +1,4 @@
-//! Rollouts that are paused, scaled or hindered by admission.
+//! Tests of Deployment rollouts that are paused, scaled or hindered by admission.
 
 use quilt_objects::admission::review::{Operation, Phase};
 use quilt_proto::Key;
@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::{active, condition, deployment, set_image, status};
 use crate::world::World;
 
+/// Returns a cluster with one node and a Deployment that is completely rolled out.
 fn start(replicas: i64) -> (World, Key) {
     let mut world = World::new();
     world.node("n1");
@@ -17,6 +18,7 @@ fn start(replicas: i64) -> (World, Key) {
     (world, key)
 }
 
+/// Lets the controllers and the node work for enough rounds to complete a rollout.
 fn run_to_the_end(world: &mut World) {
     world.settle();
     for _ in 0..8 {
@@ -25,6 +27,7 @@ fn run_to_the_end(world: &mut World) {
     }
 }
 
+/// Sets one field of the object at `key`, raises its generation, and lets the controllers settle.
 fn edit(world: &mut World, key: &Key, path: &[&str], value: impl Into<Value>) {
     world.change(key, |object| {
         field::set(object, path, value);
@@ -33,6 +36,7 @@ fn edit(world: &mut World, key: &Key, path: &[&str], value: impl Into<Value>) {
     world.settle();
 }
 
+/// Installs a webhook that refuses `operation` on `resource`, but not on its subresources.
 fn refuse(world: &mut World, operation: Operation, resource: &'static str) {
     world.review(move |_, asked| {
         let is_refused = asked.operation == operation && asked.kind.plural == resource && asked.subresource.is_empty();

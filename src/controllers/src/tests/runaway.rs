@@ -1,4 +1,4 @@
-//! Owners that cannot converge are stopped, and say why.
+//! Tests that an owner which cannot converge is slowed down or stopped, and reports why.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -14,6 +14,7 @@ use crate::world::World;
 
 const WEBHOOK: &str = "admission webhook \"test\"";
 
+/// Asserts that both the owner's `condition` and an event name `cause`.
 fn assert_reported(world: &World, owner: &Key, condition: &str, cause: &str) {
     let message = message(world, owner, condition).unwrap_or_default();
     assert!(message.contains(cause), "{owner:?}: {message:?} lacks {cause:?}");
@@ -31,6 +32,7 @@ fn pin_to_node(world: &mut World, owner: &Key, node: &str) {
     });
 }
 
+/// Lets time pass one second at a time, while the nodes `a` and `b` send heartbeats.
 fn pass_slowly(world: &mut World, seconds: u64) {
     for _ in 0..seconds {
         world.pass(1, &["a", "b"]);
@@ -84,6 +86,7 @@ fn an_object_that_its_owner_would_not_recognize_is_not_stored() {
 fn a_harmless_mutation_of_a_new_set_is_stored() {
     let mut world = World::new();
     mutate(&mut world, "replicasets", |set| set["metadata"]["labels"]["team"] = json!("a"));
+
     create_deployment(&mut world);
     world.settle();
     assert_eq!(active(&world), 3);

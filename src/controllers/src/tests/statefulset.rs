@@ -1,4 +1,4 @@
-//! StatefulSets: order, identity, updates, history, and one Pod for each ordinal at any time.
+//! Tests of StatefulSets: order, identity, updates, history, and one Pod for each ordinal at any time.
 
 use quilt_proto::Key;
 use serde_json::{Value, json};
@@ -7,7 +7,7 @@ use super::{revision_numbers, set_image, status};
 use crate::view::work::Controller;
 use crate::world::World;
 
-/// A set of `replicas` Pods, with changes to its spec.
+/// Creates a StatefulSet of `replicas` Pods. The fields in `changes` replace those of the default spec.
 pub(super) fn stateful_set(world: &mut World, replicas: i64, changes: &Value) -> Key {
     let key = World::key("apps", "statefulsets", "default", "db");
     let mut spec = json!({
@@ -21,7 +21,7 @@ pub(super) fn stateful_set(world: &mut World, replicas: i64, changes: &Value) ->
     key
 }
 
-/// Names of the Pods, with a mark if they are being deleted.
+/// Returns the names of the Pods. The name of a Pod that is being deleted ends with `-`.
 fn pods(world: &World) -> Vec<String> {
     let mark = |pod: &Value| if pod["metadata"]["deletionTimestamp"].is_null() { "" } else { "-" };
     world.all("", "pods").iter().map(|(key, pod)| format!("{}{}", key.parts().name, mark(pod))).collect()
@@ -45,7 +45,8 @@ fn scale(world: &mut World, key: &Key, replicas: i64) {
     world.change(key, |set| set["spec"]["replicas"] = json!(replicas));
 }
 
-/// Each Pod waits until the one before it is available. Each has its name, labels, host name and subdomain.
+/// Each Pod is created only when the Pod before it is available. Each has its own name, labels, host name and
+/// subdomain.
 #[test]
 fn pods_are_created_in_order() {
     let mut world = World::new();
@@ -53,11 +54,13 @@ fn pods_are_created_in_order() {
     let key = stateful_set(&mut world, 3, &json!({"minReadySeconds": 10}));
     world.settle();
     assert_eq!(pods(&world), ["db-0"]);
+
     world.run_pods("n1");
     world.pass(9, &["n1"]);
     assert_eq!(pods(&world), ["db-0"], "it is ready, but not available yet");
     world.pass(1, &["n1"]);
     assert_eq!(pods(&world), ["db-0", "db-1"]);
+
     for _ in 0..2 {
         world.run_pods("n1");
         world.pass(10, &["n1"]);
@@ -66,11 +69,11 @@ fn pods_are_created_in_order() {
     let pod = &all[2].1;
     assert_eq!(pod["metadata"]["generation"], 1);
     let labels = &pod["metadata"]["labels"];
-    assert_eq!(
-        (&labels["statefulset.kubernetes.io/pod-name"], &labels["apps.kubernetes.io/pod-index"]),
-        (&json!("db-2"), &json!("2"))
-    );
-    assert_eq!((&pod["spec"]["hostname"], &pod["spec"]["subdomain"]), (&json!("db-2"), &json!("peers")));
+    assert_eq!(labels["statefulset.kubernetes.io/pod-name"], "db-2");
+    assert_eq!(labels["apps.kubernetes.io/pod-index"], "2");
+    assert_eq!(pod["spec"]["hostname"], "db-2");
+    assert_eq!(pod["spec"]["subdomain"], "peers");
+
     let status = status(&world, &key);
     for field in ["replicas", "readyReplicas", "availableReplicas", "currentReplicas", "updatedReplicas"] {
         assert_eq!(status[field], 3, "{field}");
@@ -81,13 +84,15 @@ fn pods_are_created_in_order() {
     assert!(world.plan(Controller::StatefulSet, &key).writes.is_empty(), "nothing more to do");
 }
 
-/// Scaling down deletes from the highest ordinal, each after the last one has ended. In parallel nothing waits.
+/// Scaling down deletes Pods from the highest ordinal, each after the previous Pod has ended. With the policy
+/// `Parallel`, no Pod waits for another.
 #[test]
 fn scaling_follows_the_policy() {
     let mut world = World::new();
     world.node("n1");
     let key = stateful_set(&mut world, 3, &json!({}));
     roll_out(&mut world);
+
     scale(&mut world, &key, 1);
     world.settle();
     assert_eq!(pods(&world), ["db-0", "db-1", "db-2-"]);
@@ -108,8 +113,8 @@ fn scaling_follows_the_policy() {
     assert_eq!(pods(&world), ["db-5", "db-6-", "db-7-"]);
 }
 
-/// A rolling update replaces one Pod after the other, from the highest ordinal to the partition. The update is complete
-/// once it has reached all. A Pod below the partition is replaced by one of the same revision.
+/// A rolling update replaces one Pod after the other, from the highest ordinal down to the partition. The update is
+/// complete once it has reached all Pods. A Pod below the partition is replaced by a Pod of the same revision.
 #[test]
 fn a_rolling_update_stops_at_the_partition() {
     let mut world = World::new();
@@ -117,6 +122,7 @@ fn a_rolling_update_stops_at_the_partition() {
     let strategy = |partition: i64| json!({"type": "RollingUpdate", "rollingUpdate": {"partition": partition}});
     let key = stateful_set(&mut world, 3, &json!({"updateStrategy": strategy(1)}));
     roll_out(&mut world);
+
     set_image(&mut world, &key, "db:2");
     world.settle();
     assert_eq!(pods(&world), ["db-0", "db-1", "db-2-"]);
@@ -124,10 +130,13 @@ fn a_rolling_update_stops_at_the_partition() {
     assert_eq!(images(&world), ["db:1", "db:2", "db:2"]);
     let partial = status(&world, &key);
     assert_ne!(partial["currentRevision"], partial["updateRevision"]);
-    assert_eq!((&partial["currentReplicas"], &partial["updatedReplicas"]), (&json!(1), &json!(2)));
+    assert_eq!(partial["currentReplicas"], 1);
+    assert_eq!(partial["updatedReplicas"], 2);
+
     world.delete(&World::key("", "pods", "default", "db-0"));
     roll_out(&mut world);
     assert_eq!(images(&world), ["db:1", "db:2", "db:2"]);
+
     world.change(&key, |set| set["spec"]["updateStrategy"] = strategy(0));
     roll_out(&mut world);
     assert_eq!(images(&world), ["db:2"; 3]);
@@ -136,7 +145,7 @@ fn a_rolling_update_stops_at_the_partition() {
     assert_eq!(complete["currentReplicas"], 3);
 }
 
-/// `maxUnavailable` Pods are replaced at a time. With `OnDelete` none is, until someone deletes it.
+/// `maxUnavailable` Pods are replaced at a time. With `OnDelete`, a Pod is replaced only after a user has deleted it.
 #[test]
 fn updates_follow_the_strategy() {
     let mut world = World::new();
@@ -144,6 +153,7 @@ fn updates_follow_the_strategy() {
     let rolling = json!({"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": "50%"}});
     let key = stateful_set(&mut world, 4, &json!({"updateStrategy": rolling, "podManagementPolicy": "Parallel"}));
     roll_out(&mut world);
+
     set_image(&mut world, &key, "db:2");
     world.settle();
     assert_eq!(pods(&world), ["db-0", "db-1", "db-2-", "db-3-"]);
@@ -154,6 +164,7 @@ fn updates_follow_the_strategy() {
     set_image(&mut world, &key, "db:3");
     roll_out(&mut world);
     assert_eq!(images(&world), ["db:2"; 4]);
+
     world.delete(&World::key("", "pods", "default", "db-1"));
     roll_out(&mut world);
     assert_eq!(images(&world), ["db:2", "db:3", "db:2", "db:2"]);
@@ -167,12 +178,14 @@ fn a_failed_update_can_be_corrected() {
     let key = stateful_set(&mut world, 2, &json!({"podManagementPolicy": "Parallel"}));
     world.settle();
     assert_eq!(pods(&world).len(), 2, "none of them starts");
+
     set_image(&mut world, &key, "db:2");
     roll_out(&mut world);
     assert_eq!(images(&world), ["db:2"; 2]);
 }
 
-/// A Pod that has ended is replaced, whatever its exit code. Pods that keep ending before they have run are braked.
+/// A Pod that has ended is replaced, whatever its exit code. Pods that keep ending before they have run are replaced
+/// with exponential backoff.
 #[test]
 fn an_ended_pod_is_replaced() {
     for phase in ["Succeeded", "Failed"] {
@@ -181,6 +194,7 @@ fn an_ended_pod_is_replaced() {
         stateful_set(&mut world, 2, &json!({}));
         roll_out(&mut world);
         let pod = World::key("", "pods", "default", "db-0");
+
         let end_pod = |world: &mut World| {
             world.change(&pod, |pod| pod["status"] = json!({"phase": phase}));
             world.settle();
@@ -212,27 +226,28 @@ fn revisions_are_the_history_of_the_template() {
     world.change(&key, |set| set["metadata"]["annotations"] = json!({"kubernetes.io/change-cause": "first"}));
     roll_out(&mut world);
     let first = status(&world, &key)["updateRevision"].clone();
+
     for image in ["db:2", "db:1"] {
         set_image(&mut world, &key, image);
         roll_out(&mut world);
     }
     assert_eq!(status(&world, &key)["updateRevision"], first);
+
     let revision = World::key("apps", "controllerrevisions", "default", first.as_str().expect("text"));
     let revision = world.get(&revision).expect("kept");
-    assert_eq!(
-        (&revision["revision"], &revision["data"]["spec"]["template"]["$patch"]),
-        (&json!(3), &json!("replace"))
-    );
+    assert_eq!(revision["revision"], 3);
+    assert_eq!(revision["data"]["spec"]["template"]["$patch"], "replace");
     assert_eq!(revision["data"]["spec"]["template"]["spec"]["containers"][0]["image"], "db:1");
     assert_eq!(revision["metadata"]["annotations"]["kubernetes.io/change-cause"], "first");
     assert_eq!(revision["metadata"]["ownerReferences"][0]["name"], "db");
+
     set_image(&mut world, &key, "db:3");
     roll_out(&mut world);
     assert_eq!(revision_numbers(&world), [3, 4]);
 }
 
-/// A Pod on a silent node stays Terminating, and no other one takes its ordinal, until the node returns or is deleted.
-/// Neither a run on request nor the end of the grace period changes that.
+/// A Pod on a silent node stays Terminating, and no other Pod takes its ordinal, until the node returns or is deleted.
+/// Neither a run with `Urgency::Now` nor the end of the grace period changes that.
 #[test]
 fn a_pod_on_a_silent_node_keeps_its_ordinal() {
     for returns in [true, false] {
@@ -245,6 +260,7 @@ fn a_pod_on_a_silent_node_keeps_its_ordinal() {
         world.settle();
         let pod = World::key("", "pods", "default", "db-0");
         let uid = world.get(&pod).expect("present")["metadata"]["uid"].clone();
+
         for _ in 0..20 {
             world.pass(60, &["n2"]);
         }
@@ -253,6 +269,7 @@ fn a_pod_on_a_silent_node_keeps_its_ordinal() {
         world.settle();
         assert_eq!(pods(&world), ["db-0-"]);
         assert_eq!(world.get(&pod).expect("present")["metadata"]["uid"], uid);
+
         if returns {
             let ready = json!([{"type": "Ready", "status": "True", "lastHeartbeatTime": world.now.rfc3339()}]);
             world.change(&node, |node| node["status"]["conditions"] = ready);
@@ -265,9 +282,9 @@ fn a_pod_on_a_silent_node_keeps_its_ordinal() {
     }
 }
 
-/// Random changes, Pods that start, fail and end, changes of the leader, and plans that are committed late. At every
-/// revision the set has created Pods for its own ordinals only; a Pod is replaced only after its end; in the end the set is
-/// complete and up to date.
+/// Mixes random changes, Pods that start, fail and end, changes of the leader, and plans that are committed late. At
+/// every revision the StatefulSet has created Pods for its own ordinals only, and a Pod is replaced only after its end.
+/// In the end the StatefulSet is complete and up to date.
 #[test]
 fn random_histories_keep_one_pod_for_each_ordinal() {
     for seed in 0..16_u128 {
@@ -277,6 +294,7 @@ fn random_histories_keep_one_pod_for_each_ordinal() {
         world.node("n1");
         let policy = if seed % 2 == 0 { "OrderedReady" } else { "Parallel" };
         let key = stateful_set(&mut world, 3, &json!({"podManagementPolicy": policy}));
+
         let mut late = Vec::new();
         for step in 0..80 {
             let pods = world.all("", "pods");
@@ -292,11 +310,13 @@ fn random_histories_keep_one_pod_for_each_ordinal() {
                 (_, Some((key, _))) => world.delete(&key),
                 (_, None) => {}
             }
+
             for _ in 0..below(6) {
                 let before = world.all("", "pods");
                 world.step();
                 check_step(&world, &key, &before, &format!("seed {seed}, step {step}"));
             }
+
             if below(4) == 0
                 && let Some(plan) = late.pop()
             {
@@ -305,6 +325,7 @@ fn random_histories_keep_one_pod_for_each_ordinal() {
                 check_step(&world, &key, &before, &format!("seed {seed}, step {step}, late"));
             }
         }
+
         scale(&mut world, &key, 3);
         set_image(&mut world, &key, "db:last");
         world.pass(10, &["n1"]);
@@ -314,16 +335,19 @@ fn random_histories_keep_one_pod_for_each_ordinal() {
     }
 }
 
-/// No running Pod was removed or replaced in one step, and none was created outside the set's ordinals.
+/// Asserts that the last step neither removed nor replaced a running Pod, and created no Pod outside the ordinals of
+/// the StatefulSet at `key`. `before` lists the Pods before the step.
 fn check_step(world: &World, key: &Key, before: &[(Key, Value)], at: &str) {
     let replicas = world.get(key).expect("present")["spec"]["replicas"].as_u64().expect("a number");
     let after = world.all("", "pods");
+
     for (key, pod) in &after {
         let known = before.iter().find(|(known, _)| known == key);
         let ordinal: u64 = key.parts().name.strip_prefix("db-").expect("its name").parse().expect("a number");
         assert!(known.is_some() || ordinal < replicas, "{at}: {key:?} was created for {replicas} replicas");
         assert!(known.is_none_or(|(_, known)| known["metadata"]["uid"] == pod["metadata"]["uid"]), "{at}: {key:?}");
     }
+
     for (key, pod) in before {
         let runs = pod["spec"]["nodeName"].is_string() && pod["status"]["phase"] == "Running";
         let is_there = after.iter().any(|(after, _)| after == key);
@@ -340,6 +364,7 @@ fn an_orphan_that_has_ended_is_adopted_and_replaced() {
     let pod = World::key("", "pods", "default", "db-0");
     world.put(&pod, json!({"metadata": {"labels": {"app": "db"}}, "spec": {"containers": [{"name": "main", "image": "db:0"}]}, "status": {"phase": "Failed"}}));
     stateful_set(&mut world, 1, &json!({}));
+
     world.settle();
     assert_eq!(images(&world), ["db:1"]);
 }

@@ -1,4 +1,4 @@
-//! Claims of StatefulSets, and how long they are kept.
+//! Tests of the PersistentVolumeClaims of StatefulSets, and of how long they are kept.
 
 use quilt_objects::admission::review::Operation;
 use quilt_proto::Key;
@@ -9,6 +9,7 @@ use super::statefulset::stateful_set;
 use crate::view::work::Controller;
 use crate::world::World;
 
+/// Creates a StatefulSet of two Pods with one claim template and the given retention policy.
 pub(super) fn with_claims(world: &mut World, when_deleted: &str, when_scaled: &str) -> Key {
     let template = json!({"metadata": {"name": "data", "labels": {"tier": "disk"}},
         "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}});
@@ -22,6 +23,7 @@ fn claims(world: &World) -> Vec<String> {
     world.all("", "persistentvolumeclaims").iter().map(|(key, _)| key.parts().name.to_owned()).collect()
 }
 
+/// Lets the controllers and the node `n1` work for several rounds.
 fn run(world: &mut World) {
     for _ in 0..5 {
         world.settle();
@@ -30,8 +32,8 @@ fn run(world: &mut World) {
     world.settle();
 }
 
-/// Each Pod has its claim as a volume. A later Pod of the same ordinal gets the same claim, and a missing one is created
-/// while its Pod waits for a node.
+/// Each Pod has its claim as a volume. A later Pod of the same ordinal gets the same claim, and a missing claim is
+/// created while its Pod waits for a node.
 #[test]
 fn each_ordinal_has_its_claim() {
     let mut world = World::new();
@@ -41,13 +43,16 @@ fn each_ordinal_has_its_claim() {
     assert_eq!(claims(&world), ["data-db-0", "data-db-1"]);
     let claim = World::key("", "persistentvolumeclaims", "default", "data-db-1");
     assert_eq!(world.get(&claim).expect("present")["metadata"]["labels"], json!({"app": "db", "tier": "disk"}));
+
     let pod = World::key("", "pods", "default", "db-1");
     let volumes = |world: &World| world.get(&pod).expect("present")["spec"]["volumes"].clone();
     let expected = json!({"name": "data", "persistentVolumeClaim": {"claimName": "data-db-1"}});
     assert!(volumes(&world).as_array().expect("a list").contains(&expected));
+
     world.delete(&claim);
     world.settle();
     assert_eq!(claims(&world), ["data-db-0", "data-db-1"]);
+
     run(&mut world);
     let uid = world.get(&claim).expect("present")["metadata"]["uid"].clone();
     world.delete(&pod);
@@ -56,12 +61,13 @@ fn each_ordinal_has_its_claim() {
     assert_eq!(world.get(&claim).expect("present")["metadata"]["uid"], uid);
 }
 
-/// What is left after a set was scaled to one Pod, and after it was deleted.
+/// Checks which claims remain after a StatefulSet was scaled to one Pod, and after it was deleted.
 #[test]
 fn claims_are_kept_as_the_policy_says() {
     let both: &[&str] = &["data-db-0", "data-db-1"];
     let first: &[&str] = &["data-db-0"];
     let none: &[&str] = &[];
+
     for (when_deleted, when_scaled, scaled, deleted) in [
         ("Retain", "Retain", both, both),
         ("Retain", "Delete", first, first),
@@ -72,9 +78,11 @@ fn claims_are_kept_as_the_policy_says() {
         world.node("n1");
         let key = with_claims(&mut world, when_deleted, when_scaled);
         run(&mut world);
+
         world.change(&key, |set| set["spec"]["replicas"] = json!(1));
         run(&mut world);
         assert_eq!(claims(&world), scaled, "scaled, {when_deleted} {when_scaled}");
+
         world.delete(&key);
         run(&mut world);
         assert_eq!(claims(&world), deleted, "deleted, {when_deleted} {when_scaled}");
@@ -82,7 +90,7 @@ fn claims_are_kept_as_the_policy_says() {
     }
 }
 
-/// Scaling up again while a Pod still ends keeps its claim, and a changed policy applies to existing claims.
+/// Scaling up again while a Pod is still terminating keeps its claim, and a changed policy applies to existing claims.
 #[test]
 fn a_changed_mind_keeps_the_claim() {
     let mut world = World::new();
@@ -95,13 +103,17 @@ fn a_changed_mind_keeps_the_claim() {
     };
     let claim = World::key("", "persistentvolumeclaims", "default", "data-db-1");
     let before = world.get(&claim).expect("present");
+
     scale(&mut world, 1);
     let owners = |world: &World| world.get(&claim).expect("present")["metadata"]["ownerReferences"].clone();
     assert_eq!(owners(&world)[0]["kind"], "Pod");
+
     scale(&mut world, 2);
     run(&mut world);
-    assert_eq!((owners(&world), world.all("", "pods").len()), (Value::Null, 2));
+    assert_eq!(owners(&world), Value::Null);
+    assert_eq!(world.all("", "pods").len(), 2);
     assert_eq!(world.get(&claim).expect("present")["metadata"]["uid"], before["metadata"]["uid"]);
+
     world.change(&key, |set| set["spec"]["persistentVolumeClaimRetentionPolicy"]["whenDeleted"] = json!("Delete"));
     world.settle();
     assert_eq!(owners(&world)[0]["kind"], "StatefulSet");
@@ -116,6 +128,7 @@ fn templates_of_one_name_share_a_claim() {
         set["spec"]["volumeClaimTemplates"] = json!(vec![set["spec"]["volumeClaimTemplates"][0].clone(); 50]);
         set["spec"]["persistentVolumeClaimRetentionPolicy"]["whenDeleted"] = json!("Delete");
     });
+
     let plan = world.plan(Controller::StatefulSet, &key);
     assert_eq!(plan.writes.iter().filter(|write| write.key().parts().resource == "persistentvolumeclaims").count(), 2);
 }
@@ -192,6 +205,7 @@ fn claims_whose_owner_is_gone_are_not_created_without_end() {
     let key = with_claims(&mut world, "Retain", "Retain");
     let owners = json!([{"apiVersion": "v1", "kind": "ConfigMap", "name": "gone", "uid": "gone"}]);
     world.change(&key, |set| set["spec"]["volumeClaimTemplates"][0]["metadata"]["ownerReferences"] = owners);
+
     world.settle();
     assert!(world.events.iter().any(|event| event.message.contains("new claims are deleted")), "{:?}", world.events);
 }

@@ -1,4 +1,4 @@
-//! Evictions by taints, and what the status of a Pod says about its end.
+//! Tests of evictions by taints, and of what the status of a Pod says about its end.
 
 use quilt_proto::Key;
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use super::{condition, status, workload};
 use crate::view::work::Controller;
 use crate::world::World;
 
-/// A running Pod on node `n1`, bound now.
+/// Creates a running Pod that is bound to node `n1` at the current time.
 fn pod(world: &mut World, name: &str, tolerations: &Value) -> Key {
     let key = World::key("", "pods", "default", name);
     let bound = json!({"type": "PodScheduled", "status": "True", "lastTransitionTime": world.now.rfc3339()});
@@ -21,6 +21,7 @@ fn pod(world: &mut World, name: &str, tolerations: &Value) -> Key {
     key
 }
 
+/// Adds a `NoExecute` taint with this `key` to the node and lets the controllers settle.
 fn set_taint(world: &mut World, node: &Key, key: &str) {
     world.change(node, |node| {
         let mut taints = node["spec"]["taints"].as_array().cloned().unwrap_or_default();
@@ -30,14 +31,15 @@ fn set_taint(world: &mut World, node: &Key, key: &str) {
     world.settle();
 }
 
-/// Pods that exist and are not being deleted.
+/// Returns the names of the Pods that have neither ended nor are being deleted.
 fn staying(world: &World) -> Vec<String> {
     let pods = world.cluster.resource("", "pods", "").filter(|pod| pod.is_active_pod());
     pods.map(|pod| pod.name().to_owned()).collect()
 }
 
-/// A Pod without a toleration leaves at once, one with a time limit after that time, whichever replica leads. The first
-/// toleration of a taint counts. A Pod that is bound later has its full time.
+/// A Pod without a toleration is evicted at once, and a Pod whose toleration has a time limit after that time, even
+/// across a change of leader. The first toleration that matches a taint counts. A Pod that is bound later has its full
+/// time.
 #[test]
 fn pods_leave_when_their_toleration_ends() {
     let mut world = World::new();
@@ -56,25 +58,28 @@ fn pods_leave_when_their_toleration_ends() {
     set_taint(&mut world, &node, "mine");
     assert_eq!(staying(&world), ["c-short", "d-forever"]);
     assert_eq!(condition(&world, &none, "DisruptionTarget"), ("True".into(), "DeletionByTaintManager".into()));
+
     world.pass(40, &["n1"]);
     pod(&mut world, "f-later", &json!([limited(60)]));
     world.pass(19, &["n1"]);
     world.restart();
     world.settle();
     assert_eq!(staying(&world), ["c-short", "d-forever", "f-later"]);
+
     world.now = world.now.plus_secs(1);
     let plan = world.plan(Controller::Node, &node).to_string();
     assert!(plan.contains("! c-short TaintManagerEviction: Marking for deletion Pod default/c-short"), "{plan}");
     world.pass(0, &["n1"]);
     assert_eq!(staying(&world), ["d-forever", "f-later"]);
     assert_eq!(condition(&world, &short, "DisruptionTarget").0, "True");
-    // Without the taint nothing leaves any more.
+
+    // Without the taint, no further Pod is evicted.
     world.change(&node, |node| node["spec"]["taints"] = Value::Null);
     world.pass(100, &["n1"]);
     assert_eq!(staying(&world), ["d-forever", "f-later"]);
 }
 
-/// Taints of users evict at once, and those of silent nodes after the toleration of the cluster.
+/// A taint that a user sets evicts at once. The taint of a silent node evicts after the cluster's default toleration.
 #[test]
 fn pods_without_tolerations_are_evicted() {
     let mut world = World::new();
@@ -86,6 +91,7 @@ fn pods_without_tolerations_are_evicted() {
     let node = world.node("n1");
     pod(&mut world, "q", &json!([]));
     world.settle();
+
     world.node("n2");
     world.pass(40, &["n2"]);
     assert!(world.get(&node).expect("present")["spec"]["taints"].is_array());
@@ -95,7 +101,7 @@ fn pods_without_tolerations_are_evicted() {
     assert!(staying(&world).is_empty());
 }
 
-/// The Pods of a Workload move to another node first, then they leave.
+/// A Workload creates the replacement of a Pod on a tainted node before that Pod is deleted.
 #[test]
 fn slots_leave_a_tainted_node() {
     let mut world = World::new();
@@ -104,6 +110,7 @@ fn slots_leave_a_tainted_node() {
     workload(&mut world, 1);
     world.settle();
     world.run_pods("n1");
+
     set_taint(&mut world, &node, "mine");
     let pods = world.all("", "pods");
     assert_eq!(pods.len(), 2);
@@ -111,8 +118,8 @@ fn slots_leave_a_tainted_node() {
     assert_eq!(replacement["metadata"]["annotations"]["quilt.sh/message"], "node n1 has taint mine");
 }
 
-/// On a silent node, a Pod whose name may be used again stays until someone says that the node is out of service. On a
-/// node that is ready, that taint only evicts.
+/// On a silent node, a Pod whose name may be used again stays until the node gets the out-of-service taint. On a node
+/// that is ready, that taint only evicts.
 #[test]
 fn out_of_service_removes_pods() {
     const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
@@ -122,12 +129,14 @@ fn out_of_service_removes_pods() {
     stateful_set(&mut world, 1, &json!({}));
     world.settle();
     world.run_pods("n1");
+
     let replica = World::key("", "pods", "default", "db-0");
     let database = pod(&mut world, "pg-1", &json!([]));
     world.change(&database, |pod| {
         pod["metadata"]["ownerReferences"] =
             json!([{"apiVersion": "example.com/v1", "kind": "Database", "name": "pg", "uid": "u", "controller": true}]);
     });
+
     for _ in 0..10 {
         world.pass(60, &["n2"]);
     }
@@ -136,6 +145,7 @@ fn out_of_service_removes_pods() {
         assert!(pod["metadata"]["deletionTimestamp"].is_string());
         assert_eq!(condition(&world, key, "DisruptionTarget").1, "DeletionByTaintManager");
     }
+
     set_taint(&mut world, &node, OUT_OF_SERVICE);
     assert!(world.get(&database).is_none());
     assert_eq!(staying(&world), ["db-0"], "a new Pod has the ordinal");
@@ -158,12 +168,14 @@ fn a_job_ignores_disruptions() {
     world.settle();
     world.run_pods("n1");
     world.settle();
+
     let first = running(&world).remove(0);
     set_taint(&mut world, &node, "mine");
     end(&mut world, &first, 143);
     world.pass(600, &["n1", "n2"]);
     let second = running(&world).remove(0);
     assert_ne!(first, second);
+
     world.run_pod(&second, "n2");
     world.settle();
     world.delete(&World::key("", "nodes", "", "n2"));
@@ -175,13 +187,14 @@ fn a_job_ignores_disruptions() {
     assert_eq!(status(&world, &key)["failed"], Value::Null);
 }
 
-/// A Pod that others still hold when its node is removed has failed, and its status says why.
+/// A Pod that a finalizer still holds when its node is removed has failed, and its status says why.
 #[test]
 fn a_held_pod_of_a_removed_node_has_failed() {
     let mut world = World::new();
     let node = world.node("n1");
     let held = pod(&mut world, "held", &json!([]));
     world.change(&held, |pod| pod["metadata"]["finalizers"] = json!(["example.com/hold"]));
+
     world.delete(&node);
     world.settle();
     let found = world.get(&held).expect("held");

@@ -1,4 +1,5 @@
-//! What controllers remember of Pods changes what a reconcile costs, and not what it writes.
+//! Tests of tallies: the summaries of Pods that controllers remember between reconciles. A tally may change what a
+//! reconcile costs, but never what it writes.
 
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_test_support::Rng;
@@ -23,12 +24,14 @@ fn pod_key(number: u64) -> Key {
     World::key("", "pods", "default", &format!("web-{number:04}"))
 }
 
+/// Stores a ready Pod of the ReplicaSet `set`. Its named port is `port`, which also decides its memory request.
 fn put_pod(world: &mut World, number: u64, set: &Value, node: &str, port: u64) {
     let owner = crate::plan::pods::controller_reference("apps/v1", "ReplicaSet", set);
     let memory = if port == 80 { "1Mi" } else { "1M" };
     let container = json!({"name": "main", "ports": [{"name": "http", "containerPort": port}],
         "resources": {"requests": {"memory": memory}}});
     let ready = json!({"type": "Ready", "status": "True", "lastTransitionTime": world.now.rfc3339()});
+
     let pod = json!({
         "metadata": {"labels": set["spec"]["template"]["metadata"]["labels"], "ownerReferences": [owner]},
         "spec": {"nodeName": node, "hostname": "h", "subdomain": "web", "containers": [container]},
@@ -37,36 +40,44 @@ fn put_pod(world: &mut World, number: u64, set: &Value, node: &str, port: u64) {
     world.put(&pod_key(number), pod);
 }
 
-/// A Deployment with ready Pods, a Service with a named port, a budget and a quota. Returns the ReplicaSet too.
+/// Returns a cluster with a Deployment of `pods` ready Pods, a Service with a named port, a disruption budget and a
+/// quota, and the key of the Deployment's ReplicaSet.
 fn application(pods: u64) -> (World, Key) {
     let mut world = World::new();
     for node in NODES {
         world.node(node);
     }
+
     let rolling = json!({"maxSurge": 1, "maxUnavailable": 1});
     let owner = deployment(&mut world, i64::try_from(pods).expect("small"), "v1", &rolling);
     let plan = world.plan(Controller::Deployment, &owner);
     world.apply(&plan);
+
     let (set_key, set) = world.all("apps", "replicasets").remove(0);
     for (number, node) in (0..pods).zip(NODES.iter().cycle()) {
         put_pod(&mut world, number, &set, node, 80);
     }
+
     let service = json!({"clusterIP": "10.96.0.5", "selector": {"app": "web"}, "trafficDistribution": "PreferSameNode",
         "ports": [{"port": 80, "targetPort": "http"}]});
     world.put(&key("", "services"), json!({"spec": service}));
     let budget = json!({"selector": {"matchLabels": {"app": "web"}}, "maxUnavailable": "10%"});
     world.put(&key("policy", "poddisruptionbudgets"), json!({"spec": budget}));
     world.put(&key("", "resourcequotas"), json!({"spec": {"hard": {"pods": "9999"}}}));
+
     world.settle();
     (world, set_key)
 }
 
-fn change_any(world: &mut World, rng: &mut Rng, (group, resource): (&str, &str), change: impl FnOnce(&mut Value)) {
+/// Changes a random object of a resource, if there is any.
+fn change_any(world: &mut World, rng: &mut Rng, group_resource: (&str, &str), change: impl FnOnce(&mut Value)) {
+    let (group, resource) = group_resource;
     if let Some((key, _)) = rng.pick(&world.all(group, resource)) {
         world.change(key, change);
     }
 }
 
+/// Makes one random change to a Pod, a node or another object of the application.
 fn disturb(world: &mut World, rng: &mut Rng, set: &Key, pods: u64) {
     let pod = pod_key(rng.below(pods));
     let node = *rng.one(&NODES);
@@ -79,6 +90,7 @@ fn disturb(world: &mut World, rng: &mut Rng, set: &Key, pods: u64) {
         }
     };
     let ready = json!([{"type": "Ready", "status": if coin { "True" } else { "False" }, "lastTransitionTime": later}]);
+
     match rng.below(20) {
         0..=3 => {
             let set = world.get(set).expect("present");
@@ -116,8 +128,8 @@ fn disturb(world: &mut World, rng: &mut Rng, set: &Key, pods: u64) {
     }
 }
 
-/// After any history, with plans that are lost and changes by others, each controller plans what that of a new leader
-/// would. In the end that is nothing.
+/// After any history, with lost plans and with changes by other writers, each controller plans the same as the
+/// controller of a new leader, which has no tallies. In the end neither plans anything.
 #[test]
 fn tallies_change_no_plan() {
     for (seed, pods, rounds) in [(1, 6, 60), (2, 6, 60), (3, 12, 60), (4, 215, 25)] {
@@ -132,15 +144,18 @@ fn tallies_change_no_plan() {
             (Controller::Budget, key("policy", "poddisruptionbudgets")),
             (Controller::Quota, World::key("", "resourcequotas", "default", "memory")),
         ];
+
         for round in 0..rounds {
             for _ in 0..rng.between(1, 3) {
                 disturb(&mut world, &mut rng, &set, pods);
             }
-            // Endpoints do not pause.
+
+            // With this urgency, large Endpoints are written without a pause.
             world.urgency = Urgency::Now;
             world.pass_time(1, &[]);
             let mut fresh = world.listed();
             fresh.urgency = Urgency::Now;
+
             let mut plans = Vec::new();
             for (controller, key) in &works {
                 let plan = world.plan(*controller, key);
@@ -150,14 +165,17 @@ fn tallies_change_no_plan() {
                 assert!(plan.requeue_at == expected.requeue_at, "{context}");
                 plans.push(plan);
             }
+
             for plan in &plans {
                 if rng.percent(80) {
                     world.commit(plan);
                 }
             }
-            // Slices settle when they are found to be right.
+
+            // Slices count as settled only after a reconcile has found them to be right.
             world.plan(works[0].0, &works[0].1);
         }
+
         world.settle();
         let fresh = world.listed();
         for (controller, key) in &works[..4] {
@@ -167,18 +185,21 @@ fn tallies_change_no_plan() {
     }
 }
 
-/// Notes the resource of each record that is read.
-struct Counting<'a>(&'a Records, parking_lot::Mutex<Vec<String>>);
+/// A source of records that logs the resource of each record that is read.
+struct CountingSource<'a> {
+    records: &'a Records,
+    reads: parking_lot::Mutex<Vec<String>>,
+}
 
-impl Source for Counting<'_> {
+impl Source for CountingSource<'_> {
     fn record(&self, key: &Key) -> Result<Option<Record>, LoadError> {
-        self.1.lock().push(format!("read {}", key.parts().resource));
-        self.0.record(key)
+        self.reads.lock().push(format!("read {}", key.parts().resource));
+        self.records.record(key)
     }
 
     fn page(&self, prefix: &KeyPrefix, after: Option<&Key>, limit: u32) -> Result<Vec<(Key, Record)>, LoadError> {
-        let page = self.0.page(prefix, after, limit)?;
-        self.1.lock().extend(page.iter().map(|(key, _)| format!("read {}", key.parts().resource)));
+        let page = self.records.page(prefix, after, limit)?;
+        self.reads.lock().extend(page.iter().map(|(key, _)| format!("read {}", key.parts().resource)));
         Ok(page)
     }
 }
@@ -187,26 +208,30 @@ impl Source for Counting<'_> {
 fn settle_counting(world: &mut World) -> Vec<String> {
     let mut done = Vec::new();
     while let Some((controller, key)) = world.work.pop_first() {
-        let source = Counting(&world.records, parking_lot::Mutex::default());
+        let source = CountingSource { records: &world.records, reads: parking_lot::Mutex::default() };
         let work = (controller, key.clone());
         let reviews = make_reviews(&work, None);
         let view = View { source: &source, ..world.make_view(&work, &reviews) };
         let mut context = ReconcileContext { now: world.now, cluster_ms: world.cluster_ms, entropy: Entropy::new(1) };
         let plan = controller.reconcile(&view, &key, &mut context).expect("readable");
-        done.extend(source.1.into_inner());
+
+        done.extend(source.reads.into_inner());
         done.extend(plan.writes.iter().map(|write| format!("write {}", write.key().parts().resource)));
         world.apply(&plan);
     }
+
     done
 }
 
-/// A Pod is deleted, and its successor is created, bound and ready.
+/// A Pod is deleted, and its successor is created, is bound and becomes ready. The reads and writes are the same among
+/// 200 Pods as among 2,000.
 #[test]
 fn a_replaced_pod_costs_the_same_among_any_number() {
     let costs = [(200, "200"), (2_000, "2k")].map(|(pods, quantity)| {
         let (mut world, set) = application(pods);
         world.delete(&pod_key(7));
         let mut done = settle_counting(&mut world);
+
         let new = world.cluster.resource("", "pods", "").find(|pod| pod.pod().is_some_and(|it| it.node.is_empty()));
         let new = new.expect("a successor").key.clone();
         world.suspend(1);
@@ -214,13 +239,18 @@ fn a_replaced_pod_costs_the_same_among_any_number() {
             .change(&new, |pod| pod["spec"]["containers"][0]["ports"] = json!([{"name": "http", "containerPort": 80}]));
         world.run_pod(&new, "n0");
         done.extend(settle_counting(&mut world));
+
         assert_eq!(status(&world, &set)["readyReplicas"], pods);
         assert_eq!(status(&world, &key("policy", "poddisruptionbudgets"))["currentHealthy"], pods);
         assert_eq!(status(&world, &key("", "resourcequotas"))["used"]["pods"], quantity);
+
         done.sort();
         done
     });
+
     assert_eq!(costs[0], costs[1]);
     let count = |what: &str| costs[0].iter().filter(|done| *done == what).count();
-    assert_eq!((count("write endpointslices"), count("write endpoints"), count("write pods")), (2, 2, 1));
+    assert_eq!(count("write endpointslices"), 2);
+    assert_eq!(count("write endpoints"), 2);
+    assert_eq!(count("write pods"), 1);
 }

@@ -1,4 +1,5 @@
-//! Workloads, their slots, and the nodes that their Pods are on.
+//! Tests of Workloads, their slots, and the nodes that their Pods are on. A slot is one replica of a Workload: it keeps
+//! its index and its placement id while its Pod is replaced.
 
 use quilt_proto::Key;
 use serde_json::{Value, json};
@@ -17,19 +18,24 @@ fn a_workload_has_one_slot_per_replica() {
     world.settle();
     let before = slots(&world, &key);
     assert_eq!(before.iter().map(|slot| slot.0).collect::<Vec<_>>(), [0, 1, 2, 3, 4]);
+
     let (_, pod) = &world.all("", "pods")[0];
     let main = &pod["spec"]["containers"][0];
-    assert_eq!((main["name"].as_str(), main["image"].as_str()), (Some("main"), Some("quilt.sh/none")));
+    assert_eq!(main["name"].as_str(), Some("main"));
+    assert_eq!(main["image"].as_str(), Some("quilt.sh/none"));
     assert_eq!(main["env"], json!([{"name": "MODE", "value": "live"}]));
     assert_eq!(main["resources"]["limits"], json!({"cpu": "500m", "memory": "64Mi"}));
     assert_eq!(pod["metadata"]["annotations"]["quilt.sh/replica-index"].as_str().map(str::len), Some(1));
+
     world.run_pods("n1");
     world.settle();
     assert_eq!(status(&world, &key)["running"], 5);
+
     world.change(&key, |workload| workload["spec"]["replicas"] = json!(2));
     world.settle();
     assert_eq!(slots(&world, &key), before[..2]);
     assert_eq!(active(&world), 2);
+
     world.change(&key, |workload| workload["spec"]["replicas"] = json!(5));
     world.settle();
     let after = slots(&world, &key);
@@ -44,17 +50,20 @@ fn two_slots_do_not_share_a_pod() {
     let key = workload(&mut world, 2);
     world.settle();
     let before = slots(&world, &key);
+
     world.delete(&World::key("", "pods", "default", &before[0].2));
     world.change(&key, |workload| workload["status"]["slots"][0]["podName"] = json!(before[1].2));
     world.settle();
+
     let after = slots(&world, &key);
-    assert_eq!((&after[0].1, &after[1]), (&before[0].1, &before[1]));
+    assert_eq!(after[0].1, before[0].1);
+    assert_eq!(after[1], before[1]);
     assert_ne!(after[0].2, after[1].2);
     assert_eq!(active(&world), 2);
 }
 
-/// A deleted Pod is replaced in the same slot. After a change of the spec a replacement is created that names the old
-/// Pod, and the slot keeps the old one until the scheduler has bound the new one.
+/// A deleted Pod is replaced in the same slot. After a change of the spec, a replacement is created that names the old
+/// Pod, and the slot keeps the old Pod until the scheduler has bound the replacement.
 #[test]
 fn a_slot_keeps_its_id_when_its_pod_is_replaced() {
     let mut world = World::new();
@@ -64,19 +73,24 @@ fn a_slot_keeps_its_id_when_its_pod_is_replaced() {
     world.run_pods("n1");
     world.settle();
     let (index, placement, pod) = slots(&world, &key)[0].clone();
+
     world.delete(&World::key("", "pods", "default", &pod));
     world.settle();
     let again = slots(&world, &key)[0].clone();
-    assert_eq!((again.0, &again.1), (index, &placement));
+    assert_eq!(again.0, index);
+    assert_eq!(again.1, placement);
     assert_ne!(again.2, pod);
+
     world.run_pods("n1");
     world.settle();
     let uid = world.get(&World::key("", "pods", "default", &again.2)).expect("runs")["metadata"]["uid"].clone();
+
     world.change(&key, |workload| {
         workload["spec"]["command"] = json!(["/bin/other"]);
         workload["metadata"]["generation"] = json!(2);
     });
     world.settle();
+
     assert_eq!(slots(&world, &key)[0], again, "the slot has the old Pod until the new one is bound");
     let replacement = world.all("", "pods").into_iter().find(|(_, pod)| pod["spec"]["nodeName"].is_null());
     let (_, replacement) = replacement.expect("a replacement waits");
@@ -96,6 +110,7 @@ fn slots_leave_an_unreachable_node_after_the_grace_period() {
     world.settle();
     world.run_pods("n1");
     world.settle();
+
     world.pass(39, &["n2"]);
     assert_eq!(condition_of_node(&world, &node), "True");
     world.pass(1, &["n2"]);
@@ -112,13 +127,14 @@ fn slots_leave_an_unreachable_node_after_the_grace_period() {
     world.pass(30, &["n1", "n2"]);
     assert_eq!(world.all("", "pods").len(), 1);
 
-    // Unreachable again.
+    // The node becomes unreachable again, this time for longer than the grace period.
     world.pass(40, &["n2"]);
     assert_eq!(world.all("", "pods").len(), 1);
     world.pass(30, &["n2"]);
     let replacement = world.all("", "pods").into_iter().find(|(_, pod)| pod["spec"]["nodeName"].is_null());
     let (_, replacement) = replacement.expect("a replacement waits");
     assert_eq!(replacement["metadata"]["annotations"]["quilt.sh/message"], "node n1 is not ready");
+
     // The node returns before the replacement is bound: the replacement is deleted, the old Pod stays.
     world.change(&node, |node| node["status"]["conditions"][0]["status"] = json!("True"));
     world.pass(1, &["n1", "n2"]);
@@ -137,6 +153,7 @@ fn draining_and_requested_runs_do_not_wait() {
     world.settle();
     world.run_pods("n1");
     world.settle();
+
     world.put(
         &World::key("policy", "poddisruptionbudgets", "default", "web"),
         json!({"spec": {"minAvailable": 1, "selector": {"matchLabels": {"app": "web"}}}}),
@@ -146,6 +163,7 @@ fn draining_and_requested_runs_do_not_wait() {
         node["spec"]["taints"] = json!([{"key": "quilt.sh/draining", "effect": "NoSchedule"}]);
     });
     world.settle();
+
     let terminating = |world: &World| {
         world.all("", "pods").iter().filter(|(_, pod)| pod["metadata"]["deletionTimestamp"].is_string()).count()
     };
@@ -156,6 +174,7 @@ fn draining_and_requested_runs_do_not_wait() {
         .filter(|(_, pod)| pod["metadata"]["annotations"]["quilt.sh/replaces"].is_string())
         .count();
     assert_eq!(replacements, 1, "and a replacement for the slot");
+
     // Uncordoning ends the drain.
     world.change(&node, |node| node["spec"]["unschedulable"] = json!(false));
     world.settle();
@@ -170,6 +189,7 @@ fn draining_and_requested_runs_do_not_wait() {
     world.node("n2");
     world.pass(41, &["n2"]);
     assert_eq!(world.all("", "pods").len(), 1);
+
     world.urgency = Urgency::Now;
     let key = World::key("quilt.sh", "workloads", "default", "job");
     let plan = world.plan(Controller::Workload, &key).to_string();
@@ -187,8 +207,10 @@ fn pods_of_a_removed_node_are_replaced() {
     world.run_pods("n1");
     world.settle();
     let placement = slots(&world, &key)[0].1.clone();
+
     world.delete(&node);
     world.settle();
+
     let pods = world.all("", "pods");
     assert!(pods.iter().all(|(_, pod)| pod["spec"]["nodeName"].is_null()), "none is left on it");
     assert_eq!(pods.len(), 2, "and each is replaced");
@@ -198,30 +220,34 @@ fn pods_of_a_removed_node_are_replaced() {
     assert_eq!(moved.expect("the slot's").1["metadata"]["annotations"]["quilt.sh/message"], "node n1 was removed");
 }
 
-/// Binds the replacement of a Pod as the scheduler does: the old Pod is deleted, and the slot gets the new one.
+/// Binds the replacement of a Pod as the scheduler does: the old Pod is deleted, and the slot gets the replacement.
+/// Returns the node of the old Pod, or `None` if no replacement waits.
 fn bind_replacement(world: &mut World, workload: &Key, node: &str) -> Option<String> {
     let waiting = world.all("", "pods").into_iter().find(|(_, pod)| pod["spec"]["nodeName"].is_null());
     let (key, pod) = waiting?;
     let replaced = pod["metadata"]["annotations"]["quilt.sh/replaces"].clone();
     let old = world.all("", "pods").into_iter().find(|(_, pod)| pod["metadata"]["uid"] == replaced)?;
+
     world.change(&key, |pod| {
         pod["spec"]["nodeName"] = json!(node);
         pod["metadata"]["annotations"].as_object_mut().expect("annotations").remove("quilt.sh/replaces");
     });
+
     let placement = pod["metadata"]["annotations"]["quilt.sh/placement-id"].clone();
     world.change(workload, |workload| {
         let slots = workload["status"]["slots"].as_array_mut().expect("slots");
         let slot = slots.iter_mut().find(|slot| slot["placementId"] == placement).expect("its slot");
         slot["podName"] = pod["metadata"]["name"].clone();
     });
+
     let was_on = old.1["spec"]["nodeName"].as_str().expect("bound").to_owned();
     world.delete(&old.0);
     world.settle();
     Some(was_on)
 }
 
-/// Requested moves are made one after the other: the next one begins when the Pod of the last one runs. Each takes a Pod
-/// from the node with most of them, and no placement gets another id.
+/// Requested moves are made in sequence: a move begins when the Pod of the previous move runs. Each move takes a Pod
+/// from the node with the most Pods, and no slot gets another placement id.
 #[test]
 fn requested_moves_are_made_one_after_the_other() {
     let mut world = World::new();
@@ -231,19 +257,23 @@ fn requested_moves_are_made_one_after_the_other() {
     world.run_pods("n1");
     world.settle();
     let before = slots(&world, &key);
+
     world.node("n2");
     world.settle();
     assert_eq!(world.all("", "pods").len(), 4, "nothing moves without a request");
+
     world.change(&key, |workload| workload["metadata"]["annotations"]["quilt.sh/spread"] = json!("2"));
     world.settle();
     for left in [json!("1"), Value::Null] {
         let annotations = world.get(&key).expect("present")["metadata"]["annotations"].clone();
-        assert_eq!((annotations["quilt.sh/spread"].clone(), world.all("", "pods").len()), (left, 5));
+        assert_eq!(annotations["quilt.sh/spread"], left);
+        assert_eq!(world.all("", "pods").len(), 5);
         assert_eq!(bind_replacement(&mut world, &key, "n2").as_deref(), Some("n1"));
         assert_eq!(world.all("", "pods").len(), 4, "the next one waits until this one runs");
         world.run_pods("n2");
         world.settle();
     }
+
     assert_eq!(world.all("", "pods").len(), 4);
     let ids = |slots: &[(i64, String, String)]| slots.iter().map(|slot| (slot.0, slot.1.clone())).collect::<Vec<_>>();
     let after = slots(&world, &key);
@@ -262,18 +292,22 @@ fn a_move_that_makes_no_difference_is_dropped() {
     world.run_pods("n1");
     world.settle();
     let before = slots(&world, &key);
+
     let request = |world: &mut World| {
         world.change(&key, |workload| workload["metadata"]["annotations"]["quilt.sh/spread"] = json!("9"));
         world.settle();
         let waiting = world.all("", "pods").into_iter().find(|(_, pod)| pod["spec"]["nodeName"].is_null());
         waiting.expect("a replacement").0
     };
+
     let waiting = request(&mut world);
     world.change(&waiting, |pod| {
         pod["status"]["conditions"] = json!([{"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}]);
     });
     world.settle();
-    assert_eq!((slots(&world, &key), world.all("", "pods").len()), (before, 3));
+
+    assert_eq!(slots(&world, &key), before);
+    assert_eq!(world.all("", "pods").len(), 3);
     assert!(world.get(&key).expect("present")["metadata"]["annotations"]["quilt.sh/spread"].is_null());
 
     let waiting = request(&mut world);
@@ -282,6 +316,7 @@ fn a_move_that_makes_no_difference_is_dropped() {
         node["spec"]["taints"] = json!([{"key": "quilt.sh/draining", "effect": "NoSchedule"}]);
     });
     world.settle();
+
     assert!(world.get(&waiting).is_none(), "the scheduler might refuse it every node");
     let replacements = world.all("", "pods").into_iter().filter(|(_, pod)| pod["spec"]["nodeName"].is_null());
     let annotations: Vec<Value> = replacements.map(|(_, pod)| pod["metadata"]["annotations"].clone()).collect();
