@@ -1,6 +1,5 @@
 //! [`ScalingHistory`]: the recent recommendations and changes of autoscalers, in the leader's memory. As in Kubernetes,
-//! a new leader
-//! starts with the present number of replicas.
+//! a new leader starts with the present number of replicas.
 //!
 //! A reconcile may be repeated or rejected, so it changes only a copy of its history. Its plan carries that copy as a
 //! [`HistoryChange`], which counts once the plan has been carried out.

@@ -101,8 +101,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 /// Why a reconcile ends early.
 enum Stop {
     /// The rest is left to a later plan: a write was refused, does not fit, or has to be stored first. As in
-    /// Kubernetes,
-    /// `observedGeneration` then does not claim that the spec has been acted on.
+    /// Kubernetes, `observedGeneration` then does not claim that the spec has been acted on.
     Postponed,
     Unreadable(LoadError),
 }

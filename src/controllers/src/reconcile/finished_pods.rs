@@ -1,6 +1,5 @@
 //! Deletes the finished Pods of a cluster beyond a limit, as Kubernetes' Pod garbage collector does: evicted Pods
-//! first,
-//! and then those that have ended first.
+//! first, and then those that have ended first.
 
 use quilt_proto::Key;
 use quilt_values::timestamp::Timestamp;

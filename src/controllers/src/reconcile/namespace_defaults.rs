@@ -1,7 +1,6 @@
 //! Creates the objects that every namespace has: the service account `default`, and the CA that its Pods verify the API
-//! with;
-//! namespace `default` also has the Service of the API. As long as `kube-system` exists, so do the default roles and the
-//! other objects that every cluster has. Deleted ones are created again, and a changed CA is repaired.
+//! with; namespace `default` also has the Service of the API. As long as `kube-system` exists, so do the default roles
+//! and the other objects that every cluster has. Deleted objects are created again, and a changed CA is repaired.
 
 use quilt_objects::rules::system_objects;
 use quilt_proto::Key;

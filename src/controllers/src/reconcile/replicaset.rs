@@ -227,8 +227,7 @@ pub(super) fn replace_owner(
 }
 
 /// Counts, for each node, the Pods of all sets that have the same controller as `set`. As in Kubernetes, a set without
-/// a
-/// controller does not look at nodes.
+/// a controller does not look at nodes.
 fn count_pods_per_node(view: &View<'_>, set: &Object) -> HashMap<String, usize> {
     let sets = set.controller().into_iter().flat_map(|owner| view.cluster.owned_by(&owner.uid));
     let pods = sets.flat_map(|set| view.cluster.pods_of(&set.uid)).filter(|pod| pod.is_active_pod());
@@ -243,8 +242,7 @@ fn count_pods_per_node(view: &View<'_>, set: &Object) -> HashMap<String, usize> 
 type Rank = (bool, Phase, bool, i64, Reverse<usize>, Reverse<Timestamp>, Reverse<(u32, u32)>, Reverse<Timestamp>, Key);
 
 /// Returns the key by which surplus Pods are deleted: first those that are unbound, pending, not ready, of low deletion
-/// cost,
-/// on a node with many others of the Deployment, ready for the shortest time, restarted most often, youngest.
+/// cost, on a node with many others of the Deployment, ready for the shortest time, restarted most often, youngest.
 fn deletion_rank(view: &View<'_>, pod: &Object, pods_per_node: &HashMap<String, usize>) -> Rank {
     let facts = pod.pod().cloned().unwrap_or_default();
     let cost = pod.annotation(POD_DELETION_COST).and_then(|cost| cost.parse().ok());

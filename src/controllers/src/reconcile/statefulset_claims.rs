@@ -186,8 +186,7 @@ impl<'a, 'v> Claims<'a, 'v> {
     }
 
     /// Gives the claims of `pod` the owner that the retention policy asks for. `is_wanted` says whether the set still
-    /// has the
-    /// Pod's ordinal.
+    /// has the Pod's ordinal.
     pub(super) fn set_owners(
         &self,
         plan: &mut Plan,

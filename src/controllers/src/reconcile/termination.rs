@@ -21,7 +21,7 @@ use crate::plan::{EventType, Plan};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, Urgency, View};
 
-/// For how long a Pod waits for its missing Node, as in Kubernetes. A kubelet may register late, or again.
+/// The time for which a Pod waits for its missing Node, as in Kubernetes. A kubelet may register late, or again.
 const QUARANTINE_MS: u64 = 40_000;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
@@ -187,8 +187,7 @@ fn unavailable_since(view: &View<'_>, node: &Object) -> Option<Timestamp> {
 }
 
 /// Whether no two Pods with this Pod's name may run: its owner chooses the name, and may give it to a successor.
-/// StatefulSets do
-/// that, and so do custom resources, such as those of databases.
+/// StatefulSets do that, and so do custom resources, such as those of databases.
 #[must_use]
 pub fn has_identity(pod: &Object) -> bool {
     pod.controller().is_some_and(|owner| match split_api_version(&owner.api_version).0 {

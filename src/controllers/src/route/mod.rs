@@ -602,8 +602,7 @@ fn wake_stateful_set(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>) {
 }
 
 /// Queues the namespace in which a default object has to be restored. Any deleted Service may have held the address of
-/// Service
-/// `default/kubernetes`.
+/// Service `default/kubernetes`.
 fn restore_defaults(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>) {
     let parts = key.parts();
     let namespace = match (parts.group, parts.resource, parts.name) {

@@ -16,7 +16,7 @@ const PAUSE: Duration = Duration::from_millis(5);
 
 #[derive(Debug, Default)]
 pub(super) struct Charges {
-    /// For each quota, the work that writes it, and the revision of that write once it is applied.
+    /// The work that is writing each quota, and the revision of that write once it is applied.
     writes: HashMap<Key, (Work, Option<Revision>)>,
 }
 

@@ -11,7 +11,7 @@ use crate::view::work::Work;
 pub(super) struct LargePlans {
     paused_until: Option<Instant>,
     line: VecDeque<Work>,
-    /// For each work in the line, the revision at which it was last known to need large objects.
+    /// The revision at which each work in the line was last known to need large objects.
     planned_at: HashMap<Work, Revision>,
     /// The work that has left the line and has not made its plan yet.
     turn: Option<Work>,

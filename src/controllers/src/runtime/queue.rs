@@ -297,7 +297,7 @@ mod tests {
         assert!(!queue.is_quiet(), "waits for the view");
     }
 
-    /// Of several writes that can wait, the first is made at once, and the next after a pause.
+    /// The first of several writes that can wait is made at once, and the next after a pause.
     #[test]
     fn writes_that_can_wait_are_paced() {
         let mut queue = Queue::default();

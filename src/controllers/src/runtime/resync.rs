@@ -11,8 +11,9 @@ use crate::route::work_of_cached;
 use crate::runtime::queue::Queue;
 use crate::view::work::{Controller, Work};
 
-/// For how long one step collects work, and how many entries one step adds to an empty queue.
+/// The time for which one step of a resync collects work.
 const STEP: Duration = if cfg!(test) { Duration::ZERO } else { Duration::from_millis(1) };
+/// The most entries that one step of a resync adds to an empty queue.
 const WORK_MAX: usize = if cfg!(test) { 2 } else { 32 };
 
 /// All work is collected before any is queued, so that an owner is not reconciled again for each part of its Pods.

@@ -102,7 +102,7 @@ struct BrakeState {
     zones: BTreeMap<String, Zone>,
     /// Until when the counts are used.
     counted_until_ms: u64,
-    /// By node, the pace that its last Event has reported, and the time of that reconcile, which may be repeated.
+    /// The pace that each node's last Event has reported, and the time of that reconcile, which may be repeated.
     reported: HashMap<String, (Pace, u64)>,
 }
 

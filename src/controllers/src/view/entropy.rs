@@ -33,8 +33,7 @@ impl Entropy {
     }
 
     /// Returns five letters and digits to end a generated name with. No suffix is returned twice: a plan's compares
-    /// reject the name
-    /// of a stored object, but of two new objects with one name, the second would overwrite the first.
+    /// reject the name of a stored object, but of two new objects with one name, the second would overwrite the first.
     pub fn suffix(&mut self) -> String {
         loop {
             let suffix: String = quilt_values::names::encode_hash(self.next()).chars().take(5).collect();

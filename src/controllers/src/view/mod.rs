@@ -138,7 +138,7 @@ pub struct Settings {
     pub written_conditions: bool,
     /// The Pod Security level that no namespace goes below; `None` until every replica enforces their labels.
     pub pod_security_floor: Option<Level>,
-    /// For how long the data of a deleted claim is kept.
+    /// The time for which the data of a deleted claim is kept.
     pub history_window_secs: u64,
     /// The epoch of the control plane, which is 0 unless it was restored.
     pub epoch: u64,

@@ -276,8 +276,7 @@ fn used(usage: &Measured<PodUsage>, resource: &str, container: Option<&str>) -> 
 }
 
 /// Returns the request of a Pod, or of `only` one of its containers, in thousandths. Without requests at the Pod level,
-/// init containers
-/// and overhead do not count, and every container needs a request of its own.
+/// init containers and overhead do not count, and every container needs a request of its own.
 fn request(pod: &Value, resource: &str, only: Option<&str>) -> Result<i128, String> {
     let spec = &pod["spec"];
     let pod = typed::Metadata(pod).name();

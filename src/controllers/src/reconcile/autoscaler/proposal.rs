@@ -29,7 +29,7 @@ pub(super) enum Target {
     Average(i128),
 }
 
-/// By how much the usage may differ from the target without an effect, in billionths.
+/// The fraction by which the usage may differ from the target without an effect, in billionths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Tolerance {
     pub(super) up: i128,

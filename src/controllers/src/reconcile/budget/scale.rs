@@ -1,6 +1,5 @@
 //! Counts the Pods that a disruption budget expects: the sum of the scales of their controllers. A scale that is
-//! unknown is never guessed,
-//! since a guess from the Pods that are left would shrink with each eviction.
+//! unknown is never guessed, since a guess from the Pods that are left would shrink with each eviction.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

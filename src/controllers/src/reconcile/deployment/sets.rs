@@ -23,8 +23,7 @@ pub(super) struct Set {
     /// Whether the plan updates or deletes the set.
     pub(super) is_written: bool,
     /// The number of Pods that are neither being deleted nor finished. They are not counted if the set cannot delete
-    /// them, since a
-    /// rollout would wait for ever.
+    /// them, since a rollout would wait for ever.
     pub(super) active: i64,
 }
 

@@ -14,8 +14,7 @@ const PAUSED: &str = "DeploymentPaused";
 const TIMED_OUT: &str = "ProgressDeadlineExceeded";
 
 /// Sets a condition as Kubernetes does for Deployments: it is left alone, message included, while status and reason
-/// stay
-/// the same. Otherwise it moves to the end of the list.
+/// stay the same. Otherwise it moves to the end of the list.
 fn set_condition(deployment: &mut Value, kind: &str, status: &str, reason: &str, message: &str, now: Timestamp) {
     let known = condition::get(deployment, kind).map(typed::DeploymentCondition);
     if !known.is_some_and(|known| known.status() == status && known.reason() == reason) {

@@ -154,7 +154,11 @@ pub(super) fn decide(
         return Some(Finish::failed("DeadlineExceeded", "Job was active longer than specified deadline"));
     }
 
-    let completions = spec.completions.filter(|_| spec.is_indexed)?;
+    if !spec.is_indexed {
+        return None;
+    }
+
+    let completions = spec.completions?;
     let failed = counts.failed_indexes.len();
     if spec.max_failed_indexes.is_some_and(|most| failed > most) {
         let message = "Job has exceeded the specified maximal number of failed indexes";

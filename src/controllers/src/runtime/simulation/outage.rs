@@ -17,7 +17,7 @@ const RETURN_SECS: usize = 30;
 pub(super) struct Outages {
     /// Seconds until each node reaches the control plane again.
     cut_off: BTreeMap<String, u64>,
-    /// For how many seconds each node has been silent by its own fault, since the control plane last heard it.
+    /// The seconds for which each node has been silent by its own fault, since the control plane last heard it.
     own_fault: BTreeMap<String, u64>,
 }
 
