@@ -21,7 +21,7 @@ pub struct Timing {
 
 impl Default for Timing {
     /// Fails over in well under half a second and still tolerates a slow disk's hiccups. Heartbeats are most of an idle
-    /// replica's work (decision 34).
+    /// replica's work (decision 35).
     fn default() -> Self {
         Self { heartbeat_ms: 60, election_min_ms: 150, election_max_ms: 250 }
     }

@@ -153,13 +153,10 @@ const IMPURE: &[&str] =
 const LAYERS: &[(&str, &str)] = &[
     ("src/objects/src/", "views admission apply rules codec kinds"),
     ("src/kube-api/src/", "server history leader kubernetes write outbound control_plane access store gate http"),
-    (
-        "src/agent/src/",
-        "heartbeat sync admission shutdown report join reset stored_node requirements trust kubelet metrics streaming eviction usage tokens \
-         objects supervisor runtime network gateway assignment events csi session devices gpus options logs references pod host \
-         mounts shared_file storage_path \
-         certificate finished client replicas progress identity clock error",
-    ),
+    ("raft/src/", "cluster_runners replica rpc repair health leader request election transport apply state disk base"),
+    ("src/quilt-api/src/", "tests server volume_backups agent manifests resources tenancy request openapi response"),
+    ("src/controllers/src/", "tests runtime world route reconcile plan view memory cache typed"),
+    ("src/agent/src/", "node placements endpoint supervisor runtime plugins control_plane logs pod host options error"),
     (
         "src/host/src/",
         "options add_ons ui_port join restart backup_files identity audit tls http signals config log input exit machine secret output version \

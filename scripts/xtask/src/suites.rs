@@ -75,7 +75,7 @@ const SUITES: &[Suite] = &[
         budget: 150,
         phase: Phase::Early,
         tests: &[(CLUSTER, "cri::volumes_of_* backups::pages::volumes::* volumes::recovery::*")],
-        paths: "src/agent/src/csi/* src/agent/src/supervisor/volumes/* src/quilt-api/src/agent/* \
+        paths: "src/agent/src/plugins/csi/* src/agent/src/supervisor/volumes/* src/quilt-api/src/agent/* \
             src/quilt-api/src/volume_backups/* src/cli/src/operator/snapshot/* cluster-tests/examples/*",
     },
     Suite {

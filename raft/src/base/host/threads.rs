@@ -4,7 +4,7 @@
 //! Nothing slow may run there, or a busy replica looks like a dead one. A write passes through that thread from end to
 //! end, so each step finds the next one there and wakes no other thread. Heartbeats, 17 a second, stay there too, so an
 //! idle replica wakes no second thread. Snapshots are transferred on a thread of their own, a large apply runs on a
-//! blocking one, and the log writer has its own ([decision 24](../../../../docs/decisions)).
+//! blocking one, and the log writer has its own ([decision 14](../../../../docs/decisions)).
 
 use std::time::Duration;
 
