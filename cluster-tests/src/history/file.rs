@@ -8,13 +8,14 @@ use serde::{Deserialize, Serialize};
 
 use super::{Collection, Epoch, History, Operation, Stream, Transaction};
 
+/// Why a history cannot be saved or loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum Damaged {
     #[error("the history's file cannot be used")]
     File(#[from] std::io::Error),
     #[error("line {line} is no record of a history")]
     Line {
-        /// From 1.
+        /// The number of the line, counted from 1.
         line: usize,
         #[source]
         source: serde_json::Error,
@@ -23,6 +24,7 @@ pub enum Damaged {
     Record(#[source] serde_json::Error),
 }
 
+/// One line of the file.
 #[derive(Serialize, Deserialize)]
 enum Row {
     Seed(u64),
@@ -40,6 +42,7 @@ pub fn save(history: &History, path: &Path) -> Result<(), Damaged> {
         serde_json::to_writer(&mut file, row).map_err(Damaged::Record)?;
         Ok(file.write_all(b"\n")?)
     };
+
     write(&Row::Seed(history.seed))?;
     for collection in &history.collections {
         write(&Row::Collection(collection.clone()))?;
@@ -59,6 +62,7 @@ pub fn save(history: &History, path: &Path) -> Result<(), Damaged> {
     for stream in &history.streams {
         write(&Row::Stream(Box::new(stream.clone())))?;
     }
+
     Ok(file.flush()?)
 }
 
@@ -77,8 +81,10 @@ pub fn load(path: &Path) -> Result<History, Damaged> {
             Row::Note(name, note) => drop(history.notes.insert(name, note)),
         }
     }
+
     Ok(history)
 }
+
 #[cfg(test)]
 mod tests {
     use super::{Damaged, Epoch, load, save};
@@ -91,8 +97,10 @@ mod tests {
         let path = directory.path().join("history.jsonl");
         let mut history = model::run(7, 60).history;
         history.epochs.push(Epoch { begun: 3, revision: 9 });
+
         save(&history, &path).expect("saved");
         assert_eq!(load(&path).expect("loaded"), history);
+
         let mut text = std::fs::read_to_string(&path).expect("read");
         text.insert_str(text.find('\n').expect("a line") + 1, "{\"no\":1}\n");
         std::fs::write(&path, text).expect("written");

@@ -1,7 +1,8 @@
 //! The history of a run: every request with its beginning and its end, and everything that watches delivered.
 //!
-//! The [oracle](crate::oracle) checks nothing else. The clients of [`workload`](crate::workload) write it, in one
-//! process and so with one monotonic clock. It says nothing about the servers' view, and knows no rule of the product.
+//! The clients of [`workload`](crate::workload) record it, in one process and so with one monotonic clock, and the
+//! [oracle](crate::oracle) checks it for consistency without any other input. A history has only the clients' view: it
+//! contains nothing from inside the servers, and its types encode no rule of the product.
 
 mod file;
 mod recorder;
@@ -16,28 +17,30 @@ pub use recorder::{Pending, Recorder, Recording};
 /// A `resourceVersion`.
 pub type Revision = u64;
 
-/// Since the start of the history.
+/// A time in microseconds since the start of the history.
 pub type Micros = u64;
 
 /// An index into [`History::operations`].
 pub type OperationId = u64;
 
-/// A set of objects of one kind. Every change of it is watched.
+/// A set of objects of one kind, which clients list and watch. Every change in it is watched.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Collection {
-    /// For example `/api/v1/namespaces/x/configmaps`.
+    /// The collection's path in the API, for example `/api/v1/namespaces/x/configmaps`.
     pub path: String,
     pub writers: Writers,
 }
 
+/// Who changes the objects of a collection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Writers {
-    /// Only the clients of this history. A change that none of them made is a phantom.
+    /// Only the clients of this history write. A change that none of them made is a phantom.
     Ours,
-    /// Controllers too. They may change everything but the clients' values.
+    /// Controllers write too. They may change everything but the values that clients wrote.
     Shared,
 }
 
+/// The identity of an object that a request addresses.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Object {
     /// An index into [`History::collections`].
@@ -52,16 +55,16 @@ pub struct Seen {
     /// `name`, or `namespace/name` if the collection spans namespaces.
     pub name: String,
     pub uid: String,
-    /// 0 if the API does not return it.
+    /// The `resourceVersion`, or 0 if the API does not return it.
     pub revision: Revision,
     /// The value that a client wrote, or an empty string.
     pub value: String,
     /// The label `group`, for selectors.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub group: String,
-    /// A hash of the whole object except kind and apiVersion.
+    /// A fingerprint: the hash of the whole object except kind and apiVersion.
     pub print: u64,
-    /// For the invariants of Pods, Nodes and Deployments.
+    /// The fields that the invariants of Pods, Nodes, Deployments and ReplicaSets need.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub facts: Option<Facts>,
 }
@@ -72,11 +75,11 @@ pub enum Facts {
     Pod {
         /// `spec.nodeName`.
         node: Option<String>,
-        /// The sum of its containers' requests.
+        /// The sum of its containers' CPU requests.
         cpu_millis: u64,
-        /// The sum of its containers' requests.
+        /// The sum of its containers' memory requests.
         memory_bytes: u64,
-        /// It has succeeded or failed, and uses no resources.
+        /// Whether the Pod has succeeded or failed, and so uses no resources.
         finished: bool,
         terminating: bool,
         /// The uid of its controller.
@@ -86,11 +89,11 @@ pub enum Facts {
         replaces: Option<String>,
     },
     Node {
-        /// Allocatable. `None` if it reports none.
+        /// The allocatable CPU, if the Node reports it.
         cpu_millis: Option<u64>,
-        /// Allocatable. `None` if it reports none.
+        /// The allocatable memory, if the Node reports it.
         memory_bytes: Option<u64>,
-        /// Allocatable. `None` if it reports none.
+        /// The allocatable number of Pods, if the Node reports it.
         pods: Option<u64>,
         /// `spec.podCIDR`.
         subnet: Option<String>,
@@ -109,6 +112,7 @@ pub enum Facts {
     },
 }
 
+/// The filter of a list or a watch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Selector {
     /// `labelSelector=group=…`.
@@ -118,6 +122,7 @@ pub enum Selector {
 }
 
 impl Selector {
+    /// Whether an object with this name and this label `group` matches the selector.
     #[must_use]
     pub fn chooses(&self, name: &str, group: &str) -> bool {
         match self {
@@ -127,6 +132,7 @@ impl Selector {
     }
 }
 
+/// How recent the state must be that a read returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Freshness {
     /// No `resourceVersion`: includes everything that was acknowledged before.
@@ -139,6 +145,7 @@ pub enum Freshness {
     Exactly(Revision),
 }
 
+/// Which part of a list a request asks for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Page {
     Whole,
@@ -148,12 +155,14 @@ pub enum Page {
     After(OperationId),
 }
 
+/// What a client asked for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
     /// POST of an object.
     Create {
         object: Object,
-        /// Unique in the history, unless the request repeats an earlier one with its key.
+        /// The value to write. It is unique in the history, unless the request repeats an earlier one with the same
+        /// key.
         value: String,
         /// The `Idempotency-Key` it was sent with.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -162,7 +171,7 @@ pub enum Request {
     /// PUT of an object.
     Update {
         object: Object,
-        /// Unique in the history.
+        /// The value to write, which is unique in the history.
         value: String,
         /// The `resourceVersion` that the object must have.
         expected: Option<Revision>,
@@ -170,7 +179,7 @@ pub enum Request {
     /// PATCH without a precondition.
     Patch {
         object: Object,
-        /// Unique in the history.
+        /// The value to write, which is unique in the history.
         value: String,
     },
     Delete {
@@ -190,16 +199,16 @@ pub enum Request {
     },
     /// POST of a join token.
     IssueToken {
-        /// Only used in the history.
+        /// The history's name for the token. The server never sees it.
         token: String,
         uses: u64,
-        /// In seconds. `None` if it outlasts the run.
+        /// The token's lifetime, or `None` if it outlasts the run.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         ttl_secs: Option<u64>,
     },
     /// Registration of a node with a join token.
     Join {
-        /// Only used in the history.
+        /// The history's name for the token. The server never sees it.
         token: String,
         node: String,
     },
@@ -232,6 +241,7 @@ impl Request {
     }
 }
 
+/// How a request ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     Object(Seen),
@@ -239,10 +249,12 @@ pub enum Outcome {
     Done {
         uid: String,
     },
+    /// A list, or one page of it.
     Items {
         revision: Revision,
-        /// In the order of the response.
+        /// The objects, in the order of the response.
         items: Vec<Seen>,
+        /// Whether another page follows.
         more: bool,
     },
     /// An error status.
@@ -251,7 +263,8 @@ pub enum Outcome {
         /// Kubernetes' `reason` or Quilt's `error_code`.
         reason: String,
     },
-    /// No answer, an incomplete one, or one that leaves it open. The request may have taken effect, or may yet do so.
+    /// No response, an incomplete one, or one that leaves the result open. The request may have taken effect, or may
+    /// yet do so.
     Unknown {
         /// What the client got instead.
         why: String,
@@ -265,15 +278,16 @@ impl Outcome {
     }
 }
 
+/// One request with its times and its outcome.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
     /// Its index in the history.
     pub id: OperationId,
     pub client: u16,
     pub replica: u16,
-    /// Before the first byte was sent.
+    /// A time before the first byte was sent.
     pub invoked: Micros,
-    /// After the last byte was read, or when the client gave up.
+    /// A time after the last byte was read, or when the client gave up.
     pub returned: Micros,
     pub request: Request,
     pub outcome: Outcome,
@@ -282,13 +296,13 @@ pub struct Operation {
 /// Where a watch starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Start {
-    /// After this revision: the position of the last connection, or one that the client chose.
+    /// The watch starts after this revision: the position of the last connection, or a revision that the client chose.
     #[serde(rename = "Behind")]
     After(Revision),
-    /// After the revision of this list.
+    /// The watch starts after the revision of this list.
     #[serde(rename = "BehindList")]
     AfterList(OperationId, Revision),
-    /// With the current state, which ends with a bookmark (`sendInitialEvents`).
+    /// The watch starts with the current state, which ends with a bookmark (`sendInitialEvents`).
     InitialEvents,
 }
 
@@ -309,7 +323,7 @@ pub enum Line {
         bytes: u64,
     },
     Bookmark {
-        /// Everything up to here was delivered.
+        /// The revision up to which all events have been delivered.
         revision: Revision,
         /// Whether it ends the initial events.
         initial_end: bool,
@@ -318,31 +332,32 @@ pub enum Line {
     Error { code: u16, message: String },
 }
 
+/// A line of a watch with its time of arrival.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Frame {
-    /// When it was read.
+    /// When the client read the line.
     pub at: Micros,
     pub line: Line,
 }
 
+/// How a connection of a watch ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum End {
-    /// The server closed it in order.
+    /// The server closed the connection normally.
     Closed,
+    /// The connection failed with this error.
     Broken(String),
-    /// The client closed it, now or at the end of the run.
+    /// The client closed the connection, during the run or at its end.
     Left,
-    /// The server refused it with this status.
-    Refused {
-        code: u16,
-        message: String,
-    },
+    /// The server refused the watch with this status.
+    Refused { code: u16, message: String },
 }
 
+/// One watch request to one replica, with all that it delivered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Connection {
     pub replica: u16,
-    /// When it was requested.
+    /// When the watch was requested.
     pub opened: Micros,
     pub start: Start,
     pub frames: Vec<Frame>,
@@ -353,15 +368,15 @@ pub struct Connection {
 /// How a client reads its watch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reader {
-    /// As fast as it can, through one replica.
+    /// The client reads as fast as it can, through one replica.
     Pinned,
-    /// As fast as it can, through any replica.
+    /// The client reads as fast as it can, through any replica.
     Roaming,
     Slow,
 }
 
-/// The watch of one client: a sequence of connections. Each continues where the last one ended, unless it says
-/// otherwise.
+/// The watch of one client: a sequence of connections. Each continues where the previous one ended, unless its `start`
+/// says otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stream {
     /// Its index in the history.
@@ -370,27 +385,28 @@ pub struct Stream {
     pub collection: u16,
     pub selector: Option<Selector>,
     pub reader: Reader,
-    /// In order.
+    /// The connections, oldest first.
     pub connections: Vec<Connection>,
-    /// A revision that it had to reach before the end of the run.
+    /// A revision that the watch had to reach before the end of the run.
     pub awaited: Option<Revision>,
 }
 
 /// Several changes that were made in one transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transaction {
-    /// If a client of this history made them.
+    /// The request that made the changes, if it came from a client of this history.
     pub operation: Option<OperationId>,
-    /// Those that are known, in order.
+    /// The revisions of the changes, as far as they are known, in order.
     pub revisions: Vec<Revision>,
 }
 
-/// A new epoch that an operator began. Watchers and pages of lower revisions must start again.
+/// A new epoch, which an operator begins by recovering the control plane with a possible loss of writes. Watches and
+/// paged lists at lower revisions must start again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Epoch {
-    /// At the earliest.
+    /// The earliest time at which the epoch may have begun.
     pub begun: Micros,
-    /// Its first revision. The revisions just before it are lost.
+    /// The first revision of the epoch. The revisions just before it are lost.
     pub revision: Revision,
 }
 
@@ -399,7 +415,7 @@ pub struct Epoch {
 pub struct History {
     pub seed: u64,
     pub collections: Vec<Collection>,
-    /// In the order in which they began.
+    /// The requests, in the order in which they began.
     pub operations: Vec<Operation>,
     pub streams: Vec<Stream>,
     pub transactions: Vec<Transaction>,
@@ -409,7 +425,7 @@ pub struct History {
 }
 
 impl History {
-    /// The number of successful requests.
+    /// Returns the number of successful requests.
     #[must_use]
     pub fn acknowledged(&self) -> usize {
         self.operations.iter().filter(|operation| operation.outcome.succeeded()).count()
@@ -417,20 +433,21 @@ impl History {
 
     #[must_use]
     pub fn operation(&self, id: OperationId) -> Option<&Operation> {
-        let place = self.operations.binary_search_by_key(&id, |operation| operation.id).ok()?;
-        self.operations.get(place)
+        let index = self.operations.binary_search_by_key(&id, |operation| operation.id).ok()?;
+        self.operations.get(index)
     }
 
-    /// Whether a new epoch had begun by then, and this revision is of an older one.
+    /// Whether `revision` is older than an epoch that had begun by the time `by`.
     #[must_use]
     pub fn is_of_an_epoch_before(&self, revision: Revision, by: Micros) -> bool {
         self.epochs.iter().any(|epoch| epoch.begun <= by && revision < epoch.revision)
     }
 
-    /// The number of events that watches delivered.
+    /// Returns the number of events that watches delivered.
     #[must_use]
     pub fn events(&self) -> usize {
-        let frames = self.streams.iter().flat_map(|stream| &stream.connections).flat_map(|one| &one.frames);
+        let frames =
+            self.streams.iter().flat_map(|stream| &stream.connections).flat_map(|connection| &connection.frames);
         frames.filter(|frame| matches!(frame.line, Line::Event { .. })).count()
     }
 }

@@ -1,4 +1,4 @@
-//! [`Recorder`]: collects a history from many tasks.
+//! [`Recorder`]: collects a [`History`] from the many tasks that send requests and read watches.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,7 +9,7 @@ use super::{
     Revision, Selector, Start, Stream, Transaction,
 };
 
-/// Records one history. Clones write to the same one.
+/// Records one history. Clones write to the same history.
 #[derive(Debug, Clone)]
 pub struct Recorder {
     shared: Arc<Shared>,
@@ -18,6 +18,7 @@ pub struct Recorder {
 #[derive(Debug)]
 struct Shared {
     began: Instant,
+    /// The id of the next operation.
     next: AtomicU64,
     history: Mutex<History>,
     /// Unfinished operations, with the outcome that they get if the run ends first.
@@ -31,10 +32,11 @@ pub struct Pending {
     id: OperationId,
 }
 
-/// An open watch.
+/// Records the connections and the lines of one watch.
 #[derive(Debug, Clone)]
 pub struct Recording {
     shared: Arc<Shared>,
+    /// An index into [`History::streams`].
     stream: usize,
 }
 
@@ -61,18 +63,19 @@ impl Recorder {
         u16::try_from(history.collections.len() - 1).expect("a run has a handful of collections")
     }
 
-    /// Must be called before the request is sent.
+    /// Records the start of a request. Must be called before the request is sent.
     #[must_use]
     pub fn invoke(&self, client: u16, replica: u16, request: Request) -> Pending {
         let id = self.shared.next.fetch_add(1, Ordering::Relaxed);
         let invoked = self.shared.now();
         let outcome = Outcome::Unknown { why: "the run ended before an answer".into() };
         let operation = Operation { id, client, replica, invoked, returned: invoked, request, outcome };
+
         self.shared.open().insert(id, operation);
         Pending { shared: Arc::clone(&self.shared), id }
     }
 
-    /// Must be called before the watch is opened.
+    /// Adds a watch to the history. Must be called before the watch is opened.
     #[must_use]
     pub fn stream(&self, collection: u16, selector: Option<Selector>, reader: Reader) -> Recording {
         let mut history = self.shared.history();
@@ -103,12 +106,13 @@ impl Recorder {
         self.shared.now()
     }
 
-    /// The number of requests that have begun.
+    /// Returns the number of requests that have begun.
     #[must_use]
     pub fn begun(&self) -> u64 {
         self.shared.next.load(Ordering::Relaxed)
     }
 
+    /// Returns the number of requests that have begun and not ended.
     #[must_use]
     pub fn under_way(&self) -> usize {
         self.shared.open().len()
@@ -120,6 +124,7 @@ impl Recorder {
         let now = self.shared.now();
         let open = std::mem::take(&mut *self.shared.open());
         let mut history = std::mem::take(&mut *self.shared.history());
+
         history.operations.extend(open.into_values().map(|operation| Operation { returned: now, ..operation }));
         history.operations.sort_by_key(|operation| operation.id);
         history
@@ -141,17 +146,19 @@ impl Shared {
 }
 
 impl Pending {
-    /// Its index in the history.
+    /// Returns the operation's index in the history.
     #[must_use]
     pub fn id(&self) -> OperationId {
         self.id
     }
 
+    /// Records the outcome of the request.
     pub fn returned(self, outcome: Outcome) -> OperationId {
         self.end(outcome);
         self.id
     }
 
+    /// Moves the operation into the history. Only the first call has an effect.
     fn end(&self, outcome: Outcome) {
         let returned = self.shared.now();
         let operation = self.shared.open().remove(&self.id);
@@ -168,28 +175,30 @@ impl Drop for Pending {
 }
 
 impl Recording {
-    /// Must be called before another connection is made.
+    /// Records the start of a connection. Must be called before the connection is made.
     pub fn connect(&self, replica: u16, start: Start) {
         let opened = self.shared.now();
-        self.with(|stream| {
+        self.update_stream(|stream| {
             let connection =
                 Connection { replica, opened, start, frames: Vec::new(), end: End::Left, ended: Micros::MAX };
             stream.connections.push(connection);
         });
     }
 
+    /// Records a line that the present connection has delivered.
     pub fn line(&self, line: Line) {
         let at = self.shared.now();
-        self.with(|stream| {
+        self.update_stream(|stream| {
             if let Some(connection) = stream.connections.last_mut() {
                 connection.frames.push(Frame { at, line });
             }
         });
     }
 
+    /// Records how the present connection has ended.
     pub fn end(&self, end: End) {
         let now = self.shared.now();
-        self.with(|stream| {
+        self.update_stream(|stream| {
             if let Some(connection) = stream.connections.last_mut() {
                 connection.end = end;
                 connection.ended = now;
@@ -200,20 +209,20 @@ impl Recording {
     /// Records that the client closes the connection, if it has not ended before.
     pub fn leave(&self) {
         let now = self.shared.now();
-        self.with(|stream| {
+        self.update_stream(|stream| {
             if let Some(connection) = stream.connections.last_mut().filter(|last| last.ended == Micros::MAX) {
                 connection.ended = now;
             }
         });
     }
 
-    /// Sets the revision that it must reach.
+    /// Sets the revision that the watch must reach before the end of the run.
     pub fn awaits(&self, revision: Revision) {
-        self.with(|stream| stream.awaited = Some(revision));
+        self.update_stream(|stream| stream.awaited = Some(revision));
     }
 
-    fn with(&self, change: impl FnOnce(&mut Stream)) {
-        // The run has ended, and the stream with it.
+    fn update_stream(&self, change: impl FnOnce(&mut Stream)) {
+        // Once the history is finished, the stream is gone and the change is dropped.
         if let Some(stream) = self.shared.history().streams.get_mut(self.stream) {
             change(stream);
         }

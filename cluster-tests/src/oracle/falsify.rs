@@ -1,4 +1,5 @@
-//! Falsifies correct histories, once for each kind of defect that the oracle must detect.
+//! Falsifies correct histories, to test the oracle. Each [`Defect`] edits a history so that it looks as if a server had
+//! one particular bug, which the oracle must then detect.
 
 use quilt_test_support::Rng;
 
@@ -7,46 +8,82 @@ use crate::history::{
 };
 use crate::oracle::model::{Run, version};
 
-/// A kind of defect.
+/// A kind of server bug that can be simulated in a history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Defect {
+    /// A watch loses an event in the middle of a connection.
     DropEvent,
+    /// A watch that follows a list loses the last event of an object.
     DropBehindList,
+    /// All watches lose the same event.
     DropEverywhere,
+    /// A watch loses the first event of a connection.
     DropFirstEvent,
+    /// A watch loses the event just before a bookmark.
     DropBeforeBookmark,
+    /// A watch delivers two events in the wrong order.
     SwapEvents,
+    /// A watch delivers an event twice in a row.
     RepeatEvent,
+    /// A resumed watch repeats the last event of its previous connection.
     RepeatOnResume,
+    /// A bookmark falls between the events of one transaction.
     SplitTransaction,
+    /// A watch without a selector confuses ADDED and MODIFIED.
     FlipKind,
+    /// A watch with a selector confuses ADDED and MODIFIED.
     FlipTransition,
+    /// A watch with a selector loses the DELETED event of an object that leaves the selection.
     LeaveUnsaid,
+    /// A watch delivers an event that its selector does not match.
     ForeignEvent,
+    /// A DELETED event does not carry the last version of its object.
     OtherPrevious,
+    /// Two watches deliver the same event with different bytes.
     OtherBytes,
+    /// A watch from a recent revision is refused with 410.
     EarlyExpiry,
+    /// The server closes a watch without the bookmark that ends its initial events.
     NoInitialMark,
+    /// Initial events show an outdated state.
     StaleInitial,
+    /// The next page of a list is refused with 410.
     EarlyExpiryOfPages,
+    /// Initial events lack an object.
     InitialLacksOne,
+    /// A slow reader never reaches the last revision.
     SilentReader,
+    /// A GET returns a version that an acknowledged write had replaced.
     StaleRead,
+    /// A GET returns a version that was written only later.
     FutureRead,
+    /// A list returns an outdated state.
     StaleList,
+    /// A list lacks an object.
     ListLacksOne,
+    /// A list has an outdated version of an object.
     ListShowsOlder,
+    /// A page has another revision than the page before it.
     PageOfAnotherSnapshot,
+    /// A GET of an existing object gets 404.
     FalseNotFound,
+    /// An update succeeds although the object does not have the expected revision.
     TwoWinners,
+    /// One write takes effect on two objects.
     TwoEffects,
+    /// A write that is refused with 503 takes effect.
     RefusedHasEffect,
+    /// An acknowledged write has no effect.
     LostAcknowledged,
+    /// A write gets a lower revision than a write that was answered before it began.
     LateWrite,
+    /// An object gets a value that no client wrote.
     Phantom,
+    /// A list has a revision in the middle of a transaction.
     ListWithinTransaction,
 }
 
+/// Every defect, with the name of the check that must detect it.
 pub(crate) const ALL: [(Defect, &str); 35] = [
     (Defect::DropEvent, "Reliable"),
     (Defect::DropBehindList, "ListThenWatch"),
@@ -85,44 +122,59 @@ pub(crate) const ALL: [(Defect, &str); 35] = [
     (Defect::ListWithinTransaction, "Snapshot"),
 ];
 
-/// An index of a stream, a connection and a frame.
-type Place = (usize, usize, usize);
+/// The position of a frame in a history: the indexes of its stream, of its connection and of the frame itself.
+type FramePosition = (usize, usize, usize);
 
-/// All frames that match.
-fn frames(history: &History, wanted: impl Fn(&Connection, Option<&Selector>, usize, &Line) -> bool) -> Vec<Place> {
+/// Returns the positions of all frames that `wanted` accepts. It gets the frame's connection, the selector of the
+/// watch, the frame's index and its line.
+fn find_frames(
+    history: &History,
+    wanted: impl Fn(&Connection, Option<&Selector>, usize, &Line) -> bool,
+) -> Vec<FramePosition> {
     let mut found = Vec::new();
-    for (s, stream) in history.streams.iter().enumerate() {
-        for (c, connection) in stream.connections.iter().enumerate() {
-            for (f, frame) in connection.frames.iter().enumerate() {
-                if wanted(connection, stream.selector.as_ref(), f, &frame.line) {
-                    found.push((s, c, f));
+    for (stream_at, stream) in history.streams.iter().enumerate() {
+        for (connection_at, connection) in stream.connections.iter().enumerate() {
+            for (frame_at, frame) in connection.frames.iter().enumerate() {
+                if wanted(connection, stream.selector.as_ref(), frame_at, &frame.line) {
+                    found.push((stream_at, connection_at, frame_at));
                 }
             }
         }
     }
+
     found
 }
 
-fn some<T: Clone>(rng: &mut Rng, all: &[T]) -> Option<T> {
-    (!all.is_empty()).then(|| rng.one(all).clone())
+/// Picks a random element, or returns `None` if there is none.
+fn pick<T: Clone>(rng: &mut Rng, all: &[T]) -> Option<T> {
+    if all.is_empty() { None } else { Some(rng.one(all).clone()) }
 }
 
-/// Whether a frame is an event after the initial ones.
-fn is_change(connection: &Connection, place: usize) -> bool {
-    let initial = matches!(connection.start, Start::InitialEvents);
-    let begun = !initial
-        || connection.frames[..place]
-            .iter()
-            .any(|frame| matches!(frame.line, Line::Bookmark { initial_end: true, .. }));
-    begun && matches!(connection.frames[place].line, Line::Event { .. })
+/// Whether a frame is an event, and not one of the initial events.
+fn is_change(connection: &Connection, index: usize) -> bool {
+    let has_initial_events = matches!(connection.start, Start::InitialEvents);
+    let earlier = &connection.frames[..index];
+    let is_past_initial_events = !has_initial_events
+        || earlier.iter().any(|frame| matches!(frame.line, Line::Bookmark { initial_end: true, .. }));
+    is_past_initial_events && matches!(connection.frames[index].line, Line::Event { .. })
 }
 
-fn changes(connection: &Connection) -> Vec<usize> {
-    (0..connection.frames.len()).filter(|place| is_change(connection, *place)).collect()
+fn change_indexes(connection: &Connection) -> Vec<usize> {
+    (0..connection.frames.len()).filter(|index| is_change(connection, *index)).collect()
 }
 
-fn line(history: &mut History, (s, c, f): Place) -> &mut Line {
-    &mut history.streams[s].connections[c].frames[f].line
+fn has_change_after(connection: &Connection, index: usize) -> bool {
+    change_indexes(connection).iter().any(|other| *other > index)
+}
+
+fn line(history: &mut History, position: FramePosition) -> &mut Line {
+    let (stream_at, connection_at, frame_at) = position;
+    &mut history.streams[stream_at].connections[connection_at].frames[frame_at].line
+}
+
+fn remove_frame(history: &mut History, position: FramePosition) {
+    let (stream_at, connection_at, frame_at) = position;
+    history.streams[stream_at].connections[connection_at].frames.remove(frame_at);
 }
 
 fn revision_of(line: &Line) -> Revision {
@@ -133,12 +185,13 @@ fn revision_of(line: &Line) -> Revision {
     }
 }
 
-fn operations(history: &History, wanted: impl Fn(&Operation) -> bool) -> Vec<usize> {
-    (0..history.operations.len()).filter(|place| wanted(&history.operations[*place])).collect()
+/// Returns the indexes of all operations that `wanted` accepts.
+fn find_operations(history: &History, wanted: impl Fn(&Operation) -> bool) -> Vec<usize> {
+    (0..history.operations.len()).filter(|index| wanted(&history.operations[*index])).collect()
 }
 
-/// Changes all occurrences of versions, wherever they are shown.
-fn each_seen(history: &mut History, mut change: impl FnMut(&mut Seen)) {
+/// Applies `change` to every version of an object in all answers and all events.
+fn edit_versions(history: &mut History, mut change: impl FnMut(&mut Seen)) {
     for operation in &mut history.operations {
         match &mut operation.outcome {
             Outcome::Object(seen) => change(seen),
@@ -146,6 +199,7 @@ fn each_seen(history: &mut History, mut change: impl FnMut(&mut Seen)) {
             Outcome::Done { .. } | Outcome::Refused { .. } | Outcome::Unknown { .. } => {}
         }
     }
+
     for connection in history.streams.iter_mut().flat_map(|stream| &mut stream.connections) {
         for frame in &mut connection.frames {
             if let Line::Event { seen, .. } = &mut frame.line {
@@ -155,61 +209,61 @@ fn each_seen(history: &mut History, mut change: impl FnMut(&mut Seen)) {
     }
 }
 
-/// `None` if the history has no place for this defect.
-pub(crate) fn falsify(run: &mut Run, what: Defect, rng: &mut Rng) -> Option<()> {
-    use Defect as F;
-    match what {
-        F::DropEvent
-        | F::DropBehindList
-        | F::DropEverywhere
-        | F::DropFirstEvent
-        | F::DropBeforeBookmark
-        | F::SwapEvents
-        | F::RepeatEvent
-        | F::RepeatOnResume
-        | F::SplitTransaction
-        | F::FlipKind
-        | F::FlipTransition
-        | F::LeaveUnsaid
-        | F::ForeignEvent
-        | F::OtherPrevious
-        | F::OtherBytes
-        | F::EarlyExpiry
-        | F::NoInitialMark
-        | F::StaleInitial
-        | F::InitialLacksOne
-        | F::SilentReader => watches(run, what, rng),
-        _ => requests(run, what, rng),
+/// Plants a defect in a run's history. Returns `None` if the history has no suitable place for it.
+pub(crate) fn falsify(run: &mut Run, defect: Defect, rng: &mut Rng) -> Option<()> {
+    match defect {
+        Defect::DropEvent
+        | Defect::DropBehindList
+        | Defect::DropEverywhere
+        | Defect::DropFirstEvent
+        | Defect::DropBeforeBookmark
+        | Defect::SwapEvents
+        | Defect::RepeatEvent
+        | Defect::RepeatOnResume
+        | Defect::SplitTransaction
+        | Defect::FlipKind
+        | Defect::FlipTransition
+        | Defect::LeaveUnsaid
+        | Defect::ForeignEvent
+        | Defect::OtherPrevious
+        | Defect::OtherBytes
+        | Defect::EarlyExpiry
+        | Defect::NoInitialMark
+        | Defect::StaleInitial
+        | Defect::InitialLacksOne
+        | Defect::SilentReader => falsify_watches(run, defect, rng),
+        _ => falsify_requests(run, defect, rng),
     }
 }
 
-fn watches(run: &mut Run, what: Defect, rng: &mut Rng) -> Option<()> {
-    use Defect as F;
+fn falsify_watches(run: &mut Run, defect: Defect, rng: &mut Rng) -> Option<()> {
     let history = &mut run.history;
-    let frames_after = |connection: &Connection, place: usize| changes(connection).iter().any(|other| *other > place);
-    match what {
-        F::DropEvent => {
-            let places = frames(history, |connection, _, f, _| {
-                let changes = changes(connection);
-                is_change(connection, f) && changes.first() != Some(&f) && changes.last() != Some(&f)
+
+    match defect {
+        Defect::DropEvent => {
+            let candidates = find_frames(history, |connection, _, frame_at, _| {
+                let indexes = change_indexes(connection);
+                is_change(connection, frame_at)
+                    && indexes.first() != Some(&frame_at)
+                    && indexes.last() != Some(&frame_at)
             });
-            let (s, c, f) = some(rng, &places)?;
-            history.streams[s].connections[c].frames.remove(f);
+            remove_frame(history, pick(rng, &candidates)?);
         }
-        F::DropBehindList => {
-            let places = frames(history, |connection, _, f, line| {
-                // The last event of its object, so that no later one compensates.
+
+        Defect::DropBehindList => {
+            let candidates = find_frames(history, |connection, _, frame_at, line| {
+                // The event must be the last of its object, so that no later event makes up for it.
                 let Line::Event { seen, .. } = line else { return false };
-                let later = connection.frames[f + 1..]
+                let later = connection.frames[frame_at + 1..]
                     .iter()
                     .any(|frame| matches!(&frame.line, Line::Event { seen: other, .. } if other.name == seen.name));
-                matches!(connection.start, Start::AfterList(..)) && frames_after(connection, f) && !later
+                matches!(connection.start, Start::AfterList(..)) && has_change_after(connection, frame_at) && !later
             });
-            let (s, c, f) = some(rng, &places)?;
-            history.streams[s].connections[c].frames.remove(f);
+            remove_frame(history, pick(rng, &candidates)?);
         }
-        F::DropEverywhere => {
-            // No watch shows it on any replica, but its writer got an answer, and another client has read it.
+
+        Defect::DropEverywhere => {
+            // The lost event is of an acknowledged write that another client has read.
             let read = |revision: Revision| {
                 history.operations.iter().any(|one| match (&one.request, &one.outcome) {
                     (Request::Get { .. }, Outcome::Object(seen)) => seen.revision == revision,
@@ -221,154 +275,186 @@ fn watches(run: &mut Run, what: Defect, rng: &mut Rng) -> Option<()> {
                 Outcome::Object(seen) if read(seen.revision) => Some(seen.revision),
                 _ => None,
             });
+
             let last = run.log.last()?.revision;
-            let gone = some(rng, &known.filter(|revision| *revision < last).collect::<Vec<_>>())?;
+            let gone = pick(rng, &known.filter(|revision| *revision < last).collect::<Vec<_>>())?;
+
             for connection in history.streams.iter_mut().flat_map(|stream| &mut stream.connections) {
                 connection
                     .frames
                     .retain(|frame| !matches!(frame.line, Line::Event { .. }) || revision_of(&frame.line) != gone);
             }
         }
-        F::DropFirstEvent => {
-            let places = frames(history, |connection, _, f, _| {
-                changes(connection).first() == Some(&f) && frames_after(connection, f)
+
+        Defect::DropFirstEvent => {
+            let candidates = find_frames(history, |connection, _, frame_at, _| {
+                change_indexes(connection).first() == Some(&frame_at) && has_change_after(connection, frame_at)
             });
-            let (s, c, f) = some(rng, &places)?;
-            history.streams[s].connections[c].frames.remove(f);
+            remove_frame(history, pick(rng, &candidates)?);
         }
-        F::DropBeforeBookmark | F::LeaveUnsaid => {
-            let places = frames(history, |connection, selector, f, line| {
+
+        Defect::DropBeforeBookmark | Defect::LeaveUnsaid => {
+            let candidates = find_frames(history, |connection, selector, frame_at, line| {
                 let leaves = matches!(line, Line::Event { kind: EventKind::Deleted, .. }) && selector.is_some();
-                let marked = matches!(connection.frames.get(f + 1).map(|next| &next.line), Some(Line::Bookmark { .. }));
-                is_change(connection, f) && marked && (what == F::DropBeforeBookmark || leaves)
+                let marked =
+                    matches!(connection.frames.get(frame_at + 1).map(|next| &next.line), Some(Line::Bookmark { .. }));
+                is_change(connection, frame_at) && marked && (defect == Defect::DropBeforeBookmark || leaves)
             });
-            let (s, c, f) = some(rng, &places)?;
-            history.streams[s].connections[c].frames.remove(f);
+            remove_frame(history, pick(rng, &candidates)?);
         }
-        F::SwapEvents => {
-            let places = frames(history, |connection, _, f, _| {
-                is_change(connection, f) && f + 1 < connection.frames.len() && is_change(connection, f + 1)
+
+        Defect::SwapEvents => {
+            let candidates = find_frames(history, |connection, _, frame_at, _| {
+                is_change(connection, frame_at)
+                    && frame_at + 1 < connection.frames.len()
+                    && is_change(connection, frame_at + 1)
             });
-            let (s, c, f) = some(rng, &places)?;
-            history.streams[s].connections[c].frames.swap(f, f + 1);
+            let (stream_at, connection_at, frame_at) = pick(rng, &candidates)?;
+            history.streams[stream_at].connections[connection_at].frames.swap(frame_at, frame_at + 1);
         }
-        F::RepeatEvent => {
-            let places = frames(history, |connection, _, f, _| is_change(connection, f));
-            let (s, c, f) = some(rng, &places)?;
-            let frames = &mut history.streams[s].connections[c].frames;
-            let again = frames[f].clone();
-            frames.insert(f + 1, again);
+
+        Defect::RepeatEvent => {
+            let candidates = find_frames(history, |connection, _, frame_at, _| is_change(connection, frame_at));
+            let (stream_at, connection_at, frame_at) = pick(rng, &candidates)?;
+            let frames = &mut history.streams[stream_at].connections[connection_at].frames;
+            let again = frames[frame_at].clone();
+            frames.insert(frame_at + 1, again);
         }
-        F::RepeatOnResume => {
-            let resumes = |(s, c, f): &Place| {
-                *c > 0 && *f == 0 && matches!(history.streams[*s].connections[*c].start, Start::After(_))
+
+        Defect::RepeatOnResume => {
+            let resumes = |(stream_at, connection_at, frame_at): &FramePosition| {
+                *connection_at > 0
+                    && *frame_at == 0
+                    && matches!(history.streams[*stream_at].connections[*connection_at].start, Start::After(_))
             };
-            let places: Vec<Place> = frames(history, |_, _, _, _| true).into_iter().filter(resumes).collect();
-            let (s, c, _) = some(rng, &places)?;
-            let before = &history.streams[s].connections[c - 1];
-            let last = *changes(before).last()?;
+            let candidates: Vec<FramePosition> =
+                find_frames(history, |_, _, _, _| true).into_iter().filter(resumes).collect();
+            let (stream_at, connection_at, _) = pick(rng, &candidates)?;
+
+            let before = &history.streams[stream_at].connections[connection_at - 1];
+            let last = *change_indexes(before).last()?;
             let again = before.frames[last].clone();
-            history.streams[s].connections[c].frames.insert(0, again);
+            history.streams[stream_at].connections[connection_at].frames.insert(0, again);
         }
-        F::SplitTransaction => {
+
+        Defect::SplitTransaction => {
             let inside: Vec<Revision> =
                 history.transactions.iter().filter_map(|transaction| transaction.revisions.first().copied()).collect();
-            let places = frames(history, |connection, _, f, line| {
-                is_change(connection, f)
+            let candidates = find_frames(history, |connection, _, frame_at, line| {
+                is_change(connection, frame_at)
                     && inside.contains(&revision_of(line))
-                    && connection.frames.get(f + 1).is_some_and(|next| revision_of(&next.line) == revision_of(line) + 1)
-                    && is_change(connection, f + 1)
+                    && connection
+                        .frames
+                        .get(frame_at + 1)
+                        .is_some_and(|next| revision_of(&next.line) == revision_of(line) + 1)
+                    && is_change(connection, frame_at + 1)
             });
-            let (s, c, f) = some(rng, &places)?;
-            let frames = &mut history.streams[s].connections[c].frames;
-            let mut mark = frames[f].clone();
+
+            let (stream_at, connection_at, frame_at) = pick(rng, &candidates)?;
+            let frames = &mut history.streams[stream_at].connections[connection_at].frames;
+            let mut mark = frames[frame_at].clone();
             mark.line = Line::Bookmark { revision: revision_of(&mark.line), initial_end: false };
-            frames.insert(f + 1, mark);
+            frames.insert(frame_at + 1, mark);
         }
-        F::FlipKind | F::FlipTransition => {
-            let selects = what == F::FlipTransition;
-            let places = frames(history, |connection, selector, f, line| {
+
+        Defect::FlipKind | Defect::FlipTransition => {
+            let selects = defect == Defect::FlipTransition;
+            let candidates = find_frames(history, |connection, selector, frame_at, line| {
                 let put = matches!(line, Line::Event { kind: EventKind::Added | EventKind::Modified, .. });
-                is_change(connection, f) && put && selector.is_some() == selects
+                is_change(connection, frame_at) && put && selector.is_some() == selects
             });
-            if let Line::Event { kind, .. } = line(history, some(rng, &places)?) {
+
+            if let Line::Event { kind, .. } = line(history, pick(rng, &candidates)?) {
                 *kind = if *kind == EventKind::Added { EventKind::Modified } else { EventKind::Added };
             }
         }
-        F::ForeignEvent => {
-            // An event that the selector does not match.
-            let places = frames(history, |connection, selector, f, _| selector.is_some() && is_change(connection, f));
-            let (s, c, f) = some(rng, &places)?;
-            let selector = history.streams[s].selector.clone()?;
-            let shown = revision_of(&history.streams[s].connections[c].frames[f].line);
+
+        Defect::ForeignEvent => {
+            let candidates = find_frames(history, |connection, selector, frame_at, _| {
+                selector.is_some() && is_change(connection, frame_at)
+            });
+            let (stream_at, connection_at, frame_at) = pick(rng, &candidates)?;
+            let selector = history.streams[stream_at].selector.clone()?;
+            let shown = revision_of(&history.streams[stream_at].connections[connection_at].frames[frame_at].line);
+
             let foreign = run.log.iter().rev().find(|change| {
                 let outside =
                     |seen: &Option<Seen>| seen.as_ref().is_none_or(|seen| !selector.chooses(&seen.name, &seen.group));
                 change.revision < shown && change.after.is_some() && outside(&change.before) && outside(&change.after)
             })?;
-            let start = super::replay::claim(&history.streams[s].connections[c])?.0;
+            let (start, _) = super::replay::claim(&history.streams[stream_at].connections[connection_at])?;
             if foreign.revision <= start {
                 return None;
             }
+
             let seen = foreign.after.clone()?;
             let bytes = seen.print;
-            let frames = &mut history.streams[s].connections[c].frames;
-            let mut frame = frames[f].clone();
+            let frames = &mut history.streams[stream_at].connections[connection_at].frames;
+            let mut frame = frames[frame_at].clone();
             frame.line = Line::Event { kind: EventKind::Added, seen, bytes };
-            frames.insert(f, frame);
+            frames.insert(frame_at, frame);
         }
-        F::OtherPrevious => {
-            // In every watch alike, as by a server that reads the wrong version.
-            let places = frames(history, |connection, selector, f, line| {
+
+        Defect::OtherPrevious => {
+            // All watches show the same wrong version, as if the server had read the wrong one.
+            let candidates = find_frames(history, |connection, selector, frame_at, line| {
                 let deleted = matches!(line, Line::Event { kind: EventKind::Deleted, .. });
-                is_change(connection, f) && deleted && selector.is_none()
+                is_change(connection, frame_at) && deleted && selector.is_none()
             });
-            let place = some(rng, &places)?;
-            let revision = revision_of(line(history, place));
-            each_seen(history, |seen| {
+
+            let index = pick(rng, &candidates)?;
+            let revision = revision_of(line(history, index));
+            edit_versions(history, |seen| {
                 if seen.revision == revision {
                     *seen = version(&seen.name, &seen.uid, revision, "older", &seen.group);
                 }
             });
         }
-        F::OtherBytes => {
-            let places = frames(history, |connection, _, f, _| is_change(connection, f));
-            let place = some(rng, &places)?;
-            let shown = revision_of(line(history, place));
+
+        Defect::OtherBytes => {
+            let candidates = find_frames(history, |connection, _, frame_at, _| is_change(connection, frame_at));
+            let index = pick(rng, &candidates)?;
+            let shown = revision_of(line(history, index));
             let twice =
-                frames(history, |_, _, _, line| revision_of(line) == shown && matches!(line, Line::Event { .. }));
+                find_frames(history, |_, _, _, line| revision_of(line) == shown && matches!(line, Line::Event { .. }));
             if twice.len() < 2 {
                 return None;
             }
-            if let Line::Event { bytes, .. } = line(history, place) {
+
+            if let Line::Event { bytes, .. } = line(history, index) {
                 *bytes ^= 1;
             }
         }
-        F::EarlyExpiry => {
+
+        Defect::EarlyExpiry => {
             let last =
                 run.log.iter().rev().find(|change| change.after.as_ref().is_some_and(|seen| !seen.value.is_empty()));
             let newest = last?.revision;
             let connection = history.streams[0].connections.last_mut()?;
-            let claim = super::replay::claim(connection)?;
-            if claim.1 < newest {
+            let (_, reached) = super::replay::claim(connection)?;
+            if reached < newest {
                 return None;
             }
-            // Refused at the newest change.
+
+            // The watch is refused although it asks only for the newest change.
             let mut refused = connection.clone();
             refused.start = Start::After(newest - 1);
             refused.frames.clear();
             refused.end = End::Refused { code: 410, message: "too old".into() };
             history.streams[0].connections.push(refused);
         }
-        F::NoInitialMark => {
-            let places = frames(history, |_, _, _, line| matches!(line, Line::Bookmark { initial_end: true, .. }));
-            let (s, c, f) = some(rng, &places)?;
-            let connection = &mut history.streams[s].connections[c];
-            connection.frames.truncate(f);
+
+        Defect::NoInitialMark => {
+            let candidates =
+                find_frames(history, |_, _, _, line| matches!(line, Line::Bookmark { initial_end: true, .. }));
+            let (stream_at, connection_at, frame_at) = pick(rng, &candidates)?;
+            let connection = &mut history.streams[stream_at].connections[connection_at];
+            connection.frames.truncate(frame_at);
             connection.end = End::Closed;
         }
-        F::StaleInitial => {
-            // A correct connection, moved to the end of the run.
+
+        Defect::StaleInitial => {
+            // A correct connection is moved to the end of the run, where its initial events are outdated.
             let end = history.operations.iter().map(|operation| operation.returned).max()?;
             let last = run.log.last()?.revision;
             let stream = history.streams.iter_mut().find(|stream| {
@@ -380,70 +466,82 @@ fn watches(run: &mut Run, what: Defect, rng: &mut Rng) -> Option<()> {
             })?;
             stream.connections.first_mut()?.opened = end + 1;
         }
-        F::InitialLacksOne => {
-            let places = frames(history, |connection, _, f, line| {
-                matches!(line, Line::Event { .. }) && !is_change(connection, f)
+
+        Defect::InitialLacksOne => {
+            let candidates = find_frames(history, |connection, _, frame_at, line| {
+                matches!(line, Line::Event { .. }) && !is_change(connection, frame_at)
             });
-            let (s, c, f) = some(rng, &places)?;
-            history.streams[s].connections[c].frames.remove(f);
+            remove_frame(history, pick(rng, &candidates)?);
         }
-        F::SilentReader => {
+
+        Defect::SilentReader => {
             let slow = history.streams.iter_mut().find(|stream| stream.reader == crate::history::Reader::Slow)?;
             let last = run.log.last()?.revision;
             slow.awaited = Some(last + 1);
         }
         _ => return None,
     }
+
     Some(())
 }
 
-fn requests(run: &mut Run, what: Defect, rng: &mut Rng) -> Option<()> {
-    use Defect as F;
+fn falsify_requests(run: &mut Run, defect: Defect, rng: &mut Rng) -> Option<()> {
     let log = run.log.clone();
     let history = &mut run.history;
-    let latest_get =
+    let is_latest_get =
         |operation: &Operation| matches!(operation.request, Request::Get { freshness: Freshness::Latest, .. });
-    match what {
-        F::StaleRead => {
-            // Shows the version before a change that was acknowledged before the read began.
+
+    match defect {
+        Defect::StaleRead => {
+            // The read shows the version before a change that was acknowledged before the read began.
             let mut candidates: Vec<(usize, Seen)> = Vec::new();
-            for place in operations(history, |operation| latest_get(operation) && operation.outcome.succeeded()) {
-                let read = &history.operations[place];
-                for write in history.operations.iter().filter(|write| {
+            for index in find_operations(history, |operation| is_latest_get(operation) && operation.outcome.succeeded())
+            {
+                let read = &history.operations[index];
+                let earlier_writes = history.operations.iter().filter(|write| {
                     write.returned < read.invoked
                         && write.request.writes()
                         && write.request.object() == read.request.object()
-                }) {
-                    if let Outcome::Object(seen) = &write.outcome {
-                        let change = log.iter().find(|change| change.revision == seen.revision);
-                        candidates
-                            .extend(change.and_then(|change| change.before.clone()).map(|before| (place, before)));
+                });
+                for write in earlier_writes {
+                    if let Outcome::Object(seen) = &write.outcome
+                        && let Some(change) = log.iter().find(|change| change.revision == seen.revision)
+                        && let Some(before) = &change.before
+                    {
+                        candidates.push((index, before.clone()));
                     }
                 }
             }
-            let (place, before) = some(rng, &candidates)?;
-            history.operations[place].outcome = Outcome::Object(before);
+
+            let (index, before) = pick(rng, &candidates)?;
+            history.operations[index].outcome = Outcome::Object(before);
         }
-        F::FutureRead => {
+
+        Defect::FutureRead => {
             let mut candidates: Vec<(usize, Seen)> = Vec::new();
-            for place in operations(history, |operation| latest_get(operation) && operation.outcome.succeeded()) {
-                let read = &history.operations[place];
-                for write in history
+            for index in find_operations(history, |operation| is_latest_get(operation) && operation.outcome.succeeded())
+            {
+                let read = &history.operations[index];
+                let later_requests = history
                     .operations
                     .iter()
-                    .filter(|write| write.invoked > read.returned && write.request.object() == read.request.object())
-                {
-                    if let (true, Outcome::Object(seen)) = (write.request.writes(), &write.outcome) {
-                        candidates.push((place, seen.clone()));
+                    .filter(|write| write.invoked > read.returned && write.request.object() == read.request.object());
+                for write in later_requests {
+                    if write.request.writes()
+                        && let Outcome::Object(seen) = &write.outcome
+                    {
+                        candidates.push((index, seen.clone()));
                     }
                 }
             }
-            let (place, later) = some(rng, &candidates)?;
-            history.operations[place].outcome = Outcome::Object(later);
+
+            let (index, later) = pick(rng, &candidates)?;
+            history.operations[index].outcome = Outcome::Object(later);
         }
-        F::StaleList => {
-            // An older list as the answer to a later request.
-            let lists = operations(history, |operation| {
+
+        Defect::StaleList => {
+            // The last list gets the answer of the first.
+            let lists = find_operations(history, |operation| {
                 matches!(
                     operation.request,
                     Request::List {
@@ -458,56 +556,68 @@ fn requests(run: &mut Run, what: Defect, rng: &mut Rng) -> Option<()> {
             let last = *lists.last()?;
             history.operations[last].outcome = history.operations[first].outcome.clone();
         }
-        F::ListLacksOne => {
-            let lists = operations(history, |operation| match &operation.outcome {
-                // The list at which the replay begins is taken for correct.
+
+        Defect::ListLacksOne => {
+            let lists = find_operations(history, |operation| match &operation.outcome {
+                // The first lists are left alone, since the replay begins with one of them and trusts it.
                 Outcome::Items { items, .. } => !items.is_empty() && operation.id > 10,
                 _ => false,
             });
-            let place = some(rng, &lists)?;
-            if let Outcome::Items { items, more, .. } = &mut history.operations[place].outcome {
+            let index = pick(rng, &lists)?;
+            if let Outcome::Items { items, more, .. } = &mut history.operations[index].outcome {
                 let lacking = usize::try_from(rng.below(items.len() as u64)).unwrap_or(0);
                 items.remove(lacking);
                 *more = false;
             }
         }
-        F::ListShowsOlder => {
+
+        Defect::ListShowsOlder => {
             // The first item of a list is the version before an acknowledged one.
             let older = |list: &Operation| {
                 let Outcome::Items { items, .. } = &list.outcome else { return None };
-                let shown = items.first().filter(|_| list.id > 10)?;
+                if list.id <= 10 {
+                    return None;
+                }
+                let shown = items.first()?;
                 let is_acknowledged =
                     |write: &Operation| write.request.value() == Some(&shown.value) && write.outcome.succeeded();
                 history.operations.iter().find(|write| is_acknowledged(write))?;
                 log.iter().find(|change| change.revision == shown.revision)?.before.clone()
             };
-            let place = some(rng, &operations(history, |list| older(list).is_some()))?;
-            let older = older(&history.operations[place])?;
-            if let Outcome::Items { items, .. } = &mut history.operations[place].outcome {
+
+            let index = pick(rng, &find_operations(history, |list| older(list).is_some()))?;
+            let older = older(&history.operations[index])?;
+            if let Outcome::Items { items, .. } = &mut history.operations[index].outcome {
                 items[0] = older;
             }
         }
-        F::PageOfAnotherSnapshot => {
-            let pages = operations(history, |operation| {
+
+        Defect::PageOfAnotherSnapshot => {
+            let pages = find_operations(history, |operation| {
                 matches!(operation.request, Request::List { page: crate::history::Page::After(_), .. })
                     && operation.outcome.succeeded()
             });
-            let place = some(rng, &pages)?;
-            if let Outcome::Items { revision, .. } = &mut history.operations[place].outcome {
+            let index = pick(rng, &pages)?;
+            if let Outcome::Items { revision, .. } = &mut history.operations[index].outcome {
                 *revision += 1;
             }
         }
-        F::EarlyExpiryOfPages => {
-            let pages = operations(history, |operation| {
+
+        Defect::EarlyExpiryOfPages => {
+            let pages = find_operations(history, |operation| {
                 matches!(operation.request, Request::List { page: crate::history::Page::After(_), .. })
             });
-            let place = some(rng, &pages)?;
-            history.operations[place].outcome = Outcome::Refused { code: 410, reason: "Expired".into() };
+            let index = pick(rng, &pages)?;
+            history.operations[index].outcome = Outcome::Refused { code: 410, reason: "Expired".into() };
         }
-        F::FalseNotFound => {
-            // The object existed during the whole request.
-            let places = operations(history, |read| {
-                let Some(object) = read.request.object().filter(|_| latest_get(read)) else { return false };
+
+        Defect::FalseNotFound => {
+            // The object must have existed during the whole request.
+            let candidates = find_operations(history, |read| {
+                if !is_latest_get(read) {
+                    return false;
+                }
+                let Some(object) = read.request.object() else { return false };
                 let Outcome::Object(seen) = &read.outcome else { return false };
                 let gone = log.iter().any(|change| {
                     change.name == object.name && change.after.is_none() && change.revision >= seen.revision
@@ -519,39 +629,44 @@ fn requests(run: &mut Run, what: Defect, rng: &mut Rng) -> Option<()> {
                 });
                 known && !gone
             });
-            let place = some(rng, &places)?;
-            history.operations[place].outcome = Outcome::Refused { code: 404, reason: "NotFound".into() };
+
+            let index = pick(rng, &candidates)?;
+            history.operations[index].outcome = Outcome::Refused { code: 404, reason: "NotFound".into() };
         }
-        F::TwoWinners => {
-            let places = operations(history, |operation| {
+
+        Defect::TwoWinners => {
+            let candidates = find_operations(history, |operation| {
                 matches!(operation.request, Request::Update { .. }) && operation.outcome.succeeded()
             });
-            let place = some(rng, &places)?;
-            if let Request::Update { expected: Some(expected), .. } = &mut history.operations[place].request {
+            let index = pick(rng, &candidates)?;
+            if let Request::Update { expected: Some(expected), .. } = &mut history.operations[index].request {
                 *expected -= 1;
             }
         }
-        F::TwoEffects | F::Phantom => {
-            let places = operations(history, |operation| {
+
+        Defect::TwoEffects | Defect::Phantom => {
+            let candidates = find_operations(history, |operation| {
                 operation.request.value().is_some() && matches!(operation.outcome, Outcome::Object(_))
             });
-            let one = some(rng, &places)?;
-            let two = some(rng, &places)?;
-            // Two versions of one object with the same value could be one.
+            let one = pick(rng, &candidates)?;
+            let two = pick(rng, &candidates)?;
+            // Two versions of one object with the same value could pass for one effect.
             if history.operations[one].request.object() == history.operations[two].request.object() {
                 return None;
             }
+
             let from = history.operations[one].request.value()?.to_owned();
-            let to = match what {
-                F::TwoEffects => history.operations[two].request.value()?.to_owned(),
+            let to = match defect {
+                Defect::TwoEffects => history.operations[two].request.value()?.to_owned(),
                 _ => "nobody's".to_owned(),
             };
             history.operations[one].outcome = Outcome::Unknown { why: "no answer".into() };
-            each_seen(history, |seen| {
+            edit_versions(history, |seen| {
                 if seen.value == from {
                     *seen = version(&seen.name, &seen.uid, seen.revision, &to, &seen.group);
                 }
             });
+
             for connection in history.streams.iter_mut().flat_map(|stream| &mut stream.connections) {
                 for frame in &mut connection.frames {
                     if let Line::Event { seen, bytes, .. } = &mut frame.line {
@@ -560,43 +675,47 @@ fn requests(run: &mut Run, what: Defect, rng: &mut Rng) -> Option<()> {
                 }
             }
         }
-        F::RefusedHasEffect => {
-            let places = operations(history, |operation| {
+
+        Defect::RefusedHasEffect => {
+            let candidates = find_operations(history, |operation| {
                 operation.request.value().is_some() && matches!(operation.outcome, Outcome::Object(_))
             });
-            let place = some(rng, &places)?;
-            history.operations[place].outcome = Outcome::Refused { code: 503, reason: "ServiceUnavailable".into() };
+            let index = pick(rng, &candidates)?;
+            history.operations[index].outcome = Outcome::Refused { code: 503, reason: "ServiceUnavailable".into() };
         }
-        F::LostAcknowledged => {
-            let places = operations(history, |operation| {
+
+        Defect::LostAcknowledged => {
+            let candidates = find_operations(history, |operation| {
                 let value = operation.request.value();
                 value.is_some()
                     && matches!(operation.outcome, Outcome::Unknown { .. })
                     && !log.iter().any(|change| change.after.as_ref().map(|seen| seen.value.as_str()) == value)
             });
-            let place = some(rng, &places)?;
+
+            let index = pick(rng, &candidates)?;
             let free = (11..log.last()?.revision).find(|free| log.iter().all(|change| change.revision != *free))?;
-            let (name, value) = {
-                let request = &history.operations[place].request;
-                (request.object()?.name.clone(), request.value()?.to_owned())
-            };
-            history.operations[place].outcome = Outcome::Object(version(&name, "u99", free, &value, "a"));
+            let request = &history.operations[index].request;
+            let name = request.object()?.name.clone();
+            let value = request.value()?.to_owned();
+            history.operations[index].outcome = Outcome::Object(version(&name, "u99", free, &value, "a"));
         }
-        F::LateWrite => {
-            // It was answered before a request began that comes earlier in the order.
-            let places = operations(history, |operation| matches!(operation.outcome, Outcome::Object(_)));
+
+        Defect::LateWrite => {
+            // The first write is moved after the last one in time, and keeps its revision.
+            let candidates = find_operations(history, |operation| matches!(operation.outcome, Outcome::Object(_)));
             let writes: Vec<usize> =
-                places.into_iter().filter(|place| history.operations[*place].request.writes()).collect();
+                candidates.into_iter().filter(|index| history.operations[*index].request.writes()).collect();
             let first = *writes.first()?;
             let last = *writes.last()?;
             let begins = history.operations[last].returned + 10;
             history.operations[first].invoked = begins;
             history.operations[first].returned = begins + 5;
         }
-        F::ListWithinTransaction => {
+
+        Defect::ListWithinTransaction => {
             let inside: Vec<Revision> =
                 history.transactions.iter().filter_map(|transaction| transaction.revisions.first().copied()).collect();
-            let within = some(rng, &inside)?;
+            let within = pick(rng, &inside)?;
             let list =
                 history.operations.iter_mut().rev().find(|operation| {
                     matches!(operation.request, Request::List { .. }) && operation.outcome.succeeded()
@@ -607,5 +726,6 @@ fn requests(run: &mut Run, what: Defect, rng: &mut Rng) -> Option<()> {
         }
         _ => return None,
     }
+
     Some(())
 }

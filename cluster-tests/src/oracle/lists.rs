@@ -1,14 +1,14 @@
-//! Lists: each returns the replayed state at its revision, completely and in order, and all its pages are of one
-//! revision.
+//! Checks the answers to lists. Each must return the replayed state at its revision, completely and in order, and all
+//! pages of a list must have the same revision.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use super::order::named;
+use super::order::describe;
 use super::replay::{Life, Replay, Version};
 use super::{Findings, Promise, Violation};
 use crate::history::{Freshness, History, Object, Operation, OperationId, Outcome, Page, Request, Revision, Selector};
 
-/// Where a page continues: the revision, and the last name before it.
+/// Where the next page of a list continues: the list's revision, and the last name that it has returned.
 #[derive(Clone, Debug)]
 struct Cursor {
     revision: Revision,
@@ -17,10 +17,10 @@ struct Cursor {
 
 pub(super) fn check(history: &History, replay: &Replay, findings: &mut Findings) {
     let mut cursors: BTreeMap<OperationId, Cursor> = BTreeMap::new();
-    let mut ends: BTreeSet<OperationId> = BTreeSet::new();
     for operation in &history.operations {
         let Request::List { collection, selector, freshness, page } = &operation.request else { continue };
         let Outcome::Items { revision, items, more } = &operation.outcome else { continue };
+
         let from = match page {
             Page::Whole | Page::First => None,
             Page::After(before) => {
@@ -32,7 +32,7 @@ pub(super) fn check(history: &History, replay: &Replay, findings: &mut Findings)
                     let explanation = format!(
                         "operation {} ({}) shows revision {revision}, the page before it revision {}",
                         operation.id,
-                        named(operation),
+                        describe(operation),
                         cursor.revision
                     );
                     findings.add(violation(Promise::G2, operation, explanation, *revision).of(*before));
@@ -40,11 +40,10 @@ pub(super) fn check(history: &History, replay: &Replay, findings: &mut Findings)
                 cursor.last.clone()
             }
         };
+
         let last = items.last().map(|seen| seen.name.clone()).or_else(|| from.clone());
         cursors.insert(operation.id, Cursor { revision: *revision, last });
-        if !more {
-            ends.insert(operation.id);
-        }
+
         if let Freshness::Exactly(wanted) = freshness
             && wanted != revision
         {
@@ -52,30 +51,41 @@ pub(super) fn check(history: &History, replay: &Replay, findings: &mut Findings)
                 format!("operation {} asked for revision {wanted} exactly and got {revision}", operation.id);
             findings.add(violation(Promise::G2, operation, explanation, *revision));
         }
-        inside(replay, operation, *revision, findings);
+        check_not_within_transaction(replay, operation, *revision, findings);
+
         let timeline = replay.timeline(*collection);
         if *revision < timeline.base || *revision > timeline.covered {
             findings.unjudged("a list outside of the watched revisions");
             continue;
         }
+
         findings.counts().lists += 1;
         findings.counts().items += items.len() as u64;
+
         let state = timeline.state(*revision);
-        let after =
+        let is_on_this_page_or_later =
             |name: &str| from.as_deref().is_none_or(|from| super::replay::place(name) > super::replay::place(from));
-        let chosen = |name: &str, version: &Version| {
+        let is_selected = |name: &str, version: &Version| {
             selector.as_ref().is_none_or(|selector: &Selector| selector.chooses(name, &version.group))
         };
-        let wanted: Vec<_> = state.into_iter().filter(|(name, version)| after(name) && chosen(name, version)).collect();
+        let wanted: Vec<_> = state
+            .into_iter()
+            .filter(|(name, version)| is_on_this_page_or_later(name) && is_selected(name, version))
+            .collect();
+
         let shown: Vec<(&str, Revision)> = items.iter().map(|seen| (seen.name.as_str(), seen.revision)).collect();
         let expected: Vec<(&str, Revision)> =
             wanted.iter().take(items.len()).map(|(name, version)| (*name, version.revision)).collect();
         if shown != expected {
-            differs(history, replay, operation, *revision, &shown, &wanted, findings);
-        } else if (!*more && wanted.len() > items.len()) || (*more && selector.is_none() && wanted.len() == items.len())
-        {
-            // With a selector, the last page may claim that there are more.
-            missing(history, operation, *collection, *revision, &wanted[items.len()..], findings);
+            report_difference(history, replay, operation, *revision, &shown, &wanted, findings);
+            continue;
+        }
+
+        let ends_early = !*more && wanted.len() > items.len();
+        // With a selector, the last page may claim that there are more.
+        let promises_too_much = *more && selector.is_none() && wanted.len() == items.len();
+        if ends_early || promises_too_much {
+            report_missing(history, operation, *collection, *revision, &wanted[items.len()..], findings);
         }
     }
 }
@@ -84,8 +94,8 @@ fn violation(promise: Promise, operation: &Operation, explanation: String, revis
     Violation::new(promise, "Snapshot", explanation).of(operation.id).through(operation.replica).at(revision)
 }
 
-/// A list must not return the state within a transaction.
-fn inside(replay: &Replay, operation: &Operation, revision: Revision, findings: &mut Findings) {
+/// Checks that a list does not show the state between two changes of one transaction.
+fn check_not_within_transaction(replay: &Replay, operation: &Operation, revision: Revision, findings: &mut Findings) {
     for transaction in replay.transactions() {
         if let (Some(first), Some(last)) = (transaction.revisions.first(), transaction.revisions.last())
             && *first <= revision
@@ -94,15 +104,15 @@ fn inside(replay: &Replay, operation: &Operation, revision: Revision, findings: 
             let explanation = format!(
                 "operation {} ({}) shows revision {revision}, which is within the transaction {first}..={last}",
                 operation.id,
-                named(operation)
+                describe(operation)
             );
             findings.add(violation(Promise::G2, operation, explanation, revision).of_all(transaction.operation));
         }
     }
 }
 
-/// Reports the first difference.
-fn differs(
+/// Reports the first difference between the names and revisions that a list has `shown` and the `wanted` state.
+fn report_difference(
     history: &History,
     replay: &Replay,
     operation: &Operation,
@@ -112,48 +122,53 @@ fn differs(
     findings: &mut Findings,
 ) {
     let Request::List { collection, .. } = &operation.request else { return };
-    let place =
-        shown.iter().zip(wanted).take_while(|(shown, wanted)| shown.0 == wanted.0 && shown.1 == wanted.1.revision);
-    let place = place.count();
-    let is = shown.get(place);
-    let should = wanted.get(place);
-    if let Some((name, version)) = should
+
+    let matching = shown.iter().zip(wanted).take_while(|((shown_name, shown_revision), (name, version))| {
+        shown_name == name && *shown_revision == version.revision
+    });
+    let first_difference = matching.count();
+    let actual = shown.get(first_difference);
+    let correct = wanted.get(first_difference);
+
+    if let Some((name, version)) = correct
         && !shown.iter().any(|(other, _)| other == name)
     {
-        return missing(history, operation, *collection, revision, &[(*name, version)], findings);
+        return report_missing(history, operation, *collection, revision, &[(*name, version)], findings);
     }
+
     // An older version in place of an acknowledged one is a lost write too.
-    if let (Some(is), Some((name, version))) = (is, should)
-        && is.0 == *name
-        && is.1 < version.revision
+    if let (Some(actual), Some((name, version))) = (actual, correct)
+        && actual.0 == *name
+        && actual.1 < version.revision
         && let Some(write) = find_acknowledged(history, *collection, name, version)
     {
         let explanation = format!(
             "operation {} ({}) at revision {revision} shows {name} of revision {}, not that of revision {}, \
              acknowledged by operation {}",
             operation.id,
-            named(operation),
-            is.1,
+            describe(operation),
+            actual.1,
             version.revision,
             write.id
         );
         let lost = Violation::new(Promise::G3, "Acknowledged", explanation);
         findings.add(lost.of(operation.id).of(write.id).through(operation.replica).at(revision));
     }
+
     let timeline = replay.timeline(*collection);
-    let known = is.and_then(|(name, _)| timeline.at(name, revision));
+    let known = actual.and_then(|(name, _)| timeline.at(name, revision));
     let known = known.map(|known| (known.life == Life::There, known.revision));
     let explanation = format!(
-        "operation {} ({}) at revision {revision} shows {is:?}, where the state has {:?}; of what is shown it knows \
+        "operation {} ({}) at revision {revision} shows {actual:?}, where the state has {:?}; of what is shown it knows \
          (there, revision) {known:?}",
         operation.id,
-        named(operation),
-        should.map(|(name, version)| (*name, version.revision)),
+        describe(operation),
+        correct.map(|(name, version)| (*name, version.revision)),
     );
     findings.add(violation(Promise::G2, operation, explanation, revision));
 }
 
-/// The successful write that made this version.
+/// Returns the successful write that made this version.
 fn find_acknowledged<'a>(
     history: &'a History,
     collection: u16,
@@ -161,13 +176,16 @@ fn find_acknowledged<'a>(
     version: &Version,
 ) -> Option<&'a Operation> {
     let object = Object { collection, name: name.to_owned() };
-    history.operations.iter().find(|one| {
-        one.request.object() == Some(&object) && one.request.value() == Some(&version.value) && one.outcome.succeeded()
+    history.operations.iter().find(|write| {
+        write.request.object() == Some(&object)
+            && write.request.value() == Some(&version.value)
+            && write.outcome.succeeded()
     })
 }
 
-/// An item that is missing in a list is a lost write if a client knew that it exists.
-fn missing(
+/// Reports the first of the `wanted` items that a list lacks. It counts as a lost write if its write was acknowledged.
+/// If `wanted` is empty, reports that the list announced a page too many.
+fn report_missing(
     history: &History,
     operation: &Operation,
     collection: u16,
@@ -177,17 +195,18 @@ fn missing(
 ) {
     let Some((name, version)) = wanted.first() else {
         let explanation =
-            format!("operation {} ({}) reports more pages, but there are none", operation.id, named(operation));
+            format!("operation {} ({}) reports more pages, but there are none", operation.id, describe(operation));
         return findings.add(violation(Promise::G2, operation, explanation, revision));
     };
+
     let (promise, by) = match find_acknowledged(history, collection, name, version) {
-        Some(one) => (Promise::G3, format!("acknowledged by operation {}", one.id)),
+        Some(write) => (Promise::G3, format!("acknowledged by operation {}", write.id)),
         None => (Promise::G2, "shown by watches".to_owned()),
     };
     let explanation = format!(
         "operation {} ({}) at revision {revision} lacks {name} = \"{}\" of revision {}, {by}",
         operation.id,
-        named(operation),
+        describe(operation),
         version.value,
         version.revision
     );

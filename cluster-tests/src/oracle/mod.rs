@@ -1,16 +1,19 @@
-//! The oracle: reads a [`History`] and reports which promises were broken, by which requests, through which replica and
-//! at which revision. It only knows what clients saw, and nothing about the implementation.
+//! The oracle is the consistency checker. It reads a [`History`] and reports which [promises](Promise) of the product
+//! were broken, by which requests, through which replica and at which revision. It knows only what clients saw, and
+//! nothing about the implementation.
 //!
-//! - **Replay.** Every change that any watch without a selector showed, on any replica, goes into one history per
-//!   collection. So a watch that loses an event is detected by the others, and a write that was acknowledged or read but
-//!   never watched is a violation.
+//! - **Replay.** Every change that any watch without a selector showed, on any replica, goes into one timeline per
+//!   collection. So a watch that loses an event is detected by the other watches, and a write that was acknowledged or
+//!   read but never watched is a violation.
 //! - **Order.** Revisions order all writes, so that linearizability can be checked in O(n log n), see `order`.
-//! - **Unknown outcomes.** A request without an answer may have taken effect, may do so later, or never, but at most once.
-//! - **Counts.** A verdict over nothing proves nothing, so it says how much was checked, and what could not be.
+//! - **Unknown outcomes.** A request without an answer may have taken effect, may do so later, or never, but at most
+//!   once.
+//! - **Counts.** An empty history has no violations, so a verdict also says how much was checked, and what could not
+//!   be.
 //!
 //! A failed run keeps its history as `history.jsonl`. To check it again, run
-//! `cargo run -p cluster-tests --example oracle -- history.jsonl`. The oracle itself is tested with histories that a model
-//! makes correct by construction, and with falsified ones (`falsify`).
+//! `cargo run -p cluster-tests --example oracle -- history.jsonl`. The oracle itself is tested with histories that a
+//! model makes correct by construction, and with falsified ones (`falsify`).
 
 mod effects;
 mod epochs;
@@ -38,10 +41,11 @@ pub(crate) enum OracleBug {
     None,
     /// A write without an answer counts as one that never took effect.
     UnknownIsAbsent,
-    /// A write without an answer counts as answered when a watch next shows a change of its object, whoever made it.
+    /// A write without an answer counts as answered when a watch next shows any change of its object.
     WatchEndsRequests,
 }
 
+/// Runs all checks on a history.
 #[must_use]
 pub fn check(history: &History) -> Verdict {
     check_with(OracleBug::None, history)
@@ -50,8 +54,10 @@ pub fn check(history: &History) -> Verdict {
 /// Checks a history with a planted bug.
 pub(crate) fn check_with(bug: OracleBug, history: &History) -> Verdict {
     if history.epochs.is_empty() {
-        return part(bug, history, Findings::default());
+        return check_epoch(bug, history, Findings::default());
     }
+
+    // Each epoch is checked on its own, and against the epoch before it.
     let mut verdict = Verdict::default();
     let mut before: Option<History> = None;
     for after in epochs::split(history) {
@@ -59,20 +65,23 @@ pub(crate) fn check_with(bug: OracleBug, history: &History) -> Verdict {
         if let Some(before) = &before {
             epochs::check(before, &after, &mut findings);
         }
-        verdict.merge(part(bug, &after, findings));
+        verdict.merge(check_epoch(bug, &after, findings));
         before = Some(after);
     }
+
     verdict
 }
 
-/// Checks one epoch.
-fn part(bug: OracleBug, history: &History, mut findings: Findings) -> Verdict {
+/// Runs all checks on the history of one epoch, and adds what they find to `findings`.
+fn check_epoch(bug: OracleBug, history: &History, mut findings: Findings) -> Verdict {
     let replay = Replay::build(history, &mut findings);
+
     effects::check(history, &replay, bug, &mut findings);
     order::check(history, &replay, bug, &mut findings);
     lists::check(history, &replay, &mut findings);
     tokens::check(history, &replay, &mut findings);
     product::check(history, &replay, &mut findings);
     validator::check(history, &replay, &mut findings);
+
     findings.verdict(history, &replay)
 }

@@ -1,6 +1,6 @@
-//! Generates histories that are correct by construction: a store in one thread and virtual time, with clients that
-//! overlap, are refused or get no answer, and watches that break and resume. The oracle must accept them, and must
-//! reject them once they are falsified.
+//! Generates histories that are correct by construction, to test the oracle. A discrete-event simulation runs a simple
+//! store in virtual time. Its clients overlap, are refused or get no answer, and its watches break and resume. The
+//! oracle must accept these histories, and must reject them once they are falsified.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -12,20 +12,24 @@ use crate::history::{
     Reader, Request, Revision, Seen, Selector, Start, Stream, Transaction, Writers,
 };
 
+/// The number of different objects that clients address.
 const NAMES: u64 = 6;
 const REPLICAS: u64 = 3;
-const PAGE: usize = 2;
+const PAGE_SIZE: usize = 2;
 
+/// One change in the store's log.
 #[derive(Debug, Clone)]
 pub(crate) struct Change {
     pub(crate) revision: Revision,
     pub(crate) at: Micros,
+    /// The last revision of the transaction that the change belongs to.
     pub(crate) txn_end: Revision,
     pub(crate) name: String,
     pub(crate) before: Option<Seen>,
     pub(crate) after: Option<Seen>,
 }
 
+/// A generated history, and the log of what really happened in the store.
 #[derive(Debug)]
 #[cfg_attr(not(test), expect(dead_code, reason = "only the oracle's own tests use its log"))]
 pub(crate) struct Run {
@@ -33,7 +37,7 @@ pub(crate) struct Run {
     pub(crate) log: Vec<Change>,
 }
 
-/// A version as the model returns it. Its hash depends only on its content.
+/// Builds a version of an object as the model returns it. Its fingerprint depends only on its content.
 pub(crate) fn version(name: &str, uid: &str, revision: Revision, value: &str, group: &str) -> Seen {
     let print = format!("{name}{uid}{revision}{value}{group}")
         .bytes()
@@ -41,33 +45,41 @@ pub(crate) fn version(name: &str, uid: &str, revision: Revision, value: &str, gr
     Seen { name: name.into(), uid: uid.into(), revision, value: value.into(), group: group.into(), print, facts: None }
 }
 
+/// The two events of a request in the simulation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Moment {
+    /// The client sends the request.
     Invoke,
+    /// The store executes the request.
     Effect,
 }
 
 #[derive(Debug)]
 struct SentOperation {
     operation: Operation,
+    /// Whether the client gets the answer.
     answered: bool,
-    /// The answer is 503, and the request has no effect.
+    /// Whether the store sheds the request: the answer is 503, and the request has no effect.
     shed: bool,
 }
 
+/// The simulated store, with the requests of its clients.
 struct Store {
     rng: Rng,
     state: BTreeMap<String, Seen>,
     revision: Revision,
+    /// The number of uids that have been given out.
     uids: u64,
     log: Vec<Change>,
-    /// The minimum that each replica has applied.
+    /// A revision that each replica has certainly applied. The replica's stale reads never go below it.
     applied: Vec<Revision>,
     transactions: Vec<Transaction>,
+    /// The pending events by time, each with an index into `sent`.
     queue: BinaryHeap<Reverse<(Micros, Moment, usize)>>,
     sent: Vec<SentOperation>,
 }
 
+/// Generates a history with this many random requests.
 pub(crate) fn run(seed: u64, requests: u64) -> Run {
     let mut store = Store {
         rng: Rng::new(seed),
@@ -80,21 +92,27 @@ pub(crate) fn run(seed: u64, requests: u64) -> Run {
         queue: BinaryHeap::new(),
         sent: Vec::new(),
     };
+
+    // Each of the six watches can start from one of these lists.
     let list = Request::List { collection: 0, selector: None, freshness: Freshness::Latest, page: Page::Whole };
     for _ in 0..6 {
-        store.ask(0, list.clone(), Some(true));
+        store.schedule(0, list.clone(), Some(true));
     }
+
     for number in 0..requests {
-        let request = store.some_request(number);
+        let request = store.random_request(number);
         let at = 2000 + number * 100 + store.rng.below(90);
-        store.ask(at, request, None);
+        store.schedule(at, request, None);
     }
+
     let end = 2000 + requests * 100 + 20_000;
     for _ in 0..REPLICAS {
-        store.ask(end, list.clone(), Some(true));
+        store.schedule(end, list.clone(), Some(true));
     }
-    store.play();
-    let streams = store.streams(end + 10_000);
+
+    store.run_events();
+    let streams = store.generate_streams(end + 10_000);
+
     let collection = Collection { path: "/api/v1/namespaces/m/configmaps".into(), writers: Writers::Shared };
     let operations = store.sent.into_iter().map(|sent| sent.operation).collect();
     let history = History {
@@ -114,12 +132,12 @@ fn object(name: &str) -> Object {
 }
 
 impl Store {
-    fn name(&mut self) -> String {
+    fn random_name(&mut self) -> String {
         format!("o-{}", self.rng.below(NAMES))
     }
 
-    fn some_request(&mut self, number: u64) -> Request {
-        let name = self.name();
+    fn random_request(&mut self, number: u64) -> Request {
+        let name = self.random_name();
         let value = format!("v{number}");
         let object = object(&name);
         match self.rng.below(12) {
@@ -138,18 +156,23 @@ impl Store {
         }
     }
 
-    /// Plans a request. `answered` overrides the chance of an answer.
-    fn ask(&mut self, invoked: Micros, request: Request, answered: Option<bool>) {
+    /// Schedules the events of a request. `answered` decides whether its client gets an answer; `None` leaves that to
+    /// chance.
+    fn schedule(&mut self, invoked: Micros, request: Request, answered: Option<bool>) {
         let took = 20 + self.rng.below(600);
         let returned = invoked + took;
         let writes = request.writes();
         let answered = answered.unwrap_or_else(|| !self.rng.percent(12));
         let shed = writes && answered && self.rng.percent(6);
-        let effect = match answered {
-            true => Some(invoked + 1 + self.rng.below(took - 2)),
+        let effect = if answered {
+            Some(invoked + 1 + self.rng.below(took - 2))
+        } else if writes && self.rng.percent(60) {
             // A request may take effect long after its client gave up.
-            false => (writes && self.rng.percent(60)).then(|| invoked + 1 + self.rng.below(4000)),
+            Some(invoked + 1 + self.rng.below(4000))
+        } else {
+            None
         };
+
         let id = self.sent.len();
         let operation = Operation {
             id: id as u64,
@@ -160,6 +183,7 @@ impl Store {
             request,
             outcome: Outcome::Unknown { why: "no answer".into() },
         };
+
         self.queue.push(Reverse((invoked, Moment::Invoke, id)));
         if let Some(effect) = effect {
             self.queue.push(Reverse((effect, Moment::Effect, id)));
@@ -167,7 +191,7 @@ impl Store {
         self.sent.push(SentOperation { operation, answered, shed });
     }
 
-    fn play(&mut self) {
+    fn run_events(&mut self) {
         while let Some(Reverse((at, moment, id))) = self.queue.pop() {
             match moment {
                 Moment::Invoke => self.send(id),
@@ -176,25 +200,29 @@ impl Store {
         }
     }
 
-    /// The precondition is what the client knows now, which may be old.
+    /// Sets a request's precondition to the object's present revision, which may be outdated when the request is
+    /// executed.
     fn send(&mut self, id: usize) {
         let (Request::Update { object, expected, .. } | Request::Delete { object, expected }) =
             &mut self.sent[id].operation.request
         else {
             return;
         };
+
         if expected.is_some() {
             let known = self.state.get(&object.name).map_or(9, |seen| seen.revision);
             *expected = Some(known);
         }
     }
 
+    /// Executes a request and records its answer. If a list has more pages, schedules the request for the next one.
     fn serve(&mut self, at: Micros, id: usize) {
         let request = self.sent[id].operation.request.clone();
         if self.sent[id].shed {
             self.sent[id].operation.outcome = Outcome::Refused { code: 503, reason: "ServiceUnavailable".into() };
             return;
         }
+
         let replica = usize::from(self.sent[id].operation.replica - 1);
         let outcome = self.answer(at, id, replica, &request);
         if self.sent[id].answered {
@@ -208,8 +236,9 @@ impl Store {
                 let next =
                     Request::List { collection: 0, selector: selector.clone(), freshness: Freshness::Latest, page };
                 let pause = 1 + self.rng.below(500);
-                self.ask(returned + pause, next, Some(true));
+                self.schedule(returned + pause, next, Some(true));
             }
+
             self.sent[id].operation.outcome = outcome;
         }
     }
@@ -236,7 +265,7 @@ impl Store {
                 Some(seen) => {
                     self.state.remove(&object.name);
                     self.revision += 1 + self.rng.below(2);
-                    self.note(at, self.revision, &object.name, Some(seen.clone()), None);
+                    self.log_change(at, self.revision, &object.name, Some(seen.clone()), None);
                     Outcome::Done { uid: seen.uid }
                 }
             },
@@ -260,13 +289,15 @@ impl Store {
                     Page::Whole | Page::First => (self.revision, None),
                 };
                 self.applied[replica] = self.applied[replica].max(view);
+
                 let items: Vec<Seen> = self
                     .state_at(view)
                     .into_values()
                     .filter(|seen| after.as_ref().is_none_or(|after| seen.name > *after))
-                    .filter(|seen| selector.as_ref().is_none_or(|one| one.chooses(&seen.name, &seen.group)))
+                    .filter(|seen| selector.as_ref().is_none_or(|selector| selector.chooses(&seen.name, &seen.group)))
                     .collect();
-                let kept = if *page == Page::Whole { items.len() } else { PAGE.min(items.len()) };
+
+                let kept = if *page == Page::Whole { items.len() } else { PAGE_SIZE.min(items.len()) };
                 let more = items.len() > kept;
                 Outcome::Items { revision: view, items: items.into_iter().take(kept).collect(), more }
             }
@@ -274,52 +305,57 @@ impl Store {
         }
     }
 
+    /// Returns the revision and the last name of the page that operation `before` got.
     fn cursor(&self, before: u64) -> (Revision, Option<String>) {
-        let place = usize::try_from(before).expect("small");
-        match &self.sent[place].operation.outcome {
+        let index = usize::try_from(before).expect("small");
+        match &self.sent[index].operation.outcome {
             Outcome::Items { revision, items, .. } => (*revision, items.last().map(|seen| seen.name.clone())),
             _ => (self.revision, None),
         }
     }
 
+    /// Writes an object, and returns its new version.
     fn put(&mut self, at: Micros, id: usize, name: &str, value: &str) -> Seen {
         self.revision += 1 + self.rng.below(3);
         let revision = self.revision;
         let before = self.state.get(name).cloned();
-        let uid = before.as_ref().map_or_else(
-            || {
+        let uid = match &before {
+            Some(before) => before.uid.clone(),
+            None => {
                 self.uids += 1;
                 format!("u{}", self.uids)
-            },
-            |before| before.uid.clone(),
-        );
+            }
+        };
+
         let group = ["a", "b"][usize::try_from(self.rng.below(2)).expect("small")];
         let after = version(name, &uid, revision, value, group);
         self.state.insert(name.to_owned(), after.clone());
-        self.note(at, revision, name, before, Some(after.clone()));
+        self.log_change(at, revision, name, before, Some(after.clone()));
+
         // Some transactions also change an object that no client writes.
         if self.rng.percent(15) {
             let before = self.state.get("sys").cloned();
             let second = version("sys", "u0", revision + 1, "", group);
             self.revision += 1;
             self.state.insert("sys".into(), second.clone());
-            self.note(at, revision + 1, "sys", before, Some(second));
+            self.log_change(at, revision + 1, "sys", before, Some(second));
             for change in self.log.iter_mut().rev().take(2) {
                 change.txn_end = revision + 1;
             }
             self.transactions.push(Transaction { operation: Some(id as u64), revisions: vec![revision, revision + 1] });
         }
+
         after
     }
 
-    fn note(&mut self, at: Micros, revision: Revision, name: &str, before: Option<Seen>, after: Option<Seen>) {
+    fn log_change(&mut self, at: Micros, revision: Revision, name: &str, before: Option<Seen>, after: Option<Seen>) {
         self.log.push(Change { revision, at, txn_end: revision, name: name.to_owned(), before, after });
     }
 
-    /// The latest end of a transaction up to here.
+    /// Rounds a revision down, so that it is not in the middle of a transaction.
     fn boundary(&self, revision: Revision) -> Revision {
-        let within = self.log.iter().find(|change| change.revision <= revision && revision < change.txn_end);
-        within.map_or(revision, |change| change.revision - 1)
+        let unfinished = self.log.iter().find(|change| change.revision <= revision && revision < change.txn_end);
+        unfinished.map_or(revision, |change| change.revision - 1)
     }
 
     fn state_at(&self, revision: Revision) -> BTreeMap<String, Seen> {
@@ -333,8 +369,10 @@ impl Store {
         state
     }
 
-    fn streams(&mut self, end: Micros) -> Vec<Stream> {
+    /// Generates six watches of different kinds over the finished log.
+    fn generate_streams(&mut self, end: Micros) -> Vec<Stream> {
         let group = || Some(Selector::Group("a".into()));
+        // The selector, the kind of reader, and whether the watch asks for initial events.
         let plans = [
             (None, Reader::Pinned, false),
             (None, Reader::Roaming, false),
@@ -344,10 +382,20 @@ impl Store {
             (group(), Reader::Slow, true),
         ];
         let plans = (0_u32..).zip(plans);
-        plans.map(|(id, (selector, reader, initial))| self.stream(id, selector, reader, initial, end)).collect()
+        plans
+            .map(|(id, (selector, reader, initial))| self.generate_stream(id, selector, reader, initial, end))
+            .collect()
     }
 
-    fn stream(&mut self, id: u32, selector: Option<Selector>, reader: Reader, initial: bool, end: Micros) -> Stream {
+    /// Generates a watch that reconnects until it has reached the last revision.
+    fn generate_stream(
+        &mut self,
+        id: u32,
+        selector: Option<Selector>,
+        reader: Reader,
+        initial: bool,
+        end: Micros,
+    ) -> Stream {
         let last = self.revision;
         let mut connections: Vec<Connection> = Vec::new();
         let list = id as usize;
@@ -357,15 +405,16 @@ impl Store {
         };
         let mut start = if initial { Start::InitialEvents } else { Start::AfterList(list as u64, listed) };
         if !initial && selector.is_some() {
-            // Its list has no selector, so it starts after a revision that some client knows.
+            // The list has no selector, so this watch does not follow it, and only starts at its revision.
             start = Start::After(listed);
         }
+
         let mut now = 1500;
         loop {
-            let connection = self.connection(selector.as_ref(), start, now, reader == Reader::Pinned);
-            let upto = super::replay::claim(&connection).map_or(0, |(_, upto)| upto);
-            now = connection.ended;
-            connections.push(connection);
+            let next = self.generate_connection(selector.as_ref(), start, now, reader == Reader::Pinned);
+            let upto = super::replay::claim(&next).map_or(0, |(_, upto)| upto);
+            now = next.ended;
+            connections.push(next);
             if upto >= last || now > end * 3 {
                 break;
             }
@@ -374,13 +423,22 @@ impl Store {
                 Start::After(from) | Start::AfterList(_, from) => Start::After(upto.max(from)),
             };
         }
+
         Stream { id, collection: 0, selector, reader, connections, awaited: None }
     }
 
-    fn connection(&mut self, selector: Option<&Selector>, start: Start, opened: Micros, whole: bool) -> Connection {
-        let chosen = |seen: &Option<Seen>| {
-            seen.as_ref().is_some_and(|seen| selector.is_none_or(|one| one.chooses(&seen.name, &seen.group)))
+    /// Generates one connection of a watch. Unless it is `whole`, it ends after a few events.
+    fn generate_connection(
+        &mut self,
+        selector: Option<&Selector>,
+        start: Start,
+        opened: Micros,
+        whole: bool,
+    ) -> Connection {
+        let is_selected = |seen: &Option<Seen>| {
+            seen.as_ref().is_some_and(|seen| selector.is_none_or(|selector| selector.chooses(&seen.name, &seen.group)))
         };
+
         let mut frames: Vec<Frame> = Vec::new();
         let mut at = opened;
         let from = match start {
@@ -389,7 +447,7 @@ impl Store {
                 let happened = self.log.iter().filter(|change| change.at < opened).map(|change| change.txn_end).max();
                 let view = happened.unwrap_or(10);
                 for seen in self.state_at(view).into_values() {
-                    if chosen(&Some(seen.clone())) {
+                    if is_selected(&Some(seen.clone())) {
                         frames.push(Frame { at, line: event(EventKind::Added, seen) });
                     }
                 }
@@ -397,13 +455,14 @@ impl Store {
                 view
             }
         };
+
         let limit = if whole { usize::MAX } else { 1 + usize::try_from(self.rng.below(12)).expect("small") };
         let mut shown = 0;
         let mut end = End::Left;
         let changes: Vec<Change> = self.log.iter().filter(|change| change.revision > from).cloned().collect();
-        for (place, change) in changes.iter().enumerate() {
+        for (index, change) in changes.iter().enumerate() {
             at = at.max(change.at) + self.rng.below(50);
-            let kind = match (chosen(&change.before), chosen(&change.after)) {
+            let kind = match (is_selected(&change.before), is_selected(&change.after)) {
                 (false, true) => Some((EventKind::Added, change.after.clone())),
                 (true, true) => Some((EventKind::Modified, change.after.clone())),
                 (true, false) => {
@@ -419,17 +478,24 @@ impl Store {
                 frames.push(Frame { at, line: event(kind, seen) });
                 shown += 1;
             }
-            let within = change.revision < change.txn_end;
-            let last = place + 1 == changes.len();
-            if !within && (last || self.rng.percent(20)) {
+
+            let is_within_transaction = change.revision < change.txn_end;
+            let last = index + 1 == changes.len();
+            if !is_within_transaction && (last || self.rng.percent(20)) {
                 frames.push(Frame { at, line: Line::Bookmark { revision: change.revision, initial_end: false } });
             }
+
             if shown >= limit {
                 // Only a broken connection ends within a transaction.
-                end = if within || self.rng.percent(50) { End::Broken("reset".into()) } else { End::Closed };
+                end = if is_within_transaction || self.rng.percent(50) {
+                    End::Broken("reset".into())
+                } else {
+                    End::Closed
+                };
                 break;
             }
         }
+
         let replica = u16::try_from(1 + self.rng.below(REPLICAS)).expect("small");
         Connection { replica, opened, start, frames, end, ended: at + 10 }
     }

@@ -1,4 +1,6 @@
-//! Invariants of Pods, Nodes and Deployments that must hold at every revision, whoever leads.
+//! Checks the invariants of Pods, Nodes, ReplicaSets and Deployments, which must hold at every revision and across
+//! changes of the leader. A Pod is bound once, no node is overcommitted, subnets do not overlap, and controllers create
+//! no more Pods than are desired.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +8,7 @@ use super::replay::{Life, Replay, Version};
 use super::{Findings, Promise, Violation};
 use crate::history::{Facts, History, Revision};
 
-/// Checks the collections of one API, which have a common path, at every revision.
+/// Applies the changes of each cluster in the order of their revisions, and checks the invariants after each.
 pub(super) fn check(history: &History, replay: &Replay, findings: &mut Findings) {
     // Collections of one virtual cluster begin with the same path.
     let mut clusters: BTreeMap<&str, Vec<(Revision, &str, &Version)>> = BTreeMap::new();
@@ -18,11 +20,12 @@ pub(super) fn check(history: &History, replay: &Replay, findings: &mut Findings)
             }
         }
     }
+
     for (_, mut changes) in clusters {
         changes.sort_by_key(|(revision, ..)| *revision);
-        let mut picture = Picture::default();
+        let mut state = ClusterState::default();
         for (revision, name, version) in changes {
-            picture.take(revision, name, version, findings);
+            state.apply(revision, name, version, findings);
             findings.counts().invariants += 1;
         }
     }
@@ -48,20 +51,23 @@ struct Node {
     subnet: Option<String>,
 }
 
-/// The allowed number of Pods. It only decreases when there are few enough.
+/// The number of Pods that a ReplicaSet or a Deployment may have. After a scale-down, the old limit applies until the
+/// count has dropped to the new one.
 #[derive(Debug, Clone, Copy, Default)]
-struct Ceiling {
+struct PodLimit {
+    /// The number that the spec allows now.
     wanted: u64,
+    /// The limit in force, which is at least `wanted`.
     ceiling: u64,
 }
 
-impl Ceiling {
+impl PodLimit {
     fn want(&mut self, wanted: u64) {
         self.wanted = wanted;
         self.ceiling = self.ceiling.max(wanted);
     }
 
-    /// Whether there are too many. The limit decreases if there are few enough.
+    /// Whether `count` exceeds the limit. A count within `wanted` lowers the limit to `wanted`.
     fn is_broken_by(&mut self, count: u64) -> bool {
         if count <= self.wanted {
             self.ceiling = self.wanted;
@@ -71,25 +77,26 @@ impl Ceiling {
 }
 
 #[derive(Debug, Clone)]
-struct Set {
+struct ReplicaSet {
     owner: Option<String>,
     replicas: u64,
-    pods: Ceiling,
+    pods: PodLimit,
 }
 
-/// The state at one revision.
+/// The objects of one cluster at one revision. Nodes are keyed by name, and all others by uid.
 #[derive(Debug, Default)]
-struct Picture {
+struct ClusterState {
     pods: BTreeMap<String, Pod>,
     nodes: BTreeMap<String, Node>,
-    sets: BTreeMap<String, Set>,
-    deployments: BTreeMap<String, Ceiling>,
+    sets: BTreeMap<String, ReplicaSet>,
+    deployments: BTreeMap<String, PodLimit>,
 }
 
-impl Picture {
-    fn take(&mut self, revision: Revision, name: &str, version: &Version, findings: &mut Findings) {
+impl ClusterState {
+    fn apply(&mut self, revision: Revision, name: &str, version: &Version, findings: &mut Findings) {
         let uid = version.uid.clone();
         let gone = version.life == Life::Gone;
+
         match &version.facts {
             Some(Facts::Pod { .. }) if gone => drop(self.pods.remove(&uid)),
             Some(Facts::Node { .. }) if gone => drop(self.nodes.remove(name)),
@@ -106,24 +113,24 @@ impl Picture {
                     owner: owner.clone(),
                     replaces: replaces.clone(),
                 };
-                self.pod(revision, uid, &pod, findings);
+                self.update_pod(revision, uid, &pod, findings);
             }
             Some(Facts::Node { cpu_millis, memory_bytes, pods, subnet }) => {
                 let node =
                     Node { cpu_millis: *cpu_millis, memory_bytes: *memory_bytes, pods: *pods, subnet: subnet.clone() };
-                self.node(revision, name, node, findings);
+                self.update_node(revision, name, node, findings);
             }
             Some(Facts::ReplicaSet { owner, replicas }) => {
-                let set = self.sets.entry(uid).or_insert_with(|| Set {
+                let set = self.sets.entry(uid).or_insert_with(|| ReplicaSet {
                     owner: owner.clone(),
                     replicas: 0,
-                    pods: Ceiling::default(),
+                    pods: PodLimit::default(),
                 });
                 let grew = *replicas > set.replicas;
                 set.replicas = *replicas;
                 set.pods.want(*replicas);
                 if grew {
-                    self.rolled(revision, owner.as_deref(), name, findings);
+                    self.check_surge(revision, owner.as_deref(), name, findings);
                 }
             }
             Some(Facts::Deployment { replicas, surge }) => {
@@ -133,11 +140,12 @@ impl Picture {
         }
     }
 
-    fn pod(&mut self, revision: Revision, uid: String, pod: &Pod, findings: &mut Findings) {
-        // Binding removes this mark, but the Pod still replaces the other one.
+    fn update_pod(&mut self, revision: Revision, uid: String, pod: &Pod, findings: &mut Findings) {
+        // Binding removes the mark `replaces` from a Pod, but the Pod still replaces the other one.
         let known = self.pods.get(&uid).and_then(|known| known.replaces.clone());
         let replaces = pod.replaces.clone().or(known);
         let before = self.pods.insert(uid, Pod { replaces, ..pod.clone() });
+
         let old_node = before.as_ref().and_then(|before| before.node.as_deref());
         if let Some(old) = old_node
             && pod.node.as_deref() != Some(old)
@@ -146,10 +154,12 @@ impl Picture {
                 format!("pod {} was bound to {old} and is bound to {:?} at revision {revision}", pod.name, pod.node);
             findings.add(Violation::new(Promise::G7, "BoundOnce", explanation).at(revision));
         }
+
         if let (None, Some(node)) = (old_node, &pod.node) {
             findings.counts().bindings += 1;
-            self.full(revision, node, pod, findings);
+            self.check_capacity(revision, node, pod, findings);
         }
+
         if before.is_none()
             && let Some(owner) = &pod.owner
             && let Some(set) = self.sets.get_mut(owner)
@@ -167,13 +177,14 @@ impl Picture {
         }
     }
 
-    /// A Pod was bound, which must not exceed the capacity of its node.
-    fn full(&self, revision: Revision, node: &str, pod: &Pod, findings: &mut Findings) {
+    /// Checks that a node's Pods fit its capacity after `pod` was bound to it.
+    fn check_capacity(&self, revision: Revision, node: &str, pod: &Pod, findings: &mut Findings) {
         let Some(limits) = self.nodes.get(node) else { return };
         let bound = || self.pods.iter().filter(|(_, pod)| pod.node.as_deref() == Some(node) && !pod.finished);
         // A Pod and the one that it replaces count once.
         let replaced: BTreeSet<&str> = bound().filter_map(|(_, pod)| pod.replaces.as_deref()).collect();
         let counted = bound().filter(|(uid, _)| !replaced.contains(uid.as_str())).map(|(_, pod)| pod);
+
         let mut count = 0_u64;
         let mut cpu = 0_u64;
         let mut memory = 0_u64;
@@ -182,6 +193,7 @@ impl Picture {
             cpu += pod.cpu_millis;
             memory += pod.memory_bytes;
         }
+
         for (what, used, limit) in [
             ("thousandths of a CPU", cpu, limits.cpu_millis),
             ("bytes of memory", memory, limits.memory_bytes),
@@ -197,13 +209,13 @@ impl Picture {
         }
     }
 
-    fn node(&mut self, revision: Revision, name: &str, node: Node, findings: &mut Findings) {
-        let own = node.subnet.as_deref().and_then(block);
+    fn update_node(&mut self, revision: Revision, name: &str, node: Node, findings: &mut Findings) {
+        let own = node.subnet.as_deref().and_then(parse_subnet);
         for (other, known) in self.nodes.iter().filter(|(other, _)| other.as_str() != name) {
-            let theirs = known.subnet.as_deref().and_then(block);
-            if let (Some(own), Some(theirs)) = (own, theirs)
-                && own.0 <= theirs.1
-                && theirs.0 <= own.1
+            let theirs = known.subnet.as_deref().and_then(parse_subnet);
+            if let (Some((own_first, own_last)), Some((their_first, their_last))) = (own, theirs)
+                && own_first <= their_last
+                && their_first <= own_last
             {
                 let explanation = format!(
                     "at revision {revision} nodes {name} and {other} have the subnets {:?} and {:?}",
@@ -212,14 +224,17 @@ impl Picture {
                 findings.add(Violation::new(Promise::G7, "Subnets", explanation).at(revision));
             }
         }
+
         self.nodes.insert(name.to_owned(), node);
     }
 
-    /// A ReplicaSet grew. All ReplicaSets of its Deployment together must stay within replicas and surge.
-    fn rolled(&mut self, revision: Revision, deployment: Option<&str>, name: &str, findings: &mut Findings) {
+    /// Checks, after the ReplicaSet `name` grew, that all ReplicaSets of its Deployment together stay within replicas
+    /// plus surge.
+    fn check_surge(&mut self, revision: Revision, deployment: Option<&str>, name: &str, findings: &mut Findings) {
         let Some(deployment) = deployment else { return };
         let total = self.sets.values().filter(|set| set.owner.as_deref() == Some(deployment));
         let total = total.map(|set| set.replicas).sum();
+
         let Some(ceiling) = self.deployments.get_mut(deployment) else { return };
         if ceiling.is_broken_by(total) {
             let explanation = format!(
@@ -232,8 +247,8 @@ impl Picture {
     }
 }
 
-/// The first and the last address of an IPv4 block.
-fn block(text: &str) -> Option<(u32, u32)> {
+/// Returns the first and the last address of an IPv4 subnet in CIDR notation.
+fn parse_subnet(text: &str) -> Option<(u32, u32)> {
     let (address, length) = text.split_once('/')?;
     let address = u32::from(address.parse::<std::net::Ipv4Addr>().ok()?);
     let length: u32 = length.parse().ok().filter(|length| *length <= 32)?;

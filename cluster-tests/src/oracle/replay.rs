@@ -1,8 +1,8 @@
-//! [`Replay`]: the history of every watched collection, change by change, combined from everything that clients were
-//! shown.
+//! [`Replay`]: reconstructs every change of every watched collection from what clients were shown. The oracle's checks
+//! compare single requests and watches with it.
 //!
 //! A change counts if any watch without a selector showed it, on any replica. So a watch that loses an event is
-//! detected by the others. A change that only an answer or a read showed is a violation itself.
+//! detected by the other watches. A change that only an answer or a read showed is itself a violation.
 
 use std::collections::BTreeMap;
 
@@ -12,25 +12,25 @@ use crate::history::{
     Seen, Start, Transaction, Writers,
 };
 
-/// A version of an object, or its deletion.
+/// A version of an object, or its deletion. A deletion has the fields of the last version, as its event does.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Version {
     pub revision: Revision,
     pub life: Life,
-    /// For a deletion, the uid of the deleted object.
     pub uid: String,
-    /// For a deletion, the last value, as in the event.
+    /// The value that a client wrote.
     pub value: String,
-    /// The label `group`. For a deletion, the last one.
+    /// The label `group`.
     pub group: String,
-    /// A hash of the returned object. For a deletion it includes the revision of the deletion.
+    /// The fingerprint of the returned object. That of a deletion includes the deletion's revision.
     pub print: u64,
-    /// For a deletion, the last ones.
+    /// The fields that the invariants of Pods, Nodes and their controllers need.
     pub facts: Option<Facts>,
-    /// Whether a watch has shown it.
+    /// Whether a watch has shown this version.
     pub watched: bool,
 }
 
+/// Whether an object exists in a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Life {
     There,
@@ -38,7 +38,7 @@ pub enum Life {
 }
 
 impl Version {
-    fn of(seen: &Seen, life: Life, watched: bool) -> Self {
+    fn from_seen(seen: &Seen, life: Life, watched: bool) -> Self {
         Self {
             revision: seen.revision,
             life,
@@ -52,34 +52,35 @@ impl Version {
     }
 }
 
-/// The history of one collection.
+/// The changes of one collection.
 #[derive(Debug, Clone, Default)]
 pub struct Timeline {
-    /// Everything up to here is only known from one list.
+    /// The revision of the list with which the timeline begins. Single changes up to this revision are unknown.
     pub base: Revision,
-    /// When that list had been read.
+    /// When the client had read that list.
     pub base_read: Micros,
-    /// Every change up to here is known.
+    /// The revision up to which watches claim to have shown every change.
     pub covered: Revision,
-    /// By revision after the base, the changed object.
+    /// The name of the object that each revision after `base` changed.
     pub changes: BTreeMap<Revision, String>,
-    /// By object, in order.
+    /// The versions of each object, keyed by name and sorted by revision.
     pub tracks: BTreeMap<String, Vec<Version>>,
 }
 
-/// The sort key of the product's lists: namespace, then name.
+/// Returns the key by which the product sorts lists: namespace, then name.
 #[must_use]
 pub fn place(name: &str) -> (&str, &str) {
     name.split_once('/').unwrap_or(("", name))
 }
 
 impl Timeline {
+    /// Returns all versions of an object, oldest first.
     #[must_use]
     pub fn track(&self, name: &str) -> &[Version] {
         self.tracks.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// `None` before the first version.
+    /// Returns the version of an object that was current at `revision`, or `None` before its first version.
     #[must_use]
     pub fn at(&self, name: &str, revision: Revision) -> Option<&Version> {
         let track = self.track(name);
@@ -87,12 +88,13 @@ impl Timeline {
         track.get(next.checked_sub(1)?)
     }
 
-    /// The version that the change at `revision` replaced.
+    /// Returns the version that the change at `revision` replaced.
     #[must_use]
     pub fn before(&self, name: &str, revision: Revision) -> Option<&Version> {
         self.at(name, revision.checked_sub(1)?)
     }
 
+    /// Returns the name and the new version of the object that changed at exactly this revision.
     #[must_use]
     pub fn change(&self, revision: Revision) -> Option<(&str, &Version)> {
         let name = self.changes.get(&revision)?;
@@ -100,7 +102,7 @@ impl Timeline {
         (version.revision == revision).then_some((name.as_str(), version))
     }
 
-    /// All objects at a revision, in the order of lists.
+    /// Returns all objects that existed at a revision, in the order of lists.
     #[must_use]
     pub fn state(&self, revision: Revision) -> Vec<(&str, &Version)> {
         let mut state: Vec<_> = self
@@ -113,21 +115,21 @@ impl Timeline {
         state
     }
 
-    /// The first and the last revision at which a version was current.
+    /// Returns the first and the last revision at which the version written at `revision` was current.
     #[must_use]
     pub fn span(&self, name: &str, revision: Revision) -> Option<(Revision, Revision)> {
         let track = self.track(name);
-        let place = track.binary_search_by_key(&revision, |version| version.revision).ok()?;
-        let next = track.get(place + 1).map_or(Revision::MAX, |next| next.revision - 1);
-        Some((revision, next))
+        let index = track.binary_search_by_key(&revision, |version| version.revision).ok()?;
+        let last = track.get(index + 1).map_or(Revision::MAX, |next| next.revision - 1);
+        Some((revision, last))
     }
 
-    /// The revisions at which a change of this object set this value.
+    /// Returns the revisions at which a change gave this object this value.
     #[must_use]
     pub fn effects(&self, name: &str, value: &str) -> Vec<Revision> {
         let track = self.track(name);
-        let made = track.iter().enumerate().filter(|(place, version)| {
-            let before = place.checked_sub(1).and_then(|before| track.get(before));
+        let made = track.iter().enumerate().filter(|(index, version)| {
+            let before = index.checked_sub(1).and_then(|before| track.get(before));
             version.life == Life::There
                 && version.value == value
                 && before.is_none_or(|before| before.life == Life::Gone || before.value != value)
@@ -140,12 +142,13 @@ impl Timeline {
         if version.revision > self.base {
             self.changes.insert(version.revision, name.to_owned());
         }
-        let place = track.partition_point(|other| other.revision < version.revision);
-        track.insert(place, version);
+
+        let index = track.partition_point(|other| other.revision < version.revision);
+        track.insert(index, version);
     }
 }
 
-/// The history of all collections.
+/// The timelines of all collections, and the known transactions.
 #[derive(Debug, Clone, Default)]
 pub struct Replay {
     timelines: Vec<Timeline>,
@@ -153,26 +156,28 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// Combines the history, and reports contradictions.
+    /// Builds the timelines from a history, and reports where its watches and answers contradict each other.
     #[must_use]
     pub fn build(history: &History, findings: &mut Findings) -> Self {
         let mut timelines = Vec::new();
         let mut transactions = history.transactions.clone();
         for (id, collection) in (0_u16..).zip(&history.collections) {
             let mut timeline = Timeline::default();
-            begin(history, id, &mut timeline);
-            watched(history, id, &mut timeline, findings);
-            timeline.covered = covered(history, id, timeline.base);
-            acknowledged(history, id, &mut timeline, findings);
-            read(history, id, collection.writers, &mut timeline, findings);
-            transactions.extend(bound_together(&timeline));
+            add_first_list(history, id, &mut timeline);
+            add_watched_changes(history, id, &mut timeline, findings);
+            timeline.covered = find_covered_revision(history, id, timeline.base);
+            add_acknowledged_writes(history, id, &mut timeline, findings);
+            add_read_versions(history, id, collection.writers, &mut timeline, findings);
+
+            transactions.extend(find_replacing_binds(&timeline));
             timelines.push(timeline);
         }
+
         Self { timelines, transactions }
     }
 
-    /// The time up to which all answered requests are known to be within the watched revisions: a list that is within
-    /// them began after all of these.
+    /// Returns a time before which every answered write is within the watched revisions. It is the start of the last
+    /// linearizable list whose revision watches have reached.
     #[must_use]
     pub fn known_until(&self, history: &History, collection: u16) -> Micros {
         let covered = self.timeline(collection).covered;
@@ -190,7 +195,7 @@ impl Replay {
         &self.timelines[usize::from(collection)]
     }
 
-    /// Changes known to be of one transaction.
+    /// Returns the groups of changes that are known to be one transaction each.
     #[must_use]
     pub fn transactions(&self) -> &[Transaction] {
         &self.transactions
@@ -201,15 +206,18 @@ impl Replay {
         &self.timelines
     }
 
+    /// Returns the number of changes in all timelines.
     #[must_use]
     pub fn changes(&self) -> u64 {
         self.timelines.iter().map(|timeline| timeline.changes.len() as u64).sum()
     }
 }
 
-/// The binding of a Pod that replaces another one ends that one in the same transaction, unless it was ending already.
-fn bound_together(timeline: &Timeline) -> Vec<Transaction> {
-    let mut places: BTreeMap<&str, Revision> = BTreeMap::new();
+/// Returns the transactions that the Pods in a timeline imply. Binding a Pod that replaces another makes the other Pod
+/// terminate in the same transaction, unless it was terminating already.
+fn find_replacing_binds(timeline: &Timeline) -> Vec<Transaction> {
+    // The revision of each such binding, keyed by the uid of the replaced Pod.
+    let mut bindings: BTreeMap<&str, Revision> = BTreeMap::new();
     for track in timeline.tracks.values() {
         let mut replaced = None;
         for version in track {
@@ -217,10 +225,11 @@ fn bound_together(timeline: &Timeline) -> Vec<Transaction> {
             replaced = replaced.or(replaces.as_deref());
             if let (Some(_), Some(replaced)) = (node, replaced) {
                 // The first version with a node is the binding.
-                places.entry(replaced).or_insert(version.revision);
+                bindings.entry(replaced).or_insert(version.revision);
             }
         }
     }
+
     let ends = timeline.tracks.values().flatten().filter_map(|version| {
         let terminating = matches!(version.facts, Some(Facts::Pod { terminating: true, .. }));
         terminating.then_some((version.uid.as_str(), version.revision))
@@ -230,68 +239,68 @@ fn bound_together(timeline: &Timeline) -> Vec<Transaction> {
         let first = first_end.entry(uid).or_insert(revision);
         *first = revision.min(*first);
     }
-    let both = places.into_iter().filter_map(|(uid, bound)| Some((bound, *first_end.get(uid)?)));
+
+    let both = bindings.into_iter().filter_map(|(uid, bound)| Some((bound, *first_end.get(uid)?)));
     let both = both.filter(|(bound, ended)| ended > bound);
     both.map(|(bound, ended)| Transaction { operation: None, revisions: vec![bound, ended] }).collect()
 }
 
-/// Connections without a selector. They show every change.
+/// Iterates over the connections of a collection's watches that have no selector, and so show every change. Each comes
+/// with the id of its stream.
 pub(crate) fn whole(history: &History, collection: u16) -> impl Iterator<Item = (u32, &Connection)> {
     let streams =
         history.streams.iter().filter(move |stream| stream.collection == collection && stream.selector.is_none());
     streams.flat_map(|stream| stream.connections.iter().map(|connection| (stream.id, connection)))
 }
 
-/// The replay begins with the list that the first watch follows. A watch that outlived its epoch may follow a list that
-/// is not part of this history.
-fn begin(history: &History, collection: u16, timeline: &mut Timeline) {
+/// Begins a timeline with the oldest list that a watch follows. A watch that outlived its epoch may follow a list that
+/// is not part of this history; such a list is ignored.
+fn add_first_list(history: &History, collection: u16, timeline: &mut Timeline) {
     let lists = whole(history, collection).filter_map(|(_, connection)| match connection.start {
         Start::AfterList(list, revision) => Some((revision, history.operation(list)?)),
         Start::After(_) | Start::InitialEvents => None,
     });
     let Some((base, list)) = lists.min_by_key(|(revision, list)| (*revision, list.id)) else { return };
+
     timeline.base = base;
     timeline.base_read = list.returned;
     if let Outcome::Items { items, .. } = &list.outcome {
         for seen in items {
-            timeline.put(&seen.name, Version::of(seen, Life::There, true));
+            timeline.put(&seen.name, Version::from_seen(seen, Life::There, true));
         }
     }
 }
 
-/// Adds all events of watches without a selector.
-fn watched(history: &History, collection: u16, timeline: &mut Timeline, findings: &mut Findings) {
+/// Adds all events of watches without a selector, and reports watches that disagree about a revision.
+fn add_watched_changes(history: &History, collection: u16, timeline: &mut Timeline, findings: &mut Findings) {
     for (stream, connection) in whole(history, collection) {
         let mut initial = matches!(connection.start, Start::InitialEvents);
         for frame in &connection.frames {
             match &frame.line {
                 Line::Bookmark { initial_end: true, .. } => initial = false,
                 Line::Event { kind, seen, .. } => {
-                    // Older versions are only known from the base.
+                    // Versions up to the base come only from the first list.
                     if seen.revision <= timeline.base || (initial && *kind != EventKind::Added) {
                         continue;
                     }
+
                     let life = if *kind == EventKind::Deleted { Life::Gone } else { Life::There };
-                    let version = Version::of(seen, life, true);
-                    match timeline.changes.get(&seen.revision) {
-                        None => timeline.put(&seen.name, version),
-                        Some(name) => {
-                            let known = timeline.at(name, seen.revision);
-                            if *name != seen.name || known != Some(&version) {
-                                let known = known.map(|known| (known.life, &known.value));
-                                let explanation = format!(
-                                    "watch {stream} through replica {} shows revision {} as {:?} of {} with value \"{}\", \
-                                     another watch as {known:?} of {name}",
-                                    connection.replica, seen.revision, kind, seen.name, seen.value
-                                );
-                                findings.add(
-                                    Violation::new(Promise::G4, "SameEverywhere", explanation)
-                                        .on(stream)
-                                        .through(connection.replica)
-                                        .at(seen.revision),
-                                );
-                            }
-                        }
+                    let version = Version::from_seen(seen, life, true);
+                    let Some(name) = timeline.changes.get(&seen.revision) else {
+                        timeline.put(&seen.name, version);
+                        continue;
+                    };
+
+                    let known = timeline.at(name, seen.revision);
+                    if *name != seen.name || known != Some(&version) {
+                        let known = known.map(|known| (known.life, &known.value));
+                        let explanation = format!(
+                            "watch {stream} through replica {} shows revision {} as {:?} of {} with value \"{}\", \
+                                                 another watch as {known:?} of {name}",
+                            connection.replica, seen.revision, kind, seen.name, seen.value
+                        );
+                        let violation = Violation::new(Promise::G4, "SameEverywhere", explanation);
+                        findings.add(violation.on(stream).through(connection.replica).at(seen.revision));
                     }
                 }
                 Line::Bookmark { .. } | Line::Error { .. } => {}
@@ -300,20 +309,31 @@ fn watched(history: &History, collection: u16, timeline: &mut Timeline, findings
     }
 }
 
-/// The revision up to which watches without a selector claim to have shown every change, without a gap.
-fn covered(history: &History, collection: u16, base: Revision) -> Revision {
-    let mut claims: Vec<(Revision, Revision)> = whole(history, collection).filter_map(|(_, one)| claim(one)).collect();
+/// Returns the revision up to which watches without a selector claim to have shown every change since `base`, without a
+/// gap.
+fn find_covered_revision(history: &History, collection: u16, base: Revision) -> Revision {
+    let mut claims: Vec<(Revision, Revision)> =
+        whole(history, collection).filter_map(|(_, connection)| claim(connection)).collect();
     claims.sort_unstable();
-    claims.into_iter().fold(base, |covered, (from, to)| if from <= covered { covered.max(to) } else { covered })
+
+    let mut covered = base;
+    for (from, to) in claims {
+        if from <= covered {
+            covered = covered.max(to);
+        }
+    }
+    covered
 }
 
-/// The range in which a connection claims to have shown everything.
+/// Returns the revisions `(from, to)` between which a connection claims to have shown every change, or `None` if its
+/// initial events never ended.
 pub(crate) fn claim(connection: &Connection) -> Option<(Revision, Revision)> {
     let mut from = match connection.start {
         Start::After(revision) | Start::AfterList(_, revision) => Some(revision),
         Start::InitialEvents => None,
     };
     let mut to = from;
+
     for frame in &connection.frames {
         match &frame.line {
             Line::Bookmark { revision, initial_end: true } if from.is_none() => {
@@ -325,20 +345,22 @@ pub(crate) fn claim(connection: &Connection) -> Option<(Revision, Revision)> {
             Line::Error { .. } => {}
         }
     }
+
     from.zip(to)
 }
 
-/// Adds acknowledged writes to the history, and reports those that no watch showed.
-fn acknowledged(history: &History, collection: u16, timeline: &mut Timeline, findings: &mut Findings) {
+/// Adds acknowledged writes to a timeline, and reports those that watches did not show or showed differently.
+fn add_acknowledged_writes(history: &History, collection: u16, timeline: &mut Timeline, findings: &mut Findings) {
     for operation in &history.operations {
-        let (true, Some(object), Outcome::Object(seen)) =
-            (operation.request.writes(), operation.request.object(), &operation.outcome)
-        else {
+        let (Some(object), Outcome::Object(seen)) = (operation.request.object(), &operation.outcome) else { continue };
+        if !operation.request.writes() {
             continue;
-        };
+        }
+
         if object.collection != collection || seen.revision <= timeline.base {
             continue;
         }
+
         match timeline.changes.get(&seen.revision) {
             Some(name) => {
                 let known = timeline.at(name, seen.revision);
@@ -366,8 +388,8 @@ fn acknowledged(history: &History, collection: u16, timeline: &mut Timeline, fin
             }
             None => {
                 if seen.revision <= timeline.covered {
-                    // If a read returned it, only the watches missed it. Otherwise the write is lost.
-                    let was_read = shown_to(history, collection, &seen.name, seen.revision, operation.id);
+                    // If a read returned the write, only the watches missed it. Otherwise the write is lost.
+                    let was_read = find_reader(history, collection, &seen.name, seen.revision, operation.id);
                     let (promise, check, what) = match was_read {
                         Some(reader) => (Promise::G4, "Reliable", format!("operation {reader} read it")),
                         None => (Promise::G3, "Acknowledged", "nobody has read it".into()),
@@ -379,7 +401,7 @@ fn acknowledged(history: &History, collection: u16, timeline: &mut Timeline, fin
                     );
                     findings.add(violation(promise, check, explanation, operation.id, operation.replica, seen));
                 }
-                timeline.put(&object.name.clone(), Version::of(seen, Life::There, false));
+                timeline.put(&object.name, Version::from_seen(seen, Life::There, false));
             }
         }
     }
@@ -396,15 +418,15 @@ fn violation(
     Violation::new(promise, check, explanation).of(operation).through(replica).at(seen.revision)
 }
 
-/// Another request that returned this version.
-fn shown_to(
+/// Returns a read, other than the operation `except`, that returned this version of an object.
+fn find_reader(
     history: &History,
     collection: u16,
     name: &str,
     revision: Revision,
-    but: OperationId,
+    except: OperationId,
 ) -> Option<OperationId> {
-    let reads = history.operations.iter().filter(|operation| operation.id != but && !operation.request.writes());
+    let reads = history.operations.iter().filter(|operation| operation.id != except && !operation.request.writes());
     let mut shown = reads.filter(|operation| match (&operation.request, &operation.outcome) {
         (Request::Get { object, .. }, Outcome::Object(seen)) => {
             object.collection == collection && seen.name == name && seen.revision == revision
@@ -417,9 +439,17 @@ fn shown_to(
     shown.next().map(|operation| operation.id)
 }
 
-/// Everything that reads return must be part of the history in the same form.
-fn read(history: &History, collection: u16, writers: Writers, timeline: &mut Timeline, findings: &mut Findings) {
-    let mut strange: Vec<(Seen, OperationId, u16)> = Vec::new();
+/// Checks that every version that a read returned is in the timeline with the same content. Adds the versions that are
+/// not.
+fn add_read_versions(
+    history: &History,
+    collection: u16,
+    writers: Writers,
+    timeline: &mut Timeline,
+    findings: &mut Findings,
+) {
+    // Versions that the timeline lacks, each with the read and the replica that returned it.
+    let mut unknown: Vec<(Seen, OperationId, u16)> = Vec::new();
     for operation in &history.operations {
         let seen = match (&operation.request, &operation.outcome) {
             (Request::Get { object, .. }, Outcome::Object(seen)) if object.collection == collection => {
@@ -428,6 +458,7 @@ fn read(history: &History, collection: u16, writers: Writers, timeline: &mut Tim
             (Request::List { collection: of, .. }, Outcome::Items { items, .. }) if *of == collection => items,
             _ => continue,
         };
+
         for seen in seen.iter().filter(|seen| seen.revision > timeline.base) {
             match timeline.at(&seen.name, seen.revision) {
                 Some(known) if known.revision == seen.revision && known.life == Life::There => {
@@ -448,17 +479,18 @@ fn read(history: &History, collection: u16, writers: Writers, timeline: &mut Tim
                         ));
                     }
                 }
-                _ => strange.push((seen.clone(), operation.id, operation.replica)),
+                _ => unknown.push((seen.clone(), operation.id, operation.replica)),
             }
         }
     }
-    strange.sort_by_key(|(seen, ..)| seen.revision);
-    strange.dedup_by_key(|(seen, ..)| seen.revision);
-    for (seen, operation, replica) in strange {
+
+    unknown.sort_by_key(|(seen, ..)| seen.revision);
+    unknown.dedup_by_key(|(seen, ..)| seen.revision);
+    for (seen, operation, replica) in unknown {
         if seen.revision <= timeline.covered {
-            let written = history.operations.iter().find(|one| one.request.value() == Some(&seen.value));
+            let written = history.operations.iter().find(|write| write.request.value() == Some(&seen.value));
             let (promise, check, what) = match written {
-                Some(one) => (Promise::G4, "Reliable", format!("operation {} wrote it", one.id)),
+                Some(write) => (Promise::G4, "Reliable", format!("operation {} wrote it", write.id)),
                 None if writers == Writers::Shared => (Promise::G4, "Reliable", "a controller wrote it".into()),
                 None => (Promise::G1, "Phantom", "nobody wrote it".into()),
             };
@@ -469,7 +501,7 @@ fn read(history: &History, collection: u16, writers: Writers, timeline: &mut Tim
             findings.add(violation(promise, check, explanation, operation, replica, &seen));
         }
         if !timeline.changes.contains_key(&seen.revision) {
-            timeline.put(&seen.name.clone(), Version::of(&seen, Life::There, false));
+            timeline.put(&seen.name, Version::from_seen(&seen, Life::There, false));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of the oracle: it accepts correct histories, whatever their clients did not learn, and the right check rejects
+//! Tests of the oracle: it accepts correct histories, even where clients got no answers, and the right check rejects
 //! each kind of defect.
 
 use proptest::prelude::{ProptestConfig, any, prop_assert, proptest};
@@ -17,26 +17,28 @@ fn assert_passes(history: &History) -> Verdict {
     verdict
 }
 
-/// Every kind of defect finds a place in some history, and its own check detects it.
+/// Every kind of defect can be planted in some histories, and the check that is meant for it detects it.
 #[test]
 fn each_defect_is_detected_by_its_check() {
-    for (what, by) in ALL {
+    for (defect, by) in ALL {
         let mut done = 0;
         for seed in 0..40 {
             let mut run = model::run(seed, 120);
-            if falsify(&mut run, what, &mut Rng::new(seed)).is_none() {
+            if falsify(&mut run, defect, &mut Rng::new(seed)).is_none() {
                 continue;
             }
+
             done += 1;
             let verdict = check(&run.history);
-            assert!(verdict.found.contains_key(by), "{what:?}, seed {seed}: not found by {by}, but {verdict}");
+            assert!(verdict.found.contains_key(by), "{defect:?}, seed {seed}: not found by {by}, but {verdict}");
         }
-        assert!(done >= 3, "{what:?} found a place in {done} histories");
+
+        assert!(done >= 3, "{defect:?} found a place in {done} histories");
     }
 }
 
-/// The model's histories contain everything that matters: writes without an answer that took effect, some of them late,
-/// refusals, pages, resumed watches and transactions.
+/// The model's histories pass. They contain everything that matters: writes without an answer that took effect, some of
+/// them late, refusals, pages, resumed watches and transactions.
 #[test]
 fn correct_histories_pass() {
     let mut late = 0;
@@ -48,19 +50,18 @@ fn correct_histories_pass() {
         assert!(counts.lists > 10, "seed {seed}: {counts:?}");
         assert!(counts.bookmarks > 10, "seed {seed}: {counts:?}");
         assert!(counts.unjudged.is_empty(), "seed {seed}: {counts:?}");
-        late += run
-            .history
-            .operations
-            .iter()
-            .filter(|one| matches!(one.outcome, Outcome::Unknown { .. }))
-            .filter(|one| {
-                let value = one.request.value();
-                let effect =
-                    run.log.iter().find(|change| change.after.as_ref().map(|seen| seen.value.as_str()) == value);
-                value.is_some() && effect.is_some_and(|effect| effect.at > one.returned)
-            })
-            .count();
+
+        for operation in &run.history.operations {
+            let (Outcome::Unknown { .. }, Some(value)) = (&operation.outcome, operation.request.value()) else {
+                continue;
+            };
+            let effect = run.log.iter().find(|change| change.after.as_ref().is_some_and(|seen| seen.value == value));
+            if effect.is_some_and(|effect| effect.at > operation.returned) {
+                late += 1;
+            }
+        }
     }
+
     assert!(late > 20, "{late} writes took effect after their clients had given up");
 }
 
@@ -73,9 +74,9 @@ proptest! {
         let mut run = model::run(seed, requests);
         let verdict = check(&run.history);
         prop_assert!(verdict.passed(), "{}", verdict);
-        let (what, _) = ALL[which];
-        if falsify(&mut run, what, &mut Rng::new(seed)).is_some() {
-            prop_assert!(!check(&run.history).passed(), "{:?} was not detected", what);
+        let (defect, _) = ALL[which];
+        if falsify(&mut run, defect, &mut Rng::new(seed)).is_some() {
+            prop_assert!(!check(&run.history).passed(), "{:?} was not detected", defect);
         }
     }
 }
@@ -84,36 +85,39 @@ proptest! {
 /// after its revision and before the refusal.
 #[test]
 fn a_new_epoch_excuses_older_positions() {
-    for what in [Defect::EarlyExpiry, Defect::EarlyExpiryOfPages] {
+    for defect in [Defect::EarlyExpiry, Defect::EarlyExpiryOfPages] {
         let mut tried = 0;
         for seed in 0..20 {
             let mut run = model::run(seed, 120);
-            if falsify(&mut run, what, &mut Rng::new(seed)).is_none() {
+            if falsify(&mut run, defect, &mut Rng::new(seed)).is_none() {
                 continue;
             }
             tried += 1;
+
             let begun = |begun, revision| {
                 let history = History { epochs: vec![Epoch { begun, revision }], ..run.history.clone() };
                 check(&history)
             };
-            assert!(!check(&run.history).passed(), "{what:?} of seed {seed}");
-            assert!(begun(0, Revision::MAX).passed(), "{what:?} of seed {seed}: {}", begun(0, Revision::MAX));
-            assert!(!begun(0, 1).passed(), "{what:?} of seed {seed}: an older epoch excuses nothing");
+
+            assert!(!check(&run.history).passed(), "{defect:?} of seed {seed}");
+            assert!(begun(0, Revision::MAX).passed(), "{defect:?} of seed {seed}: {}", begun(0, Revision::MAX));
+            assert!(!begun(0, 1).passed(), "{defect:?} of seed {seed}: an older epoch excuses nothing");
             assert!(
                 !begun(Micros::MAX, Revision::MAX).passed(),
-                "{what:?} of seed {seed}: a later epoch excuses nothing"
+                "{defect:?} of seed {seed}: a later epoch excuses nothing"
             );
         }
-        assert!(tried > 0, "{what:?} was never tried");
+
+        assert!(tried > 0, "{defect:?} was never tried");
     }
 }
 
-/// A hand-written history: one collection from revision 10 on, and one watch of it.
-struct Book {
+/// Builds a history step by step: one collection from revision 10 on, and one watch of it.
+struct HistoryBuilder {
     history: History,
 }
 
-impl Book {
+impl HistoryBuilder {
     fn new(path: &str, writers: Writers) -> Self {
         let mut history =
             History { collections: vec![Collection { path: path.into(), writers }], ..History::default() };
@@ -144,7 +148,9 @@ impl Book {
         Self { history }
     }
 
-    fn ask(&mut self, (invoked, returned): (Micros, Micros), request: Request, outcome: Outcome) -> &mut Self {
+    /// Adds a request. `when` has the times of its start and of its end.
+    fn request_at(&mut self, when: (Micros, Micros), request: Request, outcome: Outcome) -> &mut Self {
+        let (invoked, returned) = when;
         let id = self.history.operations.len() as u64;
         self.history.operations.push(Operation { id, client: 1, replica: 2, invoked, returned, request, outcome });
         self
@@ -152,11 +158,11 @@ impl Book {
 
     fn create(&mut self, when: (Micros, Micros), name: &str, value: &str, outcome: Outcome) -> &mut Self {
         let request = Request::Create { object: object(name), value: value.into(), key: None };
-        self.ask(when, request, outcome)
+        self.request_at(when, request, outcome)
     }
 
     fn get(&mut self, when: (Micros, Micros), name: &str, outcome: Outcome) -> &mut Self {
-        self.ask(when, Request::Get { object: object(name), freshness: Freshness::Latest }, outcome)
+        self.request_at(when, Request::Get { object: object(name), freshness: Freshness::Latest }, outcome)
     }
 
     fn event(&mut self, at: Micros, kind: EventKind, seen: Seen) -> &mut Self {
@@ -165,6 +171,7 @@ impl Book {
         self
     }
 
+    /// Adds an event for an object with these facts. Its uid is its name.
     fn fact(&mut self, revision: Revision, name: &str, kind: EventKind, facts: Facts) -> &mut Self {
         let seen = Seen { facts: Some(facts), ..model::version(name, name, revision, "", "") };
         self.event(revision, kind, seen)
@@ -193,11 +200,12 @@ const MAPS: &str = "/api/v1/namespaces/x/configmaps";
 /// effect, and wrong otherwise.
 #[test]
 fn a_retry_after_an_unknown_outcome_may_find_its_own_work() {
-    let mut book = Book::new(MAPS, Writers::Ours);
-    book.create((10, 20), "a", "v1", unknown()).create((30, 40), "a", "v2", refused(409));
-    let without = book.history.clone();
-    book.event(50, EventKind::Added, shown("a", 11, "v1"));
-    assert_passes(&book.history);
+    let mut builder = HistoryBuilder::new(MAPS, Writers::Ours);
+    builder.create((10, 20), "a", "v1", unknown()).create((30, 40), "a", "v2", refused(409));
+    let without = builder.history.clone();
+    builder.event(50, EventKind::Added, shown("a", 11, "v1"));
+
+    assert_passes(&builder.history);
     assert!(check(&without).found.contains_key("Refusal"), "nothing was there");
 }
 
@@ -205,13 +213,14 @@ fn a_retry_after_an_unknown_outcome_may_find_its_own_work() {
 /// there is one again. It is wrong if the expected version was still there.
 #[test]
 fn a_lost_race_against_a_deletion_may_be_a_conflict() {
-    let book = |until: Micros| {
-        let mut book = Book::new(MAPS, Writers::Ours);
+    let builder = |until: Micros| {
+        let mut builder = HistoryBuilder::new(MAPS, Writers::Ours);
         let request = || Request::Update { object: object("a"), value: "v2".into(), expected: Some(11) };
-        book.create((10, 20), "a", "v1", Outcome::Object(shown("a", 11, "v1")))
+        builder
+            .create((10, 20), "a", "v1", Outcome::Object(shown("a", 11, "v1")))
             .event(20, EventKind::Added, shown("a", 11, "v1"))
-            .ask((30, until), request(), refused(409))
-            .ask(
+            .request_at((30, until), request(), refused(409))
+            .request_at(
                 (40, 50),
                 Request::Delete { object: object("a"), expected: None },
                 Outcome::Done { uid: "uid-a".into() },
@@ -219,117 +228,136 @@ fn a_lost_race_against_a_deletion_may_be_a_conflict() {
             .event(50, EventKind::Deleted, shown("a", 12, "v1"))
             .create((100, 110), "a", "v3", Outcome::Object(Seen { uid: "uid-b".into(), ..shown("a", 13, "v3") }))
             .event(110, EventKind::Added, Seen { uid: "uid-b".into(), ..shown("a", 13, "v3") });
-        book.history
+        builder.history
     };
-    assert_passes(&book(60));
-    assert!(!check(&book(35)).passed(), "the expectation held");
+
+    assert_passes(&builder(60));
+    assert!(!check(&builder(35)).passed(), "the expectation held");
 }
 
-/// A watch shows a write without an answer at once. A read may still miss it, even one that began afterwards, since no
-/// client was answered. When a watch showed something does not order requests (etcd #19998).
+/// A watch shows an unanswered write at once, and an overlapping read still misses it. That is correct, since the time
+/// at which a watch shows a change does not order requests (see etcd's issue 19998).
 #[test]
 fn watches_do_not_order_requests() {
-    let mut book = Book::new(MAPS, Writers::Ours);
-    book.create((10, 500), "a", "v1", unknown())
+    let mut builder = HistoryBuilder::new(MAPS, Writers::Ours);
+    builder
+        .create((10, 500), "a", "v1", unknown())
         .event(20, EventKind::Added, shown("a", 11, "v1"))
         .get((15, 300), "a", refused(404))
         .get((310, 400), "a", Outcome::Object(shown("a", 11, "v1")));
-    assert_passes(&book.history);
+
+    assert_passes(&builder.history);
 }
 
 /// A compare-and-set that lost against a deletion may be refused with 409, but not one whose expected version was there
 /// all the time. That violation does not make later requests wrong.
 #[test]
 fn a_lost_compare_is_refused_and_a_won_one_is_not() {
-    let mut book = Book::new(MAPS, Writers::Ours);
+    let mut builder = HistoryBuilder::new(MAPS, Writers::Ours);
     let update = || Request::Update { object: object("a"), value: "v2".into(), expected: Some(11) };
     let delete = || Request::Delete { object: object("a"), expected: None };
-    book.create((10, 20), "a", "v1", Outcome::Object(shown("a", 11, "v1"))).event(
+    builder.create((10, 20), "a", "v1", Outcome::Object(shown("a", 11, "v1"))).event(
         20,
         EventKind::Added,
         shown("a", 11, "v1"),
     );
-    let mut wrong = Book { history: book.history.clone() };
-    book.ask((30, 40), delete(), Outcome::Done { uid: "uid-a".into() })
+
+    let mut wrong = HistoryBuilder { history: builder.history.clone() };
+    builder
+        .request_at((30, 40), delete(), Outcome::Done { uid: "uid-a".into() })
         .event(40, EventKind::Deleted, shown("a", 12, "v1"))
-        .ask((35, 60), update(), refused(409))
+        .request_at((35, 60), update(), refused(409))
         .create((70, 80), "b", "v3", Outcome::Object(shown("b", 13, "v3")))
         .event(80, EventKind::Added, shown("b", 13, "v3"))
         .create((90, 99), "a", "v4", Outcome::Object(Seen { uid: "new".into(), ..shown("a", 14, "v4") }))
         .event(99, EventKind::Added, Seen { uid: "new".into(), ..shown("a", 14, "v4") });
-    assert_passes(&book.history);
+
+    assert_passes(&builder.history);
+
     wrong
-        .ask((30, 40), update(), refused(409))
+        .request_at((30, 40), update(), refused(409))
         .create((70, 80), "b", "v3", Outcome::Object(shown("b", 12, "v3")))
         .event(80, EventKind::Added, shown("b", 12, "v3"))
-        .ask((90, 95), delete(), Outcome::Done { uid: "uid-a".into() })
+        .request_at((90, 95), delete(), Outcome::Done { uid: "uid-a".into() })
         .event(95, EventKind::Deleted, shown("a", 13, "v1"));
+
     let verdict = check(&wrong.history);
     assert_eq!(verdict.found, [("Refusal".to_owned(), 1)].into(), "{verdict}");
 }
 
-/// Of two reads one after the other, the second must not return an older state, even if the write was never answered.
+/// A read must not return an older state than the read before it, even if the write was never answered.
 #[test]
 fn reads_do_not_go_back() {
-    let mut book = Book::new(MAPS, Writers::Ours);
-    book.create((10, 500), "a", "v1", unknown())
+    let mut builder = HistoryBuilder::new(MAPS, Writers::Ours);
+    builder
+        .create((10, 500), "a", "v1", unknown())
         .event(20, EventKind::Added, shown("a", 11, "v1"))
         .get((30, 40), "a", Outcome::Object(shown("a", 11, "v1")))
         .get((50, 60), "a", refused(404));
-    assert!(check(&book.history).violations.contains_key(&Promise::G2));
+
+    assert!(check(&builder.history).violations.contains_key(&Promise::G2));
 }
 
 /// A write without an answer may take effect long after its client gave up, but only once.
 #[test]
 fn a_late_effect_is_one_effect() {
-    let mut book = Book::new(MAPS, Writers::Ours);
-    book.create((10, 20), "a", "v1", unknown())
+    let mut builder = HistoryBuilder::new(MAPS, Writers::Ours);
+    builder
+        .create((10, 20), "a", "v1", unknown())
         .create((30, 40), "b", "v2", Outcome::Object(shown("b", 11, "v2")))
         .event(41, EventKind::Added, shown("b", 11, "v2"))
         .event(5000, EventKind::Added, shown("a", 12, "v1"));
-    assert_passes(&book.history);
+
+    assert_passes(&builder.history);
+
     let mut gone = shown("a", 13, "v1");
     gone.print += 1;
     let delete = Request::Delete { object: object("a"), expected: None };
-    book.ask((5100, 5200), delete, Outcome::Done { uid: "uid-a".into() }).event(5200, EventKind::Deleted, gone).event(
-        5300,
-        EventKind::Added,
-        Seen { uid: "other".into(), ..shown("a", 14, "v1") },
-    );
-    assert!(check(&book.history).found.contains_key("OneEffect"));
+    builder
+        .request_at((5100, 5200), delete, Outcome::Done { uid: "uid-a".into() })
+        .event(5200, EventKind::Deleted, gone)
+        .event(5300, EventKind::Added, Seen { uid: "other".into(), ..shown("a", 14, "v1") });
+
+    assert!(check(&builder.history).found.contains_key("OneEffect"));
 }
 
 /// An acknowledged deletion that no watch shows is a loss if a later list is within the watched revisions.
 #[test]
 fn a_lost_deletion_is_detected() {
-    let mut book = Book::new(MAPS, Writers::Ours);
-    book.create((10, 20), "a", "v1", Outcome::Object(shown("a", 11, "v1"))).event(
+    let mut builder = HistoryBuilder::new(MAPS, Writers::Ours);
+    builder.create((10, 20), "a", "v1", Outcome::Object(shown("a", 11, "v1"))).event(
         25,
         EventKind::Added,
         shown("a", 11, "v1"),
     );
+
     let delete = Request::Delete { object: object("a"), expected: None };
-    book.ask((30, 40), delete, Outcome::Done { uid: "uid-a".into() });
+    builder.request_at((30, 40), delete, Outcome::Done { uid: "uid-a".into() });
     let list = Request::List { collection: 0, selector: None, freshness: Freshness::Latest, page: Page::Whole };
     let items = Outcome::Items { revision: 11, items: vec![shown("a", 11, "v1")], more: false };
-    book.ask((50, 60), list, items);
-    assert!(check(&book.history).found.contains_key("Acknowledged"));
+    builder.request_at((50, 60), list, items);
+
+    assert!(check(&builder.history).found.contains_key("Acknowledged"));
 }
 
-/// With the same idempotency key, the second answer may return what the first attempt created before the second began,
-/// but never another object.
+/// If two attempts have the same idempotency key, the second answer may return the object that the first attempt
+/// created before the second began, but never another object.
 #[test]
 fn attempts_with_one_key_are_one_request() {
-    let mut book = Book::new("/clusters/c/apis/quilt.sh/v1/workloads", Writers::Shared);
+    let mut builder = HistoryBuilder::new("/clusters/c/apis/quilt.sh/v1/workloads", Writers::Shared);
     let request = || Request::Create { object: object("w"), value: "v1".into(), key: Some("k".into()) };
     let answer = |uid: &str| Outcome::Object(Seen { uid: uid.into(), ..shown("w", 0, "v1") });
-    book.ask((10, 20), request(), unknown())
+
+    builder
+        .request_at((10, 20), request(), unknown())
         .event(15, EventKind::Added, shown("w", 11, "v1"))
         .get((30, 40), "w", Outcome::Object(shown("w", 11, "v1")))
-        .ask((50, 60), request(), answer("uid-w"));
-    assert_passes(&book.history);
-    book.ask((70, 80), request(), answer("uid-2"));
-    assert!(check(&book.history).found.contains_key("OneEffect"));
+        .request_at((50, 60), request(), answer("uid-w"));
+
+    assert_passes(&builder.history);
+
+    builder.request_at((70, 80), request(), answer("uid-2"));
+    assert!(check(&builder.history).found.contains_key("OneEffect"));
 }
 
 /// A watch that starts within a transaction gets the rest of it.
@@ -343,6 +371,7 @@ fn a_watch_may_begin_inside_a_transaction() {
         });
         starts.any(|start| run.history.transactions.iter().any(|one| one.revisions.first() == Some(&start)))
     });
+
     assert_passes(&run.expect("some watch resumes inside a transaction").history);
 }
 
@@ -350,30 +379,35 @@ fn a_watch_may_begin_inside_a_transaction() {
 /// while there are uses left.
 #[test]
 fn tokens_admit_as_many_as_they_say() {
-    let mut book = Book::new("/clusters/c/api/v1/nodes", Writers::Shared);
+    let mut builder = HistoryBuilder::new("/clusters/c/api/v1/nodes", Writers::Shared);
     let join = |node: &str| Request::Join { token: "t".into(), node: node.into() };
     let done = || Outcome::Done { uid: String::new() };
     let node =
         |subnet: &str| Facts::Node { cpu_millis: None, memory_bytes: None, pods: None, subnet: Some(subnet.into()) };
     let issue = Request::IssueToken { token: "t".into(), uses: 2, ttl_secs: None };
-    book.ask((10, 20), issue, done())
-        .ask((30, 60), join("n1"), done())
-        .ask((30, 60), join("n2"), unknown())
+
+    builder
+        .request_at((10, 20), issue, done())
+        .request_at((30, 60), join("n1"), done())
+        .request_at((30, 60), join("n2"), unknown())
         .fact(11, "n1", EventKind::Added, node("10.0.0.0/26"))
         .fact(12, "n2", EventKind::Added, node("10.0.0.64/26"));
-    let mut early = book.history.clone();
-    book.ask((30, 70), join("n3"), refused(401));
-    assert_passes(&book.history);
-    // All others began after this one was refused.
+    let mut early = builder.history.clone();
+    builder.request_at((30, 70), join("n3"), refused(401));
+
+    assert_passes(&builder.history);
+
+    // Here all other joins begin only after the refusal.
     for operation in early.operations.iter_mut().filter(|one| matches!(one.request, Request::Join { .. })) {
         operation.invoked += 100;
         operation.returned += 100;
     }
-    let mut early = Book { history: early };
-    early.ask((30, 40), join("n3"), refused(401));
+    let mut early = HistoryBuilder { history: early };
+    early.request_at((30, 40), join("n3"), refused(401));
     assert!(check(&early.history).violations.contains_key(&Promise::G6), "refused too early");
-    book.ask((80, 90), join("n4"), done()).fact(13, "n4", EventKind::Added, node("10.0.0.128/26"));
-    assert!(check(&book.history).found.contains_key("Token"), "three admitted");
+
+    builder.request_at((80, 90), join("n4"), done()).fact(13, "n4", EventKind::Added, node("10.0.0.128/26"));
+    assert!(check(&builder.history).found.contains_key("Token"), "three admitted");
 }
 
 /// A token of sixty seconds admits nodes in that time, and refuses them afterwards. It is wrong to admit one after the
@@ -386,38 +420,44 @@ fn tokens_expire_on_time() {
     let join = |node: &str| Request::Join { token: "t".into(), node: node.into() };
     let done = || Outcome::Done { uid: String::new() };
     let subnet = Facts::Node { cpu_millis: None, memory_bytes: None, pods: None, subnet: Some("10.0.0.0/26".into()) };
-    let book = |silent: std::ops::Range<Micros>, last: Micros, outcome: Outcome| {
-        let mut book = Book::new("/clusters/c/api/v1/nodes", Writers::Shared);
+
+    let builder = |silent: std::ops::Range<Micros>, last: Micros, outcome: Outcome| {
+        let mut builder = HistoryBuilder::new("/clusters/c/api/v1/nodes", Writers::Shared);
         let issue = Request::IssueToken { token: "t".into(), uses: 9, ttl_secs: Some(60) };
-        book.ask(at(1), issue, done());
-        // There are acknowledged writes all the time, except in the silence.
+        builder.request_at(at(1), issue, done());
+        // Writes are acknowledged twice a second, except during the `silent` seconds.
         for half in (2..2 * last).filter(|half| !silent.contains(&(half / 2))) {
             let issue = Request::IssueToken { token: format!("other-{half}"), uses: 1, ttl_secs: None };
-            book.ask((half * SECOND / 2, half * SECOND / 2 + 400), issue, done());
+            builder.request_at((half * SECOND / 2, half * SECOND / 2 + 400), issue, done());
         }
-        book.ask(at(last), join("n1"), outcome).fact(11, "n1", EventKind::Added, subnet.clone());
-        book.history
+        builder.request_at(at(last), join("n1"), outcome).fact(11, "n1", EventKind::Added, subnet.clone());
+        builder.history
     };
+
     let never = 0..0;
     let passes = |history: History| assert_passes(&history).counts;
-    let admitted = passes(book(never.clone(), 40, done()));
-    assert_eq!((admitted.lent, admitted.outlived), (1, 0), "within its time");
-    passes(book(never.clone(), 60, done()));
-    assert_eq!(passes(book(20..60, 100, done())).outlived, 0, "its time may have stood still");
+
+    let admitted = passes(builder(never.clone(), 40, done()));
+    assert_eq!(admitted.lent, 1, "within its time");
+    assert_eq!(admitted.outlived, 0, "within its time");
+    passes(builder(never.clone(), 60, done()));
+    assert_eq!(passes(builder(20..60, 100, done())).outlived, 0, "its time may have stood still");
+
     let fails = |history: &History| {
         let verdict = check(history);
         assert!(verdict.violations.contains_key(&Promise::G15), "{verdict}");
         assert_eq!(verdict.found.get("TokenTime"), Some(&1), "{verdict}");
         verdict.counts
     };
-    assert_eq!(fails(&book(never.clone(), 80, done())).outlived, 1, "admitted after its expiry");
+    assert_eq!(fails(&builder(never.clone(), 80, done())).outlived, 1, "admitted after its expiry");
+
     let without = |mut history: History| {
         history.streams[0].connections[0].frames.clear();
         history
     };
-    fails(&without(book(never.clone(), 40, refused(401))));
-    passes(without(book(never.clone(), 50, refused(401))));
-    assert_eq!(passes(without(book(never, 80, refused(401)))).outlived, 1, "refused after its expiry");
+    fails(&without(builder(never.clone(), 40, refused(401))));
+    passes(without(builder(never.clone(), 50, refused(401))));
+    assert_eq!(passes(without(builder(never, 80, refused(401)))).outlived, 1, "refused after its expiry");
 }
 
 fn pod(node: Option<&str>, cpu_millis: u64) -> Facts {
@@ -441,22 +481,27 @@ fn node(cpu_millis: u64, subnet: &str) -> Facts {
 #[test]
 fn pods_and_nodes_keep_their_invariants() {
     let base = || {
-        let mut book = Book::new("/api/v1/things", Writers::Shared);
-        book.fact(11, "n1", EventKind::Added, node(100, "10.0.0.0/24"))
+        let mut builder = HistoryBuilder::new("/api/v1/things", Writers::Shared);
+        builder
+            .fact(11, "n1", EventKind::Added, node(100, "10.0.0.0/24"))
             .fact(12, "n2", EventKind::Added, node(100, "10.0.1.0/24"))
             .fact(13, "p1", EventKind::Added, pod(None, 60))
             .fact(14, "p2", EventKind::Added, pod(None, 60))
             .fact(15, "p1", EventKind::Modified, pod(Some("n1"), 60))
             .fact(16, "p2", EventKind::Modified, pod(Some("n2"), 60));
-        book
+        builder
     };
+
     assert_passes(&base().history);
+
     let mut moved = base();
     moved.fact(17, "p1", EventKind::Modified, pod(Some("n2"), 60));
     assert!(check(&moved.history).found.contains_key("BoundOnce"));
+
     let mut full = base();
     full.fact(17, "p3", EventKind::Added, pod(None, 60)).fact(18, "p3", EventKind::Modified, pod(Some("n1"), 60));
     assert!(check(&full.history).found.contains_key("Capacity"));
+
     let mut replaced = base();
     let taking = match pod(None, 60) {
         Facts::Pod { node, cpu_millis, memory_bytes, finished, terminating, owner, .. } => {
@@ -467,13 +512,14 @@ fn pods_and_nodes_keep_their_invariants() {
     };
     replaced.fact(17, "p4", EventKind::Added, taking).fact(18, "p4", EventKind::Modified, pod(Some("n1"), 60));
     assert_passes(&replaced.history);
+
     let mut overlap = base();
     overlap.fact(17, "n3", EventKind::Added, node(100, "10.0.0.128/25"));
     assert!(check(&overlap.history).found.contains_key("Subnets"));
 }
 
-/// The binding of a Pod and the end of the one that it replaces are one transaction. No list or bookmark may be in
-/// between.
+/// Binding a Pod and terminating the Pod that it replaces are one transaction. No list or bookmark may fall between
+/// them.
 #[test]
 fn a_bind_is_one_transaction() {
     let with = |terminating, node: Option<&str>, replaces: Option<&str>| Facts::Pod {
@@ -485,16 +531,20 @@ fn a_bind_is_one_transaction() {
         owner: None,
         replaces: replaces.map(str::to_owned),
     };
+
     let base = || {
-        let mut book = Book::new("/clusters/c/api/v1/pods", Writers::Shared);
-        book.fact(11, "old", EventKind::Added, with(false, Some("n1"), None))
+        let mut builder = HistoryBuilder::new("/clusters/c/api/v1/pods", Writers::Shared);
+        builder
+            .fact(11, "old", EventKind::Added, with(false, Some("n1"), None))
             .fact(12, "new", EventKind::Added, with(false, None, Some("old")))
             .fact(13, "new", EventKind::Modified, with(false, Some("n1"), None));
-        book
+        builder
     };
+
     let mut whole = base();
     whole.fact(14, "old", EventKind::Modified, with(true, Some("n1"), None));
     assert_passes(&whole.history);
+
     let mut split = base();
     let line = Line::Bookmark { revision: 13, initial_end: false };
     split.history.streams[0].connections[0].frames.push(Frame { at: 13, line });
@@ -510,16 +560,20 @@ fn a_bind_is_one_transaction() {
 fn deployments_stay_within_desired_and_surge() {
     let set = |replicas| Facts::ReplicaSet { owner: Some("roll".into()), replicas };
     let base = |replicas| {
-        let mut book = Book::new("/apis/apps/v1/things", Writers::Shared);
-        book.fact(11, "roll", EventKind::Added, Facts::Deployment { replicas, surge: 1 })
+        let mut builder = HistoryBuilder::new("/apis/apps/v1/things", Writers::Shared);
+        builder
+            .fact(11, "roll", EventKind::Added, Facts::Deployment { replicas, surge: 1 })
             .fact(12, "old", EventKind::Added, set(2))
             .fact(13, "new", EventKind::Added, set(1));
-        book
+        builder
     };
+
     assert_passes(&base(2).history);
+
     let mut more = base(2);
     more.fact(14, "new", EventKind::Modified, set(2));
     assert!(check(&more.history).found.contains_key("CreatedWithinDesired"));
+
     let mut down = base(5);
     down.fact(14, "roll", EventKind::Modified, Facts::Deployment { replicas: 1, surge: 1 }).fact(
         15,
@@ -528,7 +582,8 @@ fn deployments_stay_within_desired_and_surge() {
         set(2),
     );
     assert_passes(&down.history);
-    let mut pods = Book::new("/apis/apps/v1/things", Writers::Shared);
+
+    let mut pods = HistoryBuilder::new("/apis/apps/v1/things", Writers::Shared);
     pods.fact(11, "set", EventKind::Added, set(2)).fact(12, "p1", EventKind::Added, pod(None, 1)).fact(
         13,
         "p2",
@@ -536,6 +591,7 @@ fn deployments_stay_within_desired_and_surge() {
         pod(None, 1),
     );
     assert_passes(&pods.history);
+
     pods.fact(14, "p3", EventKind::Added, pod(None, 1));
     assert!(check(&pods.history).found.contains_key("CreatedWithinDesired"));
 }
@@ -551,12 +607,13 @@ fn a_violation_names_what_it_is_about() {
             let stale = verdict.violations.values().flatten().find(|one| one.check == "StaleRead");
             let stale = stale.expect("detected");
             assert_eq!(stale.promise, Promise::G2);
-            assert!(stale.operations.len() == 2, "{stale:?}");
+            assert_eq!(stale.operations.len(), 2, "{stale:?}");
             assert!(stale.replica.is_some(), "{stale:?}");
             assert!(stale.revision.is_some(), "{stale:?}");
             named += 1;
         }
     }
+
     assert!(named > 3);
 }
 
@@ -565,17 +622,20 @@ fn a_violation_names_what_it_is_about() {
 #[test]
 fn a_write_from_before_the_first_list_is_not_lost() {
     let unknown = |name: &str, value: &str| Outcome::Object(Seen { revision: 0, ..shown(name, 1, value) });
-    let mut book = Book::new("/api/v1/namespaces/m/configmaps", Writers::Ours);
-    book.create((1, 4), "early", "v", unknown("early", "v"));
+    let mut builder = HistoryBuilder::new("/api/v1/namespaces/m/configmaps", Writers::Ours);
+    builder.create((1, 4), "early", "v", unknown("early", "v"));
     let list = Request::List { collection: 0, selector: None, freshness: Freshness::Latest, page: Page::Whole };
-    book.ask((50, 60), list, Outcome::Items { revision: 10, items: vec![], more: false });
-    let counts = assert_passes(&book.history).counts;
+    builder.request_at((50, 60), list, Outcome::Items { revision: 10, items: vec![], more: false });
+
+    let counts = assert_passes(&builder.history).counts;
     assert_eq!(counts.unjudged.len(), 1, "{counts:?}");
+
     let gone = |uid: &str| Outcome::Done { uid: uid.into() };
-    book.ask((2, 4), Request::Delete { object: object("before"), expected: None }, gone("uid-before"));
-    assert_eq!(assert_passes(&book.history).counts.unjudged.len(), 2);
-    book.create((20, 30), "late", "w", unknown("late", "w"));
-    let verdict = check(&book.history);
+    builder.request_at((2, 4), Request::Delete { object: object("before"), expected: None }, gone("uid-before"));
+    assert_eq!(assert_passes(&builder.history).counts.unjudged.len(), 2);
+
+    builder.create((20, 30), "late", "w", unknown("late", "w"));
+    let verdict = check(&builder.history);
     assert_eq!(verdict.found.get("Acknowledged"), Some(&1), "{verdict}");
 }
 
@@ -583,20 +643,25 @@ fn a_write_from_before_the_first_list_is_not_lost() {
 /// that began after the list cannot.
 #[test]
 fn a_request_from_before_the_first_list_may_have_found_what_it_lacks() {
-    let book = |when: (Micros, Micros)| {
-        let mut book = Book::new(MAPS, Writers::Ours);
-        (book.history.operations[0].invoked, book.history.operations[0].returned) = (40, 50);
-        book.history.streams[0].connections[0].opened = 50;
+    let builder = |when: (Micros, Micros)| {
+        let mut builder = HistoryBuilder::new(MAPS, Writers::Ours);
+        builder.history.operations[0].invoked = 40;
+        builder.history.operations[0].returned = 50;
+        builder.history.streams[0].connections[0].opened = 50;
+
         let delete = Request::Delete { object: object("a"), expected: None };
-        book.create(when, "a", "v1", refused(409))
+        builder
+            .create(when, "a", "v1", refused(409))
             .get(when, "a", Outcome::Object(Seen { revision: 0, ..shown("a", 1, "v0") }))
-            .ask((30, 35), delete, Outcome::Done { uid: "uid-before".into() })
+            .request_at((30, 35), delete, Outcome::Done { uid: "uid-before".into() })
             .create((80, 90), "a", "v2", Outcome::Object(shown("a", 11, "v2")))
             .event(90, EventKind::Added, shown("a", 11, "v2"));
-        book.history
+        builder.history
     };
-    assert_passes(&book((10, 20)));
-    let verdict = check(&book((60, 70)));
+
+    assert_passes(&builder((10, 20)));
+
+    let verdict = check(&builder((60, 70)));
     assert!(verdict.found.contains_key("Refusal"), "{verdict}");
     assert!(verdict.found.contains_key("StaleRead"), "{verdict}");
 }
@@ -605,20 +670,27 @@ fn a_request_from_before_the_first_list_may_have_found_what_it_lacks() {
 /// with a list of that epoch.
 #[test]
 fn a_watch_that_outlives_its_epoch_does_not_begin_the_next_replay() {
-    let mut book = Book::new(MAPS, Writers::Ours);
-    book.history.epochs = vec![Epoch { begun: 100, revision: 1_000 }];
-    book.history.streams[0].connections[0].ended = 110;
+    let mut builder = HistoryBuilder::new(MAPS, Writers::Ours);
+    builder.history.epochs = vec![Epoch { begun: 100, revision: 1_000 }];
+    builder.history.streams[0].connections[0].ended = 110;
+
     let list = Request::List { collection: 0, selector: None, freshness: Freshness::Latest, page: Page::Whole };
-    book.create((10, 20), "a", "v1", Outcome::Object(shown("a", 11, "v1")));
+    builder.create((10, 20), "a", "v1", Outcome::Object(shown("a", 11, "v1")));
     let items = vec![shown("a", 11, "v1")];
-    book.ask((120, 130), list, Outcome::Items { revision: 1_000, items, more: false });
-    let next =
-        Connection { opened: 130, start: Start::AfterList(2, 1_000), ..book.history.streams[0].connections[0].clone() };
-    book.history.streams[0].connections.push(Connection { ended: 1_000, ..next });
+    builder.request_at((120, 130), list, Outcome::Items { revision: 1_000, items, more: false });
+
+    let next = Connection {
+        opened: 130,
+        start: Start::AfterList(2, 1_000),
+        ..builder.history.streams[0].connections[0].clone()
+    };
+    builder.history.streams[0].connections.push(Connection { ended: 1_000, ..next });
+
     let update = Request::Update { object: object("a"), value: "v2".into(), expected: Some(11) };
-    book.ask((140, 150), update, Outcome::Object(shown("a", 1_001, "v2")));
+    builder.request_at((140, 150), update, Outcome::Object(shown("a", 1_001, "v2")));
     let seen = shown("a", 1_001, "v2");
     let line = Line::Event { kind: EventKind::Modified, bytes: seen.print, seen };
-    book.history.streams[0].connections[1].frames.push(Frame { at: 150, line });
-    assert_passes(&book.history);
+    builder.history.streams[0].connections[1].frames.push(Frame { at: 150, line });
+
+    assert_passes(&builder.history);
 }

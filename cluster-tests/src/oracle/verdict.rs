@@ -1,5 +1,5 @@
-//! [`Verdict`]: the violations, by promise, and how much was checked. A verdict over too little proves nothing, so the
-//! counts belong to it.
+//! [`Verdict`]: the result of the oracle. It has the violations, grouped by the [`Promise`] that they break, and
+//! [`Counts`] of how much was checked, since a verdict over too little proves nothing.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter};
@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::replay::Replay;
 use crate::history::{End, Freshness, History, Line, OperationId, Outcome, Request, Revision};
 
-/// More violations of one check are only counted.
-const TOLD_MAX: usize = 20;
+/// The number of violations that are kept for each check. Further ones are only counted.
+const REPORTED_MAX: usize = 20;
 
 /// The promises of the product. `docs/operate/chaos.md` lists them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -25,7 +25,7 @@ pub enum Promise {
     G4,
     /// A watch resumes on any replica. It gets a 410 only for revisions outside the window.
     G5,
-    /// A token with k uses admits k at most.
+    /// A join token with k uses admits at most k nodes.
     G6,
     /// A pod is bound once, nodes are never overcommitted, and subnets never overlap.
     G7,
@@ -37,7 +37,7 @@ pub enum Promise {
     G10,
     /// Membership changes are safe.
     G11,
-    /// Recovery from a lost quorum.
+    /// An operator can recover from a lost quorum.
     G12,
     /// Corruption is detected, never served.
     G13,
@@ -55,7 +55,7 @@ pub enum Promise {
     G20,
     /// A request takes effect once. 503 is the answer only if it did not and will not.
     G21,
-    /// Readiness and the status agree with what the replicas serve, both ways.
+    /// A replica reports itself as ready and healthy if and only if it serves.
     G22,
     /// No Pod is evicted because of a fault of the control plane.
     G23,
@@ -98,9 +98,11 @@ impl Display for Promise {
     }
 }
 
+/// One case in which a promise was broken, with the requests, the watch, the replica and the revision involved.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Violation {
     pub promise: Promise,
+    /// The name of the check that found the violation.
     pub check: String,
     /// A sentence with the requests, replicas and revisions.
     pub explanation: String,
@@ -117,30 +119,35 @@ impl Violation {
         Self { promise, check, explanation, operations: Vec::new(), stream: None, replica: None, revision: None }
     }
 
+    /// Adds a request that is involved.
     #[must_use]
     pub fn of(mut self, operation: OperationId) -> Self {
         self.operations.push(operation);
         self
     }
 
+    /// Adds several requests that are involved.
     #[must_use]
     pub fn of_all(mut self, operations: impl IntoIterator<Item = OperationId>) -> Self {
         self.operations.extend(operations);
         self
     }
 
+    /// Sets the watch that is involved.
     #[must_use]
     pub fn on(mut self, stream: u32) -> Self {
         self.stream = Some(stream);
         self
     }
 
+    /// Sets the replica that is involved.
     #[must_use]
     pub fn through(mut self, replica: u16) -> Self {
         self.replica = Some(replica);
         self
     }
 
+    /// Sets the revision at which the violation happened.
     #[must_use]
     pub fn at(mut self, revision: Revision) -> Self {
         self.revision = Some(revision);
@@ -159,50 +166,54 @@ impl Display for Violation {
 pub struct Counts {
     pub operations: u64,
     pub acknowledged: u64,
+    /// Acknowledged writes.
     pub writes: u64,
-    /// By status.
+    /// Refused requests, keyed by HTTP status.
     pub refused: BTreeMap<u16, u64>,
     /// Writes without a clear answer.
     pub unknown: u64,
-    /// Those of them that took effect.
+    /// Writes without a clear answer that took effect.
     pub unknown_happened: u64,
     /// Linearizable reads.
     pub reads: u64,
     /// Lists and pages.
     pub lists: u64,
+    /// The objects in those lists and pages.
     pub items: u64,
     pub streams: u64,
     pub connections: u64,
     pub events: u64,
     pub bookmarks: u64,
-    /// For lists and watches.
+    /// Lists and watches that got 410 because their revision was too old.
     pub expired: u64,
     /// Connections of watches that were refused for another reason, or broke.
     pub broken: u64,
-    /// In the replay.
+    /// Changes in the replay.
     pub changes: u64,
     /// Revisions at which the invariants of Pods, Nodes and Deployments were checked.
     pub invariants: u64,
+    /// Pods that were bound to a node.
     #[serde(default)]
     pub bindings: u64,
     /// Known transactions that watches were compared with.
     #[serde(default)]
     pub transactions: u64,
+    /// Attempts to register a node with a join token.
     pub joins: u64,
-    /// With a token that was at least a second old and had not expired.
+    /// Joins with a short-lived token that was at least a second old and had not expired.
     #[serde(default)]
     pub lent: u64,
-    /// With an expired token.
+    /// Joins with an expired token.
     #[serde(default)]
     pub outlived: u64,
-    /// What could not be checked, by reason.
+    /// The cases that could not be checked, keyed by reason.
     pub unjudged: BTreeMap<String, u64>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdict {
     pub violations: BTreeMap<Promise, Vec<Violation>>,
-    /// By check, including the violations that are only counted.
+    /// The number of violations that each check found, including those that are only counted.
     pub found: BTreeMap<String, u64>,
     pub counts: Counts,
 }
@@ -234,6 +245,7 @@ impl Counts {
         for (why, count) in unjudged {
             *self.unjudged.entry(why.clone()).or_default() += count;
         }
+
         let sums: [(&mut u64, u64); 21] = [
             (&mut self.operations, other.operations),
             (&mut self.acknowledged, other.acknowledged),
@@ -281,7 +293,7 @@ impl Display for Verdict {
     }
 }
 
-/// Collects what the checks find.
+/// Collects violations and counts while the checks run.
 #[derive(Debug, Default)]
 pub struct Findings {
     violations: BTreeMap<Promise, Vec<Violation>>,
@@ -293,7 +305,7 @@ impl Findings {
     pub fn add(&mut self, violation: Violation) {
         let found = self.found.entry(violation.check.clone()).or_default();
         *found += 1;
-        if usize::try_from(*found).is_ok_and(|found| found <= TOLD_MAX) {
+        if usize::try_from(*found).is_ok_and(|found| found <= REPORTED_MAX) {
             self.violations.entry(violation.promise).or_default().push(violation);
         }
     }
@@ -306,6 +318,7 @@ impl Findings {
         *self.counts.unjudged.entry(why.to_owned()).or_default() += 1;
     }
 
+    /// Counts the requests and the watches of the history, and completes the verdict.
     pub(super) fn verdict(mut self, history: &History, replay: &Replay) -> Verdict {
         let counts = &mut self.counts;
         for operation in &history.operations {
@@ -329,6 +342,7 @@ impl Findings {
                 }
             }
         }
+
         for stream in &history.streams {
             counts.streams += 1;
             for connection in &stream.connections {
@@ -347,6 +361,7 @@ impl Findings {
                 }
             }
         }
+
         counts.changes = replay.changes();
         counts.transactions = replay.transactions().len() as u64;
         Verdict { violations: self.violations, found: self.found, counts: self.counts }

@@ -1,4 +1,5 @@
-//! Bookmarkable: a bookmark at r means that everything up to r was delivered, and r is the end of a transaction.
+//! The watch check `Bookmarkable`: a bookmark at revision r means that every event up to r has been delivered, and that
+//! r is not in the middle of a transaction.
 
 use std::collections::BTreeSet;
 
@@ -8,19 +9,20 @@ use crate::oracle::{Findings, Promise};
 
 pub(super) fn check(observed: &Observed<'_>, findings: &mut Findings) {
     let mut delivered: BTreeSet<Revision> = BTreeSet::new();
-    let mut marked: Option<Revision> = None;
-    let mut looked_at = 0;
+    let mut highest_bookmark: Option<Revision> = None;
+    let mut unchecked_from = 0;
+
     for frame in observed.frames() {
         match &frame.line {
             Line::Event { seen, .. } => {
-                if let Some(mark) = marked.filter(|mark| seen.revision <= *mark) {
+                if let Some(mark) = highest_bookmark.filter(|mark| seen.revision <= *mark) {
                     let explanation = format!("shows revision {} after a bookmark at {mark}", seen.revision);
                     findings.add(observed.violation(Promise::G4, "Bookmarkable", &explanation).at(seen.revision));
                 }
                 delivered.insert(seen.revision);
             }
             Line::Bookmark { revision: mark, .. } => {
-                for (revision, expected) in observed.expected.range(looked_at..=(*mark).max(looked_at)) {
+                for (revision, expected) in observed.expected.range(unchecked_from..=(*mark).max(unchecked_from)) {
                     if revision <= mark && !delivered.contains(revision) {
                         let explanation = format!(
                             "has a bookmark at {mark} before it has shown revision {revision} ({:?} of {})",
@@ -29,16 +31,17 @@ pub(super) fn check(observed: &Observed<'_>, findings: &mut Findings) {
                         findings.add(observed.violation(Promise::G4, "Bookmarkable", &explanation).at(*revision));
                     }
                 }
-                looked_at = looked_at.max(mark.saturating_add(1));
-                within(observed, *mark, findings);
-                marked = Some(marked.map_or(*mark, |before| before.max(*mark)));
+
+                unchecked_from = unchecked_from.max(mark.saturating_add(1));
+                check_not_within_transaction(observed, *mark, findings);
+                highest_bookmark = Some(highest_bookmark.map_or(*mark, |before| before.max(*mark)));
             }
             Line::Error { .. } => {}
         }
     }
 }
 
-fn within(observed: &Observed<'_>, mark: Revision, findings: &mut Findings) {
+fn check_not_within_transaction(observed: &Observed<'_>, mark: Revision, findings: &mut Findings) {
     for transaction in observed.replay.transactions() {
         if let (Some(first), Some(last)) = (transaction.revisions.first(), transaction.revisions.last())
             && *first <= mark

@@ -1,5 +1,5 @@
-//! `IsCreate`: an event is ADDED if the object did not exist before, MODIFIED if it did, and DELETED only for a
-//! deletion. With a selector, `transition` checks this.
+//! The watch check `IsCreate`: an event is ADDED if the object did not exist before, MODIFIED if it did, and DELETED
+//! only for a deletion. For watches with a selector, the check `Transition` does this instead.
 
 use super::Observed;
 use crate::oracle::{Findings, Promise};
@@ -8,6 +8,7 @@ pub(super) fn check(observed: &Observed<'_>, findings: &mut Findings) {
     if observed.selector().is_some() {
         return;
     }
+
     for delivered in &observed.changes {
         let revision = delivered.seen.revision;
         if let Some(expected) = observed.expected.get(&revision)

@@ -1,5 +1,6 @@
-//! `ListThenWatch`: a list at r and a watch from r have neither a gap nor an overlap. A cache that is filled by the
-//! list and updated by the watch equals the state at every position of the watch.
+//! The watch check `ListThenWatch`: a list at revision r and a watch from r have neither a gap nor an overlap. A cache
+//! that is filled by the list and updated by the watch, as an informer's is, must equal the state at the revision that
+//! the watch has reached.
 
 use std::collections::BTreeMap;
 
@@ -12,13 +13,17 @@ pub(super) fn check(observed: &Observed<'_>, findings: &mut Findings) {
     if !observed.knows(from, observed.upto) {
         return;
     }
-    let Some(Outcome::Items { revision, items, .. }) = observed.history.operation(list).map(|one| &one.outcome) else {
+
+    let Some(Outcome::Items { revision, items, .. }) =
+        observed.history.operation(list).map(|operation| &operation.outcome)
+    else {
         return;
     };
     if *revision != from {
         let explanation = format!("begins after {from}, and its list is of {revision}");
         findings.add(observed.violation(Promise::G4, "ListThenWatch", &explanation).of(list).at(from));
     }
+
     let mut cache: BTreeMap<&str, Revision> = items.iter().map(|seen| (seen.name.as_str(), seen.revision)).collect();
     for delivered in &observed.changes {
         match delivered.kind {
@@ -28,6 +33,7 @@ pub(super) fn check(observed: &Observed<'_>, findings: &mut Findings) {
             }
         }
     }
+
     let state = observed.timeline.state(observed.upto);
     let state: BTreeMap<&str, Revision> = state
         .into_iter()
@@ -35,8 +41,7 @@ pub(super) fn check(observed: &Observed<'_>, findings: &mut Findings) {
         .map(|(name, version)| (name, version.revision))
         .collect();
     if cache != state {
-        let differs = |(name, revision): (&&str, &Revision)| state.get(*name) != Some(revision);
-        let more: Vec<_> = cache.iter().filter(|(name, revision)| differs((name, revision))).take(3).collect();
+        let more: Vec<_> = cache.iter().filter(|(name, revision)| state.get(*name) != Some(revision)).take(3).collect();
         let lacking: Vec<_> =
             state.iter().filter(|(name, revision)| cache.get(*name) != Some(revision)).take(3).collect();
         let explanation =

@@ -1,8 +1,9 @@
-//! The promises about watches, one validator a file. Each compares recorded connections with the replayed history.
+//! The oracle's checks of watches, with one validator in each file. Each compares recorded connections with the replay,
+//! which is the oracle's reconstruction of all changes.
 //!
-//! A connection is reduced to a [`Observed`]: where it started, what it delivered in order, and how far it claims to have
-//! come. [`Expected`] are the events that its selector makes of the replayed changes. Each validator checks one aspect
-//! only, so that its name says what is wrong.
+//! A connection is reduced to an [`Observed`]: where it started, what it delivered in order, and which revision it
+//! claims to have reached. An [`Expected`] is the event that the watch's selector makes of a replayed change. Each
+//! validator checks one aspect only, so that its name says what is wrong.
 
 mod atomic;
 mod bookmarkable;
@@ -26,6 +27,7 @@ use crate::history::{Connection, EventKind, Frame, History, Line, Revision, Seen
 use crate::oracle::replay::{Life, Replay, Timeline, Version};
 use crate::oracle::{Findings, Promise, Violation};
 
+/// Runs all validators on all watches of a history.
 pub(crate) fn check(history: &History, replay: &Replay, findings: &mut Findings) {
     for stream in &history.streams {
         let connections: Vec<Observed<'_>> = stream
@@ -34,6 +36,7 @@ pub(crate) fn check(history: &History, replay: &Replay, findings: &mut Findings)
             .enumerate()
             .map(|(number, connection)| Observed::new(history, replay, stream, number, connection))
             .collect();
+
         for observed in &connections {
             ordered::check(observed, findings);
             atomic::check(observed, findings);
@@ -48,9 +51,11 @@ pub(crate) fn check(history: &History, replay: &Replay, findings: &mut Findings)
             transition::check(observed, findings);
             window_honest::check(observed, findings);
         }
-        unique::check(stream, &connections, findings);
+
+        unique::check(&connections, findings);
         slow_reader::check(stream, &connections, findings);
     }
+
     same_everywhere::check(history, findings);
     window_honest::check_lists(history, findings);
 }
@@ -60,17 +65,18 @@ pub(crate) fn check(history: &History, replay: &Replay, findings: &mut Findings)
 pub(crate) struct Expected<'a> {
     pub(crate) name: &'a str,
     pub(crate) kind: EventKind,
-    /// The version before, if there was one.
+    /// The version before the change, if the object existed.
     pub(crate) before: Option<&'a Version>,
     pub(crate) change: &'a Version,
 }
 
+/// An event that a connection delivered.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Delivered<'a> {
     pub(crate) kind: EventKind,
     pub(crate) seen: &'a Seen,
-    /// Its index in the connection.
-    pub(crate) place: usize,
+    /// The index of its frame in the connection.
+    pub(crate) frame_index: usize,
 }
 
 /// One connection of a watch, with the expected events.
@@ -79,18 +85,21 @@ pub(crate) struct Observed<'a> {
     pub(crate) history: &'a History,
     pub(crate) replay: &'a Replay,
     pub(crate) stream: &'a Stream,
-    /// Its index in the stream.
+    /// The connection's index in the stream.
     pub(crate) number: usize,
     pub(crate) connection: &'a Connection,
     pub(crate) timeline: &'a Timeline,
-    /// Its changes come after this: its start, or the end of its initial events. `None` if those never ended.
+    /// The revision after which its changes begin: its start, or the end of its initial events. `None` if the initial
+    /// events never ended.
     pub(crate) from: Option<Revision>,
-    /// How far it claims to have come.
+    /// The highest revision that the connection claims to have reached, by an event or a bookmark.
     pub(crate) upto: Revision,
+    /// The initial events.
     pub(crate) initial: Vec<Delivered<'a>>,
-    /// In the order of delivery.
+    /// The events after the initial ones, in the order of delivery.
     pub(crate) changes: Vec<Delivered<'a>>,
-    /// The expected events between `from` and `upto`. Empty where the history is unknown.
+    /// The expected events between `from` and `upto`, keyed by revision. Empty if the connection starts before the
+    /// replay.
     pub(crate) expected: BTreeMap<Revision, Expected<'a>>,
 }
 
@@ -107,13 +116,14 @@ impl<'a> Observed<'a> {
             Start::After(revision) | Start::AfterList(_, revision) => Some(revision),
             Start::InitialEvents => None,
         };
+
         let mut upto = from.unwrap_or(0);
         let mut initial = Vec::new();
         let mut changes = Vec::new();
-        for (place, frame) in connection.frames.iter().enumerate() {
+        for (frame_index, frame) in connection.frames.iter().enumerate() {
             match &frame.line {
                 Line::Event { kind, seen, .. } => {
-                    let delivered = Delivered { kind: *kind, seen, place };
+                    let delivered = Delivered { kind: *kind, seen, frame_index };
                     if from.is_none() {
                         initial.push(delivered);
                     } else {
@@ -130,6 +140,7 @@ impl<'a> Observed<'a> {
                 Line::Error { .. } => {}
             }
         }
+
         let mut observed = Self {
             history,
             replay,
@@ -143,7 +154,11 @@ impl<'a> Observed<'a> {
             changes,
             expected: BTreeMap::new(),
         };
-        if let Some(from) = from.filter(|from| *from >= timeline.base && upto > *from) {
+
+        if let Some(from) = from
+            && from >= timeline.base
+            && upto > from
+        {
             let changes = timeline.changes.range(from + 1..=upto);
             observed.expected = changes
                 .filter_map(|(revision, name)| Some((*revision, observed.expected_at(*revision, name)?)))
@@ -152,13 +167,16 @@ impl<'a> Observed<'a> {
         observed
     }
 
+    /// Returns the event that this watch must deliver for a change, or `None` if its selector matches the object
+    /// neither before nor after.
     fn expected_at(&self, revision: Revision, name: &'a str) -> Option<Expected<'a>> {
         let timeline = self.timeline;
         let (_, change) = timeline.change(revision)?;
         let before = timeline.before(name, revision).filter(|before| before.life == Life::There);
-        let was = before.is_some_and(|before| self.chooses(name, before));
-        let is = change.life == Life::There && self.chooses(name, change);
-        let kind = match (was, is) {
+
+        let was_selected = before.is_some_and(|before| self.chooses(name, before));
+        let is_selected = change.life == Life::There && self.chooses(name, change);
+        let kind = match (was_selected, is_selected) {
             (false, true) => EventKind::Added,
             (true, true) => EventKind::Modified,
             (true, false) => EventKind::Deleted,
@@ -185,8 +203,8 @@ impl<'a> Observed<'a> {
         &self.connection.frames
     }
 
-    /// A short description of the connection.
-    pub(crate) fn named(&self) -> String {
+    /// Describes the connection, for the explanation of a violation.
+    pub(crate) fn describe(&self) -> String {
         let selector = match self.selector() {
             Some(selector) => format!(" with {selector:?}"),
             None => String::new(),
@@ -198,7 +216,7 @@ impl<'a> Observed<'a> {
     }
 
     pub(crate) fn violation(&self, promise: Promise, check: &str, explanation: &str) -> Violation {
-        Violation::new(promise, check, format!("{} {explanation}", self.named()))
+        Violation::new(promise, check, format!("{} {explanation}", self.describe()))
             .on(self.stream.id)
             .through(self.connection.replica)
     }

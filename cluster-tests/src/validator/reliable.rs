@@ -1,4 +1,4 @@
-//! Reliable: no event is missing between two delivered ones.
+//! The watch check `Reliable`: no event is missing between two delivered ones.
 
 use std::collections::BTreeSet;
 
@@ -9,6 +9,7 @@ use crate::oracle::{Findings, Promise};
 pub(super) fn check(observed: &Observed<'_>, findings: &mut Findings) {
     let delivered: BTreeSet<Revision> = observed.changes.iter().map(|delivered| delivered.seen.revision).collect();
     let (Some(first), Some(last)) = (delivered.first(), delivered.last()) else { return };
+
     for (revision, expected) in observed.expected.range(*first..*last) {
         if !delivered.contains(revision) {
             let explanation = format!(

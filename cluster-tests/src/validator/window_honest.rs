@@ -1,11 +1,12 @@
-//! `WindowHonest`: a watch gets a 410 only for revisions outside the promised window or of an older epoch, and no other
-//! refusal. If it starts too late instead, events are missing, which other checks find.
+//! The watch check `WindowHonest`: a watch gets 410 Gone only for a revision that is older than the promised window of
+//! history or belongs to an older epoch, and gets no other permanent refusal. If a watch silently starts too late
+//! instead, events are missing, which other checks find.
 
 use super::Observed;
 use crate::history::{End, History, Line, Micros, Operation, Outcome, Page, Request, Revision, Start};
 use crate::oracle::{Findings, Promise, Violation};
 
-/// The history is never shorter than this, whatever its size.
+/// The window: replicas keep the history for watches at least this long, whatever its size.
 const WINDOW: Micros = 75_000_000;
 
 pub(super) fn check(observed: &Observed<'_>, findings: &mut Findings) {
@@ -13,27 +14,32 @@ pub(super) fn check(observed: &Observed<'_>, findings: &mut Findings) {
         End::Refused { code, message } => Some((*code, message)),
         End::Closed | End::Broken(_) | End::Left => None,
     };
-    let inside = observed.frames().iter().find_map(|frame| match &frame.line {
+    let error_event = observed.frames().iter().find_map(|frame| match &frame.line {
         Line::Error { code, message } => Some((*code, message)),
         Line::Event { .. } | Line::Bookmark { .. } => None,
     });
-    let Some((code, message)) = refused.or(inside) else { return };
+    let Some((code, message)) = refused.or(error_event) else { return };
+
     // Without a leader, while it starts, or under load, a replica may ask for a retry.
     if matches!(code, 408 | 429 | 500 | 503 | 504) {
         return;
     }
+
     let start = match observed.connection.start {
         Start::After(revision) | Start::AfterList(_, revision) => revision,
         Start::InitialEvents => observed.upto,
     };
     let from = start.max(observed.upto);
+
     if code == 410 {
         if observed.history.is_of_an_epoch_before(from, observed.connection.ended) {
             return;
         }
-        let age = age_of_what_follows(observed, from);
-        if age.is_some_and(|age| age < WINDOW) {
-            let seconds = age.unwrap_or_default() / 1_000_000;
+        let age = outdated_for(observed, from);
+        if let Some(age) = age
+            && age < WINDOW
+        {
+            let seconds = age / 1_000_000;
             let explanation = format!("got 410 at revision {from}, which was the newest {seconds} s before: {message}");
             findings.add(observed.violation(Promise::G5, "WindowHonest", &explanation).at(from));
         }
@@ -43,7 +49,7 @@ pub(super) fn check(observed: &Observed<'_>, findings: &mut Findings) {
     }
 }
 
-/// The same for lists: a page of a revision that was the latest within the window is never refused.
+/// Checks the same for lists: the next page of a list that began within the window is never refused with 410.
 pub(super) fn check_lists(history: &History, findings: &mut Findings) {
     for operation in &history.operations {
         let (Request::List { page: Page::After(before), .. }, Outcome::Refused { code: 410, reason }) =
@@ -51,7 +57,8 @@ pub(super) fn check_lists(history: &History, findings: &mut Findings) {
         else {
             continue;
         };
-        let first = first_page(history, *before);
+
+        let first = find_first_page(history, *before);
         let snapshot = first.and_then(|first| match first.outcome {
             Outcome::Items { revision, .. } => Some(revision),
             _ => None,
@@ -64,6 +71,7 @@ pub(super) fn check_lists(history: &History, findings: &mut Findings) {
         if expired {
             continue;
         }
+
         let age = first.map_or(0, |first| operation.returned.saturating_sub(first.invoked));
         if age < WINDOW {
             let explanation = format!(
@@ -78,8 +86,8 @@ pub(super) fn check_lists(history: &History, findings: &mut Findings) {
     }
 }
 
-/// The first page of a paginated list.
-fn first_page(history: &History, mut page: u64) -> Option<&Operation> {
+/// Returns the request for the first page of the list that `page` belongs to.
+fn find_first_page(history: &History, mut page: u64) -> Option<&Operation> {
     loop {
         let operation = history.operation(page)?;
         match operation.request {
@@ -90,9 +98,9 @@ fn first_page(history: &History, mut page: u64) -> Option<&Operation> {
     }
 }
 
-/// The largest possible age of the change after this revision, which is how long the revision has been outdated. `None`
-/// if it is unknown.
-fn age_of_what_follows(observed: &Observed<'_>, from: Revision) -> Option<Micros> {
+/// Returns the longest time for which revision `from` may have been outdated when the connection ended, which is the
+/// age of the next change. Returns `None` if that is unknown.
+fn outdated_for(observed: &Observed<'_>, from: Revision) -> Option<Micros> {
     let ended = observed.connection.ended;
     let (revision, name) = observed.timeline.changes.range(from.checked_add(1)?..).next()?;
     let value = &observed.timeline.at(name, *revision)?.value;
