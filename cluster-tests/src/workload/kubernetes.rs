@@ -1,5 +1,5 @@
-//! The load of Kubernetes clients: they create, update, patch, delete, read and list `ConfigMaps` with few names, so
-//! that clients conflict.
+//! The load of Kubernetes clients: they create, update, patch, delete, read and list `ConfigMaps`. They share a few
+//! names, so that their requests conflict.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,19 +16,20 @@ use super::watcher::{WatchPlan, listed};
 use crate::cluster::text;
 use crate::history::{Freshness, Object, Outcome, Page, Reader, Request, Selector, Writers};
 
+/// The number of different names.
 const NAMES: u64 = 24;
 /// The values of the label `group`, for selectors.
 const GROUPS: [&str; 3] = ["a", "b", "c"];
-/// The object of the watch with a field selector.
-const NAMED: &str = "o-7";
+/// The name of the object that watches and lists with a field selector ask for.
+const SELECTED_NAME: &str = "o-7";
 /// The key under which a stage remembers the revision of an earlier list.
 const LISTED: &str = "listed";
-/// Attempts of a compare-and-set, as in client-go.
+/// How often a compare-and-set is tried, as in client-go.
 const ATTEMPTS: u32 = 4;
-/// The longest wait for the last changes of a stage.
-const FINISH: Duration = Duration::from_secs(30);
-const PAGE: u64 = 5;
-/// Makes objects as large as common ones.
+/// The time limit for the last writes of a stage.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
+const PAGE_SIZE: u64 = 5;
+/// Bytes of padding, which make the objects as large as common ones.
 const PADDING: usize = 400;
 
 /// The index of the `ConfigMaps` in the stage's history.
@@ -42,16 +43,17 @@ fn path(stage: &Stage) -> String {
     format!("/api/v1/namespaces/{}/configmaps", namespace(stage))
 }
 
-/// Adds the collection and opens all its watches. Must be the first collection of the stage.
+/// Adds the `ConfigMaps` to a stage and opens all their watches. They must be the stage's first collection.
 pub(super) fn watch(stage: &Stage, sessions: &[Session], rng: &mut Rng) {
     let id = stage.collection(sessions, &path(stage), Shape::ConfigMap, Writers::Ours, &As::Admin, rng);
     debug_assert_eq!(id, CONFIG_MAPS);
     let Some(watched) = stage.watched().into_iter().find(|watched| watched.id == id) else { return };
+
     let group = |group: &str| Some(Selector::Group(group.to_owned()));
     for settings in [
         WatchSettings { selector: group("a"), ..WatchSettings::ROAMING },
         WatchSettings { selector: group("b"), initial: true, ..WatchSettings::ROAMING },
-        WatchSettings { selector: Some(Selector::Name(NAMED.to_owned())), ..WatchSettings::ROAMING },
+        WatchSettings { selector: Some(Selector::Name(SELECTED_NAME.to_owned())), ..WatchSettings::ROAMING },
         WatchSettings { initial: true, ..WatchSettings::ROAMING },
         WatchSettings { reader: Reader::Slow, ..WatchSettings::PINNED },
         WatchSettings::ROAMING,
@@ -60,37 +62,40 @@ pub(super) fn watch(stage: &Stage, sessions: &[Session], rng: &mut Rng) {
     }
 }
 
-/// The state of one step.
+/// One client while it runs one step.
 struct ClientStep<'a> {
     stage: &'a Stage,
     session: &'a Session,
     rng: Rng,
 }
 
+/// Runs one random step.
 pub(super) async fn step(stage: &Arc<Stage>, session: &Session, rng: Rng) {
     let mut client = ClientStep { stage, session, rng };
     match client.rng.below(100) {
         0..18 => client.create().await,
-        18..44 => client.change().await,
-        44..52 => client.change_blindly().await,
+        18..44 => client.read_and_update().await,
+        44..52 => client.update_from_cache().await,
         52..65 => client.patch().await,
         65..75 => client.delete().await,
         75..89 => client.get().await,
         89..94 => client.list().await,
-        _ => client.pages().await,
+        _ => client.list_in_pages().await,
     }
 }
 
-/// Makes a last change for each selector, so that each watch has something to wait for.
+/// Creates a last object in each group, so that every watch with a label selector has a final event to wait for.
 pub(super) async fn finish(stage: &Arc<Stage>, session: &Session, seed: u64) {
     let ends = (0..).zip(GROUPS).map(async |(number, group)| {
         let mut client = ClientStep { stage, session, rng: Rng::new(seed).child(number) };
         let name = format!("end-{group}");
         let started = Instant::now();
-        while started.elapsed() < FINISH {
+        // The wait is limited, since the cluster may be down. The final lists will show that.
+        while started.elapsed() < FINISH_TIMEOUT {
             let answer = client.create_as(&name, group).await;
-            // Do not wait forever for a cluster that is down. The final lists will show it.
-            if answer.refused().map_or_else(|| !answer.is_unknown(), |code| code == 409) {
+            // After 409 the object exists from an earlier attempt.
+            let exists = answer.refused().map_or_else(|| !answer.is_unknown(), |code| code == 409);
+            if exists {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -100,7 +105,7 @@ pub(super) async fn finish(stage: &Arc<Stage>, session: &Session, seed: u64) {
 }
 
 impl ClientStep<'_> {
-    fn name(&mut self) -> String {
+    fn random_name(&mut self) -> String {
         format!("o-{}", self.rng.below(NAMES))
     }
 
@@ -108,7 +113,7 @@ impl ClientStep<'_> {
         Object { collection: CONFIG_MAPS, name: name.to_owned() }
     }
 
-    fn group(&mut self) -> &'static str {
+    fn random_group(&mut self) -> &'static str {
         GROUPS[usize::try_from(self.rng.below(3)).unwrap_or(0)]
     }
 
@@ -118,22 +123,26 @@ impl ClientStep<'_> {
         json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "labels": labels}, "data": data})
     }
 
-    async fn ask(&mut self, call: Call<'_>, request: Request) -> Answer {
-        let place = self.session.any(&mut self.rng);
-        self.ask_at(place, call, request).await
+    /// Returns the last revision of an object that any client of the stage has seen.
+    fn recall_revision(&self, name: &str) -> Option<u64> {
+        self.stage.recall(name)?.parse().ok()
     }
 
-    async fn ask_at(&mut self, place: usize, call: Call<'_>, request: Request) -> Answer {
+    /// Sends a request through a random replica, records it, and remembers the revision in its answer.
+    async fn ask(&mut self, call: Call<'_>, request: Request) -> Answer {
+        let replica_index = self.session.any(&mut self.rng);
         let object = request.object().cloned();
         let deletes = matches!(request, Request::Delete { .. });
+
         let answer = self
             .session
-            .ask(&self.stage.recorder, place, call, request, |body| match body["kind"].as_str() {
+            .ask(&self.stage.recorder, replica_index, call, request, |body| match body["kind"].as_str() {
                 Some("ConfigMap") if !deletes => Outcome::Object(Shape::ConfigMap.seen(body)),
                 Some("ConfigMapList") => listed(Shape::ConfigMap, body),
                 _ => Outcome::Done { uid: text(&body["details"]["uid"]) },
             })
             .await;
+
         if let (Some(object), Outcome::Object(seen)) = (object, &answer.outcome) {
             self.stage.learn(&object.name, seen.revision.to_string());
         }
@@ -141,8 +150,8 @@ impl ClientStep<'_> {
     }
 
     async fn create(&mut self) {
-        let name = self.name();
-        let group = self.group();
+        let name = self.random_name();
+        let group = self.random_group();
         let answer = self.create_as(&name, group).await;
         // A client without an answer tries again, with another value.
         if answer.is_unknown() {
@@ -160,17 +169,18 @@ impl ClientStep<'_> {
 
     async fn put(&mut self, name: &str, expected: u64) -> Answer {
         let value = self.stage.value();
-        let group = self.group();
+        let group = self.random_group();
         let path = format!("{}/{name}", path(self.stage));
+
         let mut body = self.body(name, group, &value);
         body["metadata"]["resourceVersion"] = expected.to_string().into();
         let request = Request::Update { object: Self::object(name), value, expected: Some(expected) };
         self.ask(Call::new(As::Admin, Method::PUT, &path).body(&body), request).await
     }
 
-    /// Reads and writes back, and retries after a conflict.
-    async fn change(&mut self) {
-        let name = self.name();
+    /// Reads an object and writes it back with a compare-and-set. Retries after a conflict.
+    async fn read_and_update(&mut self) {
+        let name = self.random_name();
         for _ in 0..ATTEMPTS {
             let read = self.read(&name, Freshness::Latest).await;
             let Outcome::Object(seen) = read.outcome else { return };
@@ -180,34 +190,35 @@ impl ClientStep<'_> {
         }
     }
 
-    /// Writes with the version that it remembers, like a controller with a cache.
-    async fn change_blindly(&mut self) {
-        let name = self.name();
-        let believed = self.stage.recall(&name).and_then(|known| known.parse().ok());
-        match believed {
+    /// Writes with a remembered revision instead of reading first, like a controller with a cache.
+    async fn update_from_cache(&mut self) {
+        let name = self.random_name();
+        match self.recall_revision(&name) {
             Some(revision) => drop(self.put(&name, revision).await),
             None => self.create().await,
         }
     }
 
     async fn patch(&mut self) {
-        let name = self.name();
+        let name = self.random_name();
         let value = self.stage.value();
         let path = format!("{}/{name}", path(self.stage));
         let mut body = json!({"data": {"value": value}});
         if self.rng.percent(50) {
-            body["metadata"] = json!({"labels": {"group": self.group()}});
+            body["metadata"] = json!({"labels": {"group": self.random_group()}});
         }
+
         let request = Request::Patch { object: Self::object(&name), value };
         self.ask(Call::new(As::Admin, Method::PATCH, &path).body(&body), request).await;
     }
 
     async fn delete(&mut self) {
-        let name = self.name();
+        let name = self.random_name();
         let path = format!("{}/{name}", path(self.stage));
-        let believed = self.stage.recall(&name).and_then(|known| known.parse().ok());
-        let expected = believed.filter(|_| self.rng.percent(40));
+        let known = self.recall_revision(&name);
+        let expected = if known.is_some() && self.rng.percent(40) { known } else { None };
         let body = expected.map(|revision: u64| json!({"preconditions": {"resourceVersion": revision.to_string()}}));
+
         let mut call = Call::new(As::Admin, Method::DELETE, &path);
         call.body = body.as_ref();
         self.ask(call, Request::Delete { object: Self::object(&name), expected }).await;
@@ -222,13 +233,14 @@ impl ClientStep<'_> {
                 path.push_str(&format!("?resourceVersion={revision}"));
             }
         }
+
         let request = Request::Get { object: Self::object(name), freshness };
         self.ask(Call::new(As::Admin, Method::GET, &path), request).await
     }
 
     async fn get(&mut self) {
-        let name = self.name();
-        let known = self.stage.recall(&name).and_then(|known| known.parse().ok());
+        let name = self.random_name();
+        let known = self.recall_revision(&name);
         let freshness = match (self.rng.below(10), known) {
             (0..2, _) => Freshness::Any,
             (2, Some(revision)) => Freshness::AtLeast(revision),
@@ -239,12 +251,13 @@ impl ClientStep<'_> {
 
     async fn list(&mut self) {
         let selector = match self.rng.below(5) {
-            0 => Some(Selector::Group(self.group().to_owned())),
-            1 => Some(Selector::Name(NAMED.to_owned())),
+            0 => Some(Selector::Group(self.random_group().to_owned())),
+            1 => Some(Selector::Name(SELECTED_NAME.to_owned())),
             _ => None,
         };
-        let known = self.name();
-        let known = self.stage.recall(&known).and_then(|known| known.parse::<u64>().ok());
+
+        let name = self.random_name();
+        let known = self.recall_revision(&name);
         let (freshness, version) = match (self.rng.below(10), known) {
             (0, _) => (Freshness::Any, "&resourceVersion=0".to_owned()),
             (1, Some(revision)) => (Freshness::AtLeast(revision), format!("&resourceVersion={revision}")),
@@ -256,23 +269,28 @@ impl ClientStep<'_> {
             },
             _ => (Freshness::Latest, String::new()),
         };
+
         let path = format!("{}?{}{version}", path(self.stage), WatchPlan::query(selector.as_ref()));
         let request = Request::List { collection: CONFIG_MAPS, selector, freshness, page: Page::Whole };
         let answer = self.ask(Call::new(As::Admin, Method::GET, &path), request).await;
-        // The list at an old revision is repeated much later through another replica.
-        if let (Outcome::Items { revision, .. }, Freshness::Latest, true) =
-            (answer.outcome, freshness, self.rng.percent(20))
+
+        // A later step repeats some lists at exactly their revision, through another replica.
+        let is_remembered = self.rng.percent(20);
+        if let Outcome::Items { revision, .. } = answer.outcome
+            && freshness == Freshness::Latest
+            && is_remembered
         {
             self.stage.learn(LISTED, revision.to_string());
         }
     }
 
     /// Lists in pages, each through a random replica.
-    async fn pages(&mut self) {
-        let selector = self.rng.percent(30).then(|| Selector::Group(self.group().to_owned()));
-        let first = format!("{}?limit={PAGE}&{}", path(self.stage), WatchPlan::query(selector.as_ref()));
+    async fn list_in_pages(&mut self) {
+        let selector = self.rng.percent(30).then(|| Selector::Group(self.random_group().to_owned()));
+        let first = format!("{}?limit={PAGE_SIZE}&{}", path(self.stage), WatchPlan::query(selector.as_ref()));
         let mut path = first.clone();
         let mut page = Page::First;
+
         loop {
             let request = Request::List {
                 collection: CONFIG_MAPS,
@@ -281,6 +299,7 @@ impl ClientStep<'_> {
                 page,
             };
             let answer = self.ask(Call::new(As::Admin, Method::GET, &path), request).await;
+
             let token = text(&answer.body["metadata"]["continue"]);
             if token.is_empty() || !matches!(answer.outcome, Outcome::Items { .. }) {
                 return;

@@ -1,7 +1,10 @@
-//! Load: realistic clients that use all replicas. Every request and watch is recorded for the [oracle](crate::oracle).
+//! Generates load: realistic clients that use all replicas. Every request and watch is recorded for the
+//! [oracle](crate::oracle).
 //!
-//! The load is open: a step begins when it is due, whether or not earlier steps have ended, so that a cluster that
-//! hangs shows as latency. This module knows addresses and credentials, but nothing about processes and faults.
+//! A *step* is one action of a client, such as a read followed by an update. The load is open-loop: a step begins when
+//! it is due, whether or not earlier steps have ended, so that a cluster that hangs shows as latency. A *stage* is a
+//! part of a run with its own objects and its own history. This module knows addresses and credentials, but nothing
+//! about processes and faults.
 
 mod kubernetes;
 mod meter;
@@ -30,13 +33,14 @@ use meter::Meter;
 use session::{As, Call, Session};
 use stage::Stage;
 
-/// Limits for unfinished steps: this many seconds of load, but at least this many steps. Further steps are skipped and
-/// counted, since clients that never back off would keep an overloaded cluster overloaded.
+/// The limit of unfinished steps, as seconds of load. Further steps are skipped and counted, since clients that never
+/// back off would keep an overloaded cluster overloaded.
 const UNDER_WAY_SECONDS: f64 = 4.0;
+/// The limit of unfinished steps is never below this number.
 const UNDER_WAY_MIN: f64 = 200.0;
 
-/// The longest time until a stage begins.
-const BEGIN: Duration = Duration::from_secs(90);
+/// The time limit for each request that sets up a stage, including its retries.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// How a client reaches a replica: directly, or through its own proxy.
 #[derive(Debug, Clone)]
@@ -53,12 +57,13 @@ pub struct Targets {
     pub ca_pem: String,
     pub admin_token: String,
     pub api_key: String,
-    /// For each client, how it reaches the replicas. Client n uses entry n modulo their number.
+    /// The endpoints through which each client reaches the replicas. Client n uses entry n modulo the number of
+    /// entries.
     pub routes: Vec<Vec<Endpoint>>,
 }
 
 impl Targets {
-    /// All clients connect directly.
+    /// Returns targets at which all clients connect to the replicas without a proxy.
     #[must_use]
     pub fn direct(cluster: &Cluster) -> Self {
         let replicas = cluster.manifest().replicas.iter();
@@ -72,11 +77,12 @@ impl Targets {
     }
 
     fn route(&self, client: u16) -> &[Endpoint] {
-        let place = usize::from(client).checked_rem(self.routes.len()).unwrap_or(0);
-        self.routes.get(place).map_or(&[], Vec::as_slice)
+        let index = usize::from(client).checked_rem(self.routes.len()).unwrap_or(0);
+        self.routes.get(index).map_or(&[], Vec::as_slice)
     }
 }
 
+/// A kind of client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// `ConfigMaps`: compare-and-set, patches, lists, pages, watches with selectors.
@@ -87,7 +93,7 @@ pub enum Kind {
     Rollout,
 }
 
-/// The kinds of load and their shares.
+/// The kinds of load with their rates, and the settings of the clients.
 #[derive(Debug, Clone)]
 pub struct Mix {
     /// Steps per second of each kind.
@@ -100,30 +106,30 @@ pub struct Mix {
 }
 
 impl Mix {
-    fn of(parts: &[(Kind, f64)]) -> Self {
+    fn from_parts(parts: &[(Kind, f64)]) -> Self {
         Self { parts: parts.to_vec(), clients: 6, timeout: Duration::from_secs(35), backs_off: false }
     }
 
     #[must_use]
     pub fn kubernetes(rate: f64) -> Self {
-        Self::of(&[(Kind::Kubernetes, rate)])
+        Self::from_parts(&[(Kind::Kubernetes, rate)])
     }
 
     #[must_use]
     pub fn quilt(rate: f64) -> Self {
-        Self::of(&[(Kind::Quilt, rate)])
+        Self::from_parts(&[(Kind::Quilt, rate)])
     }
 
-    /// A Deployment that is updated all the time.
+    /// Returns a load that only scales and updates a Deployment.
     #[must_use]
     pub fn rollout(rate: f64) -> Self {
-        Self::of(&[(Kind::Rollout, rate)])
+        Self::from_parts(&[(Kind::Rollout, rate)])
     }
 
-    /// All kinds. Seven of ten steps are of Kubernetes clients.
+    /// Returns a load of all kinds. Seven of ten steps are of Kubernetes clients.
     #[must_use]
     pub fn full(rate: f64) -> Self {
-        Self::of(&[(Kind::Kubernetes, rate * 0.7), (Kind::Quilt, rate * 0.28), (Kind::Rollout, rate * 0.02)])
+        Self::from_parts(&[(Kind::Kubernetes, rate * 0.7), (Kind::Quilt, rate * 0.28), (Kind::Rollout, rate * 0.02)])
     }
 
     pub fn named(name: &str, rate: f64) -> Result<Self> {
@@ -137,13 +143,14 @@ impl Mix {
     }
 }
 
-/// What all tasks of a load share.
+/// The state that all tasks of a load share.
 #[derive(Debug)]
 struct Shared {
     seed: u64,
     mix: Mix,
     sessions: Vec<Session>,
     meter: Arc<Meter>,
+    /// The stage in which new steps run.
     stage: Mutex<Arc<Stage>>,
 }
 
@@ -152,17 +159,20 @@ impl Shared {
         Arc::clone(&self.stage.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Begins another stage: creates its namespace and clusters, and watches them.
-    async fn begin(&self, number: u64) -> Result<Arc<Stage>> {
+    /// Sets up a new stage: creates its namespace and clusters, and starts its watches.
+    async fn begin_stage(&self, number: u64) -> Result<Arc<Stage>> {
         let stage = Arc::new(Stage::new(format!("{:x}-{number}", self.seed & 0xffff_ffff), self.seed));
         let mut rng = Rng::new(self.seed).child(number);
+
         let name = kubernetes::namespace(&stage);
         let body = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
         self.prepare(&Call::new(As::Admin, Method::POST, "/api/v1/namespaces").body(&body), &[201, 409])
             .await
             .context("the namespace of a load")?;
-        // The first collection of every stage, so that there is something to wait for at its end.
+
+        // Every stage has ConfigMaps as its first collection, so that there is something to wait for at its end.
         kubernetes::watch(&stage, &self.sessions, &mut rng);
+
         let kinds: Vec<Kind> = self.mix.parts.iter().map(|(kind, _)| *kind).collect();
         if kinds.contains(&Kind::Quilt) {
             let key = format!("cluster-{}", stage.tag);
@@ -172,10 +182,12 @@ impl Shared {
             quilt::watch(&stage, &self.sessions, &made, &mut rng);
             quilt::begin(&stage, &self.sessions[0], &mut rng).await;
         }
+
         if kinds.contains(&Kind::Rollout) {
             rollout::watch(&stage, &self.sessions, &mut rng);
             rollout::begin(&stage, &self.sessions[0], &mut rng).await;
         }
+
         Ok(stage)
     }
 
@@ -183,11 +195,11 @@ impl Shared {
     async fn prepare(&self, call: &Call<'_>, wanted: &[u16]) -> Result<serde_json::Value> {
         let started = Instant::now();
         let mut last = String::new();
-        for place in 0.. {
-            if started.elapsed() > BEGIN {
+        for replica_index in 0.. {
+            if started.elapsed() > PREPARE_TIMEOUT {
                 break;
             }
-            let sending = self.sessions[0].request(place, call).timeout(Duration::from_secs(15));
+            let sending = self.sessions[0].request(replica_index, call).timeout(Duration::from_secs(15));
             match sending.send().await {
                 Ok(response) => {
                     let status = response.status().as_u16();
@@ -201,57 +213,64 @@ impl Shared {
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        bail!("not within {BEGIN:?}: {} {}: {last}", call.method, call.path)
+
+        bail!("not within {PREPARE_TIMEOUT:?}: {} {}: {last}", call.method, call.path)
     }
 
-    /// Begins steps when they are due.
+    /// Begins `rate` steps of one kind per second, each when it is due. `part` distinguishes the kinds of a mix.
     async fn drive(self: Arc<Self>, kind: Kind, rate: f64, part: u64) {
         let started = Instant::now();
-        let between = Duration::from_secs_f64(1.0 / rate.max(0.001));
+        let interval = Duration::from_secs_f64(1.0 / rate.max(0.001));
         let mut rng = Rng::new(self.seed).child(part);
-        // A number of steps is far below the limit of usize.
+
+        let total_rate: f64 = self.mix.parts.iter().map(|(_, rate)| rate).sum();
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "small and positive")]
-        let most =
-            (self.mix.parts.iter().map(|(_, rate)| rate).sum::<f64>() * UNDER_WAY_SECONDS).max(UNDER_WAY_MIN) as usize;
+        let under_way_max = (total_rate * UNDER_WAY_SECONDS).max(UNDER_WAY_MIN) as usize;
+
         for number in 0_u32.. {
-            let due = started + between * number;
+            let due = started + interval * number;
             tokio::time::sleep_until(due.into()).await;
-            if self.meter.under_way() >= most || (self.mix.backs_off && self.meter.latency().is_overloaded()) {
+            if self.meter.under_way() >= under_way_max || (self.mix.backs_off && self.meter.latency().is_overloaded()) {
                 self.meter.shed();
                 continue;
             }
-            let name = (u64::from(number) << 8) | part;
-            self.meter.begin(name, due);
+
+            let step_id = (u64::from(number) << 8) | part;
+            self.meter.begin(step_id, due);
             let session = rng.one(&self.sessions).clone();
             let rng = Rng::new(rng.draw());
             let shared = Arc::clone(&self);
             let stage = self.stage();
-            let open = stage.step();
+            let step_guard = stage.step();
             tokio::spawn(async move {
                 match kind {
                     Kind::Kubernetes => kubernetes::step(&stage, &session, rng).await,
                     Kind::Quilt => quilt::step(&stage, &session, rng).await,
                     Kind::Rollout => rollout::step(&stage, &session, rng).await,
                 }
-                shared.meter.end(name);
-                drop(open);
+                shared.meter.end(step_id);
+                drop(step_guard);
             });
         }
     }
 
+    /// Waits for a stage's unfinished steps, makes its last writes, and returns its history.
     async fn close(&self, stage: Arc<Stage>) -> History {
         stage.quiet(self.mix.timeout).await;
-        for session in self.sessions.iter().take(1) {
+        if let Some(session) = self.sessions.first() {
             kubernetes::finish(&stage, session, self.seed).await;
         }
         stage.close(&self.sessions).await
     }
 }
 
+/// A running load. Dropping it stops the start of new steps.
 #[derive(Debug)]
 pub struct Load {
     shared: Arc<Shared>,
+    /// One task for each kind of load, which starts its steps.
     drivers: Vec<JoinHandle<()>>,
+    /// The number of stages that have begun.
     stages: AtomicU64,
 }
 
@@ -261,10 +280,13 @@ pub async fn start(targets: Targets, mix: Mix, seed: u64) -> Result<Load> {
     let sessions =
         (0..mix.clients.max(1)).map(|number| Session::new(&targets, number, mix.timeout, Arc::clone(&meter)));
     let sessions = sessions.collect::<Result<Vec<_>>>()?;
+
+    // The shared state needs a stage before it can set one up, so it starts with a placeholder.
     let stage = Mutex::new(Arc::new(Stage::new(String::new(), seed)));
     let shared = Arc::new(Shared { seed, mix, sessions, meter, stage });
-    let first = shared.begin(0).await?;
+    let first = shared.begin_stage(0).await?;
     *shared.stage.lock().unwrap_or_else(PoisonError::into_inner) = first;
+
     let parts = shared.mix.parts.clone();
     let drivers =
         (1..).zip(parts).map(|(part, (kind, rate))| tokio::spawn(Arc::clone(&shared).drive(kind, rate, part)));
@@ -272,13 +294,13 @@ pub async fn start(targets: Targets, mix: Mix, seed: u64) -> Result<Load> {
 }
 
 impl Load {
-    /// Requests acknowledged per second, over the last two seconds.
+    /// Returns the requests acknowledged per second, over the last two seconds.
     #[must_use]
     pub fn rate(&self) -> f64 {
         self.shared.meter.rate()
     }
 
-    /// The latency of steps over the last two seconds.
+    /// Returns the latency of steps over the last two seconds.
     #[must_use]
     pub fn latency(&self) -> Latency {
         self.shared.meter.latency()
@@ -294,23 +316,26 @@ impl Load {
         self.shared.stage().recorder.epoch(begun, revision);
     }
 
-    /// The number of requests in the current part.
+    /// Returns the number of requests in the current stage.
     #[must_use]
     pub fn recorded(&self) -> u64 {
         self.shared.stage().recorder.begun()
     }
 
-    /// Ends the current part and begins another, without a break in the load. A long run is checked part by part, so
-    /// that its memory does not grow. If the cluster does not allow another part to begin, that is an error, and the
-    /// current one continues.
+    /// Ends the current stage and returns its history, and begins another without a break in the load. A long run is
+    /// checked stage by stage, so that its memory does not grow. If the next stage cannot be set up, that is an error,
+    /// and the current one continues.
     pub async fn cut(&self) -> Result<History> {
         let number = self.stages.fetch_add(1, Ordering::Relaxed);
-        let next = self.shared.begin(number).await?;
+        let next = self.shared.begin_stage(number).await?;
         let last = std::mem::replace(&mut *self.shared.stage.lock().unwrap_or_else(PoisonError::into_inner), next);
         let history = self.shared.close(Arc::clone(&last)).await;
-        let mut left = vec![(As::Admin, format!("/api/v1/namespaces/{}", kubernetes::namespace(&last)))];
-        left.extend(quilt::path(&last).map(|path| (As::Tenant, path)));
-        last.clear(&self.shared.sessions[0], &left).await;
+
+        let mut leftovers = vec![(As::Admin, format!("/api/v1/namespaces/{}", kubernetes::namespace(&last)))];
+        if let Some(path) = quilt::path(&last) {
+            leftovers.push((As::Tenant, path));
+        }
+        last.clear(&self.shared.sessions[0], &leftovers).await;
         Ok(history)
     }
 

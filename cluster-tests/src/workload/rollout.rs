@@ -1,5 +1,5 @@
-//! A Deployment that is scaled and updated all the time while agents run its Pods. All changes of its Pods,
-//! `ReplicaSets` and Nodes are watched.
+//! The load of a rollout: a Deployment that is scaled and updated all the time while agents run its Pods. All changes
+//! of its Pods, `ReplicaSets` and Nodes are watched.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use super::stage::Stage;
 use crate::history::{Object, Outcome, Request, Writers};
 
 const NAME: &str = "roll";
-const REPLICAS: u64 = 6;
+const REPLICAS_MAX: u64 = 6;
 /// The key under which a stage remembers the index of its Deployment.
 const COLLECTION: &str = "deployments";
 
@@ -29,13 +29,13 @@ pub(super) fn watch(stage: &Stage, sessions: &[Session], rng: &mut Rng) {
     let mut add = |path: &str, shape| stage.collection(sessions, path, shape, Writers::Shared, &As::Admin, rng);
     let deployments = add(&deployments, Shape::Deployment);
     add(&sets, Shape::ReplicaSet);
-    // Nodes, and the Pods on them, belong to all stages.
+    // All stages share the Nodes, so the Pods of every namespace count against their capacity.
     add("/api/v1/pods", Shape::Pod);
     add("/api/v1/nodes", Shape::Node);
     stage.learn(COLLECTION, deployments.to_string());
 }
 
-/// Creates the Deployment, and repeats that until it is there.
+/// Creates the Deployment, and retries until it exists.
 pub(super) async fn begin(stage: &Arc<Stage>, session: &Session, rng: &mut Rng) {
     for _ in 0..100 {
         let value = stage.value();
@@ -47,11 +47,12 @@ pub(super) async fn begin(stage: &Arc<Stage>, session: &Session, rng: &mut Rng) 
             "spec": {"replicas": 3, "selector": {"matchLabels": labels},
                 "template": {"metadata": {"labels": labels},
                     "spec": {"terminationGracePeriodSeconds": 1, "containers": [container]}}}});
+
         let Some(object) = object(stage) else { return };
         let all = path(stage);
         let call = Call::new(As::Admin, Method::POST, &all).body(&body);
-        let place = session.any(rng);
-        let answer = ask(stage, session, place, call, Request::Create { object, value, key: None }).await;
+        let replica_index = session.any(rng);
+        let answer = ask(stage, session, replica_index, call, Request::Create { object, value, key: None }).await;
         if matches!(answer.outcome, Outcome::Object(_)) || answer.refused() == Some(409) {
             return;
         }
@@ -64,9 +65,9 @@ fn object(stage: &Stage) -> Option<Object> {
     Some(Object { collection, name: format!("{}/{NAME}", namespace(stage)) })
 }
 
-async fn ask(stage: &Stage, session: &Session, place: usize, call: Call<'_>, request: Request) -> Answer {
+async fn ask(stage: &Stage, session: &Session, replica_index: usize, call: Call<'_>, request: Request) -> Answer {
     let read = |body: &Value| Outcome::Object(Shape::Deployment.seen(body));
-    session.ask(&stage.recorder, place, call, request, read).await
+    session.ask(&stage.recorder, replica_index, call, request, read).await
 }
 
 /// Scales the Deployment, or changes its template.
@@ -74,13 +75,14 @@ pub(super) async fn step(stage: &Arc<Stage>, session: &Session, mut rng: Rng) {
     let value = stage.value();
     let mut body = json!({"metadata": {"annotations": {ANNOTATION: value}}});
     if rng.percent(50) {
-        body["spec"] = json!({"replicas": 1 + rng.below(REPLICAS)});
+        body["spec"] = json!({"replicas": 1 + rng.below(REPLICAS_MAX)});
     } else {
         body["spec"] = json!({"template": {"metadata": {"annotations": {"rolled": value}}}});
     }
+
     let Some(object) = object(stage) else { return };
     let own = format!("{}/{NAME}", path(stage));
     let call = Call::new(As::Admin, Method::PATCH, &own).body(&body);
-    let place = session.any(&mut rng);
-    ask(stage, session, place, call, Request::Patch { object, value }).await;
+    let replica_index = session.any(&mut rng);
+    ask(stage, session, replica_index, call, Request::Patch { object, value }).await;
 }

@@ -1,5 +1,5 @@
-//! [`Session`]: one client with its connections to every replica. It records each request once with its outcome; a
-//! retry is another request.
+//! [`Session`]: one client of a load, with its connections to every replica. It records each request once with its
+//! outcome; a retry is another request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,36 +10,42 @@ use reqwest::{Method, RequestBuilder};
 use serde_json::Value;
 
 use super::Targets;
-use super::meter::{Fate, Meter};
+use super::meter::{Meter, RequestResult};
 use crate::client::{Client, Credential};
 use crate::history::{OperationId, Outcome, Recorder, Request};
 
+/// The connections to one replica.
 #[derive(Debug, Clone)]
-struct Line {
+struct ReplicaClient {
     replica: u16,
     client: Client,
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct Session {
+    /// The client's number in the history.
     number: u16,
-    lines: Arc<Vec<Line>>,
+    replicas: Arc<Vec<ReplicaClient>>,
     admin: Credential,
     tenant: Credential,
     timeout: Duration,
     meter: Arc<Meter>,
 }
 
+/// The identity with which a request is sent.
 #[derive(Debug, Clone)]
 pub(super) enum As {
     /// The administrator of the built-in cluster.
     Admin,
+    /// Tenant `default`, with its API key.
     Tenant,
     /// The holder of a join token.
     Joiner(String),
+    /// The agent with this node token.
     Node(String),
 }
 
+/// An HTTP request before it is given to a replica.
 #[derive(Debug)]
 pub(super) struct Call<'a> {
     pub(super) who: As,
@@ -65,15 +71,17 @@ impl<'a> Call<'a> {
     }
 }
 
+/// The result of a recorded request.
 #[derive(Debug)]
 pub(super) struct Answer {
     pub(super) id: OperationId,
     pub(super) outcome: Outcome,
-    /// The body of a success, or null.
+    /// The JSON body of the response, or null.
     pub(super) body: Value,
 }
 
 impl Answer {
+    /// Returns the HTTP status if the request was refused.
     pub(super) fn refused(&self) -> Option<u16> {
         match self.outcome {
             Outcome::Refused { code, .. } => Some(code),
@@ -87,15 +95,15 @@ impl Answer {
 }
 
 impl Session {
-    /// The n-th client of these targets.
+    /// Creates client `number` of these targets.
     pub(super) fn new(targets: &Targets, number: u16, timeout: Duration, meter: Arc<Meter>) -> Result<Self> {
-        let lines = targets.route(number).iter().map(|endpoint| {
+        let replicas = targets.route(number).iter().map(|endpoint| {
             let client = Client::new(&endpoint.base, &targets.ca_pem, Credential::None)?;
-            Ok(Line { replica: endpoint.replica, client })
+            Ok(ReplicaClient { replica: endpoint.replica, client })
         });
         Ok(Self {
             number,
-            lines: Arc::new(lines.collect::<Result<_>>()?),
+            replicas: Arc::new(replicas.collect::<Result<_>>()?),
             admin: Credential::Bearer(targets.admin_token.clone()),
             tenant: Credential::ApiKey(targets.api_key.clone()),
             timeout,
@@ -103,29 +111,32 @@ impl Session {
         })
     }
 
-    /// The indexes of all replicas.
-    pub(super) fn places(&self) -> std::ops::Range<usize> {
-        0..self.lines.len()
+    /// Returns the indexes of all replicas. An index selects one of this client's routes, and is not a replica's id.
+    pub(super) fn replica_indexes(&self) -> std::ops::Range<usize> {
+        0..self.replicas.len()
     }
 
+    /// Returns the index of a random replica.
     pub(super) fn any(&self, rng: &mut Rng) -> usize {
-        usize::try_from(rng.below(self.lines.len() as u64)).unwrap_or(0)
+        usize::try_from(rng.below(self.replicas.len() as u64)).unwrap_or(0)
     }
 
-    pub(super) fn replica(&self, place: usize) -> u16 {
-        self.lines[place % self.lines.len()].replica
+    /// Returns the id of the replica at an index.
+    pub(super) fn replica(&self, replica_index: usize) -> u16 {
+        self.replicas[replica_index % self.replicas.len()].replica
     }
 
     /// Builds a request that is not recorded, for watches and for preparations.
-    pub(super) fn request(&self, place: usize, call: &Call<'_>) -> RequestBuilder {
+    pub(super) fn request(&self, replica_index: usize, call: &Call<'_>) -> RequestBuilder {
         let credential = match &call.who {
             As::Admin => self.admin.clone(),
             As::Tenant => self.tenant.clone(),
             As::Joiner(token) => Credential::Join(token.clone()),
             As::Node(token) => Credential::Node(token.clone()),
         };
-        let line = &self.lines[place % self.lines.len()];
-        let mut request = line.client.with(credential).request(call.method.clone(), call.path);
+
+        let target = &self.replicas[replica_index % self.replicas.len()];
+        let mut request = target.client.with(credential).request(call.method.clone(), call.path);
         if let Some(body) = call.body {
             // `json` only sets the content type if there is none.
             if call.method == Method::PATCH {
@@ -136,6 +147,7 @@ impl Session {
         if let Some((name, value)) = call.header {
             request = request.header(name, value);
         }
+
         request
     }
 
@@ -143,13 +155,14 @@ impl Session {
     pub(super) async fn ask(
         &self,
         recorder: &Recorder,
-        place: usize,
+        replica_index: usize,
         call: Call<'_>,
         request: Request,
         read: impl FnOnce(&Value) -> Outcome + Send,
     ) -> Answer {
-        let sending = self.request(place, &call).timeout(self.timeout);
-        let pending = recorder.invoke(self.number, self.replica(place), request);
+        let sending = self.request(replica_index, &call).timeout(self.timeout);
+        let pending = recorder.invoke(self.number, self.replica(replica_index), request);
+
         let (outcome, body) = match exchange(sending).await {
             Err(error) => (Outcome::Unknown { why: format!("{error:#}") }, Value::Null),
             Ok((status, Value::Null)) if status < 300 => {
@@ -162,17 +175,18 @@ impl Session {
                 (Outcome::Refused { code: status, reason }, body)
             }
         };
+
         self.meter.request(match &outcome {
-            Outcome::Unknown { .. } => Fate::Unknown,
-            Outcome::Refused { .. } => Fate::Refused,
-            _ => Fate::Acknowledged,
+            Outcome::Unknown { .. } => RequestResult::Unknown,
+            Outcome::Refused { .. } => RequestResult::Refused,
+            _ => RequestResult::Acknowledged,
         });
         let id = pending.returned(outcome.clone());
         Answer { id, outcome, body }
     }
 }
 
-/// A short form of a body that has no reason.
+/// Shortens a body that has no reason, to stand in for one.
 fn summary(body: &Value) -> String {
     body.to_string().chars().take(120).collect()
 }

@@ -1,5 +1,5 @@
-//! What is recorded of an object: its identity, the client's value, and the fields for invariants. Only this module of
-//! the workload knows the fields of the product's kinds.
+//! [`Shape`]: extracts from an object what the history records of it: its identity, the value that a client wrote, and
+//! the fields for invariants.
 
 use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_64;
@@ -7,22 +7,22 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::cluster::text;
 use crate::history::{Facts, Seen};
 
-/// The annotation for the client's value on objects that have no other place for it.
+/// The annotation that holds the client's value on objects that have no other field for it.
 pub(super) const ANNOTATION: &str = "oracle.quilt.sh/value";
 
-/// The annotation with the Pod that a Workload's new Pod replaces.
+/// The annotation on a Workload's new Pod that names the Pod which it replaces.
 const REPLACES: &str = "quilt.sh/replaces";
 
-/// The kinds of objects, by where their fields are.
+/// The kind of an object, which determines where its fields are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Shape {
     /// The value is `data.value`.
     ConfigMap,
-    /// Through the Kubernetes or the Quilt API. The value is `spec.environment.value`.
+    /// A Workload from the Kubernetes or the Quilt API. The value is `spec.environment.value`.
     Workload,
     Node,
     Pod,
-    /// The value is the annotation.
+    /// The value is the annotation [`ANNOTATION`].
     Deployment,
     ReplicaSet,
 }
@@ -33,6 +33,7 @@ impl Shape {
         matches!(self, Self::Pod | Self::Deployment | Self::ReplicaSet)
     }
 
+    /// Converts an object into its record in the history.
     pub(super) fn seen(self, object: &Value) -> Seen {
         let metadata = &object["metadata"];
         let own = text(&metadata["name"]);
@@ -42,21 +43,23 @@ impl Shape {
             Self::Workload => text(&object["spec"]["name"]),
             _ => own,
         };
+
         let uid = metadata["uid"].as_str().or_else(|| object["id"].as_str()).unwrap_or_default().to_owned();
         let value = match self {
             Self::ConfigMap => &object["data"]["value"],
             Self::Workload => &object["spec"]["environment"]["value"],
             Self::Deployment => &metadata["annotations"][ANNOTATION],
-            // A Pod has the annotations of its template.
+            // Clients write no value into these kinds.
             Self::Node | Self::Pod | Self::ReplicaSet => &Value::Null,
         };
+
         Seen {
             name,
             uid,
             revision: revision(&metadata["resourceVersion"]),
             value: text(value),
             group: text(&metadata["labels"]["group"]),
-            print: print(object),
+            print: fingerprint(object),
             facts: self.facts(object),
         }
     }
@@ -67,19 +70,19 @@ impl Shape {
             Self::ConfigMap | Self::Workload => None,
             Self::Pod => Some(Facts::Pod {
                 node: spec["nodeName"].as_str().filter(|node| !node.is_empty()).map(str::to_owned),
-                cpu_millis: requests(spec, "cpu", cpu_millis),
-                memory_bytes: requests(spec, "memory", bytes),
+                cpu_millis: sum_requests(spec, "cpu", cpu_millis),
+                memory_bytes: sum_requests(spec, "memory", parse_quantity),
                 finished: matches!(object["status"]["phase"].as_str(), Some("Succeeded" | "Failed")),
                 terminating: object["metadata"]["deletionTimestamp"].is_string(),
-                owner: controller(object),
+                owner: controller_uid(object),
                 replaces: object["metadata"]["annotations"][REPLACES].as_str().map(str::to_owned),
             }),
             Self::Node => {
                 let allocatable = &object["status"]["allocatable"];
                 Some(Facts::Node {
                     cpu_millis: allocatable["cpu"].as_str().and_then(cpu_millis),
-                    memory_bytes: allocatable["memory"].as_str().and_then(bytes),
-                    pods: allocatable["pods"].as_str().and_then(bytes),
+                    memory_bytes: allocatable["memory"].as_str().and_then(parse_quantity),
+                    pods: allocatable["pods"].as_str().and_then(parse_quantity),
                     subnet: spec["podCIDR"].as_str().map(str::to_owned),
                 })
             }
@@ -88,20 +91,21 @@ impl Shape {
                 let surge = surge(&spec["strategy"]["rollingUpdate"]["maxSurge"], replicas);
                 Some(Facts::Deployment { replicas, surge })
             }
-            Self::ReplicaSet => {
-                Some(Facts::ReplicaSet { owner: controller(object), replicas: spec["replicas"].as_u64().unwrap_or(1) })
-            }
+            Self::ReplicaSet => Some(Facts::ReplicaSet {
+                owner: controller_uid(object),
+                replicas: spec["replicas"].as_u64().unwrap_or(1),
+            }),
         }
     }
 }
 
-/// 0 if there is none.
+/// Parses a `resourceVersion`. Returns 0 if there is none.
 pub(super) fn revision(version: &Value) -> u64 {
     version.as_str().and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// Excludes kind and apiVersion, which items of lists do not have.
-fn print(object: &Value) -> u64 {
+/// Hashes an object without its kind and apiVersion, which the items of lists do not have.
+fn fingerprint(object: &Value) -> u64 {
     let mut object = object.clone();
     if let Some(fields) = object.as_object_mut() {
         fields.remove("kind");
@@ -110,17 +114,18 @@ fn print(object: &Value) -> u64 {
     xxh3_64(object.to_string().as_bytes())
 }
 
-fn controller(object: &Value) -> Option<String> {
+fn controller_uid(object: &Value) -> Option<String> {
     let owners = object["metadata"]["ownerReferences"].as_array()?;
     let owner = owners.iter().find(|owner| owner["controller"] == true)?;
     owner["uid"].as_str().map(str::to_owned)
 }
 
-fn requests(spec: &Value, resource: &str, read: fn(&str) -> Option<u64>) -> u64 {
+fn sum_requests(spec: &Value, resource: &str, read: fn(&str) -> Option<u64>) -> u64 {
     let containers = spec["containers"].as_array().into_iter().flatten();
     containers.filter_map(|container| container["resources"]["requests"][resource].as_str().and_then(read)).sum()
 }
 
+/// Converts a `maxSurge`, which is a number or a percentage, into a number of Pods.
 fn surge(text: &Value, replicas: u64) -> u64 {
     match (text.as_u64(), text.as_str()) {
         (Some(count), _) => count,
@@ -133,16 +138,16 @@ fn surge(text: &Value, replicas: u64) -> u64 {
     }
 }
 
-/// In thousandths, rounded up.
+/// Parses a CPU quantity into thousandths, rounded up.
 fn cpu_millis(text: &str) -> Option<u64> {
     match text.strip_suffix('m') {
         Some(millis) => millis.parse().ok(),
-        None => scaled(text, 1000),
+        None => parse_scaled(text, 1000),
     }
 }
 
-/// A quantity without a unit or of bytes.
-fn bytes(text: &str) -> Option<u64> {
+/// Parses a quantity of bytes, or one without a unit.
+fn parse_quantity(text: &str) -> Option<u64> {
     const SUFFIXES: [(&str, u64); 9] = [
         ("Ki", 1 << 10),
         ("Mi", 1 << 20),
@@ -154,11 +159,11 @@ fn bytes(text: &str) -> Option<u64> {
         ("T", 1_000_000_000_000),
         ("", 1),
     ];
-    SUFFIXES.iter().find_map(|(suffix, factor)| scaled(text.strip_suffix(suffix)?, *factor))
+    SUFFIXES.iter().find_map(|(suffix, factor)| parse_scaled(text.strip_suffix(suffix)?, *factor))
 }
 
-/// A decimal number times a factor, rounded up.
-fn scaled(text: &str, factor: u64) -> Option<u64> {
+/// Parses a decimal number and multiplies it by `factor`, rounding up.
+fn parse_scaled(text: &str, factor: u64) -> Option<u64> {
     let (whole, part) = text.split_once('.').unwrap_or((text, "0"));
     let digits = u32::try_from(part.len()).ok()?;
     let part: u64 = part.parse().ok()?;
@@ -168,7 +173,7 @@ fn scaled(text: &str, factor: u64) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Shape, bytes, cpu_millis};
+    use super::{Shape, cpu_millis, parse_quantity};
     use crate::history::Facts;
     use serde_json::json;
 
@@ -177,10 +182,10 @@ mod tests {
     fn quantities() {
         assert_eq!(["100m", "2", "0.5", "1.25"].map(cpu_millis), [100, 2000, 500, 1250].map(Some));
         assert_eq!(
-            ["128Mi", "1Gi", "1k", "110", "1.5Gi"].map(bytes),
+            ["128Mi", "1Gi", "1k", "110", "1.5Gi"].map(parse_quantity),
             [Some(128 << 20), Some(1 << 30), Some(1000), Some(110), Some(3 << 29)]
         );
-        assert_eq!(bytes("much"), None);
+        assert_eq!(parse_quantity("much"), None);
     }
 
     /// An item of a list and the same object with its kind have the same hash, and another revision has another.
@@ -190,9 +195,12 @@ mod tests {
         let mut object = item.clone();
         object["kind"] = "ConfigMap".into();
         object["apiVersion"] = "v1".into();
+
         let seen = Shape::ConfigMap.seen(&item);
         assert_eq!(seen, Shape::ConfigMap.seen(&object));
-        assert_eq!((seen.revision, seen.value.as_str()), (7, "v"));
+        assert_eq!(seen.revision, 7);
+        assert_eq!(seen.value, "v");
+
         object["metadata"]["resourceVersion"] = "8".into();
         assert_ne!(seen.print, Shape::ConfigMap.seen(&object).print);
     }
@@ -204,6 +212,7 @@ mod tests {
             "ownerReferences": [{"uid": "x"}, {"uid": "rs", "controller": true}]},
             "spec": {"nodeName": "n1", "containers": [{"resources": {"requests": {"cpu": "100m", "memory": "1Mi"}}},
                 {"resources": {"requests": {"cpu": "1"}}}]}, "status": {"phase": "Running"}});
+
         let seen = Shape::Pod.seen(&pod);
         assert_eq!(seen.name, "n/p");
         let expected = Facts::Pod {
@@ -216,6 +225,7 @@ mod tests {
             replaces: Some("old".into()),
         };
         assert_eq!(seen.facts, Some(expected));
+
         let deployment = json!({"metadata": {"name": "d", "namespace": "n"},
             "spec": {"replicas": 5, "strategy": {"rollingUpdate": {"maxSurge": "25%"}}}});
         assert_eq!(Shape::Deployment.seen(&deployment).facts, Some(Facts::Deployment { replicas: 5, surge: 2 }));

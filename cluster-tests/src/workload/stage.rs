@@ -1,5 +1,5 @@
-//! [`Stage`]: one part of a load, with a history of its own. Its objects have unique names, all of them are watched,
-//! and at its end everything is listed once more. A long run is a sequence of stages, so that its memory does not grow.
+//! [`Stage`]: one part of a load, with its own objects and its own history. All its objects are watched, and at its end
+//! everything is listed once more. A long run is a sequence of stages, so that its memory does not grow.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -16,23 +16,29 @@ use super::session::{As, Call, Session};
 use super::shape::Shape;
 use super::watcher::{WatchPlan, Watcher, listed};
 use crate::history::{
-    Collection, Freshness, History, Outcome, Page, Reader, Recorder, Recording, Request, Revision, Selector, Writers,
+    Collection, Freshness, History, Outcome, Page, Reader, Recorder, Recording, Request, Revision, Seen, Selector,
+    Writers,
 };
 
 /// The longest time for watches to catch up after the last write.
-const CATCH_UP: Duration = Duration::from_secs(45);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// The longest time for a replica to delete what a stage has left.
-const CLEAR: Duration = Duration::from_secs(10);
+/// The time limit of a request that deletes a finished stage's objects.
+const CLEAR_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The longest wait for a bookmark after the final lists.
-const COVER: Duration = Duration::from_secs(12);
+const BOOKMARK_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// The revision of a list, and name, group and revision of its objects.
-type Shown = (Revision, Vec<(String, String, Revision)>);
+/// The last list of a collection through one replica.
+#[derive(Debug)]
+struct FinalList {
+    revision: Revision,
+    items: Vec<Seen>,
+}
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// A collection that the stage watches.
 #[derive(Debug, Clone)]
 pub(super) struct Watched {
     pub(super) id: u16,
@@ -41,33 +47,44 @@ pub(super) struct Watched {
     pub(super) who: As,
 }
 
+/// A watcher's task, and what the stage needs to wait for it.
 #[derive(Debug)]
-struct Following {
+struct RunningWatch {
     plan: WatchPlan,
     recording: Recording,
+    /// The highest revision that the watch has reached.
     position: Arc<AtomicU64>,
     task: JoinHandle<()>,
 }
 
+impl RunningWatch {
+    fn has_reached(&self, revision: Revision) -> bool {
+        self.position.load(Ordering::Relaxed) >= revision
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Stage {
-    /// Makes its names unique.
+    /// The part of its objects' names that makes them unique.
     pub(super) tag: String,
     pub(super) recorder: Recorder,
+    /// The number of values that have been given out.
     values: AtomicU64,
+    /// The number of unfinished steps.
     under_way: AtomicUsize,
-    /// The last revision that a client has seen of an object, or an id, by name.
+    /// What the clients remember between steps, such as the last revision or the id of an object, keyed by name.
     known: Mutex<BTreeMap<String, String>>,
     collections: Mutex<Vec<Watched>>,
-    following: Mutex<Vec<Following>>,
+    watches: Mutex<Vec<RunningWatch>>,
+    /// Set at the end of the stage, when slow watchers must catch up.
     hurry: watch::Sender<bool>,
 }
 
 /// Keeps a stage open while one of its steps runs.
 #[derive(Debug)]
-pub(super) struct Step(Arc<Stage>);
+pub(super) struct StepGuard(Arc<Stage>);
 
-impl Drop for Step {
+impl Drop for StepGuard {
     fn drop(&mut self) {
         self.0.under_way.fetch_sub(1, Ordering::Relaxed);
     }
@@ -82,17 +99,17 @@ impl Stage {
             under_way: AtomicUsize::new(0),
             known: Mutex::default(),
             collections: Mutex::default(),
-            following: Mutex::default(),
+            watches: Mutex::default(),
             hurry: watch::Sender::new(false),
         }
     }
 
-    pub(super) fn step(self: &Arc<Self>) -> Step {
+    pub(super) fn step(self: &Arc<Self>) -> StepGuard {
         self.under_way.fetch_add(1, Ordering::Relaxed);
-        Step(Arc::clone(self))
+        StepGuard(Arc::clone(self))
     }
 
-    /// A unique value.
+    /// Returns a value that no other write of the run has.
     pub(super) fn value(&self) -> String {
         format!("{}-v{}", self.tag, self.values.fetch_add(1, Ordering::Relaxed))
     }
@@ -113,18 +130,21 @@ impl Stage {
         self.known().get(name).cloned()
     }
 
-    pub(super) fn count(&self, beginning: &str) -> usize {
-        self.known().keys().filter(|name| name.starts_with(beginning)).count()
+    /// Returns the number of remembered keys with this prefix.
+    pub(super) fn count(&self, prefix: &str) -> usize {
+        self.known().keys().filter(|name| name.starts_with(prefix)).count()
     }
 
-    pub(super) fn some(&self, beginning: &str, rng: &mut Rng) -> Option<(String, String)> {
+    /// Returns a random remembered key with this prefix, and its value.
+    pub(super) fn pick(&self, prefix: &str, rng: &mut Rng) -> Option<(String, String)> {
         let known = self.known();
-        let all: Vec<_> = known.iter().filter(|(name, _)| name.starts_with(beginning)).collect();
-        let place = usize::try_from(rng.below(all.len() as u64)).ok()?;
-        all.get(place).map(|(name, what)| ((*name).clone(), (*what).clone()))
+        let all: Vec<_> = known.iter().filter(|(name, _)| name.starts_with(prefix)).collect();
+        let index = usize::try_from(rng.below(all.len() as u64)).ok()?;
+        all.get(index).map(|(name, what)| ((*name).clone(), (*what).clone()))
     }
 
-    /// Adds a collection and watches it, both through each replica and through changing ones.
+    /// Adds a collection and returns its index. It gets one pinned watch through each replica, and one that roams
+    /// between replicas.
     pub(super) fn collection(
         &self,
         sessions: &[Session],
@@ -137,9 +157,10 @@ impl Stage {
         let id = self.recorder.collection(Collection { path: path.to_owned(), writers });
         let watched = Watched { id, path: path.to_owned(), shape, who: who.clone() };
         self.collections.lock().unwrap_or_else(PoisonError::into_inner).push(watched.clone());
-        let places = sessions.first().map_or(0..0, Session::places);
-        for place in places {
-            self.watch(rng.one(sessions), &watched, WatchSettings { place, ..WatchSettings::PINNED }, rng);
+
+        let replica_indexes = sessions.first().map_or(0..0, Session::replica_indexes);
+        for replica_index in replica_indexes {
+            self.watch(rng.one(sessions), &watched, WatchSettings { replica_index, ..WatchSettings::PINNED }, rng);
         }
         self.watch(rng.one(sessions), &watched, WatchSettings::ROAMING, rng);
         id
@@ -154,25 +175,27 @@ impl Stage {
             who: watched.who.clone(),
             selector: settings.selector,
             reader: settings.reader,
-            place: settings.place,
+            replica_index: settings.replica_index,
             initial: settings.initial,
             seconds: settings.seconds,
         };
+
         let rng = Rng::new(rng.draw());
         let watcher = Watcher::new(session.clone(), &self.recorder, plan, rng, self.hurry.subscribe());
+
         let plan = watcher.plan().clone();
         let recording = watcher.recording();
         let position = watcher.position();
         let task = tokio::spawn(watcher.run());
-        let following = Following { plan, recording, position, task };
-        self.following.lock().unwrap_or_else(PoisonError::into_inner).push(following);
+        let watches = RunningWatch { plan, recording, position, task };
+        self.watches.lock().unwrap_or_else(PoisonError::into_inner).push(watches);
     }
 
     pub(super) fn watched(&self) -> Vec<Watched> {
         self.collections.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Waits for unfinished steps, but not forever.
+    /// Waits until no step is unfinished, or for `timeout`.
     pub(super) async fn quiet(&self, timeout: Duration) {
         let started = Instant::now();
         while self.under_way.load(Ordering::Relaxed) > 0 && started.elapsed() < timeout {
@@ -183,81 +206,56 @@ impl Stage {
     /// Lists everything through every replica, waits for all watches to catch up, and returns the history.
     pub(super) async fn close(&self, sessions: &[Session]) -> History {
         self.hurry.send_replace(true);
-        let mut last: BTreeMap<u16, Vec<(String, String, Revision)>> = BTreeMap::new();
-        let mut listed_at: BTreeMap<u16, Revision> = BTreeMap::new();
-        let mut silent: BTreeSet<usize> = BTreeSet::new();
-        if let Some(session) = sessions.first() {
-            let collections = self.watched();
-            let asked = collections.iter().flat_map(|watched| session.places().map(move |place| (watched, place)));
-            let asking =
-                asked.map(async |(watched, place)| (watched, place, self.audit(session, watched, place).await));
-            for (watched, place, shown) in join_all(asking).await {
-                if let Some((revision, shown)) = shown {
-                    // Every watch must reach the oldest of the lists.
-                    if listed_at.get(&watched.id).is_none_or(|known| revision < *known) {
-                        last.insert(watched.id, shown);
-                        listed_at.insert(watched.id, revision);
-                    }
-                } else {
-                    silent.insert(place);
-                    let about = format!("final list of {} through replica {}", watched.path, session.replica(place));
-                    self.recorder.note(&about, "not answered".into());
-                }
-            }
-        }
-        let following = std::mem::take(&mut *self.following.lock().unwrap_or_else(PoisonError::into_inner));
-        let mut waiting = Vec::new();
-        for one in &following {
-            let shown = last.get(&one.plan.collection).map(Vec::as_slice).unwrap_or_default();
-            let chosen = shown.iter().filter(|(name, group, _)| {
-                one.plan.selector.as_ref().is_none_or(|selector: &Selector| selector.chooses(name, group))
-            });
-            // A watch through a replica that does not answer cannot catch up.
-            let excused = match one.plan.reader {
-                Reader::Pinned => silent.contains(&one.plan.place),
-                Reader::Roaming | Reader::Slow => !silent.is_empty(),
-            };
-            if excused {
-                continue;
-            }
-            if let Some(awaited) = chosen.map(|(.., revision)| *revision).max() {
-                one.recording.awaits(awaited);
-                waiting.push((Arc::clone(&one.position), awaited));
-            }
-        }
-        // Lists are only checked within the watched revisions, so one watch of each collection continues to theirs, by
-        // bookmarks.
-        let mut covering: Vec<(Vec<Arc<AtomicU64>>, Revision)> = Vec::new();
-        for (collection, revision) in listed_at {
-            let whole = following.iter().filter(|one| one.plan.collection == collection && one.plan.selector.is_none());
-            covering.push((whole.map(|one| Arc::clone(&one.position)).collect(), revision));
-        }
-        let started = Instant::now();
-        let is_covered = |(positions, revision): &(Vec<Arc<AtomicU64>>, Revision)| {
-            positions.iter().any(|position| position.load(Ordering::Relaxed) >= *revision)
-        };
-        while !covering.iter().all(is_covered) && started.elapsed() < COVER {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        while waiting.iter().any(|(position, awaited)| position.load(Ordering::Relaxed) < *awaited)
-            && started.elapsed() < CATCH_UP
-        {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        for one in following {
-            one.task.abort();
-            let _aborted = one.task.await;
-            one.recording.leave();
+        let (lists, silent) = self.list_everything(sessions).await;
+
+        let watches = std::mem::take(&mut *self.watches.lock().unwrap_or_else(PoisonError::into_inner));
+        wait_for_watches(&watches, &lists, &silent).await;
+
+        for running in watches {
+            running.task.abort();
+            let _aborted = running.task.await;
+            running.recording.leave();
         }
         self.recorder.finish()
     }
 
-    /// Deletes what a finished stage has left in the cluster, as far as possible.
+    /// Lists every collection through every replica. Returns the oldest list of each collection, and the indexes of the
+    /// replicas that did not answer.
+    async fn list_everything(&self, sessions: &[Session]) -> (BTreeMap<u16, FinalList>, BTreeSet<usize>) {
+        let mut oldest: BTreeMap<u16, FinalList> = BTreeMap::new();
+        let mut silent = BTreeSet::new();
+        let Some(session) = sessions.first() else { return (oldest, silent) };
+
+        let collections = self.watched();
+        let asked = collections
+            .iter()
+            .flat_map(|watched| session.replica_indexes().map(move |replica_index| (watched, replica_index)));
+        let asking = asked.map(async |(watched, replica_index)| {
+            (watched, replica_index, self.list_until_answered(session, watched, replica_index).await)
+        });
+
+        for (watched, replica_index, list) in join_all(asking).await {
+            let Some(list) = list else {
+                silent.insert(replica_index);
+                let about =
+                    format!("final list of {} through replica {}", watched.path, session.replica(replica_index));
+                self.recorder.note(&about, "not answered".into());
+                continue;
+            };
+            if oldest.get(&watched.id).is_none_or(|known| list.revision < known.revision) {
+                oldest.insert(watched.id, list);
+            }
+        }
+
+        (oldest, silent)
+    }
+
+    /// Deletes the objects of a finished stage at these paths, as far as possible.
     pub(super) async fn clear(&self, session: &Session, paths: &[(As, String)]) {
         for (who, path) in paths {
-            for place in session.places() {
+            for replica_index in session.replica_indexes() {
                 let call = Call::new(who.clone(), Method::DELETE, path);
-                let answer = session.request(place, &call).timeout(CLEAR).send().await;
+                let answer = session.request(replica_index, &call).timeout(CLEAR_TIMEOUT).send().await;
                 if answer.is_ok_and(|answer| answer.status().is_success() || answer.status().as_u16() == 404) {
                     break;
                 }
@@ -265,9 +263,15 @@ impl Stage {
         }
     }
 
-    async fn audit(&self, session: &Session, watched: &Watched, place: usize) -> Option<Shown> {
+    /// Lists a collection through one replica, with retries. Returns `None` if the replica never answers.
+    async fn list_until_answered(
+        &self,
+        session: &Session,
+        watched: &Watched,
+        replica_index: usize,
+    ) -> Option<FinalList> {
         let started = Instant::now();
-        while started.elapsed() < CATCH_UP {
+        while started.elapsed() < CATCH_UP_TIMEOUT {
             let request = Request::List {
                 collection: watched.id,
                 selector: None,
@@ -276,16 +280,60 @@ impl Stage {
             };
             let call = Call::new(watched.who.clone(), Method::GET, &watched.path);
             let shape = watched.shape;
-            let answer = session.ask(&self.recorder, place, call, request, |body| listed(shape, body)).await;
+            let answer = session.ask(&self.recorder, replica_index, call, request, |body| listed(shape, body)).await;
             if let Outcome::Items { revision, items, .. } = answer.outcome {
-                return Some((
-                    revision,
-                    items.into_iter().map(|seen| (seen.name, seen.group, seen.revision)).collect(),
-                ));
+                return Some(FinalList { revision, items });
             }
             tokio::time::sleep(POLL_INTERVAL * 4).await;
         }
         None
+    }
+}
+
+/// Waits until the watches have caught up with the final `lists`, or for a time limit. `silent` has the indexes of the
+/// replicas that do not answer.
+async fn wait_for_watches(watches: &[RunningWatch], lists: &BTreeMap<u16, FinalList>, silent: &BTreeSet<usize>) {
+    // Each watch must reach the newest listed object that it selects.
+    let mut targets = Vec::new();
+    for running in watches {
+        let plan = &running.plan;
+        // A watch through a replica that does not answer cannot catch up.
+        let excused = match plan.reader {
+            Reader::Pinned => silent.contains(&plan.replica_index),
+            Reader::Roaming | Reader::Slow => !silent.is_empty(),
+        };
+        if excused {
+            continue;
+        }
+
+        let Some(list) = lists.get(&plan.collection) else { continue };
+        let selected = list
+            .items
+            .iter()
+            .filter(|seen| plan.selector.as_ref().is_none_or(|selector| selector.chooses(&seen.name, &seen.group)));
+        if let Some(awaited) = selected.map(|seen| seen.revision).max() {
+            running.recording.awaits(awaited);
+            targets.push((running, awaited));
+        }
+    }
+
+    // The oracle checks a list only within the watched revisions. So one watch of each collection must reach the
+    // revision of the list itself, which a bookmark takes it to.
+    let is_covered = |collection: u16, list: &FinalList| {
+        let mut unfiltered =
+            watches.iter().filter(|running| running.plan.collection == collection && running.plan.selector.is_none());
+        unfiltered.any(|running| running.has_reached(list.revision))
+    };
+    let started = Instant::now();
+    while !lists.iter().all(|(collection, list)| is_covered(*collection, list)) && started.elapsed() < BOOKMARK_TIMEOUT
+    {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+
+    while targets.iter().any(|(running, awaited)| !running.has_reached(*awaited))
+        && started.elapsed() < CATCH_UP_TIMEOUT
+    {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -294,16 +342,19 @@ impl Stage {
 pub(super) struct WatchSettings {
     pub(super) selector: Option<Selector>,
     pub(super) reader: Reader,
-    pub(super) place: usize,
+    /// The replica of a pinned watch.
+    pub(super) replica_index: usize,
+    /// Whether each connection starts with the initial events.
     pub(super) initial: bool,
+    /// The longest time of a connection.
     pub(super) seconds: Option<u64>,
 }
 
 impl WatchSettings {
     /// One connection for as long as possible.
     pub(super) const PINNED: Self =
-        Self { selector: None, reader: Reader::Pinned, place: 0, initial: false, seconds: None };
+        Self { selector: None, reader: Reader::Pinned, replica_index: 0, initial: false, seconds: None };
     /// Many short connections through changing replicas.
     pub(super) const ROAMING: Self =
-        Self { selector: None, reader: Reader::Roaming, place: 0, initial: false, seconds: Some(8) };
+        Self { selector: None, reader: Reader::Roaming, replica_index: 0, initial: false, seconds: Some(8) };
 }

@@ -22,10 +22,10 @@ use crate::history::{
 };
 
 /// The pause before a retry.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Earlier positions that a watch may return to.
-const EARLIER: usize = 64;
+/// The number of earlier positions that a watcher remembers, to resume from one of them.
+const EARLIER_MAX: usize = 64;
 
 /// How long a connection may exceed its timeout.
 const GRACE: Duration = Duration::from_secs(10);
@@ -39,8 +39,8 @@ pub(super) struct WatchPlan {
     pub(super) who: As,
     pub(super) selector: Option<Selector>,
     pub(super) reader: Reader,
-    /// The index of its replica, if it uses only one.
-    pub(super) place: usize,
+    /// The index of the replica, if the watch is pinned to one.
+    pub(super) replica_index: usize,
     /// Whether each connection starts with the initial events.
     pub(super) initial: bool,
     /// The longest time of a connection, in seconds.
@@ -48,6 +48,7 @@ pub(super) struct WatchPlan {
 }
 
 impl WatchPlan {
+    /// Returns the query parameter for a selector.
     pub(super) fn query(selector: Option<&Selector>) -> String {
         match selector {
             Some(Selector::Group(group)) => format!("labelSelector=group%3D{group}"),
@@ -64,15 +65,19 @@ pub(super) struct Watcher {
     recording: Recording,
     plan: WatchPlan,
     rng: Rng,
+    /// The highest revision that the watch has reached, which the stage reads.
     position: Arc<AtomicU64>,
     /// True at the end of the run, when slow readers must catch up.
     hurry: watch::Receiver<bool>,
+    /// The revisions of the last events.
     earlier: VecDeque<Revision>,
 }
 
-/// The position where a connection ended, and whether it is too old to resume.
-enum Left {
+/// How a watch can continue after a connection has ended.
+enum Resumption {
+    /// It can resume after this revision.
     At(Revision),
+    /// It must start again with a list or with initial events.
     Expired,
 }
 
@@ -114,26 +119,27 @@ impl Watcher {
     pub(super) async fn run(mut self) {
         let mut start = None;
         loop {
-            let place = match self.plan.reader {
-                Reader::Pinned => self.plan.place,
+            let replica_index = match self.plan.reader {
+                Reader::Pinned => self.plan.replica_index,
                 Reader::Roaming | Reader::Slow => self.session.any(&mut self.rng),
             };
             let from = match start {
                 Some(revision) => Start::After(revision),
                 None if self.plan.initial => Start::InitialEvents,
-                None => match self.list(place).await {
+                None => match self.list(replica_index).await {
                     Some(start) => start,
                     None => {
-                        tokio::time::sleep(PAUSE).await;
+                        tokio::time::sleep(RETRY_PAUSE).await;
                         continue;
                     }
                 },
             };
-            start = match self.connect(place, from).await {
-                Left::Expired => None,
+
+            start = match self.connect(replica_index, from).await {
+                Resumption::Expired => None,
                 // A client that wants the initial events wants them each time.
-                Left::At(_) if self.plan.initial => None,
-                Left::At(position) => Some(self.go_back(position)),
+                Resumption::At(_) if self.plan.initial => None,
+                Resumption::At(position) => Some(self.go_back(position)),
             };
         }
     }
@@ -142,13 +148,14 @@ impl Watcher {
     fn go_back(&mut self, position: Revision) -> Revision {
         let roams = self.plan.reader == Reader::Roaming;
         if roams && !self.earlier.is_empty() && self.rng.percent(20) && !*self.hurry.borrow() {
-            let place = self.rng.below(self.earlier.len() as u64);
-            return self.earlier[usize::try_from(place).unwrap_or(0)].min(position);
+            let index = self.rng.below(self.earlier.len() as u64);
+            return self.earlier[usize::try_from(index).unwrap_or(0)].min(position);
         }
         position
     }
 
-    async fn list(&self, place: usize) -> Option<Start> {
+    /// Lists the collection, and returns the start of a watch that follows this list.
+    async fn list(&self, replica_index: usize) -> Option<Start> {
         let query = WatchPlan::query(self.plan.selector.as_ref());
         let path = format!("{}?{query}", self.plan.path);
         let request = Request::List {
@@ -157,16 +164,19 @@ impl Watcher {
             freshness: Freshness::Latest,
             page: Page::Whole,
         };
+
         let shape = self.plan.shape;
         let call = Call::new(self.plan.who.clone(), Method::GET, &path);
-        let answer = self.session.ask(&self.recorder, place, call, request, |body| listed(shape, body)).await;
+        let answer = self.session.ask(&self.recorder, replica_index, call, request, |body| listed(shape, body)).await;
+
         match answer.outcome {
             Outcome::Items { revision, .. } => Some(Start::AfterList(answer.id, revision)),
             _ => None,
         }
     }
 
-    async fn connect(&mut self, place: usize, start: Start) -> Left {
+    /// Makes one connection and records it until it ends.
+    async fn connect(&mut self, replica_index: usize, start: Start) -> Resumption {
         let mut query = WatchPlan::query(self.plan.selector.as_ref());
         query.push_str("&watch=true&allowWatchBookmarks=true");
         let mut position = match start {
@@ -179,8 +189,10 @@ impl Watcher {
                 0
             }
         };
-        // A list does not need to be recorded again if nothing can have changed since.
+
+        // A watch that starts at a revision has reached it, even if no event follows.
         self.position.fetch_max(position, Ordering::Relaxed);
+
         let mut limit = Duration::from_secs(24 * 3600);
         if let Some(longest) = self.plan.seconds {
             let seconds = 3 + self.rng.below(longest.saturating_sub(2));
@@ -189,27 +201,32 @@ impl Watcher {
         } else {
             query.push_str("&timeoutSeconds=7200");
         }
+
         let path = format!("{}?{query}", self.plan.path);
-        let request = self.session.request(place, &Call::new(self.plan.who.clone(), Method::GET, &path));
-        self.recording.connect(self.session.replica(place), start);
+        let request = self.session.request(replica_index, &Call::new(self.plan.who.clone(), Method::GET, &path));
+        self.recording.connect(self.session.replica(replica_index), start);
         let end = match tokio::time::timeout(limit, self.follow(request, &mut position)).await {
             Ok(end) => end,
             Err(_elapsed) => End::Broken("silent past its time".into()),
         };
+
         let expired = matches!(end, End::Refused { code: 410, .. }) || position == Revision::MAX;
         let broken = !matches!(end, End::Closed);
         self.recording.end(end);
         if broken {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
+
         match start {
-            _ if expired => Left::Expired,
+            _ if expired => Resumption::Expired,
             // Incomplete initial events are requested again.
-            Start::InitialEvents if position == 0 => Left::Expired,
-            _ => Left::At(position),
+            Start::InitialEvents if position == 0 => Resumption::Expired,
+            _ => Resumption::At(position),
         }
     }
 
+    /// Sends a watch request and records its lines. Advances `position`, and sets it to `Revision::MAX` if the server
+    /// reports it as too old.
     async fn follow(&mut self, request: reqwest::RequestBuilder, position: &mut Revision) -> End {
         let mut response = match request.send().await {
             Ok(response) => response,
@@ -220,46 +237,47 @@ impl Watcher {
             let message = response.text().await.unwrap_or_default();
             return End::Refused { code, message: message.chars().take(300).collect() };
         }
-        let mut rest = Vec::new();
+
+        let mut unparsed = Vec::new();
         let mut initial = self.plan.initial;
         loop {
             match response.chunk().await {
-                Ok(Some(bytes)) => rest.extend_from_slice(&bytes),
-                // An incomplete line was not delivered.
+                Ok(Some(bytes)) => unparsed.extend_from_slice(&bytes),
+                // An incomplete last line does not count as delivered.
                 Ok(None) => return End::Closed,
                 Err(error) => return End::Broken(format!("{error:?}")),
             }
+
             let mut begin = 0;
-            while let Some(length) = rest[begin..].iter().position(|byte| *byte == b'\n') {
-                let line = &rest[begin..begin + length];
+            while let Some(length) = unparsed[begin..].iter().position(|byte| *byte == b'\n') {
+                let parsed = self.parse_line(&unparsed[begin..begin + length]);
                 begin += length + 1;
-                match self.line(line) {
-                    Ok(line) => {
-                        match &line {
-                            Line::Event { seen, .. } if !initial => {
-                                *position = (*position).max(seen.revision);
-                                if self.earlier.len() == EARLIER {
-                                    self.earlier.pop_front();
-                                }
-                                self.earlier.push_back(seen.revision);
-                            }
-                            Line::Bookmark { revision, initial_end } => {
-                                *position = (*position).max(*revision);
-                                initial &= !initial_end;
-                            }
-                            // The position is too old.
-                            Line::Error { code: 410, .. } => *position = Revision::MAX,
-                            Line::Event { .. } | Line::Error { .. } => {}
-                        }
-                        self.recording.line(line);
-                        if *position != Revision::MAX {
-                            self.position.fetch_max(*position, Ordering::Relaxed);
-                        }
-                    }
+                let line = match parsed {
+                    Ok(line) => line,
                     Err(error) => return End::Broken(format!("a line is no event: {error}")),
+                };
+
+                match &line {
+                    Line::Event { seen, .. } if !initial => {
+                        *position = (*position).max(seen.revision);
+                        self.remember_position(seen.revision);
+                    }
+                    Line::Bookmark { revision, initial_end } => {
+                        *position = (*position).max(*revision);
+                        initial &= !initial_end;
+                    }
+                    // The position is too old.
+                    Line::Error { code: 410, .. } => *position = Revision::MAX,
+                    Line::Event { .. } | Line::Error { .. } => {}
+                }
+
+                self.recording.line(line);
+                if *position != Revision::MAX {
+                    self.position.fetch_max(*position, Ordering::Relaxed);
                 }
             }
-            rest.drain(..begin);
+            unparsed.drain(..begin);
+
             if self.plan.reader == Reader::Slow && !*self.hurry.borrow() {
                 let pause = Duration::from_millis(500 + self.rng.below(2500));
                 let _hurried = tokio::time::timeout(pause, self.hurry.wait_for(|hurry| *hurry)).await;
@@ -267,7 +285,14 @@ impl Watcher {
         }
     }
 
-    fn line(&self, line: &[u8]) -> Result<Line, serde_json::Error> {
+    fn remember_position(&mut self, revision: Revision) {
+        if self.earlier.len() == EARLIER_MAX {
+            self.earlier.pop_front();
+        }
+        self.earlier.push_back(revision);
+    }
+
+    fn parse_line(&self, line: &[u8]) -> Result<Line, serde_json::Error> {
         let event: WatchEvent<'_> = serde_json::from_slice(line)?;
         let object: Value = serde_json::from_str(event.object.get())?;
         let kind = match event.kind {
@@ -290,6 +315,7 @@ impl Watcher {
     }
 }
 
+/// Converts the body of a list into its outcome in the history.
 pub(super) fn listed(shape: Shape, body: &Value) -> Outcome {
     let metadata = &body["metadata"];
     Outcome::Items {
