@@ -1,9 +1,12 @@
 //! Chaos tests: clients use a real control plane while named faults are injected, and an oracle checks what they saw.
 //!
-//! [`scenario`] has the table of scenarios, [`run`] runs one, and [`report`] sums up the results. The
-//! [oracle](crate::oracle) checks the clients' history, and each [fault](crate::fault) reports whether it took effect.
-//! Two rules hold in every scenario: a `majority` that can talk serves, and `health` agrees with service. A run is
-//! [void](crate::fault::Void), and proves nothing, only for a cause in the harness.
+//! [`scenario`] has the table of scenarios, [`run`] runs one, [`report`] sums up the results, and [`command`] is the
+//! command line. The [oracle](crate::oracle) checks the clients' history, and each [fault](crate::fault) reports
+//! whether it took effect.
+//!
+//! Two more rules are checked in every scenario. A majority of replicas that can reach each other must serve (module
+//! `majority`), and a replica's reported health must agree with its service (module `health`). A run is
+//! [void](crate::fault::Void), which means that it proves nothing, only for a cause in the harness or its host.
 
 mod bystanders;
 pub mod command;

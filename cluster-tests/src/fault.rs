@@ -1,8 +1,8 @@
-//! Faults that can be injected into a running control plane, one a file. A fault is data ([`Fault`]). Once begun it is
-//! [`Active`], and when it ends it reports whether it took effect ([`Proof`]): a run whose fault did not happen proves
-//! nothing.
+//! Faults that can be injected into a running control plane, with one file for each kind. A [`Fault`] describes one.
+//! Once begun it is [`Active`], and when it ends it returns a [`Proof`] of whether it took effect, since a run whose
+//! fault did not happen proves nothing. Such a run is *void*: it neither passes nor fails.
 //!
-//! Faults know processes, connections, files and clocks, but not what clients send or see.
+//! Faults act on processes, connections, files and clocks. They do not look at the history of the load.
 
 pub mod shim;
 
@@ -60,20 +60,20 @@ use crate::cluster::Cluster;
 use crate::oracle::{Promise, Violation};
 use crate::process::ProcessState;
 
-/// The longest that an operator should have to wait for anything, on a busy host.
+/// The longest that an operator should have to wait for anything, even on a busy host.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The longest time for an orderly stop of a replica.
-const STOPS: Duration = Duration::from_secs(20);
+/// The time limit for a graceful stop of a replica.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The longest time until a majority takes a write under a fault.
-const RESUMES: Duration = Duration::from_secs(2);
-/// The same if the leader has to notice the fault and hand over.
-const GIVES_WAY: Duration = Duration::from_secs(5);
+/// The time within which a majority must accept a write under a fault.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time within which a majority must accept a write if the leader first has to notice the fault and hand over.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Waits for a leader, which there must be.
+/// Waits for a running leader and returns its id. It is a failure of the product if none appears.
 async fn leader(cluster: &Cluster) -> Result<u16> {
-    let obligation = Obligation::of(cluster, TIMEOUT, Promise::G20, "somebody leads")?;
+    let obligation = Obligation::start(cluster, TIMEOUT, Promise::G20, "somebody leads")?;
     obligation
         .until(|| async {
             let leader = cluster.presumed_leader().await?;
@@ -83,9 +83,9 @@ async fn leader(cluster: &Cluster) -> Result<u16> {
         .await
 }
 
-/// Waits until these replicas serve. They must if they were started.
+/// Waits until these replicas are ready. It is a failure of the product if they do not become so.
 async fn serving(cluster: &Cluster, ids: &[u16]) -> Result<()> {
-    let obligation = Obligation::of(cluster, TIMEOUT, Promise::G20, "a replica that was started serves")?;
+    let obligation = Obligation::start(cluster, TIMEOUT, Promise::G20, "a replica that was started serves")?;
     obligation
         .until(|| async {
             for id in ids {
@@ -96,10 +96,10 @@ async fn serving(cluster: &Cluster, ids: &[u16]) -> Result<()> {
         .await
 }
 
-/// Stops a replica in order. It must stop.
+/// Stops a replica gracefully. It is a failure of the product if the replica does not stop, and it is then killed.
 async fn stop(cluster: &mut Cluster, id: u16) -> Result<ExitStatus> {
-    let obligation = Obligation::of(cluster, STOPS, Promise::G20, "a replica that is asked to stop does so")?;
-    let stopped = obligation.finish(cluster.stop(id, Obligation::longest(STOPS))).await;
+    let obligation = Obligation::start(cluster, STOP_TIMEOUT, Promise::G20, "a replica that is asked to stop does so")?;
+    let stopped = obligation.finish(cluster.stop(id, Obligation::longest(STOP_TIMEOUT))).await;
     if stopped.is_err() && cluster.process(id)?.state() != ProcessState::Absent {
         cluster.kill(id).await?;
     }
@@ -114,10 +114,11 @@ async fn kill(cluster: &mut Cluster, ids: &[u16]) -> Result<()> {
             return Err(Failure::new(Promise::G20, "no replica stops by itself", explanation).into());
         }
     }
+
     cluster.kill_all(ids).await
 }
 
-/// All other replicas, if they are a majority.
+/// Returns all replicas except `ids` if they are a majority, and otherwise none.
 fn without(cluster: &Cluster, ids: &[u16]) -> Vec<u16> {
     let all = cluster.ids();
     let others: Vec<u16> = all.iter().copied().filter(|id| !ids.contains(id)).collect();
@@ -130,7 +131,7 @@ pub enum Target {
     Leader,
     Follower,
     Any,
-    /// The leader and random others.
+    /// The leader and enough random followers to form a majority.
     Majority,
     All,
 }
@@ -146,6 +147,7 @@ impl Target {
         if self == Self::Any {
             return Ok(vec![*rng.one(&running)]);
         }
+
         let leader = leader(cluster).await?;
         let mut others: Vec<u16> = running.into_iter().filter(|id| *id != leader).collect();
         match self {
@@ -165,7 +167,7 @@ impl Target {
         }
     }
 
-    /// For targets of a single replica.
+    /// Chooses a replica, for the targets that stand for a single one.
     async fn one(self, cluster: &Cluster, rng: &mut Rng) -> Result<u16> {
         self.choose(cluster, rng).await?.first().copied().context("one was chosen")
     }
@@ -179,7 +181,7 @@ pub enum Fault {
     PowerCut(Target, Tail),
     /// SIGSTOP, and SIGCONT at the end.
     Pause(Target),
-    /// An orderly stop and a restart, of some replicas or of one after the other.
+    /// A graceful stop and a restart, of some replicas or of one after the other.
     Restart(Order),
     /// Messages between replicas do not arrive.
     Cut(Partition),
@@ -201,6 +203,7 @@ pub enum Fault {
     SickLeader(u64),
     /// Replicas are upgraded from the previous build, or downgraded again.
     Upgrade(Steps),
+    /// A clock jumps, drifts or stands still.
     Clock(Target, Clock),
     /// The membership of the control plane changes.
     Members(MembershipChange),
@@ -257,15 +260,15 @@ impl Display for Fault {
 /// What a fault reports when it has ended.
 #[derive(Debug, Clone, Default)]
 pub struct Proof {
-    /// Evidence that it took effect.
+    /// Evidence that the fault took effect.
     pub took: Vec<String>,
-    /// Reasons to doubt that. They make the run void.
+    /// Evidence that is missing, which makes the run void.
     pub missing: Vec<String>,
     /// Other reasons why the run proves nothing.
     pub void: Vec<Void>,
-    /// What the product must not do under this fault, and did.
+    /// The promises that the product broke under this fault.
     pub broken: Vec<Violation>,
-    /// The epoch that an operator had to begin because of it.
+    /// The epoch that an operator had to begin because of the fault.
     pub new_epoch: Option<NewEpoch>,
 }
 
@@ -285,11 +288,12 @@ impl Proof {
         Self { missing: vec![why.into()], ..Self::default() }
     }
 
-    /// The fault took effect if `count` is not zero.
+    /// Returns a proof that the fault took effect if `count` is not zero. `what` says what was counted.
     fn counted(count: u64, what: &str) -> Self {
         if count > 0 { Self::took(format!("{count} {what}")) } else { Self::missing(format!("no {what}")) }
     }
 
+    /// Adds a violation of a promise.
     fn broken(mut self, promise: Promise, check: &str, explanation: impl Into<String>) -> Self {
         self.broken.push(Violation::new(promise, check, explanation));
         self
@@ -320,7 +324,7 @@ pub enum Active {
 }
 
 impl Fault {
-    /// An error is either a problem of the harness or a [`Failure`] of the product.
+    /// Injects the fault. An error is either a problem of the harness or a [`Failure`] of the product.
     pub async fn begin(self, cluster: &mut Cluster, rng: &mut Rng) -> Result<Active> {
         Ok(match self {
             Self::Kill(target) => Active::Kill(kill::Kill::begin(cluster, rng, target, None).await?),
@@ -347,7 +351,7 @@ impl Fault {
         })
     }
 
-    /// Whether it needs the fault shim.
+    /// Whether the fault needs the shim, the library that intercepts a replica's disk and clock calls.
     #[must_use]
     pub fn needs_shim(self) -> bool {
         use MembershipChange::{JoinFull, JoinSlow};
@@ -356,13 +360,13 @@ impl Fault {
             || matches!(self, Self::Members(JoinFull | JoinSlow))
     }
 
-    /// Whether it needs the previous build.
+    /// Whether the fault needs the previous build of `quiltd`.
     #[must_use]
     pub fn needs_previous(self) -> bool {
         matches!(self, Self::Upgrade(_))
     }
 
-    /// Whether it may leave another replica in the place of one.
+    /// Whether the fault may replace a replica with a new one.
     #[must_use]
     pub fn may_replace(self) -> bool {
         use MembershipChange::{GrowAndShrink, JoinFull, JoinSlow, Replace};
@@ -370,25 +374,26 @@ impl Fault {
         matches!(self, Self::Members(Replace | GrowAndShrink | JoinFull | JoinSlow))
     }
 
-    /// Whether an operator has to begin a new epoch after it.
+    /// Whether an operator has to begin a new epoch after the fault.
     #[must_use]
     pub fn starts_epoch(self) -> bool {
         matches!(self, Self::Rot(Target::Majority | Target::All, Files::Log, _))
     }
 
-    /// The promise that the replicas it does not affect must keep, and the time within which they must take a write.
+    /// Returns the promise that the unaffected replicas must keep under this fault, and the time within which they must
+    /// accept a write.
     #[must_use]
     pub fn to_serve(self) -> (Promise, Duration) {
         match self {
-            Self::Cut(_) | Self::Pause(_) => (Promise::G17, RESUMES),
-            Self::Firewall(_) => (Promise::G17, GIVES_WAY),
-            Self::Disk(_, DiskFault::SlowSync(_)) => (Promise::G16, GIVES_WAY),
-            Self::Links(LinkSet::PeersOf(_), _) => (Promise::G17, GIVES_WAY),
-            _ => (Promise::G20, RESUMES),
+            Self::Cut(_) | Self::Pause(_) => (Promise::G17, RESUME_TIMEOUT),
+            Self::Firewall(_) => (Promise::G17, HANDOVER_TIMEOUT),
+            Self::Disk(_, DiskFault::SlowSync(_)) => (Promise::G16, HANDOVER_TIMEOUT),
+            Self::Links(LinkSet::PeersOf(_), _) => (Promise::G17, HANDOVER_TIMEOUT),
+            _ => (Promise::G20, RESUME_TIMEOUT),
         }
     }
 
-    /// For tables and reports.
+    /// Returns the fault's category, for tables and reports.
     #[must_use]
     pub fn kind(self) -> &'static str {
         match self {
@@ -423,7 +428,7 @@ impl Active {
         }
     }
 
-    /// Whether this fault excuses a running replica from serving. A link that is only slow excuses nobody.
+    /// Whether this fault excuses a running replica from serving. A link that is only slow is no excuse.
     pub(crate) fn impairs(&self, cluster: &Cluster, id: u16) -> bool {
         match self {
             Self::Firewall(firewall) => firewall.id == id,
@@ -438,12 +443,12 @@ impl Active {
         }
     }
 
-    /// Returns the directions between two replicas in which nothing arrives.
+    /// Returns the links between replicas on which nothing arrives, each as the ids of sender and receiver.
     pub(crate) fn list_cuts(&self) -> Vec<(u16, u16)> {
         if let Self::Cut(cut) = self { cut.list_cuts() } else { Vec::new() }
     }
 
-    /// When the fault took effect, if it had to be prepared first.
+    /// Returns when the fault took effect, if it had to be prepared first.
     pub(crate) fn in_effect_since(&self) -> Option<Instant> {
         match self {
             Self::Hang(hang) => Some(hang.since),
@@ -452,8 +457,8 @@ impl Active {
         }
     }
 
-    /// The replicas that must take a write within [`Fault::to_serve`] while this is the only fault.
-    /// Empty if they are no majority.
+    /// Returns the replicas that must accept a write within the time of [`Fault::to_serve`] while this is the only
+    /// fault. Empty if they are no majority.
     #[must_use]
     pub fn unaffected(&self, cluster: &Cluster) -> Vec<u16> {
         match self {
@@ -468,14 +473,15 @@ impl Active {
                 let is_away = |id: &u16| self.may_end(*id) || !cluster.running().contains(id);
                 without(cluster, &cluster.ids().into_iter().filter(is_away).collect::<Vec<_>>())
             }
-            // The others need longer to notice these, and have the time that holds under any fault.
+            // The other replicas need longer to notice these faults, so only the time limit that holds under any fault
+            // applies.
             Self::Hang(_) | Self::Revert(_) | Self::LargeWrite(_) => Vec::new(),
-            // These write through the other replicas themselves, with stricter limits.
+            // These faults write through the other replicas themselves, with stricter limits.
             Self::Sick(_) | Self::Upgrade(_) | Self::Greedy(_) => Vec::new(),
         }
     }
 
-    /// The replicas that may still end because of this fault after it is over.
+    /// Returns the replicas that may still exit because of this fault after it is over.
     #[must_use]
     pub fn may_still_end(&self) -> Vec<u16> {
         match self {
@@ -485,7 +491,8 @@ impl Active {
         }
     }
 
-    /// An error is either a problem of the harness or a [`Failure`] of the product.
+    /// Removes the fault, and reports whether it took effect. An error is either a problem of the harness or a
+    /// [`Failure`] of the product.
     pub async fn end(self, cluster: &mut Cluster) -> Result<Proof> {
         match self {
             Self::Kill(kill) => kill.end(cluster),

@@ -1,7 +1,8 @@
 //! [`Bystanders`]: checks that no Pod is evicted because of a fault of the control plane.
 //!
-//! They are the Pods of a cluster of their own, on two nodes that never fail. The nodes know only the replica that leads
-//! at first, and the cluster gives them seven seconds, so that a short outage does what a long one does by default.
+//! The bystanders are the Pods of a separate tenant's cluster, on two simulated nodes that never fail. The nodes know
+//! only the replica that leads at first. Their cluster evicts Pods after seven seconds without a heartbeat, so that a
+//! short outage has the effect that a long one has with the default settings.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,10 +24,11 @@ const GRACE_SECS: u32 = 2;
 const HEARTBEAT: Duration = Duration::from_millis(500);
 
 pub(super) struct Bystanders {
-    /// The path of the Pods.
+    /// The URL path that lists the Pods.
     pods: String,
+    /// The Pods and their nodes before the faults.
     before: BTreeSet<String>,
-    /// They end when this is dropped.
+    /// The tasks that send the nodes' heartbeats. They end when this is dropped.
     _heartbeats: JoinSet<()>,
 }
 
@@ -38,18 +40,21 @@ impl Bystanders {
             "node_timeout_secs": NODE_TIMEOUT_SECS, "placement_grace_secs": GRACE_SECS});
         let tenant = Tenant::create(cluster.tenants(&[leader])?, &settings).await?;
         let pods = tenant.kubernetes_path(PODS);
+
         let mut heartbeats = JoinSet::new();
-        let mut last = None;
+        let mut last_heartbeat = None;
         for name in NODES {
             let node = tenant.register(name).await?;
-            let (node, path) = (node.next(), node.path("heartbeat"));
-            last = Some(heartbeats.spawn(async move {
+            let client = node.next();
+            let path = node.path("heartbeat");
+            last_heartbeat = Some(heartbeats.spawn(async move {
                 loop {
-                    let _unavailable = node.post(&path, &json!({"state": "ready"})).await;
+                    let _unavailable = client.post(&path, &json!({"state": "ready"})).await;
                     tokio::time::sleep(HEARTBEAT).await;
                 }
             }));
         }
+
         tenant.run("workload", NODES.len()).await?;
         for name in NODES {
             let tolerations = ["unreachable", "not-ready"].map(|taint| {
@@ -59,31 +64,37 @@ impl Bystanders {
             let spec = json!({"nodeName": name, "tolerations": tolerations, "containers": [{"name": "main", "image": "none"}]});
             tenant.next().post(&pods, &json!({"metadata": {"name": name}, "spec": spec})).await?.expect(201)?;
         }
+
         let before = until("all bystanders have a node", || async {
             let placed = list_placed(tenant.next(), &pods).await?;
             ensure!(placed.len() == NODES.len() * 2, "{placed:?}");
             Ok(placed)
         })
         .await?;
-        if let (Some(Planted::HeartbeatsLost), Some(last)) = (planted, last) {
-            last.abort();
+
+        if let (Some(Planted::HeartbeatsLost), Some(last_heartbeat)) = (planted, last_heartbeat) {
+            last_heartbeat.abort();
         }
+
         Ok(Self { pods, before, _heartbeats: heartbeats })
     }
 
-    /// Must be called after the faults. An eviction cannot be undone, so one look is enough.
+    /// Returns a violation if a Pod was evicted. Must be called after the faults. An eviction cannot be undone, so one
+    /// list is enough.
     pub(super) async fn finish(self, cluster: &Cluster) -> Result<Option<Violation>> {
         let tenant = cluster.tenant(until("a leader", || cluster.presumed_leader()).await?)?;
         let now = until("the bystanders are listed", || list_placed(&tenant, &self.pods)).await?;
+
         let evicted: Vec<&str> = self.before.difference(&now).map(String::as_str).collect();
         let explanation = format!("their nodes never failed: {}", evicted.join(", "));
         Ok((!evicted.is_empty()).then(|| Violation::new(Promise::G23, "no Pod is evicted", explanation)))
     }
 }
 
-/// The Pods that have a node and are not being deleted.
+/// Returns the name, the uid and the node of each Pod that is bound and not being deleted.
 async fn list_placed(tenant: &Client, pods: &str) -> Result<BTreeSet<String>> {
     let list = tenant.get(pods).await?.expect(200)?;
+
     let describe = |pod: &Value| {
         let metadata = &pod["metadata"];
         let node = pod["spec"]["nodeName"].as_str()?;

@@ -1,4 +1,5 @@
-//! The command line: which scenarios run, with which seeds, for how long, and the exit code.
+//! The command line of the program `chaos`. It chooses the scenarios and their seeds, runs them one after the other,
+//! prints the results and sets the exit code. It also starts the simulation and the mutants.
 
 use std::ffi::OsString;
 use std::fmt::Write;
@@ -37,13 +38,13 @@ pub struct Args {
     seed: u64,
     /// Repeat with new seeds for this time. By default every scenario runs once. With --simulate: how long a busy world
     /// is under faults.
-    #[arg(long, value_name = "M", value_parser = minutes)]
+    #[arg(long, value_name = "M", value_parser = parse_minutes)]
     minutes: Option<f64>,
     /// Run one control plane for all of --minutes, under random faults of the scenarios, one after the other.
     #[arg(long, requires = "minutes", conflicts_with_all = ["simulate", "mutants"])]
     soak: bool,
     /// The number of replicas: 3 or 5.
-    #[arg(long, default_value_t = 3, value_name = "N", value_parser = replicas)]
+    #[arg(long, default_value_t = 3, value_name = "N", value_parser = parse_replicas)]
     replicas: u16,
     /// The quiltd to test. By default the one built from this clone, or without a clone the one on the PATH.
     #[arg(long, value_name = "PATH")]
@@ -89,7 +90,7 @@ pub struct Args {
 /// The exit code for wrong arguments.
 const USAGE: u8 = 2;
 
-fn replicas(text: &str) -> Result<u16, String> {
+fn parse_replicas(text: &str) -> Result<u16, String> {
     match text {
         "3" => Ok(3),
         "5" => Ok(5),
@@ -97,7 +98,7 @@ fn replicas(text: &str) -> Result<u16, String> {
     }
 }
 
-fn minutes(text: &str) -> Result<f64, String> {
+fn parse_minutes(text: &str) -> Result<f64, String> {
     let minutes = text.parse().ok().filter(|minutes: &f64| (0.01..=100_000.0).contains(minutes));
     minutes.ok_or_else(|| "must be a number of minutes, such as 60 or 0.5".into())
 }
@@ -106,7 +107,7 @@ fn minutes(text: &str) -> Result<f64, String> {
 pub fn main() -> ExitCode {
     let args = Args::parse();
     if args.list {
-        print(&listing());
+        print(&list_scenarios());
         return ExitCode::SUCCESS;
     }
     if args.simulate {
@@ -115,19 +116,21 @@ pub fn main() -> ExitCode {
     if args.mutants {
         return run_mutants(&args);
     }
-    let chosen = match chosen(&args.scenario) {
+
+    let chosen = match choose_scenarios(&args.scenario) {
         Ok(chosen) => chosen,
         Err(error) => {
-            show(&format!("{error:#}\n"));
+            print_progress(&format!("{error:#}\n"));
             return ExitCode::from(USAGE);
         }
     };
+
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let done = runtime.context("threads").and_then(|runtime| runtime.block_on(campaign(&args, &chosen)));
-    match done {
+    let result = runtime.context("threads").and_then(|runtime| runtime.block_on(run_scenarios(&args, &chosen)));
+    match result {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
-            show(&format!("{error:#}\n"));
+            print_progress(&format!("{error:#}\n"));
             ExitCode::from(Outcome::Void.code())
         }
     }
@@ -136,59 +139,70 @@ pub fn main() -> ExitCode {
 /// Runs all mutants: mistakes of the oracle, and bugs planted into the simulation and into the crates.
 fn run_mutants(args: &Args) -> ExitCode {
     let trials = mutants::oracle();
-    let mut all = trials.iter().all(|trial| trial.caught.is_some());
+    let mut all_caught = trials.iter().all(|trial| trial.caught.is_some());
     for trial in trials {
         print(&format!("{trial}\n"));
     }
+
     match mutants::crates(|line| print(&format!("{line}\n"))) {
-        Ok(caught) => all &= caught,
+        Ok(caught) => all_caught &= caught,
         Err(error) => {
-            show(&format!("{error:#}\n"));
+            print_progress(&format!("{error:#}\n"));
             return ExitCode::from(Outcome::Void.code());
         }
     }
-    let simulated = simulate(args);
-    if all { simulated } else { ExitCode::FAILURE }
+
+    let simulation = simulate(args);
+    if all_caught { simulation } else { ExitCode::FAILURE }
 }
 
-/// The simulation is a separate program, since it links the control plane and this one does not.
+/// Runs the simulation. It is a separate program, since it links the control plane and this program does not.
 fn simulate(args: &Args) -> ExitCode {
     let program = std::env::current_exe().ok().and_then(|path| Some(path.parent()?.join("simulate")));
     let Some(program) = program.filter(|path| path.is_file()) else {
-        show("the simulation is not built: run cargo build --package simulation\n");
+        print_progress("the simulation is not built: run cargo build --package simulation\n");
         return ExitCode::from(Outcome::Void.code());
     };
+
     let mut command = Command::new(program);
-    command.args(simulated(args));
+    command.args(simulation_arguments(args));
     match command.status() {
         Ok(status) => ExitCode::from(u8::try_from(status.code().unwrap_or(1)).unwrap_or(1)),
         Err(error) => {
-            show(&format!("the simulation cannot be started: {error}\n"));
+            print_progress(&format!("the simulation cannot be started: {error}\n"));
             ExitCode::from(Outcome::Void.code())
         }
     }
 }
 
-/// The arguments for the simulation.
-fn simulated(args: &Args) -> Vec<OsString> {
-    let Some(seeds) = args.seeds.as_ref().filter(|_| args.simulate) else { return vec!["--mutants".into()] };
+/// Returns the arguments for the program `simulate`.
+fn simulation_arguments(args: &Args) -> Vec<OsString> {
+    let seeds = match &args.seeds {
+        Some(seeds) if args.simulate => seeds,
+        _ => return vec!["--mutants".into()],
+    };
+
     let mut arguments: Vec<OsString> = vec!["--seeds".into(), seeds.into()];
-    for (flag, value) in [("--pace", args.pace.clone()), ("--minutes", args.minutes.map(|minutes| minutes.to_string()))]
-    {
-        arguments.extend(value.into_iter().flat_map(|value| [flag.into(), value.into()]));
+    if let Some(pace) = &args.pace {
+        arguments.extend(["--pace".into(), pace.into()]);
+    }
+    if let Some(minutes) = args.minutes {
+        arguments.extend(["--minutes".into(), minutes.to_string().into()]);
     }
     if let Some(trace) = &args.trace {
         arguments.extend(["--trace".into(), trace.into()]);
     }
-    // In the clone that this was built from.
+
+    // The seeds that once failed are kept in the repository that this program was built from.
     let kept = Path::new(env!("CARGO_MANIFEST_DIR")).join("seeds");
     if kept.is_dir() {
         arguments.extend(["--kept".into(), kept.into()]);
     }
+
     arguments
 }
 
-fn chosen(names: &[String]) -> Result<Vec<&'static Scenario>> {
+fn choose_scenarios(names: &[String]) -> Result<Vec<&'static Scenario>> {
     if names.iter().any(|name| name == "all") {
         return Ok(SCENARIOS.iter().collect());
     }
@@ -198,12 +212,13 @@ fn chosen(names: &[String]) -> Result<Vec<&'static Scenario>> {
         .collect()
 }
 
-fn listing() -> String {
+fn list_scenarios() -> String {
     let width = SCENARIOS.iter().map(|scenario| scenario.name.len()).max().unwrap_or(0);
     let mut text = String::new();
     for scenario in SCENARIOS {
         let _infallible = writeln!(text, "{:<width$}  {}", scenario.name, scenario.shows);
     }
+
     for missing in coverage::missing() {
         let _infallible = writeln!(text, "MISSING: {missing}");
     }
@@ -220,30 +235,32 @@ fn create_directory(given: Option<PathBuf>) -> Result<PathBuf> {
     Ok(out.canonicalize()?)
 }
 
-/// Returns the exit code.
-async fn campaign(args: &Args, chosen: &[&'static Scenario]) -> Result<u8> {
+/// Runs the chosen scenarios, prints the results, and returns the exit code.
+async fn run_scenarios(args: &Args, chosen: &[&'static Scenario]) -> Result<u8> {
     let binary = match &args.binary {
         Some(path) => path.canonicalize().with_context(|| format!("--binary {}", path.display()))?,
         None => tools::find_quiltd()?,
     };
-    let about = version(&binary)?;
+    let about = read_version(&binary)?;
     let previous = match &args.previous {
         Some(path) => Some(path.canonicalize().with_context(|| format!("--previous {}", path.display()))?),
         None => None,
     };
     if let Some(previous) = &previous {
-        show(&format!("upgrades are from {}: {}\n", previous.display(), version(previous)?));
+        print_progress(&format!("upgrades are from {}: {}\n", previous.display(), read_version(previous)?));
     }
     if let Some(etcd) = &args.etcd {
-        show(&format!("the table compares with etcd {}\n", bench::etcd::version(etcd)?));
+        print_progress(&format!("the table compares with etcd {}\n", bench::etcd::version(etcd)?));
     }
 
     let out = create_directory(args.out.clone())?;
     let total = args.minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0));
     let mut chosen = chosen.to_vec();
-    let mut soak = None;
-    chosen.retain(|scenario| !args.table || scenario.phases.iter().any(Phase::is_lasting));
+    if args.table {
+        chosen.retain(|scenario| scenario.phases.iter().any(Phase::is_lasting));
+    }
 
+    // An upgrade that was asked for by name stays, and becomes a void run without a previous build.
     let mut not_run = Vec::new();
     if previous.is_none() && !args.scenario.iter().any(|name| named(name).is_some_and(Scenario::needs_previous)) {
         not_run.extend(remove_scenarios(&mut chosen, Fault::needs_previous, NO_PREVIOUS));
@@ -254,14 +271,19 @@ async fn campaign(args: &Args, chosen: &[&'static Scenario]) -> Result<u8> {
     }
     if chosen.is_empty() {
         print_not_run(&not_run);
-        show("none of these scenarios can be run here with these options; --list shows the others\n");
+        print_progress("none of these scenarios can be run here with these options; --list shows the others\n");
         return Ok(USAGE);
     }
 
-    if let Some(lasts) = total.filter(|_| args.soak) {
+    let mut soak = None;
+    if args.soak
+        && let Some(lasts) = total
+    {
         let phases = Soak::of(&chosen, lasts).context("these scenarios have no fault for a soak")?;
-        (chosen, soak) = (vec![&SOAK], Some(Arc::new(phases)));
+        soak = Some(Arc::new(phases));
+        chosen = vec![&SOAK];
     }
+
     let setting = Setting {
         replicas: args.replicas,
         binary,
@@ -273,28 +295,36 @@ async fn campaign(args: &Args, chosen: &[&'static Scenario]) -> Result<u8> {
         soak,
         planted: None,
     };
+
     let begun = Instant::now();
     let board = Arc::new(Mutex::new(Board { begun: Some(begun), total, ..Board::default() }));
     let mut report = Report::new(about, args.replicas);
     report.not_run = not_run;
-    show(&format!("{}, {} replicas, report in {}\n", report.binary, args.replicas, out.display()));
+    print_progress(&format!("{}, {} replicas, report in {}\n", report.binary, args.replicas, out.display()));
+
     let mut rows = String::new();
     'all: for round in 0.. {
         for (number, scenario) in (1..).zip(&chosen) {
             if total.is_some_and(|total| begun.elapsed() >= total) {
                 break 'all;
             }
+
             let seed = args.seed + round;
             board.lock().unwrap_or_else(PoisonError::into_inner).title =
                 format!("{number}/{} {} seed {seed}", chosen.len(), scenario.name);
-            let place = out.join(format!("{}-{seed}", scenario.name));
-            ensure!(!place.exists(), "{} exists from an earlier run: give another --out", place.display());
-            let done = run(scenario, &setting, seed, place, Arc::clone(&board)).await;
+            let directory = out.join(format!("{}-{seed}", scenario.name));
+            ensure!(!directory.exists(), "{} exists from an earlier run: give another --out", directory.display());
+
+            let result = run(scenario, &setting, seed, directory, Arc::clone(&board)).await;
             clear_line();
-            show(&run_summary(&done, &repeat(&tools::name_command(), args, done.scenario, done.seed)));
-            let symptoms = done.symptoms.clone();
-            let chart = report.add(done, &out)?;
-            show(&format!("    chart: {}\n", chart.display()));
+            print_progress(&run_summary(
+                &result,
+                &format_repeat_command(&tools::name_command(), args, result.scenario, result.seed),
+            ));
+
+            let symptoms = result.symptoms.clone();
+            let chart = report.add(result, &out)?;
+            print_progress(&format!("    chart: {}\n", chart.display()));
             report.save(&out)?;
 
             if args.table {
@@ -352,16 +382,19 @@ fn summary(report: &Report, took: Duration) -> String {
     )
 }
 
-/// The command that repeats a run.
-fn repeat(program: &str, args: &Args, scenario: &str, seed: u64) -> String {
+/// Returns the command that repeats a run.
+fn format_repeat_command(program: &str, args: &Args, scenario: &str, seed: u64) -> String {
     let scenario = if args.soak { args.scenario.join(",") } else { scenario.to_owned() };
     let mut command = format!("{program} --scenario {scenario} --seed {seed} --replicas {}", args.replicas);
-    if let (true, Some(minutes)) = (args.soak, args.minutes) {
+
+    if args.soak
+        && let Some(minutes) = args.minutes
+    {
         let _infallible = write!(command, " --soak --minutes {minutes}");
     }
-    for (flag, now, usual) in [("--stretch", args.stretch, 1), ("--rate", u64::from(args.rate), 150)] {
-        if now != usual {
-            let _infallible = write!(command, " {flag} {now}");
+    for (flag, value, default) in [("--stretch", args.stretch, 1), ("--rate", u64::from(args.rate), 150)] {
+        if value != default {
+            let _infallible = write!(command, " {flag} {value}");
         }
     }
     for (flag, path) in [("--binary", &args.binary), ("--previous", &args.previous)] {
@@ -369,10 +402,11 @@ fn repeat(program: &str, args: &Args, scenario: &str, seed: u64) -> String {
             let _infallible = write!(command, " {flag} {}", path.display());
         }
     }
+
     command
 }
 
-fn version(binary: &Path) -> Result<String> {
+fn read_version(binary: &Path) -> Result<String> {
     let output = Command::new(binary).arg("version").output();
     let output = output.with_context(|| format!("{} cannot be run", binary.display()))?;
     let words = String::from_utf8_lossy(&output.stderr);
@@ -383,12 +417,12 @@ fn version(binary: &Path) -> Result<String> {
 fn clear_line() {
     use std::io::IsTerminal;
     if std::io::stderr().is_terminal() {
-        show("\r\x1b[2K");
+        print_progress("\r\x1b[2K");
     }
 }
 
 #[expect(clippy::print_stderr, reason = "progress for a user at a terminal")]
-fn show(text: &str) {
+fn print_progress(text: &str) {
     eprint!("{text}");
 }
 
@@ -410,11 +444,13 @@ mod tests {
     fn the_printed_command_repeats_a_run() {
         let line = |line: &str| {
             let args = args(line);
-            repeat("./scripts/chaos", &args, if args.soak { "soak" } else { "kill-all" }, args.seed)
+            format_repeat_command("./scripts/chaos", &args, if args.soak { "soak" } else { "kill-all" }, args.seed)
         };
+
         let usual = "./scripts/chaos --scenario kill-all --seed 7 --replicas 3";
         assert_eq!(line("chaos --scenario all --seed 7"), usual);
         assert_eq!(line(&format!("{usual} --minutes 60")), usual);
+
         for long in [
             "./scripts/chaos --scenario kill-all --seed 7 --replicas 5 --stretch 20 --rate 50 --binary /x --previous /y",
             "./scripts/chaos --scenario kill-all,calm --seed 3 --replicas 3 --soak --minutes 21 --rate 80",
@@ -423,19 +459,22 @@ mod tests {
         }
     }
 
-    /// All settings of a simulated world are passed to the simulation, and the directory of kept seeds. Mutants need
-    /// none of it.
+    /// All settings of a simulated world are passed to the simulation, and so is the directory of kept seeds. Mutants
+    /// need none of these.
     #[test]
     fn the_printed_command_repeats_a_world() {
         let line = "chaos --simulate --seeds 60107 --pace quiet --minutes 0.5 --trace trace.log";
         let arguments: Vec<String> =
-            simulated(&args(line)).into_iter().map(|word| word.to_string_lossy().into_owned()).collect();
+            simulation_arguments(&args(line)).into_iter().map(|word| word.to_string_lossy().into_owned()).collect();
+
         let (last, arguments) = arguments.split_last().expect("there are arguments");
         assert_eq!(arguments.join(" "), "--seeds 60107 --pace quiet --minutes 0.5 --trace trace.log --kept");
         assert!(last.ends_with("cluster-tests/seeds"), "{last}");
+
         for line in ["chaos --mutants", "chaos --museum"] {
-            assert_eq!(simulated(&args(line)), ["--mutants"]);
+            assert_eq!(simulation_arguments(&args(line)), ["--mutants"]);
         }
+
         assert!(Args::try_parse_from(["chaos", "--pace", "quiet"]).is_err());
         assert!(Args::try_parse_from(["chaos", "--minutes", "0"]).is_err());
     }

@@ -1,4 +1,5 @@
-//! Which promise is tested under which fault. Computed from the table of scenarios, and compared with what is required.
+//! Computes from the table of scenarios which promise is tested under which kind of fault, compares that with what is
+//! required, and generates the reference page of the scenarios.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -6,7 +7,7 @@ use std::fmt::Write;
 use super::scenario::{SCENARIOS, Scenario};
 use crate::oracle::Promise::{self, G1, G2, G3, G4, G5, G6, G7, G10, G11, G13, G15, G16, G17, G19, G20, G21, G22, G23};
 
-/// Faults under which at least one scenario must test a promise.
+/// Maps each promise to the kinds of faults under which at least one scenario must test it.
 pub const REQUIRED: &[(Promise, &[&str])] = &[
     (G1, ALL),
     (G2, &["pause", "clock", "cut", "membership", "kill"]),
@@ -28,6 +29,7 @@ pub const REQUIRED: &[(Promise, &[&str])] = &[
     (G23, ALL),
 ];
 
+/// All kinds of faults.
 pub const ALL: &[&str] = &[
     "absence",
     "backups",
@@ -47,7 +49,7 @@ pub const ALL: &[&str] = &[
     "upgrade",
 ];
 
-/// How many scenarios test each promise under each kind of fault.
+/// Returns how many scenarios test each promise under each kind of fault.
 #[must_use]
 pub fn cells() -> BTreeMap<(Promise, &'static str), u64> {
     let mut cells = BTreeMap::new();
@@ -61,7 +63,7 @@ pub fn cells() -> BTreeMap<(Promise, &'static str), u64> {
     cells
 }
 
-/// What is required and missing.
+/// Returns a message for each required pair of promise and kind of fault that no scenario tests.
 #[must_use]
 pub fn missing() -> Vec<String> {
     let cells = cells();
@@ -70,7 +72,7 @@ pub fn missing() -> Vec<String> {
     absent.map(|(promise, kind)| format!("no scenario tests {promise} under {kind}")).collect()
 }
 
-/// The reference page: all scenarios, and a table of what they cover.
+/// Returns the reference page: all scenarios, and a table of what they cover.
 #[must_use]
 pub fn page() -> String {
     let mut page = String::from(
@@ -78,6 +80,7 @@ pub fn page() -> String {
          Generated from `cluster-tests/src/chaos/scenario.rs` by a test. How to run them: [chaos](../operate/chaos.md).\n\n\
          | scenario | what it shows | faults | promises besides G1 to G5, G20 to G23 |\n| --- | --- | --- | --- |\n",
     );
+
     for Scenario { name, shows, phases, promises, .. } in SCENARIOS {
         let phases = phases.iter().map(|phase| {
             let faults: Vec<String> = phase.faults.iter().map(ToString::to_string).collect();
@@ -87,6 +90,7 @@ pub fn page() -> String {
         let promises: Vec<String> = promises.iter().map(ToString::to_string).collect();
         let _infallible = writeln!(page, "| {name} | {shows} | {} | {} |", phases.join("; then "), promises.join(", "));
     }
+
     page.push_str("\n## What they cover\n\nThe number of scenarios that test a promise under a fault.\n\n| |");
     for kind in ALL {
         let _infallible = write!(page, " {kind} |");
@@ -94,6 +98,7 @@ pub fn page() -> String {
     page.push_str("\n|---|");
     page.push_str(&"---|".repeat(ALL.len()));
     page.push('\n');
+
     let cells = cells();
     for (promise, _) in REQUIRED {
         let _infallible = write!(page, "| {promise} |");
@@ -103,6 +108,7 @@ pub fn page() -> String {
         }
         page.push('\n');
     }
+
     page
 }
 
@@ -116,9 +122,11 @@ mod tests {
     #[test]
     fn no_cell_is_missing() {
         assert_eq!(missing(), Vec::<String>::new());
+
         let names: BTreeSet<&str> = SCENARIOS.iter().map(|scenario| scenario.name).collect();
         assert_eq!(names.len(), SCENARIOS.len());
         assert!(SCENARIOS.len() >= 30);
+
         for scenario in SCENARIOS {
             assert!(scenario.kinds().iter().all(|kind| ALL.contains(kind)), "{}", scenario.name);
         }

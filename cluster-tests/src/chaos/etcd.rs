@@ -1,5 +1,5 @@
-//! The lasting faults of links against etcd with its default timing, behind the same proxies and under the same
-//! observer. etcd is only described, never judged.
+//! Injects the lasting link faults of a scenario into etcd, for comparison with quiltd. etcd runs with its default
+//! timing, behind the same proxies and under the same observer. Its behaviour is only described, never judged.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -22,14 +22,15 @@ use crate::process::Process;
 use crate::proxy::{Dialling, Network, Place, Shape};
 use crate::wait::until;
 
-/// The id of a member is its place in the lists.
+/// An etcd cluster behind fault proxies. The id of a member is its index in `processes` and `clients`.
 struct ProxiedEtcd {
     network: Network,
     processes: Vec<Process>,
     clients: Vec<Client>,
 }
 
-/// Runs the faults of a scenario in a new directory below `out`. Returns `None` unless they are faults of links.
+/// Runs the faults of a scenario against etcd, in a new directory below `out`, and returns what clients saw. Returns
+/// `None` unless the scenario begins with a link fault.
 pub(super) async fn measure_symptoms(
     program: &Path,
     scenario: &Scenario,
@@ -117,7 +118,7 @@ impl ProxiedEtcd {
         self.network.owners().processes().into_keys().collect()
     }
 
-    /// Fails unless every running member serves a read.
+    /// Returns the id of the leader. Fails unless every running member serves a read.
     async fn find_leader(&self) -> Result<u16> {
         let mut leader = None;
         for id in self.list_running() {
@@ -158,11 +159,11 @@ impl ProxiedEtcd {
         Ok(())
     }
 
-    /// Returns how long the write took.
+    /// Writes a value of `bytes` through the leader or a follower, and returns how long that took.
     async fn write_large_value(&self, through: Target, leader: u16, bytes: usize, seed: u64) -> Result<Duration> {
         let fits = |id: &u16| (*id == leader) == (through == Target::Leader);
         let id = self.list_running().into_iter().find(fits).context("no such member runs")?;
-        // Any four letters are three bytes in base64.
+        // etcd expects base64, in which any four letters are three bytes.
         let body = json!({"key": "bGFyZ2U=", "value": draw_text(&mut Rng::new(seed), bytes / 3 * 4)});
 
         let begun = Instant::now();

@@ -1,5 +1,6 @@
-//! The rule that health agrees with service, both ways: what `/readyz` and the status of each replica say is compared
-//! with the reads and writes that the replicas have answered at the same time.
+//! Checks that health agrees with service: a replica that serves must say so, and a replica that cannot serve must not
+//! claim to. What `/readyz` and the status of each replica say is compared with the reads and writes that the replicas
+//! have answered at the same time.
 
 use std::time::{Duration, Instant};
 
@@ -9,10 +10,11 @@ use crate::oracle::{Promise, Violation};
 
 /// The longest time for which health and service may disagree.
 pub(super) const AGREES_WITHIN: Duration = Duration::from_secs(15);
-/// The same for a replica that cannot read. It checks its contact once a second, and gives up after five.
+/// The longest time for which a replica that cannot read may claim to be healthy. It checks its contact with the leader
+/// once a second, and gives up after five.
 const NOTICED_WITHIN: Duration = Duration::from_secs(8);
 
-/// What a replica says about itself, if it has answered.
+/// Extracts one claim from what a replica says about itself. Returns `None` if the replica has not answered.
 type Claim = fn(&Health) -> Option<bool>;
 
 const CLAIMS: [(&str, Claim); 2] = [
@@ -32,7 +34,8 @@ pub(super) fn find_disagreements(record: &Record, impaired: &[u16]) -> Vec<Viola
     found
 }
 
-/// Returns the replicas that served, and did not answer questions about their health. Those could never disagree.
+/// Returns a violation for each replica that served without answering questions about its health. Such a replica would
+/// otherwise never disagree.
 pub(super) fn find_silences(record: &Record) -> Vec<Violation> {
     let is_unanswered = |health: &Health| health.is_ready.is_none() || health.status.is_none();
 
@@ -70,7 +73,7 @@ fn judge_own_claims(conduct: &Conduct) -> Vec<(&'static str, String)> {
     found
 }
 
-/// The same for what its status says about all voters.
+/// Returns the broken checks of what a replica's status says about all voters, each with its explanation.
 fn judge_status(conduct: &Conduct, record: &Record, impaired: &[u16]) -> Vec<(&'static str, String)> {
     let mut found = Vec::new();
     let mut judge = |check, what: &str, limit, left_out: &[u16], is_wrong: fn(&StatusClaims, usize) -> bool| {
@@ -84,16 +87,16 @@ fn judge_status(conduct: &Conduct, record: &Record, impaired: &[u16]) -> Vec<(&'
         }
     };
 
-    // A voter has already been out of service for a while when it stops to count as serving.
-    let rest = AGREES_WITHIN - RECENT;
+    // A voter has already been out of service for `RECENT` when it stops counting as serving.
+    let remaining = AGREES_WITHIN - RECENT;
     judge(
         "healthy means that every voter serves",
         "`healthy`, while a voter did not serve",
-        rest,
+        remaining,
         &[],
         |status, serving| status.is_healthy && serving < status.voters.len(),
     );
-    judge("only voters that serve are counted", "too many failures tolerated", rest, &[], |status, serving| {
+    judge("only voters that serve are counted", "too many failures tolerated", remaining, &[], |status, serving| {
         status.failures_tolerated > count_spare_voters(status, serving)
     });
 
@@ -111,16 +114,23 @@ fn judge_status(conduct: &Conduct, record: &Record, impaired: &[u16]) -> Vec<(&'
     found
 }
 
+/// Returns by how many the serving voters exceed a majority.
 fn count_spare_voters(status: &StatusClaims, serving: usize) -> u64 {
     serving.saturating_sub(status.voters.len() / 2 + 1) as u64
 }
 
-/// Returns the longest time in which every answer about health was wrong. `is_wrong` also gets the start of that time.
+/// Returns the longest period in which every answer about health was wrong. `is_wrong` also gets the start of that
+/// period.
 fn find_longest(conduct: &Conduct, is_wrong: impl Fn(&Health, Instant) -> bool) -> Duration {
     let mut longest = Duration::ZERO;
     let mut wrong_since = None;
     for health in &conduct.health {
-        wrong_since = wrong_since.into_iter().chain([health.asked]).find(|since| is_wrong(health, *since));
+        // The answer continues the present period, or begins a new one, or is right.
+        wrong_since = match wrong_since {
+            Some(since) if is_wrong(health, since) => Some(since),
+            _ if is_wrong(health, health.asked) => Some(health.asked),
+            _ => None,
+        };
         longest = longest.max(wrong_since.map_or(Duration::ZERO, |since| health.asked - since));
     }
     longest

@@ -1,4 +1,5 @@
-//! Turns what a run has shown into its outcome.
+//! Decides the [`Outcome`] of a chaos run. A run fails if a promise was broken. It is void if it has not exercised the
+//! promises that it is meant to test, and passes otherwise.
 
 use serde::Serialize;
 
@@ -12,13 +13,14 @@ use crate::oracle::{Counts, Promise, Violation};
 pub enum Outcome {
     /// The faults took effect, there was load, and no promise was broken.
     Pass,
+    /// No promise was broken, but the run proves nothing.
     Void,
     /// A promise was broken.
     Fail,
 }
 
 impl Outcome {
-    /// The exit code.
+    /// Returns the exit code of the program for this outcome.
     #[must_use]
     pub fn code(self) -> u8 {
         match self {
@@ -29,22 +31,25 @@ impl Outcome {
     }
 }
 
-/// Reasons why a run proves nothing: too little load, or too little to check.
+/// Returns the ways in which a run had too little load for a verdict. `before` and `after` are the numbers of requests
+/// that were acknowledged before the first fault and after the last.
 pub(super) fn doubts(limits: Limits, before: u64, after: u64, counts: &Counts) -> Vec<String> {
     let mut doubts = Vec::new();
-    let mut least = |what: &str, was: u64, wanted: u64| {
+    let mut require = |what: &str, was: u64, wanted: u64| {
         if was < wanted {
             doubts.push(format!("{was} {what}, and a verdict needs {wanted}"));
         }
     };
-    least("requests acknowledged before the first fault", before, limits.requests);
-    least("requests acknowledged after the last fault", after, limits.requests);
-    least("requests checked", counts.operations, limits.requests * 2);
-    least("events of watches checked", counts.events, limits.requests);
+
+    require("requests acknowledged before the first fault", before, limits.requests);
+    require("requests acknowledged after the last fault", after, limits.requests);
+    require("requests checked", counts.operations, limits.requests * 2);
+    require("events of watches checked", counts.events, limits.requests);
+
     doubts
 }
 
-/// The kinds of faults that took effect, or `none`.
+/// Returns the kinds of faults that took effect, or `none`.
 pub(super) fn kinds(faults: &[FaultReport]) -> Vec<&'static str> {
     let took = faults.iter().filter(|fault| fault.missing.is_empty());
     let mut kinds: Vec<&str> = took.map(|fault| fault.kind).collect();
@@ -53,42 +58,48 @@ pub(super) fn kinds(faults: &[FaultReport]) -> Vec<&'static str> {
     if kinds.is_empty() { vec!["none"] } else { kinds }
 }
 
-/// Why a run proves nothing about a promise: nothing happened that could have broken it.
+/// Returns why a run proves nothing about a promise, if nothing happened that could have broken it. `kinds` are the
+/// kinds of faults that took effect.
 pub(super) fn not_exercised(promise: Promise, counts: &Counts, kinds: &[&str]) -> Option<String> {
-    let under = |wanted: &[&str]| {
+    let needs_fault = |wanted: &[&str]| {
         let any = wanted.iter().any(|kind| kinds.contains(kind));
         (!any).then(|| format!("no fault of {} took effect, which {promise} needs", wanted.join(", ")))
     };
-    let of = |count: u64, what: &str| (count == 0).then(|| format!("no {what} was checked, which {promise} needs"));
+    let needs_count =
+        |count: u64, what: &str| (count == 0).then(|| format!("no {what} was checked, which {promise} needs"));
+
     match promise {
-        Promise::G6 => of(counts.joins, "registration with a token"),
-        Promise::G7 => of(counts.bindings, "binding of a Pod"),
-        Promise::G10 => under(&["upgrade"]),
-        Promise::G11 => under(&["membership"]),
-        Promise::G13 => under(&["rot", "peer links", "client links"]),
-        Promise::G15 => under(&["clock"]).or_else(|| of(counts.lent, "registration with a token that ends")),
-        Promise::G16 => under(&["disk"]),
-        Promise::G17 => under(&["cut", "pause"]),
-        Promise::G19 => under(&["tenant"]),
+        Promise::G6 => needs_count(counts.joins, "registration with a token"),
+        Promise::G7 => needs_count(counts.bindings, "binding of a Pod"),
+        Promise::G10 => needs_fault(&["upgrade"]),
+        Promise::G11 => needs_fault(&["membership"]),
+        Promise::G13 => needs_fault(&["rot", "peer links", "client links"]),
+        Promise::G15 => {
+            needs_fault(&["clock"]).or_else(|| needs_count(counts.lent, "registration with a token that ends"))
+        }
+        Promise::G16 => needs_fault(&["disk"]),
+        Promise::G17 => needs_fault(&["cut", "pause"]),
+        Promise::G19 => needs_fault(&["tenant"]),
         _ => None,
     }
 }
 
-/// Why watches of a run prove nothing about transactions, although its clients cause some: a Pod that replaces another
-/// is bound in the transaction that ends the other.
+/// Returns a reason for a void run if its clients should have caused transactions with several changes, and no watch
+/// saw one. Such a transaction binds a Pod that replaces another, and terminates the other.
 pub(super) fn lacks_transactions(work: Work, counts: &Counts) -> Option<String> {
-    let makes = matches!(work, Work::Quilt | Work::Both | Work::All);
-    let none = makes && counts.transactions == 0;
-    none.then(|| format!("no transaction was seen, but {} is about complete transactions in watches", Promise::G4))
+    let expects_transactions = matches!(work, Work::Quilt | Work::Both | Work::All);
+    let is_lacking = expects_transactions && counts.transactions == 0;
+    is_lacking
+        .then(|| format!("no transaction was seen, but {} is about complete transactions in watches", Promise::G4))
 }
 
-/// Why a run that outlives its tokens proves nothing about their expiry.
+/// Returns a reason for a void run if the scenario outlives its join tokens, and no expired token was tried.
 pub(super) fn lacks_expired_tokens(scenario: &Scenario, counts: &Counts) -> Option<String> {
-    let none = scenario.outlives_tokens() && counts.outlived == 0;
-    none.then(|| format!("no token was used after its expiry, but {} is about that", Promise::G15))
+    let is_lacking = scenario.outlives_tokens() && counts.outlived == 0;
+    is_lacking.then(|| format!("no token was used after its expiry, but {} is about that", Promise::G15))
 }
 
-/// A broken promise counts even if the run is void otherwise.
+/// Returns the outcome of a run. A broken promise makes it fail even if it is otherwise void.
 pub(super) fn outcome(violations: &[Violation], void: &[Void]) -> Outcome {
     match (violations.is_empty(), void.is_empty()) {
         (false, _) => Outcome::Fail,
@@ -123,10 +134,12 @@ mod tests {
     fn promises_must_be_exercised() {
         let none = Counts::default();
         let all = Counts { joins: 3, bindings: 2, lent: 1, ..Counts::default() };
+
         for promise in [Promise::G6, Promise::G7] {
             assert!(not_exercised(promise, &none, &["kill"]).is_some_and(|why| why.contains(&promise.to_string())));
             assert_eq!(not_exercised(promise, &all, &["kill"]), None);
         }
+
         for (promise, kind) in [
             (Promise::G10, "upgrade"),
             (Promise::G11, "membership"),
@@ -138,13 +151,16 @@ mod tests {
             assert!(not_exercised(promise, &all, &["kill", "none"]).is_some(), "{promise}");
             assert_eq!(not_exercised(promise, &all, &["kill", kind]), None, "{promise}");
         }
+
         assert_eq!(not_exercised(Promise::G1, &none, &["none"]), None);
         assert!(lacks_transactions(Work::Quilt, &none).is_some());
         assert!(lacks_transactions(Work::All, &none).is_some());
+
         let expires = named("clock-expiry").expect("there is such a scenario");
         assert!(lacks_expired_tokens(expires, &none).is_some());
         assert!(lacks_expired_tokens(expires, &Counts { outlived: 1, ..none.clone() }).is_none());
         assert_eq!(lacks_expired_tokens(named("clock-jumps").expect("there is one"), &none), None);
+
         assert_eq!(lacks_transactions(Work::Objects, &none), None);
         assert_eq!(lacks_transactions(Work::Quilt, &Counts { transactions: 1, ..none }), None);
     }
@@ -157,10 +173,12 @@ mod tests {
         assert!(doubts(limits, 1_000, 1_000, &counts).is_empty());
         assert_eq!(doubts(limits, 0, 1_000, &counts).len(), 1);
         assert_eq!(doubts(limits, 1_000, 0, &Counts::default()).len(), 3);
+
         let violation = vec![Violation::new(Promise::G1, "x", "y")];
         assert_eq!(outcome(&[], &[]), Outcome::Pass);
         assert_eq!(outcome(&[], &[Cause::TooLittleLoad.explain("none")]), Outcome::Void);
         assert_eq!(outcome(&violation, &[Cause::TooLittleLoad.explain("none")]), Outcome::Fail);
+
         assert_eq!([Outcome::Pass, Outcome::Fail, Outcome::Void].map(Outcome::code), [0, 1, 3]);
     }
 }

@@ -1,5 +1,6 @@
-//! The rule that a majority that can talk serves reads and writes through each of its members. No fault ends before
-//! they have done so. Under a fault that lasts, none of their requests may fail once they have had time to adapt.
+//! Checks that a majority of replicas that can reach each other serves reads and writes through each of its members. No
+//! fault ends before they have done so. Under a fault that lasts, none of their requests may fail once they have had
+//! time to adapt.
 
 use std::time::{Duration, Instant};
 
@@ -23,7 +24,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(super) struct Majority {
     members: Vec<u16>,
-    /// All of them, unless a cut leaves several majorities, of which any may have the leader.
+    /// How many members must serve. That is all of them, unless a partition leaves several majorities, of which any may
+    /// have the leader.
     needed: usize,
 }
 
@@ -41,14 +43,14 @@ impl Majority {
         }
     }
 
-    /// Whether this replica has to serve, whichever leads.
+    /// Whether this replica has to serve, whichever replica leads.
     pub(super) fn needs(&self, id: u16) -> bool {
         self.needed == self.members.len() && self.members.contains(&id)
     }
 
     /// Waits until each member has answered a new read and a new write.
     pub(super) async fn wait_for_service(&self, cluster: &Cluster, observer: &Observer) -> Result<()> {
-        let obligation = Obligation::of(cluster, SERVES_WITHIN, Promise::G20, EACH_SERVES)?.allow_no_excuse();
+        let obligation = Obligation::start(cluster, SERVES_WITHIN, Promise::G20, EACH_SERVES)?.allow_no_excuse();
         let try_member = async |id: u16| {
             let member = observer.member(id).context("it is not observed")?;
             tokio::try_join!(member.request(Access::Read), member.request(Access::Write)).map(|_| id)
@@ -65,7 +67,7 @@ impl Majority {
                     Err(error) => last_error = format!("{error:#}"),
                 },
                 _ = retry.tick() => {
-                    if let Some(error) = obligation.over(&format!("replicas {waiting:?} do not serve: {last_error}")) {
+                    if let Some(error) = obligation.overdue_error(&format!("replicas {waiting:?} do not serve: {last_error}")) {
                         return Err(error);
                     }
                     under_way.extend(waiting.iter().map(|id| try_member(*id)));
@@ -76,8 +78,9 @@ impl Majority {
         Ok(())
     }
 
-    /// Fails if a member has failed a request that began after `since`. If all members have answered every question
-    /// about their readiness meanwhile, the host has let them work, and the error is a [`Failure`].
+    /// Fails if too many members have failed a request that began after `since`. If all members have answered every
+    /// question about their readiness meanwhile, the host has let them work, and the error is a [`Failure`] of the
+    /// product.
     pub(super) fn check_requests(&self, record: &Record, since: Instant) -> Result<()> {
         let mut failing = Vec::new();
         let mut was_silent = false;
@@ -85,7 +88,8 @@ impl Majority {
             was_silent |= conduct.health.iter().any(|health| health.asked >= since && health.is_ready.is_none());
 
             let answers: Vec<&Answer> = conduct.answers.iter().filter(|answer| answer.began >= since).collect();
-            let errors: Vec<_> = answers.iter().filter_map(|one| Some((one.access, one.error.as_ref()?))).collect();
+            let errors: Vec<_> =
+                answers.iter().filter_map(|answer| Some((answer.access, answer.error.as_ref()?))).collect();
             if let Some((access, error)) = errors.first() {
                 let counts = format!("{} of {} requests", errors.len(), answers.len());
                 failing.push(format!("replica {id} failed {counts}, first a {}: {error}", access.name()));

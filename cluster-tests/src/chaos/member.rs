@@ -1,4 +1,5 @@
-//! [`Member`]: the client that asks one replica of quiltd, or one member of etcd, for service and for its health.
+//! [`Member`]: a client of one replica of quiltd, or of one member of etcd. It sends the small reads and writes that
+//! show whether the member serves, and asks the member about its health.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -12,9 +13,9 @@ use crate::cluster::{elements, text, voters};
 
 /// A read or write that takes longer has failed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// A member that answers later does not claim anything.
+/// A question about health that takes longer counts as unanswered.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
-/// `observed` in base64.
+/// The key `observed`, in base64.
 const ETCD_KEY: &str = "b2JzZXJ2ZWQ=";
 
 #[derive(Debug, Clone)]
@@ -23,9 +24,10 @@ pub(super) enum Member {
     Etcd(Client),
 }
 
+/// A kind of request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
-    /// It is linearizable.
+    /// A linearizable read.
     Read,
     Write,
 }
@@ -41,7 +43,7 @@ impl Access {
     }
 }
 
-/// What a member says about itself. A part is `None` if it did not answer.
+/// What a member says about itself. A field is `None` if the member did not answer that question.
 #[derive(Debug, Clone)]
 pub(super) struct Health {
     pub(super) asked: Instant,
@@ -49,12 +51,14 @@ pub(super) struct Health {
     pub(super) status: Option<StatusClaims>,
 }
 
+/// The fields of a replica's admin status that are compared with its service.
 #[derive(Debug, Clone, Default)]
 pub(super) struct StatusClaims {
+    /// Whether the replica is in contact with a leader.
     pub(super) has_contact: bool,
     pub(super) leads: bool,
     pub(super) term: u64,
-    /// Only a leader says so.
+    /// Whether the summary says `healthy`, which only that of a leader does.
     pub(super) is_healthy: bool,
     pub(super) failures_tolerated: u64,
     pub(super) voters: Vec<u64>,
@@ -93,7 +97,8 @@ impl Member {
     }
 }
 
-/// Changes one of so many objects that the writes under way do not compete, and of so few that a soak does not grow.
+/// Writes a ConfigMap with server-side apply. There are enough objects that concurrent writes do not conflict, and few
+/// enough that the state does not grow in a long run.
 async fn change_config_map(client: &Client) -> Result<Reply> {
     const OBJECTS: u64 = 256;
     static WRITES: AtomicU64 = AtomicU64::new(0);

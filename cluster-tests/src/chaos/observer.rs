@@ -1,5 +1,6 @@
-//! [`Observer`]: asks every member for reads, writes and its health all the time, and records the answers. It judges
-//! nothing: [`health`](super::health), [`majority`](super::majority) and [`table`](super::table) read its record.
+//! [`Observer`]: keeps sending reads, writes and questions about health to every member (a replica of quiltd or a
+//! member of etcd), and records the answers. It judges nothing: [`health`](super::health),
+//! [`majority`](super::majority) and [`table`](super::table) read its record.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,12 +25,12 @@ pub(super) struct Answer {
     pub(super) error: Option<String>,
 }
 
-/// What one member has done and said, each in the order of time.
+/// What one member has answered and what it has said about its health, each in the order of time.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Conduct {
     pub(super) answers: Vec<Answer>,
     pub(super) health: Vec<Health>,
-    /// When the requests without an answer have begun.
+    /// The start times of the requests that have no answer yet.
     under_way: Vec<Instant>,
 }
 
@@ -41,18 +42,19 @@ impl Conduct {
         recent.any(|answer| answer.access == access && answer.error.is_none())
     }
 
+    /// Whether both a read and a write have succeeded shortly before `at`.
     pub(super) fn serves(&self, at: Instant) -> bool {
         Access::BOTH.into_iter().all(|access| self.has_served(access, at, RECENT))
     }
 }
 
-/// By the id of the member.
+/// The conduct of each member, keyed by its id.
 pub(super) type Record = BTreeMap<u16, Conduct>;
 
 #[derive(Default)]
 pub(super) struct Observer {
     record: Arc<Mutex<Record>>,
-    /// The tasks of a member end when it is removed.
+    /// Each member with the tasks that query it. The tasks end when the member is removed.
     members: BTreeMap<u16, (Member, JoinSet<()>)>,
 }
 
@@ -82,7 +84,7 @@ impl Observer {
         lock(&self.record).get(&id).is_some_and(|conduct| conduct.under_way.iter().any(|began| *began < time))
     }
 
-    /// Drops what is older than `age`, so that hours fit.
+    /// Drops the entries that are older than `age`, so that a run of hours does not fill the memory.
     pub(super) fn trim_record(&self, age: Duration) {
         for conduct in lock(&self.record).values_mut() {
             conduct.answers.retain(|answer| answer.ended.elapsed() < age + RECENT);
@@ -95,7 +97,8 @@ fn lock(record: &Mutex<Record>) -> MutexGuard<'_, Record> {
     record.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A request does not wait for the one before it, so that one that hangs does not hide when service returns.
+/// Sends requests of one kind to a member at a fixed rate. A request does not wait for the one before it, so that a
+/// request that hangs does not hide when service returns.
 async fn send_requests(id: u16, member: Member, access: Access, record: Arc<Mutex<Record>>) {
     let mut under_way = JoinSet::new();
     loop {

@@ -1,5 +1,5 @@
-//! The progress of a run: samples of load, latency and leader, shown as one updated line on a terminal, or as a line
-//! now and then elsewhere.
+//! Samples the load, the latency, the leader and the memory during a run, for its chart and for the progress display.
+//! On a terminal the display is one line that is updated; elsewhere a new line is printed now and then.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
@@ -16,15 +16,15 @@ use crate::client::Client;
 use crate::cluster::Cluster;
 use crate::workload::Load;
 
-const SAMPLE: Duration = Duration::from_millis(250);
-/// Of one run.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// The most samples that are kept of one run.
 const SAMPLES_MAX: usize = 8_000;
 /// The interval between lines if the output is not a terminal.
-const LINE: Duration = Duration::from_secs(5);
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
 /// The longest line on a terminal.
 const WIDTH: usize = 150;
 
-/// What is shown.
+/// The state that the progress display shows. The run updates it.
 #[derive(Debug, Clone, Default)]
 pub struct Board {
     /// The scenario, and the number of the run.
@@ -40,9 +40,9 @@ pub struct Board {
 
 #[derive(Debug, Clone, Serialize)]
 pub struct Sample {
-    /// Since the run began.
+    /// The time since the run began.
     pub at_ms: u64,
-    /// Requests acknowledged per second, lately.
+    /// Requests acknowledged per second, over the last two seconds.
     pub rate: f64,
     pub p50_ms: f64,
     pub p99_ms: f64,
@@ -51,11 +51,13 @@ pub struct Sample {
     pub leader: Option<u64>,
     /// The highest term that any replica reports.
     pub term: Option<u64>,
+    /// The resident memory of the harness.
     pub memory_mib: u64,
-    /// Of the largest replica.
+    /// The resident memory of the largest replica.
     pub replica_mib: u64,
 }
 
+/// The task that takes samples and updates the progress display.
 pub(super) struct Sampler {
     stop: oneshot::Sender<()>,
     task: JoinHandle<(Vec<Sample>, Memory)>,
@@ -65,32 +67,32 @@ impl Sampler {
     pub(super) fn start(cluster: &Cluster, load: Arc<Load>, board: Arc<Mutex<Board>>, begun: Instant) -> Result<Self> {
         let clients = cluster.ids().into_iter().map(|id| cluster.admin(id)).collect::<Result<Vec<Client>>>()?;
         let owners = Arc::clone(cluster.network().owners());
+
         let (stop, mut stopped) = oneshot::channel();
         let task = tokio::spawn(async move {
             let mut samples = Vec::new();
             let mut memory = Memory::default();
-            let mut shown = Shown::default();
-            let mut tick = tokio::time::interval(SAMPLE);
+            let mut progress = ProgressLine::default();
+            let mut tick = tokio::time::interval(SAMPLE_INTERVAL);
             tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
             loop {
                 tokio::select! {
                     _ = &mut stopped => return (samples, memory),
                     _ = tick.tick() => {}
                 }
-                let mut sample = look(&clients, &load, begun).await;
+
+                let mut sample = take_sample(&clients, &load, begun).await;
                 let resident = |(id, process)| Some((id, resident_mib(process)?));
                 let replicas: BTreeMap<u16, u64> = owners.processes().into_iter().filter_map(resident).collect();
                 sample.replica_mib = replicas.values().copied().max().unwrap_or_default();
-                memory.see(sample.at_ms, sample.memory_mib, &replicas);
-                shown.show(&board, &sample);
+                memory.add_sample(sample.at_ms, sample.memory_mib, &replicas);
+
+                progress.show(&board, &sample);
                 samples.push(sample);
                 if samples.len() >= SAMPLES_MAX {
-                    // Drop every other sample when there are too many, so that hours fit.
-                    let mut kept = false;
-                    samples.retain(|_| {
-                        kept = !kept;
-                        kept
-                    });
+                    // Every other sample is dropped, so that a run of hours does not fill the memory.
+                    samples = samples.into_iter().step_by(2).collect();
                 }
             }
         });
@@ -103,15 +105,17 @@ impl Sampler {
     }
 }
 
-async fn look(clients: &[Client], load: &Load, begun: Instant) -> Sample {
+/// Measures the load, and asks the replicas for their term and leader. The highest term counts.
+async fn take_sample(clients: &[Client], load: &Load, begun: Instant) -> Sample {
     let asked = clients.iter().map(|client| async {
-        let asked = tokio::time::timeout(SAMPLE, client.get("/api/admin/status")).await;
+        let asked = tokio::time::timeout(SAMPLE_INTERVAL, client.get("/api/admin/status")).await;
         asked.ok()?.ok()?.expect(200).ok()
     });
     let answers = futures::future::join_all(asked).await;
     let reports =
         answers.iter().flatten().filter_map(|status| Some((status["term"].as_u64()?, status["leader"].as_u64())));
     let newest = reports.max();
+
     let latency = load.latency();
     let ms = |time: Duration| time.as_secs_f64() * 1_000.0;
     Sample {
@@ -128,14 +132,16 @@ async fn look(clients: &[Client], load: &Load, begun: Instant) -> Sample {
 }
 
 #[derive(Default)]
-struct Shown {
+struct ProgressLine {
+    /// When the last line was printed to a file or pipe, and its phase and title.
     last: Option<(Instant, String)>,
 }
 
-impl Shown {
+impl ProgressLine {
     fn show(&mut self, board: &Mutex<Board>, sample: &Sample) {
         let board = board.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let Some(begun) = board.begun else { return };
+
         let faults = if board.faults.is_empty() { "no fault".to_owned() } else { board.faults.join(", ") };
         let clock = |time: Duration| format!("{}:{:02}", time.as_secs() / 60, time.as_secs() % 60);
         let total = board.total.map_or_else(String::new, |total| format!("/{}", clock(total)));
@@ -148,13 +154,14 @@ impl Shown {
             sample.rate,
             sample.p99_ms.max(sample.waiting_ms),
         );
+
         let mut err = std::io::stderr();
         let key = format!("{}{}", board.phase, board.title);
         if err.is_terminal() {
-            let _nobody_looks = write!(err, "\r\x1b[2K{}", line.chars().take(WIDTH).collect::<String>());
-            let _nobody_looks = err.flush();
-        } else if self.last.as_ref().is_none_or(|(at, last)| at.elapsed() > LINE || *last != key) {
-            let _nobody_looks = writeln!(err, "{line}");
+            let _output_closed = write!(err, "\r\x1b[2K{}", line.chars().take(WIDTH).collect::<String>());
+            let _output_closed = err.flush();
+        } else if self.last.as_ref().is_none_or(|(at, last)| at.elapsed() > LINE_INTERVAL || *last != key) {
+            let _output_closed = writeln!(err, "{line}");
             self.last = Some((Instant::now(), key));
         }
     }

@@ -1,4 +1,4 @@
-//! The results of all runs: a verdict for people, JSON for programs, and a chart of each run.
+//! [`Report`]: the results of all chaos runs, as a verdict for people, JSON for programs, and a chart of each run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -12,9 +12,9 @@ use super::run::{Outcome, RunReport};
 use super::timeline;
 use crate::oracle::Promise;
 
-/// CPU and disk time that the host withheld is only mentioned from here on.
-const WITHHELD_TOLD_MS: u64 = 500;
-/// The version of the JSON. Fields are only added.
+/// A summary mentions the CPU and disk time that the host withheld only if it is above this.
+const WITHHELD_REPORTED_MS: u64 = 500;
+/// The version of the JSON format. Fields are only ever added.
 const VERSION: u32 = 1;
 
 #[derive(Debug, Clone, Serialize)]
@@ -30,7 +30,7 @@ pub struct Report {
     pub runs: Vec<RunReport>,
 }
 
-/// It does not write through a link, since the tests may run as root.
+/// Writes a file anew. It never writes through an existing symbolic link, since the tests may run as root.
 fn replace_file(path: &Path, content: &[u8]) -> std::io::Result<()> {
     let _may_be_missing = std::fs::remove_file(path);
     std::fs::File::create_new(path)?.write_all(content)
@@ -43,7 +43,7 @@ impl Report {
     }
 
     /// Adds a run, draws its chart into `directory`, and returns the path of the chart. The samples of passed runs are
-    /// dropped, so that hours fit.
+    /// dropped, so that hours of runs do not fill the memory.
     pub fn add(&mut self, mut run: RunReport, directory: &Path) -> Result<PathBuf> {
         let chart = directory.join(format!("{}-{}.svg", run.scenario, run.seed));
         replace_file(&chart, timeline::draw(&run).as_bytes())
@@ -123,7 +123,7 @@ fn count_outcomes(promise: Promise, runs: &[&RunReport]) -> String {
     if counts.is_empty() { "-".to_owned() } else { counts.join(" ") }
 }
 
-/// A run that fails for one promise has still kept the others.
+/// Returns the outcome of a run for one promise. A run that fails for one promise has still kept the others.
 fn judge_promise(promise: Promise, run: &RunReport) -> Outcome {
     if run.violations.iter().any(|violation| violation.promise == promise) {
         Outcome::Fail
@@ -134,7 +134,7 @@ fn judge_promise(promise: Promise, run: &RunReport) -> Outcome {
     }
 }
 
-/// The summary of a run.
+/// Returns the summary of a run for the terminal. `repeat` is the command that runs it again.
 #[must_use]
 pub fn summary(run: &RunReport, repeat: &str) -> String {
     let word = match run.outcome {
@@ -142,6 +142,7 @@ pub fn summary(run: &RunReport, repeat: &str) -> String {
         Outcome::Fail => "FAIL",
         Outcome::Void => "void",
     };
+
     let counts = &run.counts;
     let mut text = format!(
         "{word}  {} seed {}  {}.{} s, {} requests, {} events, {} of unknown outcome",
@@ -156,13 +157,14 @@ pub fn summary(run: &RunReport, repeat: &str) -> String {
     if let (Some(writes), Some(equal)) = (run.settled.writes_ms, run.settled.equal_ms) {
         let _infallible = write!(text, ", writes after {writes} ms, equal after {equal} ms");
     }
-    if run.settled.withheld_ms > WITHHELD_TOLD_MS {
+    if run.settled.withheld_ms > WITHHELD_REPORTED_MS {
         let _infallible = write!(text, " (the host withheld {} ms)", run.settled.withheld_ms);
     }
     if run.parts > 1 {
         let _infallible = write!(text, ", checked in {} parts, {} MiB", run.parts, run.memory_mib);
     }
     text.push('\n');
+
     if let Some((harness, replicas)) = run.memory.quarters() {
         let list = |quarters: Vec<u64>| quarters.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
         let harness = list(harness);
@@ -172,6 +174,7 @@ pub fn summary(run: &RunReport, repeat: &str) -> String {
             "    memory, quarter by quarter: {harness} MiB of the harness, {replicas} MiB of the largest replica"
         );
     }
+
     if run.outcome != Outcome::Pass {
         for violation in &run.violations {
             let _infallible = writeln!(text, "    {violation}");
@@ -184,6 +187,7 @@ pub fn summary(run: &RunReport, repeat: &str) -> String {
         }
         let _infallible = writeln!(text, "    again: {repeat}");
     }
+
     text
 }
 

@@ -1,4 +1,8 @@
-//! One run of a scenario: start a control plane and the load, inject faults, heal, settle, and check the history.
+//! Runs one chaos scenario: starts a control plane and the load, injects faults phase by phase, waits for recovery, and
+//! checks the history.
+//!
+//! A *phase* is a set of faults that are in force together, followed by a calm period. A *soak* is a long run of random
+//! phases. The history of a long run is checked in *parts*, so that its memory does not grow.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -30,16 +34,17 @@ use crate::panics;
 use crate::process::Process;
 use crate::workload::{self, Endpoint, Kind, Load, Mix, Targets};
 
-/// How often processes are checked.
+/// How often the harness checks whether a replica has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long a replica may still end because of a fault that is over.
+/// How long after a fault a replica may still exit because of it.
 const LINGER: Duration = Duration::from_secs(20);
 
-/// How much of the observer's record is kept after a phase, for a disagreement that goes on in the next.
+/// How much of the observer's record is kept after a phase, to detect a disagreement between health and service that
+/// continues in the next phase.
 const RECORD_KEPT: Duration = health::AGREES_WITHIN.saturating_mul(2);
 
-/// Each has its own proxies to all replicas.
+/// The number of clients of the load. Each has its own proxies to all replicas.
 const CLIENTS: u16 = 6;
 
 const LOAD_IS_SERVED: &str = "the load is served";
@@ -47,15 +52,16 @@ const LOAD_IS_SERVED: &str = "the load is served";
 /// Why upgrades cannot be run.
 pub(super) const NO_PREVIOUS: &str = "there is no previous build: give one with --previous PATH";
 
+/// The thresholds by which a run is judged.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// The longest time until a write is acknowledged after the faults.
+    /// The time within which a write must be acknowledged after the faults.
     pub writes: Duration,
     /// The longest wait for such a write.
     pub give_up: Duration,
-    /// The longest time until all replicas serve, and have the same state once the load has ended.
+    /// The time within which all replicas must serve again, and have the same state once the load has ended.
     pub equal: Duration,
-    /// So many requests must be acknowledged before the faults, and after them.
+    /// The number of requests that must be acknowledged before the faults, and again after them.
     pub requests: u64,
     /// A part of the history with this many requests is closed and checked after the current phase.
     pub part: u64,
@@ -73,6 +79,7 @@ impl Default for Limits {
     }
 }
 
+/// The settings that all runs of one command share.
 #[derive(Debug, Clone)]
 pub struct Setting {
     pub replicas: u16,
@@ -83,15 +90,15 @@ pub struct Setting {
     pub shim: Option<PathBuf>,
     /// Requests per second.
     pub rate: f64,
-    /// Factor for the duration of faults and pauses.
+    /// The factor for the duration of faults and pauses.
     pub stretch: u64,
     pub limits: Limits,
-    /// Runs random phases instead of the scenario's own.
+    /// If set, the run has random phases instead of the scenario's own.
     pub soak: Option<Arc<Soak>>,
     pub planted: Option<Planted>,
 }
 
-/// A bug that a run must find, which shows that it can.
+/// A bug that a test plants, to show that a run can find it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Planted {
     /// `/readyz` does not check that there is a leader.
@@ -100,16 +107,17 @@ pub enum Planted {
     HeartbeatsLost,
 }
 
+/// The report of one fault.
 #[derive(Debug, Clone, Serialize)]
 pub struct FaultReport {
     pub fault: String,
     pub kind: &'static str,
-    /// Since the run began.
+    /// When the fault began, counted from the start of the run.
     pub began_ms: u64,
     pub ended_ms: u64,
-    /// Evidence that it took effect.
+    /// Evidence that the fault took effect.
     pub took: Vec<String>,
-    /// Reasons to doubt that.
+    /// Evidence that is missing.
     pub missing: Vec<String>,
 }
 
@@ -120,7 +128,7 @@ pub struct RunReport {
     pub outcome: Outcome,
     /// The promises that were checked.
     pub judged: Vec<Promise>,
-    /// Of the faults.
+    /// The kinds of the faults.
     pub kinds: Vec<&'static str>,
     pub faults: Vec<FaultReport>,
     pub violations: Vec<Violation>,
@@ -134,21 +142,23 @@ pub struct RunReport {
     pub took_ms: u64,
     /// How many parts the history had.
     pub parts: u64,
-    /// The most memory of the harness.
+    /// The peak memory of the harness.
     pub memory_mib: u64,
     pub memory: Memory,
-    /// What was seen under a lasting fault.
+    /// What clients saw and what the status said under a lasting fault.
     pub symptoms: Option<Symptoms>,
-    /// Logs and data directories, if they were kept.
+    /// The directory with the logs and the data, if it was kept.
     pub kept: Option<PathBuf>,
 }
 
+/// A fault that has begun and not ended.
 struct InForce {
     fault: Fault,
     began_ms: u64,
     active: Active,
 }
 
+/// The state of one run.
 struct Run<'a> {
     scenario: &'a Scenario,
     setting: &'a Setting,
@@ -159,12 +169,13 @@ struct Run<'a> {
     violations: Vec<Violation>,
     void: Vec<Void>,
     observer: Observer,
-    /// The replicas that did not have to serve under a fault, and when that was last so.
+    /// The replicas that did not have to serve under a fault, each with the last time that this was so.
     impaired: BTreeMap<u16, Instant>,
     symptoms: Option<Symptoms>,
-    /// Until when a replica may still end because of a fault that is over.
+    /// The time until which each replica may still exit because of a fault that is over.
     may_still_end: BTreeMap<u16, Instant>,
-    /// An operator has begun a new epoch. The current part must be closed, so that the next one has a single epoch.
+    /// Whether an operator has begun a new epoch. The current part must then be closed, so that the next one has a
+    /// single epoch.
     new_epoch: bool,
 }
 
@@ -210,29 +221,34 @@ pub async fn run(
         symptoms: None,
         kept: None,
     };
+
     if let Err(error) = run.execute(&mut report, seed, directory.clone()).await {
         run.blame("the run could not be completed", &error);
     }
     if let Some(found) = panics::find(&directory) {
         run.violations.push(Violation::new(Promise::G20, "no process panics", found));
     }
+
     report.took_ms = run.now_ms();
     if setting.soak.is_some() {
         // A soak is reported by the faults that took effect.
         report.kinds = judge::kinds(&run.faults);
         report.judged.retain(|promise| judge::not_exercised(*promise, &report.counts, &report.kinds).is_none());
     }
+
     report.faults = run.faults;
     report.outcome = judge::outcome(&run.violations, &run.void);
     report.violations = run.violations;
     report.void = run.void;
     report.symptoms = run.symptoms;
+
     if report.outcome == Outcome::Pass {
         let _left_behind = std::fs::remove_dir_all(&directory);
     } else {
         // A run that could not even start leaves nothing.
         report.kept = directory.exists().then_some(directory);
     }
+
     report
 }
 
@@ -244,14 +260,16 @@ impl Run<'_> {
     fn show(&self, phase: &str, in_force: &[InForce]) {
         let mut board = self.board.lock().unwrap_or_else(PoisonError::into_inner);
         phase.clone_into(&mut board.phase);
-        board.faults = in_force.iter().map(|one| one.fault.to_string()).collect();
+        board.faults = in_force.iter().map(|injected| injected.fault.to_string()).collect();
     }
 
-    async fn execute(&mut self, report: &mut RunReport, seed: u64, directory: PathBuf) -> Result<()> {
-        let shim = !self.scenario.needs_shim() || self.setting.shim.is_some();
-        ensure!(shim, Cause::MissingTool.explain("there is no fault shim"));
-        let previous = !self.scenario.needs_previous() || self.setting.previous.is_some();
-        ensure!(previous, Cause::MissingTool.explain(NO_PREVIOUS));
+    /// Starts the cluster of this run behind proxies, in `directory`.
+    async fn start_cluster(&self, seed: u64, directory: PathBuf) -> Result<Cluster> {
+        let has_shim = !self.scenario.needs_shim() || self.setting.shim.is_some();
+        ensure!(has_shim, Cause::MissingTool.explain("there is no fault shim"));
+        let has_previous = !self.scenario.needs_previous() || self.setting.previous.is_some();
+        ensure!(has_previous, Cause::MissingTool.explain(NO_PREVIOUS));
+
         self.show("starting", &[]);
         let agents = if matches!(self.scenario.work, Work::Rollout | Work::All) { 2 } else { 0 };
         let plan = Plan {
@@ -262,58 +280,75 @@ impl Run<'_> {
             fill: None,
             proxies: Some(ProxyPlan {
                 clients: CLIENTS,
-                previous: self.setting.previous.clone().filter(|_| self.scenario.needs_previous()),
+                previous: if self.scenario.needs_previous() { self.setting.previous.clone() } else { None },
                 shim: self.setting.shim.clone(),
                 seed,
                 removed_data: if self.setting.soak.is_some() { RemovedData::Removed } else { RemovedData::Kept },
             }),
         };
-        let mut cluster = Cluster::launch(plan).await?;
+        let cluster = Cluster::launch(plan).await?;
+
         if self.scenario.needs_shim() {
             for id in cluster.ids() {
                 cluster.loaded_shim(id)?;
             }
         }
+        Ok(cluster)
+    }
+
+    /// Does all steps of the run, and fills in the report's measurements.
+    async fn execute(&mut self, report: &mut RunReport, seed: u64, directory: PathBuf) -> Result<()> {
+        let mut cluster = self.start_cluster(seed, directory).await?;
         let bystanders = Bystanders::start(&cluster, self.setting.planted).await.context("the bystanders")?;
         self.observe_members(&cluster)?;
         let mix = Mix { backs_off: true, ..self.mix() };
-        let load = Arc::new(workload::start(targets(&cluster), mix, seed).await.context("the load")?);
+        let load = Arc::new(workload::start(proxied_targets(&cluster), mix, seed).await.context("the load")?);
         let sampler = Sampler::start(&cluster, Arc::clone(&load), Arc::clone(&self.board), self.begun)?;
+
         let mut found = Vec::new();
         let mut judging = Judging::new(cluster.directory().to_owned());
+
         self.show("warming up", &[]);
         self.wait_for_load(&mut cluster, &load, 0).await?;
         let before = load.ended().acknowledged;
+
         match self.setting.soak.clone() {
-            None => self.all_phases(&mut cluster, &load, &mut judging).await?,
-            Some(soak) => self.soak(&soak, &mut cluster, &load, &mut judging, &mut found).await?,
+            None => self.run_all_phases(&mut cluster, &load, &mut judging).await?,
+            Some(soak) => self.run_soak(&soak, &mut cluster, &load, &mut judging, &mut found).await?,
         }
+
         self.show("settling", &[]);
         report.settled = settle::recover(&mut cluster, self.setting.limits, &mut found).await?;
         let healed = load.ended().acknowledged;
         self.wait_for_load(&mut cluster, &load, healed).await?;
         let after = load.ended().acknowledged - healed;
+
         self.show("ending the load", &[]);
         (report.samples, report.memory) = sampler.stop().await;
         let load = Arc::into_inner(load).context("the sampler has ended")?;
         let history = load.stop().await;
-        // The states can only become equal once nobody writes.
+
+        // The replicas' states can only become equal once the observer has stopped writing too.
         self.observer.retain_members(&[]);
         settle::equal(&cluster, self.setting.limits, &mut report.settled, &mut found).await;
+
         let is_stuck = found.iter().any(|violation| violation.promise == Promise::G20);
         self.judge_health();
         if !is_stuck {
             match bystanders.finish(&cluster).await {
-                Ok(evicted) => found.extend(evicted),
+                Ok(Some(eviction)) => found.push(eviction),
+                Ok(None) => {}
                 Err(error) => self.blame("the bystanders could not be checked", &error),
             }
         }
         if is_stuck && settle::no_copy_is_intact(&cluster) {
-            // Only an operator can restore the state then. What was served has to be right nevertheless.
+            // Only an operator can restore the state then, so the outage is excused. What was served must still be
+            // right.
             found.retain(|violation| violation.promise != Promise::G20);
             self.violations.retain(|violation| ![LOAD_IS_SERVED, EACH_SERVES].contains(&violation.check.as_str()));
             self.void.push(Cause::NoCopyLeft.explain("the state of every replica was damaged"));
         }
+
         self.check_processes(&mut cluster, &[]);
         judging.take(history).await?;
         let (parts, verdict) = judging.finish();
@@ -323,15 +358,28 @@ impl Run<'_> {
         self.violations.append(&mut found);
         report.counts = verdict.counts;
 
-        let mut doubts = judge::doubts(self.setting.limits, before, after, &report.counts);
-        doubts.extend(judge::lacks_transactions(self.scenario.work, &report.counts));
-        doubts.extend(judge::lacks_expired_tokens(self.scenario, &report.counts));
-        if self.setting.soak.is_none() {
-            let took = judge::kinds(&self.faults);
-            doubts.extend(report.judged.iter().filter_map(|one| judge::not_exercised(*one, &report.counts, &took)));
-        }
-        self.void.extend(doubts.into_iter().map(|doubt| Cause::TooLittleLoad.explain(doubt)));
+        self.check_enough_load(report, before, after);
         Ok(())
+    }
+
+    /// Makes the run void if the load did too little for a verdict. `before` and `after` are the numbers of requests
+    /// that were acknowledged before and after the faults.
+    fn check_enough_load(&mut self, report: &RunReport, before: u64, after: u64) {
+        let mut doubts = judge::doubts(self.setting.limits, before, after, &report.counts);
+        if let Some(doubt) = judge::lacks_transactions(self.scenario.work, &report.counts) {
+            doubts.push(doubt);
+        }
+        if let Some(doubt) = judge::lacks_expired_tokens(self.scenario, &report.counts) {
+            doubts.push(doubt);
+        }
+        if self.setting.soak.is_none() {
+            let kinds = judge::kinds(&self.faults);
+            doubts.extend(
+                report.judged.iter().filter_map(|promise| judge::not_exercised(*promise, &report.counts, &kinds)),
+            );
+        }
+
+        self.void.extend(doubts.into_iter().map(|doubt| Cause::TooLittleLoad.explain(doubt)));
     }
 
     /// Closes and checks the current part of the history if it is full or an epoch has ended. The load continues.
@@ -340,6 +388,7 @@ impl Run<'_> {
             return Ok(());
         }
         self.new_epoch = false;
+
         self.show("judging a part", &[]);
         let judged = async {
             match load.cut().await {
@@ -348,6 +397,7 @@ impl Run<'_> {
                 Err(_) => Ok(()),
             }
         };
+
         tokio::pin!(judged);
         loop {
             tokio::select! {
@@ -374,16 +424,16 @@ impl Run<'_> {
         mix
     }
 
-    async fn all_phases(&mut self, cluster: &mut Cluster, load: &Load, judging: &mut Judging) -> Result<()> {
+    async fn run_all_phases(&mut self, cluster: &mut Cluster, load: &Load, judging: &mut Judging) -> Result<()> {
         for phase in self.scenario.phases {
-            self.phase(cluster, load, phase).await?;
+            self.run_phase(cluster, load, phase).await?;
             self.close_part(cluster, load, judging).await?;
         }
         Ok(())
     }
 
     /// Runs random phases, with recovery after each, until the time is over or a promise is broken.
-    async fn soak(
+    async fn run_soak(
         &mut self,
         soak: &Soak,
         cluster: &mut Cluster,
@@ -391,24 +441,30 @@ impl Run<'_> {
         judging: &mut Judging,
         found: &mut Vec<Violation>,
     ) -> Result<()> {
-        let mut passing = Vec::new();
+        // A single fault without effect does not make a run with hundreds of faults void, so the reasons of the phases
+        // are collected separately.
+        let mut phase_voids = Vec::new();
         while self.begun.elapsed() < soak.lasts && self.violations.is_empty() && found.is_empty() && judging.passed() {
             let phase = soak.next(cluster, &mut self.rng);
-            let void = std::mem::take(&mut self.void);
-            self.phase(cluster, load, phase).await?;
-            // A single fault without effect does not make a run with hundreds of faults void.
-            passing.append(&mut self.void);
-            self.void = void;
+            let run_voids = std::mem::take(&mut self.void);
+            self.run_phase(cluster, load, phase).await?;
+            phase_voids.append(&mut self.void);
+            self.void = run_voids;
+
             settle::recover(cluster, self.setting.limits, found).await?;
             self.check_processes(cluster, &[]);
             self.close_part(cluster, load, judging).await?;
         }
-        self.void.extend(soak::doubts(self.faults.len(), &passing));
+
+        self.void.extend(soak::doubts(self.faults.len(), &phase_voids));
         Ok(())
     }
 
-    async fn phase(&mut self, cluster: &mut Cluster, load: &Load, phase: &Phase) -> Result<()> {
+    /// Begins the faults of a phase one after the other, holds them, ends them in reverse order, and waits through the
+    /// calm period.
+    async fn run_phase(&mut self, cluster: &mut Cluster, load: &Load, phase: &Phase) -> Result<()> {
         let mut in_force: Vec<InForce> = Vec::new();
+
         let mut service = None;
         let mut last_step = Instant::now();
         for fault in phase.faults {
@@ -419,13 +475,10 @@ impl Run<'_> {
                 Ok(active) => in_force.push(InForce { fault: *fault, began_ms, active }),
                 Err(error) => {
                     self.blame(&format!("{fault} could not be begun"), &error);
-                    let kind = fault.kind();
-                    let missing = vec![format!("{error:#}")];
-                    let fault = fault.to_string();
-                    let ended_ms = self.now_ms();
-                    self.faults.push(FaultReport { fault, kind, began_ms, ended_ms, took: Vec::new(), missing });
+                    self.report_fault(*fault, began_ms, Vec::new(), vec![format!("{error:#}")]);
                 }
             }
+
             self.observe_members(cluster)?;
             if phase.faults.len() == 1 {
                 service = self.probe_unaffected(cluster, &in_force);
@@ -443,40 +496,27 @@ impl Run<'_> {
         if phase.is_lasting() {
             self.symptoms = Some(self.describe_symptoms(phase, &in_force, last_step));
         }
+
         let mut served = match service {
             Some(service) => service.end(cluster).await,
             None => Proof::default(),
         };
         self.violations.append(&mut served.broken);
         self.void.append(&mut served.void);
+
         self.wait_for_majority(cluster, &in_force).await;
 
         while let Some(InForce { fault, began_ms, active }) = in_force.pop() {
             self.show(&format!("ending: {fault}"), &in_force);
-            let until = Instant::now() + LINGER;
-            self.may_still_end.extend(active.may_still_end().into_iter().map(|id| (id, until)));
-            let Proof { mut took, missing, void, broken, new_epoch } = match active.end(cluster).await {
-                Ok(proof) => {
-                    self.void
-                        .extend(proof.missing.iter().map(|why| Cause::NoEffect.explain(format!("{fault}: {why}"))));
-                    proof
-                }
-                Err(error) => {
-                    self.blame(&format!("{fault} could not be ended"), &error);
-                    Proof { missing: vec![format!("{error:#}")], ..Proof::default() }
-                }
-            };
-            took.append(&mut served.took);
-            self.violations.extend(broken);
-            self.void.extend(void);
-            if let Some(new_epoch) = new_epoch {
+            let mut proof = self.end_fault(cluster, fault, active).await;
+            proof.took.append(&mut served.took);
+            self.violations.extend(proof.broken);
+            self.void.extend(proof.void);
+            if let Some(new_epoch) = proof.new_epoch {
                 load.epoch(new_epoch.begun, new_epoch.revision);
                 self.new_epoch = true;
             }
-            let ended_ms = self.now_ms();
-            let kind = fault.kind();
-            let fault = fault.to_string();
-            self.faults.push(FaultReport { fault, kind, began_ms, ended_ms, took, missing });
+            self.report_fault(fault, began_ms, proof.took, proof.missing);
         }
         self.observe_members(cluster)?;
 
@@ -485,6 +525,36 @@ impl Run<'_> {
         self.wait(cluster, calm, &[]).await;
         self.judge_health();
         Ok(())
+    }
+
+    /// Ends a fault and returns its proof. Records it if the fault had no effect or could not be ended.
+    async fn end_fault(&mut self, cluster: &mut Cluster, fault: Fault, active: Active) -> Proof {
+        let until = Instant::now() + LINGER;
+        self.may_still_end.extend(active.may_still_end().into_iter().map(|id| (id, until)));
+
+        match active.end(cluster).await {
+            Ok(proof) => {
+                self.void.extend(proof.missing.iter().map(|why| Cause::NoEffect.explain(format!("{fault}: {why}"))));
+                proof
+            }
+            Err(error) => {
+                self.blame(&format!("{fault} could not be ended"), &error);
+                Proof { missing: vec![format!("{error:#}")], ..Proof::default() }
+            }
+        }
+    }
+
+    /// Adds a fault that has just ended to the report.
+    fn report_fault(&mut self, fault: Fault, began_ms: u64, took: Vec<String>, missing: Vec<String>) {
+        let ended_ms = self.now_ms();
+        self.faults.push(FaultReport {
+            fault: fault.to_string(),
+            kind: fault.kind(),
+            began_ms,
+            ended_ms,
+            took,
+            missing,
+        });
     }
 
     /// Makes the observer follow the replicas that have joined or left.
@@ -505,7 +575,7 @@ impl Run<'_> {
         let mut candidates = cluster.running();
         candidates.retain(|id| self.may_still_end.get(id).is_none_or(|until| *until < Instant::now()));
 
-        let faults: Vec<&Active> = in_force.iter().map(|one| &one.active).collect();
+        let faults: Vec<&Active> = in_force.iter().map(|injected| &injected.active).collect();
         Majority::find(cluster, candidates, &faults)
     }
 
@@ -525,19 +595,22 @@ impl Run<'_> {
         }
     }
 
-    /// Lets the faults last. After the time to adapt to them, the majority must answer every request.
+    /// Keeps the faults in force for `ms`. After the time to adapt to them, the majority must answer every request.
     async fn hold_faults(&mut self, cluster: &mut Cluster, ms: u64, in_force: &[InForce]) -> Result<()> {
         let hold = Duration::from_millis(ms);
-        let Some(majority) = self.find_majority(cluster, in_force).filter(|_| hold > SERVES_WITHIN) else {
-            self.wait(cluster, ms, in_force).await;
-            return Ok(());
+        let majority = match self.find_majority(cluster, in_force) {
+            Some(majority) if hold > SERVES_WITHIN => majority,
+            _ => {
+                self.wait(cluster, ms, in_force).await;
+                return Ok(());
+            }
         };
 
         let adapted = Instant::now() + SERVES_WITHIN;
-        let obligation = Obligation::of(cluster, hold, Promise::G20, KEEPS_SERVING)?;
+        let obligation = Obligation::start(cluster, hold, Promise::G20, KEEPS_SERVING)?;
         self.wait(cluster, ms, in_force).await;
 
-        // The end of the faults would rescue a request that hangs.
+        // Pending requests must end first, since the end of the faults would rescue a request that hangs.
         let end = Instant::now();
         while cluster.ids().into_iter().any(|id| majority.needs(id) && self.observer.awaits_answer(id, end)) {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -564,11 +637,11 @@ impl Run<'_> {
     }
 
     fn describe_symptoms(&self, phase: &Phase, in_force: &[InForce], last_step: Instant) -> Symptoms {
-        let since = in_force.last().and_then(|one| one.active.in_effect_since()).unwrap_or(last_step);
+        let since = in_force.last().and_then(|injected| injected.active.in_effect_since()).unwrap_or(last_step);
         let mut symptoms = Symptoms::describe(&self.observer.record(), &(since..Instant::now()));
 
         for fault in phase.faults.iter().filter(|fault| matches!(fault, Fault::LargeWrite(..))) {
-            match in_force.iter().find(|one| one.fault == *fault).map(|one| &one.active) {
+            match in_force.iter().find(|injected| injected.fault == *fault).map(|injected| &injected.active) {
                 Some(Active::LargeWrite(write)) if write.took.is_some() => symptoms.add_large_write(write.took),
                 Some(_not_waited_for) => {}
                 None => symptoms.add_large_write(None),
@@ -577,7 +650,8 @@ impl Run<'_> {
         symptoms
     }
 
-    /// While a single fault is in force, checks that the replicas which it does not affect serve clients.
+    /// Starts to check that the replicas which a fault does not affect serve clients. Returns `None` unless a single
+    /// fault is in force and it spares a running majority.
     fn probe_unaffected(&mut self, cluster: &Cluster, in_force: &[InForce]) -> Option<Service> {
         let [InForce { fault, active, .. }] = in_force else { return None };
         let now = Instant::now();
@@ -587,6 +661,7 @@ impl Run<'_> {
         if may_still_end || unaffected.is_empty() || !unaffected.iter().all(|id| running.contains(id)) {
             return None;
         }
+
         match Service::begin(cluster, &unaffected, fault.to_serve()) {
             Ok(service) => Some(service),
             Err(error) => {
@@ -596,7 +671,7 @@ impl Run<'_> {
         }
     }
 
-    /// An error with a cause in the harness makes the run void. Any other is a broken promise.
+    /// Records an error. One with a cause in the harness makes the run void, and any other is a broken promise.
     fn blame(&mut self, what: &str, error: &anyhow::Error) {
         match Blame::of(what, error) {
             Blame::Product(violation) => self.violations.push(violation),
@@ -617,12 +692,13 @@ impl Run<'_> {
         }
     }
 
-    /// A replica that has ended without a fault that explains it is a broken promise. It is restarted.
+    /// Restarts every replica that has exited. An exit that no fault explains is a broken promise.
     fn check_processes(&mut self, cluster: &mut Cluster, in_force: &[InForce]) {
         for id in cluster.ids() {
-            if in_force.iter().any(|one| one.active.may_end(id)) {
+            if in_force.iter().any(|injected| injected.active.may_end(id)) {
                 continue;
             }
+
             let may_still_end = self.may_still_end.get(&id).is_some_and(|until| Instant::now() < *until);
             let ended = cluster.process_mut(id).and_then(Process::ended);
             if let Ok(Some(ended)) = ended {
@@ -652,7 +728,7 @@ impl Run<'_> {
             ensure!(count >= limits.requests, "only {count} requests were acknowledged");
             Ok(())
         };
-        let obligation = Obligation::of(cluster, limits.give_up, Promise::G20, LOAD_IS_SERVED)?;
+        let obligation = Obligation::start(cluster, limits.give_up, Promise::G20, LOAD_IS_SERVED)?;
         if let Err(error) = obligation.until(is_served).await {
             self.blame(&describe_faults(&[]), &error);
         }
@@ -662,11 +738,11 @@ impl Run<'_> {
 }
 
 fn describe_faults(in_force: &[InForce]) -> String {
-    let faults: Vec<String> = in_force.iter().map(|one| one.fault.to_string()).collect();
+    let faults: Vec<String> = in_force.iter().map(|injected| injected.fault.to_string()).collect();
     if faults.is_empty() { "without a fault".to_owned() } else { format!("under {}", faults.join(" and ")) }
 }
 
-fn targets(cluster: &Cluster) -> Targets {
+fn proxied_targets(cluster: &Cluster) -> Targets {
     let routes = |client: u16| {
         let routes = cluster.routes(client).into_iter();
         routes.map(|(replica, base)| Endpoint { replica, base }).collect()

@@ -1,5 +1,5 @@
-//! After the faults: heals everything, restarts stopped replicas, and checks that writes succeed and all replicas get
-//! the same state.
+//! The recovery after the faults of a chaos run: removes all faults, restarts stopped replicas, and checks that writes
+//! succeed again and that all replicas reach the same state.
 
 use std::time::{Duration, Instant};
 
@@ -16,25 +16,25 @@ use crate::oracle::{Promise, Violation};
 use crate::process::{Process, ProcessState};
 use crate::starvation::{Canary, within};
 
-/// An unanswered write is sent again after this, and its first attempt still counts.
-const AGAIN: Duration = Duration::from_millis(250);
-/// How often to retry after a refusal.
-const REFUSED: Duration = Duration::from_millis(10);
+/// The interval at which writes are sent until one is acknowledged. Earlier attempts keep running and still count.
+const RESEND_INTERVAL: Duration = Duration::from_millis(250);
+/// The pause after a refused write.
+const REFUSAL_PAUSE: Duration = Duration::from_millis(10);
 
 /// How long recovery took.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub struct Settled {
-    /// Until a write was acknowledged.
+    /// The time until a write was acknowledged.
     pub writes_ms: Option<u64>,
-    /// How much of that the host withheld CPU and disk from the replicas.
+    /// The part of that time in which the host withheld CPU and disk from the replicas.
     pub withheld_ms: u64,
-    /// Until every replica served.
+    /// The time until every replica served.
     pub serving_ms: Option<u64>,
-    /// Until all replicas had the same state hash, after the load had ended.
+    /// The time until all replicas had the same state hash, after the load had ended.
     pub equal_ms: Option<u64>,
 }
 
-fn millis(since: Instant) -> u64 {
+fn millis_since(since: Instant) -> u64 {
     in_millis(since.elapsed())
 }
 
@@ -42,7 +42,8 @@ fn in_millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Heals everything and waits until writes succeed.
+/// Removes all faults, and waits until a write succeeds and every replica serves. Adds a violation to `found` for what
+/// takes too long.
 pub(super) async fn recover(cluster: &mut Cluster, limits: Limits, found: &mut Vec<Violation>) -> Result<Settled> {
     cluster.network().heal();
     for id in cluster.ids() {
@@ -55,27 +56,30 @@ pub(super) async fn recover(cluster: &mut Cluster, limits: Limits, found: &mut V
             ProcessState::Running => {}
         }
     }
+
     let canary = Canary::start(cluster.directory(), &cluster.pids())?;
     let begun = Instant::now();
     let mut settled = Settled::default();
-    let flows = flows(cluster, limits, &canary).await;
+    let written = wait_for_write(cluster, limits, &canary).await;
     let took = begun.elapsed();
     let withheld = canary.withheld(&cluster.pids());
-    settled.withheld_ms = in_millis(took.saturating_sub(withheld.soon(took)));
-    match flows {
+    settled.withheld_ms = in_millis(took.saturating_sub(withheld.discount_short(took)));
+
+    match written {
         Ok(()) => {
             settled.writes_ms = Some(in_millis(took));
-            if withheld.soon(took) > limits.writes {
+            if withheld.discount_short(took) > limits.writes {
                 let explanation = format!(
                     "the first write after the faults took {took:?}, not {:?}; the host withheld {withheld} of it",
                     limits.writes
                 );
-                add(found, "writes flow again in time", explanation);
+                add_violation(found, "writes flow again in time", explanation);
             }
         }
-        Err(why) => add(found, "writes flow again", format!("{why:#}")),
+        Err(why) => add_violation(found, "writes flow again", format!("{why:#}")),
     }
-    // A replica may have ended meanwhile, which is reported when processes are checked. Do not wait for it here.
+
+    // A replica that has exited meanwhile is not waited for. The check of the processes reports it.
     let serve = within(limits.equal, cluster, "every replica serves", || async {
         for id in cluster.ids().into_iter().filter(|id| cluster.process(*id).is_ok_and(Process::is_alive)) {
             cluster.check_ready(id).await?;
@@ -83,18 +87,19 @@ pub(super) async fn recover(cluster: &mut Cluster, limits: Limits, found: &mut V
         Ok(())
     });
     match serve.await {
-        Ok(()) => settled.serving_ms = Some(millis(begun)),
-        Err(why) => add(found, "every replica serves again", format!("{why:#}")),
+        Ok(()) => settled.serving_ms = Some(millis_since(begun)),
+        Err(why) => add_violation(found, "every replica serves again", format!("{why:#}")),
     }
+
     Ok(settled)
 }
 
-/// Waits until all replicas have the same state hash.
+/// Waits until all replicas have the same state hash. Adds a violation to `found` if they do not get there.
 pub(super) async fn equal(cluster: &Cluster, limits: Limits, settled: &mut Settled, found: &mut Vec<Violation>) {
     let begun = Instant::now();
     match within(limits.equal, cluster, "all replicas have one hash", || cluster.check_same_state()).await {
-        Ok(()) => settled.equal_ms = Some(millis(begun)),
-        Err(why) => add(found, "all replicas become equal", format!("{why:#}")),
+        Ok(()) => settled.equal_ms = Some(millis_since(begun)),
+        Err(why) => add_violation(found, "all replicas become equal", format!("{why:#}")),
     }
 }
 
@@ -107,20 +112,22 @@ pub(super) fn no_copy_is_intact(cluster: &Cluster) -> bool {
             refusals.any(|line| line.contains("Corruption"))
         })
     };
+
     let ids = cluster.ids();
     ids.iter().filter(|id| cannot_send(id)).count() + 1 >= ids.len()
 }
 
-fn add(found: &mut Vec<Violation>, check: &str, explanation: String) {
+fn add_violation(found: &mut Vec<Violation>, check: &str, explanation: String) {
     found.push(Violation::new(Promise::G20, check, explanation));
 }
 
 /// Waits until any replica acknowledges a write.
-async fn flows(cluster: &Cluster, limits: Limits, canary: &Canary) -> Result<()> {
+async fn wait_for_write(cluster: &Cluster, limits: Limits, canary: &Canary) -> Result<()> {
     let begun = Instant::now();
     let mut under_way = FuturesUnordered::new();
     let mut refusal = None;
-    let mut again = tokio::time::interval(AGAIN);
+    let mut again = tokio::time::interval(RESEND_INTERVAL);
+
     loop {
         tokio::select! {
             Some(answer) = under_way.next() => match answer {
@@ -129,8 +136,9 @@ async fn flows(cluster: &Cluster, limits: Limits, canary: &Canary) -> Result<()>
             },
             _ = again.tick() => under_way.extend(cluster.running().into_iter().map(|id| write(cluster, id))),
         }
+
         let withheld = canary.withheld(&cluster.pids());
-        if withheld.at_last(begun.elapsed()) > limits.give_up {
+        if withheld.discount_long(begun.elapsed()) > limits.give_up {
             let why = refusal.unwrap_or_else(|| anyhow::anyhow!("no replica answers"));
             let took = begun.elapsed();
             return Err(
@@ -145,8 +153,8 @@ async fn write(cluster: &Cluster, id: u16) -> Result<()> {
     let body = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "generateName": "flows-" } });
     let answer = cluster.admin(id)?.post(CONFIG_MAPS, &body).await?.expect(201);
     if answer.is_err() {
-        // A refusal may come at once, and repeatedly.
-        tokio::time::sleep(REFUSED).await;
+        // The pause avoids a tight loop, since a refusal may come at once.
+        tokio::time::sleep(REFUSAL_PAUSE).await;
     }
     answer.map(drop)
 }

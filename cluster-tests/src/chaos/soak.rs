@@ -1,4 +1,4 @@
-//! [`Soak`]: one control plane for hours, under random faults of all scenarios.
+//! [`Soak`]: a long chaos run, in which one control plane gets the phases of all scenarios in random order.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::fault::{Cause, Void};
 use crate::oracle::Promise::{G6, G7, G11, G13, G15, G16, G17};
 
 /// At most one fault in this many may have no effect.
-const IDLE: usize = 5;
+const FAULTS_PER_VOID_MIN: usize = 5;
 
 /// The scenario that stands for a soak.
 pub const SOAK: Scenario = Scenario {
@@ -25,13 +25,13 @@ pub const SOAK: Scenario = Scenario {
 
 #[derive(Debug)]
 pub struct Soak {
-    /// No phase begins after this.
+    /// The duration of the soak. No phase begins after it.
     pub lasts: Duration,
     phases: Vec<&'static Phase>,
 }
 
 impl Soak {
-    /// Collects the short phases of scenarios that need no special set-up. `None` if there are none.
+    /// Collects the short phases of the scenarios that need no special set-up. Returns `None` if there are none.
     #[must_use]
     pub fn of(chosen: &[&'static Scenario], lasts: Duration) -> Option<Self> {
         let plain = chosen.iter().filter(|scenario| scenario.arguments.is_empty() && !scenario.needs_previous());
@@ -42,7 +42,8 @@ impl Soak {
         (!phases.is_empty()).then_some(Self { lasts, phases })
     }
 
-    /// Draws the next phase. Ids of replicas are never reused, and the harness has only so many addresses.
+    /// Draws the next phase. Phases that replace a replica are left out once the harness runs short of addresses, since
+    /// ids of replicas are never reused.
     pub(super) fn next(&self, cluster: &Cluster, rng: &mut Rng) -> &'static Phase {
         let fits =
             |phase: &&&Phase| cluster.has_numbers_left() || !phase.faults.iter().any(|fault| fault.may_replace());
@@ -53,12 +54,12 @@ impl Soak {
     }
 }
 
-/// A soak in which too many faults had no effect proves little.
-pub(super) fn doubts(faults: usize, idle: &[Void]) -> Vec<Void> {
-    match (faults, idle.first()) {
+/// Returns a reason for a void soak if it had no faults, or if too many of its `faults` proved nothing.
+pub(super) fn doubts(faults: usize, voids: &[Void]) -> Vec<Void> {
+    match (faults, voids.first()) {
         (0, _) => vec![Cause::NoEffect.explain("no fault was begun")],
-        (_, Some(first)) if idle.len() * IDLE > faults => {
-            vec![first.cause.explain(format!("{} of {faults} faults proved nothing, as: {first}", idle.len()))]
+        (_, Some(first)) if voids.len() * FAULTS_PER_VOID_MIN > faults => {
+            vec![first.cause.explain(format!("{} of {faults} faults proved nothing, as: {first}", voids.len()))]
         }
         _ => Vec::new(),
     }
@@ -77,7 +78,9 @@ mod tests {
         let soak = Soak::of(&all, Duration::ZERO).expect("there are phases");
         assert!(soak.phases.len() >= 50, "{}", soak.phases.len());
         assert!(!soak.phases.iter().any(|phase| phase.faults.contains(&Fault::Absence)));
+
         assert!(Soak::of(&[&SCENARIOS[0]], Duration::ZERO).is_none(), "calm has none");
+
         assert!(doubts(10, &[Cause::NoEffect.explain("x")]).is_empty());
         assert_eq!(doubts(10, &vec![Cause::NoEffect.explain("x"); 3]).len(), 1);
         assert_eq!(doubts(0, &[]).len(), 1);

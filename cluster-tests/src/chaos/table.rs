@@ -1,4 +1,5 @@
-//! The manual's table of lasting faults: puts into words what the [observer](super::observer) has recorded under one.
+//! Generates the manual's table of lasting faults, which are faults that outlast every timeout. Each row puts into
+//! words what the [observer](super::observer) has recorded under one.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -12,18 +13,23 @@ use super::scenario::Scenario;
 pub(super) const HEADER: &str =
     "| lasting fault | what clients see | what the status says | etcd |\n| --- | --- | --- | --- |\n";
 
-/// What was seen under a lasting fault. Times count from its last step.
+/// What was seen under a lasting fault, in words. Times count from the fault's last step.
 #[derive(Debug, Clone, Serialize)]
 pub struct Symptoms {
+    /// What clients saw.
     pub clients: String,
+    /// What the status and the readiness of the replicas said.
     pub health: String,
 }
 
 impl Symptoms {
     pub(super) fn describe(record: &Record, time: &Range<Instant>) -> Self {
-        let mut health = Vec::from_iter(describe_status(record, time));
-        health.push(describe_readiness(record, time));
-        Self { clients: describe_service(record, time), health: health.join("; ") }
+        let readiness = describe_readiness(record, time);
+        let health = match describe_status(record, time) {
+            Some(status) => format!("{status}; {readiness}"),
+            None => readiness,
+        };
+        Self { clients: describe_service(record, time), health }
     }
 
     /// Adds how long a large write took, or that it has failed.
@@ -49,7 +55,7 @@ fn format_seconds(time: Duration) -> String {
 fn describe_service(record: &Record, time: &Range<Instant>) -> String {
     let serving: Vec<&Conduct> = record.values().filter(|conduct| conduct.serves(time.end)).collect();
     if serving.is_empty() {
-        let reading = record.values().filter(|one| one.has_served(Access::Read, time.end, RECENT));
+        let reading = record.values().filter(|conduct| conduct.has_served(Access::Read, time.end, RECENT));
         return match reading.count() {
             0 => "none serves".to_owned(),
             count => format!("{count} of {} serve only reads", record.len()),
@@ -64,6 +70,7 @@ fn describe_service(record: &Record, time: &Range<Instant>) -> String {
         answers.extend(own);
     }
 
+    // The median latency of each kind of request.
     let [read, write] = Access::BOTH.map(|access| {
         let served = answers.iter().filter(|answer| answer.access == access && answer.error.is_none());
         let mut times: Vec<Duration> = served.map(|answer| answer.ended - answer.began).collect();
@@ -90,7 +97,8 @@ fn find_longest_wait(answers: &[&Answer]) -> Duration {
     answers.iter().filter_map(measure_wait).max().unwrap_or_default()
 }
 
-/// Describes what the leader says in the end, and since when. etcd has no such status.
+/// Describes what the leader's status says in the end, and since when. Returns `None` for etcd, which has no such
+/// status.
 fn describe_status(record: &Record, time: &Range<Instant>) -> Option<String> {
     let last = record.values().filter_map(|conduct| Some((conduct, conduct.health.last()?.status.as_ref()?)));
     let (conduct, last) = last.max_by_key(|(_, status)| (status.leads, status.term))?;

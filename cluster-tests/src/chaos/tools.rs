@@ -1,4 +1,5 @@
-//! Finds the program under test and the fault shim, in a clone or on a host that has only the packages.
+//! Finds the `quiltd` under test and the fault shim for the program `chaos`, both in a clone of the repository and on a
+//! host that has only the release packages.
 
 use std::env::{args, current_exe, split_paths, var_os};
 use std::path::{Path, PathBuf};
@@ -16,7 +17,10 @@ fn is_in_clone() -> bool {
 
 /// Returns what a user types to start this program.
 pub(super) fn name_command() -> String {
-    args().next().filter(|_| !is_in_clone()).unwrap_or_else(|| "./scripts/chaos".to_owned())
+    match args().next() {
+        Some(program) if !is_in_clone() => program,
+        _ => "./scripts/chaos".to_owned(),
+    }
 }
 
 /// Returns the quiltd of the clone, or else the installed one.
@@ -30,7 +34,8 @@ pub(super) fn find_quiltd() -> Result<PathBuf> {
     found.context("there is no quiltd on the PATH: install it, or name it with --binary PATH")
 }
 
-/// Returns the fault shim, if this quiltd loads it. The trial uses a temporary directory in `out`.
+/// Returns the fault shim, after a trial has shown that this quiltd loads it. The trial uses a temporary directory in
+/// `out`.
 pub(super) fn find_shim(quiltd: &Path, out: &Path) -> Result<PathBuf> {
     let is_there = is_in_clone() || var_os("QUILTD_FAULT_SHIM").is_some();
     ensure!(is_there, "the packages have no fault shim, since their static quiltd cannot load it");

@@ -1,5 +1,5 @@
-//! [`Judging`]: the verdict over a history that is checked part by part. It keeps only the parts with violations, and
-//! the last one, in case something other than the oracle fails the run.
+//! [`Judging`]: runs the oracle on the history of a long run part by part, and merges the verdicts. It keeps the files
+//! of the parts with violations, and that of the last part, in case something other than the oracle fails the run.
 
 use std::path::PathBuf;
 
@@ -10,35 +10,37 @@ use crate::oracle::{self, Verdict};
 
 #[derive(Debug)]
 pub(super) struct Judging {
-    /// For parts with violations.
+    /// Where the parts are saved.
     directory: PathBuf,
     parts: u64,
-    /// The file of the last part, if there is no violation in it.
-    whole: Option<PathBuf>,
+    /// The file of the last part, if it has no violation. It is deleted when the next part has been checked.
+    last_clean_file: Option<PathBuf>,
     verdict: Verdict,
 }
 
 impl Judging {
     pub(super) fn new(directory: PathBuf) -> Self {
-        Self { directory, parts: 0, whole: None, verdict: Verdict::default() }
+        Self { directory, parts: 0, last_clean_file: None, verdict: Verdict::default() }
     }
 
-    /// Checks a part. It is kept until the next one, or for good if there is a violation.
+    /// Saves and checks a part. Its file stays until the next part, or for good if it has a violation.
     pub(super) async fn take(&mut self, history: History) -> Result<()> {
         self.parts += 1;
         let name = if self.parts == 1 { "history.jsonl".to_owned() } else { format!("history-{}.jsonl", self.parts) };
         let path = self.directory.join(name);
-        let place = path.clone();
+
+        let file = path.clone();
         let verdict = tokio::task::spawn_blocking(move || {
-            // Keep it for someone who investigates the run.
-            let _cannot_be_kept = history::save(&history, &place);
+            // The file only helps to investigate the run, so an error is ignored.
+            let _cannot_be_kept = history::save(&history, &file);
             oracle::check(&history)
         });
         let verdict = verdict.await?;
-        if let Some(before) = self.whole.take() {
+
+        if let Some(before) = self.last_clean_file.take() {
             let _cannot_be_removed = std::fs::remove_file(before);
         }
-        self.whole = verdict.passed().then_some(path);
+        self.last_clean_file = verdict.passed().then_some(path);
         self.verdict.merge(verdict);
         Ok(())
     }
@@ -47,7 +49,7 @@ impl Judging {
         self.verdict.passed()
     }
 
-    /// The number of parts, and the verdict over all of them.
+    /// Returns the number of parts, and the verdict over all of them.
     pub(super) fn finish(self) -> (u64, Verdict) {
         (self.parts, self.verdict)
     }
@@ -68,8 +70,10 @@ mod tests {
             let collection = Collection { path: "/api/v1/namespaces/x/configmaps".into(), writers: Writers::Ours };
             History { collections: vec![collection], ..History::default() }
         };
+
         judging.take(history()).await?;
         assert!(directory.path().join("history.jsonl").exists());
+
         judging.take(history()).await?;
         assert!(directory.path().join("history-2.jsonl").exists());
         assert!(!directory.path().join("history.jsonl").exists());

@@ -1,5 +1,5 @@
-//! A follower is down until the others have purged the log that it needs, so that it must get a snapshot. This needs a
-//! small limit for the log.
+//! The fault [`Absence`]: a follower is down until the other replicas have purged the log entries that it needs, so
+//! that it must catch up from a snapshot. The replicas must run with a small limit for the log.
 
 use std::time::Duration;
 
@@ -11,12 +11,13 @@ use super::{Proof, TIMEOUT, Target};
 use crate::cluster::Cluster;
 use crate::oracle::Promise;
 
-/// Replicas consider purging their log every ten seconds.
-const CUT: Duration = Duration::from_secs(40);
+/// The time limit for purging the log. Replicas consider a purge every ten seconds.
+const PURGE_TIMEOUT: Duration = Duration::from_secs(40);
 
 #[derive(Debug)]
 pub struct Absence {
     id: u16,
+    /// The follower's last log index before it was killed.
     last: u64,
 }
 
@@ -29,9 +30,13 @@ impl Absence {
     }
 
     pub(super) async fn end(self, cluster: &mut Cluster) -> Result<Proof> {
-        let obligation =
-            Obligation::of(cluster, CUT, Promise::G20, "an absent replica does not keep the log from being purged")?;
-        let cut = obligation
+        let obligation = Obligation::start(
+            cluster,
+            PURGE_TIMEOUT,
+            Promise::G20,
+            "an absent replica does not keep the log from being purged",
+        )?;
+        let purge = obligation
             .until(|| async {
                 for id in cluster.running() {
                     let purged = cluster.status(id).await?["purged_index"].as_u64().unwrap_or(0);
@@ -44,11 +49,12 @@ impl Absence {
                 Ok(())
             })
             .await;
+
         cluster.restart(self.id)?;
-        cut?;
+        purge?;
 
         // A replica that lacks purged entries can only get them with a snapshot.
-        let obligation = Obligation::of(cluster, TIMEOUT, Promise::G20, "a replica that was away is brought up")?;
+        let obligation = Obligation::start(cluster, TIMEOUT, Promise::G20, "a replica that was away is brought up")?;
         obligation
             .until(|| async {
                 let applied = cluster.status(self.id).await?["applied_index"].as_u64().unwrap_or(0);
@@ -56,6 +62,7 @@ impl Absence {
                 Ok(())
             })
             .await?;
+
         Ok(Proof::took(format!("replica {} knew the log up to {}, which the others had purged", self.id, self.last)))
     }
 }

@@ -1,4 +1,5 @@
-//! Backups through every replica, one after the other. Each is a snapshot of a state that changes.
+//! The fault [`Backups`]: backups are taken through every replica, one after the other, while the load changes the
+//! state.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,6 +16,7 @@ use crate::oracle::Promise;
 #[derive(Debug)]
 pub struct Backups {
     task: JoinHandle<()>,
+    /// The number of complete backups.
     done: Arc<AtomicU64>,
 }
 
@@ -23,9 +25,10 @@ impl Backups {
         let clients: Vec<Client> = cluster.running().into_iter().filter_map(|id| cluster.admin(id).ok()).collect();
         let done: Arc<AtomicU64> = Arc::default();
         let counted = Arc::clone(&done);
+
         let task = tokio::spawn(async move {
             for client in clients.iter().cycle() {
-                match whole(client).await {
+                match read_backup(client).await {
                     Ok(()) => drop(counted.fetch_add(1, Ordering::Relaxed)),
                     // A replica without a leader cannot make a backup.
                     Err(_) => tokio::time::sleep(std::time::Duration::from_millis(50)).await,
@@ -41,7 +44,7 @@ impl Backups {
             ensure!(count > 0, "none is complete");
             Ok(count)
         };
-        let count = Obligation::of(cluster, TIMEOUT, Promise::G20, "a backup is taken")?.until(count_backups).await;
+        let count = Obligation::start(cluster, TIMEOUT, Promise::G20, "a backup is taken")?.until(count_backups).await;
 
         self.task.abort();
         Ok(Proof::counted(count?, "backups taken"))
@@ -49,7 +52,7 @@ impl Backups {
 }
 
 /// Reads a whole backup and discards it.
-async fn whole(client: &Client) -> Result<()> {
+async fn read_backup(client: &Client) -> Result<()> {
     let mut response = client.request(Method::GET, "/api/admin/snapshot").send().await?.error_for_status()?;
     while response.chunk().await?.is_some() {}
     Ok(())

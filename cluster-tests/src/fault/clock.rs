@@ -1,4 +1,4 @@
-//! Clocks that jump, drift or stop.
+//! The fault [`WrongClock`]: the clocks of some replicas jump, drift or stop.
 
 use anyhow::Result;
 use quilt_test_support::Rng;
@@ -9,6 +9,7 @@ use crate::cluster::Cluster;
 
 #[derive(Debug)]
 pub struct WrongClock {
+    /// Each affected replica, with the number of wrong clock readings that it had before the fault.
     ids: Vec<(u16, u64)>,
 }
 

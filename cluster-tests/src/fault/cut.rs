@@ -1,4 +1,5 @@
-//! Network partitions between replicas, for each direction separately.
+//! The fault [`Cut`]: a network partition between replicas. Each direction between two replicas is a link that can be
+//! cut on its own.
 
 use std::fmt::{self, Display, Formatter};
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use crate::oracle::Promise;
 use crate::proxy::{Link, Passed, Place};
 use crate::starvation::{Canary, Withheld};
 
+/// Which links a partition cuts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Partition {
     /// These replicas are isolated.
@@ -39,23 +41,36 @@ impl Display for Partition {
     }
 }
 
+/// A partition that is in force.
 #[derive(Debug)]
 pub struct Cut {
-    links: Vec<(u16, u16, Arc<Link>, Passed)>,
+    links: Vec<CutLink>,
+    /// The highest Raft term before the partition.
     term: Option<u64>,
     since: Instant,
     canary: Canary,
 }
 
-/// The terms that may pass in the shortest partition. Each second allows one more, which is far less than a livelock of
-/// elections needs.
-const TERMS: u64 = 4;
+/// A stalled link from one replica to another.
+#[derive(Debug)]
+struct CutLink {
+    from: u16,
+    to: u16,
+    link: Arc<Link>,
+    /// The link's counters before it was cut.
+    before: Passed,
+}
+
+/// The number of Raft terms that may pass in the shortest partition. Each second allows one more, which is far less
+/// than a livelock of elections needs.
+const TERMS_ALLOWED: u64 = 4;
 
 impl Cut {
     pub(super) async fn begin(cluster: &Cluster, rng: &mut Rng, way: Partition) -> Result<Self> {
         let ids = cluster.ids();
         let pairs: Vec<(u16, u16)> =
             ids.iter().flat_map(|a| ids.iter().filter(move |b| a != *b).map(move |b| (*a, *b))).collect();
+
         let chosen: Vec<(u16, u16)> = match way {
             Partition::Around(target) => {
                 let inside = target.choose(cluster, rng).await?;
@@ -83,60 +98,61 @@ impl Cut {
             }
         };
         ensure!(!chosen.is_empty(), Cause::NoEffect.explain("there is no link to cut"));
+
         let term = term(cluster).await;
-        let links: Vec<(u16, u16, Arc<Link>, Passed)> = chosen
-            .into_iter()
-            .map(|(a, b)| {
-                let link = cluster.network().link(Place::Replica(a), Place::Replica(b));
-                let passed = link.passed();
-                (a, b, link, passed)
-            })
-            .collect();
-        for (_, _, link, _) in &links {
-            link.stall();
+        let mut links = Vec::new();
+        for (from, to) in chosen {
+            let link = cluster.network().link(Place::Replica(from), Place::Replica(to));
+            links.push(CutLink { from, to, before: link.passed(), link });
         }
+        for cut in &links {
+            cut.link.stall();
+        }
+
         let canary = Canary::start(cluster.directory(), &cluster.pids())?;
         Ok(Self { links, term, since: Instant::now(), canary })
     }
 
-    /// The single majority that is fully connected, if there is one.
+    /// Returns the largest fully connected majority, if there is exactly one.
     pub(super) fn unaffected(&self, cluster: &Cluster) -> Vec<u16> {
-        whole(&cluster.ids(), &self.list_cuts())
+        find_only_majority(&cluster.ids(), &self.list_cuts())
     }
 
     pub(super) fn list_cuts(&self) -> Vec<(u16, u16)> {
-        self.links.iter().map(|(from, to, ..)| (*from, *to)).collect()
+        self.links.iter().map(|cut| (cut.from, cut.to)).collect()
     }
 
     pub(super) async fn end(self, cluster: &Cluster) -> Proof {
         let mut proof = Proof::default();
         let mut silent = Vec::new();
-        for (a, b, link, before) in &self.links {
+        for CutLink { from, to, link, before } in &self.links {
             let now = link.passed();
             let held = now.held - before.held;
             let dials = now.dials_held - before.dials_held;
             if held + dials > 0 {
-                proof.took.push(format!("{held} bytes and {dials} dials from {a} to {b} held"));
+                proof.took.push(format!("{held} bytes and {dials} dials from {from} to {to} held"));
             } else {
-                silent.push(format!("{a} to {b}"));
+                silent.push(format!("{from} to {to}"));
             }
         }
         if proof.took.is_empty() {
             proof.missing.push(format!("nothing was sent over the links cut: {}", silent.join(", ")));
         }
+
         let after = term(cluster).await;
         let lasted = self.since.elapsed();
         let withheld = self.canary.withheld(&cluster.pids());
-        proof = steady(proof, (self.term, after), lasted, withheld);
-        for (_, _, link, _) in self.links {
-            link.heal();
+        proof = check_terms(proof, self.term, after, lasted, withheld);
+
+        for cut in self.links {
+            cut.link.heal();
         }
         proof
     }
 }
 
-/// The largest fully connected majority. Empty if there are two of that size.
-fn whole(ids: &[u16], cut: &[(u16, u16)]) -> Vec<u16> {
+/// Returns the largest fully connected majority, or no replicas if there are two of that size.
+fn find_only_majority(ids: &[u16], cut: &[(u16, u16)]) -> Vec<u16> {
     match find_largest_majorities(ids, ids.len() / 2 + 1, cut).as_slice() {
         [only] => only.clone(),
         _ => Vec::new(),
@@ -145,21 +161,26 @@ fn whole(ids: &[u16], cut: &[(u16, u16)]) -> Vec<u16> {
 
 /// Returns the largest fully connected groups of these replicas, if they have at least `quorum` members.
 pub(crate) fn find_largest_majorities(ids: &[u16], quorum: usize, cut: &[(u16, u16)]) -> Vec<Vec<u16>> {
-    let majorities = (0_u32..1 << ids.len()).map(|chosen| -> Vec<u16> {
-        ids.iter().enumerate().filter(|(place, _)| chosen >> place & 1 == 1).map(|(_, id)| *id).collect()
-    });
-    let majorities = majorities.filter(|some| some.len() >= quorum);
-    let mut found: Vec<Vec<u16>> =
-        majorities.filter(|some| !cut.iter().any(|(a, b)| some.contains(a) && some.contains(b))).collect();
+    // Tries every subset of the replicas. The bits of `mask` say which are in it.
+    let mut found = Vec::new();
+    for mask in 0_u32..1 << ids.len() {
+        let members = ids.iter().enumerate().filter(|(bit, _)| mask >> bit & 1 == 1);
+        let group: Vec<u16> = members.map(|(_, id)| *id).collect();
+        let is_connected = !cut.iter().any(|(from, to)| group.contains(from) && group.contains(to));
+        if group.len() >= quorum && is_connected {
+            found.push(group);
+        }
+    }
 
     let largest = found.iter().map(Vec::len).max();
-    found.retain(|some| Some(some.len()) == largest);
+    found.retain(|group| Some(group.len()) == largest);
     found
 }
 
-/// Elections that go on as long as the partition are a livelock, unless a starved host explains them.
-fn steady(proof: Proof, (before, after): (Option<u64>, Option<u64>), lasted: Duration, withheld: Withheld) -> Proof {
-    let allowed = TERMS + lasted.as_secs() + withheld.elections(lasted);
+/// Adds a violation if the term rose too much from `before` to `after`. Elections that go on for the whole partition
+/// are a livelock, unless a starved host explains them.
+fn check_terms(proof: Proof, before: Option<u64>, after: Option<u64>, lasted: Duration, withheld: Withheld) -> Proof {
+    let allowed = TERMS_ALLOWED + lasted.as_secs() + withheld.elections(lasted);
     match (before, after) {
         (Some(before), Some(after)) if after > before + allowed => {
             let explanation =
@@ -170,7 +191,7 @@ fn steady(proof: Proof, (before, after): (Option<u64>, Option<u64>), lasted: Dur
     }
 }
 
-/// The highest term that any replica knows.
+/// Returns the highest Raft term that any running replica knows.
 pub(super) async fn term(cluster: &Cluster) -> Option<u64> {
     let ids = cluster.running();
     let asked = ids.iter().map(|id| async { cluster.status(*id).await.ok()?["term"].as_u64() });
@@ -185,23 +206,24 @@ mod tests {
     /// majority. One-way partitions count as well.
     #[test]
     fn the_connected_majority_is_unaffected() {
-        assert_eq!(whole(&[1, 2, 3], &[(1, 2), (2, 1), (3, 2)]), [1, 3]);
-        assert_eq!(whole(&[1, 2, 3], &[(2, 1)]), Vec::<u16>::new());
-        assert_eq!(whole(&[1, 2, 3], &[(2, 1), (1, 3)]), [2, 3]);
-        assert_eq!(whole(&[1, 2, 3], &[(2, 1), (1, 3), (3, 2)]), Vec::<u16>::new());
-        assert_eq!(whole(&[1, 2, 3, 4, 5], &[(1, 2), (1, 3), (1, 4), (1, 5)]), [2, 3, 4, 5]);
+        assert_eq!(find_only_majority(&[1, 2, 3], &[(1, 2), (2, 1), (3, 2)]), [1, 3]);
+        assert_eq!(find_only_majority(&[1, 2, 3], &[(2, 1)]), Vec::<u16>::new());
+        assert_eq!(find_only_majority(&[1, 2, 3], &[(2, 1), (1, 3)]), [2, 3]);
+        assert_eq!(find_only_majority(&[1, 2, 3], &[(2, 1), (1, 3), (3, 2)]), Vec::<u16>::new());
+        assert_eq!(find_only_majority(&[1, 2, 3, 4, 5], &[(1, 2), (1, 3), (1, 4), (1, 5)]), [2, 3, 4, 5]);
     }
 
     /// Terms that grow faster than a partition explains are reported, unless a starved host explains them.
     #[test]
     fn growing_terms_are_reported() {
         let seconds = Duration::from_secs;
-        let judged =
-            |after, withheld| steady(Proof::default(), (Some(10), Some(after)), seconds(4), withheld).broken.len();
+        let count_violations =
+            |after, withheld| check_terms(Proof::default(), Some(10), Some(after), seconds(4), withheld).broken.len();
         let busy = Withheld { ran: seconds(1), waited: seconds(3), disk: Duration::ZERO };
-        assert_eq!(judged(18, Withheld::default()), 0);
-        assert_eq!(judged(19, Withheld::default()), 1);
-        assert_eq!(judged(19, busy), 0);
-        assert_eq!(judged(20, busy), 1);
+
+        assert_eq!(count_violations(18, Withheld::default()), 0);
+        assert_eq!(count_violations(19, Withheld::default()), 1);
+        assert_eq!(count_violations(19, busy), 0);
+        assert_eq!(count_violations(20, busy), 1);
     }
 }

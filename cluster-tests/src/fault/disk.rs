@@ -1,4 +1,5 @@
-//! Disks that fail, fill up or are slow.
+//! The fault [`Disk`]: disks that fail, fill up or are slow. The shim, a library that is preloaded into each replica,
+//! simulates this and counts the calls that it has affected.
 
 use std::fmt::{self, Display, Formatter};
 use std::time::{Duration, Instant};
@@ -11,30 +12,32 @@ use super::shim::{Tail, Word};
 use super::{Proof, Target, cut};
 use crate::cluster::Cluster;
 use crate::oracle::Promise;
-use crate::process::ProcessState;
+use crate::process::{Process, ProcessState};
 use crate::starvation::{Canary, Withheld};
 
-/// The longest time until a replica stops after a failed sync.
-const STOPS: Duration = Duration::from_secs(10);
+/// The time within which a replica must stop after a failed sync.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A replica under load syncs this often within that time.
-const SYNCS: Duration = Duration::from_secs(5);
+/// The longest wait for the syncs that a fault needs. A replica under load syncs often enough within this time.
+const SYNC_WAIT: Duration = Duration::from_secs(5);
 
-/// After this many false syncs of each replica, clients have the answers to writes that only the first ones covered.
+/// The number of false syncs to wait for on each replica. By then, writes that no real sync covers have been
+/// acknowledged.
 const FALSE_SYNCS: u64 = 10;
 
-/// Elections that a slow disk may cause.
-const ELECTIONS: u64 = 2;
+/// The number of elections that a slow disk may cause.
+const ELECTIONS_ALLOWED: u64 = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskFault {
     /// A random one of this many syncs fails. The replica must stop, and what it had not synced is lost.
     FailedSync(u64),
-    /// This many bytes can still be written.
+    /// The disk is full after this many more bytes.
     Full(u64),
     /// Every sync takes this many milliseconds longer.
     SlowSync(u64),
-    /// Every sync reports success without syncing. No store survives that and a power cut, so it tests the harness.
+    /// Every sync reports success without syncing. No store survives that and a power cut, so this fault tests that the
+    /// harness detects a loss.
     LyingSync,
 }
 
@@ -53,15 +56,18 @@ impl Display for DiskFault {
 pub struct Disk {
     fault: DiskFault,
     pub(super) ids: Vec<u16>,
-    before: Vec<Counts>,
+    /// The counters of each replica in `ids` before the fault.
+    before: Vec<ShimCounts>,
+    /// The highest Raft term before the fault.
     term: Option<u64>,
     since: Instant,
     canary: Canary,
     rng: Rng,
 }
 
+/// The shim's counters of affected calls.
 #[derive(Debug, Clone, Copy)]
-struct Counts {
+struct ShimCounts {
     delayed: u64,
     errors: u64,
     retried: u64,
@@ -69,9 +75,9 @@ struct Counts {
     lies: u64,
 }
 
-fn counts(cluster: &Cluster, id: u16) -> Result<Counts> {
+fn read_counts(cluster: &Cluster, id: u16) -> Result<ShimCounts> {
     let shim = cluster.shim(id)?;
-    Ok(Counts {
+    Ok(ShimCounts {
         delayed: shim.get(Word::SyncsDelayed)?,
         errors: shim.get(Word::SyncErrors)?,
         retried: shim.get(Word::SyncsRetried)?,
@@ -85,9 +91,10 @@ impl Disk {
         let ids = target.choose(cluster, rng).await?;
         let mut before = Vec::new();
         let term = cut::term(cluster).await;
+
         for id in &ids {
             let shim = cluster.loaded_shim(*id)?;
-            before.push(counts(cluster, *id)?);
+            before.push(read_counts(cluster, *id)?);
             match fault {
                 DiskFault::FailedSync(most) => shim.fail_sync(rng.within(1..most + 1))?,
                 DiskFault::Full(bytes) => shim.leave_space(bytes)?,
@@ -95,25 +102,28 @@ impl Disk {
                 DiskFault::LyingSync => shim.fake_syncs()?,
             }
         }
+
         if fault == DiskFault::LyingSync {
             let begun = Instant::now();
             for (id, before) in ids.iter().zip(&before) {
-                while counts(cluster, *id)?.lies < before.lies + FALSE_SYNCS && begun.elapsed() < SYNCS {
+                while read_counts(cluster, *id)?.lies < before.lies + FALSE_SYNCS && begun.elapsed() < SYNC_WAIT {
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
             }
         }
+
         let since = Instant::now();
         let canary = Canary::start(cluster.directory(), &cluster.pids())?;
         Ok(Self { fault, ids, before, term, since, canary, rng: Rng::new(rng.draw()) })
     }
 
     pub(super) fn may_end(&self, id: u16) -> bool {
-        // Without its log a replica must stop.
+        // A replica that cannot write its log must stop.
         !matches!(self.fault, DiskFault::SlowSync(_) | DiskFault::LyingSync) && self.ids.contains(&id)
     }
 
-    /// A replica may notice a refused write later, on a busy host.
+    /// Returns the replicas that may exit after the fault. On a busy host, a replica may notice a refused write only
+    /// then.
     pub(super) fn may_still_end(&self) -> Vec<u16> {
         if matches!(self.fault, DiskFault::Full(_)) { self.ids.clone() } else { Vec::new() }
     }
@@ -122,87 +132,101 @@ impl Disk {
         let mut proof = Proof::default();
         let ids = std::mem::take(&mut self.ids);
         for (id, before) in ids.into_iter().zip(std::mem::take(&mut self.before)) {
-            let now = counts(cluster, id)?;
+            let now = read_counts(cluster, id)?;
             let part = match self.fault {
-                DiskFault::FailedSync(_) => self.failed_sync(cluster, id, before).await?,
+                DiskFault::FailedSync(_) => self.end_failed_sync(cluster, id, before).await?,
                 DiskFault::LyingSync => Proof::counted(now.lies - before.lies, "false syncs"),
                 DiskFault::Full(_) => Proof::counted(now.refused - before.refused, "writes refused"),
                 DiskFault::SlowSync(_) => {
                     let proof = Proof::counted(now.delayed - before.delayed, "syncs delayed");
                     let term = cut::term(cluster).await;
                     let withheld = self.canary.withheld(&cluster.pids());
-                    steady(proof, self.fault, (self.term, term), self.since.elapsed(), withheld)
+                    check_terms(proof, self.fault, self.term, term, self.since.elapsed(), withheld)
                 }
             };
+
             cluster.shim(id)?.heal()?;
-            self.decided(cluster, id).await;
-            if cluster.process_mut(id)?.ended()?.is_some() || cluster.process(id)?.state() == ProcessState::Absent {
+            self.wait_until_stopped_or_healthy(cluster, id).await;
+            let has_ended = cluster.process_mut(id)?.ended()?.is_some();
+            if has_ended || cluster.process(id)?.state() == ProcessState::Absent {
                 cluster.restart(id)?;
             }
+
             proof.took.extend(part.took);
             proof.missing.extend(part.missing);
             proof.broken.extend(part.broken);
         }
+
         Ok(proof)
     }
 
-    /// Waits until a replica that could not write has stopped or is healthy.
-    async fn decided(&self, cluster: &mut Cluster, id: u16) {
+    /// Waits until a replica whose disk was full has stopped or is healthy again. Returns at once after other faults.
+    async fn wait_until_stopped_or_healthy(&self, cluster: &mut Cluster, id: u16) {
+        if !matches!(self.fault, DiskFault::Full(_)) {
+            return;
+        }
+
         let begun = Instant::now();
-        while matches!(self.fault, DiskFault::Full(_)) && begun.elapsed() < STOPS {
+        while begun.elapsed() < STOP_TIMEOUT {
             let runs = cluster.process(id).is_ok_and(|process| process.is_alive());
-            let well = runs && cluster.status(id).await.is_ok_and(|status| status["error"].is_null());
-            if !runs || well {
+            let is_healthy = runs && cluster.status(id).await.is_ok_and(|status| status["error"].is_null());
+            if !runs || is_healthy {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// The process must end by itself. Then the power is cut, since the data of the failed sync would be lost on a real
-    /// disk.
-    async fn failed_sync(&mut self, cluster: &mut Cluster, id: u16, before: Counts) -> Result<Proof> {
+    /// Checks that a replica exits after its failed sync, without repeating the sync. Then simulates a power cut, since
+    /// a real disk would have lost the data of that sync.
+    async fn end_failed_sync(&mut self, cluster: &mut Cluster, id: u16, before: ShimCounts) -> Result<Proof> {
         let begun = Instant::now();
-        while counts(cluster, id)?.errors == before.errors && begun.elapsed() < SYNCS {
+        while read_counts(cluster, id)?.errors == before.errors && begun.elapsed() < SYNC_WAIT {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        if counts(cluster, id)?.errors == before.errors {
+        if read_counts(cluster, id)?.errors == before.errors {
             return Ok(Proof::missing(format!("replica {id} did not sync")));
         }
+
         let mut proof = Proof::took(format!("a sync of replica {id} failed"));
-        let obligation = Obligation::of(cluster, STOPS, Promise::G3, "a failed sync stops the replica")?;
-        while !cluster
-            .process_mut(id)
-            .is_ok_and(|process| matches!(process.ended(), Ok(Some(_))) || process.state() == ProcessState::Absent)
-        {
-            if let Some(error) = obligation.over(&format!("replica {id} continues after a failed sync")) {
+        let obligation = Obligation::start(cluster, STOP_TIMEOUT, Promise::G3, "a failed sync stops the replica")?;
+        while !cluster.process_mut(id).is_ok_and(has_exited) {
+            if let Some(error) = obligation.overdue_error(&format!("replica {id} continues after a failed sync")) {
                 cluster.kill(id).await?;
                 return Err(error);
             }
             tokio::time::sleep(Duration::from_millis(25)).await;
         }
-        let retried = counts(cluster, id)?.retried - before.retried;
+
+        let retried = read_counts(cluster, id)?.retried - before.retried;
         if retried > 0 {
             let explanation = format!("replica {id} synced {retried} times more after a sync that failed");
             proof = proof.broken(Promise::G3, "a failed sync is not repeated", explanation);
         }
+
         cluster.shim(id)?.power_cut(Tail::Dropped, &mut self.rng)?;
         Ok(proof)
     }
 }
 
-/// A slow disk may cost the leader its leadership once. Repeated elections would affect everyone, unless a starved host
-/// explains them.
-fn steady(
+/// Whether a process has exited. Reaps it if so.
+fn has_exited(process: &mut Process) -> bool {
+    matches!(process.ended(), Ok(Some(_))) || process.state() == ProcessState::Absent
+}
+
+/// Adds a violation if the term rose too much from `before` to `after`. A slow disk may cost the leader its leadership
+/// once, but repeated elections would affect all clients. A starved host excuses some.
+fn check_terms(
     proof: Proof,
     fault: DiskFault,
-    (before, after): (Option<u64>, Option<u64>),
+    before: Option<u64>,
+    after: Option<u64>,
     lasted: Duration,
     withheld: Withheld,
 ) -> Proof {
     let owed = withheld.elections(lasted);
     match (before, after) {
-        (Some(before), Some(after)) if after > before + ELECTIONS + owed => {
+        (Some(before), Some(after)) if after > before + ELECTIONS_ALLOWED + owed => {
             let explanation = format!(
                 "term {before} became {after} in {lasted:?} under {fault}; the host withheld {withheld}, which explains {owed} elections"
             );
@@ -220,14 +244,15 @@ mod tests {
     #[test]
     fn repeated_elections_are_reported() {
         let seconds = Duration::from_secs;
-        let judged = |after, withheld| {
-            let terms = (Some(184), Some(after));
-            steady(Proof::default(), DiskFault::SlowSync(2_000), terms, seconds(8), withheld).broken.len()
+        let count_violations = |after, withheld| {
+            let fault = DiskFault::SlowSync(2_000);
+            check_terms(Proof::default(), fault, Some(184), Some(after), seconds(8), withheld).broken.len()
         };
         let busy = Withheld { ran: seconds(2), waited: seconds(6), disk: Duration::ZERO };
-        assert_eq!(judged(186, Withheld::default()), 0);
-        assert_eq!(judged(187, Withheld::default()), 1);
-        assert_eq!(judged(187, busy), 0);
-        assert_eq!(judged(190, busy), 1, "what the host withheld explains three, and no more");
+
+        assert_eq!(count_violations(186, Withheld::default()), 0);
+        assert_eq!(count_violations(187, Withheld::default()), 1);
+        assert_eq!(count_violations(187, busy), 0);
+        assert_eq!(count_violations(190, busy), 1, "what the host withheld explains three, and no more");
     }
 }

@@ -1,4 +1,5 @@
-//! Faults by who opens a connection. A replica that has such a fault can still be elected, so it is made the leader.
+//! The fault [`Firewall`]: new connections to or from one replica are blocked. Such a replica can still be elected, so
+//! the fault makes it the leader, which is the worst case.
 
 use std::fmt::{self, Display, Formatter};
 use std::sync::Arc;
@@ -10,13 +11,14 @@ use super::{Proof, Target, members};
 use crate::cluster::Cluster;
 use crate::proxy::{Link, Place};
 
+/// Which connections the firewall blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Blocked {
-    /// The connections of the leader end, and nobody can open one to it.
+    /// The leader's connections are reset and no replica can open a new one to it, as if its address had changed.
     Address,
-    /// Open connections go on, and nobody can open one to the next leader.
+    /// Existing connections continue, but no replica can open a new one to the next leader.
     Inbound,
-    /// Open connections go on, and the next leader can open none.
+    /// Existing connections continue, but the next leader cannot open new ones.
     Outbound,
 }
 
@@ -33,7 +35,7 @@ impl Display for Blocked {
 #[derive(Debug)]
 pub struct Firewall {
     pub(super) id: u16,
-    /// Each with the dials that it had held before.
+    /// The blocked links, each with its count of held dials before the fault.
     links: Vec<(Arc<Link>, u64)>,
 }
 
@@ -41,6 +43,7 @@ impl Firewall {
     pub(super) async fn begin(cluster: &Cluster, rng: &mut Rng, blocked: Blocked) -> Result<Self> {
         let target = if blocked == Blocked::Address { Target::Leader } else { Target::Follower };
         let id = target.one(cluster, rng).await?;
+
         let network = cluster.network();
         let mut links = Vec::new();
         for other in cluster.ids().into_iter().filter(|other| *other != id) {
@@ -52,6 +55,7 @@ impl Firewall {
                 link.reset();
             }
         }
+
         if blocked != Blocked::Address {
             members::offer_leadership(cluster, id).await?;
         }
@@ -60,7 +64,9 @@ impl Firewall {
 
     pub(super) fn end(self) -> Proof {
         let held = self.links.iter().map(|(link, before)| link.passed().dials_held - before).sum();
-        self.links.iter().for_each(|(link, _)| link.heal());
+        for (link, _) in &self.links {
+            link.heal();
+        }
         Proof::counted(held, "dials held")
     }
 }

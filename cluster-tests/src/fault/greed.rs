@@ -1,10 +1,11 @@
-//! A tenant asks for a million large Pods, beside a quiet one. Every replica must stay within its caps on memory and
-//! disk, the greedy tenant must be told why it gets no more, and the quiet one must be served as before.
+//! The fault [`Greedy`]: a greedy tenant asks for a million large Pods, while a quiet tenant writes at a low rate.
+//! Every replica must stay within its caps on memory and disk, the greedy tenant must learn why it gets no more Pods,
+//! and the quiet tenant must be served as before.
 
 use std::collections::HashMap;
 use std::fmt::{self, Display, Formatter};
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -24,19 +25,20 @@ use crate::tenant::Tenant;
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 /// The quiet tenant writes at this interval, whether its last write was answered or not.
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
-/// For this long it is measured alone.
+/// How long the quiet tenant's latency is measured before the greedy tenant starts.
 const BASELINE: Duration = Duration::from_secs(20);
-/// Its 99th percentile may be this many times that of the baseline.
+/// The factor by which the quiet tenant's 99th percentile may exceed that of the baseline.
 const SLOWER_MAX: u32 = 3;
 /// Memory and disks are measured at every n-th write.
 const WRITES_PER_SAMPLE: usize = 10;
 /// The longest time until the greedy tenant is stopped.
 const STOPPED_WITHIN: Duration = Duration::from_secs(180);
 
+/// The settings of the fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Greed {
-    /// The tenant's budget in MiB, for Pods with 100 KB of variables. Without one they have 1,000 labels, which cost
-    /// memory. Its cap is the replicas' `--memory-limit`.
+    /// The tenant's budget in MiB. With a budget, its Pods have 100 KB of environment variables. Without one they have
+    /// 1,000 labels, which cost memory, and only the replicas' `--memory-limit` stops the tenant.
     pub budget_mib: Option<u64>,
     /// The cap on each replica's directory.
     pub disk_mib: u64,
@@ -65,13 +67,15 @@ pub struct Greedy {
     stop: oneshot::Sender<()>,
 }
 
+/// The measurements over one period.
 #[derive(Debug, Default)]
 struct Observed {
-    /// Of the quiet tenant's writes.
+    /// The latencies of the quiet tenant's writes.
     latencies: Vec<Duration>,
     failures: Vec<String>,
-    /// The most of any replica.
+    /// The most memory that any replica used.
     memory_mib: u64,
+    /// The largest size of any replica's directory.
     disk_mib: u64,
 }
 
@@ -82,23 +86,38 @@ impl Observed {
     }
 }
 
-/// The memory of a process that a cap applies to: the kernel cannot take it back, as it can the pages of files.
+/// Returns the anonymous memory of a process. The cap applies to it, since the kernel cannot reclaim it as it can the
+/// pages of files.
 fn anonymous_mib(process: u32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
     let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?.trim().strip_suffix(" kB")?;
     Some(kib.parse::<u64>().ok()? >> 10)
 }
 
-/// Creates a tenant with one cluster. Returns its path in the operator's API too.
+/// Returns the size of the files below a directory.
+fn directory_bytes(directory: &Path) -> u64 {
+    // Errors are ignored, since files come and go meanwhile.
+    let files = crate::files::walk(directory).unwrap_or_default();
+    let files = files.iter().filter_map(|file| file.metadata().ok());
+
+    // Each inode counts once, since a snapshot has hard links to the tables of the state.
+    let sizes: HashMap<u64, u64> = files.map(|file| (file.ino(), file.len())).collect();
+    sizes.values().sum()
+}
+
+/// Creates a tenant with one cluster. Returns the tenant's path in the operator's API, and its client.
 async fn create_tenant(cluster: &Cluster, name: String) -> Result<(String, Tenant)> {
     let ids = cluster.running();
     let admin = cluster.admin(*ids.first().context("no replica runs")?)?;
     let created = admin.post("/api/admin/tenants", &json!({"name": name})).await?.expect(201)?;
     let key = Credential::ApiKey(text(&created["api_key"]));
     let clients = cluster.tenants(&ids)?.iter().map(|client| client.with(key.clone())).collect();
-    Ok((format!("/api/admin/tenants/{}", text(&created["tenant_id"])), Tenant::create(clients, &json!({})).await?))
+
+    let path = format!("/api/admin/tenants/{}", text(&created["tenant_id"]));
+    Ok((path, Tenant::create(clients, &json!({})).await?))
 }
 
+/// Creates the Deployment `web`, whose Pods have these labels and environment variables.
 async fn deploy(tenant: &Tenant, replicas: u32, mut labels: Map<String, Value>, variables: &Value) -> Result<()> {
     labels.insert("app".into(), "web".into());
     let container = json!({"name": "main", "image": "web", "env": variables});
@@ -108,17 +127,20 @@ async fn deploy(tenant: &Tenant, replicas: u32, mut labels: Map<String, Value>, 
     tenant.next().post(&tenant.kubernetes_path(DEPLOYMENTS), &deployment).await?.expect(201).map(drop)
 }
 
-/// Writes as the quiet tenant and measures the replicas, each a process and a directory, until `stop` completes.
+/// Writes as the quiet tenant and measures the replicas until `stop` completes. `replicas` has the pid and the
+/// directory of each.
 async fn observe(quiet: Arc<Tenant>, replicas: Vec<(u32, PathBuf)>, stop: impl Future) -> Observed {
     let mut observed = Observed::default();
     let mut writes = JoinSet::new();
     let mut ticks = tokio::time::interval(WRITE_INTERVAL);
     tokio::pin!(stop);
+
     loop {
         tokio::select! {
             _ = &mut stop => break,
             _ = ticks.tick() => {}
         }
+
         let client = quiet.next().clone();
         let path = quiet.kubernetes_path(CONFIG_MAPS);
         writes.spawn(async move {
@@ -126,32 +148,35 @@ async fn observe(quiet: Arc<Tenant>, replicas: Vec<(u32, PathBuf)>, stop: impl F
             client.post(&path, &json!({"metadata": {"generateName": "quiet-"}})).await?.expect(201)?;
             anyhow::Ok(begun.elapsed())
         });
-        for (pid, directory) in replicas.iter().filter(|_| writes.len() % WRITES_PER_SAMPLE == 0) {
-            // Files come and go meanwhile.
-            let files = crate::files::walk(directory).unwrap_or_default();
-            // By inode, since a snapshot has hard links to the tables of the state.
-            let files = files.iter().filter_map(|file| file.metadata().ok());
-            let bytes: u64 = files.map(|file| (file.ino(), file.len())).collect::<HashMap<_, _>>().values().sum();
-            observed.disk_mib = observed.disk_mib.max(bytes >> 20);
-            observed.memory_mib = observed.memory_mib.max(anonymous_mib(*pid).unwrap_or(0));
+
+        if writes.len() % WRITES_PER_SAMPLE == 0 {
+            for (pid, directory) in &replicas {
+                observed.disk_mib = observed.disk_mib.max(directory_bytes(directory) >> 20);
+                observed.memory_mib = observed.memory_mib.max(anonymous_mib(*pid).unwrap_or(0));
+            }
         }
     }
+
     for write in writes.join_all().await {
         match write {
             Ok(latency) => observed.latencies.push(latency),
             Err(error) => observed.failures.push(format!("{error:#}")),
         }
     }
+
     observed
 }
 
 impl Greedy {
     pub(super) async fn begin(cluster: &Cluster, rng: &mut Rng, greed: Greed) -> Result<Self> {
-        let quiet = Arc::new(create_tenant(cluster, format!("quiet-{}", rng.draw())).await?.1);
+        let (_, quiet) = create_tenant(cluster, format!("quiet-{}", rng.draw())).await?;
+        let quiet = Arc::new(quiet);
         let (path, greedy) = create_tenant(cluster, format!("greedy-{}", rng.draw())).await?;
+
         let unlimited = json!({"bytes": -1, "objects": -1, "pods": -1});
         let budget = greed.budget_mib.map_or(unlimited, |mib| json!({"bytes": mib << 20}));
         cluster.admin(super::leader(cluster).await?)?.patch(&format!("{path}/budget"), &budget).await?.expect(200)?;
+
         let replica = |id| Ok((cluster.process(id)?.pid()?, cluster.replica(id)?.data_dir.clone()));
         let replicas = cluster.running().into_iter().map(replica).collect::<Result<Vec<_>>>()?;
         let mut baseline = None;
@@ -160,7 +185,8 @@ impl Greedy {
         }
         let (stop, stopped) = oneshot::channel();
         let observing = tokio::spawn(observe(Arc::clone(&quiet), replicas, stopped));
-        // Random text, which hardly compresses.
+
+        // The text is random, so that it hardly compresses.
         let mut random = || format!("{:016x}", rng.draw());
         if greed.budget_mib.is_some() {
             let variables = json!([{"name": "LARGE", "value": (0..6_250).map(|_| random()).collect::<String>()}]);
@@ -168,19 +194,22 @@ impl Greedy {
         } else {
             deploy(&greedy, 1_000_000, (0..1_000).map(|_| (random(), "v".into())).collect(), &json!([])).await?;
         }
+
         Ok(Self { greed, path, greedy, quiet, baseline, observing, stop })
     }
 
     pub(super) async fn end(self, cluster: &Cluster) -> Result<Proof> {
         let Self { greed, path, greedy, quiet, baseline, observing, stop } = self;
-        let is_told = || async {
+
+        let wait_for_failure = || async {
             let web = greedy.next().get(&greedy.kubernetes_path(&format!("{DEPLOYMENTS}/web"))).await?.expect(200)?;
             ensure!(condition(&web, "ReplicaFailure"), "its status is {}", web["status"]);
             Ok(web["status"]["replicas"].as_u64().unwrap_or(0))
         };
         let obligation =
-            Obligation::of(cluster, STOPPED_WITHIN, Promise::G19, "a greedy tenant is stopped, and told so")?;
-        let mut proof = Proof::counted(obligation.until(is_told).await?, "Pods until the greedy tenant was stopped");
+            Obligation::start(cluster, STOPPED_WITHIN, Promise::G19, "a greedy tenant is stopped, and told so")?;
+        let mut proof =
+            Proof::counted(obligation.until(wait_for_failure).await?, "Pods until the greedy tenant was stopped");
 
         deploy(&quiet, 2, Map::new(), &json!([])).await?;
         let has_pods = || async {
@@ -188,9 +217,10 @@ impl Greedy {
             ensure!(items(&pods).count() == 2, "it has {} of 2 Pods", items(&pods).count());
             Ok(())
         };
-        Obligation::of(cluster, TIMEOUT, Promise::G19, "the controllers of a quiet tenant work")?
+        Obligation::start(cluster, TIMEOUT, Promise::G19, "the controllers of a quiet tenant work")?
             .until(has_pods)
             .await?;
+
         drop(stop);
         let observed = observing.await?;
 
@@ -205,6 +235,7 @@ impl Greedy {
             }
             proof.took.push(measured);
         }
+
         if let Some(baseline) = baseline {
             if let Some(first) = observed.failures.first() {
                 let explanation = format!("{} writes failed, the first with: {first}", observed.failures.len());
@@ -218,6 +249,7 @@ impl Greedy {
             }
             proof.took.push(measured);
         }
+
         greedy.next().delete(&greedy.path("")).await?.expect(200)?;
         cluster.admin(leader)?.delete(&path).await?.expect(200)?;
         Ok(proof)

@@ -1,4 +1,5 @@
-//! A disk whose calls neither fail nor return. A replica that cannot go on without them must stop (decision 28).
+//! The fault [`Hang`]: a disk whose calls neither fail nor return. A replica that cannot continue without these calls
+//! must stop, so that the others replace it (decision 28).
 
 use std::fmt::{self, Display, Formatter};
 use std::time::{Duration, Instant};
@@ -14,10 +15,11 @@ use crate::client::CONFIG_MAPS;
 use crate::cluster::Cluster;
 use crate::oracle::Promise;
 
-/// A replica stops after 30 s without progress, and aborts 8 s later. The rest is for it to notice.
-const STOPS: Duration = Duration::from_secs(45);
+/// The time within which the replica must exit. It begins to stop after 30 s without progress, and aborts 8 s later.
+/// The rest is a margin for detecting the stall.
+const STOP_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// This many writes of this size are more than all memtables of the state can hold.
+/// This many writes of [`FILLING_BYTES`] each are more than all RocksDB memtables of the state can hold.
 const FILLING_WRITES: usize = 250;
 const FILLING_BYTES: usize = 900_000;
 /// A replica that has not applied a write after this time has stalled.
@@ -28,7 +30,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(4);
 pub enum Calls {
     /// Reads of files, and `statvfs`. A replica may go on with what it has in memory.
     Reads,
-    /// The same, and every sync.
+    /// Reads of files, `statvfs`, and every sync.
     ReadsAndSyncs,
     /// Only flushes of the state. Clients write until RocksDB stalls.
     Flushes,
@@ -47,8 +49,9 @@ impl Display for Calls {
 #[derive(Debug)]
 pub struct Hang {
     pub(super) id: u16,
-    /// When the calls began to hold the replica up.
+    /// When the hanging calls began to block the replica.
     pub(super) since: Instant,
+    /// The shim's count of hung calls before the fault.
     hung_before: u64,
     must_stop: Option<Obligation>,
 }
@@ -61,14 +64,20 @@ impl Hang {
 
         shim.hang_calls(calls)?;
         let since = match calls {
-            Calls::Flushes => fill_memtables(cluster, rng, id).await.or_else(|error| shim.heal().and(Err(error)))?,
+            Calls::Flushes => match fill_memtables(cluster, rng, id).await {
+                Ok(stalled) => stalled,
+                Err(error) => {
+                    shim.heal()?;
+                    return Err(error);
+                }
+            },
             Calls::Reads | Calls::ReadsAndSyncs => Instant::now(),
         };
 
         let must_stop = match calls {
             Calls::Reads => None,
             Calls::ReadsAndSyncs | Calls::Flushes => Some(
-                Obligation::of(cluster, STOPS, Promise::G16, "a replica whose disk has stalled stops")?
+                Obligation::start(cluster, STOP_TIMEOUT, Promise::G16, "a replica whose disk has stalled stops")?
                     .allow_no_excuse(),
             ),
         };
@@ -97,7 +106,8 @@ impl Hang {
     }
 }
 
-/// Writes through another replica until this one applies no more. Returns when it last did.
+/// Writes through another replica until replica `id` stops applying entries. Returns when the first write began that it
+/// did not apply.
 async fn fill_memtables(cluster: &Cluster, rng: &mut Rng, id: u16) -> Result<Instant> {
     let reader = cluster.admin(id)?;
     let writer = cluster.admin(*cluster.others(id).first().context("there is no other replica")?)?;
@@ -109,7 +119,7 @@ async fn fill_memtables(cluster: &Cluster, rng: &mut Rng, id: u16) -> Result<Ins
     for count in 0..FILLING_WRITES {
         let begun = Instant::now();
         let write_and_read = async {
-            // Each version of an object is stored whole.
+            // A small patch is enough, since each version of an object is stored whole.
             writer.patch(&path, &json!({"data": {"count": count.to_string()}})).await?.expect(200)?;
             reader.get("/api/v1/namespaces/default").await
         };

@@ -1,4 +1,5 @@
-//! SIGKILL, with or without a power cut.
+//! The fault [`Kill`]: replicas get SIGKILL and are started again when the fault ends. With a power cut, their files
+//! also lose everything that was not synced.
 
 use anyhow::{Result, ensure};
 use quilt_test_support::Rng;
@@ -11,6 +12,7 @@ use crate::process::ProcessState;
 #[derive(Debug)]
 pub struct Kill {
     ids: Vec<u16>,
+    /// What the power cut removed, if there was one.
     power: Option<Dropped>,
 }
 
@@ -23,6 +25,7 @@ impl Kill {
     ) -> Result<Self> {
         let ids = target.choose(cluster, rng).await?;
         super::kill(cluster, &ids).await?;
+
         let mut lost = Dropped::default();
         if let Some(tail) = power {
             for id in &ids {
@@ -32,6 +35,7 @@ impl Kill {
                 lost.sectors += dropped.sectors;
             }
         }
+
         Ok(Self { ids, power: power.map(|_| lost) })
     }
 
@@ -46,6 +50,7 @@ impl Kill {
             proof.took.push(format!("the process of replica {id} had ended"));
             cluster.restart(*id)?;
         }
+
         match self.power {
             Some(Dropped { bytes: 0, sectors: 0, .. }) => proof.missing.push("everything was synced".into()),
             Some(Dropped { files, bytes, sectors }) => {
@@ -53,6 +58,7 @@ impl Kill {
             }
             None => {}
         }
+
         Ok(proof)
     }
 }

@@ -1,4 +1,5 @@
-//! One large write. On a good link it is no fault, but it fills a narrow one, and meets a limit on the size of packets.
+//! The fault [`LargeWrite`]: a client writes one large object. It is harmless on its own, and is combined with link
+//! faults: it saturates a link with low bandwidth, and exceeds a limit on the size of packets.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,7 @@ pub(crate) const LOST_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub struct LargeWrite {
-    /// Until it was acknowledged, if it had to be.
+    /// The time until the write was acknowledged, or `None` if the links could not carry it.
     pub(crate) took: Option<Duration>,
     pub(super) proof: Proof,
 }
@@ -39,7 +40,7 @@ impl LargeWrite {
         let link = cluster.network().link(Place::Replica(id), Place::Replica(leader));
         let sent_before = link.passed().bytes;
         let begun = Instant::now();
-        let obligation = Obligation::of(cluster, TIMEOUT, Promise::G20, "a large write is acknowledged")?;
+        let obligation = Obligation::start(cluster, TIMEOUT, Promise::G20, "a large write is acknowledged")?;
         obligation.allow_no_excuse().finish(write).await?;
         let took = begun.elapsed();
 

@@ -1,4 +1,4 @@
-//! Membership changes of a working control plane, through the operator's API.
+//! The fault [`Members`]: changes of the Raft membership in a working control plane, made through the operator's API.
 
 use std::fmt::{self, Display, Formatter};
 use std::time::Duration;
@@ -15,19 +15,20 @@ use crate::oracle::Promise;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MembershipChange {
-    /// A new replica joins, and a follower is removed.
+    /// A follower is killed and removed, and a new replica joins.
     Replace,
     /// A new replica joins, and is removed again.
     GrowAndShrink,
     /// A replica whose disk is full joins, and becomes a voter only when it has room. Then it is removed.
     JoinFull,
-    /// The same with a slow disk.
+    /// A replica whose disk is slow joins, and becomes a voter only when the disk is fast again. Then it is removed.
     JoinSlow,
     /// A follower loses its vote, and gets it back.
     DemoteAndPromote,
     /// The leader is killed while a follower loses its vote. The change is completed afterwards, as an operator would
     /// do.
     Abandon,
+    /// Leadership is transferred three times.
     Transfer,
 }
 
@@ -45,49 +46,55 @@ impl Display for MembershipChange {
     }
 }
 
-/// Do not wait longer for a change whose leader is killed. The remaining voters may be too few until it is back.
-const ANSWER: Duration = Duration::from_secs(2);
+/// The longest wait for the answer to a change whose leader is killed. The remaining voters may be too few until the
+/// leader is back.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The syncs of a slow joiner take this much longer.
 const SLOW_SYNC: Duration = Duration::from_millis(400);
 
 /// The leader is killed within this time after the start of a change.
 const ABANDONED_WITHIN_US: u64 = 30_000;
-/// Attempts to kill the leader before the change is complete.
+/// How often the harness tries to kill the leader before the change is complete.
 const ABANDONED_ATTEMPTS: u32 = 6;
 
 #[derive(Debug)]
 pub struct Members {
     change: MembershipChange,
+    /// The evidence so far, as in [`Proof::took`].
     took: Vec<String>,
+    /// The missing evidence so far, as in [`Proof::missing`].
     missing: Vec<String>,
     /// A follower that must get its vote back.
     demoted: Option<u16>,
+    /// A leader that was killed and must be started again.
     killed: Option<u16>,
+    /// A new replica that must be removed again.
     joined: Option<u16>,
+    /// The voters before the fault.
     voters: Vec<u64>,
 }
 
 impl Members {
     pub(super) async fn begin(cluster: &mut Cluster, rng: &mut Rng, change: MembershipChange) -> Result<Self> {
-        let leads = Target::Leader.one(cluster, rng).await?;
+        let leader_id = Target::Leader.one(cluster, rng).await?;
         let follower = Target::Follower.one(cluster, rng).await?;
         let voters = voters(cluster).await?;
-        let took = Vec::new();
-        let missing = Vec::new();
-        let mut members = Self { change, took, missing, demoted: None, killed: None, joined: None, voters };
+
+        let mut members =
+            Self { change, took: Vec::new(), missing: Vec::new(), demoted: None, killed: None, joined: None, voters };
         match change {
             MembershipChange::Replace => {
                 kill(cluster, &[follower]).await?;
                 members.took.push(replace(cluster, follower).await?);
             }
             MembershipChange::GrowAndShrink => {
-                let joined = join(cluster, leads, None).await?;
+                let joined = join(cluster, leader_id, None).await?;
                 members.took.push(format!("replica {joined} joined"));
                 members.joined = Some(joined);
             }
             MembershipChange::JoinFull | MembershipChange::JoinSlow => {
-                let (joined, refusal) = join_unfit(cluster, leads, change).await?;
+                let (joined, refusal) = join_unfit(cluster, leader_id, change).await?;
                 members.took.push(refusal);
                 members.joined = Some(joined);
             }
@@ -97,13 +104,13 @@ impl Members {
                 members.demoted = Some(follower);
             }
             MembershipChange::Abandon => {
-                let explanation = abandon(cluster, rng, leads, follower).await?;
+                let explanation = abandon(cluster, rng, leader_id, follower).await?;
                 match explanation {
                     Some(explanation) => members.took.push(explanation),
                     None => members.missing.push("every change was complete before the leader was killed".into()),
                 }
                 members.demoted = Some(follower);
-                members.killed = Some(leads);
+                members.killed = Some(leader_id);
             }
             MembershipChange::Transfer => {
                 for _ in 0..3 {
@@ -112,10 +119,11 @@ impl Members {
                 }
             }
         }
+
         Ok(members)
     }
 
-    /// The voters that must serve meanwhile.
+    /// Returns the voters that must keep serving during the change.
     pub(super) fn unaffected(&self, cluster: &Cluster) -> Vec<u16> {
         let is_spared = |id: &u16| ![self.joined, self.demoted].contains(&Some(*id));
         if self.killed.is_some() { Vec::new() } else { cluster.running().into_iter().filter(is_spared).collect() }
@@ -126,6 +134,7 @@ impl Members {
         if let Some(killed) = self.killed {
             cluster.restart(killed)?;
         }
+
         if let Some(joined) = self.joined {
             if self.change != MembershipChange::GrowAndShrink {
                 cluster.shim(joined)?.heal()?;
@@ -135,43 +144,49 @@ impl Members {
             cluster.forget(joined)?;
             proof.took.push(format!("replica {joined} was removed"));
         }
+
         if let Some(demoted) = self.demoted {
             promote(cluster, demoted).await?;
             proof.took.push(format!("replica {demoted} votes"));
         }
+
         let after = voters(cluster).await?;
         if after.len() != self.voters.len() {
             let explanation = format!("{} left voters {after:?} of {:?}", self.change, self.voters);
             proof = proof.broken(Promise::G11, "a change that is finished leaves all voters", explanation);
         }
+
         Ok(proof)
     }
 }
 
-/// Demotes a follower and kills the leader meanwhile. If the change was complete before, it is reverted and tried again
-/// with less time.
+/// Demotes a follower and kills the leader meanwhile. If the demotion finishes first, it is reverted and tried again
+/// with less time. Returns what happened, or `None` if the kill always came too late.
 async fn abandon(cluster: &mut Cluster, rng: &mut Rng, leader: u16, follower: u16) -> Result<Option<String>> {
     let path = format!("/api/admin/replicas/{follower}/demote");
     let mut longest_us = ABANDONED_WITHIN_US;
     for attempt in 1..=ABANDONED_ATTEMPTS {
         let admin = cluster.admin(follower)?;
-        let asked = path.clone();
-        let asked = tokio::spawn(async move { admin.post(&asked, &json!({})).await });
+        let path = path.clone();
+        let asked = tokio::spawn(async move { admin.post(&path, &json!({})).await });
         tokio::time::sleep(Duration::from_micros(rng.within(0..longest_us))).await;
+
         if asked.is_finished() && attempt < ABANDONED_ATTEMPTS {
             promote(cluster, follower).await?;
             longest_us /= 2;
             continue;
         }
-        let over = asked.is_finished();
+
+        let was_complete = asked.is_finished();
         kill(cluster, &[leader]).await?;
-        let explanation = match tokio::time::timeout(ANSWER, asked).await {
+
+        let explanation = match tokio::time::timeout(ANSWER_TIMEOUT, asked).await {
             Ok(Ok(Ok(reply))) => format!("answered {} afterwards", reply.status),
             Ok(_) => "not answered".to_owned(),
             Err(_) => "still unanswered".to_owned(),
         };
         let explanation = format!("leader {leader} was killed while replica {follower} lost its vote: {explanation}");
-        return Ok((!over).then_some(explanation));
+        return Ok((!was_complete).then_some(explanation));
     }
     Ok(None)
 }
@@ -187,11 +202,12 @@ async fn replace(cluster: &mut Cluster, dead: u16) -> Result<String> {
 
 /// Lets a new replica join and become a voter.
 async fn join(cluster: &mut Cluster, through: u16, replaces: Option<u16>) -> Result<u16> {
-    let obligation = Obligation::of(cluster, TIMEOUT, Promise::G11, "a replica that joins becomes a voter")?;
+    let obligation = Obligation::start(cluster, TIMEOUT, Promise::G11, "a replica that joins becomes a voter")?;
     obligation.finish(cluster.join(through, replaces, Obligation::longest(TIMEOUT))).await
 }
 
-/// Lets a replica with a bad disk join, and returns it with the leader's refusal to promote it.
+/// Lets a replica with a bad disk join. Returns its id, and the text with which the leader has logged that it refuses
+/// to promote it.
 async fn join_unfit(cluster: &mut Cluster, through: u16, change: MembershipChange) -> Result<(u16, String)> {
     let id = cluster.prepare_join(through, None).await?;
     let shim = cluster.shim(id)?;
@@ -201,9 +217,10 @@ async fn join_unfit(cluster: &mut Cluster, through: u16, change: MembershipChang
         shim.slow_syncs(SLOW_SYNC)?;
     }
     cluster.restart(id)?;
+
     let refusal = format!("replica {id} cannot become a voter");
-    // A replica needs dozens of syncs to start.
-    let obligation = Obligation::of(cluster, TIMEOUT * 3, Promise::G11, "a replica with a bad disk gets no vote")?;
+    // The limit is longer than usual, since a replica needs dozens of syncs to start.
+    let obligation = Obligation::start(cluster, TIMEOUT * 3, Promise::G11, "a replica with a bad disk gets no vote")?;
     let refused = obligation.until(|| async {
         ensure!(cluster.log(cluster.presumed_leader().await?)?.contains(&refusal), "the leader has not refused it");
         Ok(())
@@ -211,31 +228,35 @@ async fn join_unfit(cluster: &mut Cluster, through: u16, change: MembershipChang
     refused.await.map(|()| (id, refusal))
 }
 
-/// Asks the leader to hand over to a replica that may be unable to lead, so any answer will do, or none.
+/// Asks the leader to hand over to replica `to`. That replica may be unable to lead, so any answer will do, or none.
 pub(super) async fn offer_leadership(cluster: &Cluster, to: u16) -> Result<()> {
-    let asked = ask(cluster, leader(cluster).await?, Method::POST, "/api/admin/leader", json!({ "to": to }));
-    tokio::time::timeout(ANSWER / 4, asked).await.map_or(Ok(()), |answer| answer.map(drop))
+    let asked = send_as_admin(cluster, leader(cluster).await?, Method::POST, "/api/admin/leader", json!({ "to": to }));
+    match tokio::time::timeout(ANSWER_TIMEOUT / 4, asked).await {
+        Ok(answer) => answer.map(drop),
+        Err(_elapsed) => Ok(()),
+    }
 }
 
-/// Transfers leadership to another replica. It is repeated if the asked replica has just lost it.
+/// Transfers leadership to a follower. Retries if the asked replica has just lost the leadership.
 async fn hand_over(cluster: &Cluster, rng: &mut Rng) -> Result<String> {
-    let chance = rng.draw();
-    let obligation = Obligation::of(cluster, TIMEOUT, Promise::G11, "leadership is handed over")?;
+    let seed = rng.draw();
+    let obligation = Obligation::start(cluster, TIMEOUT, Promise::G11, "leadership is handed over")?;
     obligation
         .until(|| async {
-            let mut rng = Rng::new(chance);
+            let mut rng = Rng::new(seed);
             let before = leader(cluster).await?;
             let to = Target::Follower.one(cluster, &mut rng).await?;
-            let reply = ask(cluster, before, Method::POST, "/api/admin/leader", json!({ "to": to })).await?;
+            let reply = send_as_admin(cluster, before, Method::POST, "/api/admin/leader", json!({ "to": to })).await?;
             ensure!(reply == 200, "replica {before} answers {reply} to the transfer to {to}");
             Ok(format!("leadership was transferred from replica {before} to {to}"))
         })
         .await
 }
 
-/// The voters according to the leader.
+/// Returns the voters according to the leader.
 async fn voters(cluster: &Cluster) -> Result<Vec<u64>> {
-    let obligation = Obligation::of(cluster, TIMEOUT, Promise::G20, "a leader says who belongs to the control plane")?;
+    let obligation =
+        Obligation::start(cluster, TIMEOUT, Promise::G20, "a leader says who belongs to the control plane")?;
     obligation
         .until(|| async {
             let status = cluster.status(cluster.presumed_leader().await?).await?;
@@ -245,8 +266,8 @@ async fn voters(cluster: &Cluster) -> Result<Vec<u64>> {
         .await
 }
 
-/// Sends a request of the admin and returns the status.
-async fn ask(cluster: &Cluster, through: u16, method: Method, path: &str, body: Value) -> Result<u16> {
+/// Sends a request with the admin key, and returns the HTTP status.
+async fn send_as_admin(cluster: &Cluster, through: u16, method: Method, path: &str, body: Value) -> Result<u16> {
     let admin = cluster.admin(through)?;
     let asked = admin.send(admin.request(method, path).json(&body));
     Ok(tokio::time::timeout(TIMEOUT, asked).await.context("no answer")??.status.as_u16())
@@ -254,10 +275,10 @@ async fn ask(cluster: &Cluster, through: u16, method: Method, path: &str, body: 
 
 /// Repeats a request until it succeeds. Membership changes are idempotent.
 async fn until_done(cluster: &Cluster, what: &str, method: Method, path: &str) -> Result<()> {
-    let obligation = Obligation::of(cluster, TIMEOUT, Promise::G11, "a membership change is finished")?;
+    let obligation = Obligation::start(cluster, TIMEOUT, Promise::G11, "a membership change is finished")?;
     let done = obligation.until(|| async {
         let through = cluster.presumed_leader().await?;
-        let status = ask(cluster, through, method.clone(), path, json!({})).await?;
+        let status = send_as_admin(cluster, through, method.clone(), path, json!({})).await?;
         ensure!(status == 200, "the answer is {status}");
         Ok(())
     });

@@ -1,6 +1,8 @@
-//! [`Obligation`]: what the product has to do in time while a fault begins or ends: elect a leader, stop when asked, serve
-//! again, finish an operator's command. If it does not, that is a [`Failure`], a broken promise. A problem of the
-//! harness only makes the run void, and time for which the host starved the replicas does not count.
+//! [`Obligation`]: something that the product has to do within a time limit while a fault begins or ends, such as
+//! electing a leader, stopping when asked, serving again, or finishing an operator's command.
+//!
+//! If the product does not, that is a [`Failure`], a broken promise. A problem of the harness only makes the run void,
+//! which means that it proves nothing. Time for which the host starved the replicas of CPU or disk does not count.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -13,8 +15,8 @@ use crate::oracle::{Promise, Violation};
 use crate::starvation::{Canary, Withheld};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
-/// A failure within this was not caused by a busy host.
-const SOON: Duration = Duration::from_secs(1);
+/// A busy host is no excuse for an error that comes within this time.
+const PROMPT_ERROR_TIME: Duration = Duration::from_secs(1);
 
 /// The product broke a promise.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -31,7 +33,7 @@ impl Failure {
     }
 }
 
-/// What caused an error of a fault.
+/// Whose fault it is that injecting or removing a fault returned an error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Blame {
     /// The product, which broke a promise.
@@ -41,8 +43,8 @@ pub enum Blame {
 }
 
 impl Blame {
-    /// `what` describes the attempt, as in `kill the leader could not be begun`. An error is the product's unless it
-    /// has a [`Cause`] in the harness.
+    /// Assigns the blame for an error. `what` describes the attempt, as in `kill the leader could not be begun`. The
+    /// product is to blame unless the error has a [`Cause`] in the harness.
     #[must_use]
     pub fn of(what: &str, error: &anyhow::Error) -> Self {
         let explanation = format!("{what}: {error:#}");
@@ -56,7 +58,8 @@ impl Blame {
     }
 }
 
-/// Only the harness's own system calls count. A request that fails on its connection has an error of another type.
+/// Returns the cause of an error if it lies in the harness or the host. An I/O error counts, since it comes from the
+/// harness's own system calls; a request that fails on its connection has an error of another type.
 fn find_cause(error: &anyhow::Error) -> Option<Cause> {
     if error.is::<std::io::Error>() || error.is::<rustix::io::Errno>() || error.is::<tokio::task::JoinError>() {
         return Some(Cause::HarnessError);
@@ -64,7 +67,7 @@ fn find_cause(error: &anyhow::Error) -> Option<Cause> {
     error.downcast_ref::<Void>().map(|void| void.cause)
 }
 
-/// Something the product must do in time.
+/// Something the product must do in time, with the clock that measures it.
 #[derive(Debug)]
 pub(crate) struct Obligation {
     promise: Promise,
@@ -72,67 +75,78 @@ pub(crate) struct Obligation {
     limit: Duration,
     since: Instant,
     canary: Canary,
+    /// The processes whose starvation is measured.
     pids: Vec<u32>,
+    /// Whether a starved host can turn a failure into a void run.
     is_excusable: bool,
 }
 
 impl Obligation {
     /// Starts the clock. Time for which the host starves the replicas does not count towards `limit`.
-    pub(crate) fn of(cluster: &Cluster, limit: Duration, promise: Promise, check: &'static str) -> Result<Self> {
-        Self::at(cluster.directory(), cluster.pids(), limit, promise, check)
+    pub(crate) fn start(cluster: &Cluster, limit: Duration, promise: Promise, check: &'static str) -> Result<Self> {
+        Self::start_for_processes(cluster.directory(), cluster.pids(), limit, promise, check)
     }
 
-    fn at(directory: &Path, pids: Vec<u32>, limit: Duration, promise: Promise, check: &'static str) -> Result<Self> {
+    fn start_for_processes(
+        directory: &Path,
+        pids: Vec<u32>,
+        limit: Duration,
+        promise: Promise,
+        check: &'static str,
+    ) -> Result<Self> {
         let canary = Canary::start(directory, &pids)?;
         Ok(Self { promise, check, limit, since: Instant::now(), canary, pids, is_excusable: true })
     }
 
-    /// For what needs little CPU time. A busy host still extends the limit, but excuses nothing after that.
+    /// Makes every delay beyond the limit a failure, for work that needs little CPU time. A busy host still extends the
+    /// limit, but excuses nothing after that.
     pub(crate) fn allow_no_excuse(self) -> Self {
         Self { is_excusable: false, ..self }
     }
 
-    /// The longest that anyone waits for it, on any host.
+    /// Returns the longest real time that an obligation with this limit can last, on the busiest host.
     pub(super) const fn longest(limit: Duration) -> Duration {
         limit.saturating_mul(Withheld::LONG_FACTOR_TOTAL)
     }
 
-    /// The error for something that is still not done. `None` while there is time.
-    pub(crate) fn over(&self, why: &str) -> Option<anyhow::Error> {
+    /// Returns an error once the time limit has passed, and `None` before. `why` says what is still missing.
+    pub(crate) fn overdue_error(&self, why: &str) -> Option<anyhow::Error> {
         let elapsed = self.since.elapsed();
         let withheld = self.canary.withheld(&self.pids);
-        (withheld.at_last(elapsed) > self.limit).then(|| self.late(elapsed, withheld, why))
+        (withheld.discount_long(elapsed) > self.limit).then(|| self.timeout_error(elapsed, withheld, why))
     }
 
-    fn late(&self, elapsed: Duration, withheld: Withheld, why: &str) -> anyhow::Error {
+    fn timeout_error(&self, elapsed: Duration, withheld: Withheld, why: &str) -> anyhow::Error {
         let limit = self.limit;
         let explanation =
             format!("not within {limit:?}, and not after {elapsed:?}, of which the host withheld {withheld}: {why}");
-        // If the replicas had next to no CPU time, even that does not blame them.
-        self.error(withheld.soon(elapsed) <= limit, explanation)
+        // The replicas are excused if they had so little CPU time that even the extended limit was too short.
+        self.error(withheld.discount_short(elapsed) <= limit, explanation)
     }
 
-    /// The error for something that has failed since the clock was started.
+    /// Turns an error of the obligation's work into a [`Failure`], or into a void run if the host was starved.
     pub(crate) fn judge_error(&self, error: anyhow::Error) -> anyhow::Error {
-        self.failed(self.since.elapsed(), self.canary.withheld(&self.pids), error)
+        self.classify_error(self.since.elapsed(), self.canary.withheld(&self.pids), error)
     }
 
-    fn failed(&self, elapsed: Duration, withheld: Withheld, error: anyhow::Error) -> anyhow::Error {
+    fn classify_error(&self, elapsed: Duration, withheld: Withheld, error: anyhow::Error) -> anyhow::Error {
         if error.is::<Failure>() || find_cause(&error).is_some() {
             return error;
         }
+
         let explanation = format!("after {elapsed:?}, of which the host withheld {withheld}: {error:#}");
-        self.error(elapsed > SOON && withheld.starved(elapsed), explanation)
+        self.error(elapsed > PROMPT_ERROR_TIME && withheld.starved(elapsed), explanation)
     }
 
     fn error(&self, excused: bool, explanation: String) -> anyhow::Error {
-        match excused && self.is_excusable {
-            true => Cause::BusyHost.explain(format!("it is unknown whether {}: {explanation}", self.check)).into(),
-            false => Failure::new(self.promise, self.check, explanation).into(),
+        if excused && self.is_excusable {
+            Cause::BusyHost.explain(format!("it is unknown whether {}: {explanation}", self.check)).into()
+        } else {
+            Failure::new(self.promise, self.check, explanation).into()
         }
     }
 
-    /// Polls until it is done.
+    /// Polls until `check` succeeds or the time limit has passed.
     pub(crate) async fn until<T, F>(self, mut check: impl FnMut() -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,
@@ -140,7 +154,7 @@ impl Obligation {
         loop {
             match check().await {
                 Ok(found) => return Ok(found),
-                Err(reason) => match self.over(&format!("{reason:#}")) {
+                Err(reason) => match self.overdue_error(&format!("{reason:#}")) {
                     Some(error) => return Err(error),
                     None => tokio::time::sleep(POLL_INTERVAL).await,
                 },
@@ -148,14 +162,14 @@ impl Obligation {
         }
     }
 
-    /// Waits until it is done or refused.
+    /// Runs `doing` until it succeeds, fails, or exceeds the time limit.
     pub(super) async fn finish<T>(self, doing: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::pin!(doing);
         loop {
             tokio::select! {
                 done = &mut doing => return done.map_err(|error| self.judge_error(error)),
                 () = tokio::time::sleep(POLL_INTERVAL) => {
-                    if let Some(error) = self.over("it is still waited for") {
+                    if let Some(error) = self.overdue_error("it is still waited for") {
                         return Err(error);
                     }
                 }
@@ -171,7 +185,7 @@ mod tests {
     use super::*;
 
     fn obligation(directory: &Path) -> Obligation {
-        Obligation::at(directory, Vec::new(), Duration::from_secs(2), Promise::G20, "somebody leads")
+        Obligation::start_for_processes(directory, Vec::new(), Duration::from_secs(2), Promise::G20, "somebody leads")
             .expect("it begins")
     }
 
@@ -183,29 +197,34 @@ mod tests {
     const BUSY: Withheld =
         Withheld { ran: Duration::from_secs(1), waited: Duration::from_secs(40), disk: Duration::ZERO };
 
-    /// Something that is late, or fails after a while, is a failure of the product unless the host starved it. An
-    /// immediate refusal is always one. An error of a file never is.
+    /// A delay, or an error after a while, is a failure of the product unless the host starved the replicas. An
+    /// immediate refusal is always a failure, and an I/O error of the harness never is.
     #[test]
     fn a_starved_host_excuses_delays() {
         let directory = tempfile::tempdir().expect("a directory");
         let obligation = obligation(directory.path());
         let seconds = Duration::from_secs;
-        assert!(is_broken(&obligation.late(seconds(3), IDLE, "nobody leads")));
-        assert!(!is_broken(&obligation.late(seconds(9), BUSY, "nobody leads")));
-        assert!(is_broken(&obligation.late(seconds(300), BUSY, "nobody leads")));
-        assert!(is_broken(&obligation.failed(seconds(3), IDLE, anyhow!("500"))));
-        assert!(!is_broken(&obligation.failed(seconds(3), BUSY, anyhow!("500"))));
-        assert!(is_broken(&obligation.failed(Duration::ZERO, BUSY, anyhow!("500"))));
+
+        assert!(is_broken(&obligation.timeout_error(seconds(3), IDLE, "nobody leads")));
+        assert!(!is_broken(&obligation.timeout_error(seconds(9), BUSY, "nobody leads")));
+        assert!(is_broken(&obligation.timeout_error(seconds(300), BUSY, "nobody leads")));
+
+        assert!(is_broken(&obligation.classify_error(seconds(3), IDLE, anyhow!("500"))));
+        assert!(!is_broken(&obligation.classify_error(seconds(3), BUSY, anyhow!("500"))));
+        assert!(is_broken(&obligation.classify_error(Duration::ZERO, BUSY, anyhow!("500"))));
+
         let file = anyhow::Error::from(std::io::Error::other("no space")).context("a file");
-        assert!(!is_broken(&obligation.failed(Duration::ZERO, IDLE, file)));
-        assert!(is_broken(&obligation.allow_no_excuse().late(seconds(9), BUSY, "nobody leads")));
+        assert!(!is_broken(&obligation.classify_error(Duration::ZERO, IDLE, file)));
+
+        assert!(is_broken(&obligation.allow_no_excuse().timeout_error(seconds(9), BUSY, "nobody leads")));
     }
 
     /// A failure remains one with more context, and names its promise.
     #[test]
     fn a_failure_names_its_promise() {
-        let failed: Result<()> = Err(Failure::new(Promise::G11, "a change is finished", "503").into());
-        let error = failed.context("the way back").expect_err("it failed");
+        let result: Result<()> = Err(Failure::new(Promise::G11, "a change is finished", "503").into());
+        let error = result.context("the way back").expect_err("it failed");
+
         let Blame::Product(violation) = Blame::of("x", &error) else { panic!("it is the product's") };
         assert_eq!(violation.promise, Promise::G11);
         assert_eq!(violation.to_string(), "G11 a change is finished: x: the way back: a change is finished: 503");
@@ -218,7 +237,7 @@ mod tests {
         assert!(is_broken(&anyhow!("expected 200, got 503")));
     }
 
-    /// Nothing is owed if it is seen or done in time.
+    /// An obligation passes if its condition holds or its work succeeds in time. A refusal breaks it.
     #[tokio::test]
     async fn obligations_done_in_time_pass() {
         let directory = tempfile::tempdir().expect("a directory");
@@ -229,7 +248,9 @@ mod tests {
             async move { found }
         });
         assert_eq!(seen.await.expect("seen"), 3);
+
         assert_eq!(obligation(directory.path()).finish(async { Ok(7) }).await.expect("done"), 7);
+
         let refused = obligation(directory.path()).finish(async { Err::<(), _>(anyhow!("409")) }).await;
         assert!(is_broken(&refused.expect_err("refused")));
     }

@@ -1,5 +1,5 @@
-//! SIGSTOP: a replica is paused in the middle of its work. Its connections stay open, and it does not know that time
-//! has passed.
+//! The fault [`Pause`]: a replica gets SIGSTOP in the middle of its work, and SIGCONT when the fault ends. Its
+//! connections stay open, and it does not notice at once that time has passed.
 
 use anyhow::Result;
 use quilt_test_support::Rng;

@@ -1,5 +1,5 @@
-//! [`Probe`]: a client that writes all the time, and repeats a failed request once through another replica. If that
-//! does not succeed, no client can do better.
+//! [`Probe`]: a client that writes all the time during a fault, and repeats a failed request once through another
+//! replica. A write that fails both times counts as an outage.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -14,27 +14,29 @@ use crate::cluster::Cluster;
 use crate::oracle::Promise;
 use crate::starvation::Withheld;
 
-/// The label of its objects.
+/// The label of the probe's objects.
 const LABEL: &str = "probe";
+/// The pause between two writes.
 const PAUSE: Duration = Duration::from_millis(50);
-/// A replica holds a write while a leader is elected. No client waits longer than this.
+/// The time limit of a write. It is long, since a replica holds a write while a leader is elected.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A failure within this was not caused by a busy host.
-const PATIENT: Duration = Duration::from_secs(5);
+/// A busy host is no excuse for a write that fails within this time.
+const PROMPT_ERROR_TIME: Duration = Duration::from_secs(5);
 
+/// The results of a probe's writes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Seen {
     /// When each acknowledged write began, and how long it took.
     pub(super) took: Vec<(Instant, Duration)>,
     /// Writes that failed twice: how long that took, and the errors.
     pub(super) failed: Vec<(Duration, String)>,
-    /// Writes that were repeated.
+    /// The number of writes that were repeated.
     pub(super) repeated: u64,
 }
 
 impl Seen {
-    /// The p99 latency of writes that began after this.
+    /// Returns the p99 latency of the writes that began at or after `since`.
     pub(super) fn p99_since(&self, since: Instant) -> Option<Duration> {
         let mut took: Vec<Duration> =
             self.took.iter().filter(|(began, _)| *began >= since).map(|(_, took)| *took).collect();
@@ -42,8 +44,9 @@ impl Seen {
         took.get(took.len() * 99 / 100).copied()
     }
 
-    /// Writes that failed twice break a promise, unless they waited for long on a starved host.
-    pub(super) fn judged(
+    /// Adds the writes that failed twice to a proof. They break `promise`, unless they waited for long on a starved
+    /// host, which makes the run void.
+    pub(super) fn add_failures(
         &self,
         mut proof: Proof,
         promise: Promise,
@@ -51,14 +54,16 @@ impl Seen {
         withheld: Withheld,
         lasted: Duration,
     ) -> Proof {
-        let excused = |took: Duration| withheld.starved(lasted) && took > PATIENT;
+        let excused = |took: Duration| withheld.starved(lasted) && took > PROMPT_ERROR_TIME;
         let (late, broken): (Vec<_>, Vec<_>) = self.failed.iter().partition(|(took, _)| excused(*took));
+
         if let Some((took, first)) = late.first() {
             let count = late.len();
             proof.void.push(Cause::BusyHost.explain(format!(
                 "{count} writes failed twice on a host that withheld {withheld}, the first after {took:?}: {first}"
             )));
         }
+
         match broken.first() {
             Some((took, first)) => {
                 let count = broken.len();
@@ -79,21 +84,22 @@ pub(super) struct Probe {
 }
 
 impl Probe {
-    /// Starts a client of these replicas.
+    /// Starts to write through these replicas, round robin.
     pub(super) fn start(cluster: &Cluster, ids: &[u16]) -> Result<Self> {
         let clients = ids.iter().map(|id| cluster.admin(*id)).collect::<Result<Vec<Client>>>()?;
         ensure!(clients.len() > 1, "a client that may try again needs two replicas");
+
         let seen: Arc<Mutex<Seen>> = Arc::default();
-        let noted = Arc::clone(&seen);
+        let shared = Arc::clone(&seen);
         let task = tokio::spawn(async move {
-            for place in 0_usize.. {
+            for turn in 0_usize.. {
                 let began = Instant::now();
-                let first = write(&clients[place % clients.len()]).await;
+                let first = write(&clients[turn % clients.len()]).await;
                 let again = match &first {
                     Ok(()) => None,
-                    Err(_) => Some(write(&clients[(place + 1) % clients.len()]).await),
+                    Err(_) => Some(write(&clients[(turn + 1) % clients.len()]).await),
                 };
-                note(&noted, began, first, again);
+                record_write(&shared, began, first, again);
                 tokio::time::sleep(PAUSE).await;
             }
         });
@@ -106,7 +112,7 @@ impl Probe {
     }
 }
 
-fn note(seen: &Mutex<Seen>, began: Instant, first: Result<()>, again: Option<Result<()>>) {
+fn record_write(seen: &Mutex<Seen>, began: Instant, first: Result<()>, again: Option<Result<()>>) {
     let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
     seen.repeated += u64::from(again.is_some());
     match (first, again) {
@@ -127,12 +133,12 @@ async fn write(client: &Client) -> Result<()> {
         .map(drop)
 }
 
-/// Deletes what was written, since a long run has thousands of faults.
+/// Deletes the probe's objects, which would pile up in a long run with thousands of faults.
 pub(super) async fn clear(cluster: &Cluster, ids: &[u16]) -> Result<()> {
     let all = format!("{CONFIG_MAPS}?labelSelector={LABEL}");
     let client = cluster.admin(*ids.first().context("a replica")?)?;
 
-    let obligation = Obligation::of(cluster, TIMEOUT, Promise::G20, "a majority serves under the fault")?;
+    let obligation = Obligation::start(cluster, TIMEOUT, Promise::G20, "a majority serves under the fault")?;
     obligation.finish(async { client.delete(&all).await?.expect(200).map(drop) }).await
 }
 
@@ -146,11 +152,16 @@ mod tests {
         let seconds = Duration::from_secs;
         let failed = |took| Seen { failed: vec![(seconds(took), "503".into())], ..Seen::default() };
         let busy = Withheld { ran: seconds(1), waited: seconds(9), disk: Duration::ZERO };
-        let judged = |seen: &Seen, withheld| seen.judged(Proof::default(), Promise::G16, "x", withheld, seconds(60));
+        let judged =
+            |seen: &Seen, withheld| seen.add_failures(Proof::default(), Promise::G16, "x", withheld, seconds(60));
+
         assert_eq!(judged(&failed(20), Withheld::default()).broken.len(), 1);
         assert_eq!(judged(&failed(1), busy).broken.len(), 1);
+
         let late = judged(&failed(20), busy);
-        assert_eq!((late.broken.len(), late.void.len()), (0, 1));
+        assert_eq!(late.broken.len(), 0);
+        assert_eq!(late.void.len(), 1);
+
         assert!(judged(&Seen::default(), busy).void.is_empty());
     }
 }

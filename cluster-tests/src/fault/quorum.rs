@@ -1,6 +1,7 @@
-//! Recovery when the write-ahead logs of too many replicas are damaged at once, so that nobody knows what they had
-//! acknowledged. These replicas must report it and not serve, there must be no leader, and an operator continues with
-//! an intact replica in a new epoch, as described in [the manual](../../../docs/operate/recovery.md).
+//! The recovery from a lost quorum, which ends the fault `Rot` when the write-ahead logs of a majority are damaged at
+//! once. It is then unknown what these replicas had acknowledged. They must report the damage and not serve, and there
+//! must be no leader. The harness then acts as the operator, and continues with an intact replica in a new epoch, as
+//! described in [the manual](../../../docs/operate/recovery.md).
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -14,14 +15,14 @@ use crate::client::CONFIG_MAPS;
 use crate::cluster::Cluster;
 use crate::oracle::Promise;
 
-/// The longest time for each command.
-const COMMAND: Duration = Duration::from_secs(120);
-/// A write without an answer within this is not acknowledged.
-const ANSWER: Duration = Duration::from_secs(2);
-/// What a replica reports if the end of its log is unknown.
-const UNKNOWN: &str = "its log has lost an unknown number of entries";
+/// The time limit for each of the operator's commands.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
+/// A write without an answer within this time counts as not acknowledged.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// What a replica logs if the end of its Raft log is unknown.
+const LOG_END_UNKNOWN: &str = "its log has lost an unknown number of entries";
 
-/// Acknowledged writes that the intact replicas must have stored, so they must never be lost.
+/// The names of acknowledged writes that an intact replica must have stored, and that must therefore survive a fault.
 #[derive(Debug, Default)]
 pub(super) struct Witness {
     names: Vec<String>,
@@ -32,26 +33,29 @@ impl Witness {
     pub(super) async fn write(&mut self, cluster: &Cluster) -> Result<()> {
         let name = format!("witness-{}-{}", std::process::id(), self.names.len());
         let body = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": name } });
-        let obligation = Obligation::of(cluster, TIMEOUT, Promise::G20, "a write between two stops is acknowledged")?;
+        let obligation =
+            Obligation::start(cluster, TIMEOUT, Promise::G20, "a write between two stops is acknowledged")?;
         obligation
             .until(|| async {
                 let leader = cluster.presumed_leader().await?;
                 let admin = cluster.admin(leader)?;
-                let answer =
-                    tokio::time::timeout(ANSWER, admin.post(CONFIG_MAPS, &body)).await.context("no answer")??;
-                // An attempt without an answer may have created it.
+                let answer = tokio::time::timeout(ANSWER_TIMEOUT, admin.post(CONFIG_MAPS, &body))
+                    .await
+                    .context("no answer")??;
+                // After 409, an earlier attempt without an answer has created the object.
                 ensure!(matches!(answer.status.as_u16(), 201 | 409), "the answer is {}", answer.status);
                 Ok(())
             })
             .await?;
+
         self.names.push(name);
         Ok(())
     }
 
-    /// The objects that a replica does not have.
+    /// Returns the names of the written objects that replica `id` does not have.
     pub(super) async fn missing(&self, cluster: &Cluster, id: u16) -> Result<Vec<String>> {
         let admin = cluster.admin(id)?;
-        let obligation = Obligation::of(cluster, TIMEOUT, Promise::G12, "a restored replica answers")?;
+        let obligation = Obligation::start(cluster, TIMEOUT, Promise::G12, "a restored replica answers")?;
         let list = obligation.until(|| async { admin.get(CONFIG_MAPS).await?.expect(200) }).await?;
         let there: Vec<&str> =
             crate::cluster::items(&list).filter_map(|map| map["metadata"]["name"].as_str()).collect();
@@ -59,7 +63,8 @@ impl Witness {
     }
 }
 
-/// Checks that nobody serves, and continues with an intact replica.
+/// Checks that no replica serves, recovers the control plane from an intact replica, and checks that no write of the
+/// witness is lost.
 pub(super) async fn recover(
     cluster: &mut Cluster,
     damaged: &[u16],
@@ -67,18 +72,20 @@ pub(super) async fn recover(
     mut proof: Proof,
 ) -> Result<Proof> {
     for id in damaged {
-        proof = reports_damage(cluster, *id, proof).await?;
+        proof = check_reports_damage(cluster, *id, proof).await?;
     }
     let survivors: Vec<u16> = cluster.ids().into_iter().filter(|id| !damaged.contains(id)).collect();
     for id in &survivors {
-        proof = has_no_leader(cluster, *id, proof).await?;
+        proof = check_has_no_leader(cluster, *id, proof).await?;
     }
+
     for id in cluster.running() {
         stop(cluster, id).await?;
     }
     let begun = Instant::now();
     let revision = start_epoch(cluster, &survivors, &mut proof).await?;
     proof.new_epoch = Some(NewEpoch { begun, revision });
+
     for id in cluster.ids() {
         serving(cluster, &[id]).await?;
         let missing = witness.missing(cluster, id).await?;
@@ -87,38 +94,43 @@ pub(super) async fn recover(
             proof = proof.broken(Promise::G3, "the new control plane has the survivor's log", explanation);
         }
     }
+
     proof.took.push(format!("{} acknowledged writes were restored", witness.names.len()));
     Ok(proof)
 }
 
-/// A damaged replica reports the damage and does not serve.
-async fn reports_damage(cluster: &Cluster, id: u16, mut proof: Proof) -> Result<Proof> {
-    let obligation = Obligation::of(cluster, TIMEOUT, Promise::G13, "damage that cannot be repaired is reported")?;
+/// Checks that a damaged replica reports the damage and does not serve.
+async fn check_reports_damage(cluster: &Cluster, id: u16, mut proof: Proof) -> Result<Proof> {
+    let obligation = Obligation::start(cluster, TIMEOUT, Promise::G13, "damage that cannot be repaired is reported")?;
     let output = obligation.until(|| async {
-        ensure!(cluster.log(id)?.contains(UNKNOWN), "it has not reported \"{UNKNOWN}\"");
+        ensure!(cluster.log(id)?.contains(LOG_END_UNKNOWN), "it has not reported \"{LOG_END_UNKNOWN}\"");
         Ok(())
     });
     output.await.with_context(|| format!("replica {id}, whose write-ahead log is damaged"))?;
-    if matches!(tokio::time::timeout(ANSWER, cluster.check_ready(id)).await, Ok(Ok(()))) {
+
+    if matches!(tokio::time::timeout(ANSWER_TIMEOUT, cluster.check_ready(id)).await, Ok(Ok(()))) {
         let explanation = format!("replica {id} serves although it is unknown what it had acknowledged");
         return Ok(proof.broken(Promise::G13, "nobody serves what may be incomplete", explanation));
     }
-    proof.took.push(format!("replica {id} reports \"{UNKNOWN}\" and does not serve"));
+
+    proof.took.push(format!("replica {id} reports \"{LOG_END_UNKNOWN}\" and does not serve"));
     Ok(proof)
 }
 
-/// An intact replica alone has no leader and acknowledges nothing.
-async fn has_no_leader(cluster: &Cluster, id: u16, mut proof: Proof) -> Result<Proof> {
+/// Checks that an intact replica without a majority knows no leader and acknowledges no write.
+async fn check_has_no_leader(cluster: &Cluster, id: u16, mut proof: Proof) -> Result<Proof> {
     let body = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "generateName": "alone-" } });
     let admin = cluster.admin(id)?;
-    let answer = tokio::time::timeout(ANSWER, admin.post(CONFIG_MAPS, &body)).await;
+    let answer = tokio::time::timeout(ANSWER_TIMEOUT, admin.post(CONFIG_MAPS, &body)).await;
     let acknowledged = matches!(&answer, Ok(Ok(reply)) if reply.status == 201);
     let leader = cluster.status(id).await.ok().and_then(|status| status["leader"].as_u64());
+
     if acknowledged || leader.is_some() {
         let explanation =
             format!("replica {id} is no majority, but reports leader {leader:?}; write acknowledged: {acknowledged}");
         return Ok(proof.broken(Promise::G3, "no majority, no leader", explanation));
     }
+
     proof.took.push(format!("replica {id} alone acknowledges nothing"));
     Ok(proof)
 }
@@ -127,50 +139,57 @@ async fn has_no_leader(cluster: &Cluster, id: u16, mut proof: Proof) -> Result<P
 async fn start_epoch(cluster: &mut Cluster, survivors: &[u16], proof: &mut Proof) -> Result<u64> {
     let mut findings = Vec::new();
     for id in survivors {
-        let found = operator(cluster, &["recover", "collect", "--data-dir", &data(cluster, *id)?]).await?;
-        findings.push(kept(cluster, &format!("findings-{id}.json"), &found)?);
+        let found = run_operator(cluster, &["recover", "collect", "--data-dir", &data_dir(cluster, *id)?]).await?;
+        findings.push(save_file(cluster, &format!("findings-{id}.json"), &found)?);
     }
     let mut asked = vec!["recover", "plan"];
     asked.extend(findings.iter().map(String::as_str));
-    let plan = operator(cluster, &asked).await?;
+    let plan = run_operator(cluster, &asked).await?;
     let chosen: Value = serde_json::from_str(&plan).context("a plan is JSON")?;
-    let plan = kept(cluster, "plan.json", &plan)?;
+    let plan = save_file(cluster, "plan.json", &plan)?;
     let chosen = chosen["replica"].as_u64().and_then(|id| u16::try_from(id).ok()).context("a plan names a replica")?;
+
+    // The chosen replica begins the new epoch and writes a backup, from which all others are restored.
     let members = cluster.members(&cluster.ids());
     let number = chosen.to_string();
-    let place = data(cluster, chosen)?;
-    let place = ["--data-dir", &place, "--id", &number, "--initial-cluster", &members, "-o", "json", "--yes"];
-    let applied = operator(cluster, &[&["recover", "apply", &plan], &place[..]].concat()).await?;
+    let directory = data_dir(cluster, chosen)?;
+    let flags = ["--data-dir", &directory, "--id", &number, "--initial-cluster", &members, "-o", "json", "--yes"];
+    let applied = run_operator(cluster, &[&["recover", "apply", &plan], &flags[..]].concat()).await?;
     let applied: Value = serde_json::from_str(&applied).context("the command prints JSON")?;
     let epoch = applied["epoch"].as_str().context("an epoch was begun")?.to_owned();
     let backup = applied["backup"].as_str().context("a backup was written")?;
+
     for id in cluster.ids().into_iter().filter(|id| *id != chosen) {
         let number = id.to_string();
-        let place = data(cluster, id)?;
-        let place = ["--data-dir", &place, "--id", &number, "--initial-cluster", &members, "--epoch", &epoch, "--yes"];
-        operator(cluster, &[&["snapshot", "restore", backup], &place[..]].concat()).await?;
+        let directory = data_dir(cluster, id)?;
+        let flags =
+            ["--data-dir", &directory, "--id", &number, "--initial-cluster", &members, "--epoch", &epoch, "--yes"];
+        run_operator(cluster, &[&["snapshot", "restore", backup], &flags[..]].concat()).await?;
     }
+
     for id in cluster.ids() {
         cluster.restart(id)?;
     }
     serving(cluster, &cluster.ids()).await?;
-    operator(cluster, &["recover", "verify", &plan]).await?;
+    run_operator(cluster, &["recover", "verify", &plan]).await?;
+
     proof.took.push(format!("the operator continued with replica {chosen} in epoch {epoch}"));
     applied["revision"].as_u64().context("an epoch begins with a revision")
 }
 
-/// A command of the manual, which must succeed.
-async fn operator(cluster: &Cluster, line: &[&str]) -> Result<String> {
+/// Runs `quiltd operator` with these arguments. It is a failure of the product if the command does not succeed.
+async fn run_operator(cluster: &Cluster, line: &[&str]) -> Result<String> {
     let obligation =
-        Obligation::of(cluster, COMMAND, Promise::G12, "the procedure after a lost quorum is gone through")?;
+        Obligation::start(cluster, COMMAND_TIMEOUT, Promise::G12, "the procedure after a lost quorum is gone through")?;
     obligation.finish(cluster.operator(line)).await
 }
 
-fn data(cluster: &Cluster, id: u16) -> Result<String> {
+fn data_dir(cluster: &Cluster, id: u16) -> Result<String> {
     Ok(cluster.replica(id)?.data_dir.display().to_string())
 }
 
-fn kept(cluster: &Cluster, name: &str, text: &str) -> Result<String> {
+/// Writes a file into the cluster's directory, and returns its path.
+fn save_file(cluster: &Cluster, name: &str, text: &str) -> Result<String> {
     let path = cluster.directory().join(name);
     fs::write(&path, text)?;
     Ok(path.display().to_string())

@@ -1,4 +1,4 @@
-//! Stops and restarts, as an operator does them.
+//! The fault [`Restart`]: replicas are stopped and started again, as an operator does it.
 
 use std::fmt::{self, Display, Formatter};
 
@@ -9,11 +9,12 @@ use super::{Proof, Target};
 use crate::cluster::Cluster;
 use crate::process::ProcessState;
 
+/// Which replicas are restarted, and in which order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
-    /// They are started again when the fault ends.
+    /// These replicas stop gracefully, and are started again when the fault ends.
     Stop(Target),
-    /// Every replica in turn, each after the previous one serves again.
+    /// Every replica is restarted in turn, each after the previous one serves again.
     Rolling,
     /// All are killed and started at once, so that none knows a leader or has measured its links.
     Together,
@@ -48,7 +49,9 @@ impl Restart {
             Order::Together => {
                 let ids = cluster.running();
                 super::kill(cluster, &ids).await?;
-                ids.iter().try_for_each(|id| cluster.restart(*id))?;
+                for id in &ids {
+                    cluster.restart(*id)?;
+                }
                 restart.took.push(format!("replicas {ids:?} were killed and started"));
             }
             Order::Rolling => {
@@ -59,6 +62,7 @@ impl Restart {
                 }
             }
         }
+
         Ok(restart)
     }
 

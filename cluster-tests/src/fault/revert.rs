@@ -1,5 +1,6 @@
-//! A follower starts from an earlier copy of its directory, as after the return to a snapshot of its virtual machine.
-//! It has forgotten writes that it had acknowledged. Once it has met a leader that knows this, none of them may be lost.
+//! The fault [`Revert`]: a follower starts from an earlier copy of its directory, as after a rollback of its virtual
+//! machine. It has then forgotten writes that it had acknowledged. Once it has been in contact with a leader that knows
+//! this, none of those writes may be lost.
 
 use std::fmt::{self, Display, Formatter};
 use std::fs;
@@ -17,15 +18,16 @@ use crate::oracle::Promise;
 use crate::wait::until;
 
 const FORGOTTEN_WRITES: usize = 20;
-/// For this long the reverted replica runs beside the leader, before that is stopped.
-const MEETING: Duration = Duration::from_secs(8);
+/// How long the reverted replica runs beside the leader before the leader is stopped.
+const CONTACT_TIME: Duration = Duration::from_secs(8);
 
 /// What the other replicas do meanwhile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Others {
-    /// All of them run.
+    /// All other replicas keep running.
     Running,
-    /// A minority is down during the writes. After the revert it returns, and those that have the writes are down.
+    /// A minority is down during the writes. After the revert that minority returns, and the replicas that have the
+    /// writes go down.
     TakingTurns,
 }
 
@@ -41,7 +43,7 @@ impl Display for Others {
 #[derive(Debug)]
 pub struct Revert {
     pub(super) id: u16,
-    /// When it was started from the copy.
+    /// When the replica was started from the copy.
     pub(super) since: Instant,
     stopped: Vec<u16>,
     witness: Witness,
@@ -77,7 +79,7 @@ impl Revert {
 
         let mut stopped = Vec::new();
         if others == Others::TakingTurns {
-            tokio::time::sleep(MEETING).await;
+            tokio::time::sleep(CONTACT_TIME).await;
             stopped.extend(cluster.running().into_iter().filter(|other| *other != id));
         }
         for other in &stopped {
@@ -114,7 +116,10 @@ async fn copy_directory(cluster: &mut Cluster, id: u16, directory: &Path) -> Res
     let copy = cluster.directory().join(format!("copy-of-{id}"));
 
     cluster.pause(id)?;
-    let is_frozen = || async { cluster.process(id)?.is_frozen()?.then_some(()).context("it still runs") };
+    let is_frozen = || async {
+        ensure!(cluster.process(id)?.is_frozen()?, "it still runs");
+        Ok(())
+    };
     until("the replica is paused", is_frozen).await?;
     let copied = Command::new("cp").arg("-a").arg(directory).arg(&copy).status().await;
     cluster.resume(id)?;

@@ -1,10 +1,12 @@
-//! Bytes of replicas' files change, as on failing disks, in different places of each replica. A replica must detect
-//! this before it serves them: it refuses to start, or stops, or serves only correct data. The next start repairs its
-//! state and its log if the others are a majority and know what it had acknowledged. Otherwise an operator continues
-//! with [an intact replica](super::quorum).
+//! The fault [`Rot`]: bit rot. Bytes in the files of replicas change, as on failing disks, in different places on each
+//! replica.
 //!
-//! Nothing repairs a state that is damaged on all replicas. So there the bytes change back when the fault ends, and the
-//! replicas that have detected the damage are repaired from one that has not.
+//! A replica must detect the damage before it serves the data: it refuses to start, or stops, or serves only correct
+//! data. The next start repairs its state and its log if the other replicas are a majority and know what it had
+//! acknowledged. Otherwise an operator continues with [an intact replica](super::quorum).
+//!
+//! Nothing repairs a state that is damaged on all replicas. In that case the bytes change back when the fault ends, and
+//! the replicas that have detected the damage are repaired from one that has not.
 
 use std::fmt::{self, Display, Formatter};
 use std::fs::{self, File, OpenOptions};
@@ -24,35 +26,38 @@ use crate::process::ProcessState;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Which RocksDB files are damaged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Files {
-    /// The tables of the state.
+    /// The SST tables of the state machine.
     State,
-    /// The tables and the write-ahead log of the Raft log, so that its end is unknown.
+    /// The tables and the write-ahead log of the Raft log, so that the end of the Raft log is unknown.
     Log,
-    /// The same for one replica, and the largest table of the log for each other one, whose end stays known.
+    /// Like [`Files::Log`] on one replica. On each other replica only the largest table of the Raft log, so that its
+    /// end stays known.
     Logs,
 }
 
-/// What a replica says that has met a log it cannot go on with.
+/// What a replica logs when it finds a Raft log that it cannot continue with.
 const SET_ASIDE: &str = "the damaged log was set aside";
 
 impl Files {
-    fn place(self) -> &'static str {
+    /// Returns the subdirectory of the data directory that has these files.
+    fn directory(self) -> &'static str {
         match self {
             Self::State => "state",
             Self::Log | Self::Logs => "log",
         }
     }
 
-    fn holds(self, path: &Path) -> bool {
+    fn includes(self, path: &Path) -> bool {
         let ending = path.extension().and_then(|ending| ending.to_str());
         matches!((self, ending), (_, Some("sst")) | (Self::Log, Some("log")))
     }
 
-    /// What changes on the n-th of the affected replicas.
-    fn of(self, place: usize) -> Self {
-        if self == Self::Logs && place == 0 { Self::Log } else { self }
+    /// Returns which files are damaged on the affected replica with this index.
+    fn for_replica(self, index: usize) -> Self {
+        if self == Self::Logs && index == 0 { Self::Log } else { self }
     }
 }
 
@@ -66,6 +71,7 @@ impl Display for Files {
     }
 }
 
+/// Whether the bytes change while the replica is stopped or while it runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum When {
     Stopped,
@@ -75,24 +81,26 @@ pub enum When {
 #[derive(Debug)]
 pub struct Rot {
     ids: Vec<u16>,
-    /// Replicas whose log lost its end, and the length of their output before.
+    /// The replicas whose Raft log lost its end, each with the length of its output before that.
     ends_lost: Vec<(u16, usize)>,
-    /// The others are no majority, so nobody knows what these had acknowledged.
+    /// Whether the remaining replicas are no majority, so that it is unknown what the damaged ones had acknowledged.
     beyond_repair: bool,
     witness: Witness,
+    /// A description of each changed byte.
     changed: Vec<String>,
     /// The bytes that change back at the end.
-    temporary: Vec<Byte>,
+    temporary: Vec<FlippedByte>,
 }
 
+/// The position of a changed byte.
 #[derive(Debug)]
-struct Byte {
-    /// Open, since a replica may move or delete it.
+struct FlippedByte {
+    /// The file is kept open, since a replica may move or delete it.
     file: File,
     at: u64,
 }
 
-impl Byte {
+impl FlippedByte {
     fn flip(&self) -> Result<()> {
         let mut byte = [0];
         self.file.read_exact_at(&mut byte, self.at)?;
@@ -110,47 +118,54 @@ impl Rot {
     ) -> Result<Self> {
         let mut ids = target.choose(cluster, rng).await?;
         if files == Files::Logs {
-            // Any of them may be the one whose log loses its end.
-            let place = usize::try_from(rng.below(ids.len() as u64))?;
-            ids.swap(0, place);
-            into_tables(cluster, &ids).await?;
+            // The first replica is the one whose log loses its end, so it is chosen at random.
+            let first = usize::try_from(rng.below(ids.len() as u64))?;
+            ids.swap(0, first);
+            flush_into_tables(cluster, &ids).await?;
         }
+
         let majority = cluster.ids().len() / 2 + 1;
         let mut witness = Witness::default();
         for id in &ids {
-            // An orderly stop writes the state into tables.
+            // A graceful stop writes the state into tables.
             super::stop(cluster, *id).await?;
             if files == Files::Log && cluster.running().len() >= majority {
                 // From now on an intact replica has stored everything that is acknowledged.
                 witness.write(cluster).await?;
             }
         }
+
         if when == When::Running {
-            start(cluster, &ids)?;
+            start_replicas(cluster, &ids)?;
             serving(cluster, &cluster.running()).await?;
         }
+
         let mut changed = Vec::new();
         let mut ends_lost = Vec::new();
         let mut temporary = Vec::new();
-        for (place, id) in ids.iter().enumerate() {
-            let files = files.of(place);
-            for path in chosen(&cluster.replica(*id)?.data_dir.join(files.place()), files)? {
-                match flip(&path, rng) {
+        for (index, id) in ids.iter().enumerate() {
+            let files = files.for_replica(index);
+            for path in find_files(&cluster.replica(*id)?.data_dir.join(files.directory()), files)? {
+                match flip_random_byte(&path, rng) {
                     Ok((byte, what)) => {
                         changed.push(format!("replica {id}: {what}"));
-                        temporary.extend((target == Target::All && files == Files::State).then_some(byte));
+                        if target == Target::All && files == Files::State {
+                            temporary.push(byte);
+                        }
                     }
                     // A running replica compacts its files and deletes the old ones.
                     Err(error) => ensure!(when == When::Running && !path.exists(), error),
                 }
             }
-            // A running replica reads its write-ahead log at its next start.
+
+            // A running replica does not read its write-ahead log before its next start, so it loses nothing yet.
             if files == Files::Log && when == When::Stopped {
                 ends_lost.push((*id, fs::read(&cluster.process(*id)?.log).map_or(0, |log| log.len())));
             }
         }
+
         if when == When::Stopped {
-            start(cluster, &ids)?;
+            start_replicas(cluster, &ids)?;
         }
         let beyond_repair = cluster.ids().len() - ends_lost.len() < majority;
         Ok(Self { ids, ends_lost, beyond_repair, witness, changed, temporary })
@@ -161,72 +176,83 @@ impl Rot {
     }
 
     pub(super) async fn end(self, cluster: &mut Cluster) -> Result<Proof> {
-        self.temporary.iter().try_for_each(Byte::flip)?;
-        let mut proof = changed(&self.changed);
+        for byte in &self.temporary {
+            byte.flip()?;
+        }
+        let mut proof = prove_changes(&self.changed);
+
         if self.beyond_repair {
             let damaged: Vec<u16> = self.ends_lost.iter().map(|(id, _)| *id).collect();
             proof = quorum::recover(cluster, &damaged, &self.witness, proof).await?;
-            return Ok(self.ids.iter().fold(proof, |proof, id| unless_panicked(cluster, *id, proof)));
+            for id in &self.ids {
+                proof = check_no_panic(cluster, *id, proof);
+            }
+            return Ok(proof);
         }
+
         for id in &self.ids {
-            proof = after(cluster, *id, proof).await?;
+            proof = wait_until_repaired(cluster, *id, proof).await?;
         }
         for (id, before) in &self.ends_lost {
-            proof = noticed(cluster, *id, *before, proof)?;
+            proof = check_damage_noticed(cluster, *id, *before, proof)?;
         }
+
         Ok(proof)
     }
 }
 
-/// A file that a running replica deleted meanwhile did not change.
-fn changed(bytes: &[String]) -> Proof {
+/// Returns the proof that bytes have changed. There may be none, if running replicas deleted the files first.
+fn prove_changes(bytes: &[String]) -> Proof {
     match bytes {
         [] => Proof::missing("every file was deleted before a byte was changed"),
         bytes => Proof::took(format!("changed: {}", bytes.join(", "))),
     }
 }
 
-/// Checks one of them when the fault ends.
-async fn after(cluster: &mut Cluster, id: u16, mut proof: Proof) -> Result<Proof> {
+/// Waits until a damaged replica serves again, and restarts it whenever it exits.
+async fn wait_until_repaired(cluster: &mut Cluster, id: u16, mut proof: Proof) -> Result<Proof> {
     let obligation =
-        Obligation::of(cluster, TIMEOUT, Promise::G13, "damaged data is repaired from the other replicas")?;
+        Obligation::start(cluster, TIMEOUT, Promise::G13, "damaged data is repaired from the other replicas")?;
     let mut output = None;
     loop {
-        if let Some(words) = gone(cluster, id)? {
+        if let Some(words) = reap_if_ended(cluster, id)? {
             // A service manager would restart it, and the start repairs what is damaged.
             cluster.restart(id)?;
             output = Some(words);
         }
+
         if cluster.check_ready(id).await.is_ok() {
             proof.took.push(match output {
                 Some(words) => format!("replica {id} stopped and serves again: {words}"),
                 None => format!("replica {id} serves, and the oracle checks its answers"),
             });
-            return Ok(unless_panicked(cluster, id, proof));
+            return Ok(check_no_panic(cluster, id, proof));
         }
-        if let Some(error) =
-            obligation.over(&format!("replica {id} is not back: {}", output.as_deref().unwrap_or_default()))
-        {
+
+        let why = format!("replica {id} is not back: {}", output.as_deref().unwrap_or_default());
+        if let Some(error) = obligation.overdue_error(&why) {
             return Err(error);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// A replica must not continue with a damaged write-ahead log.
-fn noticed(cluster: &Cluster, id: u16, before: usize, mut proof: Proof) -> Result<Proof> {
+/// Checks that a replica has set its damaged write-ahead log aside. `before` is the length of its output before the
+/// damage.
+fn check_damage_noticed(cluster: &Cluster, id: u16, before: usize, mut proof: Proof) -> Result<Proof> {
     let log = fs::read(&cluster.process(id)?.log)?;
     let since = String::from_utf8_lossy(log.get(before..).unwrap_or_default());
     let Some(line) = since.lines().find(|line| line.contains(SET_ASIDE)) else {
         let explanation = format!("replica {id} continued with a damaged write-ahead log");
         return Ok(proof.broken(Promise::G13, "damage of a write-ahead log is noticed", explanation));
     };
+
     proof.took.push(format!("replica {id} repaired its log: {line}"));
     Ok(proof)
 }
 
 /// Restarts replicas, which writes their write-ahead logs into tables.
-async fn into_tables(cluster: &mut Cluster, ids: &[u16]) -> Result<()> {
+async fn flush_into_tables(cluster: &mut Cluster, ids: &[u16]) -> Result<()> {
     for id in ids {
         super::stop(cluster, *id).await?;
         cluster.restart(*id)?;
@@ -235,24 +261,26 @@ async fn into_tables(cluster: &mut Cluster, ids: &[u16]) -> Result<()> {
     Ok(())
 }
 
-fn chosen(directory: &Path, files: Files) -> Result<Vec<PathBuf>> {
+/// Returns the files in `directory` that are to be damaged.
+fn find_files(directory: &Path, files: Files) -> Result<Vec<PathBuf>> {
     let mut found = crate::files::walk(directory)?;
     let size = |path: &PathBuf| fs::metadata(path).map_or(0, |about| about.len());
-    found.retain(|path| path.is_file() && files.holds(path) && size(path) > 0);
+    found.retain(|path| path.is_file() && files.includes(path) && size(path) > 0);
     ensure!(!found.is_empty(), Cause::NoEffect.explain(format!("{} has no file to rot", directory.display())));
+
     if files == Files::Logs {
-        // The other tables have the replica's notes about its log, not the entries.
+        // The largest table has the entries. The other tables only have the metadata of the log.
         found = found.into_iter().max_by_key(size).into_iter().collect();
     }
     Ok(found)
 }
 
-fn start(cluster: &mut Cluster, ids: &[u16]) -> Result<()> {
+fn start_replicas(cluster: &mut Cluster, ids: &[u16]) -> Result<()> {
     ids.iter().try_for_each(|id| cluster.restart(*id))
 }
 
-/// The last output of a replica that has ended.
-fn gone(cluster: &mut Cluster, id: u16) -> Result<Option<String>> {
+/// Reaps a replica that has exited, and returns its last output. Returns `None` while it runs.
+fn reap_if_ended(cluster: &mut Cluster, id: u16) -> Result<Option<String>> {
     let process = cluster.process_mut(id)?;
     process.ended()?;
     let last_words = (process.state() == ProcessState::Absent).then(|| process.last_words());
@@ -260,11 +288,12 @@ fn gone(cluster: &mut Cluster, id: u16) -> Result<Option<String>> {
     Ok(last_words)
 }
 
-/// Adds what the replica reported. A panic is a broken promise.
-fn unless_panicked(cluster: &Cluster, id: u16, mut proof: Proof) -> Proof {
+/// Adds to a proof how often a replica has logged damage, and a violation if it has panicked.
+fn check_no_panic(cluster: &Cluster, id: u16, mut proof: Proof) -> Proof {
     let log = cluster.log(id).unwrap_or_default();
-    let noticed = log.lines().filter(|line| line.contains("damaged")).count();
-    proof.took.push(format!("replica {id} reports damage in {noticed} lines of its log"));
+    let reports = log.lines().filter(|line| line.contains("damaged")).count();
+    proof.took.push(format!("replica {id} reports damage in {reports} lines of its log"));
+
     match log.lines().find(|line| line.contains("panicked at")) {
         Some(line) => {
             let explanation = format!("replica {id} panicked over damaged files: {line}");
@@ -274,13 +303,14 @@ fn unless_panicked(cluster: &Cluster, id: u16, mut proof: Proof) -> Proof {
     }
 }
 
-/// Changes a byte in the middle of a file, where its rows are.
-fn flip(path: &Path, rng: &mut Rng) -> Result<(Byte, String)> {
+/// Changes a byte in the first half of a file, where its rows are. Returns the byte and a description of it.
+fn flip_random_byte(path: &Path, rng: &mut Rng) -> Result<(FlippedByte, String)> {
     let file = OpenOptions::new().read(true).write(true).open(path)?;
     let length = file.metadata()?.len();
     let at = rng.within(length / 10..(length / 2).max(length / 10 + 1));
-    let byte = Byte { file, at };
+    let byte = FlippedByte { file, at };
     byte.flip()?;
+
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     Ok((byte, format!("byte {at} of {length} of {name}")))
 }
@@ -292,9 +322,10 @@ mod tests {
     /// A fault that changed no byte took no effect.
     #[test]
     fn an_unchanged_file_is_no_fault() {
-        assert_eq!(changed(&[]).missing.len(), 1);
-        assert!(changed(&[]).took.is_empty());
-        let some = changed(&["replica 1: byte 7 of 9 of 000012.sst".into()]);
+        assert_eq!(prove_changes(&[]).missing.len(), 1);
+        assert!(prove_changes(&[]).took.is_empty());
+
+        let some = prove_changes(&["replica 1: byte 7 of 9 of 000012.sst".into()]);
         assert!(some.missing.is_empty());
         assert!(some.took[0].contains("000012.sst"));
     }

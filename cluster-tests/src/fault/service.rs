@@ -1,5 +1,5 @@
-//! [`Service`]: checks that the replicas which a fault does not affect serve clients while it lasts. Clients may have
-//! to wait for a new leader, but for nothing else.
+//! [`Service`]: checks that the replicas which a fault does not affect keep serving clients while it lasts. Clients may
+//! have to wait for a new leader, but for nothing else.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ use crate::starvation::{Canary, Withheld};
 /// Clients that write while a fault lasts.
 #[derive(Debug)]
 pub struct Service {
-    /// With the longest time until a write that began under the fault is acknowledged.
+    /// The promise at stake, and the time within which the first write under the fault must be acknowledged.
     promise: (Promise, Duration),
     unaffected: Vec<u16>,
     since: Instant,
@@ -31,14 +31,15 @@ impl Service {
         Ok(Self { promise, unaffected: unaffected.to_vec(), since, canary, probe })
     }
 
-    /// Must be called before the fault ends.
+    /// Stops writing and judges the writes. Must be called before the fault ends.
     pub async fn end(self, cluster: &Cluster) -> Proof {
-        let Self { promise, unaffected, since, canary, probe } = self;
+        let Self { promise: (promise, limit), unaffected, since, canary, probe } = self;
         let lasted = since.elapsed();
         let withheld = canary.withheld(&cluster.pids());
         let seen = probe.stop();
-        let proof = resumed(&seen, promise, since, lasted, withheld);
-        let mut proof = seen.judged(proof, promise.0, "a majority serves under the fault", withheld, lasted);
+
+        let proof = check_first_write(&seen, promise, limit, since, lasted, withheld);
+        let mut proof = seen.add_failures(proof, promise, "a majority serves under the fault", withheld, lasted);
 
         if let Err(error) = super::probe::clear(cluster, &unaffected).await {
             match Blame::of("the probe's objects could not be deleted", &error) {
@@ -50,10 +51,11 @@ impl Service {
     }
 }
 
-/// The first write under the fault must be acknowledged in time, unless the fault was shorter.
-fn resumed(
+/// Checks that the first write under the fault was acknowledged within `limit`, unless the fault was shorter than that.
+fn check_first_write(
     seen: &Seen,
-    (promise, limit): (Promise, Duration),
+    promise: Promise,
+    limit: Duration,
     since: Instant,
     lasted: Duration,
     withheld: Withheld,
@@ -64,9 +66,11 @@ fn resumed(
         Some(_) => Proof::took(format!("the majority took a write after {} ms", gap.as_millis())),
         None => Proof::default(),
     };
-    if withheld.share(gap, lasted) <= limit {
+
+    if withheld.discount_part(gap, lasted) <= limit {
         return proof;
     }
+
     let explanation = match first {
         Some(_) => format!("the first write took {gap:?}; the host withheld {withheld}"),
         None => format!("no write was acknowledged in {lasted:?}; the host withheld {withheld}"),
@@ -85,14 +89,17 @@ mod tests {
         let since = Instant::now();
         let seconds = Duration::from_secs;
         let after = |took| Seen { took: vec![(since, seconds(took)), (since, seconds(9))], ..Seen::default() };
-        let judged =
-            |seen: &Seen, lasted, withheld| resumed(seen, (Promise::G17, seconds(2)), since, seconds(lasted), withheld);
+        let judged = |seen: &Seen, lasted, withheld| {
+            check_first_write(seen, Promise::G17, seconds(2), since, seconds(lasted), withheld)
+        };
+
         let idle = Withheld::default();
         assert!(judged(&after(1), 10, idle).broken.is_empty());
         assert_eq!(judged(&after(1), 10, idle).took, ["the majority took a write after 1000 ms"]);
         assert_eq!(judged(&after(3), 10, idle).broken.len(), 1);
         assert_eq!(judged(&Seen::default(), 3, idle).broken.len(), 1);
         assert!(judged(&Seen::default(), 1, idle).broken.is_empty());
+
         let busy = Withheld { ran: seconds(1), waited: seconds(3), disk: Duration::ZERO };
         assert!(judged(&after(3), 10, busy).broken.is_empty());
         assert_eq!(judged(&after(9), 10, busy).broken.len(), 1);

@@ -1,5 +1,9 @@
-//! [`Shim`]: controls the fault shim between a replica and its disk and clock (`cluster-tests/shim`). It sets the
-//! faults, reads what they did, and simulates a power cut by removing everything that was never synced.
+//! [`Shim`]: controls the fault shim (`cluster-tests/shim`), a library that is preloaded into a replica and intercepts
+//! its disk and clock calls.
+//!
+//! Harness and shim share a control file. Its 64-bit words set the faults and count what they did, and a hash table in
+//! it records how much of each data file has been synced. With that table, the harness simulates a power cut by
+//! removing everything that was never synced.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -26,14 +30,15 @@ const ROOT: &str = "QUILT_FAULT_ROOT";
 
 const NO_SLOT: &str = "the shim has no slot for another file";
 
-/// What a disk writes atomically.
+/// The number of bytes that a disk writes atomically.
 const SECTOR: u64 = 512;
 
 /// What a power cut leaves of the data after the last sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tail {
+    /// Nothing.
     Dropped,
-    /// A random part of it, perhaps with a sector of zeroes.
+    /// A random prefix of the data, perhaps with a sector of zeroes.
     Torn,
 }
 
@@ -47,6 +52,7 @@ pub struct Dropped {
     pub sectors: u64,
 }
 
+/// A fault of a replica's wall clock and monotonic clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Clock {
     /// The wall clock jumps by this many seconds.
@@ -61,9 +67,12 @@ pub enum Clock {
 /// after it.
 #[derive(Debug)]
 pub struct Shim {
+    /// The path of the library.
     shim: PathBuf,
+    /// The control file, which is at `path`.
     file: File,
     path: PathBuf,
+    /// The replica's data directory.
     root: PathBuf,
 }
 
@@ -75,22 +84,23 @@ impl Shim {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path)?;
         file.set_len(LENGTH as u64)?;
 
-        // LD_PRELOAD cannot name a path with a space, which that of the clone may have.
+        // LD_PRELOAD cannot name a path with a space, which the path of the repository may have.
         let link = path.with_extension("so");
         let _absent = fs::remove_file(&link);
         std::os::unix::fs::symlink(std::path::absolute(shim)?, &link)?;
 
         let shim = Self { shim: link, file, path: path.to_owned(), root };
         shim.set(Word::SpaceLeft, UNLIMITED)?;
-        for entry in files(&shim.root)? {
-            shim.note_durable(entry.1.ino(), entry.1.len())?;
+        for (_, metadata) in list_files(&shim.root)? {
+            shim.note_durable(metadata.ino(), metadata.len())?;
         }
-        // Written last, since the shim ignores a file without it.
+
+        // The magic number is written last, since the shim ignores a file without it.
         shim.file.write_all_at(&MAGIC.to_ne_bytes(), 0)?;
         Ok(shim)
     }
 
-    /// The environment for the replica's process.
+    /// Returns the environment variables that load the shim into the replica's process.
     #[must_use]
     pub fn environment(&self) -> [(&'static str, &Path); 3] {
         [("LD_PRELOAD", &self.shim), (FILE, &self.path), (ROOT, &self.root)]
@@ -148,7 +158,7 @@ impl Shim {
         self.set(Word::SyncDelayUs, u64::try_from(by.as_micros())?)
     }
 
-    /// Fails the n-th sync from now on.
+    /// Makes the n-th sync from now on fail.
     pub fn fail_sync(&self, nth: u64) -> Result<()> {
         self.set(Word::SyncErrorIn, nth)
     }
@@ -158,11 +168,13 @@ impl Shim {
         self.set(Word::SyncsLie, 1)
     }
 
+    /// Makes the disk full after this many more bytes.
     pub fn leave_space(&self, bytes: u64) -> Result<()> {
         self.set(Word::SpaceLeft, bytes)
     }
 
-    /// Makes the replica measure no free space. Its writes still succeed, as they do within the reserve.
+    /// Makes the replica measure no free space, while its writes still succeed. A disk behaves so when only its reserve
+    /// is left.
     pub fn use_up_reserve(&self) -> Result<()> {
         self.set(Word::LooksFull, 1)
     }
@@ -177,27 +189,30 @@ impl Shim {
         let elapsed = now - i128::from(self.get(Word::MonotonicSinceNs)?);
         let drifted = i128::from(self.get(Word::MonotonicDriftPpm)?.cast_signed()) * elapsed / 1_000_000;
         let monotonic = i128::from(self.get(Word::MonotonicOffsetNs)?.cast_signed()) + drifted;
+
         let (wall_offset, wall_drift, monotonic_drift) = match clock {
             None => (0, 0, 0),
             Some(Clock::Jump(seconds)) => (seconds * 1_000_000_000, 0, 0),
             Some(Clock::Drift(percent)) => (0, percent * 10_000, percent * 10_000),
             Some(Clock::Frozen) => (0, -1_000_000, 0),
         };
-        // A clock must not jump when its drift ends, so its offset stays.
+        // The monotonic clock must not jump when its drift ends, so the drift so far becomes its offset.
         let monotonic = i64::try_from(monotonic)?;
+
+        // `ClockTurn` is a sequence lock: it is odd while the other words are being changed.
         let turn = self.get(Word::ClockTurn)?;
         self.set(Word::ClockTurn, turn | 1)?;
-        let signed = |word: Word, value: i64| self.set(word, value.cast_unsigned());
-        signed(Word::WallOffsetNs, wall_offset)?;
-        signed(Word::WallDriftPpm, wall_drift)?;
-        signed(Word::MonotonicOffsetNs, monotonic)?;
-        signed(Word::MonotonicDriftPpm, monotonic_drift)?;
-        signed(Word::MonotonicSinceNs, i64::try_from(now)?)?;
-        signed(Word::WallSinceNs, i64::try_from(now_ns(ClockId::Realtime))?)?;
+        let set_signed = |word: Word, value: i64| self.set(word, value.cast_unsigned());
+        set_signed(Word::WallOffsetNs, wall_offset)?;
+        set_signed(Word::WallDriftPpm, wall_drift)?;
+        set_signed(Word::MonotonicOffsetNs, monotonic)?;
+        set_signed(Word::MonotonicDriftPpm, monotonic_drift)?;
+        set_signed(Word::MonotonicSinceNs, i64::try_from(now)?)?;
+        set_signed(Word::WallSinceNs, i64::try_from(now_ns(ClockId::Realtime))?)?;
         self.set(Word::ClockTurn, (turn | 1) + 1)
     }
 
-    /// The number of syncs since the start.
+    /// Returns the number of syncs since the start.
     pub fn syncs(&self) -> Result<u64> {
         self.get(Word::Syncs)
     }
@@ -205,50 +220,56 @@ impl Shim {
     /// Changes the data directory of a stopped replica as a power cut would.
     pub fn power_cut(&self, tail: Tail, rng: &mut Rng) -> Result<Dropped> {
         ensure!(self.get(Word::SlotsMissing)? == 0, Cause::HarnessError.explain(NO_SLOT));
+
         let mut dropped = Dropped::default();
-        for (path, about) in files(&self.root)? {
-            let durable = self.durable(about.ino())?;
-            if durable >= about.len() {
+        for (path, metadata) in list_files(&self.root)? {
+            let durable_length = self.durable_length(metadata.ino())?;
+            if durable_length >= metadata.len() {
                 continue;
             }
+
             let file = OpenOptions::new().write(true).open(&path)?;
             let kept = match tail {
-                Tail::Dropped => durable,
-                Tail::Torn => rng.within(durable..about.len() + 1),
+                Tail::Dropped => durable_length,
+                Tail::Torn => rng.within(durable_length..metadata.len() + 1),
             };
-            if tail == Tail::Torn && kept > durable + SECTOR && rng.percent(50) {
-                let sector = rng.within(durable.div_ceil(SECTOR)..kept / SECTOR);
-                if sector * SECTOR >= durable && (sector + 1) * SECTOR <= kept {
+            if tail == Tail::Torn && kept > durable_length + SECTOR && rng.percent(50) {
+                let sector = rng.within(durable_length.div_ceil(SECTOR)..kept / SECTOR);
+                if sector * SECTOR >= durable_length && (sector + 1) * SECTOR <= kept {
                     file.write_all_at(&[0; SECTOR as usize], sector * SECTOR)?;
                     dropped.sectors += 1;
                 }
             }
+
             file.set_len(kept).with_context(|| format!("{} cannot be cut", path.display()))?;
             dropped.files += 1;
-            dropped.bytes += about.len() - kept;
+            dropped.bytes += metadata.len() - kept;
         }
-        // What is left has survived.
-        for (_, about) in files(&self.root)? {
-            self.note_durable(about.ino(), about.len())?;
+
+        // Everything that has survived the power cut is on the disk.
+        for (_, metadata) in list_files(&self.root)? {
+            self.note_durable(metadata.ino(), metadata.len())?;
         }
         Ok(dropped)
     }
 
-    fn durable(&self, inode: u64) -> Result<u64> {
-        Ok(match self.slot(inode)? {
+    /// Returns how many bytes of the file with this inode have been synced.
+    fn durable_length(&self, inode: u64) -> Result<u64> {
+        Ok(match self.find_slot(inode)? {
             Some((at, true)) => self.read(at + 8)? & !LOST,
             _ => 0,
         })
     }
 
     fn note_durable(&self, inode: u64, length: u64) -> Result<()> {
-        let (at, _) = self.slot(inode)?.ok_or_else(|| Cause::HarnessError.explain(NO_SLOT))?;
+        let (at, _) = self.find_slot(inode)?.ok_or_else(|| Cause::HarnessError.explain(NO_SLOT))?;
         self.file.write_all_at(&length.to_ne_bytes(), at as u64 + 8)?;
         Ok(self.file.write_all_at(&inode.to_ne_bytes(), at as u64)?)
     }
 
-    /// The slot of an inode, and whether it is in use.
-    fn slot(&self, inode: u64) -> Result<Option<(usize, bool)>> {
+    /// Looks an inode up in the hash table, with linear probing. Returns the offset of its slot or of a free one, and
+    /// whether the slot is in use. Returns `None` if the table is full there.
+    fn find_slot(&self, inode: u64) -> Result<Option<(usize, bool)>> {
         for probe in 0..PROBES {
             let at = SLOTS_AT + (first_slot(inode) + probe) % SLOTS * 16;
             match self.read(at)? {
@@ -261,12 +282,12 @@ impl Shim {
     }
 }
 
-fn files(root: &Path) -> Result<Vec<(PathBuf, fs::Metadata)>> {
+fn list_files(root: &Path) -> Result<Vec<(PathBuf, fs::Metadata)>> {
     let mut found = Vec::new();
     for path in crate::files::walk(root)? {
-        let about = fs::symlink_metadata(&path)?;
-        if about.is_file() {
-            found.push((path, about));
+        let metadata = fs::symlink_metadata(&path)?;
+        if metadata.is_file() {
+            found.push((path, metadata));
         }
     }
     Ok(found)

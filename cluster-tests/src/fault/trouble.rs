@@ -1,4 +1,5 @@
-//! Bad links: slow, narrow, corrupted, reset, or with a limit on the size of packets.
+//! The fault [`Links`]: network links that are slow, have little bandwidth, corrupt bytes, reset connections, or limit
+//! the size of packets.
 
 use std::fmt::{self, Display, Formatter};
 use std::sync::Arc;
@@ -15,13 +16,15 @@ use crate::proxy::{Flow, Link, Passed, Place, Shape};
 /// 3 Mbit/s, the least bandwidth between replicas that quiltd supports.
 pub const SUPPORTED_BYTES_PER_SECOND: u64 = 375_000;
 
-/// Faults of single connections are repeated at this interval, for all that exist then.
-const AGAIN: Duration = Duration::from_millis(400);
-/// The corrupted byte is a random one of this many.
+/// The interval at which one-time faults are repeated, on the connections that exist then.
+const REPEAT_INTERVAL: Duration = Duration::from_millis(400);
+/// The corrupted byte is a random one among the next this many.
 const CORRUPT_WITHIN: u64 = 4_000;
 
+/// The links that a fault affects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkSet {
+    /// Between all replicas.
     Peers,
     /// Between these replicas and all others.
     PeersOf(Target),
@@ -34,12 +37,11 @@ pub enum LinkFault {
     /// Every byte is delayed.
     Delay {
         ms: u64,
-        /// A random additional delay up to this.
+        /// The upper bound of a random additional delay.
         jitter_ms: u64,
     },
-    Narrow {
-        bytes_per_second: u64,
-    },
+    /// The bandwidth is limited.
+    Narrow { bytes_per_second: u64 },
     /// A connection stalls at its first packet of more bytes than this. New connections work until they send one.
     PacketsUpTo(usize),
     /// Nothing passes, and neither end gets an error.
@@ -79,17 +81,19 @@ impl Display for LinkFault {
 
 #[derive(Debug)]
 pub struct Links {
-    trouble: LinkFault,
+    fault: LinkFault,
+    /// The affected links, each with its counters before the fault.
     links: Vec<(Arc<Link>, Passed)>,
+    /// The task that repeats a one-time fault.
     repeated: Option<JoinHandle<()>>,
     /// The replicas whose links to each other have no fault, if they are a majority.
     pub(super) unaffected: Vec<u16>,
-    /// The replicas whose links are too bad to talk over.
+    /// The replicas whose links are too bad for them to take part in the control plane.
     pub(super) impaired: Vec<u16>,
 }
 
 impl Links {
-    pub(super) async fn begin(cluster: &Cluster, rng: &mut Rng, over: LinkSet, trouble: LinkFault) -> Result<Self> {
+    pub(super) async fn begin(cluster: &Cluster, rng: &mut Rng, over: LinkSet, fault: LinkFault) -> Result<Self> {
         let chosen = match over {
             LinkSet::PeersOf(target) => target.choose(cluster, rng).await?,
             LinkSet::Peers | LinkSet::Clients => cluster.ids(),
@@ -103,7 +107,8 @@ impl Links {
         let links = cluster.network().links().into_iter().filter(|((from, to), _)| is_chosen(*from, *to));
         let links: Vec<(Arc<Link>, Passed)> = links.map(|(_, link)| (Arc::clone(&link), link.passed())).collect();
         ensure!(!links.is_empty(), Cause::NoEffect.explain(format!("there is no link {over}")));
-        let repeated = match trouble.shape() {
+
+        let repeated = match fault.shape() {
             Some(shape) => {
                 for (link, _) in &links {
                     link.set(shape);
@@ -112,22 +117,24 @@ impl Links {
             }
             None => {
                 let links: Vec<Arc<Link>> = links.iter().map(|(link, _)| Arc::clone(link)).collect();
-                Some(tokio::spawn(repeat(links, trouble, Rng::new(rng.draw()))))
+                Some(tokio::spawn(repeat(links, fault, Rng::new(rng.draw()))))
             }
         };
+
         let unaffected = super::without(cluster, if over == LinkSet::Clients { &[] } else { &chosen });
-        let impaired = if over == LinkSet::Clients || trouble.lets_replicas_talk() { Vec::new() } else { chosen };
-        Ok(Self { trouble, links, repeated, unaffected, impaired })
+        let impaired = if over == LinkSet::Clients || fault.lets_replicas_talk() { Vec::new() } else { chosen };
+        Ok(Self { fault, links, repeated, unaffected, impaired })
     }
 
     pub(super) fn end(self) -> Proof {
         if let Some(task) = self.repeated {
             task.abort();
         }
+
         let mut count = 0;
         for (link, before) in self.links {
             let now = link.passed();
-            count += match self.trouble {
+            count += match self.fault {
                 LinkFault::Delay { .. } | LinkFault::Narrow { .. } => now.slowed - before.slowed,
                 LinkFault::Stall => now.held + now.dials_held - before.held - before.dials_held,
                 LinkFault::PacketsUpTo(_) => now.held - before.held,
@@ -137,7 +144,8 @@ impl Links {
             };
             link.heal();
         }
-        let what = match self.trouble {
+
+        let what = match self.fault {
             LinkFault::Delay { .. } => "bytes delayed",
             LinkFault::Narrow { .. } => "bytes throttled",
             LinkFault::Stall => "bytes or dials held",
@@ -151,7 +159,7 @@ impl Links {
 }
 
 impl LinkFault {
-    /// The settings of links with a constant fault.
+    /// Returns the settings of a link with this fault, or `None` for a one-time fault that has to be repeated.
     pub(crate) fn shape(self) -> Option<Shape> {
         let millis = Duration::from_millis;
         let good = Shape::default();
@@ -173,16 +181,17 @@ impl LinkFault {
     }
 }
 
-async fn repeat(links: Vec<Arc<Link>>, trouble: LinkFault, mut rng: Rng) {
+async fn repeat(links: Vec<Arc<Link>>, fault: LinkFault, mut rng: Rng) {
     loop {
-        // Half of them each time, so that not everything ends at once.
-        for link in links.iter().filter(|_| rng.percent(50)).collect::<Vec<_>>() {
-            match trouble {
+        // Only about half of the links are hit each time, so that not all connections end at once.
+        let chosen: Vec<_> = links.iter().filter(|_| rng.percent(50)).collect();
+        for link in chosen {
+            match fault {
                 LinkFault::Resets => link.reset(),
                 LinkFault::HalfCloses => link.half_close(),
                 _corruption => link.corrupt(u32::try_from(rng.within(0..CORRUPT_WITHIN)).unwrap_or(0)),
             }
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(REPEAT_INTERVAL).await;
     }
 }

@@ -1,5 +1,5 @@
-//! [`Void`]: why a run proves nothing. The causes are a closed list, and all of them lie in the harness or its host.
-//! Whatever else goes wrong in a run is a failure of the product.
+//! [`Void`]: the reason why a chaos run proves nothing, so that it neither passes nor fails. The causes are a closed
+//! list, and all of them lie in the harness or its host. Whatever else goes wrong in a run is a failure of the product.
 
 use std::fmt::{self, Display, Formatter};
 
@@ -7,17 +7,17 @@ use serde::{Serialize, Serializer};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cause {
-    /// The run needs the fault shim or the previous build, and does not have it.
+    /// The run needs the fault shim or the previous build, and it is not available.
     MissingTool,
     /// The harness could not use a file, a socket or a process of its own.
     HarnessError,
-    /// The host was measured to withhold so much CPU or disk time that a delay is not the product's.
+    /// The host was measured to withhold so much CPU or disk time that the product is not to blame for a delay.
     BusyHost,
-    /// A fault met nothing that it could break.
+    /// A fault found nothing that it could break.
     NoEffect,
-    /// A fault destroyed every copy, which nothing survives.
+    /// A fault destroyed every copy of the data, which no system survives.
     NoCopyLeft,
-    /// The clients did too little of what a promise is about.
+    /// The clients made too few of the requests that a promise is about.
     TooLittleLoad,
 }
 
@@ -48,7 +48,7 @@ pub struct Void {
     pub detail: String,
 }
 
-/// In a report, each reason is a text.
+/// A reason appears in the JSON report as one string.
 impl Serialize for Void {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(&format_args!("{}: {}", self.cause, self.detail))
