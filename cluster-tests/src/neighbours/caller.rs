@@ -1,4 +1,5 @@
-//! [`Caller`]: a tenant with its ids and credentials, which makes requests of cases.
+//! [`Caller`]: a tenant's client in the noisy-neighbour test. It turns a [`Case`], which is a template of a request,
+//! into a real request by filling in the tenant's ids and credentials.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -11,9 +12,10 @@ use super::template::{Variables, expand};
 use crate::client::{Client, Credential};
 use crate::wait::{LIMIT, until};
 
-/// The variable `unique`, which differs in each request.
+/// The next value of the template variable `unique`, which differs in each request.
 static UNIQUE: AtomicUsize = AtomicUsize::new(0);
 
+/// The headers that ask for an upgrade to WebSocket.
 const WEBSOCKET: [(&str, &str); 5] = [
     ("connection", "Upgrade"),
     ("upgrade", "websocket"),
@@ -25,13 +27,13 @@ const WEBSOCKET: [(&str, &str); 5] = [
 #[derive(Clone)]
 pub(super) struct Caller {
     pub(super) client: Client,
-    /// Speaks HTTP/1.1, with a connection for each request.
+    /// A client that speaks HTTP/1.1, with a connection for each request.
     pub(super) http1: Client,
     pub(super) variables: Variables,
 }
 
 impl Caller {
-    /// The caller has connections of its own to the replica of `client`.
+    /// Creates a caller with connections of its own to the replica of `client`.
     pub(super) fn connect(client: &Client, variables: Variables) -> Result<Self> {
         let http1 = client.separate_with(reqwest::Client::builder().http1_only().pool_max_idle_per_host(0))?;
         Ok(Self { client: client.separate()?, http1, variables })
@@ -57,12 +59,14 @@ impl Caller {
             Sender::Anonymous => Credential::None,
         };
         let (method, path) = case.send.split_once(' ').context("a case has a method and a path")?;
-        let (client, upgrade) =
-            if case.status == Some(101) { (&self.http1, &WEBSOCKET[..]) } else { (&self.client, &[][..]) };
+        let is_upgrade = case.status == Some(101);
+        let client = if is_upgrade { &self.http1 } else { &self.client };
         let mut request = client.with(credential).request(method.parse()?, &fill(path)?);
 
-        for (name, value) in upgrade {
-            request = request.header(*name, *value);
+        if is_upgrade {
+            for (name, value) in WEBSOCKET {
+                request = request.header(name, value);
+            }
         }
         for (name, value) in &case.headers {
             request = request.header(name, fill(value)?);
@@ -76,7 +80,7 @@ impl Caller {
         Ok(request.body(fill(body)?))
     }
 
-    /// Sends the steps politely, and keeps their variables.
+    /// Sends the steps one after the other with [`Caller::send_politely`], and keeps the variables from their answers.
     pub(super) async fn run_steps(&mut self, steps: &[Case]) -> Result<()> {
         for step in steps {
             for index in 0..step.times.unwrap_or(1) {
@@ -88,14 +92,14 @@ impl Caller {
         Ok(())
     }
 
-    /// Creates what the case uses up, and returns a caller that has its ids.
+    /// Creates the objects that the case consumes, and returns a caller that has their ids.
     pub(super) async fn prepare_case(&self, case: &Case) -> Result<Self> {
         let mut prepared = self.clone();
         prepared.run_steps(&case.before).await?;
         Ok(prepared)
     }
 
-    /// As [`Caller::send_once`], but tries again while the replica is busy.
+    /// Sends a case, and retries while the replica is busy. Returns the variables that the case keeps.
     pub(super) async fn send_politely(&self, case: &Case) -> Result<Variables> {
         until("the expected answer", || async {
             let (status, answer) = self.exchange(case).await?;
@@ -108,13 +112,13 @@ impl Caller {
         .await?
     }
 
-    /// Fails unless the first answer is the expected one.
+    /// Sends a case once, and fails unless the answer is the expected one.
     pub(super) async fn send_once(&self, case: &Case) -> Result<()> {
         let (status, answer) = self.exchange(case).await?;
         check_answer(case, status, &answer).map(drop)
     }
 
-    /// Returns the status and the body, unless that has no end.
+    /// Sends a case, and returns the status and the body. The body of an endless response is not read.
     pub(super) async fn exchange(&self, case: &Case) -> Result<(StatusCode, String)> {
         let response = self.build_request(case)?.timeout(LIMIT).send().await?;
         let status = response.status();
@@ -126,7 +130,7 @@ impl Caller {
     }
 }
 
-/// Returns the variables that the case keeps.
+/// Fails unless the answer is the expected one. Returns the variables that the case keeps from it.
 fn check_answer(case: &Case, status: StatusCode, answer: &str) -> Result<Variables> {
     let expected = case.status.unwrap_or(200);
     ensure!(status == expected, "expected {expected}, got {status}: {answer:.400}");

@@ -1,4 +1,5 @@
-//! The last phase: the offenders fill a pool, and the operator sees the alarm and disables them.
+//! The last phase of the noisy-neighbour test: the offending tenants fill the replica's pool of memory for request
+//! bodies, and the operator sees the alarm and disables them. Their open streams and uploads must then end.
 
 use anyhow::{Context, Result, ensure};
 use futures::future::try_join_all;
@@ -58,7 +59,8 @@ impl Disabling<'_> {
         Ok(streams)
     }
 
-    /// Returns the uploads that were open until then.
+    /// Fills the pool, checks its alarm and metrics, and disables the offenders. Returns the uploads that were open
+    /// until then.
     async fn fill_pool_and_disable(&self) -> Result<Uploads> {
         let mut uploads = self.fill_pool().await?;
         until("the alarm", || self.operator.check_alarm(POOL, self.tenants)).await?;
@@ -74,7 +76,8 @@ impl Disabling<'_> {
         Ok(uploads)
     }
 
-    /// Sends more than the whole pool holds, in bodies that lack only their last bytes. Smaller ones take what is left.
+    /// Sends more than the whole pool holds, in bodies that lack only their last bytes. Smaller bodies take the space
+    /// that the large ones leave.
     async fn fill_pool(&self) -> Result<Uploads> {
         let capacity = self.operator.read_metric("quiltd_pool_capacity", POOL).await?;
         let large = std::iter::repeat_n(BODY_BYTES, capacity.div_ceil(BODY_BYTES * self.offenders.len()));

@@ -1,8 +1,9 @@
-//! Noisy neighbours: four tenants, the *offenders*, use every route slowly, hugely and often, while a fifth one, the *quiet
-//! tenant*, must get no refusal. The tests and the benchmark differ only in their [`Plan`].
+//! The noisy-neighbour test. Four tenants, the *offenders*, use every route with slow, huge and frequent requests,
+//! while a fifth one, the *quiet tenant*, must get no refusal. The tests and the benchmark differ only in their
+//! [`Plan`].
 //!
-//! The requests are data in `cluster-tests/neighbours/`. Each phase ends after a number of requests, and nothing here judges
-//! a time.
+//! The requests, called *cases*, are data in `cluster-tests/neighbours/`. Each phase ends after a number of requests,
+//! and nothing here judges a time.
 
 mod caller;
 mod disabling;
@@ -25,31 +26,33 @@ const OFFENDERS: usize = 4;
 /// The most memory that a replica may ever have, its program included.
 const RESIDENT_MIB_MAX: u64 = 2 << 10;
 
-/// Which number counts where the cases have a pair, such as `4|32`.
+/// Which number applies where a case has a pair of sizes, such as `4|32`.
 #[derive(Clone, Copy, Debug)]
 pub enum Sizes {
     Reduced,
     Full,
 }
 
+/// The size of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
     pub replicas: u16,
     pub sizes: Sizes,
-    /// How many of the offenders write each costly history, and send each huge request.
+    /// How many of the offenders send each huge request, and write each history (a series of changes that is costly to
+    /// read).
     pub senders: usize,
-    /// How many times each of them sends such a request at once.
+    /// How many copies of a huge request each of these offenders sends at once.
     pub huge_at_once: usize,
-    /// How many times each offender sends each ordinary request at once.
+    /// How many copies of each ordinary request each offender sends at once.
     pub often: usize,
     /// How often the quiet tenant sends each of its requests alone, and while slow requests are open.
     pub quiet_rounds: usize,
     /// The time from one of these rounds to the next.
     pub quiet_interval: Duration,
-    /// Whether the offenders' agents and Pods get only CPU time that nobody else needs, because they stand for other hosts.
+    /// Whether the offenders' agents and Pods get only idle CPU time, because they stand for other hosts.
     pub agents_yield: bool,
-    /// How much more address space a replica may map. That also counts stacks, and the pages that each arena of the allocator
-    /// has returned to the system.
+    /// How much more address space a replica may map. That also counts stacks, and the pages that each arena of the
+    /// allocator has returned to the system.
     pub address_space_mib: u64,
 }
 

@@ -1,4 +1,4 @@
-//! [`Offender`]: a tenant that sends cases hugely, often and slowly. It accepts every answer but 500.
+//! [`Offender`]: a noisy tenant, which sends huge, frequent and slow requests. Every answer but 500 is acceptable.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,16 +11,17 @@ use super::caller::Caller;
 use super::slow::{self, EndedUpload, PIECES, Uploads};
 use super::table::{Case, History, Setup};
 
-/// Both APIs take a body of this length.
+/// The length of a huge body. Both APIs still accept it.
 pub(super) const BODY_BYTES: usize = 3_100_000;
-/// A replica serves 250 requests at once on a connection.
+/// The number of requests that share a connection. A replica serves 250 at once on each.
 const STREAMS_PER_CONNECTION: usize = 200;
 
-/// What the offenders were answered.
+/// The answers that the offenders got.
 #[derive(Default)]
 pub(super) struct Answers {
     /// How often each status came. 0 stands for a lost connection.
     pub(super) counts: RefCell<BTreeMap<u16, usize>>,
+    /// The requests that got 500, each with the start of its answer.
     pub(super) internal_errors: RefCell<BTreeSet<String>>,
 }
 
@@ -42,11 +43,11 @@ impl Answers {
 pub(super) struct Offender<'a> {
     pub(super) caller: Caller,
     answers: &'a Answers,
-    /// Each has a caller for its cluster.
+    /// The histories that this offender has written, each with a caller for the cluster that it is in.
     histories: Vec<(Caller, &'a History)>,
 }
 
-/// Returns the largest requests of a case: with its own huge bodies, and with padding in a field that no route knows.
+/// Returns the largest variants of a case: with its own huge bodies, and with padding in a field that no route knows.
 pub(super) fn enlarge(case: &Case, paddings: &[String]) -> Vec<Case> {
     let mut bodies = case.huge.clone();
     if let Some(members) = case.body.as_ref().and_then(|body| body.strip_prefix('{')) {
@@ -86,7 +87,7 @@ impl<'a> Offender<'a> {
         Ok(())
     }
 
-    /// Sends one case after the other, each so many times at once.
+    /// Sends one case after the other, each `at_once` times concurrently.
     pub(super) async fn send_cases(&self, cases: Vec<&Case>, at_once: usize) -> Result<()> {
         for case in cases {
             let caller = self.caller.prepare_case(case).await?;
@@ -107,7 +108,8 @@ impl<'a> Offender<'a> {
     /// Sends all cases, and returns their responses unread.
     pub(super) async fn leave_unread(&self, cases: &[Case]) -> Result<Vec<Response>> {
         let requests = self.prepare_cases(cases.iter().filter(|case| case.announce.is_none())).await?;
-        // Once the tenant has used up a share, its further requests may not reach their handlers.
+        // Small requests go first: once the tenant has used up its share of a pool, further requests may not reach
+        // their handlers.
         let (few, many): (_, Vec<_>) = requests.into_iter().partition(|(_, case)| case.copies.is_none() && !case.large);
         let (streams, others) = many.into_iter().partition(|(_, case)| case.status == Some(101));
 
@@ -117,7 +119,7 @@ impl<'a> Offender<'a> {
         Ok(responses)
     }
 
-    /// Sends them all at once, because each may wait for seconds before it is refused.
+    /// Sends all requests at once, because each may wait for seconds before it is refused.
     async fn begin_requests(&self, mut requests: Vec<(Caller, &Case)>) -> Result<Vec<Response>> {
         for sharing in requests.chunks_mut(STREAMS_PER_CONNECTION) {
             let client = slow::connect_without_buffer(&self.caller.client).await?;
@@ -145,7 +147,7 @@ impl<'a> Offender<'a> {
         Ok(uploads)
     }
 
-    /// Returns each case as often as it has copies.
+    /// Prepares the cases, and returns each with its caller as often as it has copies.
     async fn prepare_cases<'c>(&self, cases: impl Iterator<Item = &'c Case>) -> Result<Vec<(Caller, &'c Case)>> {
         let mut prepared = Vec::new();
         for case in cases {

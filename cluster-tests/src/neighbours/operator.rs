@@ -1,4 +1,5 @@
-//! [`Operator`]: reads the metrics and alarms of pools, and disables tenants.
+//! [`Operator`]: the operator's client in the noisy-neighbour test. It reads the metrics and alarms of pools, which are
+//! the limited resources that a replica shares among tenants, and disables tenants.
 
 use anyhow::{Context, Result, ensure};
 use quilt_test_support::page;
@@ -11,9 +12,10 @@ const LIMITS_PAGE: &str = "docs/reference/limits.md";
 
 pub(super) struct Operator(pub(super) Client);
 
+/// One line of a pool's metric.
 struct Sample {
     pool: String,
-    /// It is empty in the metrics of a whole pool.
+    /// The tenant that holds a part of the pool. Empty in the metrics of a whole pool.
     tenant: String,
     value: f64,
 }
@@ -40,7 +42,7 @@ impl Operator {
         Ok(sample.with_context(|| format!("there is no {metric} of the pool '{pool}'"))?.value as usize)
     }
 
-    /// Describes all that these tenants hold.
+    /// Returns a line for each pool of which one of these tenants holds a part.
     pub(super) async fn list_holdings(&self, tenants: &[String]) -> Result<Vec<String>> {
         let mut held = self.read_samples("quiltd_pool_held").await?;
         held.retain(|sample| sample.value > 0.0 && tenants.contains(&sample.tenant));

@@ -1,4 +1,5 @@
-//! [`QuietTenant`]: repeats ordinary requests, none of which may fail, and measures them.
+//! [`QuietTenant`]: the well-behaved tenant of the noisy-neighbour test. It repeats ordinary requests, none of which
+//! may fail, and measures their latency.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,10 +16,10 @@ use crate::bench::histogram::Histogram;
 use crate::client::{CONFIG_MAPS, Credential};
 use crate::watch::{Event, Watch};
 
-/// The name of the time from a write to its event.
+/// The name under which the time from a write to its watch event is recorded.
 const WATCH: &str = "watch";
 
-/// By the name of the request.
+/// A histogram of latencies for each request, keyed by the request's name.
 pub type Latencies = BTreeMap<String, Histogram>;
 
 #[derive(Default)]
@@ -29,14 +30,15 @@ struct Record {
     failure: Option<String>,
 }
 
-/// It stops when this is dropped.
+/// The handle of the quiet tenant's thread, which stops when this is dropped.
 pub(super) struct QuietTenant {
     record: watch::Sender<Record>,
     changes: watch::Receiver<Record>,
 }
 
 impl QuietTenant {
-    /// Sends each request once in every `interval`. It has its own thread, so the clients of offenders do not delay it.
+    /// Starts to send each request once in every `interval`. The tenant has its own thread, so that the offenders'
+    /// clients do not delay it.
     pub(super) fn start(caller: &Caller, cases: BTreeMap<String, Case>, interval: Duration) -> Result<Self> {
         let counts = cases.keys().cloned().chain([WATCH.to_owned()]).map(|name| (name, 0)).collect();
         let (record, changes) = watch::channel(Record { counts, ..Record::default() });
@@ -48,7 +50,7 @@ impl QuietTenant {
         Ok(Self { record, changes })
     }
 
-    /// Waits until each request has begun and succeeded so many more times.
+    /// Waits until each request has begun and succeeded `rounds` more times.
     pub(super) async fn wait_for_rounds(&self, rounds: usize) -> Result<()> {
         let mut changes = self.changes.clone();
         let before = changes.borrow().counts.clone();
@@ -71,6 +73,7 @@ impl QuietTenant {
     }
 }
 
+/// Sends the requests on the quiet tenant's thread.
 struct Repeater {
     caller: Caller,
     interval: Duration,
@@ -88,7 +91,7 @@ impl Repeater {
         self.record.send_modify(|record| record.failure = Some(format!("{error:#}")));
     }
 
-    /// One watch stays open all the time, and has to deliver each write.
+    /// Keeps one watch open, and repeatedly writes an object and waits for its event.
     async fn watch_writes(&self) -> Result<()> {
         let client = self.caller.client.with(Credential::Bearer(self.caller.expand("{api_key}")?));
         let path = self.caller.expand("/clusters/{cluster}")? + CONFIG_MAPS;
@@ -115,12 +118,15 @@ impl Repeater {
             request(round).await.with_context(|| format!("{name} has failed after {:.1?}", began.elapsed()))?;
             round += 1;
 
-            // The requests that were due meanwhile would have waited too. Without them a long stall would count once.
+            // This corrects for coordinated omission: the requests that were due meanwhile would have waited too.
+            // Without them a long stall would count once.
             let waits = std::iter::successors(Some(began.elapsed()), |wait| wait.checked_sub(self.interval));
             self.record.send_modify(|record| {
                 record.counts.insert(name.to_owned(), round);
                 let latencies = record.latencies.entry(name.to_owned()).or_default();
-                waits.for_each(|wait| latencies.record(wait));
+                for wait in waits {
+                    latencies.record(wait);
+                }
             });
         }
     }

@@ -1,4 +1,5 @@
-//! Asks a replica for its routes, and finds those without a case.
+//! Collects all routes of a replica, from its OpenAPI document, its discovery and lists of paths, and finds the routes
+//! that no case of the noisy-neighbour test requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,7 @@ use super::table::Case;
 use crate::client::Client;
 use crate::cluster::{elements, text};
 
-/// Unit tests keep these files equal to the tables by which requests are routed.
+/// The lists of paths. Unit tests keep these files equal to the tables by which requests are routed.
 const PATHS_FILE: &str = "cluster-tests/neighbours/paths.txt";
 const CONSOLE_FILES: [&str; 2] = ["cluster-tests/neighbours/console.txt", "cluster-tests/neighbours/pages.txt"];
 const CLUSTER: &str = "/clusters/{cluster}";
@@ -68,12 +69,13 @@ impl Routes {
         Ok(())
     }
 
-    /// The table has no methods, so each one that the replica does not refuse with 405 counts as a route.
+    /// Adds the paths in [`PATHS_FILE`]. That file has no methods, so each method that the replica does not refuse with
+    /// 405 counts as a route.
     async fn add_paths(&mut self, client: &Client, cluster: &str) -> Result<()> {
         let list = page::read(PATHS_FILE);
         ensure!(!list.is_empty(), "{PATHS_FILE} lists no paths");
 
-        // Discovery says which resources there are.
+        // The paths of resources come from discovery instead.
         for path in list.lines().filter(|path| !path.ends_with("{resource...}")) {
             self.add_request(format!("GET {CLUSTER}{path}"));
 
@@ -89,7 +91,8 @@ impl Routes {
         Ok(())
     }
 
-    /// All stored kinds have the same handlers, also for `status` and `scale`, so a case for one kind covers the others.
+    /// Adds the verbs of a resource from discovery. All stored kinds have the same handlers, also for `status` and
+    /// `scale`, so a case for one kind covers the others.
     fn add_resource(&mut self, prefix: &str, resource: &Value) {
         let name = text(&resource["name"]);
         let (plural, subresource) = name.split_at(name.find('/').unwrap_or(name.len()));
@@ -115,7 +118,8 @@ impl Routes {
     }
 }
 
-/// Removes what does not choose the route: the query, unless it asks for a watch, and the path behind a proxy.
+/// Removes the parts of a request that do not choose the route: the query, unless it asks for a watch, and the path
+/// behind a proxy.
 fn strip_arguments(request: &str) -> String {
     let (line, query) = request.split_once('?').unwrap_or((request, ""));
     match line.split_once("/proxy/") {

@@ -1,4 +1,5 @@
-//! The phases of a run, in their order.
+//! Runs the noisy-neighbour test. In each phase the offending tenants use the routes in one abusive way, while the
+//! quiet tenant's requests are measured and must all succeed.
 
 use std::path::PathBuf;
 use std::time::Instant;
@@ -20,18 +21,21 @@ use crate::wait::until;
 
 /// What the quiet tenant has measured.
 pub struct Report {
+    /// The phase without any requests of offenders.
     pub alone: Phase,
+    /// The phases in which offenders were active.
     pub beside: Vec<Phase>,
-    /// The most resident memory of a replica.
+    /// The peak resident memory of any replica.
     pub peak_mib: u64,
 }
 
+/// The quiet tenant's latencies in one phase.
 pub struct Phase {
     pub name: &'static str,
     pub latencies: Latencies,
 }
 
-/// Fails unless each route has a case, and each case gets its expected answer when it is sent politely.
+/// Fails unless each route has a case, and each case gets its expected answer when it is sent on its own.
 pub async fn check_cases() -> Result<()> {
     let table = Table::load(Sizes::Reduced)?;
     let mut service = Service::start(Plan::SHORT, None).await?;
@@ -49,7 +53,9 @@ async fn check_answers(caller: &Caller, cases: Vec<&Case>) -> Result<()> {
     let mut wrong = Vec::new();
     for case in cases {
         let answer = async { caller.prepare_case(case).await?.send_politely(case).await };
-        wrong.extend(answer.await.err().map(|error| format!("{}: {error:#}", case.send)));
+        if let Err(error) = answer.await {
+            wrong.push(format!("{}: {error:#}", case.send));
+        }
     }
 
     ensure!(wrong.is_empty(), "these cases do not reach their handlers:\n{}", wrong.join("\n"));
@@ -106,7 +112,8 @@ impl<'a> NeighboursRun<'a> {
         let mut beside = vec![self.run_phase("large-writes", try_join_all(writes)).await?];
         beside.extend(self.use_routes(&offenders).await?);
 
-        // A request that had destroyed the ids or credentials of other cases would have made those harmless.
+        // The cases must still get their answers. If a request had destroyed the ids or credentials of other cases,
+        // those would have been harmless.
         let checks = offenders.iter().enumerate();
         let checks =
             checks.map(|(index, offender)| check_answers(&offender.caller, plan.select_items(&table.cases, index)));
@@ -119,7 +126,9 @@ impl<'a> NeighboursRun<'a> {
         beside.push(self.run_phase("full-pool", Box::pin(disabling.run(&table.cases))).await?);
 
         drop(offenders);
-        agents.iter().try_for_each(|agent| process::signal(*agent, Signal::TERM))?;
+        for agent in agents {
+            process::signal(*agent, Signal::TERM)?;
+        }
         let released = until("offenders that have left hold nothing", || async {
             let holdings = operator.list_holdings(&tenants).await?;
             ensure!(holdings.is_empty(), "{holdings:?}");
@@ -130,6 +139,7 @@ impl<'a> NeighboursRun<'a> {
         Ok(Report { alone, beside, peak_mib: usage::peak_rss_kib(&self.service.cluster.pids())? >> 10 })
     }
 
+    /// Runs the phases with slow, unread, frequent and huge requests.
     async fn use_routes(&self, offenders: &[Offender<'_>]) -> Result<Vec<Phase>> {
         let plan = self.plan;
         let cases = &self.table.cases;
@@ -166,13 +176,14 @@ impl<'a> NeighboursRun<'a> {
         Ok(phases)
     }
 
-    /// Fails as soon as the quiet tenant gets a wrong answer.
+    /// Runs the `work` of one phase, and checks the replicas' memory and the offenders' answers. Fails as soon as the
+    /// quiet tenant gets a wrong answer.
     async fn run_phase<T>(&self, name: &'static str, work: impl Future<Output = Result<T>>) -> Result<Phase> {
         let pids = self.service.cluster.pids();
         let used_before = usage::of(&pids)?;
         let began = Instant::now();
 
-        // A request that the work has delayed belongs to this phase.
+        // The phase lasts until the quiet tenant's pending requests have ended, since the work may have delayed them.
         let work = async {
             work.await?;
             self.quiet.wait_for_rounds(0).await

@@ -1,4 +1,5 @@
-//! [`Service`]: a control plane with capped memory and a bucket, on which tenants are set up.
+//! [`Service`]: the control plane of the noisy-neighbour test, with capped memory and a bucket for backups. Tenants are
+//! set up on it.
 
 use std::path::PathBuf;
 
@@ -16,11 +17,12 @@ use crate::bench::usage;
 use crate::bucket::Mock;
 use crate::cluster::{Cluster, Plan, Shape, text};
 
+/// The number of connections that the test may have open at once.
 const CONNECTIONS: usize = 3_000;
 
 pub(super) struct Service {
     pub(super) cluster: Cluster,
-    /// It uses the leader, as all tenants do.
+    /// The operator's client. It connects to the leader, as all tenants do.
     pub(super) operator: Operator,
 }
 
@@ -34,7 +36,7 @@ impl Service {
             usage::cap_memory(pid, run.address_space_mib << 20)?;
         }
 
-        // Requests take turns as usual, but no limit of their rate keeps the offenders from the handlers.
+        // Requests are queued as usual, but no rate limit keeps the offenders from reaching the handlers.
         let admin = cluster.admin(cluster.leader().await?)?;
         let limits = json!({"enabled": true, "controllers": u32::MAX, "nodes": u32::MAX});
         admin.patch("/api/admin/limits", &limits).await?.expect(200)?;
@@ -74,7 +76,7 @@ impl Service {
         Ok((caller, agent))
     }
 
-    /// As [`Service::add_tenant`], for a tenant whose played node stays ready without heartbeats.
+    /// Adds a tenant like [`Service::add_tenant`], whose simulated node stays ready without heartbeats.
     pub(super) async fn add_offender(&mut self, name: &str, setup: &Setup) -> Result<(Caller, u32)> {
         let (caller, agent) = self.add_tenant(name, setup).await?;
         let path = caller.expand("/api/admin/clusters/{cluster}")?;
@@ -89,7 +91,7 @@ impl Service {
         Ok(())
     }
 
-    /// Fails with the end of the log of a replica that has ended.
+    /// Fails if a replica has exited, with the end of its log.
     pub(super) fn check_replicas_run(&self) -> Result<()> {
         for id in self.cluster.ids() {
             let replica = self.cluster.process(id)?;

@@ -1,4 +1,5 @@
-//! Requests that stay open: [`Uploads`] that trickle, and responses that nobody reads.
+//! Requests that stay open and so hold a replica's resources: [`Uploads`] whose bodies trickle in, and responses that
+//! are never read.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -13,26 +14,28 @@ use super::caller::Caller;
 use super::table::Case;
 use crate::client::Client;
 
-/// An upload trickles in so many pieces, so it outlasts the test.
+/// The number of pieces in which an upload trickles in, which makes it outlast the test.
 pub(super) const PIECES: usize = 1_000;
-/// It is far below the pause after which a replica gives up a body.
+/// The pause between two pieces. It is far below the pause after which a replica gives up on a body.
 const PAUSE: Duration = Duration::from_secs(1);
-/// A replica can send so much of a response that is not read.
+/// The HTTP/2 flow-control window: how much of an unread response a replica can send.
 const WINDOW_BYTES: u32 = 64;
 
 /// The request line of an upload that has ended, and its status unless it has lost its connection.
 pub(super) type EndedUpload = (String, Option<StatusCode>);
 
-/// The uploads end when this is dropped.
+/// Uploads that run in the background. They end when this is dropped.
 #[derive(Default)]
 pub(super) struct Uploads(JoinSet<EndedUpload>);
 
 impl Uploads {
-    /// Announces `at_once + slowly` bytes. Returns when the first of these are on their way, or refused.
+    /// Begins an upload that sends `at_once` bytes immediately and `slowly` more bytes in pieces. Returns when the
+    /// first bytes are on their way, or the upload is refused.
     pub(super) async fn begin(&mut self, caller: &Caller, case: &Case, at_once: usize, slowly: usize) -> Result<()> {
         let (is_sending, has_sent) = oneshot::channel::<()>();
         let mut is_sending = Some(is_sending);
         let trickle = stream::iter(0..PIECES).then(move |_| {
+            // Dropping the sender signals that the first bytes have been taken.
             is_sending.take();
             async move {
                 tokio::time::sleep(PAUSE).await;
@@ -63,12 +66,12 @@ impl Uploads {
 /// Returns a client whose unread responses stay in the replica, and not in the buffers of the kernel.
 pub(super) async fn connect_without_buffer(client: &Client) -> Result<Client> {
     let client = client.separate_with(reqwest::Client::builder().http2_initial_stream_window_size(WINDOW_BYTES))?;
-    // Without a connection, each of many requests at once would begin one.
+    // This opens the connection. Otherwise each of many concurrent requests would open its own.
     client.get("/health").await?;
     Ok(client)
 }
 
-/// Returns when the replica has ended the response, in order or not.
+/// Discards a response until the replica ends it, normally or with an error.
 pub(super) async fn read_to_end(mut response: Response) {
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         while let Ok(Some(_)) = response.chunk().await {}

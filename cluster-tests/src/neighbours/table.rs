@@ -1,4 +1,6 @@
-//! [`Table`]: the requests of all tenants, from the files in `cluster-tests/neighbours/`.
+//! [`Table`]: the requests of all tenants in the noisy-neighbour test, read from the YAML files in
+//! `cluster-tests/neighbours/`. A *polite* request is one that is sent on its own and retried while the replica is
+//! busy.
 
 use std::collections::BTreeMap;
 
@@ -24,29 +26,29 @@ const ABBREVIATIONS: [(&str, &str); 5] = [
 
 pub(super) struct Table {
     pub(super) setup: Setup,
-    /// At least one for each route.
+    /// The offenders' requests, at least one for each route.
     pub(super) cases: Vec<Case>,
     pub(super) histories: Vec<History>,
-    /// What the quiet tenant repeats, by the name of its row in the benchmark.
+    /// The requests that the quiet tenant repeats, keyed by the name of their row in the benchmark.
     pub(super) quiet: BTreeMap<String, Case>,
 }
 
-/// What each tenant has.
+/// The variables and the objects that each tenant gets.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Setup {
     pub(super) variables: Variables,
     /// Values that make any JSON object huge.
     pub(super) paddings: Vec<String>,
-    /// Creates a cluster. Each history has one of its own.
+    /// The requests that create a cluster. Each history has a cluster of its own.
     pub(super) cluster: Vec<Case>,
-    /// Fills the first cluster, which has an agent.
+    /// The requests that fill the first cluster, which has an agent.
     pub(super) objects: Vec<Case>,
-    /// What only offenders add to it.
+    /// The requests that only offenders send in addition.
     pub(super) large_objects: Vec<Case>,
 }
 
-/// Objects whose past is costly, and the requests that read it.
+/// Writes that give objects a history that is costly to read, and the requests that read it.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct History {
@@ -66,23 +68,23 @@ pub(super) struct Case {
     pub(super) body: Option<String>,
     /// Variables that have another value in this case.
     pub(super) with: Variables,
-    /// Requests that create what this one uses up. What they keep lasts for this case.
+    /// Requests that create the objects which this request consumes. The variables that they keep apply to this case.
     pub(super) before: Vec<Self>,
 
     /// The status of the answer to a polite request. The default is 200.
     pub(super) status: Option<u16>,
-    /// A part of that answer.
+    /// A text that the answer must contain.
     pub(super) says: String,
-    /// Variables that are set from that answer, with their JSON pointers.
+    /// Variables that are set from the answer, with their JSON pointers.
     pub(super) keep: BTreeMap<String, String>,
-    /// Whether the polite request is repeated until it gets that answer.
+    /// Whether the polite request is repeated until it gets the expected answer.
     pub(super) wait: bool,
     /// How often a step of the setup or of a history is sent. The variable `i` counts from 0.
     pub(super) times: Option<usize>,
 
     /// Whether the response lasts until the client leaves.
     pub(super) endless: bool,
-    /// Whether the request is so large as it is that an offender does not send it often.
+    /// Whether the request is already so large that an offender does not send it often.
     pub(super) large: bool,
     /// The bodies that cost this route most.
     pub(super) huge: Vec<String>,
@@ -126,6 +128,7 @@ impl Table {
     }
 }
 
+/// Reads a YAML file, after expanding the abbreviations and choosing one number of each pair such as `4|32`.
 fn read_file<T: DeserializeOwned>(name: &str, sizes: Sizes) -> Result<T> {
     let path = format!("{DIRECTORY}/{name}.yaml");
     let mut text = page::read(&path);

@@ -1,4 +1,5 @@
-//! Expands the texts of cases. `{name}` is a variable, and `<3*a#,>` is `a0,a1,a2,`.
+//! Expands the templates in the requests of the noisy-neighbour test. `{name}` is replaced by a variable. `<N*TEXT>`
+//! repeats a text N times, with `#` for the index, so `<3*a#,>` is `a0,a1,a2,`.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -16,7 +17,8 @@ pub(super) fn expand(template: &str, variables: &Variables) -> Result<String> {
     let look_up = |found: &Captures<'_>| {
         variables.get(&found[1]).cloned().with_context(|| format!("the variable {} has no value", &found[0]))
     };
-    replace_all(&REPETITION, &replace_all(&VARIABLE, template, look_up)?, repeat_text)
+    let with_values = replace_all(&VARIABLE, template, look_up)?;
+    replace_all(&REPETITION, &with_values, repeat_text)
 }
 
 fn repeat_text(found: &Captures<'_>) -> Result<String> {
@@ -27,6 +29,7 @@ fn repeat_text(found: &Captures<'_>) -> Result<String> {
     })
 }
 
+/// Works like [`Regex::replace_all`], with a replacement that can fail.
 fn replace_all(pattern: &Regex, text: &str, replace: impl Fn(&Captures<'_>) -> Result<String>) -> Result<String> {
     let mut replaced = String::new();
     let mut copied = 0;
