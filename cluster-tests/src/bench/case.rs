@@ -1,4 +1,4 @@
-//! [`Case`]: what can be measured, and the rows of the result.
+//! [`Case`]: the measurements of the store's benchmark, and the names of the rows that each adds to the result.
 
 use super::client::Freshness;
 use super::load::{SliceResult, Work};
@@ -7,27 +7,28 @@ use super::pairs::Pair;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Case {
     pub what: What,
-    /// Concurrent clients. If the leader is lost, the writers at the other servers.
+    /// The number of concurrent clients. In a case that loses the leader, these are the writers at the other servers.
     pub clients: usize,
-    /// Of each value.
+    /// The size of each value.
     pub value_bytes: usize,
 }
 
+/// What a case measures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum What {
-    /// A load in slices.
+    /// Throughput, latency and cost under a load, measured in slices.
     Load(Work),
     /// Syncs of the disk per put.
     Syncs,
-    /// Writes while the leader is lost.
+    /// The pause in writes when the leader is lost.
     Gap(LeaderLoss),
     /// Memory and elections during one and a half million writes.
     Soak,
     /// The start of a server with a gigabyte of data.
     ColdStart,
-    /// Idle watches.
+    /// The memory of idle watches.
     IdleWatch,
-    /// Idle servers.
+    /// The CPU time and the memory of idle servers.
     Idle,
 }
 
@@ -43,7 +44,7 @@ pub enum LeaderLoss {
 }
 
 impl LeaderLoss {
-    /// The row's name, and that of the longest pause.
+    /// Returns the names of two rows: for the typical pause, and for the longest.
     #[must_use]
     pub const fn rows(self) -> [&'static str; 2] {
         match self {
@@ -65,9 +66,9 @@ const fn load(work: Work, clients: usize, value_bytes: usize) -> Case {
 const SMALL: usize = 256;
 const LARGE: usize = 1_024;
 
-/// In the order in which they run.
+/// All cases, in the order in which they run.
 pub const ALL: [Case; 21] = [
-    // First, since memory that was freed earlier would distort it.
+    // Idle memory is measured first, since memory that was freed earlier would distort it.
     case(What::Idle, 0, 0),
     case(What::IdleWatch, 10_000, SMALL),
     load(Work::Put, 256, SMALL),
@@ -94,10 +95,10 @@ pub const ALL: [Case; 21] = [
 /// A measured quantity of a case.
 #[derive(Clone, Copy, Debug)]
 pub struct Quantity {
-    /// The beginning of its row's name, before clients and value size.
+    /// The beginning of the row's name, before the number of clients and the value size.
     pub name: &'static str,
     pub unit: &'static str,
-    /// Reads it from a slice. `None` if the slice does not have it.
+    /// Reads the quantity from the result of a slice. Returns `None` if the slice does not have it.
     pub of: fn(&SliceResult, &Case) -> Option<f64>,
 }
 
@@ -119,6 +120,7 @@ pub(super) fn client_cpu_us(result: &SliceResult, _: &Case) -> Option<f64> {
     ratio(result.client_cpu_us, result.done)
 }
 
+/// Returns the write amplification: the bytes that each server wrote to disk per byte of payload.
 fn amplification(result: &SliceResult, case: &Case) -> Option<f64> {
     let payload = result.done.saturating_mul(case.value_bytes as u64);
     let ratio = ratio(result.servers.written_bytes, payload)? / SERVERS;
@@ -149,7 +151,7 @@ macro_rules! quantities {
 pub(super) use quantities;
 
 impl Case {
-    /// The quantities that each slice gives.
+    /// Returns the quantities that are read from each slice of load.
     #[must_use]
     pub const fn quantities(&self) -> &'static [Quantity] {
         match self.what {
@@ -174,7 +176,7 @@ impl Case {
         }
     }
 
-    /// Clients and value size, for the end of a row's name.
+    /// Returns the number of clients and the value size, as they appear at the end of a row's name.
     #[must_use]
     pub fn size(&self) -> String {
         let value = match self.value_bytes {
@@ -184,7 +186,7 @@ impl Case {
         format!("{}c/{value}", self.clients)
     }
 
-    /// The most important one first.
+    /// Returns the names of the case's rows, the most important first.
     #[must_use]
     pub fn rows(&self) -> Vec<String> {
         let names: Vec<&str> = match self.what {
@@ -199,32 +201,30 @@ impl Case {
         names.into_iter().map(|name| format!("{name}/{}", self.size())).collect()
     }
 
-    /// Whether it takes so long that it only runs in a full run, or if requested by name.
+    /// Whether the case takes so long that it only runs in a full run, or if requested by name.
     #[must_use]
     pub const fn takes_long(&self) -> bool {
         matches!(self.what, What::Soak | What::ColdStart)
     }
 
-    /// Whether any of its rows matches. `pattern` is a part of a name, with `*` for anything.
+    /// Whether any row of the case matches. `pattern` is a part of a name, with `*` for anything.
     #[must_use]
     pub fn wanted(&self, pattern: &str) -> bool {
         self.rows().iter().any(|row| matches(pattern, row))
     }
 }
 
-/// Whether a row's name has this pattern, with `*` for anything.
+/// Whether a row's name contains this pattern, with `*` for anything.
 pub(super) fn matches(pattern: &str, row: &str) -> bool {
     let mut rest = row;
-    pattern.split('*').all(|part| match rest.find(part) {
-        Some(at) => {
-            rest = &rest[at + part.len()..];
-            true
-        }
-        None => false,
-    })
+    for part in pattern.split('*') {
+        let Some(start) = rest.find(part) else { return false };
+        rest = &rest[start + part.len()..];
+    }
+    true
 }
 
-/// A quantity of two neighbouring slices.
+/// Reads a quantity from the slices of both sides.
 #[must_use]
 pub fn pair(quantity: &Quantity, case: &Case, ours: &SliceResult, peer: Option<&SliceResult>) -> Option<Pair> {
     let ours = (quantity.of)(ours, case)?;
@@ -257,9 +257,11 @@ mod tests {
         ] {
             assert!(rows.iter().any(|row| row == name), "{name}");
         }
+
         rows.sort();
         rows.dedup();
         assert_eq!(rows.len(), count);
+
         let found = |pattern: &str| ALL.iter().filter(|case| case.wanted(pattern)).count();
         assert_eq!(found("put/256c/256B"), 1);
         assert_eq!(found("p50/1c/"), 2);
@@ -274,10 +276,12 @@ mod tests {
         let mut result = SliceResult { done: 1_000, elapsed_us: 500_000, ..SliceResult::default() };
         result.servers.cpu_us = 50_000;
         result.servers.written_bytes = 3 * 5 * 1_024 * 1_000;
+
         let value = |name: &str| {
             let quantity = case.quantities().iter().find(|quantity| quantity.name == name).expect("named");
             (quantity.of)(&result, &case)
         };
+
         assert_eq!(value("put"), Some(2_000.0));
         assert_eq!(value("cpu-us-per-put"), Some(50.0));
         assert_eq!(value("bytes-written-per-payload-byte"), Some(5.0));

@@ -1,4 +1,5 @@
-//! [`Client`]: a connection to one server of either side. HTTP/2, TLS, windows and runtime are the same for both.
+//! [`Client`]: a benchmark's gRPC connection to one server of quiltd or of etcd. HTTP/2, TLS, flow-control windows and
+//! runtime are the same for both, so that the comparison is fair.
 
 use std::io;
 use std::pin::Pin;
@@ -53,7 +54,7 @@ pub struct Dial {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Freshness {
     Linear,
-    /// The state of the requested server, which etcd calls serializable.
+    /// The local state of the server that is asked, which etcd calls serializable.
     Stale,
 }
 
@@ -61,9 +62,9 @@ pub enum Freshness {
 pub enum Client {
     Quiltd {
         kv: Box<QuiltKv<Channel>>,
-        /// The same connection, for requests to the HTTP API.
+        /// The connection that `kv` uses. It also carries the requests to the HTTP API.
         channel: Channel,
-        /// Sent with every request.
+        /// The `authorization` header of every request.
         bearer: MetadataValue<Ascii>,
     },
     Etcd {
@@ -78,11 +79,12 @@ impl Dial {
     pub async fn connect(&self, server: usize) -> Result<Client> {
         let address = self.servers[server % self.servers.len()].clone();
         let tls = self.tls(b"h2")?;
-        // With this scheme tonic adds no TLS of its own, which the connector does.
+        // With the scheme `http`, tonic adds no TLS. The connector below does that.
         let endpoint = Endpoint::from_shared(format!("http://{address}"))?
             .connect_timeout(CONNECT_TIMEOUT)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+
         let name = ServerName::try_from("localhost").context("a plain name")?;
         let to = address.clone();
         let connector = tower::service_fn(move |_: http::Uri| {
@@ -97,6 +99,7 @@ impl Dial {
         });
         let channel =
             endpoint.connect_with_connector(connector).await.with_context(|| format!("no way to {address}"))?;
+
         Ok(match self.side {
             Side::Quiltd => {
                 let token = self.token.as_deref().context("quiltd asks for the admin key")?;
@@ -107,19 +110,20 @@ impl Dial {
         })
     }
 
-    /// A connector that offers one protocol.
+    /// Returns a TLS connector that offers one protocol with ALPN.
     pub(super) fn tls(&self, protocol: &[u8]) -> Result<TlsConnector> {
         let mut roots = rustls::RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(self.ca_pem.as_bytes()) {
             roots.add(certificate?)?;
         }
+
         let mut config = crate::client::tls_client()?.with_root_certificates(roots).with_no_client_auth();
         config.alpn_protocols = vec![protocol.to_vec()];
         Ok(TlsConnector::from(Arc::new(config)))
     }
 }
 
-fn signed<T>(bearer: &MetadataValue<Ascii>, message: T) -> Request<T> {
+fn authorized<T>(bearer: &MetadataValue<Ascii>, message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert("authorization", bearer.clone());
     request
@@ -130,7 +134,7 @@ impl Client {
         match self {
             Self::Quiltd { kv, bearer, .. } => {
                 let put = quilt::PutRequest { key, value, expected_revision: None };
-                kv.put(signed(bearer, put)).await.map(drop)
+                kv.put(authorized(bearer, put)).await.map(drop)
             }
             Self::Etcd { channel } => {
                 EtcdKv::new(channel.clone()).put(etcd::PutRequest { key: key.into(), value }).await.map(drop)
@@ -138,7 +142,7 @@ impl Client {
         }
     }
 
-    /// Returns the length of the value, if there is one.
+    /// Reads a key, and returns the length of its value if there is one.
     pub async fn get(&mut self, key: String, freshness: Freshness) -> Result<Option<usize>, Status> {
         match self {
             Self::Quiltd { kv, bearer, .. } => {
@@ -147,7 +151,7 @@ impl Client {
                     Freshness::Stale => quilt::Consistency::Stale,
                 };
                 let get = quilt::GetRequest { key, consistency: consistency.into(), revision: 0 };
-                let reply = kv.get(signed(bearer, get)).await?.into_inner();
+                let reply = kv.get(authorized(bearer, get)).await?.into_inner();
                 Ok(reply.item.map(|item| item.value.len()))
             }
             Self::Etcd { channel } => {
@@ -161,6 +165,7 @@ impl Client {
     /// Sends a request to the HTTP API of quiltd. Returns as soon as the response begins.
     pub async fn http(&mut self, method: Method, path: &str, body: Bytes) -> Result<http::Response<Body>> {
         let Self::Quiltd { channel, bearer, .. } = self else { bail!("etcd has no such API") };
+
         let request = http::Request::builder()
             .method(method)
             .uri(path)
@@ -170,10 +175,11 @@ impl Client {
         Ok(channel.ready().await?.call(request).await?)
     }
 
-    /// As [`Client::http`]. Returns the status and the length of the whole response.
+    /// Sends a request like [`Client::http`] and reads the whole response. Returns its status and its length.
     pub async fn exchange(&mut self, method: Method, path: &str, body: Bytes) -> Result<(StatusCode, usize)> {
         let response = self.http(method, path, body).await?;
         let status = response.status();
+
         let mut body = response.into_body();
         let mut length = 0;
         while let Some(frame) = body.frame().await {
@@ -182,13 +188,13 @@ impl Client {
         Ok((status, length))
     }
 
-    /// Returns when the watch is in place.
+    /// Watches a key. Returns once the server has confirmed the watch.
     pub async fn watch(&mut self, key: String) -> Result<Changes, Status> {
         let ended = || Status::unavailable("the watch ended before it began");
         match self {
             Self::Quiltd { kv, bearer, .. } => {
                 let watch = quilt::WatchRequest { what: Some(What::Key(key)), after_revision: 0 };
-                let mut replies = kv.watch(signed(bearer, watch)).await?.into_inner();
+                let mut replies = kv.watch(authorized(bearer, watch)).await?.into_inner();
                 replies.message().await?.ok_or_else(ended)?;
                 Ok(replies
                     .map(|reply| Ok(reply?.events.into_iter().filter_map(|event| Some(event.item?.value)).collect()))
@@ -200,6 +206,7 @@ impl Client {
                 // The watch lives as long as this stream of requests.
                 let requests = futures::stream::iter([etcd::WatchRequest { request_union: union }]);
                 let requests = requests.chain(futures::stream::pending());
+
                 let mut replies = WatchClient::new(channel.clone()).watch(requests).await?.into_inner();
                 let created = replies.message().await?.ok_or_else(ended)?;
                 if !created.created {
@@ -212,18 +219,18 @@ impl Client {
         }
     }
 
-    /// Only for etcd.
+    /// Returns the status of an etcd member. Fails for quiltd.
     pub async fn etcd_status(&mut self) -> Result<EtcdStatus, Status> {
-        let mut asked = self.etcd_maintenance()?;
-        let status = asked.status(etcd::StatusRequest {}).await?.into_inner();
+        let mut maintenance = self.etcd_maintenance()?;
+        let status = maintenance.status(etcd::StatusRequest {}).await?.into_inner();
         let id = status.header.map_or(0, |header| header.member_id);
         Ok(EtcdStatus { id, leads: status.leader != 0 && status.leader == id, term: status.raft_term })
     }
 
-    /// Transfers leadership away from the asked member. Only for etcd.
+    /// Asks the leader of etcd to hand over to the member `to`. Fails for quiltd.
     pub async fn etcd_move_leader(&mut self, to: u64) -> Result<(), Status> {
-        let mut asked = self.etcd_maintenance()?;
-        asked.move_leader(etcd::MoveLeaderRequest { target_id: to }).await.map(drop)
+        let mut maintenance = self.etcd_maintenance()?;
+        maintenance.move_leader(etcd::MoveLeaderRequest { target_id: to }).await.map(drop)
     }
 
     fn etcd_maintenance(&self) -> Result<MaintenanceClient<Channel>, Status> {

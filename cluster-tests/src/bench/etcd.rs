@@ -29,7 +29,7 @@ pub struct Etcd {
     pub(crate) members: Vec<Process>,
 }
 
-/// Where a member listens for its peers, and where they dial it.
+/// The address at which a member listens for its peers, and the address that they dial.
 pub(crate) struct PeerAddress {
     pub(crate) listen: String,
     pub(crate) advertise: String,
@@ -44,11 +44,12 @@ impl Etcd {
 
     pub(crate) fn start_at(program: &Path, directory: &Path, peers: &[PeerAddress]) -> Result<Self> {
         fs::create_dir_all(directory)?;
-        let ca_pem = certificates(directory)?;
+        let ca_pem = create_certificates(directory)?;
         let servers = peers.iter().map(|_| free_address(1)).collect::<Result<Vec<_>>>()?;
-        let all: Vec<String> =
+        let initial_cluster: Vec<String> =
             peers.iter().enumerate().map(|(n, peer)| format!("m{n}=https://{}", peer.advertise)).collect();
         let file = |name: &str| directory.join(name).display().to_string();
+
         let mut members = Vec::new();
         for (n, (client, peer)) in servers.iter().zip(peers).enumerate() {
             let mut arguments = vec![
@@ -58,7 +59,7 @@ impl Etcd {
                 format!("--advertise-client-urls=https://{client}"),
                 format!("--listen-peer-urls=https://{}", peer.listen),
                 format!("--initial-advertise-peer-urls=https://{}", peer.advertise),
-                format!("--initial-cluster={}", all.join(",")),
+                format!("--initial-cluster={}", initial_cluster.join(",")),
                 "--initial-cluster-state=new".to_owned(),
                 format!("--cert-file={}", file("member.crt")),
                 format!("--key-file={}", file("member.key")),
@@ -68,27 +69,31 @@ impl Etcd {
                 "--peer-client-cert-auth".to_owned(),
             ];
             arguments.extend(FLAGS.map(str::to_owned));
+
             let mut member = Process::new(program.to_owned(), arguments, directory.join(format!("m{n}.log")));
             member.start()?;
             members.push(member);
         }
+
         Ok(Self { dial: Dial { side: Side::Etcd, servers, ca_pem, token: None }, members })
     }
 }
 
-/// Creates a CA and one certificate for all members, which have the same address.
-fn certificates(directory: &Path) -> Result<String> {
+/// Creates a CA and one certificate for all members, which have the same address. Returns the CA certificate (PEM).
+fn create_certificates(directory: &Path) -> Result<String> {
     let ca_key = KeyPair::generate()?;
     let mut ca = CertificateParams::default();
     ca.distinguished_name.push(DnType::CommonName, "etcd");
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let ca_pem = ca.self_signed(&ca_key)?.pem();
     let issuer = Issuer::new(ca, ca_key);
+
     let key = KeyPair::generate()?;
     let mut leaf = CertificateParams::new(["localhost".to_owned(), "127.0.0.1".to_owned()])?;
     leaf.distinguished_name.push(DnType::CommonName, "member");
     leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     let leaf = leaf.signed_by(&key, &issuer)?;
+
     fs::write(directory.join("ca.crt"), &ca_pem)?;
     fs::write(directory.join("member.crt"), leaf.pem())?;
     fs::write(directory.join("member.key"), key.serialize_pem())?;

@@ -1,6 +1,8 @@
-//! One writer and many watchers of its key, on all servers. In a closed loop a few events are in flight, and the writer
-//! continues when one has reached every watcher, so the rate is what the servers can deliver. In an open loop events
-//! are due at fixed times, and their latency counts from then.
+//! The load for watch fan-out: one writer, and many watchers of its key on all servers.
+//!
+//! In a closed loop a few events are in flight, and the writer continues when one has reached every watcher, so the
+//! rate is what the servers can deliver. In an open loop events are due at fixed times, and their latency counts from
+//! then.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,15 +18,17 @@ use tonic::Status;
 use super::client::{Changes, Client};
 use super::load::{Counted, Spec, Window, connections, key};
 
-/// In flight at the same time.
+/// The number of events in flight in a closed loop.
 const UNDER_WAY: usize = 8;
 
-/// Shared by the writer and the watchers.
+/// The state that the writer and the watchers share.
 struct Shared {
     began: Instant,
     window: Window,
     watchers: u64,
+    /// The number of deliveries to all watchers together.
     delivered: AtomicU64,
+    /// One permit for each event that the writer may still put in flight.
     free: Semaphore,
 }
 
@@ -41,6 +45,7 @@ pub(super) async fn start(
     for number in 0..spec.clients {
         streams.push(watching[number % watching.len()].clone().watch(watched.clone()).await?);
     }
+
     let shared = Arc::new(Shared {
         began: Instant::now(),
         window,
@@ -51,6 +56,7 @@ pub(super) async fn start(
     for changes in streams {
         tasks.spawn(follow(changes, Arc::clone(&shared)));
     }
+
     let writer = Writer { client: writers[0].clone(), key: watched, value_bytes: spec.value_bytes, shared };
     match spec.rate {
         None => tasks.spawn(writer.write_as_delivered()),
@@ -59,7 +65,7 @@ pub(super) async fn start(
     Ok(())
 }
 
-/// Counts deliveries, and their latency since the write began.
+/// Reads one watch until the measured time ends. Counts deliveries, and their latency since the write began.
 async fn follow(mut changes: Changes, shared: Arc<Shared>) -> Counted {
     let mut counted = Counted::default();
     loop {
@@ -76,6 +82,7 @@ async fn follow(mut changes: Changes, shared: Arc<Shared>) -> Counted {
             }
             Err(_over) => return counted,
         };
+
         let now = Instant::now();
         for value in values {
             let Some(sent) = value.first_chunk().map(|nanos| u64::from_le_bytes(*nanos)) else { continue };
@@ -84,7 +91,9 @@ async fn follow(mut changes: Changes, shared: Arc<Shared>) -> Counted {
                 counted.done += 1;
                 counted.latency.record(now.saturating_duration_since(sent));
             }
-            if (shared.delivered.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(shared.watchers) {
+
+            let delivered = shared.delivered.fetch_add(1, Ordering::Relaxed) + 1;
+            if delivered.is_multiple_of(shared.watchers) {
                 shared.free.add_permits(1);
             }
         }
@@ -101,6 +110,7 @@ struct Writer {
 }
 
 impl Writer {
+    /// Writes in a closed loop.
     async fn write_as_delivered(mut self) -> Counted {
         let mut counted = Counted::default();
         loop {
@@ -109,6 +119,7 @@ impl Writer {
                 Ok(Ok(permit)) => permit.forget(),
                 Ok(Err(_)) | Err(_) => return counted,
             }
+
             if let Err(status) = self.put(Instant::now()).await {
                 counted.failed(&status);
                 return counted;
@@ -116,7 +127,7 @@ impl Writer {
         }
     }
 
-    /// Each write begins when it is due, however long earlier ones take.
+    /// Writes in an open loop: each write begins when it is due, however long earlier ones take.
     async fn write_as_due(self, rate: u64) -> Counted {
         let mut counted = Counted::default();
         let every = Duration::from_secs_f64(1.0 / rate.max(1) as f64);
@@ -127,17 +138,18 @@ impl Writer {
             let mut writer = self.clone();
             under_way.spawn(async move { writer.put(due).await });
             while let Some(done) = under_way.try_join_next() {
-                counted.judge(done);
+                counted.count_failed_write(done);
             }
             due += every;
         }
+
         while let Some(done) = under_way.join_next().await {
-            counted.judge(done);
+            counted.count_failed_write(done);
         }
         counted
     }
 
-    /// The value has the time at which it was due.
+    /// Writes a value that begins with the time `at`, from which watchers compute the latency.
     async fn put(&mut self, at: Instant) -> Result<(), Status> {
         let nanos = at.saturating_duration_since(self.shared.began).as_nanos();
         let mut value = vec![0x5a; self.value_bytes.max(8)];
@@ -147,8 +159,8 @@ impl Writer {
 }
 
 impl Counted {
-    /// Deliveries are counted, so a write only counts if it failed.
-    fn judge(&mut self, done: Result<Result<(), Status>, JoinError>) {
+    /// Counts a write only if it failed, since the results of this load are deliveries.
+    fn count_failed_write(&mut self, done: Result<Result<(), Status>, JoinError>) {
         match done {
             Ok(Ok(())) => {}
             Ok(Err(status)) => self.failed(&status),

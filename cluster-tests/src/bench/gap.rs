@@ -1,4 +1,4 @@
-//! How long no write is acknowledged when the leader is killed, paused or hands over.
+//! Measures for how long no write is acknowledged when the leader is killed, is paused or hands over.
 //!
 //! Writes to the remaining servers begin at fixed times, whatever happened to earlier ones, so that no hanging request
 //! hides the time at which writes succeed again.
@@ -17,13 +17,13 @@ use super::client::Client;
 use super::load::key;
 use super::servers::Servers;
 
-/// Between two writes to one server.
-const EVERY: Duration = Duration::from_millis(5);
+/// The interval between two writes to one server.
+const WRITE_INTERVAL: Duration = Duration::from_millis(5);
 /// The time of normal writes before the leader is lost.
-const BEFORE: Duration = Duration::from_secs(1);
-/// The longest time of a hand-over.
-const AFTER: Duration = Duration::from_secs(1);
-/// Far above any relevant pause.
+const WARM_UP: Duration = Duration::from_secs(1);
+/// How long writes are observed after a handover begins.
+const HANDOVER_WINDOW: Duration = Duration::from_secs(1);
+/// The longest wait for an acknowledgement, which is far above any relevant pause.
 const LIMIT: Duration = Duration::from_secs(60);
 
 struct Acknowledged {
@@ -33,7 +33,7 @@ struct Acknowledged {
 
 type Acknowledgements = mpsc::UnboundedReceiver<Acknowledged>;
 
-/// Loses the leader once, returns the pause, and restores the cluster.
+/// Removes the leader once, restores the cluster, and returns the pause in writes.
 pub async fn gap(servers: &mut Servers, loss: LeaderLoss, value_bytes: usize) -> Result<Duration> {
     let leader = servers.settled().await?;
     let dial = servers.dial()?;
@@ -41,35 +41,38 @@ pub async fn gap(servers: &mut Servers, loss: LeaderLoss, value_bytes: usize) ->
     for server in (0..dial.servers.len()).filter(|server| loss == LeaderLoss::Transfer || *server != leader) {
         clients.push(dial.connect(server).await?);
     }
+
     let (acknowledged, mut acknowledgements) = mpsc::unbounded_channel();
     let writers = tokio::spawn(write(clients, value_bytes, acknowledged));
-    tokio::time::sleep(BEFORE).await;
+    tokio::time::sleep(WARM_UP).await;
+
     let lost = Instant::now();
     let gap = match loss {
         LeaderLoss::Kill => {
             servers.process(leader)?.kill().await?;
-            let gap = until_first(lost, &mut acknowledgements).await?;
+            let gap = time_to_first_write(lost, &mut acknowledgements).await?;
             servers.process(leader)?.start()?;
             gap
         }
         LeaderLoss::Pause => {
             servers.process(leader)?.signal(Signal::STOP)?;
-            let gap = until_first(lost, &mut acknowledgements).await;
+            let gap = time_to_first_write(lost, &mut acknowledgements).await;
             servers.process(leader)?.signal(Signal::CONT)?;
             gap?
         }
         LeaderLoss::Transfer => {
             servers.transfer(leader).await?;
-            longest(lost, &mut acknowledgements).await?
+            find_longest_pause(lost, &mut acknowledgements).await?
         }
     };
+
     writers.abort();
     servers.settled().await?;
     Ok(gap)
 }
 
-/// The time from the loss to the acknowledgement of a write that began after it.
-async fn until_first(lost: Instant, acknowledgements: &mut Acknowledgements) -> Result<Duration> {
+/// Returns the time from the loss of the leader to the acknowledgement of a write that began after it.
+async fn time_to_first_write(lost: Instant, acknowledgements: &mut Acknowledgements) -> Result<Duration> {
     let next = async {
         loop {
             let Acknowledged { begun, done } = acknowledgements.recv().await.context("the writers go on")?;
@@ -81,9 +84,10 @@ async fn until_first(lost: Instant, acknowledgements: &mut Acknowledgements) -> 
     tokio::time::timeout(LIMIT, next).await.context("no write was acknowledged after the loss")?
 }
 
-/// The longest time without an acknowledgement. A leader that hands over acknowledges writes at first.
-async fn longest(lost: Instant, acknowledgements: &mut Acknowledgements) -> Result<Duration> {
-    let over = lost + AFTER;
+/// Returns the longest time without an acknowledgement during a handover. The first acknowledgement says nothing here,
+/// since a leader that hands over still acknowledges writes at first.
+async fn find_longest_pause(lost: Instant, acknowledgements: &mut Acknowledgements) -> Result<Duration> {
+    let over = lost + HANDOVER_WINDOW;
     let mut last = lost;
     let mut longest = Duration::ZERO;
     while last < over {
@@ -92,6 +96,7 @@ async fn longest(lost: Instant, acknowledgements: &mut Acknowledgements) -> Resu
         longest = longest.max(next.done.saturating_duration_since(last));
         last = last.max(next.done);
     }
+
     Ok(longest)
 }
 
@@ -99,7 +104,8 @@ async fn write(clients: Vec<Client>, value_bytes: usize, acknowledged: mpsc::Unb
     let value = Bytes::from(vec![0x5a; value_bytes]);
     let acknowledged = Arc::new(acknowledged);
     let mut under_way = JoinSet::new();
-    let mut ticks = tokio::time::interval(EVERY);
+    let mut ticks = tokio::time::interval(WRITE_INTERVAL);
+
     for number in 0_u64.. {
         ticks.tick().await;
         for client in &clients {
@@ -109,7 +115,7 @@ async fn write(clients: Vec<Client>, value_bytes: usize, acknowledged: mpsc::Unb
             under_way.spawn(async move {
                 let begun = Instant::now();
                 if client.put(key(value.len(), number % 1_000), value).await.is_ok() {
-                    // The measurement has ended.
+                    // Sending fails only once the measurement has ended.
                     let _ = acknowledged.send(Acknowledged { begun, done: Instant::now() });
                 }
             });

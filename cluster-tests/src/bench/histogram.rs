@@ -1,10 +1,11 @@
-//! [`Histogram`]: latencies of any number of operations in a few kilobytes, with an error below two percent.
+//! [`Histogram`]: a log-linear histogram, like HdrHistogram. It holds the latencies of any number of operations in a
+//! few kilobytes, with an error below two percent.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Each power of two is divided into this many buckets.
+/// Each power of two is divided into 2 to the power of this many buckets.
 const PARTS_BITS: u32 = 6;
 const PARTS: u64 = 1 << PARTS_BITS;
 
@@ -14,6 +15,7 @@ pub struct Histogram {
     total: u64,
 }
 
+/// Returns the index of the bucket for a duration.
 fn bucket(nanos: u64) -> usize {
     let bits = u64::BITS - nanos.leading_zeros();
     let shift = bits.saturating_sub(PARTS_BITS + 1);
@@ -21,7 +23,7 @@ fn bucket(nanos: u64) -> usize {
     usize::try_from(index).unwrap_or(usize::MAX)
 }
 
-/// The largest duration of a bucket.
+/// Returns the largest duration of a bucket, in nanoseconds.
 fn upper(bucket: usize) -> u64 {
     let bucket = bucket as u64;
     let shift = (bucket / PARTS).saturating_sub(1);
@@ -54,16 +56,19 @@ impl Histogram {
         self.total
     }
 
-    /// The quantile in thousandths. `None` without durations.
+    /// Returns a quantile, given in thousandths, or `None` if the histogram is empty.
     #[must_use]
     pub fn permille(&self, permille: u64) -> Option<Duration> {
         let wanted = (self.total * permille).div_ceil(1_000).max(1);
+
         let mut seen = 0;
-        let found = self.counts.iter().position(|count| {
+        for (bucket, count) in self.counts.iter().enumerate() {
             seen += count;
-            seen >= wanted
-        })?;
-        Some(Duration::from_nanos(upper(found)))
+            if seen >= wanted {
+                return Some(Duration::from_nanos(upper(bucket)));
+            }
+        }
+        None
     }
 }
 
@@ -87,11 +92,13 @@ mod tests {
         let mut low = Histogram::default();
         let mut high = Histogram::default();
         assert_eq!(low.permille(500), None);
+
         for millis in 1..=1_000 {
             let into = if millis % 2 == 0 { &mut low } else { &mut high };
             into.record(Duration::from_millis(millis));
         }
         low.add(&high);
+
         assert_eq!(low.total(), 1_000);
         for (permille, millis) in [(500, 500), (990, 990), (999, 999)] {
             let found = low.permille(permille).expect("counted").as_millis();

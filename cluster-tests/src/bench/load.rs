@@ -1,5 +1,5 @@
-//! Load of many clients on one side for one slice. It runs in a process of its own, which reads its [`Spec`] from
-//! standard input and prints its [`SliceResult`] as JSON.
+//! Generates the load of many clients for one *slice*, which is one short measurement of one set of servers. It runs in
+//! a process of its own, which reads its [`Spec`] from standard input and prints its [`SliceResult`] as JSON.
 //!
 //! Closed loop: each client waits for its answer before the next request. Open loop: requests are due at fixed times,
 //! whether or not earlier ones are answered, and latency counts from when a request was due, so that it includes the
@@ -20,58 +20,66 @@ use super::histogram::Histogram;
 use super::objects::Objects;
 use super::usage::{self, Usage};
 
-/// Clients that share a connection, as in the connection pools of applications.
+/// The number of clients that share a connection, as in the connection pools of applications.
 const CLIENTS_PER_CONNECTION: usize = 10;
-/// The longest time for a slice that ends by a count.
+/// The time limit of a slice that ends after a number of requests.
 const COUNTED_MAX: Duration = Duration::from_secs(3_600);
-/// Values are parts of this many random bytes, so that compression has no effect.
+/// Values are cut from this many random bytes, so that compression has no effect.
 const RANDOM_BYTES: usize = 1 << 20;
 
+/// What the clients do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Work {
+    /// They write random keys, or create new objects.
     Put,
-    /// Write every key once.
+    /// They write every key once.
     Fill,
+    /// They read random keys.
     Get(Freshness),
     /// One client writes one key, and the others watch it.
     Fanout,
 }
 
+/// The description of one slice.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Spec {
     pub dial: Dial,
     pub work: Work,
-    /// Written and read through the Kubernetes API, instead of keys.
+    /// If set, these objects are written and read through the Kubernetes API, instead of keys.
     pub objects: Option<Objects>,
     pub clients: usize,
-    /// Of each value.
+    /// The size of each value.
     pub value_bytes: usize,
+    /// The number of different keys.
     pub keys: u64,
     /// Requests due per second over all clients (open loop). Without it the loop is closed.
     pub rate: Option<u64>,
-    /// Ends the slice instead of the two times below. All of them are measured.
+    /// If set, the slice ends after this many requests, all of which are measured, and `warm_ms` and `measure_ms` do
+    /// not apply.
     pub requests: Option<u64>,
     pub warm_ms: u64,
     pub measure_ms: u64,
     /// Time after the last answer in which the servers' resource usage still counts.
     pub settle_ms: u64,
-    /// The server of the first connection.
+    /// The index of the server that gets the first connection.
     pub first_server: usize,
-    /// For the random choice of keys.
+    /// The seed for the random choice of keys.
     pub seed: u64,
+    /// The servers' processes, whose resource usage is measured.
     pub pids: Vec<u32>,
 }
 
 /// The results of a slice.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct SliceResult {
-    /// Answered within the measured time.
+    /// The requests that were answered within the measured time.
     pub done: u64,
-    /// Answered with an error, or not at all.
+    /// The requests that were answered with an error, or not at all.
     pub errors: u64,
+    /// The first error.
     pub error: Option<String>,
     pub elapsed_us: u64,
-    /// Of requests that became due within the measured time.
+    /// The latencies of the requests that became due within the measured time.
     pub latency: Histogram,
     pub servers: Usage,
     pub client_cpu_us: u64,
@@ -81,6 +89,7 @@ pub struct SliceResult {
     pub stolen_cpu_us: u64,
 }
 
+/// The measured time of a slice, which begins after its warm-up.
 #[derive(Clone, Copy, Debug)]
 pub struct Window {
     pub(super) from: Instant,
@@ -117,43 +126,46 @@ impl Counted {
     }
 }
 
-/// Keys differ by value size, so that a read always gets the size that it expects.
+/// Returns the name of a key. Keys differ by value size, so that a read always gets the size that it expects.
 #[must_use]
 pub fn key(value_bytes: usize, number: u64) -> String {
     format!("bench/{value_bytes}/{number:010}")
 }
 
-/// The source of the values.
+/// Returns the random bytes from which values are cut.
 #[must_use]
 pub fn random_bytes(seed: u64) -> Bytes {
     Rng::new(seed).bytes(RANDOM_BYTES).into()
 }
 
-/// As [`random_bytes`], but only letters, for the text of objects.
+/// Returns random letters, from which the texts of objects are cut.
 fn random_letters(seed: u64) -> Bytes {
     random_bytes(seed).iter().map(|byte| b'a' + byte % 26).collect::<Vec<u8>>().into()
 }
 
-struct Loader {
+/// One client of the load.
+struct LoadClient {
     client: Client,
     spec: Arc<Spec>,
     bytes: Bytes,
     rng: Rng,
+    /// The client's index among all clients.
     number: usize,
-    /// New objects so far, for their names.
+    /// The number of objects that it has created, for their names.
     created: u64,
 }
 
-impl Loader {
+impl LoadClient {
     fn value(&mut self) -> Bytes {
         let from = self.rng.index(RANDOM_BYTES - self.spec.value_bytes);
         self.bytes.slice(from..from + self.spec.value_bytes)
     }
 
-    async fn ask(&mut self, number: u64) -> Result<(), String> {
+    async fn send_request(&mut self, number: u64) -> Result<(), String> {
         if self.spec.objects.is_some() {
-            return self.ask_for_object(number).await.map_err(|error| format!("{error:#}"));
+            return self.send_object_request(number).await.map_err(|error| format!("{error:#}"));
         }
+
         let key = key(self.spec.value_bytes, number);
         match self.spec.work {
             Work::Put | Work::Fill | Work::Fanout => {
@@ -168,7 +180,7 @@ impl Loader {
         }
     }
 
-    async fn ask_for_object(&mut self, number: u64) -> Result<()> {
+    async fn send_object_request(&mut self, number: u64) -> Result<()> {
         let text = self.value();
         let objects = self.spec.objects.as_ref().context("the load has objects")?;
         match self.spec.work {
@@ -184,12 +196,17 @@ impl Loader {
     /// Sends requests until the window ends, or it has sent its share of them.
     async fn run(mut self, window: Window) -> Counted {
         let mut counted = Counted::default();
-        // The due times are spread evenly over the clients.
-        let period = self.spec.rate.map(|rate| {
-            let every = Duration::from_secs(1).checked_div(u32::try_from(rate).unwrap_or(u32::MAX)).unwrap_or_default();
-            (every * u32::try_from(self.number).unwrap_or(0), every * u32::try_from(self.spec.clients).unwrap_or(1))
-        });
-        let mut due = period.map(|(offset, _)| Instant::now() + offset);
+
+        // In an open loop, the clients take turns, so that the due times of all requests are evenly spaced.
+        let mut due = None;
+        let mut period = Duration::ZERO;
+        if let Some(rate) = self.spec.rate {
+            let spacing =
+                Duration::from_secs(1).checked_div(u32::try_from(rate).unwrap_or(u32::MAX)).unwrap_or_default();
+            due = Some(Instant::now() + spacing * u32::try_from(self.number).unwrap_or(0));
+            period = spacing * u32::try_from(self.spec.clients).unwrap_or(1);
+        }
+
         for _ in 0..self.spec.requests.map_or(u64::MAX, |all| all.div_ceil(self.spec.clients as u64)) {
             let began = match due {
                 Some(due) => {
@@ -201,8 +218,9 @@ impl Loader {
             if began >= window.to {
                 break;
             }
+
             let number = self.rng.below(self.spec.keys);
-            let answer = self.ask(number).await;
+            let answer = self.send_request(number).await;
             let now = Instant::now();
             match answer {
                 Ok(()) => {
@@ -217,8 +235,9 @@ impl Loader {
                     tokio::time::sleep(Duration::from_millis(5)).await;
                 }
             }
-            due = due.zip(period).map(|(due, (_, period))| due + period);
+            due = due.map(|due| due + period);
         }
+
         counted
     }
 
@@ -226,8 +245,9 @@ impl Loader {
     async fn fill(mut self) -> Counted {
         let mut counted = Counted::default();
         let mut number = self.number as u64;
+
         while number < self.spec.keys {
-            match self.ask(number).await {
+            match self.send_request(number).await {
                 Ok(()) => {
                     counted.done += 1;
                     number += self.spec.clients as u64;
@@ -260,6 +280,7 @@ pub async fn run(spec: Spec) -> Result<SliceResult> {
     ensure!(spec.clients > 0 && spec.keys > 0, "there are no clients or keys");
     let spec = Arc::new(spec);
     let connections = connections(&spec, spec.clients).await?;
+
     let now = Instant::now();
     let from = now + Duration::from_millis(spec.warm_ms);
     let is_timed = spec.work != Work::Fill && spec.requests.is_none();
@@ -268,6 +289,7 @@ pub async fn run(spec: Spec) -> Result<SliceResult> {
     } else {
         Window { from: now, to: now + COUNTED_MAX }
     };
+
     let mut clients = JoinSet::new();
     if spec.work == Work::Fanout {
         fanout::start(&spec, &connections, window, &mut clients).await?;
@@ -276,14 +298,16 @@ pub async fn run(spec: Spec) -> Result<SliceResult> {
         for number in 0..spec.clients {
             let client = connections[number % connections.len()].clone();
             let rng = Rng::new(spec.seed).child(number as u64);
-            let loader = Loader { client, spec: Arc::clone(&spec), bytes: bytes.clone(), rng, number, created: 0 };
+            let load_client =
+                LoadClient { client, spec: Arc::clone(&spec), bytes: bytes.clone(), rng, number, created: 0 };
             if spec.work == Work::Fill {
-                clients.spawn(loader.fill());
+                clients.spawn(load_client.fill());
             } else {
-                clients.spawn(loader.run(window));
+                clients.spawn(load_client.run(window));
             }
         }
     }
+
     if is_timed {
         tokio::time::sleep_until(window.from.into()).await;
     }
@@ -291,6 +315,7 @@ pub async fn run(spec: Spec) -> Result<SliceResult> {
     let before = usage::of(&spec.pids)?;
     let client_before = usage::own_cpu_us()?;
     let host_before = usage::host()?;
+
     if is_timed {
         tokio::time::sleep_until(window.to.into()).await;
     }
@@ -301,12 +326,15 @@ pub async fn run(spec: Spec) -> Result<SliceResult> {
         sum.add(counted.context("a client broke off")?);
     }
     if !is_timed {
-        (elapsed, client_cpu_us) = (began.elapsed(), usage::own_cpu_us()? - client_before);
+        elapsed = began.elapsed();
+        client_cpu_us = usage::own_cpu_us()? - client_before;
     }
+
     tokio::time::sleep(Duration::from_millis(spec.settle_ms)).await;
     let servers = usage::of(&spec.pids)? - before;
     let host = usage::host()?;
     let own = usage::own_cpu_us()? - client_before;
+
     Ok(SliceResult {
         done: sum.done,
         errors: sum.errors,

@@ -1,10 +1,14 @@
-//! Benchmarks the store side by side with etcd, as clients see both: three processes each, on one host and one disk,
-//! with TLS everywhere and the same load from the same client code.
+//! The benchmarks. The basic one measures quiltd's store side by side with etcd, as clients see both: three processes
+//! each, on one host and one disk, with TLS everywhere and the same load from the same client code.
 //!
-//! Absolute times depend on the host, so the results are ratios of neighbouring slices, and counts. A slice of quiltd
-//! and a slice of the peer make a pair ([`pairs`]). The disk is probed before each slice ([`probe`]), and pairs whose
-//! probes differ too much are discarded and counted. The load comes from a separate process ([`load`]) that also
-//! measures the servers' resource usage ([`usage`]).
+//! Absolute times depend on the host, so the results are ratios and counts. A *slice* is a few seconds of load on one
+//! *side*: quiltd, or the *peer* that it is compared with. A slice of each side, one right after the other, make a
+//! *pair* ([`pairs`]), and a *row* of the result sums up one quantity over all pairs. The disk is probed before each
+//! slice ([`probe`]), and pairs whose probes differ too much are discarded and counted. The load comes from a separate
+//! process ([`load`]) that also measures the servers' resource usage ([`usage`]).
+//!
+//! [`run`] is the benchmark of the store. [`api`], [`quilt`], [`schedule`], [`upstream`], [`node`] and [`churn`] are
+//! the other benchmarks.
 
 pub mod api;
 pub mod case;

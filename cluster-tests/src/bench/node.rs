@@ -1,5 +1,6 @@
-//! A node with real containers: `quiltd agent`, and then upstream's kubelet, kube-proxy and CoreDNS, each on test hosts with
-//! the same containerd and three replicas of quiltd. The script `measure-node` of the hosts does each step.
+//! Benchmarks a node with real containers: first with `quiltd agent`, and then with upstream's kubelet, kube-proxy and
+//! CoreDNS. Both run on test hosts with the same containerd and three replicas of quiltd. The hosts' script
+//! `measure-node` does each step.
 
 use std::time::Duration;
 
@@ -12,9 +13,11 @@ use crate::hosts::Hosts;
 pub struct Plan {
     pub pods: u32,
     pub services: u32,
-    /// Of the rows for one Pod and one endpoint.
+    /// How often the start of one Pod and the change of one endpoint are measured.
     pub repetitions: usize,
+    /// How long the idle node is measured.
     pub idle: Duration,
+    /// Whether the kubelet is measured too.
     pub has_peer: bool,
 }
 
@@ -24,7 +27,7 @@ enum Side {
     Kubelet,
 }
 
-/// Leaves one CoreDNS, on the node that is measured, and nothing else.
+/// A script that removes what the manual's page on kubelets has deployed, except for one CoreDNS on the measured node.
 const AFTER_KUBELETS_PAGE: &str = r#"kubectl delete deployment/nginx-deployment service/nginx-service
     kubectl patch deployment coredns -n kube-system \
         -p '{"spec": {"replicas": 1, "template": {"spec": {"nodeSelector": {"kubernetes.io/hostname": "host-4"}}}}}'
@@ -33,6 +36,7 @@ const AFTER_KUBELETS_PAGE: &str = r#"kubectl delete deployment/nginx-deployment 
 pub async fn run(plan: Plan) -> Result<Vec<Row>> {
     let ours = measure(plan, Side::Agent).await.context("the agent")?;
     let peer = if plan.has_peer { Some(measure(plan, Side::Kubelet).await.context("the kubelet")?) } else { None };
+
     let Plan { pods, services, .. } = plan;
     let rows = [
         ("ready/1p".to_owned(), "ms"),
@@ -41,6 +45,7 @@ pub async fn run(plan: Plan) -> Result<Vec<Row>> {
         (format!("idle-rss/{pods}p"), "MiB"),
         (format!("endpoint-change/{services}s"), "ms"),
     ];
+
     let rows = rows.into_iter().zip(ours).enumerate().filter_map(|(row, ((name, unit), values))| {
         let pair = |(index, ours)| Pair { ours, peer: peer.as_ref().map(|peer| peer[row][index]) };
         Row::of(name, unit, &values.into_iter().enumerate().map(pair).collect::<Vec<_>>())
@@ -48,7 +53,7 @@ pub async fn run(plan: Plan) -> Result<Vec<Row>> {
     Ok(rows.collect())
 }
 
-/// The values of each row.
+/// Measures one side, and returns the values of each of the five rows.
 async fn measure(plan: Plan, side: Side) -> Result<[Vec<f64>; 5]> {
     let hosts = Hosts::start(6).await?;
     hosts.follow_page("docs/start/provisioning.md").await?;
@@ -60,6 +65,7 @@ async fn measure(plan: Plan, side: Side) -> Result<[Vec<f64>; 5]> {
         hosts.run(AFTER_KUBELETS_PAGE).await?;
         ("https://10.0.0.1:6443/clusters/$cluster acme.key", "^/usr/local/bin/(kubelet|kube-proxy|coredns)")
     };
+
     let step = async |step: &str| -> Result<Vec<f64>> {
         let printed = hosts.run(&format!("measure-node {api} {step}")).await?;
         printed.split_whitespace().map(|word| word.parse().with_context(|| format!("{step}: {printed}"))).collect()
@@ -73,6 +79,7 @@ async fn measure(plan: Plan, side: Side) -> Result<[Vec<f64>; 5]> {
     for _ in 0..plan.repetitions {
         single.push(milliseconds("pods 1").await?);
     }
+
     hosts.run(settle).await?;
     let many = milliseconds(&format!("pods {}", plan.pods)).await?;
     tokio::time::sleep(plan.idle / 4).await;
@@ -87,6 +94,7 @@ async fn measure(plan: Plan, side: Side) -> Result<[Vec<f64>; 5]> {
     for pod in ["one", "two"].iter().cycle().take(plan.repetitions) {
         changes.push(milliseconds(&format!("endpoint {pod}")).await?);
     }
+
     // A tick is a hundredth of a second.
     Ok([single, vec![many], vec![ticks / plan.idle.as_secs_f64()], vec![kib / 1024.0], changes])
 }

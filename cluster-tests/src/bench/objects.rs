@@ -14,17 +14,17 @@ pub const TEXT: &str = "TEXT OF EACH OBJECT";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Objects {
-    /// Of the collection.
+    /// The path of the collection.
     path: String,
-    /// The JSON of an object: before its name, up to its text, and after that.
+    /// The JSON of an object in three pieces: before its name, between its name and its text, and after its text.
     json: [String; 3],
     /// The start of all names.
     prefix: String,
 }
 
 impl Objects {
-    /// Objects with this content, which has [`TEXT`] once. `prefix` distinguishes their names from those of other
-    /// loads.
+    /// Prepares objects with this content, which must contain [`TEXT`] once. `prefix` distinguishes their names from
+    /// those of other loads.
     #[must_use]
     pub fn new(path: &str, prefix: &str, content: &Value) -> Self {
         let content = content.to_string();
@@ -42,7 +42,8 @@ impl Objects {
         Self::new(&format!("/api/v1/namespaces/{namespace}/configmaps"), prefix, &json!({"data": {"text": TEXT}}))
     }
 
-    /// The same for one slice: new objects of each slice have names of their own.
+    /// Returns the objects for slice `number`. Each slice creates objects with names of its own, but all slices read
+    /// the same objects.
     #[must_use]
     pub fn of_slice(&self, work: Work, number: usize) -> Self {
         let mut own = self.clone();
@@ -52,13 +53,13 @@ impl Objects {
         own
     }
 
-    /// The name of an object that a fill has created.
+    /// Returns the name of an object that [`Work::Fill`] creates.
     #[must_use]
     pub fn name(&self, number: u64) -> String {
         format!("{}-{number}", self.prefix)
     }
 
-    /// The name of the next object of a client.
+    /// Returns the name of the new object `number` of a client.
     #[must_use]
     pub fn new_name(&self, client: usize, number: u64) -> String {
         format!("{}-{client}-{number}", self.prefix)
@@ -97,6 +98,7 @@ mod tests {
         let objects = Objects::new("/apis/x/v1/things", "p", &json!({"spec": {"a": 1, "text": TEXT, "z": [2]}}));
         let parsed: Value = serde_json::from_slice(&objects.body("some", b"abc")).expect("JSON");
         assert_eq!(parsed, json!({"metadata": {"name": "some"}, "spec": {"a": 1, "text": "abc", "z": [2]}}));
+
         let [first, second] = [1, 2].map(|number| objects.of_slice(Work::Put, number));
         assert_ne!(first.new_name(0, 1), second.new_name(0, 1));
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Options and output that all benchmarks share.
+//! The command-line options and the output that all benchmarks share.
 
 use std::io::Read as _;
 use std::path::PathBuf;
@@ -36,7 +36,7 @@ pub struct Common {
     built: String,
 }
 
-/// What is measured, and on how many CPUs.
+/// Which build of quiltd is measured, and on how many CPUs.
 #[derive(Debug, Serialize)]
 pub struct Build {
     quiltd: String,
@@ -66,6 +66,7 @@ impl Common {
     pub fn build(&self) -> Result<Build> {
         let version = Command::new(binary::quiltd()?).arg("--version").output().context("quiltd does not run")?;
         ensure!(version.status.success(), "quiltd does not run");
+
         Ok(Build {
             quiltd: String::from_utf8_lossy(&version.stdout).trim().to_owned(),
             built: self.built.clone(),
@@ -80,7 +81,7 @@ impl Common {
         std::fs::write(path, text).with_context(|| format!("{} cannot be written", path.display()))
     }
 
-    /// As [`Common::write_json`], for rows that are not paired. `sizes` are facts about the run.
+    /// Writes rows that are not paired, like [`Common::write_json`]. `sizes` are facts about the run.
     pub fn write_rows(&self, rows: &impl Serialize, build: &Build, sizes: Value) -> Result<()> {
         let mut about = json!(build);
         if let (Some(about), Value::Object(sizes)) = (about.as_object_mut(), sizes) {
@@ -141,7 +142,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// Returns what to print.
+    /// Runs the slice that standard input describes, and returns its result as JSON.
     pub async fn run(self) -> Result<String> {
         let Self::Load = self;
         let mut spec = String::new();
@@ -151,7 +152,8 @@ impl Role {
 }
 
 impl Options {
-    /// `quick_length` is that of a slice in a quick run.
+    /// Returns the number and the length of the slices that these options ask for. `quick_length` is the length of a
+    /// slice in a quick run.
     #[must_use]
     pub fn slices(&self, quick_length: Duration, keys: u64, under: PathBuf) -> Slices {
         let (pairs, length) = if self.selection.quick { (PAIRS_QUICK, quick_length) } else { (PAIRS, SLICE) };
@@ -163,7 +165,8 @@ impl Options {
         self.against.clone().map(Peer::Quiltd).or_else(|| self.etcd.clone().map(Peer::Etcd))
     }
 
-    /// What a reader needs to assess and repeat the run. `more` are facts about this benchmark, as text and as JSON.
+    /// Returns what a reader needs to assess and repeat the run. `more` are facts about this benchmark, as text and as
+    /// JSON.
     pub fn about(&self, slices: &Slices, estimate: Duration, more: (&str, Value)) -> Result<Value> {
         let build = self.common.build()?;
         let peer = match self.peer() {
@@ -175,6 +178,7 @@ impl Options {
         let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
         let load = load.split_whitespace().take(3).collect::<Vec<_>>().join(" ");
         let kind = if self.selection.quick { "quick run, a first look only" } else { "run" };
+
         let (text, more) = more;
         let text = format!(
             "{kind}: {} pairs of slices of {} per case, {text}, about {} minutes\n\
@@ -185,6 +189,7 @@ impl Options {
             estimate.as_secs().div_ceil(60),
             self.common.under().display(),
         );
+
         let mut about = json!({
             "text": text, "quick": self.selection.quick, "quiltd": build.quiltd, "built": build.built, "peer": peer,
             "pairs": slices.pairs, "slice_ms": slices.length.as_millis(),

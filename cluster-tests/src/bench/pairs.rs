@@ -1,4 +1,5 @@
-//! Ratios of paired slices: their median, and its bootstrap interval.
+//! Turns pairs of measurements, one of quiltd and one of its peer, into a [`Row`] of the result: the median of their
+//! ratios, and its bootstrap confidence interval.
 
 use quilt_test_support::Rng;
 use serde::Serialize;
@@ -7,11 +8,11 @@ use serde::Serialize;
 const CONFIDENCE_PERMILLE: usize = 950;
 const RESAMPLES: usize = 2_000;
 
-/// One quantity of two neighbouring slices.
+/// One quantity, measured on both sides right after each other.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Pair {
     pub ours: f64,
-    /// Of the peer, if there is one.
+    /// The value of the peer, if there is one.
     pub peer: Option<f64>,
 }
 
@@ -32,11 +33,12 @@ pub struct Row {
 }
 
 impl Row {
-    /// `None` without pairs.
+    /// Sums up pairs into a row. Returns `None` if there are none.
     #[must_use]
     pub fn of(row: String, unit: &'static str, pairs: &[Pair]) -> Option<Self> {
         let ours = median(&mut pairs.iter().map(|pair| pair.ours).collect::<Vec<_>>())?;
         let peer = median(&mut pairs.iter().filter_map(|pair| pair.peer).collect::<Vec<_>>());
+
         let ratios = pairs.iter().filter_map(|pair| pair.peer.filter(|peer| *peer > 0.0).map(|peer| pair.ours / peer));
         let ratios: Vec<f64> = ratios.collect();
         let ratio = median(&mut ratios.clone());
@@ -57,11 +59,12 @@ fn median(values: &mut [f64]) -> Option<f64> {
     }
 }
 
-/// The bootstrap interval of the median. It is deterministic.
+/// Returns the bootstrap confidence interval of the median. The seed is fixed, so the result is deterministic.
 fn interval(ratios: &[f64]) -> Option<(f64, f64)> {
     if ratios.is_empty() {
         return None;
     }
+
     let mut rng = Rng::new(0x51_7c_c1_b7_27_22_0a_95);
     let mut medians: Vec<f64> = (0..RESAMPLES)
         .filter_map(|_| {
@@ -70,6 +73,7 @@ fn interval(ratios: &[f64]) -> Option<(f64, f64)> {
         })
         .collect();
     medians.sort_by(f64::total_cmp);
+
     let outside = RESAMPLES * (1_000 - CONFIDENCE_PERMILLE) / 2_000;
     Some((medians[outside], medians[RESAMPLES - 1 - outside]))
 }
@@ -85,15 +89,22 @@ mod tests {
         let mut pairs: Vec<Pair> =
             (1..=20).map(|n| Pair { ours: f64::from(n) * 2.0, peer: Some(f64::from(n)) }).collect();
         pairs.push(Pair { ours: 1_000.0, peer: Some(1.0) });
+
         let row = Row::of("put".into(), "1/s", &pairs).expect("pairs");
-        assert_eq!((row.ratio, row.ratio_low, row.ratio_high), (Some(2.0), Some(2.0), Some(2.0)));
+        assert_eq!(row.ratio, Some(2.0));
+        assert_eq!(row.ratio_low, Some(2.0));
+        assert_eq!(row.ratio_high, Some(2.0));
     }
 
     /// Without a peer there is no ratio, and without slices no row.
     #[test]
     fn an_absent_peer_is_no_win() {
         let row = Row::of("put".into(), "1/s", &[Pair { ours: 5.0, peer: None }]).expect("a slice");
-        assert_eq!((row.ours, row.peer, row.ratio, row.ratio_low), (5.0, None, None, None));
+        assert_eq!(row.ours, 5.0);
+        assert_eq!(row.peer, None);
+        assert_eq!(row.ratio, None);
+        assert_eq!(row.ratio_low, None);
+
         assert_eq!(Row::of("put".into(), "1/s", &[]), None);
     }
 }

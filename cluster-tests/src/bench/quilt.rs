@@ -1,8 +1,8 @@
-//! The Quilt API with many nodes: what heartbeats, registrations, placements and manifests cost the servers, and
-//! whether anything moves when the leader is killed.
+//! Benchmarks the Quilt API with many nodes: what heartbeats, registrations, placements and manifests cost the servers,
+//! and whether any node or placement is affected when the leader is killed.
 //!
-//! All results are CPU time and memory of the servers, and counts. They depend far less on what else the host does
-//! than times of answers.
+//! All results are CPU time and memory of the servers, and counts. They depend far less than response times on what
+//! else the host does.
 
 pub mod availability;
 pub mod fleet;
@@ -25,7 +25,7 @@ pub struct Plan {
     pub nodes: usize,
     pub placements: usize,
     pub selection: Selection,
-    /// For the servers' data.
+    /// The directory for the servers' data.
     pub under: PathBuf,
     /// Another build of quiltd to compare with.
     pub against: Option<PathBuf>,
@@ -45,9 +45,9 @@ pub struct Figure {
     pub row: String,
     pub unit: &'static str,
     pub ours: f64,
-    /// Of the other build, if it has the row.
+    /// The value of the other build, if it has the row.
     pub other: Option<f64>,
-    /// The most that the goal allows.
+    /// The highest value that meets the project's goal.
     pub goal: Option<f64>,
 }
 
@@ -61,12 +61,13 @@ impl Figure {
 /// Measures this build, and then the other one, if there is one.
 pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Vec<Figure>> {
     allow_connections(plan.nodes)?;
-    let ours = side(plan, None, say).await;
-    ours.1?;
+    let (ours, result) = measure_build(plan, None, say).await;
+    result?;
+
     let other = match &plan.against {
         Some(program) => {
             say(&format!("the same with {}", program.display()));
-            let (values, result) = side(plan, Some(program), say).await;
+            let (values, result) = measure_build(plan, Some(program), say).await;
             if let Err(error) = result {
                 say(&format!("measuring the other build failed: {error:#}"));
             }
@@ -74,11 +75,11 @@ pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Vec<Figure>> 
         }
         None => Vec::new(),
     };
-    Ok(figures(&ours.0, &other))
+    Ok(figures(&ours, &other))
 }
 
-/// What was measured until the end, or until the error.
-async fn side(plan: &Plan, program: Option<&Path>, say: &mut dyn FnMut(&str)) -> (Vec<Value>, Result<()>) {
+/// Measures one build. Returns the values that were measured, even if an error ended the measurement early.
+async fn measure_build(plan: &Plan, program: Option<&Path>, say: &mut dyn FnMut(&str)) -> (Vec<Value>, Result<()>) {
     let mut values = Vec::new();
     let result = async {
         let mut side = Side::start(plan, program, &mut values, say).await?;
@@ -101,14 +102,22 @@ fn figures(ours: &[Value], other: &[Value]) -> Vec<Figure> {
     ours.iter().map(figure).collect()
 }
 
-/// All figures as a table.
+/// Formats all figures as a table.
 #[must_use]
 pub fn table(figures: &[Figure]) -> String {
-    let maybe = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), round);
-    let cells = |it: &Figure| [it.row.clone(), round(it.ours), maybe(it.other), maybe(it.goal), it.unit.to_owned()];
+    let format_optional = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), round);
+    let cells = |figure: &Figure| {
+        [
+            figure.row.clone(),
+            round(figure.ours),
+            format_optional(figure.other),
+            format_optional(figure.goal),
+            figure.unit.to_owned(),
+        ]
+    };
     with_goals(
         ["row", "quiltd", "other build", "at most", "unit"],
-        figures.iter().map(|it| (cells(it), it.is_missed())),
+        figures.iter().map(|figure| (cells(figure), figure.is_missed())),
     )
 }
 
@@ -123,6 +132,7 @@ mod tests {
         let ours = [value("read-cpu", 50.0), value("heartbeat-cpu/10000n", 60.0), value("heartbeat-cpu/1000n", 40.0)];
         let figures = figures(&ours, &[value("heartbeat-cpu/1000n", 200.0)]);
         assert_eq!(figures.iter().map(Figure::is_missed).collect::<Vec<_>>(), [false, true, false]);
+
         let table = table(&figures);
         let lines: Vec<&str> = table.lines().collect();
         assert!(lines[2].ends_with("MISSED"), "{table}");

@@ -1,4 +1,4 @@
-//! The result as a table and as JSON.
+//! Formats the results of a benchmark as a table for people and as JSON.
 
 use std::fmt::Write as _;
 
@@ -11,19 +11,20 @@ use super::syncs::Method;
 
 #[derive(Clone, Debug)]
 pub struct Results {
-    /// In the order in which the cases ran.
+    /// The results of the cases, in the order in which they ran.
     pub measured: Vec<Measured>,
     pub peer: Option<Peer>,
     /// How syncs were counted.
     pub syncs: Option<Method>,
 }
 
-/// A table of all rows, followed by remarks.
+/// Returns a table of all rows, followed by remarks on each case.
 #[must_use]
 pub fn table(results: &Results) -> String {
     let peer = results.peer.as_ref().map_or("etcd", Peer::name);
     let mut text = rows(peer, results.measured.iter().flat_map(|measured| &measured.rows));
     text.push('\n');
+
     for measured in results.measured.iter().filter(|measured| !measured.name.is_empty()) {
         let name = &measured.name;
         let mut notes = vec![format!("{} pairs", measured.pairs)];
@@ -47,32 +48,41 @@ pub fn table(results: &Results) -> String {
             let error = failures.first.as_deref().unwrap_or_default();
             notes.push(format!("errors {} and {} ({error})", failures.ours, failures.peer));
         }
+
         let _ = writeln!(text, "{name}: {}", notes.join(", "));
+    }
+
+    text
+}
+
+/// Returns a heading, and a line for each row.
+pub fn rows<'a>(peer: &str, rows: impl IntoIterator<Item = &'a Row>) -> String {
+    let mut text = align(&["row", "quiltd", peer, "ratio", "95 % interval", "unit"]) + "\n";
+    for row in rows {
+        text += &line(row);
+        text.push('\n');
     }
     text
 }
 
-/// A heading, and a line for each row.
-pub fn rows<'a>(peer: &str, rows: impl IntoIterator<Item = &'a Row>) -> String {
-    let heading = align(&["row", "quiltd", peer, "ratio", "95 % interval", "unit"]);
-    rows.into_iter().fold(heading + "\n", |text, row| text + &line(row) + "\n")
-}
-
-/// A line of any table: the name of a row, its figures, and its unit. The widths are fixed, so that it can be printed when
-/// its row is done.
+/// Formats a line of any table: the name of a row, its figures, and its unit. The widths are fixed, so that a line can
+/// be printed as soon as its row is done.
 pub(super) fn align(cells: &[&str]) -> String {
     let [name, figures @ .., unit] = cells else { return cells.concat() };
     figures.iter().fold(format!("{name:<42}"), |text, figure| format!("{text} {figure:>14}")) + "  " + unit
 }
 
-/// A table of rows with goals. Each row has its cells, and whether it has missed its goal.
+/// Returns a table of rows with goals. Each row has its cells, and whether it has missed its goal.
 pub(super) fn with_goals<const N: usize>(
     heading: [&str; N],
     rows: impl Iterator<Item = ([String; N], bool)>,
 ) -> String {
-    rows.fold(align(&heading) + "\n", |text, (cells, is_missed)| {
-        text + &align(&cells.each_ref().map(String::as_str)) + if is_missed { "  MISSED\n" } else { "\n" }
-    })
+    let mut text = align(&heading) + "\n";
+    for (cells, is_missed) in rows {
+        text += &align(&cells.each_ref().map(String::as_str));
+        text += if is_missed { "  MISSED\n" } else { "\n" };
+    }
+    text
 }
 
 fn line(row: &Row) -> String {
@@ -85,6 +95,7 @@ fn line(row: &Row) -> String {
     align(&[&row.row, &number(row.ours), &peer, &ratio, &interval, row.unit])
 }
 
+/// Formats a number with fewer decimals the larger it is.
 pub(super) fn number(value: f64) -> String {
     match value {
         value if value >= 1_000.0 => format!("{value:.0}"),
@@ -93,7 +104,7 @@ pub(super) fn number(value: f64) -> String {
     }
 }
 
-/// The rows, and the conditions of the run.
+/// Returns the rows and the conditions of the run as JSON.
 #[must_use]
 pub fn json(results: &Results, about: &Value) -> Value {
     let rows: Vec<&Row> = results.measured.iter().flat_map(|measured| &measured.rows).collect();
@@ -114,7 +125,7 @@ pub fn json(results: &Results, about: &Value) -> Value {
     json!({ "rows": rows, "cases": cases.collect::<Vec<_>>(), "about": about })
 }
 
-/// With a decimal if it is below 100.
+/// Formats a number, with one decimal if it is below 100.
 pub(super) fn round(value: f64) -> String {
     if value >= 100.0 || value == 0.0 { format!("{value:.0}") } else { format!("{value:.1}") }
 }
@@ -132,6 +143,7 @@ mod tests {
         let text = line(&row);
         assert!(text.contains("20000"), "{text}");
         assert!(text.contains("2.00 .. 2.00"), "{text}");
+
         let alone = Row::of("put/256c/256B".into(), "1/s", &[Pair { ours: 0.5, peer: None }]).expect("a slice");
         let text = line(&alone);
         assert!(text.contains("absent"), "{text}");

@@ -1,4 +1,5 @@
-//! A whole run: starts both sides once, and then runs case by case, alternating slices of both.
+//! Runs the benchmark of the store. It starts quiltd and the peer that it is compared with once, and then measures case
+//! by case, alternating between the two.
 
 use std::time::Duration;
 
@@ -14,15 +15,15 @@ use super::slices::{self, Failures, Load, Measured, Slices, slice, spec};
 use super::syncs::{self, Counting, Method};
 use super::{gap, soak, usage};
 
-/// On each side.
+/// The number of pairs of slices in which syncs are counted.
 const SYNC_PAIRS: usize = 3;
 
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Parts of row names. All rows if empty.
+    /// Patterns that select rows by a part of their name. All rows are measured if there is none.
     pub patterns: Vec<String>,
     pub slices: Slices,
-    /// Losses of a leader in each way, on each side.
+    /// How often each side loses its leader in each way.
     pub losses: usize,
     /// Whether slow cases run without being requested by name.
     pub long: bool,
@@ -30,7 +31,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The requested cases.
+    /// Returns the requested cases.
     #[must_use]
     pub fn cases(&self) -> Vec<Case> {
         let wanted = |case: &&Case| match self.patterns.as_slice() {
@@ -40,7 +41,7 @@ impl Plan {
         case::ALL.iter().filter(wanted).copied().collect()
     }
 
-    /// The approximate time of the run.
+    /// Returns the approximate duration of the run.
     #[must_use]
     pub fn estimate(&self) -> Duration {
         let cases = self.cases().into_iter().map(|case| match case.what {
@@ -59,8 +60,10 @@ impl Plan {
 pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Results> {
     let cases = plan.cases();
     ensure!(!cases.is_empty(), "no row has such a name");
+
     let mut sides = Sides::start(plan.peer.as_ref(), &plan.slices.under, say).await?;
     let syncs = syncs::method();
+
     let mut measured = Vec::new();
     let mut filled = false;
     for case in cases {
@@ -72,6 +75,7 @@ pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Results> {
             }
             filled = true;
         }
+
         say(&case.rows().first().cloned().unwrap_or_default());
         let result = match case.what {
             What::Load(work) => {
@@ -85,22 +89,27 @@ pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Results> {
                     continue;
                 }
             },
-            What::Gap(loss) => gaps(plan, &mut sides, &case, loss, say).await?,
-            What::Soak => soaked(plan, &mut sides, &case).await?,
+            What::Gap(loss) => measure_gaps(plan, &mut sides, &case, loss, say).await?,
+            What::Soak => measure_soak(plan, &mut sides, &case).await?,
             What::ColdStart => {
                 let start = async |servers: &mut Servers| soak::cold_start(plan, servers, &case).await;
-                one_row(&case, "ms", measure_both(&mut sides, start).await?)
+                let (ours, peer) = measure_both(&mut sides, start).await?;
+                one_row(&case, "ms", Pair { ours, peer })
             }
             What::IdleWatch => {
                 let watch = async |servers: &mut Servers| soak::idle_watch(plan, servers, &case).await;
-                one_row(&case, "KiB", measure_both(&mut sides, watch).await?)
+                let (ours, peer) = measure_both(&mut sides, watch).await?;
+                one_row(&case, "KiB", Pair { ours, peer })
             }
-            What::Idle => idle(&sides, &case).await?,
+            What::Idle => measure_idle(&sides, &case).await?,
         };
-        let name = case.rows().into_iter().next().filter(|_| case.clients > 0).unwrap_or_default();
+        // A case without clients has no name, so that it gets no remarks after the table.
+        let name = if case.clients > 0 { case.rows().into_iter().next().unwrap_or_default() } else { String::new() };
         measured.push(Measured { name, ..result });
     }
-    measured.extend(memory(&sides)?);
+    if let Some(peak) = measure_peak_memory(&sides)? {
+        measured.push(peak);
+    }
     sides.passed();
     Ok(Results { measured, peer: plan.peer.clone(), syncs })
 }
@@ -112,7 +121,7 @@ async fn count_syncs(plan: &Plan, sides: &Sides, case: &Case, method: Method) ->
     for number in 0..SYNC_PAIRS {
         let mut slices = Vec::new();
         for servers in sides.each() {
-            // All writes of the load are counted, so there is no unmeasured start.
+            // The count of syncs covers the whole slice, so the slice has no warm-up.
             let mut spec = spec(&plan.slices, &Load::keys(servers, Work::Put), case, number).await?;
             spec.warm_ms = 0;
             let counting = Counting::start(method, &spec.pids)?;
@@ -120,17 +129,19 @@ async fn count_syncs(plan: &Plan, sides: &Sides, case: &Case, method: Method) ->
             let calls = counting.stop()?;
             slices.push((result, calls));
         }
+
         let ours = slices.first().context("a slice of ours")?;
         let peer = slices.get(1);
         failures.note(&ours.0, peer.map(|(result, _)| result));
         let syncs = |(result, calls): &(SliceResult, u64)| *calls as f64 / 3.0 / result.done.max(1) as f64;
         pairs.push(Pair { ours: syncs(ours), peer: peer.map(syncs) });
     }
+
     let row = Row::of(format!("fsyncs-per-commit/{}", case.size()), "syncs", &pairs);
     Ok(Measured { failures, ..Measured::counted(row.into_iter().collect(), pairs.len()) })
 }
 
-async fn gaps(
+async fn measure_gaps(
     plan: &Plan,
     sides: &mut Sides,
     case: &Case,
@@ -148,14 +159,16 @@ async fn gaps(
         let millis = |gap: Duration| gap.as_secs_f64() * 1_000.0;
         pairs.push(Pair { ours: millis(ours), peer: peer.map(millis) });
     }
-    let most = |of: &dyn Fn(&Pair) -> Option<f64>| pairs.iter().filter_map(of).max_by(f64::total_cmp);
-    let worst = most(&|pair| Some(pair.ours)).map(|ours| Pair { ours, peer: most(&|pair| pair.peer) });
+
+    let ours_max = pairs.iter().map(|pair| pair.ours).max_by(f64::total_cmp);
+    let peer_max = pairs.iter().filter_map(|pair| pair.peer).max_by(f64::total_cmp);
+    let worst = ours_max.map(|ours| Pair { ours, peer: peer_max });
     let [median, longest] = loss.rows().map(|name| format!("{name}/{}", case.size()));
     let rows = [Row::of(median, "ms", &pairs), Row::of(longest, "ms", worst.as_slice())];
     Ok(Measured::counted(rows.into_iter().flatten().collect(), pairs.len()))
 }
 
-async fn soaked(plan: &Plan, sides: &mut Sides, case: &Case) -> Result<Measured> {
+async fn measure_soak(plan: &Plan, sides: &mut Sides, case: &Case) -> Result<Measured> {
     let (ours, peer) = measure_both(sides, async |servers| soak::soak(plan, servers, case).await).await?;
     let row = |name: &str, unit, of: fn(&soak::Soaked) -> f64| {
         Row::of(format!("{name}/{}", case.size()), unit, &[Pair { ours: of(&ours), peer: peer.as_ref().map(of) }])
@@ -178,12 +191,12 @@ async fn measure_both<T>(
     Ok((ours, Some(measure(peer).await?)))
 }
 
-fn one_row(case: &Case, unit: &'static str, (ours, peer): (f64, Option<f64>)) -> Measured {
-    Measured::counted(Row::of(case.rows().remove(0), unit, &[Pair { ours, peer }]).into_iter().collect(), 1)
+fn one_row(case: &Case, unit: &'static str, pair: Pair) -> Measured {
+    Measured::counted(Row::of(case.rows().remove(0), unit, &[pair]).into_iter().collect(), 1)
 }
 
-/// Both sides at once, since neither has anything to do.
-async fn idle(sides: &Sides, case: &Case) -> Result<Measured> {
+/// Measures both idle sides at once, since neither has anything to do.
+async fn measure_idle(sides: &Sides, case: &Case) -> Result<Measured> {
     let each = futures::future::try_join_all(sides.each().map(soak::idle)).await?;
     let row = |name: &str, unit, of: fn(&soak::Idle) -> f64| {
         let pair = each.first().map(|ours| Pair { ours: of(ours), peer: each.get(1).map(of) });
@@ -193,8 +206,8 @@ async fn idle(sides: &Sides, case: &Case) -> Result<Measured> {
     Ok(Measured::counted(rows.into_iter().flatten().collect(), 1))
 }
 
-/// The most memory of a server in the whole run. It starts again from zero after a kill.
-fn memory(sides: &Sides) -> Result<Option<Measured>> {
+/// Returns the peak memory of a server in the whole run. A server's peak starts again from zero after a kill.
+fn measure_peak_memory(sides: &Sides) -> Result<Option<Measured>> {
     let mib = |servers: &Servers| usage::peak_rss_kib(&servers.pids()).map(|kib| kib as f64 / 1_024.0);
     let pair = Pair { ours: mib(&sides.ours)?, peer: sides.peer.as_ref().map(mib).transpose()? };
     Ok(Row::of("rss-peak".to_owned(), "MiB", &[pair]).map(|row| Measured::counted(vec![row], 1)))

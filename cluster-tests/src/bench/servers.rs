@@ -1,4 +1,5 @@
-//! [`Servers`]: the three processes of one side. [`Sides`]: those of quiltd, and what they are compared with.
+//! The servers of a benchmark. [`Servers`] are the three processes of one side, which is quiltd or etcd. [`Sides`] are
+//! the servers of the quiltd under test and those of the [`Peer`] that it is compared with.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,6 +16,7 @@ use crate::wait::until;
 /// The longest wait for the status of a member that is starting.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The program that quiltd is compared with.
 #[derive(Clone, Debug)]
 pub enum Peer {
     Etcd(PathBuf),
@@ -55,6 +57,7 @@ impl Sides {
             }
             None => None,
         };
+
         let sides = Self { ours, peer };
         for servers in sides.each() {
             servers.settled().await?;
@@ -66,7 +69,7 @@ impl Sides {
         std::iter::once(&self.ours).chain(&self.peer)
     }
 
-    /// Ends the run. Nothing is kept.
+    /// Ends a successful run and deletes its data.
     pub(super) fn passed(self) {
         self.ours.passed();
         if let Some(peer) = self.peer {
@@ -75,19 +78,21 @@ impl Sides {
     }
 }
 
-/// The writes of the tenant are still checked against its budget, but never reach it. Earlier releases have no such route.
+/// Raises a tenant's budget so far that its writes are still checked against it, but never reach it.
 pub(crate) async fn raise_budget(cluster: &Cluster, tenant: &str) -> Result<()> {
-    let most = 1_u64 << 50;
-    let budget = json!({"bytes": most, "objects": most, "pods": most, "clusters": most, "requests": -1});
+    let unlimited = 1_u64 << 50;
+    let budget =
+        json!({"bytes": unlimited, "objects": unlimited, "pods": unlimited, "clusters": unlimited, "requests": -1});
     change_if_known(cluster, &format!("/api/admin/tenants/{tenant}/budget"), &budget).await
 }
 
-/// Each replica would take its first backup five minutes after its start, at the cost of whichever row runs then. Backups
-/// have a row of their own. Earlier releases have no such route.
+/// Turns off scheduled backups. Each replica would take its first backup five minutes after its start, at the cost of
+/// whichever row runs then. Backups have a row of their own.
 pub(crate) async fn stop_backups(cluster: &Cluster) -> Result<()> {
     change_if_known(cluster, "/api/admin/backups/schedule", &json!({"every_seconds": 0})).await
 }
 
+/// Patches a setting. A 404 is accepted, since earlier releases do not have the route.
 async fn change_if_known(cluster: &Cluster, path: &str, change: &Value) -> Result<()> {
     until(path, || async {
         let reply = cluster.admin(1)?.patch(path, change).await?;
@@ -110,6 +115,7 @@ impl Servers {
         let directory = Some(tempfile::tempdir_in(under)?.keep());
         let plan = Plan { arguments: vec!["--kv-api".to_owned()], program, directory, ..Plan::default() };
         let cluster = Cluster::launch(plan).await?;
+
         raise_budget(&cluster, "default").await?;
         stop_backups(&cluster).await?;
         Ok(Self::Quiltd(Box::new(cluster)))
@@ -121,6 +127,7 @@ impl Servers {
         Ok(servers)
     }
 
+    /// Returns how to connect to the servers, with the admin key for quiltd.
     pub fn dial(&self) -> Result<Dial> {
         match self {
             Self::Quiltd(cluster) => {
@@ -139,13 +146,13 @@ impl Servers {
         }
     }
 
-    /// As [`Servers::dial`], with the key of a tenant, whose permissions are checked in its clusters.
+    /// Returns how to connect with the key of a tenant, whose permissions are checked in its clusters.
     pub fn dial_tenant(&self) -> Result<Dial> {
         let token = Some(self.cluster()?.manifest().api_key.clone());
         Ok(Dial { token, ..self.dial()? })
     }
 
-    /// The cluster of quiltd. etcd does not serve the Kubernetes API.
+    /// Returns the cluster of quiltd. Fails for etcd, which does not serve the Kubernetes API.
     pub fn cluster(&self) -> Result<&Cluster> {
         match self {
             Self::Quiltd(cluster) => Ok(cluster),
@@ -192,7 +199,8 @@ impl Servers {
             Self::Quiltd(cluster) => cluster.wait_ready(id(cluster, server)?).await,
             Self::Etcd(etcd) => {
                 until("a member that serves", || async {
-                    // A read that the leader has to confirm, which is the condition for a replica to be ready.
+                    // The leader has to confirm this read, which is also the condition for a replica of quiltd to be
+                    // ready.
                     let reading = async {
                         let mut client = etcd.dial.connect(server).await?;
                         Ok(client.get("bench/ready".to_owned(), Freshness::Linear).await.map(drop)?)
@@ -237,7 +245,7 @@ impl Servers {
         }
     }
 
-    /// Ends the test. Nothing is kept.
+    /// Ends a successful run and deletes its data.
     pub fn passed(self) {
         if let Self::Quiltd(cluster) = self {
             cluster.passed();
@@ -245,12 +253,12 @@ impl Servers {
     }
 }
 
-/// The id of the replica with this index.
+/// Returns the id of the replica with this index.
 fn id(cluster: &Cluster, server: usize) -> Result<u16> {
     cluster.ids().get(server).copied().context("such a replica")
 }
 
-/// The status of a member, if it answers soon.
+/// Returns the status of an etcd member. Fails unless it answers soon.
 async fn etcd_status(etcd: &Etcd, member: usize) -> Result<EtcdStatus> {
     let status = async { Ok(etcd.dial.connect(member).await?.etcd_status().await?) };
     tokio::time::timeout(STATUS_TIMEOUT, status).await?

@@ -1,4 +1,5 @@
-//! Slices of load: one runs in a process of its own, and slices of both sides alternate.
+//! Runs slices of load and compares them. A *slice* is a short measurement of one set of servers, run in a process of
+//! its own. Slices of quiltd and of its peer alternate, and two neighbouring ones are a *pair*.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -16,39 +17,39 @@ use super::pairs::{Pair, Row};
 use super::probe;
 use super::servers::Servers;
 
-/// A pair whose probes differ by more than this is discarded.
+/// A pair is discarded if the disk's sync times before its two slices differ by more than this factor.
 const PROBE_FACTOR: u32 = 2;
-/// The start of a slice is not measured, while connections and caches warm up.
+/// The unmeasured start of a slice, in which connections and caches warm up.
 const WARM: Duration = Duration::from_millis(750);
-/// Servers may still work after the last answer, which counts as their usage.
+/// The time after the last answer in which the servers' work still counts as their usage.
 const SETTLE: Duration = Duration::from_millis(300);
-/// Clients that write every key once.
+/// The number of clients that write every key once.
 const FILLERS: usize = 256;
-/// The start of a load process.
+/// The estimated time to start a load process.
 const START: Duration = Duration::from_millis(500);
 
-// What a run is shortened to if it has to fit into a limited time.
+// The limits below which a run is not shortened to fit into a given time.
 const LENGTH_MIN: Duration = Duration::from_secs(2);
 const PAIRS_MIN: usize = 3;
 
-/// The slices of a run.
+/// The settings of all slices of a run.
 #[derive(Clone, Debug)]
 pub struct Slices {
-    /// Pairs of slices of each case.
+    /// The number of pairs of slices of each case.
     pub pairs: usize,
     /// The measured time of a slice.
     pub length: Duration,
-    /// Requests of all clients together, after which a slice ends instead.
+    /// If set, a slice ends after this many requests of all clients together, instead of after `length`.
     pub requests: Option<u64>,
     pub keys: u64,
     /// Requests due per second, for an open loop.
     pub rate: Option<u64>,
-    /// For the servers' data.
+    /// The directory for the servers' data.
     pub under: PathBuf,
 }
 
 impl Slices {
-    /// The time of all pairs of a case.
+    /// Returns the estimated duration of this many pairs.
     #[must_use]
     pub fn time(&self, pairs: usize) -> Duration {
         2 * (self.length + WARM + SETTLE + START) * u32::try_from(pairs).unwrap_or(u32::MAX)
@@ -72,9 +73,9 @@ impl Slices {
 pub(super) struct Load<'a> {
     pub(super) servers: &'a Servers,
     pub(super) work: Work,
-    /// Written and read through the Kubernetes API, instead of keys.
+    /// If set, these objects are written and read through the Kubernetes API, instead of keys.
     pub(super) objects: Option<Objects>,
-    /// Who sends them. Without it objects are those of a tenant, and keys those of the admin.
+    /// The credential of the requests. By default, objects use the tenant's key, and keys the admin's.
     pub(super) token: Option<String>,
 }
 
@@ -84,11 +85,12 @@ impl<'a> Load<'a> {
     }
 }
 
+/// The numbers of failed requests on both sides.
 #[derive(Clone, Debug, Default)]
 pub struct Failures {
     pub ours: u64,
     pub peer: u64,
-    /// The message of the first one.
+    /// The message of the first failure.
     pub first: Option<String>,
 }
 
@@ -105,16 +107,16 @@ impl Failures {
 /// The results of one case.
 #[derive(Clone, Debug, Default)]
 pub struct Measured {
-    /// For the remarks after the table. Without a name there are none.
+    /// The case's name in the remarks after the table. A case without a name gets no remarks.
     pub name: String,
     pub rows: Vec<Row>,
     /// What the second column shows, if it is not the peer.
     pub baseline: Option<&'static str>,
-    /// The number of valid and of discarded pairs.
+    /// The number of valid pairs.
     pub pairs: usize,
-    /// Pairs that were discarded because their probes differed.
+    /// The number of pairs that were discarded because the disk's speed changed.
     pub discarded: usize,
-    /// In all slices.
+    /// The failed requests in all slices.
     pub failures: Failures,
     /// The median of the disk's probes.
     pub probe: Option<Duration>,
@@ -125,7 +127,7 @@ pub struct Measured {
 }
 
 impl Measured {
-    /// Counted quantities, for which no pair is discarded.
+    /// Creates the result of a case that counts rather than times, so that no pair is discarded.
     pub(super) fn counted(rows: Vec<Row>, pairs: usize) -> Self {
         Self { rows, pairs, ..Self::default() }
     }
@@ -141,9 +143,11 @@ pub(super) async fn slice(spec: &Spec) -> Result<SliceResult> {
         .kill_on_drop(true)
         .spawn()
         .context("the load cannot be started")?;
+
     let mut input = child.stdin.take().context("a pipe")?;
     input.write_all(&serde_json::to_vec(spec)?).await?;
     drop(input);
+
     let output = child.wait_with_output().await?;
     if !output.status.success() {
         bail!("the load has failed: {}", output.status);
@@ -151,6 +155,7 @@ pub(super) async fn slice(spec: &Spec) -> Result<SliceResult> {
     serde_json::from_slice(&output.stdout).context("the load process printed no result")
 }
 
+/// Returns the description of slice `number` of a case, once the servers have a leader.
 pub(super) async fn spec(slices: &Slices, load: &Load<'_>, case: &Case, number: usize) -> Result<Spec> {
     let leader = load.servers.settled().await?;
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
@@ -165,12 +170,13 @@ pub(super) async fn spec(slices: &Slices, load: &Load<'_>, case: &Case, number: 
         clients: case.clients,
         value_bytes: case.value_bytes,
         keys: slices.keys,
-        rate: slices.rate.filter(|_| load.work != Work::Fill),
-        requests: slices.requests.filter(|_| load.work != Work::Fanout),
+        rate: if load.work == Work::Fill { None } else { slices.rate },
+        requests: if load.work == Work::Fanout { None } else { slices.requests },
         warm_ms: millis(WARM),
         measure_ms: millis(slices.length),
         settle_ms: millis(SETTLE),
-        // A single client uses each server in turn, and in both slices of a pair the leader or a follower.
+        // A single client uses each server in turn. Counting from the leader gives both slices of a pair the same role,
+        // leader or follower.
         first_server: leader + number,
         seed: 0x9e37_79b9 + number as u64,
         pids: load.servers.pids(),
@@ -186,7 +192,8 @@ pub(super) async fn fill(slices: &Slices, load: &Load<'_>, value_bytes: usize) -
     Ok(())
 }
 
-/// Runs slices of all `loads` in turn. The first is ours, and the second, if any, what it is compared with.
+/// Runs slices of all `loads` in turn, and sums up the `quantities` in rows. The first load is quiltd's, and the
+/// second, if any, is what it is compared with.
 pub(super) async fn compare(
     slices: &Slices,
     loads: &[Load<'_>],
@@ -203,31 +210,36 @@ pub(super) async fn compare(
     let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get) as u64;
     // Reads do not depend on the disk.
     let writes = loads.iter().any(|load| !matches!(load.work, Work::Get(_)));
+
     for number in 0..slices.pairs {
         let mut result = Vec::new();
         let mut pair_probes = Vec::new();
         for load in loads {
             pair_probes.push(probe::sync_time(&slices.under)?);
-            let one = slice(&spec(slices, load, case, number).await?).await?;
-            let time = one.elapsed_us + u64::try_from(SETTLE.as_micros()).unwrap_or(0);
-            foreign.push(one.foreign_cpu_us * 100 / (time * cpus).max(1));
-            stolen.push(one.stolen_cpu_us * 100 / (time * cpus).max(1));
-            result.push(one);
+            let slice_result = slice(&spec(slices, load, case, number).await?).await?;
+            let time = slice_result.elapsed_us + u64::try_from(SETTLE.as_micros()).unwrap_or(0);
+            foreign.push(slice_result.foreign_cpu_us * 100 / (time * cpus).max(1));
+            stolen.push(slice_result.stolen_cpu_us * 100 / (time * cpus).max(1));
+            result.push(slice_result);
         }
-        let least = pair_probes.iter().min().copied();
-        let most = pair_probes.iter().max().copied();
+
+        let fastest = pair_probes.iter().min().copied();
+        let slowest = pair_probes.iter().max().copied();
         probes.extend(pair_probes);
-        let even = !writes || least.zip(most).is_none_or(|(least, most)| most <= least * PROBE_FACTOR);
+        let is_disk_steady =
+            !writes || fastest.zip(slowest).is_none_or(|(fastest, slowest)| slowest <= fastest * PROBE_FACTOR);
+
         let mut result = result.into_iter();
         let pair = (result.next().context("a slice of ours")?, result.next());
         failures.note(&pair.0, pair.1.as_ref());
-        say(&progress(case, quantities, number, &pair, even));
-        if even {
+        say(&format_progress(case, quantities, number, &pair, is_disk_steady));
+        if is_disk_steady {
             kept.push(pair);
         } else {
             discarded += 1;
         }
     }
+
     let rows = quantities.iter().filter_map(|quantity| {
         let pairs: Vec<Pair> =
             kept.iter().filter_map(|(ours, peer)| case::pair(quantity, case, ours, peer.as_ref())).collect();
@@ -238,28 +250,28 @@ pub(super) async fn compare(
         pairs: kept.len(),
         discarded,
         failures,
-        probe: middle(probes),
-        foreign_percent: middle(foreign),
-        stolen_percent: middle(stolen),
+        probe: median(probes),
+        foreign_percent: median(foreign),
+        stolen_percent: median(stolen),
         ..Measured::default()
     })
 }
 
-fn progress(
+fn format_progress(
     case: &Case,
     quantities: &[Quantity],
     number: usize,
     pair: &(SliceResult, Option<SliceResult>),
-    even: bool,
+    is_disk_steady: bool,
 ) -> String {
     let leading = quantities.first();
     let value = |result: &SliceResult| leading.and_then(|quantity| (quantity.of)(result, case)).unwrap_or_default();
     let peer = pair.1.as_ref().map_or_else(|| "absent".to_owned(), |peer| format!("{:.0}", value(peer)));
-    let note = if even { "" } else { ", thrown away: the disk changed" };
+    let note = if is_disk_steady { "" } else { ", thrown away: the disk changed" };
     format!("  {:>2}: {:.0} against {peer}{note}", number + 1, value(&pair.0))
 }
 
-fn middle<T: Ord + Copy>(mut values: Vec<T>) -> Option<T> {
+fn median<T: Ord + Copy>(mut values: Vec<T>) -> Option<T> {
     values.sort();
     values.get(values.len() / 2).copied()
 }
@@ -273,6 +285,7 @@ mod tests {
     fn runs_are_shortened() {
         let length = Duration::from_millis(3_200);
         let mut slices = Slices { pairs: 5, length, requests: None, keys: 1, rate: None, under: PathBuf::new() };
+
         let mut steps = 0;
         let mut before = slices.time(slices.pairs);
         while slices.shorten() {
@@ -281,6 +294,9 @@ mod tests {
             assert!(after < before, "{slices:?}");
             before = after;
         }
-        assert_eq!((steps, slices.pairs, slices.length), (5, PAIRS_MIN, LENGTH_MIN));
+
+        assert_eq!(steps, 5);
+        assert_eq!(slices.pairs, PAIRS_MIN);
+        assert_eq!(slices.length, LENGTH_MIN);
     }
 }

@@ -1,5 +1,5 @@
-//! Quantities that need some time: memory after a million writes and after half as many more, unnecessary elections,
-//! the start of a server with a gigabyte of data, idle watches, and idle servers.
+//! The long measurements of the store's benchmark: memory after a million writes and after half as many more,
+//! unnecessary elections, the start of a server with a gigabyte of data, idle watches, and idle servers.
 
 use std::time::{Duration, Instant};
 
@@ -14,17 +14,17 @@ use super::servers::Servers;
 use super::slices::{Load, Slices, slice, spec};
 use super::usage;
 
-/// Writes before the first measurement of memory, and before the second.
+/// The number of writes before the first measurement of memory.
 const WRITES: u64 = 1_000_000;
+/// The number of writes before the second measurement.
 const MORE_WRITES: u64 = 1_500_000;
-/// Keys and value size of these writes. There are ten times as many writes as keys, so that most of them replace a
-/// value.
+/// The number of keys. There are ten times as many writes as keys, so that most of them replace a value.
 const KEYS: u64 = 100_000;
-/// A gigabyte, in values of a kibibyte.
+/// The number of keys for a gigabyte, in values of a kibibyte.
 const COLD_KEYS: u64 = 1_000_000;
 /// The length of each slice of a long load.
 const SLICE: Duration = Duration::from_secs(20);
-/// The longest time of a start.
+/// The time limit for the start of a server.
 const START_LIMIT: Duration = Duration::from_secs(120);
 /// The time for which idle servers are measured.
 const IDLE: Duration = Duration::from_secs(15);
@@ -41,7 +41,7 @@ const KIB: f64 = 1_024.0;
 pub struct Soaked {
     /// The memory of the largest server after a million writes, in MiB.
     pub resident: f64,
-    /// The same after half as many more.
+    /// The memory of the largest server after half as many more writes, in MiB.
     pub resident_later: f64,
     /// Terms that passed meanwhile.
     pub elections: f64,
@@ -68,6 +68,7 @@ pub async fn soak(plan: &Plan, servers: &Servers, case: &Case) -> Result<Soaked>
             break;
         }
     }
+
     let elections = servers.term().await?.saturating_sub(before) as f64;
     Ok(Soaked {
         resident: resident.context("a million writes come before a million and a half")?,
@@ -82,13 +83,16 @@ pub async fn cold_start(plan: &Plan, servers: &mut Servers, case: &Case) -> Resu
     let filling = Slices { keys: COLD_KEYS, ..plan.slices.clone() };
     let result = slice(&spec(&filling, &Load::keys(servers, Work::Fill), case, 0).await?).await?;
     ensure!(result.done == COLD_KEYS, "only {} of {COLD_KEYS} keys were written: {:?}", result.done, result.error);
+
     let leader = servers.settled().await?;
     let follower = (leader + 1) % servers.dial()?.servers.len();
     servers.process(follower)?.kill().await?;
+
     let began = Instant::now();
     servers.process(follower)?.start()?;
     tokio::time::timeout(START_LIMIT, servers.serving(follower)).await.context("it does not start")??;
     let took = began.elapsed();
+
     servers.settled().await?;
     Ok(took.as_secs_f64() * 1_000.0)
 }
@@ -96,9 +100,9 @@ pub async fn cold_start(plan: &Plan, servers: &mut Servers, case: &Case) -> Resu
 /// The resource usage of idle servers.
 #[derive(Clone, Copy, Debug)]
 pub struct Idle {
-    /// Of one CPU, in percent, as the mean of the servers.
+    /// The mean CPU usage of a server, in percent of one CPU.
     pub cpu: f64,
-    /// Of the largest server, in MiB.
+    /// The memory of the largest server, in MiB.
     pub resident: f64,
 }
 
@@ -109,37 +113,43 @@ pub async fn idle(servers: &Servers) -> Result<Idle> {
     let began = Instant::now();
     let before = usage::of(&servers.pids())?;
     tokio::time::sleep(IDLE).await;
+
     let used = Duration::from_micros((usage::of(&pids)? - before).cpu_us);
     let cpu = 100.0 * used.div_duration_f64(began.elapsed()) / pids.len() as f64;
     Ok(Idle { cpu, resident: resident_mib(servers)? })
 }
 
-/// The memory of one idle watch over all servers, in KiB. Many share a connection, so that TLS costs next to nothing.
-/// As many watches were opened and closed before, so that memory which is only needed once does not count.
+/// Returns the memory of one idle watch over all servers, in KiB. Many watches share a connection, so that TLS costs
+/// next to nothing. An equal number of watches is opened first, so that memory which is only needed once does not
+/// count.
 pub async fn idle_watch(plan: &Plan, servers: &Servers, case: &Case) -> Result<f64> {
     let spec: Spec = spec(&plan.slices, &Load::keys(servers, Work::Fanout), case, 0).await?;
     let connections = load::connections(&spec, case.clients / WATCHES_SHARE).await?;
-    let before = open(&connections, case).await?;
+    let before = open_watches(&connections, case).await?;
+
     let sum = || -> Result<u64> { Ok(usage::rss_kib(&spec.pids)?.into_iter().sum()) };
     let without = sum()?;
-    let measured = open(&connections, case).await?;
+    let measured = open_watches(&connections, case).await?;
     let with = sum()?;
+
     drop((before, measured));
     Ok(with.saturating_sub(without) as f64 / case.clients as f64)
 }
 
 /// Opens as many watches as the case has clients, and waits until the servers are idle.
-async fn open(connections: &[Client], case: &Case) -> Result<Vec<Changes>> {
+async fn open_watches(connections: &[Client], case: &Case) -> Result<Vec<Changes>> {
     let mut opening = JoinSet::new();
     for number in 0..case.clients {
         let mut client = connections[number % connections.len()].clone();
         let key = load::key(case.value_bytes, number as u64);
         opening.spawn(async move { client.watch(key).await });
     }
-    let mut open = Vec::with_capacity(case.clients);
+
+    let mut watches = Vec::with_capacity(case.clients);
     while let Some(watch) = opening.join_next().await {
-        open.push(watch??);
+        watches.push(watch??);
     }
+
     tokio::time::sleep(REST).await;
-    Ok(open)
+    Ok(watches)
 }

@@ -28,7 +28,7 @@ impl std::fmt::Display for Method {
     }
 }
 
-/// The best method that works on this host.
+/// Returns the best method that works on this host, if any does.
 #[must_use]
 pub fn method() -> Option<Method> {
     let works = |command: &mut Command| {
@@ -40,7 +40,7 @@ pub fn method() -> Option<Method> {
     works(Command::new("strace").args(["-c", "-e", "trace=fdatasync", "true"])).then_some(Method::Strace)
 }
 
-/// A running count.
+/// A running `perf` or `strace` that counts the syncs of some processes.
 #[derive(Debug)]
 pub struct Counting {
     child: Child,
@@ -66,6 +66,7 @@ impl Counting {
                 strace
             }
         };
+
         let command = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         let child = command.spawn().context("the counter cannot be started")?;
         Ok(Self { child, method })
@@ -76,6 +77,7 @@ impl Counting {
         crate::process::signal(self.child.id(), Signal::INT)?;
         let output = self.child.wait_with_output()?;
         let printed = String::from_utf8_lossy(&output.stderr);
+
         let calls = match self.method {
             // "17,,syscalls:sys_enter_fsync,…"
             Method::Perf => printed
@@ -90,6 +92,7 @@ impl Counting {
                 .filter_map(|line| line.split_whitespace().nth(3))
                 .collect(),
         };
+
         if calls.is_empty() && self.method == Method::Perf {
             bail!("perf counted nothing: {printed}");
         }

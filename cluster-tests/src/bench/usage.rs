@@ -1,4 +1,4 @@
-//! Resource usage of processes, from `/proc`.
+//! Reads the CPU time, the memory and the disk writes of processes from `/proc`, and sets their resource limits.
 
 use std::fs::read_to_string;
 use std::ops::Sub;
@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 
 /// A tick of `/proc` is always a hundredth of a second.
 const TICK_US: u64 = 10_000;
-/// Open files besides connections.
+/// The number of open files that a process needs besides its connections.
 const OTHER_FILES: u64 = 1_000;
 
-/// The total of several processes.
+/// The total resource usage of several processes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
     /// User and system time.
@@ -33,12 +33,12 @@ impl Sub for Usage {
     }
 }
 
-/// Since their start.
+/// Returns the usage of these processes since their start.
 pub fn of(pids: &[u32]) -> Result<Usage> {
     let mut sum = Usage::default();
     for pid in pids {
         sum.cpu_us += cpu_us(&format!("/proc/{pid}/stat"))?;
-        // Only their owner and root may read it. Otherwise the row is omitted.
+        // Only the process's owner and root may read this file. Without it, the row of written bytes is omitted.
         if let Ok(io) = read_to_string(format!("/proc/{pid}/io")) {
             sum.written_bytes += field(&io, "write_bytes:").context("no write_bytes")?;
         }
@@ -46,7 +46,7 @@ pub fn of(pids: &[u32]) -> Result<Usage> {
     Ok(sum)
 }
 
-/// How many CPUs the processes use on average for this long.
+/// Measures how many CPUs the processes use on average during `time`.
 pub async fn measure_cpus(pids: &[u32], time: Duration) -> Result<f64> {
     let begun = Instant::now();
     let before = of(pids)?;
@@ -54,7 +54,7 @@ pub async fn measure_cpus(pids: &[u32], time: Duration) -> Result<f64> {
     Ok(Duration::from_micros((of(pids)? - before).cpu_us).div_duration_f64(begun.elapsed()))
 }
 
-/// Of this process.
+/// Returns the CPU time of this process.
 pub fn own_cpu_us() -> Result<u64> {
     cpu_us("/proc/self/stat")
 }
@@ -67,7 +67,7 @@ fn cpu_us(path: &str) -> Result<u64> {
     Ok(ticks * TICK_US)
 }
 
-/// The highest memory usage so far of any of these processes, in KiB.
+/// Returns the highest memory usage so far of any of these processes, in KiB.
 pub fn peak_rss_kib(pids: &[u32]) -> Result<u64> {
     let mut most = 0;
     for pid in pids {
@@ -83,10 +83,10 @@ pub fn forget_peak(pid: u32) -> Result<()> {
     std::fs::write(&path, "5").with_context(|| format!("{path} cannot be written"))
 }
 
-/// The current memory usage of each process, in KiB.
+/// Returns the current memory usage of each process, in KiB.
 pub fn rss_kib(pids: &[u32]) -> Result<Vec<u64>> {
-    let of = |pid: &u32| field(&read_to_string(format!("/proc/{pid}/status"))?, "VmRSS:").context("no VmRSS");
-    pids.iter().map(of).collect()
+    let read_rss = |pid: &u32| field(&read_to_string(format!("/proc/{pid}/status"))?, "VmRSS:").context("no VmRSS");
+    pids.iter().map(read_rss).collect()
 }
 
 /// Lets a process map only so many more bytes of memory. Beyond that its allocations fail, which ends it.
@@ -126,22 +126,24 @@ pub fn allow_connections(connections: usize) -> Result<()> {
 /// CPU time of this host.
 #[derive(Clone, Copy, Debug)]
 pub struct Host {
-    /// The CPUs were busy.
+    /// The time for which the CPUs were busy.
     pub busy_us: u64,
-    /// This virtual machine was ready to run, but its hypervisor ran others (steal time).
+    /// The time for which this virtual machine was ready to run, but its hypervisor ran others (steal time).
     pub stolen_us: u64,
 }
 
-/// The CPU time of this host since its start.
+/// Returns the CPU time of this host since its start.
 pub fn host() -> Result<Host> {
     let stat = read_to_string("/proc/stat")?;
     let all = stat.lines().next().and_then(|line| line.strip_prefix("cpu ")).context("no cpu line")?;
     let ticks: Vec<u64> = all.split_whitespace().filter_map(|field| field.parse().ok()).collect();
-    // User, nice, system, idle, iowait, irq, softirq, steal. Guests are part of user time.
-    let of = |places: &[usize]| places.iter().filter_map(|place| ticks.get(*place)).sum::<u64>() * TICK_US;
-    Ok(Host { busy_us: of(&[0, 1, 2, 5, 6]), stolen_us: of(&[7]) })
+
+    // The columns are user, nice, system, idle, iowait, irq, softirq and steal. Guests are part of user time.
+    let sum_us = |columns: &[usize]| columns.iter().filter_map(|column| ticks.get(*column)).sum::<u64>() * TICK_US;
+    Ok(Host { busy_us: sum_us(&[0, 1, 2, 5, 6]), stolen_us: sum_us(&[7]) })
 }
 
+/// Returns the number after `name` in a file of `/proc` that has one field on each line.
 fn field(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
     line.split_whitespace().next()?.parse().ok()

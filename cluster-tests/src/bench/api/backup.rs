@@ -1,4 +1,5 @@
-//! The latency of writes while the leader takes and verifies a backup, compared with the same time afterwards.
+//! Measures the latency of writes while the leader takes and verifies a backup, and compares it with the latency over
+//! an equally long time afterwards.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,7 @@ use crate::wait::until;
 pub(super) const PAIRS_MAX: usize = 5;
 const BACKUPS: &str = "/api/admin/backups";
 
-/// Adds ConfigMaps of this size together, which the store cannot compress.
+/// Adds ConfigMaps with `mib` MiB of random text in total, which the store cannot compress.
 pub async fn fill_state(client: &Client, mib: u64) -> Result<()> {
     let mut rng = Rng::new(mib);
     for _ in 0..mib * 16 {
@@ -29,7 +30,8 @@ pub async fn fill_state(client: &Client, mib: u64) -> Result<()> {
     Ok(())
 }
 
-/// Writes one object after the other until `end` completes. Returns the p99 in milliseconds.
+/// Writes one object after the other until `end` completes. Returns the p99 latency in milliseconds, and the result of
+/// `end`.
 async fn measure_p99<T>(client: &Client, case: &Case, end: impl Future<Output = T>) -> Result<(f64, T)> {
     let object = json!({"metadata": {"generateName": "beside-"}, "data": {"text": "x".repeat(case.size.value_bytes)}});
     let mut end = std::pin::pin!(end);
@@ -49,8 +51,10 @@ pub(super) async fn beside(plan: &Plan, servers: &Servers, case: &Case, say: &mu
     let cluster = servers.cluster()?;
     cluster.wait_for_features().await?;
     let client = cluster.admin(cluster.leader().await?)?;
+
     say(&format!("  writing {} MiB", plan.backup_mib));
     fill_state(&client, plan.backup_mib).await?;
+
     let mut latencies = Vec::new();
     let mut times = Vec::new();
     let mut sizes = Vec::new();
@@ -61,12 +65,15 @@ pub(super) async fn beside(plan: &Plan, servers: &Servers, case: &Case, say: &mu
         let took = began.elapsed();
         let taken: Value = response??.json().await?;
         ensure!(taken["errors"] == json!([]), "the backup failed: {taken}");
+
         let (without, ()) = measure_p99(&client, case, tokio::time::sleep(took)).await?;
         say(&format!("  {during:.2} ms with a backup of {took:.1?}, {without:.2} ms without"));
+
         latencies.push(Pair { ours: during, peer: Some(without) });
         times.push(Pair { ours: took.as_secs_f64(), peer: None });
         sizes.push(Pair { ours: taken["backups"][0]["bytes"].as_f64().context("a size")? / 1_048_576.0, peer: None });
     }
+
     let rows =
         [(case::BACKUP_CREATE, "ms", &latencies), (case::BACKUP_TIME, "s", &times), (case::BACKUP_SIZE, "MiB", &sizes)];
     let rows = rows.into_iter().filter_map(|(name, unit, pairs)| Row::of(case.row(name), unit, pairs)).collect();

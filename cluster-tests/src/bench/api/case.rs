@@ -1,4 +1,4 @@
-//! [`Case`]: what can be measured of the Kubernetes API, and the rows of the result.
+//! [`Case`]: the measurements of the Kubernetes API benchmark, and the names of the rows that each adds to the result.
 
 use super::super::case::{
     self, Case as Size, Quantity, client_cpu_us, cpu_us, matches, p50, p99, per_second, quantities,
@@ -6,6 +6,7 @@ use super::super::case::{
 use super::super::client::Freshness;
 use super::super::load::Work;
 
+/// What a case measures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum What {
     /// New `ConfigMaps`, compared with puts.
@@ -16,9 +17,9 @@ pub enum What {
     Rules,
     /// New `ConfigMaps` of a user whom roles limit, compared with those of the admin.
     Roles,
-    /// From a definition to the first object of its kind.
+    /// The time from a custom resource definition to the first object of its kind.
     FirstObject,
-    /// A new cluster with the objects of another.
+    /// The time to create a cluster with the objects of another.
     Clone,
     /// LIST of many objects.
     List,
@@ -35,7 +36,7 @@ pub enum What {
 #[derive(Clone, Copy, Debug)]
 pub struct Case {
     pub what: What,
-    /// Clients, and the text in each object.
+    /// The number of clients, and the size of the text in each object.
     pub size: Size,
 }
 
@@ -46,7 +47,7 @@ const fn case(what: What, clients: usize, value_bytes: usize) -> Case {
 
 const KIB: usize = 1_024;
 
-/// In the order in which they run. The last ones leave the most data in the servers.
+/// All cases, in the order in which they run. The last ones leave the most data in the servers.
 pub const ALL: [Case; 12] = [
     case(What::Create, 256, 256),
     case(What::Create, 256, KIB),
@@ -62,7 +63,7 @@ pub const ALL: [Case; 12] = [
     case(What::Backup, 1, KIB),
 ];
 
-// Rows that do not come from slices.
+// The names of the rows that are not measured in slices of load.
 pub(super) const FIRST_OBJECT: &str = "definition-to-first-object";
 pub(super) const CLONE: &str = "clone-1000-objects";
 pub(super) const LIST_MEMORY: &str = "list-memory";
@@ -82,7 +83,7 @@ pub(super) const BACKUP_TIME: &str = "backup-time";
 pub(super) const BACKUP_SIZE: &str = "backup-size";
 
 impl Case {
-    /// The quantities that each slice gives.
+    /// Returns the quantities that are read from each slice of load.
     #[must_use]
     pub const fn quantities(&self) -> &'static [Quantity] {
         match self.what {
@@ -110,7 +111,7 @@ impl Case {
         }
     }
 
-    /// The most important one first.
+    /// Returns the names of the case's rows, the most important first.
     #[must_use]
     pub fn rows(&self) -> Vec<String> {
         let names: Vec<&str> = match self.what {
@@ -135,12 +136,12 @@ impl Case {
         names.into_iter().map(|name| self.row(name)).collect()
     }
 
-    /// The full name of a row.
+    /// Returns the full name of a row, which ends with the case's size.
     pub(super) fn row(&self, name: &str) -> String {
         format!("{name}/{}", self.size.size())
     }
 
-    /// Whether any of its rows matches.
+    /// Whether any row of the case matches the pattern.
     #[must_use]
     pub fn wanted(&self, pattern: &str) -> bool {
         self.rows().iter().any(|row| matches(pattern, row))
@@ -156,9 +157,11 @@ mod tests {
     fn rows_have_names() {
         let mut rows: Vec<String> = ALL.iter().flat_map(Case::rows).collect();
         assert!(rows.iter().any(|row| row == "cpu-us-per-create/256c/1KiB"), "{rows:?}");
+
         for row in &rows {
             assert_eq!(ALL.iter().filter(|case| case.wanted(row)).count(), 1, "{row}");
         }
+
         let count = rows.len();
         rows.sort();
         rows.dedup();

@@ -1,4 +1,5 @@
-//! The time of `quiltd restore --into`, from the start of the command to its end.
+//! Measures how long it takes to clone a cluster with `quiltd restore --into`, from the start of the command to its
+//! end.
 
 use std::time::Instant;
 
@@ -20,11 +21,13 @@ const OBJECTS: usize = 1_000;
 pub(super) async fn measure(plan: &Plan, servers: &Servers, case: &Case) -> Result<Measured> {
     let cluster = servers.cluster()?;
     cluster.wait_for_features().await?;
+
     let source = Tenant::create(cluster.tenants(&[1])?, &json!({"name": "original"})).await?;
     let object = json!({"metadata": {"generateName": "m-"}, "data": {"text": "x".repeat(case.size.value_bytes)}});
     let create =
         |_| async { source.next().post(&source.kubernetes_path(CONFIG_MAPS), &object).await?.expect(201).map(drop) };
     stream::iter(0..OBJECTS).map(create).buffer_unordered(16).try_collect::<()>().await?;
+
     let cli = Cli::of(cluster, 1)?;
     let mut times = Vec::new();
     for number in 0..plan.slices.pairs {
@@ -35,5 +38,6 @@ pub(super) async fn measure(plan: &Plan, servers: &Servers, case: &Case) -> Resu
         times.push(Pair { ours: began.elapsed().as_secs_f64() * 1_000.0, peer: None });
         ensure!(created >= OBJECTS, "the clone has only {created} objects");
     }
-    Ok(Measured::counted(Vec::from_iter(Row::of(case.row(case::CLONE), "ms", &times)), times.len()))
+    let rows = Row::of(case.row(case::CLONE), "ms", &times).into_iter().collect();
+    Ok(Measured::counted(rows, times.len()))
 }

@@ -1,4 +1,5 @@
-//! Definitions of custom kinds, and the time until the first object of a new kind exists.
+//! Builds custom resource definitions for the benchmarks, and measures the time until the first object of a new kind
+//! exists.
 
 use std::time::{Duration, Instant};
 
@@ -11,11 +12,11 @@ use crate::client::Client;
 
 pub(super) const PATH: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 
-/// Before a client tries again. A kind is not served at once.
-const PAUSE: Duration = Duration::from_millis(1);
+/// The pause before a client tries again. A new kind is not served at once.
+const RETRY_PAUSE: Duration = Duration::from_millis(1);
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// The definition of a namespaced kind. `spec` is the schema of that field.
+/// Returns the definition of a namespaced kind. `spec` is the schema of the field `spec`.
 pub(super) fn definition(group: &str, plural: &str, spec: &Value) -> Value {
     let kind = format!("K{plural}");
     json!({
@@ -30,7 +31,7 @@ pub(super) fn definition(group: &str, plural: &str, spec: &Value) -> Value {
     })
 }
 
-/// The path of the objects of a definition.
+/// Returns the path of the collection that a definition creates.
 pub(super) fn collection(definition: &Value) -> String {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let group = text(&definition["spec"]["group"]);
@@ -38,7 +39,7 @@ pub(super) fn collection(definition: &Value) -> String {
     format!("/apis/{group}/v1/namespaces/default/{plural}")
 }
 
-/// A client of the admin, who may write definitions, at each replica in turn.
+/// Returns an admin client, which may write definitions. `number` selects the replica, round robin.
 pub(super) fn client(servers: &Servers, number: usize) -> Result<Client> {
     let cluster = servers.cluster()?;
     let ids = cluster.ids();
@@ -53,22 +54,26 @@ pub(super) async fn served(client: &Client, path: &str) -> Result<()> {
         if reply.status != 404 {
             return reply.expect(200).map(drop);
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
+
     bail!("{path} was not served within {LIMIT:?}")
 }
 
-/// The first object of each of `count` new kinds. The time counts from when the definition was sent.
+/// Measures the time to the first object for each of `count` new kinds. The time counts from when the definition was
+/// sent.
 pub(super) async fn first_objects(servers: &Servers, count: usize) -> Result<Vec<Figure>> {
     let schema = json!({"type": "object", "properties": {"size": {"type": "integer"}}});
     let object = json!({"metadata": {"name": "first"}, "spec": {"size": 1}});
     let mut times = Vec::new();
     for number in 0..count {
         let client = client(servers, number)?;
-        // Opens the connection.
+        // This opens the connection before the time is measured.
         client.get("/version").await?.expect(200)?;
+
         let definition = definition("first.example.com", &format!("things{number}"), &schema);
         let path = collection(&definition);
+
         let began = Instant::now();
         client.post(PATH, &definition).await?.expect(201)?;
         loop {
@@ -80,14 +85,15 @@ pub(super) async fn first_objects(servers: &Servers, count: usize) -> Result<Vec
             if began.elapsed() > LIMIT {
                 bail!("{path} was not served within {LIMIT:?}");
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
         times.push(began.elapsed());
     }
+
     Ok(vec![Figure::millis(case::FIRST_OBJECT, &times)])
 }
 
-/// A kind with twenty rules as operators write them, and the content of its objects with this text.
+/// Returns the definition of a kind with twenty typical CEL rules, and the content of a valid object with this text.
 pub(super) fn with_rules(text: &str) -> (Value, Value) {
     let rules = [
         "self.minReplicas <= self.replicas",
@@ -111,6 +117,7 @@ pub(super) fn with_rules(text: &str) -> (Value, Value) {
         "has(self.backup) || self.mode == 'Standby'",
         "self.minReplicas + self.maxReplicas >= self.replicas",
     ];
+
     let field = |kind: &str| json!({"type": kind});
     let text_field = |length: u32| json!({"type": "string", "maxLength": length});
     let mut properties = Map::new();
@@ -128,11 +135,13 @@ pub(super) fn with_rules(text: &str) -> (Value, Value) {
     let backup = json!({"type": "object", "required": ["keep", "schedule"],
         "properties": {"keep": field("integer"), "schedule": text_field(100)}});
     properties.insert("backup".to_owned(), backup);
+
     let required = ["minReplicas", "maxReplicas", "replicas", "paused", "text", "mode", "version", "hosts", "ports"];
     let schema = json!({
         "type": "object", "properties": properties, "required": required,
         "x-kubernetes-validations": rules.map(|rule| json!({"rule": rule})),
     });
+
     let content = json!({"spec": {
         "minReplicas": 1, "maxReplicas": 10, "replicas": 3, "paused": false, "mode": "Active", "version": "1.20.3",
         "hosts": ["a.example.com", "b.example.com"],

@@ -1,5 +1,5 @@
-//! Floods of one tenant against one replica: how much more memory the replica takes, and the latencies of another tenant's
-//! client there, compared with those that it has alone.
+//! Measures floods of requests by one tenant against one replica: how much more memory the replica takes, and the
+//! latency of another tenant's client there, compared with its latency alone.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -35,7 +35,7 @@ use crate::cluster::text;
 enum Flood {
     /// Connections that never finish the header of their first request.
     SlowConnections,
-    /// HTTP/2 streams a second that are reset at once.
+    /// HTTP/2 streams that are reset at once (the "rapid reset" attack). The size is a rate per second.
     Resets,
     /// Watches of one user. Most are refused.
     Watches,
@@ -43,7 +43,7 @@ enum Flood {
     Lists,
 }
 
-/// Each with its full size, and the names of its rows.
+/// Each flood with its full size, and the names of its rows.
 const FLOODS: [(Flood, usize, [&str; 2]); 4] = [
     (Flood::SlowConnections, 10_000, ["get-p99-beside-slow-connections", "memory-for-slow-connections"]),
     (Flood::Resets, 100_000, ["get-p99-beside-resets", "memory-for-resets"]),
@@ -52,26 +52,27 @@ const FLOODS: [(Flood, usize, [&str; 2]); 4] = [
 ];
 pub(super) const COUNT: usize = FLOODS.len();
 
-/// Objects in each list, at full size, and objects that the other client reads.
+/// The number of objects in each list, at full size.
 const LISTED: usize = 5_000;
+/// The number of objects that the other client reads.
 const READ: u64 = 100;
-/// Requests on one connection, which is the most that a replica allows.
+/// The number of concurrent requests on one connection, which is the most that a replica allows.
 const STREAMS: usize = 250;
 const RESETS_PER_CONNECTION: usize = 1_000;
 const HANDSHAKES_AT_ONCE: usize = 16;
-/// The replica takes a while to notice that a flood is over.
+/// The pause after a flood. The replica takes a while to notice that it is over.
 const REST: Duration = Duration::from_secs(1);
 
 pub(super) fn rows() -> impl Iterator<Item = &'static str> {
     FLOODS.into_iter().flat_map(|(_, _, rows)| rows)
 }
 
-/// The threads of the flood. They stand for another host, so they get only CPU time that nobody else needs.
-struct Threads(Option<Runtime>);
+/// The runtime of the flood. It stands for another host, so its thread gets only idle CPU time.
+struct FloodRuntime(Option<Runtime>);
 
-impl Threads {
+impl FloodRuntime {
     fn new() -> Result<Self> {
-        // On Linux that is about the calling thread. Without it the results are worse, but not wrong.
+        // On Linux, `nice` affects only the calling thread. If it fails, the results are worse, but not wrong.
         let yield_to_others = || {
             let _ = rustix::process::nice(19);
         };
@@ -85,7 +86,7 @@ impl Threads {
     }
 }
 
-impl Drop for Threads {
+impl Drop for FloodRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
@@ -95,7 +96,7 @@ impl Drop for Threads {
 
 /// The tenant that floods.
 #[derive(Clone)]
-struct Sender {
+struct Flooder {
     dial: Dial,
     /// The collection that it lists and watches.
     path: Arc<str>,
@@ -103,7 +104,7 @@ struct Sender {
     sent: Arc<AtomicUsize>,
 }
 
-impl Sender {
+impl Flooder {
     /// Creates a tenant with a cluster and objects in it.
     async fn new(slices: &Slices, servers: &Servers, objects: usize, value_bytes: usize) -> Result<Self> {
         let admin = definitions::client(servers, 0)?;
@@ -112,10 +113,12 @@ impl Sender {
         let key = text(&tenant["api_key"]);
         let wanted = json!({"name": "floods", "pod_cidr": "10.0.0.0/16"});
         let cluster = admin.with(Credential::ApiKey(key.clone())).post("/api/clusters", &wanted).await?.expect(201)?;
+
         let path = format!("/clusters/{}/api/v1/namespaces/{NAMESPACE}/configmaps", text(&cluster["id"]));
         let listed = Some(Objects::new(&path, "listed", &json!({"data": {"text": TEXT}})));
         let load = Load { servers, work: Work::Fill, objects: listed, token: Some(key.clone()) };
         slices::fill(&Slices { keys: objects as u64, ..slices.clone() }, &load, value_bytes).await?;
+
         Ok(Self { dial: Dial { token: Some(key), ..servers.dial()? }, path: path.into(), sent: Arc::default() })
     }
 
@@ -144,11 +147,14 @@ impl Sender {
                     if matches!(flood, Flood::Watches) {
                         tasks.spawn(self.clone().watch(client, requests));
                     } else {
-                        (0..requests).for_each(|_| drop(tasks.spawn(self.clone().list(client.clone()))));
+                        for _ in 0..requests {
+                            tasks.spawn(self.clone().list(client.clone()));
+                        }
                     }
                 }
             }
         }
+
         Ok(tasks)
     }
 
@@ -157,6 +163,7 @@ impl Sender {
         Ok(tls.connect(ServerName::try_from("localhost")?, socket).await?)
     }
 
+    /// Opens a connection, sends half a header, and waits forever.
     async fn stall(self, tls: TlsConnector, handshakes: Arc<Semaphore>) -> Result<()> {
         let turn = handshakes.acquire().await?;
         let mut stream = self.connect(&tls).await?;
@@ -167,7 +174,8 @@ impl Sender {
         std::future::pending().await
     }
 
-    /// The replica closes a connection with too many resets, so each batch has a new one.
+    /// Opens streams and resets them at once. The replica closes a connection with too many resets, so each batch has a
+    /// new connection.
     async fn reset(self, per_second: usize) -> Result<()> {
         /// `GET https://x/`, in HPACK.
         const HEADER: [u8; 6] = [0x82, 0x87, 0x84, 0x01, 0x01, b'x'];
@@ -175,10 +183,13 @@ impl Sender {
             [&[0, 0, u8::try_from(payload.len()).unwrap_or(u8::MAX), kind, flags], &stream.to_be_bytes()[..], payload]
                 .concat()
         };
+
+        // The preface and an empty SETTINGS frame, and then a HEADERS and an RST_STREAM frame for each stream.
         let mut batch = [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(4, 0, 0, &[])].concat();
         for stream in (1..).step_by(2).take(RESETS_PER_CONNECTION) {
             batch.extend([frame(1, 0x5, stream, &HEADER), frame(3, 0, stream, &8_u32.to_be_bytes())].concat());
         }
+
         let tls = self.dial.tls(b"h2")?;
         let pause = Duration::from_secs(RESETS_PER_CONNECTION as u64) / u32::try_from(per_second)?;
         let mut turns = tokio::time::interval(pause);
@@ -198,7 +209,7 @@ impl Sender {
         let mut open = Vec::new();
         for _ in 0..watches {
             let response = client.http(Method::GET, &path, Bytes::new()).await?;
-            self.note(response.status())?;
+            self.count_answer(response.status())?;
             if response.status() == StatusCode::OK {
                 open.push(response);
             }
@@ -208,11 +219,12 @@ impl Sender {
 
     async fn list(self, mut client: Client) -> Result<()> {
         loop {
-            self.note(client.exchange(Method::GET, &self.path, Bytes::new()).await?.0)?;
+            let (status, _) = client.exchange(Method::GET, &self.path, Bytes::new()).await?;
+            self.count_answer(status)?;
         }
     }
 
-    fn note(&self, status: StatusCode) -> Result<()> {
+    fn count_answer(&self, status: StatusCode) -> Result<()> {
         ensure!(
             matches!(status, StatusCode::OK | StatusCode::TOO_MANY_REQUESTS),
             "a request was answered with {status}"
@@ -222,17 +234,20 @@ impl Sender {
     }
 }
 
+/// Measures a client's reads alone and beside each flood.
 pub(super) async fn beside(plan: &Plan, servers: &Servers, case: &Case, say: &mut dyn FnMut(&str)) -> Result<Measured> {
     let scaled = |full: usize| full * plan.flood_percent / 100;
     usage::allow_connections(scaled(FLOODS[0].1))?;
-    let sender = Sender::new(&plan.slices, servers, scaled(LISTED), case.size.value_bytes).await?;
+    let flooder = Flooder::new(&plan.slices, servers, scaled(LISTED), case.size.value_bytes).await?;
+
     let objects = Some(Objects::config_maps(NAMESPACE, "beside-floods"));
     let load = Load { servers, work: Work::Get(Freshness::Linear), objects, token: None };
     let slices = &Slices { keys: READ, ..plan.slices.clone() };
     slices::fill(slices, &load, case.size.value_bytes).await?;
     let reads = Spec { first_server: 0, ..spec(slices, &load, &case.size, 0).await? };
     let pid = *servers.pids().first().context("a replica runs")?;
-    let threads = Threads::new()?;
+    let runtime = FloodRuntime::new()?;
+
     let mut rows = Vec::new();
     let mut failures = Failures::default();
     for (flood, size, [latency_row, memory_row]) in FLOODS {
@@ -240,23 +255,29 @@ pub(super) async fn beside(plan: &Plan, servers: &Servers, case: &Case, say: &mu
         let mut growths = Vec::new();
         for _ in 0..slices.pairs {
             let alone = slice(&reads).await?;
+
             usage::forget_peak(pid)?;
             let resident = usage::peak_rss_kib(&[pid])?;
-            let mut tasks = threads.handle().spawn(sender.clone().flood(flood, scaled(size))).await??;
+            let mut tasks = runtime.handle().spawn(flooder.clone().flood(flood, scaled(size))).await??;
             let together = slice(&reads).await?;
             tasks.try_join_next().transpose()?.transpose().context("the flood")?;
             tasks.shutdown().await;
+
             let growth = usage::peak_rss_kib(&[pid])?.saturating_sub(resident) as f64 / 1_024.0;
             growths.push(Pair { ours: growth, peer: None });
+
             failures.note(&together, Some(&alone));
             let (ours, alone) = p99(&together).zip(p99(&alone)).context("the other client got no answer")?;
             latencies.push(Pair { ours, peer: Some(alone) });
-            let sent = sender.sent.swap(0, Ordering::Relaxed);
+
+            let sent = flooder.sent.swap(0, Ordering::Relaxed);
             say(&format!("  {latency_row}: {ours:.1} against {alone:.1}; {sent} sent, {growth:.0} MiB more"));
             tokio::time::sleep(REST).await;
         }
+
         rows.extend(Row::of(case.row(latency_row), "ms", &latencies));
         rows.extend(Row::of(case.row(memory_row), "MiB", &growths));
     }
+
     Ok(Measured { failures, baseline: Some("the same client alone"), ..Measured::counted(rows, slices.pairs) })
 }

@@ -1,7 +1,7 @@
-//! A client that writes hostile schemas and uses them, and another client beside it, whose latencies are compared with
-//! those that it has alone.
+//! Measures a client's latency beside a hostile client, compared with its latency alone. The hostile client writes
+//! custom resource definitions with costly schemas, and objects that exercise them.
 //!
-//! The schemas are as expensive as the control plane accepts, or a little more: then it refuses them, which takes time
+//! The schemas are as expensive as the control plane accepts, or a little more. It refuses the latter, which takes time
 //! as well.
 
 use std::sync::Arc;
@@ -21,15 +21,16 @@ use super::case::{self, Case};
 use super::{NAMESPACE, definitions};
 use crate::client::Client;
 
-/// Most pairs of slices, if the schemas take long.
+/// The most pairs of slices, in case the schemas take long.
 const PAIRS_MAX: usize = 100;
-/// Requests of the hostile client may take this long after it has gone.
+/// The pause after a slice. The hostile client's requests may run this long after it has gone.
 const REST: Duration = Duration::from_secs(1);
-/// Objects of each kind.
-const USES: usize = 3;
-/// Objects that the other client reads.
+/// The number of objects that the hostile client creates of each kind.
+const OBJECTS_PER_KIND: usize = 3;
+/// The number of objects that the other client reads.
 const READ: u64 = 1_000;
 
+/// Counts what the hostile client has sent and what was refused.
 #[derive(Default)]
 struct Progress {
     /// The next definition to write.
@@ -51,9 +52,10 @@ async fn write_hostile(client: Client, progress: Arc<Progress>) -> Result<()> {
             progress.refused.fetch_add(1, Ordering::Relaxed);
             continue;
         }
+
         let path = definitions::collection(&definition);
         definitions::served(&client, &path).await?;
-        for number in 0..USES {
+        for number in 0..OBJECTS_PER_KIND {
             let object = json!({"metadata": {"name": format!("o{number}")}, "spec": content});
             let reply = client.post(&path, &object).await?;
             progress.objects.fetch_add(1, Ordering::Relaxed);
@@ -66,7 +68,7 @@ pub(super) fn p99(result: &SliceResult) -> Option<f64> {
     Some(result.latency.permille(990)?.as_secs_f64() * 1_000.0)
 }
 
-/// Runs pairs of slices until `count` definitions were written.
+/// Measures pairs of slices, alone and beside the hostile client, until `count` definitions have been written.
 pub(super) async fn beside(
     slices: &Slices,
     servers: &Servers,
@@ -83,6 +85,7 @@ pub(super) async fn beside(
     let loads = [load(Work::Put, "beside"), load(Work::Get(Freshness::Linear), "read-beside")];
     let slices = &Slices { keys: READ.min(slices.keys), ..slices.clone() };
     slices::fill(slices, &loads[1], case.size.value_bytes).await?;
+
     let progress = Arc::new(Progress::default());
     let mut pairs = [Vec::new(), Vec::new()];
     let mut failures = Failures::default();
@@ -90,8 +93,10 @@ pub(super) async fn beside(
         if number >= 2 * slices.pairs && progress.next.load(Ordering::Relaxed) > count {
             break;
         }
+
         let load = &loads[number % 2];
         let alone = slice(&spec(slices, load, &case.size, 2 * number).await?).await?;
+
         let client = definitions::client(servers, number / 2)?;
         let hostile = tokio::spawn(write_hostile(client, Arc::clone(&progress)));
         let together = slice(&spec(slices, load, &case.size, 2 * number + 1).await?).await;
@@ -101,21 +106,24 @@ pub(super) async fn beside(
             hostile.abort();
         }
         let together = together?;
+
         failures.note(&together, Some(&alone));
-        if let (Some(ours), alone @ Some(_)) = (p99(&together), p99(&alone)) {
-            say(&format!("  {:>2}: {ours:.1} against {:.1}", number + 1, alone.unwrap_or_default()));
-            pairs[number % 2].push(Pair { ours, peer: alone });
+        if let (Some(ours), Some(alone)) = (p99(&together), p99(&alone)) {
+            say(&format!("  {:>2}: {ours:.1} against {alone:.1}", number + 1));
+            pairs[number % 2].push(Pair { ours, peer: Some(alone) });
         }
         tokio::time::sleep(REST).await;
     }
-    let of = |counter: &AtomicUsize| counter.load(Ordering::Relaxed);
+
+    let read = |counter: &AtomicUsize| counter.load(Ordering::Relaxed);
     say(&format!(
         "  {} definitions, of which {} were refused, and {} objects, of which {} were refused",
-        of(&progress.definitions),
-        of(&progress.refused),
-        of(&progress.objects),
-        of(&progress.refused_objects)
+        read(&progress.definitions),
+        read(&progress.refused),
+        read(&progress.objects),
+        read(&progress.refused_objects)
     ));
+
     let [creates, reads] = &pairs;
     let rows = [(case::HOSTILE_CREATE, creates), (case::HOSTILE_GET, reads)]
         .into_iter()
@@ -124,8 +132,8 @@ pub(super) async fn beside(
     Ok(Measured { failures, baseline: Some("the same client alone"), ..measured })
 }
 
-/// The schema of a spec, and a spec that makes it work. The numbers change the size a little, so that no two schemas are
-/// equal.
+/// Returns hostile schema `number` for the field `spec`, and a `spec` that is costly to validate with it. There are ten
+/// shapes, whose size varies a little with the number, so that few schemas are equal.
 fn schema(number: usize) -> (Value, Value) {
     let shape = number % 10;
     let more = number / 10;
@@ -187,7 +195,8 @@ fn patterns(more: usize) -> (Value, Value) {
     (json!({"type": "object", "properties": fields}), value.into())
 }
 
-/// Ten rules, each of which nearly uses the budget of an expression, and together that of an object.
+/// Ten rules, each of which nearly uses the cost budget of an expression, and which together nearly use that of an
+/// object.
 fn loops(items: usize) -> (Value, Value) {
     let rule = |at: usize| format!("self.list.all(x, self.list.all(y, x + y >= {at}))");
     let schema = object(&json!({"list": list(&json!({"type": "integer"}), items)}), &[0; 10].map(rule));
@@ -246,11 +255,12 @@ fn growth(more: usize) -> (Value, Value) {
 mod tests {
     use super::*;
 
-    /// No two schemas are equal, and each fits into a request.
+    /// Most schemas differ, and each fits into a request.
     #[test]
     fn schemas_differ() {
         let mut schemas: Vec<String> = (0..100).map(|number| schema(number).0.to_string()).collect();
         assert!(schemas.iter().all(|schema| schema.len() < 1 << 20));
+
         schemas.sort();
         schemas.dedup();
         assert!(schemas.len() >= 70, "{}", schemas.len());

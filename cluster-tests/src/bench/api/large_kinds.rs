@@ -1,5 +1,5 @@
-//! Many kinds with schemas of a megabyte each in one control plane: memory, the time until a kind is served, the
-//! documents of discovery and OpenAPI, and a small object of each kind.
+//! Measures a control plane with many custom kinds whose schemas have a megabyte each: its memory, the time until a
+//! kind is served, the time for the documents of discovery and OpenAPI, and the time for a small object of each kind.
 
 use std::time::{Duration, Instant};
 
@@ -13,10 +13,10 @@ use super::super::usage;
 use super::{Figure, case, definitions};
 use crate::client::Client;
 
-/// The size of a definition is that of its fields: each has a name, a type and a description.
+/// The number of fields in a schema, which determines its size. Each has a name, a type and a description.
 const FIELDS: usize = 4_200;
 const DESCRIPTION_BYTES: usize = 200;
-/// Kinds that share a group, and so a document of OpenAPI.
+/// The number of kinds that share a group, and so an OpenAPI document.
 const GROUP_KINDS: usize = 10;
 /// How often each document is requested.
 const REQUESTS: usize = 3;
@@ -33,10 +33,10 @@ fn schema() -> Value {
     json!({"type": "object", "properties": fields})
 }
 
-/// The time until a document has arrived.
-async fn document(client: &Client, path: &str, accept: &str) -> Result<Duration> {
+/// Returns the time until a whole document has arrived.
+async fn time_document(client: &Client, path: &str, accept: &str) -> Result<Duration> {
     let began = Instant::now();
-    // Compressed, as kubectl requests it.
+    // The document is requested compressed, as kubectl does.
     let request = client.request(Method::GET, path).header(ACCEPT, accept).header(ACCEPT_ENCODING, "gzip");
     let mut response = request.send().await?;
     ensure!(response.status() == 200, "{path} was answered with {}", response.status());
@@ -44,10 +44,10 @@ async fn document(client: &Client, path: &str, accept: &str) -> Result<Duration>
     Ok(began.elapsed())
 }
 
-async fn documents(client: &Client, path: &str, accept: &str) -> Result<Vec<Duration>> {
+async fn time_documents(client: &Client, path: &str, accept: &str) -> Result<Vec<Duration>> {
     let mut times = Vec::new();
     for _ in 0..REQUESTS {
-        times.push(document(client, path, accept).await?);
+        times.push(time_document(client, path, accept).await?);
     }
     Ok(times)
 }
@@ -60,6 +60,7 @@ fn resident_mib(servers: &Servers) -> Result<f64> {
 pub(super) async fn create(servers: &Servers, count: usize) -> Result<Vec<Figure>> {
     let before = resident_mib(servers)?;
     let schema = schema();
+
     let mut served = Vec::new();
     let mut paths = Vec::new();
     for number in 0..count {
@@ -73,21 +74,25 @@ pub(super) async fn create(servers: &Servers, count: usize) -> Result<Vec<Figure
         served.push(began.elapsed());
         paths.push(path);
     }
+
     let object = json!({"metadata": {"name": "small"}, "spec": {"field00000": "a"}});
     let mut first_objects = Vec::new();
     for (number, path) in paths.iter().enumerate() {
-        // Another replica than the one that took the definition.
+        // The object goes to another replica than the one that took the definition.
         let client = definitions::client(servers, number + 1)?;
         client.get("/version").await?.expect(200)?;
         let began = Instant::now();
         client.post(path, &object).await?.expect(201)?;
         first_objects.push(began.elapsed());
     }
+
     let client = definitions::client(servers, 0)?;
-    let discovery = documents(&client, "/apis", AGGREGATED).await?;
-    let group = documents(&client, "/openapi/v3/apis/large0.example.com/v1", ANY).await?;
-    let all = documents(&client, "/openapi/v2", ANY).await?;
-    // The allocator may meanwhile return more memory of earlier rows than a few kinds need.
+    let discovery = time_documents(&client, "/apis", AGGREGATED).await?;
+    let group = time_documents(&client, "/openapi/v3/apis/large0.example.com/v1", ANY).await?;
+    let all = time_documents(&client, "/openapi/v2", ANY).await?;
+
+    // The difference can be negative, since the allocator may meanwhile return more memory of earlier cases than these
+    // kinds need.
     let memory = (resident_mib(servers)? - before).max(0.0);
     Ok(vec![
         Figure::new(case::LARGE_MEMORY, "MiB", vec![memory]),

@@ -1,7 +1,7 @@
-//! Benchmarks the Kubernetes API, paired with etcd by the servers' CPU time: three replicas of quiltd and three members
-//! of etcd on one host, with the same clients as in the benchmark of the store.
+//! Benchmarks the Kubernetes API of three replicas of quiltd. Writes and reads are compared with those of three members
+//! of etcd on the same host, by the servers' CPU time, with the same clients as in the benchmark of the store.
 //!
-//! What etcd has no counterpart for is compared with something simpler on the same replicas, or only measured.
+//! A case without a counterpart in etcd is compared with something simpler on the same replicas, or is only measured.
 
 pub mod backup;
 pub mod case;
@@ -29,36 +29,36 @@ use super::slices::{self, Load, Measured, Slices};
 
 /// The namespace of objects that are not listed.
 const NAMESPACE: &str = "default";
-/// Definitions that get a first object.
+/// The number of new custom kinds for which the time to the first object is measured.
 const FIRST_OBJECTS: usize = 20;
 
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Parts of row names. All rows if empty.
+    /// Patterns that select rows by a part of their name. All rows are measured if there is none.
     pub patterns: Vec<String>,
     pub slices: Slices,
-    /// The length of the list.
+    /// The number of objects in the list that is measured.
     pub objects: u64,
-    /// Hostile definitions.
+    /// The number of custom resource definitions with hostile schemas.
     pub hostile: usize,
-    /// Kinds with large schemas.
+    /// The number of kinds with large schemas.
     pub large_kinds: usize,
     /// The size of floods, in percent of the full one.
     pub flood_percent: usize,
-    /// What is added to the state before it is backed up.
+    /// How much data is added to the state before it is backed up.
     pub backup_mib: u64,
     pub peer: Option<Peer>,
 }
 
 impl Plan {
-    /// The requested cases.
+    /// Returns the requested cases.
     #[must_use]
     pub fn cases(&self) -> Vec<Case> {
         let wanted = |case: &&Case| self.patterns.is_empty() || self.patterns.iter().any(|row| case.wanted(row));
         case::ALL.iter().filter(wanted).copied().collect()
     }
 
-    /// The approximate time of the run.
+    /// Returns the approximate duration of the run.
     #[must_use]
     pub fn estimate(&self) -> Duration {
         let cases = self.cases().into_iter().map(|case| match case.what {
@@ -99,6 +99,7 @@ pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Results> {
     let cases = plan.cases();
     ensure!(!cases.is_empty(), "no row has such a name");
     let sides = Sides::start(plan.peer.as_ref(), &plan.slices.under, say).await?;
+
     let mut measured = Vec::new();
     for case in cases {
         let name = case.rows().into_iter().next().unwrap_or_default();
@@ -106,43 +107,45 @@ pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Results> {
         let result = match case.what {
             What::Create => {
                 let objects = Objects::config_maps(NAMESPACE, &format!("create-{}", case.size.value_bytes));
-                compared(plan, &loads(&sides, Work::Put, &objects), &case, say).await?
+                compare_loads(plan, &loads_for_sides(&sides, Work::Put, &objects), &case, say).await?
             }
             What::Get => {
-                let loads = loads(&sides, Work::Get(Freshness::Linear), &Objects::config_maps(NAMESPACE, "get"));
+                let loads =
+                    loads_for_sides(&sides, Work::Get(Freshness::Linear), &Objects::config_maps(NAMESPACE, "get"));
                 say("  writing every object once");
                 for load in &loads {
                     slices::fill(&plan.slices, load, case.size.value_bytes).await?;
                 }
-                compared(plan, &loads, &case, say).await?
+                compare_loads(plan, &loads, &case, say).await?
             }
-            What::Rules => rules(plan, &sides.ours, &case, say).await?,
-            What::Roles => counted(&sides.ours, by_roles(plan, &sides.ours, &case, say)).await?,
+            What::Rules => measure_rules(plan, &sides.ours, &case, say).await?,
+            What::Roles => with_limits(&sides.ours, measure_roles(plan, &sides.ours, &case, say)).await?,
             What::FirstObject => {
                 let measure = async |servers: &Servers| definitions::first_objects(servers, FIRST_OBJECTS).await;
-                on_each(&sides, &case, measure).await?
+                measure_each_build(&sides, &case, measure).await?
             }
             What::Clone => clone::measure(plan, &sides.ours, &case).await?,
             What::List => {
                 let measure = async |servers: &Servers| list::list(&plan.slices, servers, plan.objects, &case).await;
-                on_each(&sides, &case, measure).await?
+                measure_each_build(&sides, &case, measure).await?
             }
             What::Hostile => hostile::beside(&plan.slices, &sides.ours, plan.hostile, &case, say).await?,
-            What::Floods => counted(&sides.ours, floods::beside(plan, &sides.ours, &case, say)).await?,
+            What::Floods => with_limits(&sides.ours, floods::beside(plan, &sides.ours, &case, say)).await?,
             What::Backup => backup::beside(plan, &sides.ours, &case, say).await?,
             What::LargeKinds => {
                 let measure = async |servers: &Servers| large_kinds::create(servers, plan.large_kinds).await;
-                on_each(&sides, &case, measure).await?
+                measure_each_build(&sides, &case, measure).await?
             }
         };
         measured.push(Measured { name, ..result });
     }
+
     sides.passed();
     Ok(Results { measured, peer: plan.peer.clone(), syncs: None })
 }
 
-/// The same requests for both sides. etcd gets keys instead of objects.
-fn loads<'a>(sides: &'a Sides, work: Work, objects: &Objects) -> Vec<Load<'a>> {
+/// Returns the same load for both sides. etcd gets keys instead of objects.
+fn loads_for_sides<'a>(sides: &'a Sides, work: Work, objects: &Objects) -> Vec<Load<'a>> {
     let load = |servers: &'a Servers| match servers {
         Servers::Quiltd(_) => Load { servers, work, objects: Some(objects.clone()), token: None },
         Servers::Etcd(_) => Load::keys(servers, work),
@@ -150,54 +153,57 @@ fn loads<'a>(sides: &'a Sides, work: Work, objects: &Objects) -> Vec<Load<'a>> {
     sides.each().map(load).collect()
 }
 
-async fn compared(plan: &Plan, loads: &[Load<'_>], case: &Case, say: &mut dyn FnMut(&str)) -> Result<Measured> {
+async fn compare_loads(plan: &Plan, loads: &[Load<'_>], case: &Case, say: &mut dyn FnMut(&str)) -> Result<Measured> {
     slices::compare(&plan.slices, loads, &case.size, case.quantities(), say).await
 }
 
-/// Compares objects whose schema has rules with `ConfigMaps`.
-async fn rules(plan: &Plan, servers: &Servers, case: &Case, say: &mut dyn FnMut(&str)) -> Result<Measured> {
+/// Compares the creation of objects whose schema has CEL rules with that of `ConfigMaps`.
+async fn measure_rules(plan: &Plan, servers: &Servers, case: &Case, say: &mut dyn FnMut(&str)) -> Result<Measured> {
     let (definition, content) = definitions::with_rules(TEXT);
     let client = definitions::client(servers, 0)?;
     client.post(definitions::PATH, &definition).await?.expect(201)?;
     let path = definitions::collection(&definition);
     definitions::served(&client, &path).await?;
+
     let load = |objects| Load { servers, work: Work::Put, objects: Some(objects), token: None };
     let loads = [load(Objects::new(&path, "rules", &content)), load(Objects::config_maps(NAMESPACE, "plain"))];
-    let measured = compared(plan, &loads, case, say).await?;
+    let measured = compare_loads(plan, &loads, case, say).await?;
     Ok(Measured { baseline: Some("a ConfigMap on the same replicas"), ..measured })
 }
 
-/// Measures with the limits on. Requests are counted and wait for their turn, but no budget is used up.
-async fn counted(servers: &Servers, measure: impl Future<Output = Result<Measured>>) -> Result<Measured> {
-    let set = async |enabled: bool| {
-        let most = u32::MAX;
-        let limits = json!({"enabled": enabled, "list": most, "get": most, "write": most, "controllers": most});
-        // Each replica that is asked applies them at once.
+/// Runs a measurement with the request limits turned on. Requests are counted and queued, but the limits are too high
+/// to refuse any.
+async fn with_limits(servers: &Servers, measure: impl Future<Output = Result<Measured>>) -> Result<Measured> {
+    let set_enabled = async |enabled: bool| {
+        let unlimited = u32::MAX;
+        let limits = json!({"enabled": enabled, "list": unlimited, "get": unlimited, "write": unlimited, "controllers": unlimited});
+        // The limits are sent to every replica, so that each applies them at once.
         for server in 0..servers.pids().len() {
             definitions::client(servers, server)?.patch("/api/admin/limits", &limits).await?.expect(200)?;
         }
         anyhow::Ok(())
     };
-    set(true).await?;
+
+    set_enabled(true).await?;
     let measured = Box::pin(measure).await?;
-    set(false).await?;
+    set_enabled(false).await?;
     Ok(measured)
 }
 
-/// Compares a user whom roles limit, beside many others, with the admin.
-async fn by_roles(plan: &Plan, servers: &Servers, case: &Case, say: &mut dyn FnMut(&str)) -> Result<Measured> {
+/// Compares writes of a user whom RBAC limits, in a cluster with many role bindings, with writes of the admin.
+async fn measure_roles(plan: &Plan, servers: &Servers, case: &Case, say: &mut dyn FnMut(&str)) -> Result<Measured> {
     let user = roles::user(&definitions::client(servers, 0)?, NAMESPACE).await?;
     let admin = servers.cluster()?.manifest().admin_token.clone();
     let load = |token: String, prefix: &str| {
         let objects = Some(Objects::config_maps(NAMESPACE, prefix));
         Load { servers, work: Work::Put, objects, token: Some(token) }
     };
-    let measured = compared(plan, &[load(user, "limited"), load(admin, "unlimited")], case, say).await?;
+    let measured = compare_loads(plan, &[load(user, "limited"), load(admin, "unlimited")], case, say).await?;
     Ok(Measured { baseline: Some("the admin key on the same replicas"), ..measured })
 }
 
-/// Measures quiltd, and the other build if there is one.
-async fn on_each(
+/// Measures quiltd, and the other build if there is one, and pairs their values.
+async fn measure_each_build(
     sides: &Sides,
     case: &Case,
     measure: impl AsyncFn(&Servers) -> Result<Vec<Figure>>,
@@ -207,15 +213,17 @@ async fn on_each(
         Some(peer @ Servers::Quiltd(_)) => measure(peer).await?,
         Some(Servers::Etcd(_)) | None => Vec::new(),
     };
-    let repetitions = ours.iter().map(|figure| figure.values.len()).max().unwrap_or(0);
-    let rows = ours.iter().enumerate().filter_map(|(at, figure)| {
-        let peer = peer.get(at).map(|peer| &peer.values);
-        let pair = |(number, ours): (usize, &f64)| Pair {
-            ours: *ours,
-            peer: peer.and_then(|values| values.get(number)).copied(),
-        };
+
+    let mut rows = Vec::new();
+    for (index, figure) in ours.iter().enumerate() {
+        let peer_values = peer.get(index).map_or(&[][..], |peer| &peer.values);
+        let pair = |(repetition, ours): (usize, &f64)| Pair { ours: *ours, peer: peer_values.get(repetition).copied() };
         let pairs: Vec<Pair> = figure.values.iter().enumerate().map(pair).collect();
-        Row::of(case.row(figure.name), figure.unit, &pairs)
-    });
-    Ok(Measured::counted(rows.collect(), repetitions))
+        if let Some(row) = Row::of(case.row(figure.name), figure.unit, &pairs) {
+            rows.push(row);
+        }
+    }
+
+    let repetitions = ours.iter().map(|figure| figure.values.len()).max().unwrap_or(0);
+    Ok(Measured::counted(rows, repetitions))
 }

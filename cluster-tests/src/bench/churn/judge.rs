@@ -1,7 +1,8 @@
-//! Decides whether the samples of a churn run level off. It is pure.
+//! Decides whether the samples of a churn run level off, or show a leak. This module does no I/O.
 //!
-//! The first half of a run is not judged: Events gather for an hour, and history, log and deleted clusters reach their limits
-//! earlier. The *level* of a quarter is a quartile of its samples. A leak raises both quartiles, and noise mostly moves one.
+//! The first half of a run is not judged: Events gather for an hour, and history, log and deleted clusters reach their
+//! limits earlier. The *level* of a quarter is a quartile of its samples. A leak raises both quartiles, and noise
+//! mostly moves one.
 
 use std::fmt;
 
@@ -9,11 +10,12 @@ use serde::Serialize;
 
 use super::sample::Sample;
 
-/// With fewer samples, a quarter would have only one.
+/// The fewest samples for a verdict. With fewer, a quarter would have only one.
 pub const SAMPLES_MIN: usize = 8;
 
-/// Caches with a fixed limit, some of which take longer than a run to fill. They may grow, but only up to twice that limit in MiB:
-/// a flush or a large entry exceeds it for a moment. Indexes are not among them, because they must follow the objects.
+/// Caches with a fixed limit, some of which take longer than a run to fill. They may grow, but only up to twice that
+/// limit in MiB: a flush or a large entry exceeds it for a moment. Indexes are not among them, because they must follow
+/// the objects.
 const BOUNDED_CACHES: [(&str, f64); 8] = [
     ("block_cache", 40.0),
     ("definition_cache", 64.0),
@@ -25,10 +27,12 @@ const BOUNDED_CACHES: [(&str, f64); 8] = [
     ("state_memtables", 48.0),
 ];
 
+/// Which quartile of a quarter's samples is its level.
 enum Quartile {
-    /// Near the bottom of a sawtooth. It does not rise with the peaks that a compaction or a busy host causes.
+    /// The lower quartile suits values that rise and fall like a sawtooth. It ignores the peaks that a compaction or a
+    /// busy host causes.
     Lower,
-    /// It does not fall while the kernel takes pages away.
+    /// The upper quartile suits resident memory. It ignores the times at which the kernel reclaims pages.
     Upper,
 }
 
@@ -36,7 +40,7 @@ struct Quantity {
     name: &'static str,
     read: fn(&Sample) -> f64,
     level: Quartile,
-    /// By how much the level of the last quarter may exceed that of the third.
+    /// The growth that is allowed from the level of the third quarter to the level of the last quarter.
     allowed_growth: f64,
 }
 
@@ -70,7 +74,7 @@ fn sum_caches(sample: &Sample) -> f64 {
     BOUNDED_CACHES.iter().filter_map(|(part, limit)| Some(sample.parts_mib.get(*part)?.min(2.0 * limit))).sum()
 }
 
-/// The levels of a quantity in the third and the last quarter, where it has grown most.
+/// The levels of a quantity in the third and the last quarter, on the replica where it has grown most.
 #[derive(Clone, Debug, Serialize)]
 pub struct Trend {
     pub quantity: &'static str,
@@ -98,7 +102,8 @@ impl fmt::Display for Trend {
     }
 }
 
-/// `samples` has those of all replicas for each minute. Returns `None` if there are too few.
+/// Returns the trend of each quantity, or `None` if there are too few samples. `samples` has the samples of all
+/// replicas for each minute.
 #[must_use]
 pub fn find_trends(samples: &[Vec<Sample>]) -> Option<Vec<Trend>> {
     if samples.len() < SAMPLES_MIN {
@@ -122,7 +127,8 @@ pub fn find_trends(samples: &[Vec<Sample>]) -> Option<Vec<Trend>> {
     Some(trends)
 }
 
-/// Replicas are compared by their rank and not by their id: a leader uses more, and another replica may become the leader.
+/// Returns the level of a quantity in a quarter, for the replica with this rank. Replicas are compared by rank and not
+/// by id, since a leader uses more and another replica may become the leader.
 fn find_level(quarter: &[Vec<Sample>], quantity: &Quantity, rank: usize) -> f64 {
     let values = quarter.iter().map(|replicas| sort_values(replicas.iter().map(quantity.read))[rank]);
     let position = match quantity.level {
@@ -150,7 +156,9 @@ mod tests {
         let mut samples = Vec::new();
         for minute in 0..120 {
             let mut replicas = [1, 2, 3].map(|replica| Sample { replica, ..Sample::default() });
-            replicas.iter_mut().for_each(|sample| course(sample, f64::from(minute)));
+            for sample in &mut replicas {
+                course(sample, f64::from(minute));
+            }
             samples.push(replicas.to_vec());
         }
 

@@ -1,7 +1,8 @@
-//! The churn run: objects come and go for hours while their number stays the same, and what the replicas use must level off.
+//! The churn run, a test for leaks: objects come and go for hours while their number stays the same, and the replicas'
+//! use of memory, disk and CPU must level off.
 //!
-//! Each minute has some rounds of the [`workload`], and then a pause in which a [`sample`] is taken. At the end, [`judge`]
-//! compares the samples of the last two quarters.
+//! Each minute has some rounds of the [`workload`], and then a pause in which a [`sample`] is taken. At the end,
+//! [`judge`] compares the samples of the last two quarters.
 
 pub mod judge;
 mod reference;
@@ -25,11 +26,14 @@ const SHAPE: Shape = Shape { replicas: 3, agents: 0 };
 const SIZE: usize = 20;
 const ROUNDS_PER_SAMPLE: u32 = 38;
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// The leader drops deleted clusters every ten seconds, which is not part of its idle CPU time.
+/// The pause before a sample. The leader drops deleted clusters every ten seconds, which must not count as idle CPU
+/// time.
 const SETTLING: Duration = Duration::from_secs(13);
+/// How long the idle CPU time is measured.
 const IDLE: Duration = Duration::from_secs(10);
 
-/// With their defaults, log and history would grow for most of the run, and hide what else grows.
+/// Flags that shorten the retention. With their defaults, log and history would grow for most of the run, and hide what
+/// else grows.
 const RETENTION: [&str; 2] = ["--log-keep=32MiB", "--history-window=5m"];
 
 pub struct ChurnRun {
@@ -77,7 +81,7 @@ impl ChurnRun {
         Ok(samples)
     }
 
-    /// Deletes the data, which is kept otherwise.
+    /// Ends a successful run and deletes its data, which is kept otherwise.
     pub fn passed(self) {
         self.cluster.passed();
         self.reference.cluster.passed();

@@ -1,7 +1,8 @@
-//! [`Reference`]: an empty control plane, which shows what idling costs on this host at the moment.
+//! [`Reference`]: an empty control plane beside the churn run, which shows how much CPU time idling costs on this host
+//! at the moment.
 //!
-//! The CPU time of a wake-up depends on what else the machine does, and differs by a third from hour to hour. Two control planes
-//! that are measured together agree within a few percent.
+//! The CPU time of a wake-up depends on what else the machine does, and differs by a third from hour to hour. Two
+//! control planes that are measured together agree within a few percent.
 
 use anyhow::Result;
 use futures::future::try_join_all;
@@ -22,7 +23,8 @@ impl Reference {
         Ok(Self { cluster, first_ms_per_second: None })
     }
 
-    /// Its processes must have the same age in each measurement, or they would hide a cost that grows with uptime.
+    /// Restarts the replicas. They must have the same age in each measurement, or they would hide a cost that grows
+    /// with uptime.
     pub(super) async fn restart(&mut self) -> Result<()> {
         let ids = self.cluster.ids();
         self.cluster.kill_all(&ids).await?;

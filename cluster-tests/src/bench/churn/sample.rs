@@ -1,4 +1,4 @@
-//! [`Sample`]: what one replica uses in a pause of the churn.
+//! [`Sample`]: the memory, disk space, file descriptors and CPU time that one replica uses in a pause of the churn run.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,10 +19,10 @@ pub struct Sample {
     pub replica: u16,
     pub resident_mib: f64,
     pub allocated_mib: f64,
-    /// The series of `quiltd_memory_bytes`.
+    /// The memory of each part of the replica, from the metric `quiltd_memory_bytes`.
     pub parts_mib: BTreeMap<String, f64>,
     pub descriptors: f64,
-    /// The data directory without scheduled backups, whose number grows for days.
+    /// The size of the data directory without scheduled backups, whose number grows for days.
     pub disk_mib: f64,
     pub idle_cpu_ms_per_second: f64,
     /// How many times as much CPU time idling costs on this host as at the first sample, if that was measured.
@@ -36,7 +36,7 @@ impl Sample {
     pub async fn take(cluster: &Cluster, replica: u16, idle: Duration) -> Result<Self> {
         let idle_cpu_ms_per_second = measure_cpu(cluster.process(replica)?.pid()?, idle).await?;
 
-        // A file can be deleted while the directory is read.
+        // The measurement is retried, since a file can be deleted while the directory is read.
         let data_dir = &cluster.replica(replica)?.data_dir;
         let disk_bytes = until("the data directory is measured", || async { measure_disk(data_dir) }).await?;
 
@@ -86,14 +86,16 @@ pub fn read_series(metrics: &str, name: &str) -> Result<BTreeMap<String, f64>> {
     Ok(series)
 }
 
-/// A table that a snapshot shares with the state counts twice, so that the sum does not depend on the age of the snapshot.
+/// Returns the size of a data directory without backups. A table that a snapshot shares with the state counts twice, so
+/// that the sum does not depend on the age of the snapshot.
 fn measure_disk(data_dir: &Path) -> Result<u64> {
     let backups = data_dir.join("backups");
     let paths = files::walk(data_dir)?;
     paths.iter().filter(|path| !path.starts_with(&backups)).map(|path| Ok(path.symlink_metadata()?.len())).sum()
 }
 
-/// Returns milliseconds of CPU time per second. It adds up the threads, because the time of a process has steps of 10 ms.
+/// Returns milliseconds of CPU time per second. It adds up the threads, because the time of a process has steps of 10
+/// ms.
 pub(super) async fn measure_cpu(pid: u32, duration: Duration) -> Result<f64> {
     let began = Instant::now();
     let before = read_thread_times(pid)?;

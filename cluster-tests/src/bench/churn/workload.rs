@@ -1,7 +1,8 @@
-//! [`Workload`]: creates and deletes clusters, namespaces, definitions, Jobs and nodes. No name is used twice.
+//! [`Workload`]: the load of the churn run. It creates and deletes clusters, namespaces, custom resource definitions,
+//! Jobs and nodes, and uses no name twice.
 //!
-//! Each round fills a new cluster, and adds the same objects to one cluster that lasts. There they are deleted one by one, since
-//! the deletion of a cluster would also free what has leaked within it.
+//! Each round fills a new cluster, and adds the same objects to one cluster that lasts. There they are deleted one by
+//! one, since the deletion of a cluster would also free what has leaked within it.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,18 +22,19 @@ pub struct Workload {
     clients: Vec<Client>,
     lasting: Tenant,
     size: usize,
-    /// For each round whose objects exist, oldest first, the paths that delete them.
+    /// The paths that delete the objects of each round whose objects still exist. The oldest round comes first.
     rounds: VecDeque<Vec<String>>,
 }
 
 impl Workload {
-    /// The objects of the last `size` rounds are kept.
+    /// Creates the cluster that lasts. The workload will keep the objects of the last `size` rounds.
     pub async fn start(clients: Vec<Client>, size: usize) -> Result<Self> {
         let lasting = create_cluster(&clients).await?;
         Ok(Self { clients, lasting, size, rounds: VecDeque::new() })
     }
 
-    /// Every request is repeated if it fails, so that an election does not end a run of hours.
+    /// Creates the objects of one round, and deletes those of the oldest. Every request is repeated if it fails, so
+    /// that an election does not end a run of hours.
     pub async fn run_round(&mut self) -> Result<()> {
         let cluster = create_cluster(&self.clients).await?;
         let (mut paths, _) = tokio::try_join!(create_objects(&self.lasting), create_objects(&cluster))?;
@@ -55,13 +57,14 @@ fn draw_name() -> String {
 
 async fn create_cluster(clients: &[Client]) -> Result<Tenant> {
     until("a cluster is created", || async {
-        // A node sends only one heartbeat.
+        // The timeout is long, since a node sends only one heartbeat.
         Tenant::create(clients.to_vec(), &json!({"name": draw_name(), "node_timeout_secs": 3_600})).await
     })
     .await
 }
 
-/// Creates a node, a namespace, a definition with an object, and a Job that completes. Returns the paths that delete them.
+/// Creates a node, a namespace, a definition with an object, and a Job that completes. Returns the paths that delete
+/// them.
 async fn create_objects(cluster: &Tenant) -> Result<Vec<String>> {
     let node = until("a node joins", || async { cluster.register(&draw_name()).await }).await?;
     until("the node is ready", || node.beat()).await?;
@@ -111,7 +114,7 @@ async fn run_job(cluster: &Tenant, name: &str) -> Result<()> {
     cluster.next().wait_until("the Job is complete", &job_path, |job| condition(job, "Complete")).await.map(drop)
 }
 
-/// Returns the path of the new object.
+/// Creates an object, with retries, and returns its path.
 async fn create_object(cluster: &Tenant, collection: &str, object: &Value) -> Result<String> {
     let collection = cluster.kubernetes_path(collection);
     until(&format!("POST {collection} succeeds"), || async {

@@ -1,4 +1,5 @@
-//! [`Availability`]: what must not change when a leader is lost while all nodes are alive.
+//! [`Availability`]: a snapshot of the nodes' readiness and of the placements. Neither may change when a leader is lost
+//! while all nodes are alive.
 
 use std::collections::BTreeMap;
 
@@ -8,21 +9,21 @@ use serde_json::Value;
 use crate::client::{Client, Credential};
 use crate::cluster::{Cluster, elements, items, text};
 
-/// A client with the key of the tenant, which the Kubernetes API of its clusters accepts as well.
+/// Returns a client with the tenant's key as a bearer token, which the Kubernetes API of its clusters accepts as well.
 pub(in crate::bench) fn tenant(cluster: &Cluster, server: u16) -> Result<Client> {
     Ok(cluster.tenant(server)?.with(Credential::Bearer(cluster.manifest().api_key.clone())))
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Availability {
-    /// For each node the status of its condition Ready, and since when it has been so.
+    /// The status of each node's condition Ready, and the time of its last transition.
     ready: BTreeMap<String, (String, String)>,
     /// The node of each placement.
     pub places: BTreeMap<String, String>,
 }
 
 impl Availability {
-    /// Reads it from this replica. `id` is that of the cluster that the nodes have joined.
+    /// Reads the snapshot from the replica `server`. `id` is the id of the cluster that the nodes have joined.
     pub async fn read(cluster: &Cluster, server: u16, id: &str) -> Result<Self> {
         let client = tenant(cluster, server)?;
         let nodes = client.get(&format!("/clusters/{id}/api/v1/nodes")).await?.expect(200)?;
@@ -31,29 +32,30 @@ impl Availability {
             let field = |name: &str| ready.map(|ready| text(&ready[name])).unwrap_or_default();
             (text(&node["metadata"]["uid"]), (field("status"), field("lastTransitionTime")))
         };
+
         let placements = client.get(&format!("/api/clusters/{id}/placements")).await?.expect(200)?;
         let place = |placement: &Value| (text(&placement["id"]), text(&placement["node_id"]));
+
         Ok(Self {
             ready: items(&nodes).map(ready).collect(),
             places: elements(&placements["placements"]).map(place).collect(),
         })
     }
 
-    /// The number of nodes that are ready.
+    /// Returns the number of nodes that are ready.
     #[must_use]
     pub fn ready(&self) -> usize {
         self.ready.values().filter(|(status, _)| status == "True").count()
     }
 
-    /// The nodes that were ready and have not been ready all the time until `later`, and the placements that have
-    /// another node.
+    /// Returns two counts: the nodes that were ready and have not stayed ready until `later`, and the placements that
+    /// no longer have the same node.
     #[must_use]
     pub fn lost(&self, later: &Self) -> (usize, usize) {
         let ready = self.ready.iter().filter(|(_, (status, _))| status == "True");
-        (
-            ready.filter(|(id, ready)| later.ready.get(*id) != Some(ready)).count(),
-            self.places.iter().filter(|(id, node)| later.places.get(*id) != Some(node)).count(),
-        )
+        let lost_nodes = ready.filter(|(id, ready)| later.ready.get(*id) != Some(ready)).count();
+        let moved_placements = self.places.iter().filter(|(id, node)| later.places.get(*id) != Some(node)).count();
+        (lost_nodes, moved_placements)
     }
 }
 
@@ -70,6 +72,7 @@ mod tests {
                 .into(),
             places: [("p".to_owned(), node.to_owned())].into(),
         };
+
         let before = availability("1", "a");
         assert_eq!(before.ready(), 1);
         assert_eq!(before.lost(&before), (0, 0));

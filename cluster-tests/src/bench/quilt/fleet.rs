@@ -1,5 +1,5 @@
-//! [`Fleet`]: simulated nodes. Each has a connection of its own and does what `quiltd agent` does, except that it runs
-//! nothing and has no network of Pods.
+//! [`Fleet`]: simulated nodes for benchmarks. Each has a connection of its own and sends the requests that `quiltd
+//! agent` sends, but it runs nothing and has no network of Pods.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -21,24 +21,24 @@ use crate::client::Credential;
 use crate::cluster::{Cluster, text};
 use crate::tenant::{Tenant, with_fields};
 
-/// As those of `quiltd agent`.
+// These settings are those of `quiltd agent`.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const PING_INTERVAL: Duration = Duration::from_secs(15);
 const POLL_TIMEOUT_SECS: u64 = 300;
-/// Every third heartbeat has what the Pods use.
+/// Every third heartbeat carries the resource usage of the Pods.
 const MEASURED_EVERY: u64 = 3;
-/// Objects in one request.
+/// The most objects that are read in one request.
 const OBJECTS_MAX: usize = 64;
-/// All that an idle node does more often than its polls end is repeated within this time.
+/// The period within which an idle node repeats all its activity, except for the end of its long polls.
 pub(super) const CYCLE: Duration = Duration::from_secs(30);
-/// Pause after a request that no replica has answered.
+/// The pause after a request that no replica has answered.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
-/// Uses of one join token, which is the most that the API allows.
+/// The uses of one join token, which is the most that the API allows.
 const TOKEN_USES: usize = 1_000;
-/// Requests at once, as in the store's benchmark.
+/// The number of concurrent requests, as in the store's benchmark.
 const AT_ONCE: usize = 256;
-/// Registrations at once, on all replicas together.
+/// The number of concurrent registrations, on all replicas together.
 const JOINING: usize = 96;
 
 /// How nodes reach the replicas.
@@ -48,11 +48,12 @@ struct Network {
 }
 
 impl Network {
-    fn of(cluster: &Cluster) -> Result<Self> {
+    fn for_cluster(cluster: &Cluster) -> Result<Self> {
         let mut roots = rustls::RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(cluster.ca_pem().as_bytes()) {
             roots.add(certificate?)?;
         }
+
         let mut tls = crate::client::tls_client()?.with_root_certificates(roots).with_no_client_auth();
         tls.alpn_protocols = vec![b"h2".to_vec()];
         // Agents are separate processes, and none knows the TLS sessions of another.
@@ -60,7 +61,7 @@ impl Network {
         Ok(Self { servers: cluster.manifest().replicas.iter().map(|replica| replica.api.clone()).collect(), tls })
     }
 
-    /// A client with connections of its own.
+    /// Returns a client with connections of its own.
     fn client(&self) -> Result<reqwest::Client> {
         let client = reqwest::Client::builder()
             .use_preconfigured_tls(self.tls.clone())
@@ -72,22 +73,25 @@ impl Network {
     }
 }
 
+/// One simulated node.
 #[derive(Debug)]
 pub struct Node {
     pub id: String,
+    /// The URL path below which this node's agent routes are.
     path: String,
     token: String,
     http: reqwest::Client,
     servers: Arc<[String]>,
-    /// Index of the server that answered last.
+    /// The index of the server that answered last.
     server: AtomicUsize,
     beats: AtomicU64,
-    /// Its Pods, by the ids of their objects.
+    /// The node's Pods, keyed by the ids of their objects.
     pods: Mutex<BTreeMap<String, PlacedPod>>,
 }
 
 impl Node {
-    /// Sends a request to the server that answered last, and to the others in turn if it does not answer.
+    /// Sends a request to the server that answered last, and to the others in turn if it does not answer. `known` is
+    /// the entity tag for a conditional request.
     async fn send(&self, method: Method, path: &str, body: Option<&Value>, known: Option<&str>) -> Result<Response> {
         let first = self.server.load(Ordering::Relaxed);
         let mut failure = anyhow!("there are no servers");
@@ -95,14 +99,15 @@ impl Node {
             let server = (first + step) % self.servers.len();
             let url = format!("{}{}{path}", self.servers[server], self.path);
             let mut request = self.http.request(method.clone(), url).header("x-quilt-node-token", &self.token);
-            request = request
-                .timeout(REQUEST_TIMEOUT + Duration::from_secs(if known.is_some() { POLL_TIMEOUT_SECS } else { 0 }));
+            let poll_time = Duration::from_secs(if known.is_some() { POLL_TIMEOUT_SECS } else { 0 });
+            request = request.timeout(REQUEST_TIMEOUT + poll_time);
             if let Some(body) = body {
                 request = request.json(body);
             }
             if let Some(known) = known {
                 request = request.header(IF_NONE_MATCH, known);
             }
+
             match request.send().await {
                 Ok(response) if !response.status().is_server_error() => {
                     self.server.store(server, Ordering::Relaxed);
@@ -112,6 +117,7 @@ impl Node {
                 Err(error) => failure = error.into(),
             }
         }
+
         Err(failure)
     }
 
@@ -127,7 +133,7 @@ impl Node {
         self.pods.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends a heartbeat. Only what was measured differs from the one before, as in those of `quiltd agent`.
+    /// Sends a heartbeat. Only the measurements differ from the previous one, as in those of `quiltd agent`.
     pub async fn beat(&self) -> Result<()> {
         let number = self.beats.fetch_add(1, Ordering::Relaxed);
         let mut body = json!({"state": "ready"});
@@ -153,17 +159,19 @@ impl Node {
         self.post(&format!("placements/{placement}/report"), &body).await
     }
 
-    /// Asks for the revisions of its objects, reads those that are new, and returns the entity tag of the list. If it `waits`,
-    /// the answer only comes when the list differs from the `known` one.
+    /// Asks for the revisions of the node's objects, reads the objects that are new, and returns the entity tag of the
+    /// list. If it `waits`, this is a long poll: the answer only comes when the list differs from the `known` one.
     pub async fn poll(&self, known: Option<&str>, waits: bool) -> Result<String> {
         let query = if waits { format!("?wait_secs=30&timeout_secs={POLL_TIMEOUT_SECS}") } else { String::new() };
         let response = self.send(Method::GET, &format!("revisions{query}"), None, known).await?;
         let status = response.status();
         let tag = response.headers().get(ETAG).cloned();
         let tag = tag.with_context(|| format!("a list of revisions without a tag: {status}"))?.to_str()?.to_owned();
+
         if status == StatusCode::NOT_MODIFIED {
             return Ok(tag);
         }
+
         let Revisions { is_delta, objects, removed } = response.json().await?;
         let is_held = |id: &String, listed: &Listed| {
             !is_delta && known.is_some() && (listed.pod.is_none() || self.pods().contains_key(id))
@@ -173,6 +181,7 @@ impl Node {
             let path = format!("objects?ids={}", ids.join(","));
             self.send(Method::GET, &path, None, None).await?.error_for_status()?.bytes().await?;
         }
+
         let mut pods = self.pods();
         pods.retain(|id, _| is_delta && !removed.contains(id));
         pods.extend(objects.into_iter().filter_map(|(id, listed)| Some((id, listed.pod?))));
@@ -180,6 +189,7 @@ impl Node {
     }
 }
 
+/// The list of a node's objects, or with `is_delta` its changes.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Revisions {
@@ -199,7 +209,7 @@ struct PlacedPod {
     placement: String,
 }
 
-/// What the nodes have done on their own.
+/// Counts the heartbeats that the nodes send in the background.
 #[derive(Debug, Default)]
 pub struct Counts {
     pub beats: AtomicU64,
@@ -215,6 +225,7 @@ pub struct Fleet {
     network: Network,
     beating: JoinSet<()>,
     polling: JoinSet<()>,
+    /// While this is true, the nodes send no heartbeats.
     resting: watch::Sender<bool>,
 }
 
@@ -226,7 +237,7 @@ impl Fleet {
             tenant: Tenant::create(cluster.tenants(&cluster.ids())?, &settings).await?,
             nodes: Vec::new(),
             counts: Arc::default(),
-            network: Network::of(cluster)?,
+            network: Network::for_cluster(cluster)?,
             beating: JoinSet::new(),
             polling: JoinSet::new(),
             resting: watch::Sender::new(false),
@@ -239,6 +250,7 @@ impl Fleet {
         for _ in 0..count.div_ceil(TOKEN_USES) {
             tokens.push(self.tenant.create_join_token(&json!({"max_uses": TOKEN_USES, "ttl_secs": 3_600})).await?);
         }
+
         let first = self.nodes.len();
         let joining = (0..count).map(|number| self.join(first + number, &tokens[number / TOKEN_USES]));
         let joined: Vec<Node> = stream::iter(joining).buffered(JOINING).try_collect().await?;
@@ -255,6 +267,7 @@ impl Fleet {
             "pod_agent": true,
         });
         let node = self.tenant.register_with(token, &body).await?;
+
         Ok(Node {
             path: node.path(""),
             token: text(&node.joined["node_token"]),
@@ -267,11 +280,12 @@ impl Fleet {
         })
     }
 
-    /// Has all nodes that do not do so yet send a heartbeat at this interval, spread evenly. Returns once each has sent
-    /// one.
+    /// Starts periodic heartbeats at this interval for all nodes that do not send any yet, spread evenly. Returns once
+    /// each has sent one.
     pub async fn beat(&mut self, interval: Duration) -> Result<()> {
         let new = self.nodes[self.beating.len()..].to_vec();
         self.each(&new, |node| async move { node.beat().await }).await?;
+
         let count = u32::try_from(new.len())?;
         for (number, node) in (0..count).zip(new) {
             let first = Instant::now() + interval * number / count;
@@ -280,8 +294,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Has all nodes poll for their placements from now on, each with one request after the other, as `quiltd agent`
-    /// does. Returns once each has its first list.
+    /// Starts long polls for placements on all nodes, each with one request after the other, as `quiltd agent` does.
+    /// Returns once each has its first list.
     pub async fn poll(&mut self) -> Result<()> {
         let first = stream::iter(&self.nodes).map(|node| node.poll(None, false));
         let tags: Vec<String> = first.buffered(AT_ONCE).try_collect().await?;
@@ -291,19 +305,19 @@ impl Fleet {
         Ok(())
     }
 
-    /// Has all nodes run their placements from now on: each polls, and reports new placements as ready.
+    /// Lets all nodes pretend to run their placements from now on: each polls, and reports new placements as ready.
     pub fn run_placements(&mut self) {
         for (number, node) in self.nodes.iter().enumerate() {
             self.polling.spawn(keep_running(Arc::clone(node), number));
         }
     }
 
-    /// Ends what [`Fleet::poll`] and [`Fleet::run_placements`] have begun.
+    /// Stops the tasks that [`Fleet::poll`] and [`Fleet::run_placements`] have started.
     pub async fn stop_polling(&mut self) {
         self.polling.shutdown().await;
     }
 
-    /// Suspends the heartbeats while `work` is measured. It must be over long before a node counts as silent.
+    /// Suspends the heartbeats while `work` is measured. The work must end long before a node counts as silent.
     pub async fn rest<T>(&mut self, work: impl AsyncFnOnce(&mut Self) -> T) -> T {
         self.resting.send_replace(true);
         let done = work(self).await;
@@ -311,7 +325,7 @@ impl Fleet {
         done
     }
 
-    /// Does something once with each of these nodes, with many at once.
+    /// Runs `work` once for each of these nodes, with many at once.
     pub async fn each<F>(&self, nodes: &[Arc<Node>], mut work: impl FnMut(Arc<Node>) -> F) -> Result<()>
     where
         F: Future<Output = Result<()>> + Send + 'static,
@@ -323,13 +337,14 @@ impl Fleet {
             }
             running.spawn(work(Arc::clone(node)));
         }
+
         while let Some(done) = running.join_next().await {
             done??;
         }
         Ok(())
     }
 
-    /// Does something with these nodes in turn for this long, with many at once. Returns how often.
+    /// Runs `work` for these nodes in turn for this long, with many at once. Returns how often it ran.
     pub async fn burst<F>(
         &self,
         nodes: &[Arc<Node>],
@@ -356,14 +371,16 @@ impl Fleet {
                 Ok::<usize, anyhow::Error>(done)
             });
         }
+
         let mut done = 0;
-        while let Some(one) = running.join_next().await {
-            done += one??;
+        while let Some(count) = running.join_next().await {
+            done += count??;
         }
         Ok(done)
     }
 }
 
+/// Sends a node's heartbeats. Those that were due during a rest or a failure are skipped.
 async fn keep_beating(
     node: Arc<Node>,
     first: Instant,
@@ -377,17 +394,20 @@ async fn keep_beating(
         if resting.wait_for(|resting| !*resting).await.is_err() {
             return;
         }
+
         while node.beat().await.is_err() {
             counts.failed.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(RETRY_AFTER).await;
         }
         counts.beats.fetch_add(1, Ordering::Relaxed);
+
         while due <= Instant::now() {
             due += interval;
         }
     }
 }
 
+/// Polls for a node's placements, and reports each new one as ready.
 async fn keep_running(node: Arc<Node>, number: usize) {
     let mut known: Option<String> = None;
     let mut running: HashSet<String> = HashSet::new();
@@ -396,6 +416,7 @@ async fn keep_running(node: Arc<Node>, number: usize) {
             tokio::time::sleep(RETRY_AFTER).await;
             continue;
         };
+
         let placements: Vec<String> = node.pods().values().map(|pod| pod.placement.clone()).collect();
         let mut is_done = true;
         for id in placements {
@@ -409,7 +430,8 @@ async fn keep_running(node: Arc<Node>, number: usize) {
                 is_done = false;
             }
         }
-        // An unchanged list comes again only to a node that does not know it.
+
+        // After a failed report the tag is dropped, so that the next poll returns the list at once.
         known = is_done.then_some(tag);
     }
 }

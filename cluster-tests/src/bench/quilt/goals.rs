@@ -1,17 +1,17 @@
-//! The goals: the most that a row may show.
+//! The project's goals for the benchmark of the Quilt API: the highest value that each row may show.
 
 use super::Value;
 
-/// The goal of a row, which for some depends on other rows.
+/// Returns the goal of a row, if it has one. Some goals are relative to other rows in `values`.
 pub(super) fn most(row: &str, values: &[Value]) -> Option<f64> {
-    let of = |row: &str| values.iter().find(|value| value.row == row).map(|value| value.value);
+    let value_of = |row: &str| values.iter().find(|value| value.row == row).map(|value| value.value);
     let kind = row.split('/').next().unwrap_or_default();
     match kind {
         // An unchanged heartbeat costs no more than a linearizable read.
-        "heartbeat-cpu" => of("read-cpu"),
-        "registration-cpu" => of("configmap-create-cpu").map(|create| 5.0 * create),
-        // Half of 200 single ones.
-        "manifest-cpu" => of("apply-cpu").map(|apply| 100.0 * apply),
+        "heartbeat-cpu" => value_of("read-cpu"),
+        "registration-cpu" => value_of("configmap-create-cpu").map(|create| 5.0 * create),
+        // A manifest of 200 objects costs at most half as much as applying them one by one.
+        "manifest-cpu" => value_of("apply-cpu").map(|apply| 100.0 * apply),
         "leader-memory" => Some(600.0),
         "nodes-not-ready" | "placements-moved" => Some(0.0),
         _ => None,

@@ -1,4 +1,5 @@
-//! [`Side`]: three replicas of one build and everything that is measured on them, step by step.
+//! [`Side`]: the three replicas of one build in the benchmark of the Quilt API, and all steps that are measured on
+//! them.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -20,22 +21,24 @@ use crate::bench::usage;
 use crate::client::{CONFIG_MAPS, Client, Reply};
 use crate::cluster::items;
 
-/// The share of all nodes that is measured before the others join, to show what depends on the size of the cluster.
+/// One in this many nodes is measured before the others join, to show what depends on the size of the cluster.
 const FIRST_SHARE: usize = 10;
 const HEARTBEAT: Duration = Duration::from_secs(10);
-/// How long requests are repeated to measure one.
+/// How long a request is repeated to measure its cost.
 const BURST: Duration = Duration::from_secs(6);
-/// Clients of linearizable reads, as in the store's benchmark, and keys that they read.
+/// The number of clients of linearizable reads, as in the store's benchmark.
 const READERS: usize = 256;
+/// The number of keys that they read.
 const KEYS: usize = 1_000;
-/// Objects that are created one by one.
+/// The number of objects that are created one by one.
 const CREATES: usize = 2_000;
-/// Documents of a manifest, and manifests.
+/// The number of documents in a manifest.
 const DOCUMENTS: usize = 200;
+/// The number of manifests.
 const MANIFESTS: usize = 10;
-/// Requests of a tenant at once.
+/// The number of concurrent requests of the tenant.
 const AT_ONCE: usize = 32;
-/// Placements of one workload.
+/// The number of placements of one workload.
 const REPLICAS: usize = 100;
 /// The longest time until all placements have a node.
 const PLACING: Duration = Duration::from_secs(3_600);
@@ -54,9 +57,9 @@ const WITH_PLACEMENTS: [&str; 9] = [
     "nodes-not-ready",
     "placements-moved",
 ];
-/// Silence until a node is not ready when the leader is killed, as by default.
+/// The default time without a heartbeat after which a node is not ready.
 const SILENCE: Duration = Duration::from_secs(40);
-/// The time after that: silence, the grace of placements, and a margin.
+/// How long to wait after the leader is killed: [`SILENCE`], the grace period of placements, and a margin.
 const AFTER_KILL: Duration = Duration::from_secs(SILENCE.as_secs() + 30 + 15);
 
 pub(super) struct Side<'a> {
@@ -85,7 +88,7 @@ impl<'a> Side<'a> {
         say("starting three replicas");
         let servers = Servers::quiltd(program, &plan.under).await?;
         servers.settled().await?;
-        // No node counts as silent while others are measured.
+        // The long timeout keeps nodes from counting as silent while others are measured.
         let fleet = Fleet::new(servers.cluster()?, &json!({"node_timeout_secs": 3_600})).await?;
         Ok(Self { plan, servers, fleet, values, say })
     }
@@ -97,38 +100,42 @@ impl<'a> Side<'a> {
     /// Runs all steps that the requested rows need.
     pub(super) async fn measure(&mut self) -> Result<()> {
         if self.plan.selection.wants(&["read-cpu", "heartbeat-cpu"]) {
-            self.reads().await?;
+            self.measure_reads().await?;
         }
         if self.plan.selection.wants(&["configmap-create-cpu", "registration-cpu"]) {
-            self.creates().await?;
+            self.measure_creates().await?;
         }
         if self.plan.selection.wants(&["apply-cpu", "manifest-cpu"]) {
-            self.manifests().await?;
+            self.measure_manifests().await?;
         }
-        let larger = self.plan.selection.wants(&WITH_PLACEMENTS);
-        if !larger && !self.plan.selection.wants(&["registration-cpu", "heartbeat-cpu"]) {
+
+        let needs_placements = self.plan.selection.wants(&WITH_PLACEMENTS);
+        if !needs_placements && !self.plan.selection.wants(&["registration-cpu", "heartbeat-cpu"]) {
             return Ok(());
         }
+
         let first = self.plan.nodes.div_ceil(FIRST_SHARE);
         self.join(first).await?;
-        self.heartbeats(first).await?;
+        self.measure_heartbeats(first).await?;
         self.join(self.plan.nodes - first).await?;
-        if larger {
-            self.place().await?;
+        if needs_placements {
+            self.measure_placements().await?;
         }
-        self.heartbeats(first).await?;
-        if larger {
-            self.polls(first).await?;
-            self.live("").await?;
+        self.measure_heartbeats(first).await?;
+
+        if needs_placements {
+            self.measure_polls(first).await?;
+            self.measure_steady_state("").await?;
             let ((), cpu) = cpu_us(&self.servers.pids(), self.fleet.poll()).await?;
-            self.note("first-list-cpu", "us", per(cpu, self.fleet.nodes.len()));
-            self.live("-polling").await?;
+            self.add_value("first-list-cpu", "us", per(cpu, self.fleet.nodes.len()));
+            self.measure_steady_state("-polling").await?;
             self.kill_the_leader().await?;
         }
+
         Ok(())
     }
 
-    fn note(&mut self, row: &str, unit: &'static str, value: f64) {
+    fn add_value(&mut self, row: &str, unit: &'static str, value: f64) {
         (self.say)(&format!("  {row}: {value:.1} {unit}"));
         self.values.push(Value { row: row.to_owned(), unit, value });
     }
@@ -138,17 +145,19 @@ impl<'a> Side<'a> {
         cluster.ids().into_iter().map(|id| tenant(cluster, id)).collect()
     }
 
-    /// Linearizable reads of the key-value service.
-    async fn reads(&mut self) -> Result<()> {
+    /// Measures linearizable reads of the key-value service.
+    async fn measure_reads(&mut self) -> Result<()> {
         let dial = self.servers.dial()?;
         let mut clients = Vec::new();
         for number in 0..READERS.div_ceil(10) {
             clients.push(dial.connect(number).await?);
         }
+
         let key = |number: usize| format!("bench/{}", number % KEYS);
         for number in 0..KEYS {
             clients[0].put(key(number), vec![b'x'; 256].into()).await?;
         }
+
         let reading = async {
             let until = Instant::now() + BURST;
             let mut readers = JoinSet::new();
@@ -165,13 +174,14 @@ impl<'a> Side<'a> {
             }
             readers.join_all().await.into_iter().sum::<Result<usize>>()
         };
+
         let (done, cpu) = cpu_us(&self.servers.pids(), reading).await?;
-        self.note("read-cpu", "us", per(cpu, done));
+        self.add_value("read-cpu", "us", per(cpu, done));
         Ok(())
     }
 
-    /// Sends these requests through all replicas, many at once.
-    async fn all(
+    /// Sends `count` requests through all replicas, many at once. `request` builds each from its number.
+    async fn send_all(
         &self,
         count: usize,
         request: impl Fn(&Client, usize) -> reqwest::RequestBuilder,
@@ -187,34 +197,36 @@ impl<'a> Side<'a> {
             let request = request(&client, number);
             running.spawn(async move { client.send(request).await });
         }
+
         while let Some(reply) = running.join_next().await {
             replies.push(reply??);
         }
         Ok(replies)
     }
 
-    /// `ConfigMaps`, each with a POST.
-    async fn creates(&mut self) -> Result<()> {
+    /// Measures the creation of `ConfigMaps`, each with a POST.
+    async fn measure_creates(&mut self) -> Result<()> {
         let path = self.fleet.tenant.kubernetes_path(CONFIG_MAPS);
         let creating = async {
-            let replies = self.all(CREATES, |client, number| {
+            let replies = self.send_all(CREATES, |client, number| {
                 client.request(Method::POST, &path).json(&config_map(&format!("created-{number}")))
             });
             let created = replies.await?.iter().filter(|reply| reply.status == 201).count();
             ensure!(created == CREATES, "only {created} of {CREATES} objects were created");
             Ok(())
         };
+
         let ((), cpu) = cpu_us(&self.servers.pids(), creating).await?;
-        self.note("configmap-create-cpu", "us", per(cpu, CREATES));
+        self.add_value("configmap-create-cpu", "us", per(cpu, CREATES));
         Ok(())
     }
 
-    /// The same objects with server-side apply, one by one and in manifests.
-    async fn manifests(&mut self) -> Result<()> {
+    /// Measures the creation of the same objects with server-side apply, one by one and in manifests.
+    async fn measure_manifests(&mut self) -> Result<()> {
         let path = self.fleet.tenant.kubernetes_path(CONFIG_MAPS);
         let count = DOCUMENTS * MANIFESTS;
         let applying = async {
-            let replies = self.all(count, |client, number| {
+            let replies = self.send_all(count, |client, number| {
                 let name = format!("applied-{number}");
                 let request = client.request(Method::PATCH, &format!("{path}/{name}?fieldManager=bench&force=true"));
                 request.header("content-type", "application/apply-patch+yaml").json(&config_map(&name))
@@ -223,8 +235,9 @@ impl<'a> Side<'a> {
             ensure!(applied == count, "only {applied} of {count} objects were applied");
             Ok(())
         };
+
         let ((), cpu) = cpu_us(&self.servers.pids(), applying).await?;
-        self.note("apply-cpu", "us", per(cpu, count));
+        self.add_value("apply-cpu", "us", per(cpu, count));
 
         let cluster = self.fleet.tenant.id.clone();
         let client = self.tenants()?.swap_remove(0);
@@ -232,11 +245,13 @@ impl<'a> Side<'a> {
             let documents = (0..DOCUMENTS).map(|document| config_map(&format!("m{number}-{document}")).to_string());
             json!({"cluster_id": cluster, "manifest": documents.collect::<Vec<_>>().join("\n---\n")})
         };
+
         let probe = client.post("/api/k8s/validate", &manifest(0)).await?;
         if probe.status == 404 {
             (self.say)("  this build has no routes for manifests");
             return Ok(());
         }
+
         let applying = async {
             for number in 0..MANIFESTS {
                 let answer = client.post("/api/k8s/apply", &manifest(number)).await?.expect(202)?;
@@ -245,53 +260,59 @@ impl<'a> Side<'a> {
             }
             Ok(())
         };
+
         let ((), cpu) = cpu_us(&self.servers.pids(), applying).await?;
-        self.note(&format!("manifest-cpu/{DOCUMENTS}"), "us", per(cpu, MANIFESTS));
+        self.add_value(&format!("manifest-cpu/{DOCUMENTS}"), "us", per(cpu, MANIFESTS));
         Ok(())
     }
 
-    /// Registers this many nodes more, and has them send heartbeats.
+    /// Registers this many more nodes, measures that, and starts their heartbeats.
     async fn join(&mut self, count: usize) -> Result<()> {
         if count == 0 {
             return Ok(());
         }
+
         (self.say)(&format!("registering {count} nodes"));
         let pids = self.servers.pids();
-        // The last ones alone are measured, and no heartbeats meanwhile.
+
+        // Only the last registrations are measured, while heartbeats are suspended.
         let measured = count.min(1_000);
         self.fleet.register(count - measured).await?;
         self.fleet.beat(HEARTBEAT).await?;
         let ((), cpu) = self.fleet.rest(async |fleet| cpu_us(&pids, fleet.register(measured)).await).await?;
         self.fleet.beat(HEARTBEAT).await?;
+
         let row = format!("registration-cpu/{}n", self.fleet.nodes.len());
-        self.note(&row, "us", per(cpu, measured));
+        self.add_value(&row, "us", per(cpu, measured));
         Ok(())
     }
 
-    /// Unchanged heartbeats of the first nodes, however many there are.
-    async fn heartbeats(&mut self, first: usize) -> Result<()> {
+    /// Measures unchanged heartbeats of the `first` nodes, whatever the size of the cluster.
+    async fn measure_heartbeats(&mut self, first: usize) -> Result<()> {
         let pids = self.servers.pids();
         let nodes = self.fleet.nodes[..first].to_vec();
         let beating = async |fleet: &mut Fleet| {
             cpu_us(&pids, fleet.burst(&nodes, BURST, |node| async move { node.beat().await })).await
         };
+
         let (done, cpu) = self.fleet.rest(beating).await?;
         let row = format!("heartbeat-cpu/{}n", self.fleet.nodes.len());
-        self.note(&row, "us", per(cpu, done));
+        self.add_value(&row, "us", per(cpu, done));
         Ok(())
     }
 
     /// Creates workloads, waits until all placements have a node, and has the nodes report that they run.
-    async fn place(&mut self) -> Result<()> {
+    async fn measure_placements(&mut self) -> Result<()> {
         let placements = self.plan.placements;
         (self.say)(&format!("creating workloads with {placements} placements"));
         let path = self.fleet.tenant.path("/workloads");
         let pids = self.servers.pids();
         let client = self.tenants()?.swap_remove(0);
-        // The Quilt API counts by looking at every Pod, but the objects have the counts of their controller.
+        // The counts are read from the Workload objects, where the controller keeps them. The Quilt API would look at
+        // every Pod.
         let counts = format!("/clusters/{}/apis/quilt.sh/v1/workloads", self.fleet.tenant.id);
         let placing = async {
-            let replies = self.all(placements.div_ceil(REPLICAS), |client, number| {
+            let replies = self.send_all(placements.div_ceil(REPLICAS), |client, number| {
                 let replicas = REPLICAS.min(placements - number * REPLICAS);
                 let spec = json!({"name": format!("w{number}"), "replicas": replicas, "image": "registry.example/app:1",
                     "command": ["/bin/app", "--port", "80"], "environment": {"MODE": "live"}, "labels": {"app": "app"},
@@ -300,6 +321,7 @@ impl<'a> Side<'a> {
             });
             let refused = replies.await?.into_iter().find(|reply| reply.status != 201);
             ensure!(refused.is_none(), "a workload was refused: {refused:?}");
+
             let begun = Instant::now();
             loop {
                 let list = client.get(&counts).await?.expect(200)?;
@@ -311,8 +333,9 @@ impl<'a> Side<'a> {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
+
         let ((), cpu) = cpu_us(&pids, placing).await?;
-        self.note("placement-cpu", "us", per(cpu, placements));
+        self.add_value("placement-cpu", "us", per(cpu, placements));
 
         let mut by_node: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for (placement, node) in self.availability().await?.places {
@@ -327,43 +350,48 @@ impl<'a> Side<'a> {
                 Ok(())
             }
         });
+
         let ((), cpu) = cpu_us(&pids, reporting).await?;
-        self.note("report-cpu", "us", per(cpu, placements));
+        self.add_value("report-cpu", "us", per(cpu, placements));
         Ok(())
     }
 
-    /// Polls for placements that have not changed.
-    async fn polls(&mut self, first: usize) -> Result<()> {
+    /// Measures polls for placements that have not changed.
+    async fn measure_polls(&mut self, first: usize) -> Result<()> {
         let pids = self.servers.pids();
         let nodes = self.fleet.nodes[..first].to_vec();
         let mut tags = BTreeMap::new();
         for node in &nodes {
             tags.insert(node.id.clone(), node.poll(None, false).await?);
         }
+
         let tags = Arc::new(tags);
         let poll = move |node: Arc<Node>| {
             let tags = Arc::clone(&tags);
             async move { node.poll(tags.get(&node.id).map(String::as_str), false).await.map(drop) }
         };
         let polling = async |fleet: &mut Fleet| cpu_us(&pids, fleet.burst(&nodes, BURST, poll)).await;
+
         let (done, cpu) = self.fleet.rest(polling).await?;
-        self.note("poll-cpu", "us", per(cpu, done));
+        self.add_value("poll-cpu", "us", per(cpu, done));
         Ok(())
     }
 
-    /// The servers while nothing changes.
-    async fn live(&mut self, suffix: &str) -> Result<()> {
+    /// Measures the CPU time and the memory of the servers while nothing changes. `suffix` ends the names of the rows.
+    async fn measure_steady_state(&mut self, suffix: &str) -> Result<()> {
         let pids = self.servers.pids();
         let leader = self.servers.settled().await?;
         tokio::time::sleep(REST).await;
+
         let cpus = usage::measure_cpus(&pids, CYCLE).await?;
-        self.note(&format!("steady-cpu{suffix}"), "% of a core", 100.0 * cpus);
+        self.add_value(&format!("steady-cpu{suffix}"), "% of a core", 100.0 * cpus);
+
         let memory = usage::rss_kib(&pids)?;
         let leading = *memory.get(leader).context("the leader runs")?;
-        self.note(&format!("leader-memory{suffix}"), "MB", megabytes(leading));
+        self.add_value(&format!("leader-memory{suffix}"), "MB", megabytes(leading));
         let others = memory.into_iter().enumerate().filter(|(server, _)| *server != leader);
         let most = others.map(|(_, kib)| kib).max().unwrap_or_default();
-        self.note(&format!("follower-memory{suffix}"), "MB", megabytes(most));
+        self.add_value(&format!("follower-memory{suffix}"), "MB", megabytes(most));
         Ok(())
     }
 
@@ -373,22 +401,25 @@ impl<'a> Side<'a> {
         Availability::read(cluster, server, &self.fleet.tenant.id).await
     }
 
-    /// Kills the leader while all nodes are alive, and counts what has changed once all of them could have been taken
-    /// for silent.
+    /// Kills the leader while all nodes are alive. Once the nodes could have been taken for silent, counts the nodes
+    /// and placements that have changed.
     async fn kill_the_leader(&mut self) -> Result<()> {
         let leader = self.servers.settled().await?;
         let cluster = self.servers.cluster()?;
         let admin = cluster.admin(cluster.ids()[leader])?;
         let usual = json!({"node_timeout_secs": SILENCE.as_secs()});
         admin.patch(&format!("/api/admin/clusters/{}", self.fleet.tenant.id), &usual).await?.expect(200)?;
+
         let before = self.availability().await?;
+
         (self.say)("killing the leader");
         self.servers.process(leader)?.kill().await?;
         tokio::time::sleep(AFTER_KILL).await;
         self.servers.cluster()?.leader().await?;
+
         let (nodes, placements) = before.lost(&self.availability().await?);
-        self.note("nodes-not-ready", "nodes", nodes as f64);
-        self.note("placements-moved", "placements", placements as f64);
+        self.add_value("nodes-not-ready", "nodes", nodes as f64);
+        self.add_value("placements-moved", "placements", placements as f64);
         Ok(())
     }
 }

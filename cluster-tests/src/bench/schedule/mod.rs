@@ -1,5 +1,5 @@
-//! The way of a Pod from its creation to a node, on three replicas with simulated nodes: CPU time and Pods per
-//! second.
+//! Benchmarks scheduling: the CPU time and the rate of Pods from their creation until they have a node, on three
+//! replicas with simulated nodes.
 
 mod servers;
 
@@ -14,10 +14,10 @@ use super::report::{round, with_goals};
 
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Pods that clients create one by one.
+    /// The number of Pods that clients create one by one.
     pub created: usize,
     pub selection: Selection,
-    /// For the servers' data.
+    /// The directory for the servers' data.
     pub under: PathBuf,
 }
 
@@ -63,7 +63,7 @@ pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// All rows as a table.
+/// Formats all rows as a table.
 #[must_use]
 pub fn table(rows: &[Row]) -> String {
     let cells = |row: &Row| {
@@ -91,6 +91,7 @@ mod tests {
             Row::new("ready-cpu/100p", "us", 100.0, None),
         ];
         assert_eq!(rows.each_ref().map(Row::is_missed), [false, true, true, false]);
+
         let table = table(&rows);
         assert!(table.contains("at least 5000  1/s  MISSED"), "{table}");
         assert!(table.contains("at most 120"), "{table}");

@@ -1,4 +1,4 @@
-//! The steps on real servers.
+//! The steps of the scheduling benchmark, which run on real replicas with simulated nodes.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use crate::bench::servers::Servers;
 use crate::client::Client;
 use crate::cluster::{items, text};
 
-/// Selection that share their servers.
+/// A group of rows that are measured on the same servers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Part {
     NewPods,
@@ -31,21 +31,25 @@ impl Part {
     }
 }
 
-/// Pods of the Deployments in which some are replaced, and how many.
+/// The sizes of the Deployments in which some Pods are replaced.
 const REPLACED_AMONG: [usize; 3] = [100, 1_000, 10_000];
+/// The number of Pods that are replaced in each.
 const REPLACED: usize = 15;
-/// After each. Large Endpoints pause for a second after both of their writes, and no two Pods are to share one.
+/// The pause after each replacement. The controller of large Endpoints pauses for a second after both of their writes,
+/// and no two replacements may share a write.
 const REPLACED_INTERVAL: Duration = Duration::from_millis(2_200);
-/// Pods of the two Deployments, and the nodes that run them.
+/// The sizes of the two Deployments whose start is measured.
 const FEW: usize = 100;
 const MANY: usize = 1_000;
+/// The number of nodes that run their Pods.
 const RUNNING_NODES: usize = 20;
-/// A Pod of the large one may cost this many times as much.
+/// The factor by which a Pod of a large Deployment may cost more than one of a small Deployment.
 const GROWTH_MAX: f64 = 1.2;
-/// Pods that a node takes, without a reserve.
+/// The number of Pods that are planned for each node.
 const PODS_EACH: usize = 100;
+/// The goal for the rate of bindings.
 const BOUND_PER_SECOND: f64 = 5_000.0;
-/// Requests of clients at once.
+/// The number of concurrent requests of clients.
 const AT_ONCE: usize = 128;
 const HEARTBEAT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -55,15 +59,18 @@ pub(super) async fn measure(plan: &Plan, part: Part, say: &mut dyn FnMut(&str)) 
     say("starting three replicas");
     let servers = Servers::quiltd(None, &plan.under).await?;
     servers.settled().await?;
-    // No node counts as silent while others are measured.
+
+    // The long timeout keeps nodes from counting as silent while others are measured.
     let fleet = Fleet::new(servers.cluster()?, &json!({"node_timeout_secs": 3_600})).await?;
     let cluster = servers.cluster()?;
     let clients = cluster.ids().into_iter().map(|id| tenant(cluster, id)).collect::<Result<Vec<_>>>()?;
+
     let mut side = Side { servers: &servers, fleet, clients, rows: Vec::new(), say };
     match part {
         Part::NewPods => side.new_pods(plan).await?,
         Part::ReplacedPods => side.replaced_pods(plan).await?,
     }
+
     let rows = std::mem::take(&mut side.rows);
     drop(side);
     servers.passed();
@@ -73,14 +80,14 @@ pub(super) async fn measure(plan: &Plan, part: Part, say: &mut dyn FnMut(&str)) 
 struct Side<'a> {
     servers: &'a Servers,
     fleet: Fleet,
-    /// Of all replicas, with the key of the tenant.
+    /// A client of each replica, with the tenant's key.
     clients: Vec<Client>,
     rows: Vec<Row>,
     say: &'a mut dyn FnMut(&str),
 }
 
 impl Side<'_> {
-    fn note(&mut self, row: &str, unit: &'static str, value: f64, goal: Option<Goal>) {
+    fn add_row(&mut self, row: &str, unit: &'static str, value: f64, goal: Option<Goal>) {
         (self.say)(&format!("  {row}: {value:.1} {unit}"));
         self.rows.push(Row::new(row, unit, value, goal));
     }
@@ -99,15 +106,16 @@ impl Side<'_> {
         self.join(RUNNING_NODES).await?;
         if plan.selection.wants(&["ready-cpu/100p", "ready-cpu/1000p"]) {
             self.fleet.run_placements();
-            let few = self.ready(FEW).await?;
-            self.note(&format!("ready-cpu/{FEW}p"), "us", few, None);
-            let many = self.ready(MANY).await?;
-            self.note(&format!("ready-cpu/{MANY}p"), "us", many, Some(Goal::AtMost(GROWTH_MAX * few)));
+            let few = self.measure_start(FEW).await?;
+            self.add_row(&format!("ready-cpu/{FEW}p"), "us", few, None);
+            let many = self.measure_start(MANY).await?;
+            self.add_row(&format!("ready-cpu/{MANY}p"), "us", many, Some(Goal::AtMost(GROWTH_MAX * few)));
             self.fleet.stop_polling().await;
         }
+
         if plan.selection.wants(&["pod-create-cpu", "bound", "bound-cpu"]) {
             self.join(plan.created.div_ceil(PODS_EACH)).await?;
-            self.bound(plan.created).await?;
+            self.measure_binding(plan.created).await?;
         }
         Ok(())
     }
@@ -115,37 +123,42 @@ impl Side<'_> {
     async fn replaced_pods(&mut self, plan: &Plan) -> Result<()> {
         self.join(REPLACED_AMONG.iter().sum::<usize>().div_ceil(PODS_EACH)).await?;
         self.fleet.run_placements();
-        // All exist from the start: a replica looks at all Pods of a node when one changes, so their number must be the same.
+
+        // All Deployments are created first: a replica looks at all Pods of a node when one changes, so their number
+        // must be the same in each measurement.
         for pods in REPLACED_AMONG {
-            self.ready(pods).await?;
+            self.measure_start(pods).await?;
         }
+
         let mut goal = None;
         for pods in REPLACED_AMONG {
             let row = format!("replace-cpu/{pods}p");
             if plan.selection.wants(&[row.as_str()]) {
-                let each = self.replace(pods).await?;
-                self.note(&row, "us", each, goal);
+                let each = self.measure_replacement(pods).await?;
+                self.add_row(&row, "us", each, goal);
                 goal.get_or_insert(Goal::AtMost(GROWTH_MAX * each));
             }
         }
+
         self.fleet.stop_polling().await;
         Ok(())
     }
 
     /// Deletes Pods of the Deployment of this size, each after the successor of the last is ready. Returns the CPU time
-    /// of each.
-    async fn replace(&mut self, pods: usize) -> Result<f64> {
+    /// per Pod.
+    async fn measure_replacement(&mut self, pods: usize) -> Result<f64> {
         (self.say)(&format!("replacing {REPLACED} of {pods} Pods"));
         let path = format!("{}/pods", self.path("api/v1"));
         let deployment = format!("{}/deployments/app-{pods}", self.path("apis/apps/v1"));
         let client = self.clients.first().context("a replica")?.clone();
         let list = client.get(&format!("{path}?labelSelector=app%3Dapp-{pods}&limit={REPLACED}")).await?.expect(200)?;
         ensure!(items(&list).count() == REPLACED, "too few Pods are listed");
+
         let pids = self.servers.pids();
         let replacing = async |_: &mut Fleet| {
             let replacing = async {
                 for pod in items(&list) {
-                    // Simulated nodes report no ends.
+                    // There is no grace period, since simulated nodes never report that a Pod has ended.
                     let name = text(&pod["metadata"]["name"]);
                     client.delete(&format!("{path}/{name}?gracePeriodSeconds=0")).await?.expect(200)?;
                     tokio::time::sleep(REPLACED_INTERVAL).await;
@@ -156,22 +169,25 @@ impl Side<'_> {
             };
             cpu_us_with_pauses(&pids, replacing).await
         };
+
         let ((), cpu) = self.fleet.rest(replacing).await?;
         Ok(cpu / REPLACED as f64)
     }
 
-    /// A Deployment with a Service, until all its Pods are ready. Returns the CPU time of each.
-    async fn ready(&mut self, pods: usize) -> Result<f64> {
+    /// Creates a Deployment with a Service, and waits until all its Pods are ready. Returns the CPU time per Pod.
+    async fn measure_start(&mut self, pods: usize) -> Result<f64> {
         (self.say)(&format!("a Deployment with {pods} Pods"));
         let name = format!("app-{pods}");
         let deployments = format!("{}/deployments", self.path("apis/apps/v1"));
         let services = format!("{}/services", self.path("api/v1"));
         let client = self.clients.first().context("a replica")?.clone();
+
         let pids = self.servers.pids();
         let starting = async |_: &mut Fleet| {
             let starting = async {
                 client.post(&services, &service(&name)).await?.expect(201)?;
                 client.post(&deployments, &deployment(&name, pods)).await?.expect(201)?;
+
                 let begun = Instant::now();
                 loop {
                     let now = client.get(&format!("{deployments}/{name}")).await?.expect(200)?;
@@ -185,22 +201,24 @@ impl Side<'_> {
             };
             cpu_us(&pids, starting).await
         };
+
         let ((), cpu) = self.fleet.rest(starting).await?;
         Ok(cpu / pods as f64)
     }
 
-    /// Pods that wait while all nodes are cordoned. Measures their creation, and then the time from the moment when nodes
-    /// take them until the last one is bound.
-    async fn bound(&mut self, pods: usize) -> Result<()> {
+    /// Creates Pods while all nodes are cordoned, and measures that. Then uncordons the nodes, and measures the time
+    /// until the last Pod is bound.
+    async fn measure_binding(&mut self, pods: usize) -> Result<()> {
         (self.say)(&format!("creating {pods} Pods"));
         let path = format!("{}/pods", self.path("api/v1"));
         let nodes = self.fleet.tenant.kubernetes_path("/api/v1/nodes");
         let clients = self.clients.clone();
         let pids = self.servers.pids();
+
         cordon(&clients, &nodes, true).await?;
         let creating = async |_: &mut Fleet| cpu_us(&pids, create(&clients, &path, pods)).await;
         let ((), cpu) = self.fleet.rest(creating).await?;
-        self.note("pod-create-cpu", "us", cpu / pods as f64, None);
+        self.add_row("pod-create-cpu", "us", cpu / pods as f64, None);
 
         (self.say)("letting the nodes take them");
         let binding = async |_: &mut Fleet| {
@@ -208,6 +226,7 @@ impl Side<'_> {
                 let list = clients[0].get(&format!("{path}?limit=1")).await?.expect(200)?;
                 let revision = list["metadata"]["resourceVersion"].as_str().context("a revision")?.to_owned();
                 let bound = tokio::spawn(until_bound(clients[0].separate()?, path.clone(), revision, pods));
+
                 let begun = Instant::now();
                 cordon(&clients, &nodes, false).await?;
                 tokio::time::timeout(LIMIT, bound).await.context("not all Pods were bound")???;
@@ -217,13 +236,13 @@ impl Side<'_> {
         };
         let (took, cpu) = self.fleet.rest(binding).await?;
         let goal = Some(Goal::AtLeast(BOUND_PER_SECOND));
-        self.note("bound", "1/s", pods as f64 / took.as_secs_f64(), goal);
-        self.note("bound-cpu", "us", cpu / pods as f64, None);
+        self.add_row("bound", "1/s", pods as f64 / took.as_secs_f64(), goal);
+        self.add_row("bound-cpu", "us", cpu / pods as f64, None);
         Ok(())
     }
 }
 
-/// Cordons all nodes, or none, with many requests at once.
+/// Cordons or uncordons all nodes, with many requests at once.
 async fn cordon(clients: &[Client], path: &str, cordoned: bool) -> Result<()> {
     let list = clients[0].get(path).await?.expect(200)?;
     let mut running = JoinSet::new();
@@ -234,6 +253,7 @@ async fn cordon(clients: &[Client], path: &str, cordoned: bool) -> Result<()> {
             client.patch(&path, &json!({"spec": {"unschedulable": cordoned}})).await?.expect(200).map(drop)
         });
     }
+
     while let Some(done) = running.join_next().await {
         done??;
     }
@@ -252,17 +272,20 @@ async fn create(clients: &[Client], path: &str, pods: usize) -> Result<()> {
             Ok::<(), anyhow::Error>(())
         });
     }
+
     while let Some(done) = running.join_next().await {
         done??;
     }
     Ok(())
 }
 
-/// Watches until this many Pods have got a node. No event follows that one, so events with a node are counted unread.
+/// Watches until this many Pods have got a node. No further event follows a binding here, so events with a node are
+/// counted without being parsed.
 async fn until_bound(client: Client, path: String, revision: String, pods: usize) -> Result<()> {
     let path = format!("{path}?watch=true&resourceVersion={revision}&timeoutSeconds=3600");
     let mut response = client.request(Method::GET, &path).send().await?;
     ensure!(response.status().is_success(), "a watch is refused: {}", response.status());
+
     let mut line = Vec::new();
     let mut bound = 0;
     while bound < pods {

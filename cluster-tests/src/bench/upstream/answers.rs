@@ -1,5 +1,6 @@
-//! Sends requests and decodes their answers. JSON and protobuf fill the same types, so that their cost for a client can
-//! be compared. The types leave out times, quantities, sources of volumes and sets of managed fields.
+//! Sends the requests of the comparison with upstream Kubernetes, and decodes their answers. JSON and protobuf fill the
+//! same types, so that their cost for a client can be compared. The types leave out times, quantities, sources of
+//! volumes and sets of managed fields.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,7 @@ use crate::client::Client;
 use crate::wait::LIMIT;
 
 pub(super) const JSON: &str = "application/json";
-/// What client-go sends. The server chooses.
+/// The `Accept` header of client-go. The server chooses between the two types.
 pub(super) const PROTOBUF_FIRST: &str = "application/vnd.kubernetes.protobuf,application/json";
 pub(super) const METADATA: &str = "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io";
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
@@ -24,11 +25,13 @@ pub(super) const APPLY: &str = "application/apply-patch+yaml";
 pub(super) const MERGE: &str = "application/merge-patch+json";
 pub(super) const STRATEGIC: &str = "application/strategic-merge-patch+json";
 
+/// Which Pods a list or a watch asks for.
 pub(super) enum Selector {
-    /// By the label `group`.
+    /// The Pods with this label `group`.
     Group(String),
-    /// Those of a group that have a node.
+    /// The Pods of this group that have a node.
     Bound(String),
+    /// The Pods on this node.
     Node(String),
 }
 
@@ -89,10 +92,11 @@ pub(super) async fn create(client: &Client, path: &str, object: &Value) -> Resul
     Ok(())
 }
 
-/// Returns the answer, which must have the value of the patch at `pointer`.
+/// Sends a patch, and returns the answer, which must have the patch's value at the JSON pointer `pointer`.
 pub(super) async fn patch(client: &Client, path: &str, media: &str, change: &Value, pointer: &str) -> Result<Value> {
     let request = client.request(Method::PATCH, path).header("content-type", media).body(change.to_string());
     let reply = client.send(request).await?;
+
     let wanted = change.pointer(pointer).context("the patch has nothing to check")?;
     let is_patched = reply.status.is_success() && reply.body.pointer(pointer) == Some(wanted);
     ensure!(is_patched, "{path} is not patched: {}: {}", reply.status, reply.body);
@@ -110,6 +114,7 @@ pub(super) struct TableRow {
     pub(super) object: Pod,
 }
 
+/// The wrapper `runtime.Unknown` around every protobuf response of Kubernetes.
 #[derive(Message)]
 struct Envelope {
     #[prost(bytes = "bytes", tag = "2")]

@@ -1,4 +1,5 @@
-//! The rows: what each needs, and what it does in a slice.
+//! The cases of the comparison with upstream Kubernetes: what each needs to be prepared, and what it does in one
+//! measured slice.
 
 use std::time::Instant;
 
@@ -14,7 +15,8 @@ use crate::bench::histogram::Histogram;
 use crate::client::Client;
 use crate::cluster::condition;
 
-/// Rows that change or add Pods come after those that read them. A faster side creates more, so creates are last.
+/// All cases, by the name of their row. Those that change or add Pods come after those that read them. A faster side
+/// creates more, so creates are last.
 pub(super) const CASES: [(&str, Work); 23] = [
     ("deployment", Work::Deployment),
     ("memory", Work::Memory),
@@ -58,7 +60,7 @@ pub(super) enum Work {
     List(Request),
     /// One client creates ConfigMaps, through the servers in turn.
     Latency,
-    /// From a new Deployment until all its Pods are bound.
+    /// The cost from a new Deployment until all its Pods are bound.
     Deployment,
     Memory,
     /// New Pods, each of which all watchers get.
@@ -71,7 +73,7 @@ pub(super) enum Work {
     Failover(State),
 }
 
-/// What the servers of a row hold. They are started anew for each of these.
+/// What the servers hold while a case is measured. They are started anew for each of these states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     Filled,
@@ -83,7 +85,7 @@ pub(super) enum State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Request {
     Get,
-    /// With this `Accept`.
+    /// A list of all Pods with this `Accept` header.
     List(&'static str),
     Table,
     ListByLabel,
@@ -106,7 +108,7 @@ impl Work {
         }
     }
 
-    /// Whether its instructions depend only on the requests, and not on how long they take.
+    /// Whether the case's instruction count depends only on its requests, and not on how long they take.
     pub(super) const fn is_counted(self) -> bool {
         matches!(self, Self::Send(_) | Self::List(_) | Self::WatchByLabel | Self::WatchByNode)
     }
@@ -158,6 +160,7 @@ impl Work {
             Self::IdleClusters => return failover::measure_idle_clusters(side, slice).await,
             Self::Failover(_) => return Box::pin(failover::measure(side, slice)).await,
         };
+
         Ok(vec![("", side.unit(), cost.servers)])
     }
 
@@ -177,6 +180,7 @@ impl Work {
                 manifests::pod(number, "created", number % watchers.len())
             }
         };
+
         // When instructions are counted, it must not depend on the machine how many events a watcher gets together.
         let together = if side.at_once() == 1 { 1 } else { count };
         for _ in 0..count / together {
@@ -188,7 +192,7 @@ impl Work {
 }
 
 impl Request {
-    /// Each client sends it until the slice is over. Returns how many were answered.
+    /// Lets each client send this request until the slice is over. Returns how many were answered.
     async fn repeat(self, side: &Side, clients: usize) -> Result<usize> {
         let begun = Instant::now();
         let repeat = |number| async move {
@@ -203,11 +207,12 @@ impl Request {
         Ok(answered.iter().sum())
     }
 
-    /// Sends it for the next object, and checks the answer. Lists allow upstream to answer from its cache.
+    /// Sends this request for the next object, and checks the answer. Lists allow upstream to answer from its cache.
     async fn send(self, side: &Side, client: &Client) -> Result<()> {
         let number = side.take_number();
         let pods = side.sizes.pods;
         let name = manifests::pod_name(number % pods);
+
         match self {
             Self::Get => {
                 let pod = answers::get_pod(client, &format!("{FILLED}/{name}")).await?;
@@ -260,7 +265,8 @@ impl Request {
     }
 }
 
-/// The new Pods in a slice with watchers, and the watchers with a label selector: 300 for 1,000 watchers of nodes.
+/// Returns the number of new Pods in a slice with watchers, which is also the number of watchers with a label selector:
+/// 300 for 1,000 watchers of nodes.
 fn count_watched(side: &Side) -> usize {
     (side.sizes.watchers * 3).div_ceil(10)
 }
@@ -281,24 +287,26 @@ async fn define_widgets(side: &Side) -> Result<()> {
     answers::create(side.client(0), DEFINITIONS, &manifests::definition()).await?;
     let path = format!("{DEFINITIONS}/widgets.bench.example");
     side.client(0).wait_until("an established definition", &path, |found| condition(found, "Established")).await?;
+
     for client in side.clients() {
         client.wait_for(WIDGETS, 200).await?;
     }
     Ok(())
 }
 
-/// Returns the number of Pods.
+/// Creates a Deployment and waits until its Pods are bound. Returns their number.
 async fn deploy(side: &Side, slice: usize) -> Result<usize> {
     let name = format!("deployed-{slice}");
     let pods = (((side.sizes.pods / 5).min(DEPLOYED_MAX) + slice) / side.sizes.pairs).max(1);
     let watcher = Watcher::open(side, 1, |_| Selector::Bound(name.clone())).await?.pop().context("a watcher")?;
     watcher.expect(pods);
+
     answers::create(side.client(slice), DEPLOYMENTS, &manifests::deployment(&name, pods)).await?;
     watcher.wait().await?;
     Ok(pods)
 }
 
-/// Returns the median in milliseconds.
+/// Creates one ConfigMap after the other for a slice, and returns the median latency in milliseconds.
 async fn measure_latency(side: &Side) -> Result<f64> {
     let begun = Instant::now();
     let mut times = Histogram::default();
@@ -310,5 +318,6 @@ async fn measure_latency(side: &Side) -> Result<f64> {
             break;
         }
     }
+
     Ok(times.permille(500).context("no request was sent")?.as_secs_f64() * 1e3)
 }

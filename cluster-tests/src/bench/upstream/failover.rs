@@ -1,4 +1,5 @@
-//! The loss of the leader with a large state, and what many clusters cost.
+//! The cases of the comparison with upstream Kubernetes that measure the loss of the leader with a large state, and the
+//! cost of many clusters.
 
 use std::time::{Duration, Instant};
 
@@ -12,9 +13,9 @@ use super::watcher::Watcher;
 use super::{Figure, manifests};
 use crate::wait::{LIMIT, within};
 
-/// The Pods of the cluster in which something happens, when there are many clusters.
+/// The number of Pods in the one active cluster, when there are many clusters.
 const PODS_BESIDE_CLUSTERS: usize = 1_000;
-/// Slices until new clusters count as idle, and slices in which the servers are measured without them.
+/// The time, in slice lengths, until new clusters count as idle, and for which the servers are measured without them.
 const IDLE_SLICES: u32 = 10;
 /// A restarted server loads the state after its API is ready. It gets this many times the usual time to become idle.
 const RESTART_SETTLES: usize = 4;
@@ -47,15 +48,14 @@ pub(super) async fn create_clusters(side: &Side, slice: usize) -> Result<Vec<Fig
         tenant.post("/api/clusters", &json!({"name": name, "pod_cidr": "10.42.0.0/16"})).await?.expect(201).map(drop)
     };
     let cost = side.measure_cost(async { Ok(for_each(count, create).await?.len()) }).await?;
-    Ok(side
-        .plane
-        .find_tenant(0)
-        .map(|_| ("", "ms of server CPU, outside the mean", cost.servers))
-        .into_iter()
-        .collect())
+
+    if side.plane.find_tenant(0).is_none() {
+        return Ok(Vec::new());
+    }
+    Ok(vec![("", "ms of server CPU, outside the mean", cost.servers)])
 }
 
-/// What each of the idle clusters adds.
+/// Measures the memory and the CPU time that each of the idle clusters adds.
 pub(super) async fn measure_idle_clusters(side: &Side, slice: usize) -> Result<Vec<Figure>> {
     if side.plane.find_tenant(0).is_none() {
         return Ok(Vec::new());
@@ -63,6 +63,7 @@ pub(super) async fn measure_idle_clusters(side: &Side, slice: usize) -> Result<V
     if slice == 0 {
         tokio::time::sleep(IDLE_SLICES * side.sizes.slice).await;
     }
+
     let (mib, cpus) = side.before_clusters;
     let clusters = side.sizes.clusters as f64;
     let cpus = (side.measure_cpus(IDLE_SLICES / 2 * side.sizes.slice).await? - cpus).max(0.0);
@@ -78,6 +79,7 @@ pub(super) async fn measure(side: &mut Side, slice: usize) -> Result<Vec<Figure>
     let host = side.plane.find_leader().await?;
     let kill = |side: &mut Side| side.plane.kill(host);
     let bound = deploy(side, host + 1, &format!("after-failover-{slice}"), kill).await?;
+
     let ready = side.plane.restart(host).await?;
     for _ in 0..RESTART_SETTLES {
         side.settle().await?;
@@ -85,7 +87,8 @@ pub(super) async fn measure(side: &mut Side, slice: usize) -> Result<Vec<Figure>
     Ok(vec![("", "ms", bound.as_secs_f64() * 1e3), ("/restart", "s", ready.as_secs_f64())])
 }
 
-/// Returns the time from the start of `first` until the Pod of a new Deployment is bound.
+/// Runs `first`, creates a Deployment through `server`, and returns the time from the start of `first` until its Pod is
+/// bound.
 async fn deploy(
     side: &mut Side,
     server: usize,
@@ -96,6 +99,7 @@ async fn deploy(
     let watcher = watcher.context("a watcher")?;
     let deployment = manifests::deployment(name, 1);
     watcher.expect(1);
+
     let begun = Instant::now();
     first(side)?;
     within(LIMIT, "a Deployment is created", || async {
@@ -105,6 +109,7 @@ async fn deploy(
         Ok(())
     })
     .await?;
+
     watcher.wait().await?;
     Ok(watcher.first_seen().context("an event")? - begun)
 }

@@ -1,5 +1,5 @@
-//! Counts the instructions of a single replica with callgrind. The counts hardly depend on the machine or on its load, so they
-//! can be compared with recorded ones.
+//! Counts the instructions of a single replica with callgrind. The counts hardly depend on the machine or on its load,
+//! so they can be compared with recorded ones.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -15,19 +15,21 @@ pub(super) const UNIT: &str = "thousand instructions";
 /// A count may exceed the recorded one by this share.
 const GROWTH_MAX: f64 = 0.1;
 
-/// Writes a program that runs `quiltd` and its children under callgrind. Counting is off, which makes the start quicker.
+/// Writes a program that runs `quiltd` and its children under callgrind. Counting is off, which makes the start
+/// quicker.
 pub(super) fn write_wrapper(quiltd: &Path, directory: &Path) -> Result<PathBuf> {
     let path = directory.join("counted-quiltd");
     let flags = "--tool=callgrind --trace-children=yes --instr-atstart=no";
     let quiltd = quiltd.display();
     let directory = directory.display();
     let command = format!("valgrind {flags} --callgrind-out-file='{directory}/callgrind.%p' '{quiltd}'");
+
     std::fs::write(&path, format!("#!/bin/sh\nexec {command} \"$@\"\n"))?;
     std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755))?;
     Ok(path)
 }
 
-/// The instructions of a process that [`write_wrapper`] has started.
+/// Counts the instructions of a process that was started by the program of [`write_wrapper`].
 pub(super) struct Counter {
     pid: u32,
     directory: PathBuf,
@@ -51,26 +53,28 @@ impl Counter {
         self.ask_callgrind(&["instrumentation", "on"])
     }
 
-    /// Thousands of instructions of all threads since the start.
+    /// Returns the thousands of instructions of all threads since the start.
     pub(super) fn read(&self) -> Result<f64> {
         self.ask_callgrind(&["dump"])?;
         let (dumps, sum) = self.dumped.get();
         let path = self.directory.join(format!("callgrind.{}.{}", self.pid, dumps + 1));
         let dump = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
         let total = dump.lines().rev().find_map(|line| line.strip_prefix("totals: ")).context("a dump has a total")?;
-        self.dumped.set((dumps + 1, sum + total.parse::<f64>()? / 1e3));
-        Ok(self.dumped.get().1)
+
+        let sum = sum + total.parse::<f64>()? / 1e3;
+        self.dumped.set((dumps + 1, sum));
+        Ok(sum)
     }
 }
 
-/// The counts of these rows, as they are recorded.
+/// Returns the instruction counts of these rows, in the form in which they are recorded.
 #[must_use]
 pub fn record(rows: &[Row]) -> BTreeMap<String, u64> {
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "counts are small and not negative")]
     rows.iter().filter(|row| row.unit == UNIT).map(|row| (row.row.clone(), row.ours.round() as u64)).collect()
 }
 
-/// One sentence for each row that has grown too much, or has no recorded count.
+/// Returns one sentence for each row that has grown too much, or has no recorded count.
 #[must_use]
 pub fn find_growth(counts: &BTreeMap<String, u64>, recorded: &BTreeMap<String, u64>) -> Vec<String> {
     let check = |(row, count): (&String, &u64)| match recorded.get(row) {

@@ -1,6 +1,8 @@
-//! The mixed load of simulated kubelets. Each watches its own Pods, and writes what a kubelet writes.
+//! The case of the comparison with upstream Kubernetes that simulates kubelets. Each watches its own Pods, and writes
+//! what a kubelet writes.
 //!
-//! A slice is the work of ten seconds, done as fast as the servers can. Two CPUs could not keep upstream at that pace.
+//! A slice is the work of ten seconds, done as fast as the servers can. It is not paced in real time, since upstream
+//! could not keep up on two CPUs.
 
 use std::cell::RefCell;
 
@@ -15,10 +17,12 @@ use super::{CPU, Figure, manifests};
 const PODS_EACH: usize = 10;
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 
-/// In a slice every kubelet renews its Lease. One of this many reports its node, which is every five minutes.
+/// One in this many kubelets reports its node in a slice, which is once every five minutes. All renew their Lease in
+/// every slice.
 const NODE_STATUS_EVERY: usize = 30;
+/// One in this many kubelets reports the status of a Pod in a slice.
 const POD_STATUS_EVERY: usize = 10;
-/// One of this many has a Pod replaced.
+/// One in this many kubelets has a Pod replaced in a slice.
 const CHURN_EVERY: usize = 50;
 
 pub(super) async fn prepare(side: &mut Side) -> Result<()> {
@@ -26,11 +30,13 @@ pub(super) async fn prepare(side: &mut Side) -> Result<()> {
     side.create_namespace("created").await?;
     side.add_nodes(kubelets).await?;
     side.create_all(CREATED, kubelets * PODS_EACH, |number| pod(number, kubelets)).await?;
+
     let shared = &*side;
     let create = |number| async move {
         shared.client(number).post(LEASES, &manifests::lease(number)).await?.expect(201).map(RefCell::new)
     };
     side.leases = for_each(kubelets, create).await?;
+
     side.watchers = Watcher::open(side, kubelets, Selector::node).await?;
     Ok(())
 }
@@ -49,6 +55,7 @@ fn pod(number: usize, kubelets: usize) -> serde_json::Value {
     manifests::pod(number, &(number / PODS_EACH).to_string(), number % kubelets)
 }
 
+/// Sends the requests of one kubelet in one slice.
 async fn act(side: &Side, kubelet: usize, slice: usize) -> Result<()> {
     let watcher = &side.watchers[kubelet];
     let kubelets = side.sizes.kubelets;

@@ -1,4 +1,4 @@
-//! The objects that both sides get.
+//! Builds the objects that both quiltd and upstream Kubernetes get in their comparison.
 
 use serde_json::{Value, json};
 
@@ -10,7 +10,7 @@ pub(super) fn pod_name(number: usize) -> String {
     format!("pod-{number}")
 }
 
-/// The time of a slice. Servers go by when they see it change.
+/// Returns a timestamp for a slice. Its value does not matter, since servers go by when they see it change.
 fn time(slice: usize) -> String {
     format!("2026-01-01T00:{:02}:{:02}Z", slice / 60 % 60, slice % 60)
 }
@@ -19,7 +19,7 @@ pub(super) fn micro_time(slice: usize) -> String {
     time(slice).replace('Z', ".000000Z")
 }
 
-/// Only nodes with odd numbers take Pods of Deployments, so that the Pods of the others are known.
+/// Returns a Node. Only nodes with odd numbers take Pods of Deployments, so that the Pods of the others are known.
 pub(super) fn node(number: usize) -> Value {
     let name = node_name(number);
     let room = json!({"cpu": "1000", "memory": "4Ti", "pods": "5000"});
@@ -46,7 +46,7 @@ fn containers() -> Value {
         "resources": {"requests": {"cpu": "100m", "memory": "64Mi"}}}])
 }
 
-/// It has its node, so no scheduler looks at it.
+/// Returns a Pod that already has its node, so that no scheduler looks at it.
 pub(super) fn pod(number: usize, group: &str, node: usize) -> Value {
     json!({"apiVersion": "v1", "kind": "Pod",
         "metadata": {"name": pod_name(number), "labels": {"app": "bench", "group": group}},
@@ -61,7 +61,7 @@ pub(super) fn pod_status(restarts: usize) -> Value {
             "restartCount": restarts, "state": {"running": {"startedAt": time(0)}}}]}})
 }
 
-/// Its Pods have its name as their group.
+/// Returns a Deployment whose Pods have its name as their label `group`.
 pub(super) fn deployment(name: &str, replicas: usize) -> Value {
     let labels = json!({"group": name});
     let spec = json!({"nodeSelector": {"pool": "1"}, "containers": containers()});

@@ -1,5 +1,6 @@
-//! Three replicas compared with upstream's control plane: three etcd, three kube-apiserver, a controller manager and a
-//! scheduler. Both get the same requests from the same client code, which decodes and checks every answer.
+//! Compares three replicas of quiltd with the control plane of upstream Kubernetes: three etcd, three kube-apiserver, a
+//! controller manager and a scheduler. Both *sides* get the same requests from the same client code, which decodes and
+//! checks every answer. Each is measured in short *slices*, and one slice of each side makes a *pair*.
 //!
 //! The result is the servers' CPU time for an operation, which depends little on the clients that share their CPUs.
 
@@ -29,9 +30,9 @@ use super::report::align;
 use super::report::number;
 use super::usage;
 
-/// The unit of the rows that the geometric mean is of.
+/// The unit of the rows that go into the geometric mean.
 const CPU: &str = "ms of server CPU";
-/// The rows of empty servers, which are started again for each pair.
+/// The rows that are measured on empty servers, which are started again for each pair.
 const EMPTY: [&str; 3] = ["start", "idle-memory", "idle-cpu"];
 
 #[derive(Clone, Copy, Debug, serde::Serialize)]
@@ -39,12 +40,12 @@ pub struct Sizes {
     pub pairs: usize,
     /// How long clients send requests in a slice.
     pub slice: Duration,
-    /// Pods that exist before anything is measured.
+    /// The number of Pods that exist before anything is measured.
     pub pods: usize,
-    /// Watchers that each select the Pods of a node.
+    /// The number of watchers that each select the Pods of a node.
     pub watchers: usize,
     pub kubelets: usize,
-    /// Pods that exist when the leader is killed.
+    /// The number of Pods that exist when the leader is killed.
     pub failover_pods: usize,
     pub clusters: usize,
 }
@@ -58,7 +59,7 @@ pub struct Plan {
     /// [`Programs::Quiltd`] or [`Programs::Counted`].
     pub ours: Programs,
     pub peer: Option<Programs>,
-    /// For the servers' data.
+    /// The directory for the servers' data.
     pub under: PathBuf,
 }
 
@@ -72,7 +73,7 @@ impl Plan {
     }
 }
 
-/// The names that select rows, in the order in which they are measured.
+/// Returns the names that select rows, in the order in which they are measured.
 pub fn names() -> impl Iterator<Item = &'static str> {
     EMPTY.into_iter().chain(CASES.iter().map(|(name, _)| *name))
 }
@@ -85,7 +86,8 @@ pub struct Results {
 }
 
 impl Results {
-    /// The geometric mean of how many times less CPU time quiltd's servers need, and of how many rows.
+    /// Returns the geometric mean of how many times less CPU time quiltd's servers need, and the number of rows in that
+    /// mean.
     #[must_use]
     pub fn mean(&self) -> Option<(f64, usize)> {
         let ratios = self.rows.iter().filter(|row| row.unit == CPU).filter_map(|row| row.ratio);
@@ -103,11 +105,13 @@ pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Results> {
     usage::allow_connections(plan.sizes.kubelets.max(plan.sizes.watchers))?;
     let peer = plan.peer.as_ref().map_or("-", Programs::name);
     say(&align(&["row", "quiltd", peer, "times better", "95 % interval", "unit"]));
+
     let mut run = Run { plan, results: Results::default(), say };
     // The row of memory includes the Pods of the Deployments, and all rows with clusters need them created.
     let needs = [("memory", "deployment"), ("cluster-idle", "cluster-create"), ("failover-clusters", "cluster-create")];
     let is_needed =
         |name: &str| plan.wants(name) || needs.iter().any(|(row, needed)| *needed == name && plan.wants(row));
+
     for state in [State::Filled, State::Kubelets, State::ManyClusters, State::ManyPods] {
         let cases: Vec<_> = CASES.into_iter().filter(|(name, work)| work.state() == state && is_needed(name)).collect();
         let has_empty = state == State::Filled && EMPTY.iter().any(|row| plan.wants(row));
@@ -116,6 +120,7 @@ pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Results> {
             run.note_failure(&format!("setting up for {}", cases.first().map_or(EMPTY[0], |(name, _)| name)), outcome);
         }
     }
+
     Ok(run.results)
 }
 
@@ -126,25 +131,30 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
+    /// Starts both sides, and measures the empty servers if `has_empty`, and then the cases.
     async fn measure(&mut self, has_empty: bool, cases: &[(&'static str, Work)]) -> Result<()> {
         let mut sides = Vec::new();
         let mut pairs = Vec::new();
-        for _ in 0..if has_empty { self.plan.sizes.pairs } else { 1 } {
+        let starts = if has_empty { self.plan.sizes.pairs } else { 1 };
+        for _ in 0..starts {
             sides.clear();
             for programs in std::iter::once(&self.plan.ours).chain(&self.plan.peer) {
                 sides.push(Box::pin(Side::start(programs, self.plan)).await?);
             }
             pairs.push(try_join_all(sides.iter_mut().map(Side::measure_idle)).await?);
         }
+
         if has_empty {
-            self.note("", &pairs);
+            self.add_rows("", &pairs);
         }
+
         if cases.iter().any(|(_, work)| work.state() == State::Filled) {
             try_join_all(sides.iter_mut().map(Side::fill)).await?;
         }
         for side in &mut sides {
             side.start_counting().await?;
         }
+
         for (name, work) in cases {
             let outcome = Box::pin(self.measure_case(&mut sides, name, *work)).await;
             self.note_failure(name, outcome);
@@ -161,6 +171,7 @@ impl Run<'_> {
             work.prepare(side).await.context(name)
         });
         try_join_all(preparing).await?;
+
         let mut pairs = Vec::new();
         for number in 0..self.plan.sizes.pairs {
             let mut pair = vec![Vec::new(); sides.len()];
@@ -174,16 +185,18 @@ impl Run<'_> {
             }
             pairs.push(pair);
         }
-        self.note(name, &pairs);
+
+        self.add_rows(name, &pairs);
         if matches!(work, Work::Failover(_)) {
             let find_longest = |side: usize| pairs.iter().map(|pair| pair[side][0].2).fold(0.0, f64::max);
-            self.note(name, &[(0..sides.len()).map(|side| vec![("/longest", "ms", find_longest(side))]).collect()]);
+            self.add_rows(name, &[(0..sides.len()).map(|side| vec![("/longest", "ms", find_longest(side))]).collect()]);
         }
         Ok(())
     }
 
-    /// Each pair has the figures of quiltd, and those of the peer if there is one.
-    fn note(&mut self, name: &str, pairs: &[Vec<Vec<Figure>>]) {
+    /// Adds and prints a row for each figure. Each pair has the figures of quiltd, and those of the peer if there is
+    /// one.
+    fn add_rows(&mut self, name: &str, pairs: &[Vec<Vec<Figure>>]) {
         let figures = pairs.first().and_then(|pair| pair.first()).into_iter().flatten();
         for (index, (ending, unit, _)) in figures.enumerate() {
             let values = pairs.iter().map(|pair| Pair {
@@ -222,8 +235,9 @@ mod tests {
         let row = |unit, peer| Row::of("row".to_owned(), unit, &[Pair { ours: 1.0, peer }]).expect("a pair");
         let rows = vec![row(CPU, Some(2.0)), row(CPU, Some(8.0)), row(CPU, None), row("MiB", Some(100.0))];
         assert!(line(&rows[1]).contains("8.00 .. 8.00"));
+
         let (mean, count) = Results { rows, failures: Vec::new() }.mean().expect("rows");
         assert!((mean - 4.0).abs() < 1e-9, "{mean} of {count}");
-        assert!(count == 2, "{mean} of {count}");
+        assert_eq!(count, 2, "{mean} of {count}");
     }
 }

@@ -1,4 +1,5 @@
-//! [`Plane`]: the processes of a control plane, on free ports, with TLS, and without limits on requests.
+//! [`Plane`]: the processes of a control plane of quiltd or of upstream Kubernetes, on free ports, with TLS, and
+//! without limits on requests. A *host* is one of three groups of processes that are killed together.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -17,12 +18,12 @@ use crate::cluster::{Cluster, Plan, Shape, elements, free_address, text};
 use crate::process::Process;
 use crate::wait::{until, within};
 
-/// Nothing runs the nodes. They stay ready for this long, which is the most that quiltd allows.
+/// How long nodes stay ready without a heartbeat, since nothing runs them. This is the most that quiltd allows.
 const NODE_TIMEOUT_SECS: u64 = 3_600;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Programs {
-    /// By default the build under test.
+    /// A build of quiltd, by default the one under test.
     Quiltd(Option<PathBuf>),
     /// A single replica of the build under test, whose instructions are counted.
     Counted,
@@ -40,7 +41,7 @@ impl Programs {
         }
     }
 
-    /// Its versions. Fails if a program does not run.
+    /// Returns the versions of the programs. Fails if a program does not run.
     pub fn describe(&self) -> Result<String> {
         match self {
             Self::Quiltd(program) => version(&program.clone().map_or_else(binary::quiltd, Ok)?),
@@ -52,13 +53,14 @@ impl Programs {
     }
 }
 
-/// Dropping it ends its processes and deletes their data.
+/// A running control plane. Dropping it ends its processes and deletes their data.
 pub(super) struct Plane {
-    /// An administrator's, of each server of the API.
+    /// An administrator's client of each API server.
     pub(super) clients: Vec<Client>,
     pub(super) counter: Option<Counter>,
     cluster: Option<Cluster>,
-    /// Upstream's: the members of etcd, the API servers, and then controller manager and scheduler of each host that has them.
+    /// Upstream's processes: the members of etcd, the API servers, and then controller manager and scheduler of each
+    /// host that has them.
     processes: Vec<Process>,
     /// The host whose controller manager and scheduler work.
     active: usize,
@@ -70,7 +72,7 @@ const HOSTS: usize = 3;
 const RESTART_LIMIT: Duration = Duration::from_secs(600);
 
 impl Plane {
-    /// Returns when all servers are ready and a controller has done its first work.
+    /// Starts a control plane, and waits until all servers are ready and a controller has done its first work.
     pub(super) async fn start(programs: &Programs, under: &Path) -> Result<Self> {
         let directory = tempfile::tempdir_in(under)?;
         let plan = Plan { directory: Some(directory.path().to_owned()), ..Plan::default() };
@@ -90,20 +92,20 @@ impl Plane {
         }
     }
 
-    /// Of the processes that run.
+    /// Returns the pids of the processes that run.
     pub(super) fn pids(&self) -> Vec<u32> {
         let upstream = self.processes.iter().filter_map(|process| process.pid().ok());
         self.cluster.iter().flat_map(Cluster::pids).chain(upstream).collect()
     }
 
-    /// A client that may create clusters, of the servers in turn. Upstream has none.
+    /// Returns a client that may create clusters, or `None` for upstream. `number` selects the server, round robin.
     pub(super) fn find_tenant(&self, number: usize) -> Option<Client> {
         let key = Credential::Bearer(self.cluster.as_ref()?.manifest().api_key.clone());
         Some(self.clients[number % self.clients.len()].with(key))
     }
 
-    /// Restarts upstream's controller manager and scheduler with leader election. Returns whether it has any. They do without
-    /// until then, because they would lose their lease and end while all CPUs are busy.
+    /// Restarts upstream's controller manager and scheduler with leader election, and returns whether this is upstream.
+    /// They run without election until then, because they would lose their lease and exit while all CPUs are busy.
     pub(super) async fn restart_with_election(&mut self) -> Result<bool> {
         for process in self.processes.iter_mut().skip(2 * HOSTS) {
             process.kill().await?;
@@ -125,7 +127,7 @@ impl Plane {
         Ok(())
     }
 
-    /// The host that runs the controllers.
+    /// Returns the index of the host that runs the controllers.
     pub(super) async fn find_leader(&self) -> Result<usize> {
         let Some(cluster) = &self.cluster else { return Ok(self.active) };
         let leader = cluster.leader().await?;
@@ -136,6 +138,7 @@ impl Plane {
         if let Some(cluster) = &mut self.cluster {
             return Ok(vec![cluster.process_mut(cluster.ids()[host])?]);
         }
+
         let own = [host, HOSTS + host, 2 * (HOSTS + host), 2 * (HOSTS + host) + 1];
         Ok(self.processes.iter_mut().enumerate().filter(|(index, _)| own.contains(index)).map(|(_, own)| own).collect())
     }
@@ -143,7 +146,10 @@ impl Plane {
     /// Kills all processes of a host. It does not wait for their end, which takes longer the more memory they have.
     pub(super) fn kill(&mut self, host: usize) -> Result<()> {
         self.active = usize::from(host == 0);
-        self.processes_of(host)?.into_iter().try_for_each(|process| process.signal(Signal::KILL))
+        for process in self.processes_of(host)? {
+            process.signal(Signal::KILL)?;
+        }
+        Ok(())
     }
 
     /// Starts the processes of a killed host. Returns how long it took until its API was ready.
@@ -151,15 +157,17 @@ impl Plane {
         for process in self.processes_of(host)? {
             process.wait_until_killed().await?;
         }
+
         let begun = Instant::now();
         let client = self.clients[host].clone();
         for (index, process) in self.processes_of(host)?.into_iter().enumerate() {
             if index == 2 {
-                // A controller manager ends if it waits too long for its API server.
+                // A controller manager exits if it waits too long for its API server.
                 wait_ready(&client).await?;
             }
             process.start()?;
         }
+
         wait_ready(&client).await?;
         Ok(begun.elapsed())
     }
@@ -168,19 +176,21 @@ impl Plane {
         let cluster = Cluster::launch(plan).await?;
         raise_budget(&cluster, "default").await?;
         stop_backups(&cluster).await?;
+
         let clusters = cluster.tenant(1)?.get("/api/clusters").await?.expect(200)?;
         for id in elements(&clusters["clusters"]).map(|cluster| text(&cluster["id"])) {
             let timeout = json!({"node_timeout_secs": NODE_TIMEOUT_SECS});
             cluster.admin(1)?.patch(&format!("/api/admin/clusters/{id}"), &timeout).await?.expect(200)?;
         }
+
         let clients = cluster.ids().into_iter().map(|id| cluster.admin(id)).collect::<Result<Vec<_>>>()?;
-        wait_for(&clients, "/readyz", &[]).await?;
-        wait_for(&clients, DEFAULT_ACCOUNT, &[]).await?;
+        wait_for_path(&clients, "/readyz", &[]).await?;
+        wait_for_path(&clients, DEFAULT_ACCOUNT, &[]).await?;
         Ok(Self { clients, counter: None, cluster: Some(cluster), processes: Vec::new(), active: 0, directory })
     }
 
     async fn start_upstream(programs: &Path, directory: TempDir) -> Result<Self> {
-        // Its certificate is for 127.0.0.1, so the other servers use it too.
+        // etcd's certificate is for 127.0.0.1, so the other servers use it too.
         let Etcd { dial, members: mut processes } = Etcd::start(&programs.join("etcd"), directory.path())?;
         let files = directory.path().display().to_string();
         let start = |program: &str, number: usize, flags: &str| {
@@ -189,9 +199,11 @@ impl Plane {
             let mut process = Process::new(programs.join(program), flags, log);
             process.start().map(|_pid| process)
         };
+
         let secret = rcgen::KeyPair::generate()?.serialize_der();
         let token = format!("{:032x}", xxhash_rust::xxh3::xxh3_128(&secret));
         std::fs::write(directory.path().join("tokens.csv"), format!("{token},admin,admin,system:masters\n"))?;
+
         let members: Vec<String> = dial.servers.iter().map(|member| format!("https://{member}")).collect();
         let addresses = members.iter().map(|_| free_address(1)).collect::<Result<Vec<_>>>()?;
         let mut clients = Vec::new();
@@ -201,7 +213,7 @@ impl Plane {
             processes.push(start("kube-apiserver", number, &flags)?);
             clients.push(Client::new(&format!("https://{address}"), &dial.ca_pem, Credential::Bearer(token.clone()))?);
         }
-        wait_for(&clients, "/readyz", &processes).await?;
+        wait_for_path(&clients, "/readyz", &processes).await?;
 
         for (host, address) in addresses.iter().enumerate() {
             let server = json!({"server": format!("https://{address}"), "certificate-authority": "ca.crt"});
@@ -210,20 +222,22 @@ impl Plane {
             "contexts": [{"name": "bench", "context": {"cluster": "bench", "user": "bench"}}]});
             std::fs::write(directory.path().join(format!("kubeconfig-{host}")), kubeconfig.to_string())?;
         }
+
         let flags = format!(
             "{UNTHROTTLED} --root-ca-file=FILES/ca.crt --service-account-private-key-file=FILES/member.key \
              --node-monitor-grace-period={NODE_TIMEOUT_SECS}s"
         );
         processes.push(start("kube-controller-manager", 0, &flags)?);
         processes.push(start("kube-scheduler", 0, UNTHROTTLED)?);
-        wait_for(&clients, DEFAULT_ACCOUNT, &processes).await?;
+        wait_for_path(&clients, DEFAULT_ACCOUNT, &processes).await?;
         Ok(Self { clients, counter: None, cluster: None, processes, active: 0, directory })
     }
 }
 
 const DEFAULT_ACCOUNT: &str = "/api/v1/namespaces/default/serviceaccounts/default";
 
-/// Loopback is refused as the advertised address. Nothing connects to this one.
+/// The flags of kube-apiserver. It refuses to advertise a loopback address, so it advertises one from the range for
+/// documentation, to which nothing connects.
 const API_SERVER: &str = "--bind-address=127.0.0.1 --advertise-address=192.0.2.1 --endpoint-reconciler-type=none
     --etcd-cafile=FILES/ca.crt --etcd-certfile=FILES/member.crt --etcd-keyfile=FILES/member.key
     --tls-cert-file=FILES/member.crt --tls-private-key-file=FILES/member.key --client-ca-file=FILES/ca.crt
@@ -231,6 +245,7 @@ const API_SERVER: &str = "--bind-address=127.0.0.1 --advertise-address=192.0.2.1
     --service-account-key-file=FILES/member.crt --service-account-signing-key-file=FILES/member.key
     --service-account-issuer=https://kubernetes.default.svc --service-cluster-ip-range=10.96.0.0/16";
 
+/// The flags that the controller manager and the scheduler share, which lift their client-side rate limits.
 const UNTHROTTLED: &str =
     "--kubeconfig=FILES/kubeconfig-0 --secure-port=0 --leader-elect=false --kube-api-qps=5000 --kube-api-burst=5000";
 
@@ -242,7 +257,7 @@ async fn wait_ready(client: &Client) -> Result<()> {
 }
 
 /// Waits until each server has `path`. Fails at once if one of the processes ends.
-async fn wait_for(clients: &[Client], path: &str, processes: &[Process]) -> Result<()> {
+async fn wait_for_path(clients: &[Client], path: &str, processes: &[Process]) -> Result<()> {
     let find_ended = || processes.iter().find(|process| !process.is_alive());
     for client in clients {
         until(path, || async {
@@ -250,6 +265,7 @@ async fn wait_for(clients: &[Client], path: &str, processes: &[Process]) -> Resu
         })
         .await?;
     }
+
     let ended = find_ended().map(|process| format!("{}: {}", process.program.display(), process.last_words()));
     ensure!(ended.is_none(), "a server has ended: {}", ended.unwrap_or_default());
     Ok(())

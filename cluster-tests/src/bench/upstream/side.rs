@@ -1,4 +1,5 @@
-//! [`Side`]: a control plane, what has been created in it, and the CPU time that work costs it.
+//! [`Side`]: one of the two control planes in the comparison with upstream Kubernetes, with the objects that have been
+//! created in it. It measures the CPU time that work costs it.
 
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
@@ -13,41 +14,44 @@ use super::{CPU, EMPTY, Figure, Plan, Sizes, instructions, manifests};
 use crate::bench::usage;
 use crate::client::Client;
 
-/// Requests at once.
+/// The number of concurrent requests.
 const AT_ONCE: usize = 24;
-/// The Pods that exist from the beginning.
+/// The collection of the Pods that exist from the beginning.
 pub(super) const FILLED: &str = "/api/v1/namespaces/filled/pods";
-/// The Pods that rows create.
+/// The collection of the Pods that cases create.
 pub(super) const CREATED: &str = "/api/v1/namespaces/created/pods";
 
-/// What a list by node and one by label select, however many Pods there are.
+/// The number of Pods that a list by node selects, however many Pods there are.
 const PODS_OF_A_NODE: usize = 100;
+/// The number of Pods that a list by label selects.
 const PODS_OF_A_GROUP: usize = 30;
-/// What servers may need beyond their idle use to count as idle, in CPUs.
+/// The number of CPUs by which servers may exceed their idle usage and still count as idle.
 const SLACK: f64 = 0.15;
-/// They are given this many samples to become idle.
+/// The number of samples within which servers are expected to become idle.
 const SAMPLES_MAX: usize = 40;
 
 pub(super) struct Side {
     pub(super) name: &'static str,
     pub(super) sizes: Sizes,
-    /// Those of the current row.
+    /// The watchers of the current case.
     pub(super) watchers: Vec<Watcher>,
-    /// Of each kubelet, as it was last written.
+    /// The Lease of each kubelet, as it was last written.
     pub(super) leases: Vec<RefCell<Value>>,
-    /// MiB and idle CPUs before the many clusters were created.
+    /// The memory in MiB and the idle CPUs before the many clusters were created.
     pub(super) before_clusters: (f64, f64),
     pub(super) plane: Plane,
+    /// How long the start took.
     start: Duration,
-    /// What the empty servers need, in CPUs.
+    /// The CPUs that the empty servers use.
     idle: f64,
-    /// The same in thousands of instructions a second, while these are counted.
+    /// The thousands of instructions that the idle server executes per second, if instructions are counted.
     idle_instructions: Option<f64>,
     nodes: usize,
+    /// The next result of [`Side::take_number`].
     next: Cell<usize>,
 }
 
-/// CPU time in milliseconds.
+/// The CPU time of one operation in milliseconds. For the servers it is in [`Side::unit`].
 pub(super) struct Cost {
     pub(super) servers: f64,
     pub(super) client: f64,
@@ -73,62 +77,74 @@ impl Side {
         let begun = Instant::now();
         let plane = Plane::start(programs, &plan.under).await.context(name)?;
         let start = begun.elapsed();
-        let sizes = plan.sizes;
-        let next = Cell::new(0);
-        let (watchers, leases, before_clusters, idle, idle_instructions, nodes) = Default::default();
-        Ok(Self { name, sizes, watchers, leases, before_clusters, plane, start, idle, idle_instructions, nodes, next })
+
+        Ok(Self {
+            name,
+            sizes: plan.sizes,
+            watchers: Vec::new(),
+            leases: Vec::new(),
+            before_clusters: (0.0, 0.0),
+            plane,
+            start,
+            idle: 0.0,
+            idle_instructions: None,
+            nodes: 0,
+            next: Cell::new(0),
+        })
     }
 
-    /// From now on costs are instructions, if the server runs under callgrind.
+    /// Measures costs in instructions from now on, if the server runs under callgrind.
     pub(super) async fn start_counting(&mut self) -> Result<()> {
         let Some(counter) = &self.plane.counter else { return Ok(()) };
         counter.start()?;
         tokio::time::sleep(self.sizes.slice).await;
-        let (before, begun) = (counter.read()?, Instant::now());
+        let before = counter.read()?;
+        let begun = Instant::now();
         self.idle = self.measure_cpus(5 * self.sizes.slice).await?;
         let seconds = begun.elapsed().as_secs_f64();
         self.idle_instructions = Some((counter.read()? - before) / seconds);
         Ok(())
     }
 
-    /// How many clients repeat a request. Counts of instructions would depend on how many writes share a log entry.
+    /// Returns how many clients repeat a request. It is one while instructions are counted, since the count would
+    /// depend on how many writes share a log entry.
     pub(super) const fn at_once(&self) -> usize {
         if self.plane.counter.is_some() { 1 } else { AT_ONCE }
     }
 
-    /// Of [`Cost::servers`].
+    /// Returns the unit of [`Cost::servers`].
     pub(super) const fn unit(&self) -> &'static str {
         if self.plane.counter.is_some() { instructions::UNIT } else { CPU }
     }
 
-    /// What the servers have used so far, in [`Side::unit`].
+    /// Returns what the servers have used so far, in [`Side::unit`].
     fn read_usage(&self) -> Result<f64> {
-        self.plane
-            .counter
-            .as_ref()
-            .map_or_else(|| Ok(usage::of(&self.plane.pids())?.cpu_us as f64 / 1e3), instructions::Counter::read)
+        match &self.plane.counter {
+            Some(counter) => counter.read(),
+            None => Ok(usage::of(&self.plane.pids())?.cpu_us as f64 / 1e3),
+        }
     }
 
     pub(super) fn clients(&self) -> &[Client] {
         &self.plane.clients
     }
 
-    /// Consecutive numbers get the servers in turn.
+    /// Returns a client. `number` selects the server, round robin.
     pub(super) fn client(&self, number: usize) -> &Client {
         &self.plane.clients[number % self.plane.clients.len()]
     }
 
-    /// A number that no earlier call has returned.
+    /// Returns a number that no earlier call has returned.
     pub(super) fn take_number(&self) -> usize {
         self.next.replace(self.next.get() + 1)
     }
 
-    /// The Pods of [`FILLED`] are dealt out to this many nodes.
+    /// Returns the number of nodes over which the Pods of [`FILLED`] are spread.
     pub(super) fn filled_nodes(&self) -> usize {
         (self.sizes.pods / PODS_OF_A_NODE).max(2)
     }
 
-    /// And to this many values of the label `group`.
+    /// Returns the number of values of the label `group` over which the Pods of [`FILLED`] are spread.
     pub(super) fn groups(&self) -> usize {
         (self.sizes.pods / PODS_OF_A_GROUP).max(2)
     }
@@ -137,6 +153,7 @@ impl Side {
         let name = self.name;
         let nodes = self.filled_nodes();
         let groups = self.groups();
+
         self.create_namespace("filled").await.context(name)?;
         self.create_namespace("created").await.context(name)?;
         self.add_nodes(nodes).await.context(name)?;
@@ -144,7 +161,7 @@ impl Side {
         self.create_all(FILLED, self.sizes.pods, pod).await.context(name)
     }
 
-    /// Returns when it takes Pods.
+    /// Creates a namespace, and waits until it accepts Pods, which need its default service account.
     pub(super) async fn create_namespace(&self, name: &str) -> Result<()> {
         self.client(0).post("/api/v1/namespaces", &json!({"metadata": {"name": name}})).await?.expect(201)?;
         for client in self.clients() {
@@ -170,11 +187,12 @@ impl Side {
         for_each(count, create).await.map(drop)
     }
 
-    /// Returns the figures of the empty servers.
+    /// Measures the empty servers, and returns their figures.
     pub(super) async fn measure_idle(&mut self) -> Result<Vec<Figure>> {
         tokio::time::sleep(self.sizes.slice).await;
         self.settle().await?;
         self.idle = self.measure_cpus(2 * self.sizes.slice).await?;
+
         let [start, memory, cpu] = EMPTY;
         Ok(vec![
             (start, "s", self.start.as_secs_f64()),
@@ -183,7 +201,7 @@ impl Side {
         ])
     }
 
-    /// The resident memory of all processes.
+    /// Returns the resident memory of all processes.
     pub(super) fn measure_mib(&self) -> Result<f64> {
         Ok(usage::rss_kib(&self.plane.pids())?.iter().sum::<u64>() as f64 / 1024.0)
     }
@@ -202,15 +220,17 @@ impl Side {
         Ok(())
     }
 
-    /// The cost of one of the operations that `work` counts. It includes what the servers do after they have answered,
-    /// and not what they need anyway.
+    /// Runs `work`, which returns its number of operations, and returns the cost of one. That includes what the servers
+    /// do after they have answered, and excludes their idle usage.
     pub(super) async fn measure_cost(&self, work: impl Future<Output = Result<usize>>) -> Result<Cost> {
         let before = self.read_usage()?;
         let begun = Instant::now();
         let own = usage::own_cpu_us()?;
+
         let operations = work.await? as f64;
         let client = (usage::own_cpu_us()? - own) as f64 / 1e3;
         self.settle().await?;
+
         let seconds = begun.elapsed().as_secs_f64();
         let used = self.read_usage()? - before;
         let idle = self.idle_instructions.unwrap_or(self.idle * 1e3);

@@ -19,7 +19,7 @@ use crate::wait::within;
 /// The longest wait for events.
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// Dropping it ends the watch.
+/// A running watch. Dropping it ends the watch.
 pub(super) struct Watcher {
     pub(super) client: Client,
     counts: Arc<Counts>,
@@ -46,21 +46,23 @@ impl Watcher {
         Self::open_on(side, 0..count, selector).await
     }
 
-    /// As [`Watcher::open`], through the servers that these numbers get.
+    /// Opens a watch for each of the `numbers`, which selects its server and its selector.
     pub(super) async fn open_on(
         side: &Side,
         numbers: Range<usize>,
         selector: impl Fn(usize) -> Selector,
     ) -> Result<Vec<Self>> {
-        // That namespace has no Pods, so the list costs next to nothing.
+        // The list only provides a revision. Its namespace has no Pods, so it costs next to nothing.
         let list = side.client(0).get(PODS).await?.expect(200)?;
         let revision = text(&list["metadata"]["resourceVersion"]);
+
         let open = |number| {
             let selector = selector(number);
             let revision = revision.clone();
             async move {
                 let client = side.client(number).separate()?;
-                let response = request(&client, &selector, &revision).await?;
+                let response = open_watch(&client, &selector, &revision).await?;
+
                 let counts = Arc::new(Counts::default());
                 let own = client.clone();
                 let shared = Arc::clone(&counts);
@@ -79,12 +81,12 @@ impl Watcher {
         self.counts.first_seen.get().copied()
     }
 
-    /// Announces events: new Pods, deleted ones, and changes of running ones.
+    /// Adds to the number of events that must arrive. New Pods, deleted Pods and changes of running Pods count.
     pub(super) fn expect(&self, events: usize) {
         self.counts.expected.fetch_add(events, Ordering::Relaxed);
     }
 
-    /// Waits for the announced events. Fails if there are others.
+    /// Waits for the expected events. Fails if there are more.
     pub(super) async fn wait(&self) -> Result<()> {
         let Counts { expected, seen, failure, .. } = &*self.counts;
         let expected = expected.load(Ordering::Relaxed);
@@ -94,6 +96,7 @@ impl Watcher {
             Ok(seen)
         })
         .await?;
+
         if let Some(failure) = failure.get() {
             bail!("a watch has failed: {failure}");
         }
@@ -108,13 +111,14 @@ impl Drop for Watcher {
     }
 }
 
-async fn request(client: &Client, selector: &Selector, revision: &str) -> Result<Response> {
+async fn open_watch(client: &Client, selector: &Selector, revision: &str) -> Result<Response> {
     let path = format!("/api/v1/pods?watch=true&timeoutSeconds=3600&resourceVersion={revision}&{}", selector.query());
     let response = client.request(Method::GET, &path).send().await?;
     ensure!(response.status().is_success(), "a watch is refused: {}", response.status());
     Ok(response)
 }
 
+/// Reads a watch for good, checks that every event matches the selector, and counts the events.
 async fn follow(
     client: &Client,
     selector: &Selector,
@@ -127,9 +131,10 @@ async fn follow(
         // A server may end the watch of a slow client, which then resumes it.
         let Some(chunk) = response.chunk().await? else {
             pending.clear();
-            response = request(client, selector, &revision).await?;
+            response = open_watch(client, selector, &revision).await?;
             continue;
         };
+
         pending.extend_from_slice(&chunk);
         let complete = pending.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
         for event in serde_json::Deserializer::from_slice(&pending[..complete]).into_iter::<Event>() {
@@ -137,7 +142,8 @@ async fn follow(
                 bail!("not an event of a Pod: {:.500}", String::from_utf8_lossy(&pending));
             };
             ensure!(selector.selects(&object), "{} is not selected by {}", object.metadata.name, selector.query());
-            // Servers differ in what else they write while they bind or delete a Pod.
+
+            // Other changes do not count, since servers differ in what else they write while they bind or delete a Pod.
             let is_running = object.status.is_some_and(|status| status.phase == "Running");
             if r#type != "MODIFIED" || (is_running && object.metadata.deletion_grace_period_seconds.is_none()) {
                 counts.first_seen.get_or_init(Instant::now);
