@@ -1,4 +1,5 @@
-//! [`Answer`]: a reply without what has to differ between two servers, and the ways in which two answers differ.
+//! [`Answer`]: a reply in a normal form, without the parts that must differ between two servers, such as uids and
+//! times. Comparing upstream's answer with quiltd's gives [`Finding`]s.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -11,7 +12,9 @@ use super::server::Reply;
 use super::suite::{Base, Case, Group};
 use super::types::text;
 
-/// Our release, and what a server draws or reads from its clock. The times in the objects are before 2025, and their uids are words.
+/// Regular expressions for the parts that must differ, with their replacements: quiltd's release, and the values that a
+/// server draws at random or reads from its clock. The times in the test objects are before 2025 and their uids are
+/// words, so those stay.
 const VARYING: [(&str, &str); 11] = [
     (r#"\+quilt\.[0-9][^"]*"#, "+quilt.<release>"),
     ("[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "<uid>"),
@@ -27,6 +30,7 @@ const VARYING: [(&str, &str); 11] = [
 ];
 
 static PATTERNS: LazyLock<Vec<Regex>> = LazyLock::new(|| VARYING.iter().map(|(pattern, _)| compile(pattern)).collect());
+/// Matches the cluster IPs and the node ports that a server allocates for a Service.
 static ALLOCATED: LazyLock<Regex> = LazyLock::new(|| compile(r#""10\.96\.[0-9]+\.[0-9]+"|odePort":(3[0-9]{4})"#));
 static AGE: LazyLock<Regex> = LazyLock::new(|| compile("^([0-9]+m)?[0-9]+[sm]$"));
 
@@ -34,16 +38,24 @@ fn compile(pattern: &str) -> Regex {
     Regex::new(pattern).expect("the pattern is valid")
 }
 
-/// How an answer differs, from the worst to the least.
+/// The ways in which quiltd's answer can differ from upstream's, from the worst to the least.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Class {
+    /// quiltd accepts a request that upstream refuses.
     Acceptance,
+    /// quiltd refuses a request that upstream accepts.
     Refusal,
+    /// Both succeed, with different values.
     Value,
+    /// Both succeed or both refuse, with different status codes.
     Code,
+    /// Both refuse, because of different fields.
     Fields,
+    /// Both succeed, with different `managedFields`.
     Owners,
+    /// Both refuse, in different words.
     Wording,
+    /// The warnings differ.
     Warnings,
 }
 
@@ -72,7 +84,7 @@ impl Class {
         }
     }
 
-    /// The class of each part of an answer with this status code.
+    /// Returns the class of a difference in each part of an answer with this status code.
     const fn of_parts(code: u16) -> [Self; 3] {
         if code < 300 {
             [Self::Value, Self::Owners, Self::Warnings]
@@ -81,6 +93,7 @@ impl Class {
         }
     }
 
+    /// Returns the class of a difference between two status codes, if they differ.
     const fn of_codes(upstream: u16, ours: u16) -> Option<Self> {
         match (upstream < 300, ours < 300) {
             (false, true) => Some(Self::Acceptance),
@@ -100,18 +113,20 @@ pub(super) struct Finding {
     pub ours: String,
 }
 
-/// Texts by their place.
+/// One part of an answer, as texts keyed by their place, such as a JSON path.
 type Part = BTreeMap<String, String>;
 
 #[derive(Debug)]
 pub(super) struct Answer {
     code: u16,
-    /// Of a success: the values, their owners, the warnings. Of a refusal: the fields, the words, the warnings.
+    /// The parts of a success are the values, their owners and the warnings. The parts of a refusal are the fields, the
+    /// words and the warnings.
     parts: [Part; 3],
     pub message: String,
 }
 
-/// Enough of an answer to tell in which classes another one differs.
+/// The status code of an answer and a hash of each part, which is enough to tell in which classes another answer
+/// differs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Digest {
     pub code: u16,
@@ -122,20 +137,9 @@ impl Answer {
     pub(super) fn new(reply: &Reply, group: &Group, case: &Case) -> Self {
         let mut body = hide_varying(&reply.body);
         if group.kind() == "Service" {
-            // An address that the request has chosen, or that the object has, must be the same.
-            let stored = if case.from == Some(Base::Object) { &Value::Null } else { &group.object };
-            let mut sent = group.object.clone();
-            for (pointer, value) in &case.set {
-                super::mutation::set(&mut sent, pointer, value);
-            }
-            let given = json!([sent, stored, case.body]).to_string();
-            let hide = |found: &Captures<'_>| match found.get(1) {
-                _ if given.contains(&found[0]) => found[0].to_owned(),
-                Some(_port) => r#"odePort":"<allocated>""#.to_owned(),
-                None => r#""<allocated>""#.to_owned(),
-            };
-            body = ALLOCATED.replace_all(&body, hide).into_owned();
+            body = hide_allocated(&body, group, case);
         }
+
         let body = serde_json::from_str::<Value>(&body).unwrap_or_else(|_| json!({"message": body}));
         let message = text(&body["message"]).to_owned();
         let (first, second) = if reply.code < 300 { split_success(body) } else { split_refusal(body) };
@@ -148,7 +152,7 @@ impl Answer {
         Digest { code: self.code, parts: self.parts.each_ref().map(hash_part) }
     }
 
-    /// How `ours` differs from this answer of upstream, the worst first.
+    /// Returns how `ours` differs from this answer of upstream, the worst difference first.
     pub(super) fn compare(&self, ours: &Self) -> Vec<Finding> {
         if let Some(class) = Class::of_codes(self.code, ours.code) {
             let refusal = if class == Class::Refusal { ours } else { self };
@@ -156,18 +160,22 @@ impl Answer {
             let show = |answer: &Self| format!("{} {}", answer.code, answer.message);
             return vec![Finding { class, place, upstream: show(self), ours: show(ours) }];
         }
+
         let mut findings = Vec::new();
         for (class, (left, right)) in Class::of_parts(self.code).into_iter().zip(self.parts.iter().zip(&ours.parts)) {
             if left == right {
                 continue;
             }
+
             let places: BTreeSet<&String> = left.keys().chain(right.keys()).collect();
             for place in places.into_iter().filter(|place| left.get(*place) != right.get(*place)) {
-                // The words of a cause that only one has, and their number in the message, are no further difference.
+                // If the fields differ, a cause that only one answer has, and the number of causes in the message, are
+                // no further difference.
                 let is_in_both = left.contains_key(place) && right.contains_key(place);
                 if class == Class::Wording && self.parts[0] != ours.parts[0] && (!is_in_both || place == "message") {
                     continue;
                 }
+
                 let words = |answer: &Self, part: &Part| {
                     let part = if class == Class::Fields { answer.parts[1].get(place) } else { part.get(place) };
                     part.map_or("absent", String::as_str).to_owned()
@@ -185,18 +193,36 @@ impl Answer {
 }
 
 impl Digest {
-    /// The hash of the part in which a class differs, or the status code.
+    /// Returns the hash of the part that a class is about, or the status code for the other classes.
     pub(super) fn hash_of(&self, class: Class) -> u32 {
         let part = Class::of_parts(self.code).iter().position(|own| *own == class);
         part.map_or_else(|| u32::from(self.code), |part| self.parts[part])
     }
 
-    /// The classes in which `ours` differs from this answer of upstream.
+    /// Returns the classes in which `ours` differs from this answer of upstream.
     pub(super) fn compare(&self, ours: &Self) -> Vec<Class> {
         let parts = Class::of_parts(self.code).into_iter().zip(self.parts.iter().zip(&ours.parts));
         let differing = parts.filter(|(_, (left, right))| left != right).map(|(class, _)| class);
         Class::of_codes(self.code, ours.code).map_or_else(|| differing.collect(), |class| vec![class])
     }
+}
+
+/// Replaces the addresses and node ports that the server has allocated for a Service. Those that the request has
+/// chosen, or that the object already has, stay, since they must be the same on both servers.
+fn hide_allocated(body: &str, group: &Group, case: &Case) -> String {
+    let stored = if case.from == Some(Base::Object) { &Value::Null } else { &group.object };
+    let mut sent = group.object.clone();
+    for (pointer, value) in &case.set {
+        super::mutation::set(&mut sent, pointer, value);
+    }
+    let given = json!([sent, stored, case.body]).to_string();
+
+    let hide = |found: &Captures<'_>| match found.get(1) {
+        _ if given.contains(&found[0]) => found[0].to_owned(),
+        Some(_port) => r#"odePort":"<allocated>""#.to_owned(),
+        None => r#""<allocated>""#.to_owned(),
+    };
+    ALLOCATED.replace_all(body, hide).into_owned()
 }
 
 fn hide_varying(text: &str) -> String {
@@ -207,9 +233,11 @@ fn hide_varying(text: &str) -> String {
     text
 }
 
+/// Splits the body of a success into its values and its `managedFields`. Ages in tables are hidden.
 fn split_success(mut body: Value) -> (Part, Part) {
     let mut values = Part::new();
     let mut owners = Part::new();
+
     let columns = body["columnDefinitions"].as_array().map_or(&[][..], Vec::as_slice);
     // The age of an IPAddress is in a cell without a column.
     let age = columns.iter().position(|column| column["name"] == "Age").unwrap_or(columns.len());
@@ -218,19 +246,23 @@ fn split_success(mut body: Value) -> (Part, Part) {
             *cell = json!("<age>");
         }
     }
+
     flatten(&body, &mut String::new(), &mut values, &mut owners);
     (values, owners)
 }
 
+/// Splits the `Status` of a refusal into the fields that it blames and its words.
 fn split_refusal(mut body: Value) -> (Part, Part) {
     let causes = body.pointer_mut("/details/causes").map(Value::take).unwrap_or_default();
     let mut causes: Vec<[&str; 3]> = (causes.as_array().into_iter().flatten())
         .map(|cause| ["field", "reason", "message"].map(|key| text(&cause[key])))
         .collect();
-    // Upstream finds causes in the order of Go's maps. The longest come first, since they may contain others.
+    // The causes are sorted, since upstream finds them in the random order of Go's maps. The longest come first, since
+    // they may contain others.
     causes.sort_by_key(|cause| (std::cmp::Reverse(cause[0].len() + cause[2].len()), *cause));
     let count = causes.len();
     causes.dedup();
+
     let mut fields = Part::new();
     let mut words = Part::new();
     flatten(&body, &mut String::new(), &mut words, &mut Part::new());
@@ -238,12 +270,14 @@ fn split_refusal(mut body: Value) -> (Part, Part) {
     if count > causes.len() {
         words.insert("repeated causes".to_owned(), (count - causes.len()).to_string());
     }
+
     let mut message = text(&body["message"]).to_owned();
     for [field, reason, said] in causes {
         message = message.replace(&format!("{field}: {said}"), "<cause>");
         fields.insert(format!("cause {field}"), String::new());
         words.entry(format!("cause {field}")).or_default().push_str(&format!("{said} ({reason}) "));
     }
+
     words.insert("message".to_owned(), message);
     (fields, words)
 }
@@ -252,7 +286,7 @@ fn split_refusal(mut body: Value) -> (Part, Part) {
 fn flatten(value: &Value, path: &mut String, values: &mut Part, owners: &mut Part) {
     let length = path.len();
     match value {
-        // They are sorted by the second of the write.
+        // The entries are keyed by manager instead of by index, since their order depends on the second of each write.
         Value::Array(entries) if path.ends_with("managedFields") => {
             for entry in entries {
                 let [manager, operation, subresource] =

@@ -1,5 +1,9 @@
-//! Sends the same requests to kube-apiserver and to quiltd, and compares the answers. [`node`] does the like
-//! with an agent and a kubelet, and [`controllers`] with the controllers. `docs/extend/tests.md` describes them.
+//! Differential tests against *upstream*, which is Kubernetes itself. This module sends the same requests to
+//! kube-apiserver and to quiltd, and compares the answers. [`node`] compares an agent with a kubelet, and
+//! [`controllers`] compares the controllers. `docs/extend/tests.md` describes them.
+//!
+//! A *finding* is one difference between two answers. It is *deliberate* if a row of the [`Exceptions`] explains it,
+//! and *unwanted* otherwise.
 
 mod answer;
 pub mod controllers;
@@ -31,12 +35,12 @@ const FILES: &str = "cluster-tests/compare";
 
 #[derive(Debug)]
 pub struct Comparison {
-    /// Of the repository.
+    /// The root of the repository.
     pub root: PathBuf,
     pub quiltd: PathBuf,
     /// The directory with `etcd` and `kube-apiserver`.
     pub upstream: PathBuf,
-    /// Keeps upstream's answers, which is then started only for new cases.
+    /// A directory that caches upstream's answers. Upstream is then started only for new cases.
     pub cache: Option<PathBuf>,
     pub selection: Selection,
     pub writes_recording: bool,
@@ -47,25 +51,34 @@ impl Comparison {
         let suite = Suite::load(&self.root, &self.selection)?;
         let exceptions = Differences::load(&self.root)?.api;
         let quiltd = Server::start_quiltd(&self.quiltd, &suite.setup).await?;
+
         let mut upstream = None;
         let mut report = Report::default();
         let mut recorded = String::new();
         for group in &suite.groups {
             let (theirs, ours) = tokio::try_join!(self.ask_upstream(&mut upstream, &suite, group), quiltd.ask(group))?;
             recorded += &format!("# {}\n", group.name);
+
             for (case, (their_reply, our_reply)) in group.cases.iter().zip(theirs.iter().zip(&ours)) {
                 let name = format!("{} {}", group.name, case.name);
                 let [theirs, ours] = [their_reply, our_reply].map(|reply| Answer::new(reply, group, case));
-                let mut unwanted = theirs.compare(&ours);
+
                 let mut deliberate = BTreeSet::new();
-                unwanted
-                    .retain(|finding| exceptions.explain(&name, finding).map(|row| deliberate.insert(row)).is_none());
+                let mut unwanted = Vec::new();
+                for finding in theirs.compare(&ours) {
+                    match exceptions.explain(&name, &finding) {
+                        Some(row) => {
+                            deliberate.insert(row);
+                        }
+                        None => unwanted.push(finding),
+                    }
+                }
+
                 report.add(group.kind(), &name, &unwanted, &deliberate);
                 if !unwanted.is_empty() {
                     report.answers += &format!("{name}\n  request:  {}\n", json!(case));
-                    for (server, Reply { code, warnings, body }) in
-                        [("upstream:", their_reply), ("quiltd:  ", our_reply)]
-                    {
+                    for (server, reply) in [("upstream:", their_reply), ("quiltd:  ", our_reply)] {
+                        let Reply { code, warnings, body } = reply;
                         report.answers += &format!("  {server} {code} {warnings:?} {}\n", body.trim_end());
                     }
                 }
@@ -74,26 +87,30 @@ impl Comparison {
                 }
             }
         }
+
         if self.writes_recording {
             recording::write(&self.root, &recorded)?;
         }
         Ok(report)
     }
 
-    /// Starts upstream when it is first needed.
+    /// Returns upstream's replies to a group of cases, from the cache if possible. Starts upstream when it is first
+    /// needed.
     async fn ask_upstream(&self, running: &mut Option<Server>, suite: &Suite, group: &Group) -> Result<Vec<Reply>> {
         let key = hash(&json!([self.upstream, suite.setup, group.name, group.object, group.cases]).to_string());
         let file = self.cache.as_ref().map(|cache| cache.join(format!("{key:016x}.json")));
-        // A file that another run is just writing is no JSON yet.
+        // A file that does not parse counts as missing, since another run may just be writing it.
         let cached = file.as_ref().and_then(|file| serde_json::from_slice(&std::fs::read(file).ok()?).ok());
         if let Some(replies) = cached {
             return Ok(replies);
         }
+
         let server = match running.take() {
             Some(server) => server,
             None => Box::pin(Server::start_upstream(&self.upstream, &[], &suite.setup)).await?,
         };
         let replies = running.insert(server).ask(group).await?;
+
         if let (Some(cache), Some(file)) = (&self.cache, file) {
             std::fs::create_dir_all(cache)?;
             std::fs::write(file, serde_json::to_vec(&replies)?)?;

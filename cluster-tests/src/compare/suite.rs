@@ -1,4 +1,10 @@
-//! [`Suite`]: the requests that both servers get, made from the files in `cluster-tests/compare/` and a seed.
+//! [`Suite`]: the requests that both kube-apiserver and quiltd get, made from the files in `cluster-tests/compare/` and
+//! a seed.
+//!
+//! A [`Case`] is one request, and a [`Group`] is a list of cases that are sent in order. Each valid object in
+//! `objects/` yields one group. That group has the object's writes, seeded mutations of them, and the *forms* that
+//! apply to the object. A form is a case with variables such as `$path`, from `forms.yaml`. A *sequence* is a group
+//! that `sequences.yaml` spells out.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -47,28 +53,29 @@ pub(super) struct Case {
     /// The method and the path.
     pub send: String,
     pub headers: BTreeMap<String, String>,
-    /// A string is sent as it is.
+    /// The body of the request. A string is sent as it is, and any other value as JSON.
     pub body: Option<Value>,
     pub from: Option<Base>,
     pub set: BTreeMap<String, Value>,
 }
 
-/// Cases that are sent in order, and depend on no others.
+/// Cases that are sent in order, and that depend on no case of another group.
 #[derive(Debug, Default)]
 pub(super) struct Group {
-    /// `KIND/NAME`.
+    /// The group's name, which is `KIND/NAME`.
     pub name: String,
-    /// It is created first, with the service account `default`.
+    /// The group's own namespace. It is created before the first case, with the service account `default`.
     pub namespace: String,
-    /// Null for a sequence.
+    /// The valid object that the cases are about. It is null for a sequence.
     pub object: Value,
+    /// The path of the object in the API.
     pub path: String,
     pub cases: Vec<Case>,
 }
 
 #[derive(Debug)]
 pub(super) struct Suite {
-    /// What the objects refer to, with the path to which it is posted.
+    /// The objects that the groups' objects refer to, each with the path to which it is posted.
     pub setup: Vec<(String, Value)>,
     pub groups: Vec<Group>,
 }
@@ -77,22 +84,27 @@ impl Suite {
     pub(super) fn load(root: &Path, selection: &Selection) -> Result<Self> {
         let types = Types::load(root)?;
         let files = root.join(FILES);
+
         let mut setup = Vec::new();
         for object in read_documents::<Value>(&files.join("setup.yaml"))? {
             setup.push((types.collection(&object, "default")?, object));
         }
+
         let mut objects = Vec::new();
-        let mut mutator = Mutator::new(&types);
         for file in crate::files::walk(&files.join("objects"))? {
             objects.extend(read_documents::<Value>(&file)?);
         }
+
+        let mut mutator = Mutator::new(&types);
         for object in &objects {
             mutator.learn(object, &types.kind_of(object)?.type_name);
         }
+
         let is_selected = |group: &Group| {
             selection.kinds.is_empty() || selection.kinds.iter().any(|kind| matches(kind, group.kind()))
         };
-        // Sequences come first, since definitions and APIServices among the objects change discovery.
+
+        // Sequences come first, since the CustomResourceDefinitions and APIServices among the objects change discovery.
         let mut groups = Vec::new();
         for sequences in read_documents::<BTreeMap<String, Vec<Case>>>(&files.join("sequences.yaml"))? {
             for (name, cases) in sequences {
@@ -101,25 +113,31 @@ impl Suite {
                 groups.push(group);
             }
         }
+
         let forms = read_documents::<Vec<Case>>(&files.join("forms.yaml"))?.concat();
-        let mut previous = None;
+        let mut previous_type = None;
         for object in &objects {
             let name = object["metadata"]["name"].as_str().unwrap_or("unnamed");
             let mut group = Group::new(format!("{}/{name}", text(&object["kind"])));
             ensure!(groups.iter().all(|other| other.name != group.name), "there are two objects {}", group.name);
+
             let kind = types.kind_of(object)?;
             let collection = types.collection(object, &group.namespace)?;
-            let is_first = previous.replace(&kind.type_name) != Some(&kind.type_name);
-            (group.object, group.path) = (object.clone(), format!("{collection}/{name}"));
+            let is_first = previous_type != Some(&kind.type_name);
+            previous_type = Some(&kind.type_name);
+            group.object = object.clone();
+            group.path = format!("{collection}/{name}");
+
             if is_selected(&group) {
                 group.add_writes(kind, &collection, &mutator, selection);
                 for form in forms.iter().filter(|form| kind.is_stored && form.applies_to(&group.name, kind, is_first)) {
-                    let case = group.fill(form, &collection);
-                    group.cases.push(case?);
+                    let case = group.fill(form, &collection)?;
+                    group.cases.push(case);
                 }
             }
             groups.push(group);
         }
+
         groups.retain(is_selected);
         ensure!(!groups.is_empty(), "no object is of the kind {}", selection.kinds.join(" or "));
         Ok(Self { setup, groups })
@@ -127,11 +145,18 @@ impl Suite {
 }
 
 impl Case {
+    /// Returns whether this form is sent for an object. A form that names no objects is sent for the first object of
+    /// each kind.
     fn applies_to(&self, object: &str, kind: &Kind, is_first_of_kind: bool) -> bool {
         let subresource = self.send.split_once("$path/").and_then(|(_, rest)| rest.split('?').next());
-        subresource.is_none_or(|name| kind.subresources.iter().any(|known| known == name))
-            && (self.objects.iter().any(|pattern| matches(pattern, object))
-                || self.objects.is_empty() && is_first_of_kind)
+        let kind_serves_path = subresource.is_none_or(|name| kind.subresources.iter().any(|known| known == name));
+
+        let is_for_object = if self.objects.is_empty() {
+            is_first_of_kind
+        } else {
+            self.objects.iter().any(|pattern| matches(pattern, object))
+        };
+        kind_serves_path && is_for_object
     }
 
     pub(super) fn is_write(&self) -> bool {
@@ -149,31 +174,38 @@ impl Group {
         self.name.split('/').next().unwrap_or_default()
     }
 
-    /// Identifies a case in the recording and in the cache.
+    /// Returns the hash that identifies a case in the recording and in the cache of upstream's answers.
     pub(super) fn key(&self, case: &Case) -> u64 {
         hash(&json!([self.name, case]).to_string())
     }
 
-    /// Adds the creation of the object, the write of its status, and mutations of both as dry runs.
+    /// Sets the group's cases: the creation of the object and the write of its status, and dry runs of mutated creates,
+    /// updates and writes of the status.
     fn add_writes(&mut self, kind: &Kind, collection: &str, mutator: &Mutator<'_>, selection: &Selection) {
         let has_status = kind.subresources.iter().any(|name| name == "status");
         let status = self.object.get("status").cloned();
+
         let mut whole = self.object.clone();
         whole["status"] = status.clone().unwrap_or_else(|| json!({}));
         let mutations = mutator.list_mutations(&whole, &kind.type_name);
-        let (of_status, of_rest): (Vec<_>, Vec<_>) = mutations.iter().partition(|it| it.pointer.starts_with("/status"));
+        let (status_mutations, other_mutations): (Vec<_>, Vec<_>) =
+            mutations.iter().partition(|it| it.pointer.starts_with("/status"));
+
         let write = |name: &str, send: &str, from| Case {
             name: name.to_owned(),
             send: send.to_owned(),
             from: Some(from),
             ..Case::default()
         };
+
         let mutate = |valid: &Case, mutations: &[&Mutation], count: usize| {
-            // Each is ranked by itself, so that a further field shifts no other.
+            // Each mutation gets a random rank from its own name, so that a new field does not change the ranks of the
+            // other mutations.
             let rank = |mutation: &Mutation| {
                 Rng::of(selection.seed, &format!("{} {} {}", self.name, valid.name, mutation.name)).draw()
             };
             let ranked: BTreeMap<u64, &Mutation> = mutations.iter().map(|it| (rank(it), *it)).collect();
+
             let cases = ranked.into_values().take(count).map(|mutation| Case {
                 name: format!("{} {}", valid.name, mutation.name),
                 send: format!("{}?dryRun=All", valid.send),
@@ -182,24 +214,28 @@ impl Group {
             });
             cases.collect::<Vec<_>>()
         };
+
         let create = write("create", &format!("POST {collection}"), Base::Object);
-        let mut cases = mutate(&create, &of_rest, selection.cases);
+        let mut cases = mutate(&create, &other_mutations, selection.cases);
         cases.push(create);
+
         let write_status = write("status", &format!("PUT {}/status", self.path), Base::Stored);
-        if let Some(status) = status.filter(|_| has_status) {
+        if has_status && let Some(status) = status {
             cases.push(Case { set: [("/status".to_owned(), status)].into(), ..write_status.clone() });
         }
+
         if kind.is_stored {
             let update = write("update", &format!("PUT {}", self.path), Base::Stored);
-            cases.extend(mutate(&update, &of_rest, selection.cases / 2));
+            cases.extend(mutate(&update, &other_mutations, selection.cases / 2));
         }
         if has_status {
-            cases.extend(mutate(&write_status, &of_status, selection.cases / 2));
+            cases.extend(mutate(&write_status, &status_mutations, selection.cases / 2));
         }
+
         self.cases = cases;
     }
 
-    /// Replaces the variables of a form.
+    /// Returns a form with its variables replaced by this group's values.
     fn fill(&self, form: &Case, collection: &str) -> Result<Case> {
         let variables = [
             ("$collection", collection),
@@ -209,11 +245,16 @@ impl Group {
             ("$apiVersion", text(&self.object["apiVersion"])),
             ("$kind", text(&self.object["kind"])),
         ];
-        let form = serde_json::to_string(form)?;
-        Ok(serde_json::from_str(&variables.iter().fold(form, |form, (name, value)| form.replace(name, value)))?)
+
+        let mut filled = serde_json::to_string(form)?;
+        for (name, value) in variables {
+            filled = filled.replace(name, value);
+        }
+        Ok(serde_json::from_str(&filled)?)
     }
 }
 
+/// Parses each document of a YAML file.
 fn read_documents<T: DeserializeOwned>(file: &Path) -> Result<Vec<T>> {
     let parse = |(index, document): (usize, &str)| {
         let parsed = serde_saphyr::from_str(document).map_err(|error| anyhow::anyhow!("{error}"));

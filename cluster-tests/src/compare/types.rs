@@ -1,4 +1,5 @@
-//! [`Types`]: as much of the tables of kinds and types as it takes to find an object's path and to mutate its fields.
+//! [`Types`]: reads quiltd's tables of Kubernetes kinds and types. It keeps only what the comparisons need to find an
+//! object's path in the API and to mutate the object's fields.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,7 +16,7 @@ pub(super) struct Kind {
     pub type_name: String,
     pub plural: String,
     pub is_namespaced: bool,
-    /// Reviews are only answered.
+    /// Whether objects of this kind are stored. Reviews, such as a TokenReview, are only answered.
     pub is_stored: bool,
     pub subresources: Vec<String>,
 }
@@ -24,26 +25,27 @@ pub(super) struct Kind {
 pub(super) struct Field {
     pub name: String,
     pub type_name: String,
-    /// Empty unless it is an enumeration.
+    /// The values that the field allows. The list is empty unless the field is an enumeration.
     pub values: Vec<String>,
 }
 
-/// What a type is in JSON.
+/// The form that a type has in JSON. A list and a map name the type of their items.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Shape<'a> {
     Struct(&'a [Field]),
     List(&'a str),
     Map(&'a str),
-    /// Such as `string`, `int32` or `quantity`.
+    /// A type without parts, such as `string`, `int32` or `quantity`.
     Scalar(&'a str),
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Types {
-    /// By `apiVersion` and kind.
+    /// All kinds. The key is the `apiVersion` and the kind's name.
     kinds: BTreeMap<(String, String), Kind>,
+    /// The fields of each struct type.
     structs: BTreeMap<String, Vec<Field>>,
-    /// Types with a JSON form of their own, and the type that is usual in their place.
+    /// Maps each type that has a JSON form of its own to the type that usually stands in its place.
     aliases: BTreeMap<String, String>,
 }
 
@@ -56,15 +58,21 @@ impl Types {
         Some((api_version, kind))
     }
 
+    /// Parses the table of kinds and the table of types. In both, an indented line belongs to the entry above it.
     pub(super) fn load(root: &Path) -> Result<Self> {
+        let tables = read(&root.join(format!("{TABLES}.kinds")))? + &read(&root.join(format!("{TABLES}.types")))?;
+
         let mut types = Self::default();
+        // The entries that indented lines belong to. `type_name` is empty until the table of types begins.
         let mut kind = <(String, String)>::default();
         let mut type_name = String::new();
-        let tables = read(&root.join(format!("{TABLES}.kinds")))? + &read(&root.join(format!("{TABLES}.types")))?;
+
         for line in tables.lines().filter(|line| !line.starts_with('#')) {
             let words: Vec<&str> = line.split_whitespace().collect();
             let option = |key: &str| words.iter().find_map(|word| word.strip_prefix(key)).unwrap_or_default();
-            match (line.starts_with('\t'), words.as_slice()) {
+
+            let is_indented = line.starts_with('\t');
+            match (is_indented, words.as_slice()) {
                 (false, ["kind", version, name, ..]) => {
                     kind = ((*version).to_owned(), (*name).to_owned());
                     let described = Kind {
@@ -86,15 +94,16 @@ impl Types {
                 (true, ["sub", name, ..]) if type_name.is_empty() => {
                     types.kinds.entry(kind.clone()).or_default().subresources.push((*name).to_owned());
                 }
-                (true, [name, _number, of, ..]) => {
+                (true, [name, _number, field_type, ..]) => {
                     let values = option("enum=").split('|').filter(|value| !value.is_empty());
                     let values = values.map(str::to_owned).collect();
-                    let field = Field { name: (*name).to_owned(), type_name: (*of).to_owned(), values };
+                    let field = Field { name: (*name).to_owned(), type_name: (*field_type).to_owned(), values };
                     types.structs.entry(type_name.clone()).or_default().push(field);
                 }
                 _ => {}
             }
         }
+
         Ok(types)
     }
 
@@ -103,7 +112,7 @@ impl Types {
         self.kinds.get(&key).with_context(|| format!("there is no kind {} in {}", key.1, key.0))
     }
 
-    /// The path to which an object is posted.
+    /// Returns the path to which an object is posted.
     pub(super) fn collection(&self, object: &Value, namespace: &str) -> Result<String> {
         let kind = self.kind_of(object)?;
         let version = text(&object["apiVersion"]);
@@ -112,6 +121,7 @@ impl Types {
         Ok(format!("/{prefix}/{version}{scope}/{}", kind.plural))
     }
 
+    /// Returns the JSON form of a type. In the tables, `[]T` and `<>T` are lists, and `{}T` is a map.
     pub(super) fn shape<'a>(&'a self, type_name: &'a str) -> Shape<'a> {
         let name = self.aliases.get(type_name).map_or(type_name, String::as_str);
         if let Some(item) = name.strip_prefix("[]").or_else(|| name.strip_prefix("<>")) {
@@ -124,7 +134,7 @@ impl Types {
     }
 }
 
-/// Empty unless it is a string.
+/// Returns the string that a value is, or an empty string for any other value.
 pub(super) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }

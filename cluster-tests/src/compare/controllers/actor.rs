@@ -1,4 +1,8 @@
-//! [`Actor`]: sends the requests for the actions of a run.
+//! [`Actor`]: carries out the actions of one run (a scenario that is being played), as a user and the nodes would. It
+//! sends the requests that create, patch, delete and evict objects, and it directs the scripted kubelets.
+//!
+//! `$NS` stands for the run's namespace. The *mirror* is the run's copy of its objects, fed by watches. *Upstream* is
+//! Kubernetes' own control plane, and a *pulse* is one round trip through the controllers.
 
 use std::collections::BTreeMap;
 
@@ -17,11 +21,13 @@ use crate::cluster::text;
 use crate::compare::types::Types;
 use crate::wait::{LIMIT, until};
 
-/// The kinds that controllers create, and those of every run. Others are watched once a scenario creates one.
+/// The kinds that controllers create, and the kinds that every run has. Any other kind is watched once a scenario
+/// creates an object of it.
 const WATCHED_KINDS: &str = "Namespace Node ServiceAccount ConfigMap Event Pod ReplicaSet ControllerRevision Job Endpoints \
     EndpointSlice PersistentVolumeClaim PersistentVolume VolumeAttachment";
 
-/// Upstream reconciles an object of these kinds after any update. A CronJob would lose its new Job in a conflict.
+/// The kinds whose objects upstream reconciles after any update. CronJob is left out, because a CronJob would lose its
+/// new Job in a conflict.
 const NUDGED_KINDS: &str = "Deployment ReplicaSet ReplicationController StatefulSet DaemonSet Job Service Endpoints";
 
 /// Where the API serves a kind.
@@ -64,7 +70,9 @@ pub(super) struct Actor<'a> {
     stage: &'a Stage,
     scene: &'a Scene,
     types: &'a Types,
+    /// The kinds that the run's CustomResourceDefinitions have added.
     custom_kinds: BTreeMap<String, Collection>,
+    /// The nodes that have joined, by their short names.
     nodes: BTreeMap<String, ScriptedNode>,
 }
 
@@ -73,7 +81,7 @@ impl<'a> Actor<'a> {
         Self { stage, scene, types, custom_kinds: BTreeMap::new(), nodes: BTreeMap::new() }
     }
 
-    /// Returns the answers to the requests that the step asks for.
+    /// Carries out the action of a step. Returns the answers to the requests that the step itself asks for.
     pub(super) async fn act(&mut self, action: &Action, step: &Step) -> Result<Vec<Reply>> {
         let options = step.with.clone().unwrap_or_else(|| json!({}));
 
@@ -104,7 +112,11 @@ impl<'a> Actor<'a> {
             Action::Ready(pods) => self.set_state(pods, ProgramState::Ready, step),
             Action::Release(pods) => self.change_script(pods, |script| script.is_released = true),
             Action::Join(nodes) => self.join_nodes(nodes).await?,
-            Action::Lose(nodes) => nodes.iter().for_each(|node| self.stop_kubelet(&format!("$NS-{node}"))),
+            Action::Lose(nodes) => {
+                for node in nodes {
+                    self.stop_kubelet(&format!("$NS-{node}"));
+                }
+            }
             Action::Restore(nodes) => {
                 for node in nodes {
                     self.restore_node(node).await?;
@@ -118,7 +130,10 @@ impl<'a> Actor<'a> {
     }
 
     fn find_collection(&self, kind: &str) -> Result<Collection> {
-        self.custom_kinds.get(kind).cloned().map_or_else(|| Collection::find_built_in(self.types, kind), Ok)
+        match self.custom_kinds.get(kind) {
+            Some(collection) => Ok(collection.clone()),
+            None => Collection::find_built_in(self.types, kind),
+        }
     }
 
     /// Returns the selected objects with their paths.
@@ -135,7 +150,7 @@ impl<'a> Actor<'a> {
         Ok(found)
     }
 
-    /// Creates an object, and waits until the mirror has seen it, so that the next one can refer to it.
+    /// Creates an object and waits until the mirror has seen it, so that the next object can refer to it.
     pub(super) async fn create(&mut self, mut object: Value) -> Result<Reply> {
         complete(&mut object);
         self.resolve_owners(&mut object)?;
@@ -169,10 +184,9 @@ impl<'a> Actor<'a> {
                 .expect(200)?;
         }
         let uid = text(&reply.body["metadata"]["uid"]);
-        ensure!(
-            self.scene.wait_until(LIMIT, |mirror| mirror.seen.contains_key(&uid)).await,
-            "no watch shows {kind} {name}"
-        );
+        let is_seen = self.scene.wait_until(LIMIT, |mirror| mirror.seen.contains_key(&uid)).await;
+        ensure!(is_seen, "no watch shows {kind} {name}");
+
         if kind == "CustomResourceDefinition" {
             self.learn_kind(&object["spec"]);
         }
@@ -180,7 +194,8 @@ impl<'a> Actor<'a> {
         Ok(reply)
     }
 
-    /// Fails if the creation is refused only because a cache or a controller is behind.
+    /// Posts an object. Fails, so that the caller tries again, if the refusal only means that a cache or a controller
+    /// is behind.
     async fn try_create(&self, path: &str, object: &Value) -> Result<Reply> {
         let reply = self.scene.post(path, object).await?;
 
@@ -192,6 +207,7 @@ impl<'a> Actor<'a> {
         Ok(reply)
     }
 
+    /// Remembers where the API serves the kind that a CustomResourceDefinition's spec defines.
     fn learn_kind(&mut self, definition: &Value) {
         let collection = Collection {
             api_version: format!("{}/{}", text(&definition["group"]), text(&definition["versions"][0]["name"])),
@@ -201,7 +217,7 @@ impl<'a> Actor<'a> {
         self.custom_kinds.entry(text(&definition["names"]["kind"])).or_insert(collection);
     }
 
-    /// Completes all owner references in a value.
+    /// Gives each owner reference inside a value the `apiVersion` and the `uid` that it lacks.
     fn resolve_owners(&self, value: &mut Value) -> Result<()> {
         for reference in value.get_mut("ownerReferences").and_then(Value::as_array_mut).into_iter().flatten() {
             let kind = text(&reference["kind"]);
@@ -255,7 +271,8 @@ impl<'a> Actor<'a> {
             replies.push(self.scene.post(&format!("{path}/eviction"), &eviction).await?);
         }
 
-        // A budget knows Pods by name. It has to see one terminate before a StatefulSet replaces it.
+        // The status of a PodDisruptionBudget lists evicted Pods by name. Its controller has to see the Pod terminate
+        // before a StatefulSet replaces it under the same name.
         if self.scene.mirror.borrow().list("PodDisruptionBudget").next().is_some() {
             self.stage.wait_for_pulses(3).await;
         }
@@ -265,7 +282,8 @@ impl<'a> Actor<'a> {
         Ok(replies)
     }
 
-    /// Ends the back-off of upstream's controllers by a write to each owner that changes nothing that is compared.
+    /// Ends the back-off of upstream's controllers. Each owner gets a write to its `managedFields`, which are not
+    /// compared.
     pub(super) async fn nudge_owners(&self) -> Result<()> {
         for kind in NUDGED_KINDS.split(' ') {
             for (path, object) in self.locate(&Selector::parse(kind)?)? {
@@ -277,6 +295,7 @@ impl<'a> Actor<'a> {
         Ok(())
     }
 
+    /// Makes the scripted kubelets report this state for the selected Pods.
     fn set_state(&self, pods: &Selector, state: ProgramState, step: &Step) {
         self.change_script(pods, |script| {
             script.state = Some(state);
@@ -285,6 +304,7 @@ impl<'a> Actor<'a> {
         });
     }
 
+    /// Changes what the scripted kubelets do with the selected Pods, and wakes the kubelets.
     fn change_script(&self, pods: &Selector, change: impl Fn(&mut ScriptedPod)) {
         let mut kubelets = self.scene.kubelets.borrow_mut();
         for pod in self.scene.mirror.borrow().select(pods) {
@@ -309,11 +329,12 @@ impl<'a> Actor<'a> {
         Ok(())
     }
 
+    /// Brings a lost node back: its heartbeats, its conditions, and then its kubelet.
     async fn restore_node(&self, short_name: &str) -> Result<()> {
         let node = self.nodes.get(short_name).with_context(|| format!("there is no node {short_name}"))?;
         let name = format!("$NS-{short_name}");
         self.stage.renew_lease(&self.scene.expand(&name)).await?;
-        // On a busy control plane, the wait below can be longer than the node timeout.
+        // The heartbeats resume now, since the wait below can be longer than the node timeout on a busy control plane.
         self.stage.beating.borrow_mut().insert(self.scene.expand(&name));
 
         let status = json!({"status": {"conditions": build_node_conditions(node)}});

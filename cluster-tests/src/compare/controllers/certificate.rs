@@ -1,4 +1,6 @@
-//! Builds the requests of CertificateSigningRequests, and describes the certificates that they get.
+//! Handles CertificateSigningRequests in the comparison of controllers. It turns a scenario's short description of a
+//! request into a real one, and it describes an issued certificate in a form that can be compared between quiltd and
+//! Kubernetes ("upstream").
 
 use std::collections::BTreeSet;
 
@@ -21,10 +23,11 @@ pub(super) const KIND: &str = "CertificateSigningRequest";
 const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
 const HOUR_SECS: i64 = 3_600;
 
-/// Replaces the map in `spec.request` by a request for this key.
+/// Replaces the map of `user`, `group` and `names` in `spec.request` with an encoded request for this key.
 pub(super) fn encode_request(object: &mut Value, key: &KeyPair) -> Result<()> {
     let request = &mut object["spec"]["request"];
-    let mut params = CertificateParams::new(Vec::from_iter(elements(&request["names"]).map(text)))?;
+    let names: Vec<String> = elements(&request["names"]).map(text).collect();
+    let mut params = CertificateParams::new(names)?;
     params.distinguished_name.push(DnType::CommonName, text(&request["user"]));
     if let Some(group) = request["group"].as_str() {
         params.distinguished_name.push(DnType::OrganizationName, group);
@@ -54,7 +57,8 @@ pub(super) async fn request_for_kubelet(client: &Client, node: &str) -> Result<(
     Ok((String::from_utf8(pem)?, key))
 }
 
-/// Returns what the certificate in the status permits, and for how many hours after the creation of the request.
+/// Returns what the certificate in the status permits, and for how many hours after the creation of the request it is
+/// valid. Returns null if no certificate has been issued.
 pub(super) fn describe_issued(object: &Value) -> Value {
     if object["status"]["certificate"].is_null() {
         return Value::Null;

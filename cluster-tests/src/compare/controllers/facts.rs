@@ -1,4 +1,11 @@
-//! [`Facts`]: what a user can see after a step, and how that of two control planes is compared.
+//! [`Facts`]: all that a user can see after a step of a scenario, and the comparison of quiltd's facts with those of
+//! Kubernetes ("upstream"). A *finding* is a line that describes one difference, as `UPSTREAM => QUILTD`.
+//!
+//! Facts are fields, grouped by their *subject*. Besides objects and Events, there are these subjects:
+//!
+//! - `Writer OPERATION RESOURCE ACCOUNT` says that the admission webhook has seen this account make such a write.
+//! - `Broken …` says that the controllers have broken a promise, such as a Deployment's `maxSurge`.
+//! - [`STEP`] describes the step itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,11 +16,12 @@ pub(super) type Fields = BTreeMap<String, String>;
 pub(super) const STEP: &str = "Step";
 /// The field of [`STEP`] with the number of writes that controllers have made in the run.
 pub(super) const WRITES: &str = "writes";
-/// The field of [`STEP`] that is set if the awaited state has not come.
+/// The field of [`STEP`] that is set if the state that the step waits for has not come.
 pub(super) const UNTIL: &str = "until";
+/// What a finding shows for a value or a subject that one side lacks.
 pub(super) const ABSENT: &str = "-";
 
-/// quiltd may make half as many writes again as upstream, and this many more. Both numbers depend on timing.
+/// quiltd may make 1.5 times as many writes as upstream, plus this many. The counts of both sides depend on timing.
 const SPARE_WRITES: usize = 10;
 
 /// Fields by their subject: an object such as `Pod web-0`, or something that has happened.
@@ -21,7 +29,7 @@ const SPARE_WRITES: usize = 10;
 pub(super) struct Facts(pub BTreeMap<String, Fields>);
 
 impl Facts {
-    /// Numbers the subjects that have the same name, in the order of their fields.
+    /// Collects subjects. Those with the same name get the suffixes `#2`, `#3` and so on, in the order of their fields.
     pub(super) fn collect(mut subjects: Vec<(String, Fields)>) -> Self {
         subjects.sort();
 
@@ -53,7 +61,7 @@ impl Facts {
         }
 
         for subject in ours.0.keys().filter(|subject| !self.0.contains_key(*subject)) {
-            // An account can only be wrong for a write that upstream makes too.
+            // A write by another account is a finding only if upstream makes that write too.
             if !subject.starts_with("Writer ") || self.has_write_of(subject) {
                 findings.push(format!("{subject}: {ABSENT} => present"));
             }
@@ -62,15 +70,17 @@ impl Facts {
         findings
     }
 
+    /// Returns whether these facts of quiltd may lack a subject that upstream has. quiltd need not break the promises
+    /// that upstream breaks.
     fn may_lack(&self, subject: &str) -> bool {
         if subject.starts_with("Writer ") {
-            // An update may be saved, but no object comes or goes without a review.
+            // quiltd may skip an update, but it may not create or delete an object without a call of the webhook.
             return subject.starts_with("Writer UPDATE ") || self.has_write_of(subject);
         }
         subject.starts_with("Broken ")
     }
 
-    /// Whether any account has made the write of a subject `Writer OPERATION RESOURCE ACCOUNT`.
+    /// Returns whether any account has made the write that a subject `Writer OPERATION RESOURCE ACCOUNT` names.
     fn has_write_of(&self, writer: &str) -> bool {
         let write = writer.trim_end_matches(|letter| letter != ' ');
         self.0.keys().any(|subject| subject.starts_with(write))
@@ -95,7 +105,7 @@ fn compare_fields(subject: &str, theirs: &Fields, ours: &Fields) -> Vec<String> 
     findings
 }
 
-/// Whether a finding says that a Pod, a claim or an endpoint exists on one side only.
+/// Returns whether a finding says that a Pod, a PersistentVolumeClaim or an endpoint exists on one side only.
 pub(super) fn concerns_existence(finding: &str) -> bool {
     let is_one_sided = finding.ends_with(": present => -") || finding.ends_with(": - => present");
     match finding.split(' ').next() {

@@ -1,4 +1,6 @@
-//! [`Kubelets`]: a script that stands in for the kubelets of a run. It reports the status of Pods, and removes them.
+//! [`Kubelets`]: stands in for the kubelets of one run of a scenario. No container runs. The scripted kubelets only
+//! report the status of Pods, and remove Pods that are terminating. A Pod's state follows from words in its image's
+//! name, unless a step of the scenario sets it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -14,8 +16,10 @@ use crate::cluster::{elements, text};
 /// The exit code of a program that SIGTERM has ended.
 const TERMINATED: i32 = 143;
 
+/// The state that a kubelet reports for a Pod's containers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProgramState {
+    /// The containers have not started, and the kubelet reports nothing.
     Waiting,
     Unready,
     Ready,
@@ -28,19 +32,23 @@ pub(super) struct Kubelets {
     pub nodes: BTreeSet<String>,
     /// The names of the Pods whose first status the scenario writes itself.
     pub preset: BTreeSet<String>,
-    /// The Pods by their UIDs.
+    /// The scripts of the Pods, by the Pods' UIDs.
     pub pods: BTreeMap<String, ScriptedPod>,
     /// Whether a request is due or under way.
     pub is_busy: bool,
+    /// The number of Pod addresses that have been given out.
     addresses: usize,
 }
 
+/// What the kubelet is to do with one Pod, and what it has done.
 #[derive(Debug, Default)]
 pub(super) struct ScriptedPod {
-    /// What a step has ordered. Otherwise the image decides.
+    /// The state that a step has set. Without one, the name of the image decides.
     pub state: Option<ProgramState>,
     pub restarts: u32,
+    /// Whether a step has allowed the removal of a Pod whose image says `linger`.
     pub is_released: bool,
+    /// The last report, which is not repeated.
     pub reported: Option<PodReport>,
     is_removed: bool,
 }
@@ -49,15 +57,19 @@ pub(super) struct ScriptedPod {
 pub(super) struct PodReport {
     state: ProgramState,
     restarts: u32,
+    /// Whether the conditions of all of the Pod's readiness gates are true.
     are_gates_open: bool,
 }
 
+/// A request that a kubelet has to send.
 enum Duty {
+    /// Patch the Pod's status with this patch.
     Report(Value),
+    /// Delete the Pod with these options.
     Remove(Value),
 }
 
-/// Runs the kubelets of a scene until a request fails.
+/// Runs the kubelets of one run until a request fails.
 pub(super) async fn serve(scene: &Scene) -> Result<Infallible> {
     loop {
         let duties = list_duties(scene);
@@ -99,21 +111,25 @@ fn list_duties(scene: &Scene) -> Vec<(String, Duty)> {
 }
 
 impl Kubelets {
+    /// Returns the request that is due for a Pod, if any, and notes it as sent.
     fn find_duty(&mut self, pod: &Value) -> Option<Duty> {
         if !self.nodes.contains(pod["spec"]["nodeName"].as_str()?) {
             return None;
         }
+
         let metadata = &pod["metadata"];
         let script = self.pods.entry(text(&metadata["uid"])).or_default();
         let image = text(&pod["spec"]["containers"][0]["image"]);
-        let mut state = script.state.unwrap_or_else(|| read_state(&image));
+        let mut state = script.state.unwrap_or_else(|| state_for_image(&image));
 
         if is_terminating(pod) && (script.is_released || !image.contains("linger")) {
-            // Without a finalizer the last status would be visible for an instant, and controllers would race for it.
+            // A Pod without a finalizer is removed without a last status. That status would be visible only for an
+            // instant, and controllers would race to see it.
             if has_ended(pod) || metadata["finalizers"][0].is_null() {
-                if std::mem::replace(&mut script.is_removed, true) {
+                if script.is_removed {
                     return None;
                 }
+                script.is_removed = true;
                 return Some(Duty::Remove(json!({"gracePeriodSeconds": 0, "preconditions": {"uid": metadata["uid"]}})));
             }
             if !matches!(state, ProgramState::Exited(_)) {
@@ -144,7 +160,8 @@ impl Kubelets {
     }
 }
 
-fn read_state(image: &str) -> ProgramState {
+/// Returns the state that the words in an image's name ask for.
+fn state_for_image(image: &str) -> ProgramState {
     let words = [
         ("unready", ProgramState::Unready),
         ("pending", ProgramState::Waiting),

@@ -1,11 +1,12 @@
-//! Completes the short objects of scenarios, and builds their nodes.
+//! Expands the abbreviated objects in the scenarios of the controllers' comparison into complete manifests, and builds
+//! the Node objects of scripted nodes. A *run* is one play of a scenario, and `$NS` stands for its namespace.
 
 use serde_json::{Value, json};
 
 use super::scenario::ScriptedNode;
 use crate::cluster::text;
 
-/// The nodes of a run have its namespace in this label, and its Pods select it.
+/// The label that keeps the Pods of a run on the run's own nodes. Its value is the run's namespace.
 const RUN_LABEL: &str = "compare/run";
 
 /// Returns the JSON pointer to the Pod template of a kind. A Pod is its own template.
@@ -25,12 +26,14 @@ pub(super) fn reach<'a>(object: &'a mut Value, pointer: &str) -> &'a mut Value {
     pointer.split('/').skip(1).fold(object, |parent, key| &mut parent[key])
 }
 
+/// Sets a field to a default, unless the field has a value.
 pub(super) fn fill(field: &mut Value, default: impl Into<Value>) {
     if field.is_null() {
         *field = default.into();
     }
 }
 
+/// Removes a field from an object, and returns its value.
 pub(super) fn take(object: &mut Value, key: &str) -> Option<Value> {
     object.as_object_mut()?.remove(key)
 }
@@ -39,13 +42,14 @@ pub(super) fn format_now() -> String {
     format!("{:.0}", jiff::Timestamp::now())
 }
 
-/// Adds what an object of a scenario may leave out.
+/// Adds the fields that an object of a scenario may leave out, and moves its metadata into `metadata`.
 pub(super) fn complete(object: &mut Value) {
     for key in ["name", "namespace", "labels", "annotations", "finalizers", "ownerReferences"] {
         if let Some(value) = take(object, key) {
             object["metadata"][key] = value;
         }
     }
+
     if let Some(owner) = take(object, "owner")
         && let Some((kind, name)) = text(&owner).split_once(' ')
     {
@@ -64,6 +68,7 @@ pub(super) fn complete(object: &mut Value) {
     }
 }
 
+/// Completes the Pod template at `pointer`, and the selector that goes with it.
 fn complete_template(object: &mut Value, kind: &str, pointer: &str) {
     let mut labels = object["spec"]["selector"].clone();
     if kind != "ReplicationController" {
@@ -92,6 +97,7 @@ fn complete_template(object: &mut Value, kind: &str, pointer: &str) {
     }
 }
 
+/// Completes a CustomResourceDefinition, which needs only its kind.
 fn complete_definition(definition: &mut Value) {
     let spec = &mut definition["spec"];
     let plural = format!("{}s", text(&spec["names"]["kind"]).to_lowercase());

@@ -1,7 +1,8 @@
-//! Serves the metrics that scenarios script for autoscalers.
+//! Serves the metrics that the scenarios of the controllers' comparison give to HorizontalPodAutoscalers.
 //!
-//! Both control planes read custom and external metrics from aggregated APIs. Upstream also reads CPU and memory from one,
-//! and quiltd reads them from kubelets.
+//! Both quiltd and Kubernetes ("upstream") read custom and external metrics from aggregated APIs. Upstream also reads
+//! CPU and memory from an aggregated API, whereas quiltd reads them from kubelets. A [`Scene`] holds the state of one
+//! run of a scenario, including its current metrics.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -39,24 +40,25 @@ pub(super) struct Reading {
     /// `cpu` in cores, `memory` in bytes, or the name of a custom or external metric.
     metric: String,
     value: f64,
-    /// Each object that matches at the time of the step has the value. Without a selection the metric is external.
+    /// Selects the objects that have the value, at the time of the step. Without a selector the metric is an external
+    /// one.
     of: Option<Selector>,
-    /// CPU and memory are those of the container `main`, unless this names another one.
+    /// The container whose CPU or memory is meant. The default is `main`.
     container: Option<String>,
     /// A custom or external metric is served only to requests with this label selector.
     #[serde(default)]
     selector: String,
 }
 
-/// A reading for one object, or an external one.
+/// A reading applied to one object, or a reading of an external metric.
 #[derive(Debug)]
 pub(super) struct Sample {
     reading: Reading,
-    /// The metadata of the object.
+    /// The metadata of the object, or null for an external metric.
     metadata: Value,
 }
 
-/// What a container uses. A resource without a reading is not used.
+/// The CPU and memory that a container uses. A resource without a reading counts as zero.
 #[derive(Default)]
 struct Usage {
     cores: f64,
@@ -68,24 +70,26 @@ impl Reading {
         matches!(self.metric.as_str(), "cpu" | "memory")
     }
 
-    fn name_kind(&self) -> &str {
+    /// Returns the kind of the measured objects, which is empty for an external metric.
+    fn object_kind(&self) -> &str {
         self.of.as_ref().map_or("", |of| &of.kind)
     }
 
-    fn name_container(&self) -> &str {
+    fn container_name(&self) -> &str {
         self.container.as_deref().unwrap_or("main")
     }
 }
 
 impl Sample {
-    /// Whether the object has the labels of a selector such as `a=b,c=d`.
+    /// Returns whether the object has the labels of a selector such as `a=b,c=d`.
     fn has_labels(&self, selector: &str) -> bool {
         let mut labels = selector.split(',').filter_map(|label| label.split_once('='));
         labels.all(|(key, value)| self.metadata["labels"][key] == value)
     }
 
+    /// Returns whether the measured object still exists. An external metric is always current.
     fn is_current(&self, scene: &Scene) -> bool {
-        let kind = self.reading.name_kind();
+        let kind = self.reading.object_kind();
         kind.is_empty() || scene.mirror.borrow().get(kind, &text(&self.metadata["uid"])).is_some()
     }
 }
@@ -116,7 +120,8 @@ pub(super) async fn register(plane: &ControlPlane, port: u16) -> Result<()> {
     Ok(())
 }
 
-/// Replaces the metrics of a run. With CPU or memory among them, it waits for a window that has begun afterwards.
+/// Replaces the metrics of a run. If CPU or memory is among them, waits until the control plane has measured all Pods
+/// over a window that began after the change.
 pub(super) async fn measure(stage: &Stage, scene: &Scene, readings: &[Reading]) -> Result<()> {
     scene.samples.replace(take_samples(scene, readings)?);
     if !readings.iter().any(Reading::is_resource) {
@@ -191,7 +196,7 @@ fn collect_usage(scene: &Scene, labels: &str) -> BTreeMap<String, BTreeMap<Strin
     let mut pods: BTreeMap<String, BTreeMap<String, Usage>> = BTreeMap::new();
     for Sample { reading, metadata } in samples.iter().filter(is_wanted) {
         let containers = pods.entry(text(&metadata["name"])).or_default();
-        let usage = containers.entry(reading.name_container().to_owned()).or_default();
+        let usage = containers.entry(reading.container_name().to_owned()).or_default();
         let amount = if reading.metric == "cpu" { &mut usage.cores } else { &mut usage.bytes };
         *amount = reading.value;
     }
@@ -244,13 +249,13 @@ fn list_values(scene: &Scene, api: (&str, &str), path: &[&str], url: &Url) -> Op
         let own_name = text(&metadata["name"]);
         let is_metric = reading.metric == metric && reading.selector == metric_labels;
         let is_kind =
-            resource.starts_with(&reading.name_kind().to_lowercase()) && reading.of.is_some() == (api == CUSTOM_API);
+            resource.starts_with(&reading.object_kind().to_lowercase()) && reading.of.is_some() == (api == CUSTOM_API);
         let is_object = (name == "*" || name == own_name) && sample.has_labels(&labels) && sample.is_current(scene);
 
         if is_metric && is_kind && is_object {
-            // The item has the fields of both kinds.
+            // The item has the fields of both a custom and an external metric's value.
             items.push(
-                json!({"describedObject": {"kind": reading.name_kind(), "name": own_name}, "metric": {"name": metric},
+                json!({"describedObject": {"kind": reading.object_kind(), "name": own_name}, "metric": {"name": metric},
                 "metricName": metric, "timestamp": format_now(), "value": format_quantity(reading.value)}),
             );
         }

@@ -1,4 +1,6 @@
-//! [`Mirror`]: the objects of one run as watches have shown them, and what has happened to them.
+//! [`Mirror`]: a copy of the objects of one run (a scenario that is being played), kept up to date by watches. It also
+//! notes what has happened to the objects. The run's steps select objects from it, and it yields the [`Facts`] that are
+//! compared between quiltd and Kubernetes ("upstream").
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,6 +23,7 @@ struct MirroredObject {
     value: Value,
     /// Objects that appeared earlier have lower numbers.
     number: usize,
+    /// A cache of the object's normal form, which is free of random names and times.
     normal: OnceCell<NormalObject>,
 }
 
@@ -31,17 +34,21 @@ pub(super) struct Mirror {
     pub created: BTreeSet<(String, String)>,
     /// The last revision of each object that has existed, by its UID.
     pub seen: BTreeMap<String, u64>,
-    /// The revisions that the answers to the run's own writes have had.
+    /// The revision that each object had after the run's own last write to it, by its UID.
     written: BTreeMap<String, u64>,
-    /// Grows with everything that may change the facts.
+    /// A counter that grows with everything that may change the facts.
     pub changes: usize,
-    /// The writes of the scenario and its kubelets.
+    /// The number of writes by the scenario and its kubelets.
     own_writes: usize,
-    /// The operations, resources and accounts that the webhook has seen.
+    /// The writes that the admission webhook has seen, each as `OPERATION RESOURCE ACCOUNT`.
     pub writers: BTreeSet<String>,
+    /// The facts about the current step itself, such as the status codes of its requests.
     pub step: Fields,
+    /// The bounds on numbers of objects that must hold throughout the current step.
     pub holds: Vec<Hold>,
+    /// What has happened to Pods since the controllers were last at rest.
     pub way: Way,
+    /// The number of writes that the watches have shown.
     writes: usize,
     /// The objects by kind and UID.
     objects: BTreeMap<String, BTreeMap<String, MirroredObject>>,
@@ -52,12 +59,16 @@ pub(super) struct Mirror {
 impl Mirror {
     /// Applies an event of a watch, whose type is `change`.
     pub(super) fn apply(&mut self, kind: &str, change: &str, object: Value) {
-        self.seen.extend(read_revision(&object));
+        if let Some((uid, revision)) = read_revision(&object) {
+            self.seen.insert(uid, revision);
+        }
         if kind == "Event" {
             self.note_event(object);
             return;
         }
-        if !(kind == "Pod" && change == "MODIFIED" && self.changes_only_message(&object)) {
+
+        let is_noise = kind == "Pod" && change == "MODIFIED" && self.changes_only_message(&object);
+        if !is_noise {
             self.changes += 1;
             self.writes += 1;
         }
@@ -89,7 +100,8 @@ impl Mirror {
         self.check_holds(kind);
     }
 
-    /// The message of a pending Pod counts all nodes, so it is written again whenever another run begins.
+    /// Returns whether an update of a Pod changes only the message of its first condition. The message of a pending Pod
+    /// counts all nodes, so the scheduler rewrites it whenever another run begins.
     fn changes_only_message(&self, pod: &Value) -> bool {
         let Some(before) = self.get("Pod", &text(&pod["metadata"]["uid"])) else { return false };
         let read_message = |pod: &Value| text(&pod["status"]["conditions"][0]["message"]);
@@ -100,15 +112,18 @@ impl Mirror {
 
     pub(super) fn note_own_write(&mut self, answer: &Value) {
         self.own_writes += 1;
-        self.written.extend(read_revision(answer));
+        if let Some((uid, revision)) = read_revision(answer) {
+            self.written.insert(uid, revision);
+        }
     }
 
-    /// Whether the watches have shown the run's own writes.
+    /// Returns whether the watches have shown all of the run's own writes.
     pub(super) fn has_caught_up(&self) -> bool {
         self.written.iter().all(|(uid, written)| self.seen.get(uid).is_none_or(|seen| seen >= written))
     }
 
-    /// Watches of different kinds overtake each other, so other objects may have mentioned the name already.
+    /// Teaches the normaliser a generated name, and drops the cached normal forms that contain it. Watches of different
+    /// kinds overtake each other, so other objects may have mentioned the name already.
     fn learn_name(&mut self, kind: &str, metadata: &Value) {
         let Some(word) = self.normaliser.learn_name(kind, metadata) else { return };
 
@@ -129,11 +144,13 @@ impl Mirror {
         let object = &event["involvedObject"];
         let key =
             [&object["kind"], &object["name"], &object["uid"], &event["type"], &event["reason"]].map(text).join(" ");
-        if self.events.insert(key, event).is_none() {
+        let is_new = self.events.insert(key, event).is_none();
+        if is_new {
             self.changes += 1;
         }
     }
 
+    /// Notes each bound on the objects of this kind that does not hold now.
     fn check_holds(&mut self, kind: &str) {
         for hold in self.holds.iter().filter(|hold| hold.select.kind == kind) {
             let count = self.select(&hold.select).len();
@@ -143,11 +160,13 @@ impl Mirror {
         }
     }
 
-    /// Forgets what has happened on the way to the present state.
+    /// Begins a step, by forgetting what has happened on the way to the present state.
     pub(super) fn begin_step(&mut self) {
         let mut way = Way::begin(self.list("Pod"));
         for kind in self.objects.keys() {
-            self.list(kind).for_each(|object| way.note_owner(kind, object));
+            for object in self.list(kind) {
+                way.note_owner(kind, object);
+            }
         }
 
         self.way = way;
@@ -168,6 +187,7 @@ impl Mirror {
         object.normal.get_or_init(|| self.normaliser.normalise(kind, &object.value))
     }
 
+    /// Returns the objects that a selector selects, in an order that is the same on both control planes.
     pub(super) fn select(&self, selector: &Selector) -> Vec<&Value> {
         let mut found = Vec::new();
         for object in self.objects.get(&selector.kind).into_iter().flat_map(BTreeMap::values) {
@@ -220,7 +240,8 @@ impl Mirror {
         Facts::collect(subjects)
     }
 
-    /// Returns `None` for an Event of the scheduler about a state that has passed, since it may never have seen that state.
+    /// Returns the subject of the fact that an Event is. Returns `None` for an Event of the scheduler about a state
+    /// that has passed, since another scheduler may never have seen that state.
     fn describe_event(&self, event: &Value) -> Option<String> {
         let object = &event["involvedObject"];
         let reason = text(&event["reason"]);

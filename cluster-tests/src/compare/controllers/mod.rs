@@ -1,8 +1,13 @@
-//! Plays the same scenarios against quiltd and against upstream's controller manager and scheduler, with scripted nodes.
+//! Plays the same scenarios against quiltd and against *upstream* (Kubernetes' own controller manager and scheduler),
+//! with scripted nodes. `scenario.rs` describes the scenarios' files, and `docs/extend/tests.md` the commands.
 //!
-//! A *run* is a scenario under one variant of admission. Upstream plays it first, and the *facts* after each step are
-//! recorded. quiltd then has to come to rest with the same facts, and keep the same promises on the way. A *finding* is a
-//! line that says where it has not. `scenario.rs` describes the files, and `docs/extend/tests.md` the commands.
+//! A *run* is a scenario under one variant of admission, such as a webhook that refuses writes. Upstream plays it
+//! first. After each step, once nothing changes any more, the *facts* (all that a user can see) are recorded. quiltd
+//! then has to come to rest with the same facts. In between, it has to keep the promises that upstream has kept, such
+//! as a Deployment's `maxSurge`. A *finding* is a line that says where quiltd differs. An *area* is one file of
+//! scenarios.
+//!
+//! Read `scenario` and `variant` first, then `play`, which drives everything else, and then `facts` and `report`.
 
 mod actor;
 mod certificate;
@@ -44,6 +49,7 @@ use self::variant::Run;
 use super::types::Types;
 use super::{Differences, Exceptions, hash, matches, read};
 
+/// The directory with the scenarios and their recordings.
 const FILES: &str = "cluster-tests/compare/controllers";
 
 /// The seed and the number of the seeded scenarios that are recorded.
@@ -52,16 +58,12 @@ const RECORDED_SEEDED: (u64, usize) = (1, 20);
 /// Where upstream's results come from.
 #[derive(Debug)]
 pub enum Reference {
-    /// Upstream's programs in this directory play the files, and so many scenarios from this seed.
-    Live {
-        programs: PathBuf,
-        seed: u64,
-        cases: usize,
-    },
-    /// They play what the recordings lack, which are then written.
-    Recorder {
-        programs: PathBuf,
-    },
+    /// Upstream's programs in the directory `programs` play the scenarios of the files, and `cases` more that are made
+    /// from `seed`.
+    Live { programs: PathBuf, seed: u64, cases: usize },
+    /// Upstream's programs play the runs that the recordings lack, and the recordings are then written.
+    Recorder { programs: PathBuf },
+    /// The results come from the recordings.
     Recording,
 }
 
@@ -154,7 +156,8 @@ impl Comparison {
         Ok(report)
     }
 
-    /// Adds the runs that the recording lacks to it. Returns the errors of those that have failed.
+    /// Lets upstream play the runs that the recording lacks, and adds them to it. Returns the errors of the runs that
+    /// have failed.
     async fn play_upstream(
         &self,
         runs: &[Run],
@@ -207,9 +210,9 @@ impl Comparison {
             let entry = entry?;
             let file = entry.file_name().to_string_lossy().into_owned();
             let Some(area) = file.strip_suffix(".yaml") else { continue };
-            if self.names.is_empty()
-                || self.names.iter().any(|name| matches(name.split('/').next().unwrap_or(name), area))
-            {
+
+            let can_match = |pattern: &String| matches(pattern.split('/').next().unwrap_or(pattern), area);
+            if self.names.is_empty() || self.names.iter().any(can_match) {
                 for (name, scenario) in Scenario::parse_file(&read(&entry.path())?).with_context(|| file.clone())? {
                     runs.extend(Run::list(area, &name, scenario));
                 }
@@ -236,16 +239,19 @@ impl Comparison {
         let is_named = |pattern: &String| matches(pattern, &name) || matches(&format!("{pattern}/*"), &name);
         let Options { variants, short, .. } = &self.options;
 
-        (self.names.is_empty() || self.names.iter().any(is_named))
-            && (variants.is_empty() || variants.iter().any(|variant| run.variant.to_string().starts_with(variant)))
-            && !(*short && run.scenario.long)
+        let has_name = self.names.is_empty() || self.names.iter().any(is_named);
+        let has_variant =
+            variants.is_empty() || variants.iter().any(|variant| run.variant.to_string().starts_with(variant));
+        let is_too_long = *short && run.scenario.long;
+        has_name && has_variant && !is_too_long
     }
 
     fn locate_recording(&self, area: &str) -> PathBuf {
         self.root.join(FILES).join(format!("{area}.txt"))
     }
 
-    /// Reads what is recorded of these runs, and of the variant `allow` to which they refer, if it is up to date.
+    /// Reads the recordings of these runs, and of their scenarios' variant `allow`, to which they refer. A recording of
+    /// an earlier form of a scenario is left out.
     fn load_recording(&self, runs: &[Run]) -> Result<Recording> {
         let mut recording = Recording::default();
         if matches!(self.reference, Reference::Live { .. }) {
@@ -266,6 +272,7 @@ impl Comparison {
     }
 }
 
+/// Returns one run of each scenario, chosen by the hashes of the runs' names.
 fn take_sample(runs: &[Run]) -> Vec<Run> {
     let scenarios = runs.chunk_by(|left, right| left.area == right.area && left.name == right.name);
     scenarios.filter_map(|variants| variants.iter().min_by_key(|run| hash(&run.to_string()))).cloned().collect()

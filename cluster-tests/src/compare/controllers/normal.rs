@@ -1,4 +1,6 @@
-//! [`Normaliser`]: turns an object into fields without what is random: generated names, hashes, times, addresses and ties.
+//! [`Normaliser`]: turns an object into flat fields that can be compared between quiltd and Kubernetes ("upstream"). It
+//! replaces what is random: generated names, hashes, times, addresses, and the scheduler's choice among equally good
+//! nodes (a *tie*). `$NS` stands for the namespace of the scenario.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -13,19 +15,20 @@ use crate::cluster::text;
 /// The length of the suffix that is appended to a `generateName`.
 const SUFFIX_LENGTH: usize = 5;
 
-/// The order of the items of these lists means nothing.
+/// The lists in which the order of the items has no meaning.
 const UNORDERED: [&str; 9] =
     ["endpoints", "subsets", "addresses", "notReadyAddresses", "ports", "taints", "finalizers", "active", "volumes"];
 
 /// Patterns of `KIND PATH=VALUE` for the fields that are not compared.
 const OMITTED: &[&str] = &[
-    // The subject says these, or they count writes.
+    // The name of the compared object already says these fields, or they only count writes.
     r"^\w+ (apiVersion|kind|metadata\.(name|namespace|uid|creationTimestamp|generation))=",
-    // These are prose.
+    // These fields are prose.
     r"\.(message|kubernetes\.io/description)=",
-    // Timing decides whether upstream writes the first, and which value quiltd gives the second, which upstream lacks.
+    // Timing decides whether upstream writes the first annotation. It also decides which value quiltd gives to the
+    // second, which upstream lacks.
     r"\.(endpoints\.kubernetes\.io/last-change-trigger-time|quilt\.sh/replica-index)=",
-    // The comparison itself writes these.
+    // The comparison itself writes these fields.
     r"\.compare/|/region=\$NS$",
     r"^Pod status\.(containerStatuses|podIP|hostIP|startTime|conditions\.(Initialized|ContainersReady)\.)",
     r"^Node (metadata\.(labels|annotations)|spec\.podCIDR|status\.(capacity|allocatable|nodeInfo|daemonEndpoints|phase))",
@@ -41,6 +44,7 @@ const OMITTED: &[&str] = &[
 
 static OMISSIONS: LazyLock<RegexSet> = LazyLock::new(|| RegexSet::new(OMITTED).expect("the patterns are valid"));
 
+/// Patterns for random texts, each with its placeholder.
 static RANDOM_TEXTS: LazyLock<[(Regex, &str); 5]> = LazyLock::new(|| {
     [
         (r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "UID"),
@@ -56,8 +60,9 @@ static RANDOM_TEXTS: LazyLock<[(Regex, &str); 5]> = LazyLock::new(|| {
 #[derive(Debug)]
 pub(super) struct NormalObject {
     pub name: String,
-    /// Selections can test all fields.
+    /// All fields, which selectors can test.
     pub fields: Fields,
+    /// The fields that are compared.
     pub compared: Fields,
 }
 
@@ -65,9 +70,9 @@ pub(super) struct NormalObject {
 pub(super) struct Normaliser {
     /// Whether the scenario leaves the scheduler no ties, so that the nodes of Pods are compared.
     pub compares_placement: bool,
-    /// What stands for each generated word.
+    /// The placeholder for each generated word. A word is a part of a name between hyphens.
     aliases: BTreeMap<String, String>,
-    /// The hashes or times that have followed each owner's name.
+    /// The hashes or times that have followed each owner's name in the names of its ReplicaSets, revisions or Jobs.
     revisions: BTreeMap<String, BTreeSet<String>>,
 }
 
@@ -96,8 +101,10 @@ impl Normaliser {
         Some(word.to_owned())
     }
 
+    /// Replaces the random parts and the generated words of a text with their placeholders.
     pub(super) fn normalise_text(&self, text: &str) -> String {
         let mut text = text.to_owned();
+        // No shorter text can match a pattern.
         if text.len() > "10.42.250.".len() {
             for (pattern, name) in RANDOM_TEXTS.iter() {
                 if pattern.is_match(&text) {
@@ -111,7 +118,7 @@ impl Normaliser {
         words.join("-")
     }
 
-    /// Returns the name by which findings and selections know the object with this metadata or reference.
+    /// Returns the name by which findings and selectors know the object with this metadata or reference.
     pub(super) fn normalise_name(&self, kind: &str, metadata: &Value) -> String {
         let name = self.normalise_text(&text(&metadata["name"]));
         match metadata["namespace"].as_str() {
@@ -176,6 +183,8 @@ impl Normaliser {
         }
     }
 
+    /// Appends the fields of a list. Tolerations and conditions are named by their key or type, and other items are
+    /// numbered.
     fn flatten_list(&self, path: &str, key: &str, items: &[Value], all: &mut Vec<(String, String)>) {
         let mut numbered = Vec::new();
         for item in items {
@@ -195,7 +204,9 @@ impl Normaliser {
 
             let mut fields = Vec::new();
             self.flatten("", "", item, &mut fields);
-            if let ("conditions", Some(condition)) = (key, item["type"].as_str()) {
+            if key == "conditions"
+                && let Some(condition) = item["type"].as_str()
+            {
                 fields.retain(|(name, _)| name != "type");
                 append_below(&format!("{path}.{condition}"), fields, all);
             } else {
@@ -212,6 +223,7 @@ impl Normaliser {
     }
 }
 
+/// Appends fields to `all`, with `path` before their own paths.
 fn append_below(path: &str, fields: Vec<(String, String)>, all: &mut Vec<(String, String)>) {
     for (name, value) in fields {
         all.push((if name.is_empty() { path.to_owned() } else { format!("{path}.{name}") }, value));

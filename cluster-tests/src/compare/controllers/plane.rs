@@ -1,4 +1,5 @@
-//! [`ControlPlane`]: one replica of quiltd, or upstream's four programs, on free ports of loopback.
+//! [`ControlPlane`]: starts one side of the comparison of controllers, on free ports of loopback. It is either one
+//! replica of quiltd, or *upstream*: etcd, kube-apiserver, kube-controller-manager and kube-scheduler.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,13 +16,15 @@ use crate::compare::read;
 use crate::compare::server::Server;
 use crate::wait::{LIMIT, until};
 
-/// The gates of controllers that are off in 1.34 and on in 1.36.
+/// The feature gates of controllers that are off in Kubernetes 1.34, which upstream runs, and on in 1.36, which quiltd
+/// implements.
 const FEATURE_GATES: &str = "--feature-gates=DeploymentReplicaSetTerminatingReplicas=true,\
     HPAConfigurableTolerance=true,PodTopologyLabelsAdmission=true";
 
 const UNTHROTTLED: &str = "--leader-elect=false --kube-api-qps=5000 --kube-api-burst=5000 --bind-address=127.0.0.1";
 
-/// The periods are shorter than the time that counts as rest.
+/// The flags of the controller manager. Its periods are shorter than the quiet time after which a scenario counts as
+/// being at rest.
 const MANAGER_FLAGS: &str = "--use-service-account-credentials --root-ca-file=FILES/ca.crt
     --service-account-private-key-file=FILES/accounts.key --tls-cert-file=FILES/apiserver.crt
     --tls-private-key-file=FILES/apiserver.key --authorization-always-allow-paths=/metrics
@@ -31,12 +34,14 @@ const MANAGER_FLAGS: &str = "--use-service-account-credentials --root-ca-file=FI
 
 const LOCAL_CLASS: &str = "/apis/storage.k8s.io/v1/storageclasses/local-path";
 
-/// Dropping it ends its processes and deletes their data.
+/// A running control plane. Dropping it ends its processes and deletes their data.
 pub(super) struct ControlPlane {
     pub client: Client,
-    /// A client of upstream's controller manager.
+    /// A client for the metrics of upstream's controller manager.
     metrics: Option<Client>,
+    /// quiltd's process, if this is quiltd.
     cluster: Option<Cluster>,
+    /// Upstream's processes, if this is upstream.
     _server: Option<Server>,
 }
 
@@ -53,7 +58,7 @@ impl ControlPlane {
             Plan { program: Some(program.to_owned()), shape: Shape { replicas: 1, agents: 0 }, ..Plan::default() };
         let mut cluster = Cluster::launch(plan).await?;
 
-        // `quiltd dev` does not have this flag.
+        // `quiltd dev` does not have the flag that allows the webhook's address, so the replica is restarted with it.
         cluster.kill(1).await?;
         cluster.process_mut(1)?.arguments.push(format!("--webhook-allow={webhook}"));
         cluster.recover(&[1]).await?;
@@ -67,7 +72,7 @@ impl ControlPlane {
             client.patch(&format!("/api/admin/clusters/{id}"), &timeout).await?.expect(200)?;
         }
 
-        // Upstream has no default class.
+        // Upstream has no default StorageClass, so quiltd must not have one either.
         let undefault = json!({"metadata": {"annotations": {"storageclass.kubernetes.io/is-default-class": "false"}}});
         client.wait_for(LOCAL_CLASS, 200).await?;
         client.patch(LOCAL_CLASS, &undefault).await?.expect(200)?;
@@ -90,7 +95,8 @@ impl ControlPlane {
         let metrics = Client::new(&format!("https://{address}"), &ca, Credential::None)?;
         let client = server.client.clone();
 
-        // The garbage collector is the last controller to begin its work.
+        // The garbage collector is the last controller to begin its work. Upstream is ready once it has deleted an
+        // object whose owner is gone.
         let owner = json!({"apiVersion": "v1", "kind": "ConfigMap", "name": "gone", "uid": "gone"});
         let garbage = json!({"metadata": {"name": "garbage", "ownerReferences": [owner]}});
         client.post(CONFIG_MAPS, &garbage).await?.expect(201)?;

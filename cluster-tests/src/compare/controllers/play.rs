@@ -1,4 +1,11 @@
-//! Plays runs on a control plane, step by step, and takes the facts whenever a run is at rest.
+//! Plays *runs* (scenarios under a variant of admission) on a control plane, step by step. After each step it waits
+//! until the run is *at rest*, which means that its objects have stopped changing, and then takes the *facts*: all that
+//! a user can see.
+//!
+//! On *upstream* (Kubernetes' own control plane), the facts are stored as checkpoints. On quiltd, a *replay* judges
+//! them against those checkpoints. Many runs share one control plane, a [`Stage`]. Its *pulses*, which are round trips
+//! through its controllers, measure time on a busy machine. A *hindrance* keeps the controllers from writing during
+//! some steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -22,9 +29,11 @@ use super::webhook::UNMUTATED_LABEL;
 use crate::compare::types::Types;
 
 const RUNS_AT_ONCE: usize = 100;
-/// Finished runs leave their objects behind, because deleting them takes longer than starting a new control plane.
+/// How runs share upstream. Finished runs leave their objects behind, because deleting them takes longer than starting
+/// a new control plane.
 const UPSTREAM_SHARING: Sharing = Sharing { runs_per_stage: 400, stages_at_once: 3 };
-/// quiltd writes about 20 Events a second for a cluster, and would drop those of many runs.
+/// How runs share quiltd. It writes about 20 Events a second for a cluster, and would drop Events if many runs shared
+/// it.
 const REPLAY_SHARING: Sharing = Sharing { runs_per_stage: 25, stages_at_once: 6 };
 
 /// Upstream is at rest after this long without a change. Its Job controller delays its work by a second.
@@ -36,9 +45,12 @@ const RESTLESS: Span = Span { time: Duration::from_secs(60), pulses: 80 };
 
 /// The longest wait for the watches to show an action. Controllers that never rest keep the kubelets busy for longer.
 const ACTION_LIMIT: Duration = Duration::from_secs(20);
+/// The longest wait of upstream for the state that a step's `until` names, when nothing hinders the controllers.
 const UNTIL_LIMIT: Duration = Duration::from_secs(150);
-/// A hindrance may keep the awaited state from coming. The second limit is that of long scenarios.
+/// The longest wait for that state under a hindrance, which may keep the state from coming. The second limit applies to
+/// long scenarios.
 const HINDERED_LIMITS: [Duration; 2] = [Duration::from_secs(15), Duration::from_secs(75)];
+/// The longest wait for upstream's controllers to retry after a back-off.
 const BACK_OFF_MAX: Duration = Duration::from_secs(45);
 
 struct Sharing {
@@ -46,7 +58,7 @@ struct Sharing {
     stages_at_once: usize,
 }
 
-/// A length of time, which has passed only when the control plane has also had so many pulses.
+/// A length of time. It has passed only when the control plane has also had the given number of pulses.
 #[derive(Clone, Copy)]
 struct Span {
     time: Duration,
@@ -69,14 +81,18 @@ impl Moment {
     }
 }
 
+/// The part of a run that a step belongs to.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Course {
+enum Phase {
+    /// Nothing hinders the controllers.
     Free,
+    /// The run's hindrance is in force.
     Hindered,
+    /// The hindrance has been lifted, and the controllers catch up.
     Recovering,
 }
 
-/// The result of a run. Upstream's has checkpoints, and that of quiltd has judgements.
+/// The result of a run. A run on upstream fills `checkpoints`, and a run on quiltd fills the other fields.
 #[derive(Debug, Default)]
 pub(super) struct Played {
     pub checkpoints: Vec<Checkpoint>,
@@ -119,6 +135,7 @@ pub(super) async fn play_all(
     stream::iter(batches).buffer_unordered(sharing.stages_at_once).try_concat().await
 }
 
+/// Starts a control plane, and plays these runs on it at the same time.
 async fn play_batch(
     contestant: Contestant<'_>,
     needs: StageNeeds,
@@ -146,10 +163,12 @@ async fn play_batch(
     }
 }
 
+/// Plays one run.
 struct Player<'a> {
     stage: &'a Stage,
     scene: &'a Scene,
     run: &'a Run,
+    /// The judge of a replay on quiltd. It is `None` on upstream.
     judge: Option<&'a Judge<'a>>,
     actor: Actor<'a>,
     played: Played,
@@ -170,6 +189,7 @@ impl Player<'_> {
         Ok(self.played)
     }
 
+    /// Creates the run's namespace and nodes, and waits until the controllers have prepared them.
     async fn set_up(&mut self) -> Result<()> {
         let scenario = &self.run.scenario;
         self.scene.mirror.borrow_mut().normaliser.compares_placement = scenario.placement;
@@ -194,23 +214,24 @@ impl Player<'_> {
         self.wait_for_quiet().await
     }
 
+    /// Plays the steps. A hindered run ends after its hindered steps and its recovery from them.
     async fn play_steps(&mut self) -> Result<()> {
         let steps = &self.run.scenario.steps;
         let hindered = self.run.find_hindered_steps();
 
         let free = hindered.as_ref().map_or(steps.len(), |hindered| *hindered.start());
         for index in 0..free {
-            self.play_step(index, Course::Free).await.with_context(|| format!("step {}", index + 1))?;
+            self.play_step(index, Phase::Free).await.with_context(|| format!("step {}", index + 1))?;
         }
         let Some(hindered) = hindered else { return Ok(()) };
 
         self.impose_hindrance(&steps[hindered.clone()]).await?;
         for index in hindered.clone() {
-            self.play_step(index, Course::Hindered).await.with_context(|| format!("step {}", index + 1))?;
+            self.play_step(index, Phase::Hindered).await.with_context(|| format!("step {}", index + 1))?;
         }
 
         self.lift_hindrance().await?;
-        self.finish_step(&steps[*hindered.end()], "recovery", Course::Recovering, Instant::now())
+        self.finish_step(&steps[*hindered.end()], "recovery", Phase::Recovering, Instant::now())
             .await
             .context("recovery")
     }
@@ -239,12 +260,15 @@ impl Player<'_> {
         self.wait_for_retries().await
     }
 
-    /// Upstream doubles its pause after each failure, so a retry may take as long as the failures have lasted.
+    /// Waits until upstream's controllers have retried the writes that were refused. Their exponential back-off doubles
+    /// the pause after each failure, so a retry may take as long as the failures have lasted.
     async fn wait_for_retries(&self) -> Result<()> {
         let first_refusal = self.scene.rules.borrow_mut().first_refusal.take();
         self.scene.mirror.borrow_mut().way.has_retries |= first_refusal.is_some();
 
-        if let (Some(since), None) = (first_refusal, self.judge) {
+        if let Some(since) = first_refusal
+            && self.judge.is_none()
+        {
             let pause = tokio::time::sleep(since.elapsed().min(BACK_OFF_MAX));
             self.stage.wait_for_pulses(1).await;
             self.actor.nudge_owners().await?;
@@ -253,24 +277,24 @@ impl Player<'_> {
         Ok(())
     }
 
-    async fn play_step(&mut self, index: usize, course: Course) -> Result<()> {
+    async fn play_step(&mut self, index: usize, phase: Phase) -> Result<()> {
         let steps = &self.run.scenario.steps;
         let step = &steps[index];
         let begun = Instant::now();
-        prepare_checks(&mut self.scene.mirror.borrow_mut(), step, course);
+        prepare_checks(&mut self.scene.mirror.borrow_mut(), step, phase);
 
         if let Some(action) = &step.action {
-            self.act(action, step, course).await?;
+            self.act(action, step, phase).await?;
         }
 
-        // A step without rest is compared together with the next one that has it.
+        // A step that does not wait for rest is compared together with the next step that does.
         let last = index + steps[index..].iter().position(Step::rests).unwrap_or(0);
-        self.finish_step(step, &(last + 1).to_string(), course, begun).await
+        self.finish_step(step, &(last + 1).to_string(), phase, begun).await
     }
 
-    async fn act(&mut self, action: &Action, step: &Step, course: Course) -> Result<()> {
-        let must_succeed = course == Course::Free && !step.refused;
-        if let (true, Some(selector)) = (must_succeed, action.selector()) {
+    async fn act(&mut self, action: &Action, step: &Step, phase: Phase) -> Result<()> {
+        let must_succeed = phase == Phase::Free && !step.refused;
+        if must_succeed && let Some(selector) = action.selector() {
             ensure!(!self.scene.mirror.borrow().select(selector).is_empty(), "nothing matches `{}`", selector.text);
         }
 
@@ -281,7 +305,7 @@ impl Player<'_> {
             append_to_step(&mut self.scene.mirror.borrow_mut(), "codes", reply.status.as_str());
         }
 
-        // What follows must not see the state before the action.
+        // Wait until the watches have shown the action, so that later checks cannot see the state before it.
         self.scene
             .wait_until(ACTION_LIMIT, |mirror| mirror.has_caught_up() && !self.scene.kubelets.borrow().is_busy)
             .await;
@@ -301,10 +325,10 @@ impl Player<'_> {
     }
 
     /// Waits as the step says, and then takes or judges the checkpoint with this label.
-    async fn finish_step(&mut self, step: &Step, label: &str, course: Course, begun: Instant) -> Result<()> {
+    async fn finish_step(&mut self, step: &Step, label: &str, phase: Phase, begun: Instant) -> Result<()> {
         let expected = self.judge.map(|judge| judge.find_facts(self.run, label)).transpose()?;
-        let skipped = self.wait_for_until(step, course, expected).await?;
-        if course == Course::Free && begun.elapsed().as_secs_f64() < step.not_before {
+        let skipped = self.wait_for_until(step, phase, expected).await?;
+        if phase == Phase::Free && begun.elapsed().as_secs_f64() < step.not_before {
             self.scene.mirror.borrow_mut().way.broken.insert("notBefore".to_owned());
         }
 
@@ -324,8 +348,9 @@ impl Player<'_> {
         Ok(())
     }
 
-    /// A replay does not wait for what upstream has waited for in vain. Returns the time that it has saved so.
-    async fn wait_for_until(&self, step: &Step, course: Course, expected: Option<&Facts>) -> Result<Duration> {
+    /// Waits for the state that the step's `until` names. A replay skips a wait that was in vain on upstream, and then
+    /// returns the time that it has saved.
+    async fn wait_for_until(&self, step: &Step, phase: Phase, expected: Option<&Facts>) -> Result<Duration> {
         let Some(selector) = &step.until else { return Ok(Duration::ZERO) };
         let is_reached = |mirror: &Mirror| {
             let count = mirror.select(selector).len();
@@ -333,11 +358,11 @@ impl Player<'_> {
         };
 
         let hindered_limit = HINDERED_LIMITS[usize::from(self.run.scenario.long)];
-        let limit = match (self.judge, course) {
+        let limit = match (self.judge, phase) {
             (Some(judge), _) => hindered_limit * 2 + judge.timeout,
-            (None, Course::Free) => UNTIL_LIMIT,
-            (None, Course::Hindered) => hindered_limit,
-            (None, Course::Recovering) => hindered_limit + BACK_OFF_MAX / 2,
+            (None, Phase::Free) => UNTIL_LIMIT,
+            (None, Phase::Hindered) => hindered_limit,
+            (None, Phase::Recovering) => hindered_limit + BACK_OFF_MAX / 2,
         };
         let missed = format!("missed({})", selector.text);
         let is_in_vain = expected.and_then(|facts| facts.read_step(UNTIL)).is_some_and(|all| all.contains(&missed));
@@ -346,7 +371,7 @@ impl Player<'_> {
         }
 
         let mut mirror = self.scene.mirror.borrow_mut();
-        if self.judge.is_none() && course == Course::Free {
+        if self.judge.is_none() && phase == Phase::Free {
             let mut facts = mirror.collect_facts().0;
             facts.retain(|subject, _| subject.split(' ').next() == Some(&selector.kind));
             bail!("not within {limit:?}: {}: {facts:?}", selector.text);
@@ -355,6 +380,7 @@ impl Player<'_> {
         Ok(if is_in_vain { hindered_limit } else { Duration::ZERO })
     }
 
+    /// Waits until the run is at rest, by the measure that applies to this control plane.
     async fn wait_for_quiet(&self) -> Result<()> {
         let rest = if self.judge.is_some() { REPLAY_REST } else { UPSTREAM_REST };
         self.wait_for_rest(rest).await.map(drop)
@@ -370,13 +396,14 @@ impl Player<'_> {
             }
 
             if begun.is_older_than(RESTLESS, self.stage) {
-                // The other runs need the time of the controllers.
+                // Deleting the namespace stops this run from using up the controllers' time, which the other runs need.
                 self.scene.delete("/api/v1/namespaces/$NS", &json!({})).await?;
                 bail!("the controllers do not come to rest");
             }
         }
     }
 
+    /// Returns whether the count of changes stays at `changes`, and the kubelets stay idle, for a whole span.
     async fn stays_unchanged(&self, changes: usize, span: Span) -> bool {
         let begun = Moment::now(self.stage);
         while !begun.is_older_than(span, self.stage) {
@@ -388,7 +415,8 @@ impl Player<'_> {
         true
     }
 
-    /// Waits until quiltd rests in the expected state, or has stayed in another one for as long as `timeout`.
+    /// Waits until quiltd rests in the expected state, or has stayed in another state for as long as `timeout`. Then
+    /// adds the judgement of that state to the result.
     async fn judge_state(&mut self, judge: &Judge<'_>, expected: &Facts, label: &str, timeout: Duration) -> Result<()> {
         let timeout = Span { time: timeout, pulses: 2 * UPSTREAM_REST.pulses };
         let limit = Span { time: timeout.time * 3, pulses: timeout.pulses * 6 };
@@ -400,8 +428,10 @@ impl Player<'_> {
             let is_new = |finding: &&String| !self.played.unwanted.iter().any(|(_, known)| known == *finding);
             let new: Vec<String> = judgement.unwanted.iter().filter(is_new).cloned().collect();
 
-            if new.is_empty() || begun.is_older_than(limit, self.stage) || self.stays_unchanged(changes, timeout).await
-            {
+            let is_final = new.is_empty()
+                || begun.is_older_than(limit, self.stage)
+                || self.stays_unchanged(changes, timeout).await;
+            if is_final {
                 self.played.unwanted.extend(new.into_iter().map(|finding| (label.to_owned(), finding)));
                 self.played.deliberate.extend(judgement.deliberate.iter().cloned());
                 self.played.end = judgement;
@@ -411,9 +441,10 @@ impl Player<'_> {
     }
 }
 
-fn prepare_checks(mirror: &mut Mirror, step: &Step, course: Course) {
+/// Sets up the checks that apply while a step is played.
+fn prepare_checks(mirror: &mut Mirror, step: &Step, phase: Phase) {
     mirror.holds.extend(step.hold.iter().cloned());
-    mirror.way.is_ordered |= step.ordered && course == Course::Free;
+    mirror.way.is_ordered |= step.ordered && phase == Phase::Free;
     mirror.way.is_disrupted |= match &step.action {
         Some(Action::Patch(selector)) => matches!(selector.kind.as_str(), "Pod" | "Node"),
         Some(Action::Delete(_) | Action::Evict(_) | Action::Fail(_) | Action::Unready(_) | Action::Lose(_)) => true,
@@ -421,6 +452,7 @@ fn prepare_checks(mirror: &mut Mirror, step: &Step, course: Course) {
     };
 }
 
+/// Appends a word to one of the facts about the current step.
 fn append_to_step(mirror: &mut Mirror, field: &str, word: &str) {
     let words = mirror.step.entry(field.to_owned()).or_default();
     if !words.is_empty() {

@@ -1,4 +1,6 @@
-//! [`Judge`] sorts findings into deliberate and unwanted ones, and [`Report`] sums them up.
+//! Judges and reports the comparison of quiltd's controllers with those of Kubernetes ("upstream"). A *finding* is one
+//! difference between the two in a *run*, which is a scenario under one variant of admission. [`Judge`] sorts findings
+//! into deliberate and unwanted ones, and [`Report`] sums them up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -16,7 +18,7 @@ use crate::compare::{Exceptions, matches};
 const RACES: &[&str] = &[
     // The API server's repair loop races with the creation of a Service.
     "Event Service * Warning ClusterIPNotAllocated: present => -",
-    // This Event has no namespace, so upstream merges those of different runs.
+    // This Event has no namespace, so upstream merges the Events of different runs into one.
     "Event Endpoints * Warning FailedToCreateEndpoint: *",
 ];
 
@@ -29,21 +31,27 @@ pub(super) struct Judge<'a> {
 
 #[derive(Debug, Default)]
 pub(super) struct Judgement {
+    /// The findings that no deliberate difference explains.
     pub unwanted: Vec<String>,
+    /// The deliberate differences that have explained a finding.
     pub deliberate: BTreeSet<String>,
-    /// Whether other Pods, claims or endpoints exist, deliberately or not.
+    /// Whether the two sides have different Pods, PersistentVolumeClaims or endpoints, deliberately or not.
     pub differs_in_existence: bool,
 }
 
 impl Judge<'_> {
+    /// Returns upstream's recorded facts after the step with this label.
     pub(super) fn find_facts(&self, run: &Run, label: &str) -> Result<&Facts> {
         let mut checkpoints = self.recording.find(run).unwrap_or_default().iter();
         Ok(&checkpoints.find(|checkpoint| checkpoint.label == label).context("the step is not recorded")?.facts)
     }
 
+    /// Compares quiltd's facts (`ours`) with upstream's (`theirs`). Findings that upstream decides by chance are
+    /// dropped.
     pub(super) fn judge(&self, run: &Run, theirs: &Facts, ours: &Facts) -> Judgement {
         let mut judgement = Judgement::default();
         for finding in theirs.compare(ours) {
+            // Without a webhook, the comparison cannot see which accounts write.
             let is_unseen = run.variant == Variant::Plain && finding.starts_with("Writer ");
             let mut races = run.scenario.racy.iter().map(String::as_str).chain(RACES.iter().copied());
             if is_unseen || races.any(|pattern| matches(pattern, &finding)) {
@@ -61,7 +69,8 @@ impl Judge<'_> {
         judgement
     }
 
-    /// Returns the findings between upstream and itself, in the steps that a hindered run has in common with `allow`.
+    /// Returns the findings between two of upstream's own runs, which show that the scenario has a race. It compares
+    /// the steps that a hindered run has in common with the variant `allow`.
     pub(super) fn find_races(&self, run: &Run) -> Vec<(String, String)> {
         let (Variant::Hindered(..), Some([common @ .., _hindered, _recovery])) =
             (run.variant, self.recording.find(run))
@@ -80,18 +89,21 @@ impl Judge<'_> {
     }
 }
 
+/// Numbers of runs, by their outcome.
 #[derive(Clone, Copy, Debug, Default)]
 struct Tally {
     equal: usize,
     deliberate: usize,
     different: usize,
+    /// The runs that have no unwanted finding after their last step.
     end_alike: usize,
+    /// The runs that end with other Pods, PersistentVolumeClaims or endpoints than upstream's.
     other_objects: usize,
 }
 
 #[derive(Debug, Default)]
 pub struct Report {
-    /// The scenarios that differ, each as an entry of a file.
+    /// The scenarios that differ, each in the form of an entry of a scenarios' file.
     pub scenarios: BTreeSet<String>,
     /// The lines about each scenario, with the variants that have them.
     lines: BTreeMap<String, Vec<(String, Vec<String>)>>,
@@ -107,6 +119,7 @@ impl Report {
         self.total.different > 0
     }
 
+    /// Adds a line about a run. Variants of a scenario that have the same line share it.
     pub(super) fn note(&mut self, run: &Run, line: String) {
         self.scenarios.insert(format!("{}: {}", run.name, run.scenario.text));
 

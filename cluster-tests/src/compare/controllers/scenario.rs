@@ -1,7 +1,8 @@
-//! [`Scenario`]: nodes and steps, as the YAML files in `cluster-tests/compare/controllers/` have them.
+//! [`Scenario`]: the nodes and steps that are played against the controllers of quiltd and of Kubernetes ("upstream"),
+//! as the YAML files in `cluster-tests/compare/controllers/` have them. A *run* is one play of a scenario.
 //!
-//! A file maps names to scenarios. Keys that begin with `.` only hold anchors. The fields of [`Scenario`] and [`Step`], and the
-//! variants of [`Action`], are the keys of the format. [`Selector`] has the syntax of selections.
+//! A file maps names to scenarios. Keys that begin with `.` only hold anchors. The fields of [`Scenario`] and [`Step`],
+//! and the variants of [`Action`], are the keys of the format. [`Selector`] has the syntax of selections.
 //!
 //! ```yaml
 //! stuck-rollout:
@@ -15,25 +16,27 @@
 //!
 //! # Objects
 //!
-//! Runs share a control plane, and `$NS` in any text is the run's namespace. The names of cluster-scoped objects, of further
-//! namespaces and of the groups of definitions must contain it. The real name of node `a` is `$NS-a`.
+//! Runs share a control plane, and `$NS` in any text is the run's namespace. The names of cluster-scoped objects, of
+//! further namespaces and of the groups of definitions must contain it. The real name of node `a` is `$NS-a`.
 //!
-//! - `apiVersion` follows from `kind`. `name`, `namespace`, `labels`, `annotations` and `finalizers` may stand at the top.
-//!   `status` is written after the creation.
-//! - `owner: Kind name` adds a reference to a controller. Any owner reference without a `uid` gets that of the named object.
-//! - Pods and templates get what they lack: the label `app: NAME`, their owner's selector, and a container `main` with the image
-//!   `v1`. They always select the run's nodes.
+//! - `apiVersion` follows from `kind`. `name`, `namespace`, `labels`, `annotations` and `finalizers` may stand at the
+//!   top. `status` is written after the creation.
+//! - `owner: Kind name` adds a reference to a controller. Any owner reference without a `uid` gets that of the named
+//!   object.
+//! - Pods and templates get what they lack: the label `app: NAME`, their owner's selector, and a container `main` with
+//!   the image `v1`. They always select the run's nodes.
 //! - A CustomResourceDefinition needs only `spec.names.kind`. Its group is then `$NS.example`.
 //! - The `spec.request` of a CertificateSigningRequest is a map of `user`, `group` and `names`.
 //!
-//! A scripted kubelet makes a Pod ready at once, and removes a terminating one. Words in the first image change that: `unready`,
-//! `pending`, `succeed`, `fail`, and `linger`, which keeps it terminating until `release`. The kubelet leaves a Pod that was
-//! created with a status alone, until a step says otherwise.
+//! A scripted kubelet makes a Pod ready at once, and removes a terminating one. Words in the first image change that:
+//! `unready`, `pending`, `succeed`, `fail`, and `linger`, which keeps it terminating until `release`. The kubelet
+//! leaves a Pod that was created with a status alone, until a step says otherwise.
 //!
 //! # Timers and races
 //!
-//! Rest is a few seconds without a change. So each timer must be awaited with `until` or `wait`, or be minutes away. Upstream
-//! must have no choice that shows: to tell equal Pods apart, give one a label.
+//! The two sides are compared *at rest*, which is after a few seconds without a change. So each timer must either be
+//! awaited with `until` or `wait`, or be minutes away. Upstream must have no free choice with a visible result: to tell
+//! equal Pods apart, give one of them a label.
 
 use std::collections::BTreeMap;
 
@@ -49,21 +52,21 @@ use crate::compare::hash;
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Scenario {
-    /// By default there is one node, `a`.
+    /// The nodes by their short names. By default there is one node, `a`.
     pub nodes: BTreeMap<String, ScriptedNode>,
     pub steps: Vec<Step>,
-    /// The gate leaves the scenario out, because it waits for more than about 20 s.
+    /// Whether the scenario waits for more than about 20 s. The ordinary tests leave such scenarios out.
     pub long: bool,
-    /// The node of each Pod is compared, and not only whether it has one.
+    /// Whether the name of each Pod's node is compared. Otherwise it only counts whether the Pod has a node.
     pub placement: bool,
-    /// Each run gets a control plane without other nodes.
+    /// Whether each run gets a control plane without other nodes.
     pub alone: bool,
     /// Patterns of findings that upstream itself decides by a race.
     pub racy: Vec<String>,
-    /// A hash of all that decides upstream's result.
+    /// A hash of everything in the scenario that decides upstream's result.
     #[serde(skip)]
     pub digest: String,
-    /// The scenario as JSON, which a file may contain too.
+    /// The scenario as JSON, which is also valid in a YAML file.
     #[serde(skip)]
     pub text: String,
 }
@@ -86,30 +89,32 @@ pub(super) struct Step {
     pub action: Option<Action>,
     /// The options of a deletion or an eviction, or a patch: a map is a merge patch, and a list is a JSON patch.
     pub with: Option<Value>,
-    /// The patch is a strategic one.
+    /// Whether the patch is a strategic merge patch.
     pub strategic: bool,
-    /// The patch also sets the image of the first container.
+    /// An image that the patch also sets for the first container.
     pub image: Option<String>,
-    /// The patch also sets `spec.replicas`.
+    /// A value that the patch also sets for `spec.replicas`.
     pub replicas: Option<u32>,
-    /// The kubelet reports this exit code, and this number of restarts.
+    /// The exit code that the kubelet reports.
     pub exit_code: Option<i32>,
+    /// The number of restarts that the kubelet reports.
     pub restarts: Option<u32>,
-    /// A creation or a patch may fail, and the selection may be empty.
+    /// Whether a creation or a patch may fail, and the selection may be empty.
     pub refused: bool,
-    /// The step waits until some object matches, or exactly `count` objects.
+    /// The step waits until some object matches this selector, or until exactly `count` objects do.
     pub until: Option<Selector>,
     pub count: Option<usize>,
-    /// `until` must take at least this many seconds.
+    /// The number of seconds that the wait for `until` must take at least.
     pub not_before: f64,
-    /// The step then waits for this many seconds.
+    /// The number of seconds that the step waits after that.
     pub wait: f64,
-    /// With `false` the next step follows at once, without a comparison.
+    /// If this is `false`, the next step follows at once, without a comparison.
     pub rest: Option<bool>,
     pub hold: Vec<Hold>,
-    /// The order in which Pods are created and deleted is compared.
+    /// Whether the order in which Pods are created and deleted is compared.
     pub ordered: bool,
-    /// Variants hinder the controllers during this step. By default webhooks hit the last action, and the quota the first.
+    /// Whether the hindering variants of the scenario hinder the controllers during this step. If no step says so,
+    /// webhooks hinder the last action, and the quota hinders the first.
     pub hit: bool,
 }
 
@@ -120,25 +125,25 @@ pub(super) enum Action {
     Patch(Selector),
     Delete(Selector),
     Evict(Selector),
-    /// This action and the next three are reports of the kubelet.
+    /// This action and the next three make the kubelet report a state for the selected Pods.
     Fail(Selector),
     Succeed(Selector),
     Unready(Selector),
     Ready(Selector),
-    /// Ends Pods that linger.
+    /// Lets the kubelet remove terminating Pods whose image says `linger`.
     Release(Selector),
     Join(BTreeMap<String, ScriptedNode>),
     /// Stops the heartbeats and kubelets of nodes, and waits until they are `Unknown`.
     Lose(Vec<String>),
     Restore(Vec<String>),
-    /// Replaces the scenario's rules for the writes of controllers.
+    /// Replaces the scenario's rules by which the admission webhook reviews the writes of controllers.
     Webhook(Vec<Rule>),
     /// Replaces all metrics of the run, and waits until autoscalers can read the new ones.
     Measure(Vec<Reading>),
 }
 
 const ACTIONS: &str = "create patch delete evict fail succeed unready ready release join lose restore webhook measure";
-/// These actions take a list, or its only item.
+/// The actions that take a list. A single item may stand for a list of one.
 const LIST_ACTIONS: [&str; 4] = ["create", "lose", "restore", "measure"];
 
 /// Bounds on a number of objects, which hold at every change during a step.
@@ -188,6 +193,7 @@ impl Step {
         Ok(Self { action: actions.pop(), ..serde_json::from_value(source)? })
     }
 
+    /// Returns whether the step ends by waiting for rest and comparing.
     pub(super) fn rests(&self) -> bool {
         self.rest != Some(false)
     }

@@ -1,7 +1,8 @@
-//! [`Scene`]: the part of a shared control plane that belongs to one run.
+//! [`Scene`]: the part of a shared control plane that belongs to one *run*, which is one play of a scenario. It has the
+//! run's namespace, its mirror of objects, its webhook rules, its scripted kubelets and its metrics.
 //!
-//! The run's namespace is `$NS` in everything that the comparison holds. It is replaced in requests as they are sent, and in
-//! answers, watch events and reviews as they arrive.
+//! Inside the comparison, the run's namespace is always written as `$NS`. The real name, such as `scene0007`, is put
+//! into requests as they are sent. It is taken out of answers, watch events and admission reviews as they arrive.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -35,7 +36,7 @@ pub(super) struct Scene {
     pub rules: RefCell<Rules>,
     pub kubelets: RefCell<Kubelets>,
     pub samples: RefCell<Vec<Sample>>,
-    /// Wakes all that wait for a change of the mirror.
+    /// Wakes all tasks that wait for a change of the mirror.
     pub changed: Notify,
     client: Client,
 }
@@ -76,11 +77,13 @@ impl Scenes {
     }
 }
 
+/// Parses JSON, with `$NS` in the place of every scene's namespace.
 fn parse_json(json: &str) -> Result<Value> {
     NAMESPACE.replace_all(json, regex::NoExpand("$NS")).parse().with_context(|| format!("no JSON: {json:.200}"))
 }
 
 impl Scene {
+    /// Replaces `$NS` with the real name of the namespace.
     pub(super) fn expand(&self, text: &str) -> String {
         text.replace("$NS", &self.namespace)
     }
@@ -115,7 +118,7 @@ impl Scene {
         Ok(Reply { status, body })
     }
 
-    /// Returns whether the mirror has reached a state within the limit.
+    /// Waits until the mirror has reached a state. Returns whether it has done so within the limit.
     pub(super) async fn wait_until(&self, limit: Duration, is_reached: impl Fn(&Mirror) -> bool) -> bool {
         let waiting = async {
             while !is_reached(&self.mirror.borrow()) {
@@ -125,7 +128,7 @@ impl Scene {
         tokio::time::timeout(limit, waiting).await.is_ok()
     }
 
-    /// Waits until an object matches a selection.
+    /// Waits until an object matches a selector, which is given as text.
     pub(super) async fn wait_for(&self, selection: &str) -> Result<()> {
         let selector = Selector::parse(selection)?;
         let is_reached = self.wait_until(LIMIT, |mirror| !mirror.select(&selector).is_empty()).await;

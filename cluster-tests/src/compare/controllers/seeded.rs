@@ -1,13 +1,15 @@
-//! Makes scenarios from a seed: a workload with a Service and a budget, and a sequence of things that happen to it.
+//! Generates random scenarios for the comparison of controllers from a seed. Each has one workload, perhaps a Service
+//! and a PodDisruptionBudget, and a sequence of things that happen to them.
 //!
-//! Upstream must not have a choice that shows later. So only one node takes the Pods that the scheduler places, and all Pods
-//! of one template behave alike.
+//! The result on Kubernetes ("upstream") must not depend on chance. So only one node takes the Pods that the scheduler
+//! places, and all Pods of one template behave alike.
 
 use quilt_test_support::Rng;
 use serde_json::{Value, json};
 
 pub(super) const AREA: &str = "seeded";
 
+/// The kinds of workloads. A kind that is listed several times is chosen more often.
 const KINDS: [&str; 9] = [
     "Deployment",
     "Deployment",
@@ -27,11 +29,11 @@ const RUNNING_POD: &str = "Pod live status.phase=Running";
 
 /// The findings that upstream decides by a race.
 const RACY: [&str; 3] = [
-    // The controller may or may not see the instant between a Pod and its replacement.
+    // The disruption controller may or may not see the instant between a Pod and its replacement.
     "Event PodDisruptionBudget web Normal NoPods: *",
-    // The same holds for the instant between the deletion of an owner and that of its Pods.
+    // It also may or may not see the instant between the deletion of an owner and the deletion of its Pods.
     "Event PodDisruptionBudget web Warning CalculateExpectedPodCountFailed: *",
-    // The controller sees the first Pods of a new ReplicaSet before or after it reports the set.
+    // The Deployment controller sees the first Pods of a new ReplicaSet before or after it reports that ReplicaSet.
     "Deployment web status.conditions.Progressing.reason: NewReplicaSetCreated => ReplicaSetUpdated",
 ];
 
@@ -96,7 +98,7 @@ impl SequenceBuilder {
         }
     }
 
-    /// Gives a StatefulSet claims, and creates a volume for each ordinal that it can reach.
+    /// Gives a StatefulSet a claim template, and creates a PersistentVolume for each ordinal that the set can reach.
     fn add_claims(&mut self, spec: &mut Value) {
         let size = json!({"storage": "1Gi"});
         let policies = ["Retain", "Delete"];
@@ -179,7 +181,8 @@ impl SequenceBuilder {
         self.steps.push(step);
     }
 
-    /// An indexed Job keeps all its Pods or none, because upstream would choose among them by chance.
+    /// Returns a new parallelism for the Job. An indexed Job keeps all its Pods or none, because upstream would choose
+    /// among them by chance.
     fn choose_parallelism(&mut self) -> u64 {
         let wanted = self.rng.below(REPLICAS_MAX);
         let Some(indexes) = &mut self.indexes else { return wanted };
@@ -188,6 +191,7 @@ impl SequenceBuilder {
         *indexes
     }
 
+    /// Adds the steps in which node `b` joins, node `a` is lost, and perhaps `a` comes back.
     fn lose_node(&mut self) {
         self.has_lost_node = true;
         self.steps.push(json!({"join": {"b": {}}}));
@@ -195,7 +199,7 @@ impl SequenceBuilder {
         let tainted = "Node a spec.taints.0.effect=NoExecute";
         self.steps.push(json!({"lose": "a", "until": tainted, "wait": 5, "rest": self.kind != "DaemonSet"}));
         if self.kind == "DaemonSet" {
-            // A taint does not make upstream count the nodes again.
+            // A taint does not make upstream count the DaemonSet's nodes again, but an update does.
             self.steps.push(json!({"patch": "DaemonSet web", "with": {"metadata": {"labels": {"counted": "again"}}}}));
         }
 

@@ -1,12 +1,13 @@
-//! [`Selector`]: chooses objects in a way that means the same on both control planes, whatever names they generate.
+//! [`Selector`]: how the steps of a scenario choose objects. A selector means the same on quiltd and on Kubernetes,
+//! whatever names their controllers generate. Its syntax is:
 //!
 //! ```text
 //! Kind[/subresource] [NAME] [PATH=VALUE | PATH!=VALUE | ready | unready | terminating | live | first | last]...
 //! ```
 //!
-//! Names, paths and values are those of the recordings, and `*` stands for any text. The second ReplicaSet, revision or Job
-//! of `web` is `web-r2`, and a random suffix is `?`. An absent field is empty. `first` and `last` take one object by name and
-//! then by age, and a terminating one only if there is no other.
+//! Names, paths and values are those of the recordings, and `*` stands for any text. The second ReplicaSet, revision or
+//! Job of `web` is `web-r2`, and a random suffix is `?`. An absent field is empty. `first` and `last` take one object
+//! by name and then by age, and a terminating one only if there is no other.
 
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
@@ -25,6 +26,7 @@ pub(super) struct Selector {
     tests: Vec<FieldTest>,
 }
 
+/// Which of the matching objects a selector takes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Pick {
     #[default]
@@ -75,7 +77,8 @@ impl Selector {
         Ok(selector)
     }
 
-    /// Whether an object of the selector's kind passes its tests. `name` is the normalised one.
+    /// Returns whether an object of the selector's kind passes its tests. `name` is the object's name with placeholders
+    /// for its generated parts.
     pub(super) fn accepts(&self, name: &str, fields: &Fields) -> bool {
         let read = |path: &str| fields.get(path).map_or("", String::as_str);
         let is_named = |pattern: &String| matches(pattern, name) || matches(pattern, read("metadata.name"));
@@ -85,6 +88,7 @@ impl Selector {
     }
 }
 
+/// Returns the test that a shorthand stands for. Any other word stays as it is.
 fn expand_word(word: &str) -> &str {
     match word {
         "ready" => "status.conditions.Ready.status=True",

@@ -1,4 +1,6 @@
-//! [`ScriptedServer`]: an HTTPS server that a control plane calls as a webhook, as an aggregated API or as a kubelet.
+//! [`ScriptedServer`]: a minimal HTTPS server for the comparison of controllers. The control plane under test calls it
+//! as an admission webhook, as an aggregated API of metrics, or as a kubelet. The answers come from the [`Scenes`],
+//! which hold the state of the scenarios that are being played.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -23,7 +25,7 @@ pub(super) const HOST: &str = "127.0.0.1";
 
 pub(super) struct ScriptedServer {
     pub address: SocketAddr,
-    /// In PEM format.
+    /// The server's certificate, in PEM format.
     pub certificate: String,
     listener: TcpListener,
     acceptor: TlsAcceptor,
@@ -56,6 +58,7 @@ impl ScriptedServer {
     }
 }
 
+/// Answers the HTTP/1.1 requests of one connection until it is closed.
 async fn serve_connection(acceptor: TlsAcceptor, stream: TcpStream, scenes: Rc<Scenes>) -> Result<Infallible> {
     stream.set_nodelay(true)?;
     let mut stream = BufReader::new(acceptor.accept(stream).await?);
@@ -73,11 +76,13 @@ async fn serve_connection(acceptor: TlsAcceptor, stream: TcpStream, scenes: Rc<S
         let mut body = vec![0; length.trim().parse()?];
         stream.read_exact(&mut body).await?;
 
-        stream.write_all(answer(&scenes, &url, std::str::from_utf8(&body)?)?.as_bytes()).await?;
+        let response = answer(&scenes, &url, std::str::from_utf8(&body)?)?;
+        stream.write_all(response.as_bytes()).await?;
         stream.flush().await?;
     }
 }
 
+/// Returns the whole HTTP response to a request.
 fn answer(scenes: &Scenes, url: &Url, body: &str) -> Result<String> {
     let (status, document) = match url.path() {
         "/metrics/resource" => {

@@ -1,7 +1,10 @@
-//! [`Stage`]: a control plane on which many runs play at once, with its watches, its scripted server and its pulse.
+//! [`Stage`]: a control plane on which many *runs* of scenarios play at once, with its watches, its scripted server and
+//! its pulse. The control plane is either quiltd or *upstream*, which is Kubernetes itself. Each run has a [`Scene`] on
+//! the stage: its own namespace, and a mirror of its objects.
 //!
-//! A quiet second proves nothing on a busy machine. So time is also counted in pulses. A pulse is a round trip through a
-//! controller and a watch, and on upstream also through the scheduler and every queue of the controller manager.
+//! A second without a change does not prove that the controllers are done, if the machine is busy. So time is also
+//! counted in *pulses*. A pulse is a round trip through a controller and a watch. On upstream it also passes through
+//! the scheduler and every queue of the controller manager.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -28,25 +31,29 @@ use crate::cluster::text;
 use crate::wait::LIMIT;
 
 pub(super) const PULSE_PAUSE: Duration = Duration::from_millis(400);
-/// New runs begin at this rate, so a control plane that falls behind gets less work.
+/// The number of runs that begin in each pulse. A control plane that falls behind thus gets less work.
 const STARTS_PER_PULSE: usize = 5;
-/// An Event that arrives later than this shows that others are still queued. Its time is rounded down to seconds.
+/// An Event that arrives later than this shows that other Events are still queued. The time of an Event is rounded down
+/// to seconds.
 const EVENT_DELAY_MAX_MS: i64 = 2_000;
 
 const NODE_TIMEOUT_SECS: u64 = 20;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
-/// Where no node is to be lost, none sends heartbeats. This is the longest timeout that quiltd allows.
+/// The node timeout of a stage that loses no node, whose nodes send no heartbeats. It is the longest timeout that
+/// quiltd allows.
 const IDLE_NODE_TIMEOUT_SECS: u64 = 3_600;
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 
+/// The control plane that a stage runs.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Contestant<'a> {
+    /// The path of quiltd's program.
     Quiltd(&'a Path),
     /// The directory with upstream's programs.
     Upstream(&'a Path),
 }
 
-/// Runs can share a stage if they need the same of it.
+/// What a run needs from its stage. Runs with equal needs can share a stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[expect(clippy::struct_excessive_bools, reason = "the needs are independent of each other")]
 pub(super) struct StageNeeds {
@@ -57,18 +64,22 @@ pub(super) struct StageNeeds {
 }
 
 pub(super) struct Stage {
-    /// The tasks end only by failing.
+    /// The watches and the scripted servers. These tasks end only by failing.
     tasks: RefCell<JoinSet<Result<Infallible>>>,
     plane: ControlPlane,
     needs: StageNeeds,
     scenes: Rc<Scenes>,
     /// The scene with the objects of the pulse.
     sentinel: Rc<Scene>,
+    /// The paths of the collections that are watched.
     watched: RefCell<BTreeSet<String>>,
-    /// The nodes that send heartbeats. Those of finished runs go on, since losing them would be more work.
+    /// The nodes that send heartbeats. The nodes of finished runs keep sending them, since losing a node would be more
+    /// work for the control plane.
     pub beating: RefCell<BTreeSet<String>>,
+    /// The number of pulses so far.
     pub pulses: Cell<usize>,
     pulsed: Notify,
+    /// Whether an Event has arrived late since the last pulse.
     has_late_events: Rc<Cell<bool>>,
     started_runs: Mutex<usize>,
 }
@@ -116,7 +127,7 @@ impl Stage {
         }
     }
 
-    /// Waits for the turn of a new run.
+    /// Waits until another run may begin, and returns its scene.
     pub(super) async fn open_scene(&self) -> Rc<Scene> {
         let mut started = self.started_runs.lock().await;
         if started.is_multiple_of(STARTS_PER_PULSE) {
@@ -144,7 +155,8 @@ impl Stage {
 
     /// Mirrors a collection of all namespaces from now on.
     pub(super) fn watch(&self, kind: &str, path: &str) {
-        if self.watched.borrow_mut().insert(path.to_owned()) {
+        let is_new = self.watched.borrow_mut().insert(path.to_owned());
+        if is_new {
             let feed = Feed {
                 client: self.plane.client.clone(),
                 scenes: self.scenes.clone(),
@@ -162,7 +174,7 @@ impl Stage {
         self.sentinel.post("/api/v1/namespaces", &json!({"metadata": {"name": "$NS"}})).await?.expect(201)?;
         self.sentinel.wait_for("ServiceAccount default").await?;
 
-        // No Pod is evicted while all nodes are lost.
+        // No Pod is evicted while all nodes are lost, so the stage has one more node, which stays healthy.
         if !self.needs.is_alone {
             self.sentinel.post("/api/v1/nodes", &build_node("$NS", &ScriptedNode::default())).await?.expect(201)?;
             self.beating.borrow_mut().insert(self.sentinel.namespace.clone());
@@ -187,7 +199,10 @@ impl Stage {
             }
 
             tokio::try_join!(self.probe_controllers(round), self.probe_scheduler(round), self.plane.wait_for_queues())?;
-            if !(self.plane.is_upstream() && self.has_late_events.take()) {
+
+            // On upstream, a round in which Events were still queued does not count as a pulse.
+            let is_behind = self.plane.is_upstream() && self.has_late_events.take();
+            if !is_behind {
                 self.pulses.set(self.pulses.get() + 1);
                 self.pulsed.notify_waiters();
             }
@@ -195,6 +210,7 @@ impl Stage {
         }
     }
 
+    /// Changes a ReplicaSet, and waits until its controller has observed the change.
     async fn probe_controllers(&self, round: usize) -> Result<()> {
         let path = "/apis/apps/v1/namespaces/$NS/replicasets/pulse";
         let set =
@@ -206,8 +222,9 @@ impl Stage {
         Ok(())
     }
 
+    /// Creates a Pod that fits no node, and waits until upstream's scheduler has said so.
     async fn probe_scheduler(&self, round: usize) -> Result<()> {
-        // A replay knows the state that it waits for, and can save these writes.
+        // A replay on quiltd knows the state that it waits for, so it does not need these writes.
         if !self.plane.is_upstream() {
             return Ok(());
         }
@@ -255,6 +272,7 @@ struct Feed {
 }
 
 impl Feed {
+    /// Watches the collection, and resumes the watch whenever it ends.
     async fn follow(mut self) -> Result<Infallible> {
         loop {
             let path = format!("{}?watch=true&timeoutSeconds=3600&resourceVersion={}", self.path, self.revision);
@@ -272,7 +290,8 @@ impl Feed {
                 pending.drain(..complete);
             }
 
-            // A server ends the watch of a slow client. The kind of a definition may come and go.
+            // A watch ends when its client is too slow, and is then resumed at once. It is refused while the
+            // CustomResourceDefinition of its kind does not exist.
             if !response.status().is_success() {
                 tokio::time::sleep(PULSE_PAUSE).await;
             }
@@ -284,7 +303,7 @@ impl Feed {
         let change = text(&event["type"]);
         let object = event["object"].take();
         if change == "ERROR" {
-            // A change of a definition discards the history of its kind.
+            // A change of a CustomResourceDefinition discards the history of its kind, so the watch starts over.
             ensure!(self.path.contains("scene"), "the watch of {} has failed: {object}", self.path);
             "0".clone_into(&mut self.revision);
             return Ok(());

@@ -31,7 +31,8 @@ fn change(mut object: Value, patch: &Value) -> Value {
     object
 }
 
-/// Plays changes of Pods: `+NAME` adds a ready one, `?NAME` an unready one, `-NAME` deletes one gracefully, and `!NAME` removes it.
+/// Plays changes of Pods: `+NAME` adds a ready one, `?NAME` an unready one, `-NAME` deletes one gracefully, and `!NAME`
+/// removes it.
 fn change_pods(mirror: &mut Mirror, owner_kind: &str, changes: &str) {
     for (sign, name) in changes.split(' ').map(|word| word.split_at(1)) {
         let (event, patch) = match sign {

@@ -1,4 +1,6 @@
-//! [`Run`]: a scenario under one [`Variant`] of admission.
+//! [`Run`]: a scenario of the controllers' comparison under one [`Variant`] of admission. Each scenario is played
+//! several times: without a webhook, with a webhook that allows or mutates the controllers' writes, and with a
+//! [`Hindrance`] that makes those writes fail for a while. *Upstream* is Kubernetes' own control plane.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -16,21 +18,28 @@ pub(super) const FULL_QUOTA: &str = "compare-full";
 pub(super) enum Variant {
     /// The control plane has no webhook.
     Plain,
+    /// A webhook allows every write.
     Allow,
+    /// A webhook adds a label to the objects that controllers write.
     Mutate,
     /// Controllers are hindered during the step with this index. The run ends when they have recovered.
     Hindered(Hindrance, usize),
 }
 
+/// A reason for which the writes of controllers fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Hindrance {
+    /// A webhook refuses the writes.
     Refuse,
+    /// A webhook is unavailable.
     Down,
+    /// A ResourceQuota has no room left.
     Quota,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Run {
+    /// The name of the scenario's file, without its extension.
     pub area: String,
     pub name: String,
     pub variant: Variant,
@@ -62,7 +71,7 @@ impl Variant {
         let (spared, answer): (&[&str], _) = match self {
             Self::Plain | Self::Allow | Self::Hindered(Hindrance::Quota, _) => return Vec::new(),
             Self::Mutate => (&["*/*"], Verdict::Mutate),
-            // A rollout gets as far as its Pods.
+            // ReplicaSets and revisions are spared, so that a rollout gets as far as creating its Pods.
             Self::Hindered(Hindrance::Refuse, _) => {
                 (&["*/status", "replicasets", "controllerrevisions"], Verdict::Refuse)
             }
@@ -92,8 +101,10 @@ impl Run {
             (Hindrance::Quota, steps.iter().position(acts)),
         ] {
             let mut hit: Vec<usize> = (0..steps.len()).filter(|index| steps[*index].hit).collect();
-            if hit.is_empty() {
-                hit.extend(default);
+            if hit.is_empty()
+                && let Some(default) = default
+            {
+                hit.push(default);
             }
             variants.extend(hit.into_iter().map(|step| Variant::Hindered(hindrance, step)));
         }
@@ -109,7 +120,8 @@ impl Run {
         Self { variant, ..self.clone() }
     }
 
-    /// Returns the hindered step with those that no rest separates from it.
+    /// Returns the range of steps that are hindered: the step that the variant names, and its neighbours up to the
+    /// nearest waits for rest.
     pub(super) fn find_hindered_steps(&self) -> Option<RangeInclusive<usize>> {
         let Variant::Hindered(_, hit) = self.variant else { return None };
         let steps = &self.scenario.steps;

@@ -1,8 +1,12 @@
-//! [`Way`]: what must hold between two states of rest.
+//! [`Way`]: checks what the controllers do on the way from one step of a scenario to the next.
 //!
-//! The states in between depend on timing, so they are not compared. They are checked against the promises of the owners'
-//! specs instead, and quiltd must keep each promise that upstream has kept. Only the watch of Pods gives an order. So the
-//! extremes are noted as Pods come and go, and judged at the end by the most generous spec that the owner has had.
+//! The states in between depend on timing, so they are not compared with those of Kubernetes ("upstream"). They are
+//! checked against the *promises* in the specs of the Pods' owners instead, such as a Deployment's `maxSurge`. quiltd
+//! must keep each promise that upstream has kept.
+//!
+//! Events of different watches have no common order, so a Pod's change cannot be matched with the owner's spec at that
+//! moment. Therefore the extremes are noted as Pods come and go, and judged at the end by the most generous spec that
+//! the owner has had.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,13 +24,18 @@ pub(super) struct Way {
     pub is_disrupted: bool,
     /// Whether refused writes are retried. The ReplicaSets of a Deployment then catch up in any order.
     pub has_retries: bool,
+    /// The checks of the scenario itself that have failed, such as a bound on a number of objects.
     pub broken: BTreeSet<String>,
-    /// The UIDs of the Pods that were running at the start. Others may be deleted before or after they get a node.
+    /// The UIDs of the Pods that were running at the start. Only their deletions are compared, since other Pods may be
+    /// deleted before or after they get a node.
     running: BTreeSet<String>,
+    /// The names of the running Pods that were deleted, each with its grace period and the reason of its disruption.
     deleted: Vec<(String, Fields)>,
+    /// The names of the Pods in the order in which they were created (`+`) and deleted (`-`).
     order: Vec<(char, String)>,
-    /// The key of both maps is the kind and name of an owner.
+    /// The extremes of each owner. The key is the owner's kind and name.
     extremes: BTreeMap<String, Extremes>,
+    /// The promises of every version of each owner's spec, with the same keys.
     promises: BTreeMap<String, Vec<Promise>>,
 }
 
@@ -39,9 +48,9 @@ struct Extremes {
     most_active: usize,
     /// The fewest ready Pods after the deletion of a ready one.
     fewest_ready: Option<usize>,
-    /// A Pod was created while one of another ReplicaSet had not ended.
+    /// Whether a Pod was created while a Pod of another ReplicaSet had not ended.
     has_overlapped: bool,
-    /// A Pod was created while one with a lower ordinal was not ready.
+    /// Whether a Pod was created while a Pod with a lower ordinal was not ready.
     has_overtaken: bool,
 }
 
@@ -58,7 +67,7 @@ impl Way {
     pub(super) fn begin<'a>(pods: impl Iterator<Item = &'a Value>) -> Self {
         let mut way = Self::default();
         for pod in pods.filter(|pod| is_active(pod)) {
-            let extremes = way.extremes.entry(name_owner(pod)).or_default();
+            let extremes = way.extremes.entry(describe_owner(pod)).or_default();
             extremes.active_at_start += 1;
             extremes.ready_at_start += usize::from(is_ready(pod));
             if pod["status"]["phase"] == "Running" {
@@ -78,8 +87,8 @@ impl Way {
     pub(super) fn note_creation<'a>(&mut self, pod: &Value, others: impl Iterator<Item = &'a Value>) {
         self.order.push(('+', text(&pod["metadata"]["name"])));
 
-        let owner = name_owner(pod);
-        let siblings: Vec<&Value> = others.filter(|other| name_owner(other) == owner).collect();
+        let owner = describe_owner(pod);
+        let siblings: Vec<&Value> = others.filter(|other| describe_owner(other) == owner).collect();
         let read_hash = |pod: &Value| text(&pod["metadata"]["labels"]["pod-template-hash"]);
         let read_ordinal = |pod: &Value| text(&pod["metadata"]["name"]).rsplit('-').next()?.parse::<u32>().ok();
 
@@ -99,14 +108,16 @@ impl Way {
         if self.running.contains(&text(&metadata["uid"])) {
             let grace = metadata["deletionGracePeriodSeconds"].as_u64().unwrap_or(0);
             let mut fields = Fields::from([("grace".to_owned(), grace.to_string())]);
-            fields.extend(disruption.map(|condition| ("disruption".to_owned(), text(&condition["reason"]))));
+            if let Some(condition) = disruption {
+                fields.insert("disruption".to_owned(), text(&condition["reason"]));
+            }
             self.deleted.push((text(&metadata["name"]), fields));
         }
 
         if is_ready(pod) && disruption.is_none() {
-            let owner = name_owner(pod);
+            let owner = describe_owner(pod);
             let ready =
-                others.filter(|other| name_owner(other) == owner && is_active(other) && is_ready(other)).count();
+                others.filter(|other| describe_owner(other) == owner && is_active(other) && is_ready(other)).count();
             let fewest = &mut self.extremes.entry(owner).or_default().fewest_ready;
             *fewest = Some(fewest.unwrap_or(ready).min(ready));
         }
@@ -129,6 +140,7 @@ impl Way {
         facts
     }
 
+    /// Returns the promises that were broken by every version of their owner's spec.
     fn list_broken_promises(&self) -> Vec<String> {
         let mut broken = Vec::new();
         for (owner, seen) in &self.extremes {
@@ -156,6 +168,7 @@ impl Way {
     }
 }
 
+/// Returns what the spec of an object promises, or `None` if it is no owner of Pods.
 fn read_promise(kind: &str, owner: &Value) -> Option<Promise> {
     let spec = &owner["spec"];
     let (wanted, strategy) = match kind {
@@ -191,7 +204,7 @@ fn scale_to_hundredths(amount: &Value, total: usize) -> usize {
 }
 
 /// Returns the kind and name of a Pod's owner, or of the Deployment above it.
-fn name_owner(pod: &Value) -> String {
+fn describe_owner(pod: &Value) -> String {
     let owner = &pod["metadata"]["ownerReferences"][0];
     let name = text(&owner["name"]);
     match name.strip_suffix(&format!("-{}", text(&pod["metadata"]["labels"]["pod-template-hash"]))) {

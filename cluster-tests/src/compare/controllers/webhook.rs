@@ -1,4 +1,6 @@
-//! The webhook, which reviews the writes of controllers by the [`Rules`] of their run, and notes the accounts that make them.
+//! The admission webhook of the controllers' comparison. It reviews the writes of controllers by the [`Rules`] of the
+//! scenario that they belong to, and notes which accounts make the writes. A [`Scene`] holds the state of one play of a
+//! scenario.
 
 use std::time::Instant;
 
@@ -18,16 +20,18 @@ use crate::compare::matches;
 /// The mutating webhook is not called for a namespace with this label, which saves half of the calls.
 pub(super) const UNMUTATED_LABEL: &str = "compare/unmutated";
 
-/// Leaves out the requests of the comparison itself, and those that are no work of a controller.
+/// Leaves out the requests of the comparison itself, and the writes of Events and Leases.
 const MATCH_CONDITION: &str =
     "!('system:masters' in request.userInfo.groups) && !(request.resource.resource in ['events', 'leases'])";
 
+/// What the webhook does with a write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Verdict {
     #[default]
     Allow,
     Refuse,
+    /// The webhook answers with status 503, as if it were unavailable.
     Down,
     Mutate,
 }
@@ -45,7 +49,8 @@ pub(super) struct Rule {
     pub with: Value,
 }
 
-/// The first rule that matches in each of the two lists applies.
+/// Two lists of rules: those of the variant of admission, and those that the scenario has set. In each list, the first
+/// rule that matches applies.
 #[derive(Debug, Default)]
 pub(super) struct Rules {
     pub of_variant: Vec<Rule>,
@@ -54,6 +59,7 @@ pub(super) struct Rules {
     pub first_refusal: Option<Instant>,
 }
 
+/// Registers the scripted server as a mutating and as a validating webhook for the namespaces of scenarios.
 pub(super) async fn register(client: &Client, server: &ScriptedServer) -> Result<()> {
     let in_scene = json!({"key": "kubernetes.io/metadata.name", "operator": "NotIn",
         "values": ["default", "kube-system", "kube-public", "kube-node-lease", "scene0000"]});
@@ -77,6 +83,7 @@ pub(super) async fn register(client: &Client, server: &ScriptedServer) -> Result
     Ok(())
 }
 
+/// Answers an AdmissionReview. A write that belongs to no running scenario is allowed.
 pub(super) fn answer_review(scenes: &Scenes, path: &str, body: &str) -> Result<(StatusCode, Value)> {
     let (scene, review) = scenes.route(body)?;
     let request = &review["request"];
@@ -92,6 +99,7 @@ pub(super) fn answer_review(scenes: &Scenes, path: &str, body: &str) -> Result<(
     Ok((status, answer))
 }
 
+/// Returns the response of the mutating webhook.
 fn mutate(scene: &Scene, request: &Value) -> Value {
     let mut object = request["object"].clone();
     for rule in scene.rules.borrow().find(request) {
@@ -107,12 +115,15 @@ fn mutate(scene: &Scene, request: &Value) -> Value {
     json!({"allowed": true, "patchType": "JSONPatch", "patch": STANDARD.encode(scene.expand(&patch))})
 }
 
-/// Returns `None` if the webhook is down for this request.
+/// Notes the writer, and returns the response of the validating webhook. Returns `None` if the webhook is down for this
+/// request.
 fn validate(scene: &Scene, request: &Value) -> Option<Value> {
     let user = text(&request["userInfo"]["username"]);
     let account = user.trim_start_matches("system:serviceaccount:kube-system:");
     let mut mirror = scene.mirror.borrow_mut();
-    if mirror.writers.insert(format!("{} {} {account}", text(&request["operation"]), name_resource(request))) {
+    let is_new =
+        mirror.writers.insert(format!("{} {} {account}", text(&request["operation"]), format_resource(request)));
+    if is_new {
         mirror.changes += 1;
     }
 
@@ -125,7 +136,8 @@ fn validate(scene: &Scene, request: &Value) -> Option<Value> {
     (failure == Verdict::Refuse).then(|| json!({"allowed": false, "status": {"code": 403, "message": "not now"}}))
 }
 
-fn name_resource(request: &Value) -> String {
+/// Returns the resource of a request with its subresource, as in `nodes/status`.
+fn format_resource(request: &Value) -> String {
     let name = format!("{}/{}", text(&request["resource"]["resource"]), text(&request["subResource"]));
     name.trim_end_matches('/').to_owned()
 }
@@ -148,7 +160,7 @@ impl Rule {
         let name = names.into_iter().map(text).find(|name| !name.is_empty()).unwrap_or_default();
 
         let tests = [
-            (&self.resource, name_resource(request)),
+            (&self.resource, format_resource(request)),
             (&self.operation, text(&request["operation"])),
             (&self.name, name),
             (&self.user, text(&request["userInfo"]["username"])),

@@ -1,4 +1,5 @@
-//! [`Corpus`]: the Pods that both nodes run, and their seeded mutants.
+//! [`Corpus`]: the cases that both the node agent and the kubelet run, read from `cases.yaml`. A *case* describes a Pod
+//! and the patches that it gets later. A *mutant* is a seeded random combination of cases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -15,12 +16,12 @@ use crate::compare::{Differences, hash, read};
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Corpus {
-    /// What all Pods may refer to.
+    /// The objects that all Pods may refer to.
     pub objects: Vec<Value>,
     pub cases: BTreeMap<String, Case>,
 }
 
-/// `cases.yaml` describes the fields.
+/// One Pod and its later patches. `cases.yaml` describes the fields.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Case {
@@ -39,37 +40,25 @@ impl Corpus {
         serde_saphyr::from_str(&read(&root.join(FILES).join("cases.yaml"))?).map_err(|error| anyhow!("{error}"))
     }
 
-    /// Each is two or three cases in one Pod, with one value removed or changed. Its name begins with theirs.
+    /// Returns `count` mutants with their names. Each merges two or three cases into one Pod, and then removes or
+    /// changes one value. Its name begins with the names of those cases.
     pub(super) fn mutate(&self, seed: u64, count: u64) -> Vec<(String, Case)> {
         let parents: Vec<_> = self.cases.iter().filter(|(_, case)| !case.alone).collect();
-        let mutant = |number: u64| {
-            let mut rng = Rng::new(seed).child(number);
-            let mut names = String::new();
-            let mut all = json!({});
-            for _ in 0..rng.between(2, 3) {
-                let (name, case) = rng.one(&parents);
-                let Case { main, spec, metadata, objects, then, .. } = case;
-                let parts = json!({"main": main, "spec": spec, "metadata": metadata, "objects": objects, "then": then});
-                let is_set = |(_, part): &(&String, &Value)| !part.is_null() && **part != json!([]);
-                for (key, part) in parts.as_object().into_iter().flatten().filter(is_set) {
-                    merge(&mut all[key], part);
-                }
-                names = names + name + "+";
-            }
-            change_leaf(&mut all[if rng.percent(50) { "main" } else { "spec" }], &mut rng);
-            (format!("{names}{number}"), Case::deserialize(all).unwrap_or_default())
-        };
-        (0..count).map(mutant).collect()
+        (0..count).map(|number| build_mutant(&parents, seed, number)).collect()
     }
 
-    /// The fields of a Pod's spec that no case sets, and that get no warning.
+    /// Returns the fields of a Pod's spec that no case sets, and that get no warning.
     pub(super) fn list_missing_fields(&self, root: &Path) -> Result<Vec<String>> {
         let types = Types::load(root)?;
         let differences = Differences::load(root)?;
         let warned: BTreeSet<&String> = differences.node.0.iter().flat_map(|row| &row.fields).collect();
+
         let mut specs: Vec<Value> = self.cases.values().map(|case| case.build_pod("a")["spec"].take()).collect();
         specs.extend(self.cases.values().flat_map(|case| &case.then).flat_map(|step| [step, &step["spec"]]).cloned());
-        // A field counts wherever its type occurs.
+
+        // A depth-first search through the types, with all values that the cases have at each path. A field is covered
+        // if it is set at any path at which its type occurs. `fields` has the first path of each field, and whether the
+        // field is covered.
         let mut fields = BTreeMap::<(&str, &str), (String, bool)>::new();
         let mut open = vec![("io.k8s.api.core.v1.PodSpec", String::new(), specs.iter().collect::<Vec<_>>())];
         while let Some((type_name, path, values)) = open.pop() {
@@ -82,11 +71,15 @@ impl Corpus {
                         let path = format!("{path}{}", field.name);
                         let found: Vec<_> = values.iter().filter_map(|value| value.get(&field.name)).collect();
                         let is_warned = warned.contains(&path);
+                        let is_set = !found.is_empty();
+
+                        // An ephemeral container has the same fields as any other container.
                         let holder = type_name.rsplit('.').next().unwrap_or_default().trim_start_matches("Ephemeral");
-                        fields.entry((holder, &field.name)).or_insert_with(|| (path.clone(), false)).1 |=
-                            is_warned || !found.is_empty();
-                        if !is_warned && !found.is_empty() && !READ_BY_THE_CONTROL_PLANE.contains(&field.name.as_str())
-                        {
+                        let (_, is_covered) =
+                            fields.entry((holder, &field.name)).or_insert_with(|| (path.clone(), false));
+                        *is_covered |= is_warned || is_set;
+
+                        if is_set && !is_warned && !READ_BY_THE_CONTROL_PLANE.contains(&field.name.as_str()) {
                             open.push((&field.type_name, path + ".", found));
                         }
                     }
@@ -94,19 +87,46 @@ impl Corpus {
                 Shape::Map(_) | Shape::Scalar(_) => {}
             }
         }
-        Ok(fields.into_values().filter(|(_, is_set)| !is_set).map(|(path, _)| path).collect())
+
+        Ok(fields.into_values().filter(|(_, is_covered)| !is_covered).map(|(path, _)| path).collect())
     }
 }
 
+/// Fields whose contents no node reads, so that the cases need not cover the fields inside them.
 const READ_BY_THE_CONTROL_PLANE: [&str; 3] = ["affinity", "topologySpreadConstraints", "volumeClaimTemplate"];
 
+/// Returns the name and the case of the mutant with this number, made from some of `parents`.
+fn build_mutant(parents: &[(&String, &Case)], seed: u64, number: u64) -> (String, Case) {
+    let mut rng = Rng::new(seed).child(number);
+    let mut names = String::new();
+    let mut merged = json!({});
+
+    for _ in 0..rng.between(2, 3) {
+        let (name, case) = rng.one(parents);
+        let Case { main, spec, metadata, objects, then, .. } = case;
+        let parts = json!({"main": main, "spec": spec, "metadata": metadata, "objects": objects, "then": then});
+
+        for (key, part) in parts.as_object().into_iter().flatten() {
+            let is_set = !part.is_null() && *part != json!([]);
+            if is_set {
+                merge(&mut merged[key], part);
+            }
+        }
+        names = names + name + "+";
+    }
+
+    let changed_part = if rng.percent(50) { "main" } else { "spec" };
+    change_leaf(&mut merged[changed_part], &mut rng);
+    (format!("{names}{number}"), Case::deserialize(merged).unwrap_or_default())
+}
+
 impl Case {
-    /// Changes with everything that could change what a node does.
+    /// Returns a hash of everything that could change what a node does with this case.
     pub(super) fn hash(&self) -> String {
         format!("{:08x}", hash(&json!(self).to_string()) >> 32)
     }
 
-    /// A finalizer keeps the Pod, so that its last status can be read.
+    /// Returns the Pod of this case. A finalizer keeps the Pod after its deletion, so that its last status can be read.
     pub(super) fn build_pod(&self, name: &str) -> Value {
         let trace = json!({"name": "trace", "hostPath": {"path": format!("/{}/{name}", super::TRACES)}});
         let mut pod = json!({
@@ -114,25 +134,31 @@ impl Case {
             "metadata": {"name": name, "finalizers": ["example.com/comparison"]},
             "spec": {"nodeName": "NODE", "containers": [{"name": "main"}], "volumes": [trace]},
         });
+
         for (pointer, part) in
             [("/spec/containers/0", &self.main), ("/spec", &self.spec), ("/metadata", &self.metadata)]
         {
-            if let Some(place) = pod.pointer_mut(pointer).filter(|_| !part.is_null()) {
+            if !part.is_null()
+                && let Some(place) = pod.pointer_mut(pointer)
+            {
                 merge(place, part);
             }
         }
+
         complete_containers(&mut pod["spec"]);
         pod
     }
 }
 
-/// Gives each container the image, the program and its directory. Those whose order is defined share a journal.
+/// Gives each container the test image, the program that records what the container sees, and the volume `/trace`. The
+/// init containers and `main` run in a defined order, so they share one journal file.
 pub(super) fn complete_containers(spec: &mut Value) {
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for container in spec.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten() {
             let name = container["name"].as_str().unwrap_or_default();
             let journal =
                 if list == "initContainers" || name == "main" { "journal".into() } else { format!("{name}.journal") };
+
             let mut whole = json!({"image": "nginx:1.21", "command": ["/trace/run", name, journal],
                 "volumeMounts": [{"name": "trace", "mountPath": "/trace"}]});
             merge(&mut whole, container);
@@ -141,9 +167,11 @@ pub(super) fn complete_containers(spec: &mut Value) {
     }
 }
 
-/// Like a strategic merge patch: items with the same mount path or name are merged, and null removes a field.
+/// Applies a patch much like a strategic merge patch: items of a list with the same mount path or name are merged, and
+/// null removes a field.
 fn merge(target: &mut Value, patch: &Value) {
     let key = |item: &Value| item.get("mountPath").or_else(|| item.get("name")).cloned();
+
     match (target, patch) {
         (Value::Object(fields), Value::Object(patch)) => {
             for (name, value) in patch {
@@ -157,10 +185,8 @@ fn merge(target: &mut Value, patch: &Value) {
         (Value::Array(items), Value::Array(patch)) if patch.iter().all(|item| key(item).is_some()) => {
             for new in patch {
                 match items.iter_mut().find(|item| key(item) == key(new)) {
-                    Some(item) => item
-                        .as_object_mut()
-                        .into_iter()
-                        .for_each(|it| it.extend(new.as_object().cloned().unwrap_or_default())),
+                    Some(Value::Object(fields)) => fields.extend(new.as_object().cloned().unwrap_or_default()),
+                    Some(_) => {}
                     None => items.push(new.clone()),
                 }
             }
@@ -169,7 +195,8 @@ fn merge(target: &mut Value, patch: &Value) {
     }
 }
 
-/// Removes a field somewhere in the value, or changes a flag or a number. Names and scripts stay.
+/// Removes a random field somewhere in the value, or changes a flag or a number. The fields `name` and `args` (the
+/// scripts) stay.
 fn change_leaf(value: &mut Value, rng: &mut Rng) {
     match value {
         Value::Bool(flag) => *flag = !*flag,
@@ -181,10 +208,13 @@ fn change_leaf(value: &mut Value, rng: &mut Rng) {
         Value::Object(fields) => {
             let names: Vec<String> =
                 fields.keys().filter(|name| !["name", "args"].contains(&name.as_str())).cloned().collect();
-            match rng.pick(&names) {
-                Some(name) if fields[name].is_string() || rng.percent(20) => drop(fields.remove(name)),
-                Some(name) => change_leaf(&mut fields[name], rng),
-                None => {}
+            let Some(name) = rng.pick(&names) else { return };
+
+            let removes_field = fields[name].is_string() || rng.percent(20);
+            if removes_field {
+                fields.remove(name);
+            } else {
+                change_leaf(&mut fields[name], rng);
             }
         }
         _ => {}
