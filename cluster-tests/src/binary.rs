@@ -12,7 +12,7 @@ use serde_json::Value;
 /// The oldest supported minor version of kubectl 1.
 const KUBECTL_MINOR_MIN: u64 = 32;
 
-/// The `quiltd` to test: `QUILTD_BIN`, or the one beside this test's own build, rebuilt if necessary.
+/// Returns the `quiltd` to test: `QUILTD_BIN`, or the one beside this test's own build, rebuilt if necessary.
 pub fn quiltd() -> Result<PathBuf> {
     static FOUND: OnceLock<Result<PathBuf, String>> = OnceLock::new();
     let found = FOUND.get_or_init(|| find_quiltd().map_err(|error| format!("{error:#}")));
@@ -24,29 +24,30 @@ fn find_quiltd() -> Result<PathBuf> {
         ensure!(given.is_file(), "QUILTD_BIN names {}, which is no file", given.display());
         return Ok(given);
     }
-    built("quiltd")
+
+    build("quiltd")
 }
 
-/// The library that injects faults of disks and clocks into a replica: `QUILTD_FAULT_SHIM`, or the one of this build,
-/// rebuilt if necessary.
+/// Returns the library that injects disk and clock faults into a replica: `QUILTD_FAULT_SHIM`, or the library of this
+/// build, rebuilt if necessary.
 pub fn shim() -> Result<PathBuf> {
     static FOUND: OnceLock<Result<PathBuf, String>> = OnceLock::new();
-    let found = FOUND.get_or_init(|| {
-        let found = match var_os("QUILTD_FAULT_SHIM").map(PathBuf::from) {
-            Some(given) if given.is_file() => Ok(given),
-            Some(given) => no_file(&given),
-            None => built("libquilt_fault_shim.so"),
-        };
-        found.map_err(|error| format!("{error:#}"))
-    });
+
+    let found = FOUND.get_or_init(|| find_shim().map_err(|error| format!("{error:#}")));
     found.clone().map_err(anyhow::Error::msg)
 }
 
-fn no_file(given: &Path) -> Result<PathBuf> {
-    bail!("QUILTD_FAULT_SHIM names {}, which is no file", given.display())
+fn find_shim() -> Result<PathBuf> {
+    if let Some(given) = var_os("QUILTD_FAULT_SHIM").map(PathBuf::from) {
+        ensure!(given.is_file(), "QUILTD_FAULT_SHIM names {}, which is no file", given.display());
+        return Ok(given);
+    }
+
+    build("libquilt_fault_shim.so")
 }
 
-/// An example of this package, from the directory `QUILTD_EXAMPLES`. Without that variable, it is built if necessary.
+/// Returns the path of an example program of this package in the directory `QUILTD_EXAMPLES`. Without that variable,
+/// the example is built if necessary.
 pub fn example(name: &str) -> Result<PathBuf> {
     match var_os("QUILTD_EXAMPLES") {
         Some(directory) => {
@@ -54,28 +55,29 @@ pub fn example(name: &str) -> Result<PathBuf> {
             ensure!(given.is_file(), "QUILTD_EXAMPLES has no example {}", given.display());
             Ok(given)
         }
-        None => built(&format!("examples/{name}")),
+        None => build(&format!("examples/{name}")),
     }
 }
 
 /// Returns a file in the target directory of this test's own build, after cargo has brought all programs up to date.
-fn built(file: &str) -> Result<PathBuf> {
+fn build(file: &str) -> Result<PathBuf> {
     // target/<profile>/<program>, or target/<profile>/deps/<test>-<hash>
     let program = current_exe().context("the program does not know its own path")?;
-    let place = program.parent().context("a program is in a directory")?;
-    let below = place.ends_with("deps") || place.ends_with("examples");
-    let profile = if below { place.parent() } else { Some(place) }.context("it is not in a target directory")?;
-    let made = profile.join(file);
+    let directory = program.parent().context("a program is in a directory")?;
+    let is_below_profile = directory.ends_with("deps") || directory.ends_with("examples");
+    let profile = if is_below_profile { directory.parent() } else { Some(directory) };
+    let profile = profile.context("it is not in a target directory")?;
+    let artifact = profile.join(file);
     let name = profile.file_name().and_then(OsStr::to_str).unwrap_or("debug");
-    // Cargo does nothing if it is up to date.
+
+    // Cargo does nothing if the programs are up to date.
     let cargo = var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut cargo = Command::new(cargo);
-    // These describe the test. The build script of ring reads them, so everything above it would be built again.
+    // These variables describe the running test. The build script of ring reads them, so cargo would rebuild every
+    // crate that depends on ring.
+    let prefixes = ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"];
     for (variable, _) in std::env::vars_os() {
-        if ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"]
-            .iter()
-            .any(|start| variable.to_string_lossy().starts_with(start))
-        {
+        if prefixes.iter().any(|prefix| variable.to_string_lossy().starts_with(prefix)) {
             cargo.env_remove(variable);
         }
     }
@@ -88,19 +90,17 @@ fn built(file: &str) -> Result<PathBuf> {
         .arg(profile.parent().context("a profile's directory has a parent")?)
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))
         .status();
+
     match status {
-        Ok(status) if status.success() && made.is_file() => Ok(made),
+        Ok(status) if status.success() && artifact.is_file() => Ok(artifact),
         Ok(status) => bail!("{file} cannot be built for this ({status})"),
-        Err(error) if made.is_file() => {
-            // A host without cargo uses what was built together with the tests.
-            let _no_cargo = error;
-            Ok(made)
-        }
+        // A host without cargo uses the programs that were built together with the tests.
+        Err(_no_cargo) if artifact.is_file() => Ok(artifact),
         Err(error) => Err(error).with_context(|| format!("{file} is not built and cargo cannot be run")),
     }
 }
 
-/// `QUILTD_KUBECTL`, or the first kubectl on the `PATH`. It is an error if there is none or it is too old, since a
+/// Returns `QUILTD_KUBECTL`, or the first kubectl on the `PATH`. A missing or outdated kubectl is an error, since a
 /// skipped test proves nothing.
 pub fn kubectl() -> Result<PathBuf> {
     let path = var_os("QUILTD_KUBECTL").map_or_else(|| PathBuf::from("kubectl"), PathBuf::from);
@@ -108,14 +108,17 @@ pub fn kubectl() -> Result<PathBuf> {
         .args(["version", "--client", "--output", "json"])
         .output()
         .with_context(|| format!("{} cannot be run; install kubectl or set QUILTD_KUBECTL", path.display()))?;
+
     let printed: Value = serde_json::from_slice(&output.stdout).context("kubectl does not print its version")?;
     let version = printed["clientVersion"]["gitVersion"].as_str().unwrap_or_default();
     let mut numbers = version.trim_start_matches('v').split('.');
     let minor = numbers.nth(1).and_then(|minor| minor.parse::<u64>().ok());
+
     ensure!(
         minor >= Some(KUBECTL_MINOR_MIN),
         "{} is {version}; these tests need 1.{KUBECTL_MINOR_MIN} or later",
         path.display()
     );
+
     Ok(path)
 }

@@ -1,4 +1,4 @@
-//! [`Mock`]: an S3 store in memory with the bucket `b`, which fails on request.
+//! [`Mock`]: an in-memory S3 server with one bucket, named `b`. Tests can inspect its objects and make requests fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -15,13 +15,14 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::files;
 
+/// The content of the bucket, and the fault that a test has injected.
 #[derive(Default)]
 pub struct State {
     pub objects: BTreeMap<String, Vec<u8>>,
-    /// The start of request lines, and the status that they get.
+    /// Requests whose request line starts with this text fail with this HTTP status.
     pub fault: Option<(&'static str, u16)>,
     pub aborted_uploads: usize,
-    /// The parts of each upload, by its ID and their number.
+    /// The parts of each multipart upload, indexed by the upload's ID and keyed by the part number.
     uploads: Vec<BTreeMap<usize, Vec<u8>>>,
 }
 
@@ -35,12 +36,14 @@ impl Mock {
     pub async fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let mock = Self { endpoint: format!("http://{}", listener.local_addr()?), state: Arc::default() };
+
         let server = mock.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 tokio::spawn(server.clone().serve(BufReader::new(stream)));
             }
         });
+
         Ok(mock)
     }
 
@@ -58,20 +61,25 @@ impl Mock {
         self.state.lock().expect("no panic")
     }
 
+    /// Returns the keys of the objects that contain `part`.
     pub fn keys_with(&self, part: &str) -> Vec<String> {
         self.state().objects.keys().filter(|key| key.contains(part)).cloned().collect()
     }
 
+    /// Answers the one request of a connection.
     async fn serve(self, mut stream: BufReader<TcpStream>) -> Result<()> {
         let mut head = String::new();
+        // The head ends with an empty line, which is only "\r\n".
         while stream.read_line(&mut head).await? > 2 {}
+
         let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")).unwrap_or("0");
         let mut body = vec![0; length.parse()?];
         stream.read_exact(&mut body).await?;
 
         let (mut status, mut body) = self.state().answer(&head, body).context("a request")?;
         let mut fields = "etag: \"1\"\r\nlast-modified: Thu, 01 Jan 2026 00:00:00 GMT\r\nconnection: close".to_owned();
-        match find_range(&head, body.len()).filter(|_| status == 200) {
+        let range = if status == 200 { find_range(&head, body.len()) } else { None };
+        match range {
             Some(range) if range.is_empty() => {
                 status = 416;
                 body = "<Error><Code>InvalidRange</Code></Error>".into();
@@ -93,7 +101,7 @@ impl Mock {
     }
 }
 
-/// Returns the part that a request asks for, of an object with `length` bytes.
+/// Returns the byte range that a request asks for, limited to an object of `length` bytes.
 fn find_range(head: &str, length: usize) -> Option<RangeInclusive<usize>> {
     let (first, last) = head.lines().find_map(|line| line.strip_prefix("range: bytes="))?.split_once('-')?;
     let first: usize = first.parse().ok()?;
@@ -123,14 +131,19 @@ impl State {
         Some(format!("<ListBucketResult>{}</ListBucketResult>", entries.into_iter().collect::<String>()))
     }
 
+    /// Executes a request, and returns the status and the body of the response. Returns `None` for a malformed request.
     fn answer(&mut self, head: &str, body: Vec<u8>) -> Option<(u16, Vec<u8>)> {
-        if let Some((_, status)) = self.fault.filter(|(start, _)| head.starts_with(start)) {
+        if let Some((start, status)) = self.fault
+            && head.starts_with(start)
+        {
             // Amazon's errors repeat the request too.
             let error = format!("<Error><Code>Fault</Code><Message>planted</Message><Request>{head}</Request></Error>");
             return Some((status, error.into()));
         }
+
         let (method, rest) = head.split_once(" /b")?;
         let key = rest.split(' ').next()?.trim_start_matches('/');
+
         if let Some(source) = head.lines().find_map(|line| line.strip_prefix("x-amz-copy-source: b/")) {
             let Some(content) = self.objects.get(source).cloned() else { return Some((404, Vec::new())) };
             self.objects.insert(key.to_owned(), content);
@@ -153,7 +166,7 @@ impl State {
                 self.uploads.push(BTreeMap::new());
                 format!("<Result><UploadId>{}</UploadId></Result>", self.uploads.len() - 1).into()
             }
-            // As a bucket with Object Lock.
+            // Like a bucket with Object Lock, the mock demands a signed `Content-MD5` header.
             "PUT" if !head.contains(&format!("content-md5: {}\r\n", STANDARD.encode(Md5::digest(&body)))) => {
                 return Some((400, "<Error><Code>InvalidRequest</Code></Error>".into()));
             }
@@ -168,6 +181,7 @@ impl State {
                 self.objects.insert(key.to_owned(), body);
                 Vec::new()
             }
+            // DELETE, of an object or of a multipart upload.
             _ => {
                 if let Some(id) = number("uploadId") {
                     self.uploads.get_mut(id)?.clear();
@@ -177,6 +191,7 @@ impl State {
                 Vec::new()
             }
         };
+
         Some((200, answer))
     }
 }

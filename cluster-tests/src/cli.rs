@@ -1,4 +1,4 @@
-//! [`Cli`]: the command line as scripts use it, without a terminal.
+//! [`Cli`]: runs the `quiltd` command line as scripts do, without a terminal.
 
 use std::path::Path;
 use std::process::{Output, Stdio};
@@ -18,25 +18,25 @@ pub struct Cli {
 }
 
 impl Cli {
-    /// With the admin key.
+    /// Creates a command line that connects to `replica` with the admin key.
     pub fn of(cluster: &Cluster, replica: u16) -> Result<Self> {
         Ok(Self::at(&cluster.replica(replica)?.api, Path::new(&cluster.manifest().ca)))
     }
 
-    /// With the admin key that is beside the CA certificate.
+    /// Creates a command line that connects to `address` with the admin key that is beside the CA certificate.
     #[must_use]
     pub fn at(address: &str, ca: &Path) -> Self {
         let key = ca.with_file_name("admin.key").display().to_string();
         Self { address: address.to_owned(), ca: ca.display().to_string(), key }
     }
 
-    /// The same with the key in another file.
+    /// Returns a copy that reads its key from `file`.
     #[must_use]
     pub fn with_key(&self, file: &Path) -> Self {
         Self { key: file.display().to_string(), ..self.clone() }
     }
 
-    /// The same with the addresses of all replicas, beginning with its own.
+    /// Returns a copy that knows the addresses of all replicas. Its present address comes first.
     #[must_use]
     pub fn with_all_replicas(&self, cluster: &Cluster) -> Self {
         let others = cluster.manifest().replicas.iter().map(|replica| &replica.api).filter(|api| **api != self.address);
@@ -47,7 +47,7 @@ impl Cli {
     /// Starts a command that runs until it is stopped. Its standard output is piped.
     pub fn start(&self, line: &str) -> Result<Child> {
         let mut command = Command::new(binary::quiltd()?);
-        self.environment(command.args(line.split_whitespace()));
+        self.set_environment(command.args(line.split_whitespace()));
         command.stdout(Stdio::piped()).kill_on_drop(true).spawn().context("quiltd cannot be started")
     }
 
@@ -67,18 +67,18 @@ impl Cli {
         self.output(command).await
     }
 
-    fn environment(&self, command: &mut Command) {
+    fn set_environment(&self, command: &mut Command) {
         command.stdin(Stdio::null());
         command.env("QUILTD_ADDRESS", &self.address).env("QUILTD_CA", &self.ca).env("QUILTD_TOKEN_FILE", &self.key);
         command.env("QUILTD_STATE_DIR", Path::new(&self.ca).with_file_name("client-state"));
     }
 
     async fn output(&self, mut command: Command) -> Result<Output> {
-        self.environment(&mut command);
+        self.set_environment(&mut command);
         command.output().await.context("quiltd cannot be started")
     }
 
-    /// Returns what the command prints. It must succeed.
+    /// Runs a command that must succeed, and returns its standard output.
     pub async fn run(&self, line: &str) -> Result<String> {
         let output = self.execute(line).await?;
         ensure!(output.status.success(), "quiltd {line}: {output:?}");
@@ -90,6 +90,7 @@ impl Cli {
         let Output { status, stdout, stderr } = self.execute(line).await?;
         let out = String::from_utf8_lossy(&stdout).into_owned();
         let err = String::from_utf8_lossy(&stderr).into_owned();
+
         ensure!(status.code() == Some(code), "quiltd {line}: {status} instead of {code}\n{out}{err}");
         Ok((out, err))
     }
@@ -101,11 +102,12 @@ impl Cli {
         Ok(err)
     }
 
-    /// The command must fail with this exit code, an error that starts with `error`, and a hint that starts with
+    /// Checks that a command fails with this exit code, an error that starts with `error`, and a hint that starts with
     /// `hint`.
     pub async fn is_refused(&self, line: &str, code: i32, error: &str, hint: &str) -> Result<()> {
         let err = self.fails(line, code).await?;
         let message = err.split_once("error: ").map_or("", |(_, message)| message);
+
         ensure!(message.starts_with(error), "quiltd {line} prints another error:\n{err}");
         ensure!(
             hint.is_empty() || message.contains(&format!("hint: {hint}")),

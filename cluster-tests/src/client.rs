@@ -12,12 +12,14 @@ use crate::wait::until;
 pub const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 pub const PODS: &str = "/api/v1/namespaces/default/pods";
 
-/// Above every deadline of the server.
+/// The time limit of a request, which is longer than every deadline of the server.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// How a client authenticates.
 #[derive(Debug, Clone)]
 pub enum Credential {
-    /// A client certificate and its key (PEM). Only [`Client::new`] takes it.
+    /// A client certificate and its key (PEM). It belongs to the connection, so it works with [`Client::new`] but not
+    /// with [`Client::with`].
     Certificate(String),
     None,
     /// The admin key, or any other bearer token.
@@ -27,10 +29,11 @@ pub enum Credential {
     Join(String),
 }
 
+/// A complete HTTP response.
 #[derive(Debug, Clone)]
 pub struct Reply {
     pub status: StatusCode,
-    /// Null for an empty body, a string for one that is not JSON.
+    /// The parsed JSON. An empty body is null, and a body that is not JSON is a string.
     pub body: Value,
 }
 
@@ -42,7 +45,7 @@ impl Reply {
     }
 }
 
-/// A client of one replica. Clones share their connections, and [`Client::separate`] opens its own.
+/// A client of one replica. Clones share their connections; [`Client::separate`] makes a copy that does not.
 #[derive(Debug, Clone)]
 pub struct Client {
     http: reqwest::Client,
@@ -52,14 +55,15 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client of the replica at `base`, which must have a certificate of this CA (PEM).
+    /// Creates a client of the replica at the URL `base`, whose certificate must be signed by the CA `ca_pem`.
     pub fn new(base: &str, ca_pem: &str, credential: Credential) -> Result<Self> {
         Self::build(reqwest::Client::builder(), base, ca_pem, credential)
     }
 
     fn build(mut builder: ClientBuilder, base: &str, ca_pem: &str, credential: Credential) -> Result<Self> {
-        // It is already installed after the first call.
+        // The provider is global, so only the first call installs it.
         let _already_installed = crypto_provider().install_default();
+
         let certificate = reqwest::Certificate::from_pem(ca_pem.as_bytes())?;
         if let Credential::Certificate(pem) = &credential {
             builder = builder.identity(reqwest::Identity::from_pem(pem.as_bytes())?);
@@ -70,26 +74,27 @@ impl Client {
             .add_root_certificate(certificate)
             .no_proxy()
             .build()?;
+
         Ok(Self { http, base: base.to_owned(), ca_pem: ca_pem.to_owned(), credential })
     }
 
-    /// The same client with connections of its own.
+    /// Returns a copy of this client with connections of its own.
     pub fn separate(&self) -> Result<Self> {
         Self::new(&self.base, &self.ca_pem, self.credential.clone())
     }
 
-    /// As [`Client::separate`], with these settings for the connections.
+    /// Returns a copy of this client with connections of its own, which use `settings`.
     pub fn separate_with(&self, settings: ClientBuilder) -> Result<Self> {
         Self::build(settings, &self.base, &self.ca_pem, self.credential.clone())
     }
 
-    /// The same replica with another credential.
+    /// Returns a client of the same replica with another credential.
     #[must_use]
     pub fn with(&self, credential: Credential) -> Self {
         Self { credential, ..self.clone() }
     }
 
-    /// Builds a request that the methods below cannot.
+    /// Starts an authenticated request, for tests that need more control than [`Client::get`] and its siblings give.
     pub fn request(&self, method: Method, path: &str) -> reqwest::RequestBuilder {
         let request = self.http.request(method, format!("{}{path}", self.base));
         match &self.credential {
@@ -101,17 +106,20 @@ impl Client {
         }
     }
 
+    /// Sends a request and reads the whole response.
     pub async fn send(&self, request: reqwest::RequestBuilder) -> Result<Reply> {
         let response =
             request.timeout(TIMEOUT).send().await.with_context(|| format!("no answer from {}", self.base))?;
         let status = response.status();
         let bytes = response.bytes().await.with_context(|| format!("incomplete answer from {}", self.base))?;
+
         let body = if bytes.is_empty() {
             Value::Null
         } else {
             serde_json::from_slice(&bytes)
                 .unwrap_or_else(|_| Value::String(String::from_utf8_lossy(&bytes).into_owned()))
         };
+
         Ok(Reply { status, body })
     }
 
@@ -127,7 +135,7 @@ impl Client {
         self.send(self.request(Method::PUT, path).json(body)).await
     }
 
-    /// A JSON merge patch.
+    /// Sends a JSON merge patch.
     pub async fn patch(&self, path: &str, body: &Value) -> Result<Reply> {
         let request =
             self.request(Method::PATCH, path).header("content-type", "application/merge-patch+json").json(body);
@@ -148,7 +156,7 @@ impl Client {
         until(&format!("{}{path}", self.base), || async { self.get(path).await?.expect(status) }).await
     }
 
-    /// Repeats a GET until it succeeds with a body that `is_wanted`, and returns that.
+    /// Repeats a GET until it succeeds with a body that `is_wanted` accepts, and returns that body.
     pub async fn wait_until(&self, what: &str, path: &str, is_wanted: impl Fn(&Value) -> bool) -> Result<Value> {
         until(what, || async {
             let body = self.get(path).await?.expect(200)?;
@@ -159,11 +167,13 @@ impl Client {
     }
 }
 
+/// Returns the cryptography for the TLS connections of the harness.
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but it is the one library of cryptography here")]
 #[must_use]
 pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
     use rustls::crypto::ring::{default_provider, kx_group};
-    // A server of rustls chooses P-384 whenever it is offered, which takes milliseconds for a handshake.
+
+    // P-384 is left out: a rustls server chooses it whenever it is offered, and its handshake takes milliseconds.
     let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1];
     rustls::crypto::CryptoProvider { kx_groups, ..default_provider() }
 }

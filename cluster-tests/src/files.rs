@@ -1,10 +1,10 @@
-//! Lists what is below a directory.
+//! Lists the contents of a directory recursively.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-/// All files and directories below `root`, sorted. Symbolic links are not followed.
+/// Returns all files and directories below `root`, sorted. Symbolic links are not followed.
 pub fn walk(root: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(root).with_context(|| format!("{} cannot be read", root.display()))? {
@@ -14,6 +14,7 @@ pub fn walk(root: &Path) -> Result<Vec<PathBuf>> {
             found.extend(walk(&entry.path())?);
         }
     }
+
     found.sort();
     Ok(found)
 }

@@ -1,4 +1,4 @@
-//! kubectl as a user runs it, against one replica.
+//! [`Kubectl`]: runs the real kubectl against one replica, as a user does.
 
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
@@ -38,19 +38,19 @@ impl Kubectl {
         })
     }
 
-    /// The same kubectl, connected to this replica.
+    /// Returns a copy that connects to `replica`.
     #[must_use]
     pub fn through(&self, replica: &Replica) -> Self {
         Self { server: Some(replica.api.clone()), ..self.clone() }
     }
 
-    /// The same kubectl, whose `edit` runs this command.
+    /// Returns a copy whose `kubectl edit` uses `command` as the editor.
     #[must_use]
     pub fn with_editor(&self, command: &str) -> Self {
         Self { editor: Some(command.to_owned()), ..self.clone() }
     }
 
-    /// The same kubectl with an environment variable.
+    /// Returns a copy that runs with an additional environment variable.
     #[must_use]
     pub fn with_variable(&self, name: &'static str, value: &'static str) -> Self {
         Self { variable: Some((name, value)), ..self.clone() }
@@ -58,11 +58,12 @@ impl Kubectl {
 
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.path);
-        // What follows a `--` among the arguments is the command of a container.
+        // `--server` comes first, because everything after a `--` in the arguments is the command of a container.
         if let Some(server) = &self.server {
             command.arg("--server").arg(server);
         }
         command.args(arguments);
+
         if let Some(editor) = &self.editor {
             command.env("KUBE_EDITOR", editor);
         }
@@ -87,29 +88,33 @@ impl Kubectl {
         self.run_with(arguments, "").await
     }
 
-    /// The same, with text on its standard input.
+    /// Runs kubectl with `input` on its standard input, and returns its standard output.
     pub async fn run_with(&self, arguments: &[&str], input: &str) -> Result<String> {
-        let (status, out, err) = self.finish(arguments, input).await?;
+        let (status, out, err) = self.run_to_end(arguments, input).await?;
         ensure!(status.success(), "kubectl {}: {status}\n{out}{err}", arguments.join(" "));
         Ok(out)
     }
 
     /// Runs kubectl and returns its standard output, its errors and, if it fails, a line with its exit status.
     pub async fn prints(&self, arguments: &[&str], input: &str) -> Result<String> {
-        let (status, out, err) = self.finish(arguments, input).await?;
+        let (status, out, err) = self.run_to_end(arguments, input).await?;
         Ok(if status.success() { format!("{out}{err}") } else { format!("{out}{err}{status}\n") })
     }
 
-    async fn finish(&self, arguments: &[&str], input: &str) -> Result<(ExitStatus, String, String)> {
+    /// Runs kubectl until it exits, and returns its exit status, its standard output and its standard error.
+    async fn run_to_end(&self, arguments: &[&str], input: &str) -> Result<(ExitStatus, String, String)> {
         let shown = format!("kubectl {}", arguments.join(" "));
         let mut child = self.command(arguments).spawn().with_context(|| shown.clone())?;
+
         let mut stdin = child.stdin.take().context("standard input is piped")?;
         stdin.write_all(input.as_bytes()).await.with_context(|| shown.clone())?;
         drop(stdin);
+
         let Ok(output) = tokio::time::timeout(TIMEOUT, child.wait_with_output()).await else {
             bail!("{shown}: still running after {TIMEOUT:?}");
         };
         let output = output.with_context(|| shown.clone())?;
+
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         Ok((output.status, text(&output.stdout), text(&output.stderr)))
     }

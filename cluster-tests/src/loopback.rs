@@ -1,4 +1,4 @@
-//! Networks on loopback for tests that run at the same time and use the default ports.
+//! Reserves networks on loopback, so that tests which use the default ports can run at the same time.
 
 use std::net::{Ipv4Addr, UdpSocket};
 
@@ -9,15 +9,24 @@ const LOCK_PORT: u16 = 6443;
 
 /// Reserves a network `127.x.y.0/24` until the process ends, and returns x and y.
 pub fn reserve_network() -> Result<[u8; 2]> {
-    // Processes begin at different networks, so that one is not used again while its connections are still closing.
+    // Each process begins at a different network, so that a network is not reused while its connections are still
+    // closing.
     let [.., high, low] = std::process::id().to_be_bytes();
-    let all = (0..=u16::MAX).map(|step| u16::from_be_bytes([high, low]).wrapping_add(step).to_be_bytes());
-    // 127.0 is in use everywhere.
-    let mut networks = all.map(|[x, y]| [x.clamp(1, 254), y]);
-    let lock = |[x, y]: &[u8; 2]| UdpSocket::bind((Ipv4Addr::new(127, *x, *y, 254), LOCK_PORT)).map(std::mem::forget);
-    networks
-        .find(|network| lock(network).is_ok())
-        .ok_or_else(|| std::io::Error::other("no network on loopback is free").into())
+    let first = u16::from_be_bytes([high, low]);
+
+    for step in 0..=u16::MAX {
+        let [x, y] = first.wrapping_add(step).to_be_bytes();
+        // Other programs use 127.0.0.0/16.
+        let x = x.clamp(1, 254);
+
+        if let Ok(lock) = UdpSocket::bind((Ipv4Addr::new(127, x, y, 254), LOCK_PORT)) {
+            // The socket stays open until the process ends.
+            std::mem::forget(lock);
+            return Ok([x, y]);
+        }
+    }
+
+    Err(std::io::Error::other("no network on loopback is free").into())
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
-//! Mutants (planted bugs) that are not in the simulation: bugs of the oracle itself, and bugs of the crates that compose transactions.
-//! If one survives, the tests are too weak to find a bug of that kind.
+//! Runs the mutants (planted bugs) that are not part of the simulation. A mutant that no test catches shows that the
+//! tests are too weak to find a bug of that kind.
 //!
-//! The oracle's mutants are tried here on histories that are correct by construction. Those of the crates are in their unit tests,
-//! which this runs with cargo.
+//! There are two groups. Mutants of the oracle, which is the checker of histories, are tried here on histories that are
+//! correct by construction. Mutants of the crates that compose transactions are in the unit tests of those crates,
+//! which this module runs with cargo.
 
 use std::fmt;
 use std::process::{Command, Stdio};
@@ -11,13 +12,15 @@ use anyhow::{Context, Result};
 
 use crate::oracle::{self, OracleBug, model};
 
-/// Histories that each mutant of the oracle is tried on.
+/// The number of histories that each mutant of the oracle is tried on.
 const SEEDS: u64 = 40;
+/// The number of requests in each history.
 const REQUESTS: u64 = 150;
 
 /// The crates whose unit tests have modules named `mutants`.
 pub const CRATES: &[&str] = &["quilt-api", "quilt-controllers", "quilt-scheduler"];
 
+/// The result of trying one mutant of the oracle.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trial {
     pub name: &'static str,
@@ -44,18 +47,23 @@ pub fn oracle() -> Vec<Trial> {
     ]
 }
 
-/// An oracle with this bug rejects a correct history that the real one accepts.
+/// Looks for a correct history that an oracle with this bug rejects and the real oracle accepts.
 fn rejects_a_correct_history(name: &'static str, bug: OracleBug) -> Trial {
     let caught = (0..SEEDS).find_map(|seed| {
         let history = model::run(seed, REQUESTS).history;
         let verdict = oracle::check_with(bug, &history);
-        let check = verdict.found.keys().next().filter(|_| oracle::check(&history).passed())?;
+        let check = verdict.found.keys().next()?;
+        if !oracle::check(&history).passed() {
+            return None;
+        }
+
         Some((seed, format!("{check} rejects a correct history")))
     });
+
     Trial { name, caught }
 }
 
-/// Runs the crates' mutants and passes each line that reports one to `report`. Whether all were caught.
+/// Runs the crates' mutants and passes each line that reports one to `report`. Returns whether all were caught.
 pub fn crates(mut report: impl FnMut(&str)) -> Result<bool> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
@@ -66,6 +74,7 @@ pub fn crates(mut report: impl FnMut(&str)) -> Result<bool> {
     command.args(["mutants::", "--", "--nocapture", "--test-threads=1"]);
     command.current_dir(std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..")).stderr(Stdio::inherit());
     let output = command.output().context("cargo cannot be run, which runs the crates' tests")?;
+
     let mut count = 0;
     for line in String::from_utf8_lossy(&output.stdout).lines() {
         // The dots of the test runner may be on the same line.
@@ -74,6 +83,7 @@ pub fn crates(mut report: impl FnMut(&str)) -> Result<bool> {
             count += 1;
         }
     }
+
     Ok(output.status.success() && count >= CRATES.len())
 }
 

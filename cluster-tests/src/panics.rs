@@ -1,9 +1,10 @@
-//! Finds panics in logs. A panic ends `quiltd`, but a test may not notice: the other replicas serve, or it is started again.
+//! Finds panics in logs. A panic ends `quiltd`, but a test may not notice, because the other replicas keep serving or
+//! the process is restarted.
 
 use std::path::Path;
 use std::process::Command;
 
-/// The files that have the output of processes.
+/// The arguments of grep that select the files with the output of processes.
 const LOGS: [&str; 3] = ["--include=*.log", "--include=*.out", "--include=*.terminal"];
 
 /// Returns the place and the message of the first panic in each log at or below `path`, if there is any.
@@ -13,12 +14,13 @@ pub fn find(path: &Path) -> Option<String> {
     grep.args(["--recursive", "--text", "--devices=skip", "--with-filename", "--max-count=1", "--after-context=1"]);
     let output = grep.args(LOGS).arg(" panicked at ").arg(path).output().expect("every Linux has grep");
 
-    // The exit code also reports files that have vanished meanwhile.
+    // The exit code of grep is ignored, because it also reports files that have vanished meanwhile.
     let found = String::from_utf8_lossy(&output.stdout);
     (!found.is_empty()).then(|| found.into_owned())
 }
 
-/// Fails the test if a log has a panic. It may be called while a value is dropped.
+/// Fails the test if a log has a panic. It is safe in `Drop`, since it does nothing in a thread that is already
+/// panicking.
 pub fn assert_none(path: &Path) {
     if let Some(found) = find(path) {
         assert!(std::thread::panicking(), "a process of this test has panicked:\n{found}");

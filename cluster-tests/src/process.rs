@@ -14,11 +14,11 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use crate::panics;
 use crate::wait::until;
 
-/// With this variable `quiltd` stops when its standard input ends, so that nothing survives a killed test.
+/// The variable that makes `quiltd` stop when its standard input ends, so that nothing survives a killed test.
 const STOP_WITH_STDIN: &str = "QUILTD_STOP_WITH_STDIN";
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// As far as the harness knows.
+/// The state of a process, as far as the harness knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProcessState {
     Running,
@@ -30,32 +30,35 @@ pub enum ProcessState {
 #[derive(Debug, Clone)]
 pub struct Ended {
     pub status: ExitStatus,
+    /// The last lines of its log.
     pub last_words: String,
 }
 
-/// It is killed when this is dropped, unless it is adopted.
+/// A server process. Dropping this value kills the process, unless another program started it and this value only
+/// adopted it.
 #[derive(Debug)]
 pub struct Process {
     pub program: PathBuf,
     pub arguments: Vec<String>,
-    /// In addition to the inherited environment.
+    /// Variables that the process gets in addition to the inherited environment.
     pub environment: BTreeMap<String, OsString>,
-    /// Gets standard output and standard error.
+    /// The file that receives standard output and standard error.
     pub log: PathBuf,
     state: ProcessState,
     pid: u32,
-    /// `None` while it is absent or adopted.
+    /// `None` while the process is absent or adopted.
     child: Option<Child>,
 }
 
-/// Keeps a quiltd from using the variables and the files in `/etc/quiltd` that are meant for the services of this host. With
-/// them it would take their ports, run their add-ons, and write into their directories.
+/// Keeps a quiltd from using the variables and the files in `/etc/quiltd` that are meant for the services of this host.
+/// With them it would take their ports, run their add-ons, and write into their directories.
 pub(crate) fn ignore_host_settings(command: &mut Command) {
     for (name, _) in std::env::vars_os() {
         if name.as_encoded_bytes().starts_with(b"QUILTD_") && name != "QUILTD_LOG" && name != "QUILTD_ROOT" {
             command.env_remove(name);
         }
     }
+
     command.env("QUILTD_CONFIG", "/dev/null").env("QUILTD_AGENT_CONFIG", "/dev/null");
 }
 
@@ -77,7 +80,7 @@ pub fn is_alive(pid: u32) -> bool {
 
 fn read_state(pid: u32) -> Result<char> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // The name before it may contain anything, including brackets.
+    // The state follows the program's name, which is in parentheses and may itself contain parentheses.
     stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next()).context("a process has a state")
 }
 
@@ -86,29 +89,32 @@ fn to_pid(pid: u32) -> Result<Pid> {
 }
 
 impl Process {
-    /// One that does not run yet.
+    /// Describes a process without starting it.
     #[must_use]
     pub fn new(program: PathBuf, arguments: Vec<String>, log: PathBuf) -> Self {
         Self { program, arguments, environment: BTreeMap::new(), log, state: ProcessState::Absent, pid: 0, child: None }
     }
 
-    /// Returns its pid.
+    /// Starts the process and returns its pid.
     pub fn start(&mut self) -> Result<u32> {
         ensure!(self.state == ProcessState::Absent, "the process of {} runs already", self.log.display());
+
         let output = OpenOptions::new().append(true).create(true).open(&self.log)?;
         let mut command = Command::new(&self.program);
         ignore_host_settings(&mut command);
         command.args(&self.arguments).envs(&self.environment).env(STOP_WITH_STDIN, "1");
         command.stdin(Stdio::piped()).stdout(output.try_clone()?).stderr(output);
         let child = command.spawn().with_context(|| format!("{} cannot be started", self.program.display()))?;
+
         self.adopt(child.id());
         self.child = Some(child);
         Ok(self.pid)
     }
 
-    /// Takes a running process for this one. Its own parent reaps it.
+    /// Lets this value stand for the running process `pid`. The process's own parent reaps it.
     pub(crate) fn adopt(&mut self, pid: u32) {
-        (self.state, self.pid) = (ProcessState::Running, pid);
+        self.state = ProcessState::Running;
+        self.pid = pid;
     }
 
     #[must_use]
@@ -121,7 +127,7 @@ impl Process {
         Ok(self.pid)
     }
 
-    /// All that it has logged.
+    /// Returns the whole log of the process.
     pub fn output(&self) -> Result<String> {
         let bytes = fs::read(&self.log).with_context(|| self.log.display().to_string())?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
@@ -152,13 +158,18 @@ impl Process {
         self.wait_until_killed().await
     }
 
-    /// Fails if it had ended in another way.
+    /// Waits for the end of a process that was sent SIGKILL. Fails if the process had ended in another way.
     pub(crate) async fn wait_until_killed(&mut self) -> Result<()> {
         self.state = ProcessState::Absent;
         let Some(mut child) = self.child.take() else {
-            let is_gone = || async { check_exists(self.pid).err().map(drop).context("it is still there") };
+            // An adopted process cannot be reaped here, so it is polled.
+            let is_gone = || async {
+                ensure!(check_exists(self.pid).is_err(), "it is still there");
+                Ok(())
+            };
             return until("the end of a killed process", is_gone).await;
         };
+
         let status = child.wait()?;
         ensure!(status.signal() == Some(9), "the process of {} was not killed but ended: {status}", self.log.display());
         Ok(())
@@ -170,7 +181,7 @@ impl Process {
         Ok(self.wait_for_exit(limit).await?.status)
     }
 
-    /// Waits until the process has ended by itself. It is killed if it does not.
+    /// Waits until the process has ended by itself. After `limit`, kills it and fails.
     pub async fn wait_for_exit(&mut self, limit: Duration) -> Result<Ended> {
         let started = Instant::now();
         loop {
@@ -185,15 +196,17 @@ impl Process {
         }
     }
 
-    /// Whether and how a process that is not adopted has ended. It is reaped by this.
+    /// Reaps the process if it has exited, and returns how it ended. Returns `None` for an adopted process.
     pub fn ended(&mut self) -> Result<Option<Ended>> {
         let Some(child) = &mut self.child else { return Ok(None) };
         let Some(status) = child.try_wait()? else { return Ok(None) };
-        (self.state, self.child) = (ProcessState::Absent, None);
+
+        self.state = ProcessState::Absent;
+        self.child = None;
         Ok(Some(Ended { status, last_words: self.last_words() }))
     }
 
-    /// The last lines of its log.
+    /// Returns the last three lines of the log, joined into one.
     #[must_use]
     pub fn last_words(&self) -> String {
         let output = self.output().unwrap_or_default();

@@ -1,5 +1,5 @@
-//! Runs clients in Python and JavaScript like their users, against one replica. Their sources are in
-//! `cluster-tests/clients/`.
+//! Runs Kubernetes clients written in Python and JavaScript against one replica, as their users do. Their sources are
+//! in `cluster-tests/clients/`.
 
 use std::env::var_os;
 use std::path::{Path, PathBuf};
@@ -16,6 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(240);
 /// A directory with the sources of the clients and a kubeconfig for one replica.
 #[derive(Debug)]
 pub struct Programs {
+    /// Where the interpreters and the client libraries are installed.
     installed: PathBuf,
     directory: PathBuf,
 }
@@ -25,19 +26,22 @@ impl Programs {
         let installed = var_os("QUILTD_CLIENTS")
             .map(PathBuf::from)
             .context("these tests need clients in Python and JavaScript: set QUILTD_CLIENTS to what `cargo xtask clients` prints")?;
+
         let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients");
         let directory = cluster.directory().join(format!("clients-{}", replica.id));
-        copy(&sources, &directory)?;
+        copy_directory(&sources, &directory)?;
         // Node.js looks for packages next to the program.
         std::os::unix::fs::symlink(installed.join("javascript/node_modules"), directory.join("node_modules"))?;
+
         let first = cluster.manifest().replicas.first().context("a cluster has a replica")?;
         let kubeconfig = std::fs::read_to_string(&cluster.manifest().kubeconfig)?;
         ensure!(kubeconfig.contains(&first.api), "the kubeconfig names no replica");
         std::fs::write(directory.join("kubeconfig"), kubeconfig.replace(&first.api, &replica.api))?;
+
         Ok(Self { installed, directory })
     }
 
-    /// A program of the installed clients, such as `python`, `node` or `kopf`.
+    /// Prepares a command for one of the installed programs, such as `python`, `node` or `kopf`.
     pub fn command(&self, program: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(self.installed.join("python/bin").join(program));
         command
@@ -69,6 +73,7 @@ impl Programs {
             bail!("{shown}: still running after {timeout:?}");
         };
         let output = output.with_context(|| shown.clone())?;
+
         let out = String::from_utf8_lossy(&output.stdout);
         let err = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "{shown}: {}\n{out}{err}", output.status);
@@ -82,13 +87,13 @@ impl Programs {
         command.stdout(log.try_clone()?).stderr(log).spawn().with_context(|| format!("{program} cannot be started"))
     }
 
-    /// The output of a started program so far.
+    /// Returns the output that a started program has written so far.
     pub fn log(&self, program: &str) -> String {
         std::fs::read_to_string(self.directory.join(format!("{program}.log"))).unwrap_or_default()
     }
 }
 
-fn copy(from: &Path, to: &Path) -> Result<()> {
+fn copy_directory(from: &Path, to: &Path) -> Result<()> {
     std::fs::create_dir_all(to)?;
     for path in crate::files::walk(from)? {
         let target = to.join(path.strip_prefix(from)?);

@@ -1,5 +1,5 @@
-//! TCP proxies through which the harness controls the network. There is one [`Link`] for each direction between two
-//! places, whatever connections its bytes are on.
+//! TCP proxies through which the harness injects network faults. A [`Place`] is a replica or a client, and a [`Link`]
+//! is one direction between two places. A fault is set on a link, and affects every connection between those places.
 //!
 //! A proxy stands in front of every replica. It finds out which replica connects by looking up the process that owns
 //! the other end of the connection, so that replicas need no special settings and any build can be tested. Each client
@@ -27,9 +27,9 @@ pub use owner::Owners;
 /// One end of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Place {
-    /// By id.
+    /// The replica with this id.
     Replica(u16),
-    /// By number.
+    /// The client with this number.
     Client(u16),
 }
 
@@ -45,6 +45,7 @@ impl std::fmt::Display for Place {
 /// Who connects to a proxy.
 #[derive(Debug, Clone, Copy)]
 pub enum Dialling {
+    /// Always this place.
     From(Place),
     /// Any replica, which is determined for each connection.
     Replicas,
@@ -60,9 +61,10 @@ pub struct Network {
     proxies: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// Places whose clients are redirected to another one.
+/// Maps each place that has been replaced to its successor and to the address to which its clients are redirected.
 type Redirects = Mutex<BTreeMap<Place, (Place, SocketAddr)>>;
 
+/// The links, keyed by sender and receiver. A link is created when it is first used.
 #[derive(Debug, Default)]
 struct Links(Mutex<BTreeMap<(Place, Place), Arc<Link>>>);
 
@@ -81,7 +83,7 @@ impl Links {
 }
 
 impl Network {
-    /// A network without proxies. The seed determines its jitter.
+    /// Creates a network without proxies. The seed determines its jitter.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self {
@@ -93,7 +95,7 @@ impl Network {
         }
     }
 
-    /// The process of each replica. It must be kept up to date by whoever starts them.
+    /// Returns the table of the replicas' pids. The code that starts and stops replicas must keep it up to date.
     #[must_use]
     pub fn owners(&self) -> &Arc<Owners> {
         &self.owners
@@ -104,7 +106,7 @@ impl Network {
         self.links.between(from, to)
     }
 
-    /// All links that were used or changed.
+    /// Returns all links that have been used or changed, each with its sender and receiver.
     #[must_use]
     pub fn links(&self) -> Vec<((Place, Place), Arc<Link>)> {
         let links = self.links.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -127,51 +129,33 @@ impl Network {
     /// Redirects new connections for `from` to `successor` at `target`, as if a host name had moved.
     pub fn redirect(&self, from: Place, successor: Place, target: SocketAddr) {
         let mut redirects = self.redirects.lock().unwrap_or_else(PoisonError::into_inner);
-        for (place, at) in redirects.values_mut().filter(|(place, _)| *place == from) {
-            (*place, *at) = (successor, target);
+
+        // Places that were redirected to `from` now follow it to its successor.
+        for redirect in redirects.values_mut().filter(|(place, _)| *place == from) {
+            *redirect = (successor, target);
         }
+
         redirects.insert(from, (successor, target));
     }
 
-    /// Listens at `at` and forwards connections to `target`, which is place `to`.
+    /// Starts a proxy that listens at `at` and forwards connections to `target`, the address of place `to`. Returns the
+    /// address at which it listens.
     pub async fn proxy(&self, at: SocketAddr, dialling: Dialling, to: Place, target: SocketAddr) -> Result<SocketAddr> {
         let listener = TcpListener::bind(at).await.with_context(|| format!("a proxy cannot listen at {at}"))?;
         let at = listener.local_addr()?;
-        let links = Arc::clone(&self.links);
-        let owners = Arc::clone(&self.owners);
-        let redirects = Arc::clone(&self.redirects);
-        let mut rng = Rng::of(self.seed, &format!("{at}"));
-        let task = tokio::spawn(async move {
-            let mut connections = tokio::task::JoinSet::new();
-            loop {
-                tokio::select! {
-                    accepted = listener.accept() => match accepted {
-                        Ok((stream, peer)) => {
-                            let links = Arc::clone(&links);
-                            let owners = Arc::clone(&owners);
-                            let successor = match dialling {
-                                Dialling::From(_) => redirects.lock().unwrap_or_else(PoisonError::into_inner).get(&to).copied(),
-                                Dialling::Replicas => None,
-                            };
-                            let (to, target) = successor.unwrap_or((to, target));
-                            let rng = Rng::new(rng.draw());
-                            connections.spawn(async move {
-                                // Replicas dial a dead one all the time, and finding the dialler is expensive.
-                                let is_dead = matches!(to, Place::Replica(id) if !owners.processes().contains_key(&id));
-                                if matches!(dialling, Dialling::Replicas) && is_dead && links.are_open(to) {
-                                    return carry::reset(&stream);
-                                }
-                                let Some(from) = dialler(dialling, &owners, peer, at).await else { return };
-                                connect(stream, target, &links.between(from, to), &links.between(to, from), rng).await;
-                            });
-                        }
-                        // There are no file descriptors left, or the client has gone away.
-                        Err(_) => tokio::time::sleep(std::time::Duration::from_millis(10)).await,
-                    },
-                    Some(_) = connections.join_next() => {}
-                }
-            }
-        });
+
+        let proxy = Proxy {
+            at,
+            dialling,
+            to,
+            target,
+            links: Arc::clone(&self.links),
+            owners: Arc::clone(&self.owners),
+            redirects: Arc::clone(&self.redirects),
+        };
+        let rng = Rng::of(self.seed, &format!("{at}"));
+        let task = tokio::spawn(proxy.accept_connections(listener, rng));
+
         self.proxies.lock().unwrap_or_else(PoisonError::into_inner).push(task);
         Ok(at)
     }
@@ -185,17 +169,76 @@ impl Drop for Network {
     }
 }
 
-async fn dialler(dialling: Dialling, owners: &Arc<Owners>, peer: SocketAddr, at: SocketAddr) -> Option<Place> {
+/// One listening proxy, in front of the place `to` at the address `target`.
+#[derive(Clone)]
+struct Proxy {
+    /// The address at which the proxy listens.
+    at: SocketAddr,
+    dialling: Dialling,
+    to: Place,
+    target: SocketAddr,
+    links: Arc<Links>,
+    owners: Arc<Owners>,
+    redirects: Arc<Redirects>,
+}
+
+impl Proxy {
+    /// Forwards connections until the task is aborted, which also ends the connections.
+    async fn accept_connections(self, listener: TcpListener, mut rng: Rng) {
+        let mut connections = tokio::task::JoinSet::new();
+        loop {
+            tokio::select! {
+                accepted = listener.accept() => match accepted {
+                    Ok((stream, peer)) => {
+                        connections.spawn(self.follow_redirect().forward(stream, peer, Rng::new(rng.draw())));
+                    }
+                    // There are no file descriptors left, or the client has gone away.
+                    Err(_) => tokio::time::sleep(std::time::Duration::from_millis(10)).await,
+                },
+                Some(_) = connections.join_next() => {}
+            }
+        }
+    }
+
+    /// Returns a copy that leads to the successor of `to`, if there is one. Only clients are redirected.
+    fn follow_redirect(&self) -> Self {
+        let successor = match self.dialling {
+            Dialling::From(_) => self.redirects.lock().unwrap_or_else(PoisonError::into_inner).get(&self.to).copied(),
+            Dialling::Replicas => None,
+        };
+        let (to, target) = successor.unwrap_or((self.to, self.target));
+        Self { to, target, ..self.clone() }
+    }
+
+    /// Forwards one accepted connection, which comes from the address `peer`.
+    async fn forward(self, stream: TcpStream, peer: SocketAddr, rng: Rng) {
+        let Self { at, dialling, to, target, links, owners, .. } = self;
+
+        // Replicas dial a dead replica all the time, and finding the dialler is expensive. Without a fault on any link,
+        // the result is a reset whichever replica it was.
+        let is_dead = matches!(to, Place::Replica(id) if !owners.processes().contains_key(&id));
+        if matches!(dialling, Dialling::Replicas) && is_dead && links.are_open(to) {
+            return carry::reset(&stream);
+        }
+
+        let Some(from) = find_dialler(dialling, &owners, peer, at).await else { return };
+        connect(stream, target, &links.between(from, to), &links.between(to, from), rng).await;
+    }
+}
+
+/// Returns the place that opened the connection from `peer` to the proxy at `at`.
+async fn find_dialler(dialling: Dialling, owners: &Arc<Owners>, peer: SocketAddr, at: SocketAddr) -> Option<Place> {
     match dialling {
         Dialling::From(place) => Some(place),
         Dialling::Replicas => {
             let owners = Arc::clone(owners);
-            // This reads files of /proc.
-            tokio::task::spawn_blocking(move || owners.of(peer, at)).await.ok().flatten().map(Place::Replica)
+            // The lookup blocks while it reads files in /proc.
+            tokio::task::spawn_blocking(move || owners.find_replica(peer, at)).await.ok().flatten().map(Place::Replica)
         }
     }
 }
 
+/// Connects to `target` and forwards the connection. `up` is the link from the dialler, and `down` the link back.
 async fn connect(dialled: TcpStream, target: SocketAddr, up: &Arc<Link>, down: &Arc<Link>, rng: Rng) {
     // A connection cannot be made while one direction is cut, since its first packet is lost.
     up.wait_open(true).await;
@@ -205,7 +248,7 @@ async fn connect(dialled: TcpStream, target: SocketAddr, up: &Arc<Link>, down: &
 
     match TcpStream::connect(target).await {
         Ok(answered) => carry::carry(dialled, answered, up, down, rng).await,
-        // Nobody listens there. The client gets an error, as without a proxy.
+        // The target does not listen. The dialler gets an error, as it would without a proxy.
         Err(_) => carry::reset(&dialled),
     }
 }

@@ -1,5 +1,5 @@
-//! Follows a page like a reader: one real shell for all its blocks in order, and a terminal for each command that runs
-//! until it is stopped.
+//! Runs the commands of a page of the manual, as its reader would. All code blocks run in order in one real shell. A
+//! command that runs until it is stopped gets a *terminal*: a background process with an output file of its own.
 //!
 //! The shell is strict: a failing command, an unset variable or a broken pipe ends the page, and its line is reported.
 //! It has its own home and working directory, and none of the environment of the test. Hosts in the pages are
@@ -26,17 +26,19 @@ use crate::rules::{self, Awaits, Places, Step, Terminal};
 use crate::wait::LIMIT;
 use crate::{binary, loopback, panics};
 
-/// Far above what any block needs.
+/// The time limit of a code block, which is far above what any block needs.
 const BLOCK_LIMIT: Duration = Duration::from_secs(240);
-/// The longest time to stop a command in a terminal.
+/// How long a command in a terminal may take to stop.
 const STOP_LIMIT: Duration = Duration::from_secs(30);
 
 /// The cluster of `one-machine.md`, for pages that use it without starting one.
 const DEV_CLUSTER: &str = "./scripts/dev --dir /tmp/quilt --restart\n";
 
+/// The number of simulated hosts.
 const HOSTS: u8 = 9;
 
-/// Gives each host what `cargo xtask dist` makes, with a link to the program `$1` in its place. `$2` is `install.sh`.
+/// A script that gives each host the packages of `cargo xtask dist`. They contain a link to the program `$1` instead of
+/// a release build. `$2` is `install.sh`.
 const DIST: &str = r#"mkdir -p dist/quiltd/bin; cd dist; ln -s "$1" quiltd/bin/quiltd; cp "$2" .
     for cpu in amd64 arm64; do tar czf quiltd-0-linux-$cpu.tar.gz quiltd; done; rm -r quiltd
     sha256sum *.tar.gz > SHA256SUMS; for home in ../hosts/*/root; do cp -r . "$home/dist"; done"#;
@@ -50,12 +52,13 @@ const HOST_PROGRAMS: &[(&str, &str)] = &[
     ("journalctl", include_str!("../stand-ins/journalctl")),
 ];
 
-/// The stand-in for cargo, where a script builds.
+/// The stand-in for cargo, for pages whose scripts build the project.
 const CARGO: &str = include_str!("../stand-ins/cargo");
 
-/// Fails at the first failing command, and records its line.
+/// Makes the shell exit at the first failing command, and record the line of that command.
 const STRICT: &str = "set -Eeuo pipefail; trap 'printf \"%s\\n\" \"$LINENO\" >\"$FAILED_LINE\"' ERR\n";
 
+/// The shell, the terminals and the directory in which one page runs.
 #[derive(Debug)]
 pub struct Reader {
     page: String,
@@ -63,15 +66,18 @@ pub struct Reader {
     places: Places,
     shell: Child,
     stdin: ChildStdin,
+    /// The shell's standard output, on which it reports the end of a block or the pid of a terminal.
     replies: Lines<BufReader<ChildStdout>>,
-    open: Vec<Open>,
+    terminals: Vec<OpenTerminal>,
+    /// The number of blocks that have been typed into the shell.
     steps: usize,
-    /// When it is closed, the commands in the terminals end.
+    /// The FIFO that is the standard input of all terminals. Closing it ends their commands.
     _hold: File,
 }
 
+/// A command that was started in a terminal.
 #[derive(Debug)]
-struct Open {
+struct OpenTerminal {
     command: String,
     process: u32,
     output: PathBuf,
@@ -80,8 +86,9 @@ struct Open {
 /// Runs all commands of a page.
 pub async fn follow(page: &Page) -> Result<Read> {
     let mut reader = Reader::start(page)?;
-    let result = reader.blocks(page).await;
+    let result = reader.run_page(page).await;
     let stopped = reader.stop().await;
+
     let without_panic = match panics::find(&reader.places.root) {
         Some(found) => Err(anyhow!("a process has panicked:\n{found}")),
         None => Ok(()),
@@ -95,15 +102,18 @@ pub async fn follow(page: &Page) -> Result<Read> {
         }),
         Err(error) => {
             let mut text = format!("{error:#}");
-            for open in &reader.open {
-                let _infallible = write!(text, "\n── the last output of `{}`:\n{}", open.command, tail(&open.output));
+            for terminal in &reader.terminals {
+                let output = tail(&terminal.output);
+                let _infallible = write!(text, "\n── the last output of `{}`:\n{output}", terminal.command);
             }
             for log in reader.host_logs() {
                 let _infallible = write!(text, "\n── the end of {}:\n{}", log.display(), tail(&log));
             }
+
             if let Some(directory) = reader.directory.take() {
                 let _infallible = write!(text, "\nits directory is kept: {}", directory.keep().display());
             }
+
             Err(anyhow!(text))
         }
     }
@@ -149,34 +159,22 @@ impl Reader {
     fn start(page: &Page) -> Result<Self> {
         let directory = tempfile::Builder::new().prefix("quiltd-page-").tempdir()?;
         let root = directory.path().canonicalize()?;
-        for name in ["bin", "home", "clone", "steps", "tmp", "etc", "var/lib"] {
-            std::fs::create_dir_all(root.join(name))?;
-        }
-        for host in 1..=HOSTS {
-            for name in ["root", "run", "etc/systemd/system", "usr/local/bin", "var/lib", "var/log"] {
-                std::fs::create_dir_all(root.join(format!("hosts/{host}/{name}")))?;
-            }
-        }
-        for (name, text) in HOST_PROGRAMS {
-            program(&root.join("bin").join(name), text)?;
-        }
+        create_hosts(&root)?;
         let quiltd = binary::quiltd()?;
-        for host in 1..=HOSTS {
-            symlink(&quiltd, root.join(format!("hosts/{host}/usr/local/bin/quiltd")))?;
-        }
-        let mut dist = std::process::Command::new("sh");
-        dist.current_dir(&root).args(["-ec", DIST, "sh"]).arg(&quiltd).arg(INSTALL);
-        ensure!(dist.status()?.success(), "cannot make the packages of the hosts");
+        install_on_hosts(&root, &quiltd)?;
+
         let kubectl = which(&binary::kubectl()?)?;
         symlink(&kubectl, root.join("bin/kubectl"))?;
-        // `/tmp/quilt/env` sets its own. A page without it is about an installed quiltd.
+        // `/tmp/quilt/env` provides its own quiltd. A page that does not use that file assumes an installed quiltd.
         if !mentions(page, "/tmp/quilt/env") {
             symlink(&quiltd, root.join("bin/quiltd"))?;
         }
+
         // The terminals' standard input. Nothing is ever written to it.
         let hold = root.join("hold");
         ensure!(std::process::Command::new("mkfifo").arg(&hold).status()?.success(), "mkfifo failed");
         let held = OpenOptions::new().read(true).write(true).open(&hold)?;
+
         let path = var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin:/bin".into());
         let mut shell = Command::new("bash")
             .args(["--noprofile", "--norc", "-s"])
@@ -195,52 +193,69 @@ impl Reader {
             .context("bash cannot be run")?;
         let stdin = shell.stdin.take().context("standard input is piped")?;
         let replies = BufReader::new(shell.stdout.take().context("standard output is piped")?).lines();
+
         let xtask = quiltd.with_file_name("xtask");
         let clone = prepare_build(&root, &quiltd, &xtask, &kubectl)?;
         let [x, y] = loopback::reserve_network()?;
         let chaos = quiltd.with_file_name("chaos");
         let network = format!("127.{x}.{y}");
         let places = Places { xtask, chaos, clone, quiltd, network, ports: Vec::new(), root };
-        let page = page.name.clone();
-        let directory = Some(directory);
-        let open = Vec::new();
-        Ok(Self { page, directory, places, shell, stdin, replies, open, steps: 0, _hold: held })
+
+        Ok(Self {
+            page: page.name.clone(),
+            directory: Some(directory),
+            places,
+            shell,
+            stdin,
+            replies,
+            terminals: Vec::new(),
+            steps: 0,
+            _hold: held,
+        })
     }
 
-    async fn blocks(&mut self, page: &Page) -> Result<()> {
+    /// Runs a page, after setting up the cluster or the hosts that it uses but does not create.
+    async fn run_page(&mut self, page: &Page) -> Result<()> {
         self.stdin.write_all(STRICT.as_bytes()).await?;
-        let starts_one = |block: &Block| block.text.contains("quiltd dev") || block.text.contains("scripts/dev");
-        if mentions(page, "/tmp/quilt") && !page.blocks.iter().any(starts_one) {
-            self.block(&Block { line: 1, text: DEV_CLUSTER.into(), output: None }).await?;
+
+        let starts_cluster = |block: &Block| block.text.contains("quiltd dev") || block.text.contains("scripts/dev");
+        if mentions(page, "/tmp/quilt") && !page.blocks.iter().any(starts_cluster) {
+            self.run_block(&Block { line: 1, text: DEV_CLUSTER.into(), output: None }).await?;
         }
+
         let makes_hosts =
             |block: &Block| ["quiltd init ", "install.sh server)"].iter().any(|it| block.text.contains(it));
         if mentions(page, "root@") && !page.blocks.iter().any(makes_hosts) {
-            self.each(&pages::load(pages::THREE_HOSTS)?).await?;
+            self.run_blocks(&pages::load(pages::THREE_HOSTS)?).await?;
         }
-        self.each(page).await?;
+
+        self.run_blocks(page).await?;
+
         if let Some(block) = page.blocks.last()
             && matches!(rules::step(block, &self.places)?, Step::Terminal(_))
         {
             bail!("{}:{}: nothing after it shows that it works", self.page, block.line);
         }
+
         Ok(())
     }
 
-    async fn each(&mut self, page: &Page) -> Result<()> {
+    async fn run_blocks(&mut self, page: &Page) -> Result<()> {
         for block in &page.blocks {
             let place = format!("{}:{}", page.name, block.line);
-            self.block(block).await.with_context(|| place)?;
+            self.run_block(block).await.with_context(|| place)?;
         }
         Ok(())
     }
 
-    async fn block(&mut self, block: &Block) -> Result<()> {
+    /// Runs a block, and compares its output with the output that the page shows.
+    async fn run_block(&mut self, block: &Block) -> Result<()> {
         let printed = match rules::step(block, &self.places)? {
             Step::Gate => String::new(),
-            Step::Typed(text) => self.typed(block.line, &text).await?,
-            Step::Terminal(terminal) => self.terminal(block.line, terminal).await?,
+            Step::Typed(text) => self.run_in_shell(block.line, &text).await?,
+            Step::Terminal(terminal) => self.run_in_terminal(block.line, terminal).await?,
         };
+
         if let Some(shown) = &block.output {
             let shown = self.places.substitute(shown);
             ensure!(pages::matches_output(&shown, &printed), "the page shows:\n{shown}── but it printed:\n{printed}");
@@ -249,12 +264,13 @@ impl Reader {
     }
 
     /// Runs a block in the shell, so that the next block has its variables. Returns its output.
-    async fn typed(&mut self, line: usize, text: &str) -> Result<String> {
+    async fn run_in_shell(&mut self, line: usize, text: &str) -> Result<String> {
         self.steps += 1;
         let file = self.places.root.join(format!("steps/{:03}-line-{line}.sh", self.steps));
         let output = file.with_extension("out");
-        // So that bash reports the line numbers of the page.
+        // Leading empty lines make bash report the line numbers of the page.
         std::fs::write(&file, "\n".repeat(line - 1) + text)?;
+
         let command = format!(". {} </dev/null >{} 2>&1; echo done\n", file.display(), output.display());
         self.stdin.write_all(command.as_bytes()).await.context("the shell takes no more commands")?;
         let Ok(replies) = tokio::time::timeout(BLOCK_LIMIT, self.replies.next_line()).await else {
@@ -263,31 +279,36 @@ impl Reader {
         if replies? == Some("done".to_owned()) {
             return Ok(read(&output));
         }
+
+        // The shell has exited, which means that a command failed.
         let status = self.shell.wait().await?;
         let at = read(&self.places.root.join("failed-line"));
         let at = if at.trim().is_empty() { line.to_string() } else { at.trim().to_owned() };
-        bail!("line {at}: {}\n{text}── output:\n{}", shown(status), read(&output));
+        bail!("line {at}: {}\n{text}── output:\n{}", describe_exit(status), read(&output));
     }
 
-    /// Runs a command in the background with the shell's variables, so that `wait` ignores it. Returns its output
-    /// so far.
-    async fn terminal(&mut self, line: usize, terminal: Terminal) -> Result<String> {
+    /// Runs a command in the background with the shell's variables, and returns its output so far. The command is
+    /// disowned, so that a `wait` in the page ignores it.
+    async fn run_in_terminal(&mut self, line: usize, terminal: Terminal) -> Result<String> {
         let output = self.places.root.join(format!("steps/line-{line}.terminal"));
-        // With this variable, quiltd stops when its standard input ends.
         let build = self.places.root.join("build.env");
         let place = terminal.at.map_or_else(String::new, |at| format!("cd '{}'; . {};", at.display(), build.display()));
+        // `QUILTD_STOP_WITH_STDIN` makes quiltd stop when its standard input ends.
         let text = format!(
             "( {place} QUILTD_STOP_WITH_STDIN=1 exec {command} ) <{hold} >{output} 2>&1 &\necho $!\ndisown $!\n",
             command = terminal.command,
             hold = self.places.root.join("hold").display(),
             output = output.display(),
         );
+
         self.stdin.write_all(text.as_bytes()).await.context("the shell takes no more commands")?;
         let replies =
             tokio::time::timeout(BLOCK_LIMIT, self.replies.next_line()).await.context("the shell does not answer")?;
         let process = replies?.and_then(|replies| replies.parse().ok()).context("the shell prints no pid")?;
+
         let awaits = terminal.awaits;
-        self.open.push(Open { command: terminal.command.clone(), process, output: output.clone() });
+        self.terminals.push(OpenTerminal { command: terminal.command.clone(), process, output: output.clone() });
+
         if awaits == Awaits::Ready {
             let started = Instant::now();
             while !read(&output).lines().any(|line| line == "ready") {
@@ -297,6 +318,7 @@ impl Reader {
             }
             self.learn_ports(&read(&output))?;
         }
+
         Ok(read(&output))
     }
 
@@ -307,6 +329,7 @@ impl Reader {
         let path = Path::new(directory).join("dev.json");
         let bytes = std::fs::read(&path).with_context(|| format!("{} cannot be read", path.display()))?;
         let manifest: Manifest = serde_json::from_slice(&bytes)?;
+
         let port =
             |url: &str| url.rsplit(':').next().and_then(|port| port.parse().ok()).context("an address has a port");
         self.places.ports =
@@ -319,41 +342,46 @@ impl Reader {
         (1..=HOSTS).map(log).filter(|path| path.exists()).collect()
     }
 
-    /// The services of the hosts, and the proxies that kubectl has started.
+    /// Returns the pids of the hosts' services, and of the proxies that kubectl has started.
     fn services(&self) -> Vec<u32> {
         let root = &self.places.root;
         let states = |host| ["quiltd", "quiltd-agent"].map(|unit| root.join(format!("hosts/{host}/run/{unit}.pid")));
         let units = (1..=HOSTS).flat_map(states).filter_map(|path| read(&path).trim().parse().ok());
+
         let flag = format!("--state-dir\0{}/", root.display());
         let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
         let proxies = processes.filter(|process| read(&process.path().join("cmdline")).contains(&flag));
         let proxies = proxies.filter_map(|process| process.file_name().to_str()?.parse().ok());
+
         units.chain(proxies).filter(|process| is_alive(*process)).collect()
     }
 
-    /// Stops everything on the hosts and in the terminals, the last first. It is no error if one has ended early, since
-    /// the commands after it succeeded.
+    /// Stops the hosts' services, and then the terminals in reverse order. A process that has ended early is no error,
+    /// since the commands after it succeeded.
     async fn stop(&mut self) -> Result<()> {
         let mut result = Ok(());
         let services = self.services();
         for process in &services {
             let _gone = signal(*process, Signal::TERM);
         }
+
         for process in services {
-            result = result.and(self.end(process, "a host's service").await);
+            result = result.and(self.terminate(process, "a host's service").await);
         }
-        for open in self.open.iter().rev() {
-            result = result.and(self.end(open.process, &open.command).await);
+        for terminal in self.terminals.iter().rev() {
+            result = result.and(self.terminate(terminal.process, &terminal.command).await);
         }
         result
     }
 
-    async fn end(&self, process: u32, what: &str) -> Result<()> {
+    /// Sends SIGTERM and waits for the process to end. If it does not, kills it and fails.
+    async fn terminate(&self, process: u32, what: &str) -> Result<()> {
         let _gone = signal(process, Signal::TERM);
         let started = Instant::now();
         while is_alive(process) && started.elapsed() < STOP_LIMIT {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+
         if is_alive(process) {
             let _gone = signal(process, Signal::KILL);
             bail!("{}: `{what}` did not stop within {STOP_LIMIT:?}", self.page);
@@ -362,43 +390,82 @@ impl Reader {
     }
 
     fn terminal_output(&self) -> Vec<String> {
-        self.open.iter().map(|open| read(&open.output)).collect()
+        self.terminals.iter().map(|terminal| read(&terminal.output)).collect()
     }
 }
 
-fn program(path: &Path, text: &str) -> Result<()> {
+/// Creates the directories of the shell and of the hosts, and the stand-ins that access the hosts.
+fn create_hosts(root: &Path) -> Result<()> {
+    for name in ["bin", "home", "clone", "steps", "tmp", "etc", "var/lib"] {
+        std::fs::create_dir_all(root.join(name))?;
+    }
+    for host in 1..=HOSTS {
+        for name in ["root", "run", "etc/systemd/system", "usr/local/bin", "var/lib", "var/log"] {
+            std::fs::create_dir_all(root.join(format!("hosts/{host}/{name}")))?;
+        }
+    }
+
+    for (name, text) in HOST_PROGRAMS {
+        write_executable(&root.join("bin").join(name), text)?;
+    }
+
+    Ok(())
+}
+
+/// Gives each host an installed `quiltd`, and the packages from which a page can install it again.
+fn install_on_hosts(root: &Path, quiltd: &Path) -> Result<()> {
+    for host in 1..=HOSTS {
+        symlink(quiltd, root.join(format!("hosts/{host}/usr/local/bin/quiltd")))?;
+    }
+
+    let mut dist = std::process::Command::new("sh");
+    dist.current_dir(root).args(["-ec", DIST, "sh"]).arg(quiltd).arg(INSTALL);
+    ensure!(dist.status()?.success(), "cannot make the packages of the hosts");
+    Ok(())
+}
+
+fn write_executable(path: &Path, text: &str) -> Result<()> {
     std::fs::write(path, text)?;
     Ok(std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))?)
 }
 
-/// Lets the scripts of the clone find the programs that were built for these tests. Returns the clone, unless it was
-/// built elsewhere.
+/// Lets the repository's scripts find the programs that were built for these tests. Returns the root of the repository,
+/// or `None` if the programs are not from a debug build with `xtask`.
 fn prepare_build(root: &Path, quiltd: &Path, xtask: &Path, kubectl: &Path) -> Result<Option<PathBuf>> {
     let target = quiltd.parent().filter(|profile| profile.ends_with("debug")).and_then(Path::parent);
-    let Some(target) = target.filter(|_| xtask.is_file()) else { return Ok(None) };
+    let Some(target) = target else { return Ok(None) };
+    if !xtask.is_file() {
+        return Ok(None);
+    }
+
     std::fs::create_dir_all(root.join("build"))?;
-    program(&root.join("build/cargo"), CARGO)?;
+    write_executable(&root.join("build/cargo"), CARGO)?;
+
     let home = PathBuf::from(var_os("HOME").unwrap_or_else(|| "/".into()));
-    let kept = |name: &str, usual: &str| var_os(name).map_or_else(|| home.join(usual), PathBuf::from);
+    let inherited_path = |name: &str, usual: &str| var_os(name).map_or_else(|| home.join(usual), PathBuf::from);
     let mut variables = vec![
         ("XTASK", xtask.to_owned()),
         ("REAL_CARGO", var_os("CARGO").map_or_else(|| which(Path::new("cargo")), |cargo| Ok(cargo.into()))?),
-        ("CARGO_HOME", kept("CARGO_HOME", ".cargo")),
-        ("RUSTUP_HOME", kept("RUSTUP_HOME", ".rustup")),
+        ("CARGO_HOME", inherited_path("CARGO_HOME", ".cargo")),
+        ("RUSTUP_HOME", inherited_path("RUSTUP_HOME", ".rustup")),
         ("CARGO_TARGET_DIR", target.to_owned()),
         ("QUILTD_KUBECTL", kubectl.to_owned()),
         ("QUILTD_CACHE", root.join("tmp")),
-        // An empty file is enough, since no chore links it.
+        // The library need not be real, since no command of a page links RocksDB.
         ("ROCKSDB_LIB_DIR", root.join("tmp")),
     ];
     for name in ["RUSTUP_TOOLCHAIN", "LIBCLANG_PATH"] {
-        variables.extend(var_os(name).map(|value| (name, PathBuf::from(value))));
+        if let Some(value) = var_os(name) {
+            variables.push((name, PathBuf::from(value)));
+        }
     }
+
     let mut text = format!("export PATH='{}':$PATH\n", root.join("build").display());
     for (name, value) in variables {
         writeln!(text, "export {name}='{}'", value.display())?;
     }
     std::fs::write(root.join("build.env"), text)?;
+
     Ok(Some(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize()?))
 }
 
@@ -410,21 +477,24 @@ fn which(program: &Path) -> Result<PathBuf> {
     if program.components().count() > 1 {
         return Ok(program.canonicalize()?);
     }
+
     let path = var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&path).map(|dir| dir.join(program)).find(|path| path.is_file());
     found.with_context(|| format!("{} is not on the PATH", program.display()))
 }
 
+/// Returns the text of a file, or an empty string if it cannot be read.
 fn read(path: &Path) -> String {
     std::fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
 }
 
+/// Returns the last 20 lines of a file.
 fn tail(path: &Path) -> String {
     let text = read(path);
     let lines: Vec<&str> = text.lines().collect();
     lines.get(lines.len().saturating_sub(20)..).unwrap_or_default().join("\n")
 }
 
-fn shown(status: ExitStatus) -> String {
+fn describe_exit(status: ExitStatus) -> String {
     status.code().map_or_else(|| status.to_string(), |code| format!("exit code {code}"))
 }

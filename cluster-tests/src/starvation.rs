@@ -14,19 +14,19 @@ use anyhow::{Result, ensure};
 
 use crate::cluster::Cluster;
 
-/// Between two syncs of the canary itself.
-const PAUSE: Duration = Duration::from_millis(20);
-/// A longer sync counts as delayed.
-const SYNC: Duration = Duration::from_millis(20);
+/// The pause between two of the canary's own fsyncs.
+const SYNC_INTERVAL: Duration = Duration::from_millis(20);
+/// The normal duration of an fsync. Time beyond it counts as withheld.
+const NORMAL_SYNC_TIME: Duration = Duration::from_millis(20);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// A host that withholds CPU or disk time for this long may cause one more election.
-const SILENT: Duration = Duration::from_secs(2);
+const DELAY_PER_ELECTION: Duration = Duration::from_secs(2);
 
 /// The largest factor by which a shared CPU extends a time limit.
-const SLOWER_MAX: u32 = 32;
-/// The same for a long time limit.
+const SHORT_FACTOR_MAX: u32 = 32;
+/// The largest factor by which a shared CPU extends a long time limit.
 const LONG_FACTOR_MAX: u32 = 4;
 
 /// The CPU and disk time that the host withheld from the observed processes.
@@ -48,48 +48,54 @@ impl Display for Withheld {
 }
 
 impl Withheld {
-    /// The largest factor for a long time limit. CPU and disk extend it separately.
+    /// The largest total factor by which a long time limit is extended. A stalled disk adds a factor of four to that of
+    /// the CPU.
     pub(crate) const LONG_FACTOR_TOTAL: u32 = LONG_FACTOR_MAX * 4;
 
-    /// What a measured time would have been on an idle host. Processes that waited three times as long as they ran were
-    /// four times slower. `most` limits that factor, so that a hang is detected on the busiest host.
-    pub(crate) fn without(self, elapsed: Duration, most: u32) -> Duration {
+    /// Estimates how long `elapsed` would have been on an idle host. Processes that waited three times as long as they
+    /// ran were four times slower. `factor_max` limits that factor, so that a hang is detected even on the busiest
+    /// host.
+    pub(crate) fn on_idle_host(self, elapsed: Duration, factor_max: u32) -> Duration {
         let slower = (self.ran + self.waited).as_secs_f64() / self.ran.as_secs_f64().max(1e-3);
         let left = elapsed.saturating_sub(self.disk).max(elapsed / 4);
-        left.div_f64(slower.clamp(1.0, f64::from(most)))
+        left.div_f64(slower.clamp(1.0, f64::from(factor_max)))
     }
 
-    /// As [`Withheld::without`], for what normally takes a moment.
-    pub(crate) fn soon(self, elapsed: Duration) -> Duration {
-        self.without(elapsed, SLOWER_MAX)
+    /// Estimates the time on an idle host, for an operation that normally takes only a moment.
+    pub(crate) fn discount_short(self, elapsed: Duration) -> Duration {
+        self.on_idle_host(elapsed, SHORT_FACTOR_MAX)
     }
 
-    /// The estimate for a part of the measured time.
-    pub(crate) fn share(self, part: Duration, elapsed: Duration) -> Duration {
-        part.mul_f64(self.at_last(elapsed).as_secs_f64() / elapsed.as_secs_f64().max(1e-3))
+    /// Estimates the time on an idle host, for a `part` of the measured time `elapsed`.
+    pub(crate) fn discount_part(self, part: Duration, elapsed: Duration) -> Duration {
+        part.mul_f64(self.discount_long(elapsed).as_secs_f64() / elapsed.as_secs_f64().max(1e-3))
     }
 
-    /// Whether the host withheld more than half of a time.
+    /// Whether the host withheld more than half of `elapsed`.
     pub(crate) fn starved(self, elapsed: Duration) -> bool {
-        self.soon(elapsed) < elapsed / 2
+        self.discount_short(elapsed) < elapsed / 2
     }
 
-    /// Elections that the host may have caused, since a leader without a CPU sends no heartbeats.
+    /// Returns how many elections the host may have caused, since a leader without a CPU sends no heartbeats.
     pub(crate) fn elections(self, elapsed: Duration) -> u64 {
-        elapsed.saturating_sub(self.at_last(elapsed)).as_secs() / SILENT.as_secs()
+        elapsed.saturating_sub(self.discount_long(elapsed)).as_secs() / DELAY_PER_ELECTION.as_secs()
     }
 
-    /// As [`Withheld::without`], for long time limits.
-    pub(crate) fn at_last(self, elapsed: Duration) -> Duration {
-        self.without(elapsed, LONG_FACTOR_MAX)
+    /// Estimates the time on an idle host, for comparison with a long time limit. This excuses less than
+    /// [`Withheld::discount_short`].
+    pub(crate) fn discount_long(self, elapsed: Duration) -> Duration {
+        self.on_idle_host(elapsed, LONG_FACTOR_MAX)
     }
 }
 
-/// By thread, how many nanoseconds it ran and waited for a CPU.
+/// The nanoseconds that each thread ran and waited for a CPU, keyed by pid and thread id.
 type Waits = BTreeMap<(u32, String), (u64, u64)>;
 
+/// Measures starvation while it lives. It reads the kernel's scheduler statistics, and a thread of its own times
+/// fsyncs.
 #[derive(Debug)]
 pub(crate) struct Canary {
+    /// The scheduler statistics at the start.
     before: Waits,
     stop: Arc<AtomicBool>,
     /// The total delay of syncs in microseconds.
@@ -102,6 +108,7 @@ impl Canary {
     pub(crate) fn start(directory: &Path, pids: &[u32]) -> Result<Self> {
         let file = directory.join("canary");
         let mut written = OpenOptions::new().write(true).create(true).truncate(true).open(&file)?;
+
         let stop = Arc::new(AtomicBool::new(false));
         let late = Arc::new(AtomicU64::new(0));
         let stopped = Arc::clone(&stop);
@@ -113,23 +120,26 @@ impl Canary {
                 if done.and_then(|()| written.sync_data()).is_err() {
                     break;
                 }
-                let late = began.elapsed().saturating_sub(SYNC);
+
+                let late = began.elapsed().saturating_sub(NORMAL_SYNC_TIME);
                 counted.fetch_add(u64::try_from(late.as_micros()).unwrap_or(0), Ordering::Relaxed);
-                std::thread::sleep(PAUSE);
+                std::thread::sleep(SYNC_INTERVAL);
             }
         })?;
-        Ok(Self { before: waits(pids), stop, late, file })
+
+        Ok(Self { before: read_waits(pids), stop, late, file })
     }
 
-    /// What was withheld from these processes since the start.
+    /// Returns the time that the host has withheld from these processes since the start.
     pub(crate) fn withheld(&self, pids: &[u32]) -> Withheld {
         let mut ran = 0;
         let mut waited = 0;
-        for (thread, now) in waits(pids) {
-            let before = self.before.get(&thread).copied().unwrap_or_default();
-            ran += now.0.saturating_sub(before.0);
-            waited += now.1.saturating_sub(before.1);
+        for (thread, (ran_now, waited_now)) in read_waits(pids) {
+            let (ran_before, waited_before) = self.before.get(&thread).copied().unwrap_or_default();
+            ran += ran_now.saturating_sub(ran_before);
+            waited += waited_now.saturating_sub(waited_before);
         }
+
         let ran = Duration::from_nanos(ran);
         let waited = Duration::from_nanos(waited);
         Withheld { ran, waited, disk: Duration::from_micros(self.late.load(Ordering::Relaxed)) }
@@ -143,7 +153,7 @@ impl Drop for Canary {
     }
 }
 
-/// As [`within`](crate::wait::within), but time that the host withheld from the replicas does not count.
+/// Polls like [`within`](crate::wait::within), but does not count the time that the host withheld from the replicas.
 pub(crate) async fn within<T, F>(
     limit: Duration,
     cluster: &Cluster,
@@ -160,18 +170,19 @@ where
             Ok(found) => return Ok(found),
             Err(reason) => reason,
         };
+
         let elapsed = started.elapsed();
         let withheld = canary.withheld(&cluster.pids());
         ensure!(
-            withheld.at_last(elapsed) <= limit,
+            withheld.discount_long(elapsed) <= limit,
             "not within {limit:?}: {what}, but not after {elapsed:?}, of which the host withheld {withheld}: {reason:#}"
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Of all threads of these processes and of this one.
-fn waits(pids: &[u32]) -> Waits {
+/// Reads the scheduler statistics of all threads of these processes and of the harness itself.
+fn read_waits(pids: &[u32]) -> Waits {
     let mut waits = Waits::new();
     for pid in pids.iter().copied().chain([std::process::id()]) {
         let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { continue };
@@ -183,6 +194,7 @@ fn waits(pids: &[u32]) -> Waits {
             }
         }
     }
+
     waits
 }
 
@@ -196,14 +208,17 @@ mod tests {
     fn withheld_time_is_subtracted() {
         let seconds = Duration::from_secs;
         let busy = Withheld { ran: seconds(1), waited: seconds(3), disk: seconds(0) };
-        assert_eq!(busy.soon(seconds(8)), seconds(2));
+        assert_eq!(busy.discount_short(seconds(8)), seconds(2));
+
         let idle = Withheld { ran: seconds(2), waited: seconds(0), disk: seconds(1) };
-        assert_eq!(idle.soon(seconds(3)), seconds(2));
+        assert_eq!(idle.discount_short(seconds(3)), seconds(2));
+
         let starved = Withheld { ran: seconds(0), waited: seconds(1_000), disk: seconds(1_000) };
-        assert_eq!(starved.soon(seconds(128)), seconds(1));
-        assert_eq!(starved.at_last(seconds(128)), seconds(8));
-        assert_eq!(busy.share(seconds(2), seconds(8)), Duration::from_millis(500));
-        assert_eq!(Withheld::default().share(seconds(2), seconds(8)), seconds(2));
+        assert_eq!(starved.discount_short(seconds(128)), seconds(1));
+        assert_eq!(starved.discount_long(seconds(128)), seconds(8));
+
+        assert_eq!(busy.discount_part(seconds(2), seconds(8)), Duration::from_millis(500));
+        assert_eq!(Withheld::default().discount_part(seconds(2), seconds(8)), seconds(2));
     }
 
     /// A busy host may have caused an election every two seconds, an idle one none.
@@ -213,9 +228,11 @@ mod tests {
         let busy = Withheld { ran: seconds(1), waited: seconds(3), disk: seconds(0) };
         assert_eq!(busy.elections(seconds(8)), 3);
         assert!(busy.starved(seconds(8)));
+
         let idle = Withheld { ran: seconds(20), waited: seconds(1), disk: seconds(0) };
         assert_eq!(idle.elections(seconds(8)), 0);
         assert!(!idle.starved(seconds(8)));
+
         assert_eq!(Withheld::default().elections(seconds(60)), 0);
     }
 
@@ -224,6 +241,7 @@ mod tests {
     fn waiting_for_a_cpu_is_seen() {
         let directory = tempfile::tempdir().expect("a directory");
         let canary = Canary::start(directory.path(), &[]).expect("it starts");
+
         let began = Instant::now();
         // More threads than CPUs, none of which yields: each waits for three quarters of the time.
         let count = std::thread::available_parallelism().map_or(1, std::num::NonZero::get) * 4;
@@ -237,11 +255,13 @@ mod tests {
             })
             .collect();
         std::thread::sleep(Duration::from_millis(400));
+
         let withheld = canary.withheld(&[]);
         for busy in busy {
             busy.join().expect("it ends");
         }
+
         assert!(withheld.waited > withheld.ran, "{withheld:?}");
-        assert!(withheld.soon(Duration::from_secs(8)) < Duration::from_secs(4), "{withheld:?}");
+        assert!(withheld.discount_short(Duration::from_secs(8)) < Duration::from_secs(4), "{withheld:?}");
     }
 }

@@ -1,4 +1,5 @@
-//! [`Tenant`]: a cluster of the Quilt API as its tenant uses it. [`Node`]: an agent of it that the test plays.
+//! Clients of the Quilt API. [`Tenant`] uses one of its clusters as the owner does, and [`Node`] lets a test act as the
+//! agent of a node in that cluster.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -8,25 +9,27 @@ use serde_json::{Value, json};
 use crate::client::{Client, Credential};
 use crate::cluster::text;
 
-/// Sends each request through the next of its replicas.
+/// The owner of a cluster. It spreads its requests over the replicas, round robin.
 #[derive(Debug)]
 pub struct Tenant {
     clients: Vec<Client>,
+    /// The number of requests so far, which selects the next client.
     turn: AtomicUsize,
-    /// Of the cluster.
+    /// The id of the tenant's cluster.
     pub id: String,
 }
 
+/// A registered node, whose agent the test simulates.
 #[derive(Debug)]
 pub struct Node<'a> {
     tenant: &'a Tenant,
     token: String,
     pub id: String,
-    /// The answer to its registration.
+    /// The response to the node's registration.
     pub joined: Value,
 }
 
-/// An object with the fields of both. Those of `more` win.
+/// Merges two JSON objects. A field of `more` replaces the same field of `object`.
 #[must_use]
 pub fn with_fields(mut object: Value, more: &Value) -> Value {
     for (name, value) in more.as_object().into_iter().flatten() {
@@ -35,7 +38,7 @@ pub fn with_fields(mut object: Value, more: &Value) -> Value {
     object
 }
 
-/// The least that an agent sends to register.
+/// Returns the smallest body with which an agent can register a node.
 #[must_use]
 pub fn registration(name: &str) -> Value {
     json!({"name": name, "bridge_name": "q0", "dns_port": 53, "egress_limit_mbit": 0})
@@ -56,18 +59,18 @@ impl Tenant {
         Ok(tenant)
     }
 
-    /// A client of the next replica.
+    /// Returns a client of the next replica, round robin.
     pub fn next(&self) -> &Client {
         &self.clients[self.turn.fetch_add(1, Ordering::Relaxed) % self.clients.len()]
     }
 
-    /// A path below that of the cluster, such as `/nodes`.
+    /// Returns the URL path of a resource of the cluster, such as `/nodes`.
     #[must_use]
     pub fn path(&self, rest: &str) -> String {
         format!("/api/clusters/{}{rest}", self.id)
     }
 
-    /// A path of the cluster's Kubernetes API.
+    /// Returns the URL path at which the cluster serves `path` of the Kubernetes API.
     #[must_use]
     pub fn kubernetes_path(&self, path: &str) -> String {
         format!("/clusters/{}{path}", self.id)
@@ -77,19 +80,19 @@ impl Tenant {
         self.next().get(&self.path(rest)).await?.expect(200).with_context(|| format!("GET {rest}"))
     }
 
-    /// The answer must have this status.
+    /// Posts to a resource of the cluster, and checks that the response has this status.
     pub async fn post(&self, rest: &str, body: &Value, status: u16) -> Result<Value> {
         self.next().post(&self.path(rest), body).await?.expect(status).with_context(|| format!("POST {rest}"))
     }
 
-    /// Deletes something. The next replica must not find it any more.
+    /// Deletes a resource of the cluster, and checks that the next replica no longer finds it.
     pub async fn delete(&self, rest: &str) -> Result<()> {
         let path = self.path(rest);
         self.next().delete(&path).await?.expect(200).with_context(|| format!("DELETE {path}"))?;
         self.next().get(&path).await?.expect(404).map(drop).with_context(|| format!("GET of the deleted {path}"))
     }
 
-    /// The `nodes`, `workloads` or `placements`.
+    /// Lists the cluster's `nodes`, `workloads` or `placements`.
     pub async fn list(&self, what: &str) -> Result<Vec<Value>> {
         self.get(&format!("/{what}")).await?[what].as_array().cloned().with_context(|| format!("no list of {what}"))
     }
@@ -122,13 +125,13 @@ impl Tenant {
 }
 
 impl Node<'_> {
-    /// A client of the next replica, with the node's token.
+    /// Returns a client of the next replica that authenticates with the node's token.
     #[must_use]
     pub fn next(&self) -> Client {
         self.tenant.next().with(Credential::Node(self.token.clone()))
     }
 
-    /// A path below that of the agent, such as `heartbeat`.
+    /// Returns the URL path of a route for this node's agent, such as `heartbeat`.
     #[must_use]
     pub fn path(&self, rest: &str) -> String {
         format!("/api/agent/clusters/{}/nodes/{}/{rest}", self.tenant.id, self.id)
@@ -138,16 +141,17 @@ impl Node<'_> {
         self.next().get(&self.path(rest)).await?.expect(200).with_context(|| format!("GET {rest}"))
     }
 
-    /// The answer must have this status.
+    /// Posts to a route for this node's agent, and checks that the response has this status.
     pub async fn post(&self, rest: &str, body: &Value, status: u16) -> Result<Value> {
         self.next().post(&self.path(rest), body).await?.expect(status).with_context(|| format!("POST {rest}"))
     }
 
+    /// Sends a heartbeat that reports the node as ready.
     pub async fn beat(&self) -> Result<()> {
         self.post("heartbeat", &json!({"state": "ready"}), 200).await.map(drop)
     }
 
-    /// The ids of the placements in the agent's list.
+    /// Returns the ids of the placements that are assigned to this node.
     pub async fn assigned(&self) -> Result<Vec<String>> {
         let list = self.get("placements").await?;
         let entries = list["assignments"].as_array().context("a list")?;
@@ -160,7 +164,7 @@ impl Node<'_> {
         Ok(self.next().post(&path, &json!({"state": "running"})).await?.status.as_u16())
     }
 
-    /// As the tenant sees it.
+    /// Returns the state of the node as its tenant sees it.
     pub async fn state(&self) -> Result<String> {
         Ok(text(&self.tenant.get(&format!("/nodes/{}", self.id)).await?["node"]["state"]))
     }

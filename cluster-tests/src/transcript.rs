@@ -1,4 +1,4 @@
-//! Transcripts of kubectl: commands with what they have to print.
+//! Replays transcripts of kubectl. A transcript is a list of commands, each followed by the output that it must print.
 //!
 //! | line | meaning |
 //! | --- | --- |
@@ -15,7 +15,7 @@ use crate::wait::until;
 /// Lines with these words differ from run to run, and are left out.
 const VARYING: [&str; 6] = ["creationTimestamp: ", "resourceVersion: ", "uid: ", "diff -", "--- /", "+++ /"];
 
-/// Runs each command through the next replica. `inputs` has the text for each name.
+/// Runs the commands of a transcript through the replicas, round robin. `inputs` has the text for each `< NAME`.
 pub async fn replay(cluster: &Cluster, kubectl: &Kubectl, transcript: &str, inputs: &[(&str, &str)]) -> Result<()> {
     let replicas = cluster.manifest().replicas.iter().cycle();
     for (step, replica) in transcript.split("\n$ ").skip(1).zip(replicas) {
@@ -30,6 +30,7 @@ pub async fn replay(cluster: &Cluster, kubectl: &Kubectl, transcript: &str, inpu
             }
             None => (command, ""),
         };
+
         let kubectl = kubectl.through(replica);
         let arguments = arguments.split(' ').collect::<Vec<_>>();
         let check = || async {
@@ -37,22 +38,25 @@ pub async fn replay(cluster: &Cluster, kubectl: &Kubectl, transcript: &str, inpu
             let lines = printed.lines().filter(|line| !VARYING.iter().any(|varying| line.contains(varying)));
             let lines: Vec<String> = lines.map(|line| line.trim_end().replace('\t', " ")).collect();
             let shown = lines.join("\n");
+
             let is_expected = match repeated {
-                Some(_) => matches(&words(&shown), &words(expected)),
+                Some(_) => matches(&collapse_whitespace(&shown), &collapse_whitespace(expected)),
                 None => matches(shown.trim(), expected.trim()),
             };
             ensure!(is_expected, "kubectl {command} printed:\n{printed}\ninstead of:\n{expected}");
             Ok(())
         };
+
         match repeated {
             Some(_) => until(line, check).await?,
             None => check().await?,
         }
     }
+
     Ok(())
 }
 
-fn words(text: &str) -> String {
+fn collapse_whitespace(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
@@ -69,6 +73,7 @@ mod tests {
         for pattern in ["a b c", "a...", "...c", "a...b...c", "...b...", "a b c..."] {
             assert!(matches("a b c", pattern), "{pattern}");
         }
+
         for pattern in ["a b", "b...", "...b", "...c...b...", "a b...b c", "...b...b..."] {
             assert!(!matches("a b c", pattern), "{pattern}");
         }

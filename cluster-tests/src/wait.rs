@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-/// Far above what a loaded host with two cores needs.
+/// The default time limit of a wait, which is far above what a loaded host with two cores needs.
 pub const LIMIT: Duration = Duration::from_secs(120);
 
 /// The pause between two checks grows with the time waited, since a check may start a program or make a connection.
@@ -20,7 +20,7 @@ where
     within(LIMIT, what, check).await
 }
 
-/// As [`until`], with another limit.
+/// Polls like [`until`], but gives up after `limit`.
 pub async fn within<T, F>(limit: Duration, what: &str, mut check: impl FnMut() -> F) -> Result<T>
 where
     F: Future<Output = Result<T>>,

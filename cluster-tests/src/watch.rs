@@ -1,4 +1,4 @@
-//! A Kubernetes watch through one replica, which collects its events.
+//! [`Watch`]: a Kubernetes watch through one replica, which collects its events in the background.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -25,6 +25,7 @@ impl Event {
     }
 }
 
+/// Everything that a watch has received so far.
 #[derive(Debug, Default)]
 struct Seen {
     events: Vec<Event>,
@@ -35,7 +36,8 @@ struct Seen {
 #[derive(Debug)]
 pub struct Watch {
     seen: Arc<Mutex<Seen>>,
-    more: watch::Receiver<()>,
+    /// Notified whenever `seen` changes.
+    changes: watch::Receiver<()>,
     task: JoinHandle<()>,
 }
 
@@ -50,37 +52,13 @@ impl Watch {
     pub async fn open(client: &Client, path: &str, revision: &str) -> Result<Self> {
         let join = if path.contains('?') { '&' } else { '?' };
         let path = format!("{path}{join}watch=true&resourceVersion={revision}&timeoutSeconds=3600");
-        let mut response = client.request(Method::GET, &path).send().await.context("a watch is refused")?;
+        let response = client.request(Method::GET, &path).send().await.context("a watch is refused")?;
         ensure!(response.status().is_success(), "a watch is refused: {}", response.status());
+
         let seen: Arc<Mutex<Seen>> = Arc::default();
-        let (tell, more) = watch::channel(());
-        let collecting = seen.clone();
-        let task = tokio::spawn(async move {
-            let mut rest = Vec::new();
-            let ended = loop {
-                match response.chunk().await {
-                    Ok(Some(bytes)) => rest.extend_from_slice(&bytes),
-                    Ok(None) => break "the replica closed it".to_owned(),
-                    Err(error) => break format!("{error:?}"),
-                }
-                let mut seen = collecting.lock().unwrap_or_else(PoisonError::into_inner);
-                while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
-                    let line: Vec<u8> = rest.drain(..=end).collect();
-                    match serde_json::from_slice::<Value>(&line) {
-                        Ok(event) => seen.events.push(Event {
-                            kind: event["type"].as_str().unwrap_or_default().to_owned(),
-                            object: event["object"].clone(),
-                        }),
-                        Err(error) => seen.ended = Some(format!("a line is no JSON: {error}")),
-                    }
-                }
-                drop(seen);
-                tell.send_replace(());
-            };
-            collecting.lock().unwrap_or_else(PoisonError::into_inner).ended = Some(ended);
-            tell.send_replace(());
-        });
-        Ok(Self { seen, more, task })
+        let (notify, changes) = watch::channel(());
+        let task = tokio::spawn(collect_events(response, seen.clone(), notify));
+        Ok(Self { seen, changes, task })
     }
 
     #[must_use]
@@ -92,7 +70,7 @@ impl Watch {
     pub async fn until<T>(&mut self, what: &str, look: impl Fn(&[Event]) -> Option<T>) -> Result<T> {
         let waiting = async {
             loop {
-                self.more.borrow_and_update();
+                self.changes.borrow_and_update();
                 {
                     let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
                     if let Some(found) = look(&seen.events) {
@@ -102,21 +80,23 @@ impl Watch {
                         bail!("the watch ended before {what}: {ended}");
                     }
                 }
-                let _ended = self.more.changed().await;
+                let _ended = self.changes.changed().await;
             }
         };
+
         match tokio::time::timeout(LIMIT, waiting).await {
             Ok(found) => found,
             Err(_elapsed) => bail!("the watch did not deliver within {LIMIT:?}: {what}"),
         }
     }
 
-    /// Fails for an error event, and for an event that is not later than the previous one.
+    /// Fails if the watch has delivered an error event, or an event whose revision is not above the previous one.
     pub fn check_order(&self) -> Result<()> {
         let events = self.events();
         for event in &events {
             ensure!(event.kind != "ERROR", "the watch delivers an error: {}", event.object);
         }
+
         for pair in events.windows(2) {
             let first = &pair[0];
             let second = &pair[1];
@@ -127,8 +107,38 @@ impl Watch {
                 second.revision()
             );
         }
+
         Ok(())
     }
+}
+
+/// Reads the lines of a watch's response into `seen` until the response ends.
+async fn collect_events(mut response: reqwest::Response, seen: Arc<Mutex<Seen>>, notify: watch::Sender<()>) {
+    let mut unparsed = Vec::new();
+    let ended = loop {
+        match response.chunk().await {
+            Ok(Some(bytes)) => unparsed.extend_from_slice(&bytes),
+            Ok(None) => break "the replica closed it".to_owned(),
+            Err(error) => break format!("{error:?}"),
+        }
+
+        let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
+        while let Some(end) = unparsed.iter().position(|byte| *byte == b'\n') {
+            let line: Vec<u8> = unparsed.drain(..=end).collect();
+            match serde_json::from_slice::<Value>(&line) {
+                Ok(event) => seen.events.push(Event {
+                    kind: event["type"].as_str().unwrap_or_default().to_owned(),
+                    object: event["object"].clone(),
+                }),
+                Err(error) => seen.ended = Some(format!("a line is no JSON: {error}")),
+            }
+        }
+        drop(seen);
+        notify.send_replace(());
+    };
+
+    seen.lock().unwrap_or_else(PoisonError::into_inner).ended = Some(ended);
+    notify.send_replace(());
 }
 
 impl Drop for Watch {

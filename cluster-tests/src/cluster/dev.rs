@@ -1,4 +1,4 @@
-//! Starts a cluster with `quiltd dev`, and adopts the replicas that its `dev.json` describes.
+//! Starts a cluster with `quiltd dev`, and takes control of the replicas that it lists in `dev.json`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,11 +13,12 @@ use crate::wait::until;
 /// The part of `dev.json` that is about processes.
 #[derive(Deserialize)]
 struct Processes {
-    replicas: Vec<Started>,
+    replicas: Vec<StartedReplica>,
 }
 
+/// How `quiltd dev` started a replica, which is enough to start it again.
 #[derive(Deserialize)]
-struct Started {
+struct StartedReplica {
     id: u16,
     pid: u32,
     argv: Vec<String>,
@@ -31,18 +32,22 @@ impl Cluster {
         if let Some(fill) = self.plan.fill {
             fill(&data)?;
         }
+
         let Shape { replicas, agents } = self.plan.shape;
         let mut arguments = ["dev", "--api-port=0", "--http-port=0", "--peer-port=0"].map(str::to_owned).to_vec();
         arguments.extend([format!("--replicas={replicas}"), format!("--agents={agents}")]);
         arguments.push(format!("--dir={}", data.display()));
         arguments.extend(self.plan.arguments.iter().cloned());
+
         let mut dev = Process::new(self.program.clone(), arguments, self.directory.join("dev.log"));
         dev.start()?;
         self.supervisors.push(dev);
+
         let dev = self.dev()?;
         until("quiltd dev is ready", || async {
             let output = dev.output()?;
-            ensure!(output.lines().any(|line| line.trim() == "ready") || !dev.is_alive(), "\n{output}");
+            let is_ready = output.lines().any(|line| line.trim() == "ready");
+            ensure!(is_ready || !dev.is_alive(), "\n{output}");
             Ok(())
         })
         .await?;
@@ -51,21 +56,26 @@ impl Cluster {
         let file = std::fs::read_to_string(data.join("dev.json")).context("dev.json cannot be read")?;
         self.manifest = serde_json::from_str(&file).context("dev.json has an unexpected format")?;
         self.ca_pem = std::fs::read_to_string(&self.manifest.ca)?;
-        for Started { id, pid, argv, env, log } in serde_json::from_str::<Processes>(&file)?.replicas {
+
+        for StartedReplica { id, pid, argv, env, log } in serde_json::from_str::<Processes>(&file)?.replicas {
             let (program, arguments) = argv.split_first().context("dev.json names no program")?;
             let mut replica = Process::new(program.into(), arguments.to_vec(), log);
             replica.environment.extend(env.into_iter().map(|(name, value)| (name, value.into())));
             replica.adopt(pid);
             self.replicas.insert(id, replica);
         }
+
         if replicas > 1 && self.plan.fill.is_none() && self.plan.program.is_none() {
             self.wait_for_addresses().await?;
         }
+
         Ok(())
     }
 
-    /// `quiltd dev` itself.
+    /// Returns the process of `quiltd dev` itself.
     pub fn dev(&self) -> Result<&Process> {
-        self.supervisors.first().filter(|_| self.proxies.is_none()).context("quiltd dev did not start this cluster")
+        // Behind proxies, the supervisors are agents.
+        let dev = if self.proxies.is_none() { self.supervisors.first() } else { None };
+        dev.context("quiltd dev did not start this cluster")
     }
 }

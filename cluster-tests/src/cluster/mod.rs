@@ -1,6 +1,7 @@
 //! [`Cluster`]: replicas and agents as real processes, which can be killed, paused and restarted.
 //!
-//! `quiltd dev` starts them, unless the [`Plan`] asks for fault proxies. [`Standalone`] is one more replica beside them.
+//! `quiltd dev` starts them, unless the [`Plan`] asks for fault proxies, which are TCP proxies that let a test break
+//! the network. [`Standalone`] is a single replica that a test starts beside a cluster.
 
 mod dev;
 mod proxied;
@@ -28,27 +29,27 @@ pub use standalone::{Standalone, free_address};
 /// The longest time for agents to stop their containers, and for `quiltd dev` to stop all its processes.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Addresses and credentials, in the format of `dev.json`.
+/// The addresses and credentials of a cluster, in the format of the file `dev.json` that `quiltd dev` writes.
 #[derive(Debug, Clone, Default, Deserialize)]
 pub struct Manifest {
     pub replicas: Vec<Replica>,
-    /// Only those of `quiltd dev`.
+    /// The agents that `quiltd dev` started. Agents that the harness starts are not listed.
     pub agents: Vec<Agent>,
-    /// For the first replica. Only `quiltd dev` writes one.
+    /// The path of a kubeconfig for the first replica. Only `quiltd dev` writes one.
     pub kubeconfig: String,
-    /// The file `admin.key` is beside it.
+    /// The path of the CA certificate. The file `admin.key` is in the same directory.
     pub ca: String,
     pub admin_token: String,
-    /// Of tenant `default`.
+    /// The API key of tenant `default`.
     pub api_key: String,
 }
 
 #[derive(Debug, Clone, Deserialize)]
 pub struct Replica {
     pub id: u16,
-    /// Without a proxy.
+    /// The replica's own HTTPS URL, which bypasses any proxy.
     pub api: String,
-    /// Only replicas of `quiltd dev` have one.
+    /// The URL for plain HTTP. It is empty unless `quiltd dev` started the replica.
     pub http: String,
     pub data_dir: PathBuf,
 }
@@ -59,20 +60,22 @@ pub struct Agent {
     pub pid: u32,
 }
 
+/// How many replicas and agents a cluster has.
 #[derive(Debug, Clone, Copy)]
 pub struct Shape {
     pub replicas: u16,
     pub agents: u16,
 }
 
-/// By default, three replicas of the `quiltd` under test in a temporary directory.
+/// How to start a cluster. The default is three replicas of the `quiltd` under test in a temporary directory.
 #[derive(Debug, Clone)]
 pub struct Plan {
     pub shape: Shape,
     /// More arguments for `quiltd dev` or, with proxies, for `quiltd server`.
     pub arguments: Vec<String>,
+    /// Another `quiltd` than the one under test.
     pub program: Option<PathBuf>,
-    /// A new directory for everything.
+    /// The directory for all files of the cluster, instead of a temporary one.
     pub directory: Option<PathBuf>,
     /// Fills the directory of `quiltd dev` with data of an earlier cluster.
     pub fill: Option<fn(&Path) -> Result<()>>,
@@ -96,8 +99,10 @@ pub struct Cluster {
     manifest: Manifest,
     ca_pem: String,
     replicas: BTreeMap<u16, Process>,
-    /// `quiltd dev`, or the agents. They are stopped in order, since a killed agent leaves its containers running.
+    /// `quiltd dev`, or the agents. They get SIGTERM and time to stop, since a killed agent leaves its containers
+    /// running.
     supervisors: Vec<Process>,
+    /// The libraries that inject disk and clock faults, keyed by replica id.
     shims: BTreeMap<u16, Shim>,
     proxies: Option<Proxies>,
     has_passed: bool,
@@ -109,12 +114,18 @@ impl Cluster {
         Self::launch(Plan { shape, ..Plan::default() }).await
     }
 
-    /// As [`Cluster::start`], with more options.
+    /// Starts a cluster according to `plan`, and waits like [`Cluster::start`].
     pub async fn launch(plan: Plan) -> Result<Self> {
-        let program = plan.program.clone().map_or_else(binary::quiltd, Ok)?;
-        let temporary = || Ok::<_, std::io::Error>(tempfile::Builder::new().prefix("quiltd-test-").tempdir()?.keep());
-        let directory = plan.directory.clone().map_or_else(temporary, Ok)?;
+        let program = match &plan.program {
+            Some(program) => program.clone(),
+            None => binary::quiltd()?,
+        };
+        let directory = match &plan.directory {
+            Some(directory) => directory.clone(),
+            None => tempfile::Builder::new().prefix("quiltd-test-").tempdir()?.keep(),
+        };
         std::fs::create_dir_all(&directory)?;
+
         let mut cluster = Self {
             plan,
             program,
@@ -127,6 +138,7 @@ impl Cluster {
             proxies: None,
             has_passed: false,
         };
+
         match cluster.plan.proxies.clone() {
             Some(proxies) => cluster.start_behind_proxies(proxies).await?,
             None => cluster.start_with_dev().await?,
@@ -134,12 +146,13 @@ impl Cluster {
         if cluster.plan.shape.agents > 0 {
             cluster.wait_nodes_ready(usize::from(cluster.plan.shape.agents)).await?;
         }
+
         cluster.lift_limits().await?;
         Ok(cluster)
     }
 
-    /// Lets users send as many requests as they like. Tests of everything else send more than people do. Asking every
-    /// replica makes each of them apply it at once.
+    /// Turns off the request limits, since tests send more requests than people do. The change is sent to every
+    /// replica, so that each has applied it when this returns.
     async fn lift_limits(&self) -> Result<()> {
         for id in self.ids() {
             let answer = self.admin(id)?.patch("/api/admin/limits", &json!({"enabled": false})).await?;
@@ -149,7 +162,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts one more agent with these further flags, and returns its process ID. `id` names its directory and its log.
+    /// Starts one more agent with these further flags, and returns its process ID. `id` names its directory and its
+    /// log.
     pub fn start_agent(&mut self, id: &str, flags: Vec<String>) -> Result<u32> {
         let data = self.directory.join(format!("agent-{id}"));
         let mut arguments = ["agent", "--address=127.0.0.1", "--on-shutdown=stop"].map(str::to_owned).to_vec();
@@ -163,7 +177,7 @@ impl Cluster {
         Ok(pid)
     }
 
-    /// Ends the test, which fails if a process has panicked. Otherwise nothing of the cluster is kept.
+    /// Ends a successful test, and deletes the cluster's directory. The test still fails if a process has panicked.
     pub fn passed(mut self) {
         self.has_passed = true;
     }
@@ -184,25 +198,25 @@ impl Cluster {
         &self.directory
     }
 
-    /// All replicas that have not been removed.
+    /// Returns the ids of all replicas that have not been removed.
     #[must_use]
     pub fn ids(&self) -> Vec<u16> {
         self.replicas.keys().copied().collect()
     }
 
-    /// All replicas but this one.
+    /// Returns the ids of all replicas except `id`.
     #[must_use]
     pub fn others(&self, id: u16) -> Vec<u16> {
         self.ids().into_iter().filter(|other| *other != id).collect()
     }
 
-    /// The replicas that are neither killed nor paused.
+    /// Returns the ids of the replicas that are neither killed nor paused.
     #[must_use]
     pub fn running(&self) -> Vec<u16> {
         self.ids().into_iter().filter(|id| self.replicas[id].state() == ProcessState::Running).collect()
     }
 
-    /// Of the replicas that have a process.
+    /// Returns the pids of the replicas that are running or paused.
     #[must_use]
     pub fn pids(&self) -> Vec<u32> {
         self.replicas.values().filter_map(|process| process.pid().ok()).collect()
@@ -221,29 +235,29 @@ impl Cluster {
         self.replicas.get_mut(&id).with_context(|| format!("there is no replica {id}"))
     }
 
-    /// The value of a flag in a replica's command line.
+    /// Returns the value of the flag `--name=…` in a replica's command line.
     pub fn flag(&self, id: u16, name: &str) -> Result<String> {
         let prefix = format!("--{name}=");
         let value = self.process(id)?.arguments.iter().find_map(|argument| argument.strip_prefix(&prefix));
         Ok(value.with_context(|| format!("replica {id} was started without --{name}"))?.to_owned())
     }
 
-    /// The log of a replica.
+    /// Returns the whole log of a replica.
     pub fn log(&self, id: u16) -> Result<String> {
         self.process(id)?.output()
     }
 
-    /// A client of a replica with the admin key.
+    /// Returns a client of a replica that uses the admin key.
     pub fn admin(&self, id: u16) -> Result<Client> {
         Client::new(&self.replica(id)?.api, &self.ca_pem, Credential::Bearer(self.manifest.admin_token.clone()))
     }
 
-    /// A client of a replica with the API key of tenant `default`.
+    /// Returns a client of a replica that uses the API key of tenant `default`.
     pub fn tenant(&self, id: u16) -> Result<Client> {
         Ok(self.admin(id)?.with(Credential::ApiKey(self.manifest.api_key.clone())))
     }
 
-    /// As [`Cluster::tenant`], for each of these replicas.
+    /// Returns a [`Cluster::tenant`] client for each of these replicas.
     pub fn tenants(&self, ids: &[u16]) -> Result<Vec<Client>> {
         ids.iter().map(|id| self.tenant(*id)).collect()
     }
@@ -253,11 +267,12 @@ impl Cluster {
         self.kill_all(&[id]).await
     }
 
-    /// Sends SIGKILL to all of them before it waits for the first.
+    /// Kills these replicas at the same moment: all get SIGKILL before the first is waited for.
     pub async fn kill_all(&mut self, ids: &[u16]) -> Result<()> {
         for id in ids {
             self.process_mut(*id)?.signal(Signal::KILL)?;
         }
+
         for id in ids {
             let killed = self.process_mut(*id)?.wait_until_killed().await;
             self.update_owner(*id);
@@ -266,7 +281,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Stops a replica in order and waits until it has ended.
+    /// Stops a replica gracefully with SIGTERM, and waits until it has ended.
     pub async fn stop(&mut self, id: u16, limit: Duration) -> Result<ExitStatus> {
         let status = self.process_mut(id)?.stop(limit).await?;
         self.update_owner(id);
@@ -294,13 +309,14 @@ impl Cluster {
         for id in ids {
             self.restart(*id)?;
         }
+
         for id in ids {
             self.wait_ready(*id).await?;
         }
         Ok(())
     }
 
-    /// From its next start on, a replica runs with this library between it and its disk and clock.
+    /// Makes a replica preload the shim `library` from its next start on. The shim injects disk and clock faults.
     pub fn attach_shim(&mut self, id: u16, library: &Path) -> Result<()> {
         let shim = Shim::new(library, &self.directory.join(format!("shim-{id}")), &self.replica(id)?.data_dir)?;
         let variables = shim.environment().map(|(name, value)| (name.to_owned(), value.into()));
@@ -313,7 +329,7 @@ impl Cluster {
         self.shims.get(&id).context("there is no shim between replicas and their disks here")
     }
 
-    /// As [`Cluster::shim`]. Fails unless the replica's process has loaded it.
+    /// Returns the shim of a replica, after checking that the replica's process has loaded it.
     pub fn loaded_shim(&self, id: u16) -> Result<&Shim> {
         self.shim(id)?.check_loaded(self.process(id)?.pid()?)?;
         self.shim(id)
@@ -330,8 +346,10 @@ impl Drop for Cluster {
         while self.supervisors.iter().any(Process::is_alive) && begun.elapsed() < STOP_TIMEOUT {
             std::thread::sleep(Duration::from_millis(20));
         }
+
         self.supervisors.clear();
         self.replicas.clear();
+
         if self.has_passed {
             panics::assert_none(&self.directory);
             let _left_behind = std::fs::remove_dir_all(&self.directory);
@@ -341,31 +359,31 @@ impl Drop for Cluster {
     }
 }
 
-/// The elements of an array. Any other value has none.
+/// Iterates over a JSON array. Any other value counts as empty.
 pub fn elements(array: &Value) -> impl Iterator<Item = &Value> {
     array.as_array().into_iter().flatten()
 }
 
-/// The items of a Kubernetes list.
+/// Iterates over the items of a Kubernetes list.
 pub fn items(list: &Value) -> impl Iterator<Item = &Value> {
     elements(&list["items"])
 }
 
-/// Whether a condition of an object is `True`.
+/// Whether the object's status condition of type `kind` is `True`.
 #[must_use]
 pub fn condition(object: &Value, kind: &str) -> bool {
     elements(&object["status"]["conditions"])
         .any(|condition| condition["type"] == kind && condition["status"] == "True")
 }
 
-/// The ids of the voters in the status of a replica.
+/// Returns the ids of the Raft voters in the admin status of a replica.
 #[must_use]
 pub fn voters(status: &Value) -> Vec<u64> {
     let voters = elements(&status["members"]).filter(|member| member["voter"] == true);
     voters.filter_map(|member| member["id"].as_u64()).collect()
 }
 
-/// A string value, or an empty string.
+/// Returns the text of a JSON string, or an empty string for any other value.
 #[must_use]
 pub fn text(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()

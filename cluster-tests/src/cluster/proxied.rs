@@ -1,8 +1,8 @@
 //! Starts a cluster whose connections all go through fault proxies.
 //!
 //! Replicas are set up as an operator would, with `quiltd init` and `quiltd server`. Each has a loopback address of its
-//! own, but peers and clients only know that of its proxy. The harness's own requests use no proxy, since they are not
-//! part of the test. Nothing here injects a fault: that is what [`fault`](crate::fault) does.
+//! own, but peers and clients only know the address of its proxy. The harness's own requests use no proxy, since they
+//! are not part of the test. This file only sets the proxies up; [`fault`](crate::fault) injects the faults.
 
 use std::fmt;
 use std::fs::{self, DirBuilder, OpenOptions};
@@ -26,20 +26,21 @@ use crate::wait::{until, within};
 const API_PORT: u16 = 6443;
 /// The peer port on every address.
 const PEER_PORT: u16 = 7443;
-/// The port of the first client's proxy. Each client has its own.
+/// The port at which client 0 reaches a replica's proxy. Client `n` uses this port plus `n`.
 const CLIENT_PORT: u16 = 10_000;
-/// The last byte of a proxy's address is the replica's id plus this.
-const PROXY_HOSTS: u16 = 100;
+/// The last byte of a proxy's address is its replica's id plus this offset.
+const PROXY_HOST_OFFSET: u16 = 100;
 
+/// The settings of a cluster behind fault proxies.
 #[derive(Debug, Clone, Default)]
 pub struct ProxyPlan {
-    /// Each has its own proxies to all replicas.
+    /// The number of clients. Each has its own proxies to all replicas.
     pub clients: u16,
-    /// The previous build. If there is one, replicas and agents start with it.
+    /// An earlier build of `quiltd`, for tests of upgrades. If there is one, replicas and agents start with it.
     pub previous: Option<PathBuf>,
     /// The library that injects faults of disks and clocks.
     pub shim: Option<PathBuf>,
-    /// For the jitter of connections.
+    /// The seed for the jitter of connections.
     pub seed: u64,
     pub removed_data: RemovedData,
 }
@@ -47,13 +48,14 @@ pub struct ProxyPlan {
 /// What happens to the directory of a removed replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum RemovedData {
-    /// It stays, for an investigation.
+    /// The directory stays, for an investigation.
     #[default]
     Kept,
-    /// Its content is deleted, since a long run would fill the disk.
+    /// The directory is emptied, since a long run would fill the disk.
     Removed,
 }
 
+/// Which build of `quiltd` a replica runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Build {
     Current,
@@ -82,22 +84,27 @@ impl Cluster {
         let addresses = crate::loopback::reserve_network()?;
         let network = Network::new(plan.seed);
         self.proxies = Some(Proxies { plan, addresses, network });
-        let cp = self.directory.join("cp");
+
+        let control_plane_dir = self.directory.join("cp");
         let ids: Vec<u16> = (1..=self.plan.shape.replicas).collect();
         let members = format!("--initial-cluster={}", self.members(&ids));
         let mut init = Command::new(self.first_program());
         ignore_host_settings(init.as_std_mut());
-        run(init.arg("init").arg(&members).arg("--out").arg(&cp).args(self.name_flags(&ids))).await?;
-        self.manifest.ca = cp.join("ca.crt").display().to_string();
-        self.manifest.admin_token = fs::read_to_string(cp.join("admin.key"))?.trim().into();
+        run(init.arg("init").arg(&members).arg("--out").arg(&control_plane_dir).args(self.name_flags(&ids))).await?;
+
+        self.manifest.ca = control_plane_dir.join("ca.crt").display().to_string();
+        self.manifest.admin_token = fs::read_to_string(control_plane_dir.join("admin.key"))?.trim().into();
         self.ca_pem = fs::read_to_string(&self.manifest.ca)?;
+
         for id in &ids {
             self.add_replica(*id, vec![format!("--id={id}"), members.clone()]).await?;
         }
         self.recover(&ids).await.with_context(|| format!("see {}", self.directory.display()))?;
+
         let admin = self.admin(1)?;
         let create_key = || async { admin.post("/api/admin/tenants/default/keys", &json!({})).await?.expect(201) };
         self.manifest.api_key = text(&until("a key of tenant default", create_key).await?["api_key"]);
+
         self.start_agents().await
     }
 
@@ -105,12 +112,13 @@ impl Cluster {
         self.proxies.as_ref().expect("the plan of the cluster asks for proxies")
     }
 
+    /// Returns an address in this cluster's network on loopback. `host` is its last byte.
     fn address(&self, host: u16, port: u16) -> SocketAddr {
         let [high, low] = self.proxies().addresses;
         SocketAddr::from((Ipv4Addr::new(127, high, low, u8::try_from(host).unwrap_or(u8::MAX)), port))
     }
 
-    /// The build that replicas and agents start with.
+    /// Returns the build that replicas and agents start with.
     fn first_program(&self) -> PathBuf {
         self.proxies().plan.previous.as_ref().unwrap_or(&self.program).clone()
     }
@@ -119,13 +127,13 @@ impl Cluster {
         self.directory.join(format!("cp/replica-{id}"))
     }
 
-    /// Puts the addresses of these replicas and of their proxies into a certificate.
+    /// Returns the `--name` flags that put the addresses of these replicas and of their proxies into a certificate.
     fn name_flags(&self, ids: &[u16]) -> Vec<String> {
-        let hosts = ids.iter().flat_map(|id| [*id, PROXY_HOSTS + id]);
+        let hosts = ids.iter().flat_map(|id| [*id, PROXY_HOST_OFFSET + id]);
         hosts.map(|host| format!("--name={}", self.address(host, 0).ip())).collect()
     }
 
-    /// Saves a token in a private file.
+    /// Saves a token in a file that only its owner can read, and returns the path.
     fn save_token(&self, name: &str, token: &Value) -> Result<String> {
         let path = self.directory.join(name);
         let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path)?;
@@ -133,15 +141,17 @@ impl Cluster {
         Ok(path.display().to_string())
     }
 
-    /// Agents connect without proxies, since no fault is about their connections.
+    /// Starts the agents. They connect without proxies, since no fault concerns their connections.
     async fn start_agents(&mut self) -> Result<()> {
         let agents = self.plan.shape.agents;
         if agents == 0 {
             return Ok(());
         }
+
         let wanted = json!({ "max_uses": agents, "ttl_secs": 3600 });
         let token = self.tenant(1)?.post("/api/clusters/default/join-tokens", &wanted).await?.expect(201)?;
         let token_file = self.save_token("agents.token", &token["join_token"])?;
+
         for number in 1..=agents {
             let data = self.directory.join(format!("agent-{number}"));
             let fixed = ["agent", "--cluster=default", "--address=127.0.0.1", "--on-shutdown=stop"];
@@ -149,6 +159,7 @@ impl Cluster {
             arguments.extend(self.manifest.replicas.iter().map(|replica| format!("--server={}", replica.api)));
             arguments.extend([format!("--join-token-file={token_file}"), format!("--ca={}", self.manifest.ca)]);
             arguments.extend([format!("--name=node-{number}"), format!("--data-dir={}", data.display())]);
+
             let mut agent = Process::new(self.first_program(), arguments, data.with_extension("log"));
             agent.start()?;
             self.supervisors.push(agent);
@@ -156,18 +167,21 @@ impl Cluster {
         Ok(())
     }
 
-    /// Prepares a replica with more flags: its proxies and its shim.
+    /// Sets up the proxies, the command line and the shim of a replica, without starting it. `flags` are added to the
+    /// command line.
     async fn add_replica(&mut self, id: u16, flags: Vec<String>) -> Result<()> {
         let api = self.address(id, API_PORT);
         let peer = self.address(id, PEER_PORT);
         let data_dir = self.data_dir(id);
+
         let to = Place::Replica(id);
-        let proxy = PROXY_HOSTS + id;
+        let proxy = PROXY_HOST_OFFSET + id;
         self.network().proxy(self.address(proxy, PEER_PORT), Dialling::Replicas, to, peer).await?;
         for client in 0..self.proxies().plan.clients {
             let from = Dialling::From(Place::Client(client));
             self.network().proxy(self.address(proxy, CLIENT_PORT + client), from, to, api).await?;
         }
+
         let mut arguments = vec![
             "server".to_owned(),
             format!("--data-dir={}", data_dir.display()),
@@ -176,13 +190,17 @@ impl Cluster {
             format!("--peer-listen={peer}"),
         ];
         arguments.extend(self.plan.arguments.iter().cloned().chain(flags));
+
         let log = self.directory.join(format!("replica-{id}.log"));
         self.replicas.insert(id, Process::new(self.first_program(), arguments, log));
         self.manifest.replicas.push(Replica { id, api: format!("https://{api}"), http: String::new(), data_dir });
-        self.proxies().plan.shim.clone().map_or(Ok(()), |library| self.attach_shim(id, &library))
+        if let Some(library) = self.proxies().plan.shim.clone() {
+            self.attach_shim(id, &library)?;
+        }
+        Ok(())
     }
 
-    /// Tells the proxies which process a replica has, so that they recognise its connections.
+    /// Gives the proxies the present pid of a replica, by which they recognise its connections.
     pub(crate) fn update_owner(&self, id: u16) {
         let Some(proxies) = &self.proxies else { return };
         match self.process(id).and_then(Process::pid) {
@@ -196,10 +214,10 @@ impl Cluster {
         &self.proxies().network
     }
 
-    /// The URLs at which a client reaches each replica.
+    /// Returns the id of each replica with the URL at which `client` reaches it through a proxy.
     #[must_use]
     pub fn routes(&self, client: u16) -> Vec<(u16, String)> {
-        let route = |id| (id, format!("https://{}", self.address(PROXY_HOSTS + id, CLIENT_PORT + client)));
+        let route = |id| (id, format!("https://{}", self.address(PROXY_HOST_OFFSET + id, CLIENT_PORT + client)));
         self.ids().into_iter().map(route).collect()
     }
 
@@ -208,10 +226,10 @@ impl Cluster {
         self.proxies().plan.clients
     }
 
-    /// These replicas with their peer addresses, in the format of `--initial-cluster`.
+    /// Returns these replicas with their peer addresses, in the format of `--initial-cluster`.
     #[must_use]
     pub fn members(&self, ids: &[u16]) -> String {
-        let member = |id: &u16| format!("{id}={}", self.address(PROXY_HOSTS + id, PEER_PORT));
+        let member = |id: &u16| format!("{id}={}", self.address(PROXY_HOST_OFFSET + id, PEER_PORT));
         ids.iter().map(member).collect::<Vec<_>>().join(",")
     }
 
@@ -239,7 +257,7 @@ impl Cluster {
         self.proxies().plan.previous.is_some()
     }
 
-    /// Starts a replica that does not run with another build.
+    /// Starts a stopped replica with another build.
     pub fn restart_as(&mut self, id: u16, build: Build) -> Result<()> {
         self.process_mut(id)?.program = match build {
             Build::Current => self.program.clone(),
@@ -248,64 +266,71 @@ impl Cluster {
         self.restart(id)
     }
 
-    /// Gives a new replica a token to join with, and does not start it yet.
+    /// Prepares a new replica that will join through replica `through`, and returns its id. Does not start it.
     pub async fn prepare_join(&mut self, through: u16, replaces: Option<u16>) -> Result<u16> {
         let id = self.next_id()?;
         let wanted = json!({ "ttl_secs": 600, "max_uses": 1 });
         let token = self.admin(through)?.post("/api/admin/replica-tokens", &wanted).await?.expect(201)?;
         DirBuilder::new().mode(0o700).create(self.data_dir(id))?;
-        // Clients of the replaced replica keep using its address.
+
+        // Clients of the replaced replica keep using its address, so the certificate must name that address too.
         let mut flags = self.name_flags(&[&[id], replaces.as_slice()].concat());
         flags.extend([
-            format!("--peer-advertise={}", self.address(PROXY_HOSTS + id, PEER_PORT)),
+            format!("--peer-advertise={}", self.address(PROXY_HOST_OFFSET + id, PEER_PORT)),
             format!("--join={}", self.replica(through)?.api),
             format!("--token-file={}", self.save_token(&format!("replica-{id}.token"), &token["token"])?),
         ]);
+
         self.add_replica(id, flags).await?;
         Ok(id)
     }
 
-    /// Lets a new replica join. It is a voter when this returns. If it replaces a removed replica, that one's clients are
-    /// redirected to it.
+    /// Starts a new replica, waits until it is a voter, and returns its id. If it replaces a removed replica, the
+    /// clients of the removed one are redirected to it.
     pub async fn join(&mut self, through: u16, replaces: Option<u16>, limit: Duration) -> Result<u16> {
         let id = self.prepare_join(through, replaces).await?;
         self.restart(id)?;
+
         within(limit, &format!("replica {id} is a voter"), || async {
             let status = self.status(through).await?;
             ensure!(voters(&status).contains(&id.into()), "{status}");
             Ok(())
         })
         .await?;
+
         if let Some(dead) = replaces {
             self.network().redirect(Place::Replica(dead), Place::Replica(id), self.address(id, API_PORT));
         }
+
         Ok(id)
     }
 
-    /// The control plane gives the next replica the id after the highest it ever gave. Directories are never removed,
-    /// so they show it.
+    /// Predicts the id of the next replica. The control plane never reuses an id, and the harness never removes a
+    /// replica's directory, so the next id follows the highest in the directories' names.
     fn next_id(&self) -> Result<u16> {
-        let places = fs::read_dir(self.directory.join("cp"))?.flatten();
+        let entries = fs::read_dir(self.directory.join("cp"))?.flatten();
         let numbers =
-            places.filter_map(|place| place.file_name().to_str()?.strip_prefix("replica-")?.parse::<u16>().ok());
+            entries.filter_map(|entry| entry.file_name().to_str()?.strip_prefix("replica-")?.parse::<u16>().ok());
         Ok(numbers.max().unwrap_or(0) + 1)
     }
 
     /// Whether there are addresses for one more replica, and for a replacement of each running one.
     #[must_use]
     pub fn has_numbers_left(&self) -> bool {
-        let most = u16::from(u8::MAX) - PROXY_HOSTS;
-        self.next_id().is_ok_and(|next| next + 2 * self.plan.shape.replicas < most)
+        let id_max = u16::from(u8::MAX) - PROXY_HOST_OFFSET;
+        self.next_id().is_ok_and(|next| next + 2 * self.plan.shape.replicas < id_max)
     }
 
-    /// Removes a replica that the control plane has removed, and ends its process.
+    /// Kills and forgets a replica that has been removed from the control plane.
     pub fn forget(&mut self, id: u16) -> Result<()> {
         if self.replicas.remove(&id).is_none() {
             return Ok(());
         }
+
         self.shims.remove(&id);
         self.manifest.replicas.retain(|replica| replica.id != id);
         self.update_owner(id);
+
         if self.proxies().plan.removed_data == RemovedData::Removed {
             // The empty directory stays, since its id must not be reused.
             fs::remove_dir_all(self.data_dir(id))?;
@@ -315,10 +340,11 @@ impl Cluster {
     }
 }
 
-/// Returns the output of a command that must succeed.
+/// Runs a command that must succeed, and returns its output.
 async fn run(command: &mut Command) -> Result<String> {
     let output = command.stdin(Stdio::null()).output().await;
     let output = output.with_context(|| format!("{} cannot be run", command.as_std().get_program().display()))?;
+
     let arguments: Vec<_> = command.as_std().get_args().map(|argument| argument.to_string_lossy()).collect();
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "quiltd {}: {}: {stderr}", arguments.join(" "), output.status);

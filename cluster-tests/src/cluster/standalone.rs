@@ -13,28 +13,31 @@ use crate::client::{Client, Credential};
 use crate::process::Process;
 use crate::wait::{LIMIT, until};
 
-/// It is killed when dropped.
+/// A single `quiltd server`. Dropping this value kills it.
 #[derive(Debug)]
 pub struct Standalone {
     pub process: Process,
     pub data_dir: PathBuf,
+    /// The address of the API, as `IP:PORT`.
     pub listen: String,
+    /// The address for other replicas, as `IP:PORT`.
     pub peer: String,
 }
 
-/// `IP:PORT` on the loopback address that ends in `host`. Only this test listens there: a socket that is bound, but does not
-/// listen, keeps the port until the process ends.
+/// Reserves a port on `127.0.0.HOST` for this test, and returns `IP:PORT`. A socket that is bound but does not listen
+/// keeps the port until the process ends.
 pub fn free_address(host: u8) -> Result<String> {
     let socket = socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     sockopt::set_socket_reuseaddr(&socket, true)?;
     bind(&socket, &SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, host), 0))?;
+
     let address = SocketAddrV4::try_from(getsockname(&socket)?)?;
     std::mem::forget(socket);
     Ok(address.to_string())
 }
 
 impl Standalone {
-    /// Starts it on free ports.
+    /// Starts a replica on free ports.
     pub fn start(data_dir: PathBuf, flags: &[&str]) -> Result<Self> {
         Self::start_at(data_dir, &free_address(1)?, &free_address(1)?, flags)
     }
@@ -47,12 +50,13 @@ impl Standalone {
         Ok(Self { process, data_dir, listen: listen.to_owned(), peer: peer.to_owned() })
     }
 
-    /// A new replica that joins through the first one of a cluster.
+    /// Starts a new replica that joins `cluster` through replica 1.
     pub fn join(cluster: &Cluster, name: &str, token_file: &str) -> Result<Self> {
         Self::start(cluster.directory().join(name), &["--join", &cluster.replica(1)?.api, "--token-file", token_file])
     }
 
-    /// Creates a token for this many replicas on the command line. Returns its file.
+    /// Uses the command line to create a token with which `uses` replicas can join. Returns the path of the token's
+    /// file.
     pub async fn create_token(cluster: &Cluster, uses: u16) -> Result<String> {
         let file = cluster.directory().join("replica.token").display().to_string();
         let flag = if uses == 1 { String::new() } else { format!("--uses {uses}") };
@@ -60,19 +64,19 @@ impl Standalone {
         Ok(file)
     }
 
-    /// Kills it if it runs, and starts it at the same addresses with other flags.
+    /// Kills the replica if it runs, and starts it at the same addresses with other flags.
     pub fn restart(self, flags: &[&str]) -> Result<Self> {
         drop(self.process);
         Self::start_at(self.data_dir, &self.listen, &self.peer, flags)
     }
 
-    /// A client with the admin key of a cluster.
+    /// Returns a client of this replica that uses the admin key of `cluster`.
     pub fn admin(&self, cluster: &Cluster) -> Result<Client> {
         let key = cluster.manifest().admin_token.clone();
         Client::new(&format!("https://{}", self.listen), cluster.ca_pem(), Credential::Bearer(key))
     }
 
-    /// Waits until it is ready, with a certificate of the CA in its own directory.
+    /// Waits until the replica is ready and presents a certificate of the CA in its own directory.
     pub async fn wait_ready(&self) -> Result<()> {
         until("the replica is ready", || async {
             let ca = std::fs::read_to_string(self.data_dir.join("tls/ca.crt"))?;
@@ -82,7 +86,7 @@ impl Standalone {
         .await
     }
 
-    /// Waits until it has ended by itself, and returns its log. It must end with this exit code.
+    /// Waits until the replica has ended by itself with this exit code, and returns its log.
     pub async fn expect_exit(&mut self, code: i32) -> Result<String> {
         let status = self.process.wait_for_exit(LIMIT).await?.status;
         let output = self.process.output()?;

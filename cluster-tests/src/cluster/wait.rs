@@ -1,4 +1,4 @@
-//! What the replicas of a cluster report, and waiting for it.
+//! The methods of [`Cluster`] that query the status of its replicas, or wait until it meets a condition.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::{Cluster, condition, items, text};
 use crate::wait::{LIMIT, until};
 
-/// Behind fault proxies, a replica that does not answer within this counts as unavailable.
+/// Behind fault proxies, a replica that does not report its status within this time counts as unavailable.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest wait for `/readyz`. On a host that is too slow for the load, every request takes longer than
 /// [`STATUS_TIMEOUT`], however often it is repeated. Callers have their own limits, which account for such a host.
@@ -21,9 +21,10 @@ impl Cluster {
         reply.with_context(|| format!("replica {id} does not answer"))??.expect(200)
     }
 
-    /// The admin status of a replica.
+    /// Returns the response of a replica to `/api/admin/status`.
     pub async fn status(&self, id: u16) -> Result<Value> {
-        self.get_within(if self.proxies.is_some() { STATUS_TIMEOUT } else { LIMIT }, id, "/api/admin/status").await
+        let limit = if self.proxies.is_some() { STATUS_TIMEOUT } else { LIMIT };
+        self.get_within(limit, id, "/api/admin/status").await
     }
 
     /// Fails unless a replica is ready.
@@ -51,8 +52,10 @@ impl Cluster {
             for id in self.running() {
                 let leader = leader_in(&self.status(id).await?);
                 let leader = leader.with_context(|| format!("replica {id} knows no leader"))?;
-                ensure!(*named.get_or_insert(leader) == leader, "replicas name different leaders");
+                let first_named = *named.get_or_insert(leader);
+                ensure!(first_named == leader, "replicas name different leaders");
             }
+
             let leader = named.context("no replica lives")?;
             ensure!(self.running().contains(&leader), "leader {leader} does not run");
             Ok(leader)
@@ -60,15 +63,17 @@ impl Cluster {
         .await
     }
 
-    /// Waits for a leader, and returns it and another replica.
+    /// Waits for a leader, and returns the ids of the leader and of one follower.
     pub async fn leader_and_follower(&self) -> Result<(u16, u16)> {
         let leader = self.leader().await?;
         Ok((leader, *self.others(leader).first().context("there is no follower")?))
     }
 
-    /// The leader according to most of the replicas that answer now.
+    /// Returns the leader that most of the responding replicas name, without waiting for agreement. The higher term
+    /// breaks a tie.
     pub async fn presumed_leader(&self) -> Result<u16> {
         let answers = futures::future::join_all(self.running().into_iter().map(|id| self.status(id))).await;
+
         let mut named: BTreeMap<u16, (usize, u64)> = BTreeMap::new();
         for status in answers.iter().flatten() {
             if let Some(leader) = leader_in(status) {
@@ -77,7 +82,9 @@ impl Cluster {
                 *term = status["term"].as_u64().unwrap_or(0).max(*term);
             }
         }
-        Ok(named.into_iter().max_by_key(|(_, support)| *support).context("no replica knows a leader")?.0)
+
+        let (leader, _) = named.into_iter().max_by_key(|(_, support)| *support).context("no replica knows a leader")?;
+        Ok(leader)
     }
 
     /// Fails unless all replicas have applied the same entries and have the same state hash.
@@ -86,15 +93,13 @@ impl Cluster {
         for id in self.ids() {
             let status = self.status(id).await?;
             let state = (status["applied_index"].as_u64(), text(&status["state_hash"]));
-            ensure!(
-                *first.get_or_insert_with(|| state.clone()) == state,
-                "replica {id} has {state:?}, another {first:?}"
-            );
+            let expected = first.get_or_insert_with(|| state.clone());
+            ensure!(*expected == state, "replica {id} has {state:?}, another {first:?}");
         }
         Ok(())
     }
 
-    /// Waits until the status of a replica is as `is_wanted`, and returns it.
+    /// Waits until `is_wanted` accepts the status of a replica, and returns that status.
     pub async fn wait_for_status(&self, id: u16, what: &str, is_wanted: impl Fn(&Value) -> bool) -> Result<Value> {
         self.admin(id)?.wait_until(&format!("replica {id}: {what}"), "/api/admin/status", is_wanted).await
     }
@@ -106,7 +111,8 @@ impl Cluster {
         self.wait_for_status(1, "the feature level is raised", is_raised).await.map(drop)
     }
 
-    /// Replicas publish their addresses shortly after they are ready. Until then the command line does not find all of them.
+    /// Waits until every replica knows the addresses of all. Replicas publish their addresses shortly after they are
+    /// ready, and until then the command line does not find all of them.
     pub(super) async fn wait_for_addresses(&self) -> Result<()> {
         for id in self.ids() {
             let client = self.admin(id)?;
@@ -138,6 +144,7 @@ impl Cluster {
                     .map(|object| (text(&object["metadata"]["uid"]), text(&object["metadata"]["resourceVersion"])))
                     .collect();
                 objects.sort();
+
                 let first = first.get_or_insert_with(|| objects.clone());
                 ensure!(*first == objects, "replica {id} shows {} objects, another {}", objects.len(), first.len());
             }

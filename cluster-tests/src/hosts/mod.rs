@@ -1,12 +1,13 @@
-//! Hosts in namespaces, on which containerd, kubelets and replicas run as on machines of their own. They need root.
+//! [`Hosts`]: simulated machines in Linux namespaces, on which containerd, kubelets and replicas run. Tests that use
+//! them need root.
 //!
 //! Commands run on the administrator's host, 10.0.0.254, and reach `host-1` at 10.0.0.1, `host-2` at 10.0.0.2 and so on
 //! with `ssh` and `scp`. Every host has the programs that `cargo xtask nodes` installs, the `quiltd` under test, and a
 //! `systemctl`. So the pages of the manual run here as they are written.
 //!
-//! The hosts have their own network, processes and cgroups. Their files are in memory, and the sysctls of the machine are
-//! read-only. All of it ends with the test, also if that is killed. The scripts in `cluster-tests/src/hosts/bin` do the
-//! work, and say how.
+//! The hosts have their own network, processes and cgroups. Their files are in memory, and the sysctls of the machine
+//! are read-only. The hosts end with the test, even if the test is killed. The scripts in `cluster-tests/src/hosts/bin`
+//! create them, and explain how.
 
 use std::env::var_os;
 use std::fs::File;
@@ -25,21 +26,22 @@ use crate::{binary, panics};
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/hosts/bin");
 
-/// The time after which a script is ended, with exit code 124. Far above what any needs.
+/// The time after which a script is ended with exit code 124. It is far above what any script needs.
 const SCRIPT_SECONDS: &str = "240";
 
-/// Makes a script fail with its first failing command, and gives it the variables of the pages.
+/// Shell code that makes a script exit at its first failing command, and loads the variables that pages have set.
 const PRELUDE: &str = r#"set -aEeuo pipefail; trap 'echo "failed: $BASH_COMMAND" >&2' ERR; . /run/variables"#;
 
-/// Prints the end of the log of each service and container.
+/// A script that prints the end of the log of each service and container.
 const LOGS: &str = r#"for host in /run/hosts/*; do
     ssh -n "${host##*/}" 'shopt -s nullglob; for log in /var/log/*.log /var/log/pods/*/*/*.log; do
         echo "── $HOSTNAME:$log"; tail -n '"$lines"' "$log" | cut -c -500; done'
 done"#;
 
+/// A set of running hosts. Dropping it shuts them down.
 #[derive(Debug)]
 pub struct Hosts {
-    /// Ends the hosts when its standard input is closed.
+    /// The `boot-host` script, which ends the hosts when its standard input is closed.
     supervisor: Child,
     /// The first process of the administrator's host, inside which the others run.
     pid: u32,
@@ -51,7 +53,8 @@ impl Hosts {
         Self::boot(count, check_machine("QUILTD_NODE_PROGRAMS", "set it to what `cargo xtask nodes` prints")?).await
     }
 
-    /// The same with an installed Debian, whose real systemd runs on the `count` hosts. None has a `quiltd`.
+    /// Boots hosts like [`Hosts::start`], but from an installed Debian, whose real systemd runs on the `count` hosts.
+    /// No host has a `quiltd`.
     pub async fn start_with_systemd(count: u8) -> Result<Self> {
         let hosts = Self::boot(count, check_machine("QUILTD_DEBIAN", "run `cargo xtask dist --test`")?).await?;
         for n in 1..=count {
@@ -60,6 +63,7 @@ impl Hosts {
         Ok(hosts)
     }
 
+    /// Boots the hosts with `root` as their file system.
     async fn boot(count: u8, root: PathBuf) -> Result<Self> {
         let errors = tempfile::tempfile()?;
         let supervisor = Command::new("bash")
@@ -69,28 +73,30 @@ impl Hosts {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(errors.try_clone()?)
-            // A signal to the test's process group must not keep it from cleaning up.
+            // A signal to the test's process group must not keep the supervisor from cleaning up.
             .process_group(0)
             .spawn()?;
         let mut hosts = Self { supervisor, pid: 0 };
+
         let mut line = String::new();
         BufReader::new(hosts.supervisor.stdout.take().context("standard output is piped")?).read_line(&mut line)?;
         hosts.pid = line.trim().parse().ok().with_context(|| {
-            let errors = read(errors).unwrap_or_default();
+            let errors = read_from_start(errors).unwrap_or_default();
             format!("a test host does not boot. It needs namespaces, overlayfs and writable cgroups:\n{errors}")
         })?;
+
         std::fs::write(format!("/proc/{}/root/run/variables", hosts.pid), "")?;
         hosts.run(&format!("add-hosts {count}; serve-images")).await?;
         Ok(hosts)
     }
 
-    /// The ID of the process that all others descend from.
+    /// Returns the ID of the process that all processes on the hosts descend from.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.pid
     }
 
-    /// The root directory of `host-N`, as this process reaches it.
+    /// Returns the path at which this process reaches the root directory of `host-N`.
     pub fn root_of(&self, n: u8) -> Result<PathBuf> {
         let pid = std::fs::read_to_string(format!("/proc/{}/root/run/hosts/10.0.0.{n}", self.pid))?;
         Ok(format!("/proc/{}/root/proc/{}/root", self.pid, pid.trim()).into())
@@ -104,7 +110,7 @@ impl Hosts {
 
     /// Runs a script on the administrator's host, and returns its standard output.
     pub async fn run(&self, script: &str) -> Result<String> {
-        // Files, since a process in the background would keep a pipe open.
+        // The output goes to files, since a process in the background would keep a pipe open.
         let output = tempfile::tempfile()?;
         let errors = tempfile::tempfile()?;
         let status = tokio::process::Command::new("bash")
@@ -116,8 +122,9 @@ impl Hosts {
             .stderr(errors.try_clone()?)
             .status()
             .await?;
-        let output = read(output)?;
-        ensure!(status.success(), "{status}\n{script}\n── output:\n{output}{}", read(errors)?);
+
+        let output = read_from_start(output)?;
+        ensure!(status.success(), "{status}\n{script}\n── output:\n{output}{}", read_from_start(errors)?);
         Ok(output)
     }
 
@@ -144,24 +151,24 @@ impl Hosts {
         Ok(())
     }
 
-    /// The same for a page of this repository, by its path.
+    /// Runs the commands of the page at the path `name` in this repository.
     pub async fn follow_page(&self, name: &str) -> Result<()> {
         self.follow(&pages::load(name)?).await
     }
 
-    /// Makes hosts nodes with real containers, in the built-in cluster of `provisioning.md`. `registries` is added to their
-    /// `registries.yaml`.
+    /// Starts an agent with real containers on each of these hosts, as nodes of the built-in cluster of
+    /// `provisioning.md`. `registries` is added to their `registries.yaml`.
     pub async fn start_agents(&self, hosts: &[u8], registries: &str) -> Result<()> {
         let hosts = hosts.iter().map(|n| format!("{n} ")).collect::<String>();
         self.run(&format!("start-agents {hosts} <<'END'\n{registries}\nEND")).await.map(drop)
     }
 
-    /// The last lines of each log on the hosts, for the message of a failure.
+    /// Returns the last lines of each log on the hosts, for the message of a failure.
     pub async fn logs(&self, lines: u32) -> String {
         self.run(&format!("lines={lines}; {LOGS}")).await.unwrap_or_else(|error| format!("{error:#}"))
     }
 
-    /// Searches the logs of all hosts that still run.
+    /// Returns the panics in the logs of all hosts that still run.
     fn find_panics(&self) -> String {
         let mut roots = vec![PathBuf::from(format!("/proc/{}/root", self.pid))];
         roots.extend((1..u8::MAX).filter_map(|n| self.root_of(n).ok()));
@@ -175,22 +182,26 @@ impl Drop for Hosts {
     fn drop(&mut self) {
         let found = self.find_panics();
 
-        // This closes its standard input first.
+        // `wait` first closes the supervisor's standard input, which ends the hosts.
         let _ended = self.supervisor.wait();
 
         assert!(found.is_empty() || std::thread::panicking(), "a process on a host has panicked:\n{found}");
     }
 }
 
-/// Returns the file system of the hosts, or says what this machine lacks.
+/// Checks that this machine can run hosts, and returns the path of their file system from the environment `variable`.
+/// `remedy` tells the user how to get one.
 fn check_machine(variable: &str, remedy: &str) -> Result<PathBuf> {
     ensure!(
         rustix::process::geteuid().is_root(),
         "this test runs containers in namespaces of its own, which needs root: run it as root, or in a virtual machine"
     );
+
     let root = var_os(variable).map(PathBuf::from).filter(|root| root.join("usr/bin/containerd").exists());
     let root = root.with_context(|| format!("this test needs the file system of its hosts in {variable}: {remedy}"))?;
-    // With cgroup v2, the root has to hand these down. systemd enables only those that a unit uses; runc adds the others too.
+
+    // With cgroup v2, the root cgroup must enable these controllers for its children. systemd enables only those that a
+    // unit uses; runc adds the others too.
     let control = Path::new("/sys/fs/cgroup/cgroup.subtree_control");
     if control.exists() {
         std::fs::write(control, "+cpu +cpuset +memory +pids").context(
@@ -198,10 +209,11 @@ fn check_machine(variable: &str, remedy: &str) -> Result<PathBuf> {
              mkdir /sys/fs/cgroup/init; xargs -n 1 < /sys/fs/cgroup/cgroup.procs > /sys/fs/cgroup/init/cgroup.procs",
         )?;
     }
+
     Ok(root.canonicalize()?)
 }
 
-fn read(mut file: File) -> Result<String> {
+fn read_from_start(mut file: File) -> Result<String> {
     let mut bytes = Vec::new();
     file.rewind()?;
     file.read_to_end(&mut bytes)?;

@@ -1,4 +1,5 @@
-//! Forwards one connection. Each direction is read, delayed as its link demands, and written.
+//! Forwards one connection through a proxy. In each direction, a reader queues chunks with their time of arrival, and a
+//! writer delivers them when the faults of the direction's [`Link`] allow it.
 
 use std::io;
 use std::sync::Arc;
@@ -13,13 +14,16 @@ use tokio::time::Instant;
 
 use super::link::{Flow, Link, Orders, Shape};
 
+/// The most bytes that are read at once.
 const CHUNK: usize = 16 << 10;
 /// On a link with limited bandwidth, connections take turns with chunks of this size.
 const NARROW_CHUNK: usize = 3_000;
 /// Chunks in flight in one direction. The sender is not read when there are more, as with a full TCP window.
 const CHUNKS_MAX: usize = 64;
 
+/// What the reader of a direction passes to its writer.
 enum Item {
+    /// A chunk, and the time at which it is due at the receiver.
     Bytes(Vec<u8>, Instant),
     /// The end of the stream.
     End,
@@ -27,13 +31,15 @@ enum Item {
     Broken,
 }
 
-/// Why a connection ends.
-enum Over {
+/// How a connection ends.
+enum Ending {
+    /// A direction failed, or a fault ordered a reset.
     Reset,
-    Gone,
+    /// Both directions were closed normally.
+    Closed,
 }
 
-/// Forwards a connection until it ends.
+/// Forwards a connection until it ends. `up` carries the bytes from `dialled` to `answered`, and `down` the replies.
 pub(super) async fn carry(
     mut dialled: TcpStream,
     mut answered: TcpStream,
@@ -42,49 +48,53 @@ pub(super) async fn carry(
     mut rng: Rng,
 ) {
     // The link alone determines the latency.
-    let _small_packets = (dialled.set_nodelay(true), answered.set_nodelay(true));
+    let _not_connected = dialled.set_nodelay(true);
+    let _not_connected = answered.set_nodelay(true);
     let jitter_up = Rng::new(rng.draw());
     let jitter_down = Rng::new(rng.draw());
-    let over = {
+
+    let ending = {
         let (from_dialled, to_dialled) = dialled.split();
         let (from_answered, to_answered) = answered.split();
         let both = async {
             tokio::try_join!(
-                direction(up, from_dialled, to_answered, jitter_up),
-                direction(down, from_answered, to_dialled, jitter_down),
+                carry_direction(up, from_dialled, to_answered, jitter_up),
+                carry_direction(down, from_answered, to_dialled, jitter_down),
             )
         };
         tokio::select! {
-            done = both => if done.is_ok() { Over::Gone } else { Over::Reset },
-            link = ordered_reset(up, down) => {
+            done = both => if done.is_ok() { Ending::Closed } else { Ending::Reset },
+            link = wait_for_reset_order(up, down) => {
                 link.note_reset();
-                Over::Reset
+                Ending::Reset
             }
         }
     };
-    match over {
-        Over::Gone => {}
-        Over::Reset => {
+
+    match ending {
+        Ending::Closed => {}
+        Ending::Reset => {
             reset(&dialled);
             reset(&answered);
         }
     }
 }
 
-/// Makes the connection end with a reset.
+/// Makes the connection end with a TCP reset when the stream is dropped.
 pub(super) fn reset(stream: &TcpStream) {
     let _not_connected = stream.set_zero_linger();
 }
 
-async fn ordered_reset<'a>(up: &'a Arc<Link>, down: &'a Arc<Link>) -> &'a Arc<Link> {
+/// Waits until one of the two links orders its connections to reset, and returns that link.
+async fn wait_for_reset_order<'a>(up: &'a Arc<Link>, down: &'a Arc<Link>) -> &'a Arc<Link> {
     tokio::select! {
-        () = ordered(up, |orders| orders.resets) => up,
-        () = ordered(down, |orders| orders.resets) => down,
+        () = wait_for_order(up, |orders| orders.resets) => up,
+        () = wait_for_order(down, |orders| orders.resets) => down,
     }
 }
 
-/// Returns when the link gets a new order.
-async fn ordered(link: &Link, which: impl Fn(&Orders) -> u64) {
+/// Waits until the counter of orders that `which` selects changes.
+async fn wait_for_order(link: &Link, which: impl Fn(&Orders) -> u64) {
     let mut orders = link.orders();
     let before = which(&orders.borrow_and_update());
     if orders.wait_for(|now| which(now) != before).await.is_err() {
@@ -92,16 +102,18 @@ async fn ordered(link: &Link, which: impl Fn(&Orders) -> u64) {
     }
 }
 
-async fn direction(link: &Arc<Link>, from: ReadHalf<'_>, to: WriteHalf<'_>, rng: Rng) -> io::Result<()> {
+async fn carry_direction(link: &Arc<Link>, from: ReadHalf<'_>, to: WriteHalf<'_>, rng: Rng) -> io::Result<()> {
     let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
     let ((), written) = tokio::join!(read(link, from, sender, rng), write(link, receiver, to));
     written
 }
 
+/// Reads the sender's bytes into the queue `to`, until the stream or the writer ends.
 async fn read(link: &Link, mut from: ReadHalf<'_>, to: mpsc::Sender<Item>, mut rng: Rng) {
     loop {
-        let mut bytes = vec![0; if link.shape().bytes_per_second.is_some() { NARROW_CHUNK } else { CHUNK }];
-        // If the writer has ended, nobody takes what is read.
+        let chunk_size = if link.shape().bytes_per_second.is_some() { NARROW_CHUNK } else { CHUNK };
+        let mut bytes = vec![0; chunk_size];
+        // Reading is pointless once the writer has ended.
         let got = tokio::select! {
             got = from.read(&mut bytes) => got,
             () = to.closed() => return,
@@ -119,7 +131,8 @@ async fn read(link: &Link, mut from: ReadHalf<'_>, to: mpsc::Sender<Item>, mut r
         if last {
             wait_for_delay(link).await;
         }
-        if to.send(item).await.is_err() || last {
+        let sent = to.send(item).await;
+        if sent.is_err() || last {
             return;
         }
     }
@@ -133,7 +146,7 @@ pub(super) async fn wait_for_delay(link: &Link) {
     }
 }
 
-/// Waits until the link is free for a chunk of `count` bytes, and returns when the chunk arrives.
+/// Waits until the link is free for a chunk of `count` bytes, and returns the time at which the chunk arrives.
 async fn send_chunk(link: &Link, count: usize, rng: &mut Rng) -> Instant {
     let shape = link.shape();
     let jitter = Duration::from_micros(rng.within(0..u64::try_from(shape.jitter.as_micros()).unwrap_or(0) + 1));
@@ -150,10 +163,12 @@ async fn send_chunk(link: &Link, count: usize, rng: &mut Rng) -> Instant {
     start + sending + delay
 }
 
+/// Writes the queued chunks to the receiver, each when it is due and the link is not stalled.
 async fn write(link: &Link, mut from: mpsc::Receiver<Item>, mut to: WriteHalf<'_>) -> io::Result<()> {
     let mut shapes = link.shapes();
-    let half_close = ordered(link, |orders| orders.half_closes);
+    let half_close = wait_for_order(link, |orders| orders.half_closes);
     tokio::pin!(half_close);
+
     loop {
         let item = tokio::select! {
             item = from.recv() => item,
@@ -165,6 +180,7 @@ async fn write(link: &Link, mut from: mpsc::Receiver<Item>, mut to: WriteHalf<'_
                 return Ok(());
             }
         };
+
         if let Some(Item::Bytes(bytes, due)) = &item {
             if link.shape().flow == Flow::Stalled || !link.shape().carries_packet(bytes.len()) {
                 link.note_held(bytes.len());
@@ -172,7 +188,8 @@ async fn write(link: &Link, mut from: mpsc::Receiver<Item>, mut to: WriteHalf<'_
             tokio::time::sleep_until(*due).await;
             let _fits = shapes.wait_for(|shape| shape.carries_packet(bytes.len())).await;
         }
-        open(&mut shapes).await;
+        wait_until_open(&mut shapes).await;
+
         match item {
             Some(Item::Bytes(mut bytes, _)) => {
                 link.pass(&mut bytes);
@@ -184,6 +201,6 @@ async fn write(link: &Link, mut from: mpsc::Receiver<Item>, mut to: WriteHalf<'_
     }
 }
 
-async fn open(shapes: &mut watch::Receiver<Shape>) {
+async fn wait_until_open(shapes: &mut watch::Receiver<Shape>) {
     let _open = shapes.wait_for(|shape| shape.flow == Flow::Open).await;
 }

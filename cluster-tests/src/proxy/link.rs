@@ -1,4 +1,5 @@
-//! [`Link`]: one direction between two places, with its faults and counters.
+//! [`Link`]: one direction of the network between two places (replicas or clients), with its faults and with counters
+//! of their effect.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -7,20 +8,21 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The constant faults of a link.
+/// The faults of a link that last until it is healed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Shape {
     /// The delay of every byte.
     pub delay: Duration,
-    /// A random additional delay up to this. Bytes stay in order.
+    /// The upper bound of a random additional delay. Bytes stay in order.
     pub jitter: Duration,
-    /// All connections of the link share it. Unlimited if `None`.
+    /// The bandwidth that all connections of the link share. Unlimited if `None`.
     pub bytes_per_second: Option<u64>,
-    /// A larger packet is lost each time that it is sent, as with a wrong MTU, so nothing after it on its connection
-    /// arrives. The bytes that the proxy receives at once count as a packet.
+    /// The size of the largest packet that passes. A larger one is lost each time that it is sent, as with a wrong MTU,
+    /// so nothing after it on its connection arrives. The bytes that the proxy receives at once count as a packet.
     pub packet_bytes_max: Option<usize>,
     pub flow: Flow,
-    /// No connection can be opened in this direction. Open ones go on, and so do those of the other end.
+    /// Whether the sender cannot open new connections. Existing connections continue, and the receiver can still open
+    /// its own.
     pub blocks_dials: bool,
 }
 
@@ -30,28 +32,29 @@ impl Shape {
     }
 }
 
+/// Whether a link passes bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Flow {
     #[default]
     Open,
-    /// Bytes wait, as above TCP while packets are lost, and neither end gets an error.
+    /// Bytes are held back and neither end gets an error, which is how packet loss looks to a user of TCP.
     Stalled,
 }
 
-/// Counts the faults that every connection of a link must execute once.
+/// Counters of one-time faults. Every open connection of the link executes a fault when its counter rises.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Orders {
     pub(super) resets: u64,
     pub(super) half_closes: u64,
 }
 
-/// Counts what passed, and the faults that took effect.
+/// Counters of the bytes that passed a link, and of the faults that took effect on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Passed {
     pub bytes: u64,
     /// Bytes that waited because the link was stalled, or their packet was too large.
     pub held: u64,
-    /// Connections that were opened while it was stalled.
+    /// Attempts to connect that had to wait because the link was stalled or blocked dials.
     pub dials_held: u64,
     /// Bytes that were delayed or throttled.
     pub slowed: u64,
@@ -64,9 +67,9 @@ pub struct Passed {
 pub struct Link {
     shape: watch::Sender<Shape>,
     orders: watch::Sender<Orders>,
-    /// When the link has sent all that it was given, if its bandwidth is limited.
+    /// The time at which a link with limited bandwidth will have sent all that it was given.
     busy_until: Mutex<Instant>,
-    /// Bytes until the one to corrupt. Negative if there is none.
+    /// The number of bytes that pass before one is corrupted. Negative if none is to be corrupted.
     corrupt_in: AtomicI64,
     bytes: AtomicU64,
     held: AtomicU64,
@@ -108,23 +111,23 @@ impl Link {
         self.shape.send_modify(|shape| shape.blocks_dials = true);
     }
 
-    /// Removes the constant faults.
+    /// Removes the lasting faults, and cancels a pending corruption.
     pub fn heal(&self) {
         self.corrupt_in.store(-1, Ordering::SeqCst);
         self.set(Shape::default());
     }
 
-    /// Resets all its connections.
+    /// Resets all connections of this link.
     pub fn reset(&self) {
         self.orders.send_modify(|orders| orders.resets += 1);
     }
 
-    /// Closes this direction of all its connections.
+    /// Closes this direction of all connections of this link.
     pub fn half_close(&self) {
         self.orders.send_modify(|orders| orders.half_closes += 1);
     }
 
-    /// Corrupts one byte, the n-th from now on.
+    /// Corrupts one byte, after `after` more bytes have passed.
     pub fn corrupt(&self, after: u32) {
         self.corrupt_in.store(i64::from(after), Ordering::SeqCst);
     }
@@ -156,14 +159,16 @@ impl Link {
         self.orders.subscribe()
     }
 
-    /// Returns when the link passes the opening of a connection, or the answer to that.
+    /// Waits until the link passes a packet of the TCP handshake: the dialler's SYN if `is_dial`, and otherwise the
+    /// reply.
     pub(super) async fn wait_open(&self, is_dial: bool) {
         let mut shapes = self.shapes();
         let is_open = |shape: &Shape| shape.flow == Flow::Open && !(is_dial && shape.blocks_dials);
         if !is_open(&shapes.borrow()) {
             self.dials_held.fetch_add(1, Ordering::SeqCst);
         }
-        // The sender lives as long as this link.
+
+        // Waiting cannot fail, since the channel's sender lives as long as this link.
         let _open = shapes.wait_for(is_open).await;
     }
 
@@ -191,13 +196,15 @@ impl Link {
         self.half_closes.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Counts bytes, and corrupts one of them if it is due.
+    /// Counts bytes that pass, and corrupts one of them if a corruption is due.
     pub(super) fn pass(&self, bytes: &mut [u8]) {
         let count = bytes.len() as u64;
         self.bytes.fetch_add(count, Ordering::SeqCst);
+
         if self.corrupt_in.load(Ordering::Relaxed) < 0 {
             return;
         }
+
         let before = self.corrupt_in.fetch_sub(i64::try_from(count).unwrap_or(i64::MAX), Ordering::SeqCst);
         let Ok(at) = usize::try_from(before) else { return };
         if let Some(byte) = bytes.get_mut(at) {

@@ -7,18 +7,19 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
-/// The processes that may connect.
+/// The replicas' processes, one of which owns each connection to a peer port.
 #[derive(Debug, Default)]
 pub struct Owners {
+    /// The pid of each replica that has a process, keyed by replica id.
     processes: Mutex<BTreeMap<u16, u32>>,
     sockets: Mutex<Sockets>,
 }
 
-/// The last reading of the kernel's table.
+/// The last reading of `/proc/net/tcp`.
 #[derive(Debug, Default)]
 struct Sockets {
     read_at: Option<Instant>,
-    /// By the local and the remote address.
+    /// The inode of each socket, keyed by its local and its remote address.
     inodes: BTreeMap<(SocketAddr, SocketAddr), u64>,
 }
 
@@ -37,19 +38,20 @@ impl Owners {
         self.processes.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The replica that connected from `peer` to `at`. `None` if its process has ended or is unknown.
-    pub(super) fn of(&self, peer: SocketAddr, at: SocketAddr) -> Option<u16> {
+    /// Returns the replica that connected from `peer` to `at`, or `None` if its process has ended or is unknown.
+    pub(super) fn find_replica(&self, peer: SocketAddr, at: SocketAddr) -> Option<u16> {
         let wanted = format!("socket:[{}]", self.find_inode(peer, at)?);
         let processes = self.processes();
-        let holds = |process: u32| {
+
+        let holds_socket = |process: u32| {
             let files = fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten();
             files.filter_map(|file| fs::read_link(file.path()).ok()).any(|target| target.as_os_str() == wanted.as_str())
         };
-        processes.into_iter().find(|(_, process)| holds(*process)).map(|(replica, _)| replica)
+        processes.into_iter().find(|(_, process)| holds_socket(*process)).map(|(replica, _)| replica)
     }
 
-    /// Reading the table is slow, so all callers that wait share the next reading. Otherwise, on a busy host, replicas
-    /// would give up and dial again faster than their connections are looked up.
+    /// Returns the inode of a socket. Reading `/proc/net/tcp` is slow, so all callers that wait share the next reading.
+    /// Otherwise, on a busy host, replicas would give up and dial again faster than their connections are looked up.
     fn find_inode(&self, local: SocketAddr, remote: SocketAddr) -> Option<u64> {
         let asked = Instant::now();
         let mut sockets = self.sockets.lock().unwrap_or_else(PoisonError::into_inner);
@@ -64,15 +66,15 @@ impl Owners {
     }
 }
 
-/// Returns the ends and the inode in a line of the table, unless the socket's process has closed it.
+/// Returns the two addresses and the inode in a line of `/proc/net/tcp`, unless the socket's process has closed it.
 fn parse_socket(line: &str) -> Option<((SocketAddr, SocketAddr), u64)> {
     let fields: Vec<&str> = line.split_ascii_whitespace().take(10).collect();
     let inode = fields.get(9)?.parse().ok().filter(|inode| *inode != 0)?;
-    Some(((address(fields.get(1)?)?, address(fields.get(2)?)?), inode))
+    Some(((parse_address(fields.get(1)?)?, parse_address(fields.get(2)?)?), inode))
 }
 
-/// Parses an address of that file: four bytes in native order, and a port.
-fn address(text: &str) -> Option<SocketAddr> {
+/// Parses an address in `/proc/net/tcp`: four bytes in native order and a port, both hexadecimal.
+fn parse_address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
     let ip = Ipv4Addr::from(u32::from_str_radix(ip, 16).ok()?.to_ne_bytes());
     Some(SocketAddr::from((ip, u16::from_str_radix(port, 16).ok()?)))
@@ -84,7 +86,7 @@ mod tests {
 
     use super::*;
 
-    /// A connection of this process is found, and only as its own.
+    /// A connection of this process is attributed to the replica with this pid, and to no other.
     #[test]
     fn the_owner_of_a_connection_is_found() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("listens");
@@ -92,10 +94,13 @@ mod tests {
         let dialled = TcpStream::connect(at).expect("connects");
         let (_answered, peer) = listener.accept().expect("accepts");
         let owners = Owners::default();
+
         owners.set(1, 1);
-        assert_eq!(owners.of(peer, at), None);
+        assert_eq!(owners.find_replica(peer, at), None);
+
         owners.set(2, std::process::id());
-        assert_eq!(owners.of(peer, at), Some(2));
+        assert_eq!(owners.find_replica(peer, at), Some(2));
+
         drop(dialled);
     }
 }
