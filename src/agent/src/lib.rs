@@ -1,7 +1,28 @@
 //! The node agent: it makes a host a node of a Quilt cluster, and runs the pods that are placed on it.
 //!
-//! It uses only the public HTTP API, without Raft or storage, and does not know which replica leads. [`client`] fails
-//! over between the [`replicas`], which it learns from those that it is given.
+//! It uses only the public HTTP API, without Raft or storage, and does not know which replica leads. Its client fails
+//! over between the [`replicas`], whose addresses it learns from the replicas that it is configured with.
+//!
+//! # How to read this crate
+//!
+//! The modules are layers: each imports only those below it. Start with [`run`], and follow a pod downwards through
+//! `placements`, `supervisor` and `runtime`.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | `node` | joins the cluster, sends heartbeats, evicts pods, resets the host |
+//! | `placements` | learns which Pods are bound to the node, and reports their status |
+//! | `endpoint` | serves logs, `exec`, port forwarding and metrics |
+//! | `supervisor` | runs each pod: its volumes, containers, probes and restarts; backs up volumes |
+//! | `runtime` | starts and stops single containers: with containerd, as processes, or simulated |
+//! | `plugins` | CSI drivers, device plugins and GPUs |
+//! | `control_plane` | requests to the replicas, with failover |
+//! | `logs` | writes and reads the log files of containers |
+//! | `pod` | the parts of a Pod that the agent uses, as types |
+//! | `host` | the data directory, the mounts, the clock and the properties of the machine |
+//! | `options`, `error` | the configuration of an agent, and the errors that stop it |
+//!
+//! # The tasks of a running agent
 //!
 //! ```text
 //! join ──► session ───┬─► heartbeat   every 10 s
@@ -31,59 +52,30 @@
 //! `runtime/process/mod.rs` describes what a container sees. The `cri` runtime runs them from images, with containerd.
 #![forbid(unsafe_code)]
 
-mod admission;
-mod assignment;
-mod certificate;
-mod client;
-mod clock;
-mod csi;
-mod devices;
+mod control_plane;
+mod endpoint;
 mod error;
-mod events;
-mod eviction;
-mod finished;
-pub mod gateway;
-mod gpus;
-mod heartbeat;
 mod host;
-mod identity;
-mod join;
-mod kubelet;
 mod logs;
-pub mod metrics;
-mod mounts;
-mod network;
-mod objects;
+mod node;
 mod options;
+mod placements;
+mod plugins;
 mod pod;
-mod progress;
-mod references;
-pub mod replicas;
-mod report;
-mod requirements;
-mod reset;
 mod runtime;
-mod session;
-mod shared_file;
-mod shutdown;
-mod storage_path;
-mod stored_node;
-mod streaming;
 mod supervisor;
-mod sync;
-mod tokens;
-mod trust;
-mod usage;
 
+pub use control_plane::{gateway, replicas};
+pub use endpoint::metrics;
 pub use error::AgentError;
+pub use node::requirements::{check_host, list_missing};
+pub use node::reset::{Reset, remove_containers};
+pub use node::stored_node::StoredNode;
 pub use options::{AgentOptions, ContainerOptions, OnShutdown, RestartBackoff, RuntimeKind, Taint};
 pub use quilt_network::dns::ResolvConf;
 pub use quilt_network::{check_firewall, find_program, list_routes_into};
-pub use requirements::{check_host, list_missing};
-pub use reset::{Reset, remove_containers};
 pub use runtime::cri::images;
 pub use runtime::keeper;
-pub use stored_node::StoredNode;
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -98,27 +90,31 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::client::{ControlPlane, parse_server};
-use crate::csi::Csi;
-use crate::devices::DevicePlugins;
-use crate::events::EventReporter;
-use crate::finished::Finished;
-use crate::gateway::Gateway;
-use crate::heartbeat::host::Host;
-use crate::identity::DataDirectory;
-use crate::join::NodeInfo;
-use crate::kubelet::KubeletServer;
-use crate::metrics::NodeMetrics;
-use crate::network::Network;
-use crate::replicas::{Refresh, Replicas};
+use crate::control_plane::client::{ControlPlane, parse_server};
+use crate::control_plane::events;
+use crate::control_plane::events::EventReporter;
+use crate::control_plane::gateway::Gateway;
+use crate::control_plane::replicas::{Refresh, Replicas};
+use crate::control_plane::session::Session;
+use crate::endpoint::kubelet::KubeletServer;
+use crate::endpoint::metrics::NodeMetrics;
+use crate::host::identity::DataDirectory;
+use crate::host::{certificate, facts, storage_path};
+use crate::node::heartbeat::host::Host;
+use crate::node::join::NodeInfo;
+use crate::node::trust::{Authority, Trust};
+use crate::node::{eviction, heartbeat, join, requirements, reset, shutdown};
+use crate::placements::finished::Finished;
+use crate::placements::sync::Sync;
+use crate::plugins::csi::Csi;
+use crate::plugins::devices::DevicePlugins;
+use crate::plugins::{csi, devices};
 use crate::runtime::cri::CriRuntime;
+use crate::runtime::network::Network;
 use crate::runtime::{ProcessRuntime, Runtime, SimulatedRuntime};
-use crate::session::Session;
 use crate::supervisor::Pods;
 use crate::supervisor::volumes::usage::{Sizes, watch_sizes};
 use crate::supervisor::volumes::{Directories, remote};
-use crate::sync::Sync;
-use crate::trust::{Authority, Trust};
 
 /// Runs an agent until `shutdown` completes or the node is removed from its cluster.
 ///
@@ -281,10 +277,10 @@ async fn serve(
     let authority = Authority::read(&options.ca_file, data)?;
     let servers = options.servers.iter().map(|server| parse_server(server)).collect::<Result<Vec<_>, _>>()?;
     let control = ControlPlane::new(&servers, &authority.certificates, data)?;
-    let name = options.name.clone().map_or_else(host::name, Ok)?;
+    let name = options.name.clone().map_or_else(facts::name, Ok)?;
     let address = match options.address {
         Some(address) => address,
-        None => host::detect_address(&servers).await,
+        None => facts::detect_address(&servers).await,
     };
     let certificate = certificate::KubeletCertificate::load_or_create(data, &name, address)?;
     let listen = SocketAddr::new(address, options.kubelet_port);

@@ -95,7 +95,7 @@ pub struct AgentOptions {
     /// Interval of heartbeats.
     pub heartbeat: Duration,
     pub restart_backoff: RestartBackoff,
-    /// Command line of the [`keeper`](crate::keeper), without its own arguments. Without a keeper, the exit code of a
+    /// Command line of the [`keeper`](crate::runtime::keeper), without its own arguments. Without a keeper, the exit code of a
     /// container that exits while no agent runs is lost.
     pub keeper: Option<Vec<OsString>>,
     /// The log of a container is rotated at this size, and one rotated file is kept.

@@ -2,7 +2,7 @@
 
 use jiff::{SignedDuration, Timestamp};
 
-use crate::clock;
+use crate::host::clock;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct LogRequest {

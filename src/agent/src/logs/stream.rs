@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use crate::clock;
+use crate::host::clock;
 use crate::logs::request::ReadOptions;
 use crate::logs::{ContainerLog, Written};
 

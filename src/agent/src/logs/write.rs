@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::sync::Arc;
 
-use crate::clock;
+use crate::host::clock;
 use crate::logs::ContainerLog;
 
 /// Longer lines are written in parts, which limits the memory of the agent.

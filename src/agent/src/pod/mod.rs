@@ -1,5 +1,7 @@
 //! [`Pod`]: the fields of a v1 Pod that the agent uses.
 
+pub(crate) mod assignment;
+pub(crate) mod references;
 mod resize;
 mod restart;
 pub(crate) mod security;

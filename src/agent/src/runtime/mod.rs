@@ -10,6 +10,7 @@
 //! Dropping any of them leaves the containers running. Every runtime passes the tests in `tests/agent/suite/`.
 
 pub(crate) mod cri;
+pub(crate) mod network;
 mod pidfd;
 mod process;
 pub(crate) mod profile;
@@ -37,10 +38,10 @@ use tokio::net::TcpStream;
 
 use self::profile::Profile;
 use self::statistics::AllStatistics;
-use crate::devices::Device;
 use crate::logs::ContainerLog;
+use crate::plugins::devices::Device;
+use crate::pod::references::References;
 use crate::pod::{Container, MountPropagation, Pod, Refusal};
-use crate::references::References;
 
 pub(crate) type Environment = BTreeMap<String, String>;
 /// Directories and files of the host, by the name of their volume.

@@ -6,16 +6,17 @@ use std::sync::Arc;
 
 use tracing::debug;
 
-use crate::assignment::Tokens;
-use crate::devices::Device;
-use crate::events::EventType;
+use crate::control_plane::events::EventType;
+use crate::host::mounts;
+use crate::plugins::devices::Device;
+use crate::plugins::gpus;
 use crate::pod::Container;
-use crate::references::References;
+use crate::pod::assignment::Tokens;
+use crate::pod::references::References;
 use crate::runtime::{ContainerConfig, PulledImage, StartError, VolumePaths};
 use crate::supervisor::record::PodState;
 use crate::supervisor::volumes::remote;
 use crate::supervisor::{environment, stored, volumes};
-use crate::{gpus, mounts};
 
 /// What all containers of a pod are started from.
 #[derive(Debug, Default)]

@@ -10,8 +10,8 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tracing::{info, warn};
 
-use crate::clock;
-use crate::events::EventType;
+use crate::control_plane::events::EventType;
+use crate::host::clock;
 use crate::pod::{AfterExit, Container, RestartPolicy};
 use crate::runtime::{Adoption, Attempt, ContainerConfig, ContainerRun, Exit, Signal, StartError};
 use crate::supervisor::backoff::Backoff;

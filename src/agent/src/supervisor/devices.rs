@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use quilt_values::quantity::Quantity;
 
-use crate::devices::Allocation;
-use crate::events::EventType;
+use crate::control_plane::events::EventType;
+use crate::plugins::devices::Allocation;
 use crate::pod::Container;
 use crate::runtime::{ContainerConfig, Mount, StartError};
 use crate::supervisor::observation::Progress;

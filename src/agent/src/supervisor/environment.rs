@@ -8,8 +8,8 @@ use std::path::Path;
 use quilt_values::env_file;
 use serde_json::Value;
 
+use crate::pod::references::References;
 use crate::pod::{Container, EnvSource, EnvVar, FileKeyRef, KeyRef, Pod};
-use crate::references::References;
 use crate::runtime::VolumePaths;
 use crate::runtime::profile::Profile;
 use crate::supervisor::resources::resource_field;
@@ -248,7 +248,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::{NodeFields, build, expand};
-    use crate::assignment::Assignment;
+    use crate::pod::assignment::Assignment;
 
     fn environment(env: &Value, references: &Value) -> Result<BTreeMap<String, String>, String> {
         let assignment = Assignment::parse(&json!({

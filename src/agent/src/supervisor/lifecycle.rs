@@ -11,8 +11,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::{Instrument, warn};
 
-use crate::clock;
-use crate::events::EventType;
+use crate::control_plane::events::EventType;
+use crate::host::clock;
 use crate::pod::{AfterExit, Container, Pod};
 use crate::supervisor::backoff::Backoff;
 use crate::supervisor::container::{ContainerSupervisor, Outcome};

@@ -48,13 +48,13 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument, warn};
 
-use crate::assignment::Assignment;
-use crate::csi::Csi;
-use crate::devices::DevicePlugins;
+use crate::control_plane::events::EventReporter;
 use crate::error::AgentError;
-use crate::events::EventReporter;
 use crate::logs;
 use crate::options::RestartBackoff;
+use crate::plugins::csi::Csi;
+use crate::plugins::devices::DevicePlugins;
+use crate::pod::assignment::Assignment;
 use crate::pod::{Pod, Refusal, RestartPolicy};
 use crate::runtime::{Runtime, kill_and_wait};
 use crate::supervisor::observation::{Eviction, Observation, Progress};

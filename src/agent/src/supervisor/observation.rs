@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::devices::Allocation;
+use crate::plugins::devices::Allocation;
 use crate::pod::{Container, Refusal, Sizing};
 use crate::runtime::{ProcessRecord, RunId};
 

@@ -14,12 +14,12 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tracing::warn;
 
-use crate::assignment::Assignment;
-use crate::clock;
-use crate::events::EventType;
+use crate::control_plane::events::EventType;
+use crate::host::clock;
 use crate::logs::PodLogs;
+use crate::pod::assignment::Assignment;
+use crate::pod::references::References;
 use crate::pod::{Container, Pod};
-use crate::references::References;
 use crate::runtime::Sandbox;
 use crate::runtime::profile::Profile;
 use crate::supervisor::environment::NodeFields;

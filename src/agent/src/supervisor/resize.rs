@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::sleep;
 
-use crate::events::EventType;
+use crate::control_plane::events::EventType;
 use crate::pod::{Container, Pod, Resources};
 use crate::runtime::Resize;
 use crate::supervisor::record::{PodState, Slot};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tracing::warn;
 
-use crate::events::EventType;
+use crate::control_plane::events::EventType;
 use crate::pod::Refusal;
 use crate::runtime::StartError;
 use crate::supervisor::backoff::Retry;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::assignment::Assignment;
-use crate::clock;
-use crate::events::EventType;
+use crate::control_plane::events::EventType;
+use crate::host::clock;
+use crate::pod::assignment::Assignment;
 use crate::runtime::{ContainerConfig, ContainerRun, PulledImage, RunId, StartError};
 use crate::supervisor::backoff::Retry;
 use crate::supervisor::config::{self, SourceError};

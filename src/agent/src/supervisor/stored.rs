@@ -7,8 +7,8 @@ use std::path::Path;
 
 use quilt_durable::{self as durable, Survives};
 
-use crate::assignment::Tokens;
-use crate::references::References;
+use crate::pod::assignment::Tokens;
+use crate::pod::references::References;
 
 const FILE: &str = "materials.json";
 

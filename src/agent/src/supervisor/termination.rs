@@ -9,11 +9,11 @@ use quilt_durable as durable;
 use tokio::sync::mpsc;
 use tracing::Instrument;
 
+use crate::host::shared_file;
 use crate::logs::request::ReadOptions;
 use crate::logs::stream;
 use crate::pod::Container;
 use crate::runtime::Mount;
-use crate::shared_file;
 use crate::supervisor::record::PodState;
 
 /// In the directory of a pod.

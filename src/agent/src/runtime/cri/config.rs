@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use quilt_api_types::agents::{NodeFeatures, RuntimeHandler};
 use quilt_network::HostPort;
 
-use crate::devices::Device;
+use crate::plugins::devices::Device;
 use crate::pod::{MountPropagation, Pod, Port};
 use crate::runtime::cri::cgroups::Cgroups;
 use crate::runtime::cri::{api, names, resources, security};

@@ -10,7 +10,7 @@ use std::path::Path;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, mount_remount, unmount};
 use tonic::Status;
 
-use crate::mounts::is_mount_point;
+use crate::host::mounts::is_mount_point;
 use crate::runtime::cri::api::{self, containerd};
 use crate::runtime::cri::client::{self, Client};
 use crate::runtime::cri::config::{AGENT_LABEL, UID_LABEL};

@@ -43,10 +43,9 @@ use tokio::time::Instant;
 use tonic::Status;
 use tracing::warn;
 
+use crate::control_plane::events::EventReporter;
 use crate::error::AgentError;
-use crate::events::EventReporter;
-use crate::host;
-use crate::network::Network;
+use crate::host::facts;
 use crate::options::AgentOptions;
 use crate::pod::{Pod, Refusal};
 use crate::runtime::cri::cgroups::Cgroups;
@@ -55,6 +54,7 @@ use crate::runtime::cri::config::NodeSettings;
 use crate::runtime::cri::containerd::Containerd;
 use crate::runtime::cri::images::Images;
 use crate::runtime::cri::sandbox::CriSandbox;
+use crate::runtime::network::Network;
 use crate::runtime::profile::{self, Profile};
 use crate::runtime::statistics::AllStatistics;
 use crate::runtime::{RunId, Runtime, Sandbox, StartError, Usage};
@@ -124,7 +124,7 @@ impl CriRuntime {
         let version = version.await.map_err(|status| runtime_error(containerd.socket(), &status))?;
         let status = client::repeated(|| async { client.runtime().status(api::RuntimeStatusRequest::default()).await });
         let features = describe_features(status.await.map_err(|status| runtime_error(containerd.socket(), &status))?);
-        let memory_kib = host::memory_kib().unwrap_or(0);
+        let memory_kib = facts::memory_kib().unwrap_or(0);
         let apparmor = std::fs::read_to_string("/sys/module/apparmor/parameters/enabled").unwrap_or_default();
         let node = Arc::new(Node {
             images: Images::new(client.clone(), options, events.clone()),

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use tonic::{Code, Status};
 use tracing::{Instrument, warn};
 
-use crate::clock;
+use crate::host::clock;
 use crate::pod::{Container, Pod};
 use crate::runtime::cri::api::{self, ContainerState};
 use crate::runtime::cri::cgroups::OomWatch;

@@ -16,10 +16,11 @@ use tokio::time::sleep;
 use tonic::{Code, Status};
 use tracing::{Instrument, warn};
 
-use crate::events::EventType;
+use crate::control_plane::events::EventType;
+use crate::host::shared_file;
 use crate::logs::shared;
+use crate::pod::references::References;
 use crate::pod::{Container, Pod};
-use crate::references::References;
 use crate::runtime::cri::client::{self, RETRY_INTERVAL};
 use crate::runtime::cri::config::{self, HOSTS_FILE, UID_LABEL};
 use crate::runtime::cri::process::{self, ExitWatch};
@@ -32,7 +33,6 @@ use crate::runtime::{
     Adoption, Attempt, ContainerConfig, ContainerRun, Environment, PulledImage, Pulling, Resize, RunId, Sandbox,
     StartError, VolumePaths,
 };
-use crate::shared_file;
 
 /// How often a stop or a removal is tried before it is left to the sweep.
 const REMOVAL_TRIES: u32 = 25;

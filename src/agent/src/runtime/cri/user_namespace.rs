@@ -7,7 +7,7 @@ use std::sync::Mutex;
 
 use quilt_durable as durable;
 
-use crate::host::read_text;
+use crate::host::facts::read_text;
 use crate::runtime::cri::api::{self, NamespaceMode};
 use crate::runtime::cri::lock;
 

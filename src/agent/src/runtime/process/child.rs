@@ -1,6 +1,6 @@
 //! [`Process`]: a process group that this agent has started, or adopted from a previous run of the agent.
 //!
-//! Containers are started by a keeper ([`crate::keeper`]), which stores their exit code.
+//! Containers are started by a keeper ([`crate::runtime::keeper`]), which stores their exit code.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;

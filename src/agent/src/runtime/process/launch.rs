@@ -65,7 +65,7 @@ impl<'a> Launch<'a> {
         command
     }
 
-    /// The command of a keeper that starts the container. See [`crate::keeper`] for its arguments and streams.
+    /// The command of a keeper that starts the container. See [`crate::runtime::keeper`] for its arguments and streams.
     pub(super) fn keeper_command(
         &self,
         keeper: &[OsString],

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use rustix::param::page_size;
 
-use crate::host::cpu_time;
+use crate::host::facts::cpu_time;
 use crate::runtime::{RunId, Usage};
 
 /// How many parents of a process are looked at for that of its container.

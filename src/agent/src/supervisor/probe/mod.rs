@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
-use crate::events::EventType;
+use crate::control_plane::events::EventType;
 use crate::pod::{Action, AfterExit, Probe};
 use crate::runtime::Exit;
 use crate::supervisor::probe::action::{Failure, Purpose};

@@ -25,10 +25,10 @@ use tracing::{debug, info, warn};
 
 use super::backup::Fills;
 use super::{check_unambiguous, orphans, persistent, tree};
-use crate::assignment::Assignment;
-use crate::identity;
-use crate::references::Directory;
-use crate::session::{Session, SessionError};
+use crate::control_plane::session::{Session, SessionError};
+use crate::host::identity;
+use crate::pod::assignment::Assignment;
+use crate::pod::references::Directory;
 use crate::supervisor::changed;
 
 const NEW: &str = ".new";

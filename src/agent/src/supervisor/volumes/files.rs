@@ -21,10 +21,10 @@ use quilt_values::references::TooLarge;
 use rustix::fs::FileType;
 use serde::Deserialize;
 
-use crate::assignment::Tokens;
-use crate::clock;
+use crate::host::clock;
+use crate::pod::assignment::Tokens;
+use crate::pod::references::References;
 use crate::pod::{DownwardItem, FileSource, Pod, Volume};
-use crate::references::References;
 use crate::runtime::inside;
 use crate::supervisor::environment::{NodeFields, is_missing, pod_field};
 use crate::supervisor::resources::resource_field;
@@ -239,7 +239,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::assignment::Assignment;
+    use crate::pod::assignment::Assignment;
 
     fn assignment(volume: &Value, context: &Value, references: &Value) -> Assignment {
         let spec = json!({"containers": [{"name": "a"}], "volumes": [volume], "securityContext": context});

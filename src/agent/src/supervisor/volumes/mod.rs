@@ -38,10 +38,10 @@ use quilt_values::quantity::Quantity;
 use quilt_values::references::BYTES_MAX;
 use quilt_values::well_known::LOCAL_VOLUMES;
 
-use crate::assignment::Tokens;
-use crate::devices::Device;
+use crate::plugins::devices::Device;
+use crate::pod::assignment::Tokens;
+use crate::pod::references::{Claimed, References};
 use crate::pod::{Container, HostPath, Pod, Resources, Volume, VolumeDevice};
-use crate::references::{Claimed, References};
 use crate::runtime::{Environment, Mount, VolumePaths, inside};
 use crate::supervisor::environment::{NodeFields, expand};
 
@@ -482,7 +482,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::assignment::Assignment;
+    use crate::pod::assignment::Assignment;
 
     /// The data of a claim is found only on its own node, and below the directory for such volumes.
     #[test]

@@ -71,7 +71,7 @@ pub(in crate::supervisor) fn read_beneath(volume: &Path, path: &str, bytes_max: 
         return Err(io::Error::other("it is not a regular file"));
     }
     let mut bytes = Vec::new();
-    crate::shared_file::options()
+    crate::host::shared_file::options()
         .read(true)
         .open(descriptor_path(&found))?
         .take(bytes_max + 1)

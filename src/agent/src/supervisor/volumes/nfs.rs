@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use crate::mounts;
+use crate::host::mounts;
 
 const PROGRAMS: [&str; 2] = ["/usr/sbin/mount.nfs", "/sbin/mount.nfs"];
 /// By itself it tries for two minutes, and says nothing meanwhile.

@@ -13,9 +13,9 @@ use tracing::debug;
 
 use super::persistent;
 use super::survey::Survey;
-use crate::assignment::Assignment;
-use crate::references::Claimed;
-use crate::session::Session;
+use crate::control_plane::session::Session;
+use crate::pod::assignment::Assignment;
+use crate::pod::references::Claimed;
 
 /// Below the directory of all volumes: for each directory, a file that names its claim.
 const LABELS: &str = ".claims";

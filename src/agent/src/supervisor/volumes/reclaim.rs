@@ -9,7 +9,7 @@ use tracing::debug;
 
 use super::cleaner::find_user;
 use super::usage::measure_disk;
-use crate::session::SessionError;
+use crate::control_plane::session::SessionError;
 use crate::supervisor::Pods;
 
 /// Twice the reserve of a replica.

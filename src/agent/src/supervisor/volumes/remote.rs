@@ -13,10 +13,10 @@ use tracing::warn;
 
 use super::usage::{Figures, measure_disk};
 use super::{list_needed, nfs, tree};
-use crate::csi::{Expansion, Failure, Group, Wanted};
-use crate::events::EventType;
+use crate::control_plane::events::EventType;
+use crate::plugins::csi::{Expansion, Failure, Group, Wanted};
+use crate::pod::references::{Claimed, References};
 use crate::pod::{Pod, Volume};
-use crate::references::{Claimed, References};
 use crate::supervisor::backoff::Retry;
 use crate::supervisor::observation::Progress;
 use crate::supervisor::{PodState, Pods, changed};

@@ -19,11 +19,12 @@ use tracing::warn;
 
 use super::persistent;
 use super::remote::find_source;
+use crate::host::mounts;
+use crate::plugins::csi;
+use crate::pod::references::{Claimed, References};
 use crate::pod::{Pod, Volume};
-use crate::references::{Claimed, References};
 use crate::runtime::VolumePaths;
 use crate::supervisor::PodState;
-use crate::{csi, mounts};
 
 /// In the directory of a pod.
 const LINKS: &str = "shown";

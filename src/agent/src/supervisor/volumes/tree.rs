@@ -13,7 +13,7 @@ use rustix::fs::{self, AtFlags, Dir, FileType, Gid, Mode, OFlags, Stat, StatxAtt
 use rustix::io::Errno;
 use tracing::warn;
 
-use crate::mounts::unmount_all;
+use crate::host::mounts::unmount_all;
 
 /// Opens a directory, but no link to one.
 pub(super) const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);

@@ -10,9 +10,9 @@ use tokio::time::{Instant, sleep};
 use tracing::debug;
 
 use super::{DiskUsage, measure, persistent, reclaim};
-use crate::events::EventType;
-use crate::references::Claimed;
-use crate::session::{Session, SessionError};
+use crate::control_plane::events::EventType;
+use crate::control_plane::session::{Session, SessionError};
+use crate::pod::references::Claimed;
 use crate::supervisor::observation::Progress;
 use crate::supervisor::{PodState, Pods};
 

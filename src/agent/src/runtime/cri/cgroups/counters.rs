@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::Cgroups;
-use crate::host::read_text;
+use crate::host::facts::read_text;
 use crate::runtime::statistics::{Counter, Statistics};
 
 /// The file, whose name begins with its controller; the first word of the line, or the number of the word in a file of one

@@ -27,7 +27,7 @@ use tracing::{info, warn};
 
 use self::daemon::Daemon;
 use crate::error::AgentError;
-use crate::mounts::unmount_all;
+use crate::host::mounts::unmount_all;
 use crate::options::{AgentOptions, ContainerOptions};
 
 const RESTART_DELAY_MIN: Duration = Duration::from_millis(200);

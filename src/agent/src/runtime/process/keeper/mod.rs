@@ -27,7 +27,7 @@ use std::process::{Child, Command, ExitCode, Stdio};
 use quilt_durable as durable;
 use serde::{Deserialize, Serialize};
 
-use crate::clock;
+use crate::host::clock;
 use crate::runtime::Exit;
 use crate::runtime::process::table::start_ticks;
 use terminal::InTerminal;

@@ -12,7 +12,7 @@ use tracing::{Instrument, warn};
 
 use super::stall::StallWatch;
 use super::{Progress, describe};
-use crate::events::EventType;
+use crate::control_plane::events::EventType;
 use crate::pod::{Action, ExecAction};
 use crate::supervisor::observation::Progress as PodProgress;
 use crate::supervisor::probe::run_action;

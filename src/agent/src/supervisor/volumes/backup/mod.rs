@@ -40,8 +40,8 @@ use self::restic::Restic;
 use super::directories::delete_tree;
 use super::orphans::Inventory;
 use super::persistent;
-use crate::client::RetryBackoff;
-use crate::session::{Session, SessionError};
+use crate::control_plane::client::RetryBackoff;
+use crate::control_plane::session::{Session, SessionError};
 use crate::supervisor::Pods;
 
 /// Below the directory of all volumes: what one task needs, and what restic remembers of repositories.

@@ -25,9 +25,9 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::stall::StallWatch;
-use crate::client::RetryBackoff;
-use crate::identity;
-use crate::session::RepositoryClient;
+use crate::control_plane::client::RetryBackoff;
+use crate::control_plane::session::RepositoryClient;
+use crate::host::identity;
 
 const SNAPSHOT_BYTES_MAX: usize = 1 << 20;
 /// Any user of the host can connect. restic needs a few.

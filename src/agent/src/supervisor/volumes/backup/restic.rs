@@ -22,7 +22,7 @@ use super::complaints::Complaints;
 use super::relay::Relay;
 use super::room::check_room;
 use super::{CACHE, Progress, describe};
-use crate::session::RepositoryClient;
+use crate::control_plane::session::RepositoryClient;
 
 /// A tenth of the weight of other processes.
 const NICE: i32 = 10;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::progress::LastProgress;
+use crate::host::progress::LastProgress;
 
 #[derive(Debug, Default)]
 pub(super) struct StallWatch {

@@ -1,0 +1,155 @@
+//! [`Gateway`]: one address for clients that know only one. Its connections lead to a replica that is ready, and are
+//! closed when that replica fails, so that the client connects again. Containers reach the API through the agent's
+//! gateway, and `quiltd proxy` is the same for all others.
+//!
+//! It passes on TLS as it is, and so sees no credential. A client verifies the replica by the name `127.0.0.1`, or a pod by the
+//! cluster IP of the API. Both are in the serving certificates that the control plane makes for itself.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use quilt_durable as durable;
+use quilt_streams::relay;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, warn};
+
+use crate::control_plane::replicas::{ATTEMPT_DELAY, FRESH, PROBE_TIMEOUT, Replica, Replicas, race};
+use crate::error::AgentError;
+use crate::host::identity::DataDirectory;
+
+/// The most connections of all clients together. Others wait.
+const CONNECTIONS_MAX: usize = 4096;
+/// After an error that affects all connections, such as too many open files.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a client has to send its first message.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+/// The first byte of a TLS record with a handshake message.
+const HANDSHAKE: u8 = 22;
+
+/// In the response to a request without TLS: the name of the gateway.
+pub const NAME_HEADER: &str = "x-quilt-gateway";
+
+#[derive(Debug)]
+pub struct Gateway {
+    pub listener: TcpListener,
+    pub replicas: Replicas,
+    /// By it a program tells this gateway from others that may have the port.
+    pub name: String,
+    /// The gateway ends after this time without a connection.
+    pub idle_timeout: Option<Duration>,
+}
+
+impl Gateway {
+    /// The gateway of an agent. It listens on the port of the previous run, which containers that are still running know.
+    pub(crate) async fn open(data: &DataDirectory, replicas: Replicas) -> Result<(Self, SocketAddr), AgentError> {
+        let file = data.join("gateway.port");
+        let stored = durable::read_optional(&file).map_err(AgentError::file(&file))?.unwrap_or_default();
+        let port: u16 = std::str::from_utf8(&stored).ok().and_then(|port| port.trim().parse().ok()).unwrap_or(0);
+        let at = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        let listen = async |port| TcpListener::bind(at(port)).await;
+        let listener = match listen(port).await {
+            Err(error) if port != 0 => {
+                warn!(port, %error, "the API has another port now: restart the containers that use it");
+                listen(0).await
+            }
+            listener => listener,
+        };
+        let listener = listener.map_err(|source| AgentError::Listen { address: at(0), source })?;
+        let address = listener.local_addr().map_err(|source| AgentError::Listen { address: at(0), source })?;
+        if address.port() != port {
+            durable::replace(&file, address.port().to_string().as_bytes()).map_err(AgentError::file(&file))?;
+        }
+        Ok((Self { listener, replicas, name: "agent".to_owned(), idle_timeout: None }, address))
+    }
+
+    /// Serves until it has been idle for its timeout. Dropping the future closes all connections.
+    pub async fn serve(self) {
+        let mut connections = JoinSet::new();
+        loop {
+            let idle_timeout = self.idle_timeout.filter(|_| connections.is_empty());
+            tokio::select! {
+                biased;
+                Some(_) = connections.join_next() => {}
+                accepted = self.listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+                    Ok((client, _)) => drop(connections.spawn(serve(client, self.replicas.clone(), self.name.clone()))),
+                    Err(error) => {
+                        debug!(%error, "cannot accept a connection to the API");
+                        sleep(ACCEPT_RETRY_INTERVAL).await;
+                    }
+                },
+                () = sleep(idle_timeout.unwrap_or_default()), if idle_timeout.is_some() => return,
+            }
+        }
+    }
+}
+
+/// Connects a client to a replica, until both have closed the connection or the replica is given up.
+async fn serve(mut client: TcpStream, replicas: Replicas, name: String) {
+    let _slower = client.set_nodelay(true);
+    let Ok(Ok(hello)) = timeout(HELLO_TIMEOUT, read_hello(&mut client, &name)).await else { return };
+    let all = replicas.by_preference(&[]);
+    let opened = match replicas.open_ready(all.clone(), FRESH, |replica| open(replica, &hello)).await {
+        Ok(opened) => Some(opened),
+        // A learned address that has not proven to be a replica may be another server's in this network.
+        Err(none) => {
+            let given = all.iter().filter(|one| one.is_given && !none.responded.iter().any(|it| it.url == one.url));
+            let attempts = none.responded.iter().chain(given).map(|one| open(Arc::clone(one), &hello)).collect();
+            race(attempts, ATTEMPT_DELAY).await
+        }
+    };
+    let Some((replica, upstream)) = opened else {
+        debug!("no replica accepts a connection");
+        return;
+    };
+    let count = |bytes: usize| _ = replica.received.fetch_add(bytes as u64, Ordering::Relaxed);
+    tokio::select! {
+        // A watch may be silent for as long as it likes.
+        () = relay(client, upstream, Duration::MAX, count) => {}
+        () = replicas.supervise(&replica) => debug!(replica = %replica.url, "closing a connection to the replica"),
+    }
+}
+
+/// The first TLS record of a client. Others are refused: what they send first may be a write, which must not go to two
+/// replicas.
+async fn read_hello(client: &mut TcpStream, name: &str) -> io::Result<Vec<u8>> {
+    let mut header = [0_u8; 5];
+    client.read_exact(&mut header).await?;
+    let [kind, _, _, high, low] = header;
+    if kind != HANDSHAKE {
+        let refusal = format!("HTTP/1.0 400 Bad Request\r\n{NAME_HEADER}: {name}\r\n\r\nThis port expects https://.\n");
+        client.write_all(refusal.as_bytes()).await?;
+        client.shutdown().await?;
+        // Closing with unread data would reset the connection.
+        tokio::io::copy(client, &mut tokio::io::sink()).await?;
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    let mut hello = header.to_vec();
+    hello.resize(header.len() + usize::from(u16::from_be_bytes([high, low])), 0);
+    client.read_exact(&mut hello[header.len()..]).await?;
+    Ok(hello)
+}
+
+/// A connection on which a replica has begun to answer `hello`. That the host accepts it says nothing: the kernel does
+/// that for a process that hangs.
+async fn open(replica: Arc<Replica>, hello: &[u8]) -> Option<(Arc<Replica>, TcpStream)> {
+    let opening = async {
+        let mut upstream = replica.connect().await?;
+        upstream.set_nodelay(true)?;
+        upstream.write_all(hello).await?;
+        if upstream.peek(&mut [0]).await? == 0 {
+            Err(io::Error::other("it closed the connection"))
+        } else {
+            Ok(upstream)
+        }
+    };
+    let opened =
+        timeout(replica.scale_timeout(PROBE_TIMEOUT), opening).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    let upstream = opened.inspect_err(|error| replica.mark_failed(&error.to_string())).ok()?;
+    Some((replica, upstream))
+}

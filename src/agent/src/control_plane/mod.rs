@@ -1,0 +1,15 @@
+//! The agent's connections to the control plane. Only the public HTTP API is used.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | [`session`] | the requests of a registered node |
+//! | [`client`] | sends one request, and fails over to another replica if necessary |
+//! | [`replicas`] | knows the addresses of the replicas and which of them are ready |
+//! | [`events`] | sends Kubernetes Events about pods in batches |
+//! | [`gateway`] | forwards the connections of containers to a replica that is ready |
+
+pub(crate) mod client;
+pub(crate) mod events;
+pub mod gateway;
+pub mod replicas;
+pub(crate) mod session;

@@ -1,0 +1,139 @@
+//! [`Replica`]: one address of the control plane, and what a client knows about its health.
+
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use reqwest::Url;
+use tokio::net::TcpStream;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+use tracing::{info, warn};
+
+use crate::host::progress::LastProgress;
+
+/// TCP, TLS and a small request take three or four round trips.
+const EXCHANGE_ROUND_TRIPS: u32 = 5;
+/// The longest time that a slow link adds up to for those round trips.
+pub(super) const EXCHANGE_TIMEOUT_MAX: Duration = Duration::from_secs(20);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Health {
+    Unknown,
+    /// As of this time.
+    Ready(Instant),
+    Failed,
+}
+
+#[derive(Debug)]
+pub struct Replica {
+    /// Without a slash at its end.
+    pub url: String,
+    /// Whether the user has named it. Otherwise it was learned.
+    pub is_given: bool,
+    health: Mutex<Health>,
+    /// Bytes that connections have received. As long as there are more, the replica does not hang.
+    pub(crate) received: AtomicU64,
+    /// The progress of large responses to the agent. Its other responses wait behind them.
+    pub(crate) downloads: LastProgress,
+    /// Zero unless it has been measured.
+    round_trip: Mutex<Duration>,
+    /// Held by the one connection that probes for all.
+    pub(super) prober: tokio::sync::Mutex<()>,
+    /// Tells the others when it gives the replica up.
+    pub(super) lost: Notify,
+}
+
+impl Replica {
+    pub(super) fn new(url: String, is_given: bool) -> Self {
+        let health = Mutex::new(Health::Unknown);
+        let prober = tokio::sync::Mutex::new(());
+        Self {
+            url,
+            is_given,
+            health,
+            received: AtomicU64::new(0),
+            downloads: LastProgress::default(),
+            round_trip: Mutex::default(),
+            prober,
+            lost: Notify::new(),
+        }
+    }
+
+    pub(crate) async fn connect(&self) -> io::Result<TcpStream> {
+        let url = Url::parse(&self.url).map_err(io::Error::other)?;
+        let (host, port) = url.host_str().zip(url.port_or_known_default()).ok_or(io::ErrorKind::InvalidInput)?;
+        TcpStream::connect((host.trim_matches(['[', ']']), port)).await
+    }
+
+    /// Returns the time limit for connecting and one small request: `usual`, or more if the link is known to need it.
+    pub(crate) fn scale_timeout(&self, usual: Duration) -> Duration {
+        let round_trip = *self.round_trip.lock().unwrap_or_else(PoisonError::into_inner);
+        (round_trip * EXCHANGE_ROUND_TRIPS).min(EXCHANGE_TIMEOUT_MAX).max(usual)
+    }
+
+    pub(super) fn record_round_trip(&self, round_trip: Duration) {
+        *self.round_trip.lock().unwrap_or_else(PoisonError::into_inner) = round_trip;
+    }
+
+    /// Times the handshake of TCP. Only a slow link gains time by it: a dead host does not answer, and the kernel answers at
+    /// once for a process that hangs.
+    pub(super) async fn measure_round_trip(&self) {
+        let start = Instant::now();
+        let is_connected = matches!(timeout(EXCHANGE_TIMEOUT_MAX, self.connect()).await, Ok(Ok(_)));
+        self.record_round_trip(if is_connected { start.elapsed() } else { Duration::ZERO });
+    }
+
+    pub(super) fn health(&self) -> Health {
+        *self.health.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn replace_health(&self, health: Health) -> Health {
+        std::mem::replace(&mut self.health.lock().unwrap_or_else(PoisonError::into_inner), health)
+    }
+
+    pub(super) fn mark_ready(&self) {
+        if self.replace_health(Health::Ready(Instant::now())) == Health::Failed {
+            info!(replica = %self.url, "the replica is ready again");
+        }
+    }
+
+    /// It is tried last from now on, and probed before it is used again.
+    pub fn mark_failed(&self, reason: &str) {
+        if self.replace_health(Health::Failed) != Health::Failed {
+            warn!(replica = %self.url, reason, "the replica is unavailable");
+        }
+    }
+
+    pub(super) fn received(&self) -> u64 {
+        self.received.load(Ordering::Relaxed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const USUAL: Duration = Duration::from_secs(5);
+
+    #[test]
+    fn only_long_round_trips_lengthen_a_limit() {
+        let replica = Replica::new(String::new(), true);
+        for (round_trip_ms, limit_secs) in [(0, 5), (2_000, 10), (60_000, 20), (300, 5)] {
+            replica.record_round_trip(Duration::from_millis(round_trip_ms));
+            assert_eq!(replica.scale_timeout(USUAL), Duration::from_secs(limit_secs), "{round_trip_ms} ms");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_dead_replica_loses_its_longer_limit() {
+        let not_listening = tokio::net::TcpSocket::new_v4().unwrap();
+        not_listening.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let replica = Replica::new(format!("https://{}", not_listening.local_addr().unwrap()), true);
+        replica.record_round_trip(USUAL);
+
+        replica.measure_round_trip().await;
+        assert_eq!(replica.scale_timeout(USUAL), USUAL);
+    }
+}

@@ -1,0 +1,233 @@
+//! [`Session`]: the requests of a registered node.
+
+mod backups;
+
+pub(crate) use backups::RepositoryClient;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use quilt_api_types::agents::{
+    Events, Heartbeat, NodeObjects, ObjectRevisions, PlacementReport, PodTokens, VolumeCreation, VolumeDirectory,
+    WAIT_SECS_MAX,
+};
+use quilt_api_types::network::ClusterNetwork;
+use quilt_api_types::nodes::{AccessDecision, AccessReview, Allocation};
+use quilt_api_types::service::Success;
+use quilt_api_types::storage::{CsiVolume, MeasuredClaim, NodeStorage, PodVolume, StorageAccepted, VolumeSize};
+use serde::Serialize;
+use thiserror::Error;
+
+use crate::control_plane::client::{Answer, ApiRequest, ApiResponse, CA_HEADER, ControlPlane, Unavailable};
+use crate::host::identity::Identity;
+
+/// A poll can wait this long because it shares its connection with the heartbeats, which show whether the replica is alive.
+const POLL_TIMEOUT_SECS: u64 = 300;
+
+#[derive(Debug, Error)]
+pub(crate) enum SessionError {
+    /// A retry may succeed.
+    #[error("{0}")]
+    Unavailable(#[from] Unavailable),
+    #[error("the node was removed")]
+    Removed,
+    /// A retry would be refused as well.
+    #[error("refused ({status}): {message}")]
+    Refused { status: u16, message: String },
+}
+
+/// Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct Session {
+    inner: Arc<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    control: ControlPlane,
+    base: String,
+    identity: Arc<Identity>,
+    removed: AtomicBool,
+    is_copy: AtomicBool,
+}
+
+impl Session {
+    pub(crate) fn new(control: ControlPlane, identity: &Identity) -> Self {
+        Self {
+            inner: Arc::new(Inner {
+                control,
+                base: format!("/api/agent/clusters/{}/nodes/{}", identity.cluster, identity.node_id),
+                identity: Arc::new(identity.clone()),
+                removed: AtomicBool::new(false),
+                is_copy: AtomicBool::new(false),
+            }),
+        }
+    }
+
+    pub(crate) fn node_id(&self) -> &str {
+        &self.inner.identity.node_id
+    }
+
+    pub(crate) fn node_name(&self) -> &str {
+        &self.inner.identity.name
+    }
+
+    pub(crate) fn is_removed(&self) -> bool {
+        self.inner.removed.load(Ordering::Acquire)
+    }
+
+    /// Whether a heartbeat was refused because another host runs the node.
+    pub(crate) fn is_copy(&self) -> bool {
+        self.inner.is_copy.load(Ordering::Acquire)
+    }
+
+    /// See [`ControlPlane::interruptions`].
+    pub(crate) fn interruptions(&self) -> u64 {
+        self.inner.control.interruptions()
+    }
+
+    pub(crate) async fn allocation(&self) -> Result<Allocation, SessionError> {
+        Ok(self.send(ApiRequest::get(self.path("/allocation"))).await?.body)
+    }
+
+    /// `ca_sha256` is that of the agent's CA file. `restart` is what became of the last request to restart.
+    pub(crate) async fn heartbeat(
+        &self,
+        body: &Heartbeat,
+        ca_sha256: &str,
+        restart: Option<&str>,
+    ) -> Result<ApiResponse<Success>, SessionError> {
+        let mut request = ApiRequest::post(self.path("/heartbeat"), body).header(CA_HEADER, ca_sha256);
+        if let Some(restart) = restart {
+            request = request.header(quilt_api_types::restart::HEADER, restart);
+        }
+        self.send(request).await
+    }
+
+    /// The revisions of this node's objects, or their changes since `etag`. If it `waits`, the response arrives once there
+    /// are any, or after some minutes.
+    pub(crate) async fn revisions(
+        &self,
+        etag: Option<&str>,
+        waits: bool,
+    ) -> Result<ApiResponse<ObjectRevisions>, SessionError> {
+        self.send(self.long_poll("revisions", etag, waits).of_new_route()).await
+    }
+
+    /// `ids` are separated by commas.
+    pub(crate) async fn objects(&self, ids: &str) -> Result<NodeObjects, SessionError> {
+        Ok(self.send(ApiRequest::get(self.path(&format!("/objects?ids={ids}"))).of_new_route()).await?.body)
+    }
+
+    /// As [`Session::objects`], but only the first object may take the response beyond `max_bytes`.
+    pub(crate) async fn objects_within(&self, ids: &str, max_bytes: usize) -> Result<NodeObjects, SessionError> {
+        let path = self.path(&format!("/objects?ids={ids}&max_bytes={max_bytes}"));
+        Ok(self.send(ApiRequest::get(path).of_new_route()).await?.body)
+    }
+
+    /// Long-polls the network of the cluster. The response may be a delta against `etag`.
+    pub(crate) async fn network(&self, etag: Option<&str>) -> Result<ApiResponse<ClusterNetwork>, SessionError> {
+        self.send(self.long_poll("network", etag, true)).await
+    }
+
+    fn long_poll(&self, route: &str, etag: Option<&str>, waits: bool) -> ApiRequest {
+        let (wait_secs, timeout_secs) = if waits { (WAIT_SECS_MAX, POLL_TIMEOUT_SECS) } else { (0, 0) };
+        let request =
+            ApiRequest::get(self.path(&format!("/{route}?wait_secs={wait_secs}&timeout_secs={timeout_secs}")));
+        let request = request.long_poll(Duration::from_secs(timeout_secs));
+        etag.into_iter().fold(request, |request, etag| request.header("if-none-match", etag))
+    }
+
+    pub(crate) async fn record_volume(
+        &self,
+        volume: &str,
+        body: &VolumeCreation,
+    ) -> Result<VolumeDirectory, SessionError> {
+        let request = ApiRequest::post(self.path(&format!("/volumes/{volume}/creation")), body);
+        Ok(self.send(request.of_new_route()).await?.body)
+    }
+
+    /// Succeeds if the data of the volume is to be deleted now.
+    pub(crate) async fn delete_volume(&self, volume: &str) -> Result<VolumeDirectory, SessionError> {
+        let request = ApiRequest::post(self.path(&format!("/volumes/{volume}/deletion")), &());
+        Ok(self.send(request.of_new_route()).await?.body)
+    }
+
+    pub(crate) async fn report_storage(&self, body: &NodeStorage) -> Result<StorageAccepted, SessionError> {
+        self.post_to_new_route("/storage", body).await
+    }
+
+    pub(crate) async fn describe_volume(&self, placement: &str, volume: &str) -> Result<CsiVolume, SessionError> {
+        let body = PodVolume { volume: volume.to_owned() };
+        self.post_to_new_route(&format!("/placements/{placement}/csi-volume"), &body).await
+    }
+
+    pub(crate) async fn record_expansion(&self, placement: &str, body: &VolumeSize) -> Result<(), SessionError> {
+        self.post_to_new_route::<Success>(&format!("/placements/{placement}/expansion"), body).await.map(drop)
+    }
+
+    pub(crate) async fn record_usage(&self, placement: &str, body: &VolumeSize) -> Result<MeasuredClaim, SessionError> {
+        self.post_to_new_route(&format!("/placements/{placement}/claim-usage"), body).await
+    }
+
+    async fn post_to_new_route<T: Answer>(&self, tail: &str, body: &impl Serialize) -> Result<T, SessionError> {
+        Ok(self.send(ApiRequest::post(self.path(tail), body).of_new_route()).await?.body)
+    }
+
+    pub(crate) async fn report(&self, placement: &str, body: &PlacementReport) -> Result<(), SessionError> {
+        let path = self.path(&format!("/placements/{placement}/report"));
+        self.send::<Success>(ApiRequest::post(path, body)).await?;
+        Ok(())
+    }
+
+    /// New tokens for the volumes of a pod.
+    pub(crate) async fn tokens(&self, placement: &str) -> Result<PodTokens, SessionError> {
+        let path = self.path(&format!("/placements/{placement}/tokens"));
+        Ok(self.send(ApiRequest::post(path, &())).await?.body)
+    }
+
+    pub(crate) async fn report_events(&self, body: &Events) -> Result<(), SessionError> {
+        self.send::<Success>(ApiRequest::post(self.path("/events"), body)).await?;
+        Ok(())
+    }
+
+    pub(crate) async fn review_access(&self, body: &AccessReview) -> Result<AccessDecision, SessionError> {
+        Ok(self.send(ApiRequest::post(self.path("/access-reviews"), body)).await?.body)
+    }
+
+    fn path(&self, tail: &str) -> String {
+        format!("{}{tail}", self.inner.base)
+    }
+
+    async fn send<T: Answer>(&self, request: ApiRequest) -> Result<ApiResponse<T>, SessionError> {
+        let request = request.of_node(&self.inner.identity);
+        let response = self.inner.control.send(&request).await?;
+        match response.status {
+            200..300 | 304 => Ok(response),
+            401 => Err(self.confirm_removal().await),
+            409 if response.refusal.error_code == "NAME_TAKEN" => {
+                self.inner.is_copy.store(true, Ordering::Release);
+                Err(SessionError::Refused { status: 409, message: response.error() })
+            }
+            status => Err(SessionError::Refused { status, message: response.error() }),
+        }
+    }
+
+    /// Asks a second time with a linearizable read, because the removal of the node stops all of its pods.
+    async fn confirm_removal(&self) -> SessionError {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        let request = ApiRequest::get(self.path("/allocation")).of_node(&self.inner.identity);
+        match self.inner.control.send::<Allocation>(&request).await {
+            Ok(response) if response.status == 401 => {
+                self.inner.removed.store(true, Ordering::Release);
+                SessionError::Removed
+            }
+            Ok(response) => SessionError::Refused {
+                status: 401,
+                message: format!("the token was refused once, but the next request returned {}", response.status),
+            },
+            Err(unavailable) => unavailable.into(),
+        }
+    }
+}

@@ -1,0 +1,298 @@
+//! [`KubeletServer`]: the endpoint of the node, with paths of a kubelet: `/containerLogs/…`, `/healthz`, those of
+//! [`crate::endpoint::metrics`], and the connections to containers of [`crate::endpoint::streaming`].
+//!
+//! Logs and connections are only for the control plane: [`clients`] knows it by its certificate.
+//! The control plane in turn pins the certificate of this endpoint, which it got at registration.
+
+mod clients;
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::stream;
+use http::{Method, Request, Response, StatusCode, header};
+use http_body_util::combinators::BoxBody;
+use http_body_util::{BodyExt, Full, StreamBody};
+use hyper::body::{Frame, Incoming};
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
+use quilt_api_types::nodes::NodeEndpoint;
+use rustls::server::WebPkiClientVerifier;
+use rustls::{RootCertStore, ServerConfig};
+use rustls_pki_types::CertificateDer;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+use tracing::{Instrument, debug};
+
+use self::clients::AnonymousConnections;
+use crate::control_plane::replicas::Replicas;
+use crate::endpoint::metrics::NodeMetrics;
+use crate::endpoint::streaming::Streaming;
+use crate::error::AgentError;
+use crate::host::certificate::KubeletCertificate;
+use crate::host::clock;
+use crate::logs::request::{self, LogRequest};
+use crate::logs::stream::send;
+use crate::supervisor::Pods;
+use crate::supervisor::observation::ContainerState;
+
+/// Chunks of a log buffered for a slow client.
+const CHUNKS_BUFFERED: usize = 4;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an anonymous client may take for its first request, and for each further one, as with a kubelet.
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+
+type Body = BoxBody<Bytes, io::Error>;
+
+/// Whether a client has a certificate of the control plane. The TLS handshake has refused invalid ones already.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Client {
+    Authenticated,
+    Anonymous,
+}
+
+#[derive(Clone)]
+pub(crate) struct KubeletServer {
+    /// Replaced when the control plane has other CAs.
+    tls: Arc<Mutex<TlsAcceptor>>,
+    streaming: Streaming,
+    metrics: Arc<NodeMetrics>,
+    pods: Arc<Pods>,
+    /// By these it knows its control plane.
+    cluster: Arc<str>,
+    replicas: Replicas,
+}
+
+impl KubeletServer {
+    pub(crate) fn new(
+        certificate: &KubeletCertificate,
+        authority: &[CertificateDer<'static>],
+        pods: Arc<Pods>,
+        metrics: Arc<NodeMetrics>,
+        (cluster, replicas): (&str, Replicas),
+    ) -> Result<Self, AgentError> {
+        let tls = Arc::new(Mutex::new(acceptor(certificate, authority)?));
+        Ok(Self { tls, streaming: Streaming::new(pods.clone()), metrics, pods, cluster: cluster.into(), replicas })
+    }
+
+    /// Accepts clients with certificates of these CAs only, from the next connection on.
+    pub(crate) fn trust(
+        &self,
+        certificate: &KubeletCertificate,
+        authority: &[CertificateDer<'static>],
+    ) -> Result<(), AgentError> {
+        *self.tls.lock().unwrap_or_else(PoisonError::into_inner) = acceptor(certificate, authority)?;
+        Ok(())
+    }
+
+    pub(crate) async fn serve(self, listener: TcpListener) {
+        let mut anonymous = AnonymousConnections::default();
+        loop {
+            let (stream, from) = match listener.accept().await {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    // Usually there are no free file descriptors: wait until some are closed.
+                    debug!(%error, "cannot accept a connection");
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                    continue;
+                }
+            };
+            tokio::spawn(self.clone().connection(stream, anonymous.admit(from.ip())));
+        }
+    }
+
+    /// Ends when it is `displaced`, unless it is the control plane's.
+    async fn connection(self, stream: TcpStream, mut displaced: oneshot::Receiver<()>) {
+        // A call of a webhook consists of small messages, each of which waits for the one before.
+        let _only_slower = stream.set_nodelay(true);
+        let tls = self.tls.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let handshake = tokio::select! {
+            handshake = timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)) => handshake,
+            _ = &mut displaced => return,
+        };
+        let stream = match handshake {
+            Ok(Ok(stream)) => stream,
+            Ok(Err(error)) => {
+                debug!(%error, "TLS handshake failed");
+                return;
+            }
+            Err(_elapsed) => return,
+        };
+        let client = match stream.get_ref().1.peer_certificates() {
+            Some([own, ..]) if clients::is_control_plane(own, &self.cluster, &self.replicas.urls()) => {
+                Client::Authenticated
+            }
+            _ => Client::Anonymous,
+        };
+        let Self { pods, streaming, metrics, .. } = self;
+        let requested = Arc::new(Notify::new());
+        let displaced = (client == Client::Anonymous).then_some(displaced);
+        let requests = Arc::clone(&requested);
+        let service = service_fn(move |request: Request<Incoming>| {
+            requested.notify_one();
+            let pods = pods.clone();
+            let streaming = streaming.clone();
+            let metrics = metrics.clone();
+            async move {
+                let is_upgrade = request.headers().contains_key(header::UPGRADE);
+                Ok::<_, Infallible>(if is_upgrade && client == Client::Authenticated {
+                    streaming.respond(request).map(|body| body.map_err(|never| match never {}).boxed())
+                } else if let Some(response) = scrape(&metrics, client, &request).await {
+                    response
+                } else {
+                    handle(&pods, client, &request)
+                })
+            }
+        });
+        let server = auto::Builder::new(TokioExecutor::new());
+        let served = server.serve_connection_with_upgrades(TokioIo::new(stream), service);
+        let result = match displaced {
+            None => served.await,
+            Some(displaced) => tokio::select! {
+                result = served => result,
+                _ = displaced => Err("others need its place".into()),
+                () = wait_until_idle(&requests) => Err("it is idle".into()),
+            },
+        };
+        if let Err(error) = result {
+            debug!(%error, "connection ended");
+        }
+    }
+}
+
+async fn wait_until_idle(requests: &Notify) {
+    let mut limit = FIRST_REQUEST_TIMEOUT;
+    while timeout(limit, requests.notified()).await.is_ok() {
+        limit = IDLE_TIMEOUT;
+    }
+}
+
+fn acceptor(
+    certificate: &KubeletCertificate,
+    authority: &[CertificateDer<'static>],
+) -> Result<TlsAcceptor, AgentError> {
+    let failed = |error: &dyn std::fmt::Display| AgentError::Tls(error.to_string());
+    let mut roots = RootCertStore::empty();
+    for root in authority {
+        roots.add(root.clone()).map_err(|error| failed(&error))?;
+    }
+    let provider = Arc::new(quilt_tls::crypto_provider());
+    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
+        .allow_unauthenticated()
+        .build()
+        .map_err(|error| failed(&error))?;
+    let mut config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(|error| failed(&error))?
+        .with_client_cert_verifier(verifier)
+        .with_single_cert(vec![certificate.certificate()], certificate.key())
+        .map_err(|error| failed(&error))?;
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    Ok(TlsAcceptor::from(Arc::new(config)))
+}
+
+/// `None` if the path is none for scrapers.
+async fn scrape(metrics: &NodeMetrics, client: Client, request: &Request<Incoming>) -> Option<Response<Body>> {
+    let path = request.uri().path();
+    let proxied = path.strip_prefix(&metrics.proxy_prefix).filter(|_| client == Client::Authenticated);
+    let endpoint = NodeEndpoint::at(proxied.unwrap_or(path))?;
+    if request.method() != Method::GET {
+        return Some(refuse_method());
+    }
+    let response = if proxied.is_none()
+        && let Err(refusal) = metrics.access.check(request.headers(), endpoint.subresource()).await
+    {
+        refusal
+    } else {
+        metrics.serve(endpoint).await
+    };
+    Some(response.map(|body| body.map_err(|never| match never {}).boxed()))
+}
+
+fn refuse_method() -> Response<Body> {
+    let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "only GET is allowed");
+    response.headers_mut().insert(header::ALLOW, header::HeaderValue::from_static("GET"));
+    response
+}
+
+fn handle(pods: &Pods, client: Client, request: &Request<Incoming>) -> Response<Body> {
+    let path = request.uri().path();
+    if path == "/healthz" {
+        return text(StatusCode::OK, "ok");
+    }
+    let query = request.uri().query().unwrap_or_default();
+    let Some(parsed) = request::parse(path, query, clock::now()) else {
+        return text(StatusCode::NOT_FOUND, "404 page not found");
+    };
+    if client == Client::Anonymous {
+        return text(StatusCode::UNAUTHORIZED, "a client certificate of the control plane is required");
+    }
+    if request.method() != Method::GET {
+        return refuse_method();
+    }
+    match parsed {
+        Err(wrong) => text(StatusCode::BAD_REQUEST, &wrong),
+        Ok(request) => container_logs(pods, request),
+    }
+}
+
+fn container_logs(pods: &Pods, request: LogRequest) -> Response<Body> {
+    let LogRequest { namespace, pod, uid, container, previous, read } = request;
+    let found = pods.find(&namespace, &pod).filter(|state| uid.is_none_or(|uid| uid == state.pod().uid));
+    let Some(state) = found else {
+        return text(StatusCode::NOT_FOUND, &format!("pod \"{pod}\" in namespace \"{namespace}\" is not on this node"));
+    };
+    let seen = state.seen().borrow().clone();
+    let record = seen.records().find(|record| record.name == container);
+    let Some(record) = record else {
+        return text(StatusCode::NOT_FOUND, &format!("container \"{container}\" is not in pod \"{pod}\""));
+    };
+    let run = if previous {
+        record.previous_run()
+    } else {
+        match (&record.state, &record.last) {
+            (ContainerState::Waiting { reason, .. }, None) => {
+                return text(
+                    StatusCode::BAD_REQUEST,
+                    &format!("container \"{container}\" in pod \"{pod}\" is waiting to start: {reason}"),
+                );
+            }
+            _ => Some(record.restart_count),
+        }
+    };
+    let Some(run) = run else {
+        return text(
+            StatusCode::BAD_REQUEST,
+            &format!("previous terminated container \"{container}\" in pod \"{pod}\" not found"),
+        );
+    };
+    if !state.profile().runs_programs {
+        return text(StatusCode::NOT_FOUND, "the simulated runtime has no logs");
+    }
+    let (sender, receiver) = mpsc::channel(CHUNKS_BUFFERED);
+    tokio::spawn(send(state.logs.container(&container), run, read, sender).instrument(state.pod().create_span()));
+    let frames = stream::unfold(receiver, |mut receiver| async {
+        let chunk = receiver.recv().await?;
+        Some((chunk.map(Frame::data), receiver))
+    });
+    respond(StatusCode::OK, StreamBody::new(frames).boxed())
+}
+
+fn text(status: StatusCode, text: &str) -> Response<Body> {
+    let body = Full::new(Bytes::copy_from_slice(text.as_bytes())).map_err(|never| match never {}).boxed();
+    respond(status, body)
+}
+
+fn respond(status: StatusCode, body: Body) -> Response<Body> {
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    response.headers_mut().insert(header::CONTENT_TYPE, header::HeaderValue::from_static("text/plain; charset=utf-8"));
+    response
+}

@@ -1,0 +1,69 @@
+//! How full the volumes of pods are. A directory shares its disk with others, so its capacity is that of the disk.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::resources::Series;
+use crate::pod::Volume;
+use crate::pod::references::Claimed;
+use crate::supervisor::PodState;
+use crate::supervisor::volumes::usage::{Figures, measure_disk};
+use crate::supervisor::volumes::{self, remote};
+
+/// The names in the summary, and the ends of the names of the metrics.
+pub(super) const FIGURES: [(&str, &str); 6] = [
+    ("capacityBytes", "capacity_bytes"),
+    ("availableBytes", "available_bytes"),
+    ("usedBytes", "used_bytes"),
+    ("inodes", "inodes"),
+    ("inodesFree", "inodes_free"),
+    ("inodesUsed", "inodes_used"),
+];
+
+/// The volumes that are `wanted`, without paths of the host and images.
+pub(super) fn measure(state: &PodState, wanted: impl Fn(&Volume) -> bool) -> Vec<(Volume, Figures)> {
+    let pod = state.pod();
+    let paths = state.volumes.paths();
+    let references = state.references().unwrap_or_default();
+    let measure = |volume: &Volume| {
+        if remote::find_source(volume, &references).is_some() {
+            return Some((volume.clone(), state.volumes.remote.figures(&volume.name)?));
+        }
+        let path = paths.get(&volume.name).filter(|_| volume.host_path.is_none() && volume.image.is_none())?;
+        let own = match references.claims.get(&volume.name) {
+            Some(Claimed::Directory(directory)) => Some(state.pods.sizes.find(&directory.name).unwrap_or_default()),
+            _ if references.devices.contains(&volume.name) => return None,
+            Some(_) => None,
+            None if volume.persistent_volume_claim.is_some() => return None,
+            None => Some(volumes::measure(path)),
+        };
+        Some((volume.clone(), measure_disk(path, own)?))
+    };
+    pod.spec.volumes.iter().filter(|volume| wanted(volume)).filter_map(measure).collect()
+}
+
+/// `kubelet_volume_stats_*` of the claims that these pods use.
+pub(super) fn encode_claims(pods: &[Arc<PodState>]) -> String {
+    let mut claims = BTreeMap::new();
+    for state in pods {
+        for (volume, figures) in measure(state, |volume| volume.persistent_volume_claim.is_some()) {
+            claims.insert(
+                (state.pod().namespace.clone(), volume.persistent_volume_claim.unwrap_or_default().claim_name),
+                figures,
+            );
+        }
+    }
+    let mut series = Series::default();
+    for ((namespace, claim), figures) in claims {
+        for ((_, name), value) in FIGURES.into_iter().zip(figures) {
+            let labels = vec![("namespace", namespace.clone()), ("persistentvolumeclaim", claim.clone())];
+            series.add(
+                (&format!("kubelet_volume_stats_{name}"), "Of the claim, or of the disk that it shares"),
+                labels,
+                value,
+                1.0,
+            );
+        }
+    }
+    series.encode()
+}

@@ -1,0 +1,158 @@
+//! Sends heartbeats to the control plane, which marks the node as not ready without them.
+//!
+//! The first heartbeat also describes the node, which may have changed since the last run. So does the first one after
+//! an interruption, since a backup may have an older description. Others have only the state, the pressure, and what
+//! was measured. A change of the first two is sent at once.
+
+pub(crate) mod host;
+mod restart;
+
+use std::time::Duration;
+
+use futures::FutureExt;
+use quilt_api_types::agents::{Heartbeat, NodeReport};
+use quilt_api_types::nodes::NodeState;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, info, warn};
+
+use self::host::Host;
+use crate::control_plane::client::{RetryBackoff, parse_server};
+use crate::control_plane::session::{Session, SessionError};
+use crate::endpoint::usage::UsageMeter;
+use crate::node::eviction::Health;
+use crate::node::join::NodeInfo;
+use crate::node::trust::Trust;
+use crate::options::AgentOptions;
+use crate::supervisor::{Pods, changed};
+
+/// Limits how much the last heartbeat delays the shutdown.
+const LAST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Limits how much a runtime that hangs delays a heartbeat.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
+const IMAGES_TIMEOUT: Duration = Duration::from_secs(1);
+const PROBLEM_CHARACTERS_MAX: usize = 1_024;
+
+/// Runs until the node is removed, the host is refused, or the agent has to restart.
+pub(crate) async fn run(
+    session: Session,
+    (node, host): (&NodeInfo, &Host),
+    pods: &Pods,
+    mut health: watch::Receiver<Health>,
+    trust: &mut Trust,
+    options: &AgentOptions,
+) {
+    let interval = options.heartbeat;
+    let mut restart = restart::Restart::load(options);
+    let mut meter = UsageMeter::default();
+    let mut described_at = None;
+    let mut images = None;
+    let mut devices = pods.plugins.counts.subscribe();
+    let mut backoff = RetryBackoff::default();
+    let mut is_replaced = false;
+    let mut last_problem = None;
+    loop {
+        let lost = (!crate::host::facts::has_address(node.address)).then(|| {
+            let cure =
+                if options.address.is_some() { "change --address, and restart the agent" } else { "restart the agent" };
+            format!("this host no longer has the address {}: give it back, or {cure}", node.address)
+        });
+        if let Some(problem) = &lost {
+            if last_problem != lost {
+                warn!("{problem}");
+            }
+            if prepare_for_new_address(node, options).await {
+                return;
+            }
+        }
+        last_problem = lost.or_else(|| pods.runtime.network_problem());
+        let network_problem = last_problem
+            .as_ref()
+            .map(|text| text.replace(char::is_control, " ").chars().take(PROBLEM_CHARACTERS_MAX).collect());
+        let measured = timeout(MEASURE_TIMEOUT, meter.measure(pods)).await.ok().flatten();
+        if measured.is_some() {
+            images = timeout(IMAGES_TIMEOUT, pods.runtime.list_images()).await.ok().flatten().or(images);
+        }
+        let now =
+            (session.interruptions(), pods.runtime.version(), devices.borrow_and_update().clone(), images.clone());
+        let mut report = if described_at.as_ref() == Some(&now) {
+            NodeReport::default()
+        } else {
+            let features = pods.runtime.features().cloned();
+            let devices = Some(now.2.clone()).filter(|all| !all.is_empty());
+            NodeReport { features, devices, images: images.clone(), ..node.report(now.1.clone()) }
+        };
+        report.metrics = measured;
+        let Health { pressure, is_runtime_down } = health.borrow_and_update().clone();
+        report.pressure = pressure;
+        let state = if is_runtime_down { NodeState::NotReady } else { NodeState::Ready };
+        let reported = restart.as_ref().map(|restart| restart.header.clone());
+        let heartbeat =
+            Heartbeat { state: state.to_string(), host: Some(host.claim(is_replaced)), network_problem, report };
+        let answer = session.heartbeat(&heartbeat, trust.sha256(), reported.as_deref()).await;
+        let was_replaced =
+            std::mem::replace(&mut is_replaced, matches!(answer, Err(SessionError::Refused { status: 409, .. })));
+        match answer {
+            Err(_) if session.is_copy() => return,
+            Err(_) if is_replaced && !was_replaced => {
+                warn!("another host has sent a heartbeat for this node, perhaps a copy of this one: keeping the node");
+                // The Node may describe that host by now.
+                described_at = None;
+            }
+            Ok(answer) => {
+                described_at = Some(now);
+                meter.sent();
+                backoff.reset();
+                if let Some(ca) = answer.ca_sha256 {
+                    trust.follow(&ca).await;
+                }
+                if let (Some(restart), Some(request)) = (&mut restart, answer.restart) {
+                    if restart.accept_request(&request).await {
+                        return;
+                    }
+                    if Some(&restart.header) != reported.as_ref() {
+                        continue;
+                    }
+                }
+                tokio::select! {
+                    () = sleep(interval) => {}
+                    () = changed(&mut health) => {}
+                    // A plugin may report its devices one by one.
+                    () = changed(&mut devices).then(|()| sleep(interval / 10)) => {}
+                }
+            }
+            Err(SessionError::Removed) => return,
+            Err(SessionError::Unavailable(reason)) => {
+                debug!(%reason, "cannot send a heartbeat yet: retrying");
+                backoff.wait().await;
+            }
+            Err(SessionError::Refused { status, message }) => {
+                warn!(status, %message, "heartbeat refused");
+                sleep(interval).await;
+            }
+        }
+    }
+}
+
+/// Whether the agent restarts, because the host reaches the control plane from another address now.
+async fn prepare_for_new_address(node: &NodeInfo, options: &AgentOptions) -> bool {
+    let Some(prepare) = options.prepare_restart.filter(|_| options.address.is_none()) else { return false };
+    let servers: Vec<_> = options.servers.iter().filter_map(|server| parse_server(server).ok()).collect();
+    let detected = timeout(MEASURE_TIMEOUT, crate::host::facts::detect_address(&servers)).await;
+    let Some(address) = detected.ok().filter(|new| *new != node.address && !new.is_loopback()) else { return false };
+    info!(%address, "the host has another address: restarting with it");
+    prepare().await.inspect_err(|reason| warn!(%reason, "cannot restart")).is_ok()
+}
+
+/// Reports the node as not ready at shutdown, so that the control plane need not wait for missing heartbeats. Best
+/// effort.
+pub(crate) async fn report_not_ready(session: &Session, host: &Host, trust: &Trust) {
+    let body =
+        Heartbeat { state: NodeState::NotReady.to_string(), host: Some(host.claim(false)), ..Heartbeat::default() };
+    let heartbeat = session.heartbeat(&body, trust.sha256(), None);
+    match timeout(LAST_HEARTBEAT_TIMEOUT, heartbeat).await {
+        Ok(Ok(_)) => {}
+        Ok(Err(error)) => debug!(%error, "cannot report the node as not ready"),
+        Err(_elapsed) => debug!("cannot report the node as not ready in time"),
+    }
+}

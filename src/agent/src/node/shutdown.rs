@@ -1,0 +1,33 @@
+//! The shutdown of a host with systemd, before which the agent ends its pods in order.
+
+use std::io;
+use std::path::Path;
+
+use quilt_durable as durable;
+use tokio::process::Command;
+
+use crate::host::facts::read_text;
+
+/// systemd reads these for each container of containerd and of CRI-O.
+const DROP_INS: [&str; 2] = ["/run/systemd/system/cri-containerd-.scope.d", "/run/systemd/system/crio-.scope.d"];
+
+/// Whether the agent was stopped because the host shuts down.
+pub(crate) async fn is_host_stopping() -> bool {
+    let state = Command::new("systemctl").arg("is-system-running").output().await;
+    state.is_ok_and(|output| output.stdout.trim_ascii() == b"stopping")
+}
+
+/// Makes systemd stop the containers that start from now on only after the agent's own unit, and before D-Bus, without
+/// which runc hangs.
+pub(crate) fn order_containers() -> io::Result<()> {
+    let cgroups = read_text("/proc/self/cgroup").unwrap_or_default();
+    let unit = cgroups.split(['/', '\n']).rfind(|name| name.ends_with(".service"));
+    let unit = unit.ok_or_else(|| io::Error::other("the agent is no service of systemd"))?;
+    DROP_INS.map(Path::new).into_iter().try_for_each(|directory| {
+        std::fs::create_dir_all(directory)?;
+        durable::replace_unsynced(
+            &directory.join(format!("{unit}.conf")),
+            format!("[Unit]\nBefore={unit}\nAfter=dbus.service\n").as_bytes(),
+        )
+    })
+}
