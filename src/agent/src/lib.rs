@@ -148,7 +148,7 @@ async fn remove_former_node(options: &AgentOptions, data: &DataDirectory) -> Res
     let path = data.join("");
     let pods = data.join("pods");
     reset::remove_pods(&path, options.containers.socket.as_deref()).await?;
-    supervisor::volumes::delete(&pods).map_err(AgentError::file(pods))?;
+    runtime::volumes::delete(&pods).map_err(AgentError::file(pods))?;
     runtime::cri::containerd::stop(&path).await?;
     let removed = quilt_network::remove_all(&data.join("network")).await;
     removed.map_err(|missing| AgentError::Host { problem: missing.what, cure: missing.cure })
@@ -165,14 +165,14 @@ async fn open_runtime(
 ) -> Result<Arc<dyn Runtime>, AgentError> {
     if options.runtime == RuntimeKind::Cri {
         let network = Network::open(options, data, kubelet, session, replicas).await?;
-        return Ok(Arc::new(CriRuntime::open(options, network, events).await?));
+        return Ok(Arc::new(CriRuntime::open(options, network, data.join("pods"), events).await?));
     }
     let (gateway, api) = Gateway::open(data, replicas).await?;
     tasks.spawn(gateway.serve());
     if options.runtime == RuntimeKind::Simulated {
         return Ok(Arc::new(SimulatedRuntime));
     }
-    Ok(Arc::new(ProcessRuntime::new(options, api)))
+    Ok(Arc::new(ProcessRuntime::new(options, api, data.join("pods"), events)))
 }
 
 /// What the pods of this host need, whichever node it is.
@@ -192,7 +192,7 @@ impl NodeSetup<'_> {
 
         let kubelet = SocketAddr::new(node.address, node.kubelet_port);
         let plane = (session.clone(), replicas.clone());
-        let runtime = open_runtime(options, data, kubelet, plane, events.clone(), tasks).await?;
+        let runtime = open_runtime(options, data, kubelet, plane, events, tasks).await?;
         Ok(Arc::new(Pods {
             runtime,
             directory: data.join("pods"),
@@ -210,7 +210,6 @@ impl NodeSetup<'_> {
             )),
             allocating: tokio::sync::Mutex::new(()),
             backoff: options.restart_backoff,
-            events,
             by_name: Mutex::default(),
             started: Instant::now(),
             cleaning: RwLock::new(()),
@@ -351,7 +350,7 @@ async fn serve(
         tasks.spawn(serve_plugins(Arc::clone(&pods)));
         tasks.spawn(remote::unmount_orphans(Arc::clone(&pods)));
     }
-    if pods.runtime.profile().runs_programs {
+    if pods.runtime.pod_host().is_some() {
         tasks.spawn(watch_sizes(Arc::clone(&pods), session.clone()));
     }
     tasks.spawn(supervisor::volumes::serve_backups(pods.clone(), session.clone()));

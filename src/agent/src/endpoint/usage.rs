@@ -108,8 +108,13 @@ impl Reading {
 }
 
 fn running_containers(pods: &Pods) -> Vec<MeasuredContainer> {
+    // Pods that have no effect on the host use nothing.
+    if pods.runtime.pod_host().is_none() {
+        return Vec::new();
+    }
+
     let mut containers = Vec::new();
-    for state in pods.all().iter().filter(|state| state.profile().runs_programs) {
+    for state in pods.all() {
         let pod = state.pod();
         containers.extend(state.seen().borrow().records().filter_map(|record| {
             Some(MeasuredContainer { run: record.run_id()?, pod: pod.uid.clone(), name: record.name.clone() })

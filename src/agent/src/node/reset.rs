@@ -15,7 +15,8 @@ use crate::logs;
 use crate::node::requirements::CriRecord;
 use crate::plugins::csi;
 use crate::runtime::cri::{self, containerd};
-use crate::supervisor::{self, volumes};
+use crate::runtime::volumes;
+use crate::supervisor;
 
 const LOCK: &str = "agent.lock";
 

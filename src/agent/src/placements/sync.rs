@@ -117,7 +117,9 @@ impl Sync {
     /// Runs until the node is removed.
     pub(crate) async fn run(&mut self) -> Result<(), AgentError> {
         let (sender, mut lists) = mpsc::channel(1);
-        let poll = tokio::spawn(poll(self.session.clone(), self.supervisor.runtime.profile().has_limits, sender));
+        // The Node says how much fits on it, which matters only where requests are enforced.
+        let reads_node = self.supervisor.runtime.resource_control().is_some();
+        let poll = tokio::spawn(poll(self.session.clone(), reads_node, sender));
         let result = loop {
             tokio::select! {
                 list = lists.recv() => match list {

@@ -1,6 +1,7 @@
 //! [`Pod`]: the fields of a v1 Pod that the agent uses.
 
 pub(crate) mod assignment;
+pub(crate) mod expansion;
 pub(crate) mod references;
 mod resize;
 mod restart;

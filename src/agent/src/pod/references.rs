@@ -81,6 +81,11 @@ pub(crate) struct Directory {
 }
 
 impl References {
+    /// Whether a ConfigMap or Secret that the Pod refers to does not exist. `kind` is `configmap` or `secret`.
+    pub(crate) fn lacks_source(&self, kind: &str, name: &str) -> bool {
+        self.missing_sources.contains(&format!("{kind}/{name}"))
+    }
+
     pub(crate) fn new(resolved: Result<Resolved, TooLarge>, token_key: &str) -> Self {
         let empty = Self { token_key: token_key.to_owned(), ..Self::default() };
         let resolved = match resolved {

@@ -12,11 +12,15 @@
 pub(crate) mod cri;
 pub(crate) mod network;
 mod pidfd;
+mod pod_host;
 mod process;
 pub(crate) mod profile;
+pub(crate) mod rules;
 mod simulated;
 pub(crate) mod statistics;
+pub(crate) mod volumes;
 
+pub(crate) use pod_host::PodHost;
 pub use process::keeper;
 pub(crate) use process::{ProcessRuntime, kill_and_wait, listening_sockets};
 pub(crate) use simulated::SimulatedRuntime;
@@ -37,18 +41,51 @@ use serde_json::Value;
 use tokio::net::TcpStream;
 
 use self::profile::Profile;
+use self::rules::ContainerRules;
 use self::statistics::AllStatistics;
 use crate::logs::ContainerLog;
 use crate::plugins::devices::Device;
 use crate::pod::references::References;
-use crate::pod::{Container, MountPropagation, Pod, Refusal};
+use crate::pod::{Container, MountPropagation, Pod, Refusal, Sizing};
 
 pub(crate) type Environment = BTreeMap<String, String>;
 /// Directories and files of the host, by the name of their volume.
 pub(crate) type VolumePaths = BTreeMap<String, PathBuf>;
 
+/// The supervisor never asks which runtime it has. It leaves a step or a decision to the runtime, or asks it for an
+/// optional capability and skips the steps that need a missing one.
 pub(crate) trait Runtime: Debug + Send + Sync {
     fn profile(&self) -> &'static Profile;
+
+    fn rules(&self) -> &'static dyn ContainerRules;
+
+    /// Returns the place for the files and Events of pods. `None` if pods have no effect on the host.
+    fn pod_host(&self) -> Option<&PodHost>;
+
+    /// Returns the runtime's own record of its sandboxes. `None` if only the agent's files record the containers.
+    fn sandbox_store(&self) -> Option<&dyn SandboxStore> {
+        None
+    }
+
+    /// Returns the means to enforce requests and limits. `None` if they have no effect.
+    fn resource_control(&self) -> Option<&dyn ResourceControl> {
+        None
+    }
+
+    /// Returns the part of a container's specification that the supervisor has to act on.
+    fn adapt_container(&self, container: &Container) -> Container {
+        container.clone()
+    }
+
+    /// Fails with a message for the client if this runtime cannot serve such a request.
+    fn admit_client(&self, _request: ClientRequest) -> Result<(), &'static str> {
+        Ok(())
+    }
+
+    /// Returns the value of `seccompDefault` that the node shows at `/configz`.
+    fn seccomp_default(&self) -> bool {
+        false
+    }
 
     /// As the status of the Node shows it, such as `containerd://1.6.20`.
     fn version(&self) -> String;
@@ -79,19 +116,9 @@ pub(crate) trait Runtime: Debug + Send + Sync {
         ready(None).boxed()
     }
 
-    /// Removes what is left of pods with other uids. No other pod is prepared meanwhile.
-    fn remove_others(&self, _known_uids: BTreeSet<String>) -> BoxFuture<'_, ()> {
-        ready(()).boxed()
-    }
-
     /// Why pods cannot be reached, with the cure.
     fn network_problem(&self) -> Option<String> {
         None
-    }
-
-    /// Frees the disk space that no pod needs, such as that of unused images.
-    fn reclaim_disk(&self) -> BoxFuture<'_, ()> {
-        ready(()).boxed()
     }
 
     /// The sandbox of a pod that is new, or that a previous run of the agent has left. `directory` is the pod's own.
@@ -110,6 +137,44 @@ pub(crate) trait Runtime: Debug + Send + Sync {
     fn read_statistics(&self, _running: &[RunId]) -> AllStatistics {
         AllStatistics::default()
     }
+}
+
+/// What a client wants from a container.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum ClientRequest {
+    Logs,
+    /// `exec`, `attach` or port forwarding.
+    Connection,
+}
+
+/// The capability of a runtime that gives each pod namespaces and an address of its own, and that keeps track of its
+/// sandboxes and containers without the agent's records.
+pub(crate) trait SandboxStore: Send + Sync {
+    /// Returns the configuration with which probes and commands run in an adopted container.
+    fn adopted_config(&self) -> ContainerConfig;
+
+    /// Frees what a pod no longer needs after its containers have ended for good.
+    fn release<'a>(&self, sandbox: &'a dyn Sandbox, end: PodEnd) -> BoxFuture<'a, ()>;
+
+    /// Removes the remains of all pods except those with `known_uids`. The caller prepares no sandbox meanwhile.
+    fn remove_others(&self, known_uids: BTreeSet<String>) -> BoxFuture<'_, ()>;
+}
+
+/// How a pod has ended while it is still bound to the node.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum PodEnd {
+    Finished,
+    Evicted,
+}
+
+/// The capability of a runtime that enforces requests and limits. Its pods must fit on the node, can be resized, and
+/// are evicted when they or the node use too much.
+pub(crate) trait ResourceControl: Send + Sync {
+    /// Returns the requests and limits that the cgroup of a container gets from this version of its Pod.
+    fn compute_sizing(&self, pod: &Pod, container: &str) -> Sizing;
+
+    /// Frees the disk space that no pod needs, such as that of unused images.
+    fn reclaim_disk(&self) -> BoxFuture<'_, ()>;
 }
 
 /// What the containers of a pod share. When the pod has to stop, `prepare`, `pull` and `start` may be dropped
@@ -176,8 +241,8 @@ pub(crate) trait Sandbox: Debug + Send + Sync {
     /// The variables that a container has before those of its Pod, which may refer to them.
     fn environment(&self, container: &Container, volumes: &VolumePaths) -> Environment;
 
-    /// Renews the mounts of an adopted container: the data directory may have moved since its start. Not called if
-    /// the runtime [keeps its containers](Profile::keeps_containers).
+    /// Renews the mounts of an adopted container, because the data directory may have moved since its start. Not called
+    /// if the runtime has a [`SandboxStore`].
     fn mount(&self, _container: &Container, _config: &ContainerConfig) -> Result<(), StartError> {
         Ok(())
     }

@@ -1,5 +1,7 @@
-//! [`Profile`]: the values by which the supervisor adapts to a runtime. What differs only in being done or not is a method of
-//! [`Sandbox`](super::Sandbox) instead, which by default does nothing.
+//! [`Profile`]: the delays, time limits and messages that differ between runtimes.
+//!
+//! A profile holds only values. Behaviour that differs is behind [`Runtime`](super::Runtime) and the objects it
+//! returns.
 
 use std::time::Duration;
 
@@ -7,28 +9,6 @@ use super::StartError;
 
 #[derive(Debug)]
 pub(crate) struct Profile {
-    /// If not, a pod has no effect on the host, and no files, probes, hooks or Events.
-    pub(crate) runs_programs: bool,
-    /// A container is replaced when its Pod names another image.
-    pub(crate) has_images: bool,
-    /// Containers see only what is mounted for them, as any user: volumes, devices and the file for a termination message.
-    pub(crate) has_mounts: bool,
-    /// A pod has a network and processes of its own in a sandbox, which ends with it, and Services lead to it.
-    pub(crate) has_sandboxes: bool,
-    /// The runtime knows its containers and their environment without the agent's records.
-    pub(crate) keeps_containers: bool,
-    /// Requests and limits act: a pod has to fit on its node, and can be resized.
-    pub(crate) has_limits: bool,
-    /// Pods are evicted when they or the node use too much.
-    pub(crate) evicts: bool,
-    /// A postStart hook holds the later containers back, and sidecars stop one after the other.
-    pub(crate) keeps_order: bool,
-    /// A container waits for a ConfigMap or Secret that its `envFrom` names.
-    pub(crate) requires_env_sources: bool,
-    /// A probe whose command cannot be started has no result. Otherwise it has failed.
-    pub(crate) ignores_exec_errors: bool,
-    /// `$(NAME)` and `$$` are expanded in the command of a probe.
-    pub(crate) expands_probes: bool,
     /// The first delay after a start that has failed.
     pub(crate) retry: Duration,
     /// For this time after a start, a probe that fails does not count.
@@ -57,17 +37,6 @@ pub(crate) struct Texts {
 
 /// As a kubelet.
 pub(crate) const CONTAINERS: Profile = Profile {
-    runs_programs: true,
-    has_images: true,
-    has_mounts: true,
-    has_sandboxes: true,
-    keeps_containers: true,
-    has_limits: true,
-    evicts: true,
-    keeps_order: true,
-    requires_env_sources: true,
-    ignores_exec_errors: true,
-    expands_probes: true,
     retry: Duration::from_millis(500),
     // A kubelet learns of a start about this late, and programs from images rely on the time to open their ports.
     warm_up: Duration::from_secs(1),
@@ -88,17 +57,6 @@ pub(crate) const CONTAINERS: Profile = Profile {
 
 /// Programs of the host.
 pub(crate) const PROCESSES: Profile = Profile {
-    runs_programs: true,
-    has_images: false,
-    has_mounts: false,
-    has_sandboxes: false,
-    keeps_containers: false,
-    has_limits: false,
-    evicts: false,
-    keeps_order: false,
-    requires_env_sources: false,
-    ignores_exec_errors: false,
-    expands_probes: false,
     // The program may have been installed by then.
     retry: Duration::from_secs(10),
     warm_up: Duration::ZERO,
@@ -113,5 +71,3 @@ pub(crate) const PROCESSES: Profile = Profile {
         back_off: |secs, _, _| format!("back-off {secs} s restarting failed container"),
     },
 };
-
-pub(crate) const SIMULATED: Profile = Profile { runs_programs: false, ..PROCESSES };

@@ -17,9 +17,10 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::pod::{Container, Pod, RestartPolicy};
 use crate::runtime::profile::{self, Profile};
+use crate::runtime::rules::{ContainerRules, ProcessRules};
 use crate::runtime::{
-    Adoption, Attempt, ContainerConfig, ContainerRun, Environment, Exec, Exit, RunId, Runtime, Sandbox, Signal,
-    StartError, Usage, VolumePaths,
+    Adoption, Attempt, ClientRequest, ContainerConfig, ContainerRun, Environment, Exec, Exit, PodHost, RunId, Runtime,
+    Sandbox, Signal, StartError, Usage, VolumePaths,
 };
 
 // Only the control plane may write annotations that begin with `quilt.sh/`.
@@ -31,7 +32,27 @@ pub(crate) struct SimulatedRuntime;
 
 impl Runtime for SimulatedRuntime {
     fn profile(&self) -> &'static Profile {
-        &profile::SIMULATED
+        &profile::PROCESSES
+    }
+
+    fn rules(&self) -> &'static dyn ContainerRules {
+        &ProcessRules
+    }
+
+    fn pod_host(&self) -> Option<&PodHost> {
+        None
+    }
+
+    /// Keeps only the name and the image, because no program would answer probes and hooks.
+    fn adapt_container(&self, container: &Container) -> Container {
+        Container { name: container.name.clone(), image: container.image.clone(), ..Container::default() }
+    }
+
+    fn admit_client(&self, request: ClientRequest) -> Result<(), &'static str> {
+        Err(match request {
+            ClientRequest::Logs => "the simulated runtime has no logs",
+            ClientRequest::Connection => "this node only simulates its pods: there is no container to connect to",
+        })
     }
 
     fn version(&self) -> String {

@@ -8,10 +8,9 @@ use tracing::debug;
 
 use crate::control_plane::events::EventType;
 use crate::host::mounts;
-use crate::plugins::devices::Device;
-use crate::plugins::gpus;
 use crate::pod::Container;
 use crate::pod::assignment::Tokens;
+use crate::pod::expansion;
 use crate::pod::references::References;
 use crate::runtime::{ContainerConfig, PulledImage, StartError, VolumePaths};
 use crate::supervisor::record::PodState;
@@ -55,9 +54,11 @@ fn report_failed_mount(state: &PodState, message: String) -> StartError {
 
 /// Creates the directories of claims that have never had one.
 pub(super) async fn create_directories(state: &PodState) -> Result<(), StartError> {
-    let references = state.references().filter(|_| state.profile().runs_programs).unwrap_or_default();
+    let Some(layout) = state.volume_layout() else { return Ok(()) };
+    let references = state.references().unwrap_or_default();
+
     for directory in references.directories() {
-        let created = state.pods.volumes.create_once(directory, state.profile().has_mounts).await;
+        let created = state.pods.volumes.create_once(directory, layout).await;
         let failed =
             |error| format!("cannot create the directory of PersistentVolume \"{}\": {error}", directory.volume);
         created.map_err(|error| report_failed_mount(state, failed(error)))?;
@@ -72,14 +73,18 @@ pub(super) async fn create_directories(state: &PodState) -> Result<(), StartErro
 
 /// Mounts the volumes of CSI drivers and NFS servers.
 pub(super) async fn mount_remote(state: &PodState, container: &Container) -> Result<(), StartError> {
-    if !state.profile().has_mounts || !state.pod().spec.volumes.iter().any(remote::may_be_remote) {
+    let Some(mounter) = state.mounter() else { return Ok(()) };
+    if !mounter.may_mount_remote(&state.pod().spec.volumes) {
         return Ok(());
     }
+
     let Some(references) = state.references().or_else(|| Some(Arc::new(read_stored(state)?.0))) else { return Ok(()) };
-    if let Some((volume, why)) = volumes::find_wrong_mode(container, &references) {
+    if let Some((volume, why)) = mounter.find_wrong_mode(container, &references) {
         return Err(report_failed_mount(state, (state.profile().texts.volume_error)(volume, why)));
     }
-    Box::pin(remote::mount_all(state, &references)).await.map_err(|message| report_failed_mount(state, message))
+
+    let mounted = Box::pin(remote::mount_all(state, mounter, &references)).await;
+    mounted.map_err(|message| report_failed_mount(state, message))
 }
 
 /// What the previous run of the agent had got for the pod, once the control plane has had its time to answer.
@@ -90,9 +95,7 @@ fn read_stored(state: &PodState) -> Option<(References, Tokens)> {
 
 /// Also creates the volumes of the pod.
 pub(super) fn sources(state: &PodState) -> Result<Sources, SourceError> {
-    if !state.profile().runs_programs {
-        return Ok(Sources::default());
-    }
+    let Some(layout) = state.volume_layout() else { return Ok(Sources::default()) };
     let assignment = state.assignment.borrow().clone();
     let pod = &assignment.pod;
     let known = match (assignment.complete_references(), assignment.tokens) {
@@ -106,17 +109,17 @@ pub(super) fn sources(state: &PodState) -> Result<Sources, SourceError> {
     let Some((references, tokens)) = known else {
         return Err(SourceError::NotSent);
     };
-    if let Some(claim) = volumes::unbound_claim(pod, &references, state.profile().has_mounts) {
+    if let Some(claim) = volumes::find_unbound_claim(pod, &references, layout) {
         return Err(StartError {
             reason: StartError::CREATING,
             message: format!("persistentvolumeclaim \"{claim}\" is not bound"),
         }
         .into());
     }
-    let created = state.volumes.create(pod, &references, &tokens, state.node_fields(pod));
+    let created = state.volumes.create(pod, &references, &tokens, state.node_fields(pod, layout));
     let volumes = created.map_err(|message| report_failed_mount(state, message))?;
-    volumes::shown::show_all(state, &references, &volumes);
-    for message in volumes::ignored_options(&references, state.profile().has_mounts) {
+    state.show_volumes(&references, &volumes);
+    for message in volumes::describe_ignored_options(&references, layout) {
         state.report_event(EventType::Warning, "FailedMount", &message);
     }
     Ok(Sources { references, volumes })
@@ -192,11 +195,9 @@ pub(super) fn resolve(
     container: &Container,
     Sources { references, volumes }: &Sources,
 ) -> Result<ContainerConfig, StartError> {
-    if !state.profile().runs_programs {
-        return Ok(ContainerConfig::default());
-    }
+    let Some(layout) = state.volume_layout() else { return Ok(ContainerConfig::default()) };
     let pod = state.pod();
-    let node = state.node_fields(&pod);
+    let node = state.node_fields(&pod, layout);
     // A pod that an earlier release has started goes on.
     if !pod.spec.resource_claims.is_empty() && state.seen().borrow().records().all(|it| it.container_id.is_none()) {
         let message = "this node cannot allocate the devices of spec.resourceClaims: ask a device plugin for them";
@@ -210,7 +211,7 @@ pub(super) fn resolve(
     for (mount, wanted) in mounts.iter_mut().zip(&container.volume_mounts) {
         mount.read_only |= references.mount_options(&wanted.name).iter().any(|option| option == "ro");
     }
-    let expand_all = |words| environment::expand_all(words, &environment).map_err(StartError::configuration);
+    let expand_all = |words| expansion::expand_all(words, &environment).map_err(StartError::configuration);
     let mut config = ContainerConfig {
         command: expand_all(&container.command)?,
         args: expand_all(&container.args)?,
@@ -219,23 +220,18 @@ pub(super) fn resolve(
         volume_groups: volumes.keys().filter_map(|volume| references.groups.get(volume)).copied().collect(),
         ..ContainerConfig::default()
     };
-    if state.profile().has_mounts {
-        config.devices =
-            gpus::devices(&pod, container).map_err(StartError::configuration)?.into_iter().map(Device::at).collect();
-        let claimed = volumes::list_devices(&pod, container, (references, volumes));
-        config.devices.extend(claimed.map_err(StartError::configuration)?);
-    }
-    if state.profile().has_sandboxes {
-        config.target = target(state, &container.target_container_name)?;
-    }
-    Ok(config)
-}
 
-/// The id of the container whose processes an ephemeral one is to see.
-fn target(state: &PodState, name: &str) -> Result<Option<String>, StartError> {
-    if name.is_empty() {
-        return Ok(None);
+    if let Some(mounter) = layout.mounter() {
+        config.devices =
+            mounter.list_devices(&pod, container, references, volumes).map_err(StartError::configuration)?;
     }
-    let missing = || StartError::configuration(format!("target container \"{name}\" is not running"));
-    Ok(Some(state.running(name).ok_or_else(missing)?.run.id().container_id))
+
+    if let Some(name) = state.rules().find_target_container(container) {
+        let Some(target) = state.running(name) else {
+            return Err(StartError::configuration(format!("target container \"{name}\" is not running")));
+        };
+        config.target = Some(target.run.id().container_id);
+    }
+
+    Ok(config)
 }

@@ -1,13 +1,12 @@
 //! [`ContainerSupervisor`]: starts a container, runs its probes, restarts it according to its policy, and stops it.
 
-use std::future::pending;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::FutureExt;
 use tokio::sync::{oneshot, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
 use crate::control_plane::events::EventType;
@@ -23,10 +22,6 @@ use crate::supervisor::start::Start;
 use crate::supervisor::stop::{self, Stop, StopCause};
 use crate::supervisor::{RunningContainer, changed, listening, resize, termination};
 
-/// Between the removal of a deleted pod from this node's Services and its SIGTERM. Other nodes remove it meanwhile.
-const DRAIN_TIME: Duration = Duration::from_secs(1);
-/// For that removal, which waits for a new leader if the last one has failed.
-const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum between SIGTERM and SIGKILL, even if the grace period is over. A kubelet has the same.
 const TERM_TO_KILL_MIN: Duration = Duration::from_secs(2);
 /// A kubelet notices a new image about this late, and clients rely on reading the status of their own change first.
@@ -149,15 +144,10 @@ impl ContainerSupervisor {
 
     /// The image that the Pod names, if it is not that of the last start.
     pub(super) fn new_image(&self) -> Option<String> {
-        let pod = self.state.profile().has_images.then(|| self.state.pod())?;
-        let named = pod.spec.find_container(&self.container.name)?;
-        (named.image != self.container.image).then(|| named.image.clone())
+        self.state.rules().find_replacement_image(&self.state.pod(), &self.container)
     }
 
     pub(super) async fn image_changed(&self) {
-        if !self.state.profile().has_images {
-            return pending().await;
-        }
         let mut assignment = self.state.assignment.clone();
         while self.new_image().is_none() {
             changed(&mut assignment).await;
@@ -205,11 +195,9 @@ impl ContainerSupervisor {
                         *known = SandboxState::Adopted;
                     }
                 });
-                // With its own environment, its probes and commands need nothing from the control plane.
-                let config = if self.state.profile().keeps_containers {
-                    ContainerConfig::default().into()
-                } else {
-                    OnceLock::new()
+                let config = match self.state.pods.runtime.sandbox_store() {
+                    Some(store) => OnceLock::from(store.adopted_config()),
+                    None => OnceLock::new(),
                 };
                 return Some(self.publish(run, config));
             }
@@ -295,8 +283,7 @@ impl ContainerSupervisor {
     /// it.
     async fn terminate(&mut self, running: &RunningContainer, stop: Stop, was_ready: bool) -> Exit {
         let mut deadline = stop.deadline();
-        let gets_requests =
-            self.state.profile().has_sandboxes && self.is_stopping() && stop.cause == StopCause::Removed && was_ready;
+        let gets_requests = self.is_stopping() && stop.cause == StopCause::Removed && was_ready;
         if let Some(hook) = &self.container.lifecycle.pre_stop
             && !stop.grace.is_zero()
         {
@@ -331,13 +318,7 @@ impl ContainerSupervisor {
             }
         }
         if gets_requests {
-            let mut since = stop.since;
-            if self.state.sandbox.withdrawn().now_or_never().is_none() {
-                let limit = deadline.min(since + WITHDRAWAL_TIMEOUT);
-                let _still_an_endpoint = timeout_at(limit, self.state.sandbox.withdrawn()).await;
-                since = Instant::now();
-            }
-            sleep_until(deadline.min(since + DRAIN_TIME)).await;
+            self.state.rules().drain_connections(&*self.state.sandbox, stop.since, deadline).await;
         }
         running.run.signal(Signal::Terminate);
         let earliest = Instant::now() + TERM_TO_KILL_MIN;
@@ -357,13 +338,13 @@ impl ContainerSupervisor {
     }
 
     async fn record_end(&self, End { exit, cause }: &End, finished_at: &str) {
-        let message = match cause {
-            _ if self.state.profile().has_mounts => {
-                let run = self.state.container(self.slot).restart_count;
-                Box::pin(termination::message(&self.state, &self.container, run, exit.code() != 0)).await
-            }
-            EndCause::Unhealthy(Unhealthy { error, .. }) => Some(error.clone()),
-            _ => None,
+        let message = if let Some(mounter) = self.state.mounter() {
+            let run = self.state.container(self.slot).restart_count;
+            Box::pin(termination::read_message(&self.state, mounter, &self.container, run, *exit)).await
+        } else if let EndCause::Unhealthy(unhealthy) = cause {
+            Some(unhealthy.error.clone())
+        } else {
+            None
         };
         // A program may exit with 0 at SIGTERM, although it has not done its work.
         let is_interrupted = self.state.pod().restart_policy_of(&self.container.name) == RestartPolicy::OnFailure

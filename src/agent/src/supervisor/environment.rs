@@ -8,16 +8,15 @@ use std::path::Path;
 use quilt_values::env_file;
 use serde_json::Value;
 
+use crate::pod::expansion::{count_bytes, expand};
 use crate::pod::references::References;
 use crate::pod::{Container, EnvSource, EnvVar, FileKeyRef, KeyRef, Pod};
 use crate::runtime::VolumePaths;
 use crate::runtime::profile::Profile;
+use crate::runtime::rules::ContainerRules;
+use crate::runtime::volumes::{self, VolumeLayout};
 use crate::supervisor::resources::resource_field;
-use crate::supervisor::volumes;
 
-/// What `execve` takes at most for one variable or argument, and for all together.
-const STRING_BYTES_MAX: usize = 128 << 10;
-const STRINGS_BYTES_MAX: usize = 6 << 20;
 /// For the files of `fileKeyRef`, which a container has written.
 const ENV_FILE_BYTES_MAX: u64 = 256 << 10;
 const ENV_FILES_MAX: usize = 16;
@@ -33,6 +32,8 @@ pub(super) struct NodeFields<'a> {
     /// The pod's own address, or else that of the node.
     pub(super) pod_address: IpAddr,
     pub(super) profile: &'static Profile,
+    pub(super) rules: &'static dyn ContainerRules,
+    pub(super) layout: &'static dyn VolumeLayout,
 }
 
 #[cfg(test)]
@@ -48,6 +49,17 @@ impl NodeFields<'_> {
             volumes: Path::new(""),
             pod_address,
             profile: &crate::runtime::profile::PROCESSES,
+            rules: &crate::runtime::rules::ProcessRules,
+            layout: &volumes::PrivateDirectories,
+        }
+    }
+
+    pub(super) fn example_for_containers() -> Self {
+        Self {
+            profile: &crate::runtime::profile::CONTAINERS,
+            rules: &crate::runtime::rules::KubeletRules,
+            layout: &volumes::Mounter,
+            ..Self::example()
         }
     }
 }
@@ -62,22 +74,16 @@ pub(super) fn build(
     (references, volumes): (&References, &VolumePaths),
     node: NodeFields<'_>,
 ) -> Result<BTreeMap<String, String>, String> {
+    node.rules.check_env_sources(container, references)?;
+
     let resolved: BTreeMap<&str, &str> = references.env(&container.name).collect();
-    for source in container.env_from.iter().filter(|_| node.profile.requires_env_sources) {
-        for (kind, reference) in [("configmap", &source["configMapRef"]), ("secret", &source["secretRef"])] {
-            let name = reference["name"].as_str().filter(|_| reference["optional"] != true);
-            if let Some(name) = name.filter(|name| is_missing(references, kind, name)) {
-                return Err(format!("{kind} \"{name}\" not found"));
-            }
-        }
-    }
     // Includes variables that `env` sets again, because `PATH=$(PATH):/x` refers to them. Excludes those that `env`
     // takes from an object: `resolved` has their new value, which is set below.
     let from_objects: BTreeSet<&str> =
         container.env.iter().filter(|env| env.value_from.is_some()).map(|env| env.name.as_str()).collect();
     let mut bytes = 0;
     for (name, value) in resolved.iter().filter(|(name, _)| !from_objects.contains(*name)) {
-        count(&mut bytes, value).map_err(|why| format!("variable \"{name}\": {why}"))?;
+        count_bytes(&mut bytes, value).map_err(|why| format!("variable \"{name}\": {why}"))?;
         variables.insert((*name).to_owned(), (*value).to_owned());
     }
     let mut files = BTreeMap::new();
@@ -89,36 +95,11 @@ pub(super) fn build(
             Some(source) => resolve(env, source, (pod, container), (references, &resolved), node)?,
         };
         if let Some(value) = value {
-            count(&mut bytes, &value).map_err(too_long)?;
+            count_bytes(&mut bytes, &value).map_err(too_long)?;
             variables.insert(env.name.clone(), value);
         }
     }
     Ok(variables)
-}
-
-/// Adds a variable or an argument to the `bytes` of all.
-fn count(bytes: &mut usize, value: &str) -> Result<(), String> {
-    *bytes += value.len();
-    if *bytes > STRINGS_BYTES_MAX {
-        return Err(format!(
-            "all together exceed {} MiB, which no program can be started with",
-            STRINGS_BYTES_MAX >> 20
-        ));
-    }
-    Ok(())
-}
-
-/// Expands a command or its arguments.
-pub(super) fn expand_all(words: &[String], variables: &BTreeMap<String, String>) -> Result<Vec<String>, String> {
-    let mut bytes = 0;
-    let expanded =
-        words.iter().map(|word| expand(word, variables).and_then(|word| count(&mut bytes, &word).map(|()| word)));
-    expanded.collect::<Result<_, _>>().map_err(|why| format!("the command and its arguments: {why}"))
-}
-
-/// Whether a ConfigMap or Secret that the Pod refers to does not exist.
-pub(super) fn is_missing(references: &References, kind: &str, name: &str) -> bool {
-    references.missing_sources.contains(&format!("{kind}/{name}"))
 }
 
 fn resolve(
@@ -134,7 +115,7 @@ fn resolve(
         return match resolved.get(env.name.as_str()) {
             Some(value) => Ok(Some((*value).to_owned())),
             None if *optional => Ok(None),
-            None if is_missing(references, word, name) => Err(format!("{word} \"{name}\" not found")),
+            None if references.lacks_source(word, name) => Err(format!("{word} \"{name}\" not found")),
             None => Err(format!("couldn't find key {key} in {kind} {}/{name}", pod.namespace)),
         };
     }
@@ -202,45 +183,6 @@ fn lines(map: &BTreeMap<String, String>) -> String {
     lines.join("\n")
 }
 
-/// Replaces `$(NAME)` by the value of the variable, and `$$` by `$`. Unknown variables stay as they are.
-pub(super) fn expand(text: &str, variables: &BTreeMap<String, String>) -> Result<String, String> {
-    let mut expanded = String::with_capacity(text.len());
-    // Once no closing bracket was found, none is looked for again.
-    let mut rest = text;
-    let mut is_closed = true;
-    while let Some(at) = rest.find('$') {
-        expanded.push_str(&rest[..at]);
-        rest = &rest[at + 1..];
-        if let Some(after) = rest.strip_prefix('$') {
-            expanded.push('$');
-            rest = after;
-        } else if let Some((name, after)) =
-            rest.strip_prefix('(').filter(|_| is_closed).and_then(|in_| in_.split_once(')'))
-        {
-            match variables.get(name) {
-                Some(value) if expanded.len() + value.len() > STRING_BYTES_MAX => {
-                    let kib = STRING_BYTES_MAX >> 10;
-                    return Err(format!(
-                        "with $({name}) the value exceeds {kib} KiB, which no program can be started with"
-                    ));
-                }
-                Some(value) => expanded.push_str(value),
-                None => {
-                    expanded.push_str("$(");
-                    expanded.push_str(name);
-                    expanded.push(')');
-                }
-            }
-            rest = after;
-        } else {
-            is_closed &= !rest.starts_with('(');
-            expanded.push('$');
-        }
-    }
-    expanded.push_str(rest);
-    Ok(expanded)
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
@@ -262,7 +204,7 @@ mod tests {
         }))
         .expect("an assignment");
         let references = assignment.references.expect("known");
-        let node = NodeFields { profile: &crate::runtime::profile::CONTAINERS, ..NodeFields::example() };
+        let node = NodeFields::example_for_containers();
         build(
             BTreeMap::new(),
             &assignment.pod,

@@ -14,13 +14,14 @@ use tracing::{Instrument, warn};
 use crate::control_plane::events::EventType;
 use crate::host::clock;
 use crate::pod::{AfterExit, Container, Pod};
+use crate::runtime::PodEnd;
 use crate::supervisor::backoff::Backoff;
 use crate::supervisor::container::{ContainerSupervisor, Outcome};
 use crate::supervisor::observation::{ContainerRecord, ContainerState, DEADLINE_EXCEEDED, Eviction, Progress};
 use crate::supervisor::record::{PodState, Slot};
 use crate::supervisor::sandbox::{self, SandboxState};
 use crate::supervisor::stop::{self, Stop, StopCause};
-use crate::supervisor::volumes::{remote, shown};
+use crate::supervisor::volumes::remote;
 use crate::supervisor::{changed, resize, stored};
 
 /// Runs until the pod was stopped and all of its processes have exited. If it is dropped, the processes keep running.
@@ -36,19 +37,17 @@ pub(super) async fn run(state: Arc<PodState>, stop: watch::Receiver<Option<Stop>
         () = Box::pin(remote::maintain(&state)) => {}
         () = run_containers(&state, &stop) => {}
     }
-    if state.profile().has_sandboxes && state.seen().borrow().progress != Progress::Active {
-        // What an evicted pod has written must leave the disk.
-        let is_evicted = state.seen().borrow().eviction.is_some();
-        if is_evicted { state.sandbox.remove() } else { state.sandbox.stop() }.await;
+    let has_ended = state.seen().borrow().progress != Progress::Active;
+    if has_ended && let Some(store) = state.pods.runtime.sandbox_store() {
+        let end = if state.seen().borrow().eviction.is_some() { PodEnd::Evicted } else { PodEnd::Finished };
+        store.release(&*state.sandbox, end).await;
         state.change(|seen| seen.sandbox = None);
         sandbox::release_volumes(&state).await;
     }
     stop::requested(&stop).await;
     state.sandbox.remove().await;
     if stop.borrow().is_some_and(|stop| stop.cause == StopCause::Removed) {
-        if state.profile().has_mounts {
-            sandbox::release_volumes(&state).await;
-        }
+        sandbox::release_volumes(&state).await;
         state.set_progress(Progress::Stopped);
     }
 }
@@ -289,8 +288,7 @@ impl PodSupervisor {
                     .run()
                     .in_current_span(),
             );
-            // As with a kubelet, the hook holds the later containers back. Proxies of service meshes rely on it.
-            if self.state.profile().keeps_order && !has_running && container.lifecycle.post_start.is_some() {
+            if !has_running && self.state.rules().holds_back_later_containers(container) {
                 let _dropped = turn_ended.await;
             }
         }
@@ -314,8 +312,10 @@ impl PodSupervisor {
 
     /// Lets the last one stop first. At the end of the grace period they wait no longer.
     async fn release_sidecars(&self, mut sidecars: Vec<Sidecar>) {
-        if !self.state.profile().keeps_order {
-            sidecars.iter_mut().for_each(|sidecar| sidecar.held = None);
+        let stopped_first = self.state.rules().count_sidecars_stopped_first(sidecars.len());
+        let waiting = sidecars.len() - stopped_first;
+        for sidecar in &mut sidecars[waiting..] {
+            sidecar.held = None;
         }
         while let Some(Sidecar { held, mut task }) = sidecars.pop() {
             drop(held);
@@ -377,12 +377,7 @@ impl PodSupervisor {
     }
 
     fn supervisor(&self, slot: Slot, container: &Container) -> ContainerSupervisor {
-        let container = if self.state.profile().runs_programs {
-            container.clone()
-        } else {
-            // No program would answer probes and hooks.
-            Container { name: container.name.clone(), image: container.image.clone(), ..Container::default() }
-        };
+        let container = self.state.pods.runtime.adapt_container(container);
         ContainerSupervisor {
             state: self.state.clone(),
             slot,
@@ -396,7 +391,8 @@ impl PodSupervisor {
 
 /// Updates the files of volumes when their ConfigMaps, Secrets or tokens change. Never completes.
 async fn refresh_volumes(state: &Arc<PodState>) {
-    if !state.profile().runs_programs || state.seen().borrow().progress != Progress::Active {
+    let Some(layout) = state.volume_layout() else { return std::future::pending().await };
+    if state.seen().borrow().progress != Progress::Active {
         return std::future::pending().await;
     }
     let mut assignment = state.assignment.clone();
@@ -420,8 +416,9 @@ async fn refresh_volumes(state: &Arc<PodState>) {
             let refresh = move |state: &PodState| {
                 if has_changed {
                     // An error is reported at the next start of a container. Running ones keep the old files.
-                    let created = state.volumes.create(&now.pod, &references, &tokens, state.node_fields(&now.pod));
-                    shown::show_all(state, &references, &created.unwrap_or_default());
+                    let node = state.node_fields(&now.pod, layout);
+                    let created = state.volumes.create(&now.pod, &references, &tokens, node);
+                    state.show_volumes(&references, &created.unwrap_or_default());
                 }
                 state
                     .profile()

@@ -27,7 +27,7 @@ mod start;
 pub(crate) mod status;
 mod stop;
 mod stored;
-pub(crate) mod termination;
+mod termination;
 pub(crate) mod volumes;
 
 pub(crate) use record::PodState;
@@ -48,7 +48,6 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument, warn};
 
-use crate::control_plane::events::EventReporter;
 use crate::error::AgentError;
 use crate::logs;
 use crate::options::RestartBackoff;
@@ -56,6 +55,7 @@ use crate::plugins::csi::Csi;
 use crate::plugins::devices::DevicePlugins;
 use crate::pod::assignment::Assignment;
 use crate::pod::{Pod, Refusal, RestartPolicy};
+use crate::runtime::volumes::{DIRECTORY as VOLUMES_DIRECTORY, shown, tree};
 use crate::runtime::{Runtime, kill_and_wait};
 use crate::supervisor::observation::{Eviction, Observation, Progress};
 use crate::supervisor::record::PodRecord;
@@ -85,7 +85,8 @@ impl PodHandle {
 
     /// Stops the pod. Another call can shorten the grace period.
     pub(crate) fn stop(&self, grace: Duration, cause: StopCause) {
-        if cause == StopCause::Removed && self.state.profile().has_sandboxes {
+        if cause == StopCause::Removed && self.state.pods.runtime.sandbox_store().is_some() {
+            // A sandbox outlives the agent, so the agent's next run has to go on stopping it.
             self.state.change(|seen| seen.is_removed = true);
         }
         self.stop.send_if_modified(|current| {
@@ -115,23 +116,22 @@ pub(crate) struct Pods {
     /// Held while devices are chosen for a container.
     pub(crate) allocating: tokio::sync::Mutex<()>,
     pub(crate) backoff: RestartBackoff,
-    pub(crate) events: EventReporter,
     pub(crate) by_name: Mutex<BTreeMap<PodName, Weak<PodState>>>,
     pub(crate) started: Instant,
-    /// Locked for writing while [`Runtime::remove_others`] runs.
+    /// Locked for writing while the runtime removes the remains of unknown pods.
     pub(crate) cleaning: RwLock<()>,
 }
 
 impl Pods {
     /// A pod with a `refusal` fails at once.
     pub(crate) fn start(self: &Arc<Self>, assignment: Assignment, refusal: Option<Refusal>) -> io::Result<PodHandle> {
-        if self.runtime.profile().runs_programs {
-            durable::private_directory(&self.directory.join(&assignment.pod.uid))?;
+        if let Some(host) = self.runtime.pod_host() {
+            host.create_directory(&assignment.pod.uid)?;
         }
         let seen = Observation {
             eviction: refusal.map(Eviction::rejecting),
             has_recursive_mounts: self.runtime.describe_handler(&assignment.pod).recursive_read_only_mounts,
-            ..record::not_started(&assignment.pod, self.runtime.profile().has_sandboxes)
+            ..record::not_started(&assignment.pod, self.runtime.sandbox_store().is_some())
         };
         Ok(self.supervise(assignment, seen))
     }
@@ -141,8 +141,8 @@ impl Pods {
     /// # Errors
     /// The host fails to read their records. Going on without a Pod would have its containers and mounts removed.
     pub(crate) fn restore(self: &Arc<Self>) -> Result<Vec<PodHandle>, AgentError> {
-        let entries = match std::fs::read_dir(&self.directory) {
-            _ if !self.runtime.profile().runs_programs => return Ok(Vec::new()),
+        let Some(host) = self.runtime.pod_host() else { return Ok(Vec::new()) };
+        let entries = match host.list_directories() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             listed => listed.map_err(AgentError::file(&self.directory))?,
         };
@@ -167,7 +167,7 @@ impl Pods {
                 Ok(None) => self.delete(&entry.file_name().to_string_lossy()),
                 Err(error) => {
                     warn!(pod = %directory.display(), %error, "cannot resume a pod");
-                    if self.runtime.profile().keeps_containers {
+                    if self.runtime.sandbox_store().is_some() {
                         // Its containers are cleaned up. If it is still assigned, it starts again with its volumes.
                         let _tried_again_at_the_next_start = durable::remove_optional(&directory.join(record::FILE));
                     }
@@ -180,15 +180,19 @@ impl Pods {
     fn resume(self: &Arc<Self>, mut record: PodRecord) -> io::Result<PodHandle> {
         let pod = Pod::parse(&record.pod).map_err(io::Error::other)?;
         let seen = &mut record.seen;
-        if seen.has_sandbox != self.runtime.profile().has_sandboxes && seen.progress == Progress::Active {
+        let has_sandbox = self.runtime.sandbox_store().is_some();
+        if seen.has_sandbox != has_sandbox && seen.progress == Progress::Active {
             // The agent has another runtime now, which has other files, and has ended the containers of the former one.
             let directory = self.directory.join(&pod.uid);
-            volumes::shown::hide_all(&directory)?;
-            volumes::delete(&directory.join(volumes::DIRECTORY))?;
-            (seen.has_sandbox, seen.address, seen.sandbox) = (self.runtime.profile().has_sandboxes, None, None);
+            shown::hide_all(&directory)?;
+            tree::delete(&directory.join(VOLUMES_DIRECTORY))?;
+
+            seen.has_sandbox = has_sandbox;
+            seen.address = None;
+            seen.sandbox = None;
             if pod.spec.restart_policy != RestartPolicy::Never {
                 logs::shared::remove(&directory)?;
-                volumes::delete(&directory.join("containers"))?;
+                tree::delete(&directory.join("containers"))?;
                 *seen = Observation { is_removed: seen.is_removed, ..record::not_started(&pod, seen.has_sandbox) };
             }
         }
@@ -233,28 +237,25 @@ impl Pods {
     /// Forgets a pod that has stopped, and deletes its files.
     pub(crate) fn delete(&self, uid: &str) {
         self.by_name().retain(|_name, state| state.upgrade().is_some_and(|state| state.pod().uid != uid));
-        let directory = self.directory.join(uid);
-        // Another runtime may have mounted claims there.
-        if self.runtime.profile().runs_programs
-            && let Err(error) =
-                [volumes::shown::hide_all(&directory), logs::shared::remove(&directory), volumes::delete(&directory)]
-                    .into_iter()
-                    .collect::<io::Result<()>>()
-        {
-            warn!(pod = %directory.display(), %error, "cannot delete the directory of a pod");
+
+        let Some(host) = self.runtime.pod_host() else { return };
+        if let Err(error) = host.delete_directory(uid) {
+            warn!(pod = %self.directory.join(uid).display(), %error, "cannot delete the directory of a pod");
         }
     }
 
     /// Removes what the runtime has of pods that are gone: at once, and then from time to time.
     pub(crate) async fn clean_up(self: Arc<Self>) {
-        while self.runtime.profile().keeps_containers {
+        let Some(store) = self.runtime.sandbox_store() else { return };
+
+        loop {
             let cleaning = self.cleaning.write().await;
             let directories = std::fs::read_dir(&self.directory).into_iter().flatten().flatten();
             let recorded = directories.filter(|entry| entry.path().join(record::FILE).exists());
             let mut known: BTreeSet<String> =
                 recorded.map(|entry| entry.file_name().to_string_lossy().into()).collect();
             known.extend(self.all().iter().map(|state| state.pod().uid.clone()));
-            let _goes_on_next_time = timeout(CLEAN_UP_TIMEOUT, self.runtime.remove_others(known)).await;
+            let _goes_on_next_time = timeout(CLEAN_UP_TIMEOUT, store.remove_others(known)).await;
             drop(cleaning);
             sleep(CLEAN_UP_INTERVAL).await;
         }

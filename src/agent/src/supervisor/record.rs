@@ -20,8 +20,10 @@ use crate::logs::PodLogs;
 use crate::pod::assignment::Assignment;
 use crate::pod::references::References;
 use crate::pod::{Container, Pod};
-use crate::runtime::Sandbox;
 use crate::runtime::profile::Profile;
+use crate::runtime::rules::ContainerRules;
+use crate::runtime::volumes::{Mounter, VolumeLayout};
+use crate::runtime::{Sandbox, VolumePaths};
 use crate::supervisor::environment::NodeFields;
 use crate::supervisor::observation::{ContainerRecord, EVICTED, Eviction, Observation, Progress, TERMINATED};
 use crate::supervisor::sandbox::SandboxState;
@@ -99,7 +101,7 @@ impl PodState {
         let pod = assignment.borrow().pod.clone();
         let directory = pods.directory.join(&pod.uid);
         let state = Self {
-            sandbox: volumes::cleaner(&pod, &pods).unwrap_or_else(|| pods.runtime.sandbox(&pod, &directory)),
+            sandbox: volumes::create_cleaner(&pod, &pods).unwrap_or_else(|| pods.runtime.sandbox(&pod, &directory)),
             sandbox_state: watch::Sender::new(SandboxState::Unknown),
             preparing: tokio::sync::Mutex::new(()),
             pods,
@@ -129,39 +131,62 @@ impl PodState {
         self.observed.subscribe()
     }
 
-    pub(crate) fn profile(&self) -> &'static Profile {
+    pub(super) fn profile(&self) -> &'static Profile {
         self.pods.runtime.profile()
+    }
+
+    pub(super) fn rules(&self) -> &'static dyn ContainerRules {
+        self.pods.runtime.rules()
+    }
+
+    /// Returns the runtime's layout of volumes. `None` if pods have no files on the host.
+    pub(super) fn volume_layout(&self) -> Option<&'static dyn VolumeLayout> {
+        Some(self.pods.runtime.pod_host()?.layout)
+    }
+
+    /// Returns the object that mounts volumes and devices, if the runtime's containers have mounts.
+    pub(super) fn mounter(&self) -> Option<&'static Mounter> {
+        self.volume_layout()?.mounter()
     }
 
     pub(crate) fn directory(&self) -> &Path {
         &self.directory
     }
 
-    pub(super) fn node_fields<'a>(&'a self, pod: &'a Pod) -> NodeFields<'a> {
-        let Pods { address, allocatable, volumes, .. } = &*self.pods;
-        let volumes = volumes.root();
-        let pod_address = self.address();
-        let profile = self.profile();
-        NodeFields { name: &pod.spec.node_name, address: *address, pod_address, profile, allocatable, volumes }
+    pub(super) fn node_fields<'a>(&'a self, pod: &'a Pod, layout: &'static dyn VolumeLayout) -> NodeFields<'a> {
+        NodeFields {
+            name: &pod.spec.node_name,
+            address: self.pods.address,
+            allocatable: &self.pods.allocatable,
+            volumes: self.pods.volumes.root(),
+            pod_address: self.address(),
+            profile: self.profile(),
+            rules: self.rules(),
+            layout,
+        }
     }
 
-    /// Changes the volumes, in the order of the calls, also if their futures are dropped. With real containers that may
-    /// take minutes, as for the `fsGroup` of a large claim.
+    /// Makes mounted volumes visible at the paths where backup tools look for the volumes of a kubelet.
+    pub(super) fn show_volumes(&self, references: &References, paths: &VolumePaths) {
+        if let Some(mounter) = self.mounter() {
+            mounter.show_all(&self.pod(), &self.directory, references, paths);
+        }
+    }
+
+    /// Changes the files of the pod's volumes. Changes run in the order of the calls, even if their futures are
+    /// dropped.
     pub(super) async fn change_files<T: Send + 'static>(
         self: &Arc<Self>,
         change: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> io::Result<T> {
-        if !self.profile().has_mounts {
-            return Ok(change(self));
-        }
+        let Some(mounter) = self.mounter() else { return Ok(change(self)) };
+
         let state = Arc::clone(self);
-        let turn = Arc::clone(&self.changing_files).lock_owned().await;
         let change = move || {
-            let _turn = turn;
             let _span = state.pod().create_span().entered();
             change(&state)
         };
-        Ok(tokio::task::spawn_blocking(change).await?)
+        mounter.run_change(&self.changing_files, change).await
     }
 
     /// The pod's own address, or else that of the node.
@@ -209,14 +234,14 @@ impl PodState {
     }
 
     pub(super) fn report_event(&self, event_type: EventType, reason: &str, message: &str) {
-        if self.profile().runs_programs {
-            self.pods.events.report(&self.pod(), event_type, reason, message);
+        if let Some(host) = self.pods.runtime.pod_host() {
+            host.events.report(&self.pod(), event_type, reason, message);
         }
     }
 
     pub(super) fn report_for(&self, container: &Container, event_type: EventType, reason: &str, message: &str) {
-        if self.profile().runs_programs {
-            self.pods.events.report_for((&self.pod(), &container.name), event_type, reason, message);
+        if let Some(host) = self.pods.runtime.pod_host() {
+            host.events.report_for((&self.pod(), &container.name), event_type, reason, message);
         }
     }
 
@@ -269,17 +294,16 @@ impl PodState {
     }
 
     fn write(&self, seen: &Observation) {
-        if !self.profile().runs_programs {
-            return;
-        }
-        let (placement_id, pod) = {
-            let assignment = self.assignment.borrow();
-            (assignment.placement_id.clone(), assignment.pod.object.clone())
-        };
+        let Some(host) = self.pods.runtime.pod_host() else { return };
+
+        let assignment = self.assignment.borrow();
+        let pod = assignment.pod.object.clone();
+        let placement_id = assignment.placement_id.clone();
+        drop(assignment);
+
         let record = PodRecord { placement_id, pod, seen: seen.clone() };
-        let written = serde_json::to_vec(&record)
-            .map_err(io::Error::other)
-            .and_then(|bytes| durable::replace_unsynced(&self.directory.join(FILE), &bytes));
+        let encoded = serde_json::to_vec(&record).map_err(io::Error::other);
+        let written = encoded.and_then(|bytes| host.write_record(&self.directory, &bytes));
         if let Err(error) = written {
             warn!(pod = %self.directory.display(), %error, "cannot write the state of a pod");
         }

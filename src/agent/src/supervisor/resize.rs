@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use crate::control_plane::events::EventType;
 use crate::pod::{Container, Pod, Resources};
-use crate::runtime::Resize;
+use crate::runtime::{Resize, ResourceControl};
 use crate::supervisor::record::{PodState, Slot};
 use crate::supervisor::{changed, status};
 
@@ -24,9 +24,7 @@ pub(super) fn needs_restart(state: &PodState, slot: Slot, container: &Container)
 
 /// Never completes.
 pub(super) async fn follow(state: &PodState) {
-    if !state.profile().has_limits {
-        return pending().await;
-    }
+    let Some(control) = state.pods.runtime.resource_control() else { return pending().await };
     let mut assignment = state.assignment.clone();
     let mut seen = state.seen();
     let mut applied = state.pod();
@@ -38,7 +36,7 @@ pub(super) async fn follow(state: &PodState) {
             seen.resize_error.is_some() || status::is_resizing(&pod, &seen) || !pod.has_resources_of(&applied)
         };
         if is_due {
-            let result = Box::pin(apply(state, &pod)).await;
+            let result = Box::pin(apply(state, control, &pod)).await;
             if let Err(error) = result {
                 // The message has the usage of the moment, and each new one would be a write.
                 if refused.replace(pod.clone()).is_none_or(|before| !pod.has_resources_of(&before)) {
@@ -64,12 +62,11 @@ pub(super) async fn follow(state: &PodState) {
 }
 
 /// Returns whether it is complete, and not waiting for the restart of a container.
-async fn apply(state: &PodState, pod: &Pod) -> Result<bool, String> {
+async fn apply(state: &PodState, control: &dyn ResourceControl, pod: &Pod) -> Result<bool, String> {
     state.sandbox.resize(pod, Resize::Raise).await?;
     for container in pod.spec.all_containers() {
-        let (Some(running), sizing) = (state.running(&container.name), pod.sizing_of(&container.name)) else {
-            continue;
-        };
+        let Some(running) = state.running(&container.name) else { continue };
+        let sizing = control.compute_sizing(pod, &container.name);
         let is_outdated = state.container(running.slot).sizing.is_some_and(|known| known != sizing);
         if is_outdated && (pod.spec.is_step(&container.name) || !needs_restart(state, running.slot, container)) {
             running.run.resize(pod).await?;

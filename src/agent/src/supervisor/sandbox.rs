@@ -10,7 +10,8 @@ use crate::runtime::StartError;
 use crate::supervisor::backoff::Retry;
 use crate::supervisor::observation::Eviction;
 use crate::supervisor::record::PodState;
-use crate::supervisor::{stored, volumes};
+use crate::supervisor::stored;
+use crate::supervisor::volumes::remote;
 
 /// What the supervisor knows about the sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,16 +72,18 @@ pub(super) async fn lost(state: &PodState) {
     }
 }
 
-/// Deletes the volumes of a pod whose containers have ended for good, and its copy of their Secrets. Its logs stay.
+/// Unmounts and deletes the volumes of a pod whose containers have ended for good, and the stored copy of its Secrets.
+/// Its logs stay. Volumes without mounts are left alone: they go with the directory of the pod.
 pub(super) async fn release_volumes(state: &Arc<PodState>) {
-    let release = |state: &PodState| {
+    let Some(mounter) = state.mounter() else { return };
+
+    let release = move |state: &PodState| {
         stored::remove(state.directory())?;
-        let hidden = volumes::shown::hide_all(state.directory());
-        volumes::delete(&state.directory().join(volumes::DIRECTORY)).and(hidden)
+        mounter.release_volumes(state.directory())
     };
     if let Err(error) = state.change_files(release).await.and_then(|released| released) {
         warn!(pod = %state.pod().name, %error, "cannot delete the volumes of a pod");
     }
     // Only now, since each `subPath` was a mount of its own.
-    Box::pin(volumes::remote::unmount_all(state)).await;
+    Box::pin(remote::unmount_all(state)).await;
 }

@@ -14,7 +14,7 @@ use crate::supervisor::backoff::Retry;
 use crate::supervisor::config::{self, SourceError};
 use crate::supervisor::container::ContainerSupervisor;
 use crate::supervisor::observation::{ContainerState, Termination};
-use crate::supervisor::{RunningContainer, changed, devices, sandbox, stop, termination};
+use crate::supervisor::{RunningContainer, changed, devices, sandbox, stop};
 
 /// The runtime has its own back-off for pulls. Asking often finds an image that was imported meanwhile.
 const PULL_RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -173,11 +173,14 @@ impl ContainerSupervisor {
         }
         let mut config = config::resolve(state, container, &sources)?;
         devices::add_to(&mut config, devices);
-        if state.profile().has_mounts {
-            termination::mount(state, container, number, &mut config.mounts).map_err(StartError::from)?;
+        if let Some(mounter) = state.mounter() {
+            mounter
+                .mount_termination_file(state.directory(), container, number, &mut config.mounts)
+                .map_err(StartError::from)?;
         }
         let attempt = self.attempt(number);
-        let sizing = state.profile().has_limits.then(|| attempt.pod.sizing_of(&container.name));
+        let control = state.pods.runtime.resource_control();
+        let sizing = control.map(|control| control.compute_sizing(&attempt.pod, &container.name));
         let started = state.sandbox.start(attempt, &config).await;
         if started.as_ref().err().is_none_or(|error| error.reason == StartError::RUN) {
             let (name, id) = image.map(|PulledImage { name, id }| (name, id)).unzip();
@@ -186,7 +189,7 @@ impl ContainerSupervisor {
             });
         }
         let running = self.record_start(started?, config, number);
-        if let Some(pid) = running.run.pid().filter(|_| state.profile().has_mounts) {
+        if let Some(pid) = running.run.pid() {
             config::report_lost_options(state, container, &sources, pid);
         }
         Ok(running)

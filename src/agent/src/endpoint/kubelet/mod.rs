@@ -39,6 +39,7 @@ use crate::host::certificate::KubeletCertificate;
 use crate::host::clock;
 use crate::logs::request::{self, LogRequest};
 use crate::logs::stream::send;
+use crate::runtime::ClientRequest;
 use crate::supervisor::Pods;
 use crate::supervisor::observation::ContainerState;
 
@@ -273,8 +274,8 @@ fn container_logs(pods: &Pods, request: LogRequest) -> Response<Body> {
             &format!("previous terminated container \"{container}\" in pod \"{pod}\" not found"),
         );
     };
-    if !state.profile().runs_programs {
-        return text(StatusCode::NOT_FOUND, "the simulated runtime has no logs");
+    if let Err(why) = state.pods.runtime.admit_client(ClientRequest::Logs) {
+        return text(StatusCode::NOT_FOUND, why);
     }
     let (sender, receiver) = mpsc::channel(CHUNKS_BUFFERED);
     tokio::spawn(send(state.logs.container(&container), run, read, sender).instrument(state.pod().create_span()));

@@ -65,7 +65,7 @@ impl NodeMetrics {
             "imageGCHighThresholdPercent": containers.image_gc_threshold_percent,
             "systemReserved": reserved,
             "shutdownGracePeriod": format!("{}s", containers.shutdown_grace.unwrap_or_default().as_secs()),
-            "seccompDefault": pods.runtime.profile().has_sandboxes,
+            "seccompDefault": pods.runtime.seccomp_default(),
         }});
         Arc::new(Self { access, proxy_prefix, session, pods, version: options.version.clone(), config })
     }

@@ -14,9 +14,9 @@ use crate::endpoint::usage::cpu_nano;
 use crate::host::clock;
 use crate::host::facts::read_text;
 use crate::runtime::statistics::{Counter, Statistics};
+use crate::runtime::volumes::{self, DiskUsage};
 use crate::supervisor::Pods;
 use crate::supervisor::volumes::usage::{Figures, measure_disk};
-use crate::supervisor::volumes::{self, DiskUsage};
 
 /// `usageNanoCores` is the average of this time, for which the client waits.
 const WINDOW: Duration = Duration::from_secs(1);

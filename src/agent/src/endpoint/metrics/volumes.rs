@@ -6,9 +6,9 @@ use std::sync::Arc;
 use super::resources::Series;
 use crate::pod::Volume;
 use crate::pod::references::Claimed;
+use crate::runtime::volumes::{self, source};
 use crate::supervisor::PodState;
 use crate::supervisor::volumes::usage::{Figures, measure_disk};
-use crate::supervisor::volumes::{self, remote};
 
 /// The names in the summary, and the ends of the names of the metrics.
 pub(super) const FIGURES: [(&str, &str); 6] = [
@@ -26,7 +26,7 @@ pub(super) fn measure(state: &PodState, wanted: impl Fn(&Volume) -> bool) -> Vec
     let paths = state.volumes.paths();
     let references = state.references().unwrap_or_default();
     let measure = |volume: &Volume| {
-        if remote::find_source(volume, &references).is_some() {
+        if source::find_source(volume, &references).is_some() {
             return Some((volume.clone(), state.volumes.remote.figures(&volume.name)?));
         }
         let path = paths.get(&volume.name).filter(|_| volume.host_path.is_none() && volume.image.is_none())?;

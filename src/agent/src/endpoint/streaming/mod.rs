@@ -21,6 +21,7 @@ use quilt_streams::{Answer, Outcome, Streams, Wanted, refusal, spdy, websocket};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::{Instrument, debug};
 
+use crate::runtime::ClientRequest;
 use crate::runtime::Exit;
 use crate::supervisor::{PodState, Pods, RunningContainer};
 use request::StreamRequest;
@@ -114,8 +115,7 @@ impl Streaming {
         // Another cluster may have a pod of the same name, and a Node with the address of this one.
         let state = self.pods.find(namespace, name).filter(|state| state.pod().uid == uid);
         let state = state.ok_or_else(|| refusal(StatusCode::NOT_FOUND, "pod does not exist"))?;
-        if !state.profile().runs_programs {
-            let text = "this node only simulates its pods: there is no container to connect to";
+        if let Err(text) = self.pods.runtime.admit_client(ClientRequest::Connection) {
             return Err(refusal(StatusCode::NOT_IMPLEMENTED, text));
         }
         Ok(state)

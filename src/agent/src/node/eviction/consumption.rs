@@ -12,8 +12,8 @@ use crate::host::facts::read_text;
 use crate::node::eviction::thresholds::Resource;
 use crate::node::eviction::victims::Consumption;
 use crate::runtime::RunId;
-use crate::supervisor::volumes::{self, DiskUsage};
-use crate::supervisor::{PodState, Pods, termination};
+use crate::runtime::volumes::{self, DiskUsage};
+use crate::supervisor::{PodState, Pods};
 
 /// The runtime is slowest when the node is short of something.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -88,7 +88,7 @@ fn of_pod(
     }
     let etc_bytes: u64 =
         state.sandbox.writable_files().iter().flat_map(std::fs::metadata).map(|file| file.blocks() * 512).sum();
-    let messages = volumes::measure(&state.directory().join(termination::DIRECTORY));
+    let messages = volumes::measure(&state.directory().join(volumes::TERMINATION_DIRECTORY));
     consumption.files = amount(DiskUsage { bytes: etc_bytes + messages.bytes, ..messages });
     consumption
 }

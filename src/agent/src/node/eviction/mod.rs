@@ -25,8 +25,10 @@ use tracing::{info, warn};
 use crate::error::AgentError;
 use crate::node::eviction::thresholds::{Resource, Shortage, Threshold};
 use crate::options::AgentOptions;
+use crate::runtime::volumes;
 use crate::supervisor::observation::Progress;
-use crate::supervisor::{PodState, Pods, volumes};
+use crate::supervisor::volumes::reclaim_released;
+use crate::supervisor::{PodState, Pods};
 
 /// Of the signals of the node, and of the limits of pods.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -77,7 +79,7 @@ impl Monitor {
     /// Watches the node until the receiver is dropped. Pods that are processes are never evicted.
     pub(crate) fn start(self, pods: Arc<Pods>) -> watch::Receiver<Health> {
         let (health, receiver) = watch::channel(Health::default());
-        if pods.runtime.profile().evicts {
+        if pods.runtime.resource_control().is_some() {
             let mut conditions = Conditions::default();
             let pressure = conditions.update(&self.shortages(), Instant::now());
             health.send_modify(|health| health.pressure = Some(pressure));
@@ -126,8 +128,10 @@ impl Monitor {
         }
         let is_short = || self.shortages().first().is_some_and(|it| it.resource.pressure() == Pressure::Disk);
         if is_short() {
-            let _slow = timeout(EVICTION_TIMEOUT, pods.runtime.reclaim_disk()).await;
-            let _slow = timeout(EVICTION_TIMEOUT, volumes::reclaim_released(pods, &self.data_dir, is_short)).await;
+            if let Some(control) = pods.runtime.resource_control() {
+                let _slow = timeout(EVICTION_TIMEOUT, control.reclaim_disk()).await;
+            }
+            let _slow = timeout(EVICTION_TIMEOUT, reclaim_released(pods, &self.data_dir, is_short)).await;
         }
         let Some(&shortage) = self.shortages().first() else { return };
         let measured = consumption::measure(pods, candidates(pods), shortage.resource).await;

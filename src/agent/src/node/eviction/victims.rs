@@ -9,7 +9,8 @@ use serde_json::Value;
 
 use crate::node::eviction::thresholds::{Resource, Shortage};
 use crate::pod::Pod;
-use crate::supervisor::volumes::{cleaned_volume, size_limit};
+use crate::runtime::volumes::size_limit;
+use crate::supervisor::volumes::cleaned_volume;
 
 /// What a pod uses of one resource.
 #[derive(Debug, Clone, Default)]

@@ -32,7 +32,7 @@ mod usage;
 mod user_namespace;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures::future::{BoxFuture, FutureExt};
@@ -47,7 +47,7 @@ use crate::control_plane::events::EventReporter;
 use crate::error::AgentError;
 use crate::host::facts;
 use crate::options::AgentOptions;
-use crate::pod::{Pod, Refusal};
+use crate::pod::{Pod, Refusal, Sizing};
 use crate::runtime::cri::cgroups::Cgroups;
 use crate::runtime::cri::client::Client;
 use crate::runtime::cri::config::NodeSettings;
@@ -56,8 +56,12 @@ use crate::runtime::cri::images::Images;
 use crate::runtime::cri::sandbox::CriSandbox;
 use crate::runtime::network::Network;
 use crate::runtime::profile::{self, Profile};
+use crate::runtime::rules::{ContainerRules, KubeletRules};
 use crate::runtime::statistics::AllStatistics;
-use crate::runtime::{RunId, Runtime, Sandbox, StartError, Usage};
+use crate::runtime::volumes::Mounter;
+use crate::runtime::{
+    ContainerConfig, PodEnd, PodHost, ResourceControl, RunId, Runtime, Sandbox, SandboxStore, StartError, Usage,
+};
 
 /// More at once only make each one slower.
 const SANDBOX_STARTS_MAX: u8 = 4;
@@ -65,6 +69,7 @@ const SANDBOX_STARTS_MAX: u8 = 4;
 #[derive(Debug)]
 pub(crate) struct CriRuntime {
     node: Arc<Node>,
+    host: PodHost,
     version: String,
     /// Restarts containerd while it exists.
     _containerd: Containerd,
@@ -112,9 +117,11 @@ fn describe_features(status: api::StatusResponse) -> NodeFeatures {
 }
 
 impl CriRuntime {
+    /// Starts containerd, or connects to it. `directory` holds the directories of the pods.
     pub(crate) async fn open(
         options: &AgentOptions,
         network: Network,
+        directory: PathBuf,
         events: EventReporter,
     ) -> Result<Self, AgentError> {
         let data_dir = options.data_dir.canonicalize().map_err(AgentError::file(&options.data_dir))?;
@@ -126,6 +133,7 @@ impl CriRuntime {
         let features = describe_features(status.await.map_err(|status| runtime_error(containerd.socket(), &status))?);
         let memory_kib = facts::memory_kib().unwrap_or(0);
         let apparmor = std::fs::read_to_string("/sys/module/apparmor/parameters/enabled").unwrap_or_default();
+        let host = PodHost { directory, layout: &Mounter, events: events.clone() };
         let node = Arc::new(Node {
             images: Images::new(client.clone(), options, events.clone()),
             client,
@@ -150,6 +158,7 @@ impl CriRuntime {
         Ok(Self {
             version: format!("{}://{}", node.runtime_name, version.runtime_version.trim_start_matches('v')),
             node,
+            host,
             _containerd: containerd,
         })
     }
@@ -158,6 +167,26 @@ impl CriRuntime {
 impl Runtime for CriRuntime {
     fn profile(&self) -> &'static Profile {
         &profile::CONTAINERS
+    }
+
+    fn rules(&self) -> &'static dyn ContainerRules {
+        &KubeletRules
+    }
+
+    fn pod_host(&self) -> Option<&PodHost> {
+        Some(&self.host)
+    }
+
+    fn sandbox_store(&self) -> Option<&dyn SandboxStore> {
+        Some(self)
+    }
+
+    fn resource_control(&self) -> Option<&dyn ResourceControl> {
+        Some(self)
+    }
+
+    fn seccomp_default(&self) -> bool {
+        true
     }
 
     fn version(&self) -> String {
@@ -180,19 +209,6 @@ impl Runtime for CriRuntime {
         self.node.images.list().boxed()
     }
 
-    fn remove_others(&self, known_uids: BTreeSet<String>) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            self.node.network.retain_pods(known_uids.clone()).await;
-            if let Err(status) = sweep::remove_others(&self.node, &known_uids).await {
-                warn!(error = %status.message(), "cannot remove what is left of pods: retrying");
-            }
-        })
-    }
-
-    fn reclaim_disk(&self) -> BoxFuture<'_, ()> {
-        self.node.images.remove_unused().map(drop).boxed()
-    }
-
     fn sandbox(&self, pod: &Pod, directory: &Path) -> Box<dyn Sandbox> {
         Box::new(CriSandbox::new(&self.node, pod, directory))
     }
@@ -211,6 +227,40 @@ impl Runtime for CriRuntime {
 
     fn read_statistics(&self, running: &[RunId]) -> AllStatistics {
         usage::read_statistics(&self.node.settings.cgroups, running)
+    }
+}
+
+impl SandboxStore for CriRuntime {
+    /// The container runtime knows the environment of the container, so nothing is needed from the control plane.
+    fn adopted_config(&self) -> ContainerConfig {
+        ContainerConfig::default()
+    }
+
+    fn release<'a>(&self, sandbox: &'a dyn Sandbox, end: PodEnd) -> BoxFuture<'a, ()> {
+        match end {
+            PodEnd::Finished => sandbox.stop(),
+            // What the containers of an evicted pod have written must leave the disk.
+            PodEnd::Evicted => sandbox.remove(),
+        }
+    }
+
+    fn remove_others(&self, known_uids: BTreeSet<String>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.node.network.retain_pods(known_uids.clone()).await;
+            if let Err(status) = sweep::remove_others(&self.node, &known_uids).await {
+                warn!(error = %status.message(), "cannot remove what is left of pods: retrying");
+            }
+        })
+    }
+}
+
+impl ResourceControl for CriRuntime {
+    fn compute_sizing(&self, pod: &Pod, container: &str) -> Sizing {
+        pod.sizing_of(container)
+    }
+
+    fn reclaim_disk(&self) -> BoxFuture<'_, ()> {
+        self.node.images.remove_unused().map(drop).boxed()
     }
 }
 

@@ -46,12 +46,14 @@ use std::ffi::OsString;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use futures::future::{BoxFuture, FutureExt};
 use quilt_durable as durable;
 use tokio::net::TcpStream;
 use tracing::warn;
 
+use crate::control_plane::events::EventReporter;
 use crate::options::AgentOptions;
 use crate::pod::{Container, Pod};
 use crate::runtime::process::child::Process;
@@ -60,13 +62,16 @@ use crate::runtime::process::launch::Launch;
 use crate::runtime::process::output::Output;
 use crate::runtime::process::run::ProcessRun;
 use crate::runtime::profile::{self, Profile};
+use crate::runtime::rules::{ContainerRules, ProcessRules};
+use crate::runtime::volumes::PrivateDirectories;
 use crate::runtime::{
-    Adoption, Attempt, ContainerConfig, ContainerRun, Environment, RunId, Runtime, Sandbox, StartError, Usage,
+    Adoption, Attempt, ContainerConfig, ContainerRun, Environment, PodHost, RunId, Runtime, Sandbox, StartError, Usage,
     VolumePaths,
 };
 
 #[derive(Debug, Clone)]
 pub(crate) struct ProcessRuntime {
+    host: Arc<PodHost>,
     /// Where containers reach the API of the control plane.
     api: SocketAddr,
     search_path: String,
@@ -76,15 +81,25 @@ pub(crate) struct ProcessRuntime {
 }
 
 impl ProcessRuntime {
-    pub(crate) fn new(options: &AgentOptions, api: SocketAddr) -> Self {
+    /// `directory` holds the directories of the pods.
+    pub(crate) fn new(options: &AgentOptions, api: SocketAddr, directory: PathBuf, events: EventReporter) -> Self {
         let AgentOptions { search_path, log_bytes_max, keeper, .. } = options.clone();
-        Self { api, search_path, log_bytes_max, keeper }
+        let host = Arc::new(PodHost { directory, layout: &PrivateDirectories, events });
+        Self { host, api, search_path, log_bytes_max, keeper }
     }
 }
 
 impl Runtime for ProcessRuntime {
     fn profile(&self) -> &'static Profile {
         &profile::PROCESSES
+    }
+
+    fn rules(&self) -> &'static dyn ContainerRules {
+        &ProcessRules
+    }
+
+    fn pod_host(&self) -> Option<&PodHost> {
+        Some(&self.host)
     }
 
     fn version(&self) -> String {

@@ -13,9 +13,9 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::pod::{Action, Container};
+use crate::runtime::rules::ActionFailure;
 use crate::runtime::{Exec, Exit};
 use crate::supervisor::RunningContainer;
-use crate::supervisor::environment::expand_all;
 use crate::supervisor::probe::{grpc, http};
 
 /// Of each output of a command. An Event holds no more.
@@ -27,30 +27,24 @@ pub(super) enum Purpose {
     Hook,
 }
 
-#[derive(Debug)]
-pub(super) enum Failure {
-    Failed(String),
-    /// The runtime could not run the command, for example while it restarts. That says nothing about the container.
-    Errored(String),
-}
-
 /// A success may come with a warning.
 pub(super) async fn run(
     action: &Action,
     running: &RunningContainer,
     purpose: Purpose,
     limit: Duration,
-) -> Result<Option<String>, Failure> {
+) -> Result<Option<String>, ActionFailure> {
     // Boxed, so that the tasks of containers without probes stay small.
     let Some(exec) = &action.exec else {
-        return Box::pin(request(action, running, purpose, limit)).await.map_err(Failure::Failed);
+        return Box::pin(request(action, running, purpose, limit)).await.map_err(ActionFailure::Failed);
     };
-    let command = if purpose == Purpose::Probe && running.state.profile().expands_probes {
-        // As with a kubelet, only the variables that have a literal value are known, and none in a hook.
-        let literal = running.container.env.iter().map(|env| (env.name.clone(), env.value.clone().unwrap_or_default()));
-        expand_all(&exec.command, &literal.collect()).map_err(Failure::Failed)?
-    } else {
-        exec.command.clone()
+    let command = match purpose {
+        Purpose::Probe => {
+            let expanded = running.state.rules().expand_probe_command(&running.container, &exec.command);
+            expanded.map_err(ActionFailure::Failed)?
+        }
+        // As with a kubelet, the command of a hook is not expanded.
+        Purpose::Hook => exec.command.clone(),
     };
     Box::pin(execute(&command, running, limit)).await.map(|()| None)
 }
@@ -109,9 +103,9 @@ pub(super) fn describe_dial(address: &str, error: &dyn Error) -> String {
 }
 
 /// The reason of a failure is the output of the command, if it has any.
-async fn execute(arguments: &[String], running: &RunningContainer, limit: Duration) -> Result<(), Failure> {
+async fn execute(arguments: &[String], running: &RunningContainer, limit: Duration) -> Result<(), ActionFailure> {
     let profile = running.state.profile();
-    let config = running.config().map_err(|error| Failure::Failed(error.message))?;
+    let config = running.config().map_err(|error| ActionFailure::Failed(error.message))?;
     let (stdout, output) = duplex(OUTPUT_BYTES_MAX);
     let (stderr, errors) = duplex(OUTPUT_BYTES_MAX);
     let stdout: Output = Box::new(stdout);
@@ -122,7 +116,7 @@ async fn execute(arguments: &[String], running: &RunningContainer, limit: Durati
     let exec = timeout(limit.saturating_add(profile.exec_start), running.run.exec(command, streams));
     let (exit, output, errors) = tokio::join!(exec, read_start(output), read_start(errors));
     let output = (output + &errors).trim_end().to_owned();
-    Err(Failure::Failed(match exit.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+    Err(ActionFailure::Failed(match exit.unwrap_or_else(|elapsed| Err(elapsed.into())) {
         Ok(Exit::Code(0)) => return Ok(()),
         Ok(_) if !output.is_empty() => output,
         Ok(Exit::Signal(signal)) => format!("the command was killed by signal {signal}"),
@@ -131,8 +125,7 @@ async fn execute(arguments: &[String], running: &RunningContainer, limit: Durati
         Err(error) if error.kind() == io::ErrorKind::TimedOut => {
             format!("command timed out: {:?} timed out after {}s", arguments.join(" "), limit.as_secs())
         }
-        Err(error) if profile.ignores_exec_errors => return Err(Failure::Errored(error.to_string())),
-        Err(error) => error.to_string(),
+        Err(error) => return Err(running.state.rules().classify_exec_error(&error)),
     }))
 }
 

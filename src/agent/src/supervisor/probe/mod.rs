@@ -14,7 +14,8 @@ use tracing::warn;
 use crate::control_plane::events::EventType;
 use crate::pod::{Action, AfterExit, Probe};
 use crate::runtime::Exit;
-use crate::supervisor::probe::action::{Failure, Purpose};
+use crate::runtime::rules::ActionFailure;
+use crate::supervisor::probe::action::Purpose;
 use crate::supervisor::{RunningContainer, changed};
 
 /// During the warm-up of its runtime, a probe that fails is repeated after this, or as long as the container has run.
@@ -173,8 +174,8 @@ impl<'a> Prober<'a> {
                     self.due = (Instant::now() + age.max(WARM_UP_INTERVAL)).min(self.begun + warm_up);
                     continue;
                 }
-                Err(Failure::Failed(reason)) => Err(reason),
-                Err(Failure::Errored(reason)) => {
+                Err(ActionFailure::Failed(reason)) => Err(reason),
+                Err(ActionFailure::Errored(reason)) => {
                     let message = format!("{} probe errored and resulted in unknown state: {reason}", self.kind);
                     self.warn("Unhealthy", &message);
                     self.count("unknown");
@@ -203,5 +204,5 @@ impl<'a> Prober<'a> {
 /// Runs the action of a hook, with a time limit.
 pub(super) async fn run_action(hook: &Action, running: &RunningContainer, limit: Duration) -> Result<(), String> {
     let result = action::run(hook, running, Purpose::Hook, limit).await;
-    result.map(drop).map_err(|(Failure::Failed(reason) | Failure::Errored(reason))| reason)
+    result.map(drop).map_err(|(ActionFailure::Failed(reason) | ActionFailure::Errored(reason))| reason)
 }

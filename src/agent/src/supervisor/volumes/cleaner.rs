@@ -18,18 +18,22 @@ use crate::runtime::{
     VolumePaths,
 };
 use crate::supervisor::observation::Progress;
-use crate::supervisor::volumes::released;
+use crate::supervisor::volumes::locate::find_released_volume;
 use crate::supervisor::{PodState, Pods};
 
 /// The persistent volume that the Pod is there to delete, if it is such a Pod.
 pub(crate) fn cleaned_volume(pod: &Pod) -> Option<&str> {
     let [volume] = pod.spec.volumes.as_slice() else { return None };
-    released(volume, pod).filter(|_| pod.spec.containers.iter().all(|container| container.image == NO_IMAGE))
+    find_released_volume(volume, pod)
+        .filter(|_| pod.spec.containers.iter().all(|container| container.image == NO_IMAGE))
 }
 
-/// The sandbox of such a Pod; `None` for every other one.
-pub(in crate::supervisor) fn cleaner(pod: &Pod, pods: &Arc<Pods>) -> Option<Box<dyn Sandbox>> {
-    let volume = cleaned_volume(pod).filter(|_| pods.runtime.profile().runs_programs)?.to_owned();
+/// Returns the sandbox for a cleaner Pod. Returns `None` for every other Pod.
+pub(in crate::supervisor) fn create_cleaner(pod: &Pod, pods: &Arc<Pods>) -> Option<Box<dyn Sandbox>> {
+    // Where pods have no files, a cleaner Pod is simulated like any other.
+    pods.runtime.pod_host()?;
+
+    let volume = cleaned_volume(pod)?.to_owned();
     Some(Box::new(Cleaner { uid: pod.uid.clone(), volume, pods: Arc::clone(pods) }))
 }
 

@@ -24,11 +24,13 @@ use tokio::sync::{Mutex, Notify, watch};
 use tracing::{debug, info, warn};
 
 use super::backup::Fills;
-use super::{check_unambiguous, orphans, persistent, tree};
+use super::locate::check_unambiguous;
+use super::orphans;
 use crate::control_plane::session::{Session, SessionError};
 use crate::host::identity;
 use crate::pod::assignment::Assignment;
 use crate::pod::references::Directory;
+use crate::runtime::volumes::{PrivateDirectories, VolumeLayout, locate_persistent, tree};
 use crate::supervisor::changed;
 
 const NEW: &str = ".new";
@@ -67,17 +69,17 @@ impl Directories {
 
     /// `None` if it has an invalid name. The control plane checks the node, whose object may have another name than this host.
     fn path_of(&self, directory: &Directory) -> Option<PathBuf> {
-        persistent(&directory.name, &self.root).ok()
+        locate_persistent(&directory.name, &self.root).ok()
     }
 
     /// Creates the directory if it has never existed. One that is lost stays missing, which is no error here.
     pub(in crate::supervisor) async fn create_once(
         &self,
         directory: &Directory,
-        is_for_all_users: bool,
+        layout: &'static dyn VolumeLayout,
     ) -> io::Result<()> {
-        let Some(source) = self.create(directory, is_for_all_users).await? else { return Ok(()) };
-        let filled = self.fills.advance(self, &self.session, (directory, source), is_for_all_users);
+        let Some(source) = self.create(directory, layout).await? else { return Ok(()) };
+        let filled = self.fills.advance(self, &self.session, (directory, source), layout);
         Box::pin(filled).await.map_err(io::Error::other)
     }
 
@@ -94,7 +96,7 @@ impl Directories {
             durable::rename(tree, &waiting.join(mark))?;
         }
         drop(turn);
-        let error = match self.create(directory, false).await {
+        let error = match self.create(directory, &PrivateDirectories).await {
             Ok(None) => return Ok(()),
             Ok(Some(_)) => return Err(io::Error::other("the control plane has not recorded the directory")),
             Err(error) => error,
@@ -108,7 +110,7 @@ impl Directories {
     }
 
     /// Returns what the directory has to be filled with, instead of creating an empty one.
-    async fn create(&self, directory: &Directory, is_for_all_users: bool) -> io::Result<Option<VolumeSource>> {
+    async fn create(&self, directory: &Directory, layout: &dyn VolumeLayout) -> io::Result<Option<VolumeSource>> {
         let is_missing =
             |path: &PathBuf| path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
         let Some(path) = self.path_of(directory).filter(is_missing) else { return Ok(None) };
@@ -124,7 +126,7 @@ impl Directories {
         let new = waiting.join(&mark);
         if !mark.starts_with(FILLED) {
             durable::private_directory(&new)?;
-            fs::set_permissions(&new, Permissions::from_mode(if is_for_all_users { 0o777 } else { 0o700 }))?;
+            fs::set_permissions(&new, Permissions::from_mode(layout.claim_directory_mode()))?;
         }
         // After a power cut the record must not be there without this.
         new.ancestors().take(5).try_for_each(durable::sync_dir)?;
@@ -174,7 +176,7 @@ impl Directories {
         let _deleting = self.deleting.lock().await;
         let turn = self.turn.lock().await;
         let handle = self.session.delete_volume(volume).await.map_err(io::Error::other)?.handle;
-        let path = persistent(&handle, &self.root).map_err(io::Error::other)?;
+        let path = locate_persistent(&handle, &self.root).map_err(io::Error::other)?;
         check_unambiguous(volume, &path, &self.root).map_err(io::Error::other)?;
         // What cannot be deleted of one volume must not hold up the others.
         let deleted = self.root.join(DELETED).join(&handle);

@@ -11,11 +11,11 @@ use quilt_durable as durable;
 use tokio::time::Instant;
 use tracing::debug;
 
-use super::persistent;
 use super::survey::Survey;
 use crate::control_plane::session::Session;
 use crate::pod::assignment::Assignment;
 use crate::pod::references::Claimed;
+use crate::runtime::volumes::locate_persistent;
 
 /// Below the directory of all volumes: for each directory, a file that names its claim.
 const LABELS: &str = ".claims";
@@ -96,7 +96,7 @@ fn list_directories(root: &Path) -> io::Result<BTreeSet<String>> {
     for entry in std::fs::read_dir(root)? {
         let Ok(name) = entry?.file_name().into_string() else { continue };
         // `lost+found` is no volume, and a link may lead to a volume on another disk.
-        if name != "lost+found" && persistent(&name, root).is_ok_and(|path| path.is_dir()) {
+        if name != "lost+found" && locate_persistent(&name, root).is_ok_and(|path| path.is_dir()) {
             names.insert(name);
         }
     }
@@ -120,7 +120,7 @@ pub(super) fn label_directories(root: &Path, assignment: &Assignment) {
     for volume in &assignment.pod.spec.volumes {
         let Some(claim) = &volume.persistent_volume_claim else { continue };
         let Some(Claimed::Directory(directory)) = references.claims.get(&volume.name) else { continue };
-        if !persistent(&directory.name, root).is_ok_and(|path| path.is_dir()) {
+        if !locate_persistent(&directory.name, root).is_ok_and(|path| path.is_dir()) {
             continue;
         }
 

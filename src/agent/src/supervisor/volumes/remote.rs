@@ -6,17 +6,18 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quilt_values::well_known::LOCAL_VOLUMES;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
 
 use super::usage::{Figures, measure_disk};
-use super::{list_needed, nfs, tree};
+use super::{list_needed, nfs};
 use crate::control_plane::events::EventType;
 use crate::plugins::csi::{Expansion, Failure, Group, Wanted};
-use crate::pod::references::{Claimed, References};
+use crate::pod::references::References;
 use crate::pod::{Pod, Volume};
+use crate::runtime::volumes::source::RemoteSource;
+use crate::runtime::volumes::{Mounter, tree};
 use crate::supervisor::backoff::Retry;
 use crate::supervisor::observation::Progress;
 use crate::supervisor::{PodState, Pods, changed};
@@ -56,30 +57,10 @@ impl Remote {
     }
 }
 
-pub(crate) enum Source<'a> {
-    Nfs { server: &'a str, path: &'a str },
-    Csi { persistent: Option<&'a String>, expands_to: Option<i64> },
-}
-
-pub(crate) fn find_source<'a>(volume: &'a Volume, references: &'a References) -> Option<Source<'a>> {
-    match (references.claims.get(&volume.name), &volume.nfs, &volume.csi) {
-        (Some(Claimed::Nfs { server, path }), ..) => Some(Source::Nfs { server, path }),
-        (Some(Claimed::Csi { volume, expands_to }), ..) => {
-            Some(Source::Csi { persistent: Some(volume), expands_to: *expands_to })
-        }
-        (_, Some(nfs), _) => Some(Source::Nfs { server: &nfs.server, path: &nfs.path }),
-        (_, _, Some(csi)) if csi.driver != LOCAL_VOLUMES => Some(Source::Csi { persistent: None, expands_to: None }),
-        _ => None,
-    }
-}
-
-/// Whether the volume is, or may turn out to be, one of these.
-pub(crate) fn may_be_remote(volume: &Volume) -> bool {
-    volume.persistent_volume_claim.is_some() || volume.nfs.is_some() || volume.csi.is_some()
-}
-
-fn list<'a>(pod: &'a Pod, references: &'a References) -> Vec<(&'a Volume, Source<'a>)> {
-    list_needed(pod, true).filter_map(|volume| Some((volume, find_source(volume, references)?))).collect()
+/// Returns the remote volumes that the pod needs, with their sources.
+fn list_remote<'a>(mounter: &Mounter, pod: &'a Pod, references: &'a References) -> Vec<(&'a Volume, RemoteSource<'a>)> {
+    let with_source = |volume| Some((volume, mounter.find_remote_source(volume, references)?));
+    list_needed(pod, mounter).filter_map(with_source).collect()
 }
 
 fn describe(state: &PodState, volume: &Volume, persistent: Option<&String>) -> Wanted {
@@ -95,13 +76,17 @@ fn describe(state: &PodState, volume: &Volume, persistent: Option<&String>) -> W
 }
 
 /// Mounts what is not mounted, as after a restart of the host.
-pub(in crate::supervisor) async fn mount_all(state: &PodState, references: &References) -> Result<(), String> {
+pub(in crate::supervisor) async fn mount_all(
+    state: &PodState,
+    mounter: &Mounter,
+    references: &References,
+) -> Result<(), String> {
     let pod = state.pod();
     let remote = &state.volumes.remote;
     let (_only_one, mut result) = (remote.mounting.lock().await, Ok(()));
-    for (volume, source) in list(&pod, references) {
+    for (volume, source) in list_remote(mounter, &pod, references) {
         let (name, mounted) = match source {
-            Source::Nfs { server, path } => {
+            RemoteSource::Nfs { server, path } => {
                 let target = state.volumes.directory.join(&volume.name);
                 let mut options = references.mount_options(&volume.name).to_vec();
                 options.extend(volume.is_read_only().then(|| "ro".to_owned()));
@@ -110,7 +95,7 @@ pub(in crate::supervisor) async fn mount_all(state: &PodState, references: &Refe
                     nfs::mount(server, path, &options, &target).await.map(|()| target).map_err(Failure::from),
                 )
             }
-            Source::Csi { persistent, expands_to } => {
+            RemoteSource::Csi { persistent, expands_to } => {
                 let expands_to = expands_to.filter(|_| must_wait_for_expansion(state, volume, references));
                 let mounted = mount_and_expand(state, describe(state, volume, persistent), expands_to).await;
                 (persistent.unwrap_or(&volume.name), mounted)
@@ -162,7 +147,8 @@ async fn expand(state: &PodState, wanted: &Wanted, bytes: i64) -> Result<(), Fai
 /// Expands, republishes and measures the volumes of a running pod. Never completes.
 pub(in crate::supervisor) async fn maintain(state: &PodState) {
     let mut assignment = state.assignment.clone();
-    if !state.profile().has_mounts || !state.pod().spec.volumes.iter().any(may_be_remote) {
+    let Some(mounter) = state.mounter() else { return std::future::pending().await };
+    if !mounter.may_mount_remote(&state.pod().spec.volumes) {
         return std::future::pending().await;
     }
     let mut interval = INTERVALS[0];
@@ -171,7 +157,7 @@ pub(in crate::supervisor) async fn maintain(state: &PodState) {
     loop {
         let references = assignment.borrow_and_update().references.clone().unwrap_or_default();
         let pod = state.pod();
-        let volumes = list(&pod, &references);
+        let volumes = list_remote(mounter, &pod, &references);
         if volumes.is_empty() || state.seen().borrow().progress != Progress::Active {
             changed(&mut assignment).await;
             continue;
@@ -183,7 +169,7 @@ pub(in crate::supervisor) async fn maintain(state: &PodState) {
             let is_running = state.seen().borrow().records().any(|record| record.is_running());
             if is_running && volumes.iter().any(|(volume, _)| state.volumes.remote.find(&volume.name).is_err()) {
                 // The previous run of the agent has mounted them. The next start of a container reports an error.
-                let _is_reported_later = mount_all(state, &references).await;
+                let _is_reported_later = mount_all(state, mounter, &references).await;
             }
             for (volume, source) in volumes {
                 maintain_volume(state, volume, source).await;
@@ -197,14 +183,14 @@ pub(in crate::supervisor) async fn maintain(state: &PodState) {
     }
 }
 
-async fn maintain_volume(state: &PodState, volume: &Volume, source: Source<'_>) {
+async fn maintain_volume(state: &PodState, volume: &Volume, source: RemoteSource<'_>) {
     let csi = &state.pods.csi;
     let remote = &state.volumes.remote;
     let Ok(path) = remote.find(&volume.name) else { return };
     let figures = match source {
         // While its server is down, this holds up only this pod's next measurement.
-        Source::Nfs { .. } => tokio::task::spawn_blocking(move || measure_disk(&path, None)).await.ok().flatten(),
-        Source::Csi { persistent, expands_to } => {
+        RemoteSource::Nfs { .. } => tokio::task::spawn_blocking(move || measure_disk(&path, None)).await.ok().flatten(),
+        RemoteSource::Csi { persistent, expands_to } => {
             let wanted = describe(state, volume, persistent);
             if let Some(bytes) = expands_to {
                 let _is_repeated_later = expand(state, &wanted, bytes).await;

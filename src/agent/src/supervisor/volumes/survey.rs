@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{self, FileType, Stat};
 
-use super::tree::{file_type, walk};
+use crate::runtime::volumes::tree::{file_type, walk};
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Survey {

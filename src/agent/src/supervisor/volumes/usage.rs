@@ -9,10 +9,11 @@ use quilt_api_types::storage::{MeasuredClaim, VolumeSize};
 use tokio::time::{Instant, sleep};
 use tracing::debug;
 
-use super::{DiskUsage, measure, persistent, reclaim};
+use super::reclaim;
 use crate::control_plane::events::EventType;
 use crate::control_plane::session::{Session, SessionError};
 use crate::pod::references::Claimed;
+use crate::runtime::volumes::{DiskUsage, locate_persistent, measure};
 use crate::supervisor::observation::Progress;
 use crate::supervisor::{PodState, Pods};
 
@@ -103,7 +104,7 @@ pub(crate) async fn watch_sizes(pods: Arc<Pods>, session: Session) {
         for (handle, (state, volume)) in users {
             let start = Instant::now();
             let last = pods.sizes.all().get(&handle).copied();
-            let Ok(path) = persistent(&handle, pods.volumes.root()) else { continue };
+            let Ok(path) = locate_persistent(&handle, pods.volumes.root()) else { continue };
             let known = last.filter(|last| start < last.due);
             let walk = move || measure_disk(&path, None).zip(Some(known.map_or_else(|| measure(&path), |it| it.usage)));
             let Ok(Some((disk, usage))) = tokio::task::spawn_blocking(walk).await else { continue };

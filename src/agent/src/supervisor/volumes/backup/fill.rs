@@ -23,9 +23,10 @@ use super::{Progress, Reporter, Summary, describe, open_for_reading};
 use crate::control_plane::session::Session;
 use crate::host::identity;
 use crate::pod::references::Directory;
+use crate::runtime::volumes::{VolumeLayout, locate_persistent};
+use crate::supervisor::volumes::Directories;
 use crate::supervisor::volumes::directories::delete_tree;
 use crate::supervisor::volumes::survey::Survey;
-use crate::supervisor::volumes::{Directories, persistent};
 
 const SCRATCH: &str = ".fill";
 /// How long the start of a container waits, during which its Pod cannot stop. The record of the directory wakes it later.
@@ -69,7 +70,7 @@ impl Fills {
         directories: &Directories,
         session: &Session,
         (directory, source): (&Directory, VolumeSource),
-        has_containers: bool,
+        layout: &'static dyn VolumeLayout,
     ) -> Result<(), String> {
         let scratch = identity::new_key().map_err(|error| error.to_string())?;
         let start = || {
@@ -80,7 +81,7 @@ impl Fills {
                 directory: directory.clone(),
                 source,
                 scratch: directories.root().join(SCRATCH).join(&scratch),
-                has_containers,
+                layout,
             };
             tokio::spawn(Arc::clone(self).run(job, ended).in_current_span());
             Fill { scratch, result }
@@ -131,7 +132,7 @@ struct Job {
     source: VolumeSource,
     /// Another one for each attempt: the program of an agent that was killed may still write to its own.
     scratch: PathBuf,
-    has_containers: bool,
+    layout: &'static dyn VolumeLayout,
 }
 
 impl Job {
@@ -190,7 +191,7 @@ impl Job {
 
     async fn copy(&self, handle: &str, target: &Path, progress: &Progress) -> Result<Summary, String> {
         let root = self.directories.root();
-        let source = open_for_reading(root, handle, &self.scratch, self.has_containers)?;
+        let source = open_for_reading(root, handle, &self.scratch, self.layout)?;
         let before = Survey::take(source.clone()).await;
         check_room(target, before.disk_bytes)?;
 
@@ -216,7 +217,7 @@ impl Job {
             return Err(format!("cp has failed: {}", errors.lines().next().unwrap_or_default()));
         }
         // A directory loses its name before its first file is deleted.
-        if !persistent(handle, root)?.exists() {
+        if !locate_persistent(handle, root)?.exists() {
             return Err("the source was deleted while it was copied".to_owned());
         }
 

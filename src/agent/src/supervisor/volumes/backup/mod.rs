@@ -29,8 +29,6 @@ use std::time::Duration;
 
 use quilt_api_types::agents::WAIT_SECS_MAX;
 use quilt_api_types::volume_backups::{BackupTask, Consistency, TaskReport, VOLUMES_MAX, Verb};
-use quilt_durable as durable;
-use rustix::mount::MountFlags;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
@@ -39,9 +37,9 @@ use self::repository::Repository;
 use self::restic::Restic;
 use super::directories::delete_tree;
 use super::orphans::Inventory;
-use super::persistent;
 use crate::control_plane::client::RetryBackoff;
 use crate::control_plane::session::{Session, SessionError};
+use crate::runtime::volumes::{VolumeLayout, locate_persistent};
 use crate::supervisor::Pods;
 
 /// Below the directory of all volumes: what one task needs, and what restic remembers of repositories.
@@ -66,9 +64,8 @@ struct Summary {
 
 /// Does the tasks of all directories. Without a directory it sends no request.
 pub(crate) async fn serve_backups(pods: Arc<Pods>, session: Session) {
-    if !pods.runtime.profile().runs_programs {
-        return;
-    }
+    let Some(host) = pods.runtime.pod_host() else { return };
+    let layout = host.layout;
     Box::pin(clean_up(&pods)).await;
 
     let mut inventory = Inventory::default();
@@ -79,7 +76,7 @@ pub(crate) async fn serve_backups(pods: Arc<Pods>, session: Session) {
         let is_watched = volumes.len() <= VOLUMES_MAX;
         let wait_secs = if is_watched && may_wait { WAIT_SECS_MAX } else { 0 };
 
-        let served = Box::pin(serve_volumes(&pods, &session, &volumes, wait_secs, &mut inventory)).await;
+        let served = Box::pin(serve_volumes(&pods, layout, &session, &volumes, wait_secs, &mut inventory)).await;
         may_wait = served.is_ok() && !volumes.is_empty();
         let pause = match served {
             Ok(()) if volumes.is_empty() || !is_watched => SHORT_PAUSE,
@@ -97,6 +94,7 @@ pub(crate) async fn serve_backups(pods: Arc<Pods>, session: Session) {
 /// Asks about all volumes once, and does the first task of each answer.
 async fn serve_volumes(
     pods: &Pods,
+    layout: &dyn VolumeLayout,
     session: &Session,
     volumes: &[String],
     wait_secs: u64,
@@ -121,7 +119,7 @@ async fn serve_volumes(
 
     let mut result = Ok(());
     for task in tasks {
-        result = result.and(Box::pin(run_task(pods, session, task)).await);
+        result = result.and(Box::pin(run_task(pods, layout, session, task)).await);
     }
     result
 }
@@ -153,7 +151,12 @@ fn list_volumes(pods: &Pods) -> Vec<String> {
     names.into_iter().filter(is_name).collect()
 }
 
-async fn run_task(pods: &Pods, session: &Session, task: BackupTask) -> Result<(), SessionError> {
+async fn run_task(
+    pods: &Pods,
+    layout: &dyn VolumeLayout,
+    session: &Session,
+    task: BackupTask,
+) -> Result<(), SessionError> {
     let root = pods.volumes.root();
     let progress = Progress::new("starting".to_owned());
     let scratch = root.join(SCRATCH);
@@ -166,7 +169,7 @@ async fn run_task(pods: &Pods, session: &Session, task: BackupTask) -> Result<()
 
         let mut repository = Repository::open(&restic, &task, &progress).await?;
         let result = if task.verb == Verb::Take {
-            Box::pin(take::run(pods, &mut repository, &task, &progress)).await
+            Box::pin(take::run(pods, layout, &mut repository, &task, &progress)).await
         } else {
             Box::pin(upkeep::run(&mut repository, &task, &progress)).await
         };
@@ -242,23 +245,13 @@ fn describe(path: &Path) -> impl Fn(io::Error) -> String {
     move |error| format!("{}: {error}", path.display())
 }
 
-/// The directory of a volume, for a program that reads it as root.
-///
-/// A container can replace a directory by a link to the files of the host while the program walks it. So the program gets a
-/// mount in `scratch` that follows no link. It ends when `scratch` is deleted.
-fn open_for_reading(root: &Path, handle: &str, scratch: &Path, has_containers: bool) -> Result<PathBuf, String> {
-    let path = persistent(handle, root)?;
-    // It may be a link to another disk.
+/// Returns a path at which a program that runs as root can safely read the directory of a volume. The path may be a
+/// mount in `scratch`, which ends when `scratch` is deleted.
+fn open_for_reading(root: &Path, handle: &str, scratch: &Path, layout: &dyn VolumeLayout) -> Result<PathBuf, String> {
+    let path = locate_persistent(handle, root)?;
+    // The directory may be a link to another disk.
     let real = path.canonicalize().map_err(describe(&path))?;
-    if !has_containers {
-        return Ok(real);
-    }
+
     let view = scratch.join("view").join(handle);
-    let mount = || {
-        durable::private_directory(&view)?;
-        rustix::mount::mount_bind(&real, &view)?;
-        let flags = MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSYMFOLLOW | MountFlags::NODEV;
-        Ok(rustix::mount::mount_remount(&view, flags, "")?)
-    };
-    mount().map_err(describe(&view)).map(|()| view.clone())
+    layout.open_for_reading(&real, &view).map_err(describe(&view))
 }

@@ -13,6 +13,7 @@ use super::hooks::{self, Commands};
 use super::repository::{Repository, shorten};
 use super::restic::Cause;
 use super::{Progress, Summary, open_for_reading};
+use crate::runtime::volumes::VolumeLayout;
 use crate::supervisor::Pods;
 use crate::supervisor::volumes::survey::Survey;
 
@@ -24,14 +25,14 @@ const KEEPS_BINARY_LINKS: [u32; 3] = [0, 16, 1];
 /// The snapshot has one directory, so that the owner and the mode of the volume itself are kept.
 pub(super) async fn run(
     pods: &Pods,
+    layout: &dyn VolumeLayout,
     repository: &mut Repository<'_>,
     task: &BackupTask,
     progress: &Progress,
 ) -> Result<Summary, String> {
     let start = Instant::now();
     let restic = repository.restic;
-    let has_containers = pods.runtime.profile().has_mounts;
-    let path = open_for_reading(pods.volumes.root(), &task.handle, &restic.scratch, has_containers)?;
+    let path = open_for_reading(pods.volumes.root(), &task.handle, &restic.scratch, layout)?;
 
     // All this comes before the commands, so that no application waits for it.
     restic.initialize().await?;

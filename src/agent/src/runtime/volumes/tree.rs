@@ -44,7 +44,7 @@ impl Level {
     }
 }
 
-pub(super) fn file_type(stat: &Stat) -> FileType {
+pub(crate) fn file_type(stat: &Stat) -> FileType {
     FileType::from_raw_mode(stat.st_mode)
 }
 
@@ -60,7 +60,7 @@ fn is_mount_root(directory: &OwnedFd) -> bool {
 
 /// Visits all that is below `root`, a directory after its content. `visit` gets the parent and the name. Files that
 /// vanish meanwhile are skipped, and so are directories with a mount, unless it `enters_mounts`.
-pub(super) fn walk(
+pub(crate) fn walk(
     root: &Path,
     enters_mounts: bool,
     mut visit: impl FnMut(&OwnedFd, &CStr, &Stat) -> Result<(), Errno>,
@@ -128,7 +128,7 @@ pub(crate) fn delete(directory: &Path) -> io::Result<()> {
 }
 
 /// How an `fsGroupChangePolicy` gives a directory to a group.
-pub(super) fn choose_policy(policy: &str) -> fn(&Path, u32) -> io::Result<()> {
+pub(crate) fn choose_policy(policy: &str) -> fn(&Path, u32) -> io::Result<()> {
     match policy {
         "OnRootMismatch" => {
             |path, group| if belongs_to_group(path, group) { Ok(()) } else { give_to_group(path, group) }

@@ -13,7 +13,7 @@ use rustix::fs::{self, FileType, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 use rustix::mount::MountFlags;
 
-use crate::supervisor::volumes::tree::{DIRECTORY, REFERENCE, SET_GROUP, descriptor_path, file_type};
+use crate::runtime::volumes::tree::{DIRECTORY, REFERENCE, SET_GROUP, descriptor_path, file_type};
 
 /// Mounts a tmpfs that everybody can write to, unless one is there. Without a size it gets half of the host's memory.
 pub(super) fn tmpfs(path: &Path, bytes: Option<i64>, group: Option<u32>) -> io::Result<()> {
@@ -59,7 +59,7 @@ fn open_beneath(volume: &Path, path: &Path) -> io::Result<OwnedFd> {
 }
 
 /// Reads a regular file that a container may have put into a volume. Links may be on the way if they stay inside it.
-pub(in crate::supervisor) fn read_beneath(volume: &Path, path: &str, bytes_max: u64) -> io::Result<String> {
+pub(crate) fn read_beneath(volume: &Path, path: &str, bytes_max: u64) -> io::Result<String> {
     let (root, beneath) =
         (fs::open(volume, DIRECTORY, Mode::empty())?, ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS);
     // Opening a device or a pipe would have effects.

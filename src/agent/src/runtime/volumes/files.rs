@@ -8,7 +8,6 @@
 //! name -> ..data/name
 //! ```
 
-use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
 use std::io::{self, Write};
@@ -17,34 +16,27 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use quilt_durable as durable;
-use quilt_values::references::TooLarge;
 use rustix::fs::FileType;
 use serde::Deserialize;
 
 use crate::host::clock;
-use crate::pod::assignment::Tokens;
 use crate::pod::references::References;
 use crate::pod::{DownwardItem, FileSource, Pod, Volume};
 use crate::runtime::inside;
-use crate::supervisor::environment::{NodeFields, is_missing, pod_field};
-use crate::supervisor::resources::resource_field;
-use crate::supervisor::volumes::tree::{self, SET_GROUP};
+use crate::runtime::volumes::tree::{self, SET_GROUP};
 
 pub(super) const DATA: &str = "..data";
 
 /// Contents by path.
-pub(super) type Files = BTreeMap<String, Bytes>;
-
-/// What the files of a pod are made of, and how many bytes they may still take from its own fields.
-pub(super) type Inputs<'a> = (&'a References, &'a Tokens, &'a Cell<usize>);
+pub(crate) type Files = BTreeMap<String, Bytes>;
 
 /// Whether the agent writes the content of the volume.
-pub(super) fn has_files(volume: &Volume) -> bool {
+pub(crate) fn has_files(volume: &Volume) -> bool {
     volume.projected.is_some() || volume.downward_api.is_some() || object_of(volume).is_some()
 }
 
 /// The sources of a projected volume, which have the form of volumes, or else the volume itself.
-fn sources(volume: &Volume) -> Vec<Volume> {
+pub(crate) fn list_sources(volume: &Volume) -> Vec<Volume> {
     let Some(projected) = &volume.projected else { return vec![volume.clone()] };
     projected.sources.iter().filter_map(|source| Volume::deserialize(source).ok()).collect()
 }
@@ -55,39 +47,17 @@ pub(super) fn object_of(source: &Volume) -> Option<(&'static str, &FileSource)> 
     config_map.or_else(|| source.secret.as_ref().map(|object| ("secret", object)))
 }
 
-fn downward_items(source: &Volume) -> impl Iterator<Item = &DownwardItem> {
+pub(crate) fn downward_items(source: &Volume) -> impl Iterator<Item = &DownwardItem> {
     source.downward_api.iter().flat_map(|downward| &downward.items)
-}
-
-/// The files of all sources that exist. Those with fields of the Pod are taken from `bytes_left`.
-pub(super) fn collect(
-    volume: &Volume,
-    pod: &Pod,
-    (references, tokens, bytes_left): Inputs<'_>,
-    node: NodeFields<'_>,
-) -> Result<Files, String> {
-    let contents = references.files(&volume.name).into_iter().flatten().map(|(path, it)| (path.clone(), it.0.clone()));
-    let tokens = tokens.get(&volume.name).into_iter().flatten().map(|(path, it)| (path.clone(), it.clone().into()));
-    let mut files: Files = contents.chain(tokens).collect();
-    for item in sources(volume).iter().flat_map(downward_items) {
-        let field = item.field_ref.as_ref().map_or("", |field| &field.field_path);
-        let value = match &item.resource_field_ref {
-            Some(reference) => resource_field(pod, None, reference, node.allocatable),
-            None => pod_field(pod, field, node).ok_or_else(|| format!("field \"{field}\" is not supported")),
-        };
-        let value = value.map_err(|reason| format!("volume \"{}\": {reason}", volume.name))?;
-        bytes_left.set(bytes_left.get().checked_sub(value.len()).ok_or_else(|| TooLarge.to_string())?);
-        files.insert(item.path.clone(), value.into());
-    }
-    Ok(files)
 }
 
 /// Fails with the message of a kubelet if an object or a key is missing that is not optional.
 pub(super) fn check_complete(volume: &Volume, references: &References) -> Result<(), String> {
     let files = references.files(&volume.name);
-    for (kind, object) in sources(volume).iter().filter_map(object_of).filter(|(_, object)| !object.optional) {
-        let Some(files) = files.filter(|_| !is_missing(references, kind, &object.name)) else {
-            return Err(format!("{kind} \"{}\" not found", object.name));
+    for (kind, object) in list_sources(volume).iter().filter_map(object_of).filter(|(_, object)| !object.optional) {
+        let files = match files {
+            Some(files) if !references.lacks_source(kind, &object.name) => files,
+            _ => return Err(format!("{kind} \"{}\" not found", object.name)),
         };
         if let Some(item) = object.items.iter().find(|item| !files.contains_key(&item.path)) {
             let prefix = if kind == "secret" {
@@ -110,7 +80,7 @@ pub(super) fn access(volume: &Volume, pod: &Pod) -> impl Fn(&str) -> (u32, Optio
         .or_else(|| object_of(volume)?.1.default_mode)
         .unwrap_or(0o644);
     let mut special = BTreeMap::new();
-    for source in &sources(volume) {
+    for source in &list_sources(volume) {
         let keys = object_of(source).into_iter().flat_map(|(_, object)| &object.items);
         let items =
             keys.map(|item| (&item.path, item.mode)).chain(downward_items(source).map(|item| (&item.path, item.mode)));

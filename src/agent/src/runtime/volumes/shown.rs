@@ -17,36 +17,37 @@ use quilt_durable as durable;
 use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
 use tracing::warn;
 
-use super::persistent;
-use super::remote::find_source;
+use super::source::find_source;
+use super::{Mounter, locate_persistent};
 use crate::host::mounts;
 use crate::plugins::csi;
 use crate::pod::references::{Claimed, References};
 use crate::pod::{Pod, Volume};
 use crate::runtime::VolumePaths;
-use crate::supervisor::PodState;
 
 /// In the directory of a pod.
 const LINKS: &str = "shown";
 
-/// A failure is only logged, since the pod does not need these mounts.
-pub(in crate::supervisor) fn show_all(state: &PodState, references: &References, paths: &VolumePaths) {
-    if !state.profile().has_mounts {
-        return;
-    }
+impl Mounter {
+    /// Mounts each volume of a pod at the path of a kubelet. A failure is only logged: the pod does not need these mounts.
+    pub(crate) fn show_all(&self, pod: &Pod, pod_directory: &Path, references: &References, paths: &VolumePaths) {
+        for volume in &pod.spec.volumes {
+            let Some(source) = paths.get(&volume.name) else { continue };
+            let Some(target) = locate(pod, volume, references) else { continue };
+            let link = pod_directory.join(LINKS).join(&volume.name);
 
-    let pod = state.pod();
-    for volume in &pod.spec.volumes {
-        let Some((source, target)) = paths.get(&volume.name).zip(locate(&pod, volume, references)) else { continue };
-        let link = state.directory().join(LINKS).join(&volume.name);
-        // The server of a remote volume may be gone, and would then block each look at its files.
-        let is_shown = match find_source(volume, references) {
-            Some(_) => mounts::is_listed(&target).unwrap_or(false),
-            None => is_same_directory(source, &target),
-        };
+            // The server of a remote volume may be down, and every access to its files would then block.
+            let is_shown = match find_source(volume, references) {
+                Some(_) => mounts::is_listed(&target).unwrap_or(false),
+                None => is_same_directory(source, &target),
+            };
+            if is_shown {
+                continue;
+            }
 
-        if !is_shown && let Err(error) = show(source, &target, &link) {
-            warn!(volume = volume.name, path = %target.display(), %error, "cannot show a volume where a kubelet has it");
+            if let Err(error) = show(source, &target, &link) {
+                warn!(volume = volume.name, path = %target.display(), %error, "cannot show a volume where a kubelet has it");
+            }
         }
     }
 }
@@ -65,7 +66,7 @@ fn locate(pod: &Pod, volume: &Volume, references: &References) -> Option<PathBuf
 
     let name = if claimed.is_some() { references.persistent_name(&volume.name)? } else { &volume.name };
     let directory = locate_pod(&pod.uid).join("volumes").join(format!("kubernetes.io~{plugin}"));
-    let path = persistent(name, &directory).ok()?;
+    let path = locate_persistent(name, &directory).ok()?;
     if plugin != "csi" {
         return Some(path);
     }
@@ -116,7 +117,7 @@ fn show(source: &Path, target: &Path, link: &Path) -> io::Result<()> {
     mount().or_else(|error: io::Error| hide(link).and(Err(error)))
 }
 
-/// Removes what [`show_all`] has made for the pod with this directory.
+/// Removes the mounts and links that [`Mounter::show_all`] has created for the pod with this directory.
 pub(crate) fn hide_all(directory: &Path) -> io::Result<()> {
     let links = match fs::read_dir(directory.join(LINKS)) {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => return Ok(()),
