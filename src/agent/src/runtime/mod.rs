@@ -366,30 +366,52 @@ pub(crate) struct Exec<'a> {
 /// Reason and message of the `waiting` state of a container that cannot be started.
 #[derive(Debug)]
 pub(crate) struct StartError {
-    pub(crate) reason: &'static str,
+    pub(crate) reason: StartReason,
     pub(crate) message: String,
 }
 
-impl StartError {
+/// The class of a [`StartError`], by which the supervisor decides how to go on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StartReason {
     /// The container waits for the control plane, its volumes or its sandbox.
-    pub(crate) const CREATING: &str = "ContainerCreating";
-    pub(crate) const CONFIGURATION: &str = "CreateContainerConfigError";
-    pub(crate) const RUN: &str = "RunContainerError";
+    Creating,
+    /// The specification of the container cannot be resolved.
+    Configuration,
+    /// The container was created, but its program cannot be started.
+    Run,
+    /// Any other reason, such as `ErrImagePull`. It is only shown.
+    Other(&'static str),
+}
+
+impl StartReason {
+    /// Returns the reason as the status of a Pod shows it.
+    pub(crate) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Creating => "ContainerCreating",
+            Self::Configuration => "CreateContainerConfigError",
+            Self::Run => "RunContainerError",
+            Self::Other(reason) => reason,
+        }
+    }
+}
+
+impl StartError {
+    /// The exit code that is recorded for a container whose program cannot be started.
     pub(crate) const RUN_EXIT_CODE: i32 = 128;
 
     /// The container was created, but its program cannot be started. This counts as a run that has failed.
     pub(crate) fn run(message: String) -> Self {
-        Self { reason: Self::RUN, message }
+        Self { reason: StartReason::Run, message }
     }
 
     pub(crate) fn configuration(message: String) -> Self {
-        Self { reason: Self::CONFIGURATION, message }
+        Self { reason: StartReason::Configuration, message }
     }
 }
 
 impl From<io::Error> for StartError {
     fn from(error: io::Error) -> Self {
-        Self { reason: "CreateContainerError", message: error.to_string() }
+        Self { reason: StartReason::Other("CreateContainerError"), message: error.to_string() }
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::StartError;
+use super::{StartError, StartReason};
 
 #[derive(Debug)]
 pub(crate) struct Profile {
@@ -27,7 +27,7 @@ pub(crate) struct Profile {
 #[derive(Debug)]
 pub(crate) struct Texts {
     /// The reason of a container whose volume cannot be set up.
-    pub(crate) failed_mount: &'static str,
+    pub(crate) failed_mount: StartReason,
     /// The reason of a container that is being created, in a Pod with init containers.
     pub(crate) initializing: &'static str,
     pub(crate) volume_error: fn(volume: &str, why: String) -> String,
@@ -44,7 +44,7 @@ pub(crate) const CONTAINERS: Profile = Profile {
     late_start: Some(Duration::from_secs(2)),
     control_plane_timeout: Some(Duration::from_secs(3)),
     texts: Texts {
-        failed_mount: StartError::CREATING,
+        failed_mount: StartReason::Creating,
         initializing: "PodInitializing",
         volume_error: |volume, why| format!("MountVolume.SetUp failed for volume \"{volume}\" : {why}"),
         start_error: |error| format!("Error: {}", error.message),
@@ -64,10 +64,10 @@ pub(crate) const PROCESSES: Profile = Profile {
     late_start: None,
     control_plane_timeout: None,
     texts: Texts {
-        failed_mount: StartError::CONFIGURATION,
-        initializing: StartError::CREATING,
+        failed_mount: StartReason::Configuration,
+        initializing: StartReason::Creating.as_str(),
         volume_error: |_, why| why,
-        start_error: |error| format!("Error: {}: {}", error.reason, error.message),
+        start_error: |error| format!("Error: {}: {}", error.reason.as_str(), error.message),
         back_off: |secs, _, _| format!("back-off {secs} s restarting failed container"),
     },
 };

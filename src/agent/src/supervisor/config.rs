@@ -12,7 +12,7 @@ use crate::pod::Container;
 use crate::pod::assignment::Tokens;
 use crate::pod::expansion;
 use crate::pod::references::References;
-use crate::runtime::{ContainerConfig, PulledImage, StartError, VolumePaths};
+use crate::runtime::{ContainerConfig, PulledImage, StartError, StartReason, VolumePaths};
 use crate::supervisor::record::PodState;
 use crate::supervisor::volumes::remote;
 use crate::supervisor::{environment, stored, volumes};
@@ -40,7 +40,7 @@ impl From<SourceError> for StartError {
     fn from(error: SourceError) -> Self {
         match error {
             SourceError::NotSent => {
-                Self { reason: Self::CREATING, message: "waiting for the control plane".to_owned() }
+                Self { reason: StartReason::Creating, message: "waiting for the control plane".to_owned() }
             }
             SourceError::Other(error) => error,
         }
@@ -111,7 +111,7 @@ pub(super) fn sources(state: &PodState) -> Result<Sources, SourceError> {
     };
     if let Some(claim) = volumes::find_unbound_claim(pod, &references, layout) {
         return Err(StartError {
-            reason: StartError::CREATING,
+            reason: StartReason::Creating,
             message: format!("persistentvolumeclaim \"{claim}\" is not bound"),
         }
         .into());

@@ -12,7 +12,7 @@ use tracing::{info, warn};
 use crate::control_plane::events::EventType;
 use crate::host::clock;
 use crate::pod::{AfterExit, Container, RestartPolicy};
-use crate::runtime::{Adoption, Attempt, ContainerConfig, ContainerRun, Exit, Signal, StartError};
+use crate::runtime::{Adoption, Attempt, ContainerConfig, ContainerRun, Exit, Signal, StartError, StartReason};
 use crate::supervisor::backoff::Backoff;
 use crate::supervisor::observation::{ContainerState, Termination};
 use crate::supervisor::probe::{self, Unhealthy};
@@ -384,7 +384,10 @@ impl ContainerSupervisor {
                 container_id: record.container_id.clone(),
             });
             if is_replaced {
-                record.enter(ContainerState::Waiting { reason: StartError::CREATING.to_owned(), message: None });
+                record.enter(ContainerState::Waiting {
+                    reason: StartReason::Creating.as_str().to_owned(),
+                    message: None,
+                });
             }
         });
     }

@@ -7,7 +7,7 @@ use quilt_values::quantity::Quantity;
 use crate::control_plane::events::EventType;
 use crate::plugins::devices::Allocation;
 use crate::pod::Container;
-use crate::runtime::{ContainerConfig, Mount, StartError};
+use crate::runtime::{ContainerConfig, Mount, StartError, StartReason};
 use crate::supervisor::observation::Progress;
 use crate::supervisor::record::{PodState, Slot};
 
@@ -29,7 +29,7 @@ pub(super) async fn allocate(
         all.push(Box::pin(allocation).await.map_err(|why| {
             let message = format!("cannot allocate {resource}: {why}");
             state.report_for(container, EventType::Warning, "Failed", &message);
-            StartError { reason: StartError::CREATING, message }
+            StartError { reason: StartReason::Creating, message }
         })?);
     }
     Ok(all)

@@ -6,7 +6,7 @@ use tracing::warn;
 
 use crate::control_plane::events::EventType;
 use crate::pod::Refusal;
-use crate::runtime::StartError;
+use crate::runtime::{StartError, StartReason};
 use crate::supervisor::backoff::Retry;
 use crate::supervisor::observation::Eviction;
 use crate::supervisor::record::PodState;
@@ -34,13 +34,13 @@ pub(super) async fn prepare(state: &PodState) -> Result<bool, StartError> {
     drop(state.pods.cleaning.read().await);
     let address = match state.sandbox.prepare().await {
         Ok(address) => address,
-        Err(StartError { reason: StartError::CREATING, message }) => {
+        Err(StartError { reason: StartReason::Creating, message }) => {
             let message = format!("Failed to create pod sandbox: {message}");
             state.report_event(EventType::Warning, "FailedCreatePodSandBox", &message);
-            return Err(StartError { reason: StartError::CREATING, message });
+            return Err(StartError { reason: StartReason::Creating, message });
         }
         Err(StartError { reason, message }) => {
-            state.fail(Eviction::rejecting(Refusal { reason: reason.to_owned(), message }));
+            state.fail(Eviction::rejecting(Refusal { reason: reason.as_str().to_owned(), message }));
             return Ok(false);
         }
     };

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use crate::control_plane::events::EventType;
 use crate::host::clock;
 use crate::pod::assignment::Assignment;
-use crate::runtime::{ContainerConfig, ContainerRun, PulledImage, RunId, StartError};
+use crate::runtime::{ContainerConfig, ContainerRun, PulledImage, RunId, StartError, StartReason};
 use crate::supervisor::backoff::Retry;
 use crate::supervisor::config::{self, SourceError};
 use crate::supervisor::container::ContainerSupervisor;
@@ -81,14 +81,14 @@ impl ContainerSupervisor {
             // The later containers need the same volumes and sandbox, so they go on waiting for those.
             is_message_outdated = matches!(failure, Failure::NoSources);
             if !is_message_outdated
-                && !matches!(&failure, Failure::Other(error) if error.reason == StartError::CREATING)
+                && !matches!(&failure, Failure::Other(error) if error.reason == StartReason::Creating)
             {
                 self.turn = None;
             }
             waits_since = waits_since.filter(|_| matches!(failure, Failure::NoSources));
             let delay = match failure {
                 Failure::Interrupted => continue,
-                Failure::Other(error) if error.reason == StartError::RUN => {
+                Failure::Other(error) if error.reason == StartReason::Run => {
                     self.record_failed_run(error.message);
                     return Start::Failed;
                 }
@@ -148,7 +148,7 @@ impl ContainerSupervisor {
             state.update(self.slot, |record| {
                 if let ContainerState::Waiting { reason, message } = &mut record.state {
                     message.take_if(|_| {
-                        [StartError::CREATING, state.profile().texts.initializing].contains(&reason.as_str())
+                        [StartReason::Creating.as_str(), state.profile().texts.initializing].contains(&reason.as_str())
                     });
                 }
             });
@@ -161,7 +161,7 @@ impl ContainerSupervisor {
             () = stop::requested(&self.stop) => return Err(Failure::Interrupted),
             () = self.image_changed() => return Err(Failure::Interrupted),
             pulled = config::pull_images(state, container, &sources) => match pulled {
-                Err(error) if error.reason == StartError::CREATING => return Err(Failure::Other(error)),
+                Err(error) if error.reason == StartReason::Creating => return Err(Failure::Other(error)),
                 pulled => pulled.map_err(Failure::Pull)?,
             },
         };
@@ -182,7 +182,7 @@ impl ContainerSupervisor {
         let control = state.pods.runtime.resource_control();
         let sizing = control.map(|control| control.compute_sizing(&attempt.pod, &container.name));
         let started = state.sandbox.start(attempt, &config).await;
-        if started.as_ref().err().is_none_or(|error| error.reason == StartError::RUN) {
+        if started.as_ref().err().is_none_or(|error| error.reason == StartReason::Run) {
             let (name, id) = image.map(|PulledImage { name, id }| (name, id)).unzip();
             state.update(self.slot, |record| {
                 (record.image_name, record.image_id, record.sizing) = (name, id.unwrap_or_default(), sizing);
@@ -247,7 +247,7 @@ impl ContainerSupervisor {
 
     fn record_start_error(&self, error: StartError) {
         let event = (self.state.profile().texts.start_error)(&error);
-        let is_error = error.reason != StartError::CREATING;
+        let is_error = error.reason != StartReason::Creating;
         // One Event for each new error.
         if self.record_waiting(error) && is_error {
             self.report(EventType::Warning, "Failed", &event);
@@ -255,10 +255,11 @@ impl ContainerSupervisor {
     }
 
     /// Returns whether the reason or the message is new.
-    fn record_waiting(&self, StartError { mut reason, message }: StartError) -> bool {
-        if reason == StartError::CREATING && !self.state.pod().spec.init_containers.is_empty() {
-            reason = self.state.profile().texts.initializing;
-        }
+    fn record_waiting(&self, error: StartError) -> bool {
+        let StartError { reason, message } = error;
+        let is_initializing = reason == StartReason::Creating && !self.state.pod().spec.init_containers.is_empty();
+        let reason = if is_initializing { self.state.profile().texts.initializing } else { reason.as_str() };
+
         let waiting = ContainerState::Waiting { reason: reason.to_owned(), message: Some(message) };
         let is_new = self.state.container(self.slot).state != waiting;
         self.state.update(self.slot, |record| {

@@ -15,12 +15,12 @@ use tonic::Status;
 use tonic::codegen::Service;
 use tonic::transport::Endpoint;
 
-use crate::runtime::StartError;
 use crate::runtime::cri::api::runtime_service_client::RuntimeServiceClient;
 use crate::runtime::cri::api::{self, ContainerState};
 use crate::runtime::cri::client::{self, Client};
 use crate::runtime::cri::config::UID_LABEL;
 use crate::runtime::cri::run::Inspection;
+use crate::runtime::{StartError, StartReason};
 
 /// The reason of a container whose program has never run.
 const START_ERROR: &str = "StartError";
@@ -33,9 +33,10 @@ pub(super) async fn start(
     uid: &str,
     request: &api::CreateContainerRequest,
 ) -> Result<(String, Inspection), StartError> {
-    let (id, found) = client::settle(|| try_start(client, uid, request))
-        .await
-        .map_err(|status| StartError { reason: "CreateContainerError", message: status.message().to_owned() })?;
+    let (id, found) = client::settle(|| try_start(client, uid, request)).await.map_err(|status| StartError {
+        reason: StartReason::Other("CreateContainerError"),
+        message: status.message().to_owned(),
+    })?;
     if found.status.reason == START_ERROR {
         return Err(StartError::run(found.status.message));
     }

@@ -202,7 +202,7 @@ impl Runtime for CriRuntime {
     }
 
     fn admit(&self, pod: &Pod) -> Result<(), Refusal> {
-        self.node.admit(pod).map_err(|StartError { reason, message }| Refusal::new(reason, &message))
+        self.node.admit(pod).map_err(|StartError { reason, message }| Refusal::new(reason.as_str(), &message))
     }
 
     fn list_images(&self) -> BoxFuture<'_, Option<Vec<NodeImage>>> {

@@ -31,7 +31,7 @@ use crate::runtime::cri::{
 };
 use crate::runtime::{
     Adoption, Attempt, ContainerConfig, ContainerRun, Environment, PulledImage, Pulling, Resize, RunId, Sandbox,
-    StartError, VolumePaths,
+    StartError, StartReason, VolumePaths,
 };
 
 /// How often a stop or a removal is tried before it is left to the sweep.
@@ -64,7 +64,7 @@ struct ReadySandbox {
 }
 
 fn not_created(message: String) -> StartError {
-    StartError { reason: "ContainerCreating", message }
+    StartError { reason: StartReason::Creating, message }
 }
 
 /// Whether a Service sends new connections to the address.

@@ -7,7 +7,7 @@ use crate::pod::security::{ProcessSecurity, Profile, SeLinuxOptions};
 use crate::pod::{Container, Pod};
 use crate::runtime::cri::api::security_profile::ProfileType;
 use crate::runtime::cri::api::{self, NamespaceMode};
-use crate::runtime::{StartError, inside};
+use crate::runtime::{StartError, StartReason, inside};
 
 const MASKED_PATHS: [&str; 12] = [
     "/proc/acpi",
@@ -51,7 +51,8 @@ pub(super) fn admit(
     has_apparmor: bool,
     has_strict_groups: bool,
 ) -> Result<(), StartError> {
-    let refuse = |reason, message: &str| Err(StartError { reason, message: message.to_owned() });
+    let refuse =
+        |reason, message: &str| Err(StartError { reason: StartReason::Other(reason), message: message.to_owned() });
     let spec = &pod.spec;
     for name in sysctls(pod).keys() {
         let matches =
@@ -353,7 +354,11 @@ mod tests {
                 Some("SupplementalGroupsPolicyNotSupported"),
             ),
         ] {
-            assert_eq!(admit(&pod(&spec), &[], false, false).err().map(|error| error.reason), expected, "{spec}");
+            assert_eq!(
+                admit(&pod(&spec), &[], false, false).err().map(|error| error.reason.as_str()),
+                expected,
+                "{spec}"
+            );
         }
         assert!(admit(&pod(&apparmor("RuntimeDefault")), &[], true, false).is_ok());
         for (pattern, host_network, is_admitted) in

@@ -15,7 +15,7 @@ use tokio::process::Command;
 use crate::pod::Container;
 use crate::runtime::process::keeper::{STDIN, STDIN_ONCE, TERMINAL, TTY};
 use crate::runtime::process::output::ContainerPipes;
-use crate::runtime::{ContainerConfig, Environment, Mount, StartError, inside};
+use crate::runtime::{ContainerConfig, Environment, Mount, StartError, StartReason, inside};
 
 #[derive(Debug)]
 pub(super) struct Launch<'a> {
@@ -50,7 +50,7 @@ impl<'a> Launch<'a> {
         }
         let arguments = [config.command.as_slice(), &config.args].concat();
         Self::find(&arguments, &config.environment, directory).ok_or_else(|| StartError {
-            reason: "ImageNotRunnable",
+            reason: StartReason::Other("ImageNotRunnable"),
             message: not_runnable(arguments.first().map(String::as_str), image),
         })
     }

@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use crate::pod::{Container, Pod};
 use crate::runtime::{
     Adoption, Attempt, ContainerConfig, ContainerRun, Environment, Exec, Exit, RunId, Sandbox, Signal, StartError,
-    VolumePaths,
+    StartReason, VolumePaths,
 };
 use crate::supervisor::observation::Progress;
 use crate::supervisor::volumes::locate::find_released_volume;
@@ -72,7 +72,7 @@ impl Sandbox for Cleaner {
         let find_user = |handle: &str| find_user(&self.pods, handle);
         Box::pin(async move {
             let waits = |error| StartError {
-                reason: StartError::CREATING,
+                reason: StartReason::Creating,
                 message: format!("the data is not deleted yet: {error}"),
             };
             self.pods.volumes.delete(&self.volume, find_user).await.map_err(waits)?;

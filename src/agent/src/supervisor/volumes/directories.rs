@@ -20,10 +20,11 @@ use std::time::Duration;
 use quilt_api_types::agents::VolumeCreation;
 use quilt_api_types::volume_backups::{FILLED, VolumeSource};
 use quilt_durable as durable;
+use thiserror::Error;
 use tokio::sync::{Mutex, Notify, watch};
 use tracing::{debug, info, warn};
 
-use super::backup::Fills;
+use super::backup::{Fills, TaskError};
 use super::locate::check_unambiguous;
 use super::orphans;
 use crate::control_plane::session::{Session, SessionError};
@@ -37,6 +38,24 @@ const NEW: &str = ".new";
 const DELETED: &str = ".deleted";
 /// For a directory that exists but has no record yet.
 const RECORD_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Why a directory could not be created, adopted or deleted.
+#[derive(Debug, Error)]
+pub(in crate::supervisor) enum DirectoryError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    ControlPlane(#[from] SessionError),
+    #[error(transparent)]
+    Fill(#[from] TaskError),
+    #[error("the control plane has not recorded the directory")]
+    NotRecorded,
+    /// The handle of the volume is invalid, or does not identify one directory.
+    #[error("{0}")]
+    UnclearPath(String),
+    #[error("the Pod {0} still uses it")]
+    InUse(String),
+}
 
 #[derive(Debug, Clone)]
 pub(crate) struct Directories {
@@ -77,14 +96,14 @@ impl Directories {
         &self,
         directory: &Directory,
         layout: &'static dyn VolumeLayout,
-    ) -> io::Result<()> {
+    ) -> Result<(), DirectoryError> {
         let Some(source) = self.create(directory, layout).await? else { return Ok(()) };
         let filled = self.fills.advance(self, &self.session, (directory, source), layout);
-        Box::pin(filled).await.map_err(io::Error::other)
+        Ok(Box::pin(filled).await?)
     }
 
     /// Makes a tree that is whole the directory of a volume, unless that has had one.
-    pub(super) async fn adopt(&self, directory: &Directory, tree: &Path) -> io::Result<()> {
+    pub(super) async fn adopt(&self, directory: &Directory, tree: &Path) -> Result<(), DirectoryError> {
         let waiting = self.root.join(NEW).join(&directory.name);
         let turn = self.turn.lock().await;
         let is_filled = |entry: fs::DirEntry| entry.file_name().to_string_lossy().starts_with(FILLED);
@@ -98,19 +117,23 @@ impl Directories {
         drop(turn);
         let error = match self.create(directory, &PrivateDirectories).await {
             Ok(None) => return Ok(()),
-            Ok(Some(_)) => return Err(io::Error::other("the control plane has not recorded the directory")),
+            Ok(Some(_)) => return Err(DirectoryError::NotRecorded),
             Err(error) => error,
         };
-        // The volume is gone, so nothing else would delete the copy.
-        let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-        if matches!(cause, Some(SessionError::Refused { status: 409, .. })) {
+
+        // A conflict means that the volume is gone, so nothing else would delete the copy.
+        if matches!(error, DirectoryError::ControlPlane(SessionError::Refused { status: 409, .. })) {
             delete_tree(waiting).await?;
         }
         Err(error)
     }
 
     /// Returns what the directory has to be filled with, instead of creating an empty one.
-    async fn create(&self, directory: &Directory, layout: &dyn VolumeLayout) -> io::Result<Option<VolumeSource>> {
+    async fn create(
+        &self,
+        directory: &Directory,
+        layout: &dyn VolumeLayout,
+    ) -> Result<Option<VolumeSource>, DirectoryError> {
         let is_missing =
             |path: &PathBuf| path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
         let Some(path) = self.path_of(directory).filter(is_missing) else { return Ok(None) };
@@ -131,7 +154,7 @@ impl Directories {
         // After a power cut the record must not be there without this.
         new.ancestors().take(5).try_for_each(durable::sync_dir)?;
         let request = VolumeCreation { mark, is_found: false };
-        let recorded = self.session.record_volume(&directory.volume, &request).await.map_err(io::Error::other)?;
+        let recorded = self.session.record_volume(&directory.volume, &request).await?;
         if recorded.mark == Some(request.mark) && recorded.handle == directory.name {
             durable::rename(&new, &path)?;
             info!(volume = directory.volume, path = %path.display(), "created the directory of a volume");
@@ -139,7 +162,8 @@ impl Directories {
         }
         delete_tree(waiting).await?;
         // Otherwise a power cut could bring the one that waited back, to replace data that is lost later.
-        durable::sync_dir(&self.root.join(NEW)).map(|()| recorded.source)
+        durable::sync_dir(&self.root.join(NEW))?;
+        Ok(recorded.source)
     }
 
     /// Notes which claims the directories of a Pod belong to.
@@ -172,16 +196,20 @@ impl Directories {
     }
 
     /// Deletes the data of a volume, if the control plane confirms that now. `find_user` names a Pod that has a directory.
-    pub(super) async fn delete(&self, volume: &str, find_user: impl Fn(&str) -> Option<String>) -> io::Result<()> {
+    pub(super) async fn delete(
+        &self,
+        volume: &str,
+        find_user: impl Fn(&str) -> Option<String>,
+    ) -> Result<(), DirectoryError> {
         let _deleting = self.deleting.lock().await;
         let turn = self.turn.lock().await;
-        let handle = self.session.delete_volume(volume).await.map_err(io::Error::other)?.handle;
-        let path = locate_persistent(&handle, &self.root).map_err(io::Error::other)?;
-        check_unambiguous(volume, &path, &self.root).map_err(io::Error::other)?;
+        let handle = self.session.delete_volume(volume).await?.handle;
+        let path = locate_persistent(&handle, &self.root).map_err(DirectoryError::UnclearPath)?;
+        check_unambiguous(volume, &path, &self.root).map_err(DirectoryError::UnclearPath)?;
         // What cannot be deleted of one volume must not hold up the others.
         let deleted = self.root.join(DELETED).join(&handle);
         if let Some(pod) = find_user(&handle) {
-            return Err(io::Error::other(format!("the Pod {pod} still uses it")));
+            return Err(DirectoryError::InUse(pod));
         }
         delete_tree(self.root.join(NEW).join(&handle)).await?;
         if path.symlink_metadata().is_ok() {
@@ -194,7 +222,7 @@ impl Directories {
         delete_tree(deleted).await?;
         match fs::remove_file(orphans::locate_label(&self.root, &handle)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed,
+            removed => Ok(removed?),
         }
     }
 

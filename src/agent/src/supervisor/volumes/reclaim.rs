@@ -8,6 +8,7 @@ use std::path::Path;
 use tracing::debug;
 
 use super::cleaner::find_user;
+use super::directories::DirectoryError;
 use super::usage::measure_disk;
 use crate::control_plane::session::SessionError;
 use crate::supervisor::Pods;
@@ -47,7 +48,7 @@ pub(crate) async fn reclaim_released(pods: &Pods, path: &Path, is_short: impl Fn
             && let Err(error) = pods.volumes.delete(&volume, |handle| find_user(pods, handle)).await
         {
             debug!(volume, %error, "the data of a volume stays");
-            if matches!(error.downcast::<SessionError>(), Ok(SessionError::Unavailable(_))) {
+            if matches!(error, DirectoryError::ControlPlane(SessionError::Unavailable(_))) {
                 return;
             }
         }

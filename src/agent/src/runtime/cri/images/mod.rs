@@ -33,7 +33,7 @@ use crate::pod::{Container, Pod};
 use crate::runtime::cri::api;
 use crate::runtime::cri::client::{Client, repeated};
 use crate::runtime::cri::containerd::{Paths, Registries};
-use crate::runtime::{PulledImage, StartError};
+use crate::runtime::{PulledImage, StartError, StartReason};
 
 /// The Node lists at most so many images, and so many names of each, as with a kubelet.
 const LISTED_MAX: usize = 50;
@@ -160,7 +160,10 @@ impl Images {
             self.events.report_for(about, Normal, "BackOff", &message);
             self.events.report_for(about, Warning, "Failed", "Error: ImagePullBackOff");
         }
-        Err(StartError { reason: "ImagePullBackOff", message: format!("{message}: ErrImagePull: {}", failed.message) })
+        Err(StartError {
+            reason: StartReason::Other("ImagePullBackOff"),
+            message: format!("{message}: ErrImagePull: {}", failed.message),
+        })
     }
 
     async fn pull(
@@ -188,7 +191,7 @@ impl Images {
                 "the image was removed right after its pull".to_owned()
             }
             Err(error) if error.is_transient => {
-                return Err(StartError { reason: "ErrImagePull", message: error.message });
+                return Err(StartError { reason: StartReason::Other("ErrImagePull"), message: error.message });
             }
             Err(error) => error.message,
         };
@@ -198,7 +201,7 @@ impl Images {
         self.events.report_for(about, Warning, "Failed", &format!("Failed to pull image {name:?}: {message}"));
         self.events.report_for(about, Warning, "Failed", "Error: ErrImagePull");
         self.backoff().record_failure(&about.0.uid, request, message.clone(), Instant::now());
-        Err(StartError { reason: "ErrImagePull", message })
+        Err(StartError { reason: StartReason::Other("ErrImagePull"), message })
     }
 
     /// Looks an image up, and protects it from removal until its container exists.
@@ -218,6 +221,6 @@ impl Images {
     fn fail(&self, about: About<'_>, event: &'static str, reason: &'static str, message: String) -> StartError {
         self.events.report_for(about, Warning, event, &message);
         self.events.report_for(about, Warning, "Failed", &format!("Error: {reason}"));
-        StartError { reason, message }
+        StartError { reason: StartReason::Other(reason), message }
     }
 }

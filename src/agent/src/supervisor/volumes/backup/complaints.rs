@@ -8,17 +8,17 @@ const LINE_CHARS_MAX: usize = 250;
 pub(super) struct Complaints {
     first: Vec<String>,
     last: Option<String>,
-    /// Whether restic has met the lock of another process.
+    /// Whether any line says that another process holds a lock on the repository.
     pub(super) is_locked: bool,
 }
 
 impl Complaints {
     pub(super) fn add(&mut self, line: &str) {
-        self.is_locked |= line.contains("already locked") || line.contains("unable to create lock");
-
         let line = line.trim();
-        if line.is_empty() || is_stack_frame(line) {
-            return;
+        match classify_line(line) {
+            LineKind::Noise => return,
+            LineKind::Locked => self.is_locked = true,
+            LineKind::Other => {}
         }
 
         let line = line.chars().take(LINE_CHARS_MAX).collect();
@@ -34,9 +34,27 @@ impl Complaints {
     }
 }
 
-/// Go prints a function and then its file, and neither has a space.
-fn is_stack_frame(line: &str) -> bool {
-    !line.contains(' ') && line.contains('.')
+/// The meaning of one line of restic's error output.
+enum LineKind {
+    /// An empty line, or a line of a Go stack trace.
+    Noise,
+    /// restic has met the lock of another process.
+    Locked,
+    Other,
+}
+
+/// Classifies a trimmed line. This is the only place that depends on the wording of restic's errors.
+fn classify_line(line: &str) -> LineKind {
+    // For each frame Go prints a function and then its file. Both have a dot, and neither has a space.
+    let is_stack_frame = !line.contains(' ') && line.contains('.');
+
+    if line.contains("already locked") || line.contains("unable to create lock") {
+        LineKind::Locked
+    } else if line.is_empty() || is_stack_frame {
+        LineKind::Noise
+    } else {
+        LineKind::Other
+    }
 }
 
 #[cfg(test)]

@@ -16,10 +16,11 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument, debug, warn};
 
-use super::restic::{Cause, Failure, Restic};
+use super::error::{Cause, ResticError, TaskError};
+use super::restic::Restic;
 use super::room::{check_room, wait_for_shortage};
 use super::take::DISK_BYTES_TAG;
-use super::{Progress, Reporter, Summary, describe, open_for_reading};
+use super::{Progress, Reporter, Summary, open_for_reading};
 use crate::control_plane::session::Session;
 use crate::host::identity;
 use crate::pod::references::Directory;
@@ -43,7 +44,7 @@ const FILE_OVERHEAD_BYTES: u64 = 2 << 10;
 struct Fill {
     /// The name of its directory in [`SCRATCH`].
     scratch: String,
-    result: watch::Receiver<Option<Result<(), String>>>,
+    result: watch::Receiver<Option<Result<(), TaskError>>>,
 }
 
 #[derive(Debug)]
@@ -71,8 +72,8 @@ impl Fills {
         session: &Session,
         (directory, source): (&Directory, VolumeSource),
         layout: &'static dyn VolumeLayout,
-    ) -> Result<(), String> {
-        let scratch = identity::new_key().map_err(|error| error.to_string())?;
+    ) -> Result<(), TaskError> {
+        let scratch = identity::new_key().map_err(|error| TaskError::Setup(error.to_string()))?;
         let start = || {
             let (ended, result) = watch::channel(None);
             let job = Job {
@@ -88,23 +89,23 @@ impl Fills {
         };
         let mut result = self.all().entry(directory.name.clone()).or_insert_with(start).result.clone();
         let ended = timeout(WAIT, result.wait_for(Option::is_some)).await.ok().and_then(|it| it.ok()?.clone());
-        ended.unwrap_or_else(|| Err("it is still being filled from its source".to_owned()))
+        ended.unwrap_or(Err(TaskError::StillFilling))
     }
 
-    async fn run(self: Arc<Self>, job: Job, ended: watch::Sender<Option<Result<(), String>>>) {
+    async fn run(self: Arc<Self>, job: Job, ended: watch::Sender<Option<Result<(), TaskError>>>) {
         let progress = Progress::new("waiting for other volumes of the node".to_owned());
         let reporter =
             Reporter { session: &job.session, volume: &job.directory.volume, verb: Verb::Fill, request: None };
-        let mut is_damaged = false;
         let work = async {
             let _place = self.places.acquire().await;
-            job.fill(&progress, &mut is_damaged).await
+            job.fill(&progress).await
         };
         let result = reporter.follow(&progress, work).await;
         ended.send_replace(Some(result.clone().map(drop)));
         if let Err(error) = delete_tree(job.scratch.clone()).await {
             warn!(%error, "cannot delete what the filling of a volume has left");
         }
+        let is_damaged = matches!(result, Err(TaskError::DamagedBackup(_)));
         if let Err(error) = reporter.report_end(&result, Some(is_damaged)).await {
             debug!(%error, "cannot report the filling of a volume");
         }
@@ -136,46 +137,44 @@ struct Job {
 }
 
 impl Job {
-    /// Sets `is_damaged` if the backup lacks data.
-    async fn fill(&self, progress: &Progress, is_damaged: &mut bool) -> Result<Summary, String> {
+    /// Builds the directory from its source, writes it to the disk, and makes it the directory of the volume.
+    async fn fill(&self, progress: &Progress) -> Result<Summary, TaskError> {
         let start = Instant::now();
         let target = self.scratch.join("target");
-        durable::private_directory(&target).map_err(describe(&target))?;
+        durable::private_directory(&target).map_err(TaskError::file(&target))?;
         let done = match &self.source {
             VolumeSource { volume: Some(handle), .. } => self.copy(handle, &target, progress).await?,
-            VolumeSource { backup: Some(id), .. } => self.restore(id, progress, is_damaged).await?,
-            _ => return Err("the source of the volume names neither a volume nor a backup".to_owned()),
+            VolumeSource { backup: Some(id), .. } => self.restore(id, progress).await?,
+            _ => return Err(TaskError::NoSource),
         };
 
-        let entries = Vec::from_iter(std::fs::read_dir(&target).map_err(describe(&target))?.flatten());
+        let entries = Vec::from_iter(std::fs::read_dir(&target).map_err(TaskError::file(&target))?.flatten());
         let tree = match &entries[..] {
             [only] if only.file_type().is_ok_and(|kind| kind.is_dir()) => only.path(),
-            _ => return Err("the backup was not made by an agent: it does not consist of one directory".to_owned()),
+            _ => return Err(TaskError::ForeignBackup),
         };
-        let disk = std::fs::File::open(&target).map_err(describe(&target))?;
+        let disk = std::fs::File::open(&target).map_err(TaskError::file(&target))?;
         let synced = tokio::task::spawn_blocking(move || rustix::fs::syncfs(disk)).await;
-        synced.map_err(io::Error::from).and_then(|synced| Ok(synced?)).map_err(describe(&target))?;
-        self.directories.adopt(&self.directory, &tree).await.map_err(|error| error.to_string())?;
+        synced.map_err(io::Error::from).and_then(|synced| Ok(synced?)).map_err(TaskError::file(&target))?;
+        self.directories.adopt(&self.directory, &tree).await.map_err(|error| TaskError::NotAdopted(Arc::new(error)))?;
 
         let warning = done.consistency.and_then(Consistency::describe_fault);
         let warning = warning.map(|fault| format!("; warning: it is not of one moment: {fault}")).unwrap_or_default();
         Ok(Summary { message: format!("{} in {:.1}s{warning}", done.message, start.elapsed().as_secs_f32()), ..done })
     }
 
-    async fn restore(&self, id: &str, progress: &Progress, is_damaged: &mut bool) -> Result<Summary, String> {
+    async fn restore(&self, id: &str, progress: &Progress) -> Result<Summary, TaskError> {
         if !(8..=64).contains(&id.len()) || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return Err("the ID of a backup must have 8 to 64 hexadecimal digits".to_owned());
+            return Err(TaskError::InvalidBackupId);
         }
-        let client = self.session.open_repository(&self.directory.volume, "source")?;
+        let client = self.session.open_repository(&self.directory.volume, "source").map_err(TaskError::Setup)?;
         let restic = Restic::open(client, self.directories.root(), &self.scratch).await?;
         let keeps_holes = restic.is_at_least(RESTORES_HOLES).await;
 
         progress.send_replace("checking the room".to_owned());
-        let mut note_damage = |failure: Failure| {
-            *is_damaged = failure.cause == Cause::Content;
-            failure.message
-        };
-        if let Err(no_room) = check_room(&self.scratch, measure_backup(&restic, id).await.map_err(&mut note_damage)?) {
+        let full_bytes = measure_backup(&restic, id).await.map_err(classify_restore_error)?;
+        if let Err(no_room) = check_room(&self.scratch, full_bytes) {
+            // Sparse files may still fit, if restic restores their holes.
             let disk_bytes = if keeps_holes { read_disk_bytes(&restic, id).await? } else { None };
             check_room(&self.scratch, disk_bytes.ok_or(no_room)?)?;
         }
@@ -183,13 +182,13 @@ impl Job {
         let mut arguments = vec!["restore", "--no-lock", "--verify", "--target", "target", id];
         arguments.extend(keeps_holes.then_some("--sparse"));
         tokio::select! {
-            restored = restic.run_reading(&arguments, "restoring", progress) => restored.map_err(note_damage)?,
-            error = wait_for_shortage(&self.scratch) => return Err(error),
+            restored = restic.run_reading(&arguments, "restoring", progress) => restored.map_err(classify_restore_error)?,
+            error = wait_for_shortage(&self.scratch) => return Err(error.into()),
         }
         Ok(Summary { message: format!("restored and verified backup {}", &id[..8]), consistency: None })
     }
 
-    async fn copy(&self, handle: &str, target: &Path, progress: &Progress) -> Result<Summary, String> {
+    async fn copy(&self, handle: &str, target: &Path, progress: &Progress) -> Result<Summary, TaskError> {
         let root = self.directories.root();
         let source = open_for_reading(root, handle, &self.scratch, self.layout)?;
         let before = Survey::take(source.clone()).await;
@@ -197,7 +196,7 @@ impl Job {
 
         let mut command = Command::new("cp");
         command.args(["-a", "--"]).args([&source, target]).stdin(Stdio::null()).stderr(Stdio::piped());
-        let child = command.kill_on_drop(true).spawn().map_err(|error| format!("cannot run cp: {error}"))?;
+        let child = command.kill_on_drop(true).spawn().map_err(TaskError::io("run cp"))?;
         let counters = format!("/proc/{}/io", child.id().unwrap_or_default());
         let show = async {
             loop {
@@ -208,30 +207,35 @@ impl Job {
             }
         };
         let output = tokio::select! {
-            output = child.wait_with_output() => output.map_err(|error| format!("cannot wait for cp: {error}"))?,
-            error = wait_for_shortage(target) => return Err(error),
+            output = child.wait_with_output() => output.map_err(TaskError::io("wait for cp"))?,
+            error = wait_for_shortage(target) => return Err(error.into()),
             never = show => never,
         };
         if !output.status.success() {
             let errors = String::from_utf8_lossy(&output.stderr);
-            return Err(format!("cp has failed: {}", errors.lines().next().unwrap_or_default()));
+            return Err(TaskError::CopyFailed(errors.lines().next().unwrap_or_default().to_owned()));
         }
         // A directory loses its name before its first file is deleted.
-        if !locate_persistent(handle, root)?.exists() {
-            return Err("the source was deleted while it was copied".to_owned());
+        if !locate_persistent(handle, root).map_err(TaskError::InvalidHandle)?.exists() {
+            return Err(TaskError::SourceDeleted);
         }
 
         let is_unchanged = Survey::take(source).await.is_unchanged_since(&before);
         if is_unchanged && Survey::take(target.to_owned()).await.content != before.content {
-            return Err("the copy does not have the files of its source".to_owned());
+            return Err(TaskError::IncompleteCopy);
         }
         let consistency = if is_unchanged { Consistency::OneMoment } else { Consistency::FilesChanged };
         Ok(Summary { message: format!("cloned volume {handle}"), consistency: Some(consistency) })
     }
 }
 
+/// Tells a backup that lacks data from other reasons why restic could not read it.
+fn classify_restore_error(error: ResticError) -> TaskError {
+    if error.cause == Cause::Content { TaskError::DamagedBackup(error) } else { TaskError::Restic(error) }
+}
+
 /// Returns the room that the files of a backup take without holes.
-async fn measure_backup(restic: &Restic, id: &str) -> Result<u64, Failure> {
+async fn measure_backup(restic: &Restic, id: &str) -> Result<u64, ResticError> {
     let sizes = restic.query(&["stats", "--no-lock", "--json", "--mode=restore-size", id]).await?;
     let bytes = sizes["total_size"].as_u64().unwrap_or(0);
     let files = sizes["total_file_count"].as_u64().unwrap_or(0);
@@ -239,7 +243,7 @@ async fn measure_backup(restic: &Restic, id: &str) -> Result<u64, Failure> {
 }
 
 /// Returns the room that the files of a backup took on their disk. Release 0.4.0 did not record that.
-async fn read_disk_bytes(restic: &Restic, id: &str) -> Result<Option<u64>, String> {
+async fn read_disk_bytes(restic: &Restic, id: &str) -> Result<Option<u64>, TaskError> {
     let snapshots = restic.query(&["snapshots", "--no-lock", "--json", id]).await?;
     let mut tags = snapshots[0]["tags"].as_array().into_iter().flatten();
     Ok(tags.find_map(|tag| tag.as_str()?.strip_prefix(DISK_BYTES_TAG)?.parse().ok()))

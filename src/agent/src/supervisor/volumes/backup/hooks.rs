@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use quilt_durable as durable;
 use quilt_values::duration;
+use thiserror::Error;
 use tokio::time::{sleep, timeout};
 use tracing::{Instrument, warn};
 
 use super::stall::StallWatch;
-use super::{Progress, describe};
+use super::{Progress, TaskError};
 use crate::control_plane::events::EventType;
 use crate::pod::{Action, ExecAction};
 use crate::supervisor::observation::Progress as PodProgress;
@@ -31,6 +32,34 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 const OWED: &str = ".after-backup";
 /// How long a restarted agent may need to find the containers of its Pods, and what those refer to.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(60);
+const GIVEN_UP: &str = "the backup was given up to end the pause of the application";
+
+/// Why a backup has failed because of the commands around it.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub(in crate::supervisor) enum HookError {
+    #[error("the agent does not know yet which Pods use the claim")]
+    PodsUnknown,
+    #[error("{PAUSE_LIMIT} of Pod {pod} must be a time from 1s to 24h")]
+    InvalidPauseLimit { pod: String },
+    #[error("{annotation} of Pod {pod} has failed: {cause}")]
+    Command { annotation: &'static str, pod: String, cause: CommandError },
+    #[error("{GIVEN_UP}: the bucket has failed or hung for {}s", STALL_LIMIT.as_secs())]
+    BucketStalled,
+    #[error("{GIVEN_UP}: it has taken longer than the {seconds}s of the Pod's {PAUSE_LIMIT}")]
+    PausedTooLong { seconds: u64 },
+}
+
+/// Why one command has failed.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub(in crate::supervisor) enum CommandError {
+    #[error("{TIMEOUT} must be a time from 1s to 1h")]
+    InvalidTimeout,
+    #[error("{CONTAINER} names none of its containers")]
+    UnknownContainer,
+    /// Holds the output of the command, or another description of its failure.
+    #[error("{0}")]
+    Failed(String),
+}
 
 /// Whether the commands that a Pod has were run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,11 +75,11 @@ pub(super) async fn surround<T>(
     handle: &str,
     progress: &Progress,
     stalls: &StallWatch,
-    work: impl Future<Output = Result<T, String>>,
-) -> Result<(T, Commands), String> {
+    work: impl Future<Output = Result<T, TaskError>>,
+) -> Result<(T, Commands), TaskError> {
     let mut users = list_with_commands(pods);
     if timeout(ADOPTION_TIMEOUT, wait_for_adoption(&users)).await.is_err() {
-        return Err("the agent does not know yet which Pods use the claim".to_owned());
+        return Err(HookError::PodsUnknown.into());
     }
     users.retain(|state| {
         let references = state.assignment.borrow().references.clone().unwrap_or_default();
@@ -64,7 +93,7 @@ pub(super) async fn surround<T>(
     let limit = find_pause_limit(&users)?;
     let file = pods.volumes.root().join(OWED);
     let uids = Vec::from_iter(users.iter().map(|state| state.pod().uid.clone()));
-    durable::replace(&file, uids.join(" ").as_bytes()).map_err(describe(&file))?;
+    durable::replace(&file, uids.join(" ").as_bytes()).map_err(TaskError::file(&file))?;
 
     let mut begun = 0;
     let paused = async {
@@ -78,38 +107,42 @@ pub(super) async fn surround<T>(
     };
     let mut result = tokio::select! {
         result = paused => result,
-        error = wait_for_end_of_pause(limit, stalls) => Err(error),
+        error = wait_for_end_of_pause(limit, stalls) => Err(error.into()),
     };
 
     progress.send_replace("running the command after the backup".to_owned());
     for state in users.iter().take(begun) {
         let resumed = run(state, AFTER).instrument(state.pod().create_span()).await;
-        result = result.and_then(|done| resumed.map(|_| done));
+        if result.is_ok()
+            && let Err(error) = resumed
+        {
+            result = Err(error.into());
+        }
     }
-    let removed = durable::remove_optional(&file).map_err(describe(&file));
+    let removed = durable::remove_optional(&file).map_err(TaskError::file(&file));
     result.and_then(|done| removed.map(|()| done))
 }
 
 /// Returns the shortest limit of the Pods that wait for a command after the backup. Other Pods are not paused.
-fn find_pause_limit(users: &[Arc<PodState>]) -> Result<Option<Duration>, String> {
+fn find_pause_limit(users: &[Arc<PodState>]) -> Result<Option<Duration>, HookError> {
     let mut limits = Vec::new();
     for pod in users.iter().map(|state| state.pod()).filter(|pod| pod.metadata.annotations.contains_key(AFTER)) {
         let text = pod.metadata.annotations.get(PAUSE_LIMIT);
         let limit = text.map_or(Some(DEFAULT_PAUSE_LIMIT), |text| duration::parse_timeout(text));
         let limit = limit.filter(|limit| (1..=86_400).contains(&limit.as_secs()));
-        limits.push(limit.ok_or_else(|| format!("{PAUSE_LIMIT} of Pod {} must be a time from 1s to 24h", pod.name))?);
+        limits.push(limit.ok_or_else(|| HookError::InvalidPauseLimit { pod: pod.name.clone() })?);
     }
     Ok(limits.into_iter().min())
 }
 
 /// Completes with an error when the application must go on without its backup.
-async fn wait_for_end_of_pause(limit: Option<Duration>, stalls: &StallWatch) -> String {
+async fn wait_for_end_of_pause(limit: Option<Duration>, stalls: &StallWatch) -> HookError {
     let Some(limit) = limit else { return std::future::pending().await };
-    let cause = match timeout(limit, stalls.wait_for_stall(STALL_LIMIT)).await {
-        Ok(()) => format!("the bucket has failed or hung for {}s", STALL_LIMIT.as_secs()),
-        Err(_) => format!("it has taken longer than the {}s of the Pod's {PAUSE_LIMIT}", limit.as_secs()),
-    };
-    format!("the backup was given up to end the pause of the application: {cause}")
+
+    match timeout(limit, stalls.wait_for_stall(STALL_LIMIT)).await {
+        Ok(()) => HookError::BucketStalled,
+        Err(_elapsed) => HookError::PausedTooLong { seconds: limit.as_secs() },
+    }
 }
 
 /// Runs the commands after a backup that the end of the agent has interrupted: a database may still be locked.
@@ -121,7 +154,7 @@ pub(super) async fn resume(pods: &Pods) {
     wait_for_adoption(&users).await;
     for state in users {
         if let Err(error) = run(&state, AFTER).instrument(state.pod().create_span()).await {
-            state.report_event(EventType::Warning, "Failed", &error);
+            state.report_event(EventType::Warning, "Failed", &error.to_string());
         }
     }
     if let Err(error) = durable::remove_optional(&file) {
@@ -148,30 +181,35 @@ async fn wait_for_adoption(users: &[Arc<PodState>]) {
     }
 }
 
-async fn run(state: &PodState, name: &str) -> Result<Commands, String> {
+/// Runs the command that a Pod has in the annotation `name`, if any.
+async fn run(state: &PodState, name: &'static str) -> Result<Commands, HookError> {
     let pod = state.pod();
-    let fail = |why: String| format!("{name} of Pod {} has failed: {why}", pod.name);
+    let fail = |cause| HookError::Command { annotation: name, pod: pod.name.clone(), cause };
     let annotations = &pod.metadata.annotations;
     let Some((command, limit)) = read_command(annotations, name).map_err(fail)? else { return Ok(Commands::Complete) };
+
     let wanted = annotations.get(CONTAINER);
     let mut containers = pod.spec.containers.iter().chain(&pod.spec.init_containers);
     let container = containers.find(|container| wanted.is_none_or(|wanted| *wanted == container.name));
-    let container = container.ok_or_else(|| fail(format!("{CONTAINER} names none of its containers")))?;
+    let container = container.ok_or_else(|| fail(CommandError::UnknownContainer))?;
     let Some(running) = state.running(&container.name) else { return Ok(Commands::Skipped) };
-    run_action(&Action { exec: Some(ExecAction { command }), ..Action::default() }, &running, limit)
-        .await
-        .map_err(fail)?;
+
+    let action = Action { exec: Some(ExecAction { command }), ..Action::default() };
+    run_action(&action, &running, limit).await.map_err(|why| fail(CommandError::Failed(why)))?;
     Ok(Commands::Complete)
 }
 
 /// A list in JSON has the arguments of a program. Any other text is for a shell.
-fn read_command(annotations: &BTreeMap<String, String>, name: &str) -> Result<Option<(Vec<String>, Duration)>, String> {
+fn read_command(
+    annotations: &BTreeMap<String, String>,
+    name: &str,
+) -> Result<Option<(Vec<String>, Duration)>, CommandError> {
     let Some(text) = annotations.get(name) else { return Ok(None) };
     let listed = serde_json::from_str(text).ok().filter(|arguments: &Vec<String>| !arguments.is_empty());
     let command = listed.unwrap_or_else(|| ["sh", "-c", text].map(str::to_owned).into());
     let limit = annotations.get(TIMEOUT).map_or(Some(DEFAULT_TIMEOUT), |text| duration::parse_timeout(text));
     let limit = limit.filter(|limit| (1..=3_600).contains(&limit.as_secs()));
-    Ok(Some((command, limit.ok_or_else(|| format!("{TIMEOUT} must be a time from 1s to 1h"))?)))
+    Ok(Some((command, limit.ok_or(CommandError::InvalidTimeout)?)))
 }
 
 #[cfg(test)]

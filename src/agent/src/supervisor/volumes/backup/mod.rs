@@ -9,6 +9,7 @@
 //! A backup exists once its snapshot does, which the [`relay`] uploads last. So one that is interrupted is none.
 
 mod complaints;
+mod error;
 mod fill;
 mod hooks;
 mod relay;
@@ -19,6 +20,7 @@ mod stall;
 mod take;
 mod upkeep;
 
+pub(super) use error::TaskError;
 pub(super) use fill::Fills;
 
 use std::collections::BTreeSet;
@@ -160,11 +162,17 @@ async fn run_task(
     let root = pods.volumes.root();
     let progress = Progress::new("starting".to_owned());
     let scratch = root.join(SCRATCH);
+
+    // Whether the repository needs a repair. It stays unknown unless the repository can be opened.
     let mut is_damaged = None;
     let work = async {
-        task.error.clone().map_or(Ok(()), Err)?;
-        delete_tree(scratch.clone()).await.map_err(describe(&scratch))?;
-        let mut restic = Restic::open(session.open_repository(&task.volume, "own")?, root, &scratch).await?;
+        if let Some(reason) = &task.error {
+            return Err(TaskError::Rejected(reason.clone()));
+        }
+
+        delete_tree(scratch.clone()).await.map_err(TaskError::file(&scratch))?;
+        let client = session.open_repository(&task.volume, "own").map_err(TaskError::Setup)?;
+        let mut restic = Restic::open(client, root, &scratch).await?;
         restic.clears_locks = task.clears_locks;
 
         let mut repository = Repository::open(&restic, &task, &progress).await?;
@@ -220,17 +228,21 @@ impl Reporter<'_> {
         tokio::join!(working, reporting).0
     }
 
-    async fn report_end(&self, result: &Result<Summary, String>, is_damaged: Option<bool>) -> Result<(), SessionError> {
+    async fn report_end(
+        &self,
+        result: &Result<Summary, TaskError>,
+        is_damaged: Option<bool>,
+    ) -> Result<(), SessionError> {
         let volume = self.volume;
         let verb = self.verb.name();
         let (state, message) = match result {
-            Ok(summary) => (TaskReport::SUCCEEDED, &summary.message),
-            Err(error) => (TaskReport::FAILED, error),
+            Ok(summary) => (TaskReport::SUCCEEDED, summary.message.clone()),
+            Err(error) => (TaskReport::FAILED, error.to_string()),
         };
         info!(volume, verb, state, outcome = message, "a task on a volume has ended");
 
         let consistency = result.as_ref().ok().and_then(|summary| summary.consistency).map(|it| it.to_string());
-        let report = TaskReport { consistency, is_damaged, ..self.build_report(state, message.clone()) };
+        let report = TaskReport { consistency, is_damaged, ..self.build_report(state, message) };
         let mut backoff = RetryBackoff::default();
         loop {
             match self.session.report_task(volume, &report).await {
@@ -241,17 +253,18 @@ impl Reporter<'_> {
     }
 }
 
-fn describe(path: &Path) -> impl Fn(io::Error) -> String {
-    move |error| format!("{}: {error}", path.display())
-}
-
 /// Returns a path at which a program that runs as root can safely read the directory of a volume. The path may be a
 /// mount in `scratch`, which ends when `scratch` is deleted.
-fn open_for_reading(root: &Path, handle: &str, scratch: &Path, layout: &dyn VolumeLayout) -> Result<PathBuf, String> {
-    let path = locate_persistent(handle, root)?;
+fn open_for_reading(
+    root: &Path,
+    handle: &str,
+    scratch: &Path,
+    layout: &dyn VolumeLayout,
+) -> Result<PathBuf, TaskError> {
+    let path = locate_persistent(handle, root).map_err(TaskError::InvalidHandle)?;
     // The directory may be a link to another disk.
-    let real = path.canonicalize().map_err(describe(&path))?;
+    let real = path.canonicalize().map_err(TaskError::file(&path))?;
 
     let view = scratch.join("view").join(handle);
-    layout.open_for_reading(&real, &view).map_err(describe(&view))
+    layout.open_for_reading(&real, &view).map_err(TaskError::file(&view))
 }

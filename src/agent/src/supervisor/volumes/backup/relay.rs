@@ -24,6 +24,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use super::error::{RelayError, TaskError};
 use super::stall::StallWatch;
 use crate::control_plane::client::RetryBackoff;
 use crate::control_plane::session::RepositoryClient;
@@ -53,8 +54,8 @@ pub(super) struct Relay {
     /// The IDs of the snapshots that restic's lists lack.
     hidden: Mutex<Vec<String>>,
     pub(super) stalls: Arc<StallWatch>,
-    /// Why the last request has failed, and whether a repetition would too.
-    pub(super) failure: watch::Sender<Option<(String, bool)>>,
+    /// The error of the last request that the relay has answered with a failure.
+    pub(super) failure: watch::Sender<Option<RelayError>>,
     /// Whether a file was refused because of the tenant's budget.
     pub(super) has_met_budget: AtomicBool,
     pub(super) downloaded_bytes: AtomicU64,
@@ -153,7 +154,7 @@ impl Relay {
         let mut files = match self.list("snapshots").await {
             Ok(files) => files,
             Err(error) => {
-                self.failure.send_replace(Some((error, true)));
+                self.failure.send_replace(Some(RelayError::SnapshotsNotListed(Box::new(error))));
                 return respond(StatusCode::BAD_GATEWAY);
             }
         };
@@ -170,19 +171,21 @@ impl Relay {
         *self.hidden.lock().unwrap_or_else(PoisonError::into_inner) = ids;
     }
 
-    pub(super) async fn list(&self, kind: &str) -> Result<Vec<ListedFile>, String> {
+    /// Lists the files of one kind, such as `data`, `index` or `snapshots`.
+    pub(super) async fn list(&self, kind: &str) -> Result<Vec<ListedFile>, RelayError> {
         let listed = self.request(Method::GET, &format!("{kind}/"), Bytes::new()).await?.unwrap_or_default();
-        serde_json::from_slice(&listed).map_err(|error| format!("the list of {kind} is invalid: {error}"))
+        serde_json::from_slice(&listed)
+            .map_err(|error| RelayError::InvalidList { kind: kind.to_owned(), reason: error.to_string() })
     }
 
-    /// `None` if the file does not exist. An error says whether it is final.
+    /// Sends one request, and notes its outcome for the detection of stalls. Returns `None` if the file does not exist.
     async fn send(
         &self,
         method: Method,
         file: &str,
         headers: HeaderMap,
         body: Body,
-    ) -> Result<Option<reqwest::Response>, (String, bool)> {
+    ) -> Result<Option<reqwest::Response>, RelayError> {
         let answer = self.ask_replica(method, file, headers, body).await;
         self.stalls.note_answer(&answer);
         answer
@@ -194,8 +197,8 @@ impl Relay {
         file: &str,
         headers: HeaderMap,
         body: Body,
-    ) -> Result<Option<reqwest::Response>, (String, bool)> {
-        let response = self.client.send(method, file, headers, body).await.map_err(|error| (error, false))?;
+    ) -> Result<Option<reqwest::Response>, RelayError> {
+        let response = self.client.send(method, file, headers, body).await.map_err(RelayError::Transport)?;
         let status = response.status();
         if status.is_success() || status == StatusCode::NOT_FOUND {
             return Ok(status.is_success().then_some(response));
@@ -205,25 +208,30 @@ impl Relay {
         if refusal.as_ref().is_ok_and(|refusal| refusal.error_code == "BUDGET_EXCEEDED") {
             self.has_met_budget.store(true, Ordering::Relaxed);
         }
-        let text = match refusal {
+        let message = match refusal {
             Ok(ErrorBody { error, hint: Some(hint), .. }) => format!("{error} ({hint})"),
             Ok(ErrorBody { error, .. }) => error,
             Err(_) => format!("HTTP status {status}"),
         };
-        Err((text, matches!(status.as_u16(), 401 | 403 | 409 | 413)))
+        Err(RelayError::Refused { status, message })
     }
 
     /// A request of the agent itself, which is repeated while that may help.
-    pub(super) async fn request(&self, method: Method, file: &str, body: Bytes) -> Result<Option<Bytes>, String> {
+    pub(super) async fn request(&self, method: Method, file: &str, body: Bytes) -> Result<Option<Bytes>, RelayError> {
         let mut backoff = RetryBackoff::default();
-        let mut attempts = 1..ATTEMPTS;
+        let mut attempt = 1;
+
         loop {
             match self.send(method.clone(), file, HeaderMap::new(), body.clone().into()).await {
-                Ok(Some(response)) => return response.bytes().await.map(Some).map_err(|error| error.to_string()),
+                Ok(Some(response)) => {
+                    let content = response.bytes().await.map_err(|error| RelayError::Transport(error.to_string()))?;
+                    return Ok(Some(content));
+                }
                 Ok(None) => return Ok(None),
-                Err((error, is_final)) if is_final || attempts.next().is_none() => return Err(error),
+                Err(error) if error.is_final() || attempt == ATTEMPTS => return Err(error),
                 Err(_) => backoff.wait().await,
             }
+            attempt += 1;
         }
     }
 
@@ -232,10 +240,10 @@ impl Relay {
     }
 
     /// Makes the backup exist, and returns its ID.
-    pub(super) async fn upload_snapshot(&self, bytes: u64, consistency: Consistency) -> Result<String, String> {
-        let (file, content) = self.held().take().ok_or("restic has written no snapshot")?;
+    pub(super) async fn upload_snapshot(&self, bytes: u64, consistency: Consistency) -> Result<String, TaskError> {
+        let (file, content) = self.held().take().ok_or(TaskError::NoSnapshot)?;
         let described = format!("{file}?bytes={bytes}&moment={consistency}");
-        self.request(Method::POST, &described, content).await?.ok_or("the server has refused the snapshot")?;
+        self.request(Method::POST, &described, content).await?.ok_or(TaskError::SnapshotRefused)?;
         Ok(file.trim_start_matches("snapshots/").to_owned())
     }
 

@@ -11,8 +11,9 @@ use quilt_api_types::volume_backups::{BackupTask, CHECK_FILE, FilesDigest, Repos
 use ring::digest::{Context, SHA256, digest};
 
 use super::Progress;
+use super::error::{Cause, TaskError};
 use super::relay::ListedFile;
-use super::restic::{Cause, LOST_KEYS_ADVICE, Restic};
+use super::restic::Restic;
 
 pub(super) const WHOLE: &str = "1/1";
 /// The file `check` has room for so many.
@@ -31,7 +32,11 @@ pub(super) struct Repository<'a> {
 }
 
 impl<'a> Repository<'a> {
-    pub(super) async fn open(restic: &'a Restic, task: &'a BackupTask, progress: &'a Progress) -> Result<Self, String> {
+    pub(super) async fn open(
+        restic: &'a Restic,
+        task: &'a BackupTask,
+        progress: &'a Progress,
+    ) -> Result<Self, TaskError> {
         let stored = restic.relay.request(Method::GET, CHECK_FILE, Bytes::new()).await?;
         let mut check: RepositoryCheck = stored.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
         if !check.damaged.is_empty() {
@@ -53,7 +58,7 @@ impl<'a> Repository<'a> {
     }
 
     /// Looks for damage as far as there is a reason to. Returns what it has found.
-    pub(super) async fn look_for_damage(&mut self) -> Result<Option<String>, String> {
+    pub(super) async fn look_for_damage(&mut self) -> Result<Option<String>, TaskError> {
         match self.are_files_untouched() {
             Some(true) => Ok(None),
             Some(false) => self.verify(WHOLE).await,
@@ -68,7 +73,7 @@ impl<'a> Repository<'a> {
     }
 
     /// Reads a part of the data. Returns the damage that it has found.
-    pub(super) async fn verify(&mut self, part: &str) -> Result<Option<String>, String> {
+    pub(super) async fn verify(&mut self, part: &str) -> Result<Option<String>, TaskError> {
         let mut damage = self.run_check(&["check", "--read-data-subset", part]).await?;
         if damage.is_none() && self.restic.relay.list("snapshots").await?.is_empty() {
             damage = Some("it has lost all its snapshots".to_owned());
@@ -80,19 +85,19 @@ impl<'a> Repository<'a> {
         Ok(damage)
     }
 
-    async fn run_check(&mut self, arguments: &[&str]) -> Result<Option<String>, String> {
+    async fn run_check(&mut self, arguments: &[&str]) -> Result<Option<String>, TaskError> {
         match self.restic.run_reading(arguments, "verifying", self.progress).await {
             Ok(()) => Ok(None),
             Err(failure) if failure.cause == Cause::Content => {
                 self.check.needs_repair = true;
                 Ok(Some(failure.message))
             }
-            Err(failure) => Err(failure.message),
+            Err(failure) => Err(failure.into()),
         }
     }
 
     /// Makes the index name only data that exists. Corrupt files go to the trash, from which an owner can still fetch them.
-    pub(super) async fn repair_index(&mut self) -> Result<(), String> {
+    pub(super) async fn repair_index(&mut self) -> Result<(), TaskError> {
         self.save().await?;
 
         let relay = &self.restic.relay;
@@ -110,7 +115,7 @@ impl<'a> Repository<'a> {
 
         match self.restic.run_reading(&["rebuild-index"], "repairing", self.progress).await {
             Err(failure) if failure.cause == Cause::Content => {
-                return Err(format!("{}; {LOST_KEYS_ADVICE}", failure.message));
+                return Err(TaskError::IndexNotRebuilt(failure));
             }
             rebuilt => rebuilt?,
         }
@@ -119,7 +124,7 @@ impl<'a> Repository<'a> {
     }
 
     /// Finds out which backups lack data that the index names no more.
-    pub(super) async fn find_damaged_backups(&mut self) -> Result<(), String> {
+    pub(super) async fn find_damaged_backups(&mut self) -> Result<(), TaskError> {
         let relay = &self.restic.relay;
         relay.hide_snapshots(Vec::new());
 
@@ -134,7 +139,7 @@ impl<'a> Repository<'a> {
             match self.restic.query(&["stats", "--no-lock", "--json", "--mode=raw-data", &id]).await {
                 Ok(_) => {}
                 Err(failure) if failure.cause == Cause::Content => damaged.push(id),
-                Err(failure) => return Err(failure.message),
+                Err(failure) => return Err(failure.into()),
             }
         }
         damaged.truncate(DAMAGED_MAX);
@@ -145,10 +150,10 @@ impl<'a> Repository<'a> {
     }
 
     /// Accepts the files of a new backup, unless an earlier one was lost while the backup was taken.
-    pub(super) async fn accept_new_files(&mut self) -> Result<(), String> {
+    pub(super) async fn accept_new_files(&mut self) -> Result<(), TaskError> {
         let files = list_files(self.restic).await?;
         if !self.files.is_subset(&files) {
-            return Err("files of the repository were deleted or overwritten during the backup".to_owned());
+            return Err(TaskError::RepositoryChanged);
         }
 
         self.files = files;
@@ -156,18 +161,19 @@ impl<'a> Repository<'a> {
     }
 
     /// Accepts the files that pruning has left.
-    pub(super) async fn accept_remaining_files(&mut self) -> Result<(), String> {
+    pub(super) async fn accept_remaining_files(&mut self) -> Result<(), TaskError> {
         self.files = list_files(self.restic).await?;
         Ok(())
     }
 
-    pub(super) async fn save(&mut self) -> Result<(), String> {
+    pub(super) async fn save(&mut self) -> Result<(), TaskError> {
         let until = self.files.iter().filter_map(|file| file.written_at).max();
         self.check.files = digest_files(&self.files, until.unwrap_or(0));
 
         let stored = RepositoryCheck { of_copies: Vec::new(), ..self.check.clone() };
         let text = serde_json::json!(stored).to_string();
-        self.restic.relay.request(Method::POST, CHECK_FILE, text.into()).await.map(drop)
+        self.restic.relay.request(Method::POST, CHECK_FILE, text.into()).await?;
+        Ok(())
     }
 
     /// Returns a sentence about the backups that are damaged for good, if there are any.
@@ -187,7 +193,7 @@ pub(super) fn shorten(id: &str) -> &str {
     id.get(..8).unwrap_or(id)
 }
 
-async fn list_files(restic: &Restic) -> Result<Files, String> {
+async fn list_files(restic: &Restic) -> Result<Files, TaskError> {
     let mut files = Files::from_iter(restic.relay.list("data").await?);
     files.extend(restic.relay.list("index").await?);
     Ok(files)

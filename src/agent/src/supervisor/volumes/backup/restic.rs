@@ -19,18 +19,16 @@ use tokio::process::Command;
 use tokio::task::JoinSet;
 
 use super::complaints::Complaints;
+use super::error::{Cause, RelayError, ResticError, TaskError};
 use super::relay::Relay;
 use super::room::check_room;
-use super::{CACHE, Progress, describe};
+use super::{CACHE, Progress};
 use crate::control_plane::session::RepositoryClient;
 
 /// A tenth of the weight of other processes.
 const NICE: i32 = 10;
 /// The exit code of a backup for which some files could not be read.
 const INCOMPLETE: i32 = 3;
-
-pub(super) const LOST_KEYS_ADVICE: &str = "if the repository has lost its file config or its keys, put them back, or begin anew \
-    with quiltd backup volume erase CLAIM --which all";
 
 pub(super) struct Restic {
     pub(super) relay: Arc<Relay>,
@@ -43,41 +41,17 @@ pub(super) struct Restic {
     _serving: JoinSet<()>,
 }
 
-pub(super) struct Failure {
-    pub(super) cause: Cause,
-    pub(super) message: String,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Cause {
-    /// restic could not be started, or was killed.
-    Interrupted,
-    Locked,
-    /// A backup lacks files that could not be read.
-    Incomplete,
-    /// A request to the bucket has failed.
-    Transfer,
-    /// All requests were answered, so the fault is in the files.
-    Content,
-}
-
-impl From<Failure> for String {
-    fn from(failure: Failure) -> Self {
-        failure.message
-    }
-}
-
 impl Restic {
     /// `root` is the directory of all volumes.
-    pub(super) async fn open(client: RepositoryClient, root: &Path, scratch: &Path) -> Result<Self, String> {
+    pub(super) async fn open(client: RepositoryClient, root: &Path, scratch: &Path) -> Result<Self, TaskError> {
         let mut serving = JoinSet::new();
         let started = Relay::start(client, &mut serving).await;
-        let (relay, repository) = started.map_err(|error| format!("cannot listen for restic: {error}"))?;
+        let (relay, repository) = started.map_err(TaskError::io("listen for restic"))?;
         let password = relay.request(Method::GET, "password", Bytes::new()).await?;
-        let password = String::from_utf8_lossy(&password.ok_or("the server is of an earlier release")?).into_owned();
-        durable::private_directory(scratch).map_err(describe(scratch))?;
+        let password = String::from_utf8_lossy(&password.ok_or(TaskError::OutdatedServer)?).into_owned();
+        durable::private_directory(scratch).map_err(TaskError::file(scratch))?;
         // restic runs in other directories.
-        let [cache, scratch] = [root, scratch].map(|path| path.canonicalize().map_err(describe(path)));
+        let [cache, scratch] = [root, scratch].map(|path| path.canonicalize().map_err(TaskError::file(path)));
         Ok(Self {
             relay,
             repository,
@@ -90,12 +64,12 @@ impl Restic {
     }
 
     /// Creates the repository, unless it exists.
-    pub(super) async fn initialize(&self) -> Result<(), String> {
+    pub(super) async fn initialize(&self) -> Result<(), TaskError> {
         if self.relay.request(Method::GET, "config", Bytes::new()).await?.is_some() {
             return Ok(());
         }
         if !self.relay.list("data").await?.is_empty() {
-            return Err(format!("the repository has data, but no file config; {LOST_KEYS_ADVICE}"));
+            return Err(TaskError::LostConfig);
         }
         // The key of an interrupted attempt has the same password, and restic might choose it.
         for key in self.relay.list("keys").await? {
@@ -115,14 +89,19 @@ impl Restic {
     }
 
     /// Returns the last line of JSON that restic prints.
-    pub(super) async fn query(&self, arguments: &[&str]) -> Result<Value, Failure> {
+    pub(super) async fn query(&self, arguments: &[&str]) -> Result<Value, ResticError> {
         let mut answer = Value::Null;
         self.run(arguments, &self.scratch, |line| answer = line).await?;
         Ok(answer)
     }
 
     /// As [`Restic::run`], and shows how much has been downloaded.
-    pub(super) async fn run_reading(&self, arguments: &[&str], what: &str, progress: &Progress) -> Result<(), Failure> {
+    pub(super) async fn run_reading(
+        &self,
+        arguments: &[&str],
+        what: &str,
+        progress: &Progress,
+    ) -> Result<(), ResticError> {
         let show = async {
             loop {
                 let bytes = self.relay.downloaded_bytes.load(Ordering::Relaxed);
@@ -142,7 +121,7 @@ impl Restic {
         arguments: &[&str],
         directory: &Path,
         mut read: impl FnMut(Value),
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ResticError> {
         match self.run_once(arguments, directory, &mut read).await {
             Err(failure) if failure.cause == Cause::Locked => {
                 let unlock: &[&str] = if self.clears_locks { &["unlock", "--remove-all"] } else { &["unlock"] };
@@ -163,8 +142,8 @@ impl Restic {
         arguments: &[&str],
         directory: &Path,
         read: &mut impl FnMut(Value),
-    ) -> Result<(), Failure> {
-        let fail = |message| Failure { cause: Cause::Interrupted, message };
+    ) -> Result<(), ResticError> {
+        let fail = |message| ResticError { cause: Cause::Interrupted, message };
         self.relay.failure.send_replace(None);
         let mut child = self.build_command(arguments).current_dir(directory).spawn().map_err(|error| {
             fail(if error.kind() == io::ErrorKind::NotFound {
@@ -197,20 +176,23 @@ impl Restic {
             child.wait().await
         };
         // restic would repeat a refused request for minutes.
-        let refused = async { failure.wait_for(|it| it.as_ref().is_some_and(|it| it.1)).await.map(|it| it.clone()) };
+        let refused = async {
+            let last = failure.wait_for(|last| last.as_ref().is_some_and(RelayError::is_final)).await;
+            last.map(|last| last.clone())
+        };
         let status = tokio::select! {
             status = ending => status.map_err(|error| fail(format!("cannot wait for restic: {error}")))?,
-            Ok(Some((error, _))) = refused => {
+            Ok(Some(error)) = refused => {
                 // Its lock counts as stale only when the process is gone.
                 let _has_ended = child.kill().await;
-                return Err(fail(error));
+                return Err(fail(error.to_string()));
             }
         };
         if status.success() {
             return Ok(());
         }
 
-        let transfer = self.relay.failure.borrow().as_ref().map(|(error, _)| format!(" (the last error was: {error})"));
+        let transfer = self.relay.failure.borrow().as_ref().map(|error| format!(" (the last error was: {error})"));
         let cause = match status.code() {
             None => Cause::Interrupted,
             Some(INCOMPLETE) if arguments.first() == Some(&"backup") => Cause::Incomplete,
@@ -220,7 +202,7 @@ impl Restic {
         };
         let verb = arguments.first().unwrap_or(&"");
         let message = format!("restic {verb} has failed{}: {}", transfer.unwrap_or_default(), complaints.join());
-        Err(Failure { cause, message: self.relay.hide_secret(&message) })
+        Err(ResticError { cause, message: self.relay.hide_secret(&message) })
     }
 
     fn build_command(&self, arguments: &[&str]) -> Command {

@@ -4,15 +4,13 @@
 use std::path::Path;
 use std::time::Duration;
 
-use quilt_values::size::format_size;
-
+use super::error::RoomError;
 use crate::supervisor::volumes::reclaim::find_free_bytes_min;
 use crate::supervisor::volumes::usage::measure_disk;
 
 const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// Pods are evicted by default when less than one part in this many is free.
 const EVICTION_PARTS: u64 = 20;
-const ADVICE: &str = "make room on the node, or choose another one";
 
 /// Returns the bytes that have to stay free. They include a margin for what is written between two looks.
 fn find_reserve(total_bytes: u64) -> u64 {
@@ -21,23 +19,22 @@ fn find_reserve(total_bytes: u64) -> u64 {
 }
 
 /// Fails unless the disk of `directory` can take `bytes` more.
-pub(super) fn check_room(directory: &Path, bytes: u64) -> Result<(), String> {
-    let [total, free, ..] = measure_disk(directory, None).ok_or("the free room of the disk is unknown")?;
+pub(super) fn check_room(directory: &Path, bytes: u64) -> Result<(), RoomError> {
+    let [total, free, ..] = measure_disk(directory, None).ok_or(RoomError::Unknown)?;
     let reserve = find_reserve(total);
     if bytes <= free.saturating_sub(reserve) {
         return Ok(());
     }
 
-    let [bytes, free, reserve] = [bytes, free, reserve].map(format_size);
-    Err(format!("the disk has no room: the data takes {bytes}, {free} is free, and {reserve} must stay free; {ADVICE}"))
+    Err(RoomError::TooSmall { needed: bytes, free, reserve })
 }
 
 /// Completes with an error when the reserve is reached after all, because others write to the disk too.
-pub(super) async fn wait_for_shortage(directory: &Path) -> String {
+pub(super) async fn wait_for_shortage(directory: &Path) -> RoomError {
     while measure_disk(directory, None).is_none_or(|[total, free, ..]| free >= find_reserve(total)) {
         tokio::time::sleep(WATCH_INTERVAL).await;
     }
-    format!("the disk has no room any more; {ADVICE}")
+    RoomError::Exhausted
 }
 
 #[cfg(test)]

@@ -9,9 +9,9 @@ use quilt_values::size::format_size;
 use serde_json::Value;
 use tokio::time::Instant;
 
+use super::error::{Cause, TaskError};
 use super::hooks::{self, Commands};
 use super::repository::{Repository, shorten};
-use super::restic::Cause;
 use super::{Progress, Summary, open_for_reading};
 use crate::runtime::volumes::VolumeLayout;
 use crate::supervisor::Pods;
@@ -29,7 +29,7 @@ pub(super) async fn run(
     repository: &mut Repository<'_>,
     task: &BackupTask,
     progress: &Progress,
-) -> Result<Summary, String> {
+) -> Result<Summary, TaskError> {
     let start = Instant::now();
     let restic = repository.restic;
     let path = open_for_reading(pods.volumes.root(), &task.handle, &restic.scratch, layout)?;
@@ -81,8 +81,9 @@ async fn copy_files(
     task: &BackupTask,
     path: &Path,
     progress: &Progress,
-) -> Result<Copied, String> {
-    let (parent, name) = path.parent().zip(path.file_name().and_then(|name| name.to_str())).ok_or("it has no name")?;
+) -> Result<Copied, TaskError> {
+    let name = path.file_name().and_then(|name| name.to_str());
+    let (parent, name) = path.parent().zip(name).ok_or(TaskError::UnnamedDirectory)?;
     let before = Survey::take(path.to_owned()).await;
 
     // Pruning tells the volumes that a claim has had by their host.
@@ -94,9 +95,9 @@ async fn copy_files(
     let mut seen = Seen::default();
     match repository.restic.run(&arguments, parent, |line| seen.read(&line, parent, progress)).await {
         Err(failure) if failure.cause == Cause::Incomplete => match &seen.unreadable {
-            Some(file) => return Err(format!("restic cannot read {file}")),
+            Some(file) => return Err(TaskError::UnreadableFile(file.clone())),
             None if seen.vanished > 0 => {}
-            None => return Err(failure.message),
+            None => return Err(failure.into()),
         },
         ran => ran?,
     }

@@ -8,23 +8,22 @@ use serde::Deserialize;
 
 use super::repository::{Repository, WHOLE};
 use super::restic::Restic;
-use super::{Progress, Summary};
+use super::{Progress, Summary, TaskError};
 
 /// Their IDs fit on a command line.
 const FORGOTTEN_AT_ONCE: usize = 1_000;
-const CURE: &str = "the next backup tries to repair it";
 
 /// Nothing is deleted after a verification has failed.
 pub(super) async fn run(
     repository: &mut Repository<'_>,
     task: &BackupTask,
     progress: &Progress,
-) -> Result<Summary, String> {
+) -> Result<Summary, TaskError> {
     let mut done = Vec::new();
     if task.verb == Verb::Prune {
         if repository.check.needs_repair || repository.look_for_damage().await?.is_some() {
             repository.save().await?;
-            return Err(format!("the repository is damaged, so nothing was deleted; {CURE}"));
+            return Err(TaskError::TooDamagedToPrune);
         }
     } else {
         done.push(verify(repository, &task.part).await?);
@@ -37,12 +36,12 @@ pub(super) async fn run(
     done.extend(repository.describe_damaged_backups());
     let message = done.join("; ");
     if task.verb == Verb::Verify && !repository.check.damaged.is_empty() {
-        return Err(message);
+        return Err(TaskError::DamagedBackupsRemain(message));
     }
     Ok(Summary { message, consistency: None })
 }
 
-async fn verify(repository: &mut Repository<'_>, part: &str) -> Result<String, String> {
+async fn verify(repository: &mut Repository<'_>, part: &str) -> Result<String, TaskError> {
     // A later backup or an undelete may have brought the missing data back.
     if !repository.check.needs_repair {
         repository.find_damaged_backups().await?;
@@ -50,7 +49,7 @@ async fn verify(repository: &mut Repository<'_>, part: &str) -> Result<String, S
 
     let part = repository.widen_part(part);
     if let Some(damage) = repository.verify(part).await? {
-        return Err(format!("the repository is damaged, and {CURE}: {damage}"));
+        return Err(TaskError::DamagedRepository(damage));
     }
 
     let which = if repository.check.damaged.is_empty() { "the backups" } else { "the undamaged backups" };
@@ -58,7 +57,7 @@ async fn verify(repository: &mut Repository<'_>, part: &str) -> Result<String, S
     Ok(format!("{which} are intact: read {part} of their data"))
 }
 
-async fn prune(repository: &mut Repository<'_>, task: &BackupTask, progress: &Progress) -> Result<String, String> {
+async fn prune(repository: &mut Repository<'_>, task: &BackupTask, progress: &Progress) -> Result<String, TaskError> {
     let restic = repository.restic;
     let (expired, kept) = select_expired(repository, task).await?;
     restic.relay.hide_snapshots(Vec::new());
@@ -88,7 +87,7 @@ async fn prune(repository: &mut Repository<'_>, task: &BackupTask, progress: &Pr
 
 /// Returns the IDs to delete, and how many intact backups stay. Neither a damaged backup nor that of a copy of the control plane
 /// takes the place of another one.
-async fn select_expired(repository: &Repository<'_>, task: &BackupTask) -> Result<(Vec<String>, usize), String> {
+async fn select_expired(repository: &Repository<'_>, task: &BackupTask) -> Result<(Vec<String>, usize), TaskError> {
     let restic = repository.restic;
     let damaged = &repository.check.damaged;
     let of_copies = &repository.check.of_copies;
@@ -120,13 +119,15 @@ struct Pruning {
     remove: Option<Vec<Snapshot>>,
 }
 
-async fn plan_pruning(restic: &Restic, keep: Retention) -> Result<Pruning, String> {
+async fn plan_pruning(restic: &Restic, keep: Retention) -> Result<Pruning, TaskError> {
     let counts = format!("--keep-last={} --keep-daily={} --keep-weekly={}", keep.last, keep.daily, keep.weekly);
     let arguments =
         Vec::from_iter(["forget", "--dry-run", "--json", "--group-by="].into_iter().chain(counts.split(' ')));
     let mut groups = Ok(Vec::new());
     restic.run(&arguments, &restic.scratch, |line| groups = serde_json::from_value(line)).await?;
-    Ok(groups.map_err(|error| format!("restic forget has an unknown output: {error}"))?.pop().unwrap_or_default())
+
+    let mut groups = groups.map_err(|error| TaskError::UnknownPruningPlan(error.to_string()))?;
+    Ok(groups.pop().unwrap_or_default())
 }
 
 impl Pruning {
