@@ -34,7 +34,7 @@ pub(crate) async fn run(
     let mut sent: Option<Report> = None;
     // Its deletion does not change the status of a pod that has run to its end.
     let mut finished: Option<Report> = None;
-    let mut reported = Reported::of(&assignment.borrow().pod);
+    let mut reported = Reported::from_pod(&assignment.borrow().pod);
     let mut backoff = RetryBackoff::default();
     let mut sent_at = Instant::now();
     let mut repeat_after = REPEAT_AFTER;
@@ -95,12 +95,12 @@ pub(crate) async fn run(
 
 /// The last report of a pod that has run to its end by itself. `None` for others.
 pub(crate) fn of_finished(assignment: &Assignment, seen: &Observation, node: IpAddr) -> Option<PlacementReport> {
-    seen.progress.has_finished().then(|| body(&build(assignment, seen, node, &Reported::of(&assignment.pod))))
+    seen.progress.has_finished().then(|| body(&build(assignment, seen, node, &Reported::from_pod(&assignment.pod))))
 }
 
 /// Reports the state of a pod without trying again.
 pub(crate) async fn send_once(session: &Session, assignment: Assignment, seen: Observation, node: IpAddr) {
-    let report = build(&assignment, &seen, node, &Reported::of(&assignment.pod));
+    let report = build(&assignment, &seen, node, &Reported::from_pod(&assignment.pod));
     if let Err(error) = session.report(&assignment.placement_id, &body(&report)).await {
         debug!(placement = %assignment.placement_id, %error, "cannot send the last report");
     }

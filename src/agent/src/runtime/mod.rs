@@ -1,5 +1,5 @@
-//! What a container runtime does: it starts, finds and signals single containers, and connects clients to them. When and
-//! why is decided above it, in [`crate::supervisor`].
+//! The container runtimes. A runtime starts, finds and signals single containers, and connects clients to them. The
+//! [supervisor](crate::supervisor) decides when and why.
 //!
 //! ```text
 //! Runtime ──► Sandbox, one for each pod ──► ContainerRun, one for each start of a container
@@ -7,7 +7,19 @@
 //!              dial, stop, remove
 //! ```
 //!
-//! Dropping any of them leaves the containers running. Every runtime passes the tests in `tests/agent/suite/`.
+//! Dropping any of these objects leaves the containers running. Every runtime passes the tests in `tests/agent/suite/`.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | [`cri`] | the runtime for real containers from images, which uses containerd |
+//! | [`process`] | the runtime that runs each container as a process of the host |
+//! | [`simulated`] | the runtime that runs nothing |
+//! | [`rules`] | decisions about containers that differ between runtimes |
+//! | [`profile`] | delays and messages that differ between runtimes |
+//! | [`pod_host`], [`volumes`] | the directory of a pod, and the layout of its volumes |
+//! | [`network`] | routes, Services, policies and DNS for real containers |
+//! | [`statistics`] | the counters of cgroups |
+//! | [`pidfd`] | waits for the exit of a process that is not a child |
 
 pub(crate) mod cri;
 pub(crate) mod network;
@@ -87,20 +99,20 @@ pub(crate) trait Runtime: Debug + Send + Sync {
         false
     }
 
-    /// As the status of the Node shows it, such as `containerd://1.6.20`.
+    /// Returns the name and version as the status of the Node shows them, such as `containerd://1.6.20`.
     fn version(&self) -> String;
 
-    /// Whether it responds.
+    /// Checks whether the runtime responds.
     fn is_up(&self) -> BoxFuture<'_, bool> {
         ready(true).boxed()
     }
 
-    /// What the Node announces of it. `None` if it has no containers from images.
+    /// Returns the features that the Node announces. `None` if the runtime does not run containers from images.
     fn features(&self) -> Option<&NodeFeatures> {
         None
     }
 
-    /// What it can do for the `RuntimeClass` of a Pod.
+    /// Returns the features of the handler that the `RuntimeClass` of a Pod selects.
     fn describe_handler(&self, pod: &Pod) -> RuntimeHandler {
         let mut handlers = self.features().into_iter().flat_map(|features| &features.runtime_handlers);
         handlers.find(|handler| handler.name == pod.spec.runtime_class_name).cloned().unwrap_or_default()
@@ -111,29 +123,32 @@ pub(crate) trait Runtime: Debug + Send + Sync {
         Ok(())
     }
 
-    /// The largest images of the node. `None` if it has none, or does not answer.
+    /// Lists the largest images of the node. `None` if the runtime has no images, or does not answer.
     fn list_images(&self) -> BoxFuture<'_, Option<Vec<NodeImage>>> {
         ready(None).boxed()
     }
 
-    /// Why pods cannot be reached, with the cure.
+    /// Describes why pods cannot be reached and how to fix that. `None` if the network works.
     fn network_problem(&self) -> Option<String> {
         None
     }
 
-    /// The sandbox of a pod that is new, or that a previous run of the agent has left. `directory` is the pod's own.
+    /// Returns the sandbox of a pod that is new, or that a previous run of the agent has left. `directory` is the pod's
+    /// directory.
     fn sandbox(&self, pod: &Pod, directory: &Path) -> Box<dyn Sandbox>;
 
-    /// What these containers have used, by their id. Those that have ended are missing. `None` if the runtime fails.
-    /// The caller limits the time.
+    /// Measures the CPU and memory use of these containers, keyed by container ID. Containers that have ended are
+    /// missing. `None` if the runtime fails. The caller has to set a timeout.
     fn usage(&self, running: Vec<RunId>) -> BoxFuture<'_, Option<BTreeMap<String, Usage>>>;
 
-    /// The same for the bytes that they have written outside their volumes, which may take long.
+    /// Measures the bytes that these containers have written outside their volumes, keyed by container ID. This may
+    /// take long. `None` if the runtime fails.
     fn measure_layers(&self, _running: Vec<RunId>) -> BoxFuture<'_, Option<BTreeMap<String, u64>>> {
         ready(Some(BTreeMap::new())).boxed()
     }
 
-    /// All counters of all pods together, of each pod by its uid, and of these containers by their id. Reads files.
+    /// Reads the cgroup counters of all pods together, of each pod, and of these containers. Blocks while it reads
+    /// files.
     fn read_statistics(&self, _running: &[RunId]) -> AllStatistics {
         AllStatistics::default()
     }
@@ -177,27 +192,32 @@ pub(crate) trait ResourceControl: Send + Sync {
     fn reclaim_disk(&self) -> BoxFuture<'_, ()>;
 }
 
-/// What the containers of a pod share. When the pod has to stop, `prepare`, `pull` and `start` may be dropped
-/// ([`Profile::late_start`]); [`Sandbox::stop`] follows.
+/// The environment that the containers of a pod share, and in which they are started.
+///
+/// When the pod has to stop, the futures of `prepare`, `pull` and `start` may be dropped (see [`Profile::late_start`]).
+/// A call of [`Sandbox::stop`] follows then.
 pub(crate) trait Sandbox: Debug + Send + Sync {
-    /// Finds or creates the sandbox, and replaces one that is broken, which ends its containers. Called before each
-    /// start and after an adoption, one call at a time. Returns the pod's own address, if it has one. An error with
-    /// another reason than `ContainerCreating` rejects the pod for good.
+    /// Finds or creates the sandbox. Replaces a broken sandbox, which ends its containers. Returns the pod's own
+    /// address, if it has one.
+    ///
+    /// Called before each start and after an adoption, one call at a time. An error with any reason other than
+    /// [`StartReason::Creating`] rejects the pod for good.
     fn prepare(&self) -> BoxFuture<'_, Result<Option<IpAddr>, StartError>> {
         ok(None).boxed()
     }
 
-    /// Identifies what the last [`Sandbox::prepare`] has found or created. In another one, init containers run again.
+    /// Returns the ID of the sandbox that the last [`Sandbox::prepare`] has found or created. If the ID changes, the
+    /// init containers run again.
     fn id(&self) -> Option<String> {
         None
     }
 
-    /// Completes when what the last [`Sandbox::prepare`] has found or created is broken. Cancel safe.
+    /// Completes when the sandbox of the last [`Sandbox::prepare`] is broken. Cancel safe.
     fn lost(&self) -> BoxFuture<'_, ()> {
         pending().boxed()
     }
 
-    /// The files of the host that its containers have in `/etc`, and can write to.
+    /// Lists the files of the host that the containers have in `/etc`, and can write to.
     fn writable_files(&self) -> Vec<PathBuf> {
         Vec::new()
     }
@@ -207,13 +227,14 @@ pub(crate) trait Sandbox: Debug + Send + Sync {
         ready(()).boxed()
     }
 
-    /// Makes sure that the image is there. After an error it is called again in 2 s, or when the Pod changes.
+    /// Makes sure that the image of a container is on the node. After an error it is called again in 2 s, or when the
+    /// Pod changes.
     fn pull<'a>(&'a self, _container: &'a Container, _references: &'a References) -> Pulling<'a, Option<PulledImage>> {
         ok(None).boxed()
     }
 
-    /// Pulls the image of a volume in the same way, and mounts it read-only at `target`, unless it is there. The inner
-    /// error is that of the mount.
+    /// Pulls the image of an `image` volume, and mounts it read-only at `target` unless it is mounted already. The
+    /// outer error comes from the pull, and the inner error from the mount.
     fn mount_image<'a>(
         &'a self,
         _wanted: &'a Container,
@@ -223,7 +244,7 @@ pub(crate) trait Sandbox: Debug + Send + Sync {
         ok(Err("this runtime has no images".to_owned())).boxed()
     }
 
-    /// Gives the pod as a whole its new requests and limits. Later sandboxes of it get them too.
+    /// Applies the new requests and limits of the pod as a whole. They also apply to later sandboxes of the pod.
     fn resize<'a>(&'a self, _pod: &'a Pod, _step: Resize) -> BoxFuture<'a, Result<(), String>> {
         ok(()).boxed()
     }
@@ -233,12 +254,12 @@ pub(crate) trait Sandbox: Debug + Send + Sync {
         ready(()).boxed()
     }
 
-    /// Removes all that the runtime has of the pod, before its directory is deleted. Idempotent.
+    /// Removes everything that the runtime keeps for the pod. Called before the pod's directory is deleted. Idempotent.
     fn remove(&self) -> BoxFuture<'_, ()> {
         ready(()).boxed()
     }
 
-    /// The variables that a container has before those of its Pod, which may refer to them.
+    /// Returns the variables that the runtime gives a container. The Pod's own variables may refer to them.
     fn environment(&self, container: &Container, volumes: &VolumePaths) -> Environment;
 
     /// Renews the mounts of an adopted container, because the data directory may have moved since its start. Not called
@@ -258,25 +279,27 @@ pub(crate) trait Sandbox: Debug + Send + Sync {
     /// Finds a container that was running when the previous run of the agent ended.
     fn adopt<'a>(&'a self, attempt: Attempt<'a>, id: RunId) -> BoxFuture<'a, Adoption>;
 
-    /// Connects to a port of the pod, whose running containers are given. In a network of its own that is at `address`, or
-    /// else on its loopback.
+    /// Connects to a port of the pod, whose containers are `running`. If the pod has its own network, the connection
+    /// goes to `address` there, or to the pod's loopback address if none is given.
     fn dial(&self, running: Vec<RunId>, address: Option<IpAddr>, port: u16) -> BoxFuture<'_, io::Result<TcpStream>>;
 }
 
+/// One run of a container, from its start to its exit.
 pub(crate) trait ContainerRun: Send + Sync {
     fn id(&self) -> RunId;
 
-    /// The field `user` of its status.
+    /// Returns the field `user` of the container's status.
     fn user(&self) -> Option<Value> {
         None
     }
 
-    /// Gives it the requests and limits that it has in `pod`.
+    /// Applies the requests and limits that the container has in `pod`.
     fn resize<'a>(&'a self, _pod: &'a Pod) -> BoxFuture<'a, Result<(), String>> {
         ok(()).boxed()
     }
 
-    /// Its first process, as the host sees it, if the container has the network of its pod.
+    /// Returns the host's PID for the first process of a real container. Its network and mounts can be read from
+    /// `/proc` with it.
     fn pid(&self) -> Option<i32> {
         None
     }
@@ -286,35 +309,39 @@ pub(crate) trait ContainerRun: Send + Sync {
 
     fn signal(&self, signal: Signal);
 
-    /// Runs a command in the container. It is killed if the future is dropped, or when the container ends. When the
-    /// client leaves, it gets the rest of its input and runs on, and its terminal is hung up.
+    /// Runs a command in the container. The command is killed if the future is dropped, or when the container ends.
+    /// When the client disconnects, the command gets the rest of its input and keeps running, and its terminal is hung
+    /// up.
     fn exec<'a>(&'a self, command: Exec<'a>, streams: Streams) -> BoxFuture<'a, io::Result<Exit>>;
 
-    /// Connects a client to the container until that has ended, or the client has left and all its input is passed on.
+    /// Connects a client to the container's streams. Completes when the container has ended, or when the client has
+    /// disconnected and all its input is delivered.
     fn attach(&self, streams: Streams) -> BoxFuture<'_, io::Result<()>>;
 }
 
 pub(crate) type Pulling<'a, T> = BoxFuture<'a, Result<T, StartError>>;
 
-/// As the status of a container shows it.
+/// An image as the status of a container shows it.
 #[derive(Debug)]
 pub(crate) struct PulledImage {
     pub(crate) name: String,
     pub(crate) id: String,
 }
 
-/// The limits of a pod have to allow those of its containers at all times.
+/// A step in the resize of a pod. There are two, because the pod's limits must cover its containers' limits at all
+/// times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Resize {
-    /// Before its containers change: no limit is lowered.
+    /// The step before the containers change. It lowers no limit.
     Raise,
+    /// The step after the containers have changed. It sets the final values.
     Set,
 }
 
 /// One start of a container.
 #[derive(Debug)]
 pub(crate) struct Attempt<'a> {
-    /// With the requests and limits that the container gets.
+    /// The Pod, with the requests and limits that the container gets.
     pub(crate) pod: Arc<Pod>,
     pub(crate) container: &'a Container,
     /// The restart count.
@@ -328,15 +355,16 @@ pub(crate) struct ContainerConfig {
     pub(crate) command: Vec<String>,
     pub(crate) args: Vec<String>,
     pub(crate) environment: Environment,
-    /// They include the file for the termination message, if there is one.
+    /// The mounts of volumes, and of the file for the termination message if there is one.
     pub(crate) mounts: Vec<Mount>,
     /// The supplemental groups that the PersistentVolumes of the pod give it.
     pub(crate) volume_groups: Vec<i64>,
     pub(crate) devices: Vec<Device>,
-    /// Names of the Container Device Interface, and annotations for the runtime. Both are from device plugins.
+    /// Device names in the form of the Container Device Interface (CDI), from device plugins.
     pub(crate) cdi_devices: Vec<String>,
+    /// Annotations for the container runtime, from device plugins.
     pub(crate) annotations: BTreeMap<String, String>,
-    /// The [`RunId::container_id`] of the container whose processes an ephemeral one sees.
+    /// The [`RunId::container_id`] of the container whose processes an ephemeral container sees.
     pub(crate) target: Option<String>,
 }
 
@@ -347,7 +375,7 @@ pub(crate) struct Mount {
     pub(crate) read_only: bool,
     /// `Enabled` or `IfPossible` if the mounts below it are to be read-only too.
     pub(crate) recursive_read_only: String,
-    /// Whether others use its files too, so that they keep their SELinux labels.
+    /// Whether programs outside the pod use the files too, so that their SELinux labels must not change.
     pub(crate) is_of_host: bool,
     pub(crate) propagation: MountPropagation,
 }
@@ -356,10 +384,10 @@ pub(crate) struct Mount {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Exec<'a> {
     pub(crate) arguments: &'a [String],
-    /// That of the container. Empty after an adoption if the runtime knows it.
+    /// The environment of the container. Empty for an adopted container if the runtime knows the environment itself.
     pub(crate) environment: &'a Environment,
     pub(crate) terminal: bool,
-    /// Only probes and hooks have one. They have no input, and get their output at the end.
+    /// Set only for probes and hooks. These commands have no input, and their output is delivered at their end.
     pub(crate) timeout: Option<Duration>,
 }
 
@@ -415,13 +443,14 @@ impl From<io::Error> for StartError {
     }
 }
 
+/// The fate of a container that was running when the previous run of the agent ended.
 pub(crate) enum Adoption {
     Running(Box<dyn ContainerRun>),
     Exited {
         exit: Exit,
         finished_at: String,
     },
-    /// It is not running, and how it has ended is not known.
+    /// The container is not running, and its exit code is not known.
     Lost,
 }
 
@@ -441,7 +470,7 @@ pub(crate) enum Exit {
 }
 
 impl Exit {
-    /// As a kubelet reports it.
+    /// Returns the exit code that a kubelet would report.
     pub(crate) fn code(self) -> i32 {
         match self {
             Self::Code(code) => code,
@@ -453,7 +482,7 @@ impl Exit {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Usage {
-    /// Since the container was started.
+    /// The CPU time since the container was started.
     pub(crate) cpu_time: Duration,
     pub(crate) memory_kib: u64,
 }
@@ -461,9 +490,9 @@ pub(crate) struct Usage {
 /// Identifies a [`ContainerRun`]. It is stored with its pod, for the next run of the agent.
 #[derive(Debug, Clone)]
 pub(crate) struct RunId {
-    /// As the status of the Pod shows it.
+    /// The ID as the status of the Pod shows it.
     pub(crate) container_id: String,
-    /// For a runtime that cannot find a container by its id.
+    /// The container's process, for a runtime that cannot find a container by its ID.
     pub(crate) process: Option<ProcessRecord>,
 }
 
@@ -477,14 +506,15 @@ pub(crate) struct ProcessRecord {
     pub(crate) keeper: Option<KeeperRecord>,
 }
 
+/// Identifies the keeper: the parent process that waits for a container and stores its exit code.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeeperRecord {
     pub(crate) pid: i32,
     pub(crate) start_ticks: u64,
 }
 
-/// `root/path`, unless `path` leads out of `root`. It has no slash at its end, since neither a link nor a file can have
-/// such a name.
+/// Joins `path` to `root`, or returns `None` if `path` leads out of `root`. The result has no trailing slash, because
+/// neither a link nor a file can have such a name.
 pub(crate) fn inside(root: &Path, path: &str) -> Option<PathBuf> {
     let mut inside = root.to_owned();
     for part in Path::new(path).components() {
@@ -494,5 +524,6 @@ pub(crate) fn inside(root: &Path, path: &str) -> Option<PathBuf> {
             _ => return None,
         }
     }
+
     Some(inside)
 }

@@ -9,16 +9,18 @@ use super::{StartError, StartReason};
 
 #[derive(Debug)]
 pub(crate) struct Profile {
-    /// The first delay after a start that has failed.
+    /// The first delay after a start has failed.
     pub(crate) retry: Duration,
-    /// For this time after a start, a probe that fails does not count.
+    /// The time after the start of a container during which a failed probe does not count.
     pub(crate) warm_up: Duration,
-    /// How long a command may take to start, before its own timeout begins.
+    /// How long the command of a probe or hook may take to start, in addition to its own timeout.
     pub(crate) exec_start: Duration,
-    /// How long a start may take after a stop request. `None` if nothing would end a container that starts later.
+    /// How long a start may go on after a stop request before it is dropped. `None` if a start must never be dropped,
+    /// because nothing would stop a container that starts afterwards.
     pub(crate) late_start: Option<Duration>,
-    /// How long a restarted agent waits for the control plane before it starts containers from the Secrets and ConfigMaps that
-    /// it has stored. Their pod may have been deleted meanwhile. `None` if it stores none.
+    /// How long a restarted agent waits for the control plane before it starts containers from the Secrets and
+    /// ConfigMaps that it has stored. It waits because the pod may have been deleted meanwhile. `None` if the agent
+    /// stores nothing.
     pub(crate) control_plane_timeout: Option<Duration>,
     pub(crate) texts: Texts,
 }
@@ -30,12 +32,15 @@ pub(crate) struct Texts {
     pub(crate) failed_mount: StartReason,
     /// The reason of a container that is being created, in a Pod with init containers.
     pub(crate) initializing: &'static str,
+    /// Formats the message for a volume that cannot be set up.
     pub(crate) volume_error: fn(volume: &str, why: String) -> String,
+    /// Formats the Event for a container that cannot be started.
     pub(crate) start_error: fn(&StartError) -> String,
+    /// Formats the message of the state `CrashLoopBackOff`.
     pub(crate) back_off: fn(secs: u64, container: &str, pod: &str) -> String,
 }
 
-/// As a kubelet.
+/// The values for real containers, which follow those of a kubelet.
 pub(crate) const CONTAINERS: Profile = Profile {
     retry: Duration::from_millis(500),
     // A kubelet learns of a start about this late, and programs from images rely on the time to open their ports.
@@ -55,9 +60,9 @@ pub(crate) const CONTAINERS: Profile = Profile {
     },
 };
 
-/// Programs of the host.
+/// The values for processes of the host, and for simulated containers.
 pub(crate) const PROCESSES: Profile = Profile {
-    // The program may have been installed by then.
+    // A missing program may have been installed by the next attempt.
     retry: Duration::from_secs(10),
     warm_up: Duration::ZERO,
     exec_start: Duration::ZERO,

@@ -1,6 +1,8 @@
-//! A runtime that runs nothing, for tests of scale and of controllers. An init container succeeds at once. So does a main
-//! container if its Pod is not restarted always, and annotations can give it a run time and an exit code. All others
-//! succeed at their first signal.
+//! A runtime that runs nothing, for tests of scale and of controllers.
+//!
+//! An init container succeeds at once. So does a main container, unless its Pod has the restart policy `Always`.
+//! Annotations can give main containers a run time and an exit code. All other containers succeed at their first
+//! signal.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -60,10 +62,19 @@ impl Runtime for SimulatedRuntime {
     }
 
     fn sandbox(&self, pod: &Pod, _directory: &Path) -> Box<dyn Sandbox> {
-        let init = pod.spec.init_containers.iter().filter(|container| !Pod::is_sidecar(container));
-        let init = init.map(|container| (container.name.clone(), Ok(End::default())));
-        let main = pod.spec.containers.iter().filter_map(|it| Some((it.name.clone(), End::of(pod).transpose()?)));
-        Box::new(SimulatedSandbox { uid: pod.uid.clone(), ends: init.chain(main).collect() })
+        let mut ends = Vec::new();
+        for container in &pod.spec.init_containers {
+            if !Pod::is_sidecar(container) {
+                ends.push((container.name.clone(), Ok(PlannedExit::default())));
+            }
+        }
+        for container in &pod.spec.containers {
+            if let Some(end) = PlannedExit::for_main_containers(pod).transpose() {
+                ends.push((container.name.clone(), end));
+            }
+        }
+
+        Box::new(SimulatedSandbox { uid: pod.uid.clone(), ends })
     }
 
     fn usage(&self, _running: Vec<RunId>) -> BoxFuture<'_, Option<BTreeMap<String, Usage>>> {
@@ -73,33 +84,33 @@ impl Runtime for SimulatedRuntime {
 
 /// How a container ends by itself.
 #[derive(Debug, Clone, Copy, Default)]
-struct End {
+struct PlannedExit {
     seconds: u32,
     exit_code: u8,
 }
 
-impl End {
-    /// That of the main containers, if they end. The error is about an annotation.
-    fn of(pod: &Pod) -> Result<Option<Self>, String> {
-        let seconds = annotation(pod, RUN_SECONDS, "a whole number of seconds")?;
-        let exit_code = annotation(pod, EXIT_CODE, "a number from 0 to 255")?;
+impl PlannedExit {
+    /// Returns how the main containers end, or `None` if they run until a signal. Fails if an annotation is invalid.
+    fn for_main_containers(pod: &Pod) -> Result<Option<Self>, String> {
+        let seconds = parse_annotation(pod, RUN_SECONDS, "a whole number of seconds")?;
+        let exit_code = parse_annotation(pod, EXIT_CODE, "a number from 0 to 255")?;
+
         let ends = pod.spec.restart_policy != RestartPolicy::Always || seconds.is_some() || exit_code.is_some();
         Ok(ends.then(|| Self { seconds: seconds.unwrap_or(0), exit_code: exit_code.unwrap_or(0) }))
     }
 }
 
-fn annotation<T: FromStr>(pod: &Pod, name: &str, expected: &str) -> Result<Option<T>, String> {
-    let parse = |text: &String| {
-        text.parse().map_err(|_invalid| format!("annotation {name} is \"{text}\": expected {expected}"))
-    };
-    pod.metadata.annotations.get(name).map(parse).transpose()
+fn parse_annotation<T: FromStr>(pod: &Pod, name: &str, expected: &str) -> Result<Option<T>, String> {
+    let Some(text) = pod.metadata.annotations.get(name) else { return Ok(None) };
+
+    text.parse().map(Some).map_err(|_invalid| format!("annotation {name} is \"{text}\": expected {expected}"))
 }
 
 #[derive(Debug)]
 struct SimulatedSandbox {
     uid: String,
     /// The containers that end by themselves.
-    ends: Vec<(String, Result<End, String>)>,
+    ends: Vec<(String, Result<PlannedExit, String>)>,
 }
 
 impl Sandbox for SimulatedSandbox {
@@ -114,12 +125,15 @@ impl Sandbox for SimulatedSandbox {
     ) -> BoxFuture<'a, Result<Box<dyn ContainerRun>, StartError>> {
         let name = &attempt.container.name;
         let id = RunId { container_id: format!("simulated://{}-{name}", self.uid), process: None };
-        let end = self.ends.iter().find(|(container, _)| container == name).map(|(_, end)| end.clone());
-        let run = end.transpose().map_err(StartError::configuration).map(|end| -> Box<dyn ContainerRun> {
-            let end = end.map(|end| (Instant::now() + Duration::from_secs(end.seconds.into()), end.exit_code));
-            Box::new(SimulatedRun { id, end, is_signalled: watch::Sender::new(false) })
-        });
-        ready(run).boxed()
+
+        let end = match self.ends.iter().find(|(container, _)| container == name) {
+            Some((_, Err(why))) => return err(StartError::configuration(why.clone())).boxed(),
+            Some((_, Ok(end))) => Some((Instant::now() + Duration::from_secs(end.seconds.into()), end.exit_code)),
+            None => None,
+        };
+
+        let run: Box<dyn ContainerRun> = Box::new(SimulatedRun { id, end, is_signalled: watch::Sender::new(false) });
+        ready(Ok(run)).boxed()
     }
 
     fn adopt<'a>(&'a self, _attempt: Attempt<'a>, _id: RunId) -> BoxFuture<'a, Adoption> {
@@ -133,7 +147,7 @@ impl Sandbox for SimulatedSandbox {
 
 struct SimulatedRun {
     id: RunId,
-    /// When it exits by itself, and with which code.
+    /// The time at which the container exits by itself, and its exit code.
     end: Option<(Instant, u8)>,
     is_signalled: watch::Sender<bool>,
 }
@@ -146,6 +160,7 @@ impl ContainerRun for SimulatedRun {
     fn wait(&self) -> BoxFuture<'_, Exit> {
         let mut is_signalled = self.is_signalled.subscribe();
         let (at, exit_code) = self.end.unwrap_or_else(|| (Instant::now(), 0));
+
         Box::pin(async move {
             tokio::select! {
                 biased;

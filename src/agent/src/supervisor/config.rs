@@ -1,4 +1,5 @@
-//! Resolves the references of a container: to ConfigMaps, Secrets, fields, variables and volumes.
+//! Builds the configuration of a container for its start: creates its volumes, pulls its images, and resolves its
+//! references to ConfigMaps, Secrets, fields and variables.
 
 use std::fs;
 use std::io::{self, Read};
@@ -17,8 +18,9 @@ use crate::supervisor::record::PodState;
 use crate::supervisor::volumes::remote;
 use crate::supervisor::{environment, stored, volumes};
 
-/// What all containers of a pod are started from.
+/// The inputs from which all containers of a pod are started.
 #[derive(Debug, Default)]
+/// The contents of the ConfigMaps, Secrets and claims that the Pod refers to.
 pub(super) struct Sources {
     pub(super) references: Arc<References>,
     volumes: VolumePaths,
@@ -59,9 +61,10 @@ pub(super) async fn create_directories(state: &PodState) -> Result<(), StartErro
 
     for directory in references.directories() {
         let created = state.pods.volumes.create_once(directory, layout).await;
-        let failed =
-            |error| format!("cannot create the directory of PersistentVolume \"{}\": {error}", directory.volume);
-        created.map_err(|error| report_failed_mount(state, failed(error)))?;
+        if let Err(error) = created {
+            let message = format!("cannot create the directory of PersistentVolume \"{}\": {error}", directory.volume);
+            return Err(report_failed_mount(state, message));
+        }
     }
 
     if references.directories().next().is_some() {
@@ -87,20 +90,26 @@ pub(super) async fn mount_remote(state: &PodState, container: &Container) -> Res
     mounted.map_err(|message| report_failed_mount(state, message))
 }
 
-/// What the previous run of the agent had got for the pod, once the control plane has had its time to answer.
+/// Reads the references and tokens that the previous run of the agent has stored for the pod. Returns `None` until the
+/// control plane has had its time to send current ones.
 fn read_stored(state: &PodState) -> Option<(References, Tokens)> {
-    let is_alone = state.profile().control_plane_timeout.is_some_and(|timeout| state.pods.started.elapsed() >= timeout);
-    is_alone.then(|| stored::read(state.directory())).flatten()
+    let timeout = state.profile().control_plane_timeout?;
+    if state.pods.started.elapsed() < timeout {
+        return None;
+    }
+
+    stored::read(state.directory())
 }
 
-/// Also creates the volumes of the pod.
-pub(super) fn sources(state: &PodState) -> Result<Sources, SourceError> {
+/// Creates or updates the volumes of the pod, and returns the inputs for a start.
+pub(super) fn prepare_sources(state: &PodState) -> Result<Sources, SourceError> {
     let Some(layout) = state.volume_layout() else { return Ok(Sources::default()) };
     let assignment = state.assignment.borrow().clone();
     let pod = &assignment.pod;
+
     let known = match (assignment.complete_references(), assignment.tokens) {
         (Some(references), Some(tokens)) => Some((references, tokens)),
-        // What is stored lacks the variables of a container that was added since.
+        // The stored references lack the variables of an ephemeral container that was added since.
         (None, _) if assignment.references.is_some() && !pod.spec.ephemeral_containers.is_empty() => None,
         (references, _) => {
             read_stored(state).map(|(stored, tokens)| (references.unwrap_or_else(|| Arc::new(stored)), tokens))
@@ -109,6 +118,7 @@ pub(super) fn sources(state: &PodState) -> Result<Sources, SourceError> {
     let Some((references, tokens)) = known else {
         return Err(SourceError::NotSent);
     };
+
     if let Some(claim) = volumes::find_unbound_claim(pod, &references, layout) {
         return Err(StartError {
             reason: StartReason::Creating,
@@ -116,39 +126,45 @@ pub(super) fn sources(state: &PodState) -> Result<Sources, SourceError> {
         }
         .into());
     }
+
     let created = state.volumes.create(pod, &references, &tokens, state.node_fields(pod, layout));
     let volumes = created.map_err(|message| report_failed_mount(state, message))?;
     state.show_volumes(&references, &volumes);
     for message in volumes::describe_ignored_options(&references, layout) {
         state.report_event(EventType::Warning, "FailedMount", &message);
     }
+
     Ok(Sources { references, volumes })
 }
 
-/// Warns of the restrictions in `mountOptions` that a started container lacks. CRI has no field for them, and runc clears
-/// them whenever it remounts a volume: a read-only one, and since its release 1.2 every one.
+/// Warns about restrictions in `mountOptions` that a started container lacks. CRI has no field for them, and runc
+/// clears them whenever it remounts a volume. It remounts read-only volumes, and since its release 1.2 all volumes.
 pub(super) fn report_lost_options(state: &Arc<PodState>, container: &Container, sources: &Sources, pid: i32) {
     const RESTRICTIONS: [&str; 3] = ["noexec", "nosuid", "nodev"];
-    // A container may be able to add mounts of its own.
+    // A container may be able to add mounts of its own, so the size of its mount table is limited.
     const TABLE_BYTES_MAX: u64 = 1 << 20;
-    let list_restrictions = |name: &str| {
+
+    let mut restricted = Vec::new();
+    for (name, path) in &sources.volumes {
+        let is_mounted = container.volume_mounts.iter().any(|mount| mount.name == *name);
         let options = sources.references.mount_options(name);
-        Vec::from_iter(RESTRICTIONS.into_iter().filter(|known| options.iter().any(|option| option == known)))
-    };
-    let restricted: Vec<_> = (sources.volumes.iter())
-        .filter(|(name, _)| container.volume_mounts.iter().any(|mount| mount.name == **name))
-        .map(|(name, path)| (name.clone(), path.clone(), list_restrictions(name)))
-        .filter(|(_, _, options)| !options.is_empty())
-        .collect();
+        let restrictions: Vec<_> =
+            RESTRICTIONS.into_iter().filter(|known| options.iter().any(|option| option == known)).collect();
+        if is_mounted && !restrictions.is_empty() {
+            restricted.push((name.clone(), path.clone(), restrictions));
+        }
+    }
     if restricted.is_empty() {
         return;
     }
+
     let state = Arc::clone(state);
     let container = container.clone();
     let report = move || -> io::Result<()> {
         let own = fs::read("/proc/self/mountinfo")?;
         let mut other = Vec::new();
         fs::File::open(format!("/proc/{pid}/mountinfo"))?.take(TABLE_BYTES_MAX).read_to_end(&mut other)?;
+
         for (name, path, options) in restricted {
             let lost = mounts::find_lost_options(&own, &other, &path.canonicalize()?, &options).join(",");
             if !lost.is_empty() {
@@ -160,7 +176,8 @@ pub(super) fn report_lost_options(state: &Arc<PodState>, container: &Container, 
         }
         Ok(())
     };
-    // The container may have exited already.
+
+    // An error is only logged: the container may have exited already.
     let span = tracing::Span::current();
     tokio::task::spawn_blocking(|| {
         let _span = span.entered();
@@ -168,13 +185,15 @@ pub(super) fn report_lost_options(state: &Arc<PodState>, container: &Container, 
     });
 }
 
-/// Pulls the image of a container, and mounts those of its volumes. The sandbox must have been prepared.
+/// Mounts the `image` volumes of a container, and pulls its own image. The sandbox must have been prepared.
 pub(super) async fn pull_images(
     state: &PodState,
     container: &Container,
-    Sources { references, volumes }: &Sources,
+    sources: &Sources,
 ) -> Result<Option<PulledImage>, StartError> {
+    let Sources { references, volumes } = sources;
     let pod = state.pod();
+
     let mounted =
         pod.spec.volumes.iter().filter(|volume| container.volume_mounts.iter().any(|it| it.name == volume.name));
     for volume in mounted {
@@ -186,31 +205,38 @@ pub(super) async fn pull_images(
             state.sandbox.mount_image(&wanted, references, target).await?.map_err(failed)?;
         }
     }
+
     state.sandbox.pull(container, references).await
 }
 
-/// The sandbox must have been prepared: variables may refer to its address.
+/// Resolves the variables, mounts, command and devices of a container. The sandbox must have been prepared, because
+/// variables may refer to its address.
 pub(super) fn resolve(
     state: &PodState,
     container: &Container,
-    Sources { references, volumes }: &Sources,
+    sources: &Sources,
 ) -> Result<ContainerConfig, StartError> {
+    let Sources { references, volumes } = sources;
     let Some(layout) = state.volume_layout() else { return Ok(ContainerConfig::default()) };
     let pod = state.pod();
     let node = state.node_fields(&pod, layout);
-    // A pod that an earlier release has started goes on.
+
+    // Dynamic resource allocation is not supported, but a pod that an earlier release has started may go on.
     if !pod.spec.resource_claims.is_empty() && state.seen().borrow().records().all(|it| it.container_id.is_none()) {
         let message = "this node cannot allocate the devices of spec.resourceClaims: ask a device plugin for them";
         return Err(StartError::configuration(message.to_owned()));
     }
+
     let base = state.sandbox.environment(container, volumes);
     let environment =
-        environment::build(base, &pod, container, (references, volumes), node).map_err(StartError::configuration)?;
+        environment::build(base, &pod, container, references, volumes, node).map_err(StartError::configuration)?;
+
     let mut mounts =
         state.volumes.mounts(&pod, container, volumes, &environment, node).map_err(StartError::configuration)?;
     for (mount, wanted) in mounts.iter_mut().zip(&container.volume_mounts) {
         mount.read_only |= references.mount_options(&wanted.name).iter().any(|option| option == "ro");
     }
+
     let expand_all = |words| expansion::expand_all(words, &environment).map_err(StartError::configuration);
     let mut config = ContainerConfig {
         command: expand_all(&container.command)?,

@@ -24,9 +24,11 @@ use crate::supervisor::{RunningContainer, changed, listening, resize, terminatio
 
 /// The minimum between SIGTERM and SIGKILL, even if the grace period is over. A kubelet has the same.
 const TERM_TO_KILL_MIN: Duration = Duration::from_secs(2);
-/// A kubelet notices a new image about this late, and clients rely on reading the status of their own change first.
+/// The delay before a container is replaced for a new image. A kubelet notices a new image about this late, and clients
+/// rely on reading the status of their own change first.
 const REPLACEMENT_DELAY: Duration = Duration::from_secs(1);
 
+/// Why the supervision of a container has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
     /// The container has exited, and its policy does not restart it.
@@ -40,13 +42,14 @@ pub(super) struct ContainerSupervisor {
     pub(super) slot: Slot,
     pub(super) container: Container,
     pub(super) stop: watch::Receiver<Option<Stop>>,
-    /// Dropped when the next container may start: after the first postStart hook, or a failure to start.
-    pub(super) turn: Option<oneshot::Sender<()>>,
-    /// Until its sender is dropped, a stop request runs only the hook of the container.
+    /// Dropped to let the next container start: after the first postStart hook, or after a failure to start.
+    pub(super) next_may_start: Option<oneshot::Sender<()>>,
+    /// Delays the SIGTERM of a sidecar. Until the sender is dropped, a stop request runs only the preStop hook.
     pub(super) hold: Option<watch::Receiver<()>>,
 }
 
-struct End {
+/// The end of one run of the container.
+struct RunEnd {
     exit: Exit,
     cause: EndCause,
 }
@@ -57,33 +60,38 @@ enum EndCause {
     /// There was a stop request.
     Stopped,
     Unhealthy(Unhealthy),
-    /// With the change of the Pod that needs a new container, in the words of a kubelet.
+    /// The Pod has changed so that it needs a new container. Holds the change, in the words of a kubelet.
     Outdated(&'static str),
 }
 
 impl ContainerSupervisor {
+    /// Runs the container, and restarts it, until it has exited for good or was stopped.
     pub(super) async fn run(mut self) -> Outcome {
         let mut backoff = Backoff::new(self.state.pods.backoff);
         let mut adopted = self.adopt().await;
         if adopted.is_none() && self.is_stopping() {
             return Outcome::Stopped;
         }
+
+        // The container may have exited while no agent was running.
         if adopted.is_none()
             && let ContainerState::Terminated(end) = self.state.container(self.slot).state
         {
-            if !self.restarts(end.exit_code) {
+            if !self.is_restarted_after(end.exit_code) {
                 return Outcome::Exited { exit_code: end.exit_code };
             }
             if self.wait_to_restart(backoff.after(Duration::ZERO)).await {
                 return Outcome::Stopped;
             }
         }
+
         loop {
             let is_new = adopted.is_none();
             let start = match adopted.take() {
                 Some(running) => Start::Running(running),
                 None => self.start().await,
             };
+
             let since = Instant::now();
             let exit_code = match start {
                 Start::Stopped => return Outcome::Stopped,
@@ -102,22 +110,25 @@ impl ContainerSupervisor {
                     }
                 }
             };
-            // One that was interrupted waits already.
+
+            // A container that was interrupted is already recorded as waiting, and restarts whatever its policy says.
             let has_ended = matches!(self.state.container(self.slot).state, ContainerState::Terminated(_));
-            if has_ended && !self.restarts(exit_code) {
+            if has_ended && !self.is_restarted_after(exit_code) {
                 return Outcome::Exited { exit_code };
             }
+
             if self.wait_to_restart(backoff.after(since.elapsed())).await {
                 return Outcome::Stopped;
             }
         }
     }
 
-    fn restarts(&self, exit_code: i32) -> bool {
+    fn is_restarted_after(&self, exit_code: i32) -> bool {
         self.state.pod().after_exit(&self.container.name, exit_code) == AfterExit::Restart
     }
 
-    /// To be called before the end of a run is recorded, which could otherwise end the pod.
+    /// Marks the pod as restarting if a restart rule of the container demands that. Must be called before the end of a
+    /// run is recorded, because that record could otherwise end the pod.
     pub(super) fn apply_restart_rules(&self, exit_code: i32) {
         if self.state.pod().after_exit(&self.container.name, exit_code) == AfterExit::RestartAllContainers {
             self.state.change(|seen| seen.is_restarting = true);
@@ -136,17 +147,19 @@ impl ContainerSupervisor {
                 changed(&mut assignment).await;
             }
         };
+
         tokio::select! {
             () = self.image_changed().then(|()| sleep(REPLACEMENT_DELAY)) => "definition changed, will be restarted",
             () = resized => "resize requires restart",
         }
     }
 
-    /// The image that the Pod names, if it is not that of the last start.
+    /// Returns the image with which the container has to be replaced, if the Pod names a new one.
     pub(super) fn new_image(&self) -> Option<String> {
         self.state.rules().find_replacement_image(&self.state.pod(), &self.container)
     }
 
+    /// Completes when the container has to be replaced for a new image.
     pub(super) async fn image_changed(&self) {
         let mut assignment = self.state.assignment.clone();
         while self.new_image().is_none() {
@@ -154,10 +167,13 @@ impl ContainerSupervisor {
         }
     }
 
-    /// The process and the ports, if the container is not ready before it listens.
+    /// Returns the PID and the ports to watch, if the container counts as ready only once it listens on one of them.
     pub(super) fn awaited_ports(&self, running: &RunningContainer) -> Option<(i32, Vec<u16>)> {
         let ports = listening::ports(&self.container);
-        running.run.pid().filter(|_| matches!(self.slot, Slot::Main(_)) && !ports.is_empty()).map(|pid| (pid, ports))
+        let pid = running.run.pid()?;
+
+        let is_awaited = matches!(self.slot, Slot::Main(_)) && !ports.is_empty();
+        is_awaited.then_some((pid, ports))
     }
 
     pub(super) fn is_stopping(&self) -> bool {
@@ -187,6 +203,7 @@ impl ContainerSupervisor {
         let record = self.state.container(self.slot);
         let id = record.run_id()?;
         self.container.image = record.image;
+
         let (exit, finished_at) = match self.state.sandbox.adopt(self.attempt(record.restart_count), id).await {
             Adoption::Running(run) => {
                 info!(container = %self.container.name, id = %run.id().container_id, "adopted a running container");
@@ -209,22 +226,23 @@ impl ContainerSupervisor {
                 return None;
             }
         };
-        self.record_end(&End { exit, cause: EndCause::Exited }, &finished_at).await;
+        self.record_end(&RunEnd { exit, cause: EndCause::Exited }, &finished_at).await;
         None
     }
 
     /// Runs until the container has exited: by itself, after failed probes, for another image or after a stop request.
-    async fn supervise(&mut self, running: Arc<RunningContainer>, is_new: bool) -> End {
+    async fn supervise(&mut self, running: Arc<RunningContainer>, is_new: bool) -> RunEnd {
         let name = &running.container.name;
-        let awaited = self.awaited_ports(&running).filter(|_| is_new);
-        let turn = self.turn.take();
+        let awaited = if is_new { self.awaited_ports(&running) } else { None };
+        let next_may_start = self.next_may_start.take();
         let probes = async {
             if let Some((pid, ports)) = awaited {
                 Box::pin(listening::wait(pid, ports)).await;
             }
-            probe::run(&running, is_new, turn).await
+            probe::run(&running, is_new, next_may_start).await
         };
-        // An init container that runs goes on with its image.
+
+        // An ephemeral container is never replaced, and a running init container finishes with its old image.
         let is_replaceable = !matches!(self.slot, Slot::Ephemeral(_)) && !self.state.pod().spec.is_step(name);
         let cause = tokio::select! {
             biased;
@@ -232,37 +250,41 @@ impl ContainerSupervisor {
             // The exit of a container also fails its probes.
             exit = running.run.wait() => {
                 self.state.set_running(name, Weak::new());
-                return End { exit, cause: EndCause::Exited };
+                return RunEnd { exit, cause: EndCause::Exited };
             }
             unhealthy = probes => EndCause::Unhealthy(unhealthy),
             change = self.wait_until_outdated(), if is_replaceable => EndCause::Outdated(change),
         };
+
         let (event, grace) = match &cause {
             EndCause::Unhealthy(unhealthy) => (unhealthy.event.clone(), unhealthy.grace),
             EndCause::Outdated(change) => (format!("Container {name} {change}"), None),
             EndCause::Exited | EndCause::Stopped => (format!("Stopping container {name}"), None),
         };
         self.report(EventType::Normal, "Killing", &event);
-        let own = || Stop::now(grace.unwrap_or_else(|| self.state.pod().grace()), StopCause::Removed);
-        let stop = (*self.stop.borrow()).unwrap_or_else(own);
+
+        let own_stop = || Stop::now(grace.unwrap_or_else(|| self.state.pod().grace()), StopCause::Removed);
+        let stop = (*self.stop.borrow()).unwrap_or_else(own_stop);
         let pod = self.state.pod();
         let reason = self.explain_stop(&cause, stop);
         info!(namespace = %pod.namespace, pod = %pod.name, container = %name, %reason, "stopping a container");
+
         let was_ready = self.state.container(self.slot).ready && !matches!(self.slot, Slot::Ephemeral(_));
-        // Services send a deleted Pod their traffic for as long as it is ready, if they have no other.
-        let serves_on = cause == EndCause::Stopped && pod.deletion_requested();
-        if !serves_on {
+        // A Service without other endpoints sends traffic to a deleted Pod as long as it is ready. So its readiness
+        // probe goes on.
+        let keeps_serving = cause == EndCause::Stopped && pod.deletion_requested();
+        if !keeps_serving {
             self.state.update(self.slot, |record| record.ready = false);
         }
+
         let exit = tokio::select! {
             exit = self.terminate(&running, stop, was_ready) => exit,
-            () = Box::pin(probe::follow_readiness(&running)), if serves_on => running.run.wait().await,
+            () = Box::pin(probe::follow_readiness(&running)), if keeps_serving => running.run.wait().await,
         };
+
         self.state.set_running(name, Weak::new());
-        End {
-            exit,
-            cause: if matches!(cause, EndCause::Outdated(_)) && self.is_stopping() { EndCause::Stopped } else { cause },
-        }
+        let is_overtaken_by_stop = matches!(cause, EndCause::Outdated(_)) && self.is_stopping();
+        RunEnd { exit, cause: if is_overtaken_by_stop { EndCause::Stopped } else { cause } }
     }
 
     fn explain_stop(&self, cause: &EndCause, stop: Stop) -> String {
@@ -279,11 +301,12 @@ impl ContainerSupervisor {
         reason.to_owned()
     }
 
-    /// Runs the preStop hook and sends SIGTERM, and SIGKILL after the grace period. A later stop request may shorten
-    /// it.
+    /// Runs the preStop hook, sends SIGTERM, and sends SIGKILL after the grace period. A later stop request may shorten
+    /// the grace period.
     async fn terminate(&mut self, running: &RunningContainer, stop: Stop, was_ready: bool) -> Exit {
         let mut deadline = stop.deadline();
         let gets_requests = self.is_stopping() && stop.cause == StopCause::Removed && was_ready;
+
         if let Some(hook) = &self.container.lifecycle.pre_stop
             && !stop.grace.is_zero()
         {
@@ -304,22 +327,28 @@ impl ContainerSupervisor {
                         warn!(container = %self.container.name, "preStop hook did not finish within the grace period");
                         break;
                     }
-                    () = changed(&mut self.stop) => deadline = earlier(deadline, &mut self.stop),
+                    () = changed(&mut self.stop) => deadline = shorten_deadline(deadline, &mut self.stop),
                 }
             }
         }
-        while let Some(hold) = self.hold.as_mut().filter(|_| self.stop.borrow().is_some()) {
+
+        // A sidecar gets its signal only when the containers after it have ended.
+        while let Some(hold) = &mut self.hold
+            && self.stop.borrow().is_some()
+        {
             tokio::select! {
                 biased;
                 exit = running.run.wait() => return exit,
                 _ = hold.changed() => break,
                 () = sleep_until(deadline) => break,
-                () = changed(&mut self.stop) => deadline = earlier(deadline, &mut self.stop),
+                () = changed(&mut self.stop) => deadline = shorten_deadline(deadline, &mut self.stop),
             }
         }
+
         if gets_requests {
             self.state.rules().drain_connections(&*self.state.sandbox, stop.since, deadline).await;
         }
+
         running.run.signal(Signal::Terminate);
         let earliest = Instant::now() + TERM_TO_KILL_MIN;
         loop {
@@ -332,12 +361,14 @@ impl ContainerSupervisor {
                     running.run.signal(Signal::Kill);
                     return running.run.wait().await;
                 }
-                () = changed(&mut self.stop) => deadline = earlier(deadline, &mut self.stop),
+                () = changed(&mut self.stop) => deadline = shorten_deadline(deadline, &mut self.stop),
             }
         }
     }
 
-    async fn record_end(&self, End { exit, cause }: &End, finished_at: &str) {
+    /// Records the end of a run, with its termination message.
+    async fn record_end(&self, end: &RunEnd, finished_at: &str) {
+        let RunEnd { exit, cause } = end;
         let message = if let Some(mounter) = self.state.mounter() {
             let run = self.state.container(self.slot).restart_count;
             Box::pin(termination::read_message(&self.state, mounter, &self.container, run, *exit)).await
@@ -346,18 +377,22 @@ impl ContainerSupervisor {
         } else {
             None
         };
-        // A program may exit with 0 at SIGTERM, although it has not done its work.
+
+        // A program may exit with 0 at SIGTERM although it has not done its work. Under `OnFailure` it must run again.
         let is_interrupted = self.state.pod().restart_policy_of(&self.container.name) == RestartPolicy::OnFailure
             && exit.code() == 0
             && *cause != EndCause::Exited
             && self.stop.borrow().is_none_or(|stop| stop.cause != StopCause::Removed);
+
         if matches!(cause, EndCause::Exited | EndCause::Unhealthy(_)) {
             self.apply_restart_rules(exit.code());
         }
-        self.record_termination(*exit, message, finished_at, is_interrupted || matches!(cause, EndCause::Outdated(_)));
+        let is_replaced = is_interrupted || matches!(cause, EndCause::Outdated(_));
+        self.record_termination(*exit, message, finished_at, is_replaced);
     }
 
-    /// A container that `is_replaced` waits at once. As terminated it could end its pod.
+    /// Records that the container has terminated. One that `is_replaced` is recorded as waiting in the same step,
+    /// because the state `Terminated` could end its pod.
     fn record_termination(&self, exit: Exit, message: Option<String>, finished_at: &str, is_replaced: bool) {
         let exit_code = exit.code();
         let (signal, reason) = match exit {
@@ -367,6 +402,7 @@ impl ContainerSupervisor {
             Exit::OutOfMemory => (None, "OOMKilled"),
             Exit::Unknown => (None, "ContainerStatusUnknown"),
         };
+
         self.state.update(self.slot, |record| {
             let started_at = match &record.state {
                 ContainerState::Running { started_at, .. } => started_at.clone(),
@@ -392,7 +428,7 @@ impl ContainerSupervisor {
         });
     }
 
-    /// Waits for the delay, or for another image. Returns whether there is a stop request.
+    /// Waits for the delay, a new image or a stop request. Returns whether there is a stop request.
     async fn wait_to_restart(&self, delay: Duration) -> bool {
         if !delay.is_zero() {
             let name = &self.container.name;
@@ -400,21 +436,24 @@ impl ContainerSupervisor {
             let pod = format!("{}_{}({})", pod.name, pod.namespace, pod.uid);
             let event = format!("Back-off restarting failed container {name} in pod {pod}");
             self.report(EventType::Warning, "BackOff", &event);
+
             let message = (self.state.profile().texts.back_off)(delay.as_secs(), name, &pod);
             self.state.update(self.slot, |record| {
                 record.enter(ContainerState::Waiting { reason: "CrashLoopBackOff".to_owned(), message: Some(message) });
             });
+
             tokio::select! {
                 () = sleep(delay) => {}
                 () = stop::requested(&self.stop) => {}
                 () = self.image_changed() => {}
             }
         }
+
         self.is_stopping()
     }
 }
 
-/// The deadline after a new stop request.
-fn earlier(deadline: Instant, stop: &mut watch::Receiver<Option<Stop>>) -> Instant {
+/// Returns `deadline`, or the deadline of the current stop request if that is earlier.
+fn shorten_deadline(deadline: Instant, stop: &mut watch::Receiver<Option<Stop>>) -> Instant {
     stop.borrow_and_update().map_or(deadline, |stop| deadline.min(stop.deadline()))
 }

@@ -17,17 +17,18 @@ use crate::runtime::rules::ContainerRules;
 use crate::runtime::volumes::{self, VolumeLayout};
 use crate::supervisor::resources::resource_field;
 
-/// For the files of `fileKeyRef`, which a container has written.
+/// The largest file that a `fileKeyRef` may name. A container has written the file, so it is not trusted.
 const ENV_FILE_BYTES_MAX: u64 = 256 << 10;
+/// The most files from which one container may take variables.
 const ENV_FILES_MAX: usize = 16;
 
-/// The node, for references such as `spec.nodeName`.
+/// The properties of the node and its runtime that variables and volumes depend on.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct NodeFields<'a> {
     pub(super) name: &'a str,
     pub(super) address: IpAddr,
     pub(super) allocatable: &'a Value,
-    /// The directory of its persistent volumes.
+    /// The directory that holds the node's persistent volumes.
     pub(super) volumes: &'a Path,
     /// The pod's own address, or else that of the node.
     pub(super) pod_address: IpAddr,
@@ -71,14 +72,17 @@ pub(super) fn build(
     mut variables: BTreeMap<String, String>,
     pod: &Pod,
     container: &Container,
-    (references, volumes): (&References, &VolumePaths),
+    references: &References,
+    volumes: &VolumePaths,
     node: NodeFields<'_>,
 ) -> Result<BTreeMap<String, String>, String> {
     node.rules.check_env_sources(container, references)?;
 
     let resolved: BTreeMap<&str, &str> = references.env(&container.name).collect();
-    // Includes variables that `env` sets again, because `PATH=$(PATH):/x` refers to them. Excludes those that `env`
-    // takes from an object: `resolved` has their new value, which is set below.
+
+    // First come the variables of `envFrom`. They include those that `env` sets again, because `PATH=$(PATH):/x` refers
+    // to the old value. They exclude those that `env` takes from an object: `resolved` has only their new value, which
+    // is set below.
     let from_objects: BTreeSet<&str> =
         container.env.iter().filter(|env| env.value_from.is_some()).map(|env| env.name.as_str()).collect();
     let mut bytes = 0;
@@ -86,27 +90,33 @@ pub(super) fn build(
         count_bytes(&mut bytes, value).map_err(|why| format!("variable \"{name}\": {why}"))?;
         variables.insert((*name).to_owned(), (*value).to_owned());
     }
+
     let mut files = BTreeMap::new();
     for env in &container.env {
         let too_long = |why| format!("variable \"{}\": {why}", env.name);
         let value = match &env.value_from {
             None => Some(expand(env.value.as_deref().unwrap_or_default(), &variables).map_err(too_long)?),
             Some(EnvSource { file_key_ref: Some(reference), .. }) => read_from_file(reference, volumes, &mut files)?,
-            Some(source) => resolve(env, source, (pod, container), (references, &resolved), node)?,
+            Some(source) => resolve(env, source, pod, container, references, &resolved, node)?,
         };
         if let Some(value) = value {
             count_bytes(&mut bytes, &value).map_err(too_long)?;
             variables.insert(env.name.clone(), value);
         }
     }
+
     Ok(variables)
 }
 
+/// Returns the value of a variable with `valueFrom`, or `None` if its optional source is missing. `resolved` has the
+/// values that the container gets from ConfigMaps and Secrets.
 fn resolve(
     env: &EnvVar,
     source: &EnvSource,
-    (pod, container): (&Pod, &Container),
-    (references, resolved): (&References, &BTreeMap<&str, &str>),
+    pod: &Pod,
+    container: &Container,
+    references: &References,
+    resolved: &BTreeMap<&str, &str>,
     node: NodeFields<'_>,
 ) -> Result<Option<String>, String> {
     let keys = [("configmap", "ConfigMap", &source.config_map_key_ref), ("secret", "Secret", &source.secret_key_ref)];
@@ -119,6 +129,7 @@ fn resolve(
             None => Err(format!("couldn't find key {key} in {kind} {}/{name}", pod.namespace)),
         };
     }
+
     if let Some(field) = &source.field_ref {
         return pod_field(pod, &field.field_path, node)
             .map(Some)
@@ -130,13 +141,15 @@ fn resolve(
     Err(format!("the source of variable \"{}\" is not supported by this agent", env.name))
 }
 
-/// The value of a `fileKeyRef`. `files` has those that were read already, by their volume and path.
+/// Returns the value of a `fileKeyRef`. `files` caches the files that were read already, by volume and path.
 fn read_from_file<'a>(
-    FileKeyRef { volume_name, path, key, optional }: &'a FileKeyRef,
+    reference: &'a FileKeyRef,
     volumes: &VolumePaths,
     files: &mut BTreeMap<(&'a str, &'a str), BTreeMap<String, String>>,
 ) -> Result<Option<String>, String> {
+    let FileKeyRef { volume_name, path, key, optional } = reference;
     let place = format!("file \"{path}\" of volume \"{volume_name}\"");
+
     if !files.contains_key(&(&**volume_name, &**path)) {
         if files.len() >= ENV_FILES_MAX {
             return Err(format!("a container can take variables from at most {ENV_FILES_MAX} files"));
@@ -148,20 +161,21 @@ fn read_from_file<'a>(
         };
         files.insert((volume_name, path), env_file::parse(&text).map_err(|why| format!("cannot read {place}: {why}"))?);
     }
+
     match files.get(&(&**volume_name, &**path)).and_then(|variables| variables.get(key)) {
         None if !optional => Err(format!("environment variable key \"{key}\" not found in {place}")),
         found => Ok(found.cloned()),
     }
 }
 
-/// The value of a field reference (`fieldRef`).
+/// Returns the value of a field reference (`fieldRef`), or `None` if the field is not supported.
 pub(super) fn pod_field(pod: &Pod, path: &str, node: NodeFields<'_>) -> Option<String> {
     Some(match path {
         "metadata.name" => pod.name.clone(),
         "metadata.namespace" => pod.namespace.clone(),
         "metadata.uid" => pod.uid.clone(),
-        "metadata.labels" => lines(&pod.metadata.labels),
-        "metadata.annotations" => lines(&pod.metadata.annotations),
+        "metadata.labels" => format_map(&pod.metadata.labels),
+        "metadata.annotations" => format_map(&pod.metadata.annotations),
         "spec.nodeName" => node.name.to_owned(),
         "spec.serviceAccountName" => pod.spec.service_account_name.clone().unwrap_or_default(),
         "status.podIP" | "status.podIPs" => node.pod_address.to_string(),
@@ -178,7 +192,8 @@ pub(super) fn pod_field(pod: &Pod, path: &str, node: NodeFields<'_>) -> Option<S
     })
 }
 
-fn lines(map: &BTreeMap<String, String>) -> String {
+/// Formats labels or annotations as the downward API does: one `name="value"` on each line.
+fn format_map(map: &BTreeMap<String, String>) -> String {
     let lines: Vec<String> = map.iter().map(|(name, value)| format!("{name}={value:?}")).collect();
     lines.join("\n")
 }
@@ -190,6 +205,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::{NodeFields, build, expand};
+
     use crate::pod::assignment::Assignment;
 
     fn environment(env: &Value, references: &Value) -> Result<BTreeMap<String, String>, String> {
@@ -205,13 +221,7 @@ mod tests {
         .expect("an assignment");
         let references = assignment.references.expect("known");
         let node = NodeFields::example_for_containers();
-        build(
-            BTreeMap::new(),
-            &assignment.pod,
-            &assignment.pod.spec.containers[0],
-            (&references, &BTreeMap::new()),
-            node,
-        )
+        build(BTreeMap::new(), &assignment.pod, &assignment.pod.spec.containers[0], &references, &BTreeMap::new(), node)
     }
 
     /// Variables come from values, fields and references. Those of `env` override those of `envFrom`, and may refer to
@@ -233,6 +243,7 @@ mod tests {
             &json!({"env": {"main": {"FROM": "map", "A": "hidden", "KEY": "sealed"}}}),
         )
         .expect("resolves");
+
         let expected = [
             ("A", "1"),
             ("APP", "web"),
@@ -266,7 +277,9 @@ mod tests {
             &json!({}),
         )
         .expect_err("cannot resolve");
+
         assert_eq!(error, "couldn't find key k in ConfigMap default/cfg");
+
         let without_source = environment(&json!([]), &json!({"missing_sources": ["configmap/all"]}));
         assert_eq!(without_source, Err("configmap \"all\" not found".to_owned()));
     }
@@ -278,6 +291,7 @@ mod tests {
         let error = environment(&(0..40).map(doubled).collect(), &json!({})).expect_err("too long");
         assert!(error.contains("V15"), "{error}");
         assert!(error.contains("128 KiB"), "{error}");
+
         let large = json!({"env": {"main": {"L": "x".repeat(100 << 10)}}});
         let repeated = (0..100).map(|at| json!({"name": format!("V{at}"), "value": "$(L)"})).collect();
         assert!(environment(&repeated, &large).is_err_and(|error| error.contains("6 MiB")));

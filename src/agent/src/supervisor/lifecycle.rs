@@ -29,6 +29,8 @@ pub(super) async fn run(state: Arc<PodState>, stop: watch::Receiver<Option<Stop>
     if state.seen().borrow().progress == Progress::Stopped {
         return;
     }
+
+    // Only `run_containers` ever completes. The other branches accompany it.
     tokio::select! {
         biased;
         () = refresh_volumes(&state) => {}
@@ -44,6 +46,8 @@ pub(super) async fn run(state: Arc<PodState>, stop: watch::Receiver<Option<Stop>
         state.change(|seen| seen.sandbox = None);
         sandbox::release_volumes(&state).await;
     }
+
+    // A pod that has ended stays, with its status and logs, until it is told to stop.
     stop::requested(&stop).await;
     state.sandbox.remove().await;
     if stop.borrow().is_some_and(|stop| stop.cause == StopCause::Removed) {
@@ -62,7 +66,8 @@ enum Interruption {
     Restart,
 }
 
-/// Runs the containers until all have exited or were stopped for good.
+/// Runs the containers until all have exited or were stopped for good. Starts them over, with backoff, after the loss
+/// of the sandbox or when a restart rule demands it.
 async fn run_containers(state: &Arc<PodState>, stop: &watch::Receiver<Option<Stop>>) {
     let mut backoff = Backoff::new(state.pods.backoff);
     loop {
@@ -74,6 +79,7 @@ async fn run_containers(state: &Arc<PodState>, stop: &watch::Receiver<Option<Sto
             Some(Interruption::SandboxLost) => start_over(state),
             Some(Interruption::Restart) => restart_all(state),
         }
+
         let delay = backoff.after(since.elapsed());
         if !delay.is_zero() {
             state.report_event(EventType::Warning, "BackOff", "Back-off restarting all containers of the pod");
@@ -81,22 +87,23 @@ async fn run_containers(state: &Arc<PodState>, stop: &watch::Receiver<Option<Sto
         tokio::select! {
             biased;
             () = stop::requested(stop) => return,
-            // The next round ends at once.
+            // After an eviction or the deadline, the next round ends at once.
             _ = wait_for_eviction(state) => {}
-            () = deadline(state) => {}
+            () = wait_for_deadline(state) => {}
             () = sleep(delay) => {}
         }
     }
 }
 
-/// Runs the containers until all have exited or were stopped.
+/// Runs the containers until all have exited or were stopped. Returns the reason if they were interrupted.
 async fn run_in_sandbox(state: &Arc<PodState>, mut stop: watch::Receiver<Option<Stop>>) -> Option<Interruption> {
     let is_active = state.seen().borrow().progress == Progress::Active;
     let (stopping, stop_containers) = watch::channel(*stop.borrow_and_update());
-    let mut interrupted = std::pin::pin!(interruption(state, stop.clone()));
+    let mut interrupted = std::pin::pin!(wait_for_interruption(state, stop.clone()));
     let supervisor = PodSupervisor { state: state.clone(), stop: stop_containers };
     let mut running = std::pin::pin!(supervisor.run().in_current_span());
     let mut cause = None;
+
     loop {
         tokio::select! {
             biased;
@@ -125,8 +132,8 @@ async fn wait_for_eviction(state: &PodState) -> Eviction {
     }
 }
 
-/// Completes, with an Event, when the containers have to be stopped.
-async fn interruption(state: &PodState, stop: watch::Receiver<Option<Stop>>) -> (Interruption, Stop) {
+/// Completes when the containers have to be stopped although there is no stop request. Reports the reason as an Event.
+async fn wait_for_interruption(state: &PodState, stop: watch::Receiver<Option<Stop>>) -> (Interruption, Stop) {
     let restart = async {
         if state.seen().wait_for(|seen| seen.is_restarting).await.is_err() || stop.borrow().is_some() {
             std::future::pending::<()>().await;
@@ -138,6 +145,7 @@ async fn interruption(state: &PodState, stop: watch::Receiver<Option<Stop>>) -> 
             std::future::pending::<()>().await;
         }
     };
+
     tokio::select! {
         biased;
         Eviction { reason, message, grace_secs, .. } = wait_for_eviction(state) => {
@@ -145,7 +153,7 @@ async fn interruption(state: &PodState, stop: watch::Receiver<Option<Stop>>) -> 
             state.report_event(EventType::Warning, if is_known { &reason } else { "Failed" }, &message);
             (Interruption::Eviction, Stop::now(Duration::from_secs(grace_secs), StopCause::Removed))
         }
-        () = deadline(state) => {
+        () = wait_for_deadline(state) => {
             state.report_event(EventType::Normal, "DeadlineExceeded", DEADLINE_EXCEEDED);
             (Interruption::Deadline, Stop::now(state.pod().grace(), StopCause::Removed))
         }
@@ -158,16 +166,20 @@ async fn interruption(state: &PodState, stop: watch::Receiver<Option<Stop>>) -> 
     }
 }
 
-/// Forgets a sandbox whose containers have exited. The init containers run again in the next, if anything restarts.
+/// Forgets a sandbox whose containers have exited. If any container will restart, the init containers run again in the
+/// next sandbox.
 fn start_over(state: &PodState) {
     let pod = state.pod();
     let restarts = pod.may_restart() && !is_done(state, &pod);
+
     state.change(|seen| {
         seen.sandbox = None;
         // After a reboot a plugin may have other devices.
         seen.init.iter_mut().chain(&mut seen.containers).for_each(|record| record.devices.clear());
-        for record in seen.init.iter_mut().filter(|_| restarts) {
-            record.enter(ContainerState::Waiting { reason: "PodInitializing".to_owned(), message: None });
+        if restarts {
+            for record in &mut seen.init {
+                record.enter(ContainerState::Waiting { reason: "PodInitializing".to_owned(), message: None });
+            }
         }
     });
     state.sandbox_state.send_replace(SandboxState::Unknown);
@@ -187,12 +199,16 @@ fn restart_all(state: &PodState) {
 fn is_done(state: &PodState, pod: &Pod) -> bool {
     let seen = state.seen();
     let seen = seen.borrow();
-    let is_done = |record: &ContainerRecord| matches!(&record.state, ContainerState::Terminated(end) if pod.after_exit(&record.name, end.exit_code) != AfterExit::Restart);
-    seen.progress.has_finished() || seen.containers.iter().all(is_done)
+    let has_exited_for_good = |record: &ContainerRecord| {
+        let ContainerState::Terminated(end) = &record.state else { return false };
+        pod.after_exit(&record.name, end.exit_code) != AfterExit::Restart
+    };
+
+    seen.progress.has_finished() || seen.containers.iter().all(has_exited_for_good)
 }
 
 /// Completes when the pod has been active for its `activeDeadlineSeconds`, which may be set or shortened while it runs.
-async fn deadline(state: &PodState) {
+async fn wait_for_deadline(state: &PodState) {
     let mut assignment = state.assignment.clone();
     let started_at = state.seen().borrow().started_at.clone();
     loop {
@@ -211,18 +227,19 @@ async fn deadline(state: &PodState) {
     }
 }
 
+/// Runs the containers of a pod once, in their order, within one sandbox.
 #[derive(Clone)]
 struct PodSupervisor {
     state: Arc<PodState>,
     stop: watch::Receiver<Option<Stop>>,
 }
 
-/// Sidecars run their hooks when the pod begins to stop, but get their signal after the main containers have ended, and each
-/// after the later ones.
+/// A running sidecar. It runs its preStop hook when the pod begins to stop, but gets its signal only after the main
+/// containers have ended.
 struct Sidecar {
-    /// Dropped when it may get its signal.
+    /// Dropped when the sidecar may get its signal.
     held: Option<watch::Sender<()>>,
-    /// A set, so that the task ends with its owner.
+    /// The sidecar's task. It is in a `JoinSet`, so that it is aborted when this value is dropped.
     task: JoinSet<Outcome>,
 }
 
@@ -230,44 +247,65 @@ impl PodSupervisor {
     async fn run(&self) {
         let pod = self.state.pod();
         let is_done = is_done(&self.state, &pod);
+
         let own_stop = || (*self.stop.borrow()).unwrap_or_else(|| Stop::now(pod.grace(), StopCause::Removed));
-        // Sidecars and ephemeral containers stop with the pod, and when its main containers have ended. The previous run of
-        // the agent may have left them running, and they are adopted to stop them.
+        // Sidecars and ephemeral containers have their own stop request: they stop with the pod, and also when its main
+        // containers have ended. If those ended during the previous run of the agent, they are adopted only to be
+        // stopped.
         let stop_others = watch::Sender::new(if is_done { Some(own_stop()) } else { *self.stop.borrow() });
         let others = Self { state: Arc::clone(&self.state), stop: stop_others.subscribe() };
+
         let pass_stop_on = async {
             let mut stop = self.stop.clone();
             loop {
                 if let Some(new) = *stop.borrow_and_update() {
-                    stop_others
-                        .send_modify(|known| *known = known.filter(|it| it.deadline() < new.deadline()).or(Some(new)));
+                    stop_others.send_modify(|known| {
+                        let has_earlier = known.is_some_and(|known| known.deadline() < new.deadline());
+                        if !has_earlier {
+                            *known = Some(new);
+                        }
+                    });
                 }
                 changed(&mut stop).await;
             }
         };
+
         let run = async {
-            // They help to find out why a pod does not start, so they wait for nothing.
+            // Ephemeral containers help to find out why a pod does not start, so they wait for no other container.
             let mut ephemeral = JoinSet::new();
-            let mut sidecars = Vec::new();
             ephemeral.spawn(others.clone().run_ephemeral().in_current_span());
+
+            let mut sidecars = Vec::new();
+
             let mut all_exited = true;
             if is_done {
-                let init =
-                    pod.spec.init_containers.iter().enumerate().filter(|(_, container)| Pod::is_sidecar(container));
-                sidecars.extend(init.map(|(index, container)| others.start_sidecar(index, container)));
+                for (index, container) in pod.spec.init_containers.iter().enumerate() {
+                    if Pod::is_sidecar(container) {
+                        sidecars.push(others.start_sidecar(index, container));
+                    }
+                }
             } else if self.initialize(&pod, &others, &mut sidecars).await {
                 all_exited = self.run_main(&pod).await;
             }
-            stop_others.send_if_modified(|stop| stop.is_none() && stop.replace(own_stop()).is_none());
+
+            stop_others.send_if_modified(|stop| {
+                if stop.is_some() {
+                    return false;
+                }
+                *stop = Some(own_stop());
+                true
+            });
             self.release_sidecars(sidecars).await;
             while ephemeral.join_next().await.is_some() {}
             all_exited
         };
+
         let all_exited = tokio::select! {
             biased;
             never = pass_stop_on => never,
             all_exited = run => all_exited,
         };
+
         self.state.change(|seen| {
             let was_overdue = seen.progress == Progress::DeadlineExceeded;
             if all_exited && !was_overdue && !seen.is_restarting && self.stop.borrow().is_none() {
@@ -276,22 +314,25 @@ impl PodSupervisor {
         });
     }
 
-    /// Returns whether all main containers have exited by themselves.
+    /// Runs the main containers. Returns whether all of them have exited by themselves.
     async fn run_main(&self, pod: &Pod) -> bool {
         let mut containers = JoinSet::new();
-        // Containers that run are adopted without waiting.
+        // If any container still runs from the previous run of the agent, all are adopted without waiting.
         let has_running = self.state.seen().borrow().containers.iter().any(ContainerRecord::is_running);
+
         for (index, container) in pod.spec.containers.iter().enumerate() {
-            let (turn, turn_ended) = oneshot::channel();
-            containers.spawn(
-                ContainerSupervisor { turn: Some(turn), ..self.supervisor(Slot::Main(index), container) }
-                    .run()
-                    .in_current_span(),
-            );
+            let (next_may_start, hook_ended) = oneshot::channel();
+            let supervisor = ContainerSupervisor {
+                next_may_start: Some(next_may_start),
+                ..self.supervisor(Slot::Main(index), container)
+            };
+            containers.spawn(supervisor.run().in_current_span());
+
             if !has_running && self.state.rules().holds_back_later_containers(container) {
-                let _dropped = turn_ended.await;
+                let _dropped = hook_ended.await;
             }
         }
+
         let mut all_exited = true;
         while let Some(outcome) = containers.join_next().await {
             all_exited &= matches!(outcome, Ok(Outcome::Exited { .. }));
@@ -302,21 +343,20 @@ impl PodSupervisor {
     fn start_sidecar(&self, index: usize, container: &Container) -> Sidecar {
         let (held, hold) = watch::channel(());
         let mut task = JoinSet::new();
-        task.spawn(
-            ContainerSupervisor { hold: Some(hold), ..self.supervisor(Slot::Init(index), container) }
-                .run()
-                .in_current_span(),
-        );
+        let supervisor = ContainerSupervisor { hold: Some(hold), ..self.supervisor(Slot::Init(index), container) };
+        task.spawn(supervisor.run().in_current_span());
+
         Sidecar { held: Some(held), task }
     }
 
-    /// Lets the last one stop first. At the end of the grace period they wait no longer.
+    /// Lets the sidecars stop in reverse order, and waits for them. No sidecar waits beyond the grace period.
     async fn release_sidecars(&self, mut sidecars: Vec<Sidecar>) {
         let stopped_first = self.state.rules().count_sidecars_stopped_first(sidecars.len());
         let waiting = sidecars.len() - stopped_first;
         for sidecar in &mut sidecars[waiting..] {
             sidecar.held = None;
         }
+
         while let Some(Sidecar { held, mut task }) = sidecars.pop() {
             drop(held);
             task.join_next().await;
@@ -329,6 +369,7 @@ impl PodSupervisor {
         let mut stop = self.stop.clone();
         let mut containers = JoinSet::new();
         let mut started = BTreeSet::new();
+
         loop {
             let pod = assignment.borrow_and_update().pod.clone();
             for container in &pod.spec.ephemeral_containers {
@@ -342,16 +383,19 @@ impl PodSupervisor {
                 () = changed(&mut assignment) => {}
             }
         }
+
         while containers.join_next().await.is_some() {}
     }
 
-    /// Runs the init containers, the sidecars by `others`. Returns whether all have succeeded.
+    /// Runs the init containers in order. Sidecars are started by `others` and added to `sidecars`. Returns whether all
+    /// have succeeded or started.
     async fn initialize(&self, pod: &Pod, others: &Self, sidecars: &mut Vec<Sidecar>) -> bool {
         let seen = self.state.seen().borrow().clone();
         for (index, container) in pod.spec.init_containers.iter().enumerate() {
             let slot = Slot::Init(index);
             // A later container that the previous run of the agent has left running must be adopted without waiting.
             let is_passed = seen.init.iter().skip(index + 1).chain(&seen.containers).any(ContainerRecord::is_running);
+
             if Pod::is_sidecar(container) {
                 sidecars.push(others.start_sidecar(index, container));
                 if !is_passed && !self.wait_until_started(index).await {
@@ -359,14 +403,17 @@ impl PodSupervisor {
                 }
                 continue;
             }
+
             let supervisor = self.supervisor(slot, container);
             if !is_passed && supervisor.run().await != (Outcome::Exited { exit_code: 0 }) {
                 return false;
             }
         }
+
         true
     }
 
+    /// Waits until a sidecar has started. Returns `false` if a stop request comes first.
     async fn wait_until_started(&self, index: usize) -> bool {
         let mut seen = self.state.seen();
         let mut stop = self.stop.clone();
@@ -383,7 +430,7 @@ impl PodSupervisor {
             slot,
             container,
             stop: self.stop.clone(),
-            turn: None,
+            next_may_start: None,
             hold: None,
         }
     }
@@ -395,14 +442,15 @@ async fn refresh_volumes(state: &Arc<PodState>) {
     if state.seen().borrow().progress != Progress::Active {
         return std::future::pending().await;
     }
+
     let mut assignment = state.assignment.clone();
-    // The first start of a container creates them.
+    // The first start of a container creates the volumes, so only later changes are applied here.
     let mut has_changed = assignment.has_changed().unwrap_or(false);
-    let mut last = None;
+    let mut last_inputs = None;
     let mut complete = None;
     loop {
         let now = assignment.borrow_and_update().clone();
-        // Tokens expire, so during a download the files are made of the last references that were complete.
+        // Tokens expire, so the files are renewed even during a download, from the last references that were complete.
         complete = now.complete_references().or(complete);
         if complete.is_none() && now.references.is_some() {
             let stored = state.change_files(|state: &PodState| stored::read(state.directory())).await;
@@ -410,9 +458,11 @@ async fn refresh_volumes(state: &Arc<PodState>) {
         }
 
         let known = complete.clone().filter(|references| references.error.is_none()).zip(now.tokens);
-        // The status of a Pod changes far more often than what its files are made of.
+        // The status of a Pod changes far more often than the inputs of its files.
         let inputs = Some((known.clone(), now.pod.metadata.clone(), now.pending_resize.is_some()));
-        if let Some((references, tokens)) = known.filter(|_| inputs != last) {
+        if inputs != last_inputs
+            && let Some((references, tokens)) = known
+        {
             let refresh = move |state: &PodState| {
                 if has_changed {
                     // An error is reported at the next start of a container. Running ones keep the old files.
@@ -420,18 +470,21 @@ async fn refresh_volumes(state: &Arc<PodState>) {
                     let created = state.volumes.create(&now.pod, &references, &tokens, node);
                     state.show_volumes(&references, &created.unwrap_or_default());
                 }
-                state
-                    .profile()
-                    .control_plane_timeout
-                    .map_or(Ok(()), |_| stored::write(state.directory(), &references, &tokens))
+
+                // Only a runtime that starts containers without the control plane needs the stored copy.
+                if state.profile().control_plane_timeout.is_none() {
+                    return Ok(());
+                }
+                stored::write(state.directory(), &references, &tokens)
             };
             match state.change_files(refresh).await.and_then(|stored| stored) {
-                Ok(()) => last = inputs,
+                Ok(()) => last_inputs = inputs,
                 Err(error) => {
                     warn!(pod = %state.pod().name, %error, "cannot store what the pod needs while the control plane is down");
                 }
             }
         }
+
         changed(&mut assignment).await;
         has_changed = true;
     }

@@ -1,5 +1,5 @@
-//! A container without probes is ready once it listens. Otherwise Services would send it requests in the moment between
-//! its start and that of its server.
+//! Delays the readiness of a container without probes until it listens on one of its ports. Otherwise Services would
+//! send it requests in the moment between the start of the container and the start of its server.
 
 use std::time::Duration;
 
@@ -9,23 +9,24 @@ use tokio::time::{sleep, timeout};
 use crate::pod::Container;
 use crate::runtime::listening_sockets;
 
-/// A container need not listen on the ports that it declares.
+/// The longest wait. A container need not listen on the ports that it declares.
 const TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Each look makes the kernel walk its table of connections.
+/// The interval doubles up to this, because each poll makes the kernel walk its table of connections.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(160);
 
-/// The ports to wait for: none if a probe or a hook tells when the container is ready.
+/// Returns the TCP ports to wait for: none if a probe or a hook decides when the container is ready.
 pub(super) fn ports(container: &Container) -> Vec<u16> {
     let Container { readiness_probe: None, startup_probe: None, lifecycle, ports, .. } = container else {
         return Vec::new();
     };
+
     let awaited = ports.iter().filter(|port| port.protocol == Protocol::Tcp && lifecycle.post_start.is_none());
     awaited.map(|port| port.container_port).collect()
 }
 
-/// Waits until one of the ports is open in the network of the process. It does not connect: a server may accept only
-/// once.
+/// Waits until one of the ports is open in the network namespace of the process. It reads `/proc` instead of
+/// connecting, because a server may accept only one connection.
 pub(super) async fn wait(pid: i32, ports: Vec<u16>) {
     let listens = move || listening_sockets(&pid.to_string()).any(|(_, address)| ports.contains(&address.port()));
     let poll = async {
@@ -35,5 +36,6 @@ pub(super) async fn wait(pid: i32, ports: Vec<u16>) {
             interval = (interval * 2).min(POLL_INTERVAL_MAX);
         }
     };
+
     let _never_listened = timeout(TIMEOUT, poll).await;
 }

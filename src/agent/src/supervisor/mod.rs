@@ -2,12 +2,15 @@
 //! their state. Only the directories of persistent volumes need the control plane.
 //!
 //! ```text
-//! supervisor   order of init containers, sidecars and main containers; the deadline, eviction, a lost sandbox
+//! lifecycle     order of init containers, sidecars and main containers; the deadline, eviction, a lost sandbox
 //!  └─► container   restart with backoff, stop within the grace period
-//!       ├─► start    sandbox, image, and the config: environment, resources, volumes
+//!       ├─► start    sandbox, image, and the config: environment, resources, devices, volumes
 //!       ├─► probe    probes and hooks
 //!       └─► record   the state, in memory and on disk ──► status
 //! ```
+//!
+//! Containers outlive the agent. A restarted agent reads the record of each pod and *adopts* the containers that still
+//! run.
 
 mod backoff;
 mod config;
@@ -61,7 +64,8 @@ use crate::supervisor::observation::{Eviction, Observation, Progress};
 use crate::supervisor::record::PodRecord;
 use crate::supervisor::stop::Stop;
 
-/// How often what a runtime has of unknown pods is removed. A sandbox may appear after its creation was given up.
+/// How often the runtime removes the remains of unknown pods. This is repeated because a sandbox may appear after its
+/// creation was given up.
 const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(60);
 /// Limits how long a clean-up delays the start of pods.
 const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -78,7 +82,8 @@ pub(crate) struct PodHandle {
 }
 
 impl PodHandle {
-    /// Lets the pod end even if a CSI driver is gone: the control plane no longer waits for it, or the agent stops.
+    /// Lets the pod end even if a CSI driver is gone. Called when the control plane no longer waits for the pod, or
+    /// when the agent stops.
     pub(crate) fn abandon_volumes(&self) {
         self.state.volumes.remote.abandon();
     }
@@ -89,10 +94,11 @@ impl PodHandle {
             // A sandbox outlives the agent, so the agent's next run has to go on stopping it.
             self.state.change(|seen| seen.is_removed = true);
         }
+
         self.stop.send_if_modified(|current| {
-            let shortened = Stop::shortened(*current, grace, cause);
-            *current = shortened.or(*current);
-            shortened.is_some()
+            let Some(shortened) = Stop::shortened(*current, grace, cause) else { return false };
+            *current = Some(shortened);
+            true
         });
     }
 }
@@ -107,27 +113,31 @@ pub(crate) struct Pods {
     /// Contains a directory for each pod, named by its uid.
     pub(crate) directory: PathBuf,
     pub(crate) volumes: volumes::Directories,
+    /// The measured sizes of the directories of claims.
     pub(crate) sizes: volumes::usage::Sizes,
     pub(crate) csi: Arc<Csi>,
+    /// The address of the node.
     pub(crate) address: IpAddr,
-    /// Of the node, as Kubernetes quantities.
+    /// The allocatable resources of the node, as Kubernetes quantities.
     pub(crate) allocatable: Value,
     pub(crate) plugins: Arc<DevicePlugins>,
     /// Held while devices are chosen for a container.
     pub(crate) allocating: tokio::sync::Mutex<()>,
     pub(crate) backoff: RestartBackoff,
     pub(crate) by_name: Mutex<BTreeMap<PodName, Weak<PodState>>>,
+    /// When this run of the agent began to supervise pods.
     pub(crate) started: Instant,
     /// Locked for writing while the runtime removes the remains of unknown pods.
     pub(crate) cleaning: RwLock<()>,
 }
 
 impl Pods {
-    /// A pod with a `refusal` fails at once.
+    /// Begins to supervise a new pod. A pod with a `refusal` fails at once.
     pub(crate) fn start(self: &Arc<Self>, assignment: Assignment, refusal: Option<Refusal>) -> io::Result<PodHandle> {
         if let Some(host) = self.runtime.pod_host() {
             host.create_directory(&assignment.pod.uid)?;
         }
+
         let seen = Observation {
             eviction: refusal.map(Eviction::rejecting),
             has_recursive_mounts: self.runtime.describe_handler(&assignment.pod).recursive_read_only_mounts,
@@ -139,7 +149,8 @@ impl Pods {
     /// Resumes the pods that the previous run of the agent has left on disk.
     ///
     /// # Errors
-    /// The host fails to read their records. Going on without a Pod would have its containers and mounts removed.
+    /// Fails if the operating system cannot read a record. Going on without that Pod would have its containers and
+    /// mounts removed.
     pub(crate) fn restore(self: &Arc<Self>) -> Result<Vec<PodHandle>, AgentError> {
         let Some(host) = self.runtime.pod_host() else { return Ok(Vec::new()) };
         let entries = match host.list_directories() {
@@ -147,6 +158,7 @@ impl Pods {
             listed => listed.map_err(AgentError::file(&self.directory))?,
         };
 
+        // All records are read before the first pod is resumed.
         let mut records = Vec::new();
         for entry in entries {
             let entry = entry.map_err(AgentError::file(&self.directory))?;
@@ -168,12 +180,14 @@ impl Pods {
                 Err(error) => {
                     warn!(pod = %directory.display(), %error, "cannot resume a pod");
                     if self.runtime.sandbox_store().is_some() {
-                        // Its containers are cleaned up. If it is still assigned, it starts again with its volumes.
+                        // Without the record, the clean-up removes the pod's containers. If the pod is still bound to
+                        // this node, it starts again with its volumes.
                         let _tried_again_at_the_next_start = durable::remove_optional(&directory.join(record::FILE));
                     }
                 }
             }
         }
+
         Ok(pods)
     }
 
@@ -182,7 +196,8 @@ impl Pods {
         let seen = &mut record.seen;
         let has_sandbox = self.runtime.sandbox_store().is_some();
         if seen.has_sandbox != has_sandbox && seen.progress == Progress::Active {
-            // The agent has another runtime now, which has other files, and has ended the containers of the former one.
+            // The agent now has another runtime than the one that started the pod. The old containers have been ended,
+            // and the new runtime needs another layout of files.
             let directory = self.directory.join(&pod.uid);
             shown::hide_all(&directory)?;
             tree::delete(&directory.join(VOLUMES_DIRECTORY))?;
@@ -196,10 +211,13 @@ impl Pods {
                 *seen = Observation { is_removed: seen.is_removed, ..record::not_started(&pod, seen.has_sandbox) };
             }
         }
+
         for container in record.seen.init.iter_mut().chain(&mut record.seen.containers).filter(|it| it.is_running()) {
-            // Earlier releases have not resized containers.
+            // Records of earlier releases lack the sizing. Those releases never resized a container, so it equals the
+            // spec.
             container.sizing.get_or_insert_with(|| pod.sizing_of(&container.name));
         }
+
         let assignment = Assignment {
             placement_id: record.placement_id,
             terminating: record.seen.is_removed,
@@ -216,8 +234,10 @@ impl Pods {
         let assignment = watch::Sender::new(assignment);
         let stop = watch::Sender::new(stop);
         let state = Arc::new(PodState::new(Arc::clone(self), assignment.subscribe(), seen));
+
         let pod = state.pod();
         self.by_name().insert((pod.namespace.clone(), pod.name.clone()), Arc::downgrade(&state));
+
         let task = tokio::spawn(lifecycle::run(Arc::clone(&state), stop.subscribe()).instrument(pod.create_span()));
         PodHandle { assignment, stop, observed: state.seen(), state, task }
     }
@@ -244,21 +264,28 @@ impl Pods {
         }
     }
 
-    /// Removes what the runtime has of pods that are gone: at once, and then from time to time.
+    /// Has the runtime remove the remains of pods that are gone: at once, and then periodically.
     pub(crate) async fn clean_up(self: Arc<Self>) {
         let Some(store) = self.runtime.sandbox_store() else { return };
 
         loop {
             let cleaning = self.cleaning.write().await;
-            let directories = std::fs::read_dir(&self.directory).into_iter().flatten().flatten();
-            let recorded = directories.filter(|entry| entry.path().join(record::FILE).exists());
-            let mut known: BTreeSet<String> =
-                recorded.map(|entry| entry.file_name().to_string_lossy().into()).collect();
-            known.extend(self.all().iter().map(|state| state.pod().uid.clone()));
+            let known = self.list_known_uids();
+
             let _goes_on_next_time = timeout(CLEAN_UP_TIMEOUT, store.remove_others(known)).await;
             drop(cleaning);
             sleep(CLEAN_UP_INTERVAL).await;
         }
+    }
+
+    /// Returns the uids of all pods that are supervised or have a record on disk.
+    fn list_known_uids(&self) -> BTreeSet<String> {
+        let directories = std::fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        let recorded = directories.filter(|entry| entry.path().join(record::FILE).exists());
+
+        let mut known: BTreeSet<String> = recorded.map(|entry| entry.file_name().to_string_lossy().into()).collect();
+        known.extend(self.all().iter().map(|state| state.pod().uid.clone()));
+        known
     }
 }
 
@@ -266,8 +293,17 @@ impl Pods {
 pub(crate) fn kill_processes(directory: &Path) -> usize {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let records = entries.filter_map(|entry| PodRecord::read(&entry.path()).ok().flatten());
-    let kill = |pod: PodRecord| pod.seen.records().filter_map(|it| it.run_id()?.process).filter(kill_and_wait).count();
-    records.map(kill).sum()
+
+    let mut killed = 0;
+    for pod in records {
+        for process in pod.seen.records().filter_map(|container| container.run_id()?.process) {
+            if kill_and_wait(&process) {
+                killed += 1;
+            }
+        }
+    }
+
+    killed
 }
 
 /// Waits for the next change. Never completes once the sender is dropped: the agent stops and leaves the pod running.

@@ -10,6 +10,7 @@ use crate::plugins::devices::Allocation;
 use crate::pod::{Container, Refusal, Sizing};
 use crate::runtime::{ProcessRecord, RunId};
 
+/// The state of one container.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ContainerRecord {
     pub(crate) name: String,
@@ -19,13 +20,13 @@ pub(crate) struct ContainerRecord {
     /// The full name of the image of the last run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) image_name: Option<String>,
-    /// The requests and limits that its cgroup has, if it has one.
+    /// The requests and limits that the container's cgroup has, if it has a cgroup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) sizing: Option<Sizing>,
-    /// The field `user` of its status, if the runtime tells it.
+    /// The field `user` of the container's status, if the runtime reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) user: Option<Value>,
-    /// What device plugins have given it, by resource.
+    /// The devices that device plugins have allocated to the container, by resource name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) devices: BTreeMap<String, Allocation>,
     pub(crate) state: ContainerState,
@@ -70,10 +71,13 @@ impl ContainerRecord {
         Some(RunId { container_id: self.container_id.clone()?, process: process.clone() })
     }
 
-    /// The number of the run that `lastState` describes. While the container waits for a restart, that has just ended.
+    /// Returns the number of the run that `lastState` describes. While the container waits for a restart, that is the
+    /// run that has just ended.
     pub(crate) fn previous_run(&self) -> Option<u32> {
+        self.last.as_ref()?;
+
         let has_restarted = !matches!(self.state, ContainerState::Waiting { .. });
-        self.restart_count.checked_sub(has_restarted.into()).filter(|_| self.last.is_some())
+        self.restart_count.checked_sub(has_restarted.into())
     }
 
     /// Enters a state. If a run has just ended, it becomes the previous one.
@@ -119,14 +123,14 @@ pub(super) const EVICTED: &str = "Evicted";
 
 pub(super) const TERMINATED: &str = "Terminated";
 
-/// Why the node ends a pod: with the reason [`EVICTED`], with [`TERMINATED`] at its shutdown, or because it cannot run it.
+/// Why the node ends a pod: it evicts the pod ([`EVICTED`]), it shuts down ([`TERMINATED`]), or it cannot run the pod.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Eviction {
     pub(crate) reason: String,
     pub(crate) message: String,
     pub(crate) grace_secs: u64,
-    /// Whether nothing of the pod was started.
+    /// Whether the pod was refused before any of its containers started.
     pub(crate) is_rejection: bool,
 }
 
@@ -136,17 +140,18 @@ impl Eviction {
     }
 }
 
+/// The stage of a pod's life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) enum Progress {
-    /// Its containers run, or will be started. The name on disk is from an earlier release.
+    /// The containers run, or will be started. The name on disk is from an earlier release.
     #[default]
     #[serde(rename = "Going")]
     Active,
-    /// Its containers have exited, and will not be restarted.
+    /// The containers have exited, and will not be restarted.
     Done,
-    /// Its containers were stopped because it was active for longer than its `activeDeadlineSeconds`.
+    /// The containers were stopped because the pod was active for longer than its `activeDeadlineSeconds`.
     DeadlineExceeded,
-    /// It was stopped, and no process is left.
+    /// The pod was stopped on request, and no process is left.
     Stopped,
 }
 
@@ -157,36 +162,37 @@ impl Progress {
     }
 }
 
+/// The state of a pod and all its containers.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub(crate) struct Observation {
     pub(crate) init: Vec<ContainerRecord>,
     pub(crate) containers: Vec<ContainerRecord>,
-    /// In the order in which they were added.
+    /// The ephemeral containers, in the order in which they were added.
     #[serde(default)]
     pub(crate) ephemeral: Vec<ContainerRecord>,
     pub(crate) started_at: String,
     pub(crate) progress: Progress,
-    /// Whether its runtime has sandboxes.
+    /// Whether the pod's runtime gives each pod a sandbox with its own namespaces.
     #[serde(default, rename = "is_isolated", skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_sandbox: bool,
-    /// The id of the sandbox in which its containers run.
+    /// The ID of the sandbox in which the containers run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) sandbox: Option<String>,
-    /// Its own address, if it has had one.
+    /// The pod's own address, if it has had one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) address: Option<IpAddr>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) eviction: Option<Eviction>,
-    /// Whether it was deleted or moved, so that the next run of the agent goes on stopping it.
+    /// Whether the pod was deleted or moved, so that the next run of the agent goes on stopping it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_removed: bool,
     /// Whether a restart rule stops all containers, to start them again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_restarting: bool,
-    /// Whether its runtime can make the mounts below a volume read-only.
+    /// Whether the runtime can make the mounts below a volume read-only.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_recursive_mounts: bool,
-    /// Why its cgroups do not have the new requests and limits yet.
+    /// Why the pod's cgroups do not have the new requests and limits yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) resize_error: Option<String>,
 }

@@ -32,7 +32,7 @@ use crate::supervisor::{Pods, RunningContainer};
 
 pub(super) const FILE: &str = crate::error::POD_RECORD;
 
-/// The file `pod.json`.
+/// The contents of the file `pod.json`, from which a restarted agent resumes a pod.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct PodRecord {
     pub(super) placement_id: String,
@@ -49,12 +49,13 @@ impl PodRecord {
     }
 }
 
-/// The state of a new pod.
+/// Returns the state of a new pod, in which all containers wait.
 pub(super) fn not_started(pod: &Pod, has_sandbox: bool) -> Observation {
     let waiting = if pod.spec.init_containers.is_empty() { "ContainerCreating" } else { "PodInitializing" };
     let records = |containers: &[Container]| {
         containers.iter().map(|container| ContainerRecord::waiting(container, waiting)).collect()
     };
+
     Observation {
         init: records(&pod.spec.init_containers),
         containers: records(&pod.spec.containers),
@@ -65,7 +66,7 @@ pub(super) fn not_started(pod: &Pod, has_sandbox: bool) -> Observation {
     }
 }
 
-/// The index of a container.
+/// Identifies a container of a pod by its kind and its index in the list of that kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Slot {
     Init(usize),
@@ -73,6 +74,7 @@ pub(super) enum Slot {
     Ephemeral(usize),
 }
 
+/// Everything about one pod that its tasks and the node's endpoints share.
 #[derive(Debug)]
 pub(crate) struct PodState {
     pub(crate) pods: Arc<Pods>,
@@ -81,12 +83,12 @@ pub(crate) struct PodState {
     /// Held while the sandbox is prepared.
     pub(super) preparing: tokio::sync::Mutex<()>,
     pub(crate) volumes: Volumes,
-    /// See [`Self::change_files`].
+    /// Puts the calls of [`Self::change_files`] in order.
     changing_files: Arc<tokio::sync::Mutex<()>>,
     pub(super) assignment: watch::Receiver<Assignment>,
     pub(crate) logs: PodLogs,
     directory: PathBuf,
-    /// By name. Their supervisors own them.
+    /// The running containers, by name. Their supervisors own them.
     running: Mutex<BTreeMap<String, Weak<RunningContainer>>>,
     observed: watch::Sender<Observation>,
     /// How often each container had each result of each kind of probe.
@@ -114,6 +116,7 @@ impl PodState {
             observed: watch::Sender::new(seen),
             probe_counts: Mutex::default(),
         };
+
         state.write(&state.observed.borrow());
         state
     }
@@ -122,11 +125,12 @@ impl PodState {
         self.assignment.borrow().pod.clone()
     }
 
-    /// `None` until the control plane has sent them.
+    /// Returns the contents of the objects that the Pod refers to. `None` until the control plane has sent them.
     pub(crate) fn references(&self) -> Option<Arc<References>> {
         self.assignment.borrow().references.clone()
     }
 
+    /// Returns a receiver of the pod's observed state.
     pub(crate) fn seen(&self) -> watch::Receiver<Observation> {
         self.observed.subscribe()
     }
@@ -194,19 +198,20 @@ impl PodState {
         self.observed.borrow().address.unwrap_or(self.pods.address)
     }
 
-    /// Kills the containers of an active pod, which then fails with the reason `Evicted` and loses its volumes. Reports
-    /// the Event. Its progress is `Active` until then.
+    /// Begins to evict an active pod, and returns at once. Its task kills the containers and reports the Event. The pod
+    /// then fails with the reason `Evicted`, and loses its volumes.
     pub(crate) fn evict(&self, message: String) {
         self.fail(Eviction { reason: EVICTED.to_owned(), message, ..Eviction::default() });
     }
 
-    /// The same for the shutdown of the host, with the Pod's grace period but at most this one.
+    /// Begins to end an active pod because the host shuts down. The pod gets its own grace period, but at most `grace`.
     pub(crate) fn terminate(&self, grace: Duration) {
         let message = "Pod was terminated in response to imminent node shutdown.".to_owned();
         let grace_secs = grace.min(self.pod().grace()).as_secs();
         self.fail(Eviction { reason: TERMINATED.to_owned(), message, grace_secs, is_rejection: false });
     }
 
+    /// Records why an active pod has to fail, unless a reason is recorded already. The pod's task then stops it.
     pub(super) fn fail(&self, eviction: Eviction) {
         self.change(|seen| {
             if seen.progress == Progress::Active {
@@ -239,6 +244,7 @@ impl PodState {
         }
     }
 
+    /// Reports an Event about one container of the pod.
     pub(super) fn report_for(&self, container: &Container, event_type: EventType, reason: &str, message: &str) {
         if let Some(host) = self.pods.runtime.pod_host() {
             host.events.report_for((&self.pod(), &container.name), event_type, reason, message);
@@ -263,28 +269,32 @@ impl PodState {
         });
     }
 
-    /// The index of an ephemeral container, which is new or was added before.
+    /// Returns the slot of an ephemeral container. Adds a record for the container if it is new.
     pub(super) fn ephemeral(&self, container: &Container) -> Slot {
         let known = self.observed.borrow().ephemeral.iter().position(|record| record.name == container.name);
-        Slot::Ephemeral(known.unwrap_or_else(|| {
-            let mut index = 0;
-            self.change(|seen| {
-                index = seen.ephemeral.len();
-                seen.ephemeral.push(ContainerRecord::waiting(container, "ContainerCreating"));
-            });
-            index
-        }))
+        if let Some(index) = known {
+            return Slot::Ephemeral(index);
+        }
+
+        let mut index = 0;
+        self.change(|seen| {
+            index = seen.ephemeral.len();
+            seen.ephemeral.push(ContainerRecord::waiting(container, "ContainerCreating"));
+        });
+        Slot::Ephemeral(index)
     }
 
     pub(super) fn set_progress(&self, progress: Progress) {
         self.change(|seen| seen.progress = progress);
     }
 
-    /// A change is written before anybody sees it, who might report it or delete the directory.
+    /// Changes the observed state. The change is written to disk before it is published, because a receiver may report
+    /// it or delete the pod's directory.
     pub(super) fn change(&self, change: impl FnOnce(&mut Observation)) {
         self.observed.send_if_modified(|seen| {
             let before = seen.clone();
             change(seen);
+
             let has_changed = *seen != before;
             if has_changed {
                 self.write(seen);

@@ -5,8 +5,11 @@ use serde_json::Value;
 
 use crate::pod::{Container, Pod, ResourceFieldRef};
 
-/// As in Kubernetes, a limit that is not set is that of the Pod or else what the node can allocate, a request that is not set is 0, and fractions
-/// are rounded up. `own` is the container that `reference` means if it names none.
+/// Returns the amount that `reference` names, in units of its divisor. `own` is the container that is meant if
+/// `reference` names none.
+///
+/// As in Kubernetes, a limit that is not set defaults to the Pod's limit, and then to the node's allocatable amount. A
+/// request that is not set is 0. Fractions are rounded up.
 pub(super) fn resource_field(
     pod: &Pod,
     own: Option<&Container>,
@@ -19,6 +22,7 @@ pub(super) fn resource_field(
         name => containers.find(|container| container.name == name),
     };
     let container = container.ok_or_else(|| format!("container \"{}\" not found", reference.container_name))?;
+
     let (amounts, shared, resource) = match reference.resource.split_once('.') {
         Some(("limits", resource)) => {
             let shared = pod.spec.resources.limits.get(resource).or_else(|| allocatable.get(resource));
@@ -30,6 +34,7 @@ pub(super) fn resource_field(
     if !matches!(resource, "cpu" | "memory" | "ephemeral-storage") && !resource.starts_with("hugepages-") {
         return Err(format!("resource \"{}\" is not supported", reference.resource));
     }
+
     let parse = |value: &Value| Quantity::from_value(value).map(Quantity::nano).map_err(|error| error.to_string());
     let amount = amounts.get(resource).or(shared).map_or(Ok(0), parse)?;
     let divisor = reference.divisor.as_ref().map_or(Ok(0), parse)?;
@@ -59,6 +64,7 @@ mod tests {
             let reference = ResourceFieldRef::deserialize(reference).expect("a reference");
             resource_field(&pod, pod.spec.containers.first(), &reference, &capacity)
         };
+
         for (reference, expected) in [
             (json!({"resource": "limits.memory", "divisor": "0"}), "1073741824"),
             (json!({"resource": "limits.memory", "divisor": "1Mi"}), "1024"),
@@ -73,6 +79,7 @@ mod tests {
         ] {
             assert_eq!(value(&reference).as_deref(), Ok(expected), "{reference}");
         }
+
         for reference in [json!({"resource": "limits.pods"}), json!({"resource": "cpu"}), json!({"containerName": "c"})]
         {
             assert!(value(&reference).is_err(), "{reference}");

@@ -15,28 +15,31 @@ pub(crate) struct RunningContainer {
     pub(super) slot: Slot,
     pub(super) container: Container,
     pub(super) run: Box<dyn ContainerRun>,
-    /// That of an adopted process is resolved again when it is needed.
+    /// The configuration of this run. For an adopted process it is resolved again when it is first needed.
     pub(super) config: OnceLock<ContainerConfig>,
 }
 
 impl RunningContainer {
-    /// After a restart of the agent, this fails until the control plane has sent the pod again.
+    /// Returns the configuration. After a restart of the agent, this fails until the control plane has sent the pod
+    /// again.
     pub(super) fn config(&self) -> Result<&ContainerConfig, StartError> {
         if let Some(config) = self.config.get() {
             return Ok(config);
         }
-        let config = config::resolve(&self.state, &self.container, &config::sources(&self.state)?)?;
+
+        let sources = config::prepare_sources(&self.state)?;
+        let config = config::resolve(&self.state, &self.container, &sources)?;
         self.state.sandbox.mount(&self.container, &config)?;
         Ok(self.config.get_or_init(|| config))
     }
 
-    /// See [`ContainerRun::exec`].
+    /// Runs the command of a client in the container, with the container's environment.
     pub(crate) async fn exec(&self, arguments: &[String], terminal: bool, streams: Streams) -> io::Result<Exit> {
         let config = self.config().map_err(|error| io::Error::other(error.message))?;
         self.run.exec(Exec { arguments, environment: &config.environment, terminal, timeout: None }, streams).await
     }
 
-    /// See [`ContainerRun::attach`].
+    /// Connects a client to the input and output of the container.
     pub(crate) async fn attach(&self, streams: Streams) -> io::Result<()> {
         self.run.attach(streams).await
     }

@@ -17,20 +17,22 @@ use crate::supervisor::volumes::remote;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SandboxState {
     Unknown,
-    /// A container of the previous run of the agent runs in it.
+    /// A container that the previous run of the agent has started runs in the sandbox.
     Adopted,
     Ready,
-    /// It is not the one in which the init containers have run.
+    /// The sandbox is not the one in which the init containers have run.
     Replaced,
 }
 
-/// Records the sandbox and its address. Returns whether a container may start in it. If not, a stop request follows.
+/// Prepares the sandbox, and records its ID and address. Returns whether a container may start in it. If not, a stop
+/// request follows.
 pub(super) async fn prepare(state: &PodState) -> Result<bool, StartError> {
     let _only_one = state.preparing.lock().await;
     if *state.sandbox_state.borrow() == SandboxState::Replaced {
         return Ok(false);
     }
-    // A clean-up that has begun before this pod existed would remove its sandbox.
+
+    // Wait for a clean-up that began before this pod existed: it would remove the new sandbox.
     drop(state.pods.cleaning.read().await);
     let address = match state.sandbox.prepare().await {
         Ok(address) => address,
@@ -44,6 +46,7 @@ pub(super) async fn prepare(state: &PodState) -> Result<bool, StartError> {
             return Ok(false);
         }
     };
+
     let id = state.sandbox.id();
     let mut is_same = true;
     state.change(|seen| {
@@ -53,6 +56,7 @@ pub(super) async fn prepare(state: &PodState) -> Result<bool, StartError> {
             seen.sandbox = id;
         }
     });
+
     state.sandbox_state.send_replace(if is_same { SandboxState::Ready } else { SandboxState::Replaced });
     Ok(is_same)
 }
@@ -61,10 +65,13 @@ pub(super) async fn prepare(state: &PodState) -> Result<bool, StartError> {
 pub(super) async fn lost(state: &PodState) {
     let mut known = state.sandbox_state.subscribe();
     let _never_closed = known.wait_for(|known| *known != SandboxState::Unknown).await.is_ok();
+
+    // After an adoption, no start prepares the sandbox, so that is done here.
     let mut retry = Retry::from(state.profile().retry);
     while *known.borrow() == SandboxState::Adopted && Box::pin(prepare(state)).await.is_err() {
         tokio::time::sleep(retry.next_delay()).await;
     }
+
     tokio::select! {
         biased;
         _ = known.wait_for(|known| *known == SandboxState::Replaced) => {}
@@ -84,6 +91,7 @@ pub(super) async fn release_volumes(state: &Arc<PodState>) {
     if let Err(error) = state.change_files(release).await.and_then(|released| released) {
         warn!(pod = %state.pod().name, %error, "cannot delete the volumes of a pod");
     }
-    // Only now, since each `subPath` was a mount of its own.
+
+    // The drivers unmount their volumes last, because each `subPath` was a mount of its own on top of them.
     Box::pin(remote::unmount_all(state)).await;
 }

@@ -18,21 +18,22 @@ use crate::supervisor::{RunningContainer, changed, devices, sandbox, stop};
 
 /// The runtime has its own back-off for pulls. Asking often finds an image that was imported meanwhile.
 const PULL_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// After a longer pull, the volumes are looked for again.
+/// If a pull takes longer than this, the volumes are checked again before the start.
 const SOURCES_AGE_MAX: Duration = Duration::from_secs(2);
 /// A shorter wait for ConfigMaps and Secrets is not worth an Event.
 const DOWNLOAD_WARNING_DELAY: Duration = Duration::from_secs(3);
 
+/// The result of starting a container.
 pub(super) enum Start {
     Running(Arc<RunningContainer>),
-    /// Its program could not be started, which is recorded as a run.
+    /// The container's program could not be started. This is recorded as a run that has failed.
     Failed,
     /// There was a stop request.
     Stopped,
 }
 
 /// Why an attempt has started no container.
-enum Failure {
+enum StartFailure {
     /// The pod stops or starts over, or the container has another image now.
     Interrupted,
     /// The control plane has not sent what the pod refers to.
@@ -41,13 +42,13 @@ enum Failure {
     Other(StartError),
 }
 
-impl From<StartError> for Failure {
+impl From<StartError> for StartFailure {
     fn from(error: StartError) -> Self {
         Self::Other(error)
     }
 }
 
-impl From<SourceError> for Failure {
+impl From<SourceError> for StartFailure {
     fn from(error: SourceError) -> Self {
         match error {
             SourceError::NotSent => Self::NoSources,
@@ -61,15 +62,17 @@ impl ContainerSupervisor {
     pub(super) async fn start(&mut self) -> Start {
         let mut assignment = self.state.assignment.clone();
         let mut retry = Retry::from(self.state.profile().retry);
-        // The message of an earlier run of the agent is outdated too.
+        // The first attempt also clears a waiting message that an earlier run of the agent has left.
         let mut is_message_outdated = true;
         let mut waits_since = None;
+
         while !self.is_stopping() {
             let before = assignment.borrow_and_update().clone();
             self.container.resources = before.pod.sizing_of(&self.container.name).own;
             if let Some(image) = self.new_image() {
                 self.container.image = image;
             }
+
             let failure = tokio::select! {
                 biased;
                 result = Box::pin(self.try_start(is_message_outdated)) => match result {
@@ -78,36 +81,43 @@ impl ContainerSupervisor {
                 },
                 () = self.give_up_start() => break,
             };
-            // The later containers need the same volumes and sandbox, so they go on waiting for those.
-            is_message_outdated = matches!(failure, Failure::NoSources);
-            if !is_message_outdated
-                && !matches!(&failure, Failure::Other(error) if error.reason == StartReason::Creating)
-            {
-                self.turn = None;
+
+            // A container that fails lets the later containers start. The exception is a wait for the volumes or the
+            // sandbox, which those need too.
+            let lacks_sources = matches!(failure, StartFailure::NoSources);
+            let waits_for_pod = matches!(&failure, StartFailure::Other(error) if error.reason == StartReason::Creating);
+            if !lacks_sources && !waits_for_pod {
+                self.next_may_start = None;
             }
-            waits_since = waits_since.filter(|_| matches!(failure, Failure::NoSources));
+
+            is_message_outdated = lacks_sources;
+            if !lacks_sources {
+                waits_since = None;
+            }
+
             let delay = match failure {
-                Failure::Interrupted => continue,
-                Failure::Other(error) if error.reason == StartReason::Run => {
+                StartFailure::Interrupted => continue,
+                StartFailure::Other(error) if error.reason == StartReason::Run => {
                     self.record_failed_run(error.message);
                     return Start::Failed;
                 }
-                Failure::NoSources => {
+                StartFailure::NoSources => {
                     self.record_waiting(SourceError::NotSent.into());
                     if waits_since.get_or_insert_with(Instant::now).elapsed() >= DOWNLOAD_WARNING_DELAY {
                         self.report_download();
                     }
                     retry.next_delay().min(DOWNLOAD_WARNING_DELAY)
                 }
-                Failure::Pull(error) => {
+                StartFailure::Pull(error) => {
                     self.record_waiting(error);
                     PULL_RETRY_INTERVAL
                 }
-                Failure::Other(error) => {
+                StartFailure::Other(error) => {
                     self.record_start_error(error);
                     retry.next_delay()
                 }
             };
+
             let other_inputs = async {
                 while has_same_inputs(&before, &assignment.borrow_and_update()) {
                     changed(&mut assignment).await;
@@ -119,9 +129,11 @@ impl ContainerSupervisor {
                 () = sleep(delay) => {}
             }
         }
+
         Start::Stopped
     }
 
+    /// Reports an Event that names the ConfigMap or Secret whose download the pod waits for.
     fn report_download(&self) {
         if let Some(id) = &self.state.references().unwrap_or_default().awaited {
             let message = format!("{id} has not arrived yet: if its download was refused, the agent's log says why");
@@ -136,41 +148,47 @@ impl ContainerSupervisor {
         sleep(limit).await;
     }
 
-    async fn try_start(&self, is_message_outdated: bool) -> Result<Arc<RunningContainer>, Failure> {
+    /// Makes one attempt to start the container.
+    async fn try_start(&self, is_message_outdated: bool) -> Result<Arc<RunningContainer>, StartFailure> {
         let Self { state, container, .. } = self;
         let number = self.next_run();
         config::create_directories(state).await?;
         config::mount_remote(state, container).await?;
-        let mut sources = state.change_files(config::sources).await.map_err(StartError::from)??;
+        let mut sources = state.change_files(config::prepare_sources).await.map_err(StartError::from)??;
         let checked = Instant::now();
+
         if is_message_outdated {
-            // A pull may take minutes.
+            // Clear the old message now, because the pull below may take minutes.
             state.update(self.slot, |record| {
-                if let ContainerState::Waiting { reason, message } = &mut record.state {
-                    message.take_if(|_| {
-                        [StartReason::Creating.as_str(), state.profile().texts.initializing].contains(&reason.as_str())
-                    });
+                let ContainerState::Waiting { reason, message } = &mut record.state else { return };
+                if reason == StartReason::Creating.as_str() || reason == state.profile().texts.initializing {
+                    *message = None;
                 }
             });
         }
+
         if !sandbox::prepare(state).await? {
             stop::requested(&self.stop).await;
         }
+
         let image = tokio::select! {
             biased;
-            () = stop::requested(&self.stop) => return Err(Failure::Interrupted),
-            () = self.image_changed() => return Err(Failure::Interrupted),
+            () = stop::requested(&self.stop) => return Err(StartFailure::Interrupted),
+            () = self.image_changed() => return Err(StartFailure::Interrupted),
             pulled = config::pull_images(state, container, &sources) => match pulled {
-                Err(error) if error.reason == StartReason::Creating => return Err(Failure::Other(error)),
-                pulled => pulled.map_err(Failure::Pull)?,
+                Err(error) if error.reason == StartReason::Creating => return Err(StartFailure::Other(error)),
+                pulled => pulled.map_err(StartFailure::Pull)?,
             },
         };
+
         let devices = devices::allocate(state, self.slot, container).await?;
-        // The runtime would create a path that has vanished meanwhile.
+        // A volume may have vanished during a long pull, and the container runtime would create an empty directory for
+        // it.
         if checked.elapsed() > SOURCES_AGE_MAX {
             config::mount_remote(state, container).await?;
-            sources = state.change_files(config::sources).await.map_err(StartError::from)??;
+            sources = state.change_files(config::prepare_sources).await.map_err(StartError::from)??;
         }
+
         let mut config = config::resolve(state, container, &sources)?;
         devices::add_to(&mut config, devices);
         if let Some(mounter) = state.mounter() {
@@ -178,16 +196,21 @@ impl ContainerSupervisor {
                 .mount_termination_file(state.directory(), container, number, &mut config.mounts)
                 .map_err(StartError::from)?;
         }
+
         let attempt = self.attempt(number);
         let control = state.pods.runtime.resource_control();
         let sizing = control.map(|control| control.compute_sizing(&attempt.pod, &container.name));
         let started = state.sandbox.start(attempt, &config).await;
-        if started.as_ref().err().is_none_or(|error| error.reason == StartReason::Run) {
+        let was_created = started.as_ref().err().is_none_or(|error| error.reason == StartReason::Run);
+        if was_created {
             let (name, id) = image.map(|PulledImage { name, id }| (name, id)).unzip();
             state.update(self.slot, |record| {
-                (record.image_name, record.image_id, record.sizing) = (name, id.unwrap_or_default(), sizing);
+                record.image_name = name;
+                record.image_id = id.unwrap_or_default();
+                record.sizing = sizing;
             });
         }
+
         let running = self.record_start(started?, config, number);
         if let Some(pid) = running.run.pid() {
             config::report_lost_options(state, container, &sources, pid);
@@ -195,7 +218,7 @@ impl ContainerSupervisor {
         Ok(running)
     }
 
-    /// The restart count of the next run.
+    /// Returns the restart count of the next run.
     fn next_run(&self) -> u32 {
         let record = self.state.container(self.slot);
         let has_run = record.last.is_some() || matches!(record.state, ContainerState::Terminated(_));
@@ -208,6 +231,7 @@ impl ContainerSupervisor {
         let running = self.publish(run, config.into());
         let container = &self.container;
         let is_awaited = self.awaited_ports(&running).is_some();
+
         self.state.update(self.slot, |record| {
             record.enter(ContainerState::Running { started_at: clock::to_seconds(clock::now()), process });
             record.restart_count = number;
@@ -218,6 +242,7 @@ impl ContainerSupervisor {
                 container.startup_probe.is_none() && container.lifecycle.post_start.is_none() && !is_awaited;
             record.ready = record.started && container.readiness_probe.is_none();
         });
+
         self.report(EventType::Normal, "Created", &format!("Created container: {}", container.name));
         self.report(EventType::Normal, "Started", &format!("Started container {}", container.name));
         running
@@ -227,6 +252,7 @@ impl ContainerSupervisor {
         self.report(EventType::Normal, "Created", &format!("Created container: {}", self.container.name));
         self.report(EventType::Warning, "Failed", &format!("Error: {message}"));
         self.apply_restart_rules(StartError::RUN_EXIT_CODE);
+
         let number = self.next_run();
         let now = clock::to_seconds(clock::now());
         self.state.update(self.slot, |record| {
@@ -248,13 +274,14 @@ impl ContainerSupervisor {
     fn record_start_error(&self, error: StartError) {
         let event = (self.state.profile().texts.start_error)(&error);
         let is_error = error.reason != StartReason::Creating;
-        // One Event for each new error.
-        if self.record_waiting(error) && is_error {
+        // Only a new error is worth an Event.
+        let is_new = self.record_waiting(error);
+        if is_new && is_error {
             self.report(EventType::Warning, "Failed", &event);
         }
     }
 
-    /// Returns whether the reason or the message is new.
+    /// Records that the container waits because of `error`. Returns whether the reason or the message is new.
     fn record_waiting(&self, error: StartError) -> bool {
         let StartError { reason, message } = error;
         let is_initializing = reason == StartReason::Creating && !self.state.pod().spec.init_containers.is_empty();
@@ -264,7 +291,9 @@ impl ContainerSupervisor {
         let is_new = self.state.container(self.slot).state != waiting;
         self.state.update(self.slot, |record| {
             record.enter(waiting);
-            record.image_name.take_if(|_| record.image != self.container.image);
+            if record.image != self.container.image {
+                record.image_name = None;
+            }
             record.image.clone_from(&self.container.image);
             record.ready = false;
             record.started = false;
@@ -273,7 +302,8 @@ impl ContainerSupervisor {
     }
 }
 
-/// Whether a start would have the same result. The report of an error changes the Pod too, but only its status.
+/// Whether a start would have the same inputs as before. The Pod's status is left out, because the report of an error
+/// changes it.
 fn has_same_inputs(before: &Assignment, now: &Assignment) -> bool {
     (&before.pod.spec, &before.pod.metadata, &before.references, &before.tokens)
         == (&now.pod.spec, &now.pod.metadata, &now.references, &now.tokens)

@@ -1,4 +1,5 @@
-//! The [`Report`] to the control plane that results from the [`Observation`] of a pod.
+//! Derives the [`Report`] for the control plane from the [`Observation`] of a pod: its phase, conditions and container
+//! statuses. Pure.
 
 mod conditions;
 mod containers;
@@ -17,6 +18,7 @@ use crate::supervisor::observation::{
     ContainerRecord, ContainerState, DEADLINE_EXCEEDED, Eviction, Observation, Progress,
 };
 
+/// The status of a pod as the agent sends it to the control plane.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Report {
     pub(crate) state: PlacementState,
@@ -40,7 +42,7 @@ pub(crate) struct Reported {
 }
 
 impl Reported {
-    pub(crate) fn of(pod: &Pod) -> Self {
+    pub(crate) fn from_pod(pod: &Pod) -> Self {
         Self { conditions: pod.conditions.clone(), ended_phase: pod.ended_phase() }
     }
 
@@ -55,12 +57,14 @@ impl Reported {
 /// succeeded or failed never changes its phase.
 pub(crate) fn report(pod: &Pod, seen: &Observation, node: IpAddr, reported: &Reported, now: &str) -> Report {
     let phase = reported.ended_phase.or_else(|| pod.ended_phase()).unwrap_or_else(|| phase(pod, seen));
+
     if let Some(Eviction { reason, message, is_rejection: true, .. }) = &seen.eviction {
         let message = format!("Pod was rejected: {message}");
         let pod_status = json!({"phase": phase, "reason": reason, "message": message, "startTime": seen.started_at,
             "observedGeneration": pod.metadata.generation});
         return Report { state: state(phase, seen), container_id: None, message, pod_status };
     }
+
     let mut status = json!({
         "phase": phase,
         "conditions": conditions::list(pod, seen, phase, reported, now),
@@ -68,10 +72,14 @@ pub(crate) fn report(pod: &Pod, seen: &Observation, node: IpAddr, reported: &Rep
         "startTime": seen.started_at,
     });
     containers::add_statuses(&mut status, pod, seen, phase);
-    if let Some(address) = seen.address.or_else(|| (!seen.has_sandbox || pod.spec.host_network).then_some(node)) {
+
+    let shares_node_address = !seen.has_sandbox || pod.spec.host_network;
+    let address = if shares_node_address { Some(seen.address.unwrap_or(node)) } else { seen.address };
+    if let Some(address) = address {
         status["podIP"] = json!(address);
         status["podIPs"] = json!([{"ip": address}]);
     }
+
     if seen.has_sandbox {
         status["hostIPs"] = json!([{"ip": node}]);
         status["observedGeneration"] = json!(pod.metadata.generation);
@@ -82,6 +90,7 @@ pub(crate) fn report(pod: &Pod, seen: &Observation, node: IpAddr, reported: &Rep
             }
         }
     }
+
     let failure = match (&seen.eviction, seen.progress) {
         _ if phase != "Failed" => None,
         (Some(Eviction { reason, message, .. }), _) => Some((reason.as_str(), message.as_str())),
@@ -94,6 +103,7 @@ pub(crate) fn report(pod: &Pod, seen: &Observation, node: IpAddr, reported: &Rep
     if let Some((reason, _)) = failure {
         status["reason"] = json!(reason);
     }
+
     Report {
         state: state(phase, seen),
         container_id: status["containerStatuses"][0]["containerID"].as_str().map(str::to_owned),
@@ -115,12 +125,14 @@ fn phase(pod: &Pod, seen: &Observation) -> &'static str {
     let failed = |record: &ContainerRecord| record.termination().is_none_or(|end| end.exit_code != 0);
     let is_evicted = seen.eviction.is_some();
     let has_ended = seen.progress != Progress::Active || seen.eviction.as_ref().is_some_and(|it| it.is_rejection);
+
     if seen.progress == Progress::DeadlineExceeded || (is_evicted && has_ended) {
         return "Failed";
     }
     if seen.progress == Progress::Stopped {
         return if seen.containers.iter().any(failed) { "Failed" } else { "Succeeded" };
     }
+
     if !list_incomplete(pod, seen).is_empty() {
         let init_failed = seen.progress == Progress::Done
             && init_containers(pod, seen).any(|(container, record)| {
@@ -129,16 +141,18 @@ fn phase(pod: &Pod, seen: &Observation) -> &'static str {
             });
         return if init_failed { "Failed" } else { "Pending" };
     }
+
     let mut ended = 0;
     for record in &seen.containers {
         match record.state {
             ContainerState::Running { .. } => {}
             ContainerState::Terminated(_) => ended += 1,
-            // It will be restarted.
+            // The container will be restarted.
             ContainerState::Waiting { .. } if record.last.is_some() => {}
             ContainerState::Waiting { .. } => return "Pending",
         }
     }
+
     let sidecars_run = seen.init.iter().any(ContainerRecord::is_running);
     let restarts = |record: &ContainerRecord| {
         record.termination().is_some_and(|end| pod.after_exit(&record.name, end.exit_code) == AfterExit::Restart)
@@ -161,14 +175,16 @@ fn init_containers<'a>(
     pod.spec.init_containers.iter().zip(&seen.init)
 }
 
-/// The state of the placement. A container that waits for a restart is `failed` or `stopped`, depending on its last
-/// exit code. One that this host cannot run is `pending`.
+/// Returns the state of the placement, which is how the Quilt API shows a pod. A container that waits for a restart is
+/// `failed` or `stopped`, depending on its last exit code. A container that this host cannot run is `pending`.
 fn state(phase: &str, seen: &Observation) -> PlacementState {
     let containers = &seen.containers;
-    let waits_after_error = |record: &ContainerRecord| matches!(&record.state, ContainerState::Waiting { reason, .. } if FAILING_REASONS.contains(&reason.as_str()));
+    let waits_after_error =
+        |record: &ContainerRecord| waiting_reason(record).is_some_and(|reason| FAILING_REASONS.contains(&reason));
     let failed =
         |record: &ContainerRecord| matches!(&record.state, ContainerState::Terminated(end) if end.exit_code != 0);
     let succeeded = |record: &ContainerRecord| record.termination().is_some_and(|end| end.exit_code == 0);
+
     match phase {
         "Succeeded" => PlacementState::Stopped,
         "Failed" => PlacementState::Failed,
@@ -180,7 +196,8 @@ fn state(phase: &str, seen: &Observation) -> PlacementState {
         "Running" => PlacementState::Running,
         _ => {
             let creating = |reason: &str| reason == "ContainerCreating" || reason == "PodInitializing";
-            let waits_for_host = |record: &ContainerRecord| matches!(&record.state, ContainerState::Waiting { reason, .. } if !creating(reason));
+            let waits_for_host =
+                |record: &ContainerRecord| waiting_reason(record).is_some_and(|reason| !creating(reason));
             if seen.init.iter().chain(containers).any(waits_for_host) {
                 PlacementState::Pending
             } else {
@@ -190,12 +207,20 @@ fn state(phase: &str, seen: &Observation) -> PlacementState {
     }
 }
 
-/// The init containers that are not done. A Pod stays initialized once its main containers have started, even if a sidecar
-/// exits, but not while its other init containers run again.
+fn waiting_reason(record: &ContainerRecord) -> Option<&str> {
+    match &record.state {
+        ContainerState::Waiting { reason, .. } => Some(reason),
+        _ => None,
+    }
+}
+
+/// Lists the init containers that are not done. A Pod stays initialized once its main containers have started, even if
+/// a sidecar exits. It is not initialized while its other init containers run again.
 fn list_incomplete<'a>(pod: &'a Pod, seen: &'a Observation) -> Vec<&'a str> {
     let has_started =
         |record: &ContainerRecord| record.last.is_some() || !matches!(record.state, ContainerState::Waiting { .. });
     let has_started = seen.containers.iter().any(has_started);
+
     let is_done = |(container, record): &(&Container, &ContainerRecord)| {
         if Pod::is_sidecar(container) { record.started || has_started } else { record.has_succeeded() }
     };
@@ -209,6 +234,7 @@ fn message(pod: &Pod, seen: &Observation) -> String {
         Pod::is_sidecar(container) && matches!(record.state, ContainerState::Terminated(_))
     };
     let init = init_containers(pod, seen).filter(|one| !exited_sidecar(one)).map(|(_, record)| record);
+
     for record in init.chain(&seen.containers) {
         match &record.state {
             ContainerState::Waiting { reason, message }
@@ -270,6 +296,7 @@ mod tests {
         record.state = state;
         record.last = last;
         let seen = Observation { containers: vec![record], progress: Progress::Active, ..Observation::default() };
+
         let report = report(&pod, &seen, NODE, &Reported::default(), "2026-01-08T10:00:02Z");
         let phase = report.pod_status["phase"].as_str().expect("a phase");
         assert_eq!((phase, report.state.name()), expect, "{policy}");
@@ -280,6 +307,7 @@ mod tests {
     fn phase_and_state_follow_the_containers() {
         let waiting = |reason: &str| ContainerState::Waiting { reason: reason.into(), message: None };
         let running = ContainerState::Running { started_at: "2026-01-08T10:00:00Z".into(), process: None };
+
         check("Always", waiting("ContainerCreating"), None, ("Pending", "starting"));
         check("Always", waiting("ImageNotRunnable"), None, ("Pending", "pending"));
         check("Always", waiting("CreateContainerConfigError"), None, ("Pending", "failed"));
@@ -308,24 +336,27 @@ mod tests {
             let status = report(&pod, seen, NODE, &Reported::default(), "2026-01-08T10:00:00Z").pod_status;
             json!([status["podIP"], status["podIPs"], status["conditions"][3]["status"]])
         };
+
         assert_eq!(status(&seen), json!([null, null, "False"]));
-        (seen.sandbox, seen.address) = (Some("s".into()), "10.42.0.2".parse().ok());
+
+        seen.sandbox = Some("s".into());
+        seen.address = "10.42.0.2".parse().ok();
         assert_eq!(status(&seen), json!(["10.42.0.2", [{"ip": "10.42.0.2"}], "True"]));
     }
 
-    /// Also if its container exits with 0 at the signal.
+    /// An evicted pod fails even if its container exits with 0 at the signal.
     #[test]
     fn an_evicted_pod_fails() {
         let pod = pod("Never");
         let mut seen = crate::supervisor::record::not_started(&pod, true);
-        (seen.eviction, seen.containers[0].state) = (
-            Some(Eviction { reason: "Evicted".into(), message: "low".into(), ..Eviction::default() }),
-            ContainerState::Terminated(exited(0)),
-        );
+        seen.eviction = Some(Eviction { reason: "Evicted".into(), message: "low".into(), ..Eviction::default() });
+        seen.containers[0].state = ContainerState::Terminated(exited(0));
+
         let status = |seen: &Observation| {
             let status = report(&pod, seen, NODE, &Reported::default(), "2026-01-08T10:00:00Z").pod_status;
             json!([status["phase"], status["reason"], status["message"], status["conditions"][4]["type"]])
         };
+
         assert_eq!(status(&seen), json!(["Running", null, "", "DisruptionTarget"]));
         seen.progress = Progress::Done;
         assert_eq!(status(&seen), json!(["Failed", "Evicted", "low", "DisruptionTarget"]));
@@ -349,10 +380,14 @@ mod tests {
                     "initContainers": [{"name": "side", "restartPolicy": "Always"}]},
             }))
             .expect("a pod");
+
             let mut side = ContainerRecord::waiting(&pod.spec.init_containers[0], "PodInitializing");
             let mut main = ContainerRecord::waiting(&pod.spec.containers[0], "PodInitializing");
-            (side.state, side.started, main.state) = (running(), true, done(code));
+            side.state = running();
+            side.started = true;
+            main.state = done(code);
             let mut seen = Observation { init: vec![side], containers: vec![main], ..Observation::default() };
+
             let mut reported = Reported::default();
             let mut next = |seen: &Observation| {
                 let report = report(&pod, seen, NODE, &reported, "2026-01-08T10:00:02Z");
@@ -361,8 +396,11 @@ mod tests {
                 assert_eq!((&initialized["type"], &initialized["status"]), (&json!("Initialized"), &json!("True")));
                 (report.pod_status["phase"].as_str().expect("a phase").to_owned(), report.state.name(), report.message)
             };
+
             assert_eq!(next(&seen).0, "Running", "{policy} {code}: the sidecar still runs");
-            (seen.init[0].state, seen.init[0].started) = (done(143), false);
+
+            seen.init[0].state = done(143);
+            seen.init[0].started = false;
             for progress in [Progress::Active, Progress::Done] {
                 seen.progress = progress;
                 let (phase, state, message) = next(&seen);
@@ -386,6 +424,7 @@ mod tests {
         let closed = |kind: &str| json!({"type": kind, "status": "False"});
         let lb = "example.com/lb";
         let dns = "example.com/dns";
+
         for (containers, conditions, expected) in [
             (true, json!([]), ("True", "False", json!("ReadinessGatesNotReady"))),
             (true, json!([open(lb)]), ("True", "False", json!("ReadinessGatesNotReady"))),
@@ -399,15 +438,18 @@ mod tests {
                 "status": {"conditions": conditions},
             }))
             .expect("a pod");
+
             let mut record = ContainerRecord::waiting(&pod.spec.containers[0], "ContainerCreating");
             record.ready = containers;
             record.state = ContainerState::Running { started_at: "2026-01-08T10:00:00Z".into(), process: None };
             let seen = Observation { containers: vec![record], ..Observation::default() };
+
             let status = report(&pod, &seen, NODE, &Reported::default(), "2026-01-08T10:00:02Z").pod_status;
             let condition = |condition_type: &str| {
                 let all = status["conditions"].as_array().expect("a list").iter();
                 all.clone().find(|condition| condition["type"] == condition_type).expect("present").clone()
             };
+
             let all = condition("ContainersReady");
             let ready = condition("Ready");
             let value = |condition: &serde_json::Value| condition["status"].as_str().expect("a text").to_owned();
@@ -422,10 +464,12 @@ mod tests {
             containers: vec![ContainerRecord::waiting(&pod.spec.containers[0], "ContainerCreating")],
             ..Observation::default()
         };
+
         let first = report(&pod, &seen, NODE, &Reported::default(), "2026-01-08T10:00:00Z");
         let mut reported = Reported::default();
         reported.update(&first);
         let second = report(&pod, &seen, NODE, &reported, "2026-01-08T11:00:00Z");
+
         assert_eq!(first.pod_status, second.pod_status);
     }
 
@@ -434,6 +478,7 @@ mod tests {
     fn the_previous_run_is_the_last_one_that_has_ended() {
         let mut record = ContainerRecord::waiting(&pod("Always").spec.containers[0], "ContainerCreating");
         assert_eq!(record.previous_run(), None);
+
         for run in 0..3 {
             record.enter(ContainerState::Running { started_at: String::new(), process: None });
             record.restart_count = run;

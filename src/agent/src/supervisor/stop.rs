@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::supervisor::changed;
 
-/// The longest grace period. A clock cannot tell every time that a Pod can name.
+/// The longest grace period. A Pod can name one that is so long that an `Instant` would overflow.
 const GRACE_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,8 +28,8 @@ impl Stop {
         self.since + self.grace.min(GRACE_MAX)
     }
 
-    /// Combines a new request with an earlier one. Only a shorter grace period has an effect; otherwise the result is
-    /// `None`.
+    /// Combines a new request with an earlier one. Returns `None` if the new request has no effect, because its grace
+    /// period is not shorter.
     pub(super) fn shortened(earlier: Option<Self>, grace: Duration, cause: StopCause) -> Option<Self> {
         match earlier {
             None => Some(Self::now(grace, cause)),
@@ -69,9 +69,11 @@ mod tests {
     fn a_grace_period_can_only_be_shortened() {
         let secs = Duration::from_secs;
         let first = Stop::shortened(None, secs(60), StopCause::Removed).expect("the first request");
+
         for same_or_longer in [60, 90] {
             assert_eq!(Stop::shortened(Some(first), secs(same_or_longer), StopCause::Removed), None);
         }
+
         let second = Stop::shortened(Some(first), secs(10), StopCause::Removed).expect("a shorter grace period");
         assert_eq!(second.deadline() + secs(50), first.deadline());
     }

@@ -1,4 +1,4 @@
-//! The ConfigMaps, Secrets and tokens of a pod in a private file, with which an agent that was restarted can start
+//! Stores the ConfigMaps, Secrets and tokens of a pod in a private file. With this file, a restarted agent can start
 //! containers while the control plane is down.
 
 use std::fs::File;
@@ -12,20 +12,19 @@ use crate::pod::references::References;
 
 const FILE: &str = "materials.json";
 
-/// `pod` is the directory of the pod.
-pub(super) fn write(pod: &Path, references: &References, tokens: &Tokens) -> io::Result<()> {
-    // As a stream: the text has a copy of each content that is shared in memory.
-    durable::replace_with(&pod.join(FILE), 0o600, Survives::ProcessCrash, |file| {
+pub(super) fn write(pod_directory: &Path, references: &References, tokens: &Tokens) -> io::Result<()> {
+    // The JSON is streamed to the file. It repeats each content that is shared in memory, so it can be much larger.
+    durable::replace_with(&pod_directory.join(FILE), 0o600, Survives::ProcessCrash, |file| {
         let mut writer = BufWriter::new(file);
         serde_json::to_writer(&mut writer, &(references, tokens))?;
         writer.flush()
     })
 }
 
-pub(super) fn read(pod: &Path) -> Option<(References, Tokens)> {
-    serde_json::from_reader(BufReader::new(File::open(pod.join(FILE)).ok()?)).ok()
+pub(super) fn read(pod_directory: &Path) -> Option<(References, Tokens)> {
+    serde_json::from_reader(BufReader::new(File::open(pod_directory.join(FILE)).ok()?)).ok()
 }
 
-pub(super) fn remove(pod: &Path) -> io::Result<()> {
-    durable::remove_optional(&pod.join(FILE))
+pub(super) fn remove(pod_directory: &Path) -> io::Result<()> {
+    durable::remove_optional(&pod_directory.join(FILE))
 }

@@ -36,6 +36,7 @@ pub(super) async fn read_message(
             bytes.drain(..bytes.len().saturating_sub(LOG_BYTES_MAX));
         }
     }
+
     bytes.truncate(POD_BYTES_MAX / state.pod().spec.all_containers().count());
     (!bytes.is_empty()).then(|| String::from_utf8_lossy(&bytes).into_owned())
 }

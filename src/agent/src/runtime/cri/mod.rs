@@ -1,4 +1,5 @@
-//! Runs containers from images, by a runtime that speaks version 1 of the Container Runtime Interface.
+//! Runs containers from images, with a container runtime that speaks version 1 of the Container Runtime Interface
+//! (CRI).
 //!
 //! ```text
 //! CriRuntime ──► sandbox ──► launch ──► run ──► streams, logs
@@ -6,8 +7,8 @@
 //!  sweep          config ◄── security, resources, names      (pure)
 //! ```
 //!
-//! The agent or the runtime may be killed at any moment. So each step first lists what the runtime has, by labels, and
-//! goes on from there. `docs/reference/containers.md` describes what a container gets.
+//! The agent or the container runtime may be killed at any moment. So each step first lists, by labels, the sandboxes
+//! and containers that exist, and continues from there. `docs/reference/containers.md` describes what a container gets.
 
 pub(crate) mod api;
 mod cgroups;
@@ -63,7 +64,7 @@ use crate::runtime::{
     ContainerConfig, PodEnd, PodHost, ResourceControl, RunId, Runtime, Sandbox, SandboxStore, StartError, Usage,
 };
 
-/// More at once only make each one slower.
+/// How many sandboxes are created at the same time. More would only make each creation slower.
 const SANDBOX_STARTS_MAX: u8 = 4;
 
 #[derive(Debug)]
@@ -71,11 +72,11 @@ pub(crate) struct CriRuntime {
     node: Arc<Node>,
     host: PodHost,
     version: String,
-    /// Restarts containerd while it exists.
+    /// Restarts containerd as long as this value exists.
     _containerd: Containerd,
 }
 
-/// What all sandboxes share.
+/// The clients and settings that all sandboxes of the node share.
 #[derive(Debug)]
 struct Node {
     client: Client,
@@ -83,13 +84,14 @@ struct Node {
     images: Images,
     events: EventReporter,
     settings: NodeSettings,
-    /// Such as `containerd`.
+    /// The name of the container runtime, such as `containerd`.
     runtime_name: String,
     has_own_containerd: bool,
     has_apparmor: bool,
     unsafe_sysctls: Vec<String>,
     log_bytes_max: u64,
     sandbox_starts: Arc<Semaphore>,
+    /// Set once the CPU weight of the cgroup of all pods has been written.
     root_weighed: OnceCell<()>,
     opened: Instant,
 }
@@ -101,12 +103,13 @@ impl Node {
 }
 
 fn describe_features(status: api::StatusResponse) -> NodeFeatures {
-    let describe = |api::RuntimeHandler { name, features }| {
+    let mut runtime_handlers = Vec::new();
+    for api::RuntimeHandler { name, features } in status.runtime_handlers {
         let api::RuntimeHandlerFeatures { recursive_read_only_mounts, user_namespaces } = features.unwrap_or_default();
-        RuntimeHandler { name, recursive_read_only_mounts, user_namespaces }
-    };
-    let mut runtime_handlers: Vec<_> = status.runtime_handlers.into_iter().map(describe).collect();
+        runtime_handlers.push(RuntimeHandler { name, recursive_read_only_mounts, user_namespaces });
+    }
     runtime_handlers.sort_by(|one, other| one.name.cmp(&other.name));
+
     NodeFeatures {
         declared: ["InPlacePodLevelResourcesVerticalScaling", RESIZE_FEATURE, "RestartAllContainersOnContainerExits"]
             .map(str::to_owned)
@@ -127,10 +130,12 @@ impl CriRuntime {
         let data_dir = options.data_dir.canonicalize().map_err(AgentError::file(&options.data_dir))?;
         let containerd = Containerd::start(options, network.subnet(), network.mtu()).await?;
         let client = Client::new(containerd.socket());
+
         let version = client::repeated(|| async { client.runtime().version(api::VersionRequest::default()).await });
         let version = version.await.map_err(|status| runtime_error(containerd.socket(), &status))?;
         let status = client::repeated(|| async { client.runtime().status(api::RuntimeStatusRequest::default()).await });
         let features = describe_features(status.await.map_err(|status| runtime_error(containerd.socket(), &status))?);
+
         let memory_kib = facts::memory_kib().unwrap_or(0);
         let apparmor = std::fs::read_to_string("/sys/module/apparmor/parameters/enabled").unwrap_or_default();
         let host = PodHost { directory, layout: &Mounter, events: events.clone() };
@@ -155,6 +160,7 @@ impl CriRuntime {
             root_weighed: OnceCell::new(),
             opened: Instant::now(),
         });
+
         Ok(Self {
             version: format!("{}://{}", node.runtime_name, version.runtime_version.trim_start_matches('v')),
             node,
@@ -264,24 +270,26 @@ impl ResourceControl for CriRuntime {
     }
 }
 
-/// Kills and removes the pods of the agent with this data directory, and their cgroups. Returns their number. `socket` is
-/// that of a runtime which runs, if there is one.
+/// Kills and removes the pods of the agent with this data directory, and their cgroups. Returns the number of pods.
+/// `socket` is the socket of an external container runtime. Without it, the agent's own containerd is asked.
 pub(crate) async fn remove_all(data_dir: &Path, socket: Option<&Path>) -> Result<usize, AgentError> {
     let canonical = data_dir.canonicalize().map_err(AgentError::file(data_dir))?;
     let mut removed = 0;
     let socket = socket.map_or_else(|| containerd::socket(data_dir), Path::to_owned);
     if socket.exists() {
         let client = Client::new(&socket);
-        let none = BTreeSet::new();
-        let result = client::settle(|| sweep::remove_sandboxes(&client, &canonical, &none)).await;
+        let kept_uids = BTreeSet::new();
+        let result = client::settle(|| sweep::remove_sandboxes(&client, &canonical, &kept_uids)).await;
         removed = result.map_err(|status| runtime_error(&socket, &status))?;
     }
+
     for uses_systemd in [false, true] {
         Cgroups::new(&canonical, uses_systemd).remove_all().await.map_err(|error| AgentError::Host {
             problem: format!("cannot remove the cgroups of pods: {error}"),
             cure: "end the processes in its file cgroup.procs, and try again".to_owned(),
         })?;
     }
+
     Ok(removed)
 }
 

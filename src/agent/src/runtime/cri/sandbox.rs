@@ -1,4 +1,7 @@
 //! [`CriSandbox`]: the namespaces, the address and the cgroup of a pod.
+//!
+//! A request to the container runtime that is cancelled half way may still create something after the agent has listed
+//! what exists. So every such request runs in a task of its own, which finishes even if the caller's future is dropped.
 
 use std::collections::BTreeMap;
 use std::fs::Permissions;
@@ -34,7 +37,7 @@ use crate::runtime::{
     StartError, StartReason, VolumePaths,
 };
 
-/// How often a stop or a removal is tried before it is left to the sweep.
+/// How often a stop or a removal is tried before it is left to the periodic clean-up.
 const REMOVAL_TRIES: u32 = 25;
 
 #[derive(Debug, Clone)]
@@ -42,15 +45,15 @@ pub(super) struct CriSandbox {
     node: Arc<Node>,
     /// The Pod when it came to this node. Only fields that cannot change are read here.
     pod: Arc<Pod>,
-    /// Those of the pod as a whole, as of its last resize.
+    /// The requests and limits of the pod as a whole, as of its last resize.
     limits: Arc<Mutex<CgroupLimits>>,
-    /// Its IDs on the host, if it has a user namespace.
+    /// The range of the host's user and group IDs that the pod gets, if it has a user namespace.
     ids: Arc<OnceLock<api::IdMapping>>,
     directory: PathBuf,
     current: Arc<Mutex<Option<ReadySandbox>>>,
     /// Held while a sandbox is created, stopped or removed, or a container is started in it.
     changing: Arc<tokio::sync::Mutex<()>>,
-    /// What the last pull of each container has found.
+    /// The image that the last pull has found for each container, by the container's name.
     images: Arc<Mutex<BTreeMap<String, api::Image>>>,
 }
 
@@ -58,9 +61,20 @@ pub(super) struct CriSandbox {
 struct ReadySandbox {
     id: String,
     attempt: u32,
-    /// `None` in the host's network.
+    /// The pod's own address. `None` if it uses the host's network.
     address: Option<Ipv4Addr>,
     pid: Option<Pid>,
+}
+
+/// How far [`CriSandbox::end`] goes.
+#[derive(Debug, Clone, Copy)]
+enum Teardown {
+    Stop,
+    Remove,
+}
+
+fn read_attempt(sandbox: &api::PodSandbox) -> u32 {
+    sandbox.metadata.as_ref().map_or(0, |metadata| metadata.attempt)
 }
 
 fn not_created(message: String) -> StartError {
@@ -104,6 +118,7 @@ impl CriSandbox {
         config
     }
 
+    /// Reserves a range of the host's IDs, if the Pod asks for a user namespace and has no range yet.
     fn reserve_ids(&self) -> Result<(), String> {
         if self.pod.spec.host_users != Some(false) || self.ids.get().is_some() {
             return Ok(());
@@ -111,6 +126,7 @@ impl CriSandbox {
         if !self.node.settings.find_handler(&self.pod).is_some_and(|handler| handler.user_namespaces) {
             return Err("can't set `spec.hostUsers: false`, runtime does not support user namespaces".to_owned());
         }
+
         let ids = user_namespace::reserve(&self.directory).map_err(|error| format!("no user namespace: {error}"))?;
         self.ids.get_or_init(|| ids);
         Ok(())
@@ -123,18 +139,21 @@ impl CriSandbox {
         }
     }
 
+    /// Returns the current sandbox if it is ready. Otherwise finds or creates one.
     async fn ensure_ready(&self) -> Result<ReadySandbox, Status> {
         if let Some(current) = self.current()
             && self.is_ready(&current.id).await?
         {
             return Ok(current);
         }
+
         let changing = Arc::clone(&self.changing).lock_owned().await;
-        let turn = Arc::clone(&self.node.sandbox_starts).acquire_owned().await;
+        let permit = Arc::clone(&self.node.sandbox_starts).acquire_owned().await;
         let this = self.clone();
-        // A call that is cancelled half way may leave a sandbox after the next listing. So it is never dropped.
+
+        // The creation runs in its own task, so that it is never cancelled half way.
         let work = async move {
-            let _held = (changing, turn);
+            let _held = (changing, permit);
             let ready = client::settle(|| this.find_or_create()).await?;
             this.apply_limits().await;
             *lock(&this.current) = Some(ready.clone());
@@ -144,21 +163,22 @@ impl CriSandbox {
         task.await.unwrap_or_else(|error| Err(Status::internal(error.to_string())))
     }
 
+    /// Returns the pod's newest sandbox if it is usable. Otherwise stops the pod's sandboxes and creates a new one.
     async fn find_or_create(&self) -> Result<ReadySandbox, Status> {
         let client = &self.node.client;
         let label = Some((UID_LABEL, self.pod.uid.as_str()));
-        let attempt_of = |sandbox: &api::PodSandbox| sandbox.metadata.as_ref().map_or(0, |metadata| metadata.attempt);
         let existing = client.sandboxes(label).await?;
-        let newest = existing.iter().max_by_key(|sandbox| attempt_of(sandbox));
+        let newest = existing.iter().max_by_key(|sandbox| read_attempt(sandbox));
         if let Some(newest) = newest {
-            if let Some(ready) = self.inspect(&newest.id, attempt_of(newest)).await? {
+            if let Some(ready) = self.inspect(&newest.id, read_attempt(newest)).await? {
                 return Ok(ready);
             }
+
             warn!(pod = %self.pod.name, id = %newest.id, "the sandbox is not ready: stopping its containers, and replacing it");
             self.node.network.remove_pod(&self.pod.uid).await;
             let containers = client.containers(label).await?;
             for sandbox in &existing {
-                // The exit codes of its containers may not have been read yet.
+                // A sandbox with containers is only stopped, because their exit codes may not have been read yet.
                 if containers.iter().any(|container| container.pod_sandbox_id == sandbox.id) {
                     client.stop_sandbox(&sandbox.id).await?;
                 } else {
@@ -166,10 +186,14 @@ impl CriSandbox {
                 }
             }
         }
-        let attempt = newest.map_or(0, |newest| attempt_of(newest) + 1);
+
+        let attempt = newest.map_or(0, |newest| read_attempt(newest) + 1);
         let (dns_config, omission) =
             names::dns_config(&self.pod, self.node.network.dns_address(), self.node.network.resolv_conf());
-        omission.iter().for_each(|message| self.warn("DNSConfigForming", message));
+        if let Some(message) = &omission {
+            self.warn("DNSConfigForming", message);
+        }
+
         let request = api::RunPodSandboxRequest {
             config: Some(api::PodSandboxConfig { dns_config: Some(dns_config), ..self.config(attempt) }),
             runtime_handler: self.pod.spec.runtime_class_name.clone(),
@@ -178,35 +202,42 @@ impl CriSandbox {
         if security::has_selinux_options(&self.pod) && self.node.has_own_containerd {
             self.warn("Unsupported", "seLinuxOptions are ignored: the agent's containerd does not use SELinux");
         }
+
         let ready = self.inspect(&id, attempt).await?;
         ready.ok_or_else(|| Status::internal("the sandbox has ended at once, or has no IPv4 address"))
     }
 
+    /// Returns the state of a sandbox, or `None` if it is not ready or lacks its address.
     async fn inspect(&self, id: &str, attempt: u32) -> Result<Option<ReadySandbox>, Status> {
         let found = self.node.client.inspect_sandbox(id, true).await?;
         let network = found.status.as_ref().and_then(|status| status.network.as_ref());
-        let address = network.filter(|_| !self.pod.spec.host_network).and_then(|network| network.ip.parse().ok());
+        let address =
+            if self.pod.spec.host_network { None } else { network.and_then(|network| network.ip.parse().ok()) };
+
         let is_usable = found.is_ready() && (address.is_some() || self.pod.spec.host_network);
         Ok(is_usable.then(|| ReadySandbox { id: id.to_owned(), attempt, address, pid: process::pid(&found.info) }))
     }
 
-    /// The limits of its containers hold without them.
+    /// Sets the limits of the pod's cgroup. A failure is only reported, because the limits of the containers still
+    /// hold.
     async fn apply_limits(&self) {
         let cgroups = &self.node.settings.cgroups;
         if let Err(error) = self.node.root_weighed.get_or_try_init(|| cgroups.weigh_root()).await {
             warn!(%error, "cannot set the CPU weight of all pods");
         }
+
         let limits = *lock(&self.limits);
         if let Err(error) = cgroups.limit_pod(&self.pod.uid, limits).await {
             self.warn("Failed", &format!("cannot apply the requests and limits of the Pod as a whole: {error}"));
         }
     }
 
-    /// In place, since containers have it mounted.
+    /// Writes the pod's `/etc/hosts`. The file is overwritten in place, because containers have it mounted.
     fn write_hosts_file(&self, address: IpAddr) -> io::Result<()> {
         let file = self.directory.join(HOSTS_FILE);
         let content = names::hosts_file(&self.pod, address);
-        // A container can make it as long as it likes.
+
+        // A container can make the file as long as it likes, so at most the expected length is read.
         let has_length = file.metadata().is_ok_and(|file| file.len() == content.len() as u64);
         let read_start =
             || io::read_to_string(shared_file::options().read(true).open(&file)?.take(content.len() as u64));
@@ -218,16 +249,18 @@ impl CriSandbox {
                 .open(&file)?
                 .write_all(content.as_bytes())?;
         }
+
         std::fs::set_permissions(&file, Permissions::from_mode(0o644))
     }
 
-    /// Stops the sandboxes of the pod, or removes them and its cgroup.
-    async fn end(&self, removes: bool) {
+    /// Stops or removes the sandboxes of the pod, and removes its cgroup. Retries for a while.
+    async fn end(&self, teardown: Teardown) {
         let _changing = self.changing.lock().await;
         *lock(&self.current) = None;
         self.node.network.remove_pod(&self.pod.uid).await;
+
         for tries_left in (0..REMOVAL_TRIES).rev() {
-            let Err(error) = self.try_end(removes).await else { return };
+            let Err(error) = self.try_end(teardown).await else { return };
             if tries_left == 0 || error.code() == Code::DeadlineExceeded {
                 warn!(pod = %self.pod.name, error = %error.message(), "cannot stop a sandbox");
                 return self.warn("FailedKillPod", &format!("error killing pod: {}", error.message()));
@@ -236,12 +269,16 @@ impl CriSandbox {
         }
     }
 
-    async fn try_end(&self, removes: bool) -> Result<(), Status> {
+    async fn try_end(&self, teardown: Teardown) -> Result<(), Status> {
         let client = &self.node.client;
         let uid = &self.pod.uid;
         for sandbox in client.sandboxes(Some((UID_LABEL, uid))).await? {
-            if removes { client.remove_sandbox(&sandbox.id).await? } else { client.stop_sandbox(&sandbox.id).await? }
+            match teardown {
+                Teardown::Stop => client.stop_sandbox(&sandbox.id).await?,
+                Teardown::Remove => client.remove_sandbox(&sandbox.id).await?,
+            }
         }
+
         self.node.settings.cgroups.remove_pod(uid).await.map_err(|error| Status::internal(error.to_string()))
     }
 }
@@ -252,12 +289,15 @@ impl Sandbox for CriSandbox {
             self.node.admit(&self.pod)?;
             self.reserve_ids().map_err(not_created)?;
             let ready = self.ensure_ready().await.map_err(|status| not_created(status.message().to_owned()))?;
+
             let written = self.write_hosts_file(ready.address.unwrap_or(Ipv4Addr::LOCALHOST).into());
             written.map_err(|error| not_created(format!("cannot write /etc/hosts: {error}")))?;
+
             if let Some(address) = ready.address {
                 let ports = config::host_ports(&self.pod);
                 self.node.network.add_pod(&self.pod.uid, address, &ports).await.map_err(not_created)?;
             }
+
             Ok(ready.address.map(IpAddr::from))
         })
     }
@@ -275,6 +315,7 @@ impl Sandbox for CriSandbox {
     fn withdrawn(&self) -> BoxFuture<'_, ()> {
         let address = self.current().and_then(|current| current.address);
         let mut cluster = self.node.network.cluster();
+
         Box::pin(async move {
             let _agent_stops = cluster.wait_for(|cluster| address.is_none_or(|own| !is_endpoint(cluster, own))).await;
         })
@@ -310,21 +351,24 @@ impl Sandbox for CriSandbox {
             if self.node.runtime_name != "containerd" {
                 return Ok(Err("an agent mounts images only with containerd".to_owned()));
             }
+
             let is_mounted = || image_volume::is_mounted(&self.node.client, &self.pod.uid, target);
             if is_mounted().await? {
                 return Ok(Ok(()));
             }
+
             let image = self.node.images.ensure(&self.pod, wanted, references).await?;
             let changing = Arc::clone(&self.changing).lock_owned().await;
             let sandbox = self.current().ok_or_else(|| not_created("the sandbox is not ready".to_owned()))?;
-            // Another container may have needed it too.
+            // Another container of the pod may have mounted the image meanwhile.
             if is_mounted().await? {
                 return Ok(Ok(()));
             }
+
             let client = self.node.client.clone();
             let config = self.config(sandbox.attempt);
             let target = target.to_owned();
-            // Like the creation of a sandbox, it is never dropped half way.
+            // The mount runs in its own task, so that it is never cancelled half way.
             let work = async move {
                 let _held = changing;
                 image_volume::mount_image(&client, (&sandbox.id, &config), &image, &target).await
@@ -336,18 +380,20 @@ impl Sandbox for CriSandbox {
 
     fn resize<'a>(&'a self, pod: &'a Pod, step: Resize) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
-            let (limits, _changing) = (resources::of_pod(pod), self.changing.lock().await);
+            let limits = resources::of_pod(pod);
+            let _changing = self.changing.lock().await;
+
             *lock(&self.limits) = limits;
             self.node.settings.cgroups.resize_pod(&pod.uid, limits, step).await.map_err(|error| error.to_string())
         })
     }
 
     fn stop(&self) -> BoxFuture<'_, ()> {
-        self.end(false).boxed()
+        self.end(Teardown::Stop).boxed()
     }
 
     fn remove(&self) -> BoxFuture<'_, ()> {
-        self.end(true).boxed()
+        self.end(Teardown::Remove).boxed()
     }
 
     fn environment(&self, _container: &Container, _volumes: &VolumePaths) -> Environment {
@@ -367,31 +413,38 @@ impl Sandbox for CriSandbox {
             let (Some(sandbox), Some(image)) = (self.current(), image) else {
                 return Err(not_created("the sandbox is not ready".to_owned()));
             };
+
             let Self { node, pod, directory, .. } = self;
             let mut container = config::of_container(&node.settings, directory, &attempt, config, &image)?;
-            self.ids.get().into_iter().for_each(|ids| user_namespace::apply_to_container(*ids, &mut container));
+            if let Some(ids) = self.ids.get() {
+                user_namespace::apply_to_container(*ids, &mut container);
+            }
+
             let mut sandbox_config = self.config(sandbox.attempt);
             if let Some(context) = sandbox_config.linux.as_mut().and_then(|linux| linux.security_context.as_mut()) {
-                // An ephemeral container was not known at first.
+                // A privileged ephemeral container may have been added after the sandbox was created.
                 context.privileged |= attempt.container.security_context.privileged;
             }
+
             shared::create(Path::new(shared::ROOT), pod, directory, &attempt.container.name)?;
             let request = api::CreateContainerRequest {
                 pod_sandbox_id: sandbox.id,
                 config: Some(container),
                 sandbox_config: Some(sandbox_config),
             };
+
             let changing = Arc::clone(&self.changing).lock_owned().await;
             let client = node.client.clone();
             let uid = pod.uid.clone();
             let oom = node.settings.cgroups.watch_oom_kills(&uid);
-            // Like the creation of a sandbox, it is never dropped half way.
+            // The start runs in its own task, so that it is never cancelled half way.
             let work = async move {
                 let _held = changing;
                 launch::start(&client, &uid, &request).await
             };
             let task = tokio::spawn(work.in_current_span());
             let (id, found) = task.await.map_err(io::Error::other)??;
+
             if let Err(error) = shared::link(pod, directory, (&attempt.container.name, &id), attempt.number) {
                 warn!(pod = %pod.name, %error, "cannot link the log of a container, so log collectors may miss it");
             }
@@ -405,13 +458,14 @@ impl Sandbox for CriSandbox {
 
     fn dial(&self, running: Vec<RunId>, address: Option<IpAddr>, port: u16) -> BoxFuture<'_, io::Result<TcpStream>> {
         Box::pin(async move {
-            // The runtime is asked each time, since a pid that was remembered may be another process's by now.
+            // The runtime is asked each time, since a remembered PID may belong to another process by now.
             for run in running {
                 let found = Inspection::take(&self.node.client, config::bare_id(&run.container_id), true).await;
                 if let Some(pid) = found.map_err(|status| io::Error::other(status.message().to_owned()))?.pid {
                     return process::dial(pid, address, port).await;
                 }
             }
+
             Err(io::Error::new(io::ErrorKind::ConnectionRefused, "no container of the pod is running"))
         })
     }

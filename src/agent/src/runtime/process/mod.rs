@@ -25,6 +25,8 @@
 //!   for the next agent; then writers block. Keepers store the exit codes of containers that exit meanwhile. If the
 //!   host crashes, the exit code is unknown, and reported as 137 with the reason `ContainerStatusUnknown`, as a kubelet
 //!   does.
+//!
+//! A *keeper* is a small parent process that waits for one container and writes its exit code to a file.
 
 mod attach;
 mod child;
@@ -76,7 +78,7 @@ pub(crate) struct ProcessRuntime {
     api: SocketAddr,
     search_path: String,
     log_bytes_max: u64,
-    /// See [`AgentOptions::keeper`].
+    /// The command line that starts a keeper. Without it, the agent starts containers directly.
     keeper: Option<Vec<OsString>>,
 }
 
@@ -128,7 +130,7 @@ struct ProcessSandbox {
 }
 
 impl ProcessSandbox {
-    /// `QUILT_ROOT`.
+    /// Returns the value of `QUILT_ROOT`: the directory with a link for each `mountPath`.
     fn root(&self, container: &Container) -> PathBuf {
         self.directory.join("containers").join(&container.name).join("root")
     }
@@ -140,7 +142,7 @@ impl ProcessSandbox {
         }
     }
 
-    fn run_of(&self, attempt: Attempt<'_>, process: Process, output: Output) -> ProcessRun {
+    fn build_run(&self, attempt: Attempt<'_>, process: Process, output: Output) -> ProcessRun {
         let Attempt { container, number, log, .. } = attempt;
         ProcessRun {
             container_id: format!("process://{}-{}-{number}", self.uid, container.name),
@@ -172,6 +174,7 @@ impl Sandbox for ProcessSandbox {
         if container.tty {
             variables.insert("TERM".to_owned(), "xterm".to_owned());
         }
+
         variables.extend(volumes.iter().map(|(volume, path)| (volume_variable(volume), text(path))));
         variables
     }
@@ -188,10 +191,13 @@ impl Sandbox for ProcessSandbox {
         Box::pin(async move {
             let Attempt { container, number, ref log, .. } = attempt;
             self.mount(container, config)?;
+
             let directory = self.working_directory(container);
             let launch = Launch::of_container(config, &container.image, &directory)?;
+
             let (output, pipes) = Output::create(log, number, self.runtime.log_bytes_max)?;
             let input = attach::create_input(log, container)?;
+
             let process = match &self.runtime.keeper {
                 Some(keeper) => {
                     let exit_file = log.exit_file(number);
@@ -203,8 +209,9 @@ impl Sandbox for ProcessSandbox {
                 }
                 None => Process::spawn(launch.command().stdout(pipes.stdout).stderr(pipes.stderr))?,
             };
+
             let run: Box<dyn ContainerRun> =
-                Box::new(ProcessRun { input: input.into(), ..self.run_of(attempt, process, output) });
+                Box::new(ProcessRun { input: input.into(), ..self.build_run(attempt, process, output) });
             Ok(run)
         })
     }
@@ -212,16 +219,18 @@ impl Sandbox for ProcessSandbox {
     fn adopt<'a>(&'a self, attempt: Attempt<'a>, id: RunId) -> BoxFuture<'a, Adoption> {
         Box::pin(async move {
             let Some(record) = id.process else { return Adoption::Lost };
+
             let exit_file = attempt.log.exit_file(attempt.number);
             if let Some(process) = Process::adopt(&record, &exit_file) {
                 match Output::adopt(&attempt.log, attempt.number, self.runtime.log_bytes_max) {
-                    Ok(output) => return Adoption::Running(Box::new(self.run_of(attempt, process, output))),
+                    Ok(output) => return Adoption::Running(Box::new(self.build_run(attempt, process, output))),
                     Err(error) => {
                         warn!(container = %id.container_id, %error, "cannot read the container's output: killing it");
                         process.kill();
                     }
                 }
             }
+
             Process::kill_orphan(&record);
             match ExitRecord::read(&exit_file) {
                 Some(end) => Adoption::Exited { exit: end.exit(), finished_at: end.finished_at },
@@ -235,7 +244,7 @@ impl Sandbox for ProcessSandbox {
     }
 }
 
-/// The variable with the path of a volume: `QUILT_VOLUME_WEB_CONFIG` for `web-config`.
+/// Returns the name of the variable with the path of a volume: `QUILT_VOLUME_WEB_CONFIG` for `web-config`.
 fn volume_variable(volume: &str) -> String {
     let name: String = volume
         .chars()

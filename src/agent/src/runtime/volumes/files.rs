@@ -1,4 +1,4 @@
-//! The files of volumes with ConfigMaps, Secrets, tokens and fields of the Pod.
+//! Writes the files of volumes with ConfigMaps, Secrets, tokens and fields of the Pod.
 //!
 //! Real containers get them as a kubelet lays them out, so that all change at once and programs can watch `..data`:
 //!
@@ -27,7 +27,7 @@ use crate::runtime::volumes::tree::{self, SET_GROUP};
 
 pub(super) const DATA: &str = "..data";
 
-/// Contents by path.
+/// The contents of files, by their path within the volume.
 pub(crate) type Files = BTreeMap<String, Bytes>;
 
 /// Whether the agent writes the content of the volume.
@@ -35,7 +35,7 @@ pub(crate) fn has_files(volume: &Volume) -> bool {
     volume.projected.is_some() || volume.downward_api.is_some() || object_of(volume).is_some()
 }
 
-/// The sources of a projected volume, which have the form of volumes, or else the volume itself.
+/// Returns the sources of a projected volume, which have the form of volumes. Any other volume is its own only source.
 pub(crate) fn list_sources(volume: &Volume) -> Vec<Volume> {
     let Some(projected) = &volume.projected else { return vec![volume.clone()] };
     projected.sources.iter().filter_map(|source| Volume::deserialize(source).ok()).collect()
@@ -59,6 +59,7 @@ pub(super) fn check_complete(volume: &Volume, references: &References) -> Result
             Some(files) if !references.lacks_source(kind, &object.name) => files,
             _ => return Err(format!("{kind} \"{}\" not found", object.name)),
         };
+
         if let Some(item) = object.items.iter().find(|item| !files.contains_key(&item.path)) {
             let prefix = if kind == "secret" {
                 "references non-existent secret"
@@ -71,7 +72,7 @@ pub(super) fn check_complete(volume: &Volume, references: &References) -> Result
     Ok(())
 }
 
-/// The mode and the owner of each file, by its path, for real containers.
+/// Returns a function that gives the mode and the owner of each file, by its path, for real containers.
 pub(super) fn access(volume: &Volume, pod: &Pod) -> impl Fn(&str) -> (u32, Option<u32>) + use<> {
     let group = pod.spec.security_context.fs_group;
     let user = common_user(pod);
@@ -79,18 +80,29 @@ pub(super) fn access(volume: &Volume, pod: &Pod) -> impl Fn(&str) -> (u32, Optio
         .or_else(|| volume.downward_api.as_ref()?.default_mode)
         .or_else(|| object_of(volume)?.1.default_mode)
         .unwrap_or(0o644);
-    let mut special = BTreeMap::new();
+
+    let mut mode_and_owner_by_path = BTreeMap::new();
     for source in &list_sources(volume) {
         let keys = object_of(source).into_iter().flat_map(|(_, object)| &object.items);
         let items =
             keys.map(|item| (&item.path, item.mode)).chain(downward_items(source).map(|item| (&item.path, item.mode)));
-        special.extend(items.filter_map(|(path, mode)| Some((path.clone(), (mode?, None)))));
-        // A token is private if it is known who needs it.
+        for (path, mode) in items {
+            if let Some(mode) = mode {
+                mode_and_owner_by_path.insert(path.clone(), (mode, None));
+            }
+        }
+
+        // A token is private if the Pod names the user or the group that needs it.
         let token = source.others.get("serviceAccountToken").and_then(|token| token["path"].as_str());
-        special.extend(token.filter(|_| user.or(group).is_some()).map(|path| (path.to_owned(), (0o600, user))));
+        if let Some(path) = token
+            && user.or(group).is_some()
+        {
+            mode_and_owner_by_path.insert(path.to_owned(), (0o600, user));
+        }
     }
+
     move |path| {
-        let (mode, owner) = special.get(path).copied().unwrap_or((default, None));
+        let (mode, owner) = mode_and_owner_by_path.get(path).copied().unwrap_or((default, None));
         ((mode & 0o777) | group.map_or(0, |_| 0o440), owner)
     }
 }
@@ -100,15 +112,20 @@ fn common_user(pod: &Pod) -> Option<u32> {
     let containers = pod.spec.init_containers.iter().chain(&pod.spec.containers);
     let mut users =
         containers.map(|it| it.security_context.process.run_as_user.or(pod.spec.security_context.process.run_as_user));
+
     let first = users.next()??;
-    u32::try_from(first).ok().filter(|_| users.all(|user| user == Some(first)))
+    if !users.all(|user| user == Some(first)) {
+        return None;
+    }
+    u32::try_from(first).ok()
 }
 
 fn file_path(directory: &Path, name: &str) -> io::Result<PathBuf> {
     inside(directory, name).ok_or_else(|| io::Error::other(format!("path \"{name}\" leads out of the volume")))
 }
 
-/// Replaces all files at once, if any differs. Containers cannot write to `directory`. The files get its group.
+/// Replaces all files atomically if any differs, by writing a new *version* directory and switching `..data` to it. The
+/// files get the group of `directory`, which containers cannot write to.
 pub(super) fn publish(directory: &Path, files: &Files, access: impl Fn(&str) -> (u32, Option<u32>)) -> io::Result<()> {
     let data = directory.join(DATA);
     if !data.canonicalize().is_ok_and(|current| has_exactly(&current, files)) {
@@ -119,30 +136,36 @@ pub(super) fn publish(directory: &Path, files: &Files, access: impl Fn(&str) -> 
         symlink(name, &link)?;
         fs::rename(link, &data)?;
     }
+
+    // Remove old versions and the links of files that are gone. `names` is left with the files that lack a link.
     let current = data.read_link()?;
     let mut names = fs::read_dir(&data)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<BTreeSet<_>>>()?;
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         let name = entry.file_name();
-        if names.remove(&name) || name == DATA || name == current {
+        let is_wanted = names.remove(&name);
+        if is_wanted || name == DATA || name == current {
             continue;
         }
-        // What is neither a link nor a version is a mount point.
+        // An entry that is neither a link nor a version is a mount point, and stays.
         if entry.file_type()?.is_symlink() {
             fs::remove_file(entry.path())?;
         } else if name.as_encoded_bytes().starts_with(b"..") {
             fs::remove_dir_all(entry.path())?;
         }
     }
+
     names.iter().try_for_each(|name| symlink(Path::new(DATA).join(name), directory.join(name)))
 }
 
+/// Whether a version directory has these files and no others.
 fn has_exactly(version: &Path, files: &Files) -> bool {
     let mut count = 0;
     let counted = tree::walk(version, false, |_, _, stat| {
         count += usize::from(tree::file_type(stat) != FileType::Directory);
         Ok(())
     });
+
     let is_there = |(name, bytes)| file_path(version, name).and_then(fs::read).is_ok_and(|found| found == bytes);
     counted.is_ok()
         && count == files.len()
@@ -158,14 +181,16 @@ fn write_version(
     let directory_mode = (directory.metadata()?.mode() & SET_GROUP) | 0o755;
     fs::create_dir(version)?;
     fs::set_permissions(version, Permissions::from_mode(directory_mode))?;
+
     for (name, bytes) in files {
         let path = file_path(version, name)?;
         for parent in path.ancestors().skip(1).take_while(|parent| *parent != version && *parent != directory) {
             fs::create_dir_all(parent)?;
             fs::set_permissions(parent, Permissions::from_mode(directory_mode))?;
         }
+
         let (mode, owner) = access(name);
-        // Nobody may open it before it has its mode.
+        // The file stays private until it has its owner and its mode.
         fs::File::options().write(true).create_new(true).mode(0o600).open(&path)?.write_all(bytes)?;
         chown(&path, owner, None)?;
         fs::set_permissions(&path, Permissions::from_mode(mode))?;
@@ -173,7 +198,7 @@ fn write_version(
     Ok(())
 }
 
-/// For processes: replaces each file atomically, and deletes all others in the directory.
+/// Writes the files for processes: replaces each file atomically, and deletes all others in the directory.
 pub(super) fn write(directory: &Path, files: &Files, mode: Option<u32>) -> io::Result<()> {
     for (name, bytes) in files {
         let path = file_path(directory, name)?;
@@ -185,6 +210,7 @@ pub(super) fn write(directory: &Path, files: &Files, mode: Option<u32>) -> io::R
         }
         fs::set_permissions(&path, Permissions::from_mode(mode.unwrap_or(0o644) & 0o777))?;
     }
+
     remove_others(directory, directory, files)
 }
 
@@ -227,10 +253,12 @@ mod tests {
             publish(volume, &files, |_| (0o640, None)).unwrap();
             volume.join(DATA).read_link().unwrap()
         };
+
         let first = version(&[("a", "1"), ("deep/b", "2")]);
         assert_eq!(volume.join("deep").read_link().unwrap(), Path::new("..data/deep"));
         assert_eq!(volume.join("deep/b").metadata().unwrap().mode() & 0o777, 0o640);
         assert_eq!(version(&[("a", "1"), ("deep/b", "2")]), first);
+
         let second = version(&[("a", "1")]);
         let last = version(&[("a", "3")]);
         assert!(first != second);
@@ -248,6 +276,7 @@ mod tests {
             {"downwardAPI": {"items": [{"path": "name", "mode": 0o555}]}},
             {"serviceAccountToken": {"path": "token"}},
         ]}});
+
         for (context, expected) in [
             (json!({}), [(0o400, None), (0o604, None), (0o555, None), (0o604, None)]),
             (json!({"fsGroup": 5}), [(0o440, None), (0o644, None), (0o555, None), (0o640, None)]),
@@ -264,6 +293,7 @@ mod tests {
         let items = json!([{"key": "k", "path": "p"}]);
         let projected = json!({"sources": [{"configMap": {"name": "c"}}, {"secret": {"name": "s"}}]});
         let there = json!({"files": {"v": {}}});
+
         for (source, value, references, expected) in [
             ("secret", json!({"secretName": "s"}), json!({}), Some("secret \"s\" not found")),
             ("secret", json!({"secretName": "s", "optional": true, "items": items}), json!({}), None),

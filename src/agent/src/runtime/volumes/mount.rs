@@ -1,6 +1,6 @@
 //! The mounts in the directory of a pod: tmpfs for volumes, and a bind mount for each `subPath`.
 //!
-//! The kernel's table of mounts is their only record, so an agent that was killed leaves none that is unknown.
+//! The kernel's mount table is their only record, so an agent that was killed cannot leave an unrecorded mount.
 
 use std::ffi::CString;
 use std::io::{self, Read};
@@ -15,12 +15,13 @@ use rustix::mount::MountFlags;
 
 use crate::runtime::volumes::tree::{DIRECTORY, REFERENCE, SET_GROUP, descriptor_path, file_type};
 
-/// Mounts a tmpfs that everybody can write to, unless one is there. Without a size it gets half of the host's memory.
+/// Mounts a tmpfs that every user can write to, unless one is there. Without a size it gets half of the host's memory.
 pub(super) fn tmpfs(path: &Path, bytes: Option<i64>, group: Option<u32>) -> io::Result<()> {
     durable::private_directory(path)?;
     if path.metadata()?.dev() != path.join("..").metadata()?.dev() {
         return Ok(());
     }
+
     let access =
         group.map_or_else(|| "mode=1777".to_owned(), |group| format!("mode={:o},gid={group}", SET_GROUP | 0o1777));
     let size = bytes.map(|bytes| format!(",size={bytes}")).unwrap_or_default();
@@ -36,15 +37,18 @@ fn open_beneath(volume: &Path, path: &Path) -> io::Result<OwnedFd> {
     let resolved = existing.canonicalize()?.join(path.strip_prefix(existing).map_err(io::Error::other)?);
     let volume = volume.canonicalize()?;
     let names = resolved.strip_prefix(&volume).map_err(|_elsewhere| outside())?;
+
     // A container may change the volume from here on, so no link is followed any more.
     let mut current = fs::open(&volume, REFERENCE, Mode::empty())?;
     let mode = Mode::from_raw_mode(fs::fstat(&current)?.st_mode);
     for name in names {
         current = match fs::openat(&current, name, REFERENCE, Mode::empty()) {
             Err(Errno::NOENT) => {
-                // Another container may need the same one.
-                fs::mkdirat(&current, name, mode)
-                    .or_else(|error| if error == Errno::EXIST { Ok(()) } else { Err(error) })?;
+                // Another container may create the same directory at the same time.
+                match fs::mkdirat(&current, name, mode) {
+                    Ok(()) | Err(Errno::EXIST) => {}
+                    Err(error) => return Err(error.into()),
+                }
                 let created = fs::openat(&current, name, DIRECTORY, Mode::empty())?;
                 fs::fchmod(&created, mode)?;
                 created
@@ -55,14 +59,16 @@ fn open_beneath(volume: &Path, path: &Path) -> io::Result<OwnedFd> {
             return Err(outside());
         }
     }
+
     Ok(current)
 }
 
 /// Reads a regular file that a container may have put into a volume. Links may be on the way if they stay inside it.
 pub(crate) fn read_beneath(volume: &Path, path: &str, bytes_max: u64) -> io::Result<String> {
-    let (root, beneath) =
-        (fs::open(volume, DIRECTORY, Mode::empty())?, ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS);
-    // Opening a device or a pipe would have effects.
+    let root = fs::open(volume, DIRECTORY, Mode::empty())?;
+    let beneath = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
+
+    // `O_PATH` only refers to the file until its type is checked. Opening a device or a pipe would have effects.
     let found = match fs::openat2(root, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), beneath) {
         Err(Errno::XDEV) => return Err(io::Error::other("it leads out of its volume")),
         found => found?,
@@ -70,6 +76,7 @@ pub(crate) fn read_beneath(volume: &Path, path: &str, bytes_max: u64) -> io::Res
     if file_type(&fs::fstat(&found)?) != FileType::RegularFile {
         return Err(io::Error::other("it is not a regular file"));
     }
+
     let mut bytes = Vec::new();
     crate::host::shared_file::options()
         .read(true)
@@ -79,6 +86,7 @@ pub(crate) fn read_beneath(volume: &Path, path: &str, bytes_max: u64) -> io::Res
     if bytes.len() as u64 > bytes_max {
         return Err(io::Error::other(format!("it has more than {} KiB", bytes_max >> 10)));
     }
+
     String::from_utf8(bytes).map_err(|_| io::Error::other("it is not UTF-8"))
 }
 
@@ -108,8 +116,8 @@ const OPTIONS: [(&str, MountFlags); 15] = [
     ("defaults", MountFlags::empty()),
 ];
 
-/// The flags for the `mountOptions` of a directory; `None` if it needs no mount of its own. Other options belong to the
-/// file system, which the host has mounted: they come second.
+/// Splits the `mountOptions` of a directory into the flags for a bind mount and the remaining options. The flags are
+/// `None` if no mount is needed. The remaining options belong to the file system, which the host has mounted.
 pub(super) fn flags_of(options: &[String]) -> (Option<MountFlags>, Vec<&str>) {
     let flag = |option: &str| OPTIONS.iter().find(|(name, _)| *name == option).map(|(_, flag)| *flag);
     let flags: MountFlags = options.iter().filter_map(|option| flag(option)).collect();
@@ -124,6 +132,7 @@ pub(super) fn bind_with(source: &Path, target: &Path, flags: MountFlags) -> io::
     if identity(source)? != identity(target)? {
         rustix::mount::mount_bind_recursive(source, target)?;
     }
+
     // A remount would clear the restrictions that it does not name. `statvfs` has them in the same bits.
     let restrictions = MountFlags::RDONLY | MountFlags::NOEXEC | MountFlags::NOSUID | MountFlags::NODEV;
     let own = MountFlags::from_bits_truncate(fs::statvfs(source)?.f_flag.bits() as u32) & restrictions;
@@ -156,17 +165,21 @@ mod tests {
             symlink(target, volume.join(link)).unwrap();
         }
         symlink(&outside, volume.join("out")).unwrap();
+
         let open = |path: &str| {
             let file = open_beneath(&volume, &volume.join(path)).ok()?;
             descriptor_path(&file).read_link().ok()
         };
+
         for (path, found) in [("real", "real"), ("in/file", "real/file"), ("in/a/b", "real/a/b")] {
             assert_eq!(open(path), Some(volume.join(found)), "{path}");
         }
         assert_eq!(volume.join("real/a/b").metadata().unwrap().mode() & 0o777, 0o777);
+
         for path in ["out", "out/new", "up", "up/volume-2", "dangling", "dangling/a", "loop", "real/file/a"] {
             assert_eq!(open(path), None, "{path}");
         }
+
         assert_eq!(outside.read_dir().unwrap().count(), 0);
     }
 }

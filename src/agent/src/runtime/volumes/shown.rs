@@ -1,12 +1,13 @@
-//! Shows the volumes of a pod where tools such as Velero look for those of a kubelet. CSI drivers mount theirs there anyway.
+//! *Shows* the volumes of a pod: mounts them a second time, where tools such as Velero look for the volumes of a
+//! kubelet. CSI drivers mount their volumes there anyway.
 //!
 //! ```text
 //! /var/lib/kubelet/pods/UID/volumes/PLUGIN/NAME   a second mount of the volume, which no container of the pod uses
 //! DATA/pods/UID/shown/VOLUME -> that path
 //! ```
 //!
-//! The link is made first and removed last, so it tells these mounts from those of drivers, also after a crash. Nothing here
-//! deletes anything below the kubelet's directory but empty directories that are no mount points.
+//! The link is created first and removed last, so it distinguishes these mounts from the mounts of drivers, even after
+//! a crash. Below the kubelet's directory, this module deletes only empty directories that are not mount points.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -25,7 +26,7 @@ use crate::pod::references::{Claimed, References};
 use crate::pod::{Pod, Volume};
 use crate::runtime::VolumePaths;
 
-/// In the directory of a pod.
+/// The subdirectory of a pod's directory that holds the links.
 const LINKS: &str = "shown";
 
 impl Mounter {
@@ -71,6 +72,7 @@ fn locate(pod: &Pod, volume: &Volume, references: &References) -> Option<PathBuf
         return Some(path);
     }
 
+    // A CSI driver would mount an inline volume of the same name at this path.
     let is_of_driver = pod.spec.volumes.iter().any(|other| other.csi.is_some() && other.name == name);
     (!is_of_driver).then(|| path.join("mount"))
 }
@@ -113,7 +115,8 @@ fn show(source: &Path, target: &Path, link: &Path) -> io::Result<()> {
         // Otherwise what is mounted in the volume later would appear here too.
         Ok(mount_change(target, MountPropagationFlags::PRIVATE)?)
     };
-    // A tool would back up an empty directory without a word.
+
+    // A backup tool would silently back up the empty directory of a failed mount, so the directory is removed.
     mount().or_else(|error: io::Error| hide(link).and(Err(error)))
 }
 
@@ -124,11 +127,12 @@ pub(crate) fn hide_all(directory: &Path) -> io::Result<()> {
         links => links?,
     };
 
-    // One that fails does not keep the others mounted.
+    // Every link is tried, even if an earlier one fails.
     let results = Vec::from_iter(links.map(|link| hide(&link?.path())));
     results.into_iter().collect()
 }
 
+/// Unmounts the target of a link, removes the directories that become empty, and then removes the link.
 fn hide(link: &Path) -> io::Result<()> {
     let uid = link.ancestors().nth(2).and_then(Path::file_name);
     let Some((target, own)) = link.read_link().ok().zip(uid.map(locate_pod)) else { return Ok(()) };
@@ -139,6 +143,7 @@ fn hide(link: &Path) -> io::Result<()> {
             let _has_other_volumes = fs::remove_dir(directory);
         }
     }
+
     durable::remove_optional(link)
 }
 

@@ -15,11 +15,11 @@ use tracing::warn;
 
 use crate::host::mounts::unmount_all;
 
-/// Opens a directory, but no link to one.
+/// The flags that open a directory, but not a link to a directory.
 pub(super) const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
-/// Refers to a file of any type, even a link, without opening it.
+/// The flags that refer to a file of any type, even a link, without opening it.
 pub(super) const REFERENCE: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
-/// New files of a directory with this bit get its group.
+/// The setgid bit. New files in a directory with this bit get the directory's group.
 pub(super) const SET_GROUP: u32 = 0o2000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -48,7 +48,7 @@ pub(crate) fn file_type(stat: &Stat) -> FileType {
     FileType::from_raw_mode(stat.st_mode)
 }
 
-/// A path that leads to exactly the file of the descriptor, whatever has happened to its name.
+/// Returns a path that leads to exactly the file of the descriptor, whatever has happened to its name.
 pub(super) fn descriptor_path(file: &OwnedFd) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()))
 }
@@ -58,8 +58,10 @@ fn is_mount_root(directory: &OwnedFd) -> bool {
     found.is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
-/// Visits all that is below `root`, a directory after its content. `visit` gets the parent and the name. Files that
-/// vanish meanwhile are skipped, and so are directories with a mount, unless it `enters_mounts`.
+/// Visits everything below `root` in post-order: a directory comes after its content. `visit` gets the parent directory
+/// and the name.
+///
+/// Files that vanish meanwhile are skipped. So are mount points, unless `enters_mounts` is set.
 pub(crate) fn walk(
     root: &Path,
     enters_mounts: bool,
@@ -67,6 +69,7 @@ pub(crate) fn walk(
 ) -> io::Result<()> {
     let mut current = fs::open(root, DIRECTORY, Mode::empty())?;
     let mut levels = vec![Level::read(CString::default(), &current)?];
+
     while let Some(level) = levels.last_mut() {
         let visited = if let Some(name) = level.unvisited.pop() {
             match fs::statat(&current, &name, AtFlags::SYMLINK_NOFOLLOW) {
@@ -83,6 +86,7 @@ pub(crate) fn walk(
                 Err(error) => Err(error),
             }
         } else {
+            // The directory is done. Go up, and check that `..` is still the directory from which the walk came.
             let (Some(done), Some(parent)) = (levels.pop(), levels.last()) else { break };
             current = fs::openat(&current, c"..", DIRECTORY, Mode::empty())?;
             let reached = fs::fstat(&current)?;
@@ -91,18 +95,21 @@ pub(crate) fn walk(
             }
             visit(&current, &done.name, &done.stat)
         };
+
         match visited {
             Ok(()) | Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {}
             Err(error) => return Err(error.into()),
         }
     }
+
     Ok(())
 }
 
-/// What is below a directory, as far as it can be read.
+/// Measures the files below a directory, as far as they can be read. A file with several hard links counts once.
 pub(crate) fn measure(directory: &Path) -> DiskUsage {
     let mut usage = DiskUsage::default();
     let mut linked = HashSet::new();
+
     let _incomplete = walk(directory, false, |_, _, stat| {
         if stat.st_nlink == 1 || file_type(stat) == FileType::Directory || linked.insert(stat.st_ino) {
             usage.bytes += u64::try_from(stat.st_blocks).unwrap_or(0) * 512;
@@ -110,24 +117,27 @@ pub(crate) fn measure(directory: &Path) -> DiskUsage {
         }
         Ok(())
     });
+
     usage
 }
 
-/// Deletes a directory, if it exists. What is mounted in it is unmounted first, and keeps its files.
+/// Deletes a directory, if it exists. Mounts in it are unmounted first, and keep their files.
 pub(crate) fn delete(directory: &Path) -> io::Result<()> {
     unmount_all(directory)?;
-    // A `mount.nfs` of an agent that was killed may finish only now.
+
+    // The walk enters no mount: a `mount.nfs` that a killed agent has started may finish only now.
     let emptied = walk(directory, false, |parent, name, stat| {
         let flags = if file_type(stat) == FileType::Directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
         fs::unlinkat(parent, name, flags)
     });
+
     match emptied.and_then(|()| std::fs::remove_dir(directory)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,
     }
 }
 
-/// How an `fsGroupChangePolicy` gives a directory to a group.
+/// Returns the function that gives a directory to a group under an `fsGroupChangePolicy`.
 pub(crate) fn choose_policy(policy: &str) -> fn(&Path, u32) -> io::Result<()> {
     match policy {
         "OnRootMismatch" => {
@@ -143,8 +153,8 @@ fn belongs_to_group(directory: &Path, group: u32) -> bool {
     fs::lstat(directory).is_ok_and(|stat| stat.st_gid == group && stat.st_mode & mode == mode)
 }
 
-/// Lets a group read and write a directory and all that is in it, as `fsGroup` demands. As with a kubelet, what a file
-/// server or a read-only mount refuses stays as it is.
+/// Lets a group read and write a directory and everything in it, as `fsGroup` demands. As with a kubelet, files for
+/// which a file server or a read-only mount refuses the change stay as they are.
 pub(super) fn give_to_group(directory: &Path, group: u32) -> io::Result<()> {
     let give = |file: OwnedFd| {
         let stat = fs::fstat(&file)?;
@@ -156,6 +166,7 @@ pub(super) fn give_to_group(directory: &Path, group: u32) -> io::Result<()> {
         };
         fs::chmod(descriptor_path(&file), Mode::from_raw_mode(stat.st_mode | added))
     };
+
     let mut refused = 0_u64;
     let mut allow_refusal = |result| match result {
         Err(Errno::PERM | Errno::ACCESS | Errno::ROFS) => {
@@ -164,11 +175,18 @@ pub(super) fn give_to_group(directory: &Path, group: u32) -> io::Result<()> {
         }
         other => other,
     };
+
     let walked = walk(directory, true, |parent, name, _| {
         allow_refusal(fs::openat(parent, name, REFERENCE, Mode::empty()).and_then(give))
     });
-    walked.or_else(|error| Ok::<_, io::Error>(allow_refusal(Err(Errno::from_io_error(&error).ok_or(error)?))?))?;
+    if let Err(error) = walked {
+        let errno = Errno::from_io_error(&error).ok_or(error)?;
+        allow_refusal(Err(errno))?;
+    }
+
+    // The root comes last, so that its group and mode show that the change is complete.
     allow_refusal(fs::open(directory, DIRECTORY, Mode::empty()).and_then(give))?;
+
     if refused > 0 {
         warn!(directory = %directory.display(), refused, "the file system refuses the fsGroup for some files");
     }
@@ -190,13 +208,14 @@ mod tests {
             std::fs::write(&path, [1; 100_000]).unwrap();
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o400)).unwrap();
         }
+
         symlink(&outside, volume.join("to-directory")).unwrap();
         symlink(outside.join("file"), volume.join("inner/to-file")).unwrap();
         std::fs::hard_link(volume.join("inner/file"), volume.join("again")).unwrap();
         let mode = |path: PathBuf| path.metadata().unwrap().mode() & 0o7777;
 
         let usage = measure(&volume);
-        assert!(usage.inodes == 4, "{usage:?}");
+        assert_eq!(usage.inodes, 4, "{usage:?}");
         assert!((1..200_000).contains(&usage.bytes), "{usage:?}");
 
         let group = rustix::process::getegid().as_raw();
@@ -204,7 +223,8 @@ mod tests {
         give_to_group(&volume, group).unwrap();
         assert!(belongs_to_group(&volume, group));
         assert!(belongs_to_group(&volume.join("inner"), group));
-        assert_eq!((mode(volume.join("inner/file")), mode(outside.join("file"))), (0o660, 0o400));
+        assert_eq!(mode(volume.join("inner/file")), 0o660);
+        assert_eq!(mode(outside.join("file")), 0o400);
         assert!(!belongs_to_group(&outside, group));
 
         delete(&volume).unwrap();
@@ -213,7 +233,7 @@ mod tests {
         assert!(outside.join("file").exists());
     }
 
-    /// Deeper than a path can be long, and than most processes can have open files.
+    /// The tree is deeper than the longest path allows, and has more levels than most processes can have open files.
     #[test]
     fn depth_has_no_limit() {
         let directory = tempfile::tempdir().unwrap();
@@ -223,6 +243,7 @@ mod tests {
             current = fs::openat(&current, "deep", DIRECTORY, Mode::empty()).unwrap();
         }
         drop(current);
+
         assert_eq!(measure(directory.path()).inodes, 1_100);
         delete(directory.path()).unwrap();
         assert!(!directory.path().exists());

@@ -12,13 +12,14 @@ use tonic_prost::ProstCodec;
 
 use crate::supervisor::probe::action::describe;
 
-/// By their numbers.
+/// The names of the protocol's `ServingStatus` values, indexed by their numbers.
 const STATES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
 
-/// An empty `service` means the whole server.
+/// Asks the server at `address` for the health of a service. An empty `service` means the whole server.
 pub(super) async fn check(address: &str, service: &str, limit: Duration) -> Result<(), String> {
     let deadline = Instant::now() + limit;
     let seconds = limit.as_secs();
+
     let (major, minor) = KUBERNETES_VERSION;
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .and_then(|endpoint| endpoint.user_agent(format!("kube-probe/{major}.{minor}")))
@@ -28,14 +29,17 @@ pub(super) async fn check(address: &str, service: &str, limit: Duration) -> Resu
             .map_err(|error| format!("error: failed to connect service at {address:?}: {}", describe(&error)))?,
         Err(_elapsed) => return Err(format!("timeout: failed to connect service {address:?} within {seconds}s")),
     };
+
     let call = async {
         let mut client = Grpc::new(channel);
         client.ready().await.map_err(|error| Status::unavailable(describe(&error)))?;
-        // Each message has one field with the number 1, like those that prost has for a string and a number.
+        // The request and the response each have one field with the number 1. So prost's wrapper messages for a string
+        // and for a number can stand in for them.
         let codec = ProstCodec::<String, u32>::default();
         let path = PathAndQuery::from_static("/grpc.health.v1.Health/Check");
         client.unary(Request::new(service.to_owned()), path, codec).await
     };
+
     match timeout_at(deadline, call).await {
         Ok(Ok(response)) => match STATES.get(response.into_inner() as usize).unwrap_or(&STATES[0]) {
             &"SERVING" => Ok(()),

@@ -1,4 +1,4 @@
-//! Probes and hooks by HTTP.
+//! Sends the HTTP request of a probe or a hook, as a kubelet does.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -12,16 +12,18 @@ use crate::pod::HttpGetAction;
 use crate::supervisor::probe::action::{Purpose, describe, describe_dial};
 
 const REDIRECTS_MAX: usize = 10;
-/// So much of a body is read: a server logs an error if its client leaves before the end.
+/// How much of a body is read. The body is read at all because a server logs an error if its client leaves early.
 const BODY_BYTES_MAX: usize = 10 << 10;
 
-/// Like a kubelet's, it keeps no connection and verifies no certificate: a probe only checks that the server responds.
+/// The client of all probes. Like a kubelet's client, it keeps no connection and verifies no certificate: a probe only
+/// checks that the server responds.
 static CLIENT: LazyLock<reqwest::Result<reqwest::Client>> = LazyLock::new(|| {
     let builder = reqwest::Client::builder().no_proxy().pool_max_idle_per_host(0).http1_title_case_headers();
     builder.danger_accept_invalid_certs(true).redirect(Policy::custom(follow_on_same_host)).referer(false).build()
 });
 
-/// As with a kubelet, a hook succeeds with any response, and a redirect to another host with a warning.
+/// Sends the request. As with a kubelet, a hook succeeds with any response, and a probe that is redirected to another
+/// host succeeds with a warning.
 pub(super) async fn get(
     action: &HttpGetAction,
     address: &str,
@@ -31,6 +33,7 @@ pub(super) async fn get(
     let scheme = if action.scheme.eq_ignore_ascii_case("https") { "https" } else { "http" };
     let url = format!("{scheme}://{address}/{}", action.path.strip_prefix('/').unwrap_or(&action.path));
     let request = CLIENT.as_ref().map_err(ToString::to_string)?.get(&url).headers(headers(action, purpose));
+
     let exchange = async {
         let mut response = request.send().await?;
         let mut body = Vec::new();
@@ -42,6 +45,7 @@ pub(super) async fn get(
         body.truncate(BODY_BYTES_MAX);
         Ok::<_, reqwest::Error>((response.status().as_u16(), body))
     };
+
     let reason = match timeout(limit, exchange).await {
         Ok(Ok((status, _))) if purpose == Purpose::Hook || (200..300).contains(&status) => return Ok(None),
         Ok(Ok((300..400, body))) => {
@@ -58,17 +62,20 @@ pub(super) async fn get(
 fn headers(action: &HttpGetAction, purpose: Purpose) -> HeaderMap {
     let (major, minor) = KUBERNETES_VERSION;
     let agent = format!("kube-{}/{major}.{minor}", if purpose == Purpose::Probe { "probe" } else { "lifecycle" });
+
     let mut headers = HeaderMap::new();
     for header in &action.http_headers {
         if let (Ok(name), Ok(value)) = (HeaderName::try_from(&header.name), HeaderValue::try_from(&header.value)) {
             headers.append(name, value);
         }
     }
+
     for (name, default) in [(USER_AGENT, agent.as_str()), (ACCEPT, "*/*"), (CONNECTION, "close")] {
         if let Ok(default) = HeaderValue::from_str(default) {
             headers.entry(name).or_insert(default);
         }
     }
+
     headers
 }
 
@@ -111,10 +118,12 @@ mod tests {
                 let _gone = stream.write_all(answer.as_bytes()).await;
             }
         });
+
         let get = async |path: &str, purpose| {
             let action = HttpGetAction { path: path.to_owned(), ..HttpGetAction::default() };
             get(&action, &address.to_string(), purpose, Duration::MAX).await
         };
+
         assert_eq!(get("/login", Purpose::Probe).await, Err("HTTP probe failed with statuscode: 500".to_owned()));
         assert_eq!(get("/login", Purpose::Hook).await, Ok(None));
         assert_eq!(
@@ -122,6 +131,7 @@ mod tests {
             Ok(Some("Probe terminated redirects, Response body: ".to_owned()))
         );
         assert!(get("/loop", Purpose::Probe).await.is_err_and(|reason| reason.ends_with("stopped after 10 redirects")));
+
         server.abort();
     }
 }

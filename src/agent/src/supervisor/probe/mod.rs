@@ -1,4 +1,4 @@
-//! Startup, readiness and liveness probes and the hooks of a container.
+//! Runs the startup, readiness and liveness probes and the lifecycle hooks of a container.
 
 mod action;
 mod grpc;
@@ -18,7 +18,8 @@ use crate::runtime::rules::ActionFailure;
 use crate::supervisor::probe::action::Purpose;
 use crate::supervisor::{RunningContainer, changed};
 
-/// During the warm-up of its runtime, a probe that fails is repeated after this, or as long as the container has run.
+/// The shortest delay before a probe is repeated that has failed during the runtime's warm-up time. The delay grows
+/// with the age of the container.
 const WARM_UP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Why a container must be stopped.
@@ -31,18 +32,25 @@ pub(super) struct Unhealthy {
     pub(super) grace: Option<Duration>,
 }
 
-/// Runs the postStart hook of a container that is new, then its startup probe, and then the other probes. Records whether
-/// it has started and is ready. Completes only if the hook, the startup probe or the liveness probe fails.
-/// Drops `turn` after the hook.
-pub(super) async fn run(running: &RunningContainer, is_new: bool, turn: Option<oneshot::Sender<()>>) -> Unhealthy {
+/// Runs the postStart hook of a new container, then its startup probe, and then the other probes. Records whether the
+/// container has started and is ready.
+///
+/// Completes only if the hook, the startup probe or the liveness probe fails. Drops `next_may_start` after the hook.
+pub(super) async fn run(
+    running: &RunningContainer,
+    is_new: bool,
+    next_may_start: Option<oneshot::Sender<()>>,
+) -> Unhealthy {
     let RunningContainer { state, slot, container, .. } = running;
+
     // After a restart of the agent, commands would fail until the control plane has sent their environment.
     let mut assignment = state.assignment.clone();
     assignment.mark_unchanged();
     while running.config().is_err() {
         changed(&mut assignment).await;
     }
-    // A kubelet sets no limit for the hook either.
+
+    // The hook has no time limit, as with a kubelet.
     if is_new
         && let Some(hook) = &container.lifecycle.post_start
         && let Err(reason) = run_action(hook, running, Duration::MAX).await
@@ -53,7 +61,8 @@ pub(super) async fn run(running: &RunningContainer, is_new: bool, turn: Option<o
         state.report_for(container, EventType::Warning, "FailedPostStartHook", &error);
         return Unhealthy { error, event: "FailedPostStartHook".to_owned(), grace: None };
     }
-    drop(turn);
+    drop(next_may_start);
+
     // The initial delay of each probe counts from here, however long the startup probe takes.
     let begun = Instant::now();
     if !state.container(*slot).started {
@@ -67,6 +76,7 @@ pub(super) async fn run(running: &RunningContainer, is_new: bool, turn: Option<o
             record.ready = record.ready || container.readiness_probe.is_none();
         });
     }
+
     tokio::select! {
         unhealthy = probe_readiness(running, begun) => unhealthy,
         unhealthy = probe_liveness(running, begun) => unhealthy,
@@ -79,19 +89,23 @@ pub(super) async fn follow_readiness(running: &RunningContainer) {
         return pending().await;
     }
     let Some(probe) = &running.container.readiness_probe else { return pending().await };
+
     let mut prober = Prober::new("Readiness", probe, running, Instant::now());
     // The container has had its initial delay and its time to warm up.
-    (prober.due, prober.begun) =
-        (prober.begun, prober.begun.checked_sub(running.state.profile().warm_up).unwrap_or(prober.begun));
+    let now = prober.begun;
+    prober.due = now;
+    prober.begun = now.checked_sub(running.state.profile().warm_up).unwrap_or(now);
+
     prober.record_readiness().await;
 }
 
-/// Never completes.
+/// Runs the readiness probe, if there is one, and records its verdicts. Never completes.
 async fn probe_readiness(running: &RunningContainer, begun: Instant) -> Unhealthy {
     let Some(probe) = &running.container.readiness_probe else { return pending().await };
     Prober::new("Readiness", probe, running, begun).record_readiness().await
 }
 
+/// Runs the liveness probe, if there is one, until it fails.
 async fn probe_liveness(running: &RunningContainer, begun: Instant) -> Unhealthy {
     let Some(probe) = &running.container.liveness_probe else { return pending().await };
     let mut prober = Prober::new("Liveness", probe, running, begun);
@@ -109,6 +123,7 @@ fn unhealthy(running: &RunningContainer, probe: &Probe, kind: &str, reason: &str
     } else {
         format!("Stopping container {name}")
     };
+
     Unhealthy {
         error: format!("{kind} probe failed: {reason}"),
         event,
@@ -118,11 +133,13 @@ fn unhealthy(running: &RunningContainer, probe: &Probe, kind: &str, reason: &str
 
 /// Runs a probe periodically, and counts its results.
 struct Prober<'a> {
-    /// For Events.
+    /// The kind of probe as Events name it, such as `Liveness`.
     kind: &'static str,
     probe: &'a Probe,
     running: &'a RunningContainer,
+    /// The time from which the initial delay and the warm-up count.
     begun: Instant,
+    /// The time of the next run.
     due: Instant,
     successes: u32,
     failures: u32,
@@ -138,16 +155,14 @@ impl<'a> Prober<'a> {
         self.running.state.report_for(&self.running.container, EventType::Warning, reason, message);
     }
 
+    /// Counts a result for the metrics.
     fn count(&self, result: &'static str) {
-        *self
-            .running
-            .state
-            .probe_counts()
-            .entry((self.running.container.name.clone(), self.kind, result))
-            .or_default() += 1;
+        let mut counts = self.running.state.probe_counts();
+        let key = (self.running.container.name.clone(), self.kind, result);
+        *counts.entry(key).or_default() += 1;
     }
 
-    /// Never completes.
+    /// Records each verdict as the readiness of the container. Never completes.
     async fn record_readiness(&mut self) -> Unhealthy {
         loop {
             let is_ready = self.next_verdict().await.is_ok();
@@ -155,7 +170,8 @@ impl<'a> Prober<'a> {
         }
     }
 
-    /// The next result with which the threshold of consecutive successes or failures is reached. Every failure is an Event.
+    /// Runs the probe until the threshold of consecutive successes or failures is reached, and returns the last result.
+    /// Reports every failure as an Event.
     async fn next_verdict(&mut self) -> Result<(), String> {
         loop {
             sleep_until(self.due).await;
@@ -163,11 +179,12 @@ impl<'a> Prober<'a> {
             let limit = Duration::from_secs(self.probe.timeout_seconds.unwrap_or(1).max(1));
             let age = self.begun.elapsed();
             let warm_up = self.running.state.profile().warm_up;
+
             let result = match action::run(&self.probe.action, self.running, Purpose::Probe, limit).await {
                 Ok(warning) => {
-                    warning
-                        .iter()
-                        .for_each(|it| self.warn("ProbeWarning", &format!("{} probe warning: {it}", self.kind)));
+                    if let Some(warning) = warning {
+                        self.warn("ProbeWarning", &format!("{} probe warning: {warning}", self.kind));
+                    }
                     Ok(())
                 }
                 Err(_) if age < warm_up => {
@@ -182,6 +199,7 @@ impl<'a> Prober<'a> {
                     continue;
                 }
             };
+
             self.count(if result.is_ok() { "successful" } else { "failed" });
             let is_reached = if let Err(reason) = &result {
                 let message = format!("{} probe failed: {reason}", self.kind);
@@ -194,6 +212,7 @@ impl<'a> Prober<'a> {
                 self.successes = self.successes.saturating_add(1);
                 self.successes >= self.probe.success_threshold.unwrap_or(1)
             };
+
             if is_reached {
                 return result;
             }

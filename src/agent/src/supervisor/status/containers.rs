@@ -1,4 +1,4 @@
-//! The statuses of a Pod's containers.
+//! Derives the statuses of a Pod's containers from their records.
 
 use quilt_values::{field, phase};
 use serde_json::{Value, json};
@@ -7,18 +7,23 @@ use super::{init_containers, list_incomplete};
 use crate::pod::{Container, Pod, VolumeMount};
 use crate::supervisor::observation::{ContainerRecord, ContainerState, Observation, Termination};
 
+/// Adds the statuses of the main, init and ephemeral containers to the `status` of a Pod.
 pub(super) fn add_statuses(status: &mut Value, pod: &Pod, seen: &Observation, phase: &str) {
     let has_ended = seen.has_sandbox && phase::terminal(phase).is_some();
     let never_starts = has_ended && list_incomplete(pod, seen).is_empty();
+
     let describe = |container: Option<&Container>, record: &ContainerRecord| {
         let mut status = describe_record(record);
-        if let Some(container) = container.filter(|_| seen.has_sandbox) {
+        if seen.has_sandbox
+            && let Some(container) = container
+        {
             add_specification(&mut status, container, record, seen);
-            // It may have been changed while the container waits for its turn.
+            // The Pod's image may have been changed while the container waits for its first start.
             if record.image_name.is_none() && record.container_id.is_none() {
                 status["image"] = json!(container.image);
             }
         }
+
         if matches!(record.state, ContainerState::Waiting { .. }) {
             if seen.eviction.is_some() && phase == "Failed" {
                 // kubectl would show why the container waits, instead of why the Pod has failed.
@@ -32,12 +37,14 @@ pub(super) fn add_statuses(status: &mut Value, pod: &Pod, seen: &Observation, ph
         }
         Some(status)
     };
+
     let main = pod.spec.containers.iter().zip(&seen.containers);
     status["containerStatuses"] = main.filter_map(|(container, record)| describe(Some(container), record)).collect();
+
     if !seen.init.is_empty() {
         let statuses = init_containers(pod, seen).filter_map(|(container, record)| {
             let mut status = describe(Some(container), record)?;
-            // As on a kubelet, one that has done its work is ready.
+            // As on a kubelet, an init container that has succeeded is ready.
             if seen.has_sandbox && !Pod::is_sidecar(container) {
                 status["ready"] = json!(record.has_succeeded());
             }
@@ -45,8 +52,9 @@ pub(super) fn add_statuses(status: &mut Value, pod: &Pod, seen: &Observation, ph
         });
         status["initContainerStatuses"] = statuses.collect();
     }
+
     if !seen.ephemeral.is_empty() {
-        // As on a kubelet, these are never ready or started: nothing waits for them.
+        // As on a kubelet, ephemeral containers are never ready or started: nothing waits for them.
         let statuses = seen.ephemeral.iter().filter_map(|record| {
             let mut status = describe(pod.spec.find_container(&record.name), record)?;
             status["ready"] = json!(false);
@@ -59,12 +67,13 @@ pub(super) fn add_statuses(status: &mut Value, pod: &Pod, seen: &Observation, ph
 
 /// Adds the resources and the mounts that the container has got.
 fn add_specification(status: &mut Value, container: &Container, record: &ContainerRecord, seen: &Observation) {
-    let sizing = record.sizing.as_ref().filter(|_| record.is_running());
+    let sizing = if record.is_running() { record.sizing.as_ref() } else { None };
     // The API lets only those containers be resized that have this field.
     status["resources"] = json!(sizing.map_or(&container.resources, |sizing| &sizing.own));
     if !container.resources.requests.is_empty() {
         status["allocatedResources"] = json!(container.resources.requests);
     }
+
     for VolumeMount { name, mount_path, read_only, recursive_read_only, .. } in &container.volume_mounts {
         let mut mount = json!({"name": name, "mountPath": mount_path});
         if *read_only {
@@ -83,6 +92,7 @@ fn describe_record(record: &ContainerRecord) -> Value {
         ContainerState::Running { started_at, .. } => json!({"running": {"startedAt": started_at}}),
         ContainerState::Terminated(termination) => describe_end(termination),
     };
+
     let mut status = json!({
         "name": record.name,
         "image": record.image_name.as_ref().unwrap_or(&record.image),
@@ -93,14 +103,15 @@ fn describe_record(record: &ContainerRecord) -> Value {
         "state": state,
         "lastState": record.last.as_ref().map_or_else(|| json!({}), describe_end),
     });
+
     field::set_or_remove(&mut status, &["containerID"], record.container_id.clone().map(Value::from));
     field::set_or_remove(&mut status, &["user"], record.user.clone());
     status
 }
 
-fn describe_end(
-    Termination { exit_code, signal, reason, message, started_at, finished_at, container_id }: &Termination,
-) -> Value {
+fn describe_end(termination: &Termination) -> Value {
+    let Termination { exit_code, signal, reason, message, started_at, finished_at, container_id } = termination;
+
     let mut end = json!({"exitCode": exit_code, "reason": reason, "startedAt": started_at, "finishedAt": finished_at});
     for (name, value) in [("signal", json!(signal)), ("message", json!(message)), ("containerID", json!(container_id))]
     {

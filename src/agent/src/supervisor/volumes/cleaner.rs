@@ -1,4 +1,4 @@
-//! Runs the Pod that deletes the data of a released claim.
+//! Runs a *cleaner* Pod, which the control plane creates to delete the data of a released claim.
 //!
 //! That Pod names no image, and the node may reach no registry. So the agent deletes the directory itself, and the
 //! container ends as if it had done so.
@@ -21,11 +21,13 @@ use crate::supervisor::observation::Progress;
 use crate::supervisor::volumes::locate::find_released_volume;
 use crate::supervisor::{PodState, Pods};
 
-/// The persistent volume that the Pod is there to delete, if it is such a Pod.
+/// Returns the name of the PersistentVolume that the Pod has to delete, if it is a cleaner Pod.
 pub(crate) fn cleaned_volume(pod: &Pod) -> Option<&str> {
     let [volume] = pod.spec.volumes.as_slice() else { return None };
-    find_released_volume(volume, pod)
-        .filter(|_| pod.spec.containers.iter().all(|container| container.image == NO_IMAGE))
+    let released = find_released_volume(volume, pod)?;
+
+    let has_no_image = pod.spec.containers.iter().all(|container| container.image == NO_IMAGE);
+    has_no_image.then_some(released)
 }
 
 /// Returns the sandbox for a cleaner Pod. Returns `None` for every other Pod.
@@ -50,7 +52,8 @@ impl std::fmt::Debug for Cleaner {
     }
 }
 
-/// A Pod that may still write to a directory. It may have been deleted by force, so that its claim could go.
+/// Returns the name of an active Pod that uses the directory `handle`. Such a Pod may still run although its claim is
+/// gone, if it was deleted by force.
 pub(super) fn find_user(pods: &Pods, handle: &str) -> Option<String> {
     let uses = |state: &Arc<PodState>| {
         let references = state.references().unwrap_or_default();
@@ -89,7 +92,7 @@ impl Sandbox for Cleaner {
     }
 }
 
-/// The directory is deleted by now.
+/// The run ends at once, because the start has deleted the directory.
 impl ContainerRun for Cleaner {
     fn id(&self) -> RunId {
         RunId { container_id: format!("agent://{}", self.uid), process: None }

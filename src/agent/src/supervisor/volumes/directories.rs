@@ -1,11 +1,14 @@
-//! [`Directories`]: the data of the claims of `local-path`, which outlives Pods. A directory is created once and deleted
-//! once, each time only after the control plane has recorded it, so that neither depends on what this disk remembers.
+//! [`Directories`]: the directories that hold the data of claims of the storage class `local-path`, and outlive Pods.
+//!
+//! A directory is created once and deleted once, each time only after the control plane has recorded that. So neither
+//! step depends on what this disk remembers. The *handle* of a volume is the name of its directory. A *mark* is a
+//! random name that identifies one attempt to create it.
 //!
 //! ```text
 //! HANDLE             the data
 //! .new/HANDLE/MARK   a directory that waits for the record. It becomes HANDLE if MARK is what was recorded
 //! .deleted/HANDLE/*  data that is being deleted, and that no Pod can find
-//! .fill/*            clones and restores that are not whole yet. Each then waits as .new/HANDLE/MARK
+//! .fill/*            clones and restores that are not complete yet. Each then waits as .new/HANDLE/MARK
 //! .claims/HANDLE     the claim that has last used HANDLE, in case the control plane forgets it
 //! .backup, .cache    what [backups](super::backup) need
 //! ```
@@ -36,7 +39,7 @@ use crate::supervisor::changed;
 
 const NEW: &str = ".new";
 const DELETED: &str = ".deleted";
-/// For a directory that exists but has no record yet.
+/// The delay before the agent tries again to have an existing directory recorded.
 const RECORD_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Why a directory could not be created, adopted or deleted.
@@ -61,8 +64,8 @@ pub(in crate::supervisor) enum DirectoryError {
 pub(crate) struct Directories {
     root: PathBuf,
     session: Session,
-    /// Held while a directory is created or taken away.
-    turn: Arc<Mutex<()>>,
+    /// Held while a directory is created or moved away for deletion.
+    changing: Arc<Mutex<()>>,
     /// Held while data is deleted, which may take minutes.
     deleting: Arc<Mutex<()>>,
     pub(super) fills: Arc<Fills>,
@@ -75,7 +78,7 @@ impl Directories {
         Self {
             root,
             session,
-            turn: Arc::default(),
+            changing: Arc::default(),
             deleting: Arc::default(),
             fills: Arc::default(),
             created: Arc::default(),
@@ -86,35 +89,39 @@ impl Directories {
         &self.root
     }
 
-    /// `None` if it has an invalid name. The control plane checks the node, whose object may have another name than this host.
+    /// Returns the path of a directory, or `None` if its name is invalid. The directory's node is not checked here: the
+    /// control plane does that, since the Node object may have another name than this host.
     fn path_of(&self, directory: &Directory) -> Option<PathBuf> {
         locate_persistent(&directory.name, &self.root).ok()
     }
 
-    /// Creates the directory if it has never existed. One that is lost stays missing, which is no error here.
+    /// Creates the directory if it has never existed. A directory that was lost stays missing, which is not an error
+    /// here.
     pub(in crate::supervisor) async fn create_once(
         &self,
         directory: &Directory,
         layout: &'static dyn VolumeLayout,
     ) -> Result<(), DirectoryError> {
         let Some(source) = self.create(directory, layout).await? else { return Ok(()) };
-        let filled = self.fills.advance(self, &self.session, (directory, source), layout);
+        let filled = self.fills.advance(self, &self.session, directory, source, layout);
         Ok(Box::pin(filled).await?)
     }
 
-    /// Makes a tree that is whole the directory of a volume, unless that has had one.
+    /// Makes a completely filled `tree` the directory of a volume, unless the volume has had a directory before.
     pub(super) async fn adopt(&self, directory: &Directory, tree: &Path) -> Result<(), DirectoryError> {
         let waiting = self.root.join(NEW).join(&directory.name);
-        let turn = self.turn.lock().await;
+        let changing = self.changing.lock().await;
         let is_filled = |entry: fs::DirEntry| entry.file_name().to_string_lossy().starts_with(FILLED);
-        // An earlier one may have been recorded, although the answer was lost.
+
+        // An earlier filled tree is kept, because the control plane may have recorded it although the answer was lost.
         if !fs::read_dir(&waiting).is_ok_and(|entries| entries.flatten().any(is_filled)) {
             let mark = format!("{FILLED}{}", identity::new_key().map_err(io::Error::other)?);
             delete_tree(waiting.clone()).await?;
             durable::private_directory(&waiting)?;
             durable::rename(tree, &waiting.join(mark))?;
         }
-        drop(turn);
+        drop(changing);
+
         let error = match self.create(directory, &PrivateDirectories).await {
             Ok(None) => return Ok(()),
             Ok(Some(_)) => return Err(DirectoryError::NotRecorded),
@@ -125,10 +132,12 @@ impl Directories {
         if matches!(error, DirectoryError::ControlPlane(SessionError::Refused { status: 409, .. })) {
             delete_tree(waiting).await?;
         }
+
         Err(error)
     }
 
-    /// Returns what the directory has to be filled with, instead of creating an empty one.
+    /// Creates an empty directory, or puts a waiting one in place. If the volume has a source to be filled from,
+    /// returns that instead.
     async fn create(
         &self,
         directory: &Directory,
@@ -137,31 +146,38 @@ impl Directories {
         let is_missing =
             |path: &PathBuf| path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
         let Some(path) = self.path_of(directory).filter(is_missing) else { return Ok(None) };
-        let _turn = self.turn.lock().await;
+
+        let _changing = self.changing.lock().await;
         let waiting = self.root.join(NEW).join(&directory.name);
-        let own =
+        let waiting_mark =
             fs::read_dir(&waiting).ok().and_then(|mut entries| entries.next()?.ok()?.file_name().into_string().ok());
-        // Another Pod of the claim may have been faster.
-        if !is_missing(&path) || own.is_none() && directory.mark.is_some() {
+        // Another Pod of the claim may have been faster. And if a directory is recorded but none waits here, it was
+        // lost.
+        if !is_missing(&path) || waiting_mark.is_none() && directory.mark.is_some() {
             return Ok(None);
         }
-        let mark = own.map_or_else(identity::new_key, Ok).map_err(io::Error::other)?;
+
+        let mark = waiting_mark.map_or_else(identity::new_key, Ok).map_err(io::Error::other)?;
         let new = waiting.join(&mark);
         if !mark.starts_with(FILLED) {
             durable::private_directory(&new)?;
             fs::set_permissions(&new, Permissions::from_mode(layout.claim_directory_mode()))?;
         }
-        // After a power cut the record must not be there without this.
+
+        // Sync first: after a power cut, the record must not exist without the waiting directory.
         new.ancestors().take(5).try_for_each(durable::sync_dir)?;
         let request = VolumeCreation { mark, is_found: false };
         let recorded = self.session.record_volume(&directory.volume, &request).await?;
+
         if recorded.mark == Some(request.mark) && recorded.handle == directory.name {
             durable::rename(&new, &path)?;
             info!(volume = directory.volume, path = %path.display(), "created the directory of a volume");
             self.created.notify_one();
         }
+
         delete_tree(waiting).await?;
-        // Otherwise a power cut could bring the one that waited back, to replace data that is lost later.
+        // Without this sync, a power cut could bring the waiting directory back, and it could replace data that is lost
+        // later.
         durable::sync_dir(&self.root.join(NEW))?;
         Ok(recorded.source)
     }
@@ -171,7 +187,8 @@ impl Directories {
         orphans::label_directories(&self.root, assignment);
     }
 
-    /// Has the directories of a Pod recorded that exist without a record, as those of 0.3.0 do. Never completes.
+    /// Asks the control plane to record those directories of a Pod that exist without a record, as directories from
+    /// release 0.3.0 do. Never completes.
     pub(in crate::supervisor) async fn record_found(&self, mut assignment: watch::Receiver<Assignment>) {
         loop {
             let current = assignment.borrow_and_update().clone();
@@ -187,7 +204,7 @@ impl Directories {
         }
     }
 
-    /// Says that the directory of a volume exists. Returns whether the control plane has answered.
+    /// Reports that the directory of a volume exists. Returns whether the control plane has answered.
     async fn record(&self, volume: &str) -> bool {
         let request = VolumeCreation { mark: "found".to_owned(), is_found: true };
         let Err(error) = self.session.record_volume(volume, &request).await else { return true };
@@ -195,29 +212,32 @@ impl Directories {
         !matches!(error, SessionError::Unavailable(_))
     }
 
-    /// Deletes the data of a volume, if the control plane confirms that now. `find_user` names a Pod that has a directory.
+    /// Deletes the data of a volume, if the control plane confirms that now. `find_user` returns the name of a Pod that
+    /// still uses the directory with a given handle.
     pub(super) async fn delete(
         &self,
         volume: &str,
         find_user: impl Fn(&str) -> Option<String>,
     ) -> Result<(), DirectoryError> {
         let _deleting = self.deleting.lock().await;
-        let turn = self.turn.lock().await;
+        let changing = self.changing.lock().await;
         let handle = self.session.delete_volume(volume).await?.handle;
         let path = locate_persistent(&handle, &self.root).map_err(DirectoryError::UnclearPath)?;
         check_unambiguous(volume, &path, &self.root).map_err(DirectoryError::UnclearPath)?;
-        // What cannot be deleted of one volume must not hold up the others.
+
+        // Each volume has its own place, so that data which cannot be deleted does not hold up other volumes.
         let deleted = self.root.join(DELETED).join(&handle);
         if let Some(pod) = find_user(&handle) {
             return Err(DirectoryError::InUse(pod));
         }
+
         delete_tree(self.root.join(NEW).join(&handle)).await?;
         if path.symlink_metadata().is_ok() {
             warn!(volume, path = %path.display(), "deleting the data of a volume that is released with the policy Delete");
             durable::private_directory(&deleted)?;
             durable::rename(&path, &deleted.join(identity::new_key().map_err(io::Error::other)?))?;
         }
-        drop(turn);
+        drop(changing);
 
         delete_tree(deleted).await?;
         match fs::remove_file(orphans::locate_label(&self.root, &handle)) {
@@ -226,19 +246,20 @@ impl Directories {
         }
     }
 
-    /// Completes when the deletions that have begun have freed their room.
+    /// Completes when the deletions that have begun have freed their disk space.
     pub(super) async fn await_deletions(&self) {
         drop(self.deleting.lock().await);
     }
 
-    /// Completes the deletions that the last run of the agent has begun. Then has all directories recorded, since no Pod may
-    /// use one of 0.3.0 before it is lost.
+    /// Completes the deletions that the last run of the agent has begun. Then has all directories recorded: a directory
+    /// from release 0.3.0 could otherwise be lost before any Pod uses it, and be replaced by an empty one.
     pub(crate) async fn catch_up_directories(self) {
         let deleting = self.deleting.lock().await;
         if let Err(error) = delete_tree(self.root.join(DELETED)).await {
             warn!(%error, "cannot finish the deletion of a volume");
         }
         drop(deleting);
+
         let entries = fs::read_dir(&self.root).into_iter().flatten().flatten();
         let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
         let is_uid = |uid: &str| uid.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');

@@ -302,28 +302,36 @@ mod tests {
             }));
             find_claimed_data(&volume, &assignment.expect("an assignment").references.expect("known"), node)
         };
-        let of = |name: &str, node: &str| json!({"Directory": {"name": name, "node": node}});
-        let missing = place(&of("pvc-1", "node-a")).expect_err("it is never created here");
+        let directory_claim = |name: &str, node: &str| json!({"Directory": {"name": name, "node": node}});
+
+        let missing = place(&directory_claim("pvc-1", "node-a")).expect_err("it is never created here");
         assert!(missing.contains("pvc-1\" does not exist: put the data of the claim back"), "{missing}");
+
         let path = directory.path().join("pvc-1");
         std::fs::create_dir(&path).expect("a directory");
-        for found in
-            [of("pvc-1", "node-a"), json!({"Local": path}), json!({"HostPath": {"path": path, "kind": "Directory"}})]
-        {
+        for found in [
+            directory_claim("pvc-1", "node-a"),
+            json!({"Local": path}),
+            json!({"HostPath": {"path": path, "kind": "Directory"}}),
+        ] {
             assert_eq!(place(&found).as_ref(), Ok(&path));
         }
-        assert_eq!(place(&of("pvc-1", "node-b")), Err("volume \"data\" is on node node-b".to_owned()));
+
+        assert_eq!(place(&directory_claim("pvc-1", "node-b")), Err("volume \"data\" is on node node-b".to_owned()));
+
         let renamed = json!({"Directory": {"name": "pvc-1", "node": "node-a", "volume": "renamed"}});
         assert_eq!(place(&renamed).as_ref(), Ok(&path));
+
         std::fs::create_dir(directory.path().join("renamed")).expect("a directory");
         assert!(place(&renamed).is_err_and(|why| why.contains("agents of 0.3.0 kept the data in")));
+
         let absent = path.join("absent");
         let hosts = [
             json!({"Local": absent}),
             json!({"Path": absent}),
             json!({"HostPath": {"path": absent, "kind": "Directory"}}),
         ];
-        let names = ["..", "", ".", "pvc-1/", "../pods", "a/b"].map(|name| of(name, "node-a"));
+        let names = ["..", "", ".", "pvc-1/", "../pods", "a/b"].map(|name| directory_claim(name, "node-a"));
         for refused in hosts.into_iter().chain(names).chain([json!("Unsupported")]) {
             assert!(place(&refused).is_err(), "{refused}");
         }
@@ -335,6 +343,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let volumes = VolumePaths::from([("data".to_owned(), directory.path().to_owned())]);
         let environment = Environment::from([("FILE".to_owned(), "a".to_owned())]);
+
         for (mount, expected) in [
             (json!({"name": "data"}), Some("")),
             (json!({"name": "data", "subPath": "b"}), Some("b")),
@@ -346,6 +355,7 @@ mod tests {
             let pod = Pod::parse(&json!({"metadata": {"namespace": "n", "name": "web", "uid": "u-1"}, "spec": spec}));
             let pod = pod.expect("a pod");
             let node = NodeFields::example();
+
             let mounts =
                 Volumes::new(directory.path()).mounts(&pod, &pod.spec.containers[0], &volumes, &environment, node);
             let path = mounts.ok().map(|mounts| mounts[0].host_path.clone());
@@ -367,7 +377,9 @@ mod tests {
             let sent = sent.expect("an assignment");
             volumes.create(&sent.pod, sent.references.as_ref().expect("known"), &Tokens::new(), node)
         };
+
         assert!(create(&json!({})).is_err());
+
         create(&json!({"v": {"key": "a"}})).expect("created");
         let paths = create(&json!({})).expect("kept");
         assert_eq!(std::fs::read(paths["v"].join("key")).expect("a file"), b"a");
@@ -406,6 +418,7 @@ mod tests {
         let tokens = Tokens::new();
         let barrier = Barrier::new(2);
         let node = NodeFields::example();
+
         for _ in 0..20 {
             let directory = tempfile::tempdir().expect("a directory");
             let volumes = Volumes::new(directory.path());

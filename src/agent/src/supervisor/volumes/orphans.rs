@@ -1,5 +1,7 @@
-//! [`Inventory`]: tells the control plane which directories this node has, whenever the two may have come to disagree. A restored
-//! control plane does not know the volumes that are newer than its backup.
+//! [`Inventory`]: reports the directories of this node to the control plane whenever the two may disagree.
+//!
+//! An *orphan* is a directory that belongs to no volume. Orphans arise when a control plane is restored, because it
+//! does not know the volumes that are newer than its backup. The *handle* of a volume is the name of its directory.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,10 +19,10 @@ use crate::pod::assignment::Assignment;
 use crate::pod::references::Claimed;
 use crate::runtime::volumes::locate_persistent;
 
-/// Below the directory of all volumes: for each directory, a file that names its claim.
+/// The directory, below the directory of all volumes, with a file for each handle that names its claim.
 const LABELS: &str = ".claims";
 
-/// After a report has failed. Backups go on meanwhile.
+/// The delay after a failed report. Backups go on meanwhile.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
@@ -29,17 +31,20 @@ pub(super) struct Inventory {
     failed_at: Option<Instant>,
 }
 
+/// The state that the control plane has last been told.
 #[derive(Debug)]
 struct Reported {
-    /// It is unknown while the node has no directory, and so asks nothing.
+    /// The epoch of the control plane. It is unknown while the node has no directory, and so sends no request.
     epoch: Option<u64>,
     handles: BTreeSet<String>,
     unknown: BTreeSet<String>,
+    /// Whether the control plane has answered that some of its volumes have no directory here.
     has_missing: bool,
 }
 
 impl Inventory {
-    /// `unknown` has the names that the control plane in `epoch` knows as no volumes of this node.
+    /// Sends a report if anything has changed. `unknown` has the names that the control plane, in `epoch`, does not
+    /// know as volumes of this node.
     pub(super) async fn update(
         &mut self,
         root: &Path,
@@ -50,6 +55,7 @@ impl Inventory {
         if self.failed_at.is_some_and(|at| at.elapsed() < RETRY_INTERVAL) {
             return;
         }
+
         let handles = match list_directories(root) {
             Ok(handles) => handles,
             // A Pod has a volume here, so the node has lost its disk.
@@ -70,12 +76,14 @@ impl Inventory {
                 }
             },
         }
+
         self.reported = Some(now);
     }
 }
 
 impl Reported {
-    /// A new directory that has a volume is no news, unless it may be one that was missing.
+    /// Whether `now` needs no new report. A new directory that has a volume needs none, unless it may be one that was
+    /// missing.
     fn covers(&self, now: &Self) -> bool {
         let has_same_directories =
             if self.has_missing { self.handles == now.handles } else { self.handles.is_subset(&now.handles) };

@@ -1,5 +1,5 @@
-//! Deletes the data of deleted claims before its time when their disk is short, so that no Pod is evicted for it, and no replica
-//! on the same disk refuses writes.
+//! Deletes the retained data of deleted claims early when their disk is short of space. Otherwise Pods would be evicted
+//! because of that data, and a replica on the same disk would refuse writes.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -13,10 +13,10 @@ use super::usage::measure_disk;
 use crate::control_plane::session::SessionError;
 use crate::supervisor::Pods;
 
-/// Twice the reserve of a replica.
+/// Twice the free space that a replica needs to accept writes.
 const FREE_BYTES_MIN: u64 = 2 << 30;
 
-/// Below so many free bytes, a disk of this size is short.
+/// Returns the free bytes below which a disk of this size counts as short of space.
 pub(super) fn find_free_bytes_min(total_bytes: u64) -> u64 {
     FREE_BYTES_MIN.min(total_bytes / 4)
 }
@@ -30,20 +30,23 @@ pub(super) async fn keep_room(pods: &Pods) {
     }
 }
 
-/// Asks for each directory without a Pod on the disk of `path` whether its claim is deleted, beginning with the one that has
-/// changed least recently. Ends when that disk `is_short` no longer.
+/// Deletes directories of deleted claims on the disk of `path`, until `is_short` returns `false`. Begins with the
+/// directory that has changed least recently. The control plane confirms each deletion, and directories that a Pod uses
+/// are skipped.
 pub(crate) async fn reclaim_released(pods: &Pods, path: &Path, is_short: impl Fn() -> bool) {
     let disk = path.metadata().map(|found| found.dev()).ok();
     let dated = std::fs::read_dir(pods.volumes.root()).into_iter().flatten().flatten().filter_map(|entry| {
         let found = entry.metadata().ok().filter(|found| Some(found.dev()) == disk)?;
         Some((found.modified().ok()?, entry.file_name().into_string().ok()?))
     });
-    // The directory of a provisioned volume has its name.
+
+    // The directory of a provisioned volume has the volume's name.
     for (_, volume) in BTreeSet::from_iter(dated.filter(|(_, name)| name.starts_with("pvc-"))) {
         pods.volumes.await_deletions().await;
         if !is_short() {
             return;
         }
+
         if find_user(pods, &volume).is_none()
             && let Err(error) = pods.volumes.delete(&volume, |handle| find_user(pods, handle)).await
         {

@@ -1,5 +1,5 @@
-//! The volumes of a pod whose data is not on this node: those of CSI drivers and NFS servers. They are mounted before a
-//! container starts, expanded and measured while the pod runs, and unmounted before it is reported as gone.
+//! Manages the *remote* volumes of a pod, whose data a CSI driver or an NFS server provides. They are mounted before a
+//! container starts, expanded and measured while the pod runs, and unmounted before the pod is reported as gone.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -22,14 +22,16 @@ use crate::supervisor::backoff::Retry;
 use crate::supervisor::observation::Progress;
 use crate::supervisor::{PodState, Pods, changed};
 
-/// Of measurements, and of repeated calls to a driver. The interval doubles from the first to the second.
-const INTERVALS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
+/// The first interval between measurements, and between repeated calls to a driver. It doubles up to [`INTERVAL_MAX`].
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
+const INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// How long a pod still waits for its drivers once it is abandoned.
 const LAST_UNMOUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// By volume.
+/// The state of the remote volumes of one pod.
 #[derive(Debug, Default)]
 pub(crate) struct Remote {
+    /// The mount point and the last measurement of each mounted volume, by its name.
     mounted: Mutex<BTreeMap<String, (PathBuf, Option<Figures>)>>,
     /// Held while volumes are mounted, since containers start at the same time.
     mounting: tokio::sync::Mutex<()>,
@@ -41,7 +43,8 @@ impl Remote {
         self.mounted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The runtime would create a path where nothing is mounted, so there is none before that.
+    /// Returns the mount point of a volume. Fails before it is mounted, because the container runtime would create an
+    /// empty directory at that path.
     pub(super) fn find(&self, volume: &str) -> Result<PathBuf, String> {
         self.mounted().get(volume).map(|(path, _)| path.clone()).ok_or_else(|| "it is not mounted yet".to_owned())
     }
@@ -51,7 +54,7 @@ impl Remote {
         self.is_abandoned.send_replace(true);
     }
 
-    /// The last figures of a volume that is mounted, if it has any.
+    /// Returns the last measurement of a mounted volume, if there is one.
     pub(crate) fn figures(&self, volume: &str) -> Option<Figures> {
         self.mounted().get(volume)?.1
     }
@@ -63,7 +66,7 @@ fn list_remote<'a>(mounter: &Mounter, pod: &'a Pod, references: &'a References) 
     list_needed(pod, mounter).filter_map(with_source).collect()
 }
 
-fn describe(state: &PodState, volume: &Volume, persistent: Option<&String>) -> Wanted {
+fn describe_for_driver(state: &PodState, volume: &Volume, persistent: Option<&String>) -> Wanted {
     let assignment = state.assignment.borrow();
     let context = &assignment.pod.spec.security_context;
     Wanted {
@@ -75,7 +78,8 @@ fn describe(state: &PodState, volume: &Volume, persistent: Option<&String>) -> W
     }
 }
 
-/// Mounts what is not mounted, as after a restart of the host.
+/// Mounts the remote volumes that are not mounted, as after a restart of the host. Tries all, and returns the first
+/// error.
 pub(in crate::supervisor) async fn mount_all(
     state: &PodState,
     mounter: &Mounter,
@@ -83,24 +87,29 @@ pub(in crate::supervisor) async fn mount_all(
 ) -> Result<(), String> {
     let pod = state.pod();
     let remote = &state.volumes.remote;
-    let (_only_one, mut result) = (remote.mounting.lock().await, Ok(()));
+    let _only_one = remote.mounting.lock().await;
+
+    let mut result = Ok(());
     for (volume, source) in list_remote(mounter, &pod, references) {
         let (name, mounted) = match source {
             RemoteSource::Nfs { server, path } => {
                 let target = state.volumes.directory.join(&volume.name);
                 let mut options = references.mount_options(&volume.name).to_vec();
-                options.extend(volume.is_read_only().then(|| "ro".to_owned()));
-                (
-                    &volume.name,
-                    nfs::mount(server, path, &options, &target).await.map(|()| target).map_err(Failure::from),
-                )
+                if volume.is_read_only() {
+                    options.push("ro".to_owned());
+                }
+
+                let mounted = nfs::mount(server, path, &options, &target).await;
+                (&volume.name, mounted.map(|()| target).map_err(Failure::from))
             }
             RemoteSource::Csi { persistent, expands_to } => {
-                let expands_to = expands_to.filter(|_| must_wait_for_expansion(state, volume, references));
-                let mounted = mount_and_expand(state, describe(state, volume, persistent), expands_to).await;
+                let must_expand = expands_to.is_some() && must_wait_for_expansion(state, volume, references);
+                let expands_to = if must_expand { expands_to } else { None };
+                let mounted = mount_and_expand(state, describe_for_driver(state, volume, persistent), expands_to).await;
                 (persistent.unwrap_or(&volume.name), mounted)
             }
         };
+
         match mounted {
             Ok(path) => drop(remote.mounted().entry(volume.name.clone()).or_insert((path, None))),
             Err(Failure { step, why }) => {
@@ -109,11 +118,12 @@ pub(in crate::supervisor) async fn mount_all(
             }
         }
     }
+
     result
 }
 
-/// Only the first container of a pod waits: later ones start without the driver and the control plane. A volume that is
-/// read-only may never be expanded.
+/// Whether a start has to wait for the expansion of a volume. Only the first container of a pod waits, so that later
+/// starts need neither the driver nor the control plane. A read-only volume may never be expanded.
 fn must_wait_for_expansion(state: &PodState, volume: &Volume, references: &References) -> bool {
     let is_read_only = volume.is_read_only() || references.mount_options(&volume.name).iter().any(|it| it == "ro");
     let has_started = state.seen().borrow().records().any(|record| record.container_id.is_some());
@@ -128,7 +138,7 @@ async fn mount_and_expand(state: &PodState, wanted: Wanted, expands_to: Option<i
     Ok(path)
 }
 
-/// Reports the outcome as an Event.
+/// Has the driver expand a volume to `bytes`, and reports the outcome as an Event.
 async fn expand(state: &PodState, wanted: &Wanted, bytes: i64) -> Result<(), Failure> {
     const STEP: &str = "NodeExpandVolume";
     let result = state.pods.csi.expand(wanted, bytes).await;
@@ -151,9 +161,11 @@ pub(in crate::supervisor) async fn maintain(state: &PodState) {
     if !mounter.may_mount_remote(&state.pod().spec.volumes) {
         return std::future::pending().await;
     }
-    let mut interval = INTERVALS[0];
+
+    let mut interval = INTERVAL_MIN;
     let mut due = Instant::now();
-    let mut last = None;
+    let mut last_claims = None;
+
     loop {
         let references = assignment.borrow_and_update().references.clone().unwrap_or_default();
         let pod = state.pod();
@@ -162,20 +174,25 @@ pub(in crate::supervisor) async fn maintain(state: &PodState) {
             changed(&mut assignment).await;
             continue;
         }
-        if last.as_ref() != Some(&references.claims) {
-            (interval, due, last) = (INTERVALS[0], Instant::now(), Some(references.claims.clone()));
+
+        if last_claims.as_ref() != Some(&references.claims) {
+            interval = INTERVAL_MIN;
+            due = Instant::now();
+            last_claims = Some(references.claims.clone());
         }
         if due <= Instant::now() {
             let is_running = state.seen().borrow().records().any(|record| record.is_running());
             if is_running && volumes.iter().any(|(volume, _)| state.volumes.remote.find(&volume.name).is_err()) {
-                // The previous run of the agent has mounted them. The next start of a container reports an error.
+                // The previous run of the agent has mounted these volumes. Mounting again only recovers their paths.
                 let _is_reported_later = mount_all(state, mounter, &references).await;
             }
             for (volume, source) in volumes {
                 maintain_volume(state, volume, source).await;
             }
-            (due, interval) = (Instant::now() + interval, INTERVALS[1].min(interval * 2));
+            due = Instant::now() + interval;
+            interval = INTERVAL_MAX.min(interval * 2);
         }
+
         tokio::select! {
             () = sleep_until(due) => {}
             () = changed(&mut assignment) => {}
@@ -187,11 +204,12 @@ async fn maintain_volume(state: &PodState, volume: &Volume, source: RemoteSource
     let csi = &state.pods.csi;
     let remote = &state.volumes.remote;
     let Ok(path) = remote.find(&volume.name) else { return };
+
     let figures = match source {
-        // While its server is down, this holds up only this pod's next measurement.
+        // While the NFS server is down, this blocks, but only the next measurement of this pod waits for it.
         RemoteSource::Nfs { .. } => tokio::task::spawn_blocking(move || measure_disk(&path, None)).await.ok().flatten(),
         RemoteSource::Csi { persistent, expands_to } => {
-            let wanted = describe(state, volume, persistent);
+            let wanted = describe_for_driver(state, volume, persistent);
             if let Some(bytes) = expands_to {
                 let _is_repeated_later = expand(state, &wanted, bytes).await;
             }
@@ -205,10 +223,11 @@ async fn maintain_volume(state: &PodState, volume: &Volume, source: RemoteSource
             csi.measure(&wanted).await
         }
     };
+
     remote.mounted().entry(volume.name.clone()).and_modify(|(_, last)| *last = figures);
 }
 
-/// In the words of a kubelet.
+/// Describes the outcome of a step in the words of a kubelet.
 fn describe_outcome(step: &str, volume: &str, error: Option<String>) -> String {
     match error {
         None => format!("MountVolume.{step} succeeded for volume \"{volume}\""),
@@ -227,10 +246,12 @@ pub(in crate::supervisor) async fn unmount_all(state: &PodState) {
             sleep(retry.next_delay()).await;
         }
     };
+
     let give_up = async {
         let _never_closed = state.volumes.remote.is_abandoned.subscribe().wait_for(|it| *it).await.is_ok();
         sleep(LAST_UNMOUNT_TIMEOUT).await;
     };
+
     tokio::select! {
         biased;
         () = unmount => {}
@@ -238,12 +259,13 @@ pub(in crate::supervisor) async fn unmount_all(state: &PodState) {
     }
 }
 
-/// Unmounts the volumes of pods that are gone without that, as when they were deleted by force while their driver was down.
+/// Periodically unmounts the volumes of pods that are gone, such as pods that were deleted by force while their driver
+/// was down.
 pub(crate) async fn unmount_orphans(pods: Arc<Pods>) {
-    let mut retry = Retry::from(INTERVALS[0]);
+    let mut retry = Retry::from(INTERVAL_MIN);
     loop {
         sleep(retry.next_delay()).await;
-        // Their containers are removed first.
+        // Wait for a running clean-up, which removes the containers of those pods.
         drop(pods.cleaning.read().await);
         for uid in pods.csi.list_pods() {
             let is_needed = || pods.all().iter().any(|state| state.pod().uid == uid);

@@ -1,4 +1,5 @@
-//! [`Survey`]: what one walk finds in the directory of a volume.
+//! [`Survey`]: a summary of the directory of a volume, from one walk over its files. Two surveys show whether anything
+//! has changed between them.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
@@ -10,13 +11,14 @@ use crate::runtime::volumes::tree::{file_type, walk};
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Survey {
-    /// It changes whenever a file is written, created, renamed or deleted. A container can set no time of a change.
+    /// A hash that changes whenever a file is written, created, renamed or deleted. It covers each `ctime`, which a
+    /// container cannot set.
     fingerprint: u64,
-    /// The room that the files take.
+    /// The disk space that the files take.
     pub(super) disk_bytes: u64,
-    /// The sum of the sizes of regular files, and how many those are.
+    /// The total size of the regular files, and their number.
     pub(super) content: (u64, u64),
-    /// In Unix seconds.
+    /// The time of the latest change, in Unix seconds.
     pub(super) changed_at: u64,
     /// Whether the target of a link is not UTF-8.
     pub(super) has_binary_link: bool,
@@ -57,6 +59,7 @@ impl Survey {
         self.changed_at = self.changed_at.max(u64::try_from(stat.st_ctime).unwrap_or(0));
 
         let is_regular = file_type(stat) == FileType::RegularFile;
+        // Each hard link accounts for its share of the file's blocks.
         let names = if is_regular { usize::try_from(stat.st_nlink).unwrap_or(1).max(1) } else { 1 };
         self.disk_bytes += u64::try_from(stat.st_blocks).unwrap_or(0) * 512 / names as u64;
         if is_regular {

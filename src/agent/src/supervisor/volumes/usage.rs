@@ -20,9 +20,11 @@ use crate::supervisor::{PodState, Pods};
 const INTERVAL: Duration = Duration::from_secs(10);
 /// A directory with many files is measured less often: its pause is this many times as long as its measurement.
 const PAUSE_FACTOR: u32 = 100;
-/// Of a warning that still holds, and of the report that says whether it does.
+/// The interval at which a report is repeated although nothing has changed. This also repeats the warnings that still
+/// hold.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
-/// Above the 5 % at which Pods are evicted by default.
+/// The free share of the disk below which claims get a warning. It is above the 5 % at which Pods are evicted by
+/// default.
 const FREE_PERCENT_MIN: u64 = 15;
 /// Smaller claims are not shown, and do not fill a disk.
 const SHOWN_BYTES_MIN: u64 = 1 << 20;
@@ -30,7 +32,8 @@ const SHOWN_BYTES_MIN: u64 = 1 << 20;
 /// The total, available and used bytes of a volume, and then its total, free and used inodes.
 pub(crate) type Figures = [u64; 6];
 
-/// Those of the file system that has the path. With `own`, only that counts as used.
+/// Measures the file system that contains `path`. If `own` is given, it replaces the file system's used bytes and
+/// inodes.
 pub(crate) fn measure_disk(path: &Path, own: Option<DiskUsage>) -> Option<Figures> {
     let disk = rustix::fs::statvfs(path).ok()?;
     let whole = DiskUsage {
@@ -38,6 +41,7 @@ pub(crate) fn measure_disk(path: &Path, own: Option<DiskUsage>) -> Option<Figure
         inodes: disk.f_files.saturating_sub(disk.f_ffree),
     };
     let used = own.unwrap_or(whole);
+
     Some([
         disk.f_blocks * disk.f_frsize,
         disk.f_bavail * disk.f_frsize,
@@ -52,17 +56,17 @@ pub(crate) fn measure_disk(path: &Path, own: Option<DiskUsage>) -> Option<Figure
 struct Measured {
     usage: DiskUsage,
     due: Instant,
-    reported: Option<Report>,
+    reported: Option<SizeReport>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Report {
+struct SizeReport {
     bytes: u64,
     is_disk_short: bool,
     at: Instant,
 }
 
-impl Report {
+impl SizeReport {
     /// Each report is a write of the claim, so only a change by a tenth is worth one.
     fn is_due(self, last: Option<Self>) -> bool {
         let Some(last) = last else { return self.bytes >= SHOWN_BYTES_MIN };
@@ -72,7 +76,7 @@ impl Report {
     }
 }
 
-/// The directories that Pods use, by their handles.
+/// The measurements of the directories that Pods use, by the name of the directory.
 #[derive(Debug, Default)]
 pub(crate) struct Sizes(Mutex<BTreeMap<String, Measured>>);
 
@@ -92,6 +96,7 @@ pub(crate) async fn watch_sizes(pods: Arc<Pods>, session: Session) {
     loop {
         sleep(INTERVAL).await;
         Box::pin(reclaim::keep_room(&pods)).await;
+
         let mut users = BTreeMap::new();
         for state in pods.all().into_iter().filter(|state| state.seen().borrow().progress == Progress::Active) {
             for (volume, claimed) in state.references().iter().flat_map(|references| &references.claims) {
@@ -100,19 +105,24 @@ pub(crate) async fn watch_sizes(pods: Arc<Pods>, session: Session) {
                 }
             }
         }
+
         pods.sizes.all().retain(|handle, _| users.contains_key(handle));
         for (handle, (state, volume)) in users {
             let start = Instant::now();
             let last = pods.sizes.all().get(&handle).copied();
             let Ok(path) = locate_persistent(&handle, pods.volumes.root()) else { continue };
+
             let known = last.filter(|last| start < last.due);
             let walk = move || measure_disk(&path, None).zip(Some(known.map_or_else(|| measure(&path), |it| it.usage)));
             let Ok(Some((disk, usage))) = tokio::task::spawn_blocking(walk).await else { continue };
+
             let due = known.map_or_else(|| start + start.elapsed() * PAUSE_FACTOR, |known| known.due);
             let mut measured = Measured { usage, due, reported: last.and_then(|last| last.reported) };
             pods.sizes.all().insert(handle.clone(), measured);
-            let now = Report { bytes: usage.bytes, is_disk_short: is_short(disk), at: start };
-            if let Some(state) = state.upgrade().filter(|_| now.is_due(measured.reported))
+
+            let now = SizeReport { bytes: usage.bytes, is_disk_short: is_short(disk), at: start };
+            if let Some(state) = state.upgrade()
+                && now.is_due(measured.reported)
                 && report(&session, &state, volume, usage, disk).await
             {
                 measured.reported = Some(now);
@@ -126,7 +136,8 @@ const fn is_short([total, available, ..]: Figures) -> bool {
     available < total / 100 * FREE_PERCENT_MIN
 }
 
-/// Returns whether the control plane has answered.
+/// Reports the size of a claim, and the warnings that follow from the answer. Returns whether the control plane has
+/// answered.
 async fn report(session: &Session, state: &PodState, volume: String, usage: DiskUsage, disk: Figures) -> bool {
     let placement = state.assignment.borrow().placement_id.clone();
     match session.record_usage(&placement, &VolumeSize { volume, bytes: usage.bytes.cast_signed() }).await {
@@ -143,7 +154,8 @@ async fn report(session: &Session, state: &PodState, volume: String, usage: Disk
     }
 }
 
-/// The messages have no figures, so that Events are counted instead of added.
+/// Returns the reasons and messages of the warnings. The messages have no figures, so that a repeated Event is counted
+/// instead of added.
 fn list_warnings(claim: &MeasuredClaim, bytes: u64, disk: Figures) -> Vec<(&'static str, String)> {
     let MeasuredClaim { name, capacity_bytes } = claim;
     let over = format!("the files of claim \"{name}\" exceed its size, which is no limit: expand it, or delete files");
@@ -163,6 +175,7 @@ mod tests {
         let claim = MeasuredClaim { name: "data".into(), capacity_bytes: 50 };
         let reasons =
             |bytes, free| Vec::from_iter(list_warnings(&claim, bytes, [1_000, free, 0, 0, 0, 0]).iter().map(|it| it.0));
+
         assert_eq!(
             [reasons(50, 150), reasons(51, 150), reasons(50, 149)],
             [&[][..], &["ClaimOverSize"], &["DiskAlmostFull"]]
@@ -172,11 +185,17 @@ mod tests {
     #[test]
     fn only_a_large_change_is_reported() {
         let at = Instant::now();
-        let of = |mib: u64| Report { bytes: mib << 20, is_disk_short: false, at };
-        assert_eq!([0, 1].map(|mib| of(mib).is_due(None)), [false, true]);
-        assert_eq!([90, 91, 109, 110].map(|mib| of(mib).is_due(Some(of(100)))), [true, false, false, true]);
-        for later in [Report { is_disk_short: true, ..of(100) }, Report { at: at + REPEAT_INTERVAL, ..of(100) }] {
-            assert!(later.is_due(Some(of(100))));
+        let report_of = |mib: u64| SizeReport { bytes: mib << 20, is_disk_short: false, at };
+        assert_eq!([0, 1].map(|mib| report_of(mib).is_due(None)), [false, true]);
+        assert_eq!(
+            [90, 91, 109, 110].map(|mib| report_of(mib).is_due(Some(report_of(100)))),
+            [true, false, false, true]
+        );
+        for later in [
+            SizeReport { is_disk_short: true, ..report_of(100) },
+            SizeReport { at: at + REPEAT_INTERVAL, ..report_of(100) },
+        ] {
+            assert!(later.is_due(Some(report_of(100))));
         }
     }
 }

@@ -1,6 +1,7 @@
 //! [`Complaints`]: the lines of restic's output that say why it has failed.
 
-/// The cause is usually in the first lines. Later ones have its consequences, and then a summary.
+/// How many lines are kept from the beginning, where the cause usually is. Of the later lines only the last is kept,
+/// which is a summary.
 const FIRST_LINES: usize = 2;
 const LINE_CHARS_MAX: usize = 250;
 

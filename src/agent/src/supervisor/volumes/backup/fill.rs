@@ -1,5 +1,7 @@
-//! [`Fills`]: new directories that begin as a copy of another one, or of a backup. Each is built where no Pod finds it, if the
-//! disk has room, and becomes the directory of its volume only when it is verified and on the disk.
+//! [`Fills`]: *fills* new directories of claims with a clone of another directory, or with a restored backup.
+//!
+//! A directory is built in a scratch directory where no Pod finds it, and only if the disk has room. It becomes the
+//! directory of its volume once it is verified and synced to the disk.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,7 +22,7 @@ use super::error::{Cause, ResticError, TaskError};
 use super::restic::Restic;
 use super::room::{check_room, wait_for_shortage};
 use super::take::DISK_BYTES_TAG;
-use super::{Progress, Reporter, Summary, open_for_reading};
+use super::{Progress, Summary, TaskReporter, open_for_reading};
 use crate::control_plane::session::Session;
 use crate::host::identity;
 use crate::pod::references::Directory;
@@ -30,33 +32,35 @@ use crate::supervisor::volumes::directories::delete_tree;
 use crate::supervisor::volumes::survey::Survey;
 
 const SCRATCH: &str = ".fill";
-/// How long the start of a container waits, during which its Pod cannot stop. The record of the directory wakes it later.
+/// How long the start of a container waits for a fill. Its Pod cannot stop during that time. After a longer fill, the
+/// control plane's record of the directory triggers the next start.
 const WAIT: Duration = Duration::from_secs(5);
 /// For this time after a failure, Pods get its error and cause no further download.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// How many directories are filled at the same time.
 const AT_ONCE: usize = 2;
-/// Earlier releases of restic fill the holes of a file with zeros.
+/// The first release of restic that can restore sparse files. Earlier releases fill the holes with zeros.
 const RESTORES_HOLES: [u32; 3] = [0, 15, 0];
-/// What a file takes besides its content, on average.
+/// The average disk space that a file takes besides its content.
 const FILE_OVERHEAD_BYTES: u64 = 2 << 10;
 
 #[derive(Debug)]
 struct Fill {
-    /// The name of its directory in [`SCRATCH`].
+    /// The name of the fill's directory in [`SCRATCH`].
     scratch: String,
     result: watch::Receiver<Option<Result<(), TaskError>>>,
 }
 
 #[derive(Debug)]
 pub(in crate::supervisor::volumes) struct Fills {
-    /// By handle.
+    /// The fills that run or have recently failed, by the name of the directory that they create.
     all: Mutex<BTreeMap<String, Fill>>,
-    places: Semaphore,
+    permits: Semaphore,
 }
 
 impl Default for Fills {
     fn default() -> Self {
-        Self { all: Mutex::default(), places: Semaphore::new(AT_ONCE) }
+        Self { all: Mutex::default(), permits: Semaphore::new(AT_ONCE) }
     }
 }
 
@@ -65,18 +69,20 @@ impl Fills {
         self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins to fill a directory, unless that is under way. Fails until it exists.
+    /// Begins to fill a directory unless that is under way, and waits briefly for the result. Fails until the directory
+    /// exists.
     pub(in crate::supervisor::volumes) async fn advance(
         self: &Arc<Self>,
         directories: &Directories,
         session: &Session,
-        (directory, source): (&Directory, VolumeSource),
+        directory: &Directory,
+        source: VolumeSource,
         layout: &'static dyn VolumeLayout,
     ) -> Result<(), TaskError> {
         let scratch = identity::new_key().map_err(|error| TaskError::Setup(error.to_string()))?;
         let start = || {
             let (ended, result) = watch::channel(None);
-            let job = Job {
+            let job = FillJob {
                 directories: directories.clone(),
                 session: session.clone(),
                 directory: directory.clone(),
@@ -87,21 +93,24 @@ impl Fills {
             tokio::spawn(Arc::clone(self).run(job, ended).in_current_span());
             Fill { scratch, result }
         };
+
         let mut result = self.all().entry(directory.name.clone()).or_insert_with(start).result.clone();
         let ended = timeout(WAIT, result.wait_for(Option::is_some)).await.ok().and_then(|it| it.ok()?.clone());
         ended.unwrap_or(Err(TaskError::StillFilling))
     }
 
-    async fn run(self: Arc<Self>, job: Job, ended: watch::Sender<Option<Result<(), TaskError>>>) {
+    async fn run(self: Arc<Self>, job: FillJob, ended: watch::Sender<Option<Result<(), TaskError>>>) {
         let progress = Progress::new("waiting for other volumes of the node".to_owned());
         let reporter =
-            Reporter { session: &job.session, volume: &job.directory.volume, verb: Verb::Fill, request: None };
+            TaskReporter { session: &job.session, volume: &job.directory.volume, verb: Verb::Fill, request: None };
         let work = async {
-            let _place = self.places.acquire().await;
+            let _permit = self.permits.acquire().await;
             job.fill(&progress).await
         };
+
         let result = reporter.follow(&progress, work).await;
         ended.send_replace(Some(result.clone().map(drop)));
+
         if let Err(error) = delete_tree(job.scratch.clone()).await {
             warn!(%error, "cannot delete what the filling of a volume has left");
         }
@@ -109,13 +118,14 @@ impl Fills {
         if let Err(error) = reporter.report_end(&result, Some(is_damaged)).await {
             debug!(%error, "cannot report the filling of a volume");
         }
+
         if result.is_err() {
             sleep(RETRY_INTERVAL).await;
         }
         self.all().remove(&job.directory.name);
     }
 
-    /// Deletes what earlier runs of the agent have not finished.
+    /// Deletes the scratch directories that earlier runs of the agent have left.
     pub(super) async fn delete_former(&self, root: &Path) -> io::Result<()> {
         for entry in Vec::from_iter(std::fs::read_dir(root.join(SCRATCH)).into_iter().flatten().flatten()) {
             if !self.all().values().any(|fill| entry.file_name() == *fill.scratch) {
@@ -126,22 +136,25 @@ impl Fills {
     }
 }
 
-struct Job {
+/// One attempt to fill a directory.
+struct FillJob {
     directories: Directories,
     session: Session,
     directory: Directory,
     source: VolumeSource,
-    /// Another one for each attempt: the program of an agent that was killed may still write to its own.
+    /// The scratch directory. Each attempt has its own, because the restic or cp of a killed agent may still write to
+    /// the old one.
     scratch: PathBuf,
     layout: &'static dyn VolumeLayout,
 }
 
-impl Job {
+impl FillJob {
     /// Builds the directory from its source, writes it to the disk, and makes it the directory of the volume.
     async fn fill(&self, progress: &Progress) -> Result<Summary, TaskError> {
         let start = Instant::now();
         let target = self.scratch.join("target");
         durable::private_directory(&target).map_err(TaskError::file(&target))?;
+
         let done = match &self.source {
             VolumeSource { volume: Some(handle), .. } => self.copy(handle, &target, progress).await?,
             VolumeSource { backup: Some(id), .. } => self.restore(id, progress).await?,
@@ -153,6 +166,7 @@ impl Job {
             [only] if only.file_type().is_ok_and(|kind| kind.is_dir()) => only.path(),
             _ => return Err(TaskError::ForeignBackup),
         };
+
         let disk = std::fs::File::open(&target).map_err(TaskError::file(&target))?;
         let synced = tokio::task::spawn_blocking(move || rustix::fs::syncfs(disk)).await;
         synced.map_err(io::Error::from).and_then(|synced| Ok(synced?)).map_err(TaskError::file(&target))?;
@@ -167,6 +181,7 @@ impl Job {
         if !(8..=64).contains(&id.len()) || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(TaskError::InvalidBackupId);
         }
+
         let client = self.session.open_repository(&self.directory.volume, "source").map_err(TaskError::Setup)?;
         let restic = Restic::open(client, self.directories.root(), &self.scratch).await?;
         let keeps_holes = restic.is_at_least(RESTORES_HOLES).await;
@@ -180,7 +195,9 @@ impl Job {
         }
 
         let mut arguments = vec!["restore", "--no-lock", "--verify", "--target", "target", id];
-        arguments.extend(keeps_holes.then_some("--sparse"));
+        if keeps_holes {
+            arguments.push("--sparse");
+        }
         tokio::select! {
             restored = restic.run_reading(&arguments, "restoring", progress) => restored.map_err(classify_restore_error)?,
             error = wait_for_shortage(&self.scratch) => return Err(error.into()),
@@ -198,6 +215,7 @@ impl Job {
         command.args(["-a", "--"]).args([&source, target]).stdin(Stdio::null()).stderr(Stdio::piped());
         let child = command.kill_on_drop(true).spawn().map_err(TaskError::io("run cp"))?;
         let counters = format!("/proc/{}/io", child.id().unwrap_or_default());
+
         let show = async {
             loop {
                 let text = std::fs::read_to_string(&counters).unwrap_or_default();
@@ -206,6 +224,7 @@ impl Job {
                 sleep(Duration::from_secs(1)).await;
             }
         };
+
         let output = tokio::select! {
             output = child.wait_with_output() => output.map_err(TaskError::io("wait for cp"))?,
             error = wait_for_shortage(target) => return Err(error.into()),
@@ -215,7 +234,9 @@ impl Job {
             let errors = String::from_utf8_lossy(&output.stderr);
             return Err(TaskError::CopyFailed(errors.lines().next().unwrap_or_default().to_owned()));
         }
-        // A directory loses its name before its first file is deleted.
+
+        // A deletion renames the directory before it deletes the first file. So if the name exists, the copy has missed
+        // nothing.
         if !locate_persistent(handle, root).map_err(TaskError::InvalidHandle)?.exists() {
             return Err(TaskError::SourceDeleted);
         }
@@ -224,6 +245,7 @@ impl Job {
         if is_unchanged && Survey::take(target.to_owned()).await.content != before.content {
             return Err(TaskError::IncompleteCopy);
         }
+
         let consistency = if is_unchanged { Consistency::OneMoment } else { Consistency::FilesChanged };
         Ok(Summary { message: format!("cloned volume {handle}"), consistency: Some(consistency) })
     }
@@ -234,7 +256,7 @@ fn classify_restore_error(error: ResticError) -> TaskError {
     if error.cause == Cause::Content { TaskError::DamagedBackup(error) } else { TaskError::Restic(error) }
 }
 
-/// Returns the room that the files of a backup take without holes.
+/// Returns the disk space that the files of a backup take if their holes are filled.
 async fn measure_backup(restic: &Restic, id: &str) -> Result<u64, ResticError> {
     let sizes = restic.query(&["stats", "--no-lock", "--json", "--mode=restore-size", id]).await?;
     let bytes = sizes["total_size"].as_u64().unwrap_or(0);
@@ -242,7 +264,7 @@ async fn measure_backup(restic: &Restic, id: &str) -> Result<u64, ResticError> {
     Ok(bytes.saturating_add(files.saturating_mul(FILE_OVERHEAD_BYTES)))
 }
 
-/// Returns the room that the files of a backup took on their disk. Release 0.4.0 did not record that.
+/// Returns the disk space that the files of a backup took on their original disk. Release 0.4.0 did not record that.
 async fn read_disk_bytes(restic: &Restic, id: &str) -> Result<Option<u64>, TaskError> {
     let snapshots = restic.query(&["snapshots", "--no-lock", "--json", id]).await?;
     let mut tags = snapshots[0]["tags"].as_array().into_iter().flatten();

@@ -1,5 +1,7 @@
-//! The commands that run in the Pods of a claim before and after its backup. They are annotations of the Pod, since who may
-//! change a claim need not have the right to run a program there.
+//! Runs commands in the Pods of a claim before and after its backup, for example to pause and resume a database.
+//!
+//! The commands are annotations of the Pod and not of the claim. A user who may change a claim need not have the right
+//! to run programs in its Pods.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,9 +30,10 @@ const DEFAULT_PAUSE_LIMIT: Duration = Duration::from_secs(900);
 /// How long a paused application waits for a bucket that fails or hangs.
 const STALL_LIMIT: Duration = Duration::from_secs(30);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
-/// Below the directory of all volumes: the uids of the Pods whose command after a backup is still to run.
+/// The file, below the directory of all volumes, with the uids of the Pods whose command after a backup has yet to run.
 const OWED: &str = ".after-backup";
-/// How long a restarted agent may need to find the containers of its Pods, and what those refer to.
+/// How long a restarted agent may need to adopt the containers of its Pods, and to download the objects that the Pods
+/// refer to.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(60);
 const GIVEN_UP: &str = "the backup was given up to end the pause of the application";
 
@@ -65,11 +68,12 @@ pub(in crate::supervisor) enum CommandError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Commands {
     Complete,
-    /// A container that does not run cannot run one.
+    /// A command was left out because its container was not running.
     Skipped,
 }
 
-/// Runs `work` between the commands. Those after it run whatever has failed, also after a restart of the agent.
+/// Runs `work` between the commands of the Pods that use the directory `handle`. The commands after the backup run even
+/// if anything has failed, and even after a restart of the agent.
 pub(super) async fn surround<T>(
     pods: &Pods,
     handle: &str,
@@ -81,6 +85,7 @@ pub(super) async fn surround<T>(
     if timeout(ADOPTION_TIMEOUT, wait_for_adoption(&users)).await.is_err() {
         return Err(HookError::PodsUnknown.into());
     }
+
     users.retain(|state| {
         let references = state.assignment.borrow().references.clone().unwrap_or_default();
         state.seen().borrow().progress == PodProgress::Active
@@ -123,7 +128,7 @@ pub(super) async fn surround<T>(
     result.and_then(|done| removed.map(|()| done))
 }
 
-/// Returns the shortest limit of the Pods that wait for a command after the backup. Other Pods are not paused.
+/// Returns the shortest pause limit among the Pods that have a command after the backup. Other Pods are not paused.
 fn find_pause_limit(users: &[Arc<PodState>]) -> Result<Option<Duration>, HookError> {
     let mut limits = Vec::new();
     for pod in users.iter().map(|state| state.pod()).filter(|pod| pod.metadata.annotations.contains_key(AFTER)) {
@@ -145,18 +150,21 @@ async fn wait_for_end_of_pause(limit: Option<Duration>, stalls: &StallWatch) -> 
     }
 }
 
-/// Runs the commands after a backup that the end of the agent has interrupted: a database may still be locked.
+/// Runs the commands after a backup that the end of the agent has interrupted, since a database may still be locked.
 pub(super) async fn resume(pods: &Pods) {
     let file = pods.volumes.root().join(OWED);
     let Ok(uids) = std::fs::read_to_string(&file) else { return };
+
     let mut users = list_with_commands(pods);
     users.retain(|state| uids.split(' ').any(|uid| uid == state.pod().uid));
     wait_for_adoption(&users).await;
+
     for state in users {
         if let Err(error) = run(&state, AFTER).instrument(state.pod().create_span()).await {
             state.report_event(EventType::Warning, "Failed", &error.to_string());
         }
     }
+
     if let Err(error) = durable::remove_optional(&file) {
         warn!(%error, "the commands after a backup will run again");
     }
@@ -169,9 +177,12 @@ fn list_with_commands(pods: &Pods) -> Vec<Arc<PodState>> {
     pods.all().into_iter().filter(has_command).collect()
 }
 
+/// Waits until commands can run in all running containers of the Pods. After a restart of the agent, the containers
+/// must be adopted and their references sent first.
 async fn wait_for_adoption(users: &[Arc<PodState>]) {
     let is_pending = |state: &Arc<PodState>| {
-        let (seen, assignment) = (state.seen().borrow().clone(), state.assignment.borrow().clone());
+        let seen = state.seen().borrow().clone();
+        let assignment = state.assignment.borrow().clone();
         let is_unsent = assignment.complete_references().is_none() || assignment.tokens.is_none();
         seen.progress == PodProgress::Active
             && seen.records().any(|it| it.is_running() && (is_unsent || state.running(&it.name).is_none()))
@@ -199,7 +210,8 @@ async fn run(state: &PodState, name: &'static str) -> Result<Commands, HookError
     Ok(Commands::Complete)
 }
 
-/// A list in JSON has the arguments of a program. Any other text is for a shell.
+/// Returns the command in the annotation `name` and its timeout. A JSON list holds the arguments of a program. Any
+/// other text is a shell command.
 fn read_command(
     annotations: &BTreeMap<String, String>,
     name: &str,
@@ -207,6 +219,7 @@ fn read_command(
     let Some(text) = annotations.get(name) else { return Ok(None) };
     let listed = serde_json::from_str(text).ok().filter(|arguments: &Vec<String>| !arguments.is_empty());
     let command = listed.unwrap_or_else(|| ["sh", "-c", text].map(str::to_owned).into());
+
     let limit = annotations.get(TIMEOUT).map_or(Some(DEFAULT_TIMEOUT), |text| duration::parse_timeout(text));
     let limit = limit.filter(|limit| (1..=3_600).contains(&limit.as_secs()));
     Ok(Some((command, limit.ok_or(CommandError::InvalidTimeout)?)))
@@ -222,6 +235,7 @@ mod tests {
             let annotations = [(BEFORE, command), (TIMEOUT, limit)].map(|(name, text)| (name.into(), text.into()));
             read_command(&annotations.into(), BEFORE).map(|it| it.map(|(all, limit)| (all.join("|"), limit.as_secs())))
         };
+
         assert_eq!(read(r#"["sync", "/data"]"#, "2m"), Ok(Some(("sync|/data".into(), 120))));
         assert_eq!(read("[ -e x ] && sync", "5"), Ok(Some(("sh|-c|[ -e x ] && sync".into(), 5))));
         assert!(read("sync", "soon").is_err());

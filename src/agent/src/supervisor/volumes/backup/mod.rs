@@ -1,12 +1,15 @@
-//! Backups of the directories of claims, with the restic of the host. The control plane says what is due, and this node does
-//! one task at a time.
+//! Backups of the directories of claims, with the host's restic. The control plane says which *tasks* are due: to take
+//! a backup, or to verify or prune a repository. The node does one task at a time.
 //!
 //! ```text
 //! take, upkeep, fill ──► restic ──► relay, on loopback ──► a replica ──► the bucket
 //!  └─► hooks, in the Pods
 //! ```
 //!
-//! A backup exists once its snapshot does, which the [`relay`] uploads last. So one that is interrupted is none.
+//! A backup exists once restic's snapshot file does, and the [`relay`] uploads that file last. So an interrupted backup
+//! is never mistaken for a complete one.
+//!
+//! The *handle* of a volume is the name of its directory on the node.
 
 mod complaints;
 mod error;
@@ -44,27 +47,30 @@ use crate::control_plane::session::{Session, SessionError};
 use crate::runtime::volumes::{VolumeLayout, locate_persistent};
 use crate::supervisor::Pods;
 
-/// Below the directory of all volumes: what one task needs, and what restic remembers of repositories.
+/// The temporary directory of the current task, below the directory of all volumes.
 const SCRATCH: &str = ".backup";
+/// restic's cache, below the directory of all volumes.
 const CACHE: &str = ".cache";
+/// The pause between long polls for tasks.
 const POLL_PAUSE: Duration = Duration::from_millis(100);
-/// Between polls that cannot wait for a change, or that have failed.
+/// The pause between polls that cannot wait for a change, or that have failed.
 const SHORT_PAUSE: Duration = Duration::from_secs(5);
-/// After a refusal. A task whose report is refused is still due.
+/// The pause after the control plane has refused a request. A task whose report is refused is still due, and would run
+/// again at once.
 const LONG_PAUSE: Duration = Duration::from_secs(60);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
-/// What a task has done so far, for people.
+/// A text for users that says how far a task has got.
 type Progress = watch::Sender<String>;
 
-/// What a task has achieved.
+/// The result of a successful task.
 #[derive(Clone, Debug)]
 struct Summary {
     message: String,
     consistency: Option<Consistency>,
 }
 
-/// Does the tasks of all directories. Without a directory it sends no request.
+/// Polls for the tasks of all directories and runs them. Sends no request while the node has no directory.
 pub(crate) async fn serve_backups(pods: Arc<Pods>, session: Session) {
     let Some(host) = pods.runtime.pod_host() else { return };
     let layout = host.layout;
@@ -93,7 +99,7 @@ pub(crate) async fn serve_backups(pods: Arc<Pods>, session: Session) {
     }
 }
 
-/// Asks about all volumes once, and does the first task of each answer.
+/// Asks once for the tasks of all volumes, in chunks, and runs the first task of each answer.
 async fn serve_volumes(
     pods: &Pods,
     layout: &dyn VolumeLayout,
@@ -105,9 +111,9 @@ async fn serve_volumes(
     let mut tasks = Vec::new();
     let mut unknown = Some(BTreeSet::new());
     let mut epoch = None;
-    for some in volumes.chunks(VOLUMES_MAX) {
+    for chunk in volumes.chunks(VOLUMES_MAX) {
         let answer = tokio::select! {
-            answer = Box::pin(session.list_backup_tasks(some, wait_secs)) => answer?,
+            answer = Box::pin(session.list_backup_tasks(chunk, wait_secs)) => answer?,
             () = pods.volumes.created.notified(), if wait_secs > 0 => return Ok(()),
         };
         tasks.extend(answer.tasks.into_iter().next());
@@ -121,12 +127,14 @@ async fn serve_volumes(
 
     let mut result = Ok(());
     for task in tasks {
-        result = result.and(Box::pin(run_task(pods, layout, session, task)).await);
+        // Every task runs, even if the report of an earlier one has failed.
+        let reported = Box::pin(run_task(pods, layout, session, task)).await;
+        result = result.and(reported);
     }
     result
 }
 
-/// Ends what the last run of the agent has begun.
+/// Cleans up after a task that the end of the previous run of the agent has interrupted.
 async fn clean_up(pods: &Pods) {
     hooks::resume(pods).await;
     let root = pods.volumes.root();
@@ -136,15 +144,18 @@ async fn clean_up(pods: &Pods) {
     }
 }
 
-/// A provisioned volume has the name of its directory. That of another one is known while a Pod uses it.
+/// Lists the names of the node's PersistentVolumes. A provisioned volume has the name of its directory. The name of any
+/// other volume is known only while a Pod uses it.
 fn list_volumes(pods: &Pods) -> Vec<String> {
     let entries = std::fs::read_dir(pods.volumes.root()).into_iter().flatten().flatten();
     let mut names: BTreeSet<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
-    // Also if the directory is lost, so that its backups fail visibly.
+
+    // A volume in use is listed even if its directory is lost, so that its backups fail visibly.
     for references in pods.all().iter().filter_map(|state| state.references()) {
         let known = Vec::from_iter(references.directories().filter(|it| it.mark.is_some() || names.contains(&it.name)));
         names.extend(known.into_iter().map(|directory| directory.volume.clone()));
     }
+
     let is_name = |name: &String| {
         name.starts_with(|first: char| first.is_ascii_alphanumeric())
             && name.len() <= 253
@@ -184,30 +195,32 @@ async fn run_task(
         is_damaged = Some(repository.check.needs_repair);
         result
     };
-    let reporter = Reporter { session, volume: &task.volume, verb: task.verb, request: task.request.as_deref() };
+
+    let reporter = TaskReporter { session, volume: &task.volume, verb: task.verb, request: task.request.as_deref() };
     let result = reporter.follow(&progress, work).await;
     if let Err(error) = delete_tree(scratch).await {
         warn!(%error, "cannot delete what a backup has left");
     }
+
     reporter.report_end(&result, is_damaged).await
 }
 
-/// Tells the control plane about one task.
-struct Reporter<'a> {
+/// Reports the progress and the result of one task to the control plane.
+struct TaskReporter<'a> {
     session: &'a Session,
     volume: &'a str,
     verb: Verb,
     request: Option<&'a str>,
 }
 
-impl Reporter<'_> {
+impl TaskReporter<'_> {
     fn build_report(&self, state: &str, message: String) -> TaskReport {
         let verb = self.verb.name().to_owned();
         let request = self.request.map(str::to_owned);
         TaskReport { verb, state: state.to_owned(), message, request, ..TaskReport::default() }
     }
 
-    /// Reports the progress of `work`. No report is on its way when this returns.
+    /// Runs `work` and reports its progress periodically. No report is still in flight when this returns.
     async fn follow<T>(&self, progress: &Progress, work: impl Future<Output = T>) -> T {
         let (is_done, mut ended) = watch::channel(false);
         let reporting = async {
@@ -220,11 +233,13 @@ impl Reporter<'_> {
                 }
             }
         };
+
         let working = async {
             let result = Box::pin(work).await;
             is_done.send_replace(true);
             result
         };
+
         tokio::join!(working, reporting).0
     }
 

@@ -1,5 +1,7 @@
-//! [`Relay`]: the server that restic talks to. It adds the token of the node and chooses a replica, and it ends with the
-//! agent, so that a restic that is left over changes nothing.
+//! [`Relay`]: the HTTP server on loopback that restic uses as its REST repository.
+//!
+//! It adds the node's token to each request, and forwards the request to a replica. It ends with the agent, so a restic
+//! that outlives the agent cannot change the repository.
 
 use std::convert::Infallible;
 use std::io;
@@ -31,7 +33,7 @@ use crate::control_plane::session::RepositoryClient;
 use crate::host::identity;
 
 const SNAPSHOT_BYTES_MAX: usize = 1 << 20;
-/// Any user of the host can connect. restic needs a few.
+/// The limit of open connections. Any user of the host can connect, and restic needs only a few.
 const CONNECTIONS_MAX: usize = 64;
 const ATTEMPTS: usize = 6;
 const LIST_TYPE: &str = "application/vnd.x.restic.rest.v2";
@@ -41,17 +43,17 @@ const LIST_TYPE: &str = "application/vnd.x.restic.rest.v2";
 pub(super) struct ListedFile {
     pub(super) name: String,
     pub(super) size: u64,
-    /// In Unix seconds by the clock of the store. Replicas of release 0.4.0 do not send it.
+    /// The time of the last write, in Unix seconds by the clock of the store. Replicas of release 0.4.0 do not send it.
     pub(super) written_at: Option<u64>,
 }
 
 pub(super) struct Relay {
     client: RepositoryClient,
-    /// Begins each path: other users of the host do not know it.
+    /// The first segment of each path. It keeps out other users of the host.
     secret: String,
-    /// The snapshot that restic has written, by its file.
+    /// The name and content of the snapshot file that restic has written. It is held back until the backup is complete.
     held: Mutex<Option<(String, Bytes)>>,
-    /// The IDs of the snapshots that restic's lists lack.
+    /// The IDs of the snapshots that are left out when restic lists them.
     hidden: Mutex<Vec<String>>,
     pub(super) stalls: Arc<StallWatch>,
     /// The error of the last request that the relay has answered with a failure.
@@ -63,11 +65,12 @@ pub(super) struct Relay {
 }
 
 impl Relay {
-    /// Also returns the repository for restic. It is served until `tasks` is dropped.
+    /// Starts a relay, which serves until `tasks` is dropped. Also returns the repository URL for restic.
     pub(super) async fn start(client: RepositoryClient, tasks: &mut JoinSet<()>) -> io::Result<(Arc<Self>, String)> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let secret = identity::new_key().map_err(io::Error::other)?;
         let url = format!("rest:http://{}/{secret}/", listener.local_addr()?);
+
         let relay = Arc::new(Self {
             client,
             secret,
@@ -79,6 +82,7 @@ impl Relay {
             downloaded_bytes: AtomicU64::new(0),
             uploaded_bytes: AtomicU64::new(0),
         });
+
         tasks.spawn(Arc::clone(&relay).serve(listener));
         Ok((relay, url))
     }
@@ -106,11 +110,13 @@ impl Relay {
     async fn answer(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
         let (parts, body) = request.into_parts();
         let (secret, file) = parts.uri.path().trim_start_matches('/').split_once('/').unwrap_or_default();
+
         let hash = |text: &str| ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
-        // Hashes are compared, so that the time says nothing about the secret.
+        // Hashes are compared, so that the duration of the comparison reveals nothing about the secret.
         if hash(secret).as_ref() != hash(&self.secret).as_ref() || file.contains(['.', '%', '\\']) {
             return Ok(respond(StatusCode::FORBIDDEN));
         }
+
         if parts.method == Method::POST && file.starts_with("snapshots/") {
             let Ok(content) = Limited::new(body, SNAPSHOT_BYTES_MAX).collect().await else {
                 return Ok(respond(StatusCode::BAD_REQUEST));
@@ -131,6 +137,7 @@ impl Relay {
             stalls.note_bytes();
             frame
         }));
+
         let mut answer = match self.send(parts.method, file, headers, body).await {
             Ok(Some(response)) => Response::<Body>::from(response),
             Ok(None) => return Ok(respond(StatusCode::NOT_FOUND)),
@@ -139,6 +146,7 @@ impl Relay {
                 return Ok(respond(StatusCode::BAD_GATEWAY));
             }
         };
+
         *answer.headers_mut() = select_headers(answer.headers());
         self.uploaded_bytes.fetch_add(sent_bytes, Ordering::Relaxed);
         self.downloaded_bytes.fetch_add(read_length(answer.headers()), Ordering::Relaxed);
@@ -166,7 +174,7 @@ impl Relay {
         response
     }
 
-    /// Makes restic see all snapshots but these.
+    /// Hides these snapshots from restic, and shows all others.
     pub(super) fn hide_snapshots(&self, ids: Vec<String>) {
         *self.hidden.lock().unwrap_or_else(PoisonError::into_inner) = ids;
     }
@@ -199,6 +207,7 @@ impl Relay {
         body: Body,
     ) -> Result<Option<reqwest::Response>, RelayError> {
         let response = self.client.send(method, file, headers, body).await.map_err(RelayError::Transport)?;
+
         let status = response.status();
         if status.is_success() || status == StatusCode::NOT_FOUND {
             return Ok(status.is_success().then_some(response));
@@ -216,7 +225,7 @@ impl Relay {
         Err(RelayError::Refused { status, message })
     }
 
-    /// A request of the agent itself, which is repeated while that may help.
+    /// Sends a request of the agent itself, and retries while that may help. Returns `None` if the file does not exist.
     pub(super) async fn request(&self, method: Method, file: &str, body: Bytes) -> Result<Option<Bytes>, RelayError> {
         let mut backoff = RetryBackoff::default();
         let mut attempt = 1;
@@ -239,7 +248,7 @@ impl Relay {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes the backup exist, and returns its ID.
+    /// Uploads the snapshot file that was held back, which makes the backup exist. Returns the ID of the backup.
     pub(super) async fn upload_snapshot(&self, bytes: u64, consistency: Consistency) -> Result<String, TaskError> {
         let (file, content) = self.held().take().ok_or(TaskError::NoSnapshot)?;
         let described = format!("{file}?bytes={bytes}&moment={consistency}");
@@ -253,7 +262,7 @@ impl Relay {
 }
 
 fn select_headers(all: &HeaderMap) -> HeaderMap {
-    let find = |name| Some((all.get(&name)?.clone(), name)).map(|(value, name)| (name, value));
+    let find = |name| all.get(&name).cloned().map(|value| (name, value));
     [CONTENT_LENGTH, CONTENT_TYPE, RANGE].into_iter().filter_map(find).collect()
 }
 

@@ -1,7 +1,9 @@
-//! [`Repository`]: finds damage in the backups of a claim, and repairs it before the next backup relies on what is lost.
+//! [`Repository`]: finds damage in the restic repository of a claim, and repairs it before the next backup relies on
+//! lost data.
 //!
-//! restic stores no data again that its index names, even if the file with that data is gone. So each task first compares the
-//! files with those that the last task has left, which costs only a list. What is known stays in the bucket, as the file `check`.
+//! restic never stores data again that its index lists, even if the pack file with that data is gone. So each task
+//! first compares the repository's files with those that the last task has left, which costs only a listing. The
+//! findings are kept in the bucket, in the file `check`.
 
 use std::collections::BTreeSet;
 
@@ -15,11 +17,12 @@ use super::error::{Cause, TaskError};
 use super::relay::ListedFile;
 use super::restic::Restic;
 
+/// The value of `--read-data-subset` that reads all data.
 pub(super) const WHOLE: &str = "1/1";
-/// The file `check` has room for so many.
+/// The number of IDs of damaged backups for which the file `check` has room.
 const DAMAGED_MAX: usize = 900;
 
-/// The packs and the indexes.
+/// The pack files and index files of a repository.
 type Files = BTreeSet<ListedFile>;
 
 pub(super) struct Repository<'a> {
@@ -27,7 +30,7 @@ pub(super) struct Repository<'a> {
     task: &'a BackupTask,
     progress: &'a Progress,
     pub(super) check: RepositoryCheck,
-    /// As far as they are known to be intact.
+    /// The files of the repository, as far as they are known to be intact.
     files: Files,
 }
 
@@ -48,8 +51,8 @@ impl<'a> Repository<'a> {
         Ok(Self { restic, task, progress, check, files: list_files(restic).await? })
     }
 
-    /// Whether the files that the last task has left are still the same, if that is known. It is not after a backup that was
-    /// interrupted, whose index names files that no digest covers.
+    /// Whether the files that the last task has left are unchanged. `None` if that is not known, as after an
+    /// interrupted backup, whose index lists files that no digest covers.
     fn are_files_untouched(&self) -> Option<bool> {
         let recorded = self.check.files.as_ref()?;
         let is_same = digest_files(&self.files, recorded.until)? == *recorded;
@@ -57,7 +60,7 @@ impl<'a> Repository<'a> {
         (!is_same || !has_later).then_some(is_same)
     }
 
-    /// Looks for damage as far as there is a reason to. Returns what it has found.
+    /// Looks for damage, more thoroughly if files have changed. Returns a description of the damage, if any.
     pub(super) async fn look_for_damage(&mut self) -> Result<Option<String>, TaskError> {
         match self.are_files_untouched() {
             Some(true) => Ok(None),
@@ -123,7 +126,7 @@ impl<'a> Repository<'a> {
         Ok(())
     }
 
-    /// Finds out which backups lack data that the index names no more.
+    /// Finds and records the backups that refer to data which is no longer in the index.
     pub(super) async fn find_damaged_backups(&mut self) -> Result<(), TaskError> {
         let relay = &self.restic.relay;
         relay.hide_snapshots(Vec::new());
@@ -149,7 +152,7 @@ impl<'a> Repository<'a> {
         Ok(())
     }
 
-    /// Accepts the files of a new backup, unless an earlier one was lost while the backup was taken.
+    /// Accepts the files of a new backup as intact. Fails if an earlier file was lost while the backup was taken.
     pub(super) async fn accept_new_files(&mut self) -> Result<(), TaskError> {
         let files = list_files(self.restic).await?;
         if !self.files.is_subset(&files) {
@@ -166,6 +169,7 @@ impl<'a> Repository<'a> {
         Ok(())
     }
 
+    /// Stores the findings, with a digest of the current files, in the file `check`.
     pub(super) async fn save(&mut self) -> Result<(), TaskError> {
         let until = self.files.iter().filter_map(|file| file.written_at).max();
         self.check.files = digest_files(&self.files, until.unwrap_or(0));
@@ -189,6 +193,7 @@ impl<'a> Repository<'a> {
     }
 }
 
+/// Returns the first eight digits of an ID, as restic shows it.
 pub(super) fn shorten(id: &str) -> &str {
     id.get(..8).unwrap_or(id)
 }
@@ -199,7 +204,7 @@ async fn list_files(restic: &Restic) -> Result<Files, TaskError> {
     Ok(files)
 }
 
-/// Returns `None` if the times of the files are unknown.
+/// Hashes the names, sizes and times of the files written up to `until`. Returns `None` if the times are unknown.
 fn digest_files(files: &Files, until: u64) -> Option<FilesDigest> {
     let mut context = Context::new(&SHA256);
     for ListedFile { name, size, written_at } in files {

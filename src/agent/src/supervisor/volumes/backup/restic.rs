@@ -1,4 +1,4 @@
-//! [`Restic`]: runs the restic of the host on one repository. Releases from 0.14 on work.
+//! [`Restic`]: runs the host's restic program on one repository. Releases from 0.14 on work.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ use super::room::check_room;
 use super::{CACHE, Progress};
 use crate::control_plane::session::RepositoryClient;
 
-/// A tenth of the weight of other processes.
+/// The nice value of restic, which gives it a tenth of the CPU weight of other processes.
 const NICE: i32 = 10;
 /// The exit code of a backup for which some files could not be read.
 const INCOMPLETE: i32 = 3;
@@ -36,21 +36,23 @@ pub(super) struct Restic {
     password: String,
     cache: PathBuf,
     pub(super) scratch: PathBuf,
-    /// Whether it also removes the locks of other hosts that are in its way.
+    /// Whether the locks of other hosts are removed too when they block a command.
     pub(super) clears_locks: bool,
     _serving: JoinSet<()>,
 }
 
 impl Restic {
-    /// `root` is the directory of all volumes.
+    /// Starts the relay and fetches the repository's password. `root` is the directory of all volumes.
     pub(super) async fn open(client: RepositoryClient, root: &Path, scratch: &Path) -> Result<Self, TaskError> {
         let mut serving = JoinSet::new();
         let started = Relay::start(client, &mut serving).await;
         let (relay, repository) = started.map_err(TaskError::io("listen for restic"))?;
+
         let password = relay.request(Method::GET, "password", Bytes::new()).await?;
         let password = String::from_utf8_lossy(&password.ok_or(TaskError::OutdatedServer)?).into_owned();
+
         durable::private_directory(scratch).map_err(TaskError::file(scratch))?;
-        // restic runs in other directories.
+        // The paths must be absolute, because restic runs in other working directories.
         let [cache, scratch] = [root, scratch].map(|path| path.canonicalize().map_err(TaskError::file(path)));
         Ok(Self {
             relay,
@@ -71,15 +73,17 @@ impl Restic {
         if !self.relay.list("data").await?.is_empty() {
             return Err(TaskError::LostConfig);
         }
-        // The key of an interrupted attempt has the same password, and restic might choose it.
+
+        // An interrupted `init` may have left a key with the same password, and restic might choose that key.
         for key in self.relay.list("keys").await? {
             let file = format!("keys/{}", key.name);
             self.relay.request(Method::DELETE, &file, Bytes::new()).await?;
         }
+
         Ok(self.run(&["init"], &self.scratch, drop).await?)
     }
 
-    /// Whether restic has at least this release. One that does not say so has not.
+    /// Whether restic is at least of this release. `false` if its version cannot be determined.
     pub(super) async fn is_at_least(&self, release: [u32; 3]) -> bool {
         let Ok(output) = self.build_command(&["version"]).output().await else { return false };
         let text = String::from_utf8_lossy(&output.stdout);
@@ -95,7 +99,7 @@ impl Restic {
         Ok(answer)
     }
 
-    /// As [`Restic::run`], and shows how much has been downloaded.
+    /// Runs restic in the scratch directory, and shows as `progress` how much it has downloaded.
     pub(super) async fn run_reading(
         &self,
         arguments: &[&str],
@@ -115,7 +119,8 @@ impl Restic {
         }
     }
 
-    /// `read` gets each line that is JSON. Locks of a restic that no longer runs are removed if they are in the way.
+    /// Runs restic in `directory`, and passes each line of JSON to `read`. If the lock of a restic that no longer runs
+    /// is in the way, removes it and tries again.
     pub(super) async fn run(
         &self,
         arguments: &[&str],
@@ -152,9 +157,11 @@ impl Restic {
                 format!("cannot run restic: {error}")
             })
         })?;
+
         if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
             let _only_competes = setpriority_process(Some(pid), NICE);
         }
+
         let results = split_lines(child.stdout.take()).map(|line| (line, Output::Results));
         let errors = split_lines(child.stderr.take()).map(|line| (line, Output::Errors));
         let mut complaints = Complaints::default();
@@ -162,7 +169,7 @@ impl Restic {
         let ending = async {
             let mut lines = std::pin::pin!(stream::select(results, errors));
             while let Some((line, output)) = lines.next().await {
-                // restic begins some lines with a sequence for terminals.
+                // restic begins some lines with an escape sequence for terminals.
                 let line = line.trim_start_matches("\r\x1b[2K").trim();
                 match serde_json::from_str::<Value>(line) {
                     Ok(value) if value["message_type"] == "exit_error" => {
@@ -175,6 +182,7 @@ impl Restic {
             }
             child.wait().await
         };
+
         // restic would repeat a refused request for minutes.
         let refused = async {
             let last = failure.wait_for(|last| last.as_ref().is_some_and(RelayError::is_final)).await;
@@ -183,11 +191,12 @@ impl Restic {
         let status = tokio::select! {
             status = ending => status.map_err(|error| fail(format!("cannot wait for restic: {error}")))?,
             Ok(Some(error)) = refused => {
-                // Its lock counts as stale only when the process is gone.
+                // The lock of this restic counts as stale only when its process is gone.
                 let _has_ended = child.kill().await;
                 return Err(fail(error.to_string()));
             }
         };
+
         if status.success() {
             return Ok(());
         }
@@ -200,6 +209,7 @@ impl Restic {
             Some(_) if complaints.is_locked => Cause::Locked,
             Some(_) => Cause::Content,
         };
+
         let verb = arguments.first().unwrap_or(&"");
         let message = format!("restic {verb} has failed{}: {}", transfer.unwrap_or_default(), complaints.join());
         Err(ResticError { cause, message: self.relay.hide_secret(&message) })
@@ -209,6 +219,7 @@ impl Restic {
         let mut command = Command::new("restic");
         // restic repeats a download for minutes if it cannot write the file to its cache.
         let cache = if check_room(&self.scratch, 1).is_ok() { "--cleanup-cache" } else { "--no-cache" };
+
         command.args([cache, "--option", "rest.connections=2"]).args(arguments);
         command.env("RESTIC_REPOSITORY", &self.repository).env("RESTIC_PASSWORD", &self.password);
         command.env("RESTIC_CACHE_DIR", &self.cache).env("TMPDIR", &self.scratch);
@@ -216,6 +227,7 @@ impl Restic {
         for name in ["RESTIC_REPOSITORY_FILE", "RESTIC_PASSWORD_FILE", "RESTIC_PASSWORD_COMMAND"] {
             command.env_remove(name);
         }
+
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         command
     }
@@ -227,7 +239,7 @@ enum Output {
     Errors,
 }
 
-/// The names of files need not be UTF-8.
+/// Splits an output into lines. They are decoded lossily, because the names of files need not be UTF-8.
 fn split_lines(output: Option<impl AsyncRead + Unpin>) -> impl Stream<Item = String> {
     stream::unfold(output.map(|output| BufReader::new(output).split(b'\n')), |lines| async {
         let mut lines = lines?;

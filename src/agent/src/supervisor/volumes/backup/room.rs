@@ -1,5 +1,5 @@
-//! The room for a new directory. Filling it must never make the disk short, because the agent would then delete kept data and
-//! evict Pods.
+//! Checks that the disk has room for a restore or a clone. These must never make the disk short of space, because the
+//! agent would then delete the retained data of deleted claims, and evict Pods.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,7 +12,7 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// Pods are evicted by default when less than one part in this many is free.
 const EVICTION_PARTS: u64 = 20;
 
-/// Returns the bytes that have to stay free. They include a margin for what is written between two looks.
+/// Returns the bytes that have to stay free. They include a margin for what is written between two measurements.
 fn find_reserve(total_bytes: u64) -> u64 {
     let short = find_free_bytes_min(total_bytes).max(total_bytes / EVICTION_PARTS);
     short + short / 8
@@ -29,7 +29,8 @@ pub(super) fn check_room(directory: &Path, bytes: u64) -> Result<(), RoomError> 
     Err(RoomError::TooSmall { needed: bytes, free, reserve })
 }
 
-/// Completes with an error when the reserve is reached after all, because others write to the disk too.
+/// Completes when the free space falls below the reserve despite the check, because other programs write to the disk
+/// too.
 pub(super) async fn wait_for_shortage(directory: &Path) -> RoomError {
     while measure_disk(directory, None).is_none_or(|[total, free, ..]| free >= find_reserve(total)) {
         tokio::time::sleep(WATCH_INTERVAL).await;

@@ -9,7 +9,7 @@ use crate::host::progress::LastProgress;
 #[derive(Debug, Default)]
 pub(super) struct StallWatch {
     open_requests: AtomicUsize,
-    /// Whether the last request has failed. Sending it again is no progress.
+    /// Whether the last request has failed. The bytes of its repetition do not count as progress.
     is_failing: AtomicBool,
     progress: LastProgress,
 }
@@ -38,8 +38,9 @@ impl StallWatch {
     pub(super) async fn wait_for_stall(&self, limit: Duration) {
         let is_waiting = || self.open_requests.load(Ordering::Relaxed) > 0 || self.is_failing.load(Ordering::Relaxed);
         self.progress.record();
+
         while !is_waiting() || self.progress.is_within(limit) {
-            // restic reads files that have not changed, and needs no bucket for that.
+            // With no request open, restic is reading unchanged files, which is not a stall.
             if !is_waiting() {
                 self.progress.record();
             }

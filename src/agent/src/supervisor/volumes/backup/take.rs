@@ -1,4 +1,4 @@
-//! Takes one backup of a directory, between the commands of its Pods.
+//! Takes one backup of the directory of a claim, between the commands that its Pods run before and after a backup.
 
 use std::io;
 use std::path::Path;
@@ -17,12 +17,14 @@ use crate::runtime::volumes::VolumeLayout;
 use crate::supervisor::Pods;
 use crate::supervisor::volumes::survey::Survey;
 
-/// Begins the tag that has the room that the files took on their disk, which is less than their size if they have holes.
+/// The prefix of the snapshot's tag with the disk space that the files took. That is less than their size if they are
+/// sparse.
 pub(super) const DISK_BYTES_TAG: &str = "disk-bytes=";
-/// Earlier releases of restic store the target of a link as UTF-8.
+/// The first release of restic that keeps link targets which are not UTF-8.
 const KEEPS_BINARY_LINKS: [u32; 3] = [0, 16, 1];
 
-/// The snapshot has one directory, so that the owner and the mode of the volume itself are kept.
+/// Takes a backup. The snapshot contains the directory itself and not only its files, so that its owner and mode are
+/// kept.
 pub(super) async fn run(
     pods: &Pods,
     layout: &dyn VolumeLayout,
@@ -34,7 +36,7 @@ pub(super) async fn run(
     let restic = repository.restic;
     let path = open_for_reading(pods.volumes.root(), &task.handle, &restic.scratch, layout)?;
 
-    // All this comes before the commands, so that no application waits for it.
+    // The preparations come before the commands, so that no paused application waits for them.
     restic.initialize().await?;
     if !repository.check.needs_repair {
         repository.look_for_damage().await?;
@@ -61,12 +63,19 @@ pub(super) async fn run(
     let [all, new] = [copied.bytes, restic.relay.uploaded_bytes.load(Ordering::Relaxed)].map(format_size);
     let seconds = start.elapsed().as_secs_f32();
     let mut sentences = vec![format!("backup {} has {all}; uploaded {new} in {seconds:.1}s", shorten(&id))];
-    sentences.extend(consistency.describe_fault().map(|fault| format!("warning: it is not of one moment: {fault}")));
+    if let Some(fault) = consistency.describe_fault() {
+        sentences.push(format!("warning: it is not of one moment: {fault}"));
+    }
     if copied.has_binary_link && !restic.is_at_least(KEEPS_BINARY_LINKS).await {
         sentences.push("warning: restic before 0.16.1 changes the targets of links that are not UTF-8".to_owned());
     }
-    sentences.extend(is_repaired.then(|| "the repository was damaged, and is repaired".to_owned()));
-    sentences.extend(repository.describe_damaged_backups());
+    if is_repaired {
+        sentences.push("the repository was damaged, and is repaired".to_owned());
+    }
+    if let Some(sentence) = repository.describe_damaged_backups() {
+        sentences.push(sentence);
+    }
+
     Ok(Summary { message: sentences.join("; "), consistency: Some(consistency) })
 }
 
@@ -86,17 +95,20 @@ async fn copy_files(
     let (parent, name) = path.parent().zip(name).ok_or(TaskError::UnnamedDirectory)?;
     let before = Survey::take(path.to_owned()).await;
 
-    // Pruning tells the volumes that a claim has had by their host.
+    // The volume's name is stored as the snapshot's host. Pruning uses it to distinguish the volumes that a claim has
+    // had.
     let tag = format!("{DISK_BYTES_TAG}{}", before.disk_bytes);
     let mut arguments = vec!["backup", "--json", "--host", &task.volume, "--tag", &tag];
-    arguments.extend(repository.check.needs_repair.then_some("--force"));
+    if repository.check.needs_repair {
+        arguments.push("--force");
+    }
     arguments.extend(["--", name]);
 
-    let mut seen = Seen::default();
-    match repository.restic.run(&arguments, parent, |line| seen.read(&line, parent, progress)).await {
-        Err(failure) if failure.cause == Cause::Incomplete => match &seen.unreadable {
+    let mut output = BackupOutput::default();
+    match repository.restic.run(&arguments, parent, |line| output.read(&line, parent, progress)).await {
+        Err(failure) if failure.cause == Cause::Incomplete => match &output.unreadable {
             Some(file) => return Err(TaskError::UnreadableFile(file.clone())),
-            None if seen.vanished > 0 => {}
+            None if output.vanished > 0 => {}
             None => return Err(failure.into()),
         },
         ran => ran?,
@@ -104,19 +116,19 @@ async fn copy_files(
 
     let is_unchanged = Survey::take(path.to_owned()).await.is_unchanged_since(&before);
     let consistency = if is_unchanged { Consistency::OneMoment } else { Consistency::FilesChanged };
-    Ok(Copied { bytes: seen.bytes, consistency, has_binary_link: before.has_binary_link })
+    Ok(Copied { bytes: output.bytes, consistency, has_binary_link: before.has_binary_link })
 }
 
-/// What restic has said about a backup.
+/// The findings from the JSON lines that restic prints during a backup.
 #[derive(Default)]
-struct Seen {
+struct BackupOutput {
     bytes: u64,
-    /// Files that their program has deleted meanwhile. The backup is whole without them.
+    /// The number of files that the application has deleted during the backup. The backup is complete without them.
     vanished: u64,
     unreadable: Option<String>,
 }
 
-impl Seen {
+impl BackupOutput {
     fn read(&mut self, line: &Value, directory: &Path, progress: &Progress) {
         let number = |name: &str| line[name].as_u64().unwrap_or(0);
         match line["message_type"].as_str() {
@@ -125,7 +137,7 @@ impl Seen {
                 progress.send_replace(format!("backing up: read {done} of {all}"));
             }
             Some("summary") => self.bytes = number("total_bytes_processed"),
-            // The first pass only counts.
+            // Errors of the scan do not matter: that first pass only counts the files.
             Some("error") if line["during"] != "scan" => {
                 let item = line["item"].as_str().unwrap_or_default();
                 let is_gone = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
@@ -150,12 +162,14 @@ mod tests {
     #[test]
     fn only_a_file_that_still_exists_is_missed() {
         let directory = tempfile::tempdir().expect("a directory");
-        let mut seen = Seen::default();
+        let mut output = BackupOutput::default();
         std::fs::write(directory.path().join("there"), "").expect("written");
+
         for (item, is_whole) in [("gone", true), ("there", false)] {
             let line = json!({"message_type": "error", "error": {}, "during": "archival", "item": item});
-            seen.read(&line, directory.path(), &Progress::default());
-            assert_eq!((seen.vanished, seen.unreadable.is_none()), (1, is_whole));
+            output.read(&line, directory.path(), &Progress::default());
+            assert_eq!(output.vanished, 1);
+            assert_eq!(output.unreadable.is_none(), is_whole);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Verifies the backups of a claim, and deletes those that it no longer keeps.
+//! Verifies the backups of a claim, and prunes those that its retention policy no longer keeps.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -10,10 +10,10 @@ use super::repository::{Repository, WHOLE};
 use super::restic::Restic;
 use super::{Progress, Summary, TaskError};
 
-/// Their IDs fit on a command line.
+/// How many backups one `restic forget` deletes, so that their IDs fit on a command line.
 const FORGOTTEN_AT_ONCE: usize = 1_000;
 
-/// Nothing is deleted after a verification has failed.
+/// Verifies, prunes, or does both, as the task says. Nothing is deleted after a verification has failed.
 pub(super) async fn run(
     repository: &mut Repository<'_>,
     task: &BackupTask,
@@ -33,7 +33,9 @@ pub(super) async fn run(
         done.push(prune(repository, task, progress).await?);
     }
 
-    done.extend(repository.describe_damaged_backups());
+    if let Some(sentence) = repository.describe_damaged_backups() {
+        done.push(sentence);
+    }
     let message = done.join("; ");
     if task.verb == Verb::Verify && !repository.check.damaged.is_empty() {
         return Err(TaskError::DamagedBackupsRemain(message));
@@ -60,15 +62,16 @@ async fn verify(repository: &mut Repository<'_>, part: &str) -> Result<String, T
 async fn prune(repository: &mut Repository<'_>, task: &BackupTask, progress: &Progress) -> Result<String, TaskError> {
     let restic = repository.restic;
     let (expired, kept) = select_expired(repository, task).await?;
+
     restic.relay.hide_snapshots(Vec::new());
-    for some in expired.chunks(FORGOTTEN_AT_ONCE) {
-        let arguments = Vec::from_iter(["forget", "--quiet"].into_iter().chain(some.iter().map(String::as_str)));
+    for chunk in expired.chunks(FORGOTTEN_AT_ONCE) {
+        let arguments = Vec::from_iter(["forget", "--quiet"].into_iter().chain(chunk.iter().map(String::as_str)));
         restic.run(&arguments, &restic.scratch, drop).await?;
     }
     repository.check.damaged.retain(|id| !expired.contains(id));
 
-    // restic refuses to prune beside a damaged backup. Otherwise it has work even without an expired one, because an
-    // interrupted backup leaves data.
+    // restic refuses to prune while a backup is damaged. Otherwise pruning is useful even if no backup has expired,
+    // because an interrupted backup leaves unused data.
     let mut remark = "";
     if repository.check.damaged.is_empty() {
         let pruned = restic.run_reading(&["prune", "--quiet"], "pruning", progress).await;
@@ -85,8 +88,8 @@ async fn prune(repository: &mut Repository<'_>, task: &BackupTask, progress: &Pr
     Ok(format!("{remark}deleted {} and kept {kept}", expired.len()))
 }
 
-/// Returns the IDs to delete, and how many intact backups stay. Neither a damaged backup nor that of a copy of the control plane
-/// takes the place of another one.
+/// Returns the IDs of the backups to delete, and how many intact backups stay. Damaged backups, and backups that a copy
+/// of the control plane has taken, do not count towards the retention.
 async fn select_expired(repository: &Repository<'_>, task: &BackupTask) -> Result<(Vec<String>, usize), TaskError> {
     let restic = repository.restic;
     let damaged = &repository.check.damaged;
@@ -108,11 +111,11 @@ async fn select_expired(repository: &Repository<'_>, task: &BackupTask) -> Resul
 #[derive(Deserialize)]
 struct Snapshot {
     id: String,
-    /// The name of its PersistentVolume.
+    /// The name of the PersistentVolume that was backed up.
     hostname: String,
 }
 
-/// What restic makes of a retention. Each list has the newest first.
+/// The snapshots that restic would keep and remove under a retention policy. Each list has the newest first.
 #[derive(Default, Deserialize)]
 struct Pruning {
     keep: Option<Vec<Snapshot>>,
@@ -131,14 +134,21 @@ async fn plan_pruning(restic: &Restic, keep: Retention) -> Result<Pruning, TaskE
 }
 
 impl Pruning {
-    /// The IDs to delete, and how many stay. A claim that was created again may be empty, so its backups never push out
-    /// the last one of an earlier volume.
+    /// Returns the IDs to delete, and how many backups stay. The last backup of each volume always stays: a claim that
+    /// was created again may be empty, and its backups must not displace those of its earlier volume.
     fn select(self) -> (Vec<String>, usize) {
         let [keep, remove] = [self.keep, self.remove].map(Option::unwrap_or_default);
         let all = keep.len() + remove.len();
         let mut volumes: BTreeSet<String> = keep.into_iter().map(|snapshot| snapshot.hostname).collect();
-        let expired =
-            Vec::from_iter(remove.into_iter().filter_map(|it| (!volumes.insert(it.hostname)).then_some(it.id)));
+
+        let mut expired = Vec::new();
+        for snapshot in remove {
+            let is_last_of_volume = volumes.insert(snapshot.hostname);
+            if !is_last_of_volume {
+                expired.push(snapshot.id);
+            }
+        }
+
         let kept = all - expired.len();
         (expired, kept)
     }
@@ -150,9 +160,10 @@ mod tests {
 
     #[test]
     fn the_last_backup_of_each_volume_stays() {
-        let of =
+        let snapshots =
             |ids: &[&str]| Some(ids.iter().map(|id| Snapshot { id: (*id).into(), hostname: id[..1].into() }).collect());
-        let pruning = Pruning { keep: of(&["c2"]), remove: of(&["c1", "b2", "b1", "a1"]) };
+        let pruning = Pruning { keep: snapshots(&["c2"]), remove: snapshots(&["c1", "b2", "b1", "a1"]) };
+
         assert_eq!(pruning.select(), (vec!["c1".to_owned(), "b1".to_owned()], 3));
     }
 }
