@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use thiserror::Error;
 
-/// The name of the record in the directory of a Pod.
+/// The name of the file, in the directory of a pod, from which the agent resumes the pod.
 pub(crate) const POD_RECORD: &str = "pod.json";
 
 #[derive(Debug, Error)]
@@ -41,7 +41,7 @@ pub enum AgentError {
         #[source]
         source: std::io::Error,
     },
-    /// The host lacks something that containers need, or refuses it.
+    /// The host lacks a program or feature that containers need, or refuses an operation.
     #[error("{problem}")]
     Host { problem: String, cure: String },
     #[error("cannot set up TLS: {0}")]
@@ -65,7 +65,7 @@ pub enum AgentError {
 }
 
 impl AgentError {
-    /// What an operator can do about it.
+    /// Returns what an operator can do about the error.
     #[must_use]
     pub fn hint(&self) -> Option<&str> {
         match self {
@@ -96,6 +96,7 @@ impl AgentError {
         }
     }
 
+    /// Returns a function for `map_err` that adds the path to an I/O error.
     pub(crate) fn file(path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> Self {
         let path = path.into();
         move |source| Self::File { path, source }

@@ -31,7 +31,7 @@
 //!                     ├─► network     with real containers: routes, Services, policies and DNS
 //!                     ├─► devices     with real containers: the device plugins
 //!                     ├─► csi         with real containers: the CSI drivers
-//!                     ├─► eviction    with real containers: of pods, when the node is short of something
+//!                     ├─► eviction    with real containers: evicts pods when the node is short of a resource
 //!                     ├─► gateway     the API, as containers reach it
 //!                     └─► kubelet     HTTPS endpoint
 //!                          ├─► metrics     of the agent, the host and containers
@@ -39,14 +39,17 @@
 //!                          └─► streaming   connections of clients to containers
 //! ```
 //!
-//! Failures:
+//! # Failures
+//!
 //! - *The agent restarts*: it resumes as the same node. Containers keep running, and the agent finds them, also while
 //!   the control plane is down. The exit codes of processes that have exited since are in files of their [`keeper`].
 //! - *The control plane says that the node is removed*: the agent removes its pods and their network, and exits with
 //!   [`AgentError::NodeRemoved`]. If it is started again with a valid join token, it joins as a new node.
 //! - *The host is a copy of another*: the agent is refused, stops its pods, and does not start again until it is reset.
-//! - *The control plane is unavailable*, or something else answers: pods keep running, and reports are sent later.
-//! - *It is restored from a backup*: the agent reports again what it has forgotten, and starts no pod that has finished.
+//! - *The control plane is unavailable*, or another server answers in its place: pods keep running, and reports are
+//!   sent later.
+//! - *The control plane is restored from a backup*: the agent repeats the reports that were lost, and starts no pod
+//!   that has finished.
 //!
 //! The `process` runtime runs containers as processes of the host: without images, namespaces or cgroups.
 //! `runtime/process/mod.rs` describes what a container sees. The `cri` runtime runs them from images, with containerd.
@@ -105,7 +108,7 @@ use crate::node::join::NodeInfo;
 use crate::node::trust::{Authority, Trust};
 use crate::node::{eviction, heartbeat, join, requirements, reset, shutdown};
 use crate::placements::finished::Finished;
-use crate::placements::sync::Sync;
+use crate::placements::sync::{LastReports, Sync};
 use crate::plugins::csi::Csi;
 use crate::plugins::devices::DevicePlugins;
 use crate::plugins::{csi, devices};
@@ -125,18 +128,22 @@ use crate::supervisor::volumes::{Directories, remote};
 pub async fn run(options: AgentOptions, shutdown: impl Future<Output = ()> + Send) -> Result<(), AgentError> {
     // This fails if the program has installed the same provider already.
     let _already_installed = crypto_provider().install_default();
+
     options.check()?;
     let monitor = eviction::Monitor::new(&options)?;
     let data = Arc::new(DataDirectory::open(&options.data_dir)?);
     requirements::prepare(&options, &data).await?;
+
     let mut tasks = JoinSet::new();
     let result = Box::pin(serve(&options, &data, monitor, &mut tasks, shutdown)).await;
     tasks.shutdown().await;
+
     if matches!(result, Err(AgentError::NodeRemoved { .. }))
         && let Err(error) = remove_former_node(&options, &data).await
     {
         warn!(%error, "cannot remove the containers and the network of the node: run quiltd agent reset");
     }
+
     result
 }
 
@@ -145,6 +152,7 @@ async fn remove_former_node(options: &AgentOptions, data: &DataDirectory) -> Res
     if options.runtime != RuntimeKind::Cri {
         return Ok(());
     }
+
     let path = data.join("");
     let pods = data.join("pods");
     reset::remove_pods(&path, options.containers.socket.as_deref()).await?;
@@ -154,12 +162,13 @@ async fn remove_former_node(options: &AgentOptions, data: &DataDirectory) -> Res
     removed.map_err(|missing| AgentError::Host { problem: missing.what, cure: missing.cure })
 }
 
-/// `kubelet` is the address of the kubelet endpoint.
+/// Opens the runtime that the options name. `kubelet` is the address of the kubelet endpoint.
 async fn open_runtime(
     options: &AgentOptions,
     data: &DataDirectory,
     kubelet: SocketAddr,
-    (session, replicas): (Session, Replicas),
+    session: Session,
+    replicas: Replicas,
     events: EventReporter,
     tasks: &mut JoinSet<()>,
 ) -> Result<Arc<dyn Runtime>, AgentError> {
@@ -167,6 +176,7 @@ async fn open_runtime(
         let network = Network::open(options, data, kubelet, session, replicas).await?;
         return Ok(Arc::new(CriRuntime::open(options, network, data.join("pods"), events).await?));
     }
+
     let (gateway, api) = Gateway::open(data, replicas).await?;
     tasks.spawn(gateway.serve());
     if options.runtime == RuntimeKind::Simulated {
@@ -175,12 +185,13 @@ async fn open_runtime(
     Ok(Arc::new(ProcessRuntime::new(options, api, data.join("pods"), events)))
 }
 
-/// What the pods of this host need, whichever node it is.
+/// The inputs for supervising pods that stay the same whichever node this host is.
 struct NodeSetup<'a> {
     options: &'a AgentOptions,
     data: &'a DataDirectory,
     node: &'a NodeInfo,
     replicas: &'a Replicas,
+    /// The directory that holds the data of claims.
     volumes: PathBuf,
 }
 
@@ -191,23 +202,21 @@ impl NodeSetup<'_> {
         tasks.spawn(events::run(session.clone(), queued_events));
 
         let kubelet = SocketAddr::new(node.address, node.kubelet_port);
-        let plane = (session.clone(), replicas.clone());
-        let runtime = open_runtime(options, data, kubelet, plane, events, tasks).await?;
+        let runtime = open_runtime(options, data, kubelet, session.clone(), replicas.clone(), events, tasks).await?;
+
+        let csi_records = data.join(csi::RECORDS);
+        let csi = Csi::open(csi_records.clone(), session.clone()).map_err(AgentError::file(csi_records))?;
+        let device_resources = data.read::<Vec<_>>("devices.json")?.unwrap_or_default();
+
         Ok(Arc::new(Pods {
             runtime,
             directory: data.join("pods"),
             volumes: Directories::new(self.volumes.clone(), session.clone()),
             sizes: Sizes::default(),
-            csi: Arc::new(
-                Csi::open(data.join(csi::RECORDS), session.clone())
-                    .map_err(AgentError::file(data.join(csi::RECORDS)))?,
-            ),
+            csi: Arc::new(csi),
             address: node.address,
             allocatable: serde_json::json!(node.allocatable.as_ref().unwrap_or(&node.capacity)),
-            plugins: Arc::new(DevicePlugins::new(
-                data.join("devices.json"),
-                &data.read::<Vec<_>>("devices.json")?.unwrap_or_default(),
-            )),
+            plugins: Arc::new(DevicePlugins::new(data.join("devices.json"), &device_resources)),
             allocating: tokio::sync::Mutex::new(()),
             backoff: options.restart_backoff,
             by_name: Mutex::default(),
@@ -220,6 +229,7 @@ impl NodeSetup<'_> {
     async fn retire_node(&self, session: &Session) -> Result<(), AgentError> {
         let name = session.node_name().to_owned();
         warn!(node = %name, "the node was removed from its cluster: stopping its pods");
+
         let mut tasks = JoinSet::new();
         if let Err(error) = self.stop_pods(session, &mut tasks).await {
             warn!(%error, "cannot stop the pods gracefully: killing them");
@@ -231,13 +241,14 @@ impl NodeSetup<'_> {
         if self.options.join_token_file.is_none() {
             return Err(AgentError::NodeRemoved { name });
         }
+
         warn!(node = %name, "the node was removed from its cluster: joining as a new node");
         remove_former_node(self.options, self.data).await?;
         self.data.retire_identity()
     }
 
     async fn stop_pods(&self, session: &Session, tasks: &mut JoinSet<()>) -> Result<(), AgentError> {
-        // A service manager repeats the start, which must not set up the network each time.
+        // A service manager restarts the agent again and again, and the network must not be set up each time.
         if !self.data.join("pods").exists() {
             return Ok(());
         }
@@ -245,7 +256,7 @@ impl NodeSetup<'_> {
         let pods = self.open_pods(session, tasks).await?;
         let mut sync = Sync::new(session.clone(), pods, Finished(self.data.join("finished")));
         sync.restore()?;
-        sync.stop_all(false).await;
+        sync.stop_all(LastReports::Skip).await;
         Ok(())
     }
 }
@@ -264,7 +275,8 @@ async fn bind(address: SocketAddr) -> Result<TcpListener, AgentError> {
     TcpListener::bind(address).await.map_err(|source| AgentError::Listen { address, source })
 }
 
-/// Joins the cluster, and runs pods. What it leaves in `tasks` has to be ended.
+/// Joins the cluster, and runs pods until the agent has to stop. The caller has to end the tasks that are left in
+/// `tasks`.
 async fn serve(
     options: &AgentOptions,
     data: &Arc<DataDirectory>,
@@ -276,20 +288,24 @@ async fn serve(
     let authority = Authority::read(&options.ca_file, data)?;
     let servers = options.servers.iter().map(|server| parse_server(server)).collect::<Result<Vec<_>, _>>()?;
     let control = ControlPlane::new(&servers, &authority.certificates, data)?;
+
     let name = options.name.clone().map_or_else(facts::name, Ok)?;
     let address = match options.address {
         Some(address) => address,
         None => facts::detect_address(&servers).await,
     };
+
     let certificate = certificate::KubeletCertificate::load_or_create(data, &name, address)?;
     let listen = SocketAddr::new(address, options.kubelet_port);
     let listener = bind(listen).await?;
     let metrics_listener = OptionFuture::from(options.metrics_listen.map(bind)).await.transpose()?;
     let kubelet_port = listener.local_addr().map_err(|source| AgentError::Listen { address: listen, source })?.port();
+
     let mut node = NodeInfo::new(options, name, address, kubelet_port, certificate.sha256());
     let has_containers = options.runtime == RuntimeKind::Cri;
-    node.allocatable =
-        has_containers.then(|| monitor.compute_allocatable(&node.capacity, &options.containers.reserved));
+    if has_containers {
+        node.allocatable = Some(monitor.compute_allocatable(&node.capacity, &options.containers.reserved));
+    }
 
     tokio::pin!(shutdown);
     let setup = NodeSetup { options, data, node: &node, replicas: &control.replicas, volumes };
@@ -307,15 +323,17 @@ async fn serve(
             () = &mut shutdown => return Ok(()),
         }
     };
+
     info!(node = %session.node_name(), id = %session.node_id(), cluster = %options.cluster, "joined the cluster");
     if former.is_some_and(|former| former.node_id != session.node_id()) {
         // The new node has another subnet.
         remove_former_node(options, data).await?;
     }
+
     let mut host = Host::identify(data, &session, address)?;
     let ca_sha256 = authority.sha256();
     tokio::select! {
-        waited = host.wait_for_original(data, &session, (options.heartbeat, &ca_sha256)) => waited?,
+        waited = host.wait_for_original(data, &session, options.heartbeat, &ca_sha256) => waited?,
         () = &mut shutdown => return Ok(()),
     }
 
@@ -325,31 +343,37 @@ async fn serve(
         pods = setup.open_pods(&session, tasks) => pods?,
         () = &mut shutdown => return Ok(()),
     };
+
     let metrics = NodeMetrics::new(options, session.clone(), pods.clone());
     let server = KubeletServer::new(
         &certificate,
         &authority.certificates,
         pods.clone(),
         metrics.clone(),
-        (&options.cluster, control.replicas.clone()),
+        &options.cluster,
+        control.replicas.clone(),
     )?;
     if let Some(listener) = metrics_listener {
         tasks.spawn(metrics::serve_plain(listener, move || metrics.collect()));
     }
     tasks.spawn(server.clone().serve(listener));
+
     let mut trust = Trust::new(Arc::clone(data), control, server, certificate, authority);
     let mut sync = Sync::new(session.clone(), pods.clone(), Finished(data.join("finished")));
+
     if options.containers.shutdown_grace.is_some()
         && let Err(error) = shutdown::order_containers()
     {
         warn!(%error, "at a shutdown of the host, containers may be killed before --shutdown-grace-period is over");
     }
+
     sync.restore()?;
     if has_containers {
-        // From here on, the records of all pods say which devices are taken.
+        // The plugins are served only now, when the restored records of all pods say which devices are taken.
         tasks.spawn(serve_plugins(Arc::clone(&pods)));
         tasks.spawn(remote::unmount_orphans(Arc::clone(&pods)));
     }
+
     if pods.runtime.pod_host().is_some() {
         tasks.spawn(watch_sizes(Arc::clone(&pods), session.clone()));
     }
@@ -361,8 +385,8 @@ async fn serve(
     let mut on_shutdown = options.on_shutdown;
     let mut grace = None;
     let result = tokio::select! {
-        () = heartbeat::run(session.clone(), (&node, &host), &pods, health, &mut trust, options) => {
-            // The agent restarts, unless its node was removed or another host has it.
+        () = heartbeat::run(session.clone(), &node, &host, &pods, health, &mut trust, options) => {
+            // The heartbeats end for a restart of the agent. The cases of a removed node and of a copy follow below.
             on_shutdown = OnShutdown::LeavePods;
             Ok(())
         }
@@ -372,31 +396,37 @@ async fn serve(
             Ok(())
         }
     };
+
     if grace.is_some() && shutdown::is_host_stopping().await {
         on_shutdown = OnShutdown::StopPods;
     }
+
     let result = match result {
         // The removal of the node ends the heartbeats as well, maybe first.
         Ok(()) if session.is_removed() => Err(AgentError::NodeRemoved { name: session.node_name().to_owned() }),
         Ok(()) if session.is_copy() => Err(heartbeat::host::record_refusal(data, &session)),
         other => other,
     };
+
     match (&result, on_shutdown) {
         (Err(AgentError::NodeRemoved { .. }), _) => {
             warn!(node = %session.node_name(), "the node was removed from its cluster: stopping its pods");
-            sync.stop_all(false).await;
+            sync.stop_all(LastReports::Skip).await;
             data.retire_identity()?;
         }
         _ if session.is_copy() => {
             warn!(node = %session.node_name(), "another host runs this node: stopping the pods here");
-            sync.stop_all(false).await;
+            sync.stop_all(LastReports::Skip).await;
         }
         (_, OnShutdown::StopPods) => {
             heartbeat::report_not_ready(&session, &host, &trust).await;
-            OptionFuture::from(grace.map(|grace| sync.terminate_all(grace))).await;
-            sync.stop_all(has_containers).await;
+            if let Some(grace) = grace {
+                sync.terminate_all(grace).await;
+            }
+            sync.stop_all(if has_containers { LastReports::Send } else { LastReports::Skip }).await;
         }
         (_, OnShutdown::LeavePods) => sync.leave_all(),
     }
+
     result
 }

@@ -25,10 +25,10 @@ pub enum RuntimeKind {
 /// What happens to the pods when the agent stops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum OnShutdown {
-    /// They keep running, and the agent finds them when it restarts, for example after an upgrade.
+    /// The pods keep running, and the agent finds them when it restarts, for example after an upgrade.
     #[default]
     LeavePods,
-    /// They are stopped within their grace period. `quiltd dev` uses this.
+    /// The pods are stopped within their grace period. `quiltd dev` uses this.
     StopPods,
 }
 
@@ -55,6 +55,7 @@ pub struct Taint {
     pub effect: String,
 }
 
+/// Prepares the program to start again after the agent has ended. The error says why it cannot.
 pub(crate) type PrepareRestart = fn() -> futures::future::BoxFuture<'static, Result<(), String>>;
 
 #[derive(Debug, Clone)]
@@ -80,10 +81,10 @@ pub struct AgentOptions {
     /// Labels of the node.
     pub labels: BTreeMap<String, String>,
     pub taints: Vec<Taint>,
-    /// The address at which clients outside of the nodes' network reach this one.
+    /// The address at which clients outside of the nodes' network reach this node.
     pub external_address: Option<IpAddr>,
     pub pods_max: u16,
-    /// The directory below which the data of claims is, if not the data directory.
+    /// The directory that holds the data of claims. By default that is in the data directory.
     pub storage_path: Option<PathBuf>,
     pub on_shutdown: OnShutdown,
     /// Called when the control plane asks for a restart. If it succeeds, the agent ends and leaves its pods running.
@@ -95,34 +96,36 @@ pub struct AgentOptions {
     /// Interval of heartbeats.
     pub heartbeat: Duration,
     pub restart_backoff: RestartBackoff,
-    /// Command line of the [`keeper`](crate::runtime::keeper), without its own arguments. Without a keeper, the exit code of a
-    /// container that exits while no agent runs is lost.
+    /// The command line, without arguments, of the [`keeper`](crate::runtime::keeper): the parent process that stores
+    /// the exit code of a container. Without a keeper, the exit code of a container that exits while no agent runs is
+    /// lost.
     pub keeper: Option<Vec<OsString>>,
     /// The log of a container is rotated at this size, and one rotated file is kept.
     pub log_bytes_max: u64,
-    /// For [`RuntimeKind::Cri`].
+    /// The options that apply only to [`RuntimeKind::Cri`].
     pub containers: ContainerOptions,
 }
 
 /// The options of a node that runs containers from images.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContainerOptions {
-    /// The socket of a runtime that is used as it is. Without it, the agent starts a containerd of its own.
+    /// The socket of an external container runtime, which the agent does not configure. Without it, the agent starts a
+    /// containerd of its own.
     pub socket: Option<PathBuf>,
     /// File with the mirrors, CAs and logins of registries.
     pub registries_file: Option<PathBuf>,
-    /// The link that has the first address of the node's subnet.
+    /// The name of the bridge for pods, which has the first address of the node's subnet.
     pub bridge_name: String,
     pub dns_port: u16,
-    /// For all that pods send off the node; 0 means no limit.
+    /// The limit for all traffic that pods send off the node; 0 means no limit.
     pub egress_limit_mbit: u32,
     /// Whether nodes on the same link are reached by VXLAN too.
     pub force_vxlan: bool,
-    /// Of the links of Pods. By default it follows from the link of the node.
+    /// The MTU of the network interfaces of Pods. By default it is derived from the node's interface.
     pub mtu: Option<u16>,
-    /// The sysctls that Pods may set besides the safe ones: names, or their beginnings with a `*`.
+    /// The sysctls that Pods may set besides the safe ones: names, or prefixes followed by `*`.
     pub unsafe_sysctls: Vec<String>,
-    /// Whether a container that names no seccomp profile gets that of the runtime.
+    /// Whether a container that names no seccomp profile gets the runtime's default profile.
     pub has_default_seccomp: bool,
     /// The file that replaces the host's `/etc/resolv.conf` for Pods.
     pub resolv_conf: Option<PathBuf>,
@@ -130,9 +133,10 @@ pub struct ContainerOptions {
     pub eviction_hard: Option<String>,
     /// Unused images are removed when their disk is this full.
     pub image_gc_threshold_percent: u8,
-    /// What Pods may not request of the node, by resource.
+    /// The amounts of the node's capacity that Pods may not request, by resource.
     pub reserved: BTreeMap<String, Quantity>,
-    /// How long the pods may take to end when the host shuts down. Without it, they start again after its boot.
+    /// How long the pods may take to end when the host shuts down. Without this option, they start again after the host
+    /// has booted.
     pub shutdown_grace: Option<Duration>,
 }
 

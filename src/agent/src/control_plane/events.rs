@@ -27,14 +27,14 @@ pub(crate) enum EventType {
     Warning,
 }
 
-/// Cheap to clone.
+/// The sending end of the queue of Events. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct EventReporter {
     queue: mpsc::Sender<Event>,
 }
 
 impl EventReporter {
-    /// A reporter, and the queue for [`run`].
+    /// Returns a reporter, and the receiving end of its queue for [`run`].
     pub(crate) fn new() -> (Self, mpsc::Receiver<Event>) {
         let (queue, queued) = mpsc::channel(QUEUED_MAX);
         (Self { queue }, queued)
@@ -45,8 +45,8 @@ impl EventReporter {
         self.queue(pod, None, event_type, reason, message);
     }
 
-    /// The same about a container, by its name.
-    pub(crate) fn report_for(&self, (pod, name): (&Pod, &str), event_type: EventType, reason: &str, message: &str) {
+    /// Queues an Event about the container `name` of a Pod.
+    pub(crate) fn report_for(&self, pod: &Pod, name: &str, event_type: EventType, reason: &str, message: &str) {
         let lists = [("initContainers", &pod.spec.init_containers), ("containers", &pod.spec.containers)];
         let list = lists.into_iter().find(|(_, containers)| containers.iter().any(|container| container.name == name));
         let path = format!("spec.{}{{{name}}}", list.map_or("ephemeralContainers", |(list, _)| list));
@@ -74,6 +74,7 @@ impl EventReporter {
 pub(crate) async fn run(session: Session, mut queued: mpsc::Receiver<Event>) {
     let mut recent = RecentWarnings::default();
     let mut backoff = RetryBackoff::default();
+
     while let Some(first) = queued.recv().await {
         sleep(BATCH_DELAY).await;
         let mut events = vec![first];
@@ -82,10 +83,12 @@ pub(crate) async fn run(session: Session, mut queued: mpsc::Receiver<Event>) {
         {
             events.push(next);
         }
+
         events.retain(|event| recent.is_new(event, Instant::now()));
         if events.is_empty() {
             continue;
         }
+
         let body = Events { events };
         loop {
             match session.report_events(&body).await {
@@ -108,7 +111,7 @@ fn is_lasting_refusal(error: &SessionError) -> bool {
     match error {
         SessionError::Removed => true,
         SessionError::Refused { status, .. } => *status != 401,
-        // A proxy that dislikes the text of one Event must not hold up all later ones.
+        // A proxy that rejects the text of one Event must not hold up all later Events.
         SessionError::Unavailable(reason) => {
             reason.doubts.iter().any(|doubt| matches!(doubt, Doubt::Foreign(400 | 403 | 413)))
         }
@@ -122,11 +125,13 @@ struct RecentWarnings {
 }
 
 impl RecentWarnings {
+    /// Whether an Event is to be reported, because it does not repeat a recent warning. Remembers it if so.
     fn is_new(&mut self, event: &Event, now: Instant) -> bool {
         // Normal Events are never repetitions: every start of a container is another one.
         if event.r#type == "Normal" {
             return true;
         }
+
         let is_recent = |reported: &Instant| now.duration_since(*reported) < REPEAT_INTERVAL;
         if self.reported.len() >= REMEMBERED_MAX {
             self.reported.retain(|_, reported| is_recent(reported));
@@ -134,6 +139,7 @@ impl RecentWarnings {
         if self.reported.len() >= REMEMBERED_MAX {
             self.reported.clear();
         }
+
         let is_new = !self.reported.get(event).is_some_and(is_recent);
         if is_new {
             self.reported.insert(event.clone(), now);
@@ -155,12 +161,14 @@ mod tests {
             message: message.into(),
             ..Event::default()
         };
+
         assert!(recent.is_new(&event("Warning", "a"), start));
         assert!(!recent.is_new(&event("Warning", "a"), start + Duration::from_secs(29)));
         assert!(recent.is_new(&event("Warning", "b"), start));
         assert!(recent.is_new(&event("Warning", "a"), start + Duration::from_secs(30)));
         assert!(recent.is_new(&event("Normal", "a"), start));
         assert!(recent.is_new(&event("Normal", "a"), start));
+
         for n in 0..2 * REMEMBERED_MAX {
             recent.is_new(&event("Warning", &n.to_string()), start);
         }

@@ -1,9 +1,11 @@
-//! [`Gateway`]: one address for clients that know only one. Its connections lead to a replica that is ready, and are
-//! closed when that replica fails, so that the client connects again. Containers reach the API through the agent's
-//! gateway, and `quiltd proxy` is the same for all others.
+//! [`Gateway`]: a TCP proxy that gives the control plane one address, for clients that cannot fail over themselves.
 //!
-//! It passes on TLS as it is, and so sees no credential. A client verifies the replica by the name `127.0.0.1`, or a pod by the
-//! cluster IP of the API. Both are in the serving certificates that the control plane makes for itself.
+//! Each connection leads to a replica that is ready, and is closed when that replica fails, so that the client connects
+//! again. Containers reach the API through the agent's gateway. `quiltd proxy` runs a gateway for all other clients.
+//!
+//! The gateway passes TLS on unchanged, and so sees no credential. A client verifies the replica by the name
+//! `127.0.0.1`, and a pod by the cluster IP of the API. Both are in the serving certificates that the control plane
+//! issues for itself.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -23,34 +25,36 @@ use crate::control_plane::replicas::{ATTEMPT_DELAY, FRESH, PROBE_TIMEOUT, Replic
 use crate::error::AgentError;
 use crate::host::identity::DataDirectory;
 
-/// The most connections of all clients together. Others wait.
+/// The most connections of all clients together. Further connections wait.
 const CONNECTIONS_MAX: usize = 4096;
-/// After an error that affects all connections, such as too many open files.
+/// The pause after an error that affects all connections, such as too many open files.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a client has to send its first message.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first byte of a TLS record with a handshake message.
 const HANDSHAKE: u8 = 22;
 
-/// In the response to a request without TLS: the name of the gateway.
+/// The header with the name of the gateway, in its response to a request without TLS.
 pub const NAME_HEADER: &str = "x-quilt-gateway";
 
 #[derive(Debug)]
 pub struct Gateway {
     pub listener: TcpListener,
     pub replicas: Replicas,
-    /// By it a program tells this gateway from others that may have the port.
+    /// The name by which a program distinguishes this gateway from others that may have the port.
     pub name: String,
     /// The gateway ends after this time without a connection.
     pub idle_timeout: Option<Duration>,
 }
 
 impl Gateway {
-    /// The gateway of an agent. It listens on the port of the previous run, which containers that are still running know.
+    /// Opens the gateway of an agent. It listens on the port of the previous run, which the containers that still run
+    /// know.
     pub(crate) async fn open(data: &DataDirectory, replicas: Replicas) -> Result<(Self, SocketAddr), AgentError> {
         let file = data.join("gateway.port");
         let stored = durable::read_optional(&file).map_err(AgentError::file(&file))?.unwrap_or_default();
         let port: u16 = std::str::from_utf8(&stored).ok().and_then(|port| port.trim().parse().ok()).unwrap_or(0);
+
         let at = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let listen = async |port| TcpListener::bind(at(port)).await;
         let listener = match listen(port).await {
@@ -62,6 +66,7 @@ impl Gateway {
         };
         let listener = listener.map_err(|source| AgentError::Listen { address: at(0), source })?;
         let address = listener.local_addr().map_err(|source| AgentError::Listen { address: at(0), source })?;
+
         if address.port() != port {
             durable::replace(&file, address.port().to_string().as_bytes()).map_err(AgentError::file(&file))?;
         }
@@ -72,7 +77,7 @@ impl Gateway {
     pub async fn serve(self) {
         let mut connections = JoinSet::new();
         loop {
-            let idle_timeout = self.idle_timeout.filter(|_| connections.is_empty());
+            let idle_timeout = if connections.is_empty() { self.idle_timeout } else { None };
             tokio::select! {
                 biased;
                 Some(_) = connections.join_next() => {}
@@ -93,21 +98,27 @@ impl Gateway {
 async fn serve(mut client: TcpStream, replicas: Replicas, name: String) {
     let _slower = client.set_nodelay(true);
     let Ok(Ok(hello)) = timeout(HELLO_TIMEOUT, read_hello(&mut client, &name)).await else { return };
+
     let all = replicas.by_preference(&[]);
     let opened = match replicas.open_ready(all.clone(), FRESH, |replica| open(replica, &hello)).await {
         Ok(opened) => Some(opened),
-        // A learned address that has not proven to be a replica may be another server's in this network.
+        // No replica is ready, so those that have responded are tried, and then the given ones. A learned address that
+        // has not responded is left out: it may belong to another server in this network.
         Err(none) => {
             let given = all.iter().filter(|one| one.is_given && !none.responded.iter().any(|it| it.url == one.url));
             let attempts = none.responded.iter().chain(given).map(|one| open(Arc::clone(one), &hello)).collect();
             race(attempts, ATTEMPT_DELAY).await
         }
     };
+
     let Some((replica, upstream)) = opened else {
         debug!("no replica accepts a connection");
         return;
     };
-    let count = |bytes: usize| _ = replica.received.fetch_add(bytes as u64, Ordering::Relaxed);
+
+    let count = |bytes: usize| {
+        replica.received.fetch_add(bytes as u64, Ordering::Relaxed);
+    };
     tokio::select! {
         // A watch may be silent for as long as it likes.
         () = relay(client, upstream, Duration::MAX, count) => {}
@@ -115,12 +126,13 @@ async fn serve(mut client: TcpStream, replicas: Replicas, name: String) {
     }
 }
 
-/// The first TLS record of a client. Others are refused: what they send first may be a write, which must not go to two
-/// replicas.
+/// Reads the first TLS record of a client, its `ClientHello`. Clients without TLS are refused: the first message is
+/// sent to several replicas, and theirs may be a write.
 async fn read_hello(client: &mut TcpStream, name: &str) -> io::Result<Vec<u8>> {
     let mut header = [0_u8; 5];
     client.read_exact(&mut header).await?;
     let [kind, _, _, high, low] = header;
+
     if kind != HANDSHAKE {
         let refusal = format!("HTTP/1.0 400 Bad Request\r\n{NAME_HEADER}: {name}\r\n\r\nThis port expects https://.\n");
         client.write_all(refusal.as_bytes()).await?;
@@ -129,14 +141,15 @@ async fn read_hello(client: &mut TcpStream, name: &str) -> io::Result<Vec<u8>> {
         tokio::io::copy(client, &mut tokio::io::sink()).await?;
         return Err(io::ErrorKind::InvalidData.into());
     }
+
     let mut hello = header.to_vec();
     hello.resize(header.len() + usize::from(u16::from_be_bytes([high, low])), 0);
     client.read_exact(&mut hello[header.len()..]).await?;
     Ok(hello)
 }
 
-/// A connection on which a replica has begun to answer `hello`. That the host accepts it says nothing: the kernel does
-/// that for a process that hangs.
+/// Connects to a replica and sends `hello`. Returns the connection once the replica has begun to answer. A connection
+/// alone proves nothing, because the kernel also accepts it for a process that hangs.
 async fn open(replica: Arc<Replica>, hello: &[u8]) -> Option<(Arc<Replica>, TcpStream)> {
     let opening = async {
         let mut upstream = replica.connect().await?;
@@ -148,6 +161,7 @@ async fn open(replica: Arc<Replica>, hello: &[u8]) -> Option<(Arc<Replica>, TcpS
             Ok(upstream)
         }
     };
+
     let opened =
         timeout(replica.scale_timeout(PROBE_TIMEOUT), opening).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
     let upstream = opened.inspect_err(|error| replica.mark_failed(&error.to_string())).ok()?;

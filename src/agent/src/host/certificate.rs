@@ -25,16 +25,17 @@ impl KubeletCertificate {
     pub(crate) fn load_or_create(data: &DataDirectory, name: &str, address: IpAddr) -> Result<Self, AgentError> {
         let certificate_path = data.join("kubelet.crt");
         let key_path = data.join("kubelet.key");
-        let stored = (
-            durable::read_optional(&certificate_path).map_err(AgentError::file(&certificate_path))?,
-            durable::read_optional(&key_path).map_err(AgentError::file(&key_path))?,
-        );
-        if let (Some(certificate), Some(key)) = stored
+
+        let stored_certificate =
+            durable::read_optional(&certificate_path).map_err(AgentError::file(&certificate_path))?;
+        let stored_key = durable::read_optional(&key_path).map_err(AgentError::file(&key_path))?;
+        if let (Some(certificate), Some(key)) = (stored_certificate, stored_key)
             && let (Ok(certificate), Ok(key)) =
                 (CertificateDer::from_pem_slice(&certificate), PrivateKeyDer::from_pem_slice(&key))
         {
             return Ok(Self { certificate, key });
         }
+
         let failed = |error: rcgen::Error| AgentError::Tls(error.to_string());
         let key = KeyPair::generate().map_err(failed)?;
         let mut params = CertificateParams::new(Vec::<String>::new()).map_err(failed)?;
@@ -43,12 +44,14 @@ impl KubeletCertificate {
         if let Ok(dns) = name.try_into() {
             params.subject_alt_names.push(SanType::DnsName(dns));
         }
-        // It is pinned, so it need not expire.
+        // The certificate is pinned, so it need not expire.
         params.not_after = rcgen::date_time_ymd(4096, 1, 1);
         let certificate = params.self_signed(&key).map_err(failed)?;
+
         durable::replace(&key_path, key.serialize_pem().as_bytes()).map_err(AgentError::file(key_path))?;
         durable::replace(&certificate_path, certificate.pem().as_bytes())
             .map_err(AgentError::file(certificate_path))?;
+
         let key = PrivateKeyDer::try_from(key.serialize_der()).map_err(|reason| AgentError::Tls(reason.to_owned()))?;
         Ok(Self { certificate: certificate.der().clone(), key })
     }

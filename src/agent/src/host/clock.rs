@@ -1,4 +1,4 @@
-//! Reads the wall clock, and formats times. Nothing else in the agent does.
+//! Reads the wall clock, and formats times for Kubernetes objects and container logs.
 
 use std::time::Duration;
 
@@ -8,18 +8,19 @@ pub(crate) fn now() -> Timestamp {
     Timestamp::now()
 }
 
-/// The time since `start`, a time in a Kubernetes object; `None` if it is not one. A start in the future counts as now.
+/// Returns the time since `start`, a timestamp from a Kubernetes object. `None` if it is invalid. A start in the future
+/// counts as now.
 pub(crate) fn elapsed(start: &str) -> Option<Duration> {
     let start: Timestamp = start.parse().ok()?;
     Some(Duration::try_from(now().duration_since(start)).unwrap_or_default())
 }
 
-/// The format of times in Kubernetes objects.
+/// Formats a time for a Kubernetes object.
 pub(crate) fn to_seconds(time: Timestamp) -> String {
     time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
-/// The format of timestamps in container logs. Its length is fixed, so that the order of texts is that of times.
+/// Formats a time for a container log. The length is fixed, so that timestamps sort in the order of their times.
 pub(crate) fn to_nanoseconds(time: Timestamp) -> String {
     time.strftime("%Y-%m-%dT%H:%M:%S%.9fZ").to_string()
 }

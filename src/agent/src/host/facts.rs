@@ -1,4 +1,4 @@
-//! Name, address, software and capacity of this host. Reads `/proc`.
+//! Finds the name, address, software and capacity of this host, mostly by reading `/proc`.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
@@ -16,17 +16,19 @@ pub(crate) fn name() -> Result<String, AgentError> {
     let path = "/proc/sys/kernel/hostname";
     let text = std::fs::read_to_string(path).map_err(AgentError::file(path))?;
     let name = text.trim().to_lowercase();
+
     if name.is_empty() {
         return Err(AgentError::Option {
             option: "--name",
             reason: "it is required on a host without a hostname".to_owned(),
         });
     }
+
     Ok(name)
 }
 
-/// The local address of a connection to one of the servers. Nothing is sent: connecting a datagram socket only chooses
-/// a route.
+/// Returns the local address of a connection to one of the servers, or else the loopback address. Nothing is sent:
+/// connecting a datagram socket only chooses a route.
 pub(crate) async fn detect_address(servers: &[Url]) -> IpAddr {
     for server in servers {
         let (Some(host), Some(port)) = (server.host_str(), server.port_or_known_default()) else {
@@ -36,6 +38,7 @@ pub(crate) async fn detect_address(servers: &[Url]) -> IpAddr {
         let Ok(candidates) = tokio::net::lookup_host((host, port)).await else {
             continue;
         };
+
         for candidate in candidates {
             let wildcard: IpAddr =
                 if candidate.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { std::net::Ipv6Addr::UNSPECIFIED.into() };
@@ -49,12 +52,15 @@ pub(crate) async fn detect_address(servers: &[Url]) -> IpAddr {
             }
         }
     }
+
     Ipv4Addr::LOCALHOST.into()
 }
 
-/// Whether the host has this address. Nothing is sent. With `ip_nonlocal_bind`, only connecting fails.
+/// Whether the host has this address. Nothing is sent. The socket is also connected, because with `ip_nonlocal_bind`
+/// binding always succeeds.
 pub(crate) fn has_address(address: IpAddr) -> bool {
     use std::io::ErrorKind::{AddrNotAvailable, InvalidInput, NetworkUnreachable};
+
     let connected = std::net::UdpSocket::bind((address, 0)).and_then(|socket| socket.connect(socket.local_addr()?));
     !connected.is_err_and(|error| matches!(error.kind(), AddrNotAvailable | InvalidInput | NetworkUnreachable))
 }
@@ -63,6 +69,7 @@ pub(crate) fn has_address(address: IpAddr) -> bool {
 pub(crate) fn capacity(data_dir: &Path, pods_max: u16) -> Strings {
     let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let mut capacity = Strings::from([("cpu".into(), cpus.to_string()), ("pods".into(), pods_max.to_string())]);
+
     if let Some(kibibytes) = memory_kib() {
         capacity.insert("memory".into(), format!("{kibibytes}Ki"));
     }
@@ -70,6 +77,7 @@ pub(crate) fn capacity(data_dir: &Path, pods_max: u16) -> Strings {
         let kibibytes = disk.f_blocks.saturating_mul(disk.f_frsize) / 1024;
         capacity.insert("ephemeral-storage".into(), format!("{kibibytes}Ki"));
     }
+
     capacity
 }
 
@@ -82,6 +90,7 @@ pub(crate) fn system() -> SystemInfo {
     let release = read_text("/etc/os-release").or_else(|| read_text("/usr/lib/os-release")).unwrap_or_default();
     let name = release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
     let (major, minor) = quilt_values::well_known::KUBERNETES_VERSION;
+
     SystemInfo {
         os_image: name.unwrap_or("Linux").trim_matches(['"', '\'']).to_owned(),
         kernel_version: read_text("/proc/sys/kernel/osrelease").unwrap_or_default(),
@@ -103,7 +112,7 @@ pub(crate) fn memory_line(meminfo: &str, field: &str) -> Option<u64> {
     line.split_whitespace().nth(1)?.parse().ok()
 }
 
-/// The CPU time that the kernel counts as so many clock ticks.
+/// Converts the kernel's clock ticks to CPU time.
 pub(crate) fn cpu_time(ticks: u64) -> Duration {
     Duration::from_secs(ticks) / u32::try_from(rustix::param::clock_ticks_per_second().max(1)).unwrap_or(u32::MAX)
 }

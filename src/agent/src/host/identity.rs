@@ -6,7 +6,7 @@
 //! registration.json  a registration without a response yet
 //! identity.json      ID, name and token of the node
 //! control-plane      the id of the control plane that has last accepted the node
-//! host.json          what tells this host from a copy of it
+//! host.json          the ID that distinguishes this host from a copy of it
 //! refused            exists if another host runs this node
 //! kubelet.{crt,key}  the certificate of the kubelet endpoint
 //! gateway.port       the port at which containers reach the API
@@ -41,6 +41,8 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
+    /// Checks that `--name`, if given, is the name of this node.
+    ///
     /// # Errors
     /// The node has another name than the one in the options.
     pub(crate) fn check_name(&self, given: Option<&str>) -> Result<(), AgentError> {
@@ -59,7 +61,7 @@ pub(crate) struct Registration {
     pub(crate) answer_was_lost: bool,
 }
 
-/// Random hexadecimal digits, by which a request is recognised.
+/// Returns 32 random hexadecimal digits, for use as an idempotency key, a secret or a unique name.
 pub(crate) fn new_key() -> Result<String, AgentError> {
     let mut bytes = [0_u8; 16];
     SystemRandom::new().fill(&mut bytes).map_err(|_unspecified| AgentError::NoRandomness)?;
@@ -73,7 +75,8 @@ pub(crate) struct DataDirectory {
 }
 
 impl Drop for DataDirectory {
-    /// Closing the file is not enough: a child process has a copy of the descriptor until it executes its program.
+    /// Unlocks the directory. Closing the file is not enough: a child process has a copy of the descriptor until it
+    /// executes its program.
     fn drop(&mut self) {
         if let Some(lock) = &self.lock {
             let _closed_anyway = lock.unlock();
@@ -85,6 +88,7 @@ impl DataDirectory {
     /// Creates the directory if necessary, and locks it.
     pub(crate) fn open(path: &Path) -> Result<Self, AgentError> {
         durable::private_directory(path).map_err(AgentError::file(path))?;
+
         let lock_path = path.join("agent.lock");
         let lock = OpenOptions::new()
             .write(true)
@@ -95,12 +99,13 @@ impl DataDirectory {
             .map_err(AgentError::file(lock_path))?;
         rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive)
             .map_err(|_held| AgentError::DirectoryInUse { path: path.to_owned() })?;
-        // Containers get paths below this one, and do not have the agent's working directory.
+
+        // The path must be absolute: containers get paths below it, and do not have the agent's working directory.
         let path = std::fs::canonicalize(path).map_err(AgentError::file(path))?;
         Ok(Self { path, lock: Some(lock) })
     }
 
-    /// For reading the directory of an agent that may be running.
+    /// Opens the directory of an agent that may be running, for reading.
     pub(crate) fn without_lock(path: &Path) -> Self {
         Self { path: path.to_owned(), lock: None }
     }
@@ -113,7 +118,7 @@ impl DataDirectory {
         self.read("identity.json")
     }
 
-    /// The last one that was retired.
+    /// Returns the identity that the host had before its node was last removed.
     pub(crate) fn retired_identity(&self) -> Option<Identity> {
         self.read("identity.removed.json").ok().flatten()
     }
@@ -124,7 +129,7 @@ impl DataDirectory {
         self.delete_registration()
     }
 
-    /// Renames the file after the node was removed, so that the next start joins as a new node.
+    /// Renames the identity's file after the node was removed, so that the next start joins as a new node.
     pub(crate) fn retire_identity(&self) -> Result<(), AgentError> {
         let path = self.join("identity.json");
         match std::fs::rename(&path, self.join("identity.removed.json")) {
@@ -173,10 +178,10 @@ impl DataDirectory {
     }
 }
 
-/// The CAs that have replaced those that the operator has given.
+/// The CAs that have replaced the CA file that the operator has given.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Successor {
-    /// SHA-256 of the replaced file. When the operator gives another one, that counts.
+    /// SHA-256 of the replaced file. If the operator gives another file, that file takes precedence.
     pub(crate) given: String,
     pub(crate) pem: String,
 }
@@ -194,6 +199,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let data = DataDirectory::open(directory.path()).expect("opens");
         assert!(data.identity().expect("reads").is_none());
+
         let identity = Identity {
             cluster: "c".into(),
             node_id: "n".into(),
@@ -202,10 +208,13 @@ mod tests {
             allocation: serde_json::json!({}),
         };
         data.store_identity(&identity).expect("writes");
+
         assert_eq!(data.identity().expect("reads").expect("there").token, "qn_secret");
         let mode = std::fs::metadata(data.join("identity.json")).expect("there").permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
+
         assert!(matches!(DataDirectory::open(directory.path()), Err(AgentError::DirectoryInUse { .. })));
+
         data.retire_identity().expect("moves");
         assert!(data.identity().expect("reads").is_none());
     }

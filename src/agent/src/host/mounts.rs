@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use rustix::mount::{MountPropagationFlags, UnmountFlags};
 
-/// Unmounts all that is below a directory, which need not exist.
+/// Unmounts everything below a directory, which need not exist.
 pub(crate) fn unmount_all(directory: &Path) -> io::Result<()> {
     unmount_selected(directory, is_below)
 }
@@ -17,32 +17,37 @@ fn is_below(point: &Path, directory: &Path) -> bool {
     point.starts_with(directory) && point != directory
 }
 
-/// Unmounts what is at a path. That itself is not looked up, since its file system may be broken.
+/// Unmounts the mounts at and below a path. The path itself is not looked up, since its file system may be broken.
 pub(crate) fn unmount_at(path: &Path) -> io::Result<()> {
     let Some((parent, name)) = path.parent().zip(path.file_name()) else { return Ok(()) };
     unmount_selected(parent, |point, parent| point.starts_with(parent.join(name)))
 }
 
-/// `is_selected` gets a mount point, and the directory without links.
+/// Unmounts the mount points that `is_selected` accepts. It gets a mount point, and `directory` with its links
+/// resolved.
 fn unmount_selected(directory: &Path, is_selected: impl Fn(&Path, &Path) -> bool) -> io::Result<()> {
     let directory = match directory.canonicalize() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         directory => directory?,
     };
-    // Mounts may hide others.
+
+    // The table is read again after each round, because mounts may hide other mounts.
     loop {
         let points =
             outermost_mount_points(&std::fs::read("/proc/self/mountinfo")?, |point| is_selected(point, &directory));
         if points.is_empty() {
             return Ok(());
         }
+
         for point in points {
-            // Otherwise the mounts inside a bind mount would be unmounted at their origin too.
+            // The mount is made private first. Otherwise the mounts inside a bind mount would be unmounted at their
+            // origin too.
             let detach = || {
                 rustix::mount::mount_change(&point, MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
                 rustix::mount::unmount(&point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)
             };
-            // The first way needs no answer from the file system, whose server may be gone.
+
+            // A plain unmount is tried first: it needs no answer from the file system, whose server may be gone.
             rustix::mount::unmount(&point, UnmountFlags::NOFOLLOW)
                 .or_else(|_is_busy| detach())
                 .map_err(|error| io::Error::other(format!("cannot unmount {}: {error}", point.display())))?;
@@ -55,14 +60,15 @@ pub(crate) fn is_mount_point(path: &Path) -> io::Result<bool> {
     Ok(found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
-/// The same by the table of mounts, without asking a file system whose server may be gone.
+/// Whether the mount table lists a path. Unlike [`is_mount_point`], this does not ask the file system, whose server may
+/// be gone.
 pub(crate) fn is_listed(path: &Path) -> io::Result<bool> {
     let parent = path.parent().and_then(|parent| parent.canonicalize().ok());
     let Some(path) = parent.zip(path.file_name()).map(|(parent, name)| parent.join(name)) else { return Ok(false) };
     Ok(parse_entries(&std::fs::read("/proc/self/mountinfo")?).any(|entry| entry.point == path))
 }
 
-/// Creates a directory to mount something on. One that exists may have a file system that is broken or slow.
+/// Creates a mount point. An existing path is accepted without a check, since its file system may be broken or slow.
 pub(crate) async fn create_directory(path: &Path) -> io::Result<()> {
     match tokio::fs::DirBuilder::new().recursive(true).mode(0o750).create(path).await {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
@@ -96,7 +102,8 @@ fn parse_entries(mountinfo: &[u8]) -> impl Iterator<Item = Entry<'_>> {
     })
 }
 
-/// Those of `options` that the mount at `point` has in the table `own`, and a mount of its files lacks in the table `other`.
+/// Returns the `options` that the mount at `point` has in the mount table `own`, but that a mount of the same files
+/// lacks in the mount table `other`.
 pub(crate) fn find_lost_options<'a>(own: &[u8], other: &[u8], point: &Path, options: &[&'a str]) -> Vec<&'a str> {
     let Some(source) = parse_entries(own).filter(|entry| entry.point == point).last() else { return Vec::new() };
     let copies: Vec<Entry<'_>> = parse_entries(other)
@@ -114,7 +121,8 @@ fn outermost_mount_points(mountinfo: &[u8], is_selected: impl Fn(&Path) -> bool)
     points
 }
 
-/// The kernel writes white space and backslashes as a backslash with three octal digits.
+/// Decodes a path of the mount table, in which the kernel writes white space and backslashes as a backslash with three
+/// octal digits.
 fn unescape(field: &[u8]) -> PathBuf {
     let mut parts = field.split(|byte| *byte == b'\\');
     let mut path = parts.next().unwrap_or_default().to_vec();
@@ -134,6 +142,7 @@ mod tests {
         let points =
             [r"/a\040b", r"/a\040b/x/inner", r"/a\040b/x", r"/a\040b/x", r"/a\040b/x-\134", r"/a\040bc/y", "/"];
         let table = points.map(|point| format!("36 35 0:40 / {point} rw shared:1 - tmpfs tmpfs rw\n")).concat();
+
         let found = outermost_mount_points(table.as_bytes(), |point| is_below(point, Path::new("/a b")));
         assert_eq!(found, ["/a b/x", r"/a b/x-\"].map(Path::new));
     }

@@ -1,4 +1,5 @@
-//! [`LastProgress`]: the base of time limits that end work which stands still, and not work which is slow.
+//! [`LastProgress`]: records when a transfer last advanced. Time limits that are based on it end work that has stalled,
+//! but not work that is merely slow.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;

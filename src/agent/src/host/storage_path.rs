@@ -1,5 +1,5 @@
-//! Where a node keeps the data of claims. The data directory remembers another place, so that a changed or forgotten flag does
-//! not hide the data from its Pods.
+//! Chooses the *root*: the directory in which a node keeps the data of claims. A root outside the data directory is
+//! recorded, so that a changed or forgotten flag does not hide the data from its Pods.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -8,23 +8,31 @@ use crate::error::AgentError;
 use crate::host::identity::DataDirectory;
 
 const RECORD: &str = "storage.json";
-/// A volume can name and delete any directory in the root, so the root is never a directory of the user.
+/// The root is this subdirectory of the given path. A volume can name and delete any directory in the root, so the root
+/// must never hold the user's files.
 const SUBDIRECTORY: &str = "quilt-volumes";
 
-/// The root of the claims at the last start, unless it was in the data directory.
+/// Returns the root at the last start of the agent, unless that was in the data directory.
 pub(crate) fn read_root(data: &DataDirectory) -> Result<Option<PathBuf>, AgentError> {
     Ok(data.read::<Option<PathBuf>>(RECORD)?.flatten())
 }
 
-/// Returns the root of the claims for the `given` flag, unless the former root still has data.
+/// Returns the root for the `given` flag. Fails if the former root is a different directory that still has data, or is
+/// missing.
 pub(crate) fn check_root(data: &DataDirectory, given: Option<&Path>) -> Result<PathBuf, AgentError> {
     let refuse = |reason| AgentError::Option { option: "--default-local-storage-path", reason };
     let default = data.join("volumes");
-    let root = match given.map(|path| (path.display(), path.canonicalize())) {
+    let root = match given {
         None => default.clone(),
-        Some((_, Ok(path))) if path.is_dir() => path.join(SUBDIRECTORY),
-        Some((shown, _)) => return Err(refuse(format!("{shown} is not a directory: create it, or mount its disk"))),
+        Some(given) => match given.canonicalize() {
+            Ok(path) if path.is_dir() => path.join(SUBDIRECTORY),
+            _ => {
+                let shown = given.display();
+                return Err(refuse(format!("{shown} is not a directory: create it, or mount its disk")));
+            }
+        },
     };
+
     let recorded = read_root(data)?;
     if let Some(missing) = recorded.as_ref().filter(|former| !former.exists() && !has_data(&root)) {
         return Err(refuse(format!(
@@ -32,6 +40,7 @@ pub(crate) fn check_root(data: &DataDirectory, given: Option<&Path>) -> Result<P
             missing.display()
         )));
     }
+
     let former = recorded.unwrap_or(default);
     if has_data(&former) && former != root && former.canonicalize().ok().as_ref() != Some(&root) {
         let former = former.display();
@@ -41,6 +50,7 @@ pub(crate) fn check_root(data: &DataDirectory, given: Option<&Path>) -> Result<P
              stop the agent, and move the content of that directory into {root}"
         )));
     }
+
     Ok(root)
 }
 
@@ -51,12 +61,13 @@ fn has_data(root: &Path) -> bool {
     }
 }
 
-/// As [`check_root`], and remembers the result.
+/// Returns the root after the checks of [`check_root`], and records it.
 pub(crate) fn choose_root(data: &DataDirectory, given: Option<&Path>) -> Result<PathBuf, AgentError> {
     let root = check_root(data, given)?;
+
     let record = given.map(|_| root.clone());
     if read_root(data)? != record {
-        // Later starts know by it that its disk is mounted.
+        // The existence of the root shows later starts that its disk is mounted.
         quilt_durable::private_directory(&root).map_err(AgentError::file(&root))?;
         data.write(RECORD, &record)?;
     }
@@ -73,12 +84,15 @@ mod tests {
         let disk = tempfile::tempdir()?;
         let data = DataDirectory::open(own.path())?;
         assert!(choose_root(&data, Some(&disk.path().join("missing"))).is_err());
+
         let default = choose_root(&data, None)?;
         std::fs::create_dir_all(default.join("pvc-1"))?;
         assert!(choose_root(&data, Some(disk.path())).is_err());
+
         std::fs::rename(default, disk.path().join(SUBDIRECTORY))?;
         assert!(choose_root(&data, Some(disk.path()))?.join("pvc-1").exists());
         assert!(choose_root(&data, None).is_err());
+
         std::fs::rename(disk.path().join(SUBDIRECTORY), disk.path().join("unmounted"))?;
         assert!(choose_root(&data, None).is_err());
         assert!(choose_root(&data, Some(disk.path())).is_err());

@@ -25,7 +25,7 @@ use crate::plugins::gpus;
 
 /// How long a node that has joined before waits for the control plane at its start.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long its Pods may wait for their agent while it tries to join again.
+/// How long the Pods of a node may be left without their agent while it tries to join again.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// This host as the control plane sees it.
@@ -40,11 +40,11 @@ pub(crate) struct NodeInfo {
     taints_json: String,
     external_address: Option<IpAddr>,
     pub(crate) capacity: Strings,
-    /// Where it is less than the capacity.
+    /// The amounts that Pods may request, if they are less than the capacity.
     pub(crate) allocatable: Option<Strings>,
     system: SystemInfo,
     network: NodeNetwork,
-    /// Whether it runs real containers. Only then it has a network for pods, and GPUs to give them.
+    /// Whether the node runs real containers. Only then does it have a network for pods, and GPUs to give them.
     runs_images: bool,
 }
 
@@ -59,6 +59,7 @@ impl NodeInfo {
         let containers = &options.containers;
         let mut labels = options.labels.clone();
         labels.entry(well_known::ARCH.to_owned()).or_insert_with(|| well_known::architecture().to_owned());
+
         Self {
             name,
             address,
@@ -80,7 +81,8 @@ impl NodeInfo {
         }
     }
 
-    /// The fields that registrations and heartbeats have in common. Replicas ignore those that they do not know.
+    /// Returns the fields that registrations and heartbeats have in common. Replicas ignore fields that they do not
+    /// know.
     pub(crate) fn report(&self, container_runtime_version: String) -> NodeReport {
         NodeReport {
             system: Some(SystemInfo { container_runtime_version, ..self.system.clone() }),
@@ -100,8 +102,8 @@ impl NodeInfo {
     }
 }
 
-/// Resumes as the node in the data directory, or joins as a new one, which retries while no server responds.
-/// If the stored node was removed, its session is returned and says so.
+/// Resumes as the node in the data directory, or joins as a new node. Joining retries while no server responds. If the
+/// stored node was removed, the returned session says so.
 pub(crate) async fn join(
     options: &AgentOptions,
     data: &DataDirectory,
@@ -116,13 +118,14 @@ pub(crate) async fn join(
                 name: identity.name,
             });
         }
+
         let session = Session::new(control.clone(), &identity);
         let standing = ask_for_standing(&session).await;
         if standing != Standing::Removed {
             identity.check_name(options.name.as_deref())?;
         }
 
-        // Only under the same name does a registration prove that the node is gone.
+        // The registration uses the stored name: only then does its success prove that the old node is gone.
         let node = NodeInfo { name: identity.name, ..node.clone() };
         if standing == Standing::Refused
             && let Some(new) = try_to_rejoin(options, data, control, &node).await
@@ -132,8 +135,9 @@ pub(crate) async fn join(
         }
         return Ok(session);
     }
+
     if let Some(identity) = data.retired_identity().filter(|retired| retired.cluster == options.cluster) {
-        // Its token is valid again after the cluster was undeleted.
+        // The token of a retired identity is valid again after its cluster was undeleted.
         let session = Session::new(control.clone(), &identity);
         if session.allocation().await.is_ok() {
             info!(node = %identity.name, "the node is in its cluster again: resuming as that node");
@@ -141,6 +145,7 @@ pub(crate) async fn join(
             return Ok(session);
         }
     }
+
     let Some(token_file) = &options.join_token_file else {
         return Err(AgentError::JoinTokenMissing);
     };
@@ -153,7 +158,8 @@ pub(crate) async fn join(
 /// What the control plane says about a stored node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Standing {
-    /// This is also assumed while it does not respond, because the Pods need their agent.
+    /// The node exists. This is also assumed while the control plane does not respond, because the Pods need their
+    /// agent.
     Registered,
     /// The token is refused, but not in a way that proves a removal.
     Refused,
@@ -173,7 +179,7 @@ async fn ask_for_standing(session: &Session) -> Standing {
     }
 }
 
-/// Registers in place of a node whose token is refused. If that fails, the stored node is as it was.
+/// Registers in place of a node whose token is refused. If that fails, the stored node is left unchanged.
 async fn try_to_rejoin(
     options: &AgentOptions,
     data: &DataDirectory,
@@ -185,6 +191,7 @@ async fn try_to_rejoin(
     registered.inspect_err(|error| warn!(%error, "cannot join as a new node: resuming as the stored node")).ok()
 }
 
+/// Registers the node, or repeats a pending registration. Retries while no server responds.
 async fn register(
     options: &AgentOptions,
     data: &DataDirectory,
@@ -198,25 +205,27 @@ async fn register(
             let new = Registration {
                 cluster: options.cluster.clone(),
                 idempotency_key: new_key()?,
-                body: request_body(&body(node)),
+                body: request_body(&build_registration(node)),
                 answer_was_lost: false,
             };
             data.store_registration(&new)?;
             new
         }
     };
+
     let path = format!("/api/agent/clusters/{}/nodes/register", options.cluster);
     let request = ApiRequest::post(path, &registration.body)
         .header("x-quilt-join-token", token)
         .header("idempotency-key", registration.idempotency_key.clone());
+
     let mut backoff = RetryBackoff::default();
     loop {
         match control.send(&request).await {
-            Ok(response) if response.is_success() => return identity(options, response),
+            Ok(response) if response.is_success() => return read_identity(options, response),
             Ok(response) => {
                 // The next attempt needs a new key: with this one it would get the same response.
                 data.delete_registration()?;
-                return Err(refusal(options, &registration, &response));
+                return Err(explain_refusal(options, &registration, &response));
             }
             Err(unavailable) => {
                 if unavailable.may_have_applied && !registration.answer_was_lost {
@@ -230,9 +239,9 @@ async fn register(
     }
 }
 
-fn body(node: &NodeInfo) -> agents::Registration {
+fn build_registration(node: &NodeInfo) -> agents::Registration {
     let NodeNetwork { bridge_name, dns_port, egress_limit_mbit } = node.network.clone();
-    // The runtime is opened later, since it needs the subnet of the node.
+    // The runtime's version is still unknown: the runtime is opened later, since it needs the subnet of the node.
     let mut report = node.report(String::new());
     report.gpu_devices.get_or_insert_default();
     agents::Registration {
@@ -245,19 +254,24 @@ fn body(node: &NodeInfo) -> agents::Registration {
     }
 }
 
-fn identity(options: &AgentOptions, response: ApiResponse<Registered>) -> Result<Identity, AgentError> {
+fn read_identity(options: &AgentOptions, response: ApiResponse<Registered>) -> Result<Identity, AgentError> {
     let Registered { node, allocation, node_token: token } = response.body;
     if [&node.id, &node.name, &token].iter().any(|text| text.is_empty()) {
         let message = "the response has no node.id, node.name or node_token".to_owned();
         return Err(AgentError::RegistrationRefused { status: response.status, message });
     }
+
     info!(node = %node.name, pod_cidr = allocation.pod_cidr, "registered");
     let cluster = options.cluster.clone();
     let allocation = json!(allocation);
     Ok(Identity { cluster, node_id: node.id, name: node.name, token, allocation })
 }
 
-fn refusal(options: &AgentOptions, registration: &Registration, response: &ApiResponse<Registered>) -> AgentError {
+fn explain_refusal(
+    options: &AgentOptions,
+    registration: &Registration,
+    response: &ApiResponse<Registered>,
+) -> AgentError {
     match (response.status, response.refusal.error_code.as_str()) {
         (401, _) => AgentError::JoinTokenRefused { cluster: options.cluster.clone() },
         (409, "NAME_TAKEN") => AgentError::NameTaken {
@@ -277,5 +291,6 @@ fn read_token(path: &Path) -> Result<String, AgentError> {
             reason: "expected a join token on a single line".to_owned(),
         });
     }
+
     Ok(token.to_owned())
 }

@@ -1,5 +1,5 @@
-//! What must hold before an agent joins: its options are valid, the host has all that the runtime needs, and no Pod of
-//! another runtime runs.
+//! The checks before an agent joins: its options are valid, the host has everything that the runtime needs, and no Pod
+//! of another runtime is running.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -18,10 +18,10 @@ use crate::options::{AgentOptions, ContainerOptions, RuntimeKind};
 use crate::runtime::cri::containerd;
 use crate::supervisor;
 
-/// A data directory has this file while the host may have containers of its agent.
+/// The file `cri.json`. A data directory has it as long as the host may have containers of its agent.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CriRecord {
-    /// `None` for the agent's own containerd.
+    /// The socket of the container runtime. `None` for the agent's own containerd.
     pub(crate) socket: Option<PathBuf>,
 }
 
@@ -41,6 +41,7 @@ impl CriRecord {
         bytes.and_then(|bytes| durable::replace(&path, &bytes)).map_err(AgentError::file(path))
     }
 
+    /// Returns the flags with which the agent must run to manage these containers.
     fn flags(&self) -> String {
         let socket = self.socket.as_ref().map(|socket| format!(" --cri-socket {}", socket.display()));
         format!("--runtime cri{}", socket.unwrap_or_default())
@@ -48,8 +49,10 @@ impl CriRecord {
 }
 
 impl ContainerOptions {
+    /// Checks the options.
+    ///
     /// # Errors
-    /// An option is invalid, or a file that it names.
+    /// An option, or a file that it names, is invalid.
     pub fn check(&self) -> Result<(), AgentError> {
         let name = self.bridge_name.as_bytes();
         let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
@@ -57,15 +60,19 @@ impl ContainerOptions {
             let reason = "the name of a link is a letter and up to 14 letters, digits, dashes, dots and underscores";
             return Err(AgentError::Option { option: "--bridge-name", reason: reason.to_owned() });
         }
+
         if let Some(file) = self.resolv_conf.as_ref().filter(|file| ResolvConf::read(Some(file)).servers.is_empty()) {
             let reason = format!("expected a file with a line such as nameserver 10.0.0.1, not {}", file.display());
             return Err(AgentError::Option { option: "--resolv-conf", reason });
         }
+
         containerd::check_options(self)
     }
 }
 
 impl AgentOptions {
+    /// Checks the options.
+    ///
     /// # Errors
     /// An option is invalid.
     pub fn check(&self) -> Result<(), AgentError> {
@@ -76,6 +83,7 @@ impl AgentOptions {
         for server in &self.servers {
             parse_server(server)?;
         }
+
         if self.cluster.is_empty()
             || !self.cluster.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_')
         {
@@ -86,16 +94,19 @@ impl AgentOptions {
         {
             return refuse("--name", "a node name must have 1 to 253 characters");
         }
+
         storage_path::check_root(&DataDirectory::without_lock(&self.data_dir), self.storage_path.as_deref())?;
         if self.heartbeat.is_zero() {
             return refuse("heartbeat", "the interval must not be zero");
         }
+
         if self.runtime == RuntimeKind::Cri {
             if self.address.is_some_and(|address| !address.is_ipv4() || address.is_loopback()) {
                 return refuse("--address", "with --runtime cri a node needs an IPv4 address that is not loopback");
             }
             self.containers.check()?;
         }
+
         Ok(())
     }
 }
@@ -103,13 +114,13 @@ impl AgentOptions {
 /// Checks that this host can run containers.
 ///
 /// # Errors
-/// [`AgentError::Host`], which names all that is missing.
+/// [`AgentError::Host`], which names everything that is missing.
 pub fn check_host(options: &ContainerOptions) -> Result<(), AgentError> {
     let missing = list_missing(options);
     if missing.is_empty() { Ok(()) } else { Err(host_error(&missing)) }
 }
 
-/// What this host lacks to run containers.
+/// Lists what this host lacks to run containers.
 #[must_use]
 pub fn list_missing(options: &ContainerOptions) -> Vec<Missing> {
     let mut missing = if options.socket.is_none() { containerd::check_host() } else { Vec::new() };
@@ -121,16 +132,19 @@ fn host_error(missing: &[Missing]) -> AgentError {
     let mut problems = Vec::new();
     let mut cures = Vec::new();
     let packages: BTreeSet<&str> = missing.iter().flat_map(|one| one.packages.iter().copied()).collect();
+
     if !packages.is_empty() {
         let packages = Vec::from_iter(packages).join(" ");
         cures.push(format!("run apt-get install --no-install-recommends {packages}"));
     }
+
     for one in missing {
         problems.push(one.what.as_str());
         if one.packages.is_empty() && !cures.contains(&one.cure) {
             cures.push(one.cure.clone());
         }
     }
+
     AgentError::Host {
         problem: format!("this host cannot run containers: {}", problems.join("; ")),
         cure: cures.join("; "),
@@ -144,15 +158,18 @@ pub(crate) async fn prepare(options: &AgentOptions, data: &DataDirectory) -> Res
     let socket = socket.map_err(AgentError::file(&data_dir))?;
     let wanted = (options.runtime == RuntimeKind::Cri).then_some(CriRecord { socket });
     let before = CriRecord::read(&data_dir)?;
-    // The containers would go on without an agent, beside new ones of the same Pods.
+
+    // The old containers would keep running without an agent, beside new containers of the same Pods.
     if let Some(before) = before.as_ref().filter(|before| Some(*before) != wanted.as_ref()) {
         return Err(AgentError::OtherRuntime { path: options.data_dir.clone(), flags: before.flags() });
     }
+
     let Some(wanted) = wanted else { return Ok(()) };
     check_host(&options.containers)?;
     if before.is_some() {
         return Ok(());
     }
+
     let directory = data.join("pods");
     let killed = tokio::task::spawn_blocking(move || supervisor::kill_processes(&directory)).await.unwrap_or_default();
     if killed > 0 {
@@ -161,6 +178,7 @@ pub(crate) async fn prepare(options: &AgentOptions, data: &DataDirectory) -> Res
             "the runtime has changed: killed the processes of pods, which restart as containers"
         );
     }
+
     wanted.write(&data_dir)
 }
 

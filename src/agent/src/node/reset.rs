@@ -1,5 +1,5 @@
-//! [`Reset`]: removes all that an agent has made on its host. Every step can be repeated, and the files that lead to the
-//! rest are deleted last.
+//! [`Reset`]: removes everything that an agent has created on its host. Every step can be repeated after a failure,
+//! because the files that record what exists are deleted last.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,8 @@ use crate::supervisor;
 
 const LOCK: &str = "agent.lock";
 
-/// The other names in a data directory. What is not here is not deleted: the directory may be a user's home.
+/// The agent's files in a data directory, besides the lock and the [`CriRecord`]. Any other file is kept: the directory
+/// may be a user's home.
 const OWN_NAMES: &str = "ca.json cni containerd control-plane csi devices.json finished gateway.port host.json \
     identity.json identity.removed.json kubelet.crt kubelet.key network pods refused registration.json registries \
     replicas.json restart storage.json volumes";
@@ -34,10 +35,10 @@ pub struct Reset {
 }
 
 impl Reset {
-    /// `None` if the directory is missing or empty.
+    /// Locks a data directory. Returns `None` if the directory is missing or empty.
     ///
     /// # Errors
-    /// Its agent runs, or it is not the directory of an agent.
+    /// The agent is running, or the directory is not the data directory of an agent.
     pub fn open(path: &Path) -> Result<Option<Self>, AgentError> {
         let names = names_in(path).map_err(AgentError::file(path))?;
         if names.is_empty() {
@@ -46,11 +47,13 @@ impl Reset {
         if !names.iter().any(|name| name == LOCK) {
             return Err(AgentError::NoDataDirectory { path: path.to_owned() });
         }
+
         let lock = DataDirectory::open(path)?;
         let path = path.canonicalize().map_err(AgentError::file(path))?;
         Ok(Some(Self { record: CriRecord::read(&path)?, path, data: lock }))
     }
 
+    /// The number of pods that have a directory.
     #[must_use]
     pub fn pods(&self) -> usize {
         names_in(&self.path.join("pods")).map_or(0, |names| names.len())
@@ -71,6 +74,7 @@ impl Reset {
     pub async fn remove_pods(&self, mut done: impl FnMut(&str)) -> Result<(), AgentError> {
         let path = &self.path;
         let pods = self.pods();
+
         if let Some(CriRecord { socket }) = &self.record {
             remove_pods(path, socket.as_deref()).await?;
             done(&format!("removed the containers, mounts and cgroups of all Pods ({pods})"));
@@ -85,27 +89,30 @@ impl Reset {
             supervisor::kill_processes(&path.join("pods"));
             done(&format!("ended the processes of all Pods ({pods})"));
         }
-        // Other nodes may share that disk.
+
+        // A separate directory for claims is kept, because other nodes may share its disk.
         if let Ok(Some(root)) = storage_path::read_root(&self.data) {
             done(&format!("kept {}, which has the data of claims", root.display()));
         }
         Ok(())
     }
 
-    /// As [`Reset::remove_pods`], and then deletes the data.
+    /// Removes the Pods as [`Reset::remove_pods`] does, and then deletes the node's identity and data.
     ///
     /// # Errors
     /// A step has failed. A later run continues there.
     pub async fn run(self, mut done: impl FnMut(&str)) -> Result<(), AgentError> {
         let path = &self.path;
         let claims = self.claims();
+
         self.remove_pods(&mut done).await?;
         let others = delete_own_files(path)?;
         done(&format!("deleted the node's identity, the logs, and the data of all claims ({claims})"));
+
         if !others.is_empty() {
             done(&format!("kept {}, which has other files: {}", path.display(), others.join(", ")));
         } else if std::fs::remove_dir(path).is_ok() {
-            // A mount point stays.
+            // This fails for a mount point, which stays.
             done(&format!("deleted {}", path.display()));
         }
         Ok(())
@@ -121,14 +128,15 @@ pub async fn remove_containers(data_dir: &Path) -> Result<(), AgentError> {
     if !data_dir.exists() {
         return containerd::stop(data_dir).await;
     }
+
     let _lock = DataDirectory::open(data_dir)?;
     remove_pods(data_dir, None).await?;
     let record = data_dir.join(CriRecord::FILE);
     durable::remove_optional(&record).map_err(AgentError::file(record))
 }
 
-/// Without `socket` it also ends the agent's own containerd, with all containers that this could not remove: it may be
-/// damaged, or no longer installed.
+/// Removes the containers and mounts of all pods. Without `socket` it also ends the agent's own containerd, and kills
+/// the containers that containerd could not remove: containerd may be damaged, or no longer installed.
 pub(crate) async fn remove_pods(data_dir: &Path, socket: Option<&Path>) -> Result<(), AgentError> {
     if socket.is_none() {
         let by_containerd = async {
@@ -140,25 +148,29 @@ pub(crate) async fn remove_pods(data_dir: &Path, socket: Option<&Path>) -> Resul
         }
         containerd::stop(data_dir).await?;
     }
+
     cri::remove_all(data_dir, socket).await?;
     let pods = data_dir.join("pods");
     for pod in std::fs::read_dir(&pods).into_iter().flatten().flatten() {
         logs::shared::remove(&pod.path()).map_err(AgentError::file(logs::shared::ROOT))?;
         volumes::shown::hide_all(&pod.path()).map_err(AgentError::file(csi::ROOT))?;
     }
+
     mounts::unmount_all(&pods).map_err(AgentError::file(pods))?;
     let records = data_dir.join(csi::RECORDS);
     csi::remove_mounts(records.clone()).map_err(AgentError::file(records))
 }
 
-/// Returns the names of the other files.
+/// Deletes the agent's files in the data directory. Returns the names of the other files.
 fn delete_own_files(data_dir: &Path) -> Result<Vec<String>, AgentError> {
     let last = [CriRecord::FILE, LOCK].map(str::to_owned);
     let mut names = names_in(data_dir).map_err(AgentError::file(data_dir))?;
     names.retain(|name| !last.contains(name));
+
     // An interrupted write leaves `NAME.new`.
     let is_own = |name: &String| OWN_NAMES.split(' ').any(|own| own == name.trim_end_matches(".new"));
     let (own, others): (Vec<_>, Vec<_>) = names.into_iter().partition(is_own);
+
     for name in own.iter().chain(&last) {
         let path = data_dir.join(name);
         let deleted = if path.is_dir() { volumes::delete(&path) } else { durable::remove_optional(&path) };
@@ -167,12 +179,13 @@ fn delete_own_files(data_dir: &Path) -> Result<Vec<String>, AgentError> {
     Ok(others)
 }
 
-/// Sorted. A missing directory has none.
+/// Returns the sorted names in a directory. A missing directory counts as empty.
 fn names_in(directory: &Path) -> io::Result<Vec<String>> {
     let entries = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
     };
+
     let names = entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
     let mut names = names.collect::<io::Result<Vec<_>>>()?;
     names.sort();
@@ -189,17 +202,21 @@ mod tests {
         let path = home.path();
         assert!(matches!(Reset::open(&path.join("missing")), Ok(None)));
         assert!(matches!(Reset::open(path), Ok(None)));
+
         std::fs::create_dir_all(path.join("volumes/pvc-1")).expect("creates");
         for name in ["identity.json", "ca.crt", "volumes/pvc-1/data"] {
             std::fs::write(path.join(name), "").expect("writes");
         }
         assert!(matches!(Reset::open(path), Err(AgentError::NoDataDirectory { .. })));
+
         let agent = DataDirectory::open(path).expect("opens");
         assert!(matches!(Reset::open(path), Err(AgentError::DirectoryInUse { .. })));
         drop(agent);
 
         let reset = Reset::open(path).expect("opens").expect("an agent's");
-        assert_eq!((reset.pods(), reset.claims()), (0, 1));
+        assert_eq!(reset.pods(), 0);
+        assert_eq!(reset.claims(), 1);
+
         let mut last = String::new();
         reset.run(|step| step.clone_into(&mut last)).await.expect("resets");
         assert!(last.ends_with("which has other files: ca.crt"), "{last}");

@@ -1,4 +1,4 @@
-//! The shutdown of a host with systemd, before which the agent ends its pods in order.
+//! Cooperates with systemd, so that the agent can stop its pods in order before the host shuts down.
 
 use std::io;
 use std::path::Path;
@@ -8,7 +8,7 @@ use tokio::process::Command;
 
 use crate::host::facts::read_text;
 
-/// systemd reads these for each container of containerd and of CRI-O.
+/// The drop-in directories that systemd reads for each container of containerd and of CRI-O.
 const DROP_INS: [&str; 2] = ["/run/systemd/system/cri-containerd-.scope.d", "/run/systemd/system/crio-.scope.d"];
 
 /// Whether the agent was stopped because the host shuts down.
@@ -17,17 +17,18 @@ pub(crate) async fn is_host_stopping() -> bool {
     state.is_ok_and(|output| output.stdout.trim_ascii() == b"stopping")
 }
 
-/// Makes systemd stop the containers that start from now on only after the agent's own unit, and before D-Bus, without
-/// which runc hangs.
+/// Orders the shutdown of the containers that start from now on. systemd stops them only after the agent's own unit,
+/// and before D-Bus, without which runc hangs.
 pub(crate) fn order_containers() -> io::Result<()> {
     let cgroups = read_text("/proc/self/cgroup").unwrap_or_default();
     let unit = cgroups.split(['/', '\n']).rfind(|name| name.ends_with(".service"));
     let unit = unit.ok_or_else(|| io::Error::other("the agent is no service of systemd"))?;
-    DROP_INS.map(Path::new).into_iter().try_for_each(|directory| {
+
+    let drop_in = format!("[Unit]\nBefore={unit}\nAfter=dbus.service\n");
+    for directory in DROP_INS.map(Path::new) {
         std::fs::create_dir_all(directory)?;
-        durable::replace_unsynced(
-            &directory.join(format!("{unit}.conf")),
-            format!("[Unit]\nBefore={unit}\nAfter=dbus.service\n").as_bytes(),
-        )
-    })
+        durable::replace_unsynced(&directory.join(format!("{unit}.conf")), drop_in.as_bytes())?;
+    }
+
+    Ok(())
 }

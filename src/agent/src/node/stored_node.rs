@@ -1,4 +1,5 @@
-//! [`StoredNode`]: the node in the data directory of an agent that may be running.
+//! [`StoredNode`]: reads the node's identity from a data directory without locking it, for commands that run beside the
+//! agent.
 
 use std::path::Path;
 
@@ -14,12 +15,12 @@ use crate::options::AgentOptions;
 pub struct StoredNode {
     pub name: String,
     pub cluster: String,
-    /// Whether its runtime is `cri`.
+    /// Whether the node's runtime is `cri`.
     pub has_containers: bool,
 }
 
 impl StoredNode {
-    /// `None` before the agent has joined.
+    /// Reads the node. Returns `None` before the agent has joined.
     ///
     /// # Errors
     /// The directory cannot be read.
@@ -29,6 +30,8 @@ impl StoredNode {
         Ok(identity.map(|identity| Self { name: identity.name, cluster: identity.cluster, has_containers }))
     }
 
+    /// Checks that the options do not rename the node.
+    ///
     /// # Errors
     /// The options have another name than the node in their data directory.
     pub fn check_name(options: &AgentOptions) -> Result<(), AgentError> {
@@ -39,10 +42,11 @@ impl StoredNode {
     /// Asks the control plane whether it knows the node of the agent with these options, and returns its name.
     ///
     /// # Errors
-    /// Why it does not, or cannot be asked.
+    /// The control plane does not know the node, or cannot be asked.
     pub async fn confirm(options: &AgentOptions) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {
         let data = DataDirectory::without_lock(&options.data_dir);
         let identity = data.identity()?.ok_or("it has not registered")?;
+
         let authority = Authority::read(&options.ca_file, &data)?;
         let servers = options.servers.iter().map(|server| parse_server(server)).collect::<Result<Vec<_>, _>>()?;
         let control = ControlPlane::new(&servers, &authority.certificates, &data)?;

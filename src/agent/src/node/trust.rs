@@ -1,5 +1,7 @@
-//! [`Trust`]: the CAs by which the agent recognises the control plane. When these are replaced, the agent takes the new
-//! ones over a connection that the earlier ones have verified. So they can be retired without a visit to each host.
+//! [`Trust`]: the CAs by which the agent recognises the control plane.
+//!
+//! When the control plane gets new CAs, the agent downloads them over a connection that the old CAs have verified. So
+//! the old CAs can be retired without a visit to each host.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,7 +19,7 @@ use crate::error::AgentError;
 use crate::host::certificate::KubeletCertificate;
 use crate::host::identity::{DataDirectory, Successor};
 
-/// A change of the CAs must not delay heartbeats until the node counts as dead.
+/// The time limit for a change of the CAs, which must not delay heartbeats until the node counts as dead.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// CA certificates in PEM format.
@@ -44,10 +46,11 @@ impl Authority {
         sha256(self.pem.as_bytes())
     }
 
-    /// Reads the given file, or what has replaced it.
+    /// Reads the CA file that the operator has given, or the CAs that have replaced that file since.
     pub(crate) fn read(file: &Path, data: &DataDirectory) -> Result<Self, AgentError> {
         let bytes = std::fs::read(file).map_err(AgentError::file(file))?;
         let given = sha256(&bytes);
+
         let successor = data.successor()?.filter(|successor| successor.given == given);
         let pem = successor.map_or_else(|| String::from_utf8_lossy(&bytes).into_owned(), |successor| successor.pem);
         let certificates =
@@ -61,6 +64,7 @@ pub(crate) struct Trust {
     control: ControlPlane,
     kubelet: KubeletServer,
     certificate: KubeletCertificate,
+    /// SHA-256 of the CA file that the operator has given.
     given: String,
     /// SHA-256 of the newest CA file that the agent has considered.
     sha256: String,
@@ -72,8 +76,9 @@ impl Trust {
         control: ControlPlane,
         kubelet: KubeletServer,
         certificate: KubeletCertificate,
-        Authority { given, pem, .. }: Authority,
+        authority: Authority,
     ) -> Self {
+        let Authority { given, pem, .. } = authority;
         Self { data, control, kubelet, certificate, given, sha256: sha256(pem.as_bytes()) }
     }
 
@@ -81,24 +86,27 @@ impl Trust {
         &self.sha256
     }
 
-    /// Takes the CAs of the control plane if they are others. `current` is the SHA-256 of their file.
+    /// Switches to the CAs of the control plane if they have changed. `current` is the SHA-256 of their file.
     pub(crate) async fn follow(&mut self, current: &str) {
         if current == self.sha256 {
             return;
         }
-        match tokio::time::timeout(TIMEOUT, self.take(current)).await {
+
+        match tokio::time::timeout(TIMEOUT, self.switch_to(current)).await {
             Ok(Ok(())) => current.clone_into(&mut self.sha256),
             Ok(Err(reason)) => warn!(%reason, "cannot follow a change of the CA: trying again"),
             Err(_elapsed) => debug!("the new CA did not arrive in time: trying again"),
         }
     }
 
-    async fn take(&self, current: &str) -> Result<(), String> {
+    /// Downloads the new CAs, checks that they verify a server, and trusts them from then on.
+    async fn switch_to(&self, current: &str) -> Result<(), String> {
         let trusted = self.control.replicas.http();
         let pem = self.control.authority(&trusted).await.ok_or("no server has sent it")?;
         if sha256(pem.as_bytes()) != current {
             return Err("the servers do not have the same one yet".to_owned());
         }
+
         let certificates = certificates(&pem)?;
         let next = http_client(&certificates, self.control.replicas.given()).map_err(|error| error.to_string())?;
         if self.control.authority(&next).await.is_none() {
@@ -109,8 +117,10 @@ impl Trust {
             );
             return Ok(());
         }
+
         self.kubelet.trust(&self.certificate, &certificates).map_err(|error| error.to_string())?;
         self.control.trust(next, certificates);
+
         let successor = Successor { given: self.given.clone(), pem };
         self.data.store_successor(&successor).map_err(|error| error.to_string())?;
         info!("trusting the new CA of the control plane");

@@ -1,6 +1,7 @@
-//! Whether a Pod fits on this node, as a kubelet decides it: a Pod can name its node without asking a scheduler. Pure.
+//! Decides whether a Pod fits on this node, as a kubelet does. Pure.
 //!
-//! The limits are those of the Node object, which a scheduler has used too.
+//! The node has to check, because a Pod can name its node without asking a scheduler. The limits are those in the Node
+//! object, which the scheduler uses too.
 
 use quilt_values::amounts::{Amounts, List};
 use quilt_values::labels::Labels;
@@ -12,33 +13,39 @@ use serde_json::Value;
 
 use crate::pod::{Pod, Port, Refusal};
 
-/// `others` are the Pods that run here and are not being deleted. The plugins of `devices` may be away for a moment, so a
-/// Pod that a scheduler has placed waits for these resources.
+/// Checks a new Pod against the node and the `others`, which are the Pods that run here and are not being deleted.
+///
+/// `is_device` recognizes the resources of device plugins. A plugin may be away for a moment, so a Pod that a scheduler
+/// has placed is not refused for these resources, and waits for them.
 pub(crate) fn admit(pod: &Pod, others: &[&Pod], node: &Value, is_device: impl Fn(&str) -> bool) -> Result<(), Refusal> {
     let spec = &pod.object["spec"];
     let is_scheduled = pod.find_condition("PodScheduled") == Some("True");
+
     if field::text(spec, &["os", "name"]).is_some_and(|name| name != "linux") {
         return Err(Refusal::new("PodOSNotSupported", "Failed to admit pod as the OS field doesn't match node OS"));
     }
+
     let allocatable = Amounts::read(node, &["status", "allocatable"]);
     // A scheduler may know resources that no node has.
     let is_checked =
         |name: &str| !is_scheduled || !names::is_extended_resource(name) || allocatable.has(name) && !is_device(name);
-    if let Some(shortage) =
-        find_shortage(&list_requests(pod).filtered(|name, _| is_checked(name)), others, &allocatable)
-    {
+    let requests = list_requests(pod).filtered(|name, _| is_checked(name));
+    if let Some(shortage) = find_shortage(&requests, others, &allocatable) {
         return Err(Refusal::new(&format!("OutOf{}", shortage.resource), &shortage.describe()));
     }
+
     let fail = |predicate, why| Err(Refusal::new(predicate, &format!("Predicate {predicate} failed: node(s) {why}")));
     let rules = NodeRules::of(spec);
     let labels = Labels::deserialize(&node["metadata"]["labels"]).unwrap_or_default();
     if !rules.select(&pod.spec.node_name, &labels) {
         return fail("NodeAffinity", "didn't match Pod's node affinity/selector");
     }
+
     let taken: Vec<&Port> = others.iter().flat_map(|other| list_host_ports(other)).collect();
     if list_host_ports(pod).any(|port| taken.iter().any(|other| overlap(port, other))) {
         return fail("NodePorts", "didn't have free ports for the requested pod ports");
     }
+
     let is_repelled = |taint: &Value| {
         let [key, value, effect] = ["key", "value", "effect"].map(|name| field::text_or_empty(taint, &[name]));
         effect == "NoExecute" && !rules.tolerate(key, value, effect)
@@ -46,31 +53,35 @@ pub(crate) fn admit(pod: &Pod, others: &[&Pod], node: &Value, is_device: impl Fn
     if !is_scheduled && field::items(node, &["spec", "taints"]).iter().any(is_repelled) {
         return fail("TaintToleration", "had taints that the pod didn't tolerate");
     }
+
     Ok(())
 }
 
-/// The refusal is `Deferred` if the new requests would fit without the other Pods, and else `Infeasible`.
+/// Checks the requests that a resize raises. The refusal is `Deferred` if they would fit without the other Pods, and
+/// `Infeasible` otherwise.
 pub(crate) fn admit_resize(pod: &Pod, before: &Pod, others: &[&Pod], node: &Value) -> Result<(), Refusal> {
     let allocatable = Amounts::read(node, &["status", "allocatable"]);
     let earlier = list_requests(before);
     let raised = list_requests(pod).filtered(|name, amount| earlier.get(name).is_none_or(|earlier| earlier < amount));
+
     if let Some(Shortage { resource, requested, capacity, .. }) = find_shortage(&raised, &[], &allocatable) {
         let message =
             format!("Node didn't have enough capacity: {resource}, requested: {requested}, capacity: {capacity}");
         return Err(Refusal::new("Infeasible", &message));
     }
+
     find_shortage(&raised, others, &allocatable)
         .map_or(Ok(()), |shortage| Err(Refusal::new("Deferred", &shortage.describe())))
 }
 
-/// With the Pod itself as one of the resource `pods`.
+/// Returns the requests of a Pod, including one unit of the resource `pods`.
 fn list_requests(pod: &Pod) -> Amounts {
     let mut requests = List::Requests.with_overhead(&pod.object["spec"]);
     requests.set("pods", Quantity::milli(1000));
     requests
 }
 
-/// CPU is in thousandths.
+/// A resource of which a Pod requests more than is left. CPU is in thousandths.
 struct Shortage {
     resource: String,
     requested: i64,
@@ -89,8 +100,11 @@ impl Shortage {
 
 fn find_shortage(requests: &Amounts, others: &[&Pod], allocatable: &Amounts) -> Option<Shortage> {
     let mut taken = Amounts::default();
-    others.iter().for_each(|other| taken.add(&list_requests(other)));
-    // In the order of a kubelet, whose reason names the first.
+    for other in others {
+        taken.add(&list_requests(other));
+    }
+
+    // The resources are checked in the order of a kubelet, because the refusal names only the first shortage.
     let first = ["pods", "cpu", "memory", "ephemeral-storage"];
     first.into_iter().chain(requests.iter().map(|(name, _)| name)).find_map(|resource| {
         let number = if resource == "cpu" { Quantity::milli_value } else { Quantity::value };
@@ -142,6 +156,7 @@ mod tests {
         let mut first = asking("cpu", "1500m");
         first["ports"] = port("10.0.0.1", "TCP")["ports"].take();
         let first = pod(&first, true);
+
         // The reason for a Pod that names the node, and for one that a scheduler has placed.
         for (container, expected) in [
             (asking("cpu", "500m"), ["", ""]),
@@ -157,6 +172,7 @@ mod tests {
                 .map(|scheduled| admit(&pod(&container, scheduled), &[&first], &node(), |name| name.ends_with("gpu")));
             assert_eq!(verdicts.map(|verdict| verdict.err().unwrap_or_default().reason), expected, "{container}");
         }
+
         let third = admit(&first, &[&first, &first], &node(), |_| false).expect_err("two Pods fit");
         assert_eq!(third.message, "Node didn't have enough resource: pods, requested: 1, used: 2, capacity: 2");
     }

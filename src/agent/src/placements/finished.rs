@@ -1,5 +1,7 @@
-//! [`Finished`]: the last reports of pods that ran to their end on this node and were then deleted. A control plane that
-//! is restored from a backup believes that they still run, and without these the agent would start them again.
+//! [`Finished`]: keeps the last reports of pods that ran to their end on this node and were then deleted.
+//!
+//! A control plane that is restored from a backup believes that these pods still run. Without the reports, the agent
+//! would start them again.
 
 use std::io;
 use std::path::PathBuf;
@@ -9,7 +11,7 @@ use quilt_api_types::request_body;
 use quilt_durable as durable;
 use tracing::warn;
 
-/// How many are kept at least. The oldest are deleted when there are a tenth more.
+/// How many reports are kept at least. The oldest are deleted when there are a tenth more.
 const KEPT: usize = 1000;
 
 /// A directory with a file for each pod, named by its uid.
@@ -39,6 +41,7 @@ impl Finished {
         if files.len() <= KEPT + KEPT / 10 {
             return Ok(());
         }
+
         files.sort_by_cached_key(|file| file.metadata().and_then(|metadata| metadata.modified()).ok());
         files[..files.len() - KEPT].iter().try_for_each(|file| durable::remove_optional(&file.path()))
     }
@@ -58,9 +61,12 @@ mod tests {
             let file = std::fs::File::create(finished.file(&number.to_string())).expect("a file");
             file.set_modified(SystemTime::UNIX_EPOCH).expect("a time");
         }
+
         let report = PlacementReport { state: "stopped".into(), ..PlacementReport::default() };
         finished.store("new", &report);
+
         assert_eq!(std::fs::read_dir(directory.path()).expect("reads").count(), KEPT);
-        assert_eq!((finished.find("new"), finished.find("other")), (Some(report), None));
+        assert_eq!(finished.find("new"), Some(report));
+        assert_eq!(finished.find("other"), None);
     }
 }

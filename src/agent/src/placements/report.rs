@@ -1,5 +1,5 @@
-//! Reports the status of a pod to the control plane. A report is repeated if the Pod there does not show it, as after the
-//! restore of a backup.
+//! Reports the status of a pod to the control plane. A report is repeated if the control plane's Pod does not reflect
+//! it, for example after the restore of a backup.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -19,8 +19,8 @@ use crate::supervisor::changed;
 use crate::supervisor::observation::{ContainerRecord, Observation, Progress};
 use crate::supervisor::status::{self, Report, Reported};
 
-/// How long after a report the list of placements shows it at the latest, unless the control plane is busy. Doubled with
-/// each repetition.
+/// How long after a report the control plane's Pod should reflect it, unless the control plane is busy. The time
+/// doubles with each repetition.
 const REPEAT_AFTER: Duration = Duration::from_secs(3);
 const REPEAT_AFTER_MAX: Duration = Duration::from_secs(60);
 
@@ -32,21 +32,24 @@ pub(crate) async fn run(
     node: IpAddr,
 ) {
     let mut sent: Option<Report> = None;
-    // Its deletion does not change the status of a pod that has run to its end.
+    // The final report of a pod that has run to its end. A later deletion does not change that status.
     let mut finished: Option<Report> = None;
     let mut reported = Reported::from_pod(&assignment.borrow().pod);
     let mut backoff = RetryBackoff::default();
     let mut sent_at = Instant::now();
     let mut repeat_after = REPEAT_AFTER;
+
     loop {
         let seen = observed.borrow_and_update().clone();
         let current = assignment.borrow_and_update().clone();
         let report = finished.clone().unwrap_or_else(|| build(&current, &seen, node, &reported));
         let Assignment { placement_id, pod, references, terminating, .. } = current;
+
         if seen.progress.has_finished() && seen.sandbox.is_none() {
             finished = Some(report.clone());
         }
         reported.update(&report);
+
         let is_last = seen.progress == Progress::Stopped;
         // The control plane deletes a terminating pod when it is reported as ended. So wait until all containers have
         // stopped.
@@ -55,7 +58,7 @@ pub(crate) async fn run(
         // them.
         let gates_unknown = references.is_none() && !pod.spec.readiness_gates.is_empty();
         if is_last || (!too_early && !gates_unknown && sent.as_ref() != Some(&report)) {
-            match session.report(&placement_id, &body(&report)).await {
+            match session.report(&placement_id, &to_request(&report)).await {
                 Ok(()) => backoff.reset(),
                 Err(SessionError::Removed) => return,
                 // The pod was deleted or is on another node.
@@ -71,37 +74,48 @@ pub(crate) async fn run(
                     continue;
                 }
             }
-            (sent, sent_at) = (Some(report), Instant::now());
+            sent = Some(report);
+            sent_at = Instant::now();
         }
+
         if is_last {
             return;
         }
+
         let differs = |sent: &Report| pod::summarize_status(&sent.pod_status) != pod.status;
         let is_missing = references.is_some() && sent.as_ref().is_some_and(differs);
         if !is_missing {
             repeat_after = REPEAT_AFTER;
         }
+
         tokio::select! {
             () = sleep_until(sent_at + repeat_after), if is_missing => {
                 debug!(placement = %placement_id, "the control plane has another status: reporting again");
-                (sent, repeat_after) = (None, (repeat_after * 2).min(REPEAT_AFTER_MAX));
+                sent = None;
+                repeat_after = (repeat_after * 2).min(REPEAT_AFTER_MAX);
             }
             result = observed.changed() => if result.is_err() { return; },
-            // The conditions of readiness gates may have changed. Once the sender is dropped, the last report is still to be sent.
+            // The conditions of readiness gates may have changed. A dropped sender must not end this task, which
+            // still has to send the last report.
             () = changed(&mut assignment) => {}
         }
     }
 }
 
-/// The last report of a pod that has run to its end by itself. `None` for others.
-pub(crate) fn of_finished(assignment: &Assignment, seen: &Observation, node: IpAddr) -> Option<PlacementReport> {
-    seen.progress.has_finished().then(|| body(&build(assignment, seen, node, &Reported::from_pod(&assignment.pod))))
+/// Returns the last report of a pod that has run to its end by itself. `None` for any other pod.
+pub(crate) fn build_final(assignment: &Assignment, seen: &Observation, node: IpAddr) -> Option<PlacementReport> {
+    if !seen.progress.has_finished() {
+        return None;
+    }
+
+    let report = build(assignment, seen, node, &Reported::from_pod(&assignment.pod));
+    Some(to_request(&report))
 }
 
 /// Reports the state of a pod without trying again.
 pub(crate) async fn send_once(session: &Session, assignment: Assignment, seen: Observation, node: IpAddr) {
     let report = build(&assignment, &seen, node, &Reported::from_pod(&assignment.pod));
-    if let Err(error) = session.report(&assignment.placement_id, &body(&report)).await {
+    if let Err(error) = session.report(&assignment.placement_id, &to_request(&report)).await {
         debug!(placement = %assignment.placement_id, %error, "cannot send the last report");
     }
 }
@@ -113,8 +127,8 @@ fn build(assignment: &Assignment, seen: &Observation, node: IpAddr, reported: &R
         status::add_pending_resize(&mut report, &assignment.pod, refusal, reported, &now);
     }
 
-    // One container that has exited makes the placement fail, and such a report is held back until the others have stopped.
-    // The Pod would then stay ready for its whole grace period.
+    // One exited container makes the placement count as ended, and such a report is held back until all containers have
+    // stopped. The Pod would then stay ready for its whole grace period. So it is reported as running.
     let still_runs = report.pod_status["phase"] == "Running" && seen.records().any(ContainerRecord::is_running);
     if assignment.terminating && report.has_ended() && still_runs {
         report.state = PlacementState::Running;
@@ -122,7 +136,7 @@ fn build(assignment: &Assignment, seen: &Observation, node: IpAddr, reported: &R
     report
 }
 
-fn body(report: &Report) -> PlacementReport {
+fn to_request(report: &Report) -> PlacementReport {
     PlacementReport {
         state: report.state.to_string(),
         container_id: report.container_id.clone(),

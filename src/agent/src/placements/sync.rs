@@ -1,4 +1,5 @@
-//! [`Sync`]: starts, updates and stops pods, so that those on this host match the placements in the control plane.
+//! [`Sync`]: starts, updates and stops pods, so that the pods on this host match the *placements*: the Pods that the
+//! control plane has bound to this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -35,9 +36,17 @@ const LAST_REPORTS_TIMEOUT: Duration = Duration::from_secs(2);
 /// A refused request is likely to be refused again, so it is retried slowly.
 const REFUSED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const UNMOUNT_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How often the agent says that it waits for an upgrade.
+/// How often the agent warns that it waits for an upgrade of the control plane.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Whether the control plane learns that the containers have ended when the agent stops all pods.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LastReports {
+    Send,
+    Skip,
+}
+
+/// A supervised pod, and the task that reports its status.
 struct ManagedPod {
     handle: PodHandle,
     reporter: JoinHandle<()>,
@@ -50,17 +59,18 @@ impl ManagedPod {
         if self.handle.stop.borrow().is_none() {
             let assignment = self.handle.assignment.borrow().clone();
             let seen = self.handle.observed.borrow().clone();
-            if let Some(report) = report::of_finished(&assignment, &seen, node) {
+            if let Some(report) = report::build_final(&assignment, &seen, node) {
                 finished.store(&assignment.pod.uid, &report);
             }
         }
+
         self.handle.stop(grace, StopCause::Removed);
     }
 }
 
-/// What a poll of the placements has found.
+/// The result of one poll of the placements.
 struct Polled {
-    /// `None` if it is the same as before.
+    /// All placements. `None` if they are the same as before.
     list: Option<Vec<Result<Assignment, Invalid>>>,
     /// Whether the control plane was unavailable since the last poll.
     was_interrupted: bool,
@@ -71,9 +81,9 @@ pub(crate) struct Sync {
     session: Session,
     supervisor: Arc<Pods>,
     node: IpAddr,
-    /// By uid.
+    /// The pods on this host, by uid.
     pods: BTreeMap<String, ManagedPod>,
-    /// `None` until the control plane has sent it.
+    /// The placements. `None` until the control plane has sent them.
     desired: Option<Vec<Assignment>>,
     /// The Node, if Pods have to fit on it.
     limits: Option<Arc<Value>>,
@@ -120,6 +130,7 @@ impl Sync {
         // The Node says how much fits on it, which matters only where requests are enforced.
         let reads_node = self.supervisor.runtime.resource_control().is_some();
         let poll = tokio::spawn(poll(self.session.clone(), reads_node, sender));
+
         let result = loop {
             tokio::select! {
                 list = lists.recv() => match list {
@@ -145,6 +156,7 @@ impl Sync {
                 }
             }
         };
+
         poll.abort();
         result
     }
@@ -154,6 +166,7 @@ impl Sync {
         let ids = list.iter().map(|entry| entry.as_ref().map_or_else(|it| &it.placement_id, |it| &it.placement_id));
         let placements: BTreeSet<&String> = ids.collect();
         self.reported_ended.retain(|id, _| placements.contains(id));
+
         for entry in list {
             match entry {
                 Ok(assignment) => desired.push(assignment),
@@ -163,16 +176,17 @@ impl Sync {
                     desired.push(Assignment { terminating, ..last });
                 }
                 Err(Invalid { placement_id, reason, .. }) => {
-                    self.report_ended(placement_id, failed(&format!("invalid pod: {reason}")));
+                    self.report_ended(placement_id, build_failure(&format!("invalid pod: {reason}")));
                 }
             }
         }
-        // If not all fit, the older ones run.
+
+        // The oldest Pods are started first, so they are the ones that run if not all fit.
         desired.sort_by(|one, other| one.pod.metadata.creation_timestamp.cmp(&other.pod.metadata.creation_timestamp));
         self.desired = Some(desired);
     }
 
-    /// Lets the end of a pod be reported again if the control plane has received it but does not show it.
+    /// Lets the end of a pod be reported again if the control plane has received the report but does not reflect it.
     fn forget_lost_reports(&mut self) {
         for assignment in self.desired.iter().flatten().filter(|assignment| assignment.pod.ended_phase().is_none()) {
             if self.reported_ended.get(&assignment.placement_id).is_some_and(JoinHandle::is_finished) {
@@ -181,9 +195,11 @@ impl Sync {
         }
     }
 
+    /// Stops, updates and starts pods to match the placements.
     fn reconcile(&mut self) {
         let Some(desired) = self.desired.take() else { return };
         let desired_uids: BTreeSet<&str> = desired.iter().map(|assignment| assignment.pod.uid.as_str()).collect();
+
         for (uid, managed) in &self.pods {
             if !desired_uids.contains(uid.as_str()) {
                 let grace = managed.handle.assignment.borrow().pod.grace();
@@ -191,19 +207,28 @@ impl Sync {
                 managed.handle.abandon_volumes();
             }
         }
-        // What ends or shrinks makes room for what grows, and then for what is new.
+
+        // Pods that end or shrink make room for pods that grow, so resizes get a second pass. New pods come last.
         let (known, new): (Vec<_>, Vec<_>) = desired.iter().partition(|it| self.pods.contains_key(&it.pod.uid));
         let mut deferred = known;
         for _ in 0..2 {
-            deferred.retain(|assignment| !self.update(assignment));
+            let mut still_deferred = Vec::new();
+            for assignment in deferred {
+                let is_applied = self.update(assignment);
+                if !is_applied {
+                    still_deferred.push(assignment);
+                }
+            }
+            deferred = still_deferred;
         }
+
         for assignment in new {
             self.start(assignment);
         }
         self.desired = Some(desired);
     }
 
-    /// The Pods besides `pod` that have a share of the node, with the resources that they were given.
+    /// Lists the Pods other than `pod` that have a share of the node, with the resources that they were given.
     fn list_others(&self, pod: &Pod) -> Vec<Arc<Pod>> {
         let is_active = |handle: &&PodHandle| {
             let seen = handle.observed.borrow();
@@ -217,8 +242,12 @@ impl Sync {
     /// Passes the changes of a Pod on to its supervisor. Returns `false` if a resize has to wait.
     fn update(&self, sent: &Assignment) -> bool {
         let Some(managed) = self.pods.get(&sent.pod.uid) else { return true };
-        let (mut assignment, before) = (sent.clone(), Arc::clone(&managed.handle.assignment.borrow().pod));
-        if let Some(node) = self.limits.as_ref().filter(|_| !sent.pod.has_resources_of(&before)) {
+        let mut assignment = sent.clone();
+        let before = Arc::clone(&managed.handle.assignment.borrow().pod);
+
+        if let Some(node) = &self.limits
+            && !sent.pod.has_resources_of(&before)
+        {
             let others = self.list_others(&before);
             let others: Vec<&Pod> = others.iter().map(Arc::as_ref).collect();
             assignment.pending_resize = admission::admit_resize(&sent.pod, &before, &others, node).err();
@@ -226,6 +255,7 @@ impl Sync {
                 assignment.pod = Arc::new(sent.pod.with_resources_of(&before));
             }
         }
+
         managed.handle.assignment.send_if_modified(|current| current.update(&assignment));
         if assignment.terminating {
             managed.stop(assignment.pod.grace(), &self.finished, self.node);
@@ -233,12 +263,16 @@ impl Sync {
         assignment.pending_resize.is_none()
     }
 
-    /// A Pod that has run here before this node lost its record is not checked against the others again.
+    /// Decides whether the node runs a Pod. A Pod that ran here before the node lost its record is not checked against
+    /// the other Pods again.
     fn admit(&self, pod: &Pod) -> Result<(), Refusal> {
         self.supervisor.runtime.admit(pod)?;
-        let Some(node) = self.limits.as_ref().filter(|_| pod.is_new && cleaned_volume(pod).is_none()) else {
+
+        let Some(node) = &self.limits else { return Ok(()) };
+        if !pod.is_new || cleaned_volume(pod).is_some() {
             return Ok(());
-        };
+        }
+
         let others = self.list_others(pod);
         let others: Vec<&Pod> = others.iter().map(Arc::as_ref).collect();
         admission::admit(pod, &others, node, |resource| self.supervisor.plugins.provides(resource))
@@ -247,21 +281,25 @@ impl Sync {
     fn start(&mut self, assignment: &Assignment) {
         let pod = &assignment.pod;
         let _span = pod.create_span().entered();
+
         if let Some(report) = self.finished.find(&pod.uid) {
             debug!(pod = %pod.name, "pod has finished before: not starting it again");
             self.report_ended(assignment.placement_id.clone(), report);
             return;
         }
+
         if assignment.terminating {
             let message = "the pod was not running on this node when it was deleted";
-            self.report_ended(assignment.placement_id.clone(), failed(message));
+            self.report_ended(assignment.placement_id.clone(), build_failure(message));
             return;
         }
+
         if pod.ended_phase().is_some() {
-            // It has run on this node, which has lost its record since.
+            // The pod has run on this node, which has lost its record since.
             debug!(pod = %pod.name, "pod has ended before: not starting it again");
             return;
         }
+
         // A previous pod with the same name or placement must have stopped first.
         let waits = self.pods.values().any(|managed| {
             let other = managed.handle.assignment.borrow();
@@ -272,6 +310,7 @@ impl Sync {
             debug!(pod = %pod.name, "waiting for the previous pod to stop");
             return;
         }
+
         match self.supervisor.start(assignment.clone(), self.admit(pod).err()) {
             Ok(handle) => {
                 info!(pod = %pod.name, namespace = %pod.namespace, "pod started");
@@ -280,7 +319,7 @@ impl Sync {
             Err(error) => {
                 warn!(pod = %pod.name, %error, "cannot start the pod");
                 let message = format!("the node cannot start the pod: {error}");
-                self.report_ended(assignment.placement_id.clone(), failed(&message));
+                self.report_ended(assignment.placement_id.clone(), build_failure(&message));
             }
         }
     }
@@ -290,10 +329,12 @@ impl Sync {
         let reports =
             report::run(self.session.clone(), handle.assignment.subscribe(), handle.observed.clone(), self.node);
         let reporter = tokio::spawn(reports.in_current_span());
+
         if assignment.pod.needs_tokens() {
             let renewal = tokens::run(self.session.clone(), handle.assignment.clone(), handle.observed.clone());
             tokio::spawn(renewal.in_current_span());
         }
+
         let uid = assignment.pod.uid.clone();
         let sender = self.stopped_sender.clone();
         let mut observed = handle.observed.clone();
@@ -303,6 +344,7 @@ impl Sync {
                 let _agent_stops = sender.send(stopped_uid);
             }
         });
+
         self.pods.insert(uid, ManagedPod { handle, reporter });
     }
 
@@ -314,6 +356,7 @@ impl Sync {
         let assignment = managed.handle.assignment.borrow().clone();
         let _span = assignment.pod.create_span().entered();
         info!(pod = %assignment.pod.name, "pod stopped");
+
         // The placement stays in the list until the last report has arrived. Do not report it as unknown until then.
         self.reported_ended.insert(assignment.placement_id, managed.reporter);
         self.supervisor.delete(uid);
@@ -324,6 +367,7 @@ impl Sync {
         if self.reported_ended.contains_key(&placement_id) {
             return;
         }
+
         let session = self.session.clone();
         let id = placement_id.clone();
         let send = async move {
@@ -336,8 +380,8 @@ impl Sync {
         self.reported_ended.insert(id, reporter);
     }
 
-    /// Stops all pods, and waits for them. If it `reports`, the control plane learns that their containers have ended.
-    pub(crate) async fn stop_all(&mut self, reports: bool) {
+    /// Stops all pods, and waits for them.
+    pub(crate) async fn stop_all(&mut self, reports: LastReports) {
         for managed in self.pods.values() {
             managed.reporter.abort();
             let grace = managed.handle.assignment.borrow().pod.grace().min(SHUTDOWN_GRACE_MAX);
@@ -348,27 +392,34 @@ impl Sync {
             }
             managed.handle.abandon_volumes();
         }
+
         let mut last = Vec::new();
         for (uid, ManagedPod { handle, .. }) in std::mem::take(&mut self.pods) {
             let _ended = handle.task.await;
-            let (assignment, seen) = (handle.assignment.borrow().clone(), handle.observed.borrow().clone());
+            let assignment = handle.assignment.borrow().clone();
+            let seen = handle.observed.borrow().clone();
+
             if self.session.is_removed() {
-                // Its cluster may be undeleted.
+                // The cluster may be undeleted, and a pod that is never restarted must not run again then.
                 let has_run = seen.records().any(|record| record.container_id.is_some());
                 if has_run && !assignment.pod.may_restart() && self.finished.find(&uid).is_none() {
-                    self.finished.store(&uid, &failed("the Pod was stopped because its node or cluster was deleted"));
+                    self.finished
+                        .store(&uid, &build_failure("the Pod was stopped because its node or cluster was deleted"));
                 }
                 self.supervisor.delete(&uid);
             }
+
             let span = assignment.pod.create_span();
-            last.extend(
-                reports.then(|| report::send_once(&self.session, assignment, seen, self.node).instrument(span)),
-            );
+            if reports == LastReports::Send {
+                last.push(report::send_once(&self.session, assignment, seen, self.node).instrument(span));
+            }
         }
+
         let _control_plane_is_down = timeout(LAST_REPORTS_TIMEOUT, join_all(last)).await;
     }
 
-    /// Ends all pods for good within `period`, so that they are replaced elsewhere. Critical ones get its last third.
+    /// Ends all pods for good within `period`, so that they are replaced on other nodes. Critical pods stop last, and
+    /// get the last third of the period.
     pub(crate) async fn terminate_all(&self, period: Duration) {
         let mut states = self.supervisor.all();
         states.retain(|state| {
@@ -376,11 +427,13 @@ impl Sync {
         });
         let (critical, others): (Vec<_>, Vec<_>) = states.iter().partition(|state| state.pod().is_critical());
         let first = if critical.is_empty() { period } else { period - period / 3 };
+
         for (group, grace) in [(others, first), (critical, period / 3)] {
             let ends = group.into_iter().map(|state| async move {
                 state.terminate(grace);
                 let _agent_stops = state.seen().wait_for(|seen| seen.progress != Progress::Active).await.is_err();
-                // CSI drivers are critical. A volume that stays in use cannot be attached elsewhere for six minutes.
+                // Wait for the unmounts, because CSI drivers are critical pods and stop next. A volume that stays in
+                // use cannot be attached elsewhere for six minutes.
                 while self.supervisor.csi.list_pods().contains(&state.pod().uid) {
                     tokio::time::sleep(UNMOUNT_POLL_INTERVAL).await;
                 }
@@ -399,7 +452,7 @@ impl Sync {
 }
 
 /// The report of a placement that has failed.
-fn failed(message: &str) -> PlacementReport {
+fn build_failure(message: &str) -> PlacementReport {
     let state = PlacementState::Failed.to_string();
     let message = Some(message.to_owned());
     PlacementReport { state, message, ..PlacementReport::default() }
@@ -411,6 +464,7 @@ async fn poll(session: Session, reads_node: bool, lists: mpsc::Sender<Polled>) {
     let mut warned_at: Option<Instant> = None;
     let mut backoff = RetryBackoff::default();
     let mut interruptions = session.interruptions();
+
     loop {
         match objects.poll(&session, interruptions == session.interruptions()).await {
             Ok(Update::Downloaded(list)) => {
@@ -421,10 +475,15 @@ async fn poll(session: Session, reads_node: bool, lists: mpsc::Sender<Polled>) {
             }
             Ok(Update::Listed(list)) => {
                 backoff.reset();
-                let was_interrupted = std::mem::replace(&mut interruptions, session.interruptions()) != interruptions;
-                if (list.is_some() || was_interrupted)
-                    && lists.send(Polled { list, was_interrupted, node: objects.node.clone() }).await.is_err()
-                {
+                let now = session.interruptions();
+                let was_interrupted = now != interruptions;
+                interruptions = now;
+                if list.is_none() && !was_interrupted {
+                    continue;
+                }
+
+                let polled = Polled { list, was_interrupted, node: objects.node.clone() };
+                if lists.send(polled).await.is_err() {
                     return;
                 }
             }

@@ -1,5 +1,5 @@
-//! Service-account tokens for the volumes of a pod. They are requested when the pod starts, and replaced long before they
-//! expire, or when the control plane signs with another key.
+//! Requests the service account tokens for the volumes of a pod when the pod starts. Replaces them long before they
+//! expire, and when the control plane signs with another key.
 
 use std::time::{Duration, SystemTime};
 
@@ -13,7 +13,8 @@ use crate::pod::assignment::{Assignment, Tokens};
 use crate::supervisor::observation::{Observation, Progress};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// An earlier release of the control plane issues no tokens. After its upgrade it does.
+/// How often tokens are requested from a control plane that issues none. An earlier release issues none until it is
+/// upgraded.
 const UPGRADE_INTERVAL: Duration = Duration::from_secs(60);
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -32,12 +33,14 @@ pub(crate) async fn run(
 async fn renew(session: &Session, assignment: &watch::Sender<Assignment>) {
     let mut backoff = RetryBackoff::default();
     let mut changes = assignment.subscribe();
+
     loop {
         let (placement, pod, key) = {
             let assignment = assignment.borrow();
             let key = assignment.token_key().map(str::to_owned);
             (assignment.placement_id.clone(), assignment.pod.name.clone(), key)
         };
+
         let wait = match session.tokens(&placement).await {
             Ok(answer) => {
                 backoff.reset();
@@ -45,7 +48,7 @@ async fn renew(session: &Session, assignment: &watch::Sender<Assignment>) {
                     warn!(%pod, %missing, "the pod gets no tokens yet: its service account does not exist");
                     RETRY_INTERVAL
                 } else {
-                    let (tokens, renewal) = by_volume(answer.tokens);
+                    let (tokens, renewal) = group_by_volume(answer.tokens);
                     store(assignment, tokens);
                     renewal.unwrap_or(UPGRADE_INTERVAL)
                 }
@@ -65,6 +68,7 @@ async fn renew(session: &Session, assignment: &watch::Sender<Assignment>) {
                 continue;
             }
         };
+
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
             () = sleep_by_wall_clock(SystemTime::now(), wait) => {}
@@ -74,15 +78,16 @@ async fn renew(session: &Session, assignment: &watch::Sender<Assignment>) {
     }
 }
 
-/// Tokens also expire by wall time. Timers notice neither that the host was suspended nor that its clock was set forward.
+/// Sleeps until the wall clock has advanced by `wait`. Tokens expire by wall time, and timers notice neither that the
+/// host was suspended nor that its clock was set forward.
 async fn sleep_by_wall_clock(since: SystemTime, wait: Duration) {
     while since.elapsed().unwrap_or_default() < wait {
         tokio::time::sleep(CLOCK_CHECK_INTERVAL).await;
     }
 }
 
-/// The tokens, and when to replace them; `None` if there are none.
-fn by_volume(issued: Vec<PodToken>) -> (Tokens, Option<Duration>) {
+/// Groups tokens by volume and path. Also returns the time until they must be replaced, unless there are none.
+fn group_by_volume(issued: Vec<PodToken>) -> (Tokens, Option<Duration>) {
     let mut tokens = Tokens::new();
     let mut renewal: Option<Duration> = None;
     for PodToken { volume, path, token, ttl_secs } in issued {
@@ -90,10 +95,11 @@ fn by_volume(issued: Vec<PodToken>) -> (Tokens, Option<Duration>) {
         let due = Duration::from_secs(ttl_secs / 5 * 4).max(RETRY_INTERVAL);
         renewal = Some(renewal.map_or(due, |earlier| earlier.min(due)));
     }
+
     (tokens, renewal)
 }
 
-/// Without new tokens, the pod keeps those that it has.
+/// Stores new tokens in the assignment. If there are none, the pod keeps its old tokens.
 fn store(assignment: &watch::Sender<Assignment>, tokens: Tokens) {
     assignment.send_if_modified(|assignment| {
         let is_new = assignment.tokens.is_none() || !tokens.is_empty();
@@ -113,10 +119,11 @@ mod tests {
     fn tokens_are_replaced_in_time() {
         let token =
             |path: &str, ttl_secs: u64| PodToken { volume: "v".into(), path: path.into(), token: "t".into(), ttl_secs };
-        let (tokens, renewal) = by_volume(vec![token("a", 3600), token("b", 600)]);
+        let (tokens, renewal) = group_by_volume(vec![token("a", 3600), token("b", 600)]);
+
         assert_eq!(renewal, Some(Duration::from_secs(480)));
         assert_eq!(tokens["v"].keys().collect::<Vec<_>>(), ["a", "b"]);
-        assert_eq!(by_volume(vec![]), (Tokens::new(), None));
-        assert_eq!(by_volume(vec![PodToken::default()]).1, Some(RETRY_INTERVAL));
+        assert_eq!(group_by_volume(vec![]), (Tokens::new(), None));
+        assert_eq!(group_by_volume(vec![PodToken::default()]).1, Some(RETRY_INTERVAL));
     }
 }

@@ -1,5 +1,5 @@
-//! [`Assignment`]: a placement on this node: the Pod, and what its references to ConfigMaps, Secrets and
-//! PersistentVolumeClaims resolve to.
+//! [`Assignment`]: a Pod that is bound to this node, together with the ConfigMaps, Secrets and PersistentVolumeClaims
+//! that it refers to.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,20 +13,22 @@ use crate::pod::{Pod, PodError, Refusal};
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Assignment {
+    /// The control plane's ID for the binding of this Pod to the node.
     pub(crate) placement_id: String,
     pub(crate) pod: Arc<Pod>,
-    /// `None` after the Pod was restored from disk, until the control plane sends it again.
+    /// The contents of the objects that the Pod refers to. `None` after the Pod was restored from disk, until the
+    /// control plane sends it again.
     pub(crate) references: Option<Arc<References>>,
-    /// `None` until the control plane has sent them.
+    /// The Pod's service account tokens. `None` until the control plane has sent them.
     pub(crate) tokens: Option<Tokens>,
-    /// Stop the Pod, and report when it has ended.
+    /// Whether the agent has to stop the Pod, and report when it has ended.
     pub(crate) terminating: bool,
     /// Why `pod` still has the requests and limits that it had before a resize.
     pub(crate) pending_resize: Option<Refusal>,
 }
 
 impl Assignment {
-    /// `find` gets the kind and the name of each object that the Pod refers to.
+    /// Parses a Pod and resolves its references. `find` looks up an object by its kind and name.
     pub(crate) fn new(
         placed: &PlacedPod,
         mut object: Value,
@@ -34,14 +36,18 @@ impl Assignment {
         mut find: impl FnMut(Referred, &str) -> Option<Source>,
     ) -> Result<Self, PodError> {
         let resolved = references::resolve(&object, BYTES_MAX, &mut find);
-        // Also for a Pod that is too large now: its sandbox keeps this handler.
-        let class = Some(quilt_values::field::text_or_empty(&object, &["spec", "runtimeClassName"]));
-        if let Some(Source::Object(class)) = class.and_then(|name| find(Referred::RuntimeClass, name)) {
-            // In the object, so that a Pod that is restored from disk has it too.
+
+        // The RuntimeClass is looked up even if the references are too large to resolve: a running sandbox keeps its
+        // handler.
+        let class_name = quilt_values::field::text_or_empty(&object, &["spec", "runtimeClassName"]);
+        if let Some(Source::Object(class)) = find(Referred::RuntimeClass, class_name) {
+            // The handler is written into the object, so that a Pod that is restored from disk has it too.
             quilt_values::field::set(&mut object, &["spec", "runtimeClassName"], class["handler"].clone());
         }
+
         let pod = Pod::parse(&object)?;
         let references = References::new(resolved, if pod.needs_tokens() { token_key } else { "" }).with_groups(find);
+
         Ok(Self {
             placement_id: placed.placement.clone(),
             terminating: placed.terminating || pod.deletion_requested(),
@@ -52,7 +58,7 @@ impl Assignment {
         })
     }
 
-    /// From `pod`, and `references` as they are stored.
+    /// Builds an assignment from `entry["pod"]`, and from references in their stored form in `entry["materials"]`.
     #[cfg(test)]
     pub(crate) fn parse(entry: &Value) -> Result<Self, PodError> {
         let references = entry.get("materials").map(|it| serde_json::from_value(it.clone()).expect("materials"));
@@ -60,7 +66,8 @@ impl Assignment {
         Ok(Self { references: Some(Arc::new(references.unwrap_or_default())), ..assignment })
     }
 
-    /// What is known of a pod's tokens before the first request for them.
+    /// Returns the tokens of a pod before the first request for them: an empty set if it needs none, and otherwise
+    /// `None`.
     pub(crate) fn first_tokens(pod: &Pod) -> Option<Tokens> {
         (!pod.needs_tokens()).then(Tokens::new)
     }
@@ -80,8 +87,11 @@ impl Assignment {
         if Arc::ptr_eq(&self.pod, &sent.pod) {
             return false;
         }
+
         let next = Self { tokens: self.tokens.clone(), ..sent.clone() };
-        std::mem::replace(self, next) != *self
+        let has_changed = next != *self;
+        *self = next;
+        has_changed
     }
 }
 
@@ -94,7 +104,7 @@ mod tests {
 
     use super::*;
 
-    /// Both are the same after the Pod was restored from disk.
+    /// The handler and the claims are the same after the Pod was restored from disk.
     #[test]
     fn a_pod_gets_its_handler_and_its_ephemeral_claims() {
         let spec = json!({
@@ -102,6 +112,7 @@ mod tests {
         });
         let pod = json!({"metadata": {"namespace": "default", "name": "web", "uid": "u-1"}, "spec": spec});
         let class = Source::new("runtimeclasses", json!({"handler": "runsc"}));
+
         for (class, handler) in [(None, "sandboxed"), (Some(class), "runsc")] {
             let find = |kind, _: &str| class.clone().filter(|_| kind == Referred::RuntimeClass);
             let sent = Assignment::new(&PlacedPod::default(), pod.clone(), "", find).expect("an assignment").pod;

@@ -1,4 +1,13 @@
-//! [`Pod`]: the fields of a v1 Pod that the agent uses.
+//! [`Pod`]: the fields of a v1 Pod that the agent uses. The types have the names and meanings of the Kubernetes API.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | [`assignment`] | a Pod that is bound to this node, together with its references and tokens |
+//! | [`references`] | the contents of the ConfigMaps, Secrets and claims that a Pod refers to |
+//! | [`expansion`] | expands `$(NAME)` in commands and variables |
+//! | [`resize`] | requests and limits |
+//! | [`restart`] | restart policies and rules |
+//! | [`security`] | security contexts |
 
 pub(crate) mod assignment;
 pub(crate) mod expansion;
@@ -33,7 +42,7 @@ pub(crate) struct Pod {
     pub(crate) conditions: Vec<Value>,
     /// The phase in the control plane; empty if the Pod was restored from disk.
     pub(crate) phase: String,
-    /// Whether no node has reported its start.
+    /// Whether no node has reported the start of the Pod yet.
     pub(crate) is_new: bool,
     /// The [summary](summarize_status) of the status in the control plane.
     pub(crate) status: Value,
@@ -92,10 +101,11 @@ pub(crate) struct PodSpec {
     pub(crate) node_name: String,
     pub(crate) readiness_gates: Vec<ReadinessGate>,
     pub(crate) priority: i32,
-    /// Of all containers together.
+    /// The requests and limits of all containers together.
     pub(crate) resources: Resources,
     pub(crate) security_context: security::PodSecurityContext,
-    /// The handler of the class, if the control plane has sent one.
+    /// The handler of the Pod's RuntimeClass once the control plane has sent the class, and the name of the class
+    /// before.
     pub(crate) runtime_class_name: String,
     pub(crate) host_network: bool,
     #[serde(rename = "hostPID")]
@@ -106,7 +116,7 @@ pub(crate) struct PodSpec {
     pub(crate) share_process_namespace: bool,
     pub(crate) hostname: String,
     pub(crate) subdomain: String,
-    /// Replaces both, as the Pod sees itself.
+    /// Replaces `hostname` and `subdomain`, as seen from inside the Pod.
     pub(crate) hostname_override: Option<String>,
     #[serde(rename = "setHostnameAsFQDN")]
     pub(crate) set_hostname_as_fqdn: bool,
@@ -114,7 +124,7 @@ pub(crate) struct PodSpec {
     pub(crate) dns_policy: String,
     pub(crate) dns_config: DnsConfig,
     pub(crate) enable_service_links: Option<bool>,
-    /// A Pod that has any never starts.
+    /// Claims of dynamic resource allocation. They are not supported: a Pod that has any never starts.
     pub(crate) resource_claims: Vec<Value>,
 }
 
@@ -150,7 +160,7 @@ impl PodSpec {
         self.all_containers().find(|container| container.name == name)
     }
 
-    /// Whether it is an init container that runs to its end, unlike a sidecar.
+    /// Whether `name` is an init container that runs to its end, and not a sidecar.
     pub(crate) fn is_step(&self, name: &str) -> bool {
         self.init_containers.iter().any(|container| container.name == name && !Pod::is_sidecar(container))
     }
@@ -188,7 +198,7 @@ pub(crate) struct Container {
     pub(crate) stdin_once: bool,
     pub(crate) tty: bool,
     pub(crate) env: Vec<EnvVar>,
-    /// The control plane resolves these.
+    /// The sources of `envFrom`. Their variables are in the Pod's `References`.
     pub(crate) env_from: Vec<Value>,
     pub(crate) ports: Vec<Port>,
     pub(crate) volume_mounts: Vec<VolumeMount>,
@@ -264,7 +274,7 @@ pub(crate) struct KeyRef {
 pub(crate) struct Port {
     pub(crate) name: String,
     pub(crate) container_port: u16,
-    /// 0 for none.
+    /// The port on the host, or 0 for none.
     pub(crate) host_port: u16,
     #[serde(rename = "hostIP")]
     pub(crate) host_ip: String,
@@ -277,7 +287,7 @@ pub(crate) struct VolumeMount {
     pub(crate) name: String,
     pub(crate) mount_path: String,
     pub(crate) sub_path: String,
-    /// The same with references to variables. At most one of the two is set.
+    /// A `sub_path` with references to variables. At most one of the two fields is set.
     pub(crate) sub_path_expr: String,
     pub(crate) read_only: bool,
     pub(crate) recursive_read_only: String,
@@ -292,7 +302,7 @@ pub(crate) enum MountPropagation {
     Bidirectional,
 }
 
-/// Exactly one source is set.
+/// A volume of a Pod. Exactly one of its sources is set.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Volume {
@@ -308,12 +318,13 @@ pub(crate) struct Volume {
     pub(crate) csi: Option<CsiSource>,
     pub(crate) nfs: Option<NfsSource>,
     pub(crate) image: Option<ImageSource>,
+    /// Sources that the agent does not support, by the name of their field.
     #[serde(flatten)]
     pub(crate) others: BTreeMap<String, Value>,
 }
 
 impl Volume {
-    /// Whether its source says so.
+    /// Whether the volume's source has `readOnly` set.
     pub(crate) fn is_read_only(&self) -> bool {
         self.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only)
             || self.nfs.as_ref().is_some_and(|nfs| nfs.read_only)
@@ -362,11 +373,12 @@ pub(crate) struct CsiSource {
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct HostPath {
     pub(crate) path: String,
-    /// What has to be there, or is created.
+    /// The type of file that must exist at the path, or that is created there.
     #[serde(rename = "type")]
     pub(crate) kind: String,
 }
 
+/// A ConfigMap or Secret as the source of a volume.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct FileSource {
@@ -485,7 +497,7 @@ pub(crate) struct Probe {
 impl Pod {
     /// Creates the span for work on this Pod. It has the highest level, so that a log of only warnings names the Pod too.
     pub(crate) fn create_span(&self) -> tracing::Span {
-        // In JSON, `name` is that of the span.
+        // The field is not called `name`, because a JSON log uses that for the name of the span.
         tracing::error_span!(parent: None, "pod", namespace = %self.namespace, pod = %self.name, uid = %self.uid)
     }
 
@@ -493,6 +505,7 @@ impl Pod {
     pub(crate) fn parse(object: &Value) -> Result<Self, PodError> {
         let mut object = object.clone();
         drop_nulls(&mut object);
+
         let text = |field: &'static str, value: &Value| -> Result<String, PodError> {
             let value = value.as_str().ok_or(PodError::Missing(field))?;
             check_name(field, value)?;
@@ -501,11 +514,13 @@ impl Pod {
         let namespace = text("metadata.namespace", &object["metadata"]["namespace"])?;
         let name = text("metadata.name", &object["metadata"]["name"])?;
         let uid = text("metadata.uid", &object["metadata"]["uid"])?;
+
         let metadata = Metadata::deserialize(&object["metadata"])?;
         let mut spec = PodSpec::deserialize(&object["spec"])?;
         if spec.containers.is_empty() {
             return Err(PodError::Missing("spec.containers"));
         }
+
         for container in spec.all_containers() {
             check_name("spec.containers[].name", &container.name)?;
         }
@@ -516,6 +531,7 @@ impl Pod {
                 volume.persistent_volume_claim = Some(ClaimSource { claim_name, read_only: false });
             }
         }
+
         let conditions = object["status"]["conditions"].as_array().cloned().unwrap_or_default();
         let phase = object["status"]["phase"].as_str().unwrap_or_default().to_owned();
         let status = summarize_status(&object["status"]);
@@ -523,10 +539,11 @@ impl Pod {
         if let Some(fields) = object.as_object_mut() {
             fields.remove("status");
         }
+
         Ok(Self { namespace, name, uid, metadata, spec, conditions, phase, is_new, status, object })
     }
 
-    /// The phase in which it has ended, if it has: that one never changes.
+    /// Returns the phase in which the Pod has ended, if it has. That phase never changes.
     pub(crate) fn ended_phase(&self) -> Option<&'static str> {
         phase::terminal(&self.phase)
     }
@@ -536,7 +553,7 @@ impl Pod {
         self.conditions.iter().find(|condition| condition["type"] == kind)?["status"].as_str()
     }
 
-    /// The priority of the class `system-cluster-critical`, or more.
+    /// Whether the Pod has at least the priority of the class `system-cluster-critical`.
     pub(crate) fn is_critical(&self) -> bool {
         self.spec.priority >= 2_000_000_000
     }
@@ -568,12 +585,13 @@ impl Pod {
 }
 
 fn check_name(field: &'static str, value: &str) -> Result<(), PodError> {
-    let plain = !value.is_empty()
+    let is_plain = !value.is_empty()
         && value.len() <= 253
         && value != "."
         && value != ".."
         && value.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.'));
-    if plain {
+
+    if is_plain {
         return Ok(());
     }
     Err(PodError::Name { field, value: value.to_owned() })
@@ -591,8 +609,8 @@ fn drop_nulls(value: &mut Value) {
     }
 }
 
-/// The parts of a Pod's status that the control plane stores as they are reported. If they differ there, it has lost a
-/// report.
+/// Extracts the parts of a Pod's status that the control plane stores exactly as they are reported. If they differ from
+/// the last report, the control plane has lost that report.
 pub(crate) fn summarize_status(status: &Value) -> Value {
     let items = |field: &str| status[field].as_array().into_iter().flatten();
     let containers = ["initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses"].into_iter();
@@ -600,6 +618,7 @@ pub(crate) fn summarize_status(status: &Value) -> Value {
         let state = ["waiting", "running", "terminated"].map(|state| container["state"][state].is_object());
         json!([container["name"], container["ready"] == true, container["restartCount"].as_u64().unwrap_or(0), state])
     });
+
     let is_ready = items("conditions").any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
     json!([status["phase"], status["podIP"], is_ready, containers.collect::<Vec<_>>()])
 }

@@ -1,4 +1,5 @@
-//! [`References`]: what a Pod takes from other objects. They are stored with the Pod, and those of 0.3.0 are read too.
+//! [`References`]: the data that a Pod takes from other objects: variables, files, the places of claims, and registry
+//! logins. They are stored on disk with the Pod, and the files of release 0.3.0 must stay readable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -17,25 +18,27 @@ const GROUP: &str = "pv.beta.kubernetes.io/gid";
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct References {
-    /// By container.
+    /// The variables from ConfigMaps and Secrets, by container and name.
     env: BTreeMap<String, BTreeMap<String, Content>>,
-    /// By volume, like the next four.
+    /// The files from ConfigMaps and Secrets, by volume and path.
     files: BTreeMap<String, BTreeMap<String, Content>>,
+    /// The place of each bound claim, by volume.
     pub(crate) claims: BTreeMap<String, Claimed>,
+    /// The `mountOptions` of each claim's PersistentVolume, by volume.
     mount_options: BTreeMap<String, Vec<String>>,
-    /// The names of the PersistentVolumes.
+    /// The name of each claim's PersistentVolume, by volume.
     persistent_names: BTreeMap<String, String>,
-    /// Their values of [`GROUP`].
+    /// The group in the annotation [`GROUP`] of each claim's PersistentVolume, by volume.
     pub(crate) groups: BTreeMap<String, i64>,
     /// The volumes whose claims are block devices.
     pub(crate) devices: BTreeSet<String>,
-    /// When it changes, the tokens of the pod have to be replaced.
+    /// Identifies the key that signs tokens. When it changes, the tokens of the pod have to be replaced.
     pub(crate) token_key: String,
     pub(crate) registry_logins: Vec<RegistryLogin>,
     pub(crate) missing_pull_secrets: Vec<String>,
-    /// As `configmap/NAME` and `secret/NAME`.
+    /// The ConfigMaps and Secrets that do not exist, as `configmap/NAME` and `secret/NAME`.
     pub(crate) missing_sources: Vec<String>,
-    /// Why there are none. No container starts then, and those that run keep their files.
+    /// Why the references could not be resolved. No container starts then, and running containers keep their files.
     pub(crate) error: Option<String>,
     /// The id of a ConfigMap or Secret that is still being downloaded. Variables, files and logins are incomplete then.
     #[serde(skip)]
@@ -46,37 +49,37 @@ pub(crate) struct References {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Claimed {
     Directory(Directory),
-    /// In a directory of the host that must exist.
+    /// A `local` volume: a directory of the host that must exist.
     Local(String),
-    /// At a path of the host, which `kind` checks or creates.
+    /// A `hostPath` volume: a path of the host, which is checked or created according to `kind`.
     HostPath {
         path: String,
         kind: String,
     },
-    /// One of these two, as 0.3.0 has stored it.
+    /// A `local` or `hostPath` volume, as release 0.3.0 has stored both.
     Path(String),
     Nfs {
         server: String,
         path: String,
     },
-    /// With the driver of this PersistentVolume, which may have to expand it.
+    /// A volume of a CSI driver, with the name of its PersistentVolume and the size to which it has to be expanded.
     Csi {
         volume: String,
         expands_to: Option<i64>,
     },
-    /// Somewhere that the agent cannot reach.
+    /// A kind of volume that the agent cannot use.
     Unsupported,
 }
 
-/// A directory that the agent of a node keeps.
+/// A directory that the agent of a node has provisioned for a claim.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Directory {
     pub(crate) name: String,
     pub(crate) node: String,
-    /// The name of its PersistentVolume.
+    /// The name of the directory's PersistentVolume.
     pub(crate) volume: String,
-    /// What the control plane has recorded of its creation.
+    /// The random name under which the control plane has recorded the directory's creation. `None` before that.
     pub(crate) mark: Option<String>,
 }
 
@@ -92,6 +95,7 @@ impl References {
             Ok(resolved) => resolved,
             Err(error) => return Self { error: Some(error.to_string()), ..empty },
         };
+
         let wrap =
             |(name, all): (String, Contents)| (name, all.into_iter().map(|(key, it)| (key, Content(it))).collect());
         let login = |Login { registry, username, password }| RegistryLogin { registry, username, password };
@@ -103,6 +107,7 @@ impl References {
             missing_sources: resolved.missing_sources.into_iter().collect(),
             ..empty
         };
+
         for (name, volume) in resolved.claims {
             references.persistent_names.insert(name.clone(), volume.name.clone());
             let claimed = match volume.location {
@@ -115,20 +120,26 @@ impl References {
                 Location::Csi => Claimed::Csi { volume: volume.name, expands_to: volume.expands_to },
                 Location::Unsupported => Claimed::Unsupported,
             };
-            references.devices.extend(volume.is_block.then(|| name.clone()));
+
+            if volume.is_block {
+                references.devices.insert(name.clone());
+            }
             references.claims.insert(name.clone(), claimed);
             references.mount_options.insert(name, volume.mount_options);
         }
+
         references
     }
 
-    /// Adds the groups of the PersistentVolumes. As with a kubelet, a value that is no group id has no effect.
+    /// Adds the groups of the PersistentVolumes. As with a kubelet, a value that is not a group ID has no effect.
     pub(crate) fn with_groups(mut self, mut find: impl FnMut(Referred, &str) -> Option<Source>) -> Self {
         for (volume, name) in &self.persistent_names {
             let Some(Source::Object(object)) = find(Referred::Volume, name) else { continue };
             let text = field::text_or_empty(&object, &["metadata", "annotations", GROUP]);
             let group = text.parse::<i32>().ok().filter(|group| *group >= 0);
-            self.groups.extend(group.map(|group| (volume.clone(), group.into())));
+            if let Some(group) = group {
+                self.groups.insert(volume.clone(), group.into());
+            }
         }
         self
     }
@@ -142,7 +153,7 @@ impl References {
         variables.filter_map(|(name, value)| Some((name.as_str(), std::str::from_utf8(&value.0).ok()?)))
     }
 
-    /// The directories of claims, on whichever node.
+    /// Returns the provisioned directories of the Pod's claims, including those on other nodes.
     pub(crate) fn directories(&self) -> impl Iterator<Item = &Directory> {
         self.claims.values().filter_map(|claimed| if let Claimed::Directory(it) = claimed { Some(it) } else { None })
     }
@@ -217,6 +228,7 @@ mod tests {
             json!({"a": {"Directory": {"name": "pvc-1", "node": "n"}}, "b": {"Path": "/srv"}, "c": "Unsupported"});
         let stored =
             json!({"env": {"main": {"A": "1"}}, "files": {"v": {"text": [97], "binary": [255]}}, "claims": claims});
+
         let references: References = serde_json::from_value(stored).expect("materials");
         assert_eq!(references.env("main").collect::<Vec<_>>(), [("A", "1")]);
         assert_eq!(references.directories().map(|it| it.name.as_str()).collect::<Vec<_>>(), ["pvc-1"]);

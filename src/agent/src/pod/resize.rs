@@ -25,7 +25,7 @@ pub(crate) struct ResizePolicy {
     restart_policy: String,
 }
 
-/// What the cgroup of a container depends on.
+/// The requests and limits that determine the cgroup of a container: its own, and those of its Pod as a whole.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub(crate) struct Sizing {
     pub(crate) own: Resources,
@@ -33,12 +33,14 @@ pub(crate) struct Sizing {
 }
 
 impl Sizing {
-    /// Whether a resource differs from `now` whose change needs a restart of the container.
+    /// Whether the change from `self` to `now` affects a resource for which the container's `resizePolicy` demands a
+    /// restart.
     pub(crate) fn needs_restart(&self, now: &Self, container: &Container) -> bool {
         let mut policies = container.resize_policy.iter().filter(|policy| policy.restart_policy == "RestartContainer");
         policies.any(|policy| self.list_amounts(&policy.resource_name) != now.list_amounts(&policy.resource_name))
     }
 
+    /// Returns the request and the effective limit for a resource.
     fn list_amounts(&self, resource: &str) -> [Option<&Value>; 2] {
         [self.own.requests.get(resource), self.own.limits.get(resource).or_else(|| self.pod.limits.get(resource))]
     }
@@ -55,21 +57,28 @@ impl Pod {
         self.spec.resources == other.spec.resources && pairs.all(|(own, other)| own.resources == other.resources)
     }
 
-    /// This Pod as it was before a resize, with all its other changes.
+    /// Returns this Pod with the requests and limits of `before`, and with all its other changes.
     pub(crate) fn with_resources_of(&self, before: &Self) -> Self {
         let mut pod = self.clone();
         let earlier = &before.object["spec"];
+
         pod.spec.resources.clone_from(&before.spec.resources);
         let containers = pod.spec.init_containers.iter_mut().chain(&mut pod.spec.containers);
-        containers.zip(before.spec.all_containers()).for_each(|(own, old)| own.resources.clone_from(&old.resources));
+        for (own, old) in containers.zip(before.spec.all_containers()) {
+            own.resources.clone_from(&old.resources);
+        }
+
         let keep = |holder: &mut Value, old: &Value| {
             field::set_or_remove(holder, &["resources"], old.get("resources").cloned());
         };
         keep(&mut pod.object["spec"], earlier);
         for list in ["initContainers", "containers"] {
             let containers = field::items_mut(&mut pod.object, &["spec", list]).iter_mut();
-            containers.zip(field::items(earlier, &[list])).for_each(|(own, old)| keep(own, old));
+            for (own, old) in containers.zip(field::items(earlier, &[list])) {
+                keep(own, old);
+            }
         }
+
         pod
     }
 }

@@ -247,7 +247,7 @@ impl PodState {
     /// Reports an Event about one container of the pod.
     pub(super) fn report_for(&self, container: &Container, event_type: EventType, reason: &str, message: &str) {
         if let Some(host) = self.pods.runtime.pod_host() {
-            host.events.report_for((&self.pod(), &container.name), event_type, reason, message);
+            host.events.report_for(&self.pod(), &container.name, event_type, reason, message);
         }
     }
 

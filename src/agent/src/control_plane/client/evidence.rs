@@ -1,4 +1,7 @@
-//! Tells the answers of the node's own control plane from those of a proxy, or of another control plane (decision 81).
+//! Distinguishes the responses of the node's own control plane from those of a proxy, or of another control plane.
+//!
+//! This matters because the agent stops pods on the strength of a response: an empty list of Pods, or a 401 that says
+//! that the node was removed.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
@@ -42,8 +45,8 @@ pub(crate) trait Answer: DeserializeOwned + Serialize + Default + PartialEq {}
 
 impl<T: DeserializeOwned + Serialize + Default + PartialEq> Answer for T {}
 
-/// Parses the body of a success. All fields of responses have defaults, so any object would pass for an empty list of Pods.
-/// That is why it must have one of the fields.
+/// Parses the body of a success. The body must have at least one expected field: all fields have defaults, so any JSON
+/// object would otherwise pass for an empty list of Pods.
 pub(super) fn parse_answer<T: Answer>(bytes: &[u8]) -> serde_json::Result<T> {
     let answer: T = serde_json::from_slice(bytes)?;
     if answer != T::default() {
@@ -65,7 +68,7 @@ pub(super) fn parse_refusal(bytes: &[u8]) -> Option<ErrorBody> {
     (!body.error_code.is_empty() && !body.request_id.is_empty()).then_some(body)
 }
 
-/// What the agent remembers in order to judge responses.
+/// The facts that the agent remembers in order to judge responses.
 #[derive(Debug)]
 pub(super) struct Evidence {
     file: PathBuf,
@@ -81,6 +84,7 @@ impl Evidence {
         Self { file, control_plane, warned_at: Mutex::default() }
     }
 
+    /// Remembers the ID of the control plane that has just accepted a request of the node.
     pub(super) fn record_acceptance(&self, control_plane: &str) {
         let mut known = self.control_plane.lock().unwrap_or_else(PoisonError::into_inner);
         if known.as_deref() == Some(control_plane) {

@@ -1,9 +1,11 @@
 //! [`ControlPlane`]: an HTTP client that fails over between replicas.
 //!
-//! If a replica is dead, silent or has no leader (connection error, timeout, 5xx or 429), the request is sent to the next
-//! one. So every request must be idempotent. Reads, heartbeats and reports are; a registration has an
-//! `Idempotency-Key`. The next request starts with the replica that responded last. A response of anything but the node's
-//! own control plane counts as none: see [`evidence`].
+//! If a replica is dead, silent or has no leader (connection error, timeout, 5xx or 429), the request is sent to the
+//! next replica. So every request must be idempotent. Reads, heartbeats and reports are, and a registration has an
+//! `Idempotency-Key`. The next request starts with the replica that responded last.
+//!
+//! A response that does not come from the node's own control plane, such as the error page of a proxy, counts as no
+//! response. [`evidence`] decides that.
 
 mod evidence;
 
@@ -32,16 +34,20 @@ use crate::host::identity::{DataDirectory, Identity, new_key};
 /// How long a request may make no progress. That is longer than the 10 s for which a replica without a leader holds a write,
 /// so that its error response arrives.
 const PAUSE_MAX: Duration = Duration::from_secs(15);
-/// Buffers hide how much of a request has arrived, so its body gets the time that it takes at this rate.
+/// The slowest upload rate that is assumed. Buffers hide how much of a request has arrived, so its body gets the time
+/// that it takes at this rate.
 const UPLOAD_BYTES_PER_SEC: u64 = 8 << 10;
-/// A larger response counts as a download. Smaller ones, as to heartbeats, must not prolong a request that hangs.
+/// Only responses above this size count as a download in progress. Small responses, such as those to heartbeats, must
+/// not prolong a request that hangs.
 const SMALL_RESPONSE_BYTES: usize = 8 << 10;
 const CA_TIMEOUT: Duration = Duration::from_secs(3);
-/// Enough for the network of a large cluster. It limits the memory that a broken server can cost.
+/// The largest response. It is enough for the network of a large cluster, and limits the memory that a broken server
+/// can cost.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 const CA_BYTES_MAX: u64 = 1 << 20;
 
-/// In heartbeats the SHA-256 of the CA file that the agent has, and in their responses that of the current one.
+/// The header with the SHA-256 of a CA file: in a heartbeat the agent's file, and in the response the control plane's
+/// current file.
 pub(crate) const CA_HEADER: &str = "x-quilt-ca-sha256";
 
 /// A request that can be sent to any replica.
@@ -50,13 +56,13 @@ pub(crate) struct ApiRequest {
     method: Method,
     path: String,
     headers: Vec<(&'static str, String)>,
-    /// JSON.
+    /// The body, encoded as JSON.
     body: Option<Bytes>,
-    /// How long the replica may hold it.
+    /// How long the replica may hold the request before it responds.
     wait: Duration,
-    /// Replicas of 0.3.0 do not have its route, so 404 makes the client try the next one.
+    /// Whether replicas of 0.3.0 lack the route, so that 404 makes the client try the next replica.
     is_new: bool,
-    /// The node whose token it has.
+    /// The node whose token the request carries.
     node: Option<Arc<Identity>>,
 }
 
@@ -83,11 +89,12 @@ impl ApiRequest {
     }
 
     /// Adds the token of a node. The response then has the status 401 only if that node was removed.
-    pub(crate) fn of_node(self, node: &Arc<Identity>) -> Self {
+    pub(crate) fn with_node_token(self, node: &Arc<Identity>) -> Self {
         Self { node: Some(Arc::clone(node)), ..self }.header("x-quilt-node-token", &node.token)
     }
 
-    pub(crate) fn of_new_route(self) -> Self {
+    /// Marks the request as one whose route replicas of 0.3.0 lack.
+    pub(crate) fn on_new_route(self) -> Self {
         Self { is_new: true, ..self }
     }
 
@@ -97,7 +104,7 @@ impl ApiRequest {
     }
 }
 
-/// A response of the control plane with status 2xx, 304 or 4xx. Others make the client try the next replica.
+/// A response of the control plane with status 2xx, 304 or 4xx. Any other status makes the client try the next replica.
 #[derive(Debug, Clone)]
 pub(crate) struct ApiResponse<T> {
     pub(crate) status: u16,
@@ -106,9 +113,9 @@ pub(crate) struct ApiResponse<T> {
     pub(crate) ca_sha256: Option<String>,
     /// A request to restart, in responses to heartbeats.
     pub(crate) restart: Option<String>,
-    /// Empty unless the status is 2xx.
+    /// The parsed body. It has its default value unless the status is 2xx.
     pub(crate) body: T,
-    /// Empty unless the status is 4xx.
+    /// The parsed error. It has its default value unless the status is 4xx.
     pub(crate) refusal: ErrorBody,
 }
 
@@ -127,6 +134,7 @@ impl<T> ApiResponse<T> {
     }
 }
 
+/// No replica has given a usable response.
 #[derive(Debug, Error)]
 #[error("no server responded: {}", .attempts.join("; "))]
 pub(crate) struct Unavailable {
@@ -172,22 +180,24 @@ impl ControlPlane {
         *self.trusted.lock().unwrap_or_else(PoisonError::into_inner) = authority;
     }
 
-    /// A client with a connection for each request. On a shared one, a large body that waits would hold up heartbeats.
+    /// Builds a client that uses a separate connection for each request. On the shared connection, a large body that
+    /// waits would hold up heartbeats.
     pub(crate) fn build_bulk_client(&self) -> Result<Client, String> {
         let trusted = self.trusted.lock().unwrap_or_else(PoisonError::into_inner);
         let config = tls_config(&trusted, self.replicas.given()).map_err(|error| error.to_string())?;
+
         let builder = Client::builder().use_preconfigured_tls(config).http1_only().no_proxy();
         let builder = builder.redirect(reqwest::redirect::Policy::none()).connect_timeout(PAUSE_MAX);
         // By default the kernel would end an upload that waits 30 s for its turn at the replica.
         builder.tcp_user_timeout(None).build().map_err(|error| error.to_string())
     }
 
-    /// How often a replica has not responded. Each time, the control plane may have been restored from a backup.
+    /// Counts how often a replica has not responded. Each time, the control plane may have been restored from a backup.
     pub(crate) fn interruptions(&self) -> u64 {
         self.interruptions.load(Ordering::Relaxed)
     }
 
-    /// The CA file of the control plane, if `http` accepts the certificate of any server.
+    /// Downloads the CA file of the control plane. Returns `None` unless `http` accepts the certificate of some server.
     pub(crate) async fn authority(&self, http: &Client) -> Option<String> {
         for replica in self.replicas.by_preference(&[]) {
             let url = format!("{}/api/admin/ca", replica.url);
@@ -208,6 +218,7 @@ impl ControlPlane {
         let mut unavailable =
             Unavailable { attempts: Vec::new(), may_have_applied: false, is_outdated: false, doubts: Vec::new() };
         let mut tried = Vec::new();
+
         loop {
             let replica = match self.replicas.choose(&tried, Duration::MAX).await {
                 Ok(replica) => replica,
@@ -219,8 +230,9 @@ impl ControlPlane {
                     return Err(unavailable);
                 }
             };
+
             let given_up = async {
-                // Every agent has a long poll all the time, and probes for all of them would be a load.
+                // Every agent has a long poll open all the time. Probing for all of them would load the replicas.
                 if request.wait.is_zero() {
                     self.replicas.supervise(&replica).await;
                 } else {
@@ -228,15 +240,17 @@ impl ControlPlane {
                 }
                 Err(self.no_response(&replica, "it does not respond or is not ready".to_owned(), true))
             };
+
             let result = tokio::select! {
                 biased;
                 result = Box::pin(self.send_to(&replica, request)) => result,
                 result = Box::pin(given_up) => result,
             };
+
             let failure = match result {
                 Ok(response) if request.is_new && response.status == StatusCode::NOT_FOUND => {
                     unavailable.is_outdated = true;
-                    Failure {
+                    AttemptFailure {
                         may_have_applied: false,
                         doubt: None,
                         reason: "it runs release 0.3.0 or an earlier one".to_owned(),
@@ -245,44 +259,54 @@ impl ControlPlane {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
+
             debug!(server = %replica.url, reason = %failure.reason, "trying the next server");
             unavailable.may_have_applied |= failure.may_have_applied;
             unavailable.attempts.push(format!("{}: {}", replica.url, failure.reason));
-            unavailable.doubts.extend(failure.doubt);
+            if let Some(doubt) = failure.doubt {
+                unavailable.doubts.push(doubt);
+            }
             tried.push(replica);
         }
     }
 
-    fn no_response(&self, replica: &Replica, reason: String, may_have_applied: bool) -> Failure {
+    fn no_response(&self, replica: &Replica, reason: String, may_have_applied: bool) -> AttemptFailure {
         replica.mark_failed(&reason);
         self.interruptions.fetch_add(1, Ordering::Relaxed);
-        Failure { may_have_applied, doubt: None, reason }
+        AttemptFailure { may_have_applied, doubt: None, reason }
     }
 
-    fn ignore_response(&self, replica: &Replica, doubt: Doubt) -> Failure {
+    fn ignore_response(&self, replica: &Replica, doubt: Doubt) -> AttemptFailure {
         self.evidence.log_doubt(&replica.url, doubt);
         self.interruptions.fetch_add(1, Ordering::Relaxed);
-        Failure { may_have_applied: matches!(doubt, Doubt::Foreign(_)), doubt: Some(doubt), reason: doubt.to_string() }
+        AttemptFailure {
+            may_have_applied: matches!(doubt, Doubt::Foreign(_)),
+            doubt: Some(doubt),
+            reason: doubt.to_string(),
+        }
     }
 
     /// Sends a request, and waits for the headers of its response.
-    async fn begin_request(&self, replica: &Replica, request: &ApiRequest) -> Result<Response, Failure> {
+    async fn begin_request(&self, replica: &Replica, request: &ApiRequest) -> Result<Response, AttemptFailure> {
         let url = format!("{}{}", replica.url, request.path);
         let mut builder = self.replicas.http().request(request.method.clone(), url);
         for (name, value) in &request.headers {
             builder = builder.header(*name, value);
         }
         if request.method == Method::GET {
-            // An old list from the cache of a proxy would stop the newer Pods, and caches may be set up to ignore headers.
+            // The nonce defeats the cache of a proxy, which may be set up to ignore headers. An old list of Pods from a
+            // cache would stop the newer Pods.
             builder = builder.query(&[("nonce", new_key().unwrap_or_default())]);
         }
+
         let mut wait = request.wait;
         if let Some(body) = &request.body {
             builder = builder.header(header::CONTENT_TYPE, "application/json").body(body.clone());
             wait += Duration::from_secs(body.len() as u64 / UPLOAD_BYTES_PER_SEC);
         }
 
-        // The wait counts once. If each download began it again, one in a few minutes would keep a lost poll for ever.
+        // `wait` is granted once, and only the shorter `PAUSE_MAX` is renewed by downloads. Otherwise one download
+        // every few minutes would keep a lost poll alive for ever.
         let mut sending = std::pin::pin!(builder.send());
         let early = tokio::time::timeout(wait, &mut sending).await;
         let sent = match early {
@@ -293,7 +317,11 @@ impl ControlPlane {
         sent.map_err(|error| self.no_response(replica, root_cause(&error), !error.is_connect() && !error.is_builder()))
     }
 
-    async fn send_to<T: Answer>(&self, replica: &Replica, request: &ApiRequest) -> Result<ApiResponse<T>, Failure> {
+    async fn send_to<T: Answer>(
+        &self,
+        replica: &Replica,
+        request: &ApiRequest,
+    ) -> Result<ApiResponse<T>, AttemptFailure> {
         let response = self.begin_request(replica, request).await?;
         log_if_failed(replica, &response);
 
@@ -302,21 +330,23 @@ impl ControlPlane {
         if status == StatusCode::SERVICE_UNAVAILABLE {
             replica.mark_failed(&format!("HTTP status {status}, request id {request_id}"));
         }
+
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
             let bytes = receive_body(replica, response).await.unwrap_or_default();
             let why = serde_json::from_slice(&bytes)
                 .map(|body: ErrorBody| format!(": {:.300}", body.error))
                 .unwrap_or_default();
             // 503 guarantees that the request has no effect. Other 5xx do not.
-            return Err(Failure {
+            return Err(AttemptFailure {
                 may_have_applied: status.is_server_error() && status != StatusCode::SERVICE_UNAVAILABLE,
                 doubt: None,
                 reason: format!("HTTP status {status}{why}"),
             });
         }
+
         let failure = |reason: String| {
             warn!(replica = %replica.url, request_id, reason, "cannot read a response");
-            Failure { may_have_applied: true, doubt: None, reason }
+            AttemptFailure { may_have_applied: true, doubt: None, reason }
         };
         let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
         let etag = header(header::ETAG.as_str());
@@ -327,6 +357,7 @@ impl ControlPlane {
 
         let (body, refusal) =
             self.parse_response(request, status, &bytes).map_err(|doubt| self.ignore_response(replica, doubt))?;
+
         if let Some(control_plane) = control_plane
             && !status.is_client_error()
         {
@@ -335,7 +366,8 @@ impl ControlPlane {
         Ok(ApiResponse { status: status.as_u16(), etag, ca_sha256, restart, body, refusal })
     }
 
-    /// Returns the body of a success and that of an error, of which at least one is empty.
+    /// Parses the body as an answer or as an error, depending on the status. The other half of the result has its
+    /// default value.
     fn parse_response<T: Answer>(
         &self,
         request: &ApiRequest,
@@ -385,7 +417,7 @@ fn read_request_id(response: &Response) -> Option<&str> {
     response.headers().get("x-request-id")?.to_str().ok()
 }
 
-/// Logs an error response with the id that the replica's log has for the request. The id is not part of errors, because
+/// Logs an error response with the ID that the replica's log has for the request. The ID is kept out of errors, because
 /// they become Events and statuses, which would then change with each attempt.
 pub(crate) fn log_if_failed(replica: &Replica, response: &Response) {
     let request_id = read_request_id(response);
@@ -400,7 +432,8 @@ pub(crate) fn log_if_failed(replica: &Replica, response: &Response) {
     }
 }
 
-struct Failure {
+/// Why the attempt with one replica has failed.
+struct AttemptFailure {
     doubt: Option<Doubt>,
     may_have_applied: bool,
     reason: String,
@@ -410,12 +443,14 @@ struct Failure {
 pub(crate) fn parse_server(server: &str) -> Result<Url, AgentError> {
     let refuse = |reason: String| AgentError::Option { option: "--server", reason };
     let url = Url::parse(server).map_err(|error| refuse(format!("\"{server}\" is not a URL: {error}")))?;
+
     if url.scheme() != "https" {
         return Err(refuse(format!("\"{server}\" must start with https://")));
     }
     if url.host_str().is_none() {
         return Err(refuse(format!("\"{server}\" has no host")));
     }
+
     let has_path = url.path() != "/" || url.query().is_some() || url.fragment().is_some();
     if has_path || !url.username().is_empty() || url.password().is_some() {
         return Err(refuse(format!("\"{server}\" must have only a host and a port, such as https://10.0.0.1:6443")));
@@ -440,6 +475,7 @@ impl RetryBackoff {
         let mut byte = [0_u8; 1];
         let jitter = ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut byte)
             .map_or(0, |()| u32::from(byte[0]));
+
         let wait = self.next + self.next * jitter / 1024;
         self.next = (self.next * 2).min(Duration::from_secs(5));
         tokio::time::sleep(wait).await;

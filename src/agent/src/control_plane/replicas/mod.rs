@@ -1,9 +1,11 @@
 //! [`Replicas`]: the replicas of a control plane as a client sees them. The agent, its gateway and the command line
 //! choose their replica here.
 //!
-//! A *probe* is `GET /readyz` without a credential. It tells whether a replica can serve, and its response names the
-//! other replicas. A probe can be sent to several replicas at a time, which a write cannot: so a request goes only to a
-//! replica that has just answered one.
+//! A replica is *given* if the user has named its address, and *learned* if another replica has named it. A *probe* is
+//! `GET /readyz` without a credential. It shows whether a replica can serve, and its response names the other replicas.
+//!
+//! A probe can be sent to several replicas at a time, which a write cannot. So a request goes only to a replica that
+//! has just answered a probe.
 
 mod members;
 mod race;
@@ -30,7 +32,7 @@ pub use self::tls::{http_client, tls_config};
 pub(crate) const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// The longest wait for a probe, unless the link is slow, or the user sets another for the addresses that were given.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Between the probes of a replica that is in use.
+/// The interval between the probes of a replica that is in use.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a replica may be silent or not ready before its clients move to one that is ready.
 const GRACE: Duration = Duration::from_secs(1);
@@ -44,7 +46,7 @@ const REFRESH_INTERVAL_MAX: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone)]
 pub enum Discovery {
     Off,
-    /// With the file that keeps them for the next run.
+    /// The client learns replicas. It keeps them for the next run in this file, if one is given.
     On(Option<PathBuf>),
 }
 
@@ -52,7 +54,7 @@ pub enum Discovery {
 #[derive(Debug, Clone, Copy)]
 pub enum Refresh {
     All,
-    /// Thousands of agents must not each have a connection to every replica.
+    /// Only the replica in use, because thousands of agents must not each have a connection to every replica.
     InUse,
 }
 
@@ -66,7 +68,7 @@ pub(crate) struct NoneReady {
     unreachable: Unreachable,
 }
 
-/// Cheap to clone.
+/// The known replicas and their health. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Replicas {
     inner: Arc<Inner>,
@@ -86,9 +88,9 @@ struct State {
     /// Replaced when the control plane has other CAs.
     http: Client,
     members: Members,
-    /// The given ones, then the learned ones.
+    /// The given replicas, followed by the learned ones.
     all: Vec<Arc<Replica>>,
-    /// The URL of the one that was chosen last.
+    /// The URL of the replica that was chosen last.
     in_use: Option<String>,
 }
 
@@ -105,7 +107,7 @@ impl State {
 }
 
 impl Replicas {
-    /// `given` are URLs without a slash at their end, and `timeout` limits their probes.
+    /// Creates the set of replicas. `given` are URLs without a trailing slash, and `timeout` limits their probes.
     #[must_use]
     pub fn new(given: Vec<String>, http: Client, discovery: Discovery, timeout: Duration) -> Self {
         let all = given.iter().map(|url| Arc::new(Replica::new(url.clone(), true))).collect();
@@ -113,13 +115,15 @@ impl Replicas {
         if let Discovery::On(Some(file)) = &discovery {
             state.set_members(Members::read(file, &given));
         }
+
         Self {
             inner: Arc::new(Inner { given, discovery, timeout, state: Mutex::new(state) }),
             measures_round_trips: false,
         }
     }
 
-    /// Lets time limits grow with the round trip to each replica. A command keeps the limit that its user has set.
+    /// Lets time limits grow with the round trip to each replica. The agent uses this, while a command keeps the limit
+    /// that its user has set.
     pub(crate) fn with_measured_timeouts(self) -> Self {
         Self { measures_round_trips: true, ..self }
     }
@@ -149,29 +153,30 @@ impl Replicas {
         self.state().http = http;
     }
 
-    /// All but those in `except`. The one in use is first, and those that have failed are last.
+    /// Lists all replicas but those in `except`. The replica in use is first, and replicas that have failed are last.
     pub(crate) fn by_preference(&self, except: &[Arc<Replica>]) -> Vec<Arc<Replica>> {
         let state = self.state();
         let mut all = state.all.clone();
         all.retain(|replica| except.iter().all(|other| other.url != replica.url));
-        // Cached, because the health may change meanwhile.
+        // The keys are cached, because the health may change during the sort.
         all.sort_by_cached_key(|one| (one.health() == Health::Failed, state.in_use.as_ref() != Some(&one.url)));
         all
     }
 
-    /// A replica that is not in `tried`: one that was ready at most `max_age` ago, or else one that responds at all.
+    /// Chooses a replica that is not in `tried`: one that was ready at most `max_age` ago, or else one that responds at
+    /// all.
     ///
     /// # Errors
-    /// None responds. The list is empty if all were tried.
+    /// No replica responds. The list is empty if all were in `tried`.
     pub async fn choose(&self, tried: &[Arc<Replica>], max_age: Duration) -> Result<Arc<Replica>, Unreachable> {
         self.choose_among(self.by_preference(tried), max_age).await
     }
 
-    /// Like [`Replicas::choose`], but a learned replica only if no given one responds: for questions about the replica
-    /// itself.
+    /// Chooses a given replica, and a learned one only if no given replica responds. This is for questions about the
+    /// replica itself.
     ///
     /// # Errors
-    /// None responds. The list is empty if all were tried.
+    /// No replica responds. The list is empty if all were in `tried`.
     pub async fn choose_given_first(&self, tried: &[Arc<Replica>]) -> Result<Arc<Replica>, Unreachable> {
         let (given, learned) = self.by_preference(tried).into_iter().partition(|replica| replica.is_given);
         let unreachable = Mutex::new(Vec::new());
@@ -179,6 +184,7 @@ impl Replicas {
             let chosen = self.choose_among(group, FRESH).await;
             chosen.map_err(|more| unreachable.lock().unwrap_or_else(PoisonError::into_inner).extend(more)).ok()
         };
+
         let chosen = race(vec![attempt(given), attempt(learned)], GIVEN_DELAY).await;
         chosen.ok_or_else(|| unreachable.into_inner().unwrap_or_else(PoisonError::into_inner))
     }
@@ -188,7 +194,8 @@ impl Replicas {
         chosen.or_else(|NoneReady { responded, unreachable }| responded.into_iter().next().ok_or(unreachable))
     }
 
-    /// The first result of `open` for a replica that is ready. That replica is the one in use from then on.
+    /// Probes the replicas `among` in staggered attempts, and calls `open` for those that are ready. Returns the first
+    /// success of `open`. Its replica is the one in use from then on.
     pub(crate) async fn open_ready<T, F: Future<Output = Option<T>>>(
         &self,
         among: Vec<Arc<Replica>>,
@@ -197,6 +204,7 @@ impl Replicas {
     ) -> Result<T, NoneReady> {
         let outcome = Mutex::new(NoneReady::default());
         let responded = Notify::new();
+
         let mut attempts = Vec::new();
         for replica in among {
             let outcome = &outcome;
@@ -204,7 +212,8 @@ impl Replicas {
             let open = &open;
             attempts.push(async move {
                 let is_fresh = matches!(replica.health(), Health::Ready(at) if at.elapsed() < max_age);
-                match if is_fresh { Ok(true) } else { self.probe(&replica).await } {
+                let is_ready = if is_fresh { Ok(true) } else { self.probe(&replica).await };
+                match is_ready {
                     Ok(true) => {
                         let opened = open(Arc::clone(&replica)).await?;
                         self.prefer(&replica);
@@ -221,10 +230,11 @@ impl Replicas {
                 None
             });
         }
+
         let opened = tokio::select! {
             biased;
             opened = race(attempts, ATTEMPT_DELAY) => opened,
-            // Without a majority the others may all hang, and the one that responds can at least say so.
+            // Without a majority the others may all hang. A replica that responds can at least explain that.
             () = async { responded.notified().await; sleep(GRACE).await; } => None,
         };
         opened.ok_or_else(|| outcome.into_inner().unwrap_or_else(PoisonError::into_inner))
@@ -237,11 +247,12 @@ impl Replicas {
         }
     }
 
-    /// Whether a replica is ready. Something in front of it that does not pass `/readyz` on leaves that to the requests.
+    /// Probes a replica, and returns whether it is ready. Any status below 500 counts as ready, because a proxy in
+    /// front of the replica may not pass `/readyz` on.
     async fn probe(&self, replica: &Arc<Replica>) -> Result<bool, reqwest::Error> {
         let mut response = match self.send_probe(replica).await {
             Ok(response) => response,
-            // The answer waits behind what the replica is sending.
+            // The answer may be waiting behind a download from this replica.
             Err(error) if error.is_timeout() && replica.downloads.is_within(GRACE) => {
                 return Ok(replica.health() != Health::Failed);
             }
@@ -250,7 +261,8 @@ impl Replicas {
                 return Err(error);
             }
         };
-        // Only a response that was read leaves its connection to the next request.
+
+        // The body must be read, so that the connection can be used again.
         let body = response.chunk().await.ok().flatten().unwrap_or_default();
         if response.status().is_server_error() {
             let body = String::from_utf8_lossy(&body);
@@ -258,9 +270,12 @@ impl Replicas {
             replica.mark_failed(&check.map_or_else(|| format!("HTTP status {}", response.status()), str::to_owned));
             return Ok(false);
         }
+
         replica.mark_ready();
         // Only TLS shows that the addresses come from the control plane.
-        if let Some(header) = response.headers().get(members::HEADER).filter(|_| response.url().scheme() == "https") {
+        if response.url().scheme() == "https"
+            && let Some(header) = response.headers().get(members::HEADER)
+        {
             self.learn(header.to_str().unwrap_or_default());
         }
         Ok(true)
@@ -284,16 +299,20 @@ impl Replicas {
         response
     }
 
+    /// Takes over the list of replicas from the header of a probe's response, and stores it.
     fn learn(&self, header: &str) {
         let Discovery::On(file) = &self.inner.discovery else { return };
         let mut state = self.state();
         let Some(members) = state.members.updated(header).filter(|members| *members != state.members) else { return };
+
         let knew_more = state.all.len() > self.given().len();
         state.set_members(members.clone());
         let knows_more = state.all.len() > self.given().len();
         drop(state);
+
         info!(replicas = %members.urls().collect::<Vec<_>>().join(","), "learned the replicas");
-        if let Some(file) = file.as_ref().filter(|_| knew_more || knows_more)
+        if (knew_more || knows_more)
+            && let Some(file) = file
             && let Err(error) = members.write(file, self.given())
         {
             warn!(file = %file.display(), %error, "cannot store the replicas: the next start knows only the given ones");
@@ -306,7 +325,7 @@ impl Replicas {
         let mut pause = PROBE_INTERVAL;
         loop {
             match which {
-                // The probe would wait behind the download, and lose against that of another replica.
+                // During a download the probe would wait behind it, and lose the race against another replica.
                 Refresh::InUse if self.by_preference(&[]).iter().any(|one| one.downloads.is_within(GRACE)) => {}
                 Refresh::InUse => drop(self.choose(&[], Duration::ZERO).await),
                 Refresh::All => {
@@ -334,6 +353,7 @@ impl Replicas {
             replica.mark_failed("it does not respond");
             replica.lost.notify_waiters();
         };
+
         tokio::select! {
             biased;
             () = replica.lost.notified() => {}
@@ -341,7 +361,8 @@ impl Replicas {
         }
     }
 
-    /// Like [`Replicas::supervise`], but probes only once other requests have failed there or gone elsewhere.
+    /// Does the same as [`Replicas::supervise`], but begins to probe only once other requests have failed at this
+    /// replica or gone elsewhere.
     pub(crate) async fn supervise_if_suspect(&self, replica: &Arc<Replica>) {
         while replica.health() != Health::Failed && self.state().in_use.as_ref() == Some(&replica.url) {
             sleep(PROBE_INTERVAL).await;
@@ -355,7 +376,8 @@ impl Replicas {
         }
     }
 
-    /// The other replica is probed anew, so that a pause of this host or of its network moves nothing.
+    /// Completes when `replica` has failed or gone silent, and another replica is ready. The other replica is probed
+    /// anew, so that a pause of this host or of its network causes no failover.
     async fn find_replacement(&self, replica: &Arc<Replica>) {
         loop {
             let received = replica.received();
@@ -378,6 +400,7 @@ impl Replicas {
                     sleep(ATTEMPT_DELAY).await;
                 }
             };
+
             let others = self.by_preference(std::slice::from_ref(replica));
             let confirm = |_| std::future::ready(is_lost().then_some(()));
             tokio::select! {
@@ -391,7 +414,7 @@ impl Replicas {
     }
 }
 
-/// The innermost cause. The text of reqwest itself is only "error sending request".
+/// Returns the text of an error's innermost cause. The text of reqwest itself is only "error sending request".
 pub(crate) fn root_cause(error: &reqwest::Error) -> String {
     let mut text = if error.is_timeout() { "timeout".to_owned() } else { error.to_string() };
     let mut source = std::error::Error::source(error);

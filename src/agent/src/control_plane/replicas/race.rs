@@ -4,13 +4,17 @@ use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
 
-/// The result of the first attempt that succeeds. The next attempt begins when one fails, or after `delay`. Earlier ones
-/// continue, so a slow network is no failure.
+/// Returns the result of the first attempt that succeeds. The next attempt begins when one fails, or after `delay`.
+/// Earlier attempts continue, so a slow network causes no failure.
 pub(crate) async fn race<T>(attempts: Vec<impl Future<Output = Option<T>>>, delay: Duration) -> Option<T> {
     let mut waiting = attempts.into_iter();
     let mut running = FuturesUnordered::new();
+
     loop {
-        running.extend(waiting.next());
+        if let Some(attempt) = waiting.next() {
+            running.push(attempt);
+        }
+
         tokio::select! {
             biased;
             ended = running.next() => if let Some(result) = ended? {
@@ -36,6 +40,7 @@ mod tests {
     async fn the_next_attempt_follows_a_failure_or_the_delay() {
         let at_once = Duration::ZERO;
         let soon = Duration::from_millis(20);
+
         assert_eq!(race(vec![attempt(soon, Some(1)), attempt(at_once, Some(2))], NEVER).await, Some(1));
         assert_eq!(race(vec![attempt(at_once, None), attempt(at_once, Some(2))], NEVER).await, Some(2));
         assert_eq!(race(vec![attempt(NEVER, Some(1)), attempt(at_once, Some(2))], soon).await, Some(2));

@@ -13,35 +13,35 @@ use tracing::{info, warn};
 
 use crate::host::progress::LastProgress;
 
-/// TCP, TLS and a small request take three or four round trips.
+/// The round trips that a time limit allows. TCP, TLS and a small request take three or four.
 const EXCHANGE_ROUND_TRIPS: u32 = 5;
-/// The longest time that a slow link adds up to for those round trips.
+/// The upper bound of a time limit that has grown with the round trip.
 pub(super) const EXCHANGE_TIMEOUT_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Health {
     Unknown,
-    /// As of this time.
+    /// The replica was ready at this time.
     Ready(Instant),
     Failed,
 }
 
 #[derive(Debug)]
 pub struct Replica {
-    /// Without a slash at its end.
+    /// The URL, without a trailing slash.
     pub url: String,
-    /// Whether the user has named it. Otherwise it was learned.
+    /// Whether the user has named the replica. Otherwise it was learned from another replica.
     pub is_given: bool,
     health: Mutex<Health>,
-    /// Bytes that connections have received. As long as there are more, the replica does not hang.
+    /// The bytes that connections have received from the replica. As long as this grows, the replica does not hang.
     pub(crate) received: AtomicU64,
-    /// The progress of large responses to the agent. Its other responses wait behind them.
+    /// The progress of large responses from the replica. Its other responses wait behind them.
     pub(crate) downloads: LastProgress,
-    /// Zero unless it has been measured.
+    /// The last measured round trip, or zero.
     round_trip: Mutex<Duration>,
-    /// Held by the one connection that probes for all.
+    /// Held by the one connection that probes the replica on behalf of all connections.
     pub(super) prober: tokio::sync::Mutex<()>,
-    /// Tells the others when it gives the replica up.
+    /// Notifies the other connections when the probing one gives the replica up.
     pub(super) lost: Notify,
 }
 
@@ -77,8 +77,8 @@ impl Replica {
         *self.round_trip.lock().unwrap_or_else(PoisonError::into_inner) = round_trip;
     }
 
-    /// Times the handshake of TCP. Only a slow link gains time by it: a dead host does not answer, and the kernel answers at
-    /// once for a process that hangs.
+    /// Measures the round trip by the TCP handshake. Only a slow link gets a longer time limit from this: a dead host
+    /// does not answer, and the kernel answers at once for a process that hangs.
     pub(super) async fn measure_round_trip(&self) {
         let start = Instant::now();
         let is_connected = matches!(timeout(EXCHANGE_TIMEOUT_MAX, self.connect()).await, Ok(Ok(_)));
@@ -99,7 +99,7 @@ impl Replica {
         }
     }
 
-    /// It is tried last from now on, and probed before it is used again.
+    /// Records a failure. The replica is tried last from now on, and is probed before it is used again.
     pub fn mark_failed(&self, reason: &str) {
         if self.replace_health(Health::Failed) != Health::Failed {
             warn!(replica = %self.url, reason, "the replica is unavailable");

@@ -1,5 +1,6 @@
-//! How clients verify replicas. A learned IP address need not be in a certificate, which may have host names only. There
-//! a client accepts the name that every replica has, as the clients in Pods do.
+//! The TLS configuration with which clients verify replicas. A replica's certificate may have only host names, and lack
+//! the IP address that a client has learned. For a learned address, a client therefore also accepts the name that every
+//! replica has, as clients in Pods do.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +23,8 @@ const STREAM_WINDOW_BYTES: u32 = 128 << 10;
 const PING_INTERVAL: Duration = Duration::from_secs(15);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Trusts only `authority`. The hosts of the URLs in `given` must be in their certificates.
+/// Returns a configuration that trusts only `authority`. The hosts of the URLs in `given` must be in their
+/// certificates.
 ///
 /// # Errors
 /// A certificate is invalid, or there is none.
@@ -31,9 +33,11 @@ pub fn tls_config(authority: &[CertificateDer<'static>], given: &[String]) -> Re
     for certificate in authority {
         roots.add(certificate.clone())?;
     }
+
     let provider = Arc::new(quilt_tls::crypto_provider());
     let inner = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider);
     let inner = inner.build().map_err(|error| Error::General(error.to_string()))?;
+
     let host = |url: &String| {
         let host = Url::parse(url).ok()?.host_str()?.trim_matches(['[', ']']).to_owned();
         ServerName::try_from(host).ok()
@@ -42,7 +46,7 @@ pub fn tls_config(authority: &[CertificateDer<'static>], given: &[String]) -> Re
     Ok(quilt_tls::tls_client_with(verifier)?.with_no_client_auth())
 }
 
-/// A client for a program that keeps running, with the trust of [`tls_config`]. It ignores HTTP proxies.
+/// Builds a client for a program that keeps running, with the trust of [`tls_config`]. It ignores HTTP proxies.
 ///
 /// # Errors
 /// A certificate is invalid, or there is none.

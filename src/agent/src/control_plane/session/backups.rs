@@ -27,26 +27,27 @@ impl Session {
         wait_secs: u64,
     ) -> Result<BackupTasks, SessionError> {
         let path = self.path(&format!("/backup-tasks?wait_secs={wait_secs}&volumes={}", volumes.join(",")));
-        Ok(self.send(ApiRequest::get(path).long_poll(Duration::from_secs(wait_secs)).of_new_route()).await?.body)
+        Ok(self.send(ApiRequest::get(path).long_poll(Duration::from_secs(wait_secs)).on_new_route()).await?.body)
     }
 
     pub(crate) async fn report_task(&self, volume: &str, body: &TaskReport) -> Result<(), SessionError> {
         let request = ApiRequest::post(self.path(&format!("/volumes/{volume}/report")), body);
-        self.send::<Success>(request.of_new_route()).await.map(drop)
+        self.send::<Success>(request.on_new_route()).await.map(drop)
     }
 
     pub(crate) async fn report_directories(&self, body: &DirectoryReport) -> Result<DirectoryVerdict, SessionError> {
-        Ok(self.send(ApiRequest::post(self.path("/directories"), body).of_new_route()).await?.body)
+        Ok(self.send(ApiRequest::post(self.path("/directories"), body).on_new_route()).await?.body)
     }
 
-    /// `side` is `own` for the repository of the volume's claim, and `source` for the one that it is filled from.
+    /// Returns a client for a restic repository. `side` is `own` for the repository of the volume's claim, and `source`
+    /// for the repository that the volume is filled from.
     pub(crate) fn open_repository(&self, volume: &str, side: &str) -> Result<RepositoryClient, String> {
         let base = self.path(&format!("/volumes/{volume}/restic/{side}/"));
         Ok(RepositoryClient { http: self.inner.control.build_bulk_client()?, session: self.clone(), base })
     }
 }
 
-/// Sends requests of restic's REST protocol to any replica. It repeats none.
+/// Sends requests of restic's REST protocol to any replica. It does not retry.
 #[derive(Debug)]
 pub(crate) struct RepositoryClient {
     session: Session,

@@ -1,4 +1,4 @@
-//! [`Session`]: the requests of a registered node.
+//! [`Session`]: the requests that a registered node sends to the control plane, one method for each route.
 
 mod backups;
 
@@ -22,7 +22,8 @@ use thiserror::Error;
 use crate::control_plane::client::{Answer, ApiRequest, ApiResponse, CA_HEADER, ControlPlane, Unavailable};
 use crate::host::identity::Identity;
 
-/// A poll can wait this long because it shares its connection with the heartbeats, which show whether the replica is alive.
+/// How long a long poll may wait. It can be this long because it shares its connection with the heartbeats, which show
+/// whether the replica is alive.
 const POLL_TIMEOUT_SECS: u64 = 300;
 
 #[derive(Debug, Error)]
@@ -37,7 +38,7 @@ pub(crate) enum SessionError {
     Refused { status: u16, message: String },
 }
 
-/// Cheap to clone.
+/// The client of one node, with its token. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Session {
     inner: Arc<Inner>,
@@ -82,7 +83,7 @@ impl Session {
         self.inner.is_copy.load(Ordering::Acquire)
     }
 
-    /// See [`ControlPlane::interruptions`].
+    /// Counts how often a replica has not responded. Each time, the control plane may have been restored from a backup.
     pub(crate) fn interruptions(&self) -> u64 {
         self.inner.control.interruptions()
     }
@@ -91,7 +92,8 @@ impl Session {
         Ok(self.send(ApiRequest::get(self.path("/allocation"))).await?.body)
     }
 
-    /// `ca_sha256` is that of the agent's CA file. `restart` is what became of the last request to restart.
+    /// Sends a heartbeat. `ca_sha256` is the hash of the agent's CA file. `restart` is the outcome of the last request
+    /// to restart.
     pub(crate) async fn heartbeat(
         &self,
         body: &Heartbeat,
@@ -105,25 +107,25 @@ impl Session {
         self.send(request).await
     }
 
-    /// The revisions of this node's objects, or their changes since `etag`. If it `waits`, the response arrives once there
-    /// are any, or after some minutes.
+    /// Requests the revisions of this node's objects, or their changes since `etag`. With `waits`, the response arrives
+    /// once there are changes, or after some minutes.
     pub(crate) async fn revisions(
         &self,
         etag: Option<&str>,
         waits: bool,
     ) -> Result<ApiResponse<ObjectRevisions>, SessionError> {
-        self.send(self.long_poll("revisions", etag, waits).of_new_route()).await
+        self.send(self.long_poll("revisions", etag, waits).on_new_route()).await
     }
 
-    /// `ids` are separated by commas.
+    /// Downloads objects. `ids` are separated by commas.
     pub(crate) async fn objects(&self, ids: &str) -> Result<NodeObjects, SessionError> {
-        Ok(self.send(ApiRequest::get(self.path(&format!("/objects?ids={ids}"))).of_new_route()).await?.body)
+        Ok(self.send(ApiRequest::get(self.path(&format!("/objects?ids={ids}"))).on_new_route()).await?.body)
     }
 
-    /// As [`Session::objects`], but only the first object may take the response beyond `max_bytes`.
+    /// Downloads the first of these objects, and as many further ones as fit into `max_bytes`.
     pub(crate) async fn objects_within(&self, ids: &str, max_bytes: usize) -> Result<NodeObjects, SessionError> {
         let path = self.path(&format!("/objects?ids={ids}&max_bytes={max_bytes}"));
-        Ok(self.send(ApiRequest::get(path).of_new_route()).await?.body)
+        Ok(self.send(ApiRequest::get(path).on_new_route()).await?.body)
     }
 
     /// Long-polls the network of the cluster. The response may be a delta against `etag`.
@@ -136,7 +138,11 @@ impl Session {
         let request =
             ApiRequest::get(self.path(&format!("/{route}?wait_secs={wait_secs}&timeout_secs={timeout_secs}")));
         let request = request.long_poll(Duration::from_secs(timeout_secs));
-        etag.into_iter().fold(request, |request, etag| request.header("if-none-match", etag))
+
+        match etag {
+            Some(etag) => request.header("if-none-match", etag),
+            None => request,
+        }
     }
 
     pub(crate) async fn record_volume(
@@ -145,13 +151,13 @@ impl Session {
         body: &VolumeCreation,
     ) -> Result<VolumeDirectory, SessionError> {
         let request = ApiRequest::post(self.path(&format!("/volumes/{volume}/creation")), body);
-        Ok(self.send(request.of_new_route()).await?.body)
+        Ok(self.send(request.on_new_route()).await?.body)
     }
 
     /// Succeeds if the data of the volume is to be deleted now.
     pub(crate) async fn delete_volume(&self, volume: &str) -> Result<VolumeDirectory, SessionError> {
         let request = ApiRequest::post(self.path(&format!("/volumes/{volume}/deletion")), &());
-        Ok(self.send(request.of_new_route()).await?.body)
+        Ok(self.send(request.on_new_route()).await?.body)
     }
 
     pub(crate) async fn report_storage(&self, body: &NodeStorage) -> Result<StorageAccepted, SessionError> {
@@ -172,7 +178,7 @@ impl Session {
     }
 
     async fn post_to_new_route<T: Answer>(&self, tail: &str, body: &impl Serialize) -> Result<T, SessionError> {
-        Ok(self.send(ApiRequest::post(self.path(tail), body).of_new_route()).await?.body)
+        Ok(self.send(ApiRequest::post(self.path(tail), body).on_new_route()).await?.body)
     }
 
     pub(crate) async fn report(&self, placement: &str, body: &PlacementReport) -> Result<(), SessionError> {
@@ -181,7 +187,7 @@ impl Session {
         Ok(())
     }
 
-    /// New tokens for the volumes of a pod.
+    /// Requests new service account tokens for the volumes of a pod.
     pub(crate) async fn tokens(&self, placement: &str) -> Result<PodTokens, SessionError> {
         let path = self.path(&format!("/placements/{placement}/tokens"));
         Ok(self.send(ApiRequest::post(path, &())).await?.body)
@@ -201,8 +207,9 @@ impl Session {
     }
 
     async fn send<T: Answer>(&self, request: ApiRequest) -> Result<ApiResponse<T>, SessionError> {
-        let request = request.of_node(&self.inner.identity);
+        let request = request.with_node_token(&self.inner.identity);
         let response = self.inner.control.send(&request).await?;
+
         match response.status {
             200..300 | 304 => Ok(response),
             401 => Err(self.confirm_removal().await),
@@ -214,10 +221,11 @@ impl Session {
         }
     }
 
-    /// Asks a second time with a linearizable read, because the removal of the node stops all of its pods.
+    /// Checks a 401 by asking a second time, with a linearizable read. The removal of the node stops all of its pods,
+    /// so it has to be certain.
     async fn confirm_removal(&self) -> SessionError {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        let request = ApiRequest::get(self.path("/allocation")).of_node(&self.inner.identity);
+        let request = ApiRequest::get(self.path("/allocation")).with_node_token(&self.inner.identity);
         match self.inner.control.send::<Allocation>(&request).await {
             Ok(response) if response.status == 401 => {
                 self.inner.removed.store(true, Ordering::Release);

@@ -131,7 +131,8 @@ impl NodeMetrics {
         let describe = |state: Arc<PodState>| {
             let (pod, seen) = (state.pod(), state.seen().borrow().clone());
             let mut object = pod.object.clone();
-            object["status"] = status::report(&pod, &seen, self.pods.address, &Reported::from_pod(&pod), &now).pod_status;
+            object["status"] =
+                status::report(&pod, &seen, self.pods.address, &Reported::from_pod(&pod), &now).pod_status;
             object["status"]["qosClass"] = quality_of_service(&pod.object).into();
             object
         };

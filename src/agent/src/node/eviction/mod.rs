@@ -1,5 +1,5 @@
-//! [`Monitor`]: watches a node with real containers, and evicts pods before it runs out of memory, disk or process IDs,
-//! or when they exceed their own limits of the disk. Nothing here uses the control plane.
+//! [`Monitor`]: watches a node with real containers. It evicts pods before the node runs out of memory, disk or process
+//! IDs, and pods that exceed their own limits on disk use. It works without the control plane.
 //!
 //! ```text
 //! thresholds ──► shortage ──► consumption of each pod ──► victims ──► PodState::evict
@@ -30,23 +30,23 @@ use crate::supervisor::observation::Progress;
 use crate::supervisor::volumes::reclaim_released;
 use crate::supervisor::{PodState, Pods};
 
-/// Of the signals of the node, and of the limits of pods.
+/// How often the node's resources and the disk use of pods are checked.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// A condition outlasts its shortage by this time, so that the pods that caused it do not return at once.
+/// A pressure condition outlasts its shortage by this time, so that the pods that caused it do not return at once.
 const TRANSITION_PERIOD: Duration = Duration::from_secs(300);
 /// How long an evicted pod may take to end before the next one is chosen.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(30);
-/// After so many measurements in a row without the runtime, a pod is chosen by what is known.
+/// After this many measurements in a row that lack the runtime's figures, a pod is chosen from the incomplete figures.
 const INCOMPLETE_MAX: u32 = 5;
 const RUNTIME_POLL_INTERVAL: Duration = Duration::from_secs(10);
 const RUNTIME_TIMEOUT: Duration = Duration::from_secs(10);
-/// A restart of the runtime takes less.
+/// How long the runtime may be silent before the node is not ready. A restart of the runtime takes less.
 const RUNTIME_DOWN_MAX: Duration = Duration::from_secs(30);
 
-/// What heartbeats report of the state of the node.
+/// The state of the node that heartbeats report.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Health {
-    /// `None` if it is not watched.
+    /// The pressure conditions that hold. `None` if the node is not monitored.
     pub(crate) pressure: Option<Vec<Pressure>>,
     pub(crate) is_runtime_down: bool,
 }
@@ -64,25 +64,35 @@ impl Monitor {
         Ok(Self { thresholds, data_dir: options.data_dir.clone() })
     }
 
-    /// What Pods may request together: the capacity without what is reserved, and what evictions keep free.
+    /// Returns the amounts that all Pods together may request: the capacity minus the reserved amounts and the eviction
+    /// thresholds.
     pub(crate) fn compute_allocatable(&self, capacity: &Strings, reserved: &BTreeMap<String, Quantity>) -> Strings {
-        let subtract = |(name, text): (&String, &String)| {
+        let mut allocatable = Strings::new();
+        for (name, text) in capacity {
             let total: Quantity = text.parse().unwrap_or(Quantity::ZERO);
             let thresholds = self.thresholds.iter().filter(|threshold| threshold.resource.name() == name);
-            let kept = thresholds.map(|it| it.resource.quantity(it.minimum_of(total.value().unsigned_abs()))).max();
-            let rest = kept.into_iter().chain(reserved.get(name).copied()).fold(total, Quantity::minus);
-            (name.clone(), rest.max(Quantity::ZERO).to_string())
-        };
-        capacity.iter().map(subtract).collect()
+            let kept_free =
+                thresholds.map(|it| it.resource.quantity(it.minimum_of(total.value().unsigned_abs()))).max();
+
+            let mut rest = total;
+            for amount in [kept_free, reserved.get(name).copied()].into_iter().flatten() {
+                rest = rest.minus(amount);
+            }
+            allocatable.insert(name.clone(), rest.max(Quantity::ZERO).to_string());
+        }
+
+        allocatable
     }
 
-    /// Watches the node until the receiver is dropped. Pods that are processes are never evicted.
+    /// Watches the node until the returned receiver is dropped. Does nothing if the runtime enforces no limits.
     pub(crate) fn start(self, pods: Arc<Pods>) -> watch::Receiver<Health> {
         let (health, receiver) = watch::channel(Health::default());
+
         if pods.runtime.resource_control().is_some() {
             let mut conditions = Conditions::default();
             let pressure = conditions.update(&self.shortages(), Instant::now());
             health.send_modify(|health| health.pressure = Some(pressure));
+
             tokio::spawn(async move {
                 tokio::select! {
                     () = health.closed() => {}
@@ -92,10 +102,11 @@ impl Monitor {
                 }
             });
         }
+
         receiver
     }
 
-    /// The most urgent one first.
+    /// Returns the current shortages, the most urgent first.
     fn shortages(&self) -> Vec<Shortage> {
         let shortage = |threshold: &Threshold| {
             let (available, total) = threshold.resource.read(&self.data_dir)?;
@@ -109,8 +120,13 @@ impl Monitor {
         loop {
             let shortages = self.shortages();
             let pressure = Some(conditions.update(&shortages, Instant::now()));
-            health.send_if_modified(|health| std::mem::replace(&mut health.pressure, pressure) != health.pressure);
-            // Meanwhile the node gets its taint, so that the replacement of an evicted pod goes elsewhere.
+            health.send_if_modified(|health| {
+                let has_changed = health.pressure != pressure;
+                health.pressure = pressure;
+                has_changed
+            });
+
+            // During this pause the node gets its taint, so that the replacement of an evicted pod goes elsewhere.
             sleep(POLL_INTERVAL).await;
             if shortages.is_empty() {
                 incomplete = 0;
@@ -120,12 +136,14 @@ impl Monitor {
         }
     }
 
-    /// Removes images and the data of deleted claims, or evicts one pod, if the node is still short of something.
+    /// Removes images and the data of deleted claims, or evicts one pod, if the node is still short of a resource.
+    /// `incomplete` counts the measurements in a row that have lacked the runtime's figures.
     async fn relieve(&self, pods: &Pods, incomplete: &mut u32) {
         // Without the runtime the wrong pods would be chosen, one after the other, and none would end.
         if !is_runtime_up(pods).await {
             return;
         }
+
         let is_short = || self.shortages().first().is_some_and(|it| it.resource.pressure() == Pressure::Disk);
         if is_short() {
             if let Some(control) = pods.runtime.resource_control() {
@@ -133,15 +151,17 @@ impl Monitor {
             }
             let _slow = timeout(EVICTION_TIMEOUT, reclaim_released(pods, &self.data_dir, is_short)).await;
         }
+
         let Some(&shortage) = self.shortages().first() else { return };
-        let measured = consumption::measure(pods, candidates(pods), shortage.resource).await;
+        let measured = consumption::measure(pods, list_candidates(pods), shortage.resource).await;
         *incomplete = if measured.is_complete { 0 } else { *incomplete % INCOMPLETE_MAX + 1 };
-        // The shortage may have ended meanwhile.
-        if (1..INCOMPLETE_MAX).contains(incomplete)
-            || self.shortages().iter().all(|now| now.resource != shortage.resource)
-        {
+
+        // The shortage may have ended during the measurement.
+        let awaits_runtime = (1..INCOMPLETE_MAX).contains(incomplete);
+        if awaits_runtime || self.shortages().iter().all(|now| now.resource != shortage.resource) {
             return;
         }
+
         let victim =
             measured.pods.iter().min_by_key(|(state, used)| victims::rank(&state.pod(), used, shortage.resource));
         if let Some((state, used)) = victim {
@@ -156,21 +176,25 @@ impl Monitor {
 struct Conditions(BTreeMap<Pressure, Instant>);
 
 impl Conditions {
+    /// Records the current shortages, and returns the pressure conditions that hold.
     fn update(&mut self, shortages: &[Shortage], now: Instant) -> Vec<Pressure> {
         for Shortage { resource, minimum, available } in shortages {
-            if self.0.insert(resource.pressure(), now).is_none() {
+            let last_seen = self.0.insert(resource.pressure(), now);
+            if last_seen.is_none() {
                 warn!(
                     resource = resource.name(),
                     available, minimum, "the node is under pressure: see --eviction-hard"
                 );
             }
         }
+
         self.0.retain(|_, seen| now.duration_since(*seen) < TRANSITION_PERIOD);
         self.0.keys().copied().collect()
     }
 }
 
-fn candidates(pods: &Pods) -> Vec<Arc<PodState>> {
+/// Lists the active pods that may be evicted.
+fn list_candidates(pods: &Pods) -> Vec<Arc<PodState>> {
     let mut states = pods.all();
     states.retain(|state| {
         let pod = state.pod();
@@ -188,7 +212,7 @@ fn evict(state: &PodState, message: String) {
     state.evict(message);
 }
 
-/// Completes when an evicted pod uses nothing any more. Its volumes are the last to go.
+/// Completes when an evicted pod has released all its resources. Its volumes are deleted last.
 async fn wait_until_released(state: &PodState) {
     let _agent_stops = state.seen().wait_for(|seen| seen.progress != Progress::Active).await.is_err();
     while state.directory().join(volumes::DIRECTORY).exists() {
@@ -200,21 +224,24 @@ async fn is_runtime_up(pods: &Pods) -> bool {
     timeout(RUNTIME_TIMEOUT, pods.runtime.is_up()).await == Ok(true)
 }
 
+/// Evicts the pods that exceed their own limits on disk use. Never completes.
 async fn watch_limits(pods: &Pods) {
     loop {
         let start = Instant::now();
-        let mut limited = candidates(pods);
+        let mut limited = list_candidates(pods);
         limited.retain(|state| victims::has_disk_limit(&state.pod()));
         for (state, used) in consumption::measure(pods, limited, Resource::Disk).await.pods {
             if let Some(message) = victims::limit_message(&state.pod(), &used) {
                 evict(&state, message);
             }
         }
-        // Volumes with many files are measured less often.
+
+        // The pause grows with the duration of the measurement, so volumes with many files are measured less often.
         sleep((start.elapsed() * 20).clamp(POLL_INTERVAL, POLL_INTERVAL * 20)).await;
     }
 }
 
+/// Records in `health` whether the container runtime responds. Never completes.
 async fn watch_runtime(pods: &Pods, health: &watch::Sender<Health>) {
     let mut last_up = Instant::now();
     loop {
@@ -222,10 +249,17 @@ async fn watch_runtime(pods: &Pods, health: &watch::Sender<Health>) {
         if is_runtime_up(pods).await {
             last_up = Instant::now();
         }
+
         let is_down = last_up.elapsed() >= RUNTIME_DOWN_MAX;
-        if !health.send_if_modified(|health| std::mem::replace(&mut health.is_runtime_down, is_down) != is_down) {
+        let has_changed = health.send_if_modified(|health| {
+            let was_down = health.is_runtime_down;
+            health.is_runtime_down = is_down;
+            was_down != is_down
+        });
+        if !has_changed {
             continue;
         }
+
         if is_down {
             warn!("the container runtime does not answer: the node is not ready");
         } else {
@@ -246,6 +280,7 @@ mod tests {
             let shortages = resources.iter().map(|&resource| Shortage { resource, minimum: 1, available: 0 });
             conditions.update(&shortages.collect::<Vec<_>>(), start + Duration::from_secs(secs))
         };
+
         assert_eq!(at(0, &[]), []);
         assert_eq!(at(1, &[Resource::Memory, Resource::Disk]), [Pressure::Memory, Pressure::Disk]);
         assert_eq!(at(300, &[Resource::Inodes]), [Pressure::Memory, Pressure::Disk]);

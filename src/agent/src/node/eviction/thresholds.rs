@@ -1,4 +1,5 @@
-//! The signals of a node, how they are read, and the thresholds of `--eviction-hard`.
+//! Parses the thresholds of `--eviction-hard`, and reads the *signals* that they refer to: how much memory, disk space,
+//! inodes or process IDs the node has available.
 
 use std::path::Path;
 
@@ -8,7 +9,7 @@ use quilt_values::quantity::{Format, Quantity};
 use crate::host::facts::{memory_line, read_text};
 
 pub(super) const DEFAULT: &str = "memory.available<100Mi,nodefs.available<5%,nodefs.inodesFree<5%";
-/// Images are on the same file system as pods.
+/// The names of the signals. `nodefs` and `imagefs` are the same, because images are on the same file system as pods.
 const SIGNALS: [(&str, Resource); 6] = [
     ("memory.available", Resource::Memory),
     ("nodefs.available", Resource::Disk),
@@ -18,7 +19,7 @@ const SIGNALS: [(&str, Resource); 6] = [
     ("pid.available", Resource::Pids),
 ];
 
-/// In the order in which shortages are dealt with.
+/// A resource that the node can run out of. The variants are in the order in which shortages are relieved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Resource {
     Memory,
@@ -28,7 +29,7 @@ pub(super) enum Resource {
 }
 
 impl Resource {
-    /// In messages, and in the requests of containers.
+    /// Returns the name that messages and the requests of containers use.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Memory => "memory",
@@ -51,7 +52,7 @@ impl Resource {
         Quantity::whole(i64::try_from(amount).unwrap_or(i64::MAX), format)
     }
 
-    /// How much is available, and of how much.
+    /// Reads the available amount and the total amount.
     pub(super) fn read(self, data_dir: &Path) -> Option<(u64, u64)> {
         let disk = || rustix::fs::statvfs(data_dir).ok();
         match self {
@@ -74,7 +75,7 @@ impl Resource {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Minimum {
     Amount(u64),
-    /// In billionths of a percent.
+    /// A share of the total, in billionths of a percent.
     Share(u64),
 }
 
@@ -84,7 +85,7 @@ pub(super) struct Threshold {
     minimum: Minimum,
 }
 
-/// A threshold that is met.
+/// A resource of which less is available than its threshold demands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Shortage {
     pub(super) resource: Resource,
@@ -92,6 +93,7 @@ pub(super) struct Shortage {
     pub(super) available: u64,
 }
 
+/// 100 %, in the unit of [`Minimum::Share`].
 const WHOLE: u64 = 100_000_000_000;
 
 impl Threshold {
@@ -104,7 +106,8 @@ impl Threshold {
         }
     }
 
-    /// A file system without a limit of inodes has a total of 0.
+    /// Returns the shortage, if there is one. A total of 0 is never short: file systems without a limit on inodes
+    /// report it.
     pub(super) fn shortage(self, available: u64, total: u64) -> Option<Shortage> {
         let minimum = self.minimum_of(total);
         (total > 0 && available < minimum).then_some(Shortage { resource: self.resource, minimum, available })
@@ -115,12 +118,17 @@ impl Threshold {
 pub(super) fn parse(text: &str) -> Result<Vec<Threshold>, String> {
     let mut thresholds = Vec::new();
     for rule in text.split(',').map(str::trim).filter(|rule| !rule.is_empty()) {
-        let (signal, amount) = (rule.split_once('<').map(|(signal, amount)| (signal.trim(), amount.trim())))
-            .ok_or_else(|| format!("\"{rule}\" must be a signal, < and an amount, such as memory.available<100Mi"))?;
+        let Some((signal, amount)) = rule.split_once('<') else {
+            return Err(format!("\"{rule}\" must be a signal, < and an amount, such as memory.available<100Mi"));
+        };
+        let signal = signal.trim();
+        let amount = amount.trim();
+
         let resource = SIGNALS
             .iter()
             .find_map(|(name, resource)| (*name == signal).then_some(*resource))
             .ok_or_else(|| format!("\"{signal}\" is not a signal: use {}", SIGNALS.map(|(name, _)| name).join(", ")))?;
+
         let quantity = |text: &str| text.parse::<Quantity>().ok().filter(|quantity| !quantity.is_negative());
         let minimum = match amount.strip_suffix('%') {
             Some(percent) => quantity(percent)
@@ -132,8 +140,10 @@ pub(super) fn parse(text: &str) -> Result<Vec<Threshold>, String> {
         let minimum = minimum.ok_or_else(|| {
             format!("\"{amount}\" for {signal} must be a quantity such as 100Mi, or a percentage from 0% to 100%")
         })?;
+
         thresholds.push(Threshold { resource, minimum });
     }
+
     thresholds.sort_by_key(|threshold| threshold.resource);
     Ok(thresholds)
 }
@@ -148,6 +158,7 @@ mod tests {
             let shortages = parse(text).unwrap().into_iter().filter_map(|threshold| threshold.shortage(1, total));
             shortages.map(|shortage| (shortage.resource.name(), shortage.minimum)).collect()
         };
+
         assert_eq!(minimums(DEFAULT, 1000), [("memory", 100 << 20), ("ephemeral-storage", 50), ("inodes", 50)]);
         assert_eq!(
             minimums("pid.available < 1k, imagefs.available<2.5%", 1000),

@@ -1,4 +1,7 @@
-//! [`Host`]: tells the control plane which host sends the heartbeats, so that it can refuse a copy of this one.
+//! [`Host`]: identifies the host that sends the heartbeats of a node.
+//!
+//! A copy of a host, such as a cloned virtual machine, has the same node identity as the original. The ID here lets the
+//! control plane distinguish the two, and refuse the copy.
 
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
@@ -17,24 +20,28 @@ use crate::host::facts::read_text;
 use crate::host::identity::{DataDirectory, new_key};
 
 const FILE: &str = "host.json";
-/// Exists once the host was refused. Otherwise it would take the node when the other one is away for a moment.
+/// A marker that exists once the host was refused. Without it, the copy would take the node whenever the original is
+/// away for a moment.
 const REFUSED_FILE: &str = "refused";
 const ID_DIGITS: usize = 12;
 
-/// The ID is chosen again when any of the others changes, and so is never that of two hosts.
+/// The identity of this host. A new ID is chosen whenever the boot, the inode or the address changes, so two hosts
+/// never share one.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Host {
     id: String,
-    /// The kernel's boot ID, and when process 1 started: a host may be a container.
+    /// The kernel's boot ID and the start time of process 1. The latter is needed because a host may be a container.
     boot: String,
-    /// Of the data directory.
+    /// The inode of the data directory.
     inode: u64,
     address: IpAddr,
-    /// Whether it has yet to learn that it is no copy.
+    /// Whether the host has yet to find out that it is not a copy.
     may_be_copy: bool,
 }
 
 impl Host {
+    /// Returns the stored identity if the host is unchanged. Otherwise creates and stores a new one.
+    ///
     /// # Errors
     /// The host was refused as this `node`.
     pub(crate) fn identify(data: &DataDirectory, node: &Session, address: IpAddr) -> Result<Self, AgentError> {
@@ -42,24 +49,27 @@ impl Host {
         if read_text(&marker).as_deref() == Some(node.node_id()) {
             return Err(refusal(data, node));
         }
+
         let init = read_text("/proc/1/stat").unwrap_or_default();
         let started = init.rsplit(')').next().and_then(|fields| fields.split_whitespace().nth(19)).unwrap_or_default();
         let boot = format!("{} {started}", read_text("/proc/sys/kernel/random/boot_id").unwrap_or_default());
         let inode = data.join("").metadata().map_err(AgentError::file(data.join("")))?.ino();
+
         let may_be_copy = match data.read::<Self>(FILE).ok().flatten() {
             Some(last) if (&last.boot, last.inode, last.address) == (&boot, inode, address) => return Ok(last),
             Some(last) => last.may_be_copy || last.inode != inode || (last.boot != boot && last.address != address),
             None => false,
         };
+
         let host = Self { id: new_key()?[..ID_DIGITS].to_owned(), boot, inode, address, may_be_copy };
         host.store(data);
         Ok(host)
     }
 
-    /// A full disk must not keep the agent from starting.
+    /// Stores the identity. A failure is ignored, because a full disk must not keep the agent from starting.
     fn store(&self, data: &DataDirectory) {
         if data.write(FILE, self).is_err() {
-            // No earlier ID may come back.
+            // The old file is removed, so that an earlier ID is never used again.
             let _read_only = durable::remove_optional(&data.join(FILE));
         }
     }
@@ -68,20 +78,24 @@ impl Host {
         HostClaim { id: self.id.clone(), is_alive: is_alive.then_some(true), is_waiting: None }
     }
 
-    /// Gives the original the time for two heartbeats before a host that may be its copy runs any Pod.
+    /// Waits for more than two heartbeat intervals if this host may be a copy, so that the original can claim the node
+    /// before any Pod runs here. Fails if it does.
     pub(crate) async fn wait_for_original(
         &mut self,
         data: &DataDirectory,
         session: &Session,
-        (interval, ca_sha256): (Duration, &str),
+        interval: Duration,
+        ca_sha256: &str,
     ) -> Result<(), AgentError> {
         if !self.may_be_copy {
             return Ok(());
         }
+
         info!("the data directory was last used elsewhere: waiting to see whether another host still runs this node");
         let host = Some(HostClaim { is_waiting: Some(true), ..self.claim(false) });
         let heartbeat = Heartbeat { state: NodeState::Ready.to_string(), host, ..Heartbeat::default() };
-        // It also gives way to a host that comes later: the original may just have booted.
+
+        // The host keeps asking, so it also gives way to an original that has only just booted.
         let wait_for_refusal = async {
             while !matches!(
                 session.heartbeat(&heartbeat, ca_sha256, None).await,
@@ -90,18 +104,21 @@ impl Host {
                 sleep(interval / 10).await;
             }
         };
+
         if timeout(interval * 5 / 2, wait_for_refusal).await.is_ok() {
             return Err(record_refusal(data, session));
         }
+
         self.may_be_copy = false;
         self.store(data);
         Ok(())
     }
 }
 
-/// Keeps the agent from starting as this node again.
+/// Records that this host was refused as a copy, which keeps the agent from starting as this node again. Returns the
+/// error for the operator.
 pub(crate) fn record_refusal(data: &DataDirectory, session: &Session) -> AgentError {
-    // Without the marker, the refused ID has to stay.
+    // If the marker cannot be written, the refused ID has to stay, so that it is refused again.
     if durable::replace(&data.join(REFUSED_FILE), session.node_id().as_bytes()).is_ok() {
         let _is_refused_again = durable::remove_optional(&data.join(FILE));
     }

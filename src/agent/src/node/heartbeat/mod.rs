@@ -1,16 +1,17 @@
 //! Sends heartbeats to the control plane, which marks the node as not ready without them.
 //!
-//! The first heartbeat also describes the node, which may have changed since the last run. So does the first one after
-//! an interruption, since a backup may have an older description. Others have only the state, the pressure, and what
-//! was measured. A change of the first two is sent at once.
+//! The first heartbeat also describes the node, which may have changed since the last run. So does the first heartbeat
+//! after an interruption, since a restored backup may have an older description. Other heartbeats have only the node's
+//! state, its pressure conditions and its measured usage. A change of the state or the pressure is sent at once.
 
 pub(crate) mod host;
 mod restart;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::FutureExt;
-use quilt_api_types::agents::{Heartbeat, NodeReport};
+use quilt_api_types::agents::{DeviceCount, Heartbeat, NodeImage, NodeReport};
 use quilt_api_types::nodes::NodeState;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -20,6 +21,7 @@ use self::host::Host;
 use crate::control_plane::client::{RetryBackoff, parse_server};
 use crate::control_plane::session::{Session, SessionError};
 use crate::endpoint::usage::UsageMeter;
+use crate::host::facts;
 use crate::node::eviction::Health;
 use crate::node::join::NodeInfo;
 use crate::node::trust::Trust;
@@ -33,10 +35,20 @@ const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
 const IMAGES_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBLEM_CHARACTERS_MAX: usize = 1_024;
 
-/// Runs until the node is removed, the host is refused, or the agent has to restart.
+/// The changing inputs of the node's description. The node is described again whenever they change.
+#[derive(PartialEq)]
+struct Description {
+    interruptions: u64,
+    version: String,
+    devices: BTreeMap<String, DeviceCount>,
+    images: Option<Vec<NodeImage>>,
+}
+
+/// Sends heartbeats until the node is removed, the host is refused as a copy, or the agent has to restart.
 pub(crate) async fn run(
     session: Session,
-    (node, host): (&NodeInfo, &Host),
+    node: &NodeInfo,
+    host: &Host,
     pods: &Pods,
     mut health: watch::Receiver<Health>,
     trust: &mut Trust,
@@ -45,18 +57,18 @@ pub(crate) async fn run(
     let interval = options.heartbeat;
     let mut restart = restart::Restart::load(options);
     let mut meter = UsageMeter::default();
-    let mut described_at = None;
+
+    // The inputs of the last description of the node that the control plane has accepted.
+    let mut described = None;
     let mut images = None;
     let mut devices = pods.plugins.counts.subscribe();
     let mut backoff = RetryBackoff::default();
+    // Whether the last heartbeat was refused because another host had sent one for this node.
     let mut is_replaced = false;
     let mut last_problem = None;
+
     loop {
-        let lost = (!crate::host::facts::has_address(node.address)).then(|| {
-            let cure =
-                if options.address.is_some() { "change --address, and restart the agent" } else { "restart the agent" };
-            format!("this host no longer has the address {}: give it back, or {cure}", node.address)
-        });
+        let lost = describe_lost_address(node, options);
         if let Some(problem) = &lost {
             if last_problem != lost {
                 warn!("{problem}");
@@ -65,42 +77,53 @@ pub(crate) async fn run(
                 return;
             }
         }
+
         last_problem = lost.or_else(|| pods.runtime.network_problem());
         let network_problem = last_problem
             .as_ref()
             .map(|text| text.replace(char::is_control, " ").chars().take(PROBLEM_CHARACTERS_MAX).collect());
+
         let measured = timeout(MEASURE_TIMEOUT, meter.measure(pods)).await.ok().flatten();
         if measured.is_some() {
             images = timeout(IMAGES_TIMEOUT, pods.runtime.list_images()).await.ok().flatten().or(images);
         }
-        let now =
-            (session.interruptions(), pods.runtime.version(), devices.borrow_and_update().clone(), images.clone());
-        let mut report = if described_at.as_ref() == Some(&now) {
+
+        let version = pods.runtime.version();
+        let now = Description {
+            interruptions: session.interruptions(),
+            version,
+            devices: devices.borrow_and_update().clone(),
+            images: images.clone(),
+        };
+        let mut report = if described.as_ref() == Some(&now) {
             NodeReport::default()
         } else {
             let features = pods.runtime.features().cloned();
-            let devices = Some(now.2.clone()).filter(|all| !all.is_empty());
-            NodeReport { features, devices, images: images.clone(), ..node.report(now.1.clone()) }
+            let devices = Some(now.devices.clone()).filter(|all| !all.is_empty());
+            NodeReport { features, devices, images: images.clone(), ..node.report(now.version.clone()) }
         };
         report.metrics = measured;
+
         let Health { pressure, is_runtime_down } = health.borrow_and_update().clone();
         report.pressure = pressure;
         let state = if is_runtime_down { NodeState::NotReady } else { NodeState::Ready };
         let reported = restart.as_ref().map(|restart| restart.header.clone());
         let heartbeat =
             Heartbeat { state: state.to_string(), host: Some(host.claim(is_replaced)), network_problem, report };
+
         let answer = session.heartbeat(&heartbeat, trust.sha256(), reported.as_deref()).await;
-        let was_replaced =
-            std::mem::replace(&mut is_replaced, matches!(answer, Err(SessionError::Refused { status: 409, .. })));
+        let was_replaced = is_replaced;
+        is_replaced = matches!(answer, Err(SessionError::Refused { status: 409, .. }));
+
         match answer {
             Err(_) if session.is_copy() => return,
             Err(_) if is_replaced && !was_replaced => {
                 warn!("another host has sent a heartbeat for this node, perhaps a copy of this one: keeping the node");
-                // The Node may describe that host by now.
-                described_at = None;
+                // The Node object may describe the other host by now.
+                described = None;
             }
             Ok(answer) => {
-                described_at = Some(now);
+                described = Some(now);
                 meter.sent();
                 backoff.reset();
                 if let Some(ca) = answer.ca_sha256 {
@@ -111,9 +134,11 @@ pub(crate) async fn run(
                         return;
                     }
                     if Some(&restart.header) != reported.as_ref() {
+                        // The request has failed, and the control plane learns why at once.
                         continue;
                     }
                 }
+
                 tokio::select! {
                     () = sleep(interval) => {}
                     () = changed(&mut health) => {}
@@ -134,12 +159,28 @@ pub(crate) async fn run(
     }
 }
 
-/// Whether the agent restarts, because the host reaches the control plane from another address now.
+/// Describes the problem and its cure if the host no longer has the node's address.
+fn describe_lost_address(node: &NodeInfo, options: &AgentOptions) -> Option<String> {
+    if facts::has_address(node.address) {
+        return None;
+    }
+
+    let cure = if options.address.is_some() { "change --address, and restart the agent" } else { "restart the agent" };
+    Some(format!("this host no longer has the address {}: give it back, or {cure}", node.address))
+}
+
+/// Prepares a restart if the host now reaches the control plane from another address, and no option fixes the address.
+/// Returns whether the agent has to restart.
 async fn prepare_for_new_address(node: &NodeInfo, options: &AgentOptions) -> bool {
-    let Some(prepare) = options.prepare_restart.filter(|_| options.address.is_none()) else { return false };
+    let Some(prepare) = options.prepare_restart else { return false };
+    if options.address.is_some() {
+        return false;
+    }
+
     let servers: Vec<_> = options.servers.iter().filter_map(|server| parse_server(server).ok()).collect();
-    let detected = timeout(MEASURE_TIMEOUT, crate::host::facts::detect_address(&servers)).await;
+    let detected = timeout(MEASURE_TIMEOUT, facts::detect_address(&servers)).await;
     let Some(address) = detected.ok().filter(|new| *new != node.address && !new.is_loopback()) else { return false };
+
     info!(%address, "the host has another address: restarting with it");
     prepare().await.inspect_err(|reason| warn!(%reason, "cannot restart")).is_ok()
 }
@@ -150,6 +191,7 @@ pub(crate) async fn report_not_ready(session: &Session, host: &Host, trust: &Tru
     let body =
         Heartbeat { state: NodeState::NotReady.to_string(), host: Some(host.claim(false)), ..Heartbeat::default() };
     let heartbeat = session.heartbeat(&body, trust.sha256(), None);
+
     match timeout(LAST_HEARTBEAT_TIMEOUT, heartbeat).await {
         Ok(Ok(_)) => {}
         Ok(Err(error)) => debug!(%error, "cannot report the node as not ready"),

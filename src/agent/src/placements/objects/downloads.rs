@@ -1,5 +1,5 @@
-//! [`Downloads`]: the ConfigMaps and Secrets that are on their way. Small ones share a request, which saves round trips.
-//! After a large one the next is asked for alone, so that a failure loses little.
+//! [`Downloads`]: the running downloads of ConfigMaps and Secrets. Small objects share a request, which saves round
+//! trips. After a large object the next is requested alone, so that a failure loses little.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::Poll;
@@ -11,20 +11,21 @@ use tracing::{Instrument, Span, debug, warn};
 use crate::control_plane::client::RetryBackoff;
 use crate::control_plane::session::{Session, SessionError};
 
-/// Heartbeats and reports wait behind a part of each download.
+/// The limit of parallel downloads. Heartbeats and reports share the connection, and wait behind a part of each
+/// download.
 const PARALLEL_MAX: usize = 4;
 /// The size of a response that a batch aims at. It takes a second at 2 Mbit/s.
 const BATCH_BYTES: usize = 256 << 10;
 
-/// What one request asks for.
+/// The objects that one request asks for.
 #[derive(Clone)]
 pub(super) struct Batch {
     pub(super) ids: BTreeSet<String>,
-    /// The number of the latest list when it was started.
+    /// The number of the latest list of revisions at the time of the request.
     pub(super) list: u64,
 }
 
-/// What a download passes on to the next one.
+/// The batch size and the backoff that one download passes on to the next.
 #[derive(Clone)]
 pub(super) struct Pace {
     pub(super) batch_size: usize,
@@ -39,7 +40,7 @@ impl Default for Pace {
 
 #[derive(Default)]
 pub(super) struct Outcome {
-    /// There are none after a failure, and a replica may send only the first ones.
+    /// The objects that have arrived. There are none after a failure, and a replica may send only the first few.
     pub(super) objects: Vec<NodeObject>,
     pub(super) bytes: usize,
     pub(super) pace: Pace,
@@ -47,7 +48,7 @@ pub(super) struct Outcome {
 
 struct Download {
     batch: Batch,
-    /// A set, so that the task ends with its owner.
+    /// The download's task. It is in a `JoinSet`, so that it is aborted when this value is dropped.
     task: JoinSet<Outcome>,
 }
 
@@ -57,12 +58,13 @@ pub(super) struct Downloads {
 }
 
 impl Downloads {
-    /// A Pod has one download at a time.
+    /// Whether a download for this Pod may start. A Pod has one download at a time.
     pub(super) fn has_room_for(&self, pod_id: &str) -> bool {
         self.by_pod.len() < PARALLEL_MAX && !self.by_pod.contains_key(pod_id)
     }
 
-    /// Whether an object is on its way in a batch that holds only `references`. Any other object in it might be large.
+    /// Whether an object is on its way in a batch that holds only objects among `references`. A Pod does not wait for
+    /// other batches, because their other objects might be large.
     pub(super) fn is_coming(&self, id: &str, references: &BTreeSet<String>) -> bool {
         self.by_pod.values().any(|Download { batch, .. }| batch.ids.contains(id) && batch.ids.is_subset(references))
     }
@@ -119,7 +121,8 @@ async fn download_objects(session: Session, ids: BTreeSet<String>, mut backoff: 
     Outcome { objects, bytes, pace: Pace { batch_size, backoff } }
 }
 
-/// A list has no sizes, so the last response has to stand for the next one.
+/// Chooses the size of the next batch. The sizes of objects are not known in advance, so the last response serves as
+/// the estimate.
 fn choose_batch_size(received: usize, bytes: usize) -> usize {
     let fitting = received * BATCH_BYTES / bytes.max(1);
     fitting.min(2 * received).clamp(1, OBJECTS_MAX)

@@ -1,5 +1,8 @@
-//! [`Objects`]: the Pods of this node and the objects that they refer to. The control plane lists their revisions, and each
-//! version is read once. A Pod is resolved again only when it has changed, or something that it refers to.
+//! [`Objects`]: a cache of the Pods of this node and of the objects that they refer to.
+//!
+//! The control plane sends *lists* with the ID and revision of each object. The agent numbers the lists, and reads each
+//! version of an object once. It *resolves* a Pod by filling in its references, and does that again only when the Pod
+//! or one of those objects has changed.
 //!
 //! ConfigMaps and Secrets may add up to many megabytes, so they are downloaded in the background, and only the containers
 //! that need them wait. The other objects decide whether a Pod is admitted, and are read with each list.
@@ -19,9 +22,10 @@ use crate::control_plane::client::ApiResponse;
 use crate::control_plane::session::{Session, SessionError};
 use crate::pod::assignment::Assignment;
 
-/// For the ids in the URL of one request.
+/// The limit for the IDs in the URL of one request.
 const QUERY_BYTES: usize = 4 << 10;
-/// What a download counts besides its content, so that empty objects and failures use up a Pod's turn too.
+/// The size that each download counts in addition to its content, so that empty objects and failures use up a Pod's
+/// share too.
 const REQUEST_BYTES: usize = 16 << 10;
 
 /// A placement whose Pod cannot be read.
@@ -33,14 +37,16 @@ pub(crate) struct Invalid {
     pub(crate) terminating: bool,
 }
 
-/// What [`Objects::poll`] has waited for.
+/// The event for which [`Objects::poll`] has waited, with the resulting placements.
 pub(crate) enum Update {
-    /// The control plane has answered. There are no placements if they are the same as before.
+    /// A list has arrived. Holds `None` if the placements are the same as before.
     Listed(Option<Vec<Result<Assignment, Invalid>>>),
+    /// A download of ConfigMaps or Secrets has ended.
     Downloaded(Vec<Result<Assignment, Invalid>>),
 }
 
-struct Held {
+/// One object in the cache.
+struct CachedObject {
     revision: u64,
     /// The object is at least as new as the list with this number.
     list: u64,
@@ -48,48 +54,51 @@ struct Held {
 }
 
 enum Content {
-    /// It was deleted after the list was made, which the next list says.
+    /// The object was deleted after the list was made. The next list will say so.
     Gone,
-    /// As JSON, which takes a fraction of the memory of a value.
+    /// A Pod as JSON text, which takes a fraction of the memory of a `Value`.
     Pod(String),
+    /// An object that Pods refer to.
     Source(Source),
 }
 
 /// A Pod with its references resolved.
 struct ResolvedPod {
     placed: PlacedPod,
-    /// The ids of what it refers to.
+    /// The IDs of the objects that the Pod refers to.
     references: BTreeSet<String>,
     assignment: Result<Assignment, Invalid>,
-    /// The id of the first object without which its containers cannot start.
+    /// The ID of the first missing object without which the containers cannot start.
     awaited: Option<String>,
-    /// A new Pod must not start with versions from before the list that brought it. This is the number of that list.
+    /// The number of the list that brought the Pod. The Pod must not start with versions of objects from before that
+    /// list.
     first_list: u64,
-    /// Since it last lacked nothing.
+    /// The bytes downloaded for the Pod since it last had all its objects.
     downloaded_bytes: usize,
     pace: Pace,
 }
 
 #[derive(Default)]
 pub(crate) struct Objects {
-    /// Of `listed`.
+    /// The ETag of `listed`.
     tag: Option<String>,
+    /// The objects that the control plane has listed, by ID.
     listed: BTreeMap<String, ObjectRevision>,
     token_key: String,
     /// How many lists have arrived.
     lists: u64,
-    /// The request for the next list, which goes on when a download ends.
+    /// The task that requests the next list. It keeps running when the end of a download interrupts the wait for it.
     listing: JoinSet<Result<ApiResponse<ObjectRevisions>, SessionError>>,
-    held: BTreeMap<String, Held>,
+    held: BTreeMap<String, CachedObject>,
     downloads: Downloads,
     /// The ids whose objects have changed since `pods` were resolved.
     changed: BTreeSet<String>,
     pods: BTreeMap<String, ResolvedPod>,
-    /// Whether a list has arrived that was not returned yet. Its objects may be incomplete.
+    /// Whether a list has arrived whose placements were not returned yet. Some of its objects may be missing.
     is_pending: bool,
     /// Whether the Node is read for the admission of Pods.
     reads_node: bool,
-    /// As it was after the last Pod had arrived.
+    /// The Node object, as it was after the last new Pod had arrived.
     pub(crate) node: Option<Arc<Value>>,
 }
 
@@ -98,7 +107,8 @@ impl Objects {
         Self { reads_node, ..Self::default() }
     }
 
-    /// Waits for a change, or for some minutes. After an error the next call goes on with what has arrived.
+    /// Waits for a change, but at most for some minutes. After an error, the next call continues with the objects that
+    /// have arrived.
     pub(crate) async fn poll(&mut self, session: &Session, may_wait: bool) -> Result<Update, SessionError> {
         self.start_downloads(session);
         if self.listing.is_empty() {
@@ -122,7 +132,7 @@ impl Objects {
         }
     }
 
-    /// Reads what a list has changed, except for ConfigMaps and Secrets.
+    /// Applies a list, and reads the objects that it has changed, except for ConfigMaps and Secrets.
     async fn complete_list(
         &mut self,
         session: &Session,
@@ -135,15 +145,18 @@ impl Objects {
         if !self.is_pending {
             return Ok(None);
         }
+
         let is_lacking = |id: &&String| !is_read_in_background(id) && self.is_older_than(id, self.lists);
         let mut lacking: BTreeSet<String> = self.listed.keys().filter(is_lacking).cloned().collect();
         while !lacking.is_empty() {
             let before = lacking.len();
             for object in session.objects(&join_ids(&take_first_ids(lacking.iter()))).await?.objects {
-                if lacking.remove(&object.id) {
+                let was_lacking = lacking.remove(&object.id);
+                if was_lacking {
                     self.hold(object, self.lists);
                 }
             }
+
             if lacking.len() == before {
                 return Err(SessionError::Refused {
                     status: 200,
@@ -151,17 +164,19 @@ impl Objects {
                 });
             }
         }
+
         let all = self.resolve();
         if self.reads_node && (self.node.is_none() || all.iter().flatten().any(|assignment| assignment.pod.is_new)) {
             let node = session.objects(OWN_NODE).await?.objects.pop().map(|node| node.object);
             self.node = node.filter(Value::is_object).map(Arc::new);
         }
+
         self.is_pending = false;
         Ok(Some(all))
     }
 
     fn list(&mut self, sent: ObjectRevisions) {
-        // What was still current is at least as new as the list that is being replaced.
+        // An object that is still current is at least as new as the list that is being replaced.
         for (id, held) in &mut self.held {
             if self.listed.get(id).is_some_and(|listed| listed.revision == held.revision) {
                 held.list = self.lists;
@@ -172,25 +187,31 @@ impl Objects {
             self.listed.clear();
         }
         self.listed.extend(sent.objects);
-        sent.removed.iter().for_each(|id| drop(self.listed.remove(id)));
+        for id in &sent.removed {
+            self.listed.remove(id);
+        }
+
         let unlisted = self.held.extract_if(.., |id, _| !self.listed.contains_key(id));
         self.changed.extend(unlisted.map(|(id, _)| id));
         if self.token_key != sent.token_key {
             self.token_key = sent.token_key;
             self.changed.extend(self.pods.keys().cloned());
         }
+
         self.downloads.retain(|id| self.listed.contains_key(id));
         self.lists += 1;
         self.is_pending = true;
     }
 
-    /// Whether a listed object is not held, or may have been outdated already when that list arrived.
+    /// Whether a listed object is missing from the cache, or may have been outdated already when the list with this
+    /// number arrived.
     fn is_older_than(&self, id: &str, list: u64) -> bool {
         let Some(listed) = self.listed.get(id) else { return false };
         self.held.get(id).is_none_or(|held| held.revision != listed.revision && held.list < list)
     }
 
-    /// The Pods that have received least go first, and among them those that lack least.
+    /// Starts downloads for the Pods that lack objects. The Pods that have received the fewest bytes go first, and
+    /// among them those that lack the fewest objects.
     fn start_downloads(&mut self, session: &Session) {
         let mut pods = std::mem::take(&mut self.pods);
         let mut waiting = Vec::new();
@@ -212,9 +233,9 @@ impl Objects {
                 continue;
             }
 
-            // The oldest goes first, so that an object which changes all the time keeps no other one waiting.
+            // The most outdated object goes first, so that an object which changes all the time keeps no other waiting.
             lacking.sort_by_cached_key(|id| self.held.get(*id).map(|held| held.list));
-            // Pods that wait for the same objects take only one place together.
+            // Pods that wait for the same objects share one download.
             let unasked = lacking.into_iter().take_while(|id| !self.downloads.is_coming(id, &pod.references));
             let batch = Batch { ids: take_first_ids(unasked.take(pod.pace.batch_size)), list: self.lists };
             if !batch.ids.is_empty() {
@@ -225,34 +246,37 @@ impl Objects {
     }
 
     fn finish_download(&mut self, batch: &Batch, outcome: Outcome) {
-        // It counts for all Pods that share it, because any of them may start the next one.
+        // The download counts for all Pods that share it, because any of them may start the next download.
         for pod in self.pods.values_mut().filter(|pod| batch.ids.is_subset(&pod.references)) {
             pod.downloaded_bytes += REQUEST_BYTES + outcome.bytes;
             pod.pace = outcome.pace.clone();
         }
 
         for object in outcome.objects {
-            // Meanwhile it may have left the list, or have arrived in another batch.
+            // Meanwhile the object may have left the list, or have arrived in another batch.
             if self.is_older_than(&object.id, batch.list) {
                 self.hold(object, batch.list);
             }
         }
     }
 
-    fn hold(&mut self, NodeObject { id, revision, object }: NodeObject, list: u64) {
+    /// Puts an object into the cache. It is at least as new as the list with the number `list`.
+    fn hold(&mut self, sent: NodeObject, list: u64) {
+        let NodeObject { id, revision, object } = sent;
         let content = match self.listed.get(&id).and_then(|listed| listed.pod.as_ref()) {
             _ if object.is_null() => Content::Gone,
             Some(placed) if object["metadata"]["uid"] != *placed.uid => Content::Gone,
             Some(_) => Content::Pod(object.to_string()),
             None => Content::Source(Source::new(read_resource(&id), object)),
         };
-        // Another Pod of the same name is read again once it is listed.
+        // With the revision 0, a new Pod of the same name is read once it is listed.
         let revision = if matches!(content, Content::Gone) { 0 } else { revision };
 
         self.changed.insert(id.clone());
-        self.held.insert(id, Held { revision, list, content });
+        self.held.insert(id, CachedObject { revision, list, content });
     }
 
+    /// Resolves the Pods that have changed, and returns all placements.
     fn resolve(&mut self) -> Vec<Result<Assignment, Invalid>> {
         let changed = std::mem::take(&mut self.changed);
         let mut before = std::mem::take(&mut self.pods);
@@ -274,6 +298,7 @@ impl Objects {
             };
             self.pods.insert(id.clone(), pod);
         }
+
         self.pods.values().map(|pod| pod.assignment.clone()).collect()
     }
 
@@ -291,6 +316,7 @@ impl Objects {
             references.insert(id);
             if let Content::Source(source) = &found?.content { Some(source.clone()) } else { None }
         };
+
         let assignment = Assignment::new(placed, object, &self.token_key, find);
         let mut assignment = assignment.map_err(|error| Invalid {
             placement_id: placed.placement.clone(),
@@ -323,7 +349,7 @@ fn is_read_in_background(id: &str) -> bool {
     [Referred::ConfigMap.resource(), Referred::Secret.resource()].contains(&read_resource(id))
 }
 
-/// Takes as many as fit into one request.
+/// Takes as many IDs as fit into one request.
 fn take_first_ids<'a>(ids: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
     let mut first = BTreeSet::new();
     let mut bytes = 0;
@@ -352,7 +378,9 @@ mod tests {
     /// Lists Pods with an optional ConfigMap, which exists if it has a revision.
     fn list_pods(objects: &mut Objects, names: &[&str], revision: Option<u64>) {
         let mut sent = ObjectRevisions::default();
-        sent.objects.extend(revision.map(|revision| (MAP.to_owned(), ObjectRevision { revision, pod: None })));
+        if let Some(revision) = revision {
+            sent.objects.insert(MAP.to_owned(), ObjectRevision { revision, pod: None });
+        }
         for name in names {
             let pod = Some(PlacedPod { uid: (*name).to_owned(), ..PlacedPod::default() });
             sent.objects.insert(format!("pods/n/{name}"), ObjectRevision { revision: 1, pod });

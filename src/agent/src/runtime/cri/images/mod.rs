@@ -25,8 +25,8 @@ use self::backoff::PullBackoff;
 use self::collect::Collector;
 use self::pulls::{PullRequest, Pulls};
 use self::reference::{Reference, is_digest};
-use crate::control_plane::events::EventReporter;
 use crate::control_plane::events::EventType::{Normal, Warning};
+use crate::control_plane::events::{EventReporter, EventType};
 use crate::options::AgentOptions;
 use crate::pod::references::References;
 use crate::pod::{Container, Pod};
@@ -130,12 +130,7 @@ impl Images {
         let present = self.inspect(about, name, &image).await?;
         let is_present = present.is_some();
         if let Some(present) = present.filter(|_| policy != "Always") {
-            self.events.report_for(
-                about,
-                Normal,
-                "Pulled",
-                &format!("Container image {name:?} already present on machine"),
-            );
+            self.report(about, Normal, "Pulled", &format!("Container image {name:?} already present on machine"));
             return Ok(present);
         }
         if policy == "Never" {
@@ -157,8 +152,8 @@ impl Images {
         let Some(failed) = backoff.delaying(&about.0.uid, request, Instant::now()) else { return Ok(()) };
         let message = format!("Back-off pulling image {name:?}");
         if !std::mem::replace(&mut failed.is_reported, true) {
-            self.events.report_for(about, Normal, "BackOff", &message);
-            self.events.report_for(about, Warning, "Failed", "Error: ImagePullBackOff");
+            self.report(about, Normal, "BackOff", &message);
+            self.report(about, Warning, "Failed", "Error: ImagePullBackOff");
         }
         Err(StartError {
             reason: StartReason::Other("ImagePullBackOff"),
@@ -173,7 +168,7 @@ impl Images {
         request: PullRequest,
         is_present: bool,
     ) -> Result<api::Image, StartError> {
-        self.events.report_for(about, Normal, "Pulling", &format!("Pulling image {name:?}"));
+        self.report(about, Normal, "Pulling", &format!("Pulling image {name:?}"));
         let start = Instant::now();
         let mut message = match self.pulls.pull(&request).await {
             Ok(pulled) => {
@@ -185,7 +180,7 @@ impl Images {
                         pulled.duration.min(total),
                         image.size
                     );
-                    self.events.report_for(about, Normal, "Pulled", &message);
+                    self.report(about, Normal, "Pulled", &message);
                     return Ok(image);
                 }
                 "the image was removed right after its pull".to_owned()
@@ -198,8 +193,8 @@ impl Images {
         if is_present {
             message += ". The node has this image: to use it, set imagePullPolicy to IfNotPresent";
         }
-        self.events.report_for(about, Warning, "Failed", &format!("Failed to pull image {name:?}: {message}"));
-        self.events.report_for(about, Warning, "Failed", "Error: ErrImagePull");
+        self.report(about, Warning, "Failed", &format!("Failed to pull image {name:?}: {message}"));
+        self.report(about, Warning, "Failed", "Error: ErrImagePull");
         self.backoff().record_failure(&about.0.uid, request, message.clone(), Instant::now());
         Err(StartError { reason: StartReason::Other("ErrImagePull"), message })
     }
@@ -218,9 +213,14 @@ impl Images {
         Ok(status.image.inspect(|image| self.collector.record_use(image)))
     }
 
+    fn report(&self, about: About<'_>, event_type: EventType, reason: &str, message: &str) {
+        let (pod, container) = about;
+        self.events.report_for(pod, container, event_type, reason, message);
+    }
+
     fn fail(&self, about: About<'_>, event: &'static str, reason: &'static str, message: String) -> StartError {
-        self.events.report_for(about, Warning, event, &message);
-        self.events.report_for(about, Warning, "Failed", &format!("Error: {reason}"));
+        self.report(about, Warning, event, &message);
+        self.report(about, Warning, "Failed", &format!("Error: {reason}"));
         StartError { reason: StartReason::Other(reason), message }
     }
 }
