@@ -1,6 +1,7 @@
-//! [`UsageMeter`]: measures the CPU and memory of this host, from `/proc`, and those of each container, by its runtime.
+//! [`UsageMeter`]: measures the CPU and memory use of this host from `/proc`, and that of each container through the
+//! runtime.
 //!
-//! Values go with a heartbeat every half minute, and soon after a container has started.
+//! The values are sent with a heartbeat every half minute, and soon after a container has started.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,15 +13,16 @@ use crate::host::facts::{cpu_time, memory_line};
 use crate::runtime::{RunId, Usage};
 use crate::supervisor::Pods;
 
-/// Shorter than three heartbeats, so that the values go with every third one.
+/// The usual time between measurements. It is shorter than three heartbeats, so that every third one has values.
 const INTERVAL: Duration = Duration::from_secs(25);
-/// The kernel counts CPU time in hundredths of a second, so a shorter interval says little.
+/// The shortest time between measurements. The kernel counts CPU time in hundredths of a second, so a shorter interval
+/// says little.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// A container that is running.
 #[derive(Debug)]
 struct MeasuredContainer {
-    /// Uid of its pod.
+    /// The uid of the container's pod.
     pod: String,
     name: String,
     run: RunId,
@@ -31,6 +33,7 @@ pub(crate) struct UsageMeter {
     last: Option<Reading>,
     /// Whether there were two readings, which CPU usage needs.
     has_measured: bool,
+    /// The last result, until the control plane has received it.
     unsent: Option<NodeUsage>,
 }
 
@@ -40,28 +43,30 @@ pub(crate) struct Reading {
     pub(crate) at: Instant,
     pub(crate) cpu_time: Duration,
     pub(crate) memory_kib: u64,
-    /// By their id.
+    /// The counters of each container, by its ID.
     pub(crate) containers: BTreeMap<String, Usage>,
 }
 
 impl UsageMeter {
-    /// The field `metrics` of the next heartbeat, if there is something to report.
+    /// Measures if that is due, and returns the field `metrics` for the next heartbeat.
     pub(crate) async fn measure(&mut self, pods: &Pods) -> Option<NodeUsage> {
         let running = running_containers(pods);
         if !self.is_due(&running) {
             return self.unsent.clone();
         }
+
         let runs = running.iter().map(|container| container.run.clone()).collect();
         let reading = Reading::take(pods.runtime.usage(runs).await?)?;
         if let Some(last) = &self.last {
             self.has_measured = true;
             self.unsent = Some(reading.since(last, &running));
         }
+
         self.last = Some(reading);
         self.unsent.clone()
     }
 
-    /// To be called when the control plane has received the values.
+    /// Records that the control plane has received the values.
     pub(crate) fn sent(&mut self) {
         self.unsent = None;
     }
@@ -82,7 +87,7 @@ impl Reading {
         Some(Self { at: Instant::now(), cpu_time, memory_kib, containers })
     }
 
-    /// What was used since an earlier reading.
+    /// Computes the use since an earlier reading.
     fn since(&self, earlier: &Self, running: &[MeasuredContainer]) -> NodeUsage {
         let window = self.at.duration_since(earlier.at);
         let mut pods: BTreeMap<&str, Vec<ContainerUsage>> = BTreeMap::new();
@@ -97,6 +102,7 @@ impl Reading {
                 memory_kib: used.memory_kib,
             });
         }
+
         let pods = pods.into_iter().map(|(uid, containers)| PodUsage { uid: uid.to_owned(), containers }).collect();
         NodeUsage {
             window_ms: u64::try_from(window.as_millis()).unwrap_or(u64::MAX),
@@ -123,15 +129,16 @@ fn running_containers(pods: &Pods) -> Vec<MeasuredContainer> {
     containers
 }
 
-/// The average use of CPU in a time, in billionths of a CPU.
+/// Returns the average CPU use during `window`, in billionths of a CPU.
 pub(crate) fn cpu_nano(used: Duration, window: Duration) -> u64 {
     u64::try_from(used.as_nanos() * 1_000_000_000 / window.as_nanos().max(1)).unwrap_or(u64::MAX)
 }
 
-/// The time that all CPUs together have worked.
+/// Returns the clock ticks that all CPUs together have worked, from the text of `/proc/stat`.
 fn busy_ticks(stat: &str) -> Option<u64> {
     let fields = stat.lines().next()?.split_whitespace().skip(1);
-    // user nice system idle iowait irq softirq steal. The rest, guest time, is part of user time.
+    // The fields are user, nice, system, idle, iowait, irq, softirq and steal. The rest, guest time, is part of user
+    // time.
     let fields: Vec<u64> = fields.take(8).filter_map(|field| field.parse().ok()).collect();
     let idle = fields.get(3)? + fields.get(4).copied().unwrap_or(0);
     Some(fields.iter().sum::<u64>().saturating_sub(idle))
@@ -162,6 +169,7 @@ mod tests {
             let run = RunId { container_id: name.into(), process: None };
             MeasuredContainer { pod: "u".into(), name: name.into(), run }
         };
+
         let value = now.since(&earlier, &["a", "b", "gone"].map(container));
         let expected = |name: &str| json!({"name": name, "cpu_nano": 500_000_000, "memory_kib": 12});
         assert_eq!(

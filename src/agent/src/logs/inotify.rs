@@ -1,4 +1,5 @@
-//! Waits for changes of files. The process has one inotify instance and one thread for all: a user may have only 128.
+//! Waits for changes of files with inotify. The process has one inotify instance and one thread for all files, because
+//! a user may have only 128 instances.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,17 +15,18 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tracing::warn;
 
-/// For files that cannot be watched.
+/// How long a wait lasts for a file that cannot be watched.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// By watch descriptor. Dropping a sender wakes its receiver.
+/// The waiting callers, by watch descriptor. Dropping a sender wakes its receiver.
 type Waiting = BTreeMap<i32, Vec<oneshot::Sender<()>>>;
 
 static WAITING: Mutex<Waiting> = Mutex::new(BTreeMap::new());
 static INSTANCE: LazyLock<Option<OwnedFd>> =
     LazyLock::new(|| start().inspect_err(|error| warn!(%error, "cannot use inotify: polling logs instead")).ok());
 
-/// Completes at the first of these events since the call, or earlier. A later call for the same file replaces the events.
+/// Returns a future that completes at the first of these events after the call. It may also complete earlier. A later
+/// call for the same file replaces the events.
 pub(crate) fn next(file: &Path, events: WatchFlags) -> impl Future<Output = ()> + use<> {
     let watched = INSTANCE.as_ref().and_then(|instance| {
         let mut waiting = waiting();
@@ -33,6 +35,7 @@ pub(crate) fn next(file: &Path, events: WatchFlags) -> impl Future<Output = ()> 
         waiting.entry(descriptor).or_default().push(sender);
         Some(receiver)
     });
+
     async {
         match watched {
             Some(receiver) => drop(receiver.await),
@@ -48,6 +51,7 @@ fn waiting() -> MutexGuard<'static, Waiting> {
 fn start() -> io::Result<OwnedFd> {
     let instance = inotify::init(CreateFlags::CLOEXEC)?;
     let events = instance.try_clone()?;
+
     std::thread::Builder::new().name("inotify".to_owned()).spawn(move || {
         let mut buffer = [MaybeUninit::uninit(); 4096];
         let mut reader = Reader::new(events, &mut buffer);
@@ -61,5 +65,6 @@ fn start() -> io::Result<OwnedFd> {
             }
         }
     })?;
+
     Ok(instance)
 }

@@ -1,8 +1,17 @@
 //! Container logs: their files, and requests for them.
 //!
-//! Each line of a file is `<time> <stdout|stderr> <F|P> <text>`, the format of container runtimes (CRI). `P` marks a
-//! partial line, because the line was too long. Each run of a container has its own file `<restart count>.log`, which
-//! is rotated to `<restart count>.log.1`.
+//! Each line of a file is `<time> <stdout|stderr> <F|P> <text>`, the format of container runtimes (CRI). `F` marks a
+//! full line, and `P` a part of a line that was too long. Each *run* of a container has its own file `<restart
+//! count>.log`, which is rotated to `<restart count>.log.1`. A *follower* is a client that keeps reading while the log
+//! grows.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | [`request`] | parses the request for a log |
+//! | [`stream`] | reads and follows a log |
+//! | [`write`](mod@write) | writes and rotates the log of a process |
+//! | [`shared`] | puts the logs of real containers where log collectors look for them |
+//! | [`inotify`] | waits for changes of files |
 
 pub(crate) mod inotify;
 pub(crate) mod request;
@@ -25,11 +34,13 @@ pub(crate) struct Written {
     pub(crate) rotations: u64,
     /// Size of the current file.
     pub(crate) bytes: u64,
+    /// Whether the run may still write to the log.
     pub(crate) open: bool,
-    /// Readers open no file meanwhile: the renamed one may still grow.
+    /// Whether a rotation is under way. Readers open no file meanwhile, because the renamed file may still grow.
     pub(crate) is_rotating: bool,
 }
 
+/// The log files of one container, over all its runs.
 #[derive(Debug)]
 pub(crate) struct ContainerLog {
     pub(crate) directory: PathBuf,
@@ -50,14 +61,16 @@ impl ContainerLog {
                 let _missing = std::fs::remove_file(entry.path());
             }
         }
+
         self.written.send_replace(Written { run, bytes, open: true, ..Written::default() });
     }
 
-    /// Tells followers that the log of a run is complete.
+    /// Notifies followers that the log of a run is complete.
     pub(crate) fn end(&self, run: u32) {
         self.written.send_modify(|written| {
             if written.run == run {
-                (written.open, written.is_rotating) = (false, false);
+                written.open = false;
+                written.is_rotating = false;
             }
         });
     }
@@ -66,7 +79,7 @@ impl ContainerLog {
         self.directory.join(format!("{run}.log"))
     }
 
-    /// Written by the keeper when the container exits.
+    /// Returns the file in which the keeper of a process stores the exit code of a run.
     pub(crate) fn exit_file(&self, run: u32) -> PathBuf {
         self.directory.join(format!("{run}.exit"))
     }
@@ -76,7 +89,7 @@ impl ContainerLog {
     }
 }
 
-/// The logs of a pod by container. Its runtime creates their directories and files.
+/// The logs of a pod, by container. The runtime creates their directories and files.
 #[derive(Debug)]
 pub(crate) struct PodLogs {
     directory: PathBuf,
@@ -84,12 +97,11 @@ pub(crate) struct PodLogs {
 }
 
 impl PodLogs {
-    /// `pod` is the directory of the pod.
-    pub(crate) fn new(pod: &Path) -> Self {
-        Self { directory: pod.join(shared::LINK), containers: Mutex::default() }
+    pub(crate) fn new(pod_directory: &Path) -> Self {
+        Self { directory: pod_directory.join(shared::LINK), containers: Mutex::default() }
     }
 
-    /// `name` must be that of one of the pod's containers.
+    /// Returns the log of a container. `name` must be the name of one of the pod's containers.
     pub(crate) fn container(&self, name: &str) -> Arc<ContainerLog> {
         let mut containers = self.containers.lock().unwrap_or_else(PoisonError::into_inner);
         let new = || Arc::new(ContainerLog::new(self.directory.join(name)));

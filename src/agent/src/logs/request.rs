@@ -8,10 +8,10 @@ use crate::host::clock;
 pub(crate) struct LogRequest {
     pub(crate) namespace: String,
     pub(crate) pod: String,
-    /// Control planes of earlier releases do not send it.
+    /// The uid of the Pod. Control planes of earlier releases do not send it.
     pub(crate) uid: Option<String>,
     pub(crate) container: String,
-    /// The log of the previous run of the container.
+    /// Whether the log of the previous run of the container is wanted.
     pub(crate) previous: bool,
     pub(crate) read: ReadOptions,
 }
@@ -22,9 +22,9 @@ pub(crate) struct ReadOptions {
     pub(crate) timestamps: bool,
     pub(crate) tail_lines: Option<u64>,
     pub(crate) limit_bytes: Option<u64>,
-    /// In the format of the timestamps in the log, so that the texts can be compared.
+    /// The earliest time. It has the format of the timestamps in the log, so that the texts can be compared.
     pub(crate) since: Option<String>,
-    /// Only `stdout` or only `stderr`.
+    /// The only stream to read: `stdout` or `stderr`. `None` for both.
     pub(crate) stream: Option<String>,
 }
 
@@ -38,6 +38,7 @@ pub(crate) fn parse(path: &str, query: &str, now: Timestamp) -> Option<Result<Lo
     if parts.next().is_some() {
         return None;
     }
+
     let mut request = LogRequest {
         namespace: namespace.to_owned(),
         pod: pod.to_owned(),
@@ -45,31 +46,32 @@ pub(crate) fn parse(path: &str, query: &str, now: Timestamp) -> Option<Result<Lo
         ..LogRequest::default()
     };
     for (name, value) in form_urlencoded::parse(query.as_bytes()) {
-        if let Err(expected) = set(&mut request, &name, &value, now) {
+        if let Err(expected) = set_parameter(&mut request, &name, &value, now) {
             return Some(Err(format!("invalid {name} \"{value}\": expected {expected}")));
         }
     }
+
     Some(Ok(request))
 }
 
 /// Sets a query parameter. The error says what was expected.
-fn set(request: &mut LogRequest, name: &str, value: &str, now: Timestamp) -> Result<(), &'static str> {
+fn set_parameter(request: &mut LogRequest, name: &str, value: &str, now: Timestamp) -> Result<(), &'static str> {
     let read = &mut request.read;
     match name {
         "uid" => request.uid = Some(value.to_owned()),
-        "follow" => read.follow = boolean(value)?,
-        "previous" => request.previous = boolean(value)?,
-        "timestamps" => read.timestamps = boolean(value)?,
-        "tailLines" => read.tail_lines = Some(number(value, "a number of lines, 0 or more")?),
+        "follow" => read.follow = parse_boolean(value)?,
+        "previous" => request.previous = parse_boolean(value)?,
+        "timestamps" => read.timestamps = parse_boolean(value)?,
+        "tailLines" => read.tail_lines = Some(parse_number(value, "a number of lines, 0 or more")?),
         "limitBytes" => {
-            read.limit_bytes = match number(value, "a number of bytes, 1 or more")? {
+            read.limit_bytes = match parse_number(value, "a number of bytes, 1 or more")? {
                 0 => return Err("a number of bytes, 1 or more"),
                 bytes => Some(bytes),
             }
         }
         "sinceSeconds" => {
             let expected = "a number of seconds, 1 or more";
-            let seconds = i64::try_from(number(value, expected)?).map_err(|_large| expected)?;
+            let seconds = i64::try_from(parse_number(value, expected)?).map_err(|_large| expected)?;
             let since = now.checked_sub(SignedDuration::from_secs(seconds)).map_err(|_large| expected)?;
             read.since = Some(clock::to_nanoseconds(since));
         }
@@ -88,10 +90,11 @@ fn set(request: &mut LogRequest, name: &str, value: &str, now: Timestamp) -> Res
         // Ignore parameters of later versions.
         _ => {}
     }
+
     Ok(())
 }
 
-fn boolean(value: &str) -> Result<bool, &'static str> {
+fn parse_boolean(value: &str) -> Result<bool, &'static str> {
     match value {
         "true" | "True" | "TRUE" | "1" | "t" | "T" | "" => Ok(true),
         "false" | "False" | "FALSE" | "0" | "f" | "F" => Ok(false),
@@ -99,7 +102,7 @@ fn boolean(value: &str) -> Result<bool, &'static str> {
     }
 }
 
-fn number(value: &str, expected: &'static str) -> Result<u64, &'static str> {
+fn parse_number(value: &str, expected: &'static str) -> Result<u64, &'static str> {
     value.parse().map_err(|_no_number| expected)
 }
 
@@ -122,7 +125,9 @@ mod tests {
         )
         .expect("a path for logs")
         .expect("valid");
-        assert_eq!((request.pod.as_str(), request.container.as_str()), ("web", "main"));
+
+        assert_eq!(request.pod, "web");
+        assert_eq!(request.container, "main");
         assert_eq!(request.uid.as_deref(), Some("u-1"));
         assert!(request.read.follow);
         assert!(request.read.timestamps);
@@ -130,6 +135,7 @@ mod tests {
         assert_eq!(request.read.tail_lines, Some(5));
         assert_eq!(request.read.since.as_deref(), Some("2026-01-08T09:59:00.000000000Z"));
         assert_eq!(request.read.stream.as_deref(), Some("stderr"));
+
         let request = parse("/containerLogs/a/b/c", "sinceTime=2026-01-08T10%3A00%3A00%2B01%3A00", now());
         let since = request.expect("a path for logs").expect("valid").read.since;
         assert_eq!(since.as_deref(), Some("2026-01-08T09:00:00.000000000Z"));
@@ -141,6 +147,7 @@ mod tests {
             let error = parse("/containerLogs/a/b/c", query, now()).expect("a path for logs").expect_err(query);
             assert!(error.contains(query.split('=').next().expect("a name")), "{error}");
         }
+
         assert!(parse("/healthz", "", now()).is_none());
         assert!(parse("/containerLogs/a/b", "", now()).is_none());
     }

@@ -1,4 +1,5 @@
-//! The logs of real containers, where log collectors look for those of a kubelet.
+//! Puts the logs of real containers where log collectors look for the logs of a kubelet. That place is *shared* with
+//! other agents and kubelets of the host.
 //!
 //! ```text
 //! /var/log/pods/NAMESPACE_POD_UID/CONTAINER/N.log
@@ -6,7 +7,7 @@
 //! DATA/pods/UID/containers -> /var/log/pods/NAMESPACE_POD_UID
 //! ```
 //!
-//! The last link is made first and removed last. It is the only record of what the agent has there, beside other agents.
+//! The last link is created first and removed last. It is the only record of which shared files belong to this agent.
 
 use std::io;
 use std::os::unix::fs::symlink;
@@ -17,17 +18,18 @@ use quilt_durable as durable;
 use crate::pod::Pod;
 
 pub(crate) const ROOT: &str = "/var/log";
-/// In the directory of a pod. It is a directory itself if a process or an earlier release has written the logs.
+/// The name of the link in the directory of a pod. It is a plain directory if a process or an earlier release has
+/// written the logs.
 pub(super) const LINK: &str = "containers";
 const NAME_BYTES_MAX: usize = 255;
 
-/// Shortens the middle, which is the name of the Pod or its namespace, so that the name of a file is not too long.
+/// Joins three parts of a file name. Shortens the middle part, the name of the Pod, if the result would be too long.
 fn join_name(start: &str, middle: &str, end: &str) -> String {
     let room = NAME_BYTES_MAX.saturating_sub(start.len() + end.len());
     format!("{start}{}{end}", &middle[..middle.floor_char_boundary(room)])
 }
 
-/// Creates the directory for the logs of a container. `directory` is that of its pod.
+/// Creates the directory for the logs of a container. `directory` is the directory of its pod.
 pub(crate) fn create(root: &Path, pod: &Pod, directory: &Path, container: &str) -> io::Result<()> {
     let name = join_name(&format!("{}_", pod.namespace), &pod.name, &format!("_{}", pod.uid));
     let link = directory.join(LINK);
@@ -35,27 +37,37 @@ pub(crate) fn create(root: &Path, pod: &Pod, directory: &Path, container: &str) 
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         _ => {}
     }
+
     let logs = link.read_link().unwrap_or(link).join(container);
     std::fs::create_dir_all(&logs)
         .map_err(|error| io::Error::other(format!("cannot create {}: {error}", logs.display())))
 }
 
-/// The logs of the pod and the directory of their links, if they are shared.
+/// Returns the shared directory with the logs of a pod, and the directory with the links to them. `None` if the pod's
+/// logs are not shared.
 fn locate(directory: &Path) -> Option<(PathBuf, PathBuf)> {
     let logs = directory.join(LINK).read_link().ok()?;
     let is_own = logs.file_name()?.to_str()?.ends_with(&format!("_{}", directory.file_name()?.display()));
-    let links = logs.parent().filter(|pods| is_own && pods.ends_with("pods"))?.with_file_name("containers");
+    let pods = logs.parent()?;
+    if !is_own || !pods.ends_with("pods") {
+        return None;
+    }
+
+    let links = pods.with_file_name("containers");
     Some((logs, links))
 }
 
-/// Links the log of a run. The links of the runs before the previous one are removed, like their logs.
-pub(crate) fn link(pod: &Pod, directory: &Path, (container, id): (&str, &str), run: u32) -> io::Result<()> {
+/// Links the log of a run, whose container has the ID `id`. The links of the runs before the previous one are removed,
+/// like their logs.
+pub(crate) fn link(pod: &Pod, directory: &Path, container: &str, id: &str, run: u32) -> io::Result<()> {
     let Some((logs, links)) = locate(directory) else { return Ok(()) };
     let file = |run: u32| logs.join(container).join(format!("{run}.log"));
+
     std::fs::create_dir_all(&links)?;
     if run > 0 {
         remove_links(&links, |target| target.starts_with(logs.join(container)) && target != file(run - 1))?;
     }
+
     let link = links.join(join_name("", &pod.name, &format!("_{}_{container}-{id}.log", pod.namespace)));
     durable::remove_optional(&link).and_then(|()| symlink(file(run), link))
 }
@@ -99,17 +111,21 @@ mod tests {
             durable::private_directory(&directory).expect("a directory");
             for run in 0..runs {
                 create(root.path(), &pod, &directory, "app").expect("created");
-                link(&pod, &directory, ("app", &format!("{uid}{run}")), run).expect("linked");
+                link(&pod, &directory, "app", &format!("{uid}{run}"), run).expect("linked");
             }
             directory
         };
+
         let first = start("web", "a", 3);
         std::fs::write(first.join("containers/app/2.log"), "line").expect("written");
         assert_eq!(list(&root.path().join("containers")), ["web_shop_app-a1.log", "web_shop_app-a2.log"]);
         assert_eq!(std::fs::read(root.path().join("containers/web_shop_app-a2.log")).expect("a log"), b"line");
+
         let long = start(&"x".repeat(253), "c", 1);
         start("web", "b", 1);
-        [first, long].iter().for_each(|directory| remove(directory).expect("removed"));
+        for directory in [first, long] {
+            remove(&directory).expect("removed");
+        }
         assert_eq!(list(&root.path().join("containers")), ["web_shop_app-b0.log"]);
         assert_eq!(list(&root.path().join("pods")), ["shop_web_b"]);
     }

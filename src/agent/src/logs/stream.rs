@@ -14,7 +14,7 @@ use crate::logs::request::ReadOptions;
 use crate::logs::{ContainerLog, Written};
 
 const BLOCK_BYTES: usize = 64 * 1024;
-/// For a follower that is more than two files behind.
+/// The line that a follower gets in place of the files that were deleted before it had read them.
 const GAP: &[u8] = b"quiltd: a part of the log is missing here: it was rotated away before this client had read it\n";
 
 /// Sends the log of a run until its end, until the limit, or until the receiver is dropped.
@@ -31,7 +31,8 @@ async fn copy(
     sender: &mpsc::Sender<io::Result<Bytes>>,
 ) -> io::Result<()> {
     let mut written = log.written.subscribe();
-    let mut filter = Filter::new(read);
+    let mut filter = LineFilter::new(read);
+
     let (mut files, mut opened) = open_all(log, run).await?;
     if let Some(lines) = read.tail_lines {
         seek_to_tail(&mut files, lines)?;
@@ -40,9 +41,10 @@ async fn copy(
     let Some(mut file) = files.next() else {
         return Ok(());
     };
+
     let mut block = vec![0_u8; BLOCK_BYTES];
     loop {
-        // Taken before reading: if the file was complete then, its end is the end of the log.
+        // The state is taken before reading: if the file was complete then, its end is the end of the log.
         let before = *written.borrow_and_update();
         let count = file.read(&mut block)?;
         if count > 0 {
@@ -55,6 +57,8 @@ async fn copy(
             }
             continue;
         }
+
+        // The current file is read to its end.
         if let Some(next) = files.next() {
             file = next;
             continue;
@@ -62,20 +66,27 @@ async fn copy(
         if !read.follow {
             return Ok(());
         }
+
         let has_ended = before.run != run || !before.open;
         if has_ended || before.rotations > opened.rotations {
             let (mut newer, now) = open_all(log, run).await?;
             let inode = |file: &File| file.metadata().ok().map(|metadata| metadata.ino());
-            newer.drain(..newer.iter().position(|other| inode(other) == inode(&file)).map_or(0, |read| read + 1));
+            let already_read = newer.iter().position(|other| inode(other) == inode(&file)).map_or(0, |index| index + 1);
+            newer.drain(..already_read);
+
+            // Only two files exist, so after more rotations a part is lost.
             let has_gap = now.run == run && now.rotations > opened.rotations + 2;
             if has_gap && sender.send(Ok(Bytes::from_static(GAP))).await.is_err() {
                 return Ok(());
             }
-            (files, opened) = (newer.into_iter(), now);
+
+            files = newer.into_iter();
+            opened = now;
             let Some(next) = files.next() else { return Ok(()) };
             file = next;
             continue;
         }
+
         tokio::select! {
             changed = written.changed() => if changed.is_err() { return Ok(()) },
             () = sender.closed() => return Ok(()),
@@ -86,8 +97,9 @@ async fn copy(
 /// Opens the rotated and the current file of a run. Also returns the state of the log at that moment.
 async fn open_all(log: &ContainerLog, run: u32) -> io::Result<(Vec<File>, Written)> {
     let mut written = log.written.subscribe();
-    // The log is not rotated while this is held.
+    // The log is not rotated while this guard is held.
     let written = written.wait_for(|written| !written.is_rotating).await.map_err(io::Error::other)?;
+
     let mut files = Vec::new();
     for path in [log.rotated_file(run), log.file(run)] {
         match File::open(path) {
@@ -96,6 +108,7 @@ async fn open_all(log: &ContainerLog, run: u32) -> io::Result<(Vec<File>, Writte
             Err(error) => return Err(error),
         }
     }
+
     Ok((files, *written))
 }
 
@@ -111,6 +124,7 @@ fn seek_to_tail(files: &mut Vec<File>, lines: u64) -> io::Result<()> {
             break;
         }
     }
+
     files.drain(..keep_from);
     Ok(())
 }
@@ -122,6 +136,7 @@ fn seek_back(file: &mut File, lines: u64) -> io::Result<u64> {
     if lines == 0 {
         return Ok(0);
     }
+
     let mut block = vec![0_u8; BLOCK_BYTES];
     let mut offset = end;
     let mut found = 0;
@@ -131,6 +146,7 @@ fn seek_back(file: &mut File, lines: u64) -> io::Result<u64> {
         let size = usize::try_from(size).unwrap_or(BLOCK_BYTES);
         file.seek(SeekFrom::Start(offset))?;
         file.read_exact(&mut block[..size])?;
+
         for index in (0..size).rev() {
             if block[index] != b'\n' {
                 continue;
@@ -143,13 +159,14 @@ fn seek_back(file: &mut File, lines: u64) -> io::Result<u64> {
             found += 1;
         }
     }
+
     file.seek(SeekFrom::Start(0))?;
     Ok(found)
 }
 
 /// Selects and formats lines of a log file.
 #[derive(Debug)]
-struct Filter<'a> {
+struct LineFilter<'a> {
     read: &'a ReadOptions,
     /// The beginning of a line whose end was not read yet.
     incomplete: Vec<u8>,
@@ -159,7 +176,7 @@ struct Filter<'a> {
     is_in_line: bool,
 }
 
-impl<'a> Filter<'a> {
+impl<'a> LineFilter<'a> {
     fn new(read: &'a ReadOptions) -> Self {
         let bytes_left = read.limit_bytes;
         let since_reached = read.since.is_none();
@@ -170,6 +187,7 @@ impl<'a> Filter<'a> {
         self.bytes_left == Some(0)
     }
 
+    /// Consumes the next bytes of the file, and returns the output for the client.
     fn take(&mut self, mut bytes: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(bytes.len());
         while let Some(end) = bytes.iter().position(|byte| *byte == b'\n') {
@@ -178,15 +196,18 @@ impl<'a> Filter<'a> {
             bytes = &bytes[end + 1..];
             self.line(&line, &mut out);
         }
+
         self.incomplete.extend_from_slice(bytes);
         if let Some(left) = &mut self.bytes_left {
             let taken = (*left).min(out.len() as u64);
             out.truncate(usize::try_from(taken).unwrap_or(usize::MAX));
             *left -= taken;
         }
+
         out
     }
 
+    /// Appends the text of one line of the file to `out`, if the options select it.
     fn line(&mut self, line: &[u8], out: &mut Vec<u8>) {
         let mut fields = line.splitn(4, |byte| *byte == b' ');
         let (Some(time), Some(stream), Some(tag), Some(text)) =
@@ -194,6 +215,7 @@ impl<'a> Filter<'a> {
         else {
             return;
         };
+
         if !self.since_reached {
             let since = self.read.since.as_deref().unwrap_or_default();
             if *normalize_time(time) < *since.as_bytes() {
@@ -206,6 +228,7 @@ impl<'a> Filter<'a> {
         {
             return;
         }
+
         if self.read.timestamps && !self.is_in_line {
             out.extend_from_slice(&normalize_time(time));
             out.push(b' ');
@@ -218,7 +241,7 @@ impl<'a> Filter<'a> {
     }
 }
 
-/// In UTC and with nine decimal places. containerd writes local time, and omits trailing zeros.
+/// Converts a timestamp to UTC with nine decimal places. containerd writes local time, and omits trailing zeros.
 fn normalize_time(time: &[u8]) -> Cow<'_, [u8]> {
     if time.len() == "2026-01-08T10:00:00.000000000Z".len() && time.ends_with(b"Z") {
         return time.into();
@@ -291,9 +314,11 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let log = log(directory.path());
         let long = "x".repeat(100_000);
+
         let mut writer = LogWriter::open(log.clone(), 0, 1 << 20).expect("opens");
         writer.write(Stream::Stdout, format!("{long}\nshort\n").as_bytes()).expect("writes");
         drop(writer);
+
         assert_eq!(read_all(&log, ReadOptions::default()).await, format!("{long}\nshort\n"));
     }
 
@@ -301,16 +326,18 @@ mod tests {
     async fn the_times_of_containerd_are_understood() {
         let directory = tempfile::tempdir().expect("a directory");
         let log = log(directory.path());
+
         let lines = "2026-01-08T11:00:00+01:00 stdout F early\n2026-01-08T10:00:00Z stdout F early\n\
             2026-01-08T05:00:00.5-05:00 stdout P la\n2026-01-08T10:00:01.25Z stdout F te\n";
         std::fs::write(log.file(0), lines).expect("writes");
+
         let since = Some("2026-01-08T10:00:00.100000000Z".to_owned());
         let read = ReadOptions { since, timestamps: true, ..ReadOptions::default() };
         assert_eq!(read_all(&log, read).await, "2026-01-08T10:00:00.500000000Z late\n");
     }
 
-    /// A follower that is behind gets all files that still exist, also after a restart of the container, and is told of
-    /// those that do not.
+    /// A follower that is behind gets all files that still exist, also after a restart of the container. It gets a
+    /// notice in place of the files that are gone.
     #[tokio::test]
     async fn slow_followers_miss_nothing_in_silence() {
         let gap = std::str::from_utf8(GAP).expect("text");
@@ -322,14 +349,17 @@ mod tests {
             // Each line fills a file.
             let mut writer = LogWriter::open(log.clone(), 0, 1).expect("opens");
             writer.write(Stream::Stdout, b"0\n").expect("writes");
+
             let (sender, mut receiver) = mpsc::channel(1);
             tokio::spawn(send(log.clone(), 0, ReadOptions { follow: true, ..ReadOptions::default() }, sender));
             assert_eq!(receiver.recv().await.expect("open").expect("readable"), "0\n");
+
             for number in 1..=rotations {
                 writer.write(Stream::Stdout, format!("{number}\n").as_bytes()).expect("writes");
             }
             drop(writer);
             let _next_run = restarts.then(|| LogWriter::open(log.clone(), 1, 1).expect("opens"));
+
             let mut rest = Vec::new();
             while let Some(chunk) = receiver.recv().await {
                 rest.extend_from_slice(&chunk.expect("readable"));
@@ -345,11 +375,13 @@ mod tests {
         let log = log(directory.path());
         let mut writer = LogWriter::open(log.clone(), 0, 150).expect("opens");
         writer.write(Stream::Stdout, b"first\n").expect("writes");
+
         let (sender, mut receiver) = mpsc::channel(64);
         let follow = ReadOptions { follow: true, ..ReadOptions::default() };
         tokio::spawn(send(log.clone(), 0, follow, sender));
         let first = receiver.recv().await.expect("open").expect("readable");
         assert_eq!(&first[..], b"first\n");
+
         let mut seen = Vec::new();
         for number in 0..20 {
             let line = format!("line {number}\n");
@@ -361,6 +393,7 @@ mod tests {
             seen.push(String::from_utf8(got).expect("text") == line);
         }
         assert!(seen.iter().all(|same| *same));
+
         drop(writer);
         assert!(receiver.recv().await.is_none(), "the stream ends with the log");
     }

@@ -34,7 +34,9 @@ pub(crate) struct LogWriter {
     file: File,
     bytes: u64,
     bytes_max: u64,
+    /// The incomplete last line of stdout.
     stdout: Vec<u8>,
+    /// The incomplete last line of stderr.
     stderr: Vec<u8>,
 }
 
@@ -50,6 +52,7 @@ impl LogWriter {
     pub(crate) fn write(&mut self, stream: Stream, mut bytes: &[u8]) -> io::Result<()> {
         let mut pending = std::mem::take(self.pending(stream));
         let mut out = Vec::with_capacity(bytes.len() + 64);
+
         while !bytes.is_empty() {
             let room = LINE_BYTES_MAX.saturating_sub(pending.len());
             let window = &bytes[..bytes.len().min(room)];
@@ -70,6 +73,7 @@ impl LogWriter {
                 }
             }
         }
+
         *self.pending(stream) = pending;
         self.append(&out)
     }
@@ -81,14 +85,16 @@ impl LogWriter {
         }
     }
 
-    /// Readers open the files while they hold `written`, so that it tells which ones they have.
+    /// Renames the file and opens a new one. Both happen under the lock of `written`, which readers hold while they
+    /// open the files. So a reader knows which files it has.
     fn rotate(&mut self) -> io::Result<()> {
         let mut rotated = Ok(());
         self.log.written.send_modify(|written| {
             rotated = std::fs::rename(self.log.file(self.run), self.log.rotated_file(self.run)).and_then(|()| {
                 self.file = append_to(&self.log, self.run)?;
                 self.bytes = 0;
-                (written.rotations, written.bytes) = (written.rotations + 1, 0);
+                written.rotations += 1;
+                written.bytes = 0;
                 Ok(())
             });
         });
@@ -99,9 +105,11 @@ impl LogWriter {
         if lines.is_empty() {
             return Ok(());
         }
+
         if self.bytes > 0 && self.bytes + lines.len() as u64 > self.bytes_max {
             self.rotate()?;
         }
+
         self.file.write_all(lines)?;
         self.bytes += lines.len() as u64;
         self.log.written.send_modify(|written| written.bytes = self.bytes);
@@ -118,6 +126,7 @@ impl Drop for LogWriter {
                 write_line(&mut out, stream, "F", &pending);
             }
         }
+
         let _cannot_report = self.append(&out);
         self.log.end(self.run);
     }

@@ -1,4 +1,4 @@
-//! Finds the GPUs of the host by their device files, and those that a container gets.
+//! Finds the GPUs of the host by their device files, and selects the files that a container gets.
 //!
 //! A GPU is `/dev/nvidiaN` or `/dev/dri/renderDN`, and its id is the name of that file.
 
@@ -13,7 +13,7 @@ use crate::host::facts::read_text;
 use crate::pod::{Container, Pod};
 
 const NVIDIA: &str = "nvidia";
-/// By their PCI id.
+/// The names of vendors, by their PCI ID.
 const VENDORS: [(&str, &str); 3] = [("0x10de", NVIDIA), ("0x1002", "amd"), ("0x8086", "intel")];
 const NVIDIA_CONTROLS: [&str; 4] = ["nvidiactl", "nvidia-uvm", "nvidia-uvm-tools", "nvidia-modeset"];
 
@@ -21,7 +21,7 @@ pub(crate) fn inventory() -> Vec<Gpu> {
     find(Path::new("/")).into_iter().map(|(gpu, _files)| gpu).collect()
 }
 
-/// The device files of the container's share of the GPUs that the scheduler has given to the Pod.
+/// Returns the device files for the container's share of the GPUs that the scheduler has assigned to the Pod.
 pub(crate) fn devices(pod: &Pod, container: &Container) -> Result<Vec<PathBuf>, String> {
     devices_below(Path::new("/"), pod, container)
 }
@@ -31,22 +31,31 @@ fn devices_below(root: &Path, pod: &Pod, container: &Container) -> Result<Vec<Pa
     if wanted == 0 {
         return Ok(Vec::new());
     }
-    // An init container has ended when the next one starts, so its GPUs are free again.
+
+    // The GPUs are handed out in the order of the containers. An init container has ended when the next one starts, so
+    // its GPUs are free again.
     let init = pod.spec.init_containers.iter().map(|other| (other, Pod::is_sidecar(other)));
-    let before = init.chain(pod.spec.containers.iter().map(|other| (other, true)));
-    let before = before.take_while(|(other, _)| other.name != container.name);
-    let taken = before.filter(|(_, keeps)| *keeps).fold(0_usize, |sum, (other, _)| sum.saturating_add(count(other)));
+    let main = pod.spec.containers.iter().map(|other| (other, true));
+    let mut taken = 0_usize;
+    for (other, keeps_running) in init.chain(main).take_while(|(other, _)| other.name != container.name) {
+        if keeps_running {
+            taken = taken.saturating_add(count(other));
+        }
+    }
+
     let assigned = pod.metadata.annotations.get(GPU_IDS).into_iter().flat_map(|ids| ids.split(','));
     let ids: Vec<&str> = assigned.skip(taken).take(wanted).collect();
     if ids.len() < wanted {
         return Err(format!("only the scheduler assigns {GPU}: select the node with nodeSelector instead of nodeName"));
     }
+
     let found = find(root);
     let mut devices = Vec::new();
     for id in ids {
         let files = found.iter().find_map(|(gpu, files)| (gpu.id == id).then_some(files));
         devices.extend_from_slice(files.ok_or_else(|| format!("the node has no GPU \"{id}\" any more"))?);
     }
+
     devices.sort();
     devices.dedup();
     Ok(devices)
@@ -57,30 +66,33 @@ fn count(container: &Container) -> usize {
     amount.and_then(|amount| usize::try_from(Quantity::from_value(amount).ok()?.value()).ok()).unwrap_or(0)
 }
 
-/// Each GPU with all device files that a program needs to use it.
+/// Finds each GPU below `root`, with all device files that a program needs to use it.
 fn find(root: &Path) -> Vec<(Gpu, Vec<PathBuf>)> {
     let dev = root.join("dev");
     let mut found = Vec::new();
-    for (index, path) in numbered(&dev, NVIDIA) {
+    for (index, path) in list_numbered(&dev, NVIDIA) {
         let model = nvidia_model(root, index);
         let driver_version = read_text(root.join("sys/module/nvidia/version"));
         let gpu = Gpu { model, driver_version, ..describe(&path, Some(NVIDIA), Some(index)) };
         found.push((gpu, NVIDIA_CONTROLS.iter().map(|name| dev.join(name)).chain([path]).collect::<Vec<_>>()));
     }
+
     let has_nvidia_driver = !found.is_empty();
-    for (index, path) in numbered(&dev.join("dri"), "renderD") {
+    for (index, path) in list_numbered(&dev.join("dri"), "renderD") {
         let device = root.join(format!("sys/class/drm/renderD{index}/device"));
         let vendor = read_text(device.join("vendor"));
         let vendor = VENDORS.iter().find(|(id, _)| vendor.as_deref() == Some(*id)).map(|(_, name)| *name);
         if vendor == Some(NVIDIA) && has_nvidia_driver {
             continue;
         }
-        let card = numbered(&device.join("drm"), "card").first().map(|(index, _)| *index);
+
+        let card = list_numbered(&device.join("drm"), "card").first().map(|(index, _)| *index);
         let gpu = Gpu { model: read_text(device.join("product_name")), ..describe(&path, vendor, card) };
         let card = card.map(|index| dev.join(format!("dri/card{index}")));
         let compute = matches!(vendor, None | Some("amd")).then(|| dev.join("kfd"));
         found.push((gpu, [path].into_iter().chain(card).chain(compute).collect()));
     }
+
     for (_, files) in &mut found {
         files.retain(|file| file.exists());
     }
@@ -88,7 +100,7 @@ fn find(root: &Path) -> Vec<(Gpu, Vec<PathBuf>)> {
 }
 
 /// The files of a directory whose name is `prefix` and a number, in order.
-fn numbered(directory: &Path, prefix: &str) -> Vec<(u32, PathBuf)> {
+fn list_numbered(directory: &Path, prefix: &str) -> Vec<(u32, PathBuf)> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let mut files: Vec<(u32, PathBuf)> = entries
         .filter_map(|entry| Some((entry.file_name().to_str()?.strip_prefix(prefix)?.parse().ok()?, entry.path())))
@@ -142,11 +154,12 @@ mod tests {
         root
     }
 
-    /// An NVIDIA card also has a render device, which is no second GPU.
+    /// An NVIDIA card also has a render device, which must not count as a second GPU.
     #[test]
     fn each_gpu_is_found_once() {
         let found: Vec<Value> =
             find(host().path()).iter().map(|(gpu, _)| json!([gpu.id, gpu.vendor, gpu.model])).collect();
+
         let expected =
             json!([["nvidia0", "nvidia", null], ["nvidia1", "nvidia", "NVIDIA L4"], ["renderD129", "amd", null]]);
         assert_eq!(json!(found), expected);
@@ -169,6 +182,7 @@ mod tests {
             };
             json!(pod.spec.all_containers().map(share).collect::<Vec<_>>())
         };
+
         let nvidia = "nvidia-uvm nvidia1 nvidiactl";
         assert_eq!(shares(json!({GPU_IDS: "nvidia1,renderD129"})), json!([nvidia, nvidia, "", "card1 renderD129 kfd"]));
         assert_eq!(shares(json!({GPU_IDS: "kfd,nvidia7"})), json!([null, null, "", null]));

@@ -1,4 +1,5 @@
-//! What follows when a container has exited: by its own rules and policy, or by that of its Pod.
+//! Decides what happens after a container has exited, from its own restart rules and policy, or else from its Pod's
+//! policy.
 
 use serde::Deserialize;
 
@@ -12,11 +13,13 @@ pub(crate) enum RestartPolicy {
     Never,
 }
 
+/// The action after the exit of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 pub(crate) enum AfterExit {
     Restart,
     /// All containers stop, and the Pod begins again with its init containers.
     RestartAllContainers,
+    /// The container stays terminated.
     #[default]
     #[serde(other)]
     Stay,
@@ -38,10 +41,11 @@ struct ExitCodes {
 }
 
 impl Pod {
-    /// The policy of a container, for the exit codes that none of its rules names.
+    /// Returns the policy of a container for the exit codes that none of its rules names.
     pub(crate) fn restart_policy_of(&self, name: &str) -> RestartPolicy {
         let mut lasting = self.spec.init_containers.iter().chain(&self.spec.containers);
         let Some(container) = lasting.find(|container| container.name == name) else { return RestartPolicy::Never };
+
         match container.restart_policy.unwrap_or(self.spec.restart_policy) {
             RestartPolicy::Always if self.spec.is_step(name) => RestartPolicy::OnFailure,
             policy => policy,
@@ -55,11 +59,13 @@ impl Pod {
             .any(|it| self.restart_policy_of(&it.name) != RestartPolicy::Never || !it.restart_policy_rules.is_empty())
     }
 
-    /// The first rule that matches decides. An init container that has succeeded is not restarted alone.
+    /// Returns the action after a container has exited with this code. The first rule that matches decides. An init
+    /// container that has succeeded is not restarted alone.
     pub(crate) fn after_exit(&self, name: &str, exit_code: i32) -> AfterExit {
         let mut rules =
             self.spec.find_container(name).into_iter().flat_map(|container| &container.restart_policy_rules);
         let rule = rules.find(|rule| rule.exit_codes.values.contains(&exit_code) == (rule.exit_codes.operator == "In"));
+
         match (rule.map(|rule| rule.action), self.restart_policy_of(name)) {
             (Some(AfterExit::Restart), _) if exit_code == 0 && self.spec.is_step(name) => AfterExit::Stay,
             (Some(action), _) => action,
@@ -97,6 +103,7 @@ mod tests {
         });
         let pod =
             Pod::parse(&json!({"metadata": {"namespace": "n", "name": "p", "uid": "u"}, "spec": spec})).expect("a Pod");
+
         for (name, expected) in [
             ("step", [Stay, Restart, Restart]),
             ("once", [Stay, Stay, Stay]),

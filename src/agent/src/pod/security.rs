@@ -1,4 +1,4 @@
-//! The security contexts of a Pod and its containers.
+//! The security contexts of a Pod and its containers, with the field names of the Kubernetes API.
 
 use serde::Deserialize;
 
@@ -26,7 +26,7 @@ pub(crate) struct SecurityContext {
     pub(crate) proc_mount: String,
 }
 
-/// The fields that both contexts have.
+/// The fields that both a Pod's and a container's security context have.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct ProcessSecurity {
@@ -39,7 +39,7 @@ pub(crate) struct ProcessSecurity {
 }
 
 impl ProcessSecurity {
-    /// Those of a container, with the Pod's for what it does not set.
+    /// Returns a container's settings, with the `pod`'s settings for the fields that the container does not set.
     pub(crate) fn or(&self, pod: &Self) -> Self {
         Self {
             run_as_user: self.run_as_user.or(pod.run_as_user),
@@ -52,7 +52,7 @@ impl ProcessSecurity {
     }
 }
 
-/// Of seccomp or AppArmor.
+/// A seccomp or AppArmor profile.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Profile {

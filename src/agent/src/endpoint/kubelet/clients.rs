@@ -1,4 +1,5 @@
-//! Who connects to the endpoint of the node: its own control plane, or anybody.
+//! Classifies the clients of the node's endpoint: recognizes the node's own control plane, and limits the connections
+//! of all other, anonymous clients.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -9,19 +10,21 @@ use rustls::server::ParsedCertificate;
 use rustls_pki_types::{CertificateDer, ServerName};
 use tokio::sync::oneshot;
 
-/// Connections of anonymous clients, and those in their handshake.
+/// The limit for connections of anonymous clients, including all connections that are still in their handshake.
 const ANONYMOUS_MAX: usize = 256;
 
-/// Whether a certificate of the trusted CA is that of the agent's control plane. A company's CA has signed many others.
+/// Whether a certificate that the trusted CA has signed belongs to the agent's control plane. A company's CA has signed
+/// many other certificates too.
 ///
-/// A replica shows one that names the `cluster`. If it does not have the key of the CA, or is of 0.2.0, it shows its
-/// serving certificate, which is valid for one of the `replicas`.
+/// A replica presents a certificate that names the `cluster`. A replica that lacks the key of the CA, or is of release
+/// 0.2.0, presents its serving certificate instead, which is valid for one of the `replicas`.
 pub(super) fn is_control_plane(certificate: &CertificateDer<'_>, cluster: &str, replicas: &[String]) -> bool {
     let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else { return false };
     let name = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
     if let Some(named) = name.and_then(|name| name.strip_prefix("quilt:cluster:")) {
         return named == cluster;
     }
+
     let Ok(parsed) = ParsedCertificate::try_from(certificate) else { return false };
     let hosts =
         replicas.iter().filter_map(|url| Some(Url::parse(url).ok()?.host_str()?.trim_matches(['[', ']']).to_owned()));
@@ -29,21 +32,27 @@ pub(super) fn is_control_plane(certificate: &CertificateDer<'_>, cluster: &str, 
     names.any(|name| verify_server_name(&parsed, &name).is_ok())
 }
 
-/// The connections that are not known to be the control plane's, the oldest first. None of them keeps a new one out.
+/// The connections that are not known to be the control plane's, the oldest first. At the limit, a new connection
+/// displaces the oldest connection of the address that has the most.
 #[derive(Default)]
 pub(super) struct AnonymousConnections(Vec<(IpAddr, oneshot::Sender<()>)>);
 
 impl AnonymousConnections {
-    /// The connection has to end when the receiver completes. It leaves by dropping that.
+    /// Adds a connection. The connection has to end when the returned receiver completes. It leaves the list by
+    /// dropping the receiver.
     pub(super) fn admit(&mut self, client: IpAddr) -> oneshot::Receiver<()> {
         self.0.retain(|(_, close)| !close.is_closed());
         if self.0.len() >= ANONYMOUS_MAX {
             let mut counts = HashMap::<IpAddr, usize>::new();
-            self.0.iter().for_each(|(address, _)| *counts.entry(*address).or_default() += 1);
+            for (address, _) in &self.0 {
+                *counts.entry(*address).or_default() += 1;
+            }
+
             let most = counts.values().max();
             let oldest = self.0.iter().position(|(address, _)| counts.get(address) == most);
             drop(self.0.remove(oldest.unwrap_or_default()));
         }
+
         let (close, closed) = oneshot::channel();
         self.0.push((client, close));
         closed
@@ -73,6 +82,7 @@ mod tests {
             let mut params = CertificateParams::new(Vec::from_iter(host.map(str::to_owned))).expect("names");
             params.distinguished_name.push(DnType::CommonName, name);
             let certificate = params.self_signed(&KeyPair::generate().expect("a key")).expect("signed");
+
             assert_eq!(is_control_plane(certificate.der(), "shop", &replicas), is_accepted, "{name} {host:?}");
         }
     }
@@ -82,6 +92,7 @@ mod tests {
         let mut connections = AnonymousConnections::default();
         let mut scraper = connections.admit([10, 0, 0, 1].into());
         let mut flood: Vec<_> = (0..1_000).map(|_| connections.admit([10, 0, 0, 2].into())).collect();
+
         let is_open = |closed: &mut oneshot::Receiver<()>| closed.try_recv() == Err(TryRecvError::Empty);
         assert!(is_open(&mut scraper));
         assert_eq!(flood.iter_mut().position(is_open), Some(1_001 - ANONYMOUS_MAX));

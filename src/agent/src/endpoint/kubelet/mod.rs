@@ -1,8 +1,9 @@
-//! [`KubeletServer`]: the endpoint of the node, with paths of a kubelet: `/containerLogs/…`, `/healthz`, those of
-//! [`crate::endpoint::metrics`], and the connections to containers of [`crate::endpoint::streaming`].
+//! [`KubeletServer`]: the HTTPS endpoint of the node. It serves the paths of a kubelet: container logs, `/healthz`,
+//! [metrics](crate::endpoint::metrics), and [connections to containers](crate::endpoint::streaming).
 //!
-//! Logs and connections are only for the control plane: [`clients`] knows it by its certificate.
-//! The control plane in turn pins the certificate of this endpoint, which it got at registration.
+//! Logs and connections are only for the control plane, which proves itself with a client certificate. Every other
+//! client is *anonymous*. The control plane in turn pins the certificate of this endpoint, which it got at
+//! registration.
 
 mod clients;
 
@@ -43,11 +44,12 @@ use crate::runtime::ClientRequest;
 use crate::supervisor::Pods;
 use crate::supervisor::observation::ContainerState;
 
-/// Chunks of a log buffered for a slow client.
+/// How many chunks of a log are buffered for a slow client.
 const CHUNKS_BUFFERED: usize = 4;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an anonymous client may take for its first request, and for each further one, as with a kubelet.
+/// How long an anonymous client may take to send its first request, as with a kubelet.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an anonymous client may take to send each further request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 
 type Body = BoxBody<Bytes, io::Error>;
@@ -61,12 +63,12 @@ enum Client {
 
 #[derive(Clone)]
 pub(crate) struct KubeletServer {
-    /// Replaced when the control plane has other CAs.
+    /// Replaced when the control plane gets new CAs.
     tls: Arc<Mutex<TlsAcceptor>>,
     streaming: Streaming,
     metrics: Arc<NodeMetrics>,
     pods: Arc<Pods>,
-    /// By these it knows its control plane.
+    /// The cluster's ID. The control plane's certificate names it, or else one of the `replicas`.
     cluster: Arc<str>,
     replicas: Replicas,
 }
@@ -77,9 +79,10 @@ impl KubeletServer {
         authority: &[CertificateDer<'static>],
         pods: Arc<Pods>,
         metrics: Arc<NodeMetrics>,
-        (cluster, replicas): (&str, Replicas),
+        cluster: &str,
+        replicas: Replicas,
     ) -> Result<Self, AgentError> {
-        let tls = Arc::new(Mutex::new(acceptor(certificate, authority)?));
+        let tls = Arc::new(Mutex::new(build_acceptor(certificate, authority)?));
         Ok(Self { tls, streaming: Streaming::new(pods.clone()), metrics, pods, cluster: cluster.into(), replicas })
     }
 
@@ -89,7 +92,7 @@ impl KubeletServer {
         certificate: &KubeletCertificate,
         authority: &[CertificateDer<'static>],
     ) -> Result<(), AgentError> {
-        *self.tls.lock().unwrap_or_else(PoisonError::into_inner) = acceptor(certificate, authority)?;
+        *self.tls.lock().unwrap_or_else(PoisonError::into_inner) = build_acceptor(certificate, authority)?;
         Ok(())
     }
 
@@ -109,10 +112,13 @@ impl KubeletServer {
         }
     }
 
-    /// Ends when it is `displaced`, unless it is the control plane's.
+    /// Serves one connection. An anonymous connection also ends when it is idle, or when it is `displaced` by newer
+    /// ones.
     async fn connection(self, stream: TcpStream, mut displaced: oneshot::Receiver<()>) {
-        // A call of a webhook consists of small messages, each of which waits for the one before.
+        // A call of a webhook through this connection consists of small messages, each of which waits for the one
+        // before.
         let _only_slower = stream.set_nodelay(true);
+
         let tls = self.tls.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let handshake = tokio::select! {
             handshake = timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)) => handshake,
@@ -126,15 +132,17 @@ impl KubeletServer {
             }
             Err(_elapsed) => return,
         };
+
         let client = match stream.get_ref().1.peer_certificates() {
             Some([own, ..]) if clients::is_control_plane(own, &self.cluster, &self.replicas.urls()) => {
                 Client::Authenticated
             }
             _ => Client::Anonymous,
         };
+
         let Self { pods, streaming, metrics, .. } = self;
         let requested = Arc::new(Notify::new());
-        let displaced = (client == Client::Anonymous).then_some(displaced);
+        let displaced = if client == Client::Anonymous { Some(displaced) } else { None };
         let requests = Arc::clone(&requested);
         let service = service_fn(move |request: Request<Incoming>| {
             requested.notify_one();
@@ -152,6 +160,7 @@ impl KubeletServer {
                 })
             }
         });
+
         let server = auto::Builder::new(TokioExecutor::new());
         let served = server.serve_connection_with_upgrades(TokioIo::new(stream), service);
         let result = match displaced {
@@ -162,6 +171,7 @@ impl KubeletServer {
                 () = wait_until_idle(&requests) => Err("it is idle".into()),
             },
         };
+
         if let Err(error) = result {
             debug!(%error, "connection ended");
         }
@@ -175,7 +185,7 @@ async fn wait_until_idle(requests: &Notify) {
     }
 }
 
-fn acceptor(
+fn build_acceptor(
     certificate: &KubeletCertificate,
     authority: &[CertificateDer<'static>],
 ) -> Result<TlsAcceptor, AgentError> {
@@ -184,11 +194,13 @@ fn acceptor(
     for root in authority {
         roots.add(root.clone()).map_err(|error| failed(&error))?;
     }
+
     let provider = Arc::new(quilt_tls::crypto_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
         .allow_unauthenticated()
         .build()
         .map_err(|error| failed(&error))?;
+
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| failed(&error))?
@@ -199,14 +211,17 @@ fn acceptor(
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
-/// `None` if the path is none for scrapers.
+/// Answers a request for metrics. Returns `None` if the path is not one of those.
 async fn scrape(metrics: &NodeMetrics, client: Client, request: &Request<Incoming>) -> Option<Response<Body>> {
     let path = request.uri().path();
-    let proxied = path.strip_prefix(&metrics.proxy_prefix).filter(|_| client == Client::Authenticated);
+    // The control plane marks a request whose client it has authorized with a prefix.
+    let proxied = if client == Client::Authenticated { path.strip_prefix(&metrics.proxy_prefix) } else { None };
     let endpoint = NodeEndpoint::at(proxied.unwrap_or(path))?;
+
     if request.method() != Method::GET {
         return Some(refuse_method());
     }
+
     let response = if proxied.is_none()
         && let Err(refusal) = metrics.access.check(request.headers(), endpoint.subresource()).await
     {
@@ -223,21 +238,25 @@ fn refuse_method() -> Response<Body> {
     response
 }
 
+/// Answers a request for `/healthz` or for a container's log.
 fn handle(pods: &Pods, client: Client, request: &Request<Incoming>) -> Response<Body> {
     let path = request.uri().path();
     if path == "/healthz" {
         return text(StatusCode::OK, "ok");
     }
+
     let query = request.uri().query().unwrap_or_default();
     let Some(parsed) = request::parse(path, query, clock::now()) else {
         return text(StatusCode::NOT_FOUND, "404 page not found");
     };
+
     if client == Client::Anonymous {
         return text(StatusCode::UNAUTHORIZED, "a client certificate of the control plane is required");
     }
     if request.method() != Method::GET {
         return refuse_method();
     }
+
     match parsed {
         Err(wrong) => text(StatusCode::BAD_REQUEST, &wrong),
         Ok(request) => container_logs(pods, request),
@@ -250,11 +269,13 @@ fn container_logs(pods: &Pods, request: LogRequest) -> Response<Body> {
     let Some(state) = found else {
         return text(StatusCode::NOT_FOUND, &format!("pod \"{pod}\" in namespace \"{namespace}\" is not on this node"));
     };
+
     let seen = state.seen().borrow().clone();
     let record = seen.records().find(|record| record.name == container);
     let Some(record) = record else {
         return text(StatusCode::NOT_FOUND, &format!("container \"{container}\" is not in pod \"{pod}\""));
     };
+
     let run = if previous {
         record.previous_run()
     } else {
@@ -274,9 +295,11 @@ fn container_logs(pods: &Pods, request: LogRequest) -> Response<Body> {
             &format!("previous terminated container \"{container}\" in pod \"{pod}\" not found"),
         );
     };
+
     if let Err(why) = state.pods.runtime.admit_client(ClientRequest::Logs) {
         return text(StatusCode::NOT_FOUND, why);
     }
+
     let (sender, receiver) = mpsc::channel(CHUNKS_BUFFERED);
     tokio::spawn(send(state.logs.container(&container), run, read, sender).instrument(state.pod().create_span()));
     let frames = stream::unfold(receiver, |mut receiver| async {

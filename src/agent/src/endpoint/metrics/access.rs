@@ -14,15 +14,16 @@ use tracing::debug;
 use super::refuse;
 use crate::control_plane::session::Session;
 
-/// How long a permission is remembered. A kubelet takes five minutes.
+/// How long a permission is cached. A kubelet caches for five minutes.
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);
 const REMEMBERED_MAX: usize = 1_000;
 const TOKEN_BYTES_MAX: usize = 16 << 10;
-/// Anybody can send a token. Reviews at a time, and the pause after a refusal, bound what that costs the control plane.
+/// The limit for parallel reviews. Any client can send a token, so this limit and the pause after a refusal bound the
+/// load on the control plane.
 const REVIEWS_MAX: usize = 4;
 const REFUSAL_PAUSE: Duration = Duration::from_millis(100);
 
-/// By the hash of the token, and the subresource.
+/// The time at which each cached permission expires, by the hash of the token and the subresource.
 type Permissions = HashMap<(Vec<u8>, &'static str), Instant>;
 
 pub(crate) struct Access {
@@ -36,15 +37,17 @@ impl Access {
         Self { session, reviews: Semaphore::new(REVIEWS_MAX), allowed_until: Mutex::default() }
     }
 
-    /// The error is the response, with the text of a kubelet.
+    /// Checks the token in a request's headers. The error is the response for the client, with the text of a kubelet.
     pub(crate) async fn check(&self, headers: &HeaderMap, subresource: &'static str) -> Result<(), Response<String>> {
         let unauthorized = || refuse(StatusCode::UNAUTHORIZED, "Unauthorized");
-        let token = bearer(headers).ok_or_else(unauthorized)?;
+        let token = read_bearer_token(headers).ok_or_else(unauthorized)?;
+
         let key = (digest(&SHA256, token.as_bytes()).as_ref().to_vec(), subresource);
         if self.permissions().contains_key(&key) {
             return Ok(());
         }
-        let _turn = self.reviews.acquire().await;
+
+        let _permit = self.reviews.acquire().await;
         let review = AccessReview { token: token.to_owned(), subresource: subresource.to_owned() };
         let refusal = match self.session.review_access(&review).await {
             Ok(AccessDecision { allowed: true, .. }) => {
@@ -65,20 +68,21 @@ impl Access {
                 refuse(StatusCode::SERVICE_UNAVAILABLE, text)
             }
         };
+
         tokio::time::sleep(REFUSAL_PAUSE).await;
         Err(refusal)
     }
 
-    /// Those that have not expired.
+    /// Locks the cache, and removes the permissions that have expired.
     fn permissions(&self) -> MutexGuard<'_, Permissions> {
-        let (mut permissions, now) =
-            (self.allowed_until.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let mut permissions = self.allowed_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
         permissions.retain(|_, until| *until > now);
         permissions
     }
 }
 
-fn bearer(headers: &HeaderMap) -> Option<&str> {
+fn read_bearer_token(headers: &HeaderMap) -> Option<&str> {
     let (scheme, token) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     (scheme.eq_ignore_ascii_case("bearer") && token.len() <= TOKEN_BYTES_MAX).then(|| token.trim())
 }

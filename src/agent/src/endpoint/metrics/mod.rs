@@ -1,5 +1,14 @@
-//! What the agent serves to scrapers, under the paths and names of a kubelet. Replicas use [`register_process`] and
-//! [`serve_plain`] too.
+//! Serves the metrics of the node to scrapers such as Prometheus, under the paths and names of a kubelet. Replicas use
+//! [`register_process`] and [`serve_plain`] too.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | `access` | checks the token of a scraper |
+//! | `sample` | measures the host, its pods and their containers |
+//! | `resources`, `summary` | encode a sample for Prometheus, and as JSON |
+//! | `volumes` | measures how full volumes are |
+//! | `process` | the metrics of this process |
+//! | `plain` | serves metrics over plain HTTP |
 
 mod access;
 mod plain;
@@ -41,12 +50,12 @@ const TEXT: &str = "text/plain; charset=utf-8";
 
 pub(crate) struct NodeMetrics {
     pub(crate) access: Access,
-    /// What the control plane puts before a path, once it has authorized a client of this node's cluster.
+    /// The prefix that the control plane puts before a path once it has authorized a client of this node's cluster.
     pub(crate) proxy_prefix: String,
     session: Session,
     pods: Arc<Pods>,
     version: String,
-    /// The settings that a kubelet has too, under its names.
+    /// The response for `/configz`: the settings that a kubelet has too, under a kubelet's names.
     config: Value,
 }
 
@@ -54,6 +63,7 @@ impl NodeMetrics {
     pub(crate) fn new(options: &AgentOptions, session: Session, pods: Arc<Pods>) -> Arc<Self> {
         let access = Access::new(session.clone());
         let proxy_prefix = format!("/clusters/{}", options.cluster);
+
         let containers = &options.containers;
         let reserved: Map<_, _> =
             containers.reserved.iter().map(|(name, amount)| (name.clone(), amount.to_string().into())).collect();
@@ -67,6 +77,7 @@ impl NodeMetrics {
             "shutdownGracePeriod": format!("{}s", containers.shutdown_grace.unwrap_or_default().as_secs()),
             "seccompDefault": pods.runtime.seccomp_default(),
         }});
+
         Arc::new(Self { access, proxy_prefix, session, pods, version: options.version.clone(), config })
     }
 
@@ -90,6 +101,7 @@ impl NodeMetrics {
             NodeEndpoint::Pods => Some(self.list_pods().to_string()),
             NodeEndpoint::Config => Some(self.config.to_string()),
         };
+
         match body {
             Some(body) if endpoint.subresource() != "metrics" => respond(StatusCode::OK, "application/json", body),
             Some(body) => respond(StatusCode::OK, prometheus_text::CONTENT_TYPE, body),
@@ -111,9 +123,10 @@ impl NodeMetrics {
                     ("result", result),
                 ];
                 let labels = labels.map(|(name, value)| (name, value.to_owned()));
-                series.add(("prober_probe_total", "Probes by their result"), labels.into(), *count, 1.0);
+                series.add("prober_probe_total", "Probes by their result", labels.into(), *count, 1.0);
             }
         }
+
         series.encode()
     }
 
@@ -121,30 +134,35 @@ impl NodeMetrics {
         let mut series = Series::default();
         let is_up = timeout(RUNTIME_TIMEOUT, self.pods.runtime.is_up()).await == Ok(true);
         let labels = vec![("name", "runtime".to_owned()), ("type", "healthz".to_owned())];
-        series.add(("kubernetes_healthcheck", "Whether a check succeeds"), labels, is_up.into(), 1.0);
+        series.add("kubernetes_healthcheck", "Whether a check succeeds", labels, is_up.into(), 1.0);
         series.encode()
     }
 
-    /// With the status that they have here, which the control plane may not know yet.
+    /// Lists the Pods with their current status on this node, which the control plane may not know yet.
     fn list_pods(&self) -> Value {
         let now = clock::to_seconds(clock::now());
         let describe = |state: Arc<PodState>| {
-            let (pod, seen) = (state.pod(), state.seen().borrow().clone());
+            let pod = state.pod();
+            let seen = state.seen().borrow().clone();
+
             let mut object = pod.object.clone();
             object["status"] =
                 status::report(&pod, &seen, self.pods.address, &Reported::from_pod(&pod), &now).pod_status;
             object["status"]["qosClass"] = quality_of_service(&pod.object).into();
             object
         };
-        json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": self.pods.all().into_iter().map(describe).collect::<Value>()})
+
+        let items: Value = self.pods.all().into_iter().map(describe).collect();
+        json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items})
     }
 
-    /// The metrics of the agent itself. They name no Pod.
+    /// Collects the metrics of the agent itself. They name no Pod.
     pub(crate) fn collect(&self) -> Registry {
         let mut pods = 0_u64;
         let containers = Family::<_, Gauge>::default();
         let [running, exited] =
             ["running", "exited"].map(|state| containers.get_or_create_owned(&[("container_state", state)]));
+
         for state in self.pods.all() {
             let before = running.get();
             for record in state.seen().borrow().records() {
@@ -153,8 +171,10 @@ impl NodeMetrics {
             }
             pods += u64::from(running.get() > before);
         }
+
         let name = Family::<_, Gauge>::default();
         name.get_or_create(&[("node", self.session.node_name().to_owned())]).set(1);
+
         let mut registry = Registry::default();
         registry.register("kubelet_node_name", "The name of the node", name);
         registry.register("kubelet_running_pods", "Pods with a running container", ConstGauge::new(pods));
@@ -166,6 +186,7 @@ impl NodeMetrics {
             "The version of the agent",
             Info::new([("version", self.version.clone())]),
         );
+
         register_process(&mut registry);
         registry
     }

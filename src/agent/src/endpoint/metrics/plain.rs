@@ -1,4 +1,4 @@
-//! `--metrics-listen`: `/metrics` over plain HTTP, without credentials.
+//! The server for `--metrics-listen`: it serves `/metrics` over plain HTTP, without credentials.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -17,24 +17,28 @@ use tokio::time::{sleep, timeout};
 
 use super::{encode, refuse, respond};
 
-/// Further connections wait, so that they take no file descriptors from the rest of the process.
+/// The limit of open connections. Further ones wait, so that they take no file descriptors from the rest of the
+/// process.
 const CONNECTIONS_MAX: usize = 32;
-/// A connection serves one request.
+/// The time limit for a connection, which serves one request.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Serves what `collect` returns, until it is cancelled.
+/// Serves the metrics that `collect` returns, until the future is dropped.
 pub async fn serve_plain(listener: TcpListener, collect: impl Fn() -> Registry + Send + Sync + 'static) {
     let collect = Arc::new(collect);
     let mut connections = JoinSet::new();
+
     loop {
         if connections.len() >= CONNECTIONS_MAX {
             connections.join_next().await;
         }
+
         let Ok((stream, _)) = listener.accept().await else {
             sleep(ACCEPT_PAUSE).await;
             continue;
         };
+
         let collect = Arc::clone(&collect);
         let service = service_fn(move |request| std::future::ready(Ok::<_, Infallible>(answer(&request, &*collect))));
         let connection = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(stream), service);
@@ -51,5 +55,6 @@ fn answer(request: &Request<Incoming>, collect: &dyn Fn() -> Registry) -> Respon
         response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET, HEAD"));
         return response;
     }
+
     respond(StatusCode::OK, prometheus_text::CONTENT_TYPE, encode(&collect()))
 }

@@ -1,4 +1,4 @@
-//! The `process_*` metrics that the client libraries of Prometheus have, from `/proc`.
+//! Reads from `/proc` the `process_*` metrics that the client libraries of Prometheus provide.
 
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -7,15 +7,17 @@ use rustix::process::{Resource, getrlimit};
 
 use crate::host::facts::{cpu_time, memory_line, read_text};
 
-/// What cannot be read is left out.
+/// Adds the metrics of this process to a registry. Values that cannot be read are left out.
 pub fn register_process(registry: &mut Registry) {
     let stat = read_text("/proc/self/stat").unwrap_or_default();
-    // By its number in proc(5). The second is the name in parentheses, which may contain anything.
+    // Reads a field by its number in proc(5). Field 2 is the name in parentheses, which may contain anything.
     let field = |number: usize| stat.rsplit(')').next()?.split_whitespace().nth(number - 3)?.parse::<u64>().ok();
+
     if let Some((user, system)) = field(14).zip(field(15)) {
         let seconds = ConstCounter::new(cpu_time(user + system).as_secs_f64());
         registry.register("process_cpu_seconds", "User and system CPU time", seconds);
     }
+
     let started = boot_time().zip(field(22)).map(|(boot, ticks)| boot + cpu_time(ticks).as_secs());
     let resident = field(24).map(|pages| pages * rustix::param::page_size() as u64);
     let open = std::fs::read_dir("/proc/self/fd").ok().map(|entries| entries.count() as u64);
@@ -32,7 +34,7 @@ pub fn register_process(registry: &mut Registry) {
     }
 }
 
-/// In seconds since the Unix epoch.
+/// Returns the boot time of the host, in seconds since the Unix epoch.
 pub(super) fn boot_time() -> Option<u64> {
     memory_line(&read_text("/proc/stat")?, "btime ")
 }

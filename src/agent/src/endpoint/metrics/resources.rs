@@ -1,4 +1,5 @@
-//! `/metrics/resource` and `/metrics/cadvisor`.
+//! Encodes a [`Sample`] of the node's resource use in the Prometheus text format, for `/metrics/resource` and
+//! `/metrics/cadvisor`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -14,17 +15,19 @@ use crate::runtime::statistics::{Counter, Statistics};
 
 pub(super) type Labels = Vec<(&'static str, String)>;
 
-/// The samples of metrics, by their name. One whose name ends with `_total` is a counter.
+/// A set of metrics, by their name. A metric whose name ends with `_total` is a counter, and any other is a gauge.
 #[derive(Default)]
 pub(super) struct Series(BTreeMap<String, Metric>);
 
-/// Its help, and its samples.
+/// The help text of a metric, and its values with their labels.
 type Metric = (&'static str, Vec<(Labels, f64)>);
 
 impl Series {
+    /// Adds a value to a metric. `divisor` converts the value to the unit in the metric's name.
     #[expect(clippy::cast_precision_loss, reason = "Prometheus has no other numbers")]
-    pub(super) fn add(&mut self, (name, help): (&str, &'static str), labels: Labels, value: u64, divisor: f64) {
-        self.0.entry(name.to_owned()).or_insert((help, Vec::new())).1.push((labels, value as f64 / divisor));
+    pub(super) fn add(&mut self, name: &str, help: &'static str, labels: Labels, value: u64, divisor: f64) {
+        let (_, values) = self.0.entry(name.to_owned()).or_insert((help, Vec::new()));
+        values.push((labels, value as f64 / divisor));
     }
 
     pub(super) fn encode(self) -> String {
@@ -44,6 +47,7 @@ impl Series {
                 registry.register(name, help, family);
             }
         }
+
         encode(&registry)
     }
 
@@ -51,45 +55,51 @@ impl Series {
     fn add_counters(&mut self, prefix: &str, rows: &[Row], labels: &Labels, statistics: &Statistics) {
         for (name, help, counter, divisor) in rows {
             if let Some(value) = statistics.get(*counter) {
-                self.add((&format!("{prefix}_{name}"), help), labels.clone(), value, *divisor);
+                self.add(&format!("{prefix}_{name}"), help, labels.clone(), value, *divisor);
             }
         }
     }
 
+    /// Adds all cAdvisor metrics of one cgroup.
     fn add_cgroup(&mut self, labels: &Labels, statistics: &Statistics) {
         let with = |more: &[(&'static str, &str)]| -> Labels {
             let more = [("id", statistics.id.as_str())].into_iter().chain(more.iter().copied());
             labels.iter().cloned().chain(more.map(|(name, value)| (name, value.to_owned()))).collect()
         };
+
         self.add_counters("container", &METRICS, &with(&[]), statistics);
         if statistics.get(Counter::Quota).is_some() {
             self.add_counters("container", &THROTTLING, &with(&[]), statistics);
         }
+
         for (device, values) in &statistics.disks {
             for (name, value) in ["reads", "writes", "reads_bytes", "writes_bytes"].into_iter().zip(values) {
-                let metric = (&*format!("container_fs_{name}_total"), "Operations on a disk, or their bytes");
-                self.add(metric, with(&[("device", device)]), *value, 1.0);
+                let name = format!("container_fs_{name}_total");
+                self.add(&name, "Operations on a disk, or their bytes", with(&[("device", device)]), *value, 1.0);
             }
         }
+
         let names = ["receive", "transmit"]
             .map(|way| ["bytes", "packets", "errors", "packets_dropped"].map(|what| (way, what)));
         for (interface, values) in &statistics.interfaces {
             for ((way, what), value) in names.as_flattened().iter().zip(values) {
-                let metric = (&*format!("container_network_{way}_{what}_total"), "Traffic of a network interface");
-                self.add(metric, with(&[("interface", interface)]), *value, 1.0);
+                let name = format!("container_network_{way}_{what}_total");
+                self.add(&name, "Traffic of a network interface", with(&[("interface", interface)]), *value, 1.0);
             }
         }
     }
 }
 
-/// The end of the name, the help, and the counter with the divisor to the unit in the name.
+/// The definition of a metric: the end of its name, its help text, its counter, and the divisor that converts the
+/// counter to the unit in the name.
 type Row = (&'static str, &'static str, Counter, f64);
 
 const SECOND: f64 = 1e9;
 const MICROSECOND: f64 = 1e3;
-const STARTED: (&str, &str) = ("container_start_time_seconds", "Start of the container since the Unix epoch");
+const STARTED: &str = "container_start_time_seconds";
+const STARTED_HELP: &str = "Start of the container since the Unix epoch";
 
-/// `/metrics/resource` has the first two.
+/// The metrics of a cgroup. `/metrics/resource` has only the first two.
 const METRICS: [Row; 19] = [
     ("cpu_usage_seconds_total", "CPU time used", Counter::CpuTime, SECOND),
     ("memory_working_set_bytes", "Memory in use", Counter::WorkingSet, 1.0),
@@ -112,7 +122,7 @@ const METRICS: [Row; 19] = [
     ("spec_memory_limit_bytes", "Limit of the memory", Counter::MemoryLimit, 1.0),
 ];
 
-/// Only with a CPU limit, as in cAdvisor.
+/// The metrics that exist only for a cgroup with a CPU limit, as in cAdvisor.
 const THROTTLING: [Row; 3] = [
     ("cpu_cfs_periods_total", "Periods of the CPU quota", Counter::Periods, 1.0),
     ("cpu_cfs_throttled_periods_total", "Periods in which the quota was used up", Counter::ThrottledPeriods, 1.0),
@@ -132,19 +142,24 @@ pub(super) fn encode_resource(sample: &Sample) -> String {
         for container in &pod.containers {
             let labels = [vec![("container", container.name.clone())], label_pod(pod)].concat();
             series.add_counters("container", &METRICS[..2], &labels, &container.statistics);
-            series.add(STARTED, labels, container.started.as_second().unsigned_abs(), 1.0);
+            series.add(STARTED, STARTED_HELP, labels, container.started.as_second().unsigned_abs(), 1.0);
         }
     }
-    // Readers compute rates from the times of the values.
+
+    // Each value gets a timestamp, because readers compute rates from these.
     let time_ms = sample.time.as_millisecond();
     let stamp = |line: &str| if line.starts_with('#') { format!("{line}\n") } else { format!("{line} {time_ms}\n") };
     series.encode().lines().map(stamp).collect()
 }
 
-/// As in cAdvisor, the series of a Pod, of all Pods and of the host have no label `container` or `image`.
+/// Encodes `/metrics/cadvisor`. As in cAdvisor, the series of a Pod, of all Pods and of the host have no label
+/// `container` or `image`.
 pub(super) fn encode_cadvisor(sample: &Sample) -> String {
     let mut series = Series::default();
-    sample.together.iter().chain([&sample.host]).for_each(|statistics| series.add_cgroup(&Labels::new(), statistics));
+    for statistics in sample.together.iter().chain([&sample.host]) {
+        series.add_cgroup(&Labels::new(), statistics);
+    }
+
     for pod in &sample.pods {
         if !pod.statistics.id.is_empty() {
             series.add_cgroup(&label_pod(pod), &pod.statistics);
@@ -156,17 +171,20 @@ pub(super) fn encode_cadvisor(sample: &Sample) -> String {
             series.add_cgroup(&labels, &container.statistics);
             labels.push(("id", container.statistics.id.clone()));
             series.add(
-                ("container_last_seen", "Now, since the Unix epoch"),
+                "container_last_seen",
+                "Now, since the Unix epoch",
                 labels.clone(),
                 sample.time.as_second().unsigned_abs(),
                 1.0,
             );
-            series.add(STARTED, labels, container.started.as_second().unsigned_abs(), 1.0);
+            series.add(STARTED, STARTED_HELP, labels, container.started.as_second().unsigned_abs(), 1.0);
         }
     }
+
     if let (Ok(cores), Some(bytes)) = (std::thread::available_parallelism(), sample.host.get(Counter::MemoryLimit)) {
-        series.add(("machine_cpu_cores", "Logical CPUs of the node"), Labels::new(), cores.get() as u64, 1.0);
-        series.add(("machine_memory_bytes", "Memory of the node"), Labels::new(), bytes, 1.0);
+        series.add("machine_cpu_cores", "Logical CPUs of the node", Labels::new(), cores.get() as u64, 1.0);
+        series.add("machine_memory_bytes", "Memory of the node", Labels::new(), bytes, 1.0);
     }
+
     series.encode()
 }

@@ -1,4 +1,4 @@
-//! [`Sample`]: what the host, its pods and their running containers have used at one time.
+//! [`Sample`]: the resource use of the host, its pods and their running containers at one time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::supervisor::observation::{ContainerRecord, ContainerState};
 use crate::supervisor::{PodState, Pods};
 
 const USAGE_TIMEOUT: Duration = Duration::from_secs(8);
-/// Without an answer of the runtime, only the sizes of the containers' own files are missing.
+/// The time limit for measuring the files that containers have written. If it expires, only those sizes are missing.
 const LAYERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The counters that every runtime has.
@@ -23,9 +23,9 @@ const BASIC: [Counter; 2] = [Counter::CpuTime, Counter::WorkingSet];
 pub(super) struct Sample {
     pub(super) time: Timestamp,
     pub(super) host: Statistics,
-    /// Of all pods, if they have cgroups.
+    /// The statistics of all pods together, if pods have cgroups.
     pub(super) together: Option<Statistics>,
-    /// Only those with a container that could be measured.
+    /// The pods that have a container which could be measured.
     pub(super) pods: Vec<PodSample>,
 }
 
@@ -43,11 +43,11 @@ pub(super) struct ContainerSample {
     pub(super) statistics: Statistics,
 }
 
-/// How much a sample has.
+/// How much a sample measures.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Depth {
     Counters,
-    /// Also what only the runtime knows.
+    /// The counters, and also the size of each container's writable layer, which only the runtime knows.
     Layers,
 }
 
@@ -56,20 +56,26 @@ impl Sample {
         let seen: Vec<_> = pods.all().into_iter().map(|state| (state.seen().borrow().clone(), state)).collect();
         let runs: Vec<_> =
             seen.iter().flat_map(|(seen, _)| seen.records()).filter_map(ContainerRecord::run_id).collect();
+
         let with_layers = if depth == Depth::Layers { runs.clone() } else { Vec::new() };
         let layers =
             timeout(LAYERS_TIMEOUT, pods.runtime.measure_layers(with_layers)).await.ok().flatten().unwrap_or_default();
         let reading = Reading::take(timeout(USAGE_TIMEOUT, pods.runtime.usage(runs.clone())).await.ok()??)?;
         let time = clock::now();
+
         let runtime = Arc::clone(&pods.runtime);
         let mut all = tokio::task::spawn_blocking(move || runtime.read_statistics(&runs)).await.ok()?;
+
         let mut measure = |record: &ContainerRecord| {
             let ContainerState::Running { started_at, .. } = &record.state else { return None };
             let id = record.container_id.clone()?;
             let used = reading.containers.get(&id)?;
             let mut statistics = all.containers.remove(&id).unwrap_or_default();
             statistics.counters.extend(BASIC.into_iter().zip([nanos(used.cpu_time), used.memory_kib * 1024]));
-            statistics.counters.extend(layers.get(&id).map(|bytes| (Counter::Layer, *bytes)));
+            if let Some(bytes) = layers.get(&id) {
+                statistics.counters.insert(Counter::Layer, *bytes);
+            }
+
             let image = record.image_name.as_ref().unwrap_or(&record.image).clone();
             Some(ContainerSample {
                 name: record.name.clone(),
@@ -79,10 +85,12 @@ impl Sample {
                 statistics,
             })
         };
+
         let mut samples = Vec::new();
         for (seen, state) in seen {
             let containers: Vec<_> = seen.records().filter_map(&mut measure).collect();
             let mut statistics = all.pods.remove(&state.pod().uid).unwrap_or_default();
+            // A pod without a cgroup of its own gets the sums of its containers.
             for counter in BASIC {
                 statistics
                     .counters
@@ -92,8 +100,12 @@ impl Sample {
             if state.pod().spec.host_network {
                 statistics.interfaces.clear();
             }
-            samples.extend((!containers.is_empty()).then_some(PodSample { state, statistics, containers }));
+
+            if !containers.is_empty() {
+                samples.push(PodSample { state, statistics, containers });
+            }
         }
+
         Some(Self { time, host: describe_host(&reading), together: all.together, pods: samples })
     }
 }
@@ -106,6 +118,7 @@ fn describe_host(reading: &Reading) -> Statistics {
     let memory = read_text("/proc/meminfo").unwrap_or_default();
     let bytes = |field| memory_line(&memory, field).map(|kib| kib * 1024);
     let used = |total, free| Some(bytes(total)?.saturating_sub(bytes(free)?));
+
     let counters = [
         (Counter::CpuTime, Some(nanos(reading.cpu_time))),
         (Counter::WorkingSet, Some(reading.memory_kib * 1024)),
@@ -115,6 +128,7 @@ fn describe_host(reading: &Reading) -> Statistics {
         (Counter::Cache, bytes("Cached:")),
         (Counter::Swap, used("SwapTotal:", "SwapFree:")),
     ];
+
     let counters = counters.into_iter().filter_map(|(counter, value)| Some((counter, value?))).collect();
     Statistics { id: "/".to_owned(), counters, interfaces: read_interfaces("self"), ..Statistics::default() }
 }

@@ -1,4 +1,5 @@
-//! `/stats/summary`, as a kubelet has it.
+//! Builds the response for `/stats/summary`: a kubelet's JSON summary of the resource use of the node, its pods and
+//! their containers.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ use crate::runtime::volumes::{self, DiskUsage};
 use crate::supervisor::Pods;
 use crate::supervisor::volumes::usage::{Figures, measure_disk};
 
-/// `usageNanoCores` is the average of this time, for which the client waits.
+/// The time over which `usageNanoCores` is averaged. The client waits for this time.
 const WINDOW: Duration = Duration::from_secs(1);
 
 const MEMORY: [(&str, Counter); 5] = [
@@ -33,6 +34,7 @@ pub(super) async fn measure(node_name: &str, pods: &Pods) -> Option<String> {
     let earlier = Sample::take(pods, Depth::Counters).await?;
     tokio::time::sleep(WINDOW).await;
     let sample = Sample::take(pods, Depth::Layers).await?;
+
     let summary = Summary {
         time: clock::to_seconds(sample.time),
         window: sample.time.duration_since(earlier.time).unsigned_abs(),
@@ -41,8 +43,9 @@ pub(super) async fn measure(node_name: &str, pods: &Pods) -> Option<String> {
             .collect(),
         disk: pods.directory.ancestors().find(|directory| directory.exists())?.to_owned(),
     };
+
     let node_name = node_name.to_owned();
-    // It reads the directories of volumes and logs.
+    // Describing the pods reads the directories of volumes and logs, which blocks.
     let describe = move || {
         let pods: Value = sample.pods.iter().map(|pod| summary.describe_pod(pod)).collect();
         Some(json!({"node": summary.describe_node(&node_name, &sample)?, "pods": pods}).to_string())
@@ -50,7 +53,8 @@ pub(super) async fn measure(node_name: &str, pods: &Pods) -> Option<String> {
     tokio::task::spawn_blocking(describe).await.ok()?
 }
 
-/// By the uid of a Pod, the id of a container, `node` or `pods`.
+/// Lists all statistics of a sample. The key is the uid of a Pod, the ID of a container, `node`, or `pods` for all pods
+/// together.
 fn list_all(sample: &Sample) -> impl Iterator<Item = (String, &Statistics)> {
     let pods = sample.pods.iter().map(|pod| (pod.state.pod().uid.clone(), &pod.statistics));
     let containers = sample.pods.iter().flat_map(|pod| &pod.containers).map(|it| (it.id.clone(), &it.statistics));
@@ -58,16 +62,22 @@ fn list_all(sample: &Sample) -> impl Iterator<Item = (String, &Statistics)> {
     pods.chain(containers).chain(together).chain([("node".to_owned(), &sample.host)])
 }
 
+fn describe_interface(interface: (&String, &[u64; 8])) -> Value {
+    let (name, [received, _, receive_errors, _, sent, _, send_errors, _]) = interface;
+    json!({"name": name, "rxBytes": received, "rxErrors": receive_errors, "txBytes": sent, "txErrors": send_errors})
+}
+
 struct Summary {
     time: String,
     window: Duration,
+    /// The CPU times at the start of the window, by the keys of [`list_all`].
     cpu_before: BTreeMap<String, u64>,
-    /// On the file system with the pods and the images.
+    /// A directory on the file system that holds the pods and the images.
     disk: PathBuf,
 }
 
 impl Summary {
-    /// An object with the time, and with those of the fields that have a value.
+    /// Builds an object with the time of the sample, and with those `fields` that have a value.
     fn stamp<'a>(&self, fields: impl IntoIterator<Item = (&'a str, Option<u64>)>) -> Value {
         let known = fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), json!(value?))));
         known.chain([("time".to_owned(), json!(self.time))]).collect::<Map<_, _>>().into()
@@ -85,11 +95,13 @@ impl Summary {
         let cpu = statistics.get(Counter::CpuTime);
         let before = self.cpu_before.get(key).copied().unwrap_or(0);
         let rate = cpu.map(|cpu| cpu_nano(Duration::from_nanos(cpu.saturating_sub(before)), self.window));
+
         let free = statistics
             .get(Counter::MemoryLimit)
             .zip(statistics.get(Counter::WorkingSet))
             .map(|(all, used)| all.saturating_sub(used));
         let memory = MEMORY.map(|(name, counter)| (name, statistics.get(counter)));
+
         let mut usage = json!({
             "startTime": started,
             "cpu": self.stamp([("usageNanoCores", rate), ("usageCoreNanoSeconds", cpu)]),
@@ -98,22 +110,25 @@ impl Summary {
         if let Some(bytes) = statistics.get(Counter::Swap) {
             usage["swap"] = self.stamp([("swapUsageBytes", Some(bytes))]);
         }
-        let describe = |(name, [received, _, receive_errors, _, sent, _, send_errors, _]): (&String, &[u64; 8])| json!({"name": name, "rxBytes": received, "rxErrors": receive_errors, "txBytes": sent, "txErrors": send_errors});
+
         if !statistics.interfaces.is_empty() {
             usage["network"] =
-                statistics.interfaces.get_key_value("eth0").map_or_else(|| json!({"name": ""}), describe);
+                statistics.interfaces.get_key_value("eth0").map_or_else(|| json!({"name": ""}), describe_interface);
             usage["network"]["time"] = json!(self.time);
-            usage["network"]["interfaces"] = statistics.interfaces.iter().map(describe).collect();
+            usage["network"]["interfaces"] = statistics.interfaces.iter().map(describe_interface).collect();
         }
+
         usage
     }
 
     fn describe_node(&self, name: &str, sample: &Sample) -> Option<Value> {
         let booted = clock::to_seconds(Timestamp::from_second(boot_time()?.try_into().ok()?).ok()?);
         let mut node = self.describe_usage("node", &sample.host, &booted);
+
         node["nodeName"] = json!(name);
         node["fs"] = self.describe_disk(&self.disk, None);
         node["runtime"] = json!({"imageFs": node["fs"], "containerFs": node["fs"]});
+
         let threads =
             read_text("/proc/loadavg").and_then(|load| load.split_once('/')?.1.split(' ').next()?.parse().ok());
         node["rlimit"] = self.stamp([
@@ -124,15 +139,22 @@ impl Summary {
             node["systemContainers"] = json!([self.describe_usage("pods", together, &booted)]);
             node["systemContainers"][0]["name"] = json!("pods");
         }
+
         Some(node)
     }
 
-    fn describe_pod(&self, PodSample { state, statistics, containers }: &PodSample) -> Value {
-        let (pod, started) = (state.pod(), state.seen().borrow().started_at.clone());
+    fn describe_pod(&self, sample: &PodSample) -> Value {
+        let PodSample { state, statistics, containers } = sample;
+        let pod = state.pod();
+        let started = state.seen().borrow().started_at.clone();
+
         let mut described = self.describe_usage(&pod.uid, statistics, &started);
-        let mut ephemeral = DiskUsage::default();
         described["podRef"] = json!({"name": pod.name, "namespace": pod.namespace, "uid": pod.uid});
-        let of_containers = containers.iter().map(|container| {
+
+        // The pod's ephemeral storage is the sum of its logs, writable layers and volumes on the disk.
+        let mut ephemeral = DiskUsage::default();
+        let mut of_containers = Vec::new();
+        for container in containers {
             let mut usage =
                 self.describe_usage(&container.id, &container.statistics, &clock::to_seconds(container.started));
             let directory = state.logs.container(&container.name).directory.clone();
@@ -143,16 +165,17 @@ impl Summary {
             if let Some(bytes) = layer {
                 usage["rootfs"] = self.describe_disk(&self.disk, Some(DiskUsage { bytes, inodes: 0 }));
             }
-            ephemeral = DiskUsage {
-                bytes: ephemeral.bytes + logs.bytes + layer.unwrap_or(0),
-                inodes: ephemeral.inodes + logs.inodes,
-            };
-            usage
-        });
-        described["containers"] = of_containers.collect();
+
+            ephemeral.bytes += logs.bytes + layer.unwrap_or(0);
+            ephemeral.inodes += logs.inodes;
+            of_containers.push(usage);
+        }
+        described["containers"] = of_containers.into();
+
         for (volume, figures) in super::volumes::measure(state, |_| true) {
             let [_, _, bytes, _, _, inodes] = if volumes::is_on_disk(&volume) { figures } else { Figures::default() };
             ephemeral = DiskUsage { bytes: ephemeral.bytes + bytes, inodes: ephemeral.inodes + inodes };
+
             let mut usage = self.describe_figures(Some(figures));
             usage["name"] = json!(volume.name);
             if let Some(claim) = volume.persistent_volume_claim {
@@ -160,6 +183,7 @@ impl Summary {
             }
             quilt_values::field::push(&mut described, &["volume"], usage);
         }
+
         described["ephemeral-storage"] = self.describe_disk(&self.disk, Some(ephemeral));
         described
     }

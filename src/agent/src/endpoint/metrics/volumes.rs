@@ -1,4 +1,5 @@
-//! How full the volumes of pods are. A directory shares its disk with others, so its capacity is that of the disk.
+//! Measures how full the volumes of pods are. A volume that is a directory shares its disk with others, so its capacity
+//! is that of the disk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use crate::runtime::volumes::{self, source};
 use crate::supervisor::PodState;
 use crate::supervisor::volumes::usage::{Figures, measure_disk};
 
-/// The names in the summary, and the ends of the names of the metrics.
+/// The names of a volume's figures: in `/stats/summary`, and as the end of a metric's name.
 pub(super) const FIGURES: [(&str, &str); 6] = [
     ("capacityBytes", "capacity_bytes"),
     ("availableBytes", "available_bytes"),
@@ -20,16 +21,22 @@ pub(super) const FIGURES: [(&str, &str); 6] = [
     ("inodesUsed", "inodes_used"),
 ];
 
-/// The volumes that are `wanted`, without paths of the host and images.
+/// Measures the `wanted` volumes of a pod. `hostPath` and `image` volumes are left out.
 pub(super) fn measure(state: &PodState, wanted: impl Fn(&Volume) -> bool) -> Vec<(Volume, Figures)> {
     let pod = state.pod();
     let paths = state.volumes.paths();
     let references = state.references().unwrap_or_default();
+
     let measure = |volume: &Volume| {
         if source::find_source(volume, &references).is_some() {
             return Some((volume.clone(), state.volumes.remote.figures(&volume.name)?));
         }
-        let path = paths.get(&volume.name).filter(|_| volume.host_path.is_none() && volume.image.is_none())?;
+
+        let path = paths.get(&volume.name)?;
+        if volume.host_path.is_some() || volume.image.is_some() {
+            return None;
+        }
+
         let own = match references.claims.get(&volume.name) {
             Some(Claimed::Directory(directory)) => Some(state.pods.sizes.find(&directory.name).unwrap_or_default()),
             _ if references.devices.contains(&volume.name) => return None,
@@ -39,10 +46,11 @@ pub(super) fn measure(state: &PodState, wanted: impl Fn(&Volume) -> bool) -> Vec
         };
         Some((volume.clone(), measure_disk(path, own)?))
     };
+
     pod.spec.volumes.iter().filter(|volume| wanted(volume)).filter_map(measure).collect()
 }
 
-/// `kubelet_volume_stats_*` of the claims that these pods use.
+/// Encodes the metrics `kubelet_volume_stats_*` for the claims that these pods use.
 pub(super) fn encode_claims(pods: &[Arc<PodState>]) -> String {
     let mut claims = BTreeMap::new();
     for state in pods {
@@ -53,17 +61,20 @@ pub(super) fn encode_claims(pods: &[Arc<PodState>]) -> String {
             );
         }
     }
+
     let mut series = Series::default();
     for ((namespace, claim), figures) in claims {
         for ((_, name), value) in FIGURES.into_iter().zip(figures) {
             let labels = vec![("namespace", namespace.clone()), ("persistentvolumeclaim", claim.clone())];
             series.add(
-                (&format!("kubelet_volume_stats_{name}"), "Of the claim, or of the disk that it shares"),
+                &format!("kubelet_volume_stats_{name}"),
+                "Of the claim, or of the disk that it shares",
                 labels,
                 value,
                 1.0,
             );
         }
     }
+
     series.encode()
 }

@@ -1,12 +1,12 @@
-//! Connections of clients to containers, under the paths of a kubelet.
+//! Connects clients to containers for `exec`, `attach` and port forwarding, under the paths of a kubelet.
 //!
 //! ```text
 //! request ─► Call ─► wire protocol, by the header `Upgrade` ─► Streams ─► Call::run ─► Outcome
 //! ```
 //!
-//! A wire protocol, from `quilt-streams`, answers the request and switches the connection. Then it passes the client's [`Streams`] to
-//! [`Call::run`], and sends the [`Outcome`] to the client. A command runs on when its client has left.
-//! The protocol knows nothing of containers, and they know nothing of it.
+//! A wire protocol from `quilt-streams`, SPDY or WebSocket, answers the request and upgrades the connection. Then it
+//! passes the client's [`Streams`] to [`Call::run`], and sends the [`Outcome`] to the client. A command keeps running
+//! when its client has disconnected. The protocols and the containers know nothing of each other.
 
 mod port_forward;
 mod request;
@@ -26,14 +26,14 @@ use crate::runtime::Exit;
 use crate::supervisor::{PodState, Pods, RunningContainer};
 use request::StreamRequest;
 
-/// Connections to containers at a time. Each has a few buffers, and mostly a process.
+/// The limit of parallel connections to containers. Each connection has a few buffers, and usually a process.
 const CONNECTIONS_MAX: usize = 256;
 
-/// A command that a client may run in a container, or the container itself.
+/// An accepted request to run a command in a container, or to attach to it.
 struct Call {
     wanted: Wanted,
     container: Arc<RunningContainer>,
-    /// `None` to attach the client to the container.
+    /// The command to run. `None` to attach the client to the container.
     arguments: Option<Vec<String>>,
     permit: OwnedSemaphorePermit,
 }
@@ -41,17 +41,19 @@ struct Call {
 impl Call {
     /// Returns when the command has ended, or the client is detached from the container.
     async fn run(self, streams: Streams) -> Outcome {
-        // A command without a client, which may run for ever, keeps no other client out.
+        // The permit is returned when the client disconnects, because its command may run for ever.
         let client_left = streams.client_left();
         let permit = self.permit;
         tokio::spawn(async move {
             client_left.await;
             drop(permit);
         });
+
         let exited = match &self.arguments {
             Some(arguments) => self.container.exec(arguments, self.wanted.terminal, streams).await.map(Exit::code),
             None => self.container.attach(streams).await.map(|()| 0),
         };
+
         match exited {
             Ok(code) => Outcome::Exited { code, command: self.arguments.as_deref().unwrap_or_default().join(" ") },
             Err(error) => Outcome::Failed(error.to_string()),
@@ -82,7 +84,8 @@ impl Streaming {
             let _span = state.pod().create_span().entered();
             return port_forward::accept(state, self.permit()?, request);
         }
-        let call = self.call(&request)?;
+
+        let call = self.parse_call(&request)?;
         let _span = call.container.state.pod().create_span().entered();
         if websocket::is_requested(request.headers()) {
             let answer = websocket::handshake(request.method(), request.headers(), &websocket::COMMANDS)?;
@@ -92,6 +95,7 @@ impl Streaming {
             });
             return Ok(answer);
         }
+
         let (answer, protocol) = spdy::handshake(request.headers(), &spdy::COMMANDS)?;
         switch(request, move |io| async move {
             spdy::serve(io, protocol, call.wanted, |streams| call.run(streams)).await;
@@ -99,12 +103,13 @@ impl Streaming {
         Ok(answer)
     }
 
-    fn call(&self, request: &Request<Incoming>) -> Result<Call, Answer> {
+    fn parse_call(&self, request: &Request<Incoming>) -> Result<Call, Answer> {
         let uri = request.uri();
         let parsed = StreamRequest::parse(uri.path(), uri.query().unwrap_or_default());
         let parsed = parsed.ok_or_else(|| refusal(StatusCode::NOT_FOUND, "404 page not found"))?;
         let StreamRequest { namespace, pod, uid, container, arguments, wanted } =
             parsed.map_err(|wrong| refusal(StatusCode::BAD_REQUEST, &wrong))?;
+
         let Some(container) = self.pod(&namespace, &pod, &uid)?.running(&container) else {
             return Err(refusal(StatusCode::NOT_FOUND, &format!("container not found ({container:?})")));
         };
@@ -112,9 +117,10 @@ impl Streaming {
     }
 
     fn pod(&self, namespace: &str, name: &str, uid: &str) -> Result<Arc<PodState>, Answer> {
-        // Another cluster may have a pod of the same name, and a Node with the address of this one.
+        // The uid is checked, because another cluster may have a pod of the same name, and a Node with this address.
         let state = self.pods.find(namespace, name).filter(|state| state.pod().uid == uid);
         let state = state.ok_or_else(|| refusal(StatusCode::NOT_FOUND, "pod does not exist"))?;
+
         if let Err(text) = self.pods.runtime.admit_client(ClientRequest::Connection) {
             return Err(refusal(StatusCode::NOT_IMPLEMENTED, text));
         }

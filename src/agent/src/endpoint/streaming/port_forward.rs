@@ -26,7 +26,7 @@ use crate::supervisor::PodState;
 /// How long a client may take to open the second stream of a pair.
 const PAIR_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Answers the request, and serves the connection in a task. The error is a refusal.
+/// Answers the request, and serves the connection in a task. The error is the response that refuses the request.
 pub(super) fn accept(
     pod: Arc<PodState>,
     permit: OwnedSemaphorePermit,
@@ -41,12 +41,14 @@ pub(super) fn accept(
             let text = format!("the parameter ports must name 1 to {} ports from 1 to 65535", websocket::PORTS_MAX);
             refusal(StatusCode::BAD_REQUEST, &text)
         })?;
+
         switch(request, move |io| async move {
             websocket::serve_ports(io, dialect, &ports, |port| dial(&pod, None, port)).await;
             drop(permit);
         });
         return Ok(answer);
     }
+
     let answer = if is_websocket {
         websocket::handshake(request.method(), request.headers(), &[websocket::PORT_FORWARD])?
     } else {
@@ -64,7 +66,7 @@ pub(super) fn accept(
     Ok(answer)
 }
 
-/// The path of a request: `/portForward/{namespace}/{pod}/{uid}`.
+/// Splits the path `/portForward/{namespace}/{pod}/{uid}` into its three parts.
 pub(super) fn parse(path: &str) -> Option<(&str, &str, &str)> {
     let mut parts = path.strip_prefix("/portForward/")?.split('/');
     let place = (parts.next()?, parts.next()?, parts.next()?);
@@ -82,24 +84,25 @@ fn ports(query: &str) -> Option<Vec<u16>> {
     (1..=websocket::PORTS_MAX).contains(&ports.len()).then_some(ports)
 }
 
-/// What a client says about a stream.
+/// The purpose of a stream, as the client states it in the stream's headers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Purpose {
-    /// The same for both streams of a pair.
+    /// An ID that both streams of a pair share.
     pair: String,
     port: u16,
     is_data: bool,
 }
 
 impl Purpose {
-    fn of(stream: &Stream) -> Option<Self> {
+    fn from_stream(stream: &Stream) -> Option<Self> {
         let port = stream.headers.get("port")?.parse::<u16>().ok().filter(|port| *port > 0)?;
         let is_data = match stream.headers.get("streamtype")? {
             "data" => true,
             "error" => false,
             _ => return None,
         };
-        // Old clients name no pair, and open the stream for errors just before the other one.
+
+        // Old clients send no ID for the pair. They open the error stream just before the data stream.
         let id = stream.writer.id();
         let first = if is_data { id.saturating_sub(2) } else { id };
         let pair = stream.headers.get("requestid").map_or_else(|| first.to_string(), str::to_owned);
@@ -112,16 +115,18 @@ async fn serve(io: impl AsyncRead + AsyncWrite + Send + 'static, pod: &Arc<PodSt
     let mut forwards = JoinSet::new();
     // Streams that wait for the other one of their pair.
     let mut waiting: HashMap<String, oneshot::Sender<(Stream, Purpose)>> = HashMap::new();
+
     loop {
         let stream = tokio::select! {
             stream = connection.next() => stream,
             Some(_ended) = forwards.join_next() => continue,
         };
         let Some(stream) = stream else { break };
-        let Some(purpose) = Purpose::of(&stream) else {
+        let Some(purpose) = Purpose::from_stream(&stream) else {
             let _gone = stream.writer.reset().await;
             continue;
         };
+
         let _gone = stream.writer.accept().await;
         match waiting.remove(&purpose.pair) {
             Some(first) => {
@@ -137,7 +142,8 @@ async fn serve(io: impl AsyncRead + AsyncWrite + Send + 'static, pod: &Arc<PodSt
             }
         }
     }
-    // The ports still get what the client has sent.
+
+    // The forwarding tasks finish, so that the ports still get what the client has sent.
     drop(connection);
     while forwards.join_next().await.is_some() {}
 }
@@ -150,6 +156,7 @@ async fn forward(pod: Arc<PodState>, first: (Stream, Purpose), second: oneshot::
         second = timeout(PAIR_TIMEOUT, second) => second,
         () = stream.gone.wait() => return,
     };
+
     let (data, errors) = match second {
         Ok(Ok((second, other))) if other.port == purpose.port && other.is_data != purpose.is_data => {
             if purpose.is_data { (stream, second) } else { (second, stream) }
@@ -163,18 +170,19 @@ async fn forward(pod: Arc<PodState>, first: (Stream, Purpose), second: oneshot::
             return;
         }
     };
+
     let address = data.headers.get(spdy::POD_ADDRESS).map(|_| pod.address());
     match dial(&pod, address, purpose.port).await {
         Ok(port) => spdy::forward(port, data, &errors.writer).await,
         Err(text) => {
             let _gone = errors.writer.write(text.into()).await;
-            // A client waits for the end of both.
+            // A client waits for the end of both streams.
             let _gone = (data.writer.finish().await, errors.writer.finish().await);
         }
     }
 }
 
-/// The error is a text for the client.
+/// Connects to a port of the pod. The error is a text for the client.
 async fn dial(pod: &PodState, address: Option<IpAddr>, port: u16) -> Result<TcpStream, String> {
     let stream = pod.dial(address, port).await.and_then(|stream| stream.set_nodelay(true).map(|()| stream));
     stream.map_err(|error| {
@@ -187,7 +195,7 @@ async fn dial(pod: &PodState, address: Option<IpAddr>, port: u16) -> Result<TcpS
     })
 }
 
-/// Without the number that the operating system has for it.
+/// Describes a connection error. The common errors lack the number that the operating system has for them.
 fn reason(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),

@@ -1,4 +1,4 @@
-//! [`Driver`]: the connection to a CSI driver, and what it can do.
+//! [`Driver`]: the gRPC connection to the node service of a CSI driver, and the driver's capabilities.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use super::api::node_client::NodeClient;
 use super::api::volume_capability::AccessType;
 use super::api::{self, Capability, Mode};
 
-/// As that of a kubelet.
+/// The time limit for a call to a driver. A kubelet has the same.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone)]
@@ -20,7 +20,7 @@ pub(super) struct Driver {
     pub(super) info: CsiDriver,
     pub(super) client: NodeClient<Channel>,
     capabilities: Vec<Capability>,
-    /// While a driver is upgraded, two may have its name.
+    /// The time of the registration. During an upgrade two drivers may have the same name, and the newer one is used.
     pub(super) since: Instant,
 }
 
@@ -29,6 +29,7 @@ impl Driver {
         let mut client = NodeClient::new(open_channel(socket)?);
         let node = call(client.node_get_info(api::Empty {})).await?;
         let capabilities = call(client.node_get_capabilities(api::Empty {})).await?.capabilities;
+
         let info = CsiDriver {
             name,
             node_id: node.node_id,
@@ -43,7 +44,7 @@ impl Driver {
         self.capabilities.contains(&capability)
     }
 
-    /// How a volume is going to be used. `group` is the `fsGroup` of its Pod.
+    /// Describes how a volume is going to be used. `group` is the `fsGroup` of its Pod.
     pub(super) fn describe_use(&self, volume: &CsiVolume, group: Option<u32>) -> api::VolumeCapability {
         let mode = match (volume.access_mode.as_str(), self.can(Capability::SingleNodeModes)) {
             ("ReadOnlyMany", _) => Mode::MultiNodeReaderOnly,
@@ -52,7 +53,8 @@ impl Driver {
             (_, true) => Mode::SingleNodeMultiWriter,
             (_, false) => Mode::SingleNodeWriter,
         };
-        let group = group.filter(|_| self.can(Capability::VolumeMountGroup));
+
+        let group = if self.can(Capability::VolumeMountGroup) { group } else { None };
         let mount = api::MountVolume {
             fs_type: volume.fs_type.clone(),
             mount_flags: volume.mount_options.clone(),
@@ -69,13 +71,13 @@ impl Driver {
     }
 }
 
-/// It connects when it is used, and again after the other side has restarted.
+/// Opens a channel to a Unix socket. It connects when it is first used, and again after the other side has restarted.
 pub(super) fn open_channel(socket: &Path) -> Result<Channel, Status> {
     let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display()));
     Ok(endpoint.map_err(|error| Status::invalid_argument(error.to_string()))?.connect_lazy())
 }
 
-/// Tells the driver when its answer is no longer awaited.
+/// Wraps a message in a request with a gRPC deadline, by which the driver knows when its answer is no longer awaited.
 pub(super) fn with_deadline<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(CALL_TIMEOUT);
@@ -87,7 +89,7 @@ pub(super) async fn call<T>(request: impl Future<Output = Result<Response<T>, St
     answer.map(Response::into_inner)
 }
 
-/// Whether the driver itself has said that it has stopped trying. After other errors it may still do what it was asked.
+/// Whether an error means that the driver has stopped trying. After other errors it may still do what it was asked.
 pub(super) fn is_final(status: &Status) -> bool {
     use Code::{Aborted, Cancelled, DeadlineExceeded, ResourceExhausted, Unavailable};
     // Only errors of the connection have a source.
@@ -95,7 +97,7 @@ pub(super) fn is_final(status: &Status) -> bool {
         && !matches!(status.code(), Aborted | Cancelled | DeadlineExceeded | ResourceExhausted | Unavailable)
 }
 
-/// In the words of a kubelet, for which users search.
+/// Describes an error in the words of a kubelet, because users search for those.
 pub(super) fn describe_error(status: &Status) -> String {
     format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
 }

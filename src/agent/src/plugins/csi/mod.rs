@@ -1,12 +1,14 @@
-//! [`Csi`]: the volumes of CSI drivers, by the protocol and at the paths of a kubelet.
+//! [`Csi`]: mounts the volumes of Container Storage Interface (CSI) drivers, with the protocol and at the paths of a
+//! kubelet.
 //!
 //! ```text
 //! registration   finds the drivers of this host ──► the CSINode
 //! publish        attached and in use ──► stage ──► publish ──► fsGroup; unpublish ──► unstage ──► no longer in use
-//! record         what may have been done for a Pod, on disk before it is done
+//! record         the steps that may have been done for a Pod, written to disk before each step
 //! ```
 //!
-//! Only empty directories and the `vol_data.json` beside them are ever deleted here, so no mistake can reach the files of a volume.
+//! A driver *stages* a volume once for the node, and *publishes* it once for each Pod. Only empty directories and the
+//! `vol_data.json` beside them are ever deleted here, so no mistake can reach the files of a volume.
 
 mod api;
 mod driver;
@@ -30,41 +32,42 @@ pub(crate) use self::record::remove_mounts;
 pub(crate) use self::registration::serve;
 use crate::control_plane::session::{Session, SessionError};
 
-/// The charts of all drivers mount `pods` and `plugins` in it, and share what they mount there with the host.
+/// The directory of a kubelet. The Helm charts of all drivers mount its subdirectories `pods` and `plugins`, and
+/// propagate their own mounts there to the host.
 pub(crate) const ROOT: &str = "/var/lib/kubelet";
-/// In the data directory.
+/// The subdirectory of the agent's data directory that holds the records.
 pub(crate) const RECORDS: &str = "csi";
 
-/// A driver and a handle.
+/// The name of a driver, and the driver's handle for a volume.
 type VolumeId = (String, String);
 
 #[derive(Debug)]
 pub(crate) struct Csi {
     session: Session,
-    /// By their sockets in the registry.
+    /// The registered drivers, by the path of their registration socket.
     drivers: watch::Sender<BTreeMap<PathBuf, Driver>>,
     records: Records,
-    /// A volume has one operation at a time.
-    turns: Mutex<BTreeMap<VolumeId, Weak<tokio::sync::Mutex<()>>>>,
-    /// Held while a report is made and sent, so that none overtakes a later one.
+    /// A lock for each volume, which allows one operation at a time.
+    volume_locks: Mutex<BTreeMap<VolumeId, Weak<tokio::sync::Mutex<()>>>>,
+    /// Held while a report is built and sent, so that an old report never overtakes a newer one.
     reporting: tokio::sync::Mutex<()>,
     needs_report: Notify,
 }
 
 impl Csi {
-    /// `records` is the directory [`RECORDS`].
+    /// Reads the records of earlier runs. `records` is the path of the directory [`RECORDS`].
     pub(crate) fn open(records: PathBuf, session: Session) -> io::Result<Self> {
         Ok(Self {
             session,
             drivers: watch::Sender::default(),
             records: Records::read(records)?,
-            turns: Mutex::default(),
+            volume_locks: Mutex::default(),
             reporting: tokio::sync::Mutex::default(),
             needs_report: Notify::new(),
         })
     }
 
-    /// The uids of the Pods for which something is left to undo.
+    /// Returns the uids of the Pods that still have volumes to unmount.
     pub(crate) fn list_pods(&self) -> BTreeSet<String> {
         self.records.select(|_| true).into_iter().map(|record| record.pod).collect()
     }
@@ -75,18 +78,20 @@ impl Csi {
         newest.cloned().ok_or_else(|| format!("driver name {name} not found in the list of registered CSI drivers"))
     }
 
-    async fn take_turn(&self, volume: VolumeId) -> OwnedMutexGuard<()> {
-        let turn = {
-            let mut turns = lock(&self.turns);
-            turns.retain(|_, turn| turn.strong_count() > 0);
-            let turn = turns.get(&volume).and_then(Weak::upgrade).unwrap_or_default();
-            turns.insert(volume, Arc::downgrade(&turn));
-            turn
+    async fn lock_volume(&self, volume: VolumeId) -> OwnedMutexGuard<()> {
+        let volume_lock = {
+            let mut volume_locks = lock(&self.volume_locks);
+            volume_locks.retain(|_, volume_lock| volume_lock.strong_count() > 0);
+            let volume_lock = volume_locks.get(&volume).and_then(Weak::upgrade).unwrap_or_default();
+            volume_locks.insert(volume, Arc::downgrade(&volume_lock));
+            volume_lock
         };
-        turn.lock_owned().await
+
+        volume_lock.lock_owned().await
     }
 
-    /// Tells the control plane of the drivers, and of the volumes in use. Returns why it refuses drivers, by their names.
+    /// Reports the drivers and the volumes in use to the control plane. Returns the reasons for which it refuses
+    /// drivers, by their names.
     async fn report(&self) -> Result<Strings, SessionError> {
         let _only_one = self.reporting.lock().await;
         let names: BTreeSet<String> = self.drivers.borrow().values().map(|driver| driver.info.name.clone()).collect();
@@ -95,9 +100,14 @@ impl Csi {
             drivers: names.iter().filter_map(|name| Some(self.find_driver(name).ok()?.info)).collect(),
             volumes_in_use: Vec::from_iter(in_use),
         };
+
         let refused = self.session.report_storage(&storage).await?.refused;
-        // The first report only removes the entry of a driver that has changed.
-        Ok(if refused.is_empty() { refused } else { self.session.report_storage(&storage).await?.refused })
+        if refused.is_empty() {
+            return Ok(refused);
+        }
+
+        // For a driver that has changed, the first report only removes the old entry. The second adds the new one.
+        Ok(self.session.report_storage(&storage).await?.refused)
     }
 }
 

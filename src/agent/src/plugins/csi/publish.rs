@@ -1,4 +1,7 @@
-//! Has drivers mount, expand, measure and unmount the volumes of Pods. Every call can be repeated.
+//! Has CSI drivers mount, expand, measure and unmount the volumes of Pods. Every operation can be repeated.
+//!
+//! A driver *stages* a volume once for the node, and then *publishes* it at a target path for each Pod. A [`Record`] of
+//! each step is stored before the driver is called.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,15 +18,15 @@ use super::record::Record;
 use crate::control_plane::session::SessionError;
 use crate::host::mounts;
 
-/// A volume of a Pod.
+/// A volume that a Pod wants.
 #[derive(Debug, Clone)]
 pub(crate) struct Wanted {
     pub(crate) placement: String,
-    /// Its uid.
+    /// The uid of the Pod.
     pub(crate) pod: String,
-    /// Its name in the Pod.
+    /// The name of the volume in the Pod.
     pub(crate) volume: String,
-    /// The name of its PersistentVolume, if it has one.
+    /// The name of the PersistentVolume. `None` for an inline volume.
     pub(crate) persistent: Option<String>,
     pub(crate) group: Option<Group>,
 }
@@ -32,7 +35,7 @@ pub(crate) struct Wanted {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Group {
     pub(crate) id: u32,
-    /// Gives it the files of a directory.
+    /// Gives the files of a directory to the group.
     pub(crate) apply: fn(&Path, u32) -> io::Result<()>,
 }
 
@@ -40,13 +43,13 @@ pub(crate) struct Group {
 #[derive(Debug)]
 pub(crate) enum Expansion {
     Done,
-    /// It cannot do that on a node, or not while the volume is published. So waiting for it would not help.
+    /// The driver cannot expand on a node, or not while the volume is published. So waiting would not help.
     Refused(String),
 }
 
 #[derive(Debug)]
 pub(crate) struct Failure {
-    /// As a kubelet names it.
+    /// The step that has failed, as a kubelet names it.
     pub(crate) step: &'static str,
     pub(crate) why: String,
 }
@@ -84,7 +87,7 @@ impl Wanted {
     }
 }
 
-fn text(path: Option<&PathBuf>) -> String {
+fn format_path(path: Option<&PathBuf>) -> String {
     path.map(|path| path.display().to_string()).unwrap_or_default()
 }
 
@@ -105,7 +108,8 @@ impl Csi {
         }
     }
 
-    /// Returns where the volume is. One that is mounted needs neither its driver nor the control plane.
+    /// Mounts a volume, and returns its path. A volume that is mounted already needs neither its driver nor the control
+    /// plane.
     pub(crate) async fn mount(self: &Arc<Self>, wanted: Wanted) -> Result<PathBuf, Failure> {
         match self.find_record(&wanted)? {
             Some(record) if is_mounted(&record).await => Ok(record.target_path()),
@@ -124,7 +128,8 @@ impl Csi {
         if volume.name != wanted.persistent || volume.driver.contains('/') || wanted.name().contains('/') {
             return Err("the claim has another volume now".to_owned().into());
         }
-        let turn = self.take_turn((volume.driver.clone(), volume.handle.clone())).await;
+
+        let guard = self.lock_volume((volume.driver.clone(), volume.handle.clone())).await;
         let driver = self.find_driver(&volume.driver)?;
         let record = self.find_record(&wanted)?.unwrap_or_else(|| Record {
             pod: wanted.pod.clone(),
@@ -141,10 +146,12 @@ impl Csi {
             return Err("its PersistentVolume was replaced: delete the Pod".to_owned().into());
         }
         self.records.store(&record)?;
-        // It keeps its turn if the Pod stops meanwhile, so that nothing is mounted after it was unmounted.
+
+        // The work runs in its own task, and keeps the lock even if the Pod stops meanwhile. So nothing is mounted
+        // after the volume was unmounted.
         let csi = Arc::clone(self);
         let work = async move {
-            let _turn = turn;
+            let _guard = guard;
             let volume = csi.await_attachment(&wanted, volume).await?;
             let record = csi.stage(&driver, &volume, wanted.group, record).await?;
             csi.publish(&driver, &volume, wanted.group, record).await
@@ -153,23 +160,27 @@ impl Csi {
         task.await.map_err(io::Error::other)?
     }
 
-    /// Returns the volume as it is once it is attached, and marked so that it stays attached.
+    /// Checks that the volume is attached, after reporting it as in use so that it stays attached. Returns its current
+    /// description.
     async fn await_attachment(&self, wanted: &Wanted, mut volume: CsiVolume) -> Result<CsiVolume, Failure> {
         if volume.attachment.is_some() {
-            // The Node may list it for a Pod that has ended, while a report without it is on its way.
+            // The Node may still list the volume for a Pod that has ended, while a report without it is on its way.
             self.report().await?;
             volume = self.session.describe_volume(&wanted.placement, &wanted.volume).await?;
         }
+
         match volume.attachment.as_mut().and_then(|attachment| attachment.waits_for.take()) {
             Some(why) => Err(Failure { step: "WaitForAttach", why }),
             None => Ok(volume),
         }
     }
 
-    /// Stores `after` before a call, and `before` again if the driver says that it has failed.
+    /// Stores the record `after`, and then sends a request. Restores the record `before` if the driver has definitely
+    /// failed.
     async fn call_recorded(
         &self,
-        [before, after]: [&Record; 2],
+        before: &Record,
+        after: &Record,
         request: impl Future<Output = Result<api::Empty, Status>>,
     ) -> Result<(), Failure> {
         self.records.store(after)?;
@@ -180,6 +191,7 @@ impl Csi {
         Ok(result.map(drop)?)
     }
 
+    /// Stages the volume, unless the driver needs no staging or another Pod has the volume mounted.
     async fn stage(
         &self,
         driver: &Driver,
@@ -190,18 +202,21 @@ impl Csi {
         if before.is_inline || !driver.can(Capability::StageUnstageVolume) {
             return Ok(before);
         }
+
         let users = self.records.select(|other| other.volume() == before.volume() && other.staged_at.is_some());
         let path = users.iter().find_map(|user| user.staged_at.clone()).unwrap_or_else(|| before.staging_path());
         let record = Record { staged_at: Some(path.clone()), ..before.clone() };
+
         for user in &users {
             if is_mounted(user).await {
                 return Ok(self.records.store(&record).map(|()| record)?);
             }
         }
+
         let request = api::StageRequest {
             volume_id: volume.handle.clone(),
             publish_context: volume.attachment.clone().unwrap_or_default().context,
-            staging_target_path: text(Some(&path)),
+            staging_target_path: format_path(Some(&path)),
             volume_capability: Some(driver.describe_use(volume, group.map(|group| group.id))),
             secrets: volume.stage_secrets.clone(),
             volume_context: volume.attributes.clone(),
@@ -211,12 +226,17 @@ impl Csi {
             record.describe_staging()?;
             call(driver.client.clone().node_stage_volume(with_deadline(request))).await
         };
-        let staged = self.call_recorded([&before, &record], stage).await;
+
+        let staged = self.call_recorded(&before, &record, stage).await;
         let is_undone = users.is_empty() && self.records.find(&before.pod, &before.name).as_ref() == Some(&before);
-        // A driver may report a failure although it has mounted the volume.
-        if is_undone && record.remove_staging().is_err() {
-            self.records.store(&record)?;
+        // If the staging directory cannot be removed, the driver has mounted the volume despite its failure.
+        if is_undone {
+            let removed = record.remove_staging();
+            if removed.is_err() {
+                self.records.store(&record)?;
+            }
         }
+
         staged.map(|()| record).map_err(|failure| Failure { step: "MountDevice", ..failure })
     }
 
@@ -232,26 +252,30 @@ impl Csi {
         let request = api::PublishRequest {
             volume_id: volume.handle.clone(),
             publish_context: volume.attachment.clone().unwrap_or_default().context,
-            staging_target_path: text(record.staged_at.as_ref()),
-            target_path: text(Some(&target)),
+            staging_target_path: format_path(record.staged_at.as_ref()),
+            target_path: format_path(Some(&target)),
             volume_capability: Some(driver.describe_use(volume, group.map(|group| group.id))),
             readonly: volume.is_read_only,
             secrets: volume.publish_secrets.clone(),
             volume_context: volume.attributes.clone().into_iter().chain(volume.pod_attributes.clone()).collect(),
         };
+
         let publish = async {
             mounts::create_directory(target.parent().unwrap_or(&target)).await?;
             record.describe_target(self.session.node_name())?;
             call(driver.client.clone().node_publish_volume(with_deadline(request))).await
         };
-        self.call_recorded([&before, &record], publish).await?;
-        // Once for each Pod: its containers may change modes later.
+        self.call_recorded(&before, &record, publish).await?;
+
+        // The `fsGroup` is applied once for each Pod, because its containers may change modes later.
         let is_writable = volume.takes_fs_group && !volume.is_read_only && !volume.is_block;
-        let group = group.filter(|_| is_writable && !record.is_ready && !driver.can(Capability::VolumeMountGroup));
-        if let Some((Group { id, apply }, target)) = group.zip(Some(target.clone())) {
+        let needs_group = is_writable && !record.is_ready && !driver.can(Capability::VolumeMountGroup);
+        if needs_group && let Some(Group { id, apply }) = group {
+            let target = target.clone();
             let applied = tokio::task::spawn_blocking(move || apply(&target, id)).await.map_err(io::Error::other)?;
             applied.map_err(|error| format!("cannot apply the fsGroup: {error}"))?;
         }
+
         self.records.store(&Record { is_ready: true, ..record })?;
         Ok(target)
     }
@@ -259,18 +283,20 @@ impl Csi {
     /// Expands a volume that is published, and gives its claim the new size.
     pub(crate) async fn expand(&self, wanted: &Wanted, bytes: i64) -> Result<Expansion, Failure> {
         let volume = self.session.describe_volume(&wanted.placement, &wanted.volume).await?;
-        let _turn = self.take_turn((volume.driver.clone(), volume.handle.clone())).await;
+        let _guard = self.lock_volume((volume.driver.clone(), volume.handle.clone())).await;
+
         let record = self.find_record(wanted)?.filter(|record| record.is_ready);
         let record = record.ok_or_else(|| "it is not mounted".to_owned())?;
         let driver = self.find_driver(&volume.driver)?;
         if !driver.can(Capability::ExpandVolume) {
             return Ok(Expansion::Refused(format!("the driver {} cannot expand volumes on a node", volume.driver)));
         }
+
         let request = api::ExpandRequest {
             volume_id: record.handle.clone(),
-            volume_path: text(Some(&record.target_path())),
+            volume_path: format_path(Some(&record.target_path())),
             capacity_range: Some(api::CapacityRange { required_bytes: bytes }),
-            staging_target_path: text(record.staged_at.as_ref()),
+            staging_target_path: format_path(record.staged_at.as_ref()),
             volume_capability: Some(driver.describe_use(&volume, None)),
             secrets: volume.expand_secrets,
         };
@@ -280,62 +306,77 @@ impl Csi {
             }
             answer => answer?,
         };
+
         let size = VolumeSize { volume: wanted.volume.clone(), bytes };
         self.session.record_expansion(&wanted.placement, &size).await?;
         Ok(Expansion::Done)
     }
 
-    /// The total, available and used bytes of a volume, and then its total, free and used inodes, if its driver tells.
+    /// Returns the total, available and used bytes of a volume, and then its total, free and used inodes, if its driver
+    /// reports them.
     pub(crate) async fn measure(&self, wanted: &Wanted) -> Option<[u64; 6]> {
         let record = self.find_record(wanted).ok()?.filter(|record| record.is_ready)?;
         let mut driver = self.find_driver(&record.driver).ok().filter(|it| it.can(Capability::GetVolumeStats))?;
-        let request = api::VolumePath { path: text(Some(&record.target_path())), volume_id: record.handle };
+
+        let request = api::VolumePath { path: format_path(Some(&record.target_path())), volume_id: record.handle };
         let usage = call(driver.client.node_get_volume_stats(with_deadline(request))).await.ok()?.usage;
+
         let [bytes, inodes] = [Unit::Bytes, Unit::Inodes]
             .map(|unit| usage.iter().find(|it| it.unit() == unit).copied().unwrap_or_default());
         let figures = [bytes.total, bytes.available, bytes.used, inodes.total, inodes.available, inodes.used];
         Some(figures.map(|figure| u64::try_from(figure).unwrap_or(0)))
     }
 
-    /// Undoes all that was done for a Pod whose containers have ended. One volume that fails does not hold up the others.
+    /// Unmounts all volumes of a Pod whose containers have ended. A volume that fails does not hold up the others.
     /// `is_needed` says whether the Pod has started again meanwhile.
     pub(crate) async fn unmount_all(&self, pod: &str, is_needed: impl Fn() -> bool) -> Result<(), String> {
         let mut result = Ok(());
         for Record { name, driver, handle, .. } in self.records.select(|record| record.pod == pod) {
-            let _turn = self.take_turn((driver, handle)).await;
-            let Some(record) = self.records.find(pod, &name).filter(|_| !is_needed()) else { continue };
+            let _guard = self.lock_volume((driver, handle)).await;
+            let Some(record) = self.records.find(pod, &name) else { continue };
+            if is_needed() {
+                continue;
+            }
+
             if let Err(Failure { why, .. }) = self.unmount(record).await {
                 result = Err(format!("UnmountVolume.TearDown failed for volume \"{name}\" : {why}"));
             }
         }
+
         result
     }
 
     async fn unmount(&self, mut record: Record) -> Result<(), Failure> {
-        // Whether such a volume is still mounted shows when its directory is removed.
+        // A volume that the driver does not know counts as unmounted. If it is still mounted, removing its directory
+        // fails.
         let allow_gone = |status: Status| if status.code() == Code::NotFound { Ok(api::Empty {}) } else { Err(status) };
         let at = |record: &Record, path| with_deadline(api::VolumePath { volume_id: record.handle.clone(), path });
         let remove = async |record: &Record, remove: fn(&Record) -> io::Result<()>| {
             let record = record.clone();
             tokio::task::spawn_blocking(move || remove(&record)).await?
         };
+
         record.is_ready = false;
         self.records.store(&record)?;
         if record.may_be_published {
-            let request = at(&record, text(Some(&record.target_path())));
+            let request = at(&record, format_path(Some(&record.target_path())));
             call(self.find_driver(&record.driver)?.client.node_unpublish_volume(request)).await.or_else(allow_gone)?;
         }
+
         let removed = remove(&record, Record::remove_target).await;
-        // A driver may have reported a failure although it has mounted the volume.
+        // If the target cannot be removed, the driver has mounted the volume although it reported a failure.
         record.may_be_published = removed.is_err();
         self.records.store(&record)?;
         removed?;
+
+        // The last Pod that uses the volume unstages it.
         let users = self.records.select(|other| other.volume() == record.volume() && other.staged_at.is_some());
         if users == [record.clone()] {
-            let request = at(&record, text(record.staged_at.as_ref()));
+            let request = at(&record, format_path(record.staged_at.as_ref()));
             call(self.find_driver(&record.driver)?.client.node_unstage_volume(request)).await.or_else(allow_gone)?;
             remove(&record, Record::remove_staging).await?;
         }
+
         self.records.remove(&record)?;
         info!(volume = record.name, pod = record.pod, "unmounted a volume");
         if record.name_in_use.is_some() {

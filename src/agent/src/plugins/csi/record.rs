@@ -1,5 +1,8 @@
-//! [`Record`]: what a driver may have done for a volume of a Pod. It is on disk before the driver is asked, and until all is
-//! undone. So an agent that was killed, or whose host has restarted, knows every mount.
+//! [`Record`]: the steps that a CSI driver may have done for a volume of a Pod.
+//!
+//! A record is on disk before the driver is called, and stays until all steps are undone. So an agent that was killed,
+//! or whose host has restarted, knows every mount. A driver mounts a volume once at its *staging path*, and once for
+//! each Pod at a *target path*.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,21 +25,21 @@ const DESCRIPTION: &str = "vol_data.json";
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Record {
-    /// Its uid.
+    /// The uid of the Pod.
     pub(super) pod: String,
-    /// Of the PersistentVolume, or else of the volume in the Pod.
+    /// The name of the PersistentVolume, or the name in the Pod for an inline volume.
     pub(super) name: String,
     pub(super) driver: String,
     pub(super) handle: String,
     pub(super) is_inline: bool,
     pub(super) is_block: bool,
     pub(super) requires_republish: bool,
-    /// Only for a volume that is attached.
+    /// The volume's name in the Node's `volumesInUse`. Only a volume that is attached has one.
     pub(super) name_in_use: Option<String>,
-    /// Where it may be staged.
+    /// The path at which the volume may be staged.
     pub(super) staged_at: Option<PathBuf>,
     pub(super) may_be_published: bool,
-    /// Whether it was published and given to its group. Its mount may be gone since.
+    /// Whether the volume was published and given to its `fsGroup`. Its mount may be gone since.
     pub(super) is_ready: bool,
 }
 
@@ -60,7 +63,7 @@ impl Record {
         Path::new(ROOT).join("pods").join(&self.pod).join("volumes/kubernetes.io~csi").join(&self.name).join("mount")
     }
 
-    /// Describes the volume beside its target, whose parent must exist.
+    /// Writes `vol_data.json` beside the target path, whose parent must exist.
     pub(super) fn describe_target(&self, node: &str) -> io::Result<()> {
         let description = json!({
             "specVolID": self.name, "volumeHandle": self.handle, "driverName": self.driver, "nodeName": node,
@@ -70,13 +73,14 @@ impl Record {
         self.write_description(&self.target_path(), &description)
     }
 
-    /// The same for the staging path.
+    /// Writes `vol_data.json` beside the staging path.
     pub(super) fn describe_staging(&self) -> io::Result<()> {
         let Some(path) = &self.staged_at else { return Ok(()) };
         self.write_description(path, &json!({"volumeHandle": self.handle, "driverName": self.driver}))
     }
 
-    /// Block devices share the directory above their mount points, so they have none.
+    /// Returns the path of `vol_data.json` for a mount point. Block devices have none, because they share the directory
+    /// above their mount points.
     fn locate_description(&self, mount_point: &Path) -> Option<PathBuf> {
         (!self.is_block).then(|| mount_point.with_file_name(DESCRIPTION))
     }
@@ -85,7 +89,7 @@ impl Record {
         let Some(path) = self.locate_description(mount_point) else { return Ok(()) };
         let content = description.to_string().into_bytes();
 
-        // A driver may be reading it while the volume is published again.
+        // An unchanged file is not rewritten, because a driver may be reading it while the volume is published again.
         if durable::read_optional(&path)?.as_ref() == Some(&content) {
             return Ok(());
         }
@@ -99,19 +103,31 @@ impl Record {
     /// Removes what is left at the target, and the directories above it that are empty then. Fails if it is still mounted.
     pub(super) fn remove_target(&self) -> io::Result<()> {
         let target = self.target_path();
-        if self.is_block { durable::remove_optional(&target) } else { remove_empty(&target) }?;
+        if self.is_block {
+            durable::remove_optional(&target)?;
+        } else {
+            remove_empty(&target)?;
+        }
         self.remove_description(&target)?;
-        let own = target.ancestors().skip(1).take(if self.is_block { 1 } else { 4 });
-        own.for_each(|directory| drop(std::fs::remove_dir(directory)));
+
+        let own_levels = if self.is_block { 1 } else { 4 };
+        for directory in target.ancestors().skip(1).take(own_levels) {
+            let _not_empty = std::fs::remove_dir(directory);
+        }
         Ok(())
     }
 
-    /// The same for the staging path.
+    /// Removes the staging path, and its parent if that is empty then. Fails if the volume is still mounted.
     pub(super) fn remove_staging(&self) -> io::Result<()> {
         let Some(path) = &self.staged_at else { return Ok(()) };
         remove_empty(path)?;
         self.remove_description(path)?;
-        path.parent().filter(|_| !self.is_block).into_iter().for_each(|parent| drop(std::fs::remove_dir(parent)));
+
+        if !self.is_block
+            && let Some(parent) = path.parent()
+        {
+            let _not_empty = std::fs::remove_dir(parent);
+        }
         Ok(())
     }
 
@@ -124,7 +140,7 @@ fn hash(text: &str) -> String {
     hex::encode(digest(&SHA256, text.as_bytes()))
 }
 
-/// Files that a driver has left stay where they are.
+/// Removes a directory if it is empty. Files that a driver has left stay where they are.
 fn remove_empty(directory: &Path) -> io::Result<()> {
     match std::fs::remove_dir(directory) {
         Err(error) if !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::DirectoryNotEmpty) => {
@@ -137,16 +153,20 @@ fn remove_empty(directory: &Path) -> io::Result<()> {
 /// All records, on disk and in memory.
 #[derive(Debug)]
 pub(super) struct Records {
-    /// It exists once this node has had a driver.
+    /// The directory of the records. It exists once this node has had a driver.
     pub(super) directory: PathBuf,
-    /// By their files.
+    /// The records, by the name of their file.
     all: Mutex<BTreeMap<String, Record>>,
 }
 
 impl Records {
     pub(super) fn read(directory: PathBuf) -> io::Result<Self> {
+        if !directory.exists() {
+            return Ok(Self { directory, all: Mutex::default() });
+        }
+
         let mut all = BTreeMap::new();
-        for entry in directory.exists().then(|| std::fs::read_dir(&directory)).transpose()?.into_iter().flatten() {
+        for entry in std::fs::read_dir(&directory)? {
             let path = entry?.path();
             if path.extension().is_some_and(|extension| extension == "json") {
                 let damaged = |error| io::Error::other(format!("{} is damaged: {error}", path.display()));
@@ -154,6 +174,7 @@ impl Records {
                 all.insert(record.file_name(), record);
             }
         }
+
         Ok(Self { directory, all: Mutex::new(all) })
     }
 
@@ -185,14 +206,19 @@ impl Records {
 pub(crate) fn remove_mounts(directory: PathBuf) -> io::Result<()> {
     let records = Records::read(directory)?;
     let all = records.select(|_| true);
+
     for record in &all {
         mounts::unmount_at(&record.target_path())?;
         record.remove_target()?;
     }
+
     for record in &all {
-        record.staged_at.as_deref().map_or(Ok(()), mounts::unmount_at)?;
+        if let Some(path) = &record.staged_at {
+            mounts::unmount_at(path)?;
+        }
         record.remove_staging()?;
         records.remove(record)?;
     }
+
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Finds the CSI drivers of this host by their sockets in the registry, and keeps the control plane informed.
+//! Finds the CSI drivers of this host, and reports them to the control plane, which lists them in the node's CSINode.
+//! Each driver announces itself with a socket in the kubelet's directory `plugins_registry`.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -23,15 +24,17 @@ use crate::control_plane::session::SessionError;
 use crate::logs::inotify;
 
 const REGISTRY: &str = "plugins_registry";
-/// The report is repeated, since the control plane may have been restored, or a user may have deleted the CSINode.
+/// The interval at which the report is repeated, since the control plane may have been restored, or a user may have
+/// deleted the CSINode.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// For the drivers that ran before this agent. A report without them would take them out of the CSINode.
+/// The time for drivers that ran before this agent to register again. A report without them would take them out of the
+/// CSINode.
 const FIRST_REPORT_DELAY: Duration = Duration::from_secs(5);
-/// After a plugin was refused.
+/// The delay before a plugin that was refused is asked again.
 const REFUSED_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The inode of a socket, and when it was created.
-type Identity = (u64, i64, i64);
+/// The inode of a socket and its modification time, which show whether it was replaced.
+type SocketIdentity = (u64, i64, i64);
 
 /// Serves drivers until it is dropped.
 pub(crate) async fn serve(csi: Arc<Csi>) {
@@ -41,21 +44,25 @@ pub(crate) async fn serve(csi: Arc<Csi>) {
     {
         return warn!(%error, directory = ROOT, "this node takes no CSI drivers");
     }
+
     tokio::join!(follow_sockets(&csi, root.join(REGISTRY)), keep_reporting(&csi));
 }
 
+/// Registers a driver for each socket that appears, and removes the driver when its socket is gone or replaced.
 async fn follow_sockets(csi: &Arc<Csi>, registry: PathBuf) {
-    // Dropping a set ends a registration.
-    let mut known = BTreeMap::<PathBuf, (Identity, JoinSet<()>)>::new();
+    // Each socket has a task that registers its driver. Dropping the `JoinSet` aborts that task.
+    let mut known = BTreeMap::<PathBuf, (SocketIdentity, JoinSet<()>)>::new();
     loop {
         let events = WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE | WatchFlags::DELETE_SELF;
         let changed = inotify::next(&registry, events);
         let sockets = list_sockets(&registry);
+
         let gone = Vec::from_iter(known.extract_if(.., |path, (identity, _)| sockets.get(path) != Some(identity)));
         for (socket, (_, mut task)) in gone {
             task.shutdown().await;
             csi.remove_driver(&socket);
         }
+
         for (socket, identity) in sockets {
             known.entry(socket.clone()).or_insert_with(|| {
                 let mut task = JoinSet::new();
@@ -63,11 +70,12 @@ async fn follow_sockets(csi: &Arc<Csi>, registry: PathBuf) {
                 (identity, task)
             });
         }
+
         changed.await;
     }
 }
 
-fn list_sockets(registry: &Path) -> BTreeMap<PathBuf, Identity> {
+fn list_sockets(registry: &Path) -> BTreeMap<PathBuf, SocketIdentity> {
     let entries = std::fs::read_dir(registry).into_iter().flatten().flatten();
     let visible = entries.filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
     let found = visible.filter_map(|entry| Some((entry.path(), entry.metadata().ok()?)));
@@ -81,7 +89,7 @@ async fn register_until_accepted(csi: Arc<Csi>, socket: PathBuf) {
         match csi.answer_plugin(&socket).await {
             Ok(true) => return,
             Ok(false) => sleep(REFUSED_RETRY_INTERVAL).await,
-            // It does not listen yet, or no longer.
+            // The plugin does not listen yet, or no longer.
             Err(status) => {
                 debug!(socket = %socket.display(), %status, "a plugin does not answer");
                 backoff.wait().await;
@@ -95,7 +103,8 @@ async fn keep_reporting(csi: &Csi) {
     sleep(FIRST_REPORT_DELAY).await;
     loop {
         // A node that has never had a driver has no CSINode.
-        match if csi.records.directory.exists() { Some(csi.report().await) } else { None } {
+        let reported = if csi.records.directory.exists() { Some(csi.report().await) } else { None };
+        match reported {
             Some(Err(SessionError::Unavailable(_))) => {
                 backoff.wait().await;
                 continue;
@@ -104,16 +113,18 @@ async fn keep_reporting(csi: &Csi) {
             Some(Ok(refused)) if !refused.is_empty() => warn!(?refused, "the control plane refuses CSI drivers"),
             _ => backoff.reset(),
         }
+
         let _is_due = timeout(REPORT_INTERVAL, csi.needs_report.notified()).await;
     }
 }
 
 impl Csi {
-    /// Registers a plugin, and tells it the result. Returns whether it was accepted.
+    /// Registers a plugin, and notifies it of the result. Returns whether it was accepted.
     async fn answer_plugin(&self, socket: &Path) -> Result<bool, Status> {
         let mut client = RegistrationClient::new(open_channel(socket)?);
         let plugin = call(client.get_info(Empty {})).await?;
         let name = plugin.name.clone();
+
         let error = self.register(socket, plugin).await.err();
         if let Some(error) = &error {
             warn!(plugin = name, error, "refusing a plugin");
@@ -121,6 +132,7 @@ impl Csi {
         } else {
             info!(driver = name, "a CSI driver has registered");
         }
+
         let plugin_registered = error.is_none();
         let status = RegistrationStatus { plugin_registered, error: error.unwrap_or_default() };
         call(client.notify_registration_status(status)).await.map(|_| plugin_registered)
@@ -135,13 +147,15 @@ impl Csi {
         } else if self.drivers.borrow().len() >= DRIVERS_MAX {
             return Err(format!("this node has {DRIVERS_MAX} drivers already"));
         }
+
         let endpoint = if endpoint.is_empty() { socket } else { Path::new(endpoint.trim_start_matches("unix://")) };
         let driver = Driver::connect(name.clone(), endpoint).await.map_err(|status| describe_error(&status))?;
+
         durable::private_directory(&self.records.directory).map_err(|error| error.to_string())?;
         self.drivers.send_modify(|drivers| drop(drivers.insert(socket.to_owned(), driver)));
         match self.report().await {
             Ok(mut refused) => refused.remove(&name).map_or(Ok(()), Err),
-            // It can unmount volumes meanwhile.
+            // The driver is accepted without the control plane, so that it can unmount volumes meanwhile.
             Err(_) => {
                 self.needs_report.notify_one();
                 Ok(())
@@ -150,7 +164,8 @@ impl Csi {
     }
 
     fn remove_driver(&self, socket: &Path) {
-        if self.drivers.send_if_modified(|drivers| drivers.remove(socket).is_some()) {
+        let was_registered = self.drivers.send_if_modified(|drivers| drivers.remove(socket).is_some());
+        if was_registered {
             self.needs_report.notify_one();
         }
     }

@@ -1,6 +1,8 @@
-//! [`DevicePlugins`]: the programs that offer devices such as GPUs, by the protocol of a kubelet.
+//! [`DevicePlugins`]: allocates devices such as GPUs from the programs that offer them, with the device plugin protocol
+//! of a kubelet.
 //!
-//! A plugin registers at the agent's socket, and then streams its devices. The records of pods say which are taken.
+//! A plugin registers at the agent's socket for one resource, such as `example.com/gpu`, and then streams the list of
+//! its devices. The records of the pods say which devices are taken.
 
 mod api;
 mod registration;
@@ -32,7 +34,7 @@ pub(crate) struct Device {
 }
 
 impl Device {
-    /// With the same path in the container.
+    /// Returns a device that has the same path in the container as on the host.
     pub(crate) fn at(path: impl AsRef<Path>) -> Self {
         let path = path.as_ref().display().to_string();
         Self { host_path: path.clone(), container_path: path, permissions: "rwm".to_owned() }
@@ -45,7 +47,7 @@ impl Device {
 pub(crate) struct Allocation {
     pub(crate) ids: Vec<String>,
     pub(crate) environment: BTreeMap<String, String>,
-    /// By the path in the container: that on the host, and whether it is read-only.
+    /// The host's path and the read-only flag of each mount, by its path in the container.
     pub(crate) mounts: BTreeMap<String, (PathBuf, bool)>,
     pub(crate) devices: Vec<Device>,
     pub(crate) annotations: BTreeMap<String, String>,
@@ -54,26 +56,30 @@ pub(crate) struct Allocation {
 
 #[derive(Debug, Clone, Default)]
 struct Plugin {
-    /// `None` while it is away.
+    /// The connection to the plugin. `None` while the plugin is not running.
     client: Option<DevicePluginClient<Channel>>,
     options: api::DevicePluginOptions,
-    /// Whether each is healthy, by its id.
+    /// Whether each device is healthy, by its ID.
     devices: BTreeMap<String, bool>,
 }
 
 #[derive(Debug)]
 pub(crate) struct DevicePlugins {
-    /// It has the resources that have ever had a plugin. After a restart, no Pod may start without their devices.
+    /// The file that lists the resources which have ever had a plugin. After a restart of the agent, a Pod that
+    /// requests one must wait for its plugin.
     file: PathBuf,
-    /// By resource.
+    /// The plugins, by resource.
     plugins: Mutex<BTreeMap<String, Plugin>>,
+    /// The number of devices of each resource, for heartbeats.
     pub(crate) counts: watch::Sender<BTreeMap<String, DeviceCount>>,
 }
 
 impl DevicePlugins {
     pub(crate) fn new(file: PathBuf, known: &[String]) -> Self {
         let plugins = Self { file, plugins: Mutex::default(), counts: watch::Sender::default() };
-        known.iter().for_each(|resource| plugins.update(resource, |_| ()));
+        for resource in known {
+            plugins.update(resource, |_| ());
+        }
         plugins
     }
 
@@ -85,12 +91,13 @@ impl DevicePlugins {
         let mut plugins = self.plugins();
         let plugin = plugins.entry(resource.to_owned()).or_default();
         change(plugin);
+
         let healthy = plugin.devices.values().filter(|is_healthy| **is_healthy && plugin.client.is_some());
         let count = DeviceCount { capacity: plugin.devices.len() as u64, healthy: healthy.count() as u64 };
         self.counts.send_if_modified(|counts| counts.insert(resource.to_owned(), count) != Some(count));
     }
 
-    /// Whether the resource stands for devices of a plugin, which may be away.
+    /// Whether the resource stands for the devices of a plugin, even if that plugin is not running now.
     pub(crate) fn provides(&self, resource: &str) -> bool {
         self.plugins().contains_key(resource)
     }
@@ -105,6 +112,7 @@ impl DevicePlugins {
     ) -> Result<Allocation, String> {
         let Plugin { client, options, devices } = self.plugins().get(resource).cloned().unwrap_or_default();
         let mut client = client.ok_or(AWAY)?;
+
         let mut free: Vec<String> = devices
             .into_iter()
             .filter(|(id, is_healthy)| *is_healthy && !taken.contains(id))
@@ -113,6 +121,7 @@ impl DevicePlugins {
         if free.len() < count {
             return Err(format!("requested: {count}, healthy and free: {}", free.len()));
         }
+
         if options.get_preferred_allocation_available {
             let must_include = free.iter().filter(|id| reusable.contains(*id)).take(count).cloned().collect();
             let size = i32::try_from(count).unwrap_or(i32::MAX);
@@ -123,14 +132,18 @@ impl DevicePlugins {
             let preferred: BTreeSet<String> = answer.container_responses.into_iter().flat_map(|it| it.ids).collect();
             free.sort_by_key(|id| !preferred.contains(id));
         }
+
+        // The sort is stable, so the plugin's preference orders the devices within each group.
         free.sort_by_key(|id| !reusable.contains(id));
         free.truncate(count);
+
         let request = api::AllocateRequest { container_requests: vec![api::DeviceIds { ids: free.clone() }] };
         let answer = call(client.allocate(request))
             .await?
             .container_responses
             .pop()
             .ok_or("its device plugin has sent nothing")?;
+
         let device = |api::DeviceSpec { container_path, host_path, permissions }| Device {
             host_path,
             container_path,
@@ -152,10 +165,14 @@ impl DevicePlugins {
 
     /// Lets the plugin reset the devices before each start of their container, if it has asked for that.
     pub(crate) async fn prepare(&self, resource: &str, allocation: &Allocation) -> Result<(), String> {
-        let client =
-            self.plugins().get(resource).filter(|plugin| plugin.options.pre_start_required).map(|it| it.client.clone());
-        let Some(client) = client else { return Ok(()) };
-        call(client.ok_or(AWAY)?.pre_start_container(api::DeviceIds { ids: allocation.ids.clone() })).await.map(drop)
+        let client = match self.plugins().get(resource) {
+            Some(plugin) if plugin.options.pre_start_required => plugin.client.clone(),
+            _ => return Ok(()),
+        };
+        let mut client = client.ok_or(AWAY)?;
+
+        call(client.pre_start_container(api::DeviceIds { ids: allocation.ids.clone() })).await?;
+        Ok(())
     }
 }
 

@@ -1,4 +1,4 @@
-//! The socket at which device plugins register, and the stream of each plugin's devices.
+//! Serves the socket at which device plugins register, and follows the list of each plugin's devices.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -22,7 +22,7 @@ use super::api::device_plugin_client::DevicePluginClient;
 use super::api::registration_server::{Registration, RegistrationServer};
 use super::{DevicePlugins, Plugin, api, call};
 
-/// The charts of all plugins name it.
+/// The directory of the sockets. The Helm charts of all plugins have this path.
 pub(crate) const DIRECTORY: &str = "/var/lib/kubelet/device-plugins";
 const SOCKET: &str = "kubelet.sock";
 const VERSION: &str = "v1beta1";
@@ -34,8 +34,9 @@ pub(crate) async fn serve(plugins: Arc<DevicePlugins>, listener: UnixListener) {
         listener.poll_accept(context).map(|accepted| Some(accepted.map(|(stream, _)| stream)))
     });
     let service = RegistrationServer::new(Registrar { plugins: Arc::clone(&plugins), registered });
+
     let follow_all = async {
-        // Dropping a set ends the stream of the plugin that a new one replaces.
+        // Each resource has a task that follows its plugin. A new plugin for the resource replaces that task.
         let mut streams = BTreeMap::<String, JoinSet<()>>::new();
         while let Some(api::RegisterRequest { endpoint, resource_name, .. }) = requests.recv().await {
             let task = streams.entry(resource_name.clone()).or_default();
@@ -43,28 +44,33 @@ pub(crate) async fn serve(plugins: Arc<DevicePlugins>, listener: UnixListener) {
             task.spawn(follow(Arc::clone(&plugins), resource_name, Path::new(DIRECTORY).join(endpoint)));
         }
     };
+
     tokio::select! {
         result = Server::builder().serve_with_incoming(service, incoming) => warn!(?result, "the socket for device plugins has failed"),
         () = follow_all => {}
     }
 }
 
-/// Plugins register again when their own socket vanishes, or when this one is new. The file locks the directory.
+/// Creates the registration socket. Also returns a file that locks the directory against other agents. The old sockets
+/// are deleted, which makes running plugins register again.
 pub(crate) async fn listen() -> io::Result<(File, UnixListener)> {
     let directory = Path::new(DIRECTORY);
     directory.parent().map_or(Ok(()), std::fs::create_dir_all)?;
     if !directory.exists() {
         durable::private_directory(directory)?;
     }
+
     let lock = File::open(directory)?;
     if lock.try_lock().is_err() || UnixStream::connect(directory.join(SOCKET)).await.is_ok() {
         return Err(io::Error::other("a kubelet or another agent of this host takes them"));
     }
+
     for entry in
         std::fs::read_dir(directory)?.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_socket()))
     {
         durable::remove_optional(&entry.path())?;
     }
+
     Ok((lock, UnixListener::bind(directory.join(SOCKET))?))
 }
 
@@ -86,6 +92,7 @@ impl Registration for Registrar {
         } else if Path::new(endpoint).file_name().is_none_or(|name| name != endpoint.as_str()) {
             return refuse(format!("the Endpoint {endpoint:?} is invalid: use the name of a socket in {DIRECTORY}"));
         }
+
         self.plugins
             .remember(resource)
             .map_err(|error| Status::internal(format!("cannot record the resource: {error}")))?;
@@ -95,13 +102,14 @@ impl Registration for Registrar {
 }
 
 impl DevicePlugins {
-    /// The file has the resource before the Node does.
+    /// Records a resource on disk. That must happen before the Node announces the resource.
     fn remember(&self, resource: &str) -> io::Result<()> {
         let mut plugins = self.plugins();
         if !plugins.contains_key(resource) {
             if plugins.len() >= DEVICE_RESOURCES_MAX {
                 return Err(io::Error::other(format!("{} has {DEVICE_RESOURCES_MAX} already", self.file.display())));
             }
+
             let all: Vec<&str> = plugins.keys().map(String::as_str).chain([resource]).collect();
             durable::replace(&self.file, &serde_json::to_vec(&all)?)?;
             plugins.entry(resource.to_owned()).or_default();
@@ -119,6 +127,7 @@ async fn follow(plugins: Arc<DevicePlugins>, resource: String, socket: PathBuf) 
         let options = call(client.get_device_plugin_options(api::Empty {})).await?;
         let mut lists =
             client.list_and_watch(api::Empty {}).await.map_err(|status| status.message().to_owned())?.into_inner();
+
         info!(resource, "a device plugin has registered");
         while let Some(list) = lists.message().await.map_err(|status| status.message().to_owned())? {
             let devices = list.devices.into_iter().map(|device| (device.id, device.health == "Healthy")).collect();
@@ -126,6 +135,7 @@ async fn follow(plugins: Arc<DevicePlugins>, resource: String, socket: PathBuf) 
         }
         Ok::<_, String>(())
     };
+
     let reason = stream.await.err().unwrap_or_default();
     warn!(resource, reason, "a device plugin has ended: no further container gets its devices");
     plugins.update(&resource, |plugin| plugin.client = None);

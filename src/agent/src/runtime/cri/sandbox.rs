@@ -445,7 +445,7 @@ impl Sandbox for CriSandbox {
             let task = tokio::spawn(work.in_current_span());
             let (id, found) = task.await.map_err(io::Error::other)??;
 
-            if let Err(error) = shared::link(pod, directory, (&attempt.container.name, &id), attempt.number) {
+            if let Err(error) = shared::link(pod, directory, &attempt.container.name, &id, attempt.number) {
                 warn!(pod = %pod.name, %error, "cannot link the log of a container, so log collectors may miss it");
             }
             Ok(CriRun::boxed(node, &attempt, &id, found, oom))
