@@ -1,6 +1,7 @@
-//! [`Cgroups`]: the cgroup of each pod, in which the runtime creates those of its containers.
+//! [`Cgroups`]: limits and removes the cgroup of each pod, with cgroup v1 or v2, directly or through systemd.
 //!
-//! The runtime also creates the pod's cgroup, as their parent, but neither limits nor removes it.
+//! The container runtime creates the pod's cgroup as the parent of its containers' cgroups, but neither limits nor
+//! removes it.
 
 mod counters;
 mod oom;
@@ -20,13 +21,14 @@ use crate::runtime::cri::resources::{CPU_PERIOD, CgroupLimits};
 use crate::runtime::statistics::Counter;
 
 const MOUNT: &str = "/sys/fs/cgroup";
-/// Where `systemctl set-property --runtime` writes.
+/// The directory to which `systemctl set-property --runtime` writes.
 const SYSTEMD_PROPERTIES: &str = "/run/systemd/system.control";
 
 #[derive(Debug)]
 pub(super) struct Cgroups {
     mount: PathBuf,
-    /// Contains all pods of this agent, and none of another agent or a kubelet on this host.
+    /// The name of the cgroup that contains all pods of this agent, and none of another agent or a kubelet on this
+    /// host.
     root: String,
     is_v2: bool,
     uses_systemd: bool,
@@ -39,7 +41,7 @@ impl Cgroups {
         Self { mount: MOUNT.into(), root, is_v2: Path::new(MOUNT).join("cgroup.controllers").exists(), uses_systemd }
     }
 
-    /// The path of a pod's cgroup in each hierarchy.
+    /// Returns the path of a pod's cgroup within each hierarchy.
     pub(super) fn parent(&self, uid: &str) -> String {
         let root = self.root();
         if self.uses_systemd {
@@ -54,38 +56,43 @@ impl Cgroups {
         format!("/{}{}", self.root, if self.uses_systemd { ".slice" } else { "" })
     }
 
-    /// A container gets no swap beyond its limit, and with v2 an OOM kill ends all of its processes.
+    /// Adds the settings that depend on the host's cgroups. A container gets no swap beyond its limit, and with v2 an
+    /// OOM kill ends all of its processes.
     pub(super) fn complete(&self, resources: &mut api::LinuxContainerResources) {
         if self.is_v2 || self.mount.join("memory/memory.memsw.limit_in_bytes").exists() {
             resources.memory_swap_limit_in_bytes = resources.memory_limit_in_bytes;
         }
+
         if self.is_v2 {
             resources.unified.insert("memory.oom.group".to_owned(), "1".to_owned());
-            // Only in this form does runc tell systemd, which would allow swap again at its next reload. The kernel may
-            // lack the file.
+            // Only with this setting does runc pass the limit to systemd, which would otherwise allow swap again at its
+            // next reload. The kernel may lack the file.
             if resources.memory_limit_in_bytes > 0 && self.mount.join("system.slice/memory.swap.max").exists() {
                 resources.unified.insert("memory.swap.max".to_owned(), "0".to_owned());
             }
         }
     }
 
-    /// Limits a pod whose sandbox runs. A resize that waits for the pod to use less memory goes on waiting.
+    /// Sets the limits of a pod whose sandbox runs. If the pod has a memory limit and uses more than the new one, the
+    /// old limit stays: that resize is still waiting.
     pub(super) async fn limit_pod(&self, uid: &str, mut limits: CgroupLimits) -> io::Result<()> {
         let cgroup = self.parent(uid);
         let now = self.read(&cgroup, &[Counter::Memory, Counter::InactiveFiles, Counter::MemoryLimit]);
         if let Some((used, _)) = now.get(Counter::WorkingSet).zip(now.get(Counter::MemoryLimit)) {
             limits.memory_bytes.take_if(|limit| limit.unsigned_abs() <= used);
         }
+
         self.limit(&cgroup, limits).await
     }
 
-    /// The same after a resize, if the pod has a cgroup.
+    /// Sets the limits of a pod in one step of a resize. Does nothing if the pod has no cgroup.
     pub(super) async fn resize_pod(&self, uid: &str, mut limits: CgroupLimits, step: Resize) -> io::Result<()> {
         let cgroup = self.parent(uid);
         let now = self.read(&cgroup, &[Counter::Memory, Counter::InactiveFiles, Counter::MemoryLimit, Counter::Quota]);
         let Some(used) = now.get(Counter::WorkingSet) else { return Ok(()) };
+
         if step == Resize::Raise {
-            // A limit that is missing stays as it is.
+            // This step only raises limits. A limit of `None` is not written, and so stays as it is.
             let exceeds =
                 |limit: &i64, counter, unit| now.get(counter).is_some_and(|known| limit.unsigned_abs() > known / unit);
             limits.cpu_quota = limits.cpu_quota.filter(|quota| exceeds(quota, Counter::Quota, 1000));
@@ -97,6 +104,7 @@ impl Cgroups {
                 "attempting to set pod memory limit ({limit}) below current usage ({used})"
             )));
         }
+
         self.limit(&cgroup, limits).await
     }
 
@@ -110,7 +118,8 @@ impl Cgroups {
             .find_map(|(found, cgroup)| (found == id).then_some(cgroup))
     }
 
-    /// Runtimes name a cgroup `ID` or `PREFIX-ID.scope`. CRI-O has another for the process that watches the container.
+    /// Lists the containers in a pod's cgroup, as pairs of ID and cgroup. Runtimes name such a cgroup `ID` or
+    /// `PREFIX-ID.scope`. The cgroup of CRI-O's monitor process, conmon, is left out.
     fn list_children(&self, pod: &Path) -> impl Iterator<Item = (String, String)> + use<> {
         let hierarchy = self.locate("memory", "");
         subdirectories(pod).into_iter().filter_map(move |directory| {
@@ -120,12 +129,13 @@ impl Cgroups {
         })
     }
 
-    /// The directory of a cgroup, with v1 in the hierarchy of this controller.
+    /// Returns the directory of a cgroup. With v1 that is in the hierarchy of `controller`.
     fn locate(&self, controller: &str, cgroup: &str) -> PathBuf {
         self.mount.join(if self.is_v2 { "" } else { controller }).join(cgroup.trim_start_matches('/'))
     }
 
-    /// Gives all pods together the weight of all CPUs, beside the services of the host. A sandbox has to run.
+    /// Gives all pods together the CPU weight of all CPUs, in competition with the services of the host. The cgroup
+    /// exists only while a sandbox runs.
     pub(super) async fn weigh_root(&self) -> io::Result<()> {
         let cpus = std::thread::available_parallelism().map_or(1, |cpus| i64::try_from(cpus.get()).unwrap_or(1));
         self.limit(&self.root(), CgroupLimits::new(Quantity::milli(cpus * 1000), None, None)).await
@@ -133,14 +143,16 @@ impl Cgroups {
 
     async fn limit(&self, cgroup: &str, limits: CgroupLimits) -> io::Result<()> {
         if self.uses_systemd {
-            // systemd would overwrite the files.
+            // systemd would overwrite values that are written to the files directly.
             return systemctl(&["set-property", "--runtime", unit(cgroup)], &properties(limits)).await;
         }
+
         self.files(cgroup, limits).into_iter().try_for_each(|(file, value)| {
             std::fs::write(&file, value).map_err(|error| io::Error::other(format!("{}: {error}", file.display())))
         })
     }
 
+    /// Returns the files that set these limits, each with its new content.
     fn files(&self, cgroup: &str, limits: CgroupLimits) -> Vec<(PathBuf, String)> {
         let memory = limits.memory_bytes.map(|bytes| bytes.to_string());
         let files = if self.is_v2 {
@@ -157,6 +169,7 @@ impl Cgroups {
                 ("memory", "memory.limit_in_bytes", memory),
             ]
         };
+
         let path = |hierarchy, file| self.mount.join(format!("{hierarchy}{cgroup}/{file}"));
         files.into_iter().filter_map(|(hierarchy, file, value)| Some((path(hierarchy, file), value?))).collect()
     }
@@ -171,7 +184,7 @@ impl Cgroups {
         self.directories(&self.root()).iter().flat_map(|root| subdirectories(root)).filter_map(uid).collect()
     }
 
-    /// Fails if the pod has processes.
+    /// Removes the cgroup of a pod. Fails if the pod still has processes.
     pub(super) async fn remove_pod(&self, uid: &str) -> io::Result<()> {
         self.remove(&self.parent(uid)).await
     }
@@ -186,14 +199,15 @@ impl Cgroups {
     async fn remove(&self, cgroup: &str) -> io::Result<()> {
         if self.uses_systemd && !self.directories(cgroup).is_empty() {
             systemctl(&["stop", unit(cgroup)], &[]).await?;
-            // `systemctl revert` would reload all units.
+            // The properties are deleted directly, because `systemctl revert` would reload all units.
             let _absent = std::fs::remove_dir_all(format!("{SYSTEMD_PROPERTIES}/{}.d", unit(cgroup)));
         }
+
         // With v1 there are hierarchies that systemd does not manage.
         self.directories(cgroup).iter().try_for_each(|directory| remove_tree(directory))
     }
 
-    /// Where a cgroup exists.
+    /// Returns the directories of a cgroup in all hierarchies in which it exists.
     fn directories(&self, cgroup: &str) -> Vec<PathBuf> {
         let hierarchies = if self.is_v2 { vec![self.mount.clone()] } else { subdirectories(&self.mount) };
         let directories = hierarchies.into_iter().map(|hierarchy| hierarchy.join(cgroup.trim_start_matches('/')));
@@ -201,7 +215,7 @@ impl Cgroups {
     }
 }
 
-/// Without links.
+/// Lists the subdirectories of a directory, without symbolic links.
 fn subdirectories(directory: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path()).collect()
@@ -221,7 +235,7 @@ fn unit(cgroup: &str) -> &str {
     cgroup.rsplit('/').next().unwrap_or(cgroup)
 }
 
-/// A quota is rounded up to a whole percent.
+/// Returns the limits as properties of a systemd unit. A quota is rounded up to a whole percent.
 fn properties(limits: CgroupLimits) -> Vec<String> {
     let quota = limits.cpu_quota.map(|quota| format!("CPUQuota={}%", (quota - 1) / (CPU_PERIOD / 100) + 1));
     let memory = limits.memory_bytes.map(|bytes| format!("MemoryMax={bytes}"));
@@ -233,6 +247,7 @@ async fn systemctl(command: &[&str], properties: &[String]) -> io::Result<()> {
     if output.status.success() {
         return Ok(());
     }
+
     let error = String::from_utf8_lossy(&output.stderr);
     Err(io::Error::other(format!("systemctl {}: {}", command.join(" "), error.trim())))
 }
@@ -250,12 +265,14 @@ mod tests {
             let files = cgroups.files(&cgroups.parent("u"), LIMITS).into_iter();
             files.map(|(file, value)| format!("{}={value}", file.display())).collect::<Vec<_>>()
         };
+
         let v1 = [
             "cpu/r/podu/cpu.shares=1024",
             "cpu/r/podu/cpu.cfs_quota_us=20500",
             "memory/r/podu/memory.limit_in_bytes=4096",
         ];
         assert_eq!(files(false), v1.map(|file| format!("/m/{file}")));
+
         let v2 = ["cpu.weight=39", "cpu.max=20500 100000", "memory.max=4096"];
         assert_eq!(files(true), v2.map(|file| format!("/m/./r/podu/{file}")));
         assert_eq!(properties(LIMITS), ["CPUWeight=39", "CPUQuota=21%", "MemoryMax=4096"]);
@@ -270,9 +287,11 @@ mod tests {
             cgroups.complete(&mut resources);
             resources.unified.remove("memory.swap.max")
         };
+
         assert_eq!(swap(4096), None);
         std::fs::create_dir_all(mount.path().join("system.slice/memory.swap.max")).expect("creates");
-        assert_eq!((swap(0), swap(4096)), (None, Some("0".to_owned())));
+        assert_eq!(swap(0), None);
+        assert_eq!(swap(4096), Some("0".to_owned()));
     }
 
     #[test]
@@ -286,6 +305,7 @@ mod tests {
             let mount = tempfile::tempdir().expect("a directory");
             let cgroups = Cgroups { mount: mount.path().into(), root: "r".into(), is_v2, uses_systemd };
             std::fs::create_dir_all(mount.path().join(directory)).expect("a cgroup");
+
             assert_eq!(cgroups.directories(&cgroups.parent("u-1")), [mount.path().join(directory)]);
             assert_eq!(cgroups.pods(), BTreeSet::from(["u-1".to_owned()]));
         }

@@ -1,4 +1,5 @@
-//! [`Client`]: the connection to a runtime's socket.
+//! [`Client`]: the gRPC connection to the socket of a container runtime, and functions that time out and retry its
+//! calls.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,16 +16,17 @@ use tonic_prost::ProstCodec;
 use crate::runtime::cri::api::image_service_client::ImageServiceClient;
 use crate::runtime::cri::api::runtime_service_client::RuntimeServiceClient;
 
-/// That of a kubelet.
+/// The largest response. A kubelet has the same limit.
 const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// That of a kubelet.
+/// The time limit for a call. A kubelet has the same.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// What containerd says, with the code `Unknown`, about something that another call is changing.
+/// Phrases of containerd's errors about an object that another call is changing. These errors have only the code
+/// `Unknown`.
 const BUSY: [&str; 3] = ["is reserved", "in starting state", "in removing state"];
 
-/// Cheap to clone. It connects with the first call, and again after the runtime has restarted.
+/// A client that connects at its first call, and again after the runtime has restarted. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Client {
     channel: Channel,
@@ -50,6 +52,7 @@ impl Client {
         let mut grpc = Grpc::new(self.channel.clone());
         let mut request = Request::new(message);
         request.metadata_mut().insert("containerd-namespace", MetadataValue::from_static("k8s.io"));
+
         grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
         once(grpc.unary(request, PathAndQuery::from_static(path), ProstCodec::default())).await
     }
@@ -59,7 +62,7 @@ impl Client {
     }
 }
 
-/// Whether a call has failed because the runtime is down or starting. It may have had its effect.
+/// Whether a call has failed because the runtime is down or starting. The call may have had its effect nevertheless.
 pub(crate) fn is_unavailable(status: &Status) -> bool {
     // Only an error of the connection has a source.
     std::error::Error::source(status).is_some()
@@ -90,14 +93,16 @@ where
     .await
 }
 
-/// Repeats steps that begin with a listing, while the runtime is unavailable or still busy with a call that a killed
-/// agent has made. What that call creates is not listed yet, but its name is taken.
+/// Runs `steps`, which must begin by listing what exists, and repeats them while the runtime is unavailable or busy.
+/// The runtime may be busy with a call of an agent that was killed: the object of that call is not listed yet, but its
+/// name is taken.
 pub(super) async fn settle<T, F>(steps: impl Fn() -> F) -> Result<T, Status>
 where
     F: Future<Output = Result<T, Status>>,
 {
     let is_busy = |status: &Status| BUSY.iter().any(|words| status.message().contains(words));
     let deadline = Instant::now() + SETTLE_TIMEOUT;
+
     loop {
         match Box::pin(steps()).await {
             Err(status) if (is_unavailable(&status) || is_busy(&status)) && Instant::now() < deadline => {}

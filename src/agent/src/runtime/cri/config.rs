@@ -1,4 +1,4 @@
-//! Translates a Pod into the configurations of its sandbox and containers. Nothing here has an effect.
+//! Translates a Pod into the CRI configurations of its sandbox and containers. Nothing here has a side effect.
 
 use std::collections::HashMap;
 use std::net::Ipv4Addr;
@@ -13,16 +13,16 @@ use crate::runtime::cri::cgroups::Cgroups;
 use crate::runtime::cri::{api, names, resources, security};
 use crate::runtime::{Attempt, ContainerConfig, Mount, StartError};
 
-/// Its value is the data directory of the agent. Nothing without it is ever removed.
+/// The label whose value is the agent's data directory. Sandboxes and containers without it are never removed.
 pub(super) const AGENT_LABEL: &str = "quilt.sh/agent-directory";
 pub(super) const UID_LABEL: &str = "io.kubernetes.pod.uid";
-/// In the directory of a pod.
+/// The file in the directory of a pod that its containers get as `/etc/hosts`.
 pub(super) const HOSTS_FILE: &str = "etc-hosts";
 
-/// What configurations depend on, besides the Pod.
+/// The properties of the node that the configurations depend on.
 #[derive(Debug)]
 pub(super) struct NodeSettings {
-    /// An absolute path.
+    /// The agent's data directory, as an absolute path.
     pub(super) data_dir: PathBuf,
     pub(super) cgroups: Cgroups,
     pub(super) memory_bytes: i64,
@@ -36,17 +36,18 @@ impl NodeSettings {
     }
 
     pub(super) fn compute_resources(&self, pod: &Pod, container: &str) -> api::LinuxContainerResources {
-        let mut resources = resources::of_container(pod, container, self.memory_bytes);
+        let mut resources = resources::for_container(pod, container, self.memory_bytes);
         self.cgroups.complete(&mut resources);
         resources
     }
 }
 
-/// `directory` is that of the pod.
-pub(super) fn of_sandbox(node: &NodeSettings, pod: &Pod, directory: &Path, attempt: u32) -> api::PodSandboxConfig {
+/// Builds the configuration of a sandbox. `directory` is the directory of the pod.
+pub(super) fn for_sandbox(node: &NodeSettings, pod: &Pod, directory: &Path, attempt: u32) -> api::PodSandboxConfig {
     let Pod { name, namespace, uid, .. } = pod;
     let mut all_labels: HashMap<_, _> = pod.metadata.labels.clone().into_iter().collect();
     all_labels.extend(labels(node, pod));
+
     api::PodSandboxConfig {
         metadata: Some(api::PodSandboxMetadata {
             name: name.clone(),
@@ -61,13 +62,14 @@ pub(super) fn of_sandbox(node: &NodeSettings, pod: &Pod, directory: &Path, attem
         annotations: pod.metadata.annotations.clone().into_iter().collect(),
         linux: Some(api::LinuxPodSandboxConfig {
             cgroup_parent: node.cgroups.parent(uid),
-            security_context: Some(security::of_sandbox(pod)),
+            security_context: Some(security::for_sandbox(pod)),
             sysctls: security::sysctls(pod),
         }),
     }
 }
 
-pub(super) fn of_container(
+/// Builds the configuration of a container. `directory` is the directory of its pod.
+pub(super) fn for_container(
     node: &NodeSettings,
     directory: &Path,
     attempt: &Attempt<'_>,
@@ -76,14 +78,16 @@ pub(super) fn of_container(
 ) -> Result<api::ContainerConfig, StartError> {
     let pod = &*attempt.pod;
     let container = attempt.container;
+
     let target = config.target.as_deref().map(bare_id);
-    let mut security = security::of_container(pod, container, image, target, &node.data_dir.join("seccomp"));
-    if let (Ok(context), false) = (&mut security, node.has_default_seccomp) {
-        security::lift_default_seccomp(pod, container, context);
-    }
+    let mut security = security::for_container(pod, container, image, target, &node.data_dir.join("seccomp"));
     if let Ok(context) = &mut security {
+        if !node.has_default_seccomp {
+            security::lift_default_seccomp(pod, container, context);
+        }
         security::add_groups(context, &config.volume_groups);
     }
+
     let mut labels = labels(node, pod);
     labels.insert("io.kubernetes.container.name".to_owned(), container.name.clone());
     let variable = |(key, value): (&String, &String)| api::KeyValue { key: key.clone(), value: value.clone() };
@@ -91,6 +95,7 @@ pub(super) fn of_container(
         |Device { host_path, container_path, permissions }| api::Device { container_path, host_path, permissions };
     let mut annotations: HashMap<_, _> = config.annotations.clone().into_iter().collect();
     annotations.insert("io.kubernetes.container.restartCount".to_owned(), attempt.number.to_string());
+
     let has_recursive_mounts = node.find_handler(pod).is_some_and(|handler| handler.recursive_read_only_mounts);
     if let Some(mount) =
         container.volume_mounts.iter().find(|it| it.recursive_read_only == "Enabled" && !has_recursive_mounts)
@@ -101,6 +106,7 @@ pub(super) fn of_container(
             mount.name
         )));
     }
+
     let log = absolute(&attempt.log.file(attempt.number));
     Ok(api::ContainerConfig {
         metadata: Some(api::ContainerMetadata { name: container.name.clone(), attempt: attempt.number }),
@@ -128,7 +134,7 @@ pub(super) fn of_container(
 pub(super) fn host_ports(pod: &Pod) -> Vec<HostPort> {
     let ports = pod.spec.all_containers().flat_map(|container| &container.ports).filter(|port| port.host_port != 0);
     let translate = |port: &Port| {
-        // Pods have no IPv6 address to which such a port could lead.
+        // An IPv6 `hostIP` is skipped, because Pods have no IPv6 address to which the port could lead.
         let address = if port.host_ip.is_empty() { Ipv4Addr::UNSPECIFIED } else { port.host_ip.parse().ok()? };
         let Port { protocol, host_port, container_port, .. } = *port;
         Some(HostPort { protocol, address: Some(address).filter(|it| !it.is_unspecified()), host_port, container_port })
@@ -136,12 +142,12 @@ pub(super) fn host_ports(pod: &Pod) -> Vec<HostPort> {
     ports.filter_map(translate).collect()
 }
 
-/// The runtime's id in a `containerID` of a Pod's status.
+/// Strips the prefix, such as `containerd://`, from the `containerID` of a Pod's status.
 pub(super) fn bare_id(container_id: &str) -> &str {
     container_id.split_once("://").map_or(container_id, |(_runtime, id)| id)
 }
 
-/// The runtime has another working directory than the agent.
+/// Makes a path absolute, because the runtime has another working directory than the agent.
 pub(super) fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
@@ -150,7 +156,8 @@ pub(super) fn text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
-/// Those of a kubelet, by which `crictl` and collectors of logs and metrics find the pod.
+/// Returns the labels of a kubelet, by which `crictl` and collectors of logs and metrics find the pod, and the agent's
+/// own label.
 fn labels(node: &NodeSettings, pod: &Pod) -> HashMap<String, String> {
     let labels = [
         ("io.kubernetes.pod.name", pod.name.clone()),
@@ -161,10 +168,12 @@ fn labels(node: &NodeSettings, pod: &Pod) -> HashMap<String, String> {
     labels.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
+/// Translates the mounts of a container, and adds `/etc/hosts` unless a volume is mounted there.
 fn mounts(mounts: &[Mount], directory: &Path, has_recursive_mounts: bool) -> Vec<api::Mount> {
     let hosts =
         Mount { host_path: directory.join(HOSTS_FILE), container_path: "/etc/hosts".to_owned(), ..Mount::default() };
     let hosts = mounts.iter().all(|mount| mount.container_path != hosts.container_path).then_some(&hosts);
+
     let translate = |mount: &Mount| {
         let propagation = match mount.propagation {
             MountPropagation::None => api::MountPropagation::PropagationPrivate,
@@ -182,6 +191,7 @@ fn mounts(mounts: &[Mount], directory: &Path, has_recursive_mounts: bool) -> Vec
             ..api::Mount::default()
         }
     };
+
     mounts.iter().chain(hosts).map(translate).collect()
 }
 
@@ -194,7 +204,7 @@ pub(super) mod tests {
     use super::*;
     use crate::logs::ContainerLog;
 
-    /// With a container, if `spec` has none.
+    /// Builds a Pod from `spec`, and adds a container if it has none.
     pub(in crate::runtime::cri) fn pod(spec: &Value) -> Pod {
         let mut spec = spec.clone();
         if spec["containers"].is_null() {
@@ -216,7 +226,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_pod_cannot_set_the_labels_by_which_it_is_found() {
-        let config = of_sandbox(&node(), &pod(&json!({})), Path::new("/data/u-1"), 0);
+        let config = for_sandbox(&node(), &pod(&json!({})), Path::new("/data/u-1"), 0);
         assert_eq!([&config.labels[UID_LABEL], &config.labels[AGENT_LABEL]], ["u-1", "/data"]);
     }
 
@@ -228,6 +238,7 @@ pub(super) mod tests {
         }));
         let log = Arc::new(ContainerLog::new("/data/u-1/containers/a".into()));
         let attempt = Attempt { pod: Arc::new(pod.clone()), container: &pod.spec.containers[0], number: 2, log };
+
         for (path, expected) in [
             ("srv", vec![("/srv", "/srv", false), ("/data/u-1/etc-hosts", "/etc/hosts", true)]),
             ("/etc/hosts", vec![("/srv", "/etc/hosts", true)]),
@@ -239,7 +250,7 @@ pub(super) mod tests {
                 ..Mount::default()
             };
             let config = ContainerConfig { mounts: vec![mount], ..ContainerConfig::default() };
-            let config = of_container(&node(), Path::new("/data/u-1"), &attempt, &config, &api::Image::default());
+            let config = for_container(&node(), Path::new("/data/u-1"), &attempt, &config, &api::Image::default());
             let config = config.expect("a configuration");
             let mounts = config.mounts.iter().map(|it| (&*it.host_path, &*it.container_path, it.selinux_relabel));
             assert_eq!(mounts.collect::<Vec<_>>(), expected);

@@ -1,4 +1,5 @@
-//! Finds, stops and removes sandboxes and containers. The runtime alone knows which exist: the agent stores no list.
+//! Finds, stops and removes sandboxes and containers. Only the container runtime knows which exist: the agent stores no
+//! list.
 
 use std::collections::HashMap;
 
@@ -7,14 +8,14 @@ use tonic::{Code, Status};
 use crate::runtime::cri::api;
 use crate::runtime::cri::client::{Client, repeated};
 
-/// The name and the value of a label; `None` for all.
+/// The name and the value of a label to filter by. `None` selects everything.
 pub(super) type Label<'a> = Option<(&'a str, &'a str)>;
 
 fn selector(label: Label<'_>) -> HashMap<String, String> {
     label.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
-/// What is gone needs no stop or removal.
+/// Treats `NotFound` as a success, because an object that is gone needs no stop or removal.
 fn unless_gone(answer: Result<api::Empty, Status>) -> Result<(), Status> {
     match answer {
         Err(status) if status.code() != Code::NotFound => Err(status),
@@ -22,7 +23,7 @@ fn unless_gone(answer: Result<api::Empty, Status>) -> Result<(), Status> {
     }
 }
 
-/// These wait while the runtime is unavailable.
+/// All these calls wait while the runtime is unavailable.
 impl Client {
     pub(super) async fn sandboxes(&self, label: Label<'_>) -> Result<Vec<api::PodSandbox>, Status> {
         let request = api::ListRequest { filter: Some(api::PodSandboxFilter { label_selector: selector(label) }) };
@@ -46,13 +47,13 @@ impl Client {
         repeated(|| async { self.runtime().pod_sandbox_status(request.clone()).await }).await
     }
 
-    /// Kills its containers, and frees its address.
+    /// Kills the containers of a sandbox, and frees its address.
     pub(super) async fn stop_sandbox(&self, id: &str) -> Result<(), Status> {
         let call = || async { self.runtime().stop_pod_sandbox(api::SandboxId { id: id.to_owned() }).await };
         unless_gone(repeated(call).await)
     }
 
-    /// Stops it if necessary, and removes its containers too.
+    /// Removes a sandbox with its containers. Stops it first if necessary.
     pub(super) async fn remove_sandbox(&self, id: &str) -> Result<(), Status> {
         let call = || async { self.runtime().remove_pod_sandbox(api::SandboxId { id: id.to_owned() }).await };
         unless_gone(repeated(call).await)

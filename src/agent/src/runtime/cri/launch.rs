@@ -1,4 +1,4 @@
-//! Starts a container exactly once, wherever an earlier try was interrupted.
+//! Creates and starts a container exactly once, even if an earlier attempt was interrupted at any step.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -22,12 +22,13 @@ use crate::runtime::cri::config::UID_LABEL;
 use crate::runtime::cri::run::Inspection;
 use crate::runtime::{StartError, StartReason};
 
-/// The reason of a container whose program has never run.
+/// The reason in the status of a container whose program has never run.
 const START_ERROR: &str = "StartError";
-/// For how long a start can go on after the end of the agent.
+/// For how many seconds the connection of a start stays open after the end of the agent.
 const HOLD_SECS: &str = "20";
 
-/// Returns the id and the state of the container, which may have exited already. Its earlier attempts are removed.
+/// Starts a container, and removes its earlier attempts. Returns the ID and the state of the container, which may have
+/// exited already.
 pub(super) async fn start(
     client: &Client,
     uid: &str,
@@ -40,6 +41,7 @@ pub(super) async fn start(
     if found.status.reason == START_ERROR {
         return Err(StartError::run(found.status.message));
     }
+
     Ok((id, found))
 }
 
@@ -50,6 +52,7 @@ async fn try_start(
 ) -> Result<(String, Inspection), Status> {
     let wanted = request.config.as_ref().and_then(|config| config.metadata.as_ref());
     let name = |metadata: Option<&api::ContainerMetadata>| metadata.map(|metadata| metadata.name.clone());
+
     let mut created = None;
     for other in client.containers(Some((UID_LABEL, uid))).await? {
         if name(other.metadata.as_ref()) != name(wanted) {
@@ -63,17 +66,20 @@ async fn try_start(
                     continue;
                 }
                 ContainerState::ContainerCreated => {}
-                // A start that was cancelled ends like this too. If the cause is another, it comes again.
+                // A cancelled start also ends with this reason, so the container is created again. A real error will
+                // recur.
                 _ if found.status.reason == START_ERROR => {}
                 _ => return Ok((other.id, found)),
             }
         }
         client.remove_container(&other.id).await?;
     }
+
     let id = match created {
         Some(id) => id,
         None => client::once(Box::pin(client.runtime().create_container(request.clone()))).await?.id,
     };
+
     let started = Box::pin(start_container(&client.socket, &id)).await;
     let found = Inspection::take(client, &id, true).await?;
     match started {
@@ -84,24 +90,28 @@ async fn try_start(
     }
 }
 
-/// When the connection of this call closes, containerd kills the program, which may have begun, and reports that it has
-/// never run. So the call has a connection of its own, which another process keeps open if the agent ends.
+/// Starts a created container.
+///
+/// If the connection of this call closes, containerd kills the program, which may have begun, and reports that it has
+/// never run. So the call has a connection of its own, which a `sleep` process keeps open if the agent ends.
 async fn start_container(socket: &Path, id: &str) -> Result<(), Status> {
     let stream = UnixStream::connect(socket).await.map_err(|error| Status::unavailable(error.to_string()))?;
     let holder = stream.as_fd().try_clone_to_owned().and_then(|copy| {
         let mut command = Command::new("sleep");
         command.arg(HOLD_SECS).stdin(copy).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0).spawn()
     });
+
     let channel = Endpoint::from_static("http://localhost").connect_with_connector_lazy(Connected(Some(stream)));
     let request = api::ContainerId { id: id.to_owned() };
     let started = client::once(RuntimeServiceClient::new(channel).start_container(request)).await;
+
     if let Ok(mut holder) = holder {
         let _has_ended = holder.kill().await;
     }
     started.map(drop)
 }
 
-/// Gives a channel its only connection.
+/// A connector that hands one existing connection to a gRPC channel, and fails afterwards.
 struct Connected(Option<UnixStream>);
 
 impl Service<Uri> for Connected {

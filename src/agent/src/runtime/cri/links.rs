@@ -7,7 +7,7 @@ use quilt_values::well_known::API_SERVICE;
 
 use crate::runtime::Environment;
 
-/// The variables of the API, and of the Services in `namespace` unless the Pod declines them.
+/// Returns the variables for the API, and for the Services in `namespace` unless the Pod disables `enableServiceLinks`.
 pub(super) fn variables(
     cluster: &ClusterNetwork,
     api: SocketAddr,
@@ -20,15 +20,18 @@ pub(super) fn variables(
     if enable_service_links == Some(false) {
         return variables;
     }
+
     let prefix = format!("{namespace}/");
     for (key, service) in cluster.services.range(prefix.clone()..) {
         let Some(name) = key.strip_prefix(&prefix) else { break };
-        if let Some(service) = service.as_ref().filter(|_| (namespace, name) != API_SERVICE)
+        if (namespace, name) != API_SERVICE
+            && let Some(service) = service
             && let Some(address) = service.cluster_ip
         {
             add_service(&mut variables, name, address.into(), &service.ports);
         }
     }
+
     variables
 }
 
@@ -36,6 +39,7 @@ fn add_service(variables: &mut Environment, name: &str, address: IpAddr, ports: 
     let mut set = |suffix: &str, value: String| {
         variables.insert(format!("{name}_{suffix}").to_uppercase().replace('-', "_"), value);
     };
+
     for (index, ServicePort { name, protocol, port, .. }) in ports.iter().enumerate() {
         let protocol = match protocol {
             Protocol::Tcp => "tcp",
@@ -43,6 +47,7 @@ fn add_service(variables: &mut Environment, name: &str, address: IpAddr, ports: 
             Protocol::Sctp => "sctp",
         };
         let url = format!("{protocol}://{}", SocketAddr::new(address, *port));
+
         if index == 0 {
             set("SERVICE_HOST", address.to_string());
             set("SERVICE_PORT", port.to_string());
@@ -51,6 +56,7 @@ fn add_service(variables: &mut Environment, name: &str, address: IpAddr, ports: 
         if !name.is_empty() {
             set(&format!("SERVICE_PORT_{name}"), port.to_string());
         }
+
         let link = format!("PORT_{port}_{protocol}");
         set(&link, url);
         set(&format!("{link}_PROTO"), protocol.to_owned());
@@ -71,10 +77,13 @@ mod tests {
         let service = json!({"cluster_ip": "10.96.1.2", "ports": ports});
         let services = json!({"a/my-db": service, "a/headless": {"ports": ports}, "a-b/x": service, "ab/x": service});
         let cluster: ClusterNetwork = serde_json::from_value(json!({"services": services})).expect("a network");
-        let of = |enabled| variables(&cluster, SocketAddr::from(([10, 96, 0, 1], 443)), "a", enabled);
-        let api = of(Some(false));
-        assert_eq!((api.len(), api["KUBERNETES_SERVICE_HOST"].as_str()), (8, "10.96.0.1"));
-        let own = of(None).into_iter().filter(|(name, _)| !api.contains_key(name));
+        let variables_with = |enabled| variables(&cluster, SocketAddr::from(([10, 96, 0, 1], 443)), "a", enabled);
+
+        let api = variables_with(Some(false));
+        assert_eq!(api.len(), 8);
+        assert_eq!(api["KUBERNETES_SERVICE_HOST"], "10.96.0.1");
+
+        let own = variables_with(None).into_iter().filter(|(name, _)| !api.contains_key(name));
         let expected = [
             "MY_DB_PORT=udp://10.96.1.2:53",
             "MY_DB_PORT_53_UDP=udp://10.96.1.2:53",

@@ -1,4 +1,5 @@
-//! [`rotate`]: watches a log that the runtime writes. It tells followers of new lines, and limits the size of the file.
+//! [`rotate`]: watches the log file that the container runtime writes. It notifies followers of new lines, and rotates
+//! the file at its size limit.
 
 use std::io;
 use std::time::Duration;
@@ -11,24 +12,26 @@ use crate::logs::{ContainerLog, inotify};
 use crate::runtime::cri::api::ContainerId;
 use crate::runtime::cri::client::Client;
 
-/// The least time between two looks at a file that grows. It exceeds its limit by what is written meanwhile.
+/// The least time between two checks of a growing file. The file exceeds its limit by what is written meanwhile.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// The same while a client reads it.
+/// The least time between two checks while a client follows the log.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(10);
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// For the last lines of the old file, which the runtime writes after it has opened the new one.
+/// How long to wait for the last lines of the old file, which the runtime writes after it has opened the new one.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Runs until it is dropped, which is the end of the log for its followers. Costs nothing while the container is silent.
+/// Watches and rotates the log of a run. Dropping the future ends the log for its followers. It costs nothing while the
+/// container is silent.
 pub(crate) async fn rotate(client: &Client, id: &str, log: &ContainerLog, run: u32, bytes_max: u64) {
     let file = log.file(run);
     log.begin(run, 0);
-    let _end = End(log, run);
+    let _end = EndOfLog(log, run);
+
     loop {
         let modified = inotify::next(&file, WatchFlags::MODIFY);
         let bytes = std::fs::metadata(&file).map(|metadata| metadata.len()).ok();
-        // It is missing if an agent was killed after it had renamed it.
+        // The file is missing if an agent was killed after it had renamed the file.
         if bytes.is_none_or(|bytes| bytes >= bytes_max) {
             log.written.send_modify(|written| written.is_rotating = true);
             let replaced = replace(client, id, log, run).await;
@@ -44,33 +47,39 @@ pub(crate) async fn rotate(client: &Client, id: &str, log: &ContainerLog, run: u
             log.written.send_modify(|written| written.bytes = bytes.unwrap_or(0));
             modified.await;
         }
+
         sleep(if log.written.is_closed() { CHECK_INTERVAL } else { FOLLOW_INTERVAL }).await;
     }
 }
 
-/// Renames the file and lets the runtime open a new one. Returns when the old one is complete, or has its name again.
+/// Renames the file and has the runtime open a new one. Returns when the old file is complete. On failure, the old file
+/// gets its name back.
 async fn replace(client: &Client, id: &str, log: &ContainerLog, run: u32) -> io::Result<()> {
     let file = log.file(run);
     let rotated = log.rotated_file(run);
     if file.exists() {
         std::fs::rename(&file, &rotated)?;
     }
+
     let closed = inotify::next(&rotated, WatchFlags::CLOSE_WRITE);
     let reopened =
         timeout(REOPEN_TIMEOUT, client.runtime().reopen_container_log(ContainerId { id: id.to_owned() })).await;
-    // The file is there also if only the response was lost.
+
+    // The new file shows success, even if the runtime's response was lost.
     if file.exists() {
         let _still_open = timeout(CLOSE_TIMEOUT, closed).await;
         return Ok(());
     }
+
     let _never_written = std::fs::rename(&rotated, &file);
     reopened?.map_err(|status| io::Error::other(status.message()))?;
     Err(io::Error::other("the container runtime has opened no new file"))
 }
 
-struct End<'a>(&'a ContainerLog, u32);
+/// Marks the log of a run as complete when it is dropped.
+struct EndOfLog<'a>(&'a ContainerLog, u32);
 
-impl Drop for End<'_> {
+impl Drop for EndOfLog<'_> {
     fn drop(&mut self) {
         self.0.end(self.1);
     }

@@ -1,4 +1,4 @@
-//! The hostname, `resolv.conf` and `hosts` file of a pod, as a kubelet makes them.
+//! Builds the hostname, the `resolv.conf` and the `hosts` file of a pod, as a kubelet does.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
@@ -9,7 +9,7 @@ use super::api::DnsConfig;
 use crate::pod::Pod;
 
 const LABEL_BYTES_MAX: usize = 63;
-/// The C library ignores further ones.
+/// The most name servers. The C library ignores further ones.
 const SERVERS_MAX: usize = 3;
 const SEARCHES_MAX: usize = 32;
 /// The address of systemd-resolved, and the file with the servers that it asks.
@@ -19,12 +19,14 @@ const SYSTEMD_SERVERS: &str = "/run/systemd/resolve/resolv.conf";
 const LOOPBACK_HOSTS: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\n\
     fe00::0\tip6-mcastprefix\nfe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n";
 
-/// Empty for a pod in the host's network, which has the host's.
+/// Returns the hostname of a pod. It is empty for a pod in the host's network, which keeps the host's name.
 pub(super) fn hostname(pod: &Pod) -> String {
     if pod.spec.host_network {
         return String::new();
     }
-    full_name(pod).filter(|_| pod.spec.set_hostname_as_fqdn).unwrap_or_else(|| short_name(pod).to_owned())
+
+    let full_name = if pod.spec.set_hostname_as_fqdn { full_name(pod) } else { None };
+    full_name.unwrap_or_else(|| short_name(pod).to_owned())
 }
 
 fn short_name(pod: &Pod) -> &str {
@@ -40,10 +42,13 @@ fn full_name(pod: &Pod) -> Option<String> {
     has_domain.then(|| format!("{}.{subdomain}.{namespace}.svc.{DOMAIN}", short_name(pod)))
 }
 
-/// `server` is the name server of the cluster. A warning follows if name servers were left out.
+/// Returns the DNS settings of a pod, and a warning if name servers were left out. `server` is the name server of the
+/// cluster.
 pub(super) fn dns_config(pod: &Pod, server: Ipv4Addr, resolv_conf: Option<&Path>) -> (DnsConfig, Option<String>) {
     let mut host = ResolvConf::read(resolv_conf);
-    // Such a Pod may be the cluster's name server itself, so it must not be sent there.
+
+    // A Pod with this policy may be the cluster's name server itself. So it gets the real servers behind
+    // systemd-resolved, and not the cluster's.
     if pod.spec.dns_policy == "Default" && !pod.spec.host_network && host.servers == [SYSTEMD_STUB] {
         let mut servers = ResolvConf::read(Some(SYSTEMD_SERVERS.as_ref())).servers;
         servers.retain(|server| server.is_ipv4() && !server.is_loopback());
@@ -51,9 +56,11 @@ pub(super) fn dns_config(pod: &Pod, server: Ipv4Addr, resolv_conf: Option<&Path>
             host.servers = servers;
         }
     }
+
     let mut config = merge_dns_config(pod, server, host);
     let is_cut = config.servers.len() > SERVERS_MAX;
     config.servers.truncate(SERVERS_MAX);
+
     let warning =
         "Nameserver limits were exceeded, some nameservers have been omitted, the applied nameserver line is:";
     let warning = is_cut.then(|| format!("{warning} {}", config.servers.join(" ")));
@@ -65,7 +72,8 @@ fn merge_dns_config(pod: &Pod, server: Ipv4Addr, host: ResolvConf) -> DnsConfig 
         ("None", _) => ResolvConf::default(),
         ("Default" | "ClusterFirst" | "", true) => host,
         ("Default", false) => {
-            // A pod reaches neither the host's loopback nor IPv6. The cluster's server forwards to those.
+            // A pod reaches neither the host's loopback nor IPv6 addresses. The cluster's server forwards to such
+            // servers.
             let reachable = |it: IpAddr| if it.is_loopback() || it.is_ipv6() { server.into() } else { it };
             ResolvConf { servers: host.servers.into_iter().map(reachable).collect(), ..host }
         }
@@ -75,6 +83,7 @@ fn merge_dns_config(pod: &Pod, server: Ipv4Addr, host: ResolvConf) -> DnsConfig 
             ResolvConf { servers: vec![server.into()], searches, options: vec!["ndots:5".to_owned()] }
         }
     };
+
     let added = &pod.spec.dns_config;
     let mut options = base.options;
     for option in &added.options {
@@ -82,6 +91,7 @@ fn merge_dns_config(pod: &Pod, server: Ipv4Addr, host: ResolvConf) -> DnsConfig 
         let value = option.value.as_ref().filter(|value| !value.is_empty());
         options.push(value.map_or_else(|| option.name.clone(), |it| format!("{}:{it}", option.name)));
     }
+
     let servers = base.servers.iter().map(IpAddr::to_string).chain(added.nameservers.clone());
     let searches = base.searches.into_iter().chain(added.searches.clone());
     DnsConfig { servers: distinct(servers, SERVERS_MAX + 1), searches: distinct(searches, SEARCHES_MAX), options }
@@ -105,12 +115,14 @@ pub(super) fn hosts_file(pod: &Pod, address: IpAddr) -> String {
         let full_name = full_name(pod).map(|name| name + "\t").unwrap_or_default();
         format!("# Kubernetes-managed hosts file.\n{LOOPBACK_HOSTS}{address}\t{full_name}{}\n", short_name(pod))
     };
+
     if !pod.spec.host_aliases.is_empty() {
         text.push_str("\n# Entries added by HostAliases.\n");
         text.extend(
             pod.spec.host_aliases.iter().map(|alias| format!("{}\t{}\n", alias.ip, alias.hostnames.join("\t"))),
         );
     }
+
     text
 }
 
@@ -130,6 +142,7 @@ mod tests {
         let cluster = "10.96.0.10 | shop.svc.cluster.local svc.cluster.local cluster.local example.com";
         let added =
             json!({"nameservers": ["192.0.2.9"], "options": [{"name": "ndots", "value": "1"}, {"name": "rotate"}]});
+
         for (spec, expected) in [
             (json!({}), format!("{cluster} | ndots:5")),
             (json!({"hostNetwork": true, "dnsPolicy": "ClusterFirstWithHostNet"}), format!("{cluster} | ndots:5")),
@@ -150,6 +163,7 @@ mod tests {
     fn a_pod_knows_its_own_names() {
         assert_eq!(hostname(&pod("web", json!({"hostname": "a", "hostnameOverride": "b.example"}))), "b.example");
         assert_eq!(hostname(&pod(&format!("{}-long", "a".repeat(62)), json!({}))), "a".repeat(62));
+
         let aliases = json!([{"ip": "192.0.2.1", "hostnames": ["a", "b"]}]);
         let spec = json!({"hostname": "db-0", "subdomain": "db", "setHostnameAsFQDN": true, "hostAliases": aliases});
         let pod = pod("p", spec);

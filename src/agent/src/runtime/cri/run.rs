@@ -1,4 +1,5 @@
-//! [`CriRun`]: a container that was started.
+//! [`CriRun`]: one run of a container in the container runtime. It watches the container's exit and its log, and stops
+//! it.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -23,10 +24,10 @@ use crate::runtime::cri::{Node, lock, logs, streams};
 use crate::runtime::statistics::Counter;
 use crate::runtime::{Adoption, Attempt, ContainerRun, Exec, Exit, RunId, Signal};
 
-/// The timeout of a stop that never kills: the supervisor does that.
+/// The timeout for a stop that must never kill the container. The supervisor decides when to kill.
 const NEVER_SECS: i64 = 10 * 365 * 24 * 3600;
 
-/// What the runtime says about a container.
+/// The runtime's status of a container.
 #[derive(Debug)]
 pub(super) struct Inspection {
     pub(super) status: api::ContainerStatus,
@@ -34,7 +35,7 @@ pub(super) struct Inspection {
 }
 
 impl Inspection {
-    /// Only a verbose one has the pid.
+    /// Asks the runtime for the status. Only a `verbose` status has the PID.
     pub(super) async fn take(client: &Client, id: &str, verbose: bool) -> Result<Self, Status> {
         let request = api::StatusRequest { id: id.to_owned(), verbose };
         let answer = client::once(client.runtime().container_status(request)).await?;
@@ -59,7 +60,7 @@ pub(super) struct CriRun {
     container: Container,
     pid: Option<Pid>,
     exit: Shared<oneshot::Receiver<Exit>>,
-    /// They watch and stop the container.
+    /// The tasks that watch and stop the container.
     tasks: Mutex<JoinSet<()>>,
 }
 
@@ -76,6 +77,7 @@ impl CriRun {
         let log = Arc::clone(&attempt.log);
         let number = attempt.number;
         let watch = ExitWatch::new(found.pid);
+
         let (sender, exit) = oneshot::channel();
         let mut tasks = JoinSet::new();
         let work = async move {
@@ -91,6 +93,7 @@ impl CriRun {
             let _dropped = sender.send(exit);
         };
         tasks.spawn(work.in_current_span());
+
         Box::new(Self {
             node: Arc::clone(node),
             id: id.to_owned(),
@@ -102,7 +105,7 @@ impl CriRun {
         })
     }
 
-    /// Waits while the runtime is unavailable.
+    /// Finds a container of the previous run of the agent. Waits while the runtime is unavailable.
     pub(super) async fn adopt(node: &Arc<Node>, attempt: &Attempt<'_>, id: &str) -> Adoption {
         let found = loop {
             match Inspection::take(&node.client, id, true).await {
@@ -111,16 +114,19 @@ impl CriRun {
                 Err(_) => sleep(RETRY_INTERVAL).await,
             }
         };
+
         if found.status.state() != ContainerState::ContainerExited {
             let oom = node.settings.cgroups.watch_oom_kills(&attempt.pod.uid);
             return Adoption::Running(Self::boxed(node, attempt, id, found, oom));
         }
+
         let finished_at = jiff::Timestamp::from_nanosecond(found.status.finished_at.into());
         let finished_at = clock::to_seconds(finished_at.unwrap_or_else(|_| clock::now()));
         Adoption::Exited { exit: found.exit(), finished_at }
     }
 }
 
+/// Waits for the exit of a container. `was_killed` says whether the kernel has killed it for memory.
 async fn wait(client: &Client, id: &str, mut watch: ExitWatch, was_killed: impl Fn() -> bool) -> Exit {
     // This stays `None` if the runtime reports the end first, or the process cannot be watched.
     let mut is_out_of_memory = None;
@@ -135,11 +141,12 @@ async fn wait(client: &Client, id: &str, mut watch: ExitWatch, was_killed: impl 
                 };
             }
             Ok(found) if found.status.state() == ContainerState::ContainerRunning => {}
-            // The runtime has lost track of it. It must not run beside its successor.
+            // The runtime has lost track of the container. It is killed, so that it does not run beside its successor.
             Ok(_) if stop(client, id, 0).await.is_ok() => return Exit::Unknown,
             Err(status) if status.code() == Code::NotFound => return Exit::Unknown,
             _ => {}
         }
+
         watch.next_poll(|| is_out_of_memory = Some(was_killed())).await;
     }
 }
@@ -165,12 +172,14 @@ impl ContainerRun for CriRun {
             let name = &self.container.name;
             let resources = settings.compute_resources(pod, name);
             let limit = resources.memory_limit_in_bytes.unsigned_abs();
+
             let counters = [Counter::Memory, Counter::InactiveFiles, Counter::MemoryLimit];
             let now = settings
                 .cgroups
                 .find_container(&pod.uid, &self.id)
                 .map(|cgroup| settings.cgroups.read(&cgroup, &counters));
-            // The kernel would kill it.
+
+            // A limit below the current use is refused, because the kernel would kill the container.
             let lowered =
                 now.filter(|now| limit > 0 && now.get(Counter::MemoryLimit).is_none_or(|known| limit < known));
             if let Some(used) = lowered.and_then(|now| now.get(Counter::WorkingSet)).filter(|used| *used >= limit) {
@@ -178,6 +187,7 @@ impl ContainerRun for CriRun {
                     "attempting to set container \"{name}\" memory limit ({limit}) below current usage ({used})"
                 ));
             }
+
             let request =
                 api::UpdateContainerResourcesRequest { container_id: self.id.clone(), linux: Some(resources) };
             let updated = client::once(self.node.client.runtime().update_container_resources(request)).await;
@@ -197,6 +207,7 @@ impl ContainerRun for CriRun {
         let client = self.node.client.clone();
         let id = self.id.clone();
         let timeout = if signal == Signal::Kill { 0 } else { NEVER_SECS };
+
         let work = async move {
             while let Err(status) = stop(&client, &id, timeout).await {
                 if !client::is_unavailable(&status) {

@@ -92,7 +92,7 @@ impl CriSandbox {
         Self {
             node: Arc::clone(node),
             pod: Arc::new(pod.clone()),
-            limits: Arc::new(Mutex::new(resources::of_pod(pod))),
+            limits: Arc::new(Mutex::new(resources::for_pod(pod))),
             ids: Arc::default(),
             directory: config::absolute(directory),
             current: Arc::default(),
@@ -110,7 +110,7 @@ impl CriSandbox {
     }
 
     fn config(&self, attempt: u32) -> api::PodSandboxConfig {
-        let mut config = config::of_sandbox(&self.node.settings, &self.pod, &self.directory, attempt);
+        let mut config = config::for_sandbox(&self.node.settings, &self.pod, &self.directory, attempt);
         if let Some(ids) = self.ids.get() {
             let context = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
             user_namespace::apply_to_namespaces(*ids, context.and_then(|context| context.namespace_options.as_mut()));
@@ -371,7 +371,7 @@ impl Sandbox for CriSandbox {
             // The mount runs in its own task, so that it is never cancelled half way.
             let work = async move {
                 let _held = changing;
-                image_volume::mount_image(&client, (&sandbox.id, &config), &image, &target).await
+                image_volume::mount_image(&client, &sandbox.id, &config, &image, &target).await
             };
             let task = tokio::spawn(work.in_current_span());
             Ok(task.await.map_err(io::Error::other)?)
@@ -380,7 +380,7 @@ impl Sandbox for CriSandbox {
 
     fn resize<'a>(&'a self, pod: &'a Pod, step: Resize) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
-            let limits = resources::of_pod(pod);
+            let limits = resources::for_pod(pod);
             let _changing = self.changing.lock().await;
 
             *lock(&self.limits) = limits;
@@ -415,7 +415,7 @@ impl Sandbox for CriSandbox {
             };
 
             let Self { node, pod, directory, .. } = self;
-            let mut container = config::of_container(&node.settings, directory, &attempt, config, &image)?;
+            let mut container = config::for_container(&node.settings, directory, &attempt, config, &image)?;
             if let Some(ids) = self.ids.get() {
                 user_namespace::apply_to_container(*ids, &mut container);
             }

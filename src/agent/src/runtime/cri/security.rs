@@ -1,4 +1,5 @@
-//! Translates security contexts. What CRI is not told is open, so the safe defaults are here.
+//! Translates the security contexts of a Pod to CRI. A runtime applies no protection that it is not asked for, so the
+//! safe defaults are set here.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -25,7 +26,7 @@ const MASKED_PATHS: [&str; 12] = [
 ];
 const READ_ONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// Those that Kubernetes calls safe: they affect no other pod.
+/// The sysctls that Kubernetes calls safe, because they affect no other pod.
 const SAFE_SYSCTLS: [&str; 12] = [
     "kernel.shm_rmid_forced",
     "net.ipv4.ip_local_port_range",
@@ -41,7 +42,8 @@ const SAFE_SYSCTLS: [&str; 12] = [
     "net.ipv4.tcp_wmem",
 ];
 
-/// Followed by the name of a container. The field `appArmorProfile` has replaced it.
+/// The prefix of the annotation with a container's AppArmor profile. The container's name follows it. The field
+/// `appArmorProfile` has replaced this annotation.
 const APPARMOR_ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
 
 /// Refuses a Pod that asks for a protection which it would not get, or for a sysctl that is neither safe nor `allowed`.
@@ -54,6 +56,7 @@ pub(super) fn admit(
     let refuse =
         |reason, message: &str| Err(StartError { reason: StartReason::Other(reason), message: message.to_owned() });
     let spec = &pod.spec;
+
     for name in sysctls(pod).keys() {
         let matches =
             |pattern: &String| pattern.strip_suffix('*').map_or(pattern == name, |start| name.starts_with(start));
@@ -65,18 +68,21 @@ pub(super) fn admit(
         };
         return refuse("SysctlForbidden", &format!("forbidden sysctl: \"{name}\" {problem}"));
     }
+
     let mut profiles = spec.all_containers().filter_map(|container| apparmor(pod, container));
     if !has_apparmor && profiles.any(|profile| profile.profile_type() != ProfileType::Unconfined) {
         return refuse("AppArmor", "Cannot enforce AppArmor: AppArmor is not enabled on the host");
     }
+
     if spec.security_context.supplemental_groups_policy == "Strict" && !has_strict_groups {
         let message = "SupplementalGroupsPolicy=Strict is not supported in this node";
         return refuse("SupplementalGroupsPolicyNotSupported", message);
     }
+
     Ok(())
 }
 
-/// Names may be written with slashes.
+/// Returns the sysctls of a Pod. Slashes in their names are replaced by dots.
 pub(super) fn sysctls(pod: &Pod) -> HashMap<String, String> {
     let sysctls = pod.spec.security_context.sysctls.iter();
     sysctls.map(|sysctl| (sysctl.name.replace('/', "."), sysctl.value.clone())).collect()
@@ -87,13 +93,13 @@ pub(super) fn has_selinux_options(pod: &Pod) -> bool {
     options.any(|options| options != SeLinuxOptions::default())
 }
 
-pub(super) fn of_sandbox(pod: &Pod) -> api::LinuxSandboxSecurityContext {
+pub(super) fn for_sandbox(pod: &Pod) -> api::LinuxSandboxSecurityContext {
     let process = &pod.spec.security_context.process;
     api::LinuxSandboxSecurityContext {
         namespace_options: Some(namespaces(pod, None)),
         selinux_options: selinux(process),
         run_as_user: process.run_as_user.map(number),
-        // A runtime takes no group without a user.
+        // A runtime accepts no group without a user.
         run_as_group: process.run_as_user.and(process.run_as_group).map(number),
         readonly_rootfs: true,
         supplemental_groups: groups(pod),
@@ -103,8 +109,9 @@ pub(super) fn of_sandbox(pod: &Pod) -> api::LinuxSandboxSecurityContext {
     }
 }
 
-/// `target` is the id of the container whose processes this one sees. `profiles` is the directory of seccomp profiles.
-pub(super) fn of_container(
+/// Returns the security context of a container. `target` is the ID of the container whose processes it sees. `profiles`
+/// is the directory of seccomp profiles.
+pub(super) fn for_container(
     pod: &Pod,
     container: &Container,
     image: &api::Image,
@@ -119,8 +126,10 @@ pub(super) fn of_container(
         let Pod { name, namespace, uid, .. } = pod;
         return Err(format!("{problem} (pod: \"{name}_{namespace}({uid})\", container: {})", container.name));
     }
+
     let is_masked = !own.privileged && own.proc_mount != "Unmasked";
-    let paths = |paths: &[&str]| paths.iter().filter(|_| is_masked).map(|path| (*path).to_owned()).collect();
+    let paths =
+        |paths: &[&str]| if is_masked { paths.iter().map(|path| (*path).to_owned()).collect() } else { Vec::new() };
     let mut context = api::LinuxContainerSecurityContext {
         capabilities: Some(api::Capability {
             add_capabilities: own.capabilities.add.clone(),
@@ -141,14 +150,17 @@ pub(super) fn of_container(
         seccomp: Some(seccomp(&process, own.privileged, profiles)?),
         apparmor: apparmor(pod, container),
     };
+
+    // A runtime accepts no group without a user, so the image's user is named.
     if process.run_as_user.is_none() && process.run_as_group.is_some() {
         context.run_as_user = image.username.is_empty().then(|| image.uid.unwrap_or_default());
         context.run_as_username.clone_from(&image.username);
     }
+
     Ok(context)
 }
 
-/// Takes the runtime's seccomp profile from a container that has not asked for one.
+/// Removes the runtime's default seccomp profile from a container that has not asked for a profile.
 pub(super) fn lift_default_seccomp(pod: &Pod, container: &Container, context: &mut api::LinuxContainerSecurityContext) {
     if effective(pod, container).seccomp_profile.is_none() {
         context.seccomp = Some(profile("Unconfined", ""));
@@ -171,7 +183,7 @@ fn number(value: i64) -> api::Int64Value {
     api::Int64Value { value }
 }
 
-/// Why a container breaks `runAsNonRoot`, in a kubelet's words.
+/// Returns why a container breaks `runAsNonRoot`, in a kubelet's words.
 fn may_be_root(user: Option<i64>, image: &api::Image) -> Option<String> {
     match (user, image.uid.unwrap_or_default().value, image.username.as_str()) {
         (Some(0), ..) => Some("container's runAsUser breaks non-root policy".to_owned()),
@@ -202,6 +214,7 @@ fn namespaces(pod: &Pod, target: Option<&str>) -> api::NamespaceOption {
         Some(target) => (NamespaceMode::Target, target),
         None => (NamespaceMode::Container, ""),
     };
+
     api::NamespaceOption {
         network: shared(spec.host_network).into(),
         ipc: shared(spec.host_ipc).into(),
@@ -232,7 +245,8 @@ fn seccomp(process: &ProcessSecurity, privileged: bool, profiles: &Path) -> Resu
     Ok(profile(if privileged { "Unconfined" } else { &kind }, &file.to_string_lossy()))
 }
 
-/// Without one, the runtime applies its default if the host has AppArmor.
+/// Returns the AppArmor profile of a container. Without one, the runtime applies its default profile if the host has
+/// AppArmor.
 fn apparmor(pod: &Pod, container: &Container) -> Option<api::SecurityProfile> {
     let of_field = |field: &Option<Profile>| field.as_ref().map(|set| profile(&set.kind, &set.localhost_profile));
     let annotation = pod.metadata.annotations.get(&format!("{APPARMOR_ANNOTATION}{}", container.name));
@@ -241,6 +255,7 @@ fn apparmor(pod: &Pod, container: &Container) -> Option<api::SecurityProfile> {
         None if value == "unconfined" => profile("Unconfined", ""),
         None => profile("RuntimeDefault", ""),
     });
+
     of_field(&container.security_context.process.app_armor_profile)
         .or(annotated)
         .or_else(|| of_field(&pod.spec.security_context.process.app_armor_profile))
@@ -262,7 +277,7 @@ mod tests {
 
     fn context(of_pod: &Value, own: &Value, user: &str) -> Result<api::LinuxContainerSecurityContext, String> {
         let pod = pod(&json!({"securityContext": of_pod, "containers": [{"name": "a", "securityContext": own}]}));
-        of_container(&pod, &pod.spec.containers[0], &image(user), None, Path::new("/profiles"))
+        for_container(&pod, &pod.spec.containers[0], &image(user), None, Path::new("/profiles"))
     }
 
     #[test]

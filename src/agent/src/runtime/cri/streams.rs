@@ -1,4 +1,5 @@
-//! Commands in containers, and clients that attach to them. The runtime serves each at a URL of its own, over SPDY.
+//! Runs commands in containers, and attaches clients to containers. For each such request the container runtime returns
+//! a URL, at which it serves the streams over SPDY.
 
 use std::future::pending;
 use std::io;
@@ -23,45 +24,50 @@ use crate::runtime::cri::client::{Client, is_unavailable};
 use crate::runtime::{Exec, Exit};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// For the last input of a client that has left its terminal.
+/// How long the connection stays open after a client has left its terminal, so that its last input arrives.
 const LEAVE_DELAY: Duration = Duration::from_secs(10);
-/// The runtime cuts off each output of `ExecSync` at 16 MiB.
+/// The largest response to `ExecSync`. The runtime cuts off each of the two outputs at 16 MiB.
 const RESPONSE_BYTES_MAX: usize = 33 << 20;
 
-/// See [`ContainerRun::exec`](crate::runtime::ContainerRun::exec). As with a kubelet, a command in a terminal runs on
-/// when its client has left: CRI has no call that ends it.
+/// Runs a command in the container `id`. As with a kubelet, a command in a terminal keeps running when its client has
+/// left, because CRI has no call that ends it.
 pub(crate) async fn exec(client: &Client, id: &str, command: Exec<'_>, streams: Streams) -> io::Result<Exit> {
     if let Some(limit) = command.timeout {
         return exec_sync(client, id, command.arguments, limit, streams).await;
     }
+
     let wanted = wanted(streams.stdin.is_some(), command.terminal);
     let Wanted { stdin, stdout, stderr, terminal: tty } = wanted;
     let request =
         ExecRequest { container_id: id.to_owned(), cmd: command.arguments.to_vec(), tty, stdin, stdout, stderr };
     let url = client.runtime().exec(request).await.map_err(|status| to_error(&status))?.into_inner().url;
-    // Without a terminal, a command would block on output that nobody takes.
+
+    // Without a terminal the connection is kept, because the command would block on output that is not read.
     let leave = if tty { streams.client_left().then(|()| sleep(LEAVE_DELAY)).boxed() } else { pending().boxed() };
     carry(&url, wanted, streams, leave).await
 }
 
-/// See [`ContainerRun::attach`](crate::runtime::ContainerRun::attach). As with a kubelet, the end of the input detaches
-/// the client from a container that has neither `stdinOnce` nor a terminal.
+/// Attaches a client to the container `id`. As with a kubelet, the end of the input detaches the client from a
+/// container that has neither `stdinOnce` nor a terminal.
 pub(crate) async fn attach(client: &Client, id: &str, container: &Container, streams: Streams) -> io::Result<()> {
     let wanted = wanted(streams.stdin.is_some() && container.stdin, container.tty);
     let Wanted { stdin, stdout, stderr, terminal: tty } = wanted;
     let request = AttachRequest { container_id: id.to_owned(), stdin, tty, stdout, stderr };
     let url = client.runtime().attach(request).await.map_err(|status| to_error(&status))?.into_inner().url;
+
     // After the last input the runtime ends the connection itself, at once or with the container.
     let leave = if stdin { pending().boxed() } else { streams.client_left().boxed() };
     carry(&url, wanted, streams, leave).await.map(drop)
 }
 
-/// Always with all outputs: the runtime refuses a request without streams.
+/// Returns the streams to request. They always include all outputs, because the runtime refuses a request without
+/// streams.
 const fn wanted(stdin: bool, terminal: bool) -> Wanted {
     Wanted { stdin, stdout: true, stderr: !terminal, terminal }
 }
 
-/// The runtime kills the command after `limit`, or when the future is dropped.
+/// Runs a command without input, and delivers its output at the end. The runtime kills the command after `limit`, or
+/// when the future is dropped.
 async fn exec_sync(
     client: &Client,
     id: &str,
@@ -69,16 +75,18 @@ async fn exec_sync(
     limit: Duration,
     streams: Streams,
 ) -> io::Result<Exit> {
-    // 0 means no limit. The runtime counts in nanoseconds, so that a large one would overflow.
+    // 0 means no limit. It is used for a very large limit, which would overflow the runtime's nanoseconds.
     let timeout = i32::try_from(limit.as_secs()).map_or(0, |seconds| seconds.max(1).into());
     let request = ExecSyncRequest { container_id: id.to_owned(), cmd: arguments.to_vec(), timeout };
     let response = client.runtime().max_decoding_message_size(RESPONSE_BYTES_MAX).exec_sync(request).await;
     let response = response.map_err(|status| to_error(&status))?.into_inner();
+
     for (bytes, output) in [(response.stdout, streams.stdout), (response.stderr, streams.stderr)] {
         if let Some(mut output) = output {
             let _unwanted = output.write_all(&bytes).await;
         }
     }
+
     Ok(Exit::Code(response.exit_code))
 }
 
@@ -93,11 +101,13 @@ fn to_error(status: &tonic::Status) -> io::Error {
 /// Connects the streams to the URL, until the runtime says how the command has ended, or `leave` completes.
 async fn carry(url: &str, wanted: Wanted, mut streams: Streams, leave: BoxFuture<'_, ()>) -> io::Result<Exit> {
     let connection = timeout(CONNECT_TIMEOUT, connect(url)).await??;
+
     if wanted.terminal {
         // At the end of a terminal's input, the runtime would cut off its output.
         let end = EndAfter(Some(streams.client_left().boxed()));
         streams.stdin = streams.stdin.map(|input| -> Input { Box::new(input.chain(end)) });
     }
+
     let (finish, status) = oneshot::channel();
     let run = spdy::run(connection, wanted, streams, finish).then(|()| pending());
     tokio::select! {
@@ -109,13 +119,15 @@ async fn carry(url: &str, wanted: Wanted, mut streams: Streams, leave: BoxFuture
 
 async fn connect(url: &str) -> io::Result<reqwest::Upgraded> {
     let failed = |error: reqwest::Error| {
-        // The URL has a token in it.
+        // The URL is left out, because it has a token in it.
         io::Error::other(format!("cannot connect to the streams of the container runtime: {}", error.without_url()))
     };
+
     // By default, a connection would end when its command has not read its input for 30 s.
     let client = reqwest::Client::builder().no_proxy().http1_only().tcp_user_timeout(None).build().map_err(failed)?;
     let request = client.post(url).header(CONNECTION, "Upgrade").header(UPGRADE, spdy::SPDY);
     let response = request.header(spdy::PROTOCOL_HEADER, spdy::COMMANDS_V4).send().await.map_err(failed)?;
+
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         let status = response.status();
         let text = response.text().await.unwrap_or_default();
@@ -124,11 +136,13 @@ async fn connect(url: &str) -> io::Result<reqwest::Upgraded> {
     response.upgrade().await.map_err(failed)
 }
 
-/// The exit code in a `metav1.Status`, or its message without the words that the client's own Status adds again.
+/// Reads the exit code from a `metav1.Status`. If there is none, fails with the status' message, without the prefixes
+/// that the Status for the client adds again.
 fn read_status(status: &Value) -> io::Result<Exit> {
     if status["status"] == "Success" {
         return Ok(Exit::Code(0));
     }
+
     let mut causes = status["details"]["causes"].as_array().into_iter().flatten();
     let code =
         causes.find(|cause| cause["reason"] == "ExitCode").and_then(|cause| cause["message"].as_str()?.parse().ok());

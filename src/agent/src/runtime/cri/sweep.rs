@@ -1,4 +1,5 @@
-//! Removes what belongs to no pod after a call has failed, or the agent or the runtime was killed.
+//! Removes sandboxes, containers, cgroups, addresses and network namespaces that belong to no pod. They are left when a
+//! call fails, or when the agent or the container runtime is killed.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,19 +14,21 @@ use crate::runtime::cri::client::Client;
 use crate::runtime::cri::config::{self, AGENT_LABEL, NodeSettings};
 use crate::runtime::cri::{Node, SANDBOX_STARTS_MAX, containerd};
 
-/// By then, a call of the previous run of the agent has had all its effects.
+/// The time after the agent's start by which the calls of its previous run have had all their effects.
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
 
-/// Only pods with `known` uids may start meanwhile.
+/// Removes the remains of all pods except those with `known` uids. Only those pods may start meanwhile.
 pub(super) async fn remove_others(node: &Node, known: &BTreeSet<String>) -> Result<(), Status> {
     let NodeSettings { data_dir, cgroups, .. } = &node.settings;
     remove_sandboxes(&node.client, data_dir, known).await?;
-    // A sandbox that is being created has its network before it is listed.
+
+    // No sandbox may be under creation for this step, because a new sandbox has its network before it is listed.
     if node.opened.elapsed() > SETTLED_AFTER
         && let Ok(_no_starts) = node.sandbox_starts.try_acquire_many(SANDBOX_STARTS_MAX.into())
     {
         remove_unrecorded(&node.client, data_dir).await?;
     }
+
     for uid in cgroups.pods().difference(known) {
         cgroups.remove_pod(uid).await.map_err(|error| Status::internal(error.to_string()))?;
     }
@@ -42,30 +45,40 @@ pub(super) async fn remove_sandboxes(
     let label = Some((AGENT_LABEL, agent.as_str()));
     let containers = client.containers(label).await?;
     let sandboxes = client.sandboxes(label).await?;
+
     let mut removed = 0;
     let mut failure = None;
     for sandbox in sandboxes.iter().filter(|sandbox| !kept.contains(sandbox.uid())) {
         info!(uid = %sandbox.uid(), "removing the sandbox of a pod that is gone");
-        failure = client.remove_sandbox(&sandbox.id).await.err().or(failure);
+        if let Err(error) = client.remove_sandbox(&sandbox.id).await {
+            failure = Some(error);
+        }
         removed += 1;
     }
-    // Such a container was created while its sandbox was removed.
+
+    // A container without a sandbox was created while its sandbox was being removed.
     for container in containers.iter().filter(|it| sandboxes.iter().all(|sandbox| sandbox.id != it.pod_sandbox_id)) {
         info!(id = %container.id, "removing a container whose sandbox is gone");
-        failure = client.remove_container(&container.id).await.err().or(failure);
+        if let Err(error) = client.remove_container(&container.id).await {
+            failure = Some(error);
+        }
     }
+
     failure.map_or(Ok(removed), Err)
 }
 
-/// A containerd that is killed may have started a shim, made a network namespace or reserved an address without a record.
+/// Removes the shims, addresses and network namespaces that containerd has no record of, because it was killed while it
+/// created them.
 async fn remove_unrecorded(client: &Client, data_dir: &Path) -> Result<(), Status> {
-    // What a shim was started for is listed before the shim runs. So the shims are looked for first.
+    // A sandbox or container is listed before its shim runs. So the shims are looked for first, and the lists read
+    // afterwards.
     let shims = containerd::find_shims(data_dir);
     let containers: BTreeSet<_> = client.containers(None).await?.into_iter().map(|container| container.id).collect();
     let ids: BTreeSet<_> = client.sandboxes(None).await?.into_iter().map(|sandbox| sandbox.id).collect();
     for shim in shims.into_iter().filter(|shim| !ids.contains(&shim.id) && !containers.contains(&shim.id)) {
         shim.kill("containerd has no such sandbox or container").await;
     }
+
     let name = |file: &Path| file.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let mut addresses_in_use = 0;
     // The plugin `host-local` has a file for each address, whose first line is the id of the sandbox.
@@ -77,14 +90,17 @@ async fn remove_unrecorded(client: &Client, data_dir: &Path) -> Result<(), Statu
             addresses_in_use += 1;
         }
     }
+
     let mut namespaces = files(&containerd::namespaces(data_dir));
     if namespaces.len() <= addresses_in_use {
         return Ok(());
     }
+
     for id in &ids {
         let info = client.inspect_sandbox(id, true).await?.info;
         namespaces.retain(|file| !info.values().any(|text| text.contains(&name(file))));
     }
+
     for file in namespaces {
         info!(namespace = %name(&file), "removing a network namespace that no sandbox has");
         let _not_mounted = unmount(&file, UnmountFlags::DETACH);

@@ -1,5 +1,5 @@
-//! What containers use. Their cgroups tell it at once, also when the runtime is slow, as it is on a node that is short of
-//! something.
+//! Measures the CPU, memory and disk use of containers. Their cgroups are read directly where possible, because the
+//! container runtime is slow on a node that is under pressure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,8 @@ use crate::runtime::{RunId, Usage};
 
 const RUNTIME_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The runtime is asked only about containers without a cgroup on the host, such as those in a virtual machine.
+/// Measures the CPU and memory of containers. The runtime is asked only about containers without a cgroup on the host,
+/// such as those in a virtual machine.
 pub(super) async fn measure(node: &Arc<Node>, running: Vec<RunId>) -> BTreeMap<String, Usage> {
     let own = Arc::clone(node);
     let runs = running.clone();
@@ -33,22 +34,20 @@ pub(super) async fn measure(node: &Arc<Node>, running: Vec<RunId>) -> BTreeMap<S
         runs.into_iter().filter_map(read).collect()
     };
     let mut usage: BTreeMap<String, Usage> = tokio::task::spawn_blocking(read).await.unwrap_or_default();
+
     let missing: Vec<RunId> = running.into_iter().filter(|run| !usage.contains_key(&run.container_id)).collect();
     let convert = |stats: api::ContainerStats| {
         let cpu_time = Duration::from_nanos(stats.cpu?.usage_core_nano_seconds?.value);
         Some(Usage { cpu_time, memory_kib: stats.memory?.working_set_bytes?.value / 1024 })
     };
-    usage.extend(
-        timeout(RUNTIME_TIMEOUT, ask_runtime(&node.client, missing, convert))
-            .await
-            .ok()
-            .flatten()
-            .into_iter()
-            .flatten(),
-    );
+    if let Ok(Some(reported)) = timeout(RUNTIME_TIMEOUT, ask_runtime(&node.client, missing, convert)).await {
+        usage.extend(reported);
+    }
+
     usage
 }
 
+/// Returns the bytes in the writable layer of each container.
 pub(super) async fn measure_layers(client: &Client, running: Vec<RunId>) -> Option<BTreeMap<String, u64>> {
     ask_runtime(client, running, |stats| Some(stats.writable_layer?.used_bytes?.value)).await
 }
@@ -61,20 +60,24 @@ async fn ask_runtime<T>(
     if running.is_empty() {
         return Some(BTreeMap::new());
     }
+
     let listed = client.runtime().list_container_stats(api::Empty {}).await.ok()?.into_inner().stats;
     let mut by_id: BTreeMap<_, _> =
         listed.into_iter().filter_map(|stats| Some((stats.attributes.clone()?.id, stats))).collect();
+
     let find = |RunId { container_id, .. }| {
         by_id.remove(bare_id(&container_id)).and_then(&convert).map(|it| (container_id, it))
     };
     Some(running.into_iter().filter_map(find).collect())
 }
 
+/// Reads all counters of all pods together, of each pod, and of the `running` containers.
 pub(super) fn read_statistics(cgroups: &Cgroups, running: &[RunId]) -> AllStatistics {
     let found = cgroups.find_containers();
-    let of_container =
+
+    let read_container =
         |run: &RunId| Some((run.container_id.clone(), cgroups.read_all(found.get(bare_id(&run.container_id))?)));
-    let of_pod = |uid: String| {
+    let read_pod = |uid: String| {
         let mut statistics = cgroups.read_all(&cgroups.parent(&uid));
         let prefix = format!("{}/", statistics.id);
         let pid =
@@ -82,9 +85,10 @@ pub(super) fn read_statistics(cgroups: &Cgroups, running: &[RunId]) -> AllStatis
         statistics.interfaces = pid.as_deref().map(read_interfaces).unwrap_or_default();
         (uid, statistics)
     };
+
     AllStatistics {
         together: Some(cgroups.read_all(&cgroups.root())),
-        pods: cgroups.pods().into_iter().map(of_pod).collect(),
-        containers: running.iter().filter_map(of_container).collect(),
+        pods: cgroups.pods().into_iter().map(read_pod).collect(),
+        containers: running.iter().filter_map(read_container).collect(),
     }
 }

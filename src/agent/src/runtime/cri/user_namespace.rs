@@ -1,4 +1,4 @@
-//! The user and group IDs that a pod with `hostUsers: false` has on the host. No two pods share any.
+//! Assigns the range of user and group IDs that a pod with `hostUsers: false` has on the host. No two pods share an ID.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -11,25 +11,29 @@ use crate::host::facts::read_text;
 use crate::runtime::cri::api::{self, NamespaceMode};
 use crate::runtime::cri::lock;
 
-/// In the directory of a pod, with its first ID.
+/// The file in the directory of a pod that holds the first ID of its range.
 const FILE: &str = "user-namespace";
 const LENGTH: u32 = 1 << 16;
-/// Far above the IDs of users, and those that `useradd` gives them in `/etc/subuid`.
+/// The lowest ID. It is far above the IDs of users, and above the ranges that `useradd` gives them in `/etc/subuid`.
 const FIRST: u32 = 1 << 30;
 const RANGES: u32 = 1 << 10;
-/// Agents on one host mostly get different parts of the IDs from `FIRST` to 2^31.
+/// The IDs from `FIRST` to 2^31 are split into this many parts. An agent picks its part by a hash, so agents on one
+/// host mostly get different parts.
 const PARTS: u8 = 16;
 
 static CHOOSING: Mutex<()> = Mutex::new(());
 
-/// The range of the pod with this directory, which it keeps as long as that exists.
+/// Returns the range of the pod with this directory, and reserves one if it has none. The pod keeps it as long as the
+/// directory exists.
 pub(super) fn reserve(directory: &Path) -> io::Result<api::IdMapping> {
     let read = |pod: &Path| read_text(pod.join(FILE))?.parse::<u32>().ok();
     let map = |host_id| api::IdMapping { host_id, container_id: 0, length: LENGTH };
+
     let _only_one = lock(&CHOOSING);
     if let Some(first) = read(directory) {
         return Ok(map(first));
     }
+
     let pods = directory.parent().unwrap_or(directory);
     let taken: BTreeSet<u32> = std::fs::read_dir(pods)?.flatten().filter_map(|pod| read(&pod.path())).collect();
     let part = ring::digest::digest(&ring::digest::SHA256, pods.as_os_str().as_encoded_bytes()).as_ref()[0] % PARTS;
@@ -38,6 +42,7 @@ pub(super) fn reserve(directory: &Path) -> io::Result<api::IdMapping> {
     let first = first.ok_or_else(|| {
         io::Error::other(format!("{RANGES} Pods of this node have one: delete those that have ended"))
     })?;
+
     durable::replace(&directory.join(FILE), first.to_string().as_bytes()).map(|()| map(first))
 }
 
@@ -48,14 +53,17 @@ pub(super) fn apply_to_namespaces(ids: api::IdMapping, namespaces: Option<&mut a
     }
 }
 
-/// The files of its volumes keep their owners on disk: the mounts translate them.
+/// Puts a container into the user namespace. The files of its volumes keep their owners on disk, because the mounts
+/// translate the IDs.
 pub(super) fn apply_to_container(ids: api::IdMapping, config: &mut api::ContainerConfig) {
     apply_to_namespaces(
         ids,
         config.linux.as_mut().and_then(|linux| linux.security_context.as_mut()?.namespace_options.as_mut()),
     );
+
     for mount in &mut config.mounts {
-        (mount.uid_mappings, mount.gid_mappings) = (vec![ids], vec![ids]);
+        mount.uid_mappings = vec![ids];
+        mount.gid_mappings = vec![ids];
     }
 }
 
@@ -70,10 +78,14 @@ mod tests {
             durable::private_directory(&pods.path().join(name)).expect("a directory");
             reserve(&pods.path().join(name)).expect("a range").host_id
         };
+
         let a = first_of("a");
         let b = first_of("b");
-        assert_eq!((b - a, first_of("a")), (LENGTH, a));
+        assert_eq!(b - a, LENGTH);
+        assert_eq!(first_of("a"), a);
+
         std::fs::remove_dir_all(pods.path().join("a")).expect("removed");
-        assert_eq!((first_of("c"), first_of("b")), (a, b));
+        assert_eq!(first_of("c"), a);
+        assert_eq!(first_of("b"), b);
     }
 }

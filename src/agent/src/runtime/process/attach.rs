@@ -1,7 +1,7 @@
 //! Attaches clients to running containers: to their output from now on, and to their standard input if they have one.
 //!
-//! The input is a named pipe beside those of the output. With `stdinOnce` only the agent keeps it open, so that it ends
-//! with the first client, or with the agent. Otherwise the container itself does.
+//! The input is a named pipe beside the pipes of the output. With `stdinOnce` only the agent keeps it open for writing,
+//! so that it ends with the first client, or with the agent. Otherwise the container itself keeps it open.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -29,11 +29,13 @@ pub(super) fn input_pipe(log: &ContainerLog) -> PathBuf {
     log.directory.join("stdin")
 }
 
-/// Creates the pipe of a new container. The result keeps it open until the first client has left.
+/// Creates the input pipe of a new container. With `stdinOnce`, returns the file that keeps it open until the first
+/// client has left.
 pub(super) fn create_input(log: &ContainerLog, container: &Container) -> io::Result<Option<File>> {
     if !container.stdin {
         return Ok(None);
     }
+
     let path = input_pipe(log);
     durable::remove_optional(&path)?;
     mknodat(CWD, &path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;
@@ -49,11 +51,13 @@ impl Drop for OnlyClient<'_> {
     }
 }
 
-/// Returns when the container has ended and its output is delivered, or when the client has left and its input is.
+/// Attaches a client. Returns when the container has ended and its output is delivered, or when the client has left and
+/// its input is delivered.
 pub(super) async fn connect(container: &ProcessRun, streams: Streams) {
     let live = container.live.subscribe();
     let client_left = streams.client_left();
     let Streams { stdin, stdout, stderr, size } = streams;
+
     let input = async {
         if stdin.is_some() {
             let client = OnlyClient(container);
@@ -64,19 +68,22 @@ pub(super) async fn connect(container: &ProcessRun, streams: Streams) {
             drop(client);
         }
     };
+
     let resize = async {
         if let Some(terminal) = terminal_of(container.process.pid) {
-            // It must not stay open: the output of the container would not end.
+            // The terminal is opened anew for each change. If it stayed open, the output of the container would not
+            // end.
             follow_size(|| open_terminal(&terminal).ok(), size).await;
         }
     };
+
     tokio::select! {
         _ = async { tokio::join!(show(live, stdout, stderr), container.wait()) } => {}
         _ = async { tokio::join!(input, resize, client_left) } => {}
     }
 }
 
-/// Sends the output to the client, until its end or that of the client.
+/// Sends the output to the client, until the output ends or the client leaves.
 async fn show(mut live: LiveOutput, mut stdout: Option<Output>, mut stderr: Option<Output>) {
     while let Some(part) = live.recv().await {
         let to = match part.stream {
@@ -91,7 +98,7 @@ async fn show(mut live: LiveOutput, mut stdout: Option<Output>, mut stderr: Opti
     }
 }
 
-/// The standard input of a container's process, which is its terminal if it has one.
+/// Returns the terminal of a container's process, if its standard input is one.
 fn terminal_of(pid: i32) -> Option<PathBuf> {
     let path = std::fs::read_link(format!("/proc/{pid}/fd/0")).ok()?;
     path.starts_with("/dev/pts").then_some(path)

@@ -1,6 +1,7 @@
 //! [`Process`]: a process group that this agent has started, or adopted from a previous run of the agent.
 //!
-//! Containers are started by a keeper ([`crate::runtime::keeper`]), which stores their exit code.
+//! Containers are normally started by a [keeper](crate::runtime::keeper): a parent process that stores their exit code
+//! in a file.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -35,7 +36,7 @@ impl From<ExitStatus> for Exit {
 pub(super) struct Process {
     record: ProcessRecord,
     exit: ExitSource,
-    /// Written by the keeper, if there is one.
+    /// The file to which the keeper writes the exit code, if there is a keeper.
     exit_file: Option<PathBuf>,
 }
 
@@ -60,6 +61,7 @@ impl Process {
         let mut child = command.process_group(0).kill_on_drop(false).spawn()?;
         let keeper = pid_of(&child)?;
         let keeper = KeeperRecord { pid: keeper, start_ticks: start_ticks(keeper).unwrap_or(0) };
+
         let stdout =
             child.stdout.take().ok_or_else(|| io::Error::other("the keeper's standard output is not a pipe"))?;
         let mut line = String::new();
@@ -70,6 +72,7 @@ impl Process {
                 return Err(io::Error::other("the container's keeper did not respond in time"));
             }
         };
+
         let started = line.trim_end().strip_prefix("started ").and_then(|words| {
             let (pid, ticks) = words.split_once(' ')?;
             Some((pid.parse().ok()?, ticks.parse().ok()?))
@@ -78,6 +81,7 @@ impl Process {
             let reason = line.trim_end().strip_prefix("failed ").unwrap_or("its keeper has exited");
             return Err(io::Error::other(reason.to_owned()));
         };
+
         let record = record_of(pid, ticks, Some(keeper));
         Ok(Self { record, exit: ExitSource::Child(child), exit_file: Some(exit_file) })
     }
@@ -87,15 +91,17 @@ impl Process {
         if record.boot_id != boot_id() {
             return None;
         }
+
         let (pid, ticks, exit_file) = match &record.keeper {
             Some(keeper) => (keeper.pid, keeper.start_ticks, Some(exit_file.to_owned())),
             None => (record.pid, record.start_ticks, None),
         };
         let pidfd = Pidfd::open(Pid::from_raw(pid)?).ok()?;
-        // Checked after opening the pidfd, so that both belong to the same process.
+        // The start time is checked after opening the pidfd, so that both belong to the same process.
         if start_ticks(pid)? != ticks {
             return None;
         }
+
         Some(Self { record: record.clone(), exit: ExitSource::Adopted(pidfd), exit_file })
     }
 
@@ -119,6 +125,7 @@ impl Process {
                 Exit::Unknown
             }
         };
+
         match &self.exit_file {
             // The keeper has exited. If it was killed, there is no file, and the container may still be running.
             Some(exit_file) => ExitRecord::read(exit_file).map_or(Exit::Unknown, |record| record.exit()),
@@ -131,11 +138,13 @@ impl Process {
     }
 }
 
-/// Kills the container of an agent that does not run, and blocks until its keeper has exited. Returns whether it ran.
+/// Kills a container whose agent does not run, and blocks until its keeper has exited. Returns whether the container
+/// was running.
 pub(crate) fn kill_and_wait(record: &ProcessRecord) -> bool {
     let runs = |pid, ticks| record.boot_id == boot_id() && start_ticks(pid) == Some(ticks);
     let ran = runs(record.pid, record.start_ticks);
     Process::kill_orphan(record);
+
     let (pid, ticks) = record.keeper.as_ref().map_or((record.pid, record.start_ticks), |it| (it.pid, it.start_ticks));
     for _ in 0..KILL_POLLS_MAX {
         if !runs(pid, ticks) {
@@ -143,6 +152,7 @@ pub(crate) fn kill_and_wait(record: &ProcessRecord) -> bool {
         }
         std::thread::sleep(KILL_POLL_INTERVAL);
     }
+
     ran
 }
 

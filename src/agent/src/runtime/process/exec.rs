@@ -1,4 +1,5 @@
-//! Runs commands in the environment and the directory of a container.
+//! Runs the commands of clients, probes and hooks in the environment and the directory of a container that is a
+//! process.
 
 use std::io;
 use std::process::Stdio;
@@ -18,14 +19,16 @@ use crate::runtime::process::run::ProcessRun;
 use crate::runtime::process::terminal::{Terminal, follow_size};
 use crate::runtime::{ContainerRun, Exec, Exit, Signal};
 
-/// How long an output is read after the command has exited. Only a process that has left its group keeps it open.
+/// How long an output is read after the command has exited. Only a process that has left the command's group can keep
+/// it open.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Output that is discarded after its client has left. Then the pipe is closed, which ends commands such as `yes`.
+/// How much output is discarded after its client has left. Then the pipe is closed, which ends commands such as `yes`.
 const DISCARDED_BYTES_MAX: u64 = 1 << 30;
-/// Between the last input of a client that has left and the hang-up of its terminal, which discards what is unread.
+/// The delay between the last input of a client that has left and the hang-up of its terminal, which discards unread
+/// input.
 const HANG_UP_DELAY: Duration = Duration::from_secs(1);
 
-/// Closed when the command has exited.
+/// A channel that is closed when the command has exited.
 type Running = watch::Receiver<()>;
 
 /// A command that has started.
@@ -39,12 +42,14 @@ struct Started {
 pub(super) async fn run(container: &ProcessRun, command: Exec<'_>, streams: Streams) -> io::Result<Exit> {
     let Exec { arguments, environment, terminal, .. } = command;
     let launch = Launch::find(arguments, environment, &container.directory).ok_or_else(|| not_found(arguments))?;
+
     let (runs, running) = watch::channel(());
     let Started { mut child, copying } = if terminal {
         start_in_terminal(container, &launch, streams, running)?
     } else {
         start(&launch, streams, running)?
     };
+
     let group = Group(pid_of(&child)?);
     let wait = async move {
         let status = tokio::select! {
@@ -55,10 +60,12 @@ pub(super) async fn run(container: &ProcessRun, command: Exec<'_>, streams: Stre
                 child.wait().await
             }
         };
-        // Kill the rest of the process group. Only then is the output complete. Later the id may be that of another one.
+        // Dropping `group` kills the rest of the process group, and only then is the output complete. It must happen
+        // now, because later the ID may belong to another group.
         drop((group, runs));
         status
     };
+
     Ok(tokio::join!(wait, copying).0?.into())
 }
 
@@ -70,15 +77,17 @@ fn start_in_terminal(
 ) -> io::Result<Started> {
     let keeper = container.keeper.as_ref();
     let keeper = keeper.ok_or_else(|| io::Error::other("this agent has no keeper, which terminals need"))?;
+
     let (Terminal { input, output, control }, processes) = Terminal::open()?;
-    // The process makes its own session, which the leader of a group cannot.
+    // The process gets no group of its own here: it creates its own session, which the leader of a group cannot do.
     let child = launch.terminal_command(keeper, &processes)?.kill_on_drop(true).spawn()?;
+
     let Streams { stdin, stdout, size, .. } = streams;
-    // A terminal that nobody reads would stop its processes.
+    // The output is always read, because a full terminal would stop its processes.
     let stdout = stdout.unwrap_or_else(|| Box::new(sink()));
     let copying = async move {
         let until_hang_up = async {
-            // The sizes end when the client has left.
+            // The stream of terminal sizes ends when the client has left.
             tokio::join!(pass(stdin, Some(input)), follow_size(|| Some(&control), size));
             sleep(HANG_UP_DELAY).await;
         };
@@ -87,6 +96,7 @@ fn start_in_terminal(
             () = until_hang_up => {}
         }
     };
+
     Ok(Started { child, copying: Box::pin(copying) })
 }
 
@@ -96,10 +106,12 @@ fn start(launch: &Launch<'_>, streams: Streams, running: Running) -> io::Result<
     let pipe = |is_wanted: bool| if is_wanted { Stdio::piped() } else { Stdio::null() };
     let Streams { stdin, stdout, stderr, .. } = streams;
     command.stdin(pipe(stdin.is_some())).stdout(pipe(stdout.is_some())).stderr(pipe(stderr.is_some()));
+
     let mut child = command.process_group(0).kill_on_drop(true).spawn()?;
     let input = child.stdin.take();
     let output = child.stdout.take();
     let errors = child.stderr.take();
+
     let copying = async move {
         let feed = async {
             tokio::select! {
@@ -109,6 +121,7 @@ fn start(launch: &Launch<'_>, streams: Streams, running: Running) -> io::Result<
         };
         tokio::join!(feed, deliver(output, stdout, &running), deliver(errors, stderr, &running));
     };
+
     Ok(Started { child, copying: Box::pin(copying) })
 }
 
@@ -125,8 +138,9 @@ async fn deliver(from: Option<impl AsyncRead + Unpin>, to: Option<Output>, runni
         if count == 0 {
             return;
         }
+
         if to.write_all(&buffer).await.is_err() {
-            // The client has left. The command must not fail for that.
+            // The client has left. The output is discarded, so that the command does not fail.
             let mut rest = from.take(DISCARDED_BYTES_MAX);
             let mut nowhere = sink();
             return tokio::select! {
@@ -136,12 +150,13 @@ async fn deliver(from: Option<impl AsyncRead + Unpin>, to: Option<Output>, runni
         }
         buffer.clear();
     }
+
     // All that the command has written is in the pipe by now.
     let _kept_open = timeout(DRAIN_TIMEOUT, from.take(PIPE_BYTES_MAX as u64).read_to_end(&mut buffer)).await;
     let _client_left = to.write_all(&buffer).await;
 }
 
-/// As a container runtime says it.
+/// Returns the error for a missing program, in the words of a container runtime.
 fn not_found(arguments: &[String]) -> io::Error {
     let name = arguments.first().map_or("", String::as_str);
     let place = if name.contains('/') { "no such file or directory" } else { "executable file not found in $PATH" };

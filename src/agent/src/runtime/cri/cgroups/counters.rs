@@ -1,4 +1,4 @@
-//! Reads the counters of a cgroup, in the same terms for both versions.
+//! Reads the counters of a cgroup, such as CPU time and memory, in the same units for cgroup v1 and v2.
 
 use std::collections::BTreeMap;
 
@@ -6,17 +6,17 @@ use super::Cgroups;
 use crate::host::facts::read_text;
 use crate::runtime::statistics::{Counter, Statistics};
 
-/// The file, whose name begins with its controller; the first word of the line, or the number of the word in a file of one
-/// line; and the factor to the unit of the counter.
-type Source = (&'static str, &'static str, u64);
+/// Where a counter is found: the file, whose name begins with its controller; a key; and the factor that converts the
+/// value to the counter's unit. The key is the first word of the line, or the index of the word in a file of one line.
+type CounterSource = (&'static str, &'static str, u64);
 
-/// The kernel counts these in hundredths of a second.
+/// The nanoseconds in the unit of `cpuacct.stat`, which counts hundredths of a second.
 const TICK: u64 = 10_000_000;
-/// Version 1 writes no limit as a number above this.
+/// Version 1 shows the absence of a limit as a number above this.
 const UNLIMITED: u64 = 1 << 62;
 
-/// For version 1, and for version 2.
-const SOURCES: [(Counter, Source, Source); 22] = [
+/// Each counter with its source in version 1 and in version 2.
+const SOURCES: [(Counter, CounterSource, CounterSource); 22] = [
     (Counter::CpuTime, ("cpuacct.usage", "0", 1), ("cpu.stat", "usage_usec", 1000)),
     (Counter::UserTime, ("cpuacct.stat", "user", TICK), ("cpu.stat", "user_usec", 1000)),
     (Counter::SystemTime, ("cpuacct.stat", "system", TICK), ("cpu.stat", "system_usec", 1000)),
@@ -42,7 +42,8 @@ const SOURCES: [(Counter, Source, Source); 22] = [
 ];
 
 impl Cgroups {
-    /// Those of the counters that the cgroup has. The working set comes with the two that it is made of.
+    /// Reads those of the `wanted` counters that the cgroup has. The working set is added if the memory and the
+    /// inactive files are both read.
     pub(in crate::runtime::cri) fn read(&self, cgroup: &str, wanted: &[Counter]) -> Statistics {
         let mut files = BTreeMap::new();
         let mut counters = BTreeMap::new();
@@ -53,21 +54,30 @@ impl Cgroups {
                 Ok(number) => text.split(' ').nth(number),
                 Err(_) => text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')),
             };
+
             let value = word.and_then(|word| word.parse::<u64>().ok()).filter(|value| *value < UNLIMITED);
-            counters.extend(value.map(|value| (counter, value.saturating_mul(factor))));
+            if let Some(value) = value {
+                counters.insert(counter, value.saturating_mul(factor));
+            }
         }
-        if let Some(weight) = counters.get_mut(&Counter::Shares).filter(|_| self.is_v2) {
+
+        // Convert the CPU weight of version 2 to the shares of version 1.
+        if self.is_v2
+            && let Some(weight) = counters.get_mut(&Counter::Shares)
+        {
             *weight = 2 + weight.saturating_sub(1) * 262_142 / 9999;
         }
         if let Some((all, inactive)) = counters.get(&Counter::Memory).zip(counters.get(&Counter::InactiveFiles)) {
             counters.insert(Counter::WorkingSet, all.saturating_sub(*inactive));
         }
+
         Statistics { id: cgroup.to_owned(), counters, ..Statistics::default() }
     }
 
-    /// All counters, and those of the disks.
+    /// Reads all counters of a cgroup, including its disk I/O.
     pub(in crate::runtime::cri) fn read_all(&self, cgroup: &str) -> Statistics {
         let mut statistics = self.read(cgroup, &SOURCES.map(|(counter, ..)| counter));
+
         let columns = if self.is_v2 {
             ["rios=", "wios=", "rbytes=", "wbytes="].map(|key| ("io.stat", key))
         } else {
@@ -75,6 +85,7 @@ impl Cgroups {
             let bytes = "blkio.throttle.io_service_bytes_recursive";
             [(count, "Read "), (count, "Write "), (bytes, "Read "), (bytes, "Write ")]
         };
+
         for (column, (file, key)) in columns.into_iter().enumerate() {
             for line in self.read_file(cgroup, file).lines() {
                 let number = line.split_once(key).and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
@@ -83,10 +94,11 @@ impl Cgroups {
                 }
             }
         }
+
         statistics
     }
 
-    /// A process of the cgroup, as the host sees it.
+    /// Returns the host's PID of one process in the cgroup.
     pub(in crate::runtime::cri) fn find_process(&self, cgroup: &str) -> Option<String> {
         Some(read_text(self.locate("memory", cgroup).join("cgroup.procs"))?.lines().next()?.to_owned())
     }
@@ -96,7 +108,7 @@ impl Cgroups {
     }
 }
 
-/// `/dev/sda` for `8:0`.
+/// Returns the path of a block device from its numbers, such as `/dev/sda` for `8:0`.
 fn name_device(numbers: &str) -> String {
     let path = std::fs::read_link(format!("/sys/dev/block/{numbers}")).ok();
     path.and_then(|path| Some(format!("/dev/{}", path.file_name()?.display()))).unwrap_or_else(|| numbers.to_owned())
@@ -131,6 +143,7 @@ mod tests {
             ("a/memory.events", "oom 4\noom_kill 1\n"),
             ("a/io.stat", "999:9 rbytes=10 wbytes=20 rios=1 wios=2 dbytes=0 dios=0\n"),
         ];
+
         let [one, two] = [(&v1[..], false), (&v2[..], true)].map(|(files, is_v2)| {
             let mount = tempfile::tempdir().expect("a directory");
             for (file, content) in files {
@@ -141,7 +154,9 @@ mod tests {
             }
             Cgroups { mount: mount.path().into(), root: String::new(), is_v2, uses_systemd: false }.read_all("/a")
         });
-        assert_eq!((&one.counters, &one.disks), (&two.counters, &two.disks));
+
+        assert_eq!(one.counters, two.counters);
+        assert_eq!(one.disks, two.disks);
         let counters = [
             Counter::CpuTime,
             Counter::WorkingSet,

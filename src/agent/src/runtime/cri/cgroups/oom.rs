@@ -1,4 +1,5 @@
-//! [`OomWatch`]: finds the OOM kills that the runtime misses, such as one that comes before it watches the container.
+//! [`OomWatch`]: detects the out-of-memory (OOM) kills that the container runtime misses, such as a kill that comes
+//! before the runtime watches the container.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -11,38 +12,42 @@ use tracing::warn;
 use super::Cgroups;
 use crate::runtime::statistics::Counter;
 
-/// An event does not say which container it was about, so it counts only for one that ends this soon after its start.
+/// An OOM event does not name its container, so it counts only for a container that ends this soon after its start.
 const EVENTS_COUNT_FOR: Duration = Duration::from_secs(30);
 
-/// Watches the cgroup of a pod, because the runtime removes that of a container as soon as the container ends.
+/// Watches the cgroup of a pod, because the runtime removes the cgroup of a container as soon as the container ends.
 #[derive(Debug)]
 pub(in crate::runtime::cri) struct OomWatch {
     uid: String,
-    /// With v2, the pod's counter includes the kills in its containers.
+    /// The pod's number of OOM kills when the watch began. With v2, it includes the kills in the pod's containers.
     kills_before: Option<u64>,
-    /// With v1 it does not, but the kernel signals this eventfd when the pod or a cgroup above it runs out of memory.
+    /// An eventfd for v1, whose counter lacks the kills in containers. The kernel signals it when the pod or a cgroup
+    /// above it runs out of memory.
     events: Option<OwnedFd>,
     events_count_until: Instant,
 }
 
 impl Cgroups {
-    /// The watch sees only the kills after this call.
+    /// Begins to watch a pod. The watch sees only the kills after this call.
     pub(in crate::runtime::cri) fn watch_oom_kills(&self, uid: &str) -> OomWatch {
         let pod = self.parent(uid);
         let report = |error: &io::Error| warn!(cgroup = pod, %error, "cannot watch a pod for OOM kills");
         let events = if self.is_v2 { None } else { self.register_oom_events(&pod).inspect_err(report).ok() };
+
         let events_count_until = Instant::now() + EVENTS_COUNT_FOR;
         OomWatch { uid: uid.to_owned(), kills_before: self.count_oom_kills(&pod), events, events_count_until }
     }
 
-    /// Whether the kernel has killed a process of the container for memory. If its cgroup is gone, that of the pod answers.
-    /// With v1 this resets the eventfd, so it is called once for a watch.
+    /// Whether the kernel has killed a process of the container for memory. If the container's cgroup is gone, the
+    /// pod's cgroup is consulted. With v1 this resets the eventfd, so it must be called only once for a watch.
     pub(in crate::runtime::cri) fn has_oom_kill(&self, watch: &OomWatch, container_id: &str) -> bool {
         let own = self.find_container(&watch.uid, container_id);
         if let Some(kills) = own.and_then(|cgroup| self.count_oom_kills(&cgroup)) {
             return kills > 0;
         }
-        let events = watch.events.as_ref().filter(|_| Instant::now() < watch.events_count_until);
+
+        let do_events_count = Instant::now() < watch.events_count_until;
+        let events = if do_events_count { watch.events.as_ref() } else { None };
         // The removal of the pod's cgroup also signals the eventfd, so the counter is read after it.
         let is_signalled = events.is_some_and(|events| rustix::io::read(events, &mut [0; 8]).is_ok());
         let kills = self.count_oom_kills(&self.parent(&watch.uid));
@@ -53,11 +58,13 @@ impl Cgroups {
         self.read(cgroup, &[Counter::OomKills]).get(Counter::OomKills)
     }
 
-    /// The registration ends when the eventfd is closed.
+    /// Returns an eventfd that signals the OOM events of a cgroup of version 1. The registration ends when the eventfd
+    /// is closed.
     fn register_oom_events(&self, cgroup: &str) -> io::Result<OwnedFd> {
         let directory = self.locate("memory", cgroup);
         let events = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         let watched = File::open(directory.join("memory.oom_control"))?;
+
         let request = format!("{} {}", events.as_raw_fd(), watched.as_raw_fd());
         File::options().write(true).open(directory.join("cgroup.event_control"))?.write_all(request.as_bytes())?;
         Ok(events)
@@ -89,6 +96,7 @@ mod tests {
                 fs::write(pod.join(counter), "oom_kill 3\n")?;
                 fs::write(pod.join("cgroup.event_control"), "")?;
                 let watch = cgroups.watch_oom_kills("u");
+
                 if let Some(kills) = own_kills {
                     fs::create_dir(pod.join("c"))?;
                     fs::write(pod.join("c").join(counter), format!("oom_kill {kills}\n"))?;
@@ -101,6 +109,7 @@ mod tests {
                 if !pod_stays {
                     fs::remove_dir_all(&pod)?;
                 }
+
                 assert_eq!(cgroups.has_oom_kill(&watch, "c"), expected, "{counter}: {case:?}");
             }
         }
@@ -114,6 +123,7 @@ mod tests {
         let pod = cgroups.locate("memory", &cgroups.parent("u"));
         fs::create_dir_all(&pod)?;
         fs::write(pod.join("memory.oom_control"), "oom_kill 0\n")?;
+
         for (time_left, expected) in [(EVENTS_COUNT_FOR, true), (Duration::ZERO, false)] {
             let events = Some(eventfd(1, EventfdFlags::CLOEXEC)?);
             let watch =

@@ -1,4 +1,4 @@
-//! The configuration files of containerd and of the CNI plugins.
+//! Generates the configuration files of the agent's own containerd and of the CNI plugins.
 
 use std::ffi::CString;
 use std::os::unix::fs::MetadataExt;
@@ -15,15 +15,16 @@ use super::{Paths, find_program, host, pause, quoted};
 
 pub(super) const NETWORK: &str = "quilt";
 
-/// The variables that containerd reads only at its start.
+/// The environment variables that containerd reads only at its start.
 const VARIABLES: [&str; 8] =
     ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy", "SSL_CERT_FILE", "SSL_CERT_DIR"];
 
-/// What the configuration depends on.
+/// The properties of the host that containerd's configuration depends on.
 #[derive(Debug)]
 pub(super) struct HostFacts {
     snapshotter: &'static str,
-    /// A hash of what else needs a restart when it changes: the program, the network namespace and [`VARIABLES`].
+    /// A hash of the other inputs whose change needs a restart of containerd: its program, the network namespace and
+    /// [`VARIABLES`].
     environment: String,
 }
 
@@ -40,6 +41,7 @@ impl HostFacts {
                 "native"
             }
         };
+
         let program = find_program("containerd").and_then(|path| path.metadata().ok());
         let environment = format!(
             "{:?}",
@@ -60,13 +62,15 @@ fn mount_overlay(directory: &Path) -> std::io::Result<()> {
         let _not_mounted = rustix::mount::unmount(&merged, UnmountFlags::DETACH);
         durable::remove_dir(directory)
     };
+
     remove()?;
     for name in ["lower", "upper", "work", "merged"] {
         durable::private_directory(&directory.join(name))?;
     }
+
     let options = CString::new(format!("lowerdir={0}/lower,upperdir={0}/upper,workdir={0}/work", directory.display()))?;
     let mounted = rustix::mount::mount("overlay", &merged, "overlay", MountFlags::empty(), options.as_c_str());
-    // On some file systems the kernel mounts it read-only.
+    // A test write is needed, because on some file systems the kernel mounts the overlay read-only.
     let written = mounted.map_err(std::io::Error::from).and_then(|()| std::fs::write(merged.join("file"), ""));
     remove().and(written)
 }
@@ -77,12 +81,14 @@ pub(crate) fn uses_overlays(paths: &Paths) -> bool {
         && std::fs::read_to_string(paths.config()).is_ok_and(|config| config.contains(r#"snapshotter = "overlayfs""#))
 }
 
-/// In version 2 of the format, which containerd 2 converts. Each release ignores the plugins that it does not have.
+/// Returns containerd's `config.toml`. It is in version 2 of the format, which containerd 2 converts. Each release
+/// ignores the plugins that it does not have.
 pub(super) fn containerd(paths: &Paths, facts: &HostFacts) -> String {
     let HostFacts { snapshotter, environment } = facts;
     let may_lower_oom_score = host::may_lower_oom_score();
     let uses_systemd = host::uses_systemd();
     let cni_directory = host::cni_directory().unwrap_or_default();
+
     let describe = |(name, program): (&str, Option<PathBuf>)| {
         let table = format!(r#"plugins."io.containerd.grpc.v1.cri".containerd.runtimes.{name}"#);
         let root = quoted(paths.runc());
@@ -92,9 +98,11 @@ pub(super) fn containerd(paths: &Paths, facts: &HostFacts) -> String {
              [{table}.options]\nRoot = {root}\nSystemdCgroup = {uses_systemd}\n{program}\n"
         )
     };
+
     // NVIDIA's device plugin only names the GPUs of a container, and this wrapper of runc adds them.
     let nvidia = find_program("nvidia-container-runtime").map(|program| ("nvidia", Some(program)));
     let runtimes: String = [("runc", None)].into_iter().chain(nvidia).map(describe).collect();
+
     format!(
         r#"# quiltd agent replaces this file at its start. Environment: {environment}
 version = 2
@@ -149,7 +157,8 @@ config_path = {hosts}
     )
 }
 
-/// A routed veth for each pod, with an address of the node's subnet. Plugins before 1.0 know no later version.
+/// Returns the CNI configuration: a routed veth pair for each pod, with an address of the node's subnet. It has
+/// `cniVersion` 0.4.0, because plugins before 1.0 know no later version.
 pub(super) fn cni(paths: &Paths, subnet: Ipv4Net, mtu: u32) -> String {
     let addresses = json!({
         "type": "host-local",

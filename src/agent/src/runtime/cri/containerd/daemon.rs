@@ -1,7 +1,8 @@
-//! [`Daemon`]: the process of the agent's containerd.
+//! [`Daemon`]: finds, starts and stops the process of the agent's own containerd.
 //!
-//! Its standard input is a locked file, so there is never a second one, whenever an agent is killed. The socket tells
-//! its pid.
+//! containerd gets a locked file as its standard input, and so holds the lock as long as it runs. This rules out a
+//! second containerd, at whatever moment an agent is killed. The PID of a running containerd comes from the peer
+//! credentials of its socket.
 
 use std::fs::File;
 use std::io;
@@ -28,7 +29,7 @@ use crate::runtime::cri::client::Client;
 use crate::runtime::pidfd::Pidfd;
 
 const STARTS_MAX: usize = 3;
-/// containerd loads all its containers before it answers.
+/// The time limit for a start. It is long, because containerd loads all its containers before it answers.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -43,6 +44,7 @@ impl Daemon {
         Pidfd::open(pid).map(Self)
     }
 
+    /// Finds the containerd that holds the lock, if any.
     async fn find(paths: &Paths) -> Result<Option<Self>, AgentError> {
         let deadline = Instant::now() + START_TIMEOUT;
         while paths.run.exists() && try_lock(paths)?.is_none() {
@@ -55,21 +57,25 @@ impl Daemon {
                 Err(_starting_or_ending) => sleep(POLL_INTERVAL).await,
             }
         }
+
         Ok(None)
     }
 
-    /// Returns when it serves CRI. One that ends before that may have been killed, and is started again.
+    /// Finds or starts containerd, and returns once it serves CRI. A containerd that ends before that may have been
+    /// killed, and is started again.
     pub(super) async fn find_or_start(paths: &Paths) -> Result<Self, AgentError> {
         durable::private_directory(&paths.run).map_err(AgentError::file(&paths.run))?;
+
         for _ in 0..STARTS_MAX {
             if let Some(daemon) = Self::try_start(paths).await? {
                 return Ok(daemon);
             }
         }
+
         Err(failure(paths, "has ended at its start"))
     }
 
-    /// `None` if it has ended.
+    /// Makes one attempt. Returns `None` if containerd has ended before it served CRI.
     async fn try_start(paths: &Paths) -> Result<Option<Self>, AgentError> {
         let daemon = loop {
             if let Some(daemon) = Self::find(paths).await? {
@@ -79,6 +85,7 @@ impl Daemon {
                 break Self::spawn(paths, lock).map_err(|error| failure(paths, &format!("cannot start ({error})")))?;
             }
         };
+
         let problem = tokio::select! {
             () = daemon.ended() => return Ok(None),
             serves = timeout(START_TIMEOUT, serves_cri(paths)) => match serves {
@@ -87,6 +94,7 @@ impl Daemon {
                 Err(_elapsed) => "does not answer",
             },
         };
+
         let error = failure(paths, problem);
         daemon.stop().await;
         Err(error)
@@ -95,11 +103,12 @@ impl Daemon {
     fn spawn(paths: &Paths, lock: File) -> io::Result<Self> {
         rotate_log(paths);
         let log = File::options().create(true).append(true).open(paths.log())?;
+
         let mut child = Command::new(find_program("containerd").ok_or(io::ErrorKind::NotFound)?)
             .arg("--config")
             .arg(paths.config())
             .env("PATH", std::env::join_paths(search_path()).map_err(io::Error::other)?)
-            // It would report its state as that of the agent's unit.
+            // With this variable, containerd would report its state to systemd as that of the agent's unit.
             .env_remove("NOTIFY_SOCKET")
             .current_dir("/")
             .stdin(lock)
@@ -107,6 +116,7 @@ impl Daemon {
             .stderr(log)
             .process_group(0)
             .spawn()?;
+
         let daemon = Self::open(child.id().map(u32::cast_signed))?;
         info!(pid = child.id(), socket = %paths.socket().display(), "started containerd");
         tokio::spawn(async move { child.wait().await });
@@ -127,7 +137,7 @@ impl Daemon {
     }
 }
 
-/// Ends containerd, if it runs. Its containers go on.
+/// Ends containerd, if it runs. Its containers keep running.
 pub(super) async fn stop(paths: &Paths) -> Result<(), AgentError> {
     if let Some(daemon) = Daemon::find(paths).await? {
         daemon.stop().await;
@@ -136,14 +146,14 @@ pub(super) async fn stop(paths: &Paths) -> Result<(), AgentError> {
     Ok(())
 }
 
-/// `None` if a containerd has the lock.
+/// Takes the lock. Returns `None` if a containerd holds it.
 fn try_lock(paths: &Paths) -> Result<Option<File>, AgentError> {
     let path = paths.run.join("containerd.lock");
     let file = File::options().create(true).append(true).open(&path).map_err(AgentError::file(path))?;
     Ok(rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive).ok().map(|()| file))
 }
 
-/// Waits until it is known.
+/// Waits until containerd answers, and returns whether it serves CRI v1.
 async fn serves_cri(paths: &Paths) -> bool {
     let client = Client::new(&paths.socket());
     loop {
@@ -162,7 +172,7 @@ fn failure(paths: &Paths, problem: &str) -> AgentError {
     AgentError::Host { problem: format!("containerd {problem}{last}"), cure: format!("see {}", paths.log().display()) }
 }
 
-/// Copies a long log and empties it, since containerd keeps it open.
+/// Rotates a long log by copying and truncating it, since containerd keeps the file open.
 pub(super) fn rotate_log(paths: &Paths) {
     let log = paths.log();
     if log.metadata().is_ok_and(|file| file.len() > LOG_BYTES_MAX) {
@@ -186,14 +196,16 @@ pub(super) async fn kill_containers(paths: &Paths) {
             }
         }
     }
+
     for shim in find_shims(paths) {
         shim.kill("its containerd is stopped").await;
     }
 }
 
-/// The process that containerd starts for a sandbox, or for a container that cannot reach the one of its sandbox.
+/// A shim: the process that containerd starts to watch a sandbox, or to watch a container that cannot reach the shim of
+/// its sandbox.
 pub(crate) struct Shim {
-    /// Of that sandbox or container.
+    /// The ID of that sandbox or container.
     pub(crate) id: String,
     process: Daemon,
 }
@@ -206,20 +218,24 @@ impl Shim {
     }
 }
 
+/// Finds the shims of this agent's containerd by their command lines.
 pub(super) fn find_shims(paths: &Paths) -> Vec<Shim> {
     let Ok(run) = paths.run.metadata() else { return Vec::new() };
     let socket = paths.socket();
+
     let read_shim = |process: std::fs::DirEntry| {
         let line = std::fs::read(process.path().join("cmdline")).ok()?;
         let mut words = line.split(|byte| *byte == 0);
         words.next().filter(|program| program.ends_with(b"containerd-shim-runc-v2"))?;
         words.clone().find(|word| *word == socket.as_os_str().as_bytes())?;
         let id = String::from_utf8_lossy(words.skip_while(|word| *word != b"-id").nth(1)?).into_owned();
-        // In another mount namespace, the same path is that of another agent.
+
+        // In another mount namespace, the same socket path belongs to another agent.
         let theirs = std::fs::metadata(format!("{}/root{}", process.path().display(), paths.run.display())).ok();
         theirs.filter(|theirs| (theirs.dev(), theirs.ino()) == (run.dev(), run.ino()))?;
         Some(Shim { id, process: Daemon::open(process.file_name().to_string_lossy().parse().ok()).ok()? })
     };
+
     Path::new("/proc").read_dir().into_iter().flatten().flatten().filter_map(read_shim).collect()
 }
 
@@ -236,12 +252,15 @@ mod tests {
         std::fs::create_dir(&paths.data).expect("creates");
         let mut log = File::options().create(true).append(true).open(paths.log()).expect("opens");
         let length = |name: &str| paths.data.join(name).metadata().map(|file| file.len()).ok();
+
         log.set_len(LOG_BYTES_MAX).expect("grows");
         rotate_log(&paths);
         assert_eq!(length("containerd.log.1"), None);
+
         log.write_all(b"a").expect("writes");
         rotate_log(&paths);
         log.write_all(b"bc").expect("writes");
-        assert_eq!((length("containerd.log"), length("containerd.log.1")), (Some(2), Some(LOG_BYTES_MAX + 1)));
+        assert_eq!(length("containerd.log"), Some(2));
+        assert_eq!(length("containerd.log.1"), Some(LOG_BYTES_MAX + 1));
     }
 }

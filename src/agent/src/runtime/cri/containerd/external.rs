@@ -1,4 +1,5 @@
-//! Checks the runtime of `--cri-socket`. Its configuration is the host's, and is never changed.
+//! Checks the external container runtime that `--cri-socket` names. Its configuration belongs to the host, and is never
+//! changed.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use crate::error::AgentError;
 use crate::runtime::cri::api::{RuntimeStatusRequest, StatusResponse};
 use crate::runtime::cri::client::{Client, once};
 
-/// The runtime may be starting, or reading the CNI file.
+/// How long the runtime may take to become ready. It may be starting, or still reading the CNI file.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -21,6 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) async fn check(socket: &Path, cni_file: &Path, subnet: Ipv4Net) -> Result<bool, AgentError> {
     let client = Client::new(socket);
     let deadline = Instant::now() + READY_TIMEOUT;
+
     loop {
         let checked = match once(client.runtime().status(RuntimeStatusRequest { verbose: true })).await {
             Ok(status) => check_status(&status, cni_file, subnet),
@@ -33,6 +35,7 @@ pub(super) async fn check(socket: &Path, cni_file: &Path, subnet: Ipv4Net) -> Re
                 "start it, or leave out --cri-socket so that the agent runs a containerd of its own".to_owned(),
             )),
         };
+
         match checked {
             Ok(uses_systemd) => return Ok(uses_systemd),
             Err((problem, cure)) if Instant::now() > deadline => {
@@ -46,10 +49,12 @@ pub(super) async fn check(socket: &Path, cni_file: &Path, subnet: Ipv4Net) -> Re
     }
 }
 
-/// The error is a problem and its cure. Only containerd shows its configuration.
+/// Checks the runtime's status, and returns whether systemd manages its cgroups. The error is a problem and its cure.
+/// Only containerd shows its configuration in the status.
 fn check_status(status: &StatusResponse, cni_file: &Path, subnet: Ipv4Net) -> Result<bool, (String, String)> {
     let config = status.info.get("config").and_then(|config| serde_json::from_str::<Value>(config).ok());
     let config = config.unwrap_or_default();
+
     let failed = |name: &str| {
         let mut conditions = status.status.iter().flat_map(|status| &status.conditions);
         conditions.find(|condition| condition.r#type == name && !condition.status).map(|failed| failed.message.clone())
@@ -57,6 +62,7 @@ fn check_status(status: &StatusResponse, cni_file: &Path, subnet: Ipv4Net) -> Re
     if let Some(message) = failed("RuntimeReady") {
         return Err((format!("is not ready: {message}"), "see its log".to_owned()));
     }
+
     let has_other_network = status.info.get("cniconfig").is_some_and(|cni| !cni.contains(&subnet.trunc().to_string()));
     let other_network = has_other_network.then(|| format!("its CNI configuration lacks the node's subnet {subnet}"));
     if let Some(message) = failed("NetworkReady").or(other_network) {
@@ -64,6 +70,7 @@ fn check_status(status: &StatusResponse, cni_file: &Path, subnet: Ipv4Net) -> Re
         let cure = format!("run ln -s {} {directory}/00-quilt.conflist, and restart the runtime", cni_file.display());
         return Err((format!("cannot connect pods: {message}"), cure));
     }
+
     let directories = config["cni"]["binDirs"].as_array().into_iter().flatten().chain([&config["cni"]["binDir"]]);
     let directories: Vec<&str> = directories.filter_map(Value::as_str).filter(|path| !path.is_empty()).collect();
     if !directories.is_empty() && !directories.iter().any(|path| Path::new(path).join("ptp").exists()) {
@@ -73,6 +80,7 @@ fn check_status(status: &StatusResponse, cni_file: &Path, subnet: Ipv4Net) -> Re
         };
         return Err((format!("finds no CNI plugin ptp in {}", directories.join(", ")), cure));
     }
+
     let Some(default) = config["containerd"]["defaultRuntimeName"].as_str() else { return Ok(host::runs_systemd()) };
     Ok(config["containerd"]["runtimes"][default]["options"]["SystemdCgroup"] == true)
 }
@@ -93,8 +101,10 @@ mod tests {
             let status = StatusResponse { info: info.into_iter().collect(), ..StatusResponse::default() };
             check_status(&status, Path::new("/data/quilt.conflist"), "10.42.1.0/24".parse().expect("a subnet"))
         };
+
         assert_eq!(check(r#"{"subnet": "10.42.1.0/24"}"#, true), Ok(true));
         assert_eq!(check(r#"{"subnet": "10.42.1.0/24"}"#, false), Ok(false));
+
         let (problem, cure) = check(r#"{"subnet": "10.88.0.0/16"}"#, true).expect_err("another network");
         assert!(problem.ends_with("lacks the node's subnet 10.42.1.0/24"), "{problem}");
         assert!(cure.contains("ln -s /data/quilt.conflist /cni/00-quilt.conflist"), "{cure}");

@@ -1,4 +1,4 @@
-//! What containerd needs of the host.
+//! Checks that the host has the programs, privileges and cgroups that containerd needs.
 
 use std::path::Path;
 
@@ -8,17 +8,18 @@ use rustix::thread::CapabilitySet;
 
 use super::pause;
 
-/// Those of Debian, of the plugins' own releases, and of Fedora, SUSE and Alpine.
+/// The directories of the CNI plugins: on Debian, in the plugins' own releases, and on Fedora, SUSE and Alpine.
 const CNI_DIRECTORIES: [&str; 3] = ["/usr/lib/cni", "/opt/cni/bin", "/usr/libexec/cni"];
 const CNI_PLUGINS: [&str; 3] = ["ptp", "host-local", "loopback"];
 const CGROUPS: &str = "/sys/fs/cgroup";
 
-/// What keeps the agent from running a containerd.
+/// Lists what the host lacks to run the agent's own containerd.
 pub(crate) fn check_host() -> Vec<Missing> {
     let mut missing = Vec::from_iter(check_privileges());
     let mut lacks = |what: String, packages: &'static [&'static str]| {
         missing.push(Missing { what, cure: format!("install the package {}", packages.join(" ")), packages });
     };
+
     if let Some(name) = ["containerd", "containerd-shim-runc-v2"].into_iter().find(|name| find_program(name).is_none())
     {
         lacks(format!("{name} is not installed"), &["containerd"]);
@@ -31,6 +32,7 @@ pub(crate) fn check_host() -> Vec<Missing> {
         let directories = CNI_DIRECTORIES.join(", ");
         lacks(format!("the CNI plugins {plugins} are in none of {directories}"), &["containernetworking-plugins"]);
     }
+
     missing
 }
 
@@ -38,6 +40,7 @@ fn check_privileges() -> Option<Missing> {
     let cgroups = Path::new(CGROUPS);
     let hierarchy = if has_cgroup_v2() { cgroups.to_owned() } else { cgroups.join("memory") };
     let read = |name| std::fs::read_to_string(cgroups.join(name)).unwrap_or_default();
+
     let (what, cure) = if pause::CODE.is_empty() {
         ("containers run only on x86-64 and arm64", "use --runtime process")
     } else if !rustix::process::geteuid().is_root() {
@@ -49,7 +52,8 @@ fn check_privileges() -> Option<Missing> {
     } else if rustix::fs::access(&hierarchy, Access::WRITE_OK).is_err() {
         ("/sys/fs/cgroup is read-only", "run it on a host, or in a privileged container")
     } else if !read("cgroup.type").is_empty() && !read("cgroup.procs").is_empty() {
-        // Only the machine's own root has no type, and may have both processes and controllers for its children.
+        // Only the machine's real root cgroup has no type, and only it may have both processes and controllers for its
+        // children.
         (
             "the root cgroup of this container has processes, so it cannot limit those of pods",
             "move them: mkdir /sys/fs/cgroup/init; xargs -n 1 < /sys/fs/cgroup/cgroup.procs > /sys/fs/cgroup/init/cgroup.procs",
@@ -57,6 +61,7 @@ fn check_privileges() -> Option<Missing> {
     } else {
         return None;
     };
+
     Some(Missing { what: what.to_owned(), cure: cure.to_owned(), packages: &[] })
 }
 
@@ -86,7 +91,8 @@ pub(super) fn runs_systemd() -> bool {
     Path::new("/run/systemd/system").exists()
 }
 
-/// With cgroup v2, systemd takes controllers away from cgroups that it does not know.
+/// Whether cgroups must be managed through systemd. With cgroup v2, systemd takes controllers away from cgroups that it
+/// does not know.
 pub(super) fn uses_systemd() -> bool {
     runs_systemd() && has_cgroup_v2()
 }

@@ -1,5 +1,7 @@
-//! [`Containerd`]: the runtime behind the CRI socket. Unless `--cri-socket` names one, the agent runs the host's
-//! containerd with directories and a configuration of its own. That containerd outlives the agent.
+//! [`Containerd`]: the container runtime behind the CRI socket.
+//!
+//! Unless `--cri-socket` names an external runtime, the agent runs the host's containerd program with directories and a
+//! configuration of its own. That containerd outlives the agent.
 
 mod config;
 mod daemon;
@@ -34,7 +36,7 @@ const RESTART_DELAY_MIN: Duration = Duration::from_millis(200);
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(10);
 const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Dropping it leaves containerd running.
+/// A runtime that is ready. Dropping this value leaves containerd running.
 #[derive(Debug)]
 pub(crate) struct Containerd {
     socket: PathBuf,
@@ -43,17 +45,20 @@ pub(crate) struct Containerd {
 }
 
 impl Containerd {
-    /// Returns when the runtime is ready. A containerd that runs already is restarted only if its configuration differs.
+    /// Starts or checks the runtime, and returns when it is ready. A containerd that runs already is restarted only if
+    /// its configuration differs.
     pub(crate) async fn start(options: &AgentOptions, subnet: Ipv4Net, mtu: u32) -> Result<Self, AgentError> {
         let paths = Paths::new(&options.data_dir);
         let socket = match &options.containers.socket {
             Some(socket) => std::path::absolute(socket).map_err(AgentError::file(socket))?,
             None => paths.socket(),
         };
+
         if options.containers.socket.is_none() && !paths.root().exists() {
             // If the directory was deleted, a new containerd would not know the containers that still run.
             stop(&options.data_dir).await?;
         }
+
         paths.create(&socket)?;
         write_changed(&paths.cni_file(), &config::cni(&paths, subnet, mtu))?;
         if options.containers.socket.is_some() {
@@ -69,10 +74,11 @@ impl Containerd {
 
         let config = config::containerd(&paths, &config::HostFacts::detect(&paths));
         if std::fs::read_to_string(paths.config()).ok().as_ref() != Some(&config) {
-            // In this order, the file always describes the containerd that runs.
+            // containerd is stopped before the file changes, so the file always describes the containerd that runs.
             daemon::stop(&paths).await?;
             write_changed(&paths.config(), &config)?;
         }
+
         let daemon = Daemon::find_or_start(&paths).await?;
         containerd.tasks.push(tokio::spawn(supervise(paths, daemon)).abort_handle());
         Ok(containerd)
@@ -141,8 +147,8 @@ pub(crate) async fn stop(data_dir: &Path) -> Result<(), AgentError> {
     remove_directory(&paths.run)
 }
 
-/// What containerd mounts as `/etc/hostname` and `/etc/resolv.conf`. Without a `data_dir`, it is the host's containerd, with its
-/// default directory.
+/// Returns the files that containerd mounts as `/etc/hostname` and `/etc/resolv.conf` in a sandbox. Without a
+/// `data_dir`, they are in the default directory of the host's containerd.
 pub(crate) fn list_sandbox_files(data_dir: Option<&Path>, id: &str) -> [PathBuf; 2] {
     let root = data_dir.map_or_else(|| "/var/lib/containerd".into(), |data_dir| Paths::new(data_dir).root());
     ["hostname", "resolv.conf"].map(|name| root.join("io.containerd.grpc.v1.cri/sandboxes").join(id).join(name))
@@ -163,6 +169,7 @@ async fn supervise(paths: Paths, mut daemon: Daemon) {
         while timeout(LOG_CHECK_INTERVAL, daemon.ended()).await.is_err() {
             daemon::rotate_log(&paths);
         }
+
         warn!(log = %paths.log().display(), "containerd has ended: restarting it");
         let mut delay = RESTART_DELAY_MIN;
         daemon = loop {
@@ -177,7 +184,7 @@ async fn supervise(paths: Paths, mut daemon: Daemon) {
     }
 }
 
-/// Leaves a file alone that has this content: containerd watches some.
+/// Writes a file unless it has this content already, because containerd watches some files for changes.
 fn write_changed(path: &Path, content: &str) -> Result<(), AgentError> {
     if std::fs::read(path).is_ok_and(|present| present == content.as_bytes()) {
         return Ok(());
@@ -185,7 +192,7 @@ fn write_changed(path: &Path, content: &str) -> Result<(), AgentError> {
     durable::replace(path, content.as_bytes()).map_err(AgentError::file(path))
 }
 
-/// A string in TOML, which has the escapes of JSON.
+/// Quotes a text as a TOML string, which has the escapes of JSON.
 fn quoted(text: impl AsRef<std::ffi::OsStr>) -> String {
     serde_json::Value::from(text.as_ref().to_string_lossy()).to_string().replace('\x7f', r"\u007f")
 }

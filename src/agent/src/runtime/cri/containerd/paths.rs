@@ -1,4 +1,4 @@
-//! [`Paths`]: where the files of an agent's runtime are.
+//! [`Paths`]: the places of the files of an agent's containerd.
 //!
 //! ```text
 //! DATA/containerd/
@@ -7,7 +7,7 @@
 //!   cri.sock                         a link to the socket in use, also to that of --cri-socket
 //!   imported                         the names of imported images, one in each line
 //!   root/                            images and containers
-//! /run/quilt/HASH/                   what ends with a reboot: the socket, mounts, the addresses of pods
+//! /run/quilt/HASH/                   state that ends with a reboot: the socket, mounts, the addresses of pods
 //! ```
 
 use std::fs::Permissions;
@@ -22,17 +22,20 @@ use crate::error::AgentError;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Paths {
+    /// The directory `containerd` in the agent's data directory.
     pub(crate) data: PathBuf,
-    /// Named by a hash of the data directory, since the path of a socket has at most 107 bytes.
+    /// The directory in `/run`. It is named by a hash of the data directory, since the path of a socket has at most 107
+    /// bytes.
     pub(super) run: PathBuf,
 }
 
 impl Paths {
     pub(crate) fn new(data_dir: &Path) -> Self {
-        // Links are resolved as far as it exists, so that the containerd of a deleted directory is still found.
+        // Links are resolved as far as the path exists, so that the containerd of a deleted directory is still found.
         let absolute = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
         let resolve = |parent: &Path| Some(parent.canonicalize().ok()?.join(absolute.strip_prefix(parent).ok()?));
         let data = absolute.ancestors().find_map(resolve).unwrap_or_default().join("containerd");
+
         let hash = hex::encode(&digest(&SHA256, data.as_os_str().as_bytes()).as_ref()[..6]);
         Self { data, run: Path::new("/run/quilt").join(hash) }
     }
@@ -42,10 +45,13 @@ impl Paths {
         for directory in [&self.cni(), &self.run] {
             durable::private_directory(directory).map_err(AgentError::file(directory))?;
         }
-        // The root of a pod with a user namespace is another user of the host, and has to reach its root file system.
+
+        // In a pod with a user namespace, root is another user of the host, who has to reach the container's root file
+        // system.
         for directory in self.run.ancestors().take(2) {
             std::fs::set_permissions(directory, Permissions::from_mode(0o711)).map_err(AgentError::file(directory))?;
         }
+
         let link = self.socket_link();
         let linked = durable::remove_optional(&link).and_then(|()| std::os::unix::fs::symlink(socket, &link));
         linked.map_err(AgentError::file(link))
@@ -110,6 +116,7 @@ mod tests {
         let long = directory.path().join("d".repeat(200));
         std::fs::create_dir(&long).expect("creates");
         std::os::unix::fs::symlink(&long, directory.path().join("link")).expect("links");
+
         let socket = Paths::new(&long).socket();
         assert!(socket.as_os_str().len() < 64, "{socket:?}");
         assert_eq!(Paths::new(&directory.path().join("link/")).socket(), socket);

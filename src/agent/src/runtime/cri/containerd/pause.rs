@@ -1,5 +1,7 @@
-//! The image of the process that holds a pod's namespaces. CRI cannot import images, so the agent serves this one as a
-//! registry on the loopback interface. containerd pulls it by its digest, also after it was removed.
+//! The *pause* image: its only process holds the namespaces of a pod.
+//!
+//! CRI cannot import images, so the agent builds this image in memory and serves it as a registry on the loopback
+//! interface. containerd pulls it by its digest, and pulls it again if it was removed.
 
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -18,15 +20,17 @@ use tokio::time::{sleep, timeout};
 use crate::error::AgentError;
 use crate::runtime::cri::images::oci::{Image, Layer};
 
-/// A name that never resolves. Its `hosts.toml` has the port, which changes with each start of the agent.
+/// The name of the registry, which never resolves. Its `hosts.toml` has the port, which changes with each start of the
+/// agent.
 pub(crate) const REGISTRY: &str = "quilt.invalid";
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 const IS_ARM: bool = cfg!(target_arch = "aarch64");
 
-/// Ignores SIGCHLD, so that the kernel reaps the orphans of a shared PID namespace, and exits at SIGINT or SIGTERM. As
-/// process 1 it would not get them by default, and a host that shuts down would wait for it.
+/// The machine code of the pause program. It ignores SIGCHLD, so that the kernel reaps the orphans of a shared PID
+/// namespace. It exits at SIGINT or SIGTERM: process 1 does not get these signals by default, and a host that shuts
+/// down would wait for it.
 pub(super) const CODE: &[&[u8]] = if cfg!(target_arch = "x86_64") {
     &[
         b"\x6a\x00\x6a\x00\x6a\x00\x6a\x01", // push a sigaction with SIG_IGN
@@ -73,16 +77,19 @@ static IMAGE: LazyLock<Image> = LazyLock::new(|| {
     added.and_then(|()| Image::new(layer, &config)).expect("it is written to memory")
 });
 
-/// A static ELF file with one segment.
+/// Builds the pause program as a static ELF file with one segment.
 fn program() -> Vec<u8> {
     const BASE: u64 = 0x40_0000;
     const HEADERS: u64 = 64 + 56;
+
     let code = CODE.concat();
     let size = HEADERS + code.len() as u64;
     let machine = if IS_ARM { 183 } else { 62 };
-    // Values, and their sizes in bytes.
+
+    // The fields of the ELF header and of the program header, each as a value and its size in bytes.
     let file = [(2, 2), (machine, 2), (1, 4), (BASE + HEADERS, 8), (64, 8), (0, 8), (0, 4), (64, 2), (56, 2), (1, 8)];
     let segment = [(1, 4), (5, 4), (0, 8), (BASE, 8), (BASE, 8), (size, 8), (size, 8), (0x1_0000, 8)];
+
     let fields = file.into_iter().chain(segment).flat_map(|(value, size)| value.to_le_bytes().into_iter().take(size));
     b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0".iter().copied().chain(fields).chain(code).collect()
 }
@@ -91,7 +98,7 @@ pub(super) fn name() -> String {
     format!("{REGISTRY}/pause@{}", IMAGE.manifest.digest)
 }
 
-/// The address of the registry, and the task that serves it.
+/// Opens the registry. Returns its address, and the future that serves it.
 pub(super) async fn bind() -> Result<(SocketAddr, impl Future<Output = ()>), AgentError> {
     let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let failed = |source| AgentError::Listen { address: any_port, source };
@@ -113,7 +120,7 @@ async fn serve(listener: TcpListener) {
     }
 }
 
-/// Manifests and blobs alike are asked for by their digest.
+/// Answers a request for a manifest or a blob. The path of either ends with its digest.
 fn respond(path: &str) -> Response<Full<&'static [u8]>> {
     let response = match LazyLock::force(&IMAGE).blobs().into_iter().find(|blob| path.ends_with(&blob.digest)) {
         Some(blob) => Response::builder()

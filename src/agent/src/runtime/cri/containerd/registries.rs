@@ -1,4 +1,5 @@
-//! [`Registries`]: the file of `--registries-file`, in the format of k3s, and what containerd needs in its place.
+//! [`Registries`]: parses `--registries-file`, which has the format of k3s' `registries.yaml`, and writes the
+//! `hosts.toml` files that containerd reads instead.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,18 +19,19 @@ use super::{pause, quoted};
 use crate::error::AgentError;
 use crate::runtime::cri::api::AuthConfig;
 
-/// Stands for every registry without an entry of its own.
+/// The name that stands for every registry without an entry of its own.
 const ANY: &str = "*";
 
-/// By the host of a registry, with its port. TLS is lines of TOML.
+/// Mirrors, TLS settings and logins, keyed by the `host:port` of a registry.
 #[derive(Default)]
 pub(crate) struct Registries {
     mirrors: BTreeMap<String, Vec<Url>>,
+    /// The TLS settings, as lines for a `hosts.toml`.
     tls: BTreeMap<String, String>,
     logins: BTreeMap<String, AuthConfig>,
 }
 
-/// A value of the file. Errors name its place and never quote it, since it may be a password.
+/// A value in the file, with its place. Errors name the place and never quote the value, since it may be a password.
 struct Field<'a> {
     place: String,
     value: &'a Value,
@@ -52,7 +54,7 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// These fields of a mapping that has no others.
+    /// Returns these fields of a mapping. Fails if the mapping has any other field.
     fn fields<const N: usize>(&self, names: [&str; N]) -> Result<[Self; N], String> {
         match self.keys()?.into_iter().find(|key| !names.contains(key)) {
             Some(key) => Err(self.get(key).error(&format!("unknown field, expected {}", names.join(", ")))),
@@ -60,7 +62,7 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// The entries of a mapping by registry.
+    /// Returns the entries of a mapping whose keys are registries.
     fn registries(&self) -> Result<Vec<(String, Self)>, String> {
         let entry = |name: &str| {
             let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_:[]".contains(&byte));
@@ -81,7 +83,7 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// The quoted path of a file with a `T`.
+    /// Checks that the value names a PEM file with a `T`, and returns the file's path quoted for TOML.
     fn pem_file<T: PemObject>(&self, directory: &Path, what: &str) -> Result<Option<String>, String> {
         let Some(path) = self.text()?.map(|path| directory.join(path)) else { return Ok(None) };
         let content = std::fs::read(&path).map_err(|error| self.error(&format!("{}: {error}", path.display())))?;
@@ -98,6 +100,7 @@ impl<'a> Field<'a> {
             let url = Url::parse(&format!("{}{text}", if text.contains("://") { "" } else { scheme })).ok()?;
             (matches!(url.scheme(), "http" | "https") && !url.authority().contains('@')).then_some(url)
         };
+
         match self.value {
             Value::Null => Ok(Vec::new()),
             Value::Array(items) => items.iter().map(|item| parse(item).ok_or_else(invalid)).collect(),
@@ -107,16 +110,19 @@ impl<'a> Field<'a> {
 
     fn tls(&self, directory: &Path) -> Result<String, String> {
         let [ca, certificate, key, skip] = self.fields(["ca_file", "cert_file", "key_file", "insecure_skip_verify"])?;
+
         let mut lines = String::new();
         if let Some(ca) = ca.pem_file::<CertificateDer<'_>>(directory, "certificate")? {
             lines += &format!("ca = {ca}\n");
         }
+
         let certificate = certificate.pem_file::<CertificateDer<'_>>(directory, "certificate")?;
         match (certificate, key.pem_file::<PrivateKeyDer<'_>>(directory, "private key")?) {
             (Some(certificate), Some(key)) => lines += &format!("client = [[{certificate}, {key}]]\n"),
             (None, None) => {}
             _ => return Err(self.error("cert_file and key_file need each other")),
         }
+
         match skip.value {
             Value::Bool(true) => lines += "skip_verify = true\n",
             Value::Bool(false) | Value::Null => {}
@@ -128,6 +134,7 @@ impl<'a> Field<'a> {
     fn login(&self) -> Result<AuthConfig, String> {
         let [username, password, auth, token] = self.fields(["username", "password", "auth", "identity_token"])?;
         let decoded = auth.text()?.map(|text| String::from_utf8(STANDARD.decode(text).ok()?).ok());
+
         let (username, password) = match (username.text()?, password.text()?, &decoded) {
             (Some(username), Some(password), _) => (username, password),
             (None, None, None) => ("", ""),
@@ -137,6 +144,7 @@ impl<'a> Field<'a> {
             }
             _ => return Err(self.error("username and password need each other")),
         };
+
         Ok(AuthConfig {
             username: username.to_owned(),
             password: password.to_owned(),
@@ -161,12 +169,12 @@ impl Registries {
         parsed.map_err(|reason| AgentError::Content { path: file.to_owned(), reason })
     }
 
-    /// Paths are relative to `directory`.
+    /// Parses the file. Paths in it are relative to `directory`.
     fn parse(content: &[u8], directory: &Path) -> Result<Self, String> {
         let document = match document::yaml(content) {
             Ok(document) => document,
             Err(DecodeError::NoDocument) => return Ok(Self::default()),
-            // The description of the problem may quote a password.
+            // The parser's own description is left out, because it may quote a password.
             Err(DecodeError::Yaml { line, column, .. }) => {
                 if let Some(index) = String::from_utf8_lossy(content).lines().position(|line| line.contains('\u{a0}')) {
                     return Err(format!("line {}: replace the no-break space with a space", index + 1));
@@ -175,9 +183,11 @@ impl Registries {
             }
             Err(error) => return Err(error.to_string()),
         };
+
         if let Some(place) = document.duplicates.first() {
             return Err(format!("{place}: it is given twice"));
         }
+
         let [mirrors, configs] =
             Field { place: String::new(), value: &document.value }.fields(["mirrors", "configs"])?;
         let mut registries = Self::default();
@@ -185,6 +195,7 @@ impl Registries {
             let [endpoint] = mirror.fields(["endpoint"])?;
             registries.mirrors.insert(name, endpoint.endpoints()?);
         }
+
         for (name, config) in configs.registries()? {
             let [auth, tls] = config.fields(["auth", "tls"])?;
             let login = auth.login()?;
@@ -193,14 +204,16 @@ impl Registries {
                     return Err(auth.error("a login is for one registry: name its host"));
                 }
                 let host = api_host(&name);
-                // The runtime sends it to no other host.
+                // With this address, the runtime sends the login to no other host.
                 let server_address = format!("https://{host}");
                 registries.logins.insert(host.to_owned(), AuthConfig { server_address, ..login });
             }
+
             if !tls.value.is_null() {
                 registries.tls.insert(name, tls.tls(directory)?);
             }
         }
+
         Ok(registries)
     }
 
@@ -208,7 +221,7 @@ impl Registries {
         self.mirrors.get(registry).or_else(|| self.mirrors.get(ANY)).map_or(&[], Vec::as_slice)
     }
 
-    /// The logins of a registry's mirrors, and then its own.
+    /// Returns the logins for a registry's mirrors, and then the login for the registry itself.
     pub(crate) fn logins(&self, registry: &str) -> Vec<AuthConfig> {
         let hosts = self.mirrors(registry).iter().map(Url::authority).chain([api_host(registry)]);
         let mut logins: Vec<_> = hosts.filter_map(|host| self.logins.get(host)).cloned().collect();
@@ -216,9 +229,10 @@ impl Registries {
         logins
     }
 
-    /// The `hosts.toml` of a registry: its mirrors are tried in order, and then the registry itself.
+    /// Returns the `hosts.toml` of a registry: its mirrors are tried in order, and then the registry itself.
     fn hosts(&self, registry: &str) -> String {
         let tls = |host: &str| self.tls.get(host).or_else(|| self.tls.get(ANY)).map_or("", String::as_str);
+
         let table = |url: &Url| {
             let path = url.path().trim_end_matches('/');
             format!(
@@ -228,14 +242,16 @@ impl Registries {
                 if url.scheme() == "https" { tls(url.authority()) } else { "" }
             )
         };
+
         let tables: String = self.mirrors(registry).iter().map(table).collect();
-        // containerd 1.6 ignores a file without any such table.
+        // containerd 1.6 ignores a file without any `host` table.
         format!("{}{}", tls(registry), if tables.is_empty() { "[host]\n" } else { &tables })
     }
 
     /// Replaces the directory that containerd reads at each pull.
     pub(super) fn write_hosts(&self, directory: &Path, pause: SocketAddr) -> Result<(), AgentError> {
         durable::remove_dir(directory).map_err(AgentError::file(directory))?;
+
         let names = self.mirrors.keys().chain(self.tls.keys());
         let files = names.map(|name| (if name == ANY { "_default" } else { name.as_str() }, self.hosts(name)));
         for (name, hosts) in files.chain([(pause::REGISTRY, format!("[host.\"http://{pause}\"]\n"))]) {
@@ -274,6 +290,7 @@ configs:
   b.example.com: {auth: {auth: 'YTpiOmM='}}
 "#;
         let registries = Registries::parse(file.as_bytes(), directory.path()).expect("valid");
+
         let hosts = |name| registries.hosts(name).replace(&*directory.path().to_string_lossy(), "");
         let pull = r#"capabilities = ["pull", "resolve"]"#;
         assert_eq!(
@@ -288,6 +305,7 @@ configs:
             format!("skip_verify = true\n[host.\"http://localhost:5000\"]\n{pull}\noverride_path = false\n")
         );
         assert_eq!(hosts("direct.example.com"), "[host]\n");
+
         let logins = |name| -> Vec<String> {
             let text = |login: AuthConfig| format!("{} {}:{}", login.server_address, login.username, login.password);
             registries.logins(name).into_iter().map(text).collect()
@@ -320,6 +338,7 @@ configs:
             assert!(error.starts_with(expected), "{file}: {error}");
             assert!(!error.contains("4711"), "{file}: {error}");
         }
+
         assert!(Registries::parse(b"# nothing yet\n", Path::new("/")).is_ok());
     }
 }

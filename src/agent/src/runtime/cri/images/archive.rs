@@ -11,18 +11,19 @@ use super::oci::NAME_ANNOTATION;
 use super::reference::Reference;
 
 const GZIP: &[u8] = b"\x1f\x8b";
-/// The first bytes of other compressed files, and the programs that read them.
+/// The magic bytes of other compression formats, each with the program that reads it.
 const OTHER_COMPRESSIONS: [(&[u8], &str); 3] = [(b"\x28\xb5\x2f\xfd", "zstd"), (b"\xfd7zXZ", "xz"), (b"BZh", "bzip2")];
 const INDEX_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-/// A file that disappears when it is closed.
+/// Creates a file that disappears when it is closed.
 pub(super) fn temporary_file(directory: &Path) -> io::Result<File> {
     let path = directory.join(format!("import-{}", std::process::id()));
     let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
     std::fs::remove_file(path).map(|()| file)
 }
 
-/// A plain tar file that can be read several times: the input itself, or a temporary copy in `directory`.
+/// Returns an uncompressed tar file that can be read several times: the input itself, or a temporary copy in
+/// `directory`.
 pub(super) fn decompress(input: File, directory: &Path) -> io::Result<File> {
     let mut reader = BufReader::new(input);
     let head = reader.fill_buf()?;
@@ -30,21 +31,27 @@ pub(super) fn decompress(input: File, directory: &Path) -> io::Result<File> {
         let advice = format!("it is compressed with {program}: use {program} -dc FILE | quiltd image import -");
         return Err(io::Error::other(advice));
     }
+
     let is_gzip = head.starts_with(GZIP);
     if !is_gzip && reader.get_ref().metadata()?.is_file() {
         return Ok(reader.into_inner());
     }
+
     let mut copy = temporary_file(directory)?;
-    if is_gzip { io::copy(&mut MultiGzDecoder::new(reader), &mut copy) } else { io::copy(&mut reader, &mut copy) }?;
+    if is_gzip {
+        io::copy(&mut MultiGzDecoder::new(reader), &mut copy)?;
+    } else {
+        io::copy(&mut reader, &mut copy)?;
+    }
     Ok(copy)
 }
 
 /// The names of the images in an archive.
 #[derive(Debug, PartialEq)]
 pub(super) struct ArchiveNames {
-    /// Those that containerd stores in the form that CRI looks for.
+    /// The names that containerd stores in the fully qualified form that CRI looks for.
     pub(super) complete: Vec<Reference>,
-    /// Those that it would store as short as they are, where no Pod finds them.
+    /// The names that containerd would store in their short form, under which no Pod finds them.
     pub(super) short: Vec<Reference>,
     pub(super) image_count: usize,
 }
@@ -53,6 +60,7 @@ pub(super) fn read_names(mut file: &File) -> io::Result<ArchiveNames> {
     let invalid = || io::Error::other("it is not a complete archive from docker save, nor one in the OCI format");
     let length = file.metadata()?.len();
     file.rewind()?;
+
     let mut docker = Value::Null;
     let mut oci = Value::Null;
     let mut archive = tar::Archive::new(file);
@@ -66,10 +74,12 @@ pub(super) fn read_names(mut file: &File) -> io::Result<ArchiveNames> {
         };
         *index = serde_json::from_reader(BufReader::new(entry.take(INDEX_BYTES_MAX))).map_err(|_| invalid())?;
     }
+
     names(&docker, &oci).ok_or_else(invalid)
 }
 
-/// As for containerd, `index.json` counts if there are both.
+/// Extracts the names from Docker's `manifest.json` or from the OCI `index.json`. As in containerd, the latter takes
+/// precedence.
 fn names(docker: &Value, oci: &Value) -> Option<ArchiveNames> {
     let Some(manifests) = oci["manifests"].as_array() else {
         let images = docker.as_array()?;
@@ -77,6 +87,7 @@ fn names(docker: &Value, oci: &Value) -> Option<ArchiveNames> {
         let complete = tags.filter_map(|tag| Reference::parse(tag.as_str()?).ok()).collect();
         return Some(ArchiveNames { complete, short: Vec::new(), image_count: images.len() });
     };
+
     let mut names = ArchiveNames { complete: Vec::new(), short: Vec::new(), image_count: manifests.len() };
     for annotations in manifests.iter().map(|manifest| &manifest["annotations"]) {
         // The standard annotation often has only a tag.
@@ -85,7 +96,8 @@ fn names(docker: &Value, oci: &Value) -> Option<ArchiveNames> {
         let Some(name) = annotations[NAME_ANNOTATION].as_str().or(standard) else { continue };
         match Reference::parse(name) {
             Ok(reference) if reference.to_string() == name => names.complete.push(reference),
-            parsed => names.short.extend(parsed.ok()),
+            Ok(reference) => names.short.push(reference),
+            Err(_) => {}
         }
     }
     Some(names)
@@ -111,14 +123,17 @@ mod tests {
             std::fs::write(directory.path().join("input"), content)?;
             read_names(&decompress(File::open(directory.path().join("input"))?, directory.path())?)
         };
+
         let mut plain = Vec::new();
         let image = Image::new(Layer::new(), &json!({})).expect("an image");
         image.write_archive(&["example.com/app:1".to_owned()], &mut plain).expect("writes");
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         encoder.write_all(&plain).expect("compresses");
+
         for content in [&plain, &encoder.finish().expect("compresses")] {
             assert_eq!(read(content).expect("valid").complete, references(&["example.com/app:1"]));
         }
+
         for content in [b"".as_slice(), b"text", &[b'x'; 2048], &plain[..plain.len() - 1500]] {
             let error = read(content).expect_err("invalid").to_string();
             assert!(error.contains("not a complete archive"), "{error}");
@@ -131,6 +146,7 @@ mod tests {
         let docker = json!([{"RepoTags": ["app:1", "example.com/app:2"]}, {"RepoTags": null}]);
         let complete = references(&["app:1", "example.com/app:2"]);
         assert_eq!(names(&docker, &Value::Null), Some(ArchiveNames { complete, short: Vec::new(), image_count: 2 }));
+
         let manifests = ["1.0", "app:1", "localhost/app:1"]
             .map(|name| json!({"annotations": {"org.opencontainers.image.ref.name": name}}));
         let complete = references(&["localhost/app:1"]);

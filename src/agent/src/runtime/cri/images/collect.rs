@@ -14,7 +14,8 @@ use crate::runtime::cri::client::{Client, once};
 use crate::runtime::cri::containerd::Paths;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// An image that was used, or first seen, more recently is kept: its container may be about to be created.
+/// An image is kept for this time after it was used or first seen, because a container of it may be about to be
+/// created.
 const UNUSED_MIN: Duration = Duration::from_secs(120);
 /// Images are removed until the disk is this much below the threshold.
 const MARGIN_PERCENT: u8 = 5;
@@ -23,7 +24,7 @@ const MARGIN_PERCENT: u8 = 5;
 pub(super) struct Collector {
     client: Client,
     paths: Paths,
-    /// By the ID of an image.
+    /// The time of the last use of each image, by its ID.
     last_used: Mutex<HashMap<String, Instant>>,
 }
 
@@ -49,7 +50,8 @@ impl Collector {
         }
     }
 
-    /// Without a threshold, it removes all unused images. 100 removes none.
+    /// Removes unused images if their disk is fuller than the threshold. A threshold of 100 removes none, and `None`
+    /// removes all unused images.
     pub(super) async fn collect(&self, threshold_percent: Option<u8>) {
         if let Err(status) = self.try_collect(threshold_percent).await {
             warn!(error = status.message(), "cannot look for unused images");
@@ -62,11 +64,13 @@ impl Collector {
             once(self.client.runtime().list_containers(ListContainersRequest::default())).await?.containers;
         let imported = read_imported(&self.paths)?;
         let unused = find_unused(&images, &containers, &imported, &mut self.last_used(), Instant::now());
+
         let mut excess = match threshold_percent {
             _ if unused.is_empty() => 0,
             Some(percent) => self.measure_disk().await.map(|(used, size)| excess_bytes(used, size, percent))?,
             None => u64::MAX,
         };
+
         for image in unused {
             let is_wanted = self.last_used().get(&image.id).is_some_and(|used| used.elapsed() < UNUSED_MIN);
             if excess == 0 || is_wanted {
@@ -80,10 +84,11 @@ impl Collector {
                 Err(status) => warn!(id = image.id, error = status.message(), "cannot remove an unused image"),
             }
         }
+
         Ok(())
     }
 
-    /// The bytes that are not available on the disk of the images, and its size.
+    /// Returns the used bytes and the size of the disk that holds the images. Reserved blocks count as used.
     async fn measure_disk(&self) -> Result<(u64, u64), Status> {
         let disks = once(self.client.images().image_fs_info(Empty {})).await?.image_filesystems;
         let disk = disks.into_iter().find_map(|disk| rustix::fs::statvfs(disk.fs_id?.mountpoint).ok());
@@ -92,6 +97,7 @@ impl Collector {
     }
 }
 
+/// Returns how many bytes have to be freed on a disk of this size.
 fn excess_bytes(used: u64, size: u64, threshold_percent: u8) -> u64 {
     let share = |percent: u8| size / 100 * u64::from(percent);
     if threshold_percent >= 100 || used < share(threshold_percent) {
@@ -100,7 +106,7 @@ fn excess_bytes(used: u64, size: u64, threshold_percent: u8) -> u64 {
     used - share(threshold_percent.saturating_sub(MARGIN_PERCENT))
 }
 
-/// The images that may be removed, the least recently used first. Brings `last_used` up to date.
+/// Returns the images that may be removed, the least recently used first. Brings `last_used` up to date.
 fn find_unused<'a>(
     images: &'a [Image],
     containers: &[Container],
@@ -109,19 +115,23 @@ fn find_unused<'a>(
     now: Instant,
 ) -> Vec<&'a Image> {
     last_used.retain(|id, used| now < *used + UNUSED_MIN || images.iter().any(|image| image.id == *id));
+
     let mut unused = Vec::new();
     for image in images {
         let used = last_used.entry(image.id.clone()).or_insert(now);
         if is_used(image, containers) {
             *used = now;
         }
-        // CRI does not list the containers of sandboxes, and containerd 1.6 does not pin their image.
+
+        // Pause images are kept by name: CRI does not list the containers of sandboxes, and containerd 1.6 does not pin
+        // their image.
         let is_pause = |name: &str| name.contains("/pause:") || name.contains("/pause@");
         let is_kept = image.pinned || has_name(image, |name| is_pause(name) || imported.contains(name));
         if !is_kept && now >= *used + UNUSED_MIN {
             unused.push((*used, image));
         }
     }
+
     unused.sort_by_key(|(used, _)| *used);
     unused.into_iter().map(|(_, image)| image).collect()
 }
@@ -140,6 +150,7 @@ mod tests {
         });
         let containers = [Container { image_ref: "running".to_owned(), ..Container::default() }];
         let imported = BTreeSet::from(["example.com/imported:1".to_owned()]);
+
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut last_used = ids.into_iter().map(str::to_owned).zip([20, 10, 0, 990, 0, 0].map(at)).collect();
@@ -147,6 +158,7 @@ mod tests {
             let unused = find_unused(&images, containers, &imported, &mut last_used, at(seconds));
             unused.into_iter().map(|image| image.id.clone()).collect()
         };
+
         assert_eq!(unused(&containers, 1000), ["older", "newer"]);
         assert_eq!(unused(&[], 1119), ["older", "newer", "pulled"]);
         assert_eq!(unused(&[], 1120), ["older", "newer", "pulled", "running", "unseen"]);

@@ -6,7 +6,8 @@ use quilt_api_types::agents::RegistryLogin;
 
 use super::reference::{DOCKER_HUB, Reference, split_port};
 
-/// In the order in which they are tried: a longer path first, and a wildcard last.
+/// Returns the logins that apply to an image, in the order in which they are tried: a longer path first, and a wildcard
+/// last.
 pub(super) fn matching(logins: &[RegistryLogin], image: &Reference) -> Vec<RegistryLogin> {
     let mut matching: Vec<_> = logins.iter().filter(|login| applies(&login.registry, image)).cloned().collect();
     matching.sort_by_cached_key(|login| {
@@ -16,11 +17,13 @@ pub(super) fn matching(logins: &[RegistryLogin], image: &Reference) -> Vec<Regis
     matching
 }
 
-/// The host with its port, and the beginning of the paths that a login is for.
+/// Splits the registry key of a login into the host with its port, and the prefix of the image paths that the login is
+/// for.
 fn split_key(key: &str) -> (&str, &str) {
     let key = key.strip_prefix("https://").or_else(|| key.strip_prefix("http://")).unwrap_or(key);
     let (host, path) = key.split_once('/').unwrap_or((key, ""));
     let path = path.strip_prefix("v1/").or_else(|| path.strip_prefix("v2/")).unwrap_or(path);
+
     let is_docker_hub = matches!(host, "index.docker.io" | "registry-1.docker.io");
     (if is_docker_hub { DOCKER_HUB } else { host }, if matches!(path, "v1" | "v2") { "" } else { path })
 }
@@ -29,16 +32,18 @@ fn applies(key: &str, image: &Reference) -> bool {
     let (registry, path) = split_key(key);
     let (pattern, port) = split_port(registry);
     let (host, image_port) = split_port(&image.registry);
+
     port == image_port
         && image.path.starts_with(path)
         && pattern.split('.').count() == host.split('.').count()
         && pattern.split('.').zip(host.split('.')).all(|(pattern, label)| matches_glob(pattern, label))
 }
 
-/// `*` stands for any text.
+/// Whether `text` matches a pattern in which `*` stands for any text.
 fn matches_glob(pattern: &str, text: &str) -> bool {
     let Some((first, rest)) = pattern.split_once('*') else { return pattern == text };
     let (middle, last) = rest.rsplit_once('*').unwrap_or(("", rest));
+
     let between = text.strip_prefix(first).and_then(|text| text.strip_suffix(last));
     between.and_then(|text| middle.split('*').try_fold(text, |text, part| Some(text.split_once(part)?.1))).is_some()
 }
@@ -81,6 +86,7 @@ mod tests {
     fn the_most_specific_login_is_first() {
         let logins = ["*.example.com", "a.example.com", "b.example.com", "https://a.example.com/team"]
             .map(|registry| RegistryLogin { registry: registry.to_owned(), ..RegistryLogin::default() });
+
         let order = matching(&logins, &image("a.example.com/team/app"));
         assert_eq!(order, [logins[3].clone(), logins[1].clone(), logins[0].clone()]);
     }

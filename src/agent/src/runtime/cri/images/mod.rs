@@ -1,5 +1,13 @@
-//! The images of a node. The agent pulls and removes them as a kubelet does, with its reasons and Events. The command
-//! line imports and lists them through an [`ImageStore`].
+//! The images of a node. The agent pulls and removes them as a kubelet does, with a kubelet's reasons and Events. The
+//! command line imports and lists them through an [`ImageStore`].
+//!
+//! | module | job |
+//! | --- | --- |
+//! | `reference`, `logins` | parse the name of an image, and choose the logins for it |
+//! | `pulls`, `backoff` | run pulls, and delay them after failures |
+//! | `collect` | removes unused images |
+//! | `store`, `archive` | import, list and remove images for the command line |
+//! | `oci`, `demo` | build images in memory |
 
 mod archive;
 mod backoff;
@@ -35,14 +43,16 @@ use crate::runtime::cri::client::{Client, repeated};
 use crate::runtime::cri::containerd::{Paths, Registries};
 use crate::runtime::{PulledImage, StartError, StartReason};
 
-/// The Node lists at most so many images, and so many names of each, as with a kubelet.
+/// The most images that the Node lists, as with a kubelet.
 const LISTED_MAX: usize = 50;
+/// The most names that the Node lists for each image, as with a kubelet.
 const NAMES_MAX: usize = 5;
 
 /// A Pod, and the name of the container that needs an image.
 type About<'a> = (&'a Pod, &'a str);
 
-/// An image may have several names. The status has the one that the container has asked for.
+/// Describes an image for the status of a container. Among the image's names, it prefers the one that the container has
+/// `asked` for.
 pub(super) fn describe(image: &api::Image, asked: &str) -> PulledImage {
     let tag = Reference::parse(asked)
         .ok()
@@ -52,7 +62,8 @@ pub(super) fn describe(image: &api::Image, asked: &str) -> PulledImage {
     PulledImage { name, id: image.repo_digests.first().unwrap_or(&image.id).clone() }
 }
 
-/// Cheap to clone. Unused images are removed until the last clone is dropped.
+/// The agent's access to images. Cheap to clone. Unused images are removed in the background until the last clone is
+/// dropped.
 #[derive(Debug, Clone)]
 pub(crate) struct Images {
     client: Client,
@@ -66,6 +77,7 @@ impl Images {
     pub(crate) fn new(client: Client, options: &AgentOptions, events: EventReporter) -> Self {
         let collector = Arc::new(Collector::new(client.clone(), Paths::new(&options.data_dir)));
         tokio::spawn(Collector::run(Arc::downgrade(&collector), options.containers.image_gc_threshold_percent));
+
         let registries = Registries::read(options.containers.registries_file.as_deref());
         let registries = registries.inspect_err(|error| warn!(%error, "the file of registries has become invalid"));
         Self {
@@ -77,14 +89,15 @@ impl Images {
         }
     }
 
-    /// The largest first.
+    /// Lists the largest images, the largest first.
     pub(crate) async fn list(&self) -> Option<Vec<NodeImage>> {
         let describe = |api::Image { mut repo_digests, mut repo_tags, size, .. }| {
-            // The runtime has them in any order.
+            // The runtime returns the names in any order.
             repo_digests.sort();
             repo_tags.sort();
             NodeImage { names: repo_digests.into_iter().chain(repo_tags).take(NAMES_MAX).collect(), size_bytes: size }
         };
+
         let listed = self.client.images().list_images(api::Empty {}).await.ok()?.into_inner().images;
         let mut images: Vec<_> = listed.into_iter().map(describe).collect();
         images.sort_by(|one, other| (other.size_bytes, &one.names).cmp(&(one.size_bytes, &other.names)));
@@ -92,12 +105,13 @@ impl Images {
         Some(images)
     }
 
-    /// Frees disk space, before pods are evicted for it.
+    /// Removes all unused images. This frees disk space before pods are evicted for it.
     pub(crate) async fn remove_unused(&self) {
         self.collector.collect(None).await;
     }
 
-    /// The image of a container, pulled if its policy says so. Cancel safe, and cheap while the pull is delayed.
+    /// Returns the image of a container, and pulls it if the pull policy says so. Cancel safe, and cheap while the pull
+    /// is delayed by backoff.
     pub(crate) async fn ensure(
         &self,
         pod: &Pod,
@@ -106,6 +120,7 @@ impl Images {
     ) -> Result<api::Image, StartError> {
         let about = (pod, container.name.as_str());
         let name = &container.image;
+
         if !references.missing_pull_secrets.is_empty() {
             let message = format!(
                 "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
@@ -113,6 +128,7 @@ impl Images {
             );
             self.events.report(pod, Warning, "FailedToRetrieveImagePullSecret", &message);
         }
+
         if name == NO_IMAGE {
             let message = "the workload names no image, and this node runs only containers from images: set image";
             return Err(self.fail(about, "InspectFailed", "InvalidImageName", message.to_owned()));
@@ -127,16 +143,21 @@ impl Images {
             "" if reference.is_latest() => "Always",
             policy => policy,
         };
+
         let present = self.inspect(about, name, &image).await?;
         let is_present = present.is_some();
-        if let Some(present) = present.filter(|_| policy != "Always") {
+        if policy != "Always"
+            && let Some(present) = present
+        {
             self.report(about, Normal, "Pulled", &format!("Container image {name:?} already present on machine"));
             return Ok(present);
         }
+
         if policy == "Never" {
             let message = format!("Container image {name:?} is not present with pull policy of Never");
             return Err(self.fail(about, "ErrImageNeverPull", "ErrImageNeverPull", message));
         }
+
         let logins = logins::matching(&references.registry_logins, &reference);
         let request = PullRequest { image, registry: reference.registry, logins };
         self.check_backoff(about, name, &request)?;
@@ -150,11 +171,14 @@ impl Images {
     fn check_backoff(&self, about: About<'_>, name: &str, request: &PullRequest) -> Result<(), StartError> {
         let mut backoff = self.backoff();
         let Some(failed) = backoff.delaying(&about.0.uid, request, Instant::now()) else { return Ok(()) };
+
         let message = format!("Back-off pulling image {name:?}");
-        if !std::mem::replace(&mut failed.is_reported, true) {
+        if !failed.is_reported {
+            failed.is_reported = true;
             self.report(about, Normal, "BackOff", &message);
             self.report(about, Warning, "Failed", "Error: ImagePullBackOff");
         }
+
         Err(StartError {
             reason: StartReason::Other("ImagePullBackOff"),
             message: format!("{message}: ErrImagePull: {}", failed.message),
@@ -170,6 +194,7 @@ impl Images {
     ) -> Result<api::Image, StartError> {
         self.report(about, Normal, "Pulling", &format!("Pulling image {name:?}"));
         let start = Instant::now();
+
         let mut message = match self.pulls.pull(&request).await {
             Ok(pulled) => {
                 let total = start.elapsed();
@@ -190,6 +215,7 @@ impl Images {
             }
             Err(error) => error.message,
         };
+
         if is_present {
             message += ". The node has this image: to use it, set imagePullPolicy to IfNotPresent";
         }
@@ -206,6 +232,7 @@ impl Images {
             let request = store::request(image);
             async move { images.image_status(request).await }
         };
+
         let status = repeated(call).await.map_err(|status| {
             let message = format!("Failed to inspect image {name:?}: {}", status.message());
             self.fail(about, "InspectFailed", "ImageInspectError", message)

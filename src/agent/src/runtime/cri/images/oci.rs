@@ -1,4 +1,5 @@
-//! Builds an image of one layer, in the format of the Open Container Initiative. The same files give the same digest.
+//! Builds an image of one layer in memory, in the format of the Open Container Initiative (OCI). The same files always
+//! give the same digest.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -62,10 +63,11 @@ pub(crate) struct Image {
 }
 
 impl Image {
-    /// `config` has the command and the environment.
+    /// Builds an image. `config` has its default command and its environment.
     pub(crate) fn new(layer: Layer, config: &Value) -> io::Result<Self> {
         const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
         let layer = Blob::new("application/vnd.oci.image.layer.v1.tar", layer.0.into_inner()?);
+
         let config = json!({
             "architecture": if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" },
             "os": "linux",
@@ -73,6 +75,7 @@ impl Image {
             "rootfs": {"type": "layers", "diff_ids": [layer.digest]},
         });
         let config = Blob::new("application/vnd.oci.image.config.v1+json", config.to_string().into_bytes());
+
         let manifest = json!({
             "schemaVersion": 2,
             "mediaType": MANIFEST,
@@ -86,7 +89,7 @@ impl Image {
         [&self.manifest, &self.config, &self.layer]
     }
 
-    /// Writes it as an OCI archive.
+    /// Writes the image as an OCI archive, under these names.
     pub(super) fn write_archive(&self, names: &[String], output: impl Write) -> io::Result<()> {
         let named = |name: &String| {
             let mut descriptor = self.manifest.descriptor();
@@ -94,15 +97,18 @@ impl Image {
             descriptor
         };
         let index = json!({"schemaVersion": 2, "manifests": Vec::from_iter(names.iter().map(named))}).to_string();
+
         let mut archive = Builder::new(output);
         let mut add = |path: &str, content: &[u8]| {
             archive.append_data(&mut header(EntryType::Regular, 0o644, content.len()), path, content)
         };
+
         add("oci-layout", br#"{"imageLayoutVersion": "1.0.0"}"#)?;
         add("index.json", index.as_bytes())?;
         for blob in self.blobs() {
             add(&format!("blobs/{}", blob.digest.replace(':', "/")), &blob.content)?;
         }
+
         archive.finish()
     }
 }

@@ -1,4 +1,4 @@
-//! [`Pulls`]: the pulls in progress. Pods that want the same image with the same logins share one.
+//! [`Pulls`]: the image pulls in progress. Pods that want the same image with the same logins share one pull.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,32 +14,35 @@ use crate::runtime::cri::client::{Client, is_unavailable};
 use crate::runtime::cri::containerd::Registries;
 
 const PARALLEL_MAX: usize = 4;
-/// containerd 1.6 would wait for ever for a download that has stalled. After this time, a pull goes on only while
-/// downloads advance. It is long because unpacking shows no progress, and neither do other runtimes.
+/// How long a pull may run without a check of its progress. After this time it goes on only while downloads advance,
+/// because containerd 1.6 would wait for ever for a stalled download. The time is long because unpacking shows no
+/// progress, and neither do other runtimes.
 const UNCHECKED_TIME: Duration = Duration::from_secs(2 * 60 * 60);
+/// How long all downloads may stand still after [`UNCHECKED_TIME`].
 const PAUSE_MAX: Duration = Duration::from_secs(10 * 60);
-/// A pull is cancelled when no Pod has waited for it for this long. One that has changed comes back at once.
+/// A pull is cancelled when no Pod has waited for it for this long. A Pod that has merely changed resumes its wait at
+/// once.
 const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct PullRequest {
     pub(super) image: String,
     pub(super) registry: String,
-    /// Those of the Pod. They are tried in turn, and then those of the node.
+    /// The logins from the Pod's pull secrets. They are tried in turn, and then the node's own logins.
     pub(super) logins: Vec<RegistryLogin>,
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct Pulled {
     pub(super) image_id: String,
-    /// Without the wait for other pulls.
+    /// The duration of the pull, without the wait for other pulls.
     pub(super) duration: Duration,
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct PullError {
     pub(super) message: String,
-    /// The runtime was down, which says nothing about the registry.
+    /// Whether the runtime was down, which says nothing about the registry.
     pub(super) is_transient: bool,
 }
 
@@ -58,11 +61,11 @@ impl Pulls {
         Arc::new(Self { client, registries, running: Mutex::default(), slots: Semaphore::new(PARALLEL_MAX) })
     }
 
-    /// Cancel safe.
+    /// Pulls an image, or waits for a running pull of the same request. Cancel safe.
     pub(super) async fn pull(self: &Arc<Self>, request: &PullRequest) -> Result<Pulled, PullError> {
         loop {
             let mut progress = self.join(request);
-            // It ends without a result if it was abandoned just now.
+            // A pull ends without a result if it was abandoned just now. The loop then starts a new one.
             if let Some(result) = progress.wait_for(Option::is_some).await.ok().and_then(|result| result.clone()) {
                 return result;
             }
@@ -73,11 +76,13 @@ impl Pulls {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Subscribes to the running pull of this request, or starts one.
     fn join(self: &Arc<Self>, request: &PullRequest) -> watch::Receiver<Option<Result<Pulled, PullError>>> {
         let mut running = self.running();
         if let Some((_, progress)) = running.iter().find(|(other, _)| other == request) {
             return progress.subscribe();
         }
+
         let (progress, receiver) = watch::channel(None);
         running.push((request.clone(), progress.clone()));
         let pulls = Arc::clone(self);
@@ -91,12 +96,14 @@ impl Pulls {
             progress.send_replace(result);
         };
         tokio::spawn(work.in_current_span());
+
         receiver
     }
 
     async fn try_logins(&self, request: &PullRequest) -> Result<Pulled, PullError> {
         let _slot = self.slots.acquire().await;
         let start = Instant::now();
+
         let logins = request.logins.iter().map(|RegistryLogin { username, password, .. }| AuthConfig {
             username: username.clone(),
             password: password.clone(),
@@ -106,6 +113,7 @@ impl Pulls {
         if logins.is_empty() {
             logins.push(None);
         }
+
         let mut errors = Vec::new();
         for auth in logins {
             let pull = PullImageRequest { image: Some(ImageSpec { image: request.image.clone() }), auth };
@@ -118,6 +126,7 @@ impl Pulls {
                 answer = images.pull_image(pull) => Some(answer),
                 () = stalled => None,
             };
+
             match answer {
                 Some(Ok(pulled)) => {
                     return Ok(Pulled { image_id: pulled.into_inner().image_ref, duration: start.elapsed() });
@@ -129,6 +138,7 @@ impl Pulls {
                 None => errors.push("the pull has timed out".to_owned()),
             }
         }
+
         errors.dedup();
         Err(PullError { message: errors.join("; "), is_transient: false })
     }
@@ -154,6 +164,7 @@ async fn wait_until_unchanged<F: Future<Output: PartialEq>>(interval: Duration, 
     }
 }
 
+/// Completes when no Pod has waited for the pull for [`ABANDONED_AFTER`].
 async fn abandoned(progress: &Progress) {
     loop {
         progress.closed().await;

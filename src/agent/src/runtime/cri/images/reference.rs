@@ -7,7 +7,7 @@ const INVALID: &str = "invalid reference format";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Reference {
-    /// A host, maybe with a port.
+    /// The host of the registry, with an optional port.
     pub(super) registry: String,
     pub(super) path: String,
     /// `:TAG` or `@DIGEST`. A digest replaces a tag.
@@ -23,6 +23,7 @@ impl Reference {
         };
         let (registry, path) =
             name.split_once('/').filter(|(first, _)| is_registry(first)).unwrap_or((DOCKER_HUB, name));
+
         if path.contains(|letter: char| letter.is_ascii_uppercase()) {
             return Err("invalid reference format: repository name must be lowercase");
         }
@@ -34,13 +35,14 @@ impl Reference {
         {
             return Err(INVALID);
         }
+
         let registry = if registry == "index.docker.io" { DOCKER_HUB } else { registry };
         let library = if registry == DOCKER_HUB && !path.contains('/') { "library/" } else { "" };
         let version = digest.map_or_else(|| format!(":{tag}"), |digest| format!("@{digest}"));
         Ok(Self { registry: registry.to_owned(), path: format!("{library}{path}"), version })
     }
 
-    /// Whether Kubernetes pulls it at every start by default.
+    /// Whether the tag is `latest`. Kubernetes pulls such an image at every start by default.
     pub(super) fn is_latest(&self) -> bool {
         self.version == ":latest"
     }
@@ -52,7 +54,7 @@ impl fmt::Display for Reference {
     }
 }
 
-/// A host and its port, which may be empty.
+/// Splits a registry into its host and its port. The port is empty if there is none.
 pub(super) fn split_port(registry: &str) -> (&str, &str) {
     registry.rsplit_once(':').filter(|(_, port)| !port.contains(']')).unwrap_or((registry, ""))
 }
@@ -64,6 +66,7 @@ fn is_host(registry: &str) -> bool {
             && label.trim_matches('-') == label
             && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
     };
+
     let ipv6 = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
     (host == registry || port.parse::<u16>().is_ok())
         && ipv6.map_or_else(|| host.split('.').all(is_label), |address| address.parse::<std::net::Ipv6Addr>().is_ok())
@@ -81,7 +84,7 @@ fn is_tag(tag: &str) -> bool {
         && tag.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
 }
 
-/// Also the form of the ID of an image.
+/// Whether a text is a digest such as `sha256:…`. The ID of an image has the same form.
 pub(super) fn is_digest(digest: &str) -> bool {
     digest.split_once(':').is_some_and(|(algorithm, hash)| {
         matches!((algorithm, hash.len()), ("sha256", 64) | ("sha384", 96) | ("sha512", 128))
@@ -109,6 +112,7 @@ mod tests {
         ] {
             assert_eq!(Reference::parse(short).expect(short).to_string(), full);
         }
+
         for invalid in [
             "",
             " nginx",

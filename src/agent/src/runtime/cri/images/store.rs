@@ -1,5 +1,5 @@
-//! [`ImageStore`]: the images of an agent on this host, for the command line. CRI has no import, so containerd's `ctr`
-//! does that.
+//! [`ImageStore`]: lists, imports and removes the images of an agent on this host, for the command line. CRI has no
+//! call for an import, so containerd's program `ctr` does that.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -20,7 +20,7 @@ use crate::runtime::cri::api::{Container, Empty, Image, ImageRequest, ImageSpec,
 use crate::runtime::cri::client::{Client, once};
 use crate::runtime::cri::containerd::{PAUSE_REGISTRY, Paths, find_program, uses_overlays};
 
-/// CRI learns of an import by an event.
+/// How long an imported image may take to become visible. containerd's CRI plugin learns of an import by an event.
 const VISIBLE_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -36,7 +36,7 @@ pub struct StoredImage {
     pub name: String,
     pub id: String,
     pub size_bytes: u64,
-    /// Such an image is never removed to free space.
+    /// Whether the image was imported. Such an image is never removed to free space.
     pub imported: bool,
     pub in_use: bool,
 }
@@ -63,6 +63,7 @@ impl ImageStore {
                 }
                 Err(_) => ("has no agent with images", "pass the --data-dir of an agent with --runtime cri"),
             };
+
             if Instant::now() >= deadline {
                 return Err(host_error(format!("data directory {} {problem}", data_dir.display()), cure));
             }
@@ -87,18 +88,19 @@ impl ImageStore {
         host_error(format!("the runtime at {} fails: {}", self.socket.display(), status.message()), "see its log")
     }
 
-    /// One entry for each tag, sorted by name. The pause image is left out.
+    /// Lists the images, with one entry for each tag, sorted by name. The pause image is left out.
     ///
     /// # Errors
     /// The runtime fails.
     pub async fn list(&self) -> Result<Vec<StoredImage>, AgentError> {
         let imported = read_imported(&self.paths).map_err(AgentError::file(self.paths.imported()))?;
         let containers = self.containers().await?;
+
         let mut list = Vec::new();
         for image in self.images().await? {
             let untagged = image.repo_digests.first().unwrap_or(&image.id);
-            let names = image.repo_tags.iter().chain(image.repo_tags.is_empty().then_some(untagged));
-            list.extend(names.map(|name| StoredImage {
+            let names = if image.repo_tags.is_empty() { std::slice::from_ref(untagged) } else { &image.repo_tags };
+            list.extend(names.iter().map(|name| StoredImage {
                 name: name.clone(),
                 id: image.id.clone(),
                 size_bytes: image.size,
@@ -106,6 +108,7 @@ impl ImageStore {
                 in_use: is_used(&image, &containers),
             }));
         }
+
         list.retain(|image| !image.name.starts_with(PAUSE_REGISTRY));
         list.sort_by(|one, other| one.name.cmp(&other.name));
         Ok(list)
@@ -114,30 +117,39 @@ impl ImageStore {
     /// Removes an image with all its names. Returns whether there was one.
     ///
     /// # Errors
-    /// A container uses it, or the runtime fails.
+    /// A container uses the image, or the runtime fails.
     pub async fn remove(&self, name: &str) -> Result<bool, AgentError> {
         let is_id = is_digest(name) || (name.len() >= 12 && name.bytes().all(|byte| byte.is_ascii_hexdigit()));
         let full = if is_id { name.to_owned() } else { parse_name("image", name)?.to_string() };
+
         let Some(image) = self.find(&full).await? else { return Ok(false) };
         if is_used(&image, &self.containers().await?) {
             return Err(host_error(format!("a container uses the image {name}"), "delete its Pod first"));
         }
+
         once(self.client.images().remove_image(request(&image.id))).await.map_err(|status| self.failed(&status))?;
         self.change_imported(|imported| imported.retain(|name| !has_name(&image, |other| other == name)))?;
         Ok(true)
     }
 
-    /// `index_name` is given to the archive as a whole.
+    /// Imports an archive, and waits until the runtime knows all `names`. `index_name` is the name for the archive as a
+    /// whole.
     async fn import(&self, mut file: &File, names: &[String], index_name: Option<&String>) -> Result<(), AgentError> {
         let ctr = find_program("ctr")
             .ok_or_else(|| host_error("ctr is not installed".to_owned(), "install it: it is part of containerd"))?;
         let input = file.rewind().and_then(|()| file.try_clone()).map_err(AgentError::file(&self.paths.data))?;
+
         let mut command = Command::new(&ctr);
         command.arg("--address").arg(&self.socket).args(["--namespace", "k8s.io", "images", "import"]);
-        // With another snapshotter, the first container unpacks the image.
-        command.args((!uses_overlays(&self.paths)).then_some("--no-unpack"));
-        command.args(index_name.map(|name| format!("--index-name={name}")));
+        // With another snapshotter than overlayfs, the first container unpacks the image.
+        if !uses_overlays(&self.paths) {
+            command.arg("--no-unpack");
+        }
+        if let Some(name) = index_name {
+            command.arg(format!("--index-name={name}"));
+        }
         let output = command.arg("-").stdin(input).kill_on_drop(true).output().await.map_err(AgentError::file(ctr))?;
+
         let cure =
             "check that the archive is complete and has an image for this CPU architecture, and that the disk has room";
         if !output.status.success() {
@@ -146,6 +158,7 @@ impl ImageStore {
                 cure,
             ));
         }
+
         self.change_imported(|imported| imported.extend(names.iter().cloned()))?;
         let deadline = Instant::now() + VISIBLE_TIMEOUT;
         for name in names {
@@ -156,14 +169,16 @@ impl ImageStore {
                 sleep(POLL_INTERVAL).await;
             }
         }
+
         Ok(())
     }
 
     fn change_imported(&self, change: impl FnOnce(&mut BTreeSet<String>)) -> Result<(), AgentError> {
         let replace = || {
-            // Against other imports.
+            // The lock keeps other imports from changing the list at the same time.
             let directory = File::open(&self.paths.data)?;
             directory.lock()?;
+
             let mut imported = read_imported(&self.paths)?;
             change(&mut imported);
             let lines: String = imported.into_iter().map(|name| name + "\n").collect();
@@ -173,8 +188,8 @@ impl ImageStore {
     }
 }
 
-/// Imports an archive into all the stores, and returns the names of its images. `path` is for errors. `name` is for an
-/// archive with one image.
+/// Imports an archive into all the stores, and returns the names of its images. `path` names the archive in errors.
+/// `name` is a name to give to the only image of the archive.
 ///
 /// # Errors
 /// The archive is invalid or names no image, or a runtime fails.
@@ -188,18 +203,23 @@ pub async fn import(
     let Some(first) = stores.first() else { return Ok(Vec::new()) };
     let file = archive::decompress(input, &first.paths.data).map_err(AgentError::file(path))?;
     let ArchiveNames { complete, short, image_count } = archive::read_names(&file).map_err(AgentError::file(path))?;
+
     if image_count != 1 && (name.is_some() || !short.is_empty()) {
         let problem = format!("{} has {image_count} images, and only a single one can be given a name", path.display());
         return Err(host_error(problem, "save them with full names such as example.com/app:1, or one by one"));
     }
+
     let index_name = name.as_ref().or_else(|| short.first()).filter(|name| !complete.contains(name));
     let names: Vec<String> = complete.iter().chain(index_name).map(Reference::to_string).collect();
     if names.is_empty() {
         return Err(host_error(format!("{} has no image with a name", path.display()), "give it one with --name"));
     }
+
     for store in stores {
-        store.import(&file, &names, names.last().filter(|_| index_name.is_some())).await?;
+        let last_name = if index_name.is_some() { names.last() } else { None };
+        store.import(&file, &names, last_name).await?;
     }
+
     Ok(names)
 }
 
@@ -225,7 +245,8 @@ pub(super) fn has_name(image: &Image, is_wanted: impl Fn(&str) -> bool) -> bool 
     image.repo_tags.iter().chain(&image.repo_digests).any(|name| is_wanted(name))
 }
 
-/// Runtimes differ in how a container refers to its image.
+/// Whether any of the containers uses an image. Some runtimes refer to a container's image by its ID, and others by a
+/// name.
 pub(super) fn is_used(image: &Image, containers: &[Container]) -> bool {
     containers
         .iter()

@@ -1,6 +1,6 @@
 //! The keeper: a small parent process of each container, like the shim of containerd. Only a parent gets the exit code
-//! of a process, so the keeper writes it to a file, where an agent finds it that was not running when the container
-//! exited.
+//! of a process, so the keeper writes it to a file. An agent that was not running when the container exited finds it
+//! there.
 //!
 //! The agent starts it as `<keeper> [OPTION…] EXIT_FILE PROGRAM NAME [ARGUMENT…]`, in the environment and the directory of
 //! the container. The keeper's standard input becomes the standard output of the container, which also inherits its
@@ -8,7 +8,7 @@
 //! The container has its own process group, so signals to it do not reach the keeper. The options are:
 //!
 //! - `--stdin PATH`: a named pipe for the standard input, which never ends.
-//! - `--stdin-once PATH`: the same, but it ends when nobody has it open for writing any more.
+//! - `--stdin-once PATH`: a named pipe for the standard input, which ends when its last writer has closed it.
 //! - `--tty`: the container gets a terminal.
 //!
 //! As `<keeper> --terminal PROGRAM NAME [ARGUMENT…]` it becomes the program itself, in a new session whose terminal is the
@@ -38,7 +38,7 @@ pub(crate) struct ExitRecord {
     /// `None` if the container was killed by a signal.
     pub(crate) code: Option<i32>,
     pub(crate) signal: Option<i32>,
-    /// RFC 3339.
+    /// The time of the exit, in RFC 3339.
     pub(crate) finished_at: String,
 }
 
@@ -58,7 +58,7 @@ pub(crate) const STDIN_ONCE: &str = "--stdin-once";
 pub(crate) const TTY: &str = "--tty";
 pub(crate) const TERMINAL: &str = "--terminal";
 
-/// What the container has besides its outputs.
+/// The input and the terminal that the options give the container.
 #[derive(Default)]
 struct Extras {
     stdin: Option<File>,
@@ -98,17 +98,20 @@ fn start(mut arguments: impl Iterator<Item = OsString>) -> io::Result<ExitCode> 
             _ => break argument,
         }
     };
+
     let mut command = Command::new(next()?);
     command.arg0(next()?).args(arguments);
     keep(&PathBuf::from(exit_file), command, extras)?;
     Ok(ExitCode::SUCCESS)
 }
 
+/// Starts the container, waits for it, and writes the exit file.
 fn keep(exit_file: &Path, mut command: Command, extras: Extras) -> io::Result<()> {
-    // By its descriptor the directory is found also after the data directory has moved.
+    // The directory is reached through its descriptor, so that it is found even after the data directory has moved.
     let directory = File::open(exit_file.with_file_name("."))?;
     let name = exit_file.file_name().unwrap_or_default();
     let exit_file = Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(name);
+
     let stdout = io::stdin().as_fd().try_clone_to_owned()?;
     let status = if extras.has_terminal {
         let running = InTerminal::spawn(command, extras.stdin, File::from(stdout))?;
@@ -122,6 +125,7 @@ fn keep(exit_file: &Path, mut command: Command, extras: Extras) -> io::Result<()
         report_start(&child)?;
         child.wait()?
     };
+
     let record =
         ExitRecord { code: status.code(), signal: status.signal(), finished_at: clock::to_seconds(clock::now()) };
     durable::replace_unsynced(&exit_file, &serde_json::to_vec(&record)?)

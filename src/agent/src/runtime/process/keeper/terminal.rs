@@ -1,7 +1,7 @@
-//! Terminals of containers and commands.
+//! Opens pseudoterminals for containers and commands, and runs processes in them.
 //!
-//! The keeper of a container with `tty` keeps the user's side of its terminal, which thereby outlives the agent, and copies
-//! between that and the container's named pipes.
+//! The keeper, which is the parent process of a container, holds the user's side of the container's terminal. So the
+//! terminal outlives the agent. The keeper copies between the terminal and the container's named pipes.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -14,7 +14,7 @@ use std::thread::JoinHandle;
 use rustix::process::{Pid, Signal, ioctl_tiocsctty, kill_process_group, setsid};
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 
-/// Opens a new terminal: the side of its user, and that of the processes in it.
+/// Opens a new terminal. Returns the user's side (the master) and the side for the processes in it.
 pub(crate) fn open() -> io::Result<(OwnedFd, OwnedFd)> {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let user = openpt(flags)?;
@@ -42,13 +42,14 @@ pub(super) struct InTerminal {
 }
 
 impl InTerminal {
-    /// `command` has to make its own session. Its output goes to `stdout`.
+    /// Starts `command`, which has to create its own session. Its output goes to `stdout`.
     pub(super) fn spawn(mut command: Command, stdin: Option<File>, mut stdout: File) -> io::Result<Self> {
         let (user, processes) = open()?;
         command.stdin(processes.try_clone()?).stdout(processes.try_clone()?).stderr(processes);
         let child = command.spawn()?;
-        // It has this side of the terminal open too, and the output would not end.
+        // `command` has the processes' side of the terminal open too, and the output would never end.
         drop(command);
+
         let mut from = File::from(user.try_clone()?);
         let mut to = File::from(user);
         // Reading fails once no process has the terminal open.
@@ -57,6 +58,7 @@ impl InTerminal {
             // This thread ends with the keeper.
             std::thread::spawn(move || drop(io::copy(&mut stdin, &mut to)));
         }
+
         Ok(Self { child, output })
     }
 
@@ -64,6 +66,7 @@ impl InTerminal {
     pub(super) fn wait(mut self) -> io::Result<ExitStatus> {
         let group = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
         let status = self.child.wait()?;
+
         if let Some(group) = group {
             let _no_such_group = kill_process_group(group, Signal::KILL);
         }
