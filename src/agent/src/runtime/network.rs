@@ -1,4 +1,5 @@
-//! [`Network`]: the network of the node's pods, kept as the control plane describes it. `quilt_network` does the work.
+//! [`Network`]: keeps the routes, Services, network policies and DNS of the node's pods as the control plane describes
+//! them. This module polls the control plane, and `quilt_network` applies the changes.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -26,7 +27,7 @@ use crate::options::AgentOptions;
 /// A refused request is likely to be refused again, so it is retried slowly.
 const REFUSED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Its tasks end with the last clone. Links, routes and rules stay.
+/// The network of the node. Its tasks end with the last clone, but links, routes and rules stay.
 #[derive(Debug, Clone)]
 pub(crate) struct Network {
     node: Node,
@@ -34,7 +35,8 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Waits for the control plane only if no earlier run has stored the cluster's network. `kubelet` has the node's address.
+    /// Sets up the network. Waits for the control plane only if no earlier run has stored the cluster's network.
+    /// `kubelet` is the address of the node's kubelet endpoint.
     pub(crate) async fn open(
         options: &AgentOptions,
         data: &DataDirectory,
@@ -46,15 +48,18 @@ impl Network {
             let reason = format!("the network of pods needs an IPv4 address, and this node has {}", kubelet.ip());
             return Err(AgentError::Option { option: "--address", reason });
         };
+
         let subnet = data.identity()?.and_then(|identity| identity.allocation["pod_cidr"].as_str()?.parse().ok());
         let subnet: Ipv4Net = subnet.ok_or_else(|| AgentError::Content {
             path: data.join("identity.json"),
             reason: "allocation.pod_cidr is not an IPv4 range".to_owned(),
         })?;
+
         let room = subnet.hosts().count().saturating_sub(1);
         if usize::from(options.pods_max) > room {
             warn!("--max-pods is {}, but the subnet {subnet} has addresses for only {room} Pods", options.pods_max);
         }
+
         let settings = Settings {
             name: session.node_name().to_owned(),
             address,
@@ -70,17 +75,19 @@ impl Network {
 
         let directory = data.join("network");
         let mut stored = Stored::open(directory.clone(), session.node_id()).map_err(AgentError::file(directory))?;
-        let mut poll = Poll { session, address, etag: None };
+        let mut poll = NetworkPoll { session, address, etag: None };
         if stored.is_empty() {
             let first = poll.next().await;
             stored.update(first.ok_or_else(|| AgentError::NodeRemoved { name: settings.name.clone() })?);
         }
+
         let opened = Node::open(settings, stored, &addresses(&replicas)).await;
         let (node, listener) = opened.map_err(|Missing { what, cure, .. }| AgentError::Host { problem: what, cure })?;
 
         let mut tasks = JoinSet::new();
         let gateway = Gateway { listener, replicas: replicas.clone(), name: "agent".to_owned(), idle_timeout: None };
         tasks.spawn(gateway.serve());
+
         let updated = node.clone();
         tasks.spawn(async move {
             while let Some(update) = poll.next().await {
@@ -88,6 +95,7 @@ impl Network {
                 updated.update(update);
             }
         });
+
         Ok(Self { node, _tasks: Arc::new(tasks) })
     }
 
@@ -95,7 +103,7 @@ impl Network {
         self.node.layout.node.subnet
     }
 
-    /// Of the links of pods.
+    /// The MTU of the network interfaces of pods.
     pub(crate) fn mtu(&self) -> u32 {
         self.node.mtu
     }
@@ -137,7 +145,7 @@ impl Network {
     }
 }
 
-/// Those of the replicas that are known by their IPv4 address.
+/// Returns the addresses of those replicas that are known by an IPv4 address.
 fn addresses(replicas: &Replicas) -> Vec<SocketAddrV4> {
     let parse = |url: &String| {
         let url = Url::parse(url).ok()?;
@@ -146,14 +154,16 @@ fn addresses(replicas: &Replicas) -> Vec<SocketAddrV4> {
     replicas.urls().iter().filter_map(parse).collect()
 }
 
-struct Poll {
+/// The long poll for the cluster's network.
+struct NetworkPoll {
     session: Session,
     address: Ipv4Addr,
     etag: Option<String>,
 }
 
-impl Poll {
-    /// Pods resolve the names of nodes, and the network has only the other ones.
+impl NetworkPoll {
+    /// Adds this node to the DNS names. Pods resolve the names of nodes, and the control plane sends only the other
+    /// nodes.
     fn add_own_name(&self, mut network: ClusterNetwork) -> ClusterNetwork {
         if !network.is_delta {
             let hosts = &mut network.dns.get_or_insert_default().hosts;
@@ -162,7 +172,7 @@ impl Poll {
         network
     }
 
-    /// The next change, or the whole network at first. `None` if the node was removed.
+    /// Waits for the next change. The first call returns the whole network. `None` if the node was removed.
     async fn next(&mut self) -> Option<ClusterNetwork> {
         let mut backoff = RetryBackoff::default();
         let mut last_refusal = None;

@@ -1,4 +1,5 @@
-//! [`Pidfd`]: a process that is not a child of the agent. Unlike a process ID, it never comes to mean another one.
+//! [`Pidfd`]: a file descriptor for a process that need not be a child of the agent. Unlike a PID, it never comes to
+//! refer to another process.
 
 use std::io;
 use std::os::fd::OwnedFd;

@@ -1,8 +1,8 @@
-//! [`Statistics`]: what the kernel has counted for a container, a pod or the host.
+//! [`Statistics`]: the kernel's counters of CPU, memory, disk and network use for a container, a pod or the host.
 
 use std::collections::BTreeMap;
 
-/// Times are in nanoseconds, and sizes in bytes.
+/// A counter or limit of a cgroup. Times are in nanoseconds, and sizes in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Counter {
     CpuTime,
@@ -14,9 +14,9 @@ pub(crate) enum Counter {
     Shares,
     Quota,
     Period,
-    /// With the files that the kernel caches.
+    /// The memory in use, including the files that the kernel caches.
     Memory,
-    /// The same without the files that were not used for a while.
+    /// The memory in use, without the cached files that were not used for a while.
     WorkingSet,
     InactiveFiles,
     Resident,
@@ -31,26 +31,29 @@ pub(crate) enum Counter {
     PageFaults,
     MajorPageFaults,
     Threads,
-    /// What a container has written outside its volumes.
+    /// The size of a container's writable layer: what it has written outside its volumes.
     Layer,
 }
 
-/// A counter that the kernel lacks, or a limit that is not set, is missing.
+/// The counters of one cgroup. A counter that the kernel lacks, or a limit that is not set, is missing.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Statistics {
-    /// The path of its cgroup.
+    /// The path of the cgroup.
     pub(crate) id: String,
     pub(crate) counters: BTreeMap<Counter, u64>,
-    /// By the path of the device: the reads, the writes, the bytes read and the bytes written.
+    /// The reads, the writes, the bytes read and the bytes written, by the path of the device.
     pub(crate) disks: BTreeMap<String, [u64; 4]>,
-    /// By name: the bytes, packets, errors and drops that it has received, and then those that it has sent.
+    /// The bytes, packets, errors and drops received, followed by those sent, by the name of the interface.
     pub(crate) interfaces: BTreeMap<String, [u64; 8]>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct AllStatistics {
+    /// All pods together.
     pub(crate) together: Option<Statistics>,
+    /// Each pod, by its uid.
     pub(crate) pods: BTreeMap<String, Statistics>,
+    /// Each container, by its ID.
     pub(crate) containers: BTreeMap<String, Statistics>,
 }
 
@@ -60,7 +63,8 @@ impl Statistics {
     }
 }
 
-/// The interfaces in the network of a process, without the loopback and the host's links to pods.
+/// Reads the counters of the interfaces in the network namespace of a process, without the loopback and the host's
+/// links to pods.
 pub(crate) fn read_interfaces(pid: &str) -> BTreeMap<String, [u64; 8]> {
     parse_interfaces(&std::fs::read_to_string(format!("/proc/{pid}/net/dev")).unwrap_or_default())
 }
@@ -72,7 +76,8 @@ fn parse_interfaces(table: &str) -> BTreeMap<String, [u64; 8]> {
         let numbers: Vec<u64> = numbers.split_whitespace().filter_map(|number| number.parse().ok()).collect();
         Some((name.to_owned(), [numbers.get(..4)?, numbers.get(8..12)?].concat().try_into().ok()?))
     };
-    // A pod may add as many as it likes to its own network, and name them.
+
+    // A pod may add any number of interfaces to its own network, with any names. So both are limited.
     let is_plain =
         |(name, _): &(String, _)| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
     table.lines().filter_map(parse).filter(is_plain).take(32).collect()

@@ -1,5 +1,5 @@
-//! [`Launch`]: a program of the host with its arguments, its environment and its directory; and the links that stand for
-//! mounts.
+//! [`Launch`]: builds the command that runs a program of the host as a container, with its arguments, its environment
+//! and its directory. Also creates the symbolic links that stand in for volume mounts.
 
 use std::ffi::OsString;
 use std::io;
@@ -20,7 +20,7 @@ use crate::runtime::{ContainerConfig, Environment, Mount, StartError, StartReaso
 #[derive(Debug)]
 pub(super) struct Launch<'a> {
     program: PathBuf,
-    /// The first one is the name of the program as the container gives it.
+    /// The arguments. The first is the name of the program as the container gives it.
     arguments: Vec<String>,
     environment: &'a Environment,
     directory: &'a Path,
@@ -39,7 +39,7 @@ impl<'a> Launch<'a> {
         Some(Self { program, arguments: arguments.to_vec(), environment, directory })
     }
 
-    pub(super) fn of_container(
+    pub(super) fn for_container(
         config: &'a ContainerConfig,
         image: &str,
         directory: &'a Path,
@@ -48,6 +48,7 @@ impl<'a> Launch<'a> {
             let message = format!("working directory \"{}\" does not exist on this host", directory.display());
             return Err(io::Error::other(message).into());
         }
+
         let arguments = [config.command.as_slice(), &config.args].concat();
         Self::find(&arguments, &config.environment, directory).ok_or_else(|| StartError {
             reason: StartReason::Other("ImageNotRunnable"),
@@ -55,7 +56,7 @@ impl<'a> Launch<'a> {
         })
     }
 
-    /// The program itself, without a standard input.
+    /// Returns the command that runs the program directly, without a standard input.
     pub(super) fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
         if let Some((name, arguments)) = self.arguments.split_first() {
@@ -65,7 +66,8 @@ impl<'a> Launch<'a> {
         command
     }
 
-    /// The command of a keeper that starts the container. See [`crate::runtime::keeper`] for its arguments and streams.
+    /// Returns the command of a [keeper](crate::runtime::keeper), the parent process that starts the container and
+    /// stores its exit code. `extras` are the keeper's options.
     pub(super) fn keeper_command(
         &self,
         keeper: &[OsString],
@@ -76,16 +78,18 @@ impl<'a> Launch<'a> {
         let mut command = command_of(keeper)?;
         command.args(extras).arg(exit_file);
         if extras.iter().any(|option| option == TTY) {
-            // The container makes its own session. The first word is both the program and its name.
+            // The keeper starts the container through a second keeper, which creates a session and becomes the program.
+            // The keeper's first word is given twice: as the program, and as its name.
             command.args(keeper.first()).args(keeper).arg(TERMINAL);
         }
         command.arg(&self.program).args(&self.arguments);
+
         command.env_clear().envs(self.environment).current_dir(self.directory);
         command.stdin(pipes.stdout).stdout(Stdio::piped()).stderr(pipes.stderr);
         Ok(command)
     }
 
-    /// A command for a client, whose standard streams are all `terminal`.
+    /// Returns the command for a client's `exec`, with `terminal` as all its standard streams.
     pub(super) fn terminal_command(&self, keeper: &[OsString], terminal: &OwnedFd) -> io::Result<Command> {
         let mut command = command_of(keeper)?;
         command.arg(TERMINAL).arg(&self.program).args(&self.arguments);
@@ -106,12 +110,14 @@ fn command_of(keeper: &[OsString]) -> io::Result<Command> {
 pub(super) fn link_mounts(mounts: &[Mount], root: &Path, pod: &Path) -> Result<(), String> {
     let failed = |error: io::Error| format!("cannot link a volume mount: {error}");
     durable::private_directory(root).map_err(failed)?;
+
     let mut links = Vec::new();
     for Mount { host_path, container_path, .. } in mounts {
         let link = inside(root, container_path.trim_start_matches('/')).filter(|link| link != root);
         links.push((link.ok_or_else(|| format!("mountPath \"{container_path}\" is not supported"))?, host_path));
     }
-    // The link of a mount inside another one is in the volume of that one.
+
+    // Outer mounts come first, because the link of a nested mount lies in the volume of the outer mount.
     links.sort();
     for (link, host_path) in links {
         let parent = link.parent().unwrap_or(root);
@@ -120,13 +126,14 @@ pub(super) fn link_mounts(mounts: &[Mount], root: &Path, pod: &Path) -> Result<(
             if target == *host_path {
                 continue;
             }
-            // It is from before the data directory moved, or from an earlier pod. A working link in a volume that
-            // outlives the pod may be somebody else's.
+            // The link is from before the data directory moved, or from an earlier pod. A working link in a volume that
+            // outlives the pod stays, because it may belong to another program.
             let is_own = || parent.canonicalize().is_ok_and(|parent| parent.starts_with(pod));
             if !link.exists() || (is_own() && !target.starts_with(pod)) {
                 std::fs::remove_file(&link).map_err(failed)?;
             }
         }
+
         symlink(host_path, &link).map_err(failed)?;
     }
     Ok(())
@@ -145,7 +152,7 @@ pub(super) fn extras(container: &Container, input: &Path) -> Vec<OsString> {
     extras
 }
 
-/// Why a container without an executable program does not run, for the people who wrote its specification.
+/// Explains to the author of a specification why a container without an executable program does not run.
 fn not_runnable(program: Option<&str>, image: &str) -> String {
     let not_pulled = format!("this agent runs programs of its host and does not pull image \"{image}\"");
     match program {
@@ -175,15 +182,17 @@ mod tests {
             [(&volume, "/etc/first"), (&volume, "/etc/second/"), (&file, "/etc/third")].map(|(host_path, path)| {
                 Mount { host_path: host_path.clone(), container_path: path.to_owned(), ..Mount::default() }
             });
+
         for _ in 0..2 {
             link_mounts(&mounts, &root, directory.path()).expect("linked, and again at a restart");
         }
+
         for path in ["etc/first/a", "etc/second/a", "etc/third"] {
             assert_eq!(std::fs::read_to_string(root.join(path)).ok().as_deref(), Some("content"), "{path}");
         }
     }
 
-    /// After a copy the old directory exists still. A link of the host is never replaced.
+    /// After a copy, the old directory still exists. A link that belongs to the host is never replaced.
     #[test]
     fn links_follow_a_moved_or_copied_directory() {
         let directory = tempfile::tempdir().expect("a directory");
@@ -201,6 +210,7 @@ mod tests {
             }
             link_mounts(&mounts, &pod.join("root"), pod)
         };
+
         for is_copy in [false, true] {
             link(&old, old.join("outer")).expect("linked");
             std::fs::rename(&old, &new).expect("moved");
@@ -211,6 +221,7 @@ mod tests {
             assert_eq!(new.join("root/data/inner").canonicalize().ok(), Some(new.join("inner")));
             std::fs::remove_dir_all(&new).expect("removed");
         }
+
         std::fs::create_dir(&host).expect("a directory");
         symlink(&old, host.join("inner")).expect("a link");
         assert!(link(&new, host.clone()).is_err());
@@ -222,9 +233,11 @@ mod tests {
     fn messages_name_what_the_user_wrote() {
         let none = not_runnable(Some("/bin/web"), NO_IMAGE);
         assert_eq!(none, "\"/bin/web\" is not an executable on this host");
+
         let both = not_runnable(Some("/bin/web"), "web:1");
         assert!(both.contains("\"/bin/web\""), "{both}");
         assert!(both.contains("\"web:1\""), "{both}");
+
         let image = not_runnable(None, "nginx");
         assert!(image.contains("\"nginx\""), "{image}");
         assert!(image.contains("set a command"), "{image}");

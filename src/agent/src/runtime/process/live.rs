@@ -1,6 +1,6 @@
-//! [`Live`]: the output of a container as it is written, for attached clients.
+//! [`Live`]: passes the output of a container to attached clients as it is written.
 //!
-//! Each client gets all of it. So the container waits for the slowest one, as with other runtimes.
+//! Each client gets all of the output. So the container waits for the slowest client, as with other runtimes.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -9,12 +9,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::logs::write::Stream;
 
-/// Reads of the output that may wait for clients.
+/// How many reads of the output may be waiting for clients.
 const UNSENT_READS_MAX: usize = 32;
 
-/// Room for the parts of one read, until every client has got them.
+/// A permit for the data of one read. It is released when every client has received that data.
 pub(super) type Room = Option<Arc<OwnedSemaphorePermit>>;
-/// Limited by the room of its parts.
+/// A client's queue of output. The permits of its parts limit its length.
 pub(super) type LiveOutput = mpsc::UnboundedReceiver<OutputPart>;
 
 #[derive(Debug, Clone)]
@@ -26,7 +26,7 @@ pub(super) struct OutputPart {
 
 #[derive(Debug)]
 pub(super) struct Live {
-    /// `None` after the end of the output.
+    /// The queue of each client. `None` after the end of the output.
     clients: Mutex<Option<Vec<mpsc::UnboundedSender<OutputPart>>>>,
     room: Arc<Semaphore>,
 }
@@ -36,7 +36,7 @@ impl Live {
         Self { clients: Mutex::new(Some(Vec::new())), room: Arc::new(Semaphore::new(UNSENT_READS_MAX)) }
     }
 
-    /// The output from now on.
+    /// Adds a client, which gets the output from now on.
     pub(super) fn subscribe(&self) -> LiveOutput {
         let (sender, receiver) = mpsc::unbounded_channel();
         if let Some(clients) = &mut *self.clients() {
@@ -46,7 +46,7 @@ impl Live {
         receiver
     }
 
-    /// Waits for clients that are behind.
+    /// Returns the permit for the next read. Waits while clients are too far behind.
     pub(super) async fn reserve(&self) -> Room {
         Arc::clone(&self.room).acquire_owned().await.ok().map(Arc::new)
     }

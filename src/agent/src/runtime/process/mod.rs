@@ -193,7 +193,7 @@ impl Sandbox for ProcessSandbox {
             self.mount(container, config)?;
 
             let directory = self.working_directory(container);
-            let launch = Launch::of_container(config, &container.image, &directory)?;
+            let launch = Launch::for_container(config, &container.image, &directory)?;
 
             let (output, pipes) = Output::create(log, number, self.runtime.log_bytes_max)?;
             let input = attach::create_input(log, container)?;

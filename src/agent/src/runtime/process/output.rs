@@ -19,7 +19,7 @@ use crate::logs::ContainerLog;
 use crate::logs::write::{LogWriter, Stream};
 use crate::runtime::process::live::{Live, Room};
 
-/// Output that is read at a time.
+/// How much output is read at a time.
 pub(super) const PART_BYTES: usize = 16 * 1024;
 /// The most that a pipe holds, if its writer has enlarged it.
 pub(super) const PIPE_BYTES_MAX: usize = 1 << 20;
@@ -31,7 +31,7 @@ pub(super) struct ContainerPipes {
     pub(super) stderr: File,
 }
 
-/// When it is dropped, the pipes stay for the next agent.
+/// The task that copies the output of one run. When it is dropped, the pipes stay for the next agent.
 #[derive(Debug)]
 pub(super) struct Output {
     pub(super) live: Arc<Live>,
@@ -48,6 +48,7 @@ impl Output {
             durable::remove_optional(&path)?;
             mknodat(CWD, &path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;
         }
+
         let output = Self::adopt(log, run, bytes_max)?;
         let pipes = ContainerPipes {
             stdout: open_read_write(&log.directory.join("stdout"))?,
@@ -61,6 +62,7 @@ impl Output {
         let writer = LogWriter::open(log.clone(), run, bytes_max)?;
         let live = Arc::new(Live::new());
         let open = |name: &str| pipe::OpenOptions::new().read_write(true).open_receiver(log.directory.join(name));
+
         let (finish, finished) = oneshot::channel();
         let copying = copy(open("stdout")?, open("stderr")?, writer, Arc::clone(&live), finished);
         let task = tokio::spawn(copying.in_current_span());
@@ -103,6 +105,7 @@ async fn copy(
             warn!(%error, "cannot write the log of a container");
         }
     };
+
     loop {
         let readable = async {
             let room = live.reserve().await;
@@ -111,6 +114,7 @@ async fn copy(
                 _ = stderr.readable() => room,
             }
         };
+
         let room = tokio::select! {
             room = readable => room,
             result = &mut finished => match result {
@@ -119,19 +123,23 @@ async fn copy(
                 Err(_dropped) => return,
             },
         };
-        // Read only once, so that a busy stream delays neither the other one nor the end.
+
+        // Each pipe is read only once, so that a busy stream delays neither the other stream nor the end.
         for (stream, pipe) in pipes {
             if let Ok(count @ 1..) = pipe.try_read(&mut buffer) {
                 pass_on(stream, &buffer[..count], &room);
             }
         }
     }
-    // The end of a container waits for no client. Nor for the event loop, which may not know of the last output yet.
+
+    // Drain the pipes without waiting for clients. They are read directly, because the event loop may not know of the
+    // last output yet.
     for (stream, pipe) in pipes {
         for _ in 0..PIPE_BYTES_MAX / PART_BYTES {
             let Ok(count @ 1..) = rustix::io::read(pipe, &mut buffer[..]) else { break };
             pass_on(stream, &buffer[..count], &None);
         }
     }
+
     live.end();
 }

@@ -1,7 +1,7 @@
-//! Connections to the ports of a pod.
+//! Connects to the ports of a pod whose containers are processes, for port forwarding.
 //!
-//! Pods share the network of the host, with each other and with programs that belong to nobody's pod. So a port is that of
-//! a pod if one of its processes listens there.
+//! These pods share the network of the host with each other and with other programs. So a port belongs to a pod only if
+//! one of its processes listens there.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -15,25 +15,26 @@ use tokio::time::timeout;
 use crate::runtime::process::table::{FirstProcess, ProcessTable};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections whose address is looked for at a time. That reads a file of every process on the host.
+/// Limits the parallel lookups of addresses, because each lookup reads a file of every process on the host.
 static LOOKUPS: Semaphore = Semaphore::const_new(2);
-/// The state of a socket in `/proc/net/tcp`.
+/// The state of a listening socket in `/proc/net/tcp`.
 const LISTENING: &str = "0A";
 
 /// Connects to a port on which a process of these containers listens.
 ///
 /// # Errors
-/// No process of theirs listens there, or it does not accept the connection.
+/// None of their processes listens there, or it does not accept the connection.
 pub(super) async fn connect(containers: Vec<FirstProcess>, port: u16) -> io::Result<TcpStream> {
     let addresses = {
         let permit = LOOKUPS.acquire().await.map_err(io::Error::other)?;
-        // Reading would delay other tasks. It goes on if nobody waits for the connection any more.
+        // The lookup blocks, so it gets its own thread. It keeps the permit even if the caller stops waiting.
         let lookup = move || {
             let _permit = permit;
             addresses_of(containers, port)
         };
         tokio::task::spawn_blocking(lookup).await?
     };
+
     let mut result = Err(io::ErrorKind::ConnectionRefused.into());
     for address in addresses {
         result = match timeout(CONNECT_TIMEOUT, TcpStream::connect((address, port))).await {
@@ -52,17 +53,20 @@ fn addresses_of(containers: Vec<FirstProcess>, port: u16) -> Vec<IpAddr> {
     if listeners.is_empty() {
         return Vec::new();
     }
+
     let mut own = Vec::new();
-    for (pid, ..) in ProcessTable::read().of(containers) {
+    for (pid, ..) in ProcessTable::read().find_processes(containers) {
         let files = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
         let sockets = files.filter_map(|file| socket(std::fs::read_link(file.path()).ok()?.to_str()?));
         own.extend(sockets.filter_map(|socket| listeners.remove(&socket)).map(|address| address.ip()));
     }
+
     let others: Vec<IpAddr> = listeners.values().map(SocketAddr::ip).collect();
     reachable(&own, &others)
 }
 
-/// The inodes and addresses of the TCP sockets that listen in the network of a process, which is a pid or `self`.
+/// Returns the inodes and addresses of the TCP sockets that listen in the network namespace of `process`, which is a
+/// PID or `self`.
 pub(crate) fn listening_sockets(process: &str) -> impl Iterator<Item = (u64, SocketAddr)> {
     ["tcp", "tcp6"].into_iter().flat_map(move |table| {
         let table = std::fs::read_to_string(format!("/proc/{process}/net/{table}")).unwrap_or_default();
@@ -70,16 +74,17 @@ pub(crate) fn listening_sockets(process: &str) -> impl Iterator<Item = (u64, Soc
     })
 }
 
-/// Where to connect to sockets that listen on `own` addresses, without reaching one of the `others`.
+/// Returns the addresses that reach sockets listening on `own` addresses, without reaching one of the `others`.
 fn reachable(own: &[IpAddr], others: &[IpAddr]) -> Vec<IpAddr> {
     let v4 = IpAddr::V4(Ipv4Addr::LOCALHOST);
     let v6 = IpAddr::V6(Ipv6Addr::LOCALHOST);
     let is_others = |address: &IpAddr| {
         others.iter().any(|other| other == address || other.is_unspecified() && other.is_ipv4() == address.is_ipv4())
     };
+
     let candidates = own.iter().flat_map(|address| match address {
         IpAddr::V4(any) if any.is_unspecified() => vec![v4],
-        // It mostly accepts both, and the host may have no IPv6.
+        // Such a socket usually accepts both families, and the host may have no IPv6.
         IpAddr::V6(any) if any.is_unspecified() => vec![v4, v6],
         one => vec![*one],
     });
@@ -99,8 +104,9 @@ fn listener(line: &str) -> Option<(u64, SocketAddr)> {
     if *state != LISTENING {
         return None;
     }
+
     let (address, port) = local.split_once(':')?;
-    // Words of the host's byte order that contain the address in network order.
+    // The address is in network order, but printed as 32-bit words in the host's byte order.
     let word = |at: usize| Some(u32::from_str_radix(address.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
     let address = if address.len() == 8 {
         IpAddr::from(word(0)?)
@@ -130,12 +136,14 @@ mod tests {
             assert_eq!(found("00000000000000000000000001000000:0050"), Some((4711, "[::1]:80".to_owned())));
             assert_eq!(found("0000000000000000FFFF00000100007F:0050"), Some((4711, "127.0.0.1:80".to_owned())));
         }
+
         assert_eq!(listener(&line("0100007F:1F90", "01")), None, "a connection");
         assert_eq!(listener("  sl  local_address rem_address   st tx_queue"), None);
-        assert_eq!((socket("socket:[4711]"), socket("/dev/null")), (Some(4711), None));
+        assert_eq!(socket("socket:[4711]"), Some(4711));
+        assert_eq!(socket("/dev/null"), None);
     }
 
-    /// A socket for all addresses is reached by loopback, unless that leads to somebody else.
+    /// A socket for all addresses is reached by loopback, unless that leads to the socket of another program.
     #[test]
     fn sockets_of_others_are_not_reached() {
         let ip = |text: &str| text.parse::<IpAddr>().expect("an address");
@@ -154,7 +162,7 @@ mod tests {
         }
     }
 
-    /// The port of a container is reached, and as part of no container it is refused.
+    /// A port is reached if its process belongs to a container, and refused otherwise.
     #[tokio::test]
     async fn only_ports_of_the_containers_are_reached() {
         let server = TcpListener::bind("127.0.0.1:0").expect("a free port");

@@ -1,4 +1,4 @@
-//! [`ProcessRun`]: a container that is a process group.
+//! [`ProcessRun`]: one run of a container that is a process group of the host.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -23,15 +23,19 @@ pub(super) struct ProcessRun {
     pub(super) exit: Shared<BoxFuture<'static, Exit>>,
     /// The working directory.
     pub(super) directory: PathBuf,
+    /// The command line of the keeper, which commands with a terminal need.
     pub(super) keeper: Option<Vec<OsString>>,
     pub(super) log: Arc<ContainerLog>,
+    /// The output, for attached clients.
     pub(super) live: Arc<Live>,
     /// Keeps the standard input of a container with `stdinOnce` open.
     pub(super) input: Mutex<Option<File>>,
 }
 
+/// Waits until the container's processes have exited and its output is in the log.
 pub(super) async fn wait(mut process: Process, output: Output) -> Exit {
     let exit = process.wait().await;
+
     // Kill the rest of the process group. Only then is the output complete.
     process.kill();
     output.finish().await;

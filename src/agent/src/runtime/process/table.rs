@@ -1,4 +1,5 @@
-//! [`ProcessTable`]: which processes of this host belong to which container, and what they use.
+//! [`ProcessTable`]: finds out from `/proc` which processes of this host belong to which container, and their CPU and
+//! memory use.
 //!
 //! The processes of a container are those of its process group, and everything that they have started.
 
@@ -9,10 +10,10 @@ use rustix::param::page_size;
 use crate::host::facts::cpu_time;
 use crate::runtime::{RunId, Usage};
 
-/// How many parents of a process are looked at for that of its container.
+/// How many ancestors of a process are searched for the process group of a container.
 const PARENTS_MAX: usize = 64;
 
-/// The pid of a container's first process, which leads a process group, and when that was started.
+/// The PID and the start time of a container's first process, which leads a process group.
 pub(super) type FirstProcess = (i32, u64);
 
 /// A process, as `/proc/PID/stat` describes it.
@@ -20,12 +21,12 @@ pub(super) type FirstProcess = (i32, u64);
 pub(super) struct Process {
     parent: i32,
     group: i32,
-    /// Its CPU time and that of its children that have exited.
+    /// The CPU time of the process and of its children that have exited, in clock ticks.
     ticks: u64,
     started: u64,
 }
 
-/// By pid.
+/// The processes of the host, by PID.
 #[derive(Debug)]
 pub(super) struct ProcessTable(HashMap<i32, Process>);
 
@@ -37,8 +38,11 @@ impl ProcessTable {
         Self(pids.filter_map(|pid| Some((pid, read(pid)?))).collect())
     }
 
-    /// The processes of some containers, with their pid and their container.
-    pub(super) fn of(&self, containers: impl IntoIterator<Item = FirstProcess>) -> Vec<(i32, Process, FirstProcess)> {
+    /// Returns the processes of these containers, each with its PID and its container.
+    pub(super) fn find_processes(
+        &self,
+        containers: impl IntoIterator<Item = FirstProcess>,
+    ) -> Vec<(i32, Process, FirstProcess)> {
         // The pid may belong to another process by now.
         let is_first = |(pid, started): &FirstProcess| self.0.get(pid).is_some_and(|it| it.started == *started);
         let groups: HashMap<i32, FirstProcess> =
@@ -46,6 +50,7 @@ impl ProcessTable {
         if groups.is_empty() {
             return Vec::new();
         }
+
         let found =
             self.0.iter().filter_map(|(pid, process)| Some((*pid, *process, self.container(process, &groups)?)));
         found.collect()
@@ -73,15 +78,18 @@ pub(super) fn start_ticks(pid: i32) -> Option<u64> {
     Some(read(pid)?.started)
 }
 
-/// What the processes of each container have used, by its id.
+/// Returns the CPU and memory use of each container, by its ID.
 pub(super) fn usage(running: &[RunId]) -> BTreeMap<String, Usage> {
     if running.is_empty() {
         return BTreeMap::new();
     }
+
     let mut containers: HashMap<FirstProcess, Used> = HashMap::new();
-    for (pid, process, container) in ProcessTable::read().of(running.iter().filter_map(first_process)) {
-        containers.entry(container).or_default().add(process.ticks, memory_of(pid).unwrap_or_default());
+    for (pid, process, container) in ProcessTable::read().find_processes(running.iter().filter_map(first_process)) {
+        let (resident, shared) = memory_of(pid).unwrap_or_default();
+        containers.entry(container).or_default().add(process.ticks, resident, shared);
     }
+
     let usage = |id: &RunId| Some((id.container_id.clone(), containers.get(&first_process(id)?)?.total()));
     running.iter().filter_map(usage).collect()
 }
@@ -96,7 +104,7 @@ struct Used {
 }
 
 impl Used {
-    fn add(&mut self, ticks: u64, (resident, shared): (u64, u64)) {
+    fn add(&mut self, ticks: u64, resident: u64, shared: u64) {
         self.ticks += ticks;
         self.private_pages += resident.saturating_sub(shared);
         self.shared_pages = self.shared_pages.max(shared);
@@ -116,7 +124,7 @@ fn memory_of(pid: i32) -> Option<(u64, u64)> {
 }
 
 fn read(pid: i32) -> Option<Process> {
-    // The kernel cuts the name of the command at 15 bytes, also within a character.
+    // The text is decoded lossily, because the kernel cuts the command's name at 15 bytes, even within a character.
     parse(&String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/stat")).ok()?))
 }
 
@@ -147,7 +155,8 @@ mod tests {
             (15, process(16, 15)),
             (16, process(15, 16)),
         ]));
-        let mut found: Vec<i32> = table.of([(10, 5), (14, 4)]).iter().map(|(pid, ..)| *pid).collect();
+
+        let mut found: Vec<i32> = table.find_processes([(10, 5), (14, 4)]).iter().map(|(pid, ..)| *pid).collect();
         found.sort_unstable();
         assert_eq!(found, [10, 11, 12, 13], "14 was started at another time");
     }
@@ -164,8 +173,9 @@ mod tests {
     #[test]
     fn shared_memory_is_counted_once() {
         let mut used = Used::default();
-        used.add(rustix::param::clock_ticks_per_second(), (2, 1));
-        used.add(0, (2, 1));
+        used.add(rustix::param::clock_ticks_per_second(), 2, 1);
+        used.add(0, 2, 1);
+
         let expected = Usage { cpu_time: std::time::Duration::from_secs(1), memory_kib: 3 * page_size() as u64 / 1024 };
         assert_eq!(used.total(), expected);
     }

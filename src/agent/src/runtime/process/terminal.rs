@@ -1,4 +1,4 @@
-//! [`Terminal`]: a pseudo-terminal, from the side of its user.
+//! [`Terminal`]: the user's side (the master) of a pseudoterminal, for commands that run in a terminal.
 
 use std::fs::File;
 use std::io;
@@ -17,15 +17,17 @@ pub(super) struct Terminal {
     pub(super) input: pipe::Sender,
     /// What the terminal shows. Reading fails once no process has the terminal open.
     pub(super) output: pipe::Receiver,
+    /// A handle for setting the size of the terminal.
     pub(super) control: File,
 }
 
 impl Terminal {
-    /// Opens a new terminal. The second part is for the processes in it.
+    /// Opens a new terminal. Also returns the side for the processes in it.
     pub(super) fn open() -> io::Result<(Self, OwnedFd)> {
         let (user, processes) = terminal::open()?;
         fcntl_setfl(&user, fcntl_getfl(&user)? | OFlags::NONBLOCK)?;
         let control = File::from(user);
+
         // For the event loop a terminal is like a pipe.
         let input = pipe::Sender::from_file_unchecked(control.try_clone()?)?;
         let output = pipe::Receiver::from_file_unchecked(control.try_clone()?)?;
@@ -33,7 +35,8 @@ impl Terminal {
     }
 }
 
-/// Gives a terminal each new size of its user's window. `open` returns the terminal; `None` if it is gone.
+/// Gives a terminal each new size of its user's window, until the user leaves. `open` returns the terminal, or `None`
+/// if it is gone.
 pub(super) async fn follow_size<T: AsFd>(open: impl Fn() -> Option<T>, mut size: watch::Receiver<TerminalSize>) {
     loop {
         let TerminalSize { columns, rows } = *size.borrow_and_update();
