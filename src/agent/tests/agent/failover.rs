@@ -1,4 +1,5 @@
-//! Failover between replicas that are dead, frozen or without a leader, lost responses, and refusals.
+//! Tests the agent's connection to the control plane: failover from replicas that are dead, frozen or without a leader,
+//! lost responses, and refused requests.
 
 use std::time::Duration;
 
@@ -12,11 +13,13 @@ async fn joins_through_any_replica() {
     let plane = FakeControlPlane::start(3).await;
     plane.servers[0].kill();
     plane.servers[1].set(Fault::Status(503));
+
     let agent = Agent::start(plane.options("data"));
     let beat = plane.until("a heartbeat", |state| state.heartbeats.first().cloned()).await;
     assert_eq!(beat["state"], "ready");
     assert_eq!(beat["capacity"]["pods"], "110");
     assert!(beat["kubelet_port"].as_u64().is_some_and(|port| port > 0));
+
     let used: Vec<usize> = plane.state(|state| {
         let third = state.requests.iter().position(|(server, ..)| *server == 2).expect("used");
         state.requests[third..].iter().map(|(server, ..)| *server).collect()
@@ -30,6 +33,7 @@ async fn joins_through_any_replica() {
 async fn a_frozen_replica_is_skipped() {
     let plane = FakeControlPlane::start(2).await;
     plane.servers[0].set(Fault::Silent);
+
     let agent = Agent::start(plane.options("data"));
     plane.until("a heartbeat", |state| state.heartbeats.first().cloned()).await;
     agent.stop().await.expect("stops");
@@ -40,22 +44,21 @@ async fn a_frozen_replica_is_skipped() {
 async fn fails_over_when_its_replica_dies() {
     let plane = FakeControlPlane::start(2).await;
     let agent = Agent::start(plane.options("data"));
-    plane
-        .until("a poll", |state| {
-            let polled = |request: &(usize, http::Method, String)| request.2.ends_with("/revisions");
-            state.requests.iter().any(polled).then_some(())
-        })
-        .await;
+    let is_poll = |request: &(usize, http::Method, String)| request.2.ends_with("/revisions");
+    plane.until("a poll", |state| state.requests.iter().any(is_poll).then_some(())).await;
+
     plane.servers[0].kill();
     plane.place("p", "Always", &["/bin/sleep", "1000"]);
     plane.report("p", "running", |report| report["state"] == "running").await;
+
     plane.terminate("p");
     plane.report("p", "ended", |report| report["state"] == "failed").await;
     agent.stop().await.expect("stops");
 }
 
-/// Given one replica, the agent goes to another when that dies, hangs or has no leader, and also after a restart. It
-/// skips a learned address at which there is another server, and accepts one that is not in the replica's certificate.
+/// An agent that was given one replica fails over to another one when the first dies, hangs or has no leader, and still
+/// knows the other replica after a restart. The agent skips a learned address that belongs to a foreign server, and
+/// accepts a learned address that is not in the replica's certificate.
 #[tokio::test]
 async fn learns_the_other_replicas() {
     for fault in [None, Some(Fault::Silent), Some(Fault::Status(503))] {
@@ -64,9 +67,11 @@ async fn learns_the_other_replicas() {
         let second = plane.listen(1, "127.0.0.2").await;
         let replicas = format!("1={},2={},3={}", plane.servers[0].address, foreign.servers[0].address, second.address);
         plane.change(|state| state.replicas = Some(replicas));
+
         let options = AgentOptions { heartbeat: Duration::from_millis(50), ..plane.options("data") };
         let agent = Agent::start(options.clone());
         plane.until("a heartbeat", |state| state.heartbeats.first().cloned()).await;
+
         match fault {
             Some(fault) => plane.servers[0].set(fault),
             None => plane.servers[0].kill(),
@@ -82,37 +87,42 @@ async fn learns_the_other_replicas() {
         plane
             .until("its first heartbeat", |state| state.heartbeats.iter().find_map(|it| it["kubelet_port"].as_u64()))
             .await;
+
         agent.stop().await.expect("stops");
-        assert!(foreign.state(|state| state.requests.is_empty() && state.probes == 0), "nothing was sent to it");
+        assert!(foreign.state(|state| state.requests.is_empty()), "nothing was sent to it");
+        assert_eq!(foreign.state(|state| state.probes), 0, "nothing was sent to it");
     }
 }
 
-/// An address that the user names must be in the certificate.
+/// An address that the user has given must be in the replica's certificate.
 #[tokio::test]
 async fn a_given_address_is_verified() {
     let plane = FakeControlPlane::start(1).await;
     let unnamed = plane.listen(1, "127.0.0.2").await;
     let mut options = plane.options("data");
     options.servers.insert(0, format!("https://{}", unnamed.address));
+
     let agent = Agent::start(options);
     plane.until("a heartbeat", |state| state.heartbeats.first().cloned()).await;
     assert!(plane.state(|state| state.requests.iter().all(|(server, ..)| *server == 0)));
     agent.stop().await.expect("stops");
 }
 
-/// If the response to a registration is lost, the retry has the same key and body. So another replica returns the first
-/// response, and there is only one node.
+/// If the response to a registration is lost, the retry has the same idempotency key and body. So another replica
+/// returns the first response, and there is only one node.
 #[tokio::test]
 async fn a_retried_registration_creates_one_node() {
     let plane = FakeControlPlane::start(2).await;
     plane.servers[0].set(Fault::LoseResponses);
+
     let agent = Agent::start(plane.options("data"));
     plane.until("a heartbeat", |state| state.heartbeats.first().cloned()).await;
     assert_eq!(plane.state(|state| state.names.clone()), ["node-a"]);
     agent.stop().await.expect("stops");
 }
 
-/// The agent stops after the response was lost. The next one finds the registration on disk, and completes it.
+/// The agent stops after the response to its registration was lost. At its next start it finds the registration on
+/// disk, and completes it.
 #[tokio::test]
 async fn a_restarted_agent_completes_its_registration() {
     let plane = FakeControlPlane::start(1).await;
@@ -120,6 +130,7 @@ async fn a_restarted_agent_completes_its_registration() {
     let agent = Agent::start(plane.options("data"));
     plane.until("a registration", |state| (!state.names.is_empty()).then_some(())).await;
     agent.stop().await.expect("stops");
+
     plane.servers[0].set(Fault::None);
     let agent = Agent::start(plane.options("data"));
     plane.until("a heartbeat", |state| state.heartbeats.first().cloned()).await;
@@ -127,13 +138,14 @@ async fn a_restarted_agent_completes_its_registration() {
     agent.stop().await.expect("stops");
 }
 
-/// The agent does not retry after a refused token or a name that is taken.
+/// The agent does not retry a registration if the name is taken or the join token is refused.
 #[tokio::test]
 async fn a_refused_registration_stops_the_agent() {
     let plane = FakeControlPlane::start(1).await;
     plane.change(|state| state.names.push("node-a".to_owned()));
     let error = Agent::start(plane.options("data")).result().await.expect_err("taken");
     assert!(matches!(error, AgentError::NameTaken { answer_was_lost: false, .. }), "{error}");
+
     std::fs::write(plane.directory.path().join("token"), "qj_wrong").expect("writes");
     let error = Agent::start(plane.options("data")).result().await.expect_err("refused");
     assert!(matches!(error, AgentError::JoinTokenRefused { .. }), "{error}");
@@ -147,6 +159,7 @@ async fn a_server_with_a_certificate_of_another_ca_is_not_trusted() {
     let mut options = plane.options("data");
     options.ca_file = other.directory.path().join("ca.crt");
     options.servers.push(format!("https://{}", other.servers[0].address));
+
     let agent = Agent::start(options);
     other.until("a heartbeat", |state| state.heartbeats.first().cloned()).await;
     assert!(plane.state(|state| state.requests.is_empty()), "nothing was sent to it");
@@ -164,6 +177,7 @@ async fn a_removed_node_can_join_again() {
     plane.place("p", "Always", &["/bin/sh", "-c", &script]);
     plane.report("p", "running", |report| report["state"] == "running").await;
     content(&marker).await;
+
     plane.change(|state| {
         state.removed = true;
         state.names = vec!["other".to_owned()];
@@ -191,6 +205,7 @@ async fn pods_end_after_a_removal_while_the_agent_was_stopped() {
         plane.place("p", "Always", &["/bin/sh", "-c", &script]);
         plane.report("p", "running", |report| report["state"] == "running").await;
         content(&marker).await;
+
         agent.stop().await.expect("stops");
         assert!(marker.exists(), "the Pod outlives its agent");
 
@@ -209,6 +224,7 @@ async fn a_refused_node_joins_again_under_its_stored_name() {
     let agent = Agent::start(plane.options("data"));
     plane.until("a heartbeat", |state| state.heartbeats.first().cloned()).await;
     agent.stop().await.expect("stops");
+
     std::fs::write(plane.directory.path().join("data/control-plane"), "cp-0").expect("writes");
     plane.change(|state| state.names.clear());
 

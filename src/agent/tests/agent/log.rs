@@ -1,4 +1,4 @@
-//! What the agent writes into its own log.
+//! Tests the lines that the agent writes into its own log.
 
 use quilt_agent::{AgentOptions, OnShutdown};
 
@@ -9,6 +9,7 @@ async fn lines_name_their_pod_and_their_request() {
     let plane = FakeControlPlane::start(1).await;
     let path = plane.directory.path().join("log");
     let file = std::fs::File::create(&path).expect("a file");
+
     // With only one subscriber, `tracing` disables a line for all threads if the first one to reach it has none.
     let _second = tracing::Dispatch::new(tracing_subscriber::registry());
     let _default =
@@ -17,20 +18,20 @@ async fn lines_name_their_pod_and_their_request() {
     let agent = Agent::start(AgentOptions { on_shutdown: OnShutdown::StopPods, ..plane.options("agent") });
     plane.place("p", "Always", &["sleep", "1000"]);
     plane.report("p", "running", |report| report["state"] == "running").await;
+
     plane.servers[0].set(Fault::Status(429));
     plane.terminate("p");
     plane.state(|state| state.requests.clear());
-    plane
-        .until("a repeated report", |state| {
-            state.requests.iter().filter(|it| it.2.ends_with("/report")).nth(1).cloned()
-        })
-        .await;
+    let is_report = |request: &&(usize, http::Method, String)| request.2.ends_with("/report");
+    plane.until("a repeated report", |state| state.requests.iter().filter(is_report).nth(1).cloned()).await;
     agent.stop().await.expect("stops");
 
     let log = std::fs::read_to_string(path).expect("the log");
-    let of_pod: String = log.lines().filter(|line| line.contains("pod{namespace=default pod=p uid=uid-p}")).collect();
-    // Users of release 0.4.0 query the fields of the line itself.
+    let lines_of_pod: String =
+        log.lines().filter(|line| line.contains("pod{namespace=default pod=p uid=uid-p}")).collect();
+    // The line itself has the fields `pod` and `namespace` too, not only its span, because users of release 0.4.0 query
+    // them.
     for expected in ["pod started pod=p namespace=default", "stopping a container", r#"status=429 request_id="r""#] {
-        assert!(of_pod.contains(expected), "{expected}: {log}");
+        assert!(lines_of_pod.contains(expected), "{expected}: {log}");
     }
 }

@@ -1,4 +1,4 @@
-//! An agent whose data directory has moved, and one whose node has another name than it asked for.
+//! Tests an agent whose data directory was moved, and an agent whose node got another name than the agent asked for.
 
 use quilt_agent::AgentOptions;
 use serde_json::json;
@@ -6,7 +6,8 @@ use serde_json::json;
 use crate::suite::container;
 use crate::support::{Agent, FakeControlPlane, bound_claim, content};
 
-/// The container runs on through the move, and its exit code is known. Its next run has all volumes.
+/// The container keeps running during the move, and the agent learns its exit code. The container's next run has all
+/// volumes.
 #[tokio::test]
 async fn the_data_directory_can_move() {
     let plane = FakeControlPlane::start(1).await;
@@ -24,6 +25,7 @@ async fn the_data_directory_can_move() {
         "containers": [{"name": "main", "command": ["/bin/sh", "-c", script], "volumeMounts": mounts}],
         "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "c"}}, {"name": "inner", "emptyDir": {}}],
     });
+
     let agent = Agent::start(plane.options("data"));
     plane.place_spec("p", spec, bound_claim("node-a"));
     plane.report("p", "running", |report| report["state"] == "running").await;
@@ -33,6 +35,7 @@ async fn the_data_directory_can_move() {
     std::fs::rename(plane.directory.path().join("data"), &moved).expect("moved");
     std::fs::write(moved.join("go"), "").expect("a file");
     let agent = Agent::start(plane.options("moved"));
+
     let report = plane.report("p", "ended", |report| report["pod_status"]["phase"] == "Succeeded").await;
     assert_eq!(container(&report)["lastState"]["terminated"]["exitCode"], 7, "{report}");
     assert_eq!(content(&result).await, "kept\n");
@@ -52,6 +55,7 @@ async fn pods_have_the_name_that_the_node_got() {
         "containers": [{"name": "main", "command": command, "env": env}],
         "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "c"}}],
     });
+
     plane.place_spec("p", spec, bound_claim("edge-7"));
     assert_eq!(content(&result).await, "edge-7\n");
     agent.stop().await.expect("stops");
@@ -66,6 +70,7 @@ async fn a_node_keeps_its_name() {
         plane.until("a heartbeat", |state| state.heartbeats.pop()).await;
         agent.stop().await.expect("stops");
     }
+
     let error = quilt_agent::run(named("edge-8"), std::future::pending()).await.expect_err("another name");
     assert!(error.to_string().contains("has joined as node \"Edge_7\""), "{error}");
 }

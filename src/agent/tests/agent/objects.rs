@@ -1,4 +1,4 @@
-//! How an agent gets its Pods and what they refer to.
+//! Tests how an agent downloads its Pods and the objects that they refer to, such as ConfigMaps.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -8,9 +8,11 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::support::{Agent, FakeControlPlane};
+use crate::support::{Agent, FakeControlPlane, State};
 
-fn mount(paths: usize) -> Value {
+/// Returns the specification of a Pod with a volume that has one key of the ConfigMap `large` at `paths` different
+/// paths.
+fn spec_with_volume(paths: usize) -> Value {
     let items: Vec<Value> = (0..paths).map(|at| json!({"key": "k", "path": format!("f{at}")})).collect();
     json!({
         "terminationGracePeriodSeconds": 1,
@@ -19,19 +21,23 @@ fn mount(paths: usize) -> Value {
     })
 }
 
-/// An object is read once for all Pods and all replicas. A Pod that names it too often waits, and the others run.
+/// An object is downloaded once, however many Pods use it and whichever replica the agent asks. A Pod whose volume
+/// would have too many copies of the object waits, and the other Pods run.
 #[tokio::test]
 async fn each_object_is_read_once() {
     let plane = FakeControlPlane::start(2).await;
     let agent = Agent::start(AgentOptions { on_shutdown: OnShutdown::StopPods, ..plane.options("agent") });
     let large = json!({"configmaps/default/large": {"data": {"k": "x".repeat(100 << 10)}}});
-    plane.place_spec("greedy", mount(1_000), large.clone());
-    plane.place_spec("first", mount(2), large.clone());
+
+    plane.place_spec("greedy", spec_with_volume(1_000), large.clone());
+    plane.place_spec("first", spec_with_volume(2), large.clone());
     plane.report("first", "running", |report| report["state"] == "running").await;
     plane.report("greedy", "waiting", |report| report.to_string().contains("exceed 32 MiB")).await;
+
     plane.servers[0].kill();
-    plane.place_spec("second", mount(2), large);
+    plane.place_spec("second", spec_with_volume(2), large);
     plane.report("second", "running", |report| report["state"] == "running").await;
+
     let mut fetched = plane.state(|state| state.fetched.clone());
     fetched.sort();
     assert_eq!(
@@ -41,7 +47,7 @@ async fn each_object_is_read_once() {
     agent.stop().await.expect("stops");
 }
 
-/// With replicas of 0.3.0 it keeps its Pods, and it goes on when they are upgraded.
+/// While the replicas run release 0.3.0, the agent keeps its Pods. After their upgrade it receives new Pods again.
 #[tokio::test]
 async fn an_agent_waits_for_the_upgrade_of_a_replica() {
     let plane = FakeControlPlane::start(1).await;
@@ -50,16 +56,21 @@ async fn an_agent_waits_for_the_upgrade_of_a_replica() {
     let first = plane.report("p", "running", |report| report["state"] == "running").await;
     agent.stop().await.expect("stops");
 
-    plane.change(|state| (state.is_outdated, state.requests) = (true, Vec::new()));
+    plane.change(|state| {
+        state.is_outdated = true;
+        state.requests.clear();
+    });
     let agent = Agent::start(AgentOptions { on_shutdown: OnShutdown::StopPods, ..plane.options("agent") });
-    let polls =
-        |state: &mut crate::support::State| state.requests.iter().filter(|it| it.2.ends_with("/revisions")).count();
-    plane.until("it asks again", |state| (polls(state) > 2).then_some(())).await;
+    let count_polls = |state: &mut State| state.requests.iter().filter(|it| it.2.ends_with("/revisions")).count();
+    plane.until("it asks again", |state| (count_polls(state) > 2).then_some(())).await;
+
     plane.change(|state| state.is_outdated = false);
     plane.place("next", "Always", &["sleep", "1000"]);
     plane.report("next", "running", |report| report["state"] == "running").await;
+
     let last = plane.state(|state| state.reports["p"].last().cloned()).expect("a report");
-    assert_eq!((&last["state"], &last["container_id"]), (&first["state"], &first["container_id"]));
+    assert_eq!(last["state"], first["state"]);
+    assert_eq!(last["container_id"], first["container_id"]);
     agent.stop().await.expect("stops");
 }
 
@@ -68,11 +79,11 @@ async fn only_the_pods_that_need_an_object_wait_for_it() {
     let plane = FakeControlPlane::start(1).await;
     plane.change(|state| state.withheld = Some("configmaps/default/large".to_owned()));
     let large = json!({"configmaps/default/large": {"data": {"k": "x"}}});
-    plane.place_spec("waiting", mount(1), large.clone());
-    plane.place_spec("deleted", mount(1), large);
+    plane.place_spec("waiting", spec_with_volume(1), large.clone());
+    plane.place_spec("deleted", spec_with_volume(1), large);
     let agent = Agent::start(AgentOptions { on_shutdown: OnShutdown::StopPods, ..plane.options("agent") });
 
-    let mut spec = mount(1);
+    let mut spec = spec_with_volume(1);
     spec["volumes"][0]["configMap"]["name"] = json!("small");
     plane.place_spec("other", spec, json!({"configmaps/default/small": {"data": {"k": "x"}}}));
     plane.report("other", "running", |report| report["state"] == "running").await;
@@ -103,6 +114,7 @@ async fn small_objects_share_requests() {
     let plane = FakeControlPlane::start(1).await;
     place_with_maps(&plane, "first", 0..400);
     place_with_maps(&plane, "second", 0..400);
+
     let agent = Agent::start(AgentOptions { on_shutdown: OnShutdown::StopPods, ..plane.options("agent") });
     for pod in ["first", "second"] {
         plane.report(pod, "running", |report| report["state"] == "running").await;
@@ -126,14 +138,14 @@ async fn a_pod_does_not_wait_for_the_rest_of_a_batch() {
     place_with_maps(&plane, "other", 1..2);
     plane.report("other", "running", |report| report["state"] == "running").await;
 
-    // Had the batch run into its time limit, its second object would be asked for again.
+    // If the request for the batch had reached its time limit, the agent would have requested `m2` a second time.
     plane.change(|state| state.withheld = None);
     plane.report("waiting", "running", |report| report["state"] == "running").await;
     assert_eq!(plane.state(|state| state.object_queries.iter().filter(|it| it.ends_with("/m2")).count()), 1);
     agent.stop().await.expect("stops");
 }
 
-/// Passes a connection on, and slows the responses down to 50 kB/s.
+/// Relays a connection to a replica, and slows the responses down to 50 kB/s.
 async fn relay_slowly(client: TcpStream, replica: SocketAddr) -> std::io::Result<()> {
     let (mut requests, mut to_client) = client.into_split();
     let (mut responses, mut to_replica) = TcpStream::connect(replica).await?.into_split();
@@ -159,7 +171,8 @@ async fn open_slow_link(replica: SocketAddr) -> String {
     url
 }
 
-/// The object takes 16 s, which is longer than any limit of a request, and the other replica answers probes sooner.
+/// The download of the large object takes 16 s, which is longer than any time limit of a request. Meanwhile the other
+/// replica answers health probes sooner than the busy replica does.
 #[tokio::test]
 async fn a_slow_download_is_not_repeated_and_lets_others_pass() {
     let plane = FakeControlPlane::start(2).await;
@@ -167,8 +180,9 @@ async fn a_slow_download_is_not_repeated_and_lets_others_pass() {
     let agent = Agent::start(AgentOptions { servers, on_shutdown: OnShutdown::StopPods, ..plane.options("agent") });
 
     let id = "configmaps/default/large";
-    plane.place_spec("large", mount(1), json!({id: {"data": {"k": "x".repeat(800_000)}}}));
+    plane.place_spec("large", spec_with_volume(1), json!({id: {"data": {"k": "x".repeat(800_000)}}}));
     plane.until("the download", |state| state.fetched.iter().find(|it| *it == id).cloned()).await;
+
     plane.place("small", "Always", &["sleep", "1000"]);
     plane.report("large", "running", |report| report["state"] == "running").await;
 

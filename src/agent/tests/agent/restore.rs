@@ -1,4 +1,5 @@
-//! The control plane is restored from a backup, and has forgotten what the agent has reported since.
+//! Tests an agent whose control plane is restored from a backup, and so has lost what the agent has reported since the
+//! backup.
 
 use std::time::Duration;
 
@@ -11,8 +12,8 @@ fn has_succeeded(report: &Value) -> bool {
     report["pod_status"]["phase"] == "Succeeded"
 }
 
-/// A pod that has finished is reported again and does not run again: while the agent still has it, and also after it was
-/// deleted and the agent has restarted.
+/// A Pod that has finished is reported again and does not run again. This holds while the agent still has the Pod, and
+/// also after the Pod was deleted and the agent has restarted.
 #[tokio::test]
 async fn a_finished_pod_is_reported_again() {
     let plane = FakeControlPlane::start(1).await;
@@ -25,6 +26,7 @@ async fn a_finished_pod_is_reported_again() {
         state.assignments.insert("job".to_owned(), backup.clone());
         state.reports.clear();
     };
+
     let first = plane.report("job", "its end", has_succeeded).await;
     plane.change(restore);
     let again = plane.report("job", "its end again", has_succeeded).await;
@@ -35,6 +37,7 @@ async fn a_finished_pod_is_reported_again() {
     let directory = plane.directory.path().join("data/pods/uid-job");
     plane.until("its files are gone", |_| (!directory.exists()).then_some(())).await;
     agent.stop().await.expect("stops");
+
     plane.change(restore);
     let agent = Agent::start(plane.options("data"));
     let again = plane.report("job", "its end after the deletion", has_succeeded).await;
@@ -48,6 +51,7 @@ async fn a_finished_pod_is_reported_again() {
 async fn a_deleted_pod_that_had_not_finished_runs_again() {
     let plane = FakeControlPlane::start(1).await;
     let agent = Agent::start(plane.options("data"));
+
     for _ in 0..2 {
         plane.change(|state| state.reports.clear());
         plane.place("web", "Never", &["/bin/sleep", "1000"]);
@@ -58,7 +62,8 @@ async fn a_deleted_pod_that_had_not_finished_runs_again() {
     agent.stop().await.expect("stops");
 }
 
-/// The backup may have another port of the node, and a deleted pod whose end the agent has reported already.
+/// After a lost response the agent sends a full heartbeat and its reports again. The control plane may have been
+/// restored from a backup that has another port of the node, or a deleted Pod whose end the agent has already reported.
 #[tokio::test]
 async fn an_interruption_makes_the_agent_report_again() {
     let plane = FakeControlPlane::start(1).await;
@@ -67,6 +72,7 @@ async fn an_interruption_makes_the_agent_report_again() {
         state.assignments.get_mut("gone").expect("placed")["pod"]["metadata"]["deletionTimestamp"] =
             json!("2030-01-01T00:00:00Z");
     });
+
     let agent = Agent::start(AgentOptions { heartbeat: Duration::from_millis(50), ..plane.options("data") });
     plane.report("gone", "its end", |report| report["state"] == "failed").await;
     let is_short = |beat: &Value| beat["kubelet_port"].is_null();
@@ -76,8 +82,10 @@ async fn an_interruption_makes_the_agent_report_again() {
     let before = plane.state(|state| state.heartbeats.len());
     plane.until("lost responses", |state| (state.heartbeats.len() > before + 1).then_some(())).await;
     plane.servers[0].set(Fault::None);
+
     plane.change(|state| {
-        (state.heartbeats, state.reports) = Default::default();
+        state.heartbeats.clear();
+        state.reports.clear();
         state.assignments.get_mut("gone").expect("placed")["pod"]["status"]["phase"] = json!("Running");
     });
     plane.until("a full heartbeat", |state| state.heartbeats.iter().find(|beat| !is_short(beat)).cloned()).await;
@@ -85,15 +93,17 @@ async fn an_interruption_makes_the_agent_report_again() {
     agent.stop().await.expect("stops");
 }
 
-/// The cluster is deleted, which stops the pod, and is undeleted.
+/// The cluster is deleted, which stops the Pod, and then the deletion is undone.
 #[tokio::test]
 async fn a_pod_that_never_restarts_does_not_run_again_after_an_undelete() {
     let plane = FakeControlPlane::start(1).await;
     let agent = Agent::start(plane.options("data"));
     plane.place("job", "Never", &["/bin/sleep", "1000"]);
     plane.report("job", "running", |report| report["state"] == "running").await;
+
     plane.change(|state| state.removed = true);
     agent.result().await.expect_err("removed");
+
     plane.change(|state| {
         state.removed = false;
         state.reports.clear();

@@ -1,4 +1,4 @@
-//! What only the simulated runtime does.
+//! Tests what only the simulated runtime does, which reports Pods as running without starting any program.
 
 use quilt_agent::{AgentOptions, RuntimeKind};
 use serde_json::json;
@@ -16,25 +16,28 @@ async fn the_simulated_runtime_runs_nothing() {
         "lifecycle": {"preStop": {"sleep": {"seconds": 1000}}}});
     let volumes =
         json!([{"name": "a", "hostPath": {"path": on_host, "type": "DirectoryOrCreate"}}, {"name": "b", "secret": {}}]);
+
     plane.place_spec(
         "p",
         json!({"terminationGracePeriodSeconds": 1000, "containers": [main], "volumes": volumes}),
         json!({}),
     );
     plane.report("p", "ready", |report| report["state"] == "running" && container(report)["ready"] == true).await;
+
     assert_eq!(
         output(&plane, "/containerLogs/default/p/main").await,
         (404, "the simulated runtime has no logs".into())
     );
     assert!(!on_host.exists());
     assert!(!plane.directory.path().join("data/pods").exists());
+
     plane.terminate("p");
     plane.report("p", "stopped", |report| report["state"] == "stopped").await;
     assert!(plane.state(|state| state.events.is_empty()));
     agent.stop().await.expect("stops");
 }
 
-/// A pod that is not restarted always succeeds, unless its annotations say otherwise.
+/// A Pod whose restart policy is not `Always` succeeds, unless its annotations say otherwise.
 #[tokio::test]
 async fn simulated_pods_end() {
     let plane = FakeControlPlane::start(1).await;
@@ -46,6 +49,7 @@ async fn simulated_pods_end() {
         ("wrong", "Never", json!({"exit-code": "256"}), "/state/waiting/reason", json!("CreateContainerConfigError")),
         ("long", "Never", json!({"run-seconds": "1000"}), "/ready", json!(true)),
     ];
+
     for (id, policy, annotations, ..) in &pods {
         plane.place(id, policy, &[]);
         plane.change(|state| {
@@ -55,6 +59,7 @@ async fn simulated_pods_end() {
             }
         });
     }
+
     let agent = Agent::start(AgentOptions { runtime: RuntimeKind::Simulated, ..plane.options("data") });
     for (id, _, _, field, expected) in &pods {
         plane.report(id, field, |report| container(report).pointer(field) == Some(expected)).await;

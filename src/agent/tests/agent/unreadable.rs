@@ -1,4 +1,4 @@
-//! What the agent cannot read is not taken for absent.
+//! Tests that the agent does not treat a Pod that it cannot read as a Pod that is gone.
 
 use quilt_agent::{AgentError, AgentOptions, OnShutdown};
 use serde_json::json;

@@ -275,6 +275,8 @@ mod tests {
         }
     }
 
+    /// Returns the context of a container whose Pod has the `securityContext` `of_pod`, which itself has `own`, and
+    /// whose image has the user `user`.
     fn context(of_pod: &Value, own: &Value, user: &str) -> Result<api::LinuxContainerSecurityContext, String> {
         let pod = pod(&json!({"securityContext": of_pod, "containers": [{"name": "a", "securityContext": own}]}));
         for_container(&pod, &pod.spec.containers[0], &image(user), None, Path::new("/profiles"))
@@ -295,11 +297,14 @@ mod tests {
             ),
         ] {
             let context = context(&json!({}), &own, "").expect("a context");
+
             assert_eq!(context.masked_paths.contains(&"/proc/kcore".to_owned()), is_masked, "{own}");
             assert_eq!(context.readonly_paths.contains(&"/proc/sys".to_owned()), is_masked, "{own}");
             let profile = context.seccomp.expect("a profile");
-            assert_eq!((profile.profile_type(), profile.localhost_ref.as_str()), (seccomp, file), "{own}");
+            assert_eq!(profile.profile_type(), seccomp, "{own}");
+            assert_eq!(profile.localhost_ref, file, "{own}");
         }
+
         let outside = json!({"seccompProfile": {"type": "Localhost", "localhostProfile": "../b.json"}});
         assert!(context(&outside, &json!({}), "").is_err());
     }
@@ -314,6 +319,7 @@ mod tests {
             (json!({"runAsGroup": 2}), json!({}), "web", (None, "web", Some(2))),
         ] {
             let context = context(&of_pod, &own, of_image).expect("a context");
+
             let [user, group] = [context.run_as_user, context.run_as_group].map(|id| id.map(|id| id.value));
             assert_eq!((user, context.run_as_username.as_str(), group), expected, "{of_pod} {own} {of_image}");
         }
@@ -369,13 +375,12 @@ mod tests {
                 Some("SupplementalGroupsPolicyNotSupported"),
             ),
         ] {
-            assert_eq!(
-                admit(&pod(&spec), &[], false, false).err().map(|error| error.reason.as_str()),
-                expected,
-                "{spec}"
-            );
+            let refusal = admit(&pod(&spec), &[], false, false).err();
+            assert_eq!(refusal.map(|error| error.reason.as_str()), expected, "{spec}");
         }
+
         assert!(admit(&pod(&apparmor("RuntimeDefault")), &[], true, false).is_ok());
+
         for (pattern, host_network, is_admitted) in
             [("net.core.*", false, true), ("net.core.*", true, false), ("net.core.so", false, false)]
         {

@@ -1,4 +1,4 @@
-//! Termination of pods: sidecars, final phases and grace periods.
+//! Tests the termination of Pods: sidecars, final phases and grace periods.
 
 use serde_json::{Value, json};
 
@@ -12,7 +12,7 @@ every_real_runtime!(
     a_slow_hook_leaves_time_to_exit
 );
 
-/// The phases that were reported for a placement, without repetitions.
+/// Returns the phases that were reported for a placement, without consecutive repetitions.
 fn phases(plane: &FakeControlPlane, id: &str) -> Vec<String> {
     let reports = plane.state(|state| state.reports.get(id).cloned().unwrap_or_default());
     let mut phases: Vec<String> =
@@ -21,8 +21,9 @@ fn phases(plane: &FakeControlPlane, id: &str) -> Vec<String> {
     phases
 }
 
-/// The main container determines the phase. The sidecar is stopped after it, and its exit code does not matter. Neither
-/// that nor a restart of the agent changes the phase or restarts a container.
+/// The main container determines the phase. The sidecar is stopped after the main container, and the sidecar's exit
+/// code does not matter. Neither the sidecar's end nor a restart of the agent changes the phase or restarts a
+/// container.
 async fn a_pod_with_a_sidecar_ends_with_its_main_container(plane: &Plane) {
     let agent = plane.start_agent();
     let runs = plane.directory.path().join("runs");
@@ -44,7 +45,8 @@ async fn a_pod_with_a_sidecar_ends_with_its_main_container(plane: &Plane) {
             json!({}),
         );
     }
-    let ended = async |id: &str, phase: &str| {
+
+    let wait_for_end = async |id: &str, phase: &str| {
         let what = format!("{phase}, and its sidecar has exited");
         let has_ended = |report: &Value| {
             let side = &report["pod_status"]["initContainerStatuses"][0]["state"]["terminated"];
@@ -53,27 +55,32 @@ async fn a_pod_with_a_sidecar_ends_with_its_main_container(plane: &Plane) {
         let report = plane.report(id, &what, has_ended).await;
         assert_eq!(report["pod_status"]["conditions"][0]["status"], "True", "it was initialized: {report}");
     };
+
     let ends = [("good", "Succeeded"), ("bad", "Failed"), ("again", "Succeeded")];
     for (id, phase) in ends {
-        ended(id, phase).await;
+        wait_for_end(id, phase).await;
     }
+
     agent.stop().await.expect("stops");
     for (id, phase) in ends {
         let phases = phases(plane, id);
         assert_eq!(phases.iter().position(|one| one == phase), Some(phases.len() - 1), "{id}: {phases:?}");
     }
+
     plane.change(|state| state.reports.clear());
     let agent = plane.start_agent();
     for (id, phase) in ends {
-        ended(id, phase).await;
+        wait_for_end(id, phase).await;
         plane.terminate(id);
         let is_deleted = |state: &mut State| (!state.assignments.contains_key(id)).then_some(());
         plane.until(&format!("{id} is deleted"), is_deleted).await;
     }
+
     agent.stop().await.expect("stops");
     for (id, phase) in ends {
         assert_eq!(phases(plane, id), [phase]);
     }
+
     let mut ran: Vec<String> = std::fs::read_to_string(&runs).expect("there").lines().map(str::to_owned).collect();
     ran.sort();
     assert_eq!(ran, ["again", "bad", "good"], "no sidecar was restarted");
@@ -86,9 +93,11 @@ async fn a_succeeded_pod_is_not_started_again(plane: &Plane) {
     plane.change(|state| {
         state.assignments.get_mut("old").expect("placed")["pod"]["status"]["phase"] = json!("Succeeded");
     });
+
     let agent = plane.start_agent();
     plane.place("new", "Never", &["/bin/true"]);
     plane.report("new", "done", |report| report["state"] == "stopped").await;
+
     assert!(!ran.exists());
     agent.stop().await.expect("stops");
 }
@@ -114,6 +123,7 @@ async fn a_slow_hook_leaves_time_to_exit(plane: &Plane) {
         json!({}),
     );
     content(&up).await;
+
     plane.terminate("p");
     plane.report("p", "exited by itself", |report| report["state"] == "stopped").await;
     assert!(clean.exists());
@@ -129,11 +139,13 @@ async fn a_pod_is_stopped_at_its_deadline(plane: &Plane) {
             "containers": [{"name": "main", "command": ["/bin/sleep", "1000"]}]}),
         json!({}),
     );
+
     let is_overdue = |report: &Value| report["pod_status"]["reason"] == "DeadlineExceeded";
     let report = plane.report("p", "it is overdue", is_overdue).await;
     let status = &report["pod_status"];
     assert_eq!(status["phase"], "Failed");
     assert_eq!(status["message"], "Pod was active on the node longer than the specified deadline");
+
     agent.stop().await.expect("stops");
     plane.change(|state| state.reports.clear());
     let agent = plane.start_agent();

@@ -1,4 +1,4 @@
-//! Containers that users add to a running pod.
+//! Tests ephemeral containers, which users add to a running Pod.
 
 use serde_json::{Value, json};
 
@@ -6,13 +6,14 @@ use crate::suite::Plane;
 
 every_real_runtime!(ephemeral_containers_join_a_running_pod);
 
-fn status(report: &Value, name: &str) -> Value {
+/// Returns the status of the ephemeral container `name` in a report, or null if the report has none.
+fn ephemeral_status(report: &Value, name: &str) -> Value {
     let mut statuses = report["pod_status"]["ephemeralContainerStatuses"].as_array().into_iter().flatten();
     statuses.find(|status| status["name"] == name).cloned().unwrap_or_default()
 }
 
-/// An ephemeral container starts beside the others and is not restarted, whatever the policy of the pod. It has a log,
-/// and ends with the pod, also after a restart of the agent.
+/// An ephemeral container starts beside the Pod's other containers and is not restarted, whatever the Pod's restart
+/// policy. It has a log, and it ends with the Pod, also after a restart of the agent.
 async fn ephemeral_containers_join_a_running_pod(plane: &Plane) {
     let agent = plane.start_agent();
     let place = |ephemeral: Value| {
@@ -21,19 +22,22 @@ async fn ephemeral_containers_join_a_running_pod(plane: &Plane) {
     };
     place(json!([]));
     plane.report("p", "running", |report| report["state"] == "running").await;
+
     let short = json!({"name": "short", "command": ["/bin/sh", "-c", "echo $$0 looks; exit 3", "short"]});
     let long = json!({"name": "long", "command": ["/bin/sleep", "1000"]});
     place(json!([short]));
-    let has_exited = |report: &Value| status(report, "short")["state"]["terminated"]["exitCode"] == 3;
+    let has_exited = |report: &Value| ephemeral_status(report, "short")["state"]["terminated"]["exitCode"] == 3;
     plane.report("p", "the short one has exited", has_exited).await;
 
-    // The control plane may send them in another order.
+    // The control plane may send the ephemeral containers in another order than before.
     place(json!([long, short]));
-    let runs = |report: &Value| status(report, "long")["state"]["running"].is_object();
+    let runs = |report: &Value| ephemeral_status(report, "long")["state"]["running"].is_object();
     let report = plane.report("p", "the long one runs", runs).await;
     assert!(has_exited(&report), "{report}");
-    assert!(status(&report, "long")["ready"] == false, "{report}");
-    assert_eq!((&report["state"], &status(&report, "short")["restartCount"]), (&json!("running"), &json!(0)));
+    assert_eq!(ephemeral_status(&report, "long")["ready"], false, "{report}");
+    assert_eq!(report["state"], "running");
+    assert_eq!(ephemeral_status(&report, "short")["restartCount"], 0);
+
     let client = plane.log_client(Some(&plane.authority));
     let log = client.get(plane.log_url("/containerLogs/default/p/short").await).send().await.expect("a response");
     assert_eq!(log.text().await.expect("text"), "short looks\n");
@@ -42,9 +46,11 @@ async fn ephemeral_containers_join_a_running_pod(plane: &Plane) {
     let agent = plane.start_agent();
     plane.terminate("p");
     let ended = plane.report("p", "ended", |report| report["state"] == "failed").await;
-    let before = status(&report, "long");
-    let after = status(&ended, "long");
+
+    let before = ephemeral_status(&report, "long");
+    let after = ephemeral_status(&ended, "long");
     assert!(after["state"]["terminated"].is_object(), "{ended}");
-    assert_eq!((&after["containerID"], &after["restartCount"]), (&before["containerID"], &json!(0)));
+    assert_eq!(after["containerID"], before["containerID"]);
+    assert_eq!(after["restartCount"], 0);
     agent.stop().await.expect("stops");
 }

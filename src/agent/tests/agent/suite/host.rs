@@ -1,5 +1,5 @@
-//! Runs a test of the `cri` runtime on a host of its own, which has containerd: the test binary starts itself again there.
-//! `cluster-tests/src/hosts/` describes such hosts. They need root.
+//! Runs a test of the `cri` runtime on a test host: a set of Linux namespaces with its own containerd. The test binary
+//! starts itself again on that host. `cluster-tests/src/hosts/` describes test hosts. They need root.
 
 use std::convert::Infallible;
 use std::env::{current_exe, var_os};
@@ -20,32 +20,38 @@ use tokio::net::TcpListener;
 use crate::support::sha256;
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../cluster-tests/src/hosts/bin");
+/// The environment variable that is set for the test binary on the test host.
 const INSIDE: &str = "QUILTD_TEST_IS_ON_HOST";
 const BUSYBOX: &str = "/usr/bin/busybox";
 const MEDIA_TYPE: &str = "application/vnd.oci.image";
+/// The IP address of the test host.
 pub(super) const ADDRESS: &str = "192.168.0.1";
 
+/// Returns whether this process runs on the test host.
 pub(super) fn is_inside() -> bool {
     var_os(INSIDE).is_some()
 }
 
-/// Boots a host, runs the test of this module on it, and removes it.
+/// Boots a test host, runs the test `MODULE::cri` on it, and removes the host.
 pub(super) fn run(module: &str) {
     assert!(rustix::process::geteuid().is_root(), "this test runs containers in namespaces of its own: it needs root");
     let root = var_os("QUILTD_NODE_PROGRAMS");
     let root = root.expect("this test needs containerd: set QUILTD_NODE_PROGRAMS to what `cargo xtask nodes` prints");
+
     let script = |name: &str| {
         let mut command = Command::new("bash");
         command.arg(Path::new(SCRIPTS).join(name));
         command
     };
+
     let mut boot = script("boot-host");
     // The host has this binary under the name `quiltd`.
     boot.arg("node-a").arg(root).arg(current_exe().expect("a path"));
-    // A signal to the test's process group must not keep it from cleaning up.
+    // The script gets its own process group, so that a signal to the test's group does not keep it from cleaning up.
     let mut host = boot.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0).spawn().expect("bash");
     let mut pid = String::new();
     BufReader::new(host.stdout.take().expect("piped")).read_line(&mut pid).expect("a line");
+
     let (_crate, module) = module.split_once("::").expect("a path");
     let commands = format!(
         "ip link add eth0 up type veth peer name switch; ip link set switch up
@@ -54,8 +60,10 @@ pub(super) fn run(module: &str) {
         {INSIDE}=1 quiltd --exact {module}::cri --ignored --nocapture 2>&1 || find /var/lib/agent -name containerd.log -exec tail -n 30 {{}} +"
     );
     let ran = script("enter-host").args([pid.trim(), "bash", "-ec", &commands]).output();
-    // This closes its standard input first.
+
+    // `wait` first closes the standard input of the script, which then removes the host.
     let removed = host.wait().expect("it has run");
+
     assert!(!pid.is_empty(), "a test host does not boot: it needs namespaces, overlayfs and writable cgroups");
     let ran = ran.expect("bash");
     let output = String::from_utf8_lossy(&ran.stdout);
@@ -65,8 +73,9 @@ pub(super) fn run(module: &str) {
     assert!(removed.success(), "the host was not removed");
 }
 
-/// Lets the containers of a Pod see what processes of the host would: programs, and the test's directory. Unless the Pod
-/// says otherwise they share their processes, so that none is the first, which ignores signals.
+/// Adapts the specification of a Pod, so that its containers see what processes of the host would see: the usual
+/// programs, and the test's directory. Unless the Pod says otherwise, the containers share a PID namespace, so that
+/// none of them is process 1, which ignores signals.
 pub(super) fn adapt(spec: &mut Value, image: &str, directory: &Path) {
     spec["volumes"] = json!([{"name": "test", "hostPath": {"path": directory}}]);
     if spec["shareProcessNamespace"].is_null() {
@@ -81,24 +90,30 @@ pub(super) fn adapt(spec: &mut Value, image: &str, directory: &Path) {
     }
 }
 
-/// Serves an image with the host's busybox, and returns its name.
+/// Starts a registry that serves an image with the host's busybox, and returns the image's name.
 pub(super) async fn serve_image() -> String {
     let describe = |kind: &str, blob: &Bytes| json!({"mediaType": format!("{MEDIA_TYPE}.{kind}"), "digest": digest(blob), "size": blob.len()});
-    let layer = layer();
+    let layer = build_layer();
     let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
     let config = json!({"architecture": architecture, "os": "linux", "config": {"Env": ["PATH=/bin"]},
         "rootfs": {"type": "layers", "diff_ids": [digest(&layer)]}});
     let config = Bytes::from(config.to_string());
+
     let manifest = json!({"schemaVersion": 2, "mediaType": format!("{MEDIA_TYPE}.manifest.v1+json"),
         "config": describe("config.v1+json", &config), "layers": [describe("layer.v1.tar", &layer)]});
     let manifest = Bytes::from(manifest.to_string());
+
     let blobs = [config, layer].map(|blob| (digest(&blob), blob));
     let service = service_fn(move |request: Request<Incoming>| {
+        // Every request that does not name a blob gets the manifest.
         let found = blobs.iter().find(|(digest, _)| request.uri().path().ends_with(digest));
+        let body = found.map_or(&manifest, |(_, blob)| blob).clone();
+
         let response = Response::builder().header("content-type", format!("{MEDIA_TYPE}.manifest.v1+json"));
-        let response = response.body(Full::new(found.map_or(&manifest, |(_, blob)| blob).clone()));
+        let response = response.body(Full::new(body));
         async { Ok::<_, Infallible>(response.expect("valid")) }
     });
+
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
     let address = listener.local_addr().expect("an address");
     tokio::spawn(async move {
@@ -113,13 +128,16 @@ fn digest(blob: &[u8]) -> String {
     format!("sha256:{}", sha256(blob))
 }
 
-fn layer() -> Bytes {
+/// Returns a tar archive with busybox in `bin`, and a link for each of its programs.
+fn build_layer() -> Bytes {
     let directory = tempfile::tempdir().expect("a directory");
     std::fs::copy(BUSYBOX, directory.path().join("busybox")).expect("the host has busybox");
+
     let programs = Command::new(BUSYBOX).arg("--list").output().expect("runs").stdout;
     for program in String::from_utf8_lossy(&programs).lines().filter(|program| *program != "busybox") {
         std::os::unix::fs::symlink("busybox", directory.path().join(program)).expect("a link");
     }
+
     let mut archive = tar::Builder::new(Vec::new());
     archive.follow_symlinks(false);
     archive.append_dir_all("bin", directory.path()).expect("in memory");

@@ -1,4 +1,4 @@
-//! What every runtime must do. Each test is written once, and runs as `suite::FILE::TEST::RUNTIME`.
+//! The tests that every runtime must pass. Each test is written once, and runs as `suite::FILE::TEST::RUNTIME`.
 //!
 //! In the command of a Pod, `$$` means `$`. So the pid of a shell, `$$`, is written as `$$$$`.
 
@@ -7,12 +7,13 @@ macro_rules! every_runtime {
     ($($test:ident),+) => { $(on_runtimes!($test: process = Process, simulated = Simulated);)+ };
 }
 
-/// The same for tests in which containers have to run their programs.
+/// Runs these functions as tests of every runtime except the simulated one. For tests whose containers must run their
+/// programs.
 macro_rules! every_real_runtime {
     ($($test:ident),+) => { $(on_runtimes!($test: process = Process);)+ };
 }
 
-/// Runs a function as a test of the `cri` runtime, and of those that are named.
+/// Runs a function as a test of the `cri` runtime, and of each runtime that is named after the colon.
 macro_rules! on_runtimes {
     ($test:ident: $($name:ident = $kind:ident),*) => {
         mod $test {
@@ -72,6 +73,7 @@ impl Plane {
         Self { control, runtime }
     }
 
+    /// Returns whether the runtime runs containers in namespaces of their own.
     fn isolates(&self) -> bool {
         self.runtime == RuntimeKind::Cri
     }
@@ -86,7 +88,7 @@ impl Plane {
         Agent::start(self.agent_options())
     }
 
-    /// The pod `p` sleeps until the agent stops.
+    /// Starts an agent with the running Pod `p`, which sleeps until the agent stops.
     async fn start_agent_with_pod(&self) -> Agent {
         let agent = Agent::start(AgentOptions { on_shutdown: OnShutdown::StopPods, ..self.agent_options() });
         let main = json!({"name": "main", "command": ["/bin/sleep", "1000"], "env": [{"name": "GREETING", "value": "good day"}]});
@@ -104,30 +106,31 @@ impl Deref for Plane {
     }
 }
 
-/// The status of the first main container.
+/// Returns the status of the first main container in a report.
 pub(crate) fn container(report: &Value) -> &Value {
     &report["pod_status"]["containerStatuses"][0]
 }
 
-/// The status and the body of a response of the kubelet endpoint.
+/// Sends a GET request for the path `tail` to the kubelet endpoint. Returns the status and the body of the response.
 pub(crate) async fn output(plane: &FakeControlPlane, tail: &str) -> (u16, String) {
     let client = plane.log_client(Some(&plane.authority));
     let answer = client.get(plane.log_url(tail).await).send().await.expect("a response");
     (answer.status().as_u16(), answer.text().await.expect("text"))
 }
 
+/// Returns whether a process exists and is not a zombie.
 pub(crate) fn is_alive(pid: impl Display) -> bool {
     std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
 }
 
-/// Whether a process of the host, or of a container on it, has this argument.
+/// Returns whether a process of the host, or of a container on the host, has this argument.
 fn is_running_with(argument: &str) -> bool {
     let processes = std::fs::read_dir("/proc").expect("processes").flatten();
     let mut lines = processes.filter_map(|process| std::fs::read_to_string(process.path().join("cmdline")).ok());
     lines.any(|line| line.split('\0').any(|word| word == argument))
 }
 
-/// For what happens on the host, of which the control plane does not learn.
+/// Polls until `is_true` holds. This is for changes on the host, which the control plane does not learn about.
 pub(crate) async fn wait_until(what: &str, is_true: impl Fn() -> bool) {
     let deadline = Instant::now() + LIMIT;
     while !is_true() {

@@ -1,4 +1,4 @@
-//! Probes by command, TCP, HTTP and gRPC, hooks, and readiness gates.
+//! Tests probes by command, TCP, HTTP and gRPC, postStart hooks, and readiness gates.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
 use crate::suite::{Plane, container, is_running_with, wait_until};
-use crate::support::Agent;
+use crate::support::{Agent, State};
 
 every_real_runtime!(
     command_probes_set_readiness_and_restart_containers,
@@ -35,34 +35,38 @@ on_runtimes!(probes_reach_the_address_of_the_pod:);
 on_runtimes!(later_containers_wait_for_the_hook_after_the_start:);
 
 /// An HTTP server that responds to every request with the given status.
-struct Web {
+struct WebServer {
     address: SocketAddr,
     status: Arc<AtomicU16>,
+    /// The number of requests since the start, or since the status was last set.
     requests: Arc<AtomicUsize>,
     last_request: Arc<std::sync::Mutex<String>>,
     task: JoinHandle<()>,
 }
 
-impl Web {
+impl WebServer {
     async fn start(plane: &Plane, status: u16) -> Self {
         let listener = TcpListener::bind((plane.node_address, 0)).await.expect("binds");
         let address = listener.local_addr().expect("an address");
         let status = Arc::new(AtomicU16::new(status));
         let requests = Arc::new(AtomicUsize::new(0));
         let last_request: Arc<std::sync::Mutex<String>> = Arc::default();
-        let now = status.clone();
-        let count = requests.clone();
-        let last = last_request.clone();
+
+        let task_status = status.clone();
+        let task_requests = requests.clone();
+        let task_last_request = last_request.clone();
         let task = tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let mut request = vec![0; 4096];
                 let read = stream.read(&mut request).await.unwrap_or(0);
-                count.fetch_add(1, Ordering::SeqCst);
-                *last.lock().expect("lock") = String::from_utf8_lossy(&request[..read]).into_owned();
-                let answer = format!("HTTP/1.1 {} X\r\ncontent-length: 0\r\n\r\n", now.load(Ordering::SeqCst));
+                task_requests.fetch_add(1, Ordering::SeqCst);
+                *task_last_request.lock().expect("lock") = String::from_utf8_lossy(&request[..read]).into_owned();
+
+                let answer = format!("HTTP/1.1 {} X\r\ncontent-length: 0\r\n\r\n", task_status.load(Ordering::SeqCst));
                 let _gone = stream.write_all(answer.as_bytes()).await;
             }
         });
+
         Self { address, status, requests, last_request, task }
     }
 
@@ -76,7 +80,8 @@ impl Web {
     }
 }
 
-/// A pod that sleeps in the network of the node, with these probes, and with the name "web" for `port`.
+/// Returns the specification of a Pod that sleeps in the node's network. Its container has these probes, and names
+/// `port` "web".
 fn spec(port: u16, probes: &Value) -> Value {
     let mut container = json!({
         "name": "main", "command": ["/bin/sleep", "1000"], "ports": [{"name": "web", "containerPort": port}],
@@ -87,17 +92,22 @@ fn spec(port: u16, probes: &Value) -> Value {
     json!({"terminationGracePeriodSeconds": 1, "hostNetwork": true, "containers": [container]})
 }
 
-/// Why a kind of probe has ended the last run. Where the termination message is the container's own, only an Event says it.
-async fn failure(plane: &Plane, report: &Value, kind: &str) -> String {
-    let after =
-        |text: &Value, kind: &str| Some(text.as_str()?.strip_prefix(&format!("{kind} probe failed: "))?.to_owned());
+/// Returns why a `kind` of probe, such as "Liveness", has ended the container's last run. Under the `cri` runtime the
+/// termination message is the container's own, so only an Event has the reason.
+async fn probe_failure(plane: &Plane, report: &Value, kind: &str) -> String {
+    let strip_kind = |message: &Value, kind: &str| {
+        let reason = message.as_str()?.strip_prefix(&format!("{kind} probe failed: "))?;
+        Some(reason.to_owned())
+    };
+
     if plane.isolates() {
-        return plane
-            .until(kind, |state| state.events.iter().rev().find_map(|event| after(&event["message"], kind)))
-            .await;
+        let find_reason =
+            |state: &mut State| state.events.iter().rev().find_map(|event| strip_kind(&event["message"], kind));
+        return plane.until(kind, find_reason).await;
     }
-    after(&container(report)["lastState"]["terminated"]["message"], &kind.to_lowercase())
-        .expect("a termination message")
+
+    let message = &container(report)["lastState"]["terminated"]["message"];
+    strip_kind(message, &kind.to_lowercase()).expect("a termination message")
 }
 
 async fn command_probes_set_readiness_and_restart_containers(plane: &Plane) {
@@ -114,17 +124,18 @@ async fn command_probes_set_readiness_and_restart_containers(plane: &Plane) {
         }),
         json!({}),
     );
+
     let report = plane.report("p", "running, not ready", |report| report["state"] == "running").await;
     assert_eq!(container(&report)["ready"], false);
+
     std::fs::write(&gate, "").expect("writes");
     plane.report("p", "ready", |report| container(report)["ready"] == true).await;
-    plane.place_spec("sick", json!({
-        "terminationGracePeriodSeconds": 1,
-        "containers": [{"name": "main", "command": ["/bin/sleep", "1000"], "livenessProbe": probe(json!(["false"]))}],
-    }), json!({}));
+
+    let sick = json!({"name": "main", "command": ["/bin/sleep", "1000"], "livenessProbe": probe(json!(["false"]))});
+    plane.place_spec("sick", json!({"terminationGracePeriodSeconds": 1, "containers": [sick]}), json!({}));
     let report =
         plane.report("sick", "restarted", |report| container(report)["restartCount"].as_u64() >= Some(1)).await;
-    assert_eq!(failure(plane, &report, "Liveness").await, "the command exited with code 1");
+    assert_eq!(probe_failure(plane, &report, "Liveness").await, "the command exited with code 1");
     agent.stop().await.expect("stops");
 }
 
@@ -132,27 +143,32 @@ async fn command_probes_set_readiness_and_restart_containers(plane: &Plane) {
 /// requests have the configured port, path and headers.
 async fn http_readiness_probes_have_thresholds(plane: &Plane) {
     let agent = plane.start_agent();
-    let web = Web::start(plane, 503).await;
+    let web = WebServer::start(plane, 503).await;
     let probe = json!({
         "httpGet": {"path": "/ready?deep=1", "port": "web", "httpHeaders": [{"name": "X-Asks", "value": "probe"}]},
         "periodSeconds": 1, "successThreshold": 2, "failureThreshold": 3,
     });
     plane.place_spec("p", spec(web.address.port(), &json!({"readinessProbe": probe})), json!({}));
+
     let report = plane.report("p", "running", |report| report["state"] == "running").await;
     assert_eq!(container(&report)["ready"], false, "not ready before the first probe");
+
     web.set_status(399);
     plane.report("p", "ready", |report| container(report)["ready"] == true).await;
     assert!(web.requests() >= 2, "one success is not enough");
+
     let request = web.last_request.lock().expect("lock").clone();
     assert!(request.starts_with("GET /ready?deep=1 HTTP/1.1"), "{request}");
     for header in ["X-Asks: probe\r", "User-Agent: kube-probe/1.", "Accept: */*\r", "Connection: close\r"] {
         assert!(request.contains(header), "{request}");
     }
+
     plane.change(|state| state.reports.clear());
     web.set_status(400);
     let report = plane.report("p", "unready again", |report| container(report)["ready"] == false).await;
     assert!(web.requests() >= 3, "two failures are not enough");
     assert_eq!(container(&report)["restartCount"], 0, "readiness probes restart nothing");
+
     web.task.abort();
     plane.terminate("p");
     plane.report("p", "ended", |report| report["state"] == "failed").await;
@@ -162,28 +178,29 @@ async fn http_readiness_probes_have_thresholds(plane: &Plane) {
 /// With a TCP liveness probe, a container is restarted once its port is closed.
 async fn a_closed_port_restarts_a_container(plane: &Plane) {
     let agent = plane.start_agent();
-    let web = Web::start(plane, 200).await;
+    let web = WebServer::start(plane, 200).await;
     let port = web.address.port();
     let probe = json!({"tcpSocket": {"port": port}, "periodSeconds": 1, "timeoutSeconds": 30, "failureThreshold": 2});
     plane.place_spec("p", spec(port, &json!({"livenessProbe": probe})), json!({}));
+
     plane.report("p", "running", |report| report["state"] == "running").await;
-    plane
-        .until("three successful probes", |state| {
-            (web.requests() >= 3 && state.reports.contains_key("p")).then_some(())
-        })
-        .await;
+    let has_three_probes = |state: &mut State| web.requests() >= 3 && state.reports.contains_key("p");
+    plane.until("three successful probes", |state| has_three_probes(state).then_some(())).await;
     let alive = plane.state(|state| state.reports["p"].iter().all(|report| container(report)["restartCount"] == 0));
     assert!(alive, "it was not restarted while the port was open");
+
     web.task.abort();
     let restarted = plane.report("p", "restarted", |report| container(report)["restartCount"] == 1).await;
     let refused = format!("dial tcp {}: connect: connection refused", web.address);
-    assert_eq!(failure(plane, &restarted, "Liveness").await, refused);
+    assert_eq!(probe_failure(plane, &restarted, "Liveness").await, refused);
+
     plane.terminate("p");
     plane.report("p", "ended", |report| report["state"] == "failed").await;
     agent.stop().await.expect("stops");
 }
 
-/// With the policy `OnFailure`, it is restarted even if it exits with 0 when it is stopped.
+/// With the policy `OnFailure`, a container that fails its liveness probe is restarted, even if it exits with 0 when it
+/// is stopped.
 async fn an_unhealthy_container_does_not_succeed(plane: &Plane) {
     let agent = Agent::start(AgentOptions { on_shutdown: OnShutdown::StopPods, ..plane.agent_options() });
     let [hangs, again] = ["hangs", "again"].map(|name| plane.directory.path().join(name));
@@ -196,34 +213,40 @@ async fn an_unhealthy_container_does_not_succeed(plane: &Plane) {
         "timeoutSeconds": 30, "failureThreshold": 1});
     let main = json!({"name": "main", "command": ["/bin/sh", "-c", script], "livenessProbe": probe});
     plane.place_spec("p", json!({"restartPolicy": "OnFailure", "containers": [main]}), json!({}));
+
     let report = plane.report("p", "succeeded", |report| report["pod_status"]["phase"] == "Succeeded").await;
     assert_ne!(container(&report)["restartCount"], 0, "{report}");
     agent.stop().await.expect("stops");
 }
 
-/// The other probes wait until the startup probe succeeds. If it reaches its failure threshold, the container is
-/// restarted.
+/// The readiness and liveness probes wait until the startup probe succeeds. If the startup probe reaches its failure
+/// threshold, the container is restarted.
 async fn other_probes_wait_for_the_startup_probe(plane: &Plane) {
     let agent = plane.start_agent();
-    let gate = Web::start(plane, 500).await;
-    let other = Web::start(plane, 200).await;
+    let gate = WebServer::start(plane, 500).await;
+    let other = WebServer::start(plane, 200).await;
     let by_http = |port: u16, failures: u16| json!({"httpGet": {"port": port}, "periodSeconds": 1, "timeoutSeconds": 30, "failureThreshold": failures});
     let probes = json!({
         "startupProbe": by_http(gate.address.port(), 60),
         "readinessProbe": by_http(other.address.port(), 1), "livenessProbe": by_http(other.address.port(), 1),
     });
     plane.place_spec("slow", spec(gate.address.port(), &probes), json!({}));
+
     plane.report("slow", "running", |report| report["state"] == "running").await;
     plane.until("two failures", |_| (gate.requests() >= 2).then_some(())).await;
     assert_eq!(other.requests(), 0, "no other probe runs before it has started");
+
     gate.set_status(200);
     let report = plane.report("slow", "ready", |report| container(report)["ready"] == true).await;
-    assert_eq!((&container(&report)["started"], &container(&report)["restartCount"]), (&json!(true), &json!(0)));
-    let never = Web::start(plane, 500).await;
+    assert_eq!(container(&report)["started"], true);
+    assert_eq!(container(&report)["restartCount"], 0);
+
+    let never = WebServer::start(plane, 500).await;
     plane.place_spec("never", spec(1, &json!({"startupProbe": by_http(never.address.port(), 2)})), json!({}));
     let report = plane.report("never", "restarted", |report| container(report)["restartCount"] == 1).await;
-    assert_eq!(failure(plane, &report, "Startup").await, "HTTP probe failed with statuscode: 500");
+    assert_eq!(probe_failure(plane, &report, "Startup").await, "HTTP probe failed with statuscode: 500");
     assert!(never.requests() >= 2);
+
     for id in ["slow", "never"] {
         plane.terminate(id);
         plane.report(id, "ended", |report| report["state"] == "failed").await;
@@ -243,9 +266,10 @@ async fn readiness_depends_on_readiness_gates(plane: &Plane) {
         }),
         json!({}),
     );
+
     let ready = |report: &Value| {
-        let conditions = report["pod_status"]["conditions"].as_array().expect("conditions").iter();
-        let ready = conditions.clone().find(|condition| condition["type"] == "Ready").expect("present");
+        let mut conditions = report["pod_status"]["conditions"].as_array().expect("conditions").iter();
+        let ready = conditions.find(|condition| condition["type"] == "Ready").expect("present");
         (ready["status"].as_str().expect("a text").to_owned(), ready["reason"].clone())
     };
     let gate = |status: &str| {
@@ -255,18 +279,23 @@ async fn readiness_depends_on_readiness_gates(plane: &Plane) {
             state.reports.clear();
         });
     };
+
     let report = plane.report("p", "running", |report| report["state"] == "running").await;
     assert_eq!(ready(&report), ("False".into(), json!("ReadinessGatesNotReady")));
     assert_eq!(container(&report)["ready"], true);
+
     gate("True");
     plane.report("p", "ready", |report| ready(report).0 == "True").await;
+
     agent.stop().await.expect("stops");
     plane.change(|state| state.reports.clear());
     let agent = plane.start_agent();
     let first = plane.report("p", "reported again", |_| true).await;
-    assert_eq!(ready(&first).0, "True", "not reported as unready before the condition is state");
+    assert_eq!(ready(&first).0, "True", "not reported as unready before the condition is known");
+
     gate("False");
     plane.report("p", "unready", |report| ready(report).0 == "False").await;
+
     plane.terminate("p");
     plane.report("p", "ended", |report| report["state"] == "failed").await;
     agent.stop().await.expect("stops");
@@ -278,9 +307,8 @@ async fn the_hook_after_the_start_decides(plane: &Plane) {
     let agent = plane.start_agent();
     let go = plane.directory.path().join("go");
     let hook = |script: String| json!({"postStart": {"exec": {"command": ["/bin/sh", "-c", script]}}});
-    for (id, script) in
-        [("good", format!("until [ -e {} ]; do sleep 0.05; done", go.display())), ("bad", "exit 3".into())]
-    {
+    let waits_for_go = format!("until [ -e {} ]; do sleep 0.05; done", go.display());
+    for (id, script) in [("good", waits_for_go), ("bad", "exit 3".into())] {
         plane.place_spec(
             id,
             json!({"terminationGracePeriodSeconds": 1,
@@ -288,13 +316,19 @@ async fn the_hook_after_the_start_decides(plane: &Plane) {
             json!({}),
         );
     }
+
     let running = plane.report("good", "runs", |report| container(report)["state"]["running"].is_object()).await;
-    assert_eq!((&container(&running)["ready"], &container(&running)["started"]), (&json!(false), &json!(false)));
+    assert_eq!(container(&running)["ready"], false);
+    assert_eq!(container(&running)["started"], false);
+
     std::fs::write(&go, "").expect("written");
     plane.report("good", "is ready", |report| container(report)["ready"] == true).await;
+
     let report = plane.report("bad", "is restarted", |report| container(report)["restartCount"] != 0).await;
     wait_for_event(plane, "PostStartHook failed").await;
-    assert!(plane.isolates() || container(&report)["lastState"]["terminated"]["message"] == "PostStartHook failed");
+    if !plane.isolates() {
+        assert_eq!(container(&report)["lastState"]["terminated"]["message"], "PostStartHook failed");
+    }
     agent.stop().await.expect("stops");
 }
 
@@ -302,7 +336,7 @@ async fn wait_for_event(plane: &Plane, message: &str) {
     plane.until(message, |state| state.events.iter().any(|event| event["message"] == message).then_some(())).await;
 }
 
-/// The Event has the output of the command. A command that is too slow is killed.
+/// The Event of a failed probe has the output of the probe's command. A command that is too slow is killed.
 async fn failed_commands_are_events(plane: &Plane) {
     let agent = Agent::start(AgentOptions { on_shutdown: OnShutdown::StopPods, ..plane.agent_options() });
     // No other process of the machine has this argument.
@@ -313,6 +347,7 @@ async fn failed_commands_are_events(plane: &Plane) {
         "livenessProbe": probe(json!(["sleep", seconds]), 10),
     });
     plane.place_spec("p", spec(1, &probes), json!({}));
+
     wait_until("the command runs", || is_running_with(&seconds)).await;
     wait_for_event(plane, "Readiness probe failed: no database\nat all").await;
     let slow = format!("Liveness probe failed: command timed out: \"sleep {seconds}\" timed out after 10s");
@@ -321,12 +356,14 @@ async fn failed_commands_are_events(plane: &Plane) {
     agent.stop().await.expect("stops");
 }
 
-/// Answers as a gRPC server does whose service `up` is serving, and no other.
+/// Answers a gRPC health check. The service `up` is serving, and every other service is not.
 async fn check_health(
     request: Request<Incoming>,
 ) -> Result<Response<impl Body<Data = Bytes, Error = Infallible>>, Infallible> {
     assert_eq!(request.uri().path(), "/grpc.health.v1.Health/Check");
     let message = request.into_body().collect().await.expect("a body").to_bytes();
+
+    // In the health protocol, 1 is `SERVING` and 2 is `NOT_SERVING`.
     let state = if message[..] == *b"\0\0\0\0\x04\x0a\x02up" { 1 } else { 2 };
     let trailers = HeaderMap::from_iter([("grpc-status".parse().expect("a name"), 0.into())]);
     let body = Full::new(Bytes::from(vec![0, 0, 0, 0, 2, 8, state])).with_trailers(async { Some(Ok(trailers)) });
@@ -343,6 +380,7 @@ async fn grpc_probes_ask_for_their_service(plane: &Plane) {
             tokio::spawn(server.serve_connection(TokioIo::new(stream), service_fn(check_health)));
         }
     });
+
     let probe = |service: &str| json!({"grpc": {"port": port, "service": service}, "periodSeconds": 1, "failureThreshold": 100});
     plane.place_spec(
         "p",
@@ -354,7 +392,7 @@ async fn grpc_probes_ask_for_their_service(plane: &Plane) {
     agent.stop().await.expect("stops");
 }
 
-/// Only the Pod has a server. That is its first process, which ignores SIGTERM.
+/// Only the Pod's own address has a server. The server is process 1 of its container, so it ignores SIGTERM.
 async fn probes_reach_the_address_of_the_pod(plane: &Plane) {
     let agent = plane.start_agent();
     let main = json!({"name": "main", "command": ["httpd", "-f", "-p", "80", "-h", "/bin"],
@@ -363,11 +401,13 @@ async fn probes_reach_the_address_of_the_pod(plane: &Plane) {
         "livenessProbe": {"httpGet": {"port": 81}, "periodSeconds": 1, "failureThreshold": 100}});
     let spec = json!({"shareProcessNamespace": false, "terminationGracePeriodSeconds": 1, "containers": [main]});
     plane.place_spec("p", spec, json!({}));
+
     let report = plane.report("p", "started", |report| container(report)["started"] == true).await;
     let address = report["pod_status"]["podIP"].as_str().expect("an address");
     wait_for_event(plane, "Readiness probe failed: HTTP probe failed with statuscode: 404").await;
     let refused = format!("Get \"http://{address}:81/\": dial tcp {address}:81: connect: connection refused");
     wait_for_event(plane, &format!("Liveness probe failed: {refused}")).await;
+
     plane.terminate("p");
     plane.report("p", "killed", |report| container(report)["state"]["terminated"]["exitCode"] == 137).await;
     agent.stop().await.expect("stops");
@@ -381,6 +421,7 @@ async fn later_containers_wait_for_the_hook_after_the_start(plane: &Plane) {
     let script = format!("echo main >> {}; exec sleep 1000", file.display());
     let main = json!({"name": "main", "command": ["/bin/sh", "-c", script]});
     plane.place_spec("p", json!({"terminationGracePeriodSeconds": 1, "containers": [proxy, main]}), json!({}));
+
     let order = || std::fs::read_to_string(&file).unwrap_or_default();
     wait_until("both have written", || order().lines().count() == 2).await;
     assert_eq!(order(), "hook\nmain\n");

@@ -1,4 +1,4 @@
-//! Pods whose agent restarts while the control plane is down, and pods that cannot start.
+//! Tests Pods whose agent restarts while the control plane is down, and Pods that cannot start.
 
 use serde_json::json;
 use tokio::net::TcpListener;
@@ -10,7 +10,7 @@ on_runtimes!(a_container_restarts_while_the_control_plane_is_down:);
 on_runtimes!(a_deleted_pod_is_not_restarted_while_the_control_plane_is_down:);
 on_runtimes!(pods_that_cannot_start_end:);
 
-/// Its liveness probe fails after the restart of the agent. The next run has its Secret.
+/// The container's liveness probe fails after the restart of the agent. The container's next run still gets its Secret.
 async fn a_container_restarts_while_the_control_plane_is_down(plane: &Plane) {
     let [runs, broken] = ["runs", "broken"].map(|name| plane.directory.path().join(name));
     let script = format!("rm -f {}; echo $KEY >> {}; exec sleep 1000", broken.display(), runs.display());
@@ -18,6 +18,7 @@ async fn a_container_restarts_while_the_control_plane_is_down(plane: &Plane) {
         "env": [{"name": "KEY", "valueFrom": {"secretKeyRef": {"name": "s", "key": "k"}}}],
         "livenessProbe": {"exec": {"command": ["test", "!", "-e", broken]}, "periodSeconds": 1, "timeoutSeconds": 60,
             "failureThreshold": 2}});
+
     let agent = plane.start_agent();
     plane.place_spec("p", json!({"containers": [main]}), json!({"secrets/default/s": {"data": {"k": "c2VjcmV0"}}}));
     plane.report("p", "running", |report| report["state"] == "running").await;
@@ -31,7 +32,7 @@ async fn a_container_restarts_while_the_control_plane_is_down(plane: &Plane) {
     agent.stop().await.expect("stops");
 }
 
-/// Its end does not affect the other pod.
+/// The end of the deleted Pod does not affect another Pod.
 async fn a_deleted_pod_is_not_restarted_while_the_control_plane_is_down(plane: &Plane) {
     let [signals, go] = ["signals", "go"].map(|name| plane.directory.path().join(name));
     let script = format!(
@@ -39,6 +40,7 @@ async fn a_deleted_pod_is_not_restarted_while_the_control_plane_is_down(plane: &
         signals.display(),
         go.display()
     );
+
     let agent = plane.start_agent();
     let main = json!({"name": "main", "command": ["/bin/sh", "-c", script]});
     plane.place_spec("p", json!({"terminationGracePeriodSeconds": 1000, "containers": [main]}), json!({}));
@@ -46,8 +48,11 @@ async fn a_deleted_pod_is_not_restarted_while_the_control_plane_is_down(plane: &
     let other = plane.report("other", "running", |report| report["state"] == "running").await;
     content(&signals).await;
     plane.report("p", "running", |report| container(report)["ready"] == true).await;
-    // As after a deletion by force, nothing in the Pod says that it was deleted.
-    plane.change(|state| drop(state.assignments.remove("p")));
+
+    // The assignment just disappears, as after a forced deletion: nothing in the Pod says that it was deleted.
+    plane.change(|state| {
+        state.assignments.remove("p");
+    });
     wait_until("it gets the signal", || std::fs::read_to_string(&signals).is_ok_and(|all| all.contains("TERM"))).await;
     agent.stop().await.expect("stops");
 
@@ -57,6 +62,7 @@ async fn a_deleted_pod_is_not_restarted_while_the_control_plane_is_down(plane: &
     let agent = plane.start_agent();
     wait_until("the pod is deleted", || !directory.exists()).await;
     assert_eq!(content(&signals).await.matches("up").count(), 1);
+
     plane.change(|state| state.reports.clear());
     plane.servers[0].set(Fault::None);
     let report = plane.report("other", "is reported", |_| true).await;
@@ -64,7 +70,7 @@ async fn a_deleted_pod_is_not_restarted_while_the_control_plane_is_down(plane: &
     agent.stop().await.expect("stops");
 }
 
-/// One is rejected. The other is deleted while its registry does not answer.
+/// One Pod is rejected because of an unsafe sysctl. Another Pod is deleted while its registry does not answer.
 async fn pods_that_cannot_start_end(plane: &Plane) {
     let registry = TcpListener::bind("127.0.0.1:0").await.expect("binds");
     let image = format!("{}/silent:1", registry.local_addr().expect("an address"));
@@ -72,8 +78,10 @@ async fn pods_that_cannot_start_end(plane: &Plane) {
     plane.change(|state| {
         state.assignments.get_mut("pulls").expect("placed")["pod"]["spec"]["containers"][0]["image"] = json!(image);
     });
+
     let context = json!({"sysctls": [{"name": "kernel.msgmax", "value": "65536"}]});
     plane.place_spec("unsafe", json!({"securityContext": context, "containers": [{"name": "main"}]}), json!({}));
+
     let agent = plane.start_agent();
     let report = plane.report("unsafe", "rejected", |report| report["pod_status"]["phase"] == "Failed").await;
     assert_eq!(report["pod_status"]["reason"], "SysctlForbidden");

@@ -1,0 +1,50 @@
+//! The data of the fake control plane: the Pods that it has placed, the requests that it has received, and the switches
+//! with which a test changes its behaviour.
+
+use std::collections::BTreeMap;
+
+use http::Method;
+use serde_json::Value;
+
+/// The state of the control plane, which all its replicas share. Tests read and change it directly.
+#[derive(Default, Debug)]
+pub(crate) struct State {
+    /// The replica's index, the method and the path of each request other than a health probe.
+    pub(crate) requests: Vec<(usize, Method, String)>,
+    /// The responses to successful registrations, by idempotency key.
+    pub(crate) registrations: BTreeMap<String, Value>,
+    /// The names of the registered nodes.
+    pub(crate) names: Vec<String>,
+    /// Whether the node was removed, so that its token is refused.
+    pub(crate) removed: bool,
+    pub(crate) heartbeats: Vec<Value>,
+    pub(crate) events: Vec<Value>,
+    /// The status with which a proxy refuses the next request that carries Events.
+    pub(crate) events_refusal: Option<u16>,
+    /// The Events of the request that the proxy has refused.
+    pub(crate) refused_events: Vec<Value>,
+    /// The Pods that are placed on the node, by placement id. Each entry has `pod`, `objects` and `terminating`.
+    pub(crate) assignments: BTreeMap<String, Value>,
+    /// The reports that the agent has sent, by placement id.
+    pub(crate) reports: BTreeMap<String, Vec<Value>>,
+    /// The ids of the objects that an agent has read, in order.
+    pub(crate) fetched: Vec<String>,
+    /// The queries of the requests for objects, including those that wait.
+    pub(crate) object_queries: Vec<String>,
+    /// The id of an object that is withheld: requests for it wait until this field changes.
+    pub(crate) withheld: Option<String>,
+    /// Identifies the key that signs tokens.
+    pub(crate) token_key: String,
+    /// Whether the control plane has only the routes of release 0.3.0.
+    pub(crate) is_outdated: bool,
+    /// How often an agent has requested tokens.
+    pub(crate) token_requests: usize,
+    /// The CA file that the control plane has now.
+    pub(crate) ca: Option<String>,
+    /// The digest of the CA file that the last heartbeat has reported.
+    pub(crate) reported_ca: String,
+    /// The value of the header that lists the replicas. Release 0.2.0 does not send that header.
+    pub(crate) replicas: Option<String>,
+    /// How many health probes (`/readyz`) were answered.
+    pub(crate) probes: usize,
+}
