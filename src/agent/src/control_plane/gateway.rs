@@ -76,6 +76,7 @@ impl Gateway {
     /// Serves until it has been idle for its timeout. Dropping the future closes all connections.
     pub async fn serve(self) {
         let mut connections = JoinSet::new();
+
         loop {
             let idle_timeout = if connections.is_empty() { self.idle_timeout } else { None };
             tokio::select! {

@@ -358,7 +358,7 @@ mod tests {
                 writer.write(Stream::Stdout, format!("{number}\n").as_bytes()).expect("writes");
             }
             drop(writer);
-            let _next_run = restarts.then(|| LogWriter::open(log.clone(), 1, 1).expect("opens"));
+            let _next_run = if restarts { Some(LogWriter::open(log.clone(), 1, 1).expect("opens")) } else { None };
 
             let mut rest = Vec::new();
             while let Some(chunk) = receiver.recv().await {

@@ -84,10 +84,12 @@ impl NodeInfo {
     /// Returns the fields that registrations and heartbeats have in common. Replicas ignore fields that they do not
     /// know.
     pub(crate) fn report(&self, container_runtime_version: String) -> NodeReport {
+        let find_gpus = || gpus::inventory().into_iter().map(|gpu| GpuReport { gpu }).collect();
+
         NodeReport {
             system: Some(SystemInfo { container_runtime_version, ..self.system.clone() }),
             network: self.runs_images.then(|| self.network.clone()),
-            gpu_devices: self.runs_images.then(|| gpus::inventory().into_iter().map(|gpu| GpuReport { gpu }).collect()),
+            gpu_devices: if self.runs_images { Some(find_gpus()) } else { None },
             private_ip: Some(self.address.to_string()),
             public_ip: Some(self.external_address.map(|address| address.to_string()).unwrap_or_default()),
             labels: Some(self.labels.clone()),

@@ -201,6 +201,7 @@ mod tests {
         for valid in ["https://10.0.0.1:6443", "https://cp-1", "https://[fd00::1]:6443/"] {
             assert!(check(valid).is_ok(), "{valid}");
         }
+
         for wrong in [
             "",
             "cp 1",

@@ -126,7 +126,8 @@ fn nvidia_model(root: &Path, minor: u32) -> Option<String> {
     std::fs::read_dir(root.join("proc/driver/nvidia/gpus")).ok()?.flatten().find_map(|entry| {
         let text = read_text(entry.path().join("information"))?;
         let field = |name: &str| text.lines().find_map(|line| Some(line.strip_prefix(name)?.trim().to_owned()));
-        field("Model:").filter(|_| field("Device Minor:") == Some(minor.to_string()))
+        let is_this_device = field("Device Minor:") == Some(minor.to_string());
+        if is_this_device { field("Model:") } else { None }
     })
 }
 
@@ -146,11 +147,13 @@ mod tests {
             ("sys/class/drm/renderD129/device/drm/card1", ""),
             ("proc/driver/nvidia/gpus/0000:01:00.0/information", "Model: \t NVIDIA L4\nDevice Minor: \t 1\n"),
         ];
+
         for (path, text) in devices.chain(facts.map(|(path, text)| (path.to_owned(), text))) {
             let path = root.path().join(path);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
         }
+
         root
     }
 

@@ -114,8 +114,9 @@ mod tests {
         let class = Source::new("runtimeclasses", json!({"handler": "runsc"}));
 
         for (class, handler) in [(None, "sandboxed"), (Some(class), "runsc")] {
-            let find = |kind, _: &str| class.clone().filter(|_| kind == Referred::RuntimeClass);
+            let find = |kind, _: &str| if kind == Referred::RuntimeClass { class.clone() } else { None };
             let sent = Assignment::new(&PlacedPod::default(), pod.clone(), "", find).expect("an assignment").pod;
+
             for pod in [&*sent, &Pod::parse(&sent.object).expect("a Pod")] {
                 assert_eq!(pod.spec.runtime_class_name, handler);
                 let claim = pod.spec.volumes[0].persistent_volume_claim.as_ref().expect("a claim");

@@ -176,6 +176,7 @@ impl NetworkPoll {
     async fn next(&mut self) -> Option<ClusterNetwork> {
         let mut backoff = RetryBackoff::default();
         let mut last_refusal = None;
+
         loop {
             match self.session.network(self.etag.as_deref()).await {
                 Ok(response) => {
@@ -195,6 +196,7 @@ impl NetworkPoll {
                         ),
                         _ => warn!(status, %message, "the control plane refused to send the network: retrying"),
                     }
+
                     last_refusal = Some(status);
                     sleep(REFUSED_RETRY_INTERVAL).await;
                 }

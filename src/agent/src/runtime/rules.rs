@@ -40,7 +40,7 @@ pub(crate) trait ContainerRules: Debug + Send + Sync {
     /// Decides what it means for a probe or a hook that its command could not be run.
     fn classify_exec_error(&self, error: &io::Error) -> ActionFailure;
 
-    /// Waits until Services send no new connections to a ready pod that was told to stop at `since`, but not beyond
+    /// Waits until Services send no new connections to a ready pod whose stop was requested at `since`, but not beyond
     /// `deadline`.
     fn drain_connections<'a>(&self, sandbox: &'a dyn Sandbox, since: Instant, deadline: Instant) -> BoxFuture<'a, ()>;
 

@@ -47,7 +47,7 @@ pub(super) async fn run(state: Arc<PodState>, stop: watch::Receiver<Option<Stop>
         sandbox::release_volumes(&state).await;
     }
 
-    // A pod that has ended stays, with its status and logs, until it is told to stop.
+    // A pod that has ended stays, with its status and logs, until it gets a stop request.
     stop::requested(&stop).await;
     state.sandbox.remove().await;
     if stop.borrow().is_some_and(|stop| stop.cause == StopCause::Removed) {
@@ -62,7 +62,7 @@ enum Interruption {
     Deadline,
     Eviction,
     SandboxLost,
-    /// By the rule of a container that has exited.
+    /// A container has exited, and its restart rule demands a restart of all containers.
     Restart,
 }
 
@@ -211,9 +211,11 @@ fn is_done(state: &PodState, pod: &Pod) -> bool {
 async fn wait_for_deadline(state: &PodState) {
     let mut assignment = state.assignment.clone();
     let started_at = state.seen().borrow().started_at.clone();
+
     loop {
         let limit = assignment.borrow_and_update().pod.spec.active_deadline_seconds.map(Duration::from_secs);
         let left = limit.zip(clock::elapsed(&started_at)).map(|(limit, elapsed)| limit.saturating_sub(elapsed));
+
         match left {
             Some(Duration::ZERO) => return,
             Some(left) => {

@@ -375,6 +375,7 @@ impl ControlPlane {
         bytes: &[u8],
     ) -> Result<(T, ErrorBody), Doubt> {
         let foreign = Doubt::Foreign(status.as_u16());
+
         match status.as_u16() {
             200..300 => {
                 let answer = parse_answer(bytes).inspect_err(|error| debug!(%error, "cannot parse a response"));

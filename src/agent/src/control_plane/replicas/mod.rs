@@ -36,7 +36,7 @@ pub const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a replica may be silent or not ready before its clients move to one that is ready.
 const GRACE: Duration = Duration::from_secs(1);
-/// For how long the result of a probe can stand for a new one.
+/// How long the result of a health probe is reused instead of probing again.
 pub const FRESH: Duration = Duration::from_secs(1);
 /// How long [`Replicas::choose_given_first`] waits for the given addresses alone.
 const GIVEN_DELAY: Duration = Duration::from_secs(2);

@@ -55,6 +55,7 @@ impl Resource {
     /// Reads the available amount and the total amount.
     pub(super) fn read(self, data_dir: &Path) -> Option<(u64, u64)> {
         let disk = || rustix::fs::statvfs(data_dir).ok();
+
         match self {
             Self::Memory => {
                 let meminfo = read_text("/proc/meminfo")?;
@@ -65,7 +66,10 @@ impl Resource {
             Self::Pids => {
                 let limit = |name| read_text(Path::new("/proc/sys/kernel").join(name))?.parse::<u64>().ok();
                 let total = limit("pid_max")?.min(limit("threads-max")?);
-                let used = read_text("/proc/loadavg")?.split_once('/')?.1.split(' ').next()?.parse().ok()?;
+
+                // The fourth field of `/proc/loadavg` is `RUNNABLE/EXISTING`, in processes and threads.
+                let load = read_text("/proc/loadavg")?;
+                let used = load.split_once('/')?.1.split(' ').next()?.parse().ok()?;
                 Some((total.saturating_sub(used), total))
             }
         }

@@ -24,7 +24,7 @@ use crate::runtime::{StartError, StartReason};
 
 /// The reason in the status of a container whose program has never run.
 const START_ERROR: &str = "StartError";
-/// For how many seconds the connection of a start stays open after the end of the agent.
+/// How many seconds the connection that starts a container stays open after the agent has ended.
 const HOLD_SECS: &str = "20";
 
 /// Starts a container, and removes its earlier attempts. Returns the ID and the state of the container, which may have

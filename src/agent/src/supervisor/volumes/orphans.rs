@@ -31,7 +31,7 @@ pub(super) struct Inventory {
     failed_at: Option<Instant>,
 }
 
-/// The state that the control plane has last been told.
+/// The state that was last reported to the control plane.
 #[derive(Debug)]
 struct Reported {
     /// The epoch of the control plane. It is unknown while the node has no directory, and so sends no request.

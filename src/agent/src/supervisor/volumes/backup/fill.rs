@@ -35,7 +35,7 @@ const SCRATCH: &str = ".fill";
 /// How long the start of a container waits for a fill. Its Pod cannot stop during that time. After a longer fill, the
 /// control plane's record of the directory triggers the next start.
 const WAIT: Duration = Duration::from_secs(5);
-/// For this time after a failure, Pods get its error and cause no further download.
+/// How long after a failed fill Pods get that fill's error, without causing another download.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// How many directories are filled at the same time.
 const AT_ONCE: usize = 2;
@@ -251,7 +251,7 @@ impl FillJob {
     }
 }
 
-/// Tells a backup that lacks data from other reasons why restic could not read it.
+/// Distinguishes a backup that lacks data from other reasons why restic could not read it.
 fn classify_restore_error(error: ResticError) -> TaskError {
     if error.cause == Cause::Content { TaskError::DamagedBackup(error) } else { TaskError::Restic(error) }
 }

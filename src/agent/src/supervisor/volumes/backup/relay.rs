@@ -89,6 +89,7 @@ impl Relay {
 
     async fn serve(self: Arc<Self>, listener: TcpListener) {
         let mut connections = JoinSet::new();
+
         loop {
             tokio::select! {
                 Some(_) = connections.join_next() => {}
@@ -98,6 +99,7 @@ impl Relay {
                         continue;
                     };
                     let _only_slower = stream.set_nodelay(true);
+
                     let relay = Arc::clone(&self);
                     let service = service_fn(move |request| Arc::clone(&relay).answer(request));
                     let server = hyper::server::conn::http1::Builder::new();

@@ -131,6 +131,7 @@ struct BackupOutput {
 impl BackupOutput {
     fn read(&mut self, line: &Value, directory: &Path, progress: &Progress) {
         let number = |name: &str| line[name].as_u64().unwrap_or(0);
+
         match line["message_type"].as_str() {
             Some("status") => {
                 let [done, all] = ["bytes_done", "total_bytes"].map(number).map(format_size);
@@ -141,6 +142,7 @@ impl BackupOutput {
             Some("error") if line["during"] != "scan" => {
                 let item = line["item"].as_str().unwrap_or_default();
                 let is_gone = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
+
                 // restic replaces the bytes of a name that are not UTF-8.
                 if !item.contains('\u{fffd}') && directory.join(item).symlink_metadata().is_err_and(is_gone) {
                     self.vanished += 1;
