@@ -288,7 +288,7 @@ mod tests {
         let find = |file: &str| Vec::from_iter(find_changed_crates(&workspace, &[file.to_owned()]));
 
         assert_eq!(find("storage/state/src/lib.rs"), ["quilt-state"]);
-        assert_eq!(find("raft/src/read.rs"), ["quilt-raft", "quilt-raft-simulated"]);
+        assert_eq!(find("raft/src/request/read.rs"), ["quilt-raft", "quilt-raft-simulated"]);
         assert_eq!(find("docs/architecture.md"), [""; 0]);
         assert_eq!(find("clippy.toml").len(), workspace.members().count());
     }

@@ -359,8 +359,8 @@ mod tests {
     #[test]
     fn changes_add_their_suites() {
         for (file, suites) in [
-            ("raft/src/read.rs", &["operation", "chaos", "simulation"][..]),
-            ("src/agent/src/gateway.rs", &["containers", "kubelet"]),
+            ("raft/src/request/read.rs", &["operation", "chaos", "simulation"][..]),
+            ("src/agent/src/control_plane/gateway.rs", &["containers", "kubelet"]),
             ("src/server/console/lib/yaml.js", &["browser"]),
             ("docs/operate/access.md", &[]),
         ] {

@@ -83,7 +83,7 @@ async fn create(replica: &Replica, first: &FirstObjects, root: &RootKey, deadlin
         pod_cidr,
         service_cidr,
         serving_ca_pem: first.serving_ca_pem.clone(),
-        limits: Settings::of_new_control_plane(),
+        limits: Settings::for_new_control_plane(),
     };
     quilt_kube_api::bootstrap::control_plane(replica, &control_plane, deadline).await?;
     if let Some(authorities) = &first.authorities {

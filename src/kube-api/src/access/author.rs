@@ -67,7 +67,7 @@ pub fn of_request(user: String, headers: &HeaderMap) -> String {
 }
 
 /// Returns the author to store for all transactions of one restore, and of the further restores of the same run.
-pub(crate) fn of_restore(user: &str, program: &str, headers: &HeaderMap, plan: &str) -> String {
+pub(crate) fn format_for_restore(user: &str, program: &str, headers: &HeaderMap, plan: &str) -> String {
     let session = headers.get(SESSION_HEADER).and_then(|value| value.to_str().ok());
     let session = session.filter(|session| !session.is_empty()).unwrap_or(plan);
     format!("{user}{SEPARATOR}{program}{SEPARATOR}{RESTORE}{}", shorten(session))

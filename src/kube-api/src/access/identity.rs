@@ -162,7 +162,7 @@ impl PeerCertificate {
     /// Parses the whole chain of a peer. If `authorities`, which the operator trusts, have issued it, it is verified at
     /// once.
     #[must_use]
-    pub fn of_chain(chain: &[CertificateDer<'static>], authorities: Option<&dyn ClientCertVerifier>) -> Self {
+    pub fn from_chain(chain: &[CertificateDer<'static>], authorities: Option<&dyn ClientCertVerifier>) -> Self {
         match authorities.and_then(|authorities| ClientCertificate::verify(authorities, chain)) {
             Some(verified) => Self(Some(Arc::new(verified))),
             None => Self::new(chain.first().cloned()),

@@ -202,7 +202,7 @@ impl ClusterPath {
 
 /// Returns `refusal` for an unknown credential, or 503 while a new control plane has not stored its first keys yet:
 /// clients retry after a 503, but give up on a 401.
-pub fn unless_starting(view: &View, refusal: Problem) -> Problem {
+pub fn unavailable_while_starting(view: &View, refusal: Problem) -> Problem {
     match directory::find(view, ClusterId::built_in().as_str()) {
         Ok(None) => Problem::unavailable("the control plane is starting: its first keys are not stored yet"),
         Ok(Some(_)) | Err(_) => refusal,
@@ -225,7 +225,8 @@ pub(crate) fn authorize(
     path: &ClusterPath,
     attributes: &Attributes,
 ) -> Result<Authorized, Problem> {
-    let mut identity = credentials.identify(view)?.ok_or_else(|| unless_starting(view, Problem::unauthorized()))?;
+    let mut identity =
+        credentials.identify(view)?.ok_or_else(|| unavailable_while_starting(view, Problem::unauthorized()))?;
 
     let found = directory::find(view, path.id.as_str())?;
     let Some(Entry { cluster, key, .. }) = found else { return Err(Problem::no_such_path()) };

@@ -194,7 +194,7 @@ async fn credentials_of_operators_end_at_their_printed_expiry() {
     let roster = roster().await;
     let replica = &roster.replica;
     let find =
-        |text: &str| PresentedKeys::of_text(text, 0).authenticate(&replica.own_view(), |_| true).expect("readable");
+        |text: &str| PresentedKeys::from_text(text, 0).authenticate(&replica.own_view(), |_| true).expect("readable");
     let key = tenant_range("credentials", "", Digest::of("qa_first").as_str()).expect("a key");
     replica
         .propose(Txn::new(vec![], vec![put_record(&key, &admin_key_record("k", 0))]), DEADLINE)
@@ -202,7 +202,7 @@ async fn credentials_of_operators_end_at_their_printed_expiry() {
         .expect("written");
 
     let login =
-        roster.create_login_token(&PresentedKeys::of_text("qa_first", 0), 600, None, None).await.expect("created");
+        roster.create_login_token(&PresentedKeys::from_text("qa_first", 0), 600, None, None).await.expect("created");
     let_wall_time_pass(&roster, "logintokens").await;
     assert!(matches!(roster.log_in(&Digest::of(&login.token), "ada").await, Err(RosterError::LoginToken)));
 

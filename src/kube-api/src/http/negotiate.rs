@@ -65,7 +65,7 @@ pub enum Shapes {
 /// Whether the entry that [`accept`] chooses names a media type, as client libraries do, instead of a wildcard like
 /// `*/*`.
 #[must_use]
-pub fn names_a_type(headers: &HeaderMap, shapes: Shapes) -> bool {
+pub fn names_media_type(headers: &HeaderMap, shapes: Shapes) -> bool {
     let entries = entries(headers).unwrap_or_default();
     let chosen = entries.iter().find(|entry| find_served_form(entry, shapes).is_some());
     chosen.is_some_and(|entry| !entry.media.ends_with("/*"))
@@ -388,9 +388,9 @@ mod tests {
             ("*/*", false),
         ];
         for (value, expected) in cases {
-            assert_eq!(names_a_type(&headers(ACCEPT, value), Shapes::All), expected, "{value}");
+            assert_eq!(names_media_type(&headers(ACCEPT, value), Shapes::All), expected, "{value}");
         }
-        assert!(!names_a_type(&HeaderMap::new(), Shapes::All));
+        assert!(!names_media_type(&HeaderMap::new(), Shapes::All));
     }
 
     /// kubectl gets aggregated discovery, with or without a profile. Clients that do not ask for it get the lists.

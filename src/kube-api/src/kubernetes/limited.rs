@@ -14,7 +14,7 @@ use super::subresources::{eviction, review, token_review};
 use super::verbs::delete;
 use crate::access::authz::{self, Attributes};
 use crate::access::identity::{Identity, IdentityKind, NODES};
-use crate::access::limits::{Class, Demand, Permit, Purpose, Refused, Settings, of_resource};
+use crate::access::limits::{Class, Demand, Permit, Purpose, Refused, Settings, classify_resource_request};
 use crate::http::problem::Problem;
 use crate::http::query::{DryRun, ReadAt};
 use crate::store::directory;
@@ -90,13 +90,13 @@ pub(crate) async fn admit(
     let is_free = |kind: &Kind| {
         review::is_review(kind)
             || token_review::is_token_review(kind)
-            || (FORMERLY_FREE_GROUPS.contains(&&*kind.group) && !limits.bound_tenants())
+            || (FORMERLY_FREE_GROUPS.contains(&&*kind.group) && !limits.are_tenants_limited())
     };
     if !limits.apply_to(Some(request.cluster.id.as_str())) || kind.is_some_and(is_free) {
         return free;
     }
 
-    let Some(mut class) = of_resource(&request.attributes) else { return free };
+    let Some(mut class) = classify_resource_request(&request.attributes) else { return free };
     let is_watch = class == Class::Watch;
     if is_watch && request.query.flag("sendInitialEvents").unwrap_or(false) {
         class = Class::List;

@@ -22,7 +22,7 @@ use crate::access::authn::credential::{TenantRecord, bearer};
 use crate::access::authn::{Authenticated, PresentedKeys, Principal, Role};
 use crate::access::identity::{Identity, KEY_NAME};
 use crate::access::limits::{Class, Demand, Permit, Purpose};
-use crate::access::{identity, unless_starting};
+use crate::access::{identity, unavailable_while_starting};
 use crate::http::problem::{Abandon, Code, Envelope, Problem};
 use crate::http::query::DryRun;
 use crate::kubernetes::context::Api;
@@ -161,7 +161,7 @@ impl ConsoleRequest<'_> {
             return Ok((found, replica.own_view()));
         }
 
-        let presented = PresentedKeys::of_text(self.bearer, replica.cluster_time_ms());
+        let presented = PresentedKeys::from_text(self.bearer, replica.cluster_time_ms());
         let newest = if replica.contact().has_leader() {
             replica.read(Consistency::Linearizable, LEADER_TIMEOUT).await.ok()
         } else {
@@ -174,7 +174,10 @@ impl ConsoleRequest<'_> {
 
         // The view may have been stale, so a refusal is repeated on a linearizable one.
         let view = replica.read(Consistency::Linearizable, options.deadline).await?;
-        Ok((presented.authenticate(&view, |_| true)?.ok_or_else(|| unless_starting(&view, unknown_key()))?, view))
+        Ok((
+            presented.authenticate(&view, |_| true)?.ok_or_else(|| unavailable_while_starting(&view, unknown_key()))?,
+            view,
+        ))
     }
 
     /// Returns the identity of the sender, and records it for the audit log.

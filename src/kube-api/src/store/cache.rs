@@ -26,12 +26,12 @@ impl<K, V> Weighter<K, V> for Size<K, V> {
 impl<K: Clone + Eq + Hash, V: Clone> Cache<K, V> {
     /// Returns a cache that keeps at most `max` entries.
     #[must_use]
-    pub fn of_entries(max: usize) -> Self {
+    pub fn with_max_entries(max: usize) -> Self {
         Self::new(max, max, |_, _| 1)
     }
 
     /// Returns a cache whose entries have at most `max` bytes together.
-    pub(crate) fn of_bytes(max: usize, bytes: fn(&K, &V) -> usize) -> Self {
+    pub(crate) fn with_max_bytes(max: usize, bytes: fn(&K, &V) -> usize) -> Self {
         Self::new(max.div_ceil(ENTRY_BYTES), max, bytes)
     }
 
@@ -59,7 +59,7 @@ mod tests {
     /// However many entries are added, the limit holds, and both an entry in use and the newest entry are kept.
     #[test]
     fn entries_in_use_stay() {
-        for cache in [Cache::of_entries(8), Cache::of_bytes(8_000, |_, _| 1_000)] {
+        for cache in [Cache::with_max_entries(8), Cache::with_max_bytes(8_000, |_, _| 1_000)] {
             cache.insert(0_u32, 7_u32);
             for number in 1..100 {
                 cache.insert(number, number);

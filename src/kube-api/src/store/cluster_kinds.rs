@@ -135,7 +135,7 @@ pub(crate) struct ParsedDefinitions(Mutex<Cache<Key, CachedDefinition>>);
 
 impl Default for ParsedDefinitions {
     fn default() -> Self {
-        Self(Mutex::new(Cache::of_bytes(BYTES_MAX, |_, cached: &CachedDefinition| cached.bytes)))
+        Self(Mutex::new(Cache::with_max_bytes(BYTES_MAX, |_, cached: &CachedDefinition| cached.bytes)))
     }
 }
 

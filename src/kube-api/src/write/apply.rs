@@ -30,7 +30,7 @@ pub(crate) struct UnchangedApplies {
 
 impl Default for UnchangedApplies {
     fn default() -> Self {
-        Self { last: Cache::of_entries(UNCHANGED_MAX), hasher: RandomState::new() }
+        Self { last: Cache::with_max_entries(UNCHANGED_MAX), hasher: RandomState::new() }
     }
 }
 

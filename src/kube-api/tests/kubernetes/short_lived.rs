@@ -142,7 +142,7 @@ async fn tokens_of_service_accounts_end_with_their_requester() {
     let view = plane.replica.read(Consistency::Linearizable, LONG).await.expect("a view");
     for token in &tokens {
         assert_eq!(status_with_token(&plane, token).await, 200);
-        let later = PresentedKeys::of_text(token, plane.replica.cluster_time_ms() + (TTL_SECS + 10) * 1000);
+        let later = PresentedKeys::from_text(token, plane.replica.cluster_time_ms() + (TTL_SECS + 10) * 1000);
         assert!(later.authenticate(&view, |_| true).expect("read").is_none(), "{token}");
     }
 

@@ -307,7 +307,7 @@ fn check_admin_role(key: &AdminKey, needed: Role) -> Result<(), Problem> {
 }
 
 fn unknown_key(view: &View) -> Problem {
-    access::unless_starting(view, refuse::unauthorized())
+    access::unavailable_while_starting(view, refuse::unauthorized())
 }
 
 /// Converts a read error. A cluster whose data is dropped gives 401 instead of 404, like any other wrong credential.

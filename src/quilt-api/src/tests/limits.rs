@@ -34,7 +34,7 @@ async fn make_key(plane: &Plane, role: &str) -> String {
 /// beyond the limit gets the time after which it can succeed.
 #[tokio::test]
 async fn each_key_has_budgets() {
-    let plane = limited(Settings { get: 3, ..Settings::of_new_control_plane() }).await;
+    let plane = limited(Settings { get: 3, ..Settings::for_new_control_plane() }).await;
     let key = make_key(&plane, "edit").await;
     let other = make_key(&plane, "edit").await;
     let get = async |path: &str| plane.send("GET", path, &[("X-Api-Key", &key)], "").await;
@@ -76,7 +76,7 @@ async fn each_key_has_budgets() {
 
 #[tokio::test]
 async fn the_dry_run_of_an_apply_counts_as_a_read() {
-    let plane = limited(Settings::of_new_control_plane()).await;
+    let plane = limited(Settings::for_new_control_plane()).await;
     let key = make_key(&plane, "admin").await;
 
     for (dry_run, left) in [(true, "999"), (false, "49")] {
@@ -91,7 +91,7 @@ async fn the_dry_run_of_an_apply_counts_as_a_read() {
 /// A node that keeps rewriting large facts is counted and then refused. Other nodes are not.
 #[tokio::test]
 async fn heartbeats_that_write_much_are_counted() {
-    let plane = limited(Settings { nodes: 2, ..Settings::of_new_control_plane() }).await;
+    let plane = limited(Settings { nodes: 2, ..Settings::for_new_control_plane() }).await;
     let node = plane.register("default", "n1", json!({})).await;
     let quiet = plane.register("default", "n2", json!({})).await;
 
@@ -109,7 +109,7 @@ async fn heartbeats_that_write_much_are_counted() {
 /// Nodes have the budget of kubelets, and heartbeats do not count.
 #[tokio::test]
 async fn nodes_have_the_budget_of_kubelets() {
-    let plane = limited(Settings::of_new_control_plane()).await;
+    let plane = limited(Settings::for_new_control_plane()).await;
     let node = plane.register("default", "n1", json!({})).await;
 
     let beat = plane.agent(&node, "POST", "heartbeat", json!({"state": "ready"})).await;
@@ -136,7 +136,7 @@ async fn existing_control_planes_get_no_limits() {
         pod_cidr: "10.244.0.0/16".into(),
         service_cidr: "10.96.0.0/12".into(),
         serving_ca_pem: String::new(),
-        limits: Settings::of_new_control_plane(),
+        limits: Settings::for_new_control_plane(),
     };
     control_plane(&plane.replica, &first, LONG).await.expect("started again");
     plane.quilt.api.limits.reload();

@@ -61,7 +61,7 @@ async fn agents_get_the_tokens_of_their_pods() {
     .expect("read");
 
     let user = async |token: &Value| {
-        let keys = PresentedKeys::of_text(token["token"].as_str().expect("a token"), plane.replica.cluster_time_ms());
+        let keys = PresentedKeys::from_text(token["token"].as_str().expect("a token"), plane.replica.cluster_time_ms());
         let found = keys.authenticate(&plane.view().await, |_| true).expect("readable")?;
         let Principal::User(identity) = found.principal else { panic!("not a user: {:?}", found.principal) };
         Some((identity.user, identity.extra["authentication.kubernetes.io/pod-uid"][0] == placement))
@@ -70,7 +70,7 @@ async fn agents_get_the_tokens_of_their_pods() {
     assert_eq!(user(tokens[1]).await, None, "it is for another service");
 
     // The token expires by the wall clock and by the cluster's clock.
-    let keys = PresentedKeys::of_text(tokens[0]["token"].as_str().expect("a token"), plane.replica.cluster_time_ms());
+    let keys = PresentedKeys::from_text(tokens[0]["token"].as_str().expect("a token"), plane.replica.cluster_time_ms());
     let found = keys.authenticate(&plane.view().await, |_| true).expect("readable").expect("valid");
     let view = plane.view().await;
     for (later_secs, is_valid) in [(3_500, true), (3_610, false)] {
@@ -110,7 +110,7 @@ async fn keys_are_rotated_and_retired() {
     };
     let token = |secret: &Value| {
         let token = STANDARD.decode(secret["data"]["token"].as_str().expect("a token")).expect("base64");
-        PresentedKeys::of_text(&String::from_utf8(token).expect("text"), plane.replica.cluster_time_ms())
+        PresentedKeys::from_text(&String::from_utf8(token).expect("text"), plane.replica.cluster_time_ms())
     };
     let is_valid =
         async |keys: &PresentedKeys| keys.authenticate(&plane.view().await, |_| true).expect("readable").is_some();

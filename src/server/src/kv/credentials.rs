@@ -55,7 +55,7 @@ impl Credentials {
         let invalidations = self.cache.read().invalidations;
         let view = self.replica.read(Consistency::Stale, LOCAL_READ_TIMEOUT).await;
         let view = view.map_err(|_| Status::unavailable("this replica has not caught up yet"))?;
-        match authorize(&PresentedKeys::of_text(key, self.replica.cluster_time_ms()), &view)? {
+        match authorize(&PresentedKeys::from_text(key, self.replica.cluster_time_ms()), &view)? {
             Some(AdminKey { bound: None, .. }) if !quilt_kube_api::authn::console_token::is_one(key) => {}
             Some(_) => return Ok(()),
             None => return self.check_linearizable(headers).await,

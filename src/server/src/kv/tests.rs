@@ -182,7 +182,7 @@ async fn watches_are_limited_to_their_prefix() {
 async fn an_admin_key_needs_all_rights() {
     let kv = Fixture::new().await;
     let roster = Roster::new(kv.replica.clone(), DEADLINE);
-    let sender = PresentedKeys::of_text(kv.admin.plain(), 0);
+    let sender = PresentedKeys::from_text(kv.admin.plain(), 0);
     for (role, code) in [(AdminRole::View, Code::PermissionDenied), (AdminRole::Admin, Code::Ok)] {
         let new = NewAdminKey { name: "a".into(), role: Some(role), ttl_secs: Some(3600) };
         let created = roster.create_admin_key(&sender, &new).await.expect("created");
@@ -206,7 +206,7 @@ async fn a_console_token_expires_and_ends_at_the_logout() {
     let session: Session = serde_json::from_slice(&call("POST", kv.admin.plain()).await).expect("a session");
     let token = session.token.expect("a token");
     for (minutes, is_valid) in [(470, true), (481, false)] {
-        let later = PresentedKeys::of_text(&token, kv.replica.cluster_time_ms() + minutes * 60_000);
+        let later = PresentedKeys::from_text(&token, kv.replica.cluster_time_ms() + minutes * 60_000);
         assert_eq!(later.authenticate_admin(&kv.replica.own_view()).expect("read").is_some(), is_valid);
     }
     assert_eq!(kv.put_as(Some(&token)).await, Code::Ok);

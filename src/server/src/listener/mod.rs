@@ -141,7 +141,7 @@ pub(crate) async fn serve(
             let Ok(Ok(stream)) = handshake else { return };
             let session = stream.get_ref().1;
             let http2 = session.alpn_protocol() == Some(b"h2");
-            let certificate = PeerCertificate::of_chain(
+            let certificate = PeerCertificate::from_chain(
                 session.peer_certificates().unwrap_or_default(),
                 services.server.api().options.client_ca.as_deref(),
             );

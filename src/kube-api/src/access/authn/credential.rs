@@ -110,7 +110,7 @@ impl PresentedKeys {
     }
 
     /// Takes a text as if a client had sent it as a Bearer token.
-    pub fn of_text(text: &str, now_ms: u64) -> Self {
+    pub fn from_text(text: &str, now_ms: u64) -> Self {
         Self::from_keys([], now_ms, Some(Candidate::from_bearer(text, now_ms)))
     }
 

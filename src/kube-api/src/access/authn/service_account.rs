@@ -29,7 +29,7 @@ const LEEWAY_MS: u64 = 5_000;
 
 /// The tokens whose signature was valid, by their text: a client sends the same token with each request. Everything
 /// that can change is still checked each time.
-static SIGNED: LazyLock<Cache<Arc<str>, Arc<ParsedToken>>> = LazyLock::new(|| Cache::of_entries(1_024));
+static SIGNED: LazyLock<Cache<Arc<str>, Arc<ParsedToken>>> = LazyLock::new(|| Cache::with_max_entries(1_024));
 
 /// A token in a request.
 #[derive(Clone, Debug)]

@@ -21,7 +21,7 @@ pub(super) struct Signatures(Cache<Id, ()>);
 
 impl Default for Signatures {
     fn default() -> Self {
-        Self(Cache::of_entries(SIGNATURES_MAX))
+        Self(Cache::with_max_entries(SIGNATURES_MAX))
     }
 }
 

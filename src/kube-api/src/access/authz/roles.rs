@@ -141,7 +141,7 @@ impl Index for Roles {
             "roles" | "clusterroles" => {
                 match object {
                     Some((role, revision)) => {
-                        self.roles.insert(key, Role { revision, rules: intern_rules(Rule::of_role(&role)) })
+                        self.roles.insert(key, Role { revision, rules: intern_rules(Rule::list_from_role(&role)) })
                     }
                     None => self.roles.remove(&key),
                 };

@@ -54,7 +54,7 @@ impl Rule {
     }
 
     /// Reads the `rules` of a role.
-    pub(crate) fn of_role(role: &Value) -> Vec<Self> {
+    pub(crate) fn list_from_role(role: &Value) -> Vec<Self> {
         field::items(role, &["rules"]).iter().map(Self::read).collect()
     }
 

@@ -41,7 +41,7 @@ const VERBS: [(&str, Class); 8] = [
 ];
 
 /// Returns the class of a request of the Kubernetes API, or `None` if the request has no limit.
-pub(crate) fn of_resource(attributes: &Attributes) -> Option<Class> {
+pub(crate) fn classify_resource_request(attributes: &Attributes) -> Option<Class> {
     if attributes.resource.is_empty() {
         return None;
     }
@@ -64,15 +64,15 @@ mod tests {
             let verb = verb.into();
             let group = group.into();
             let resource = resource.into();
-            of_resource(&Attributes { verb, group, resource, ..Attributes::default() })
+            classify_resource_request(&Attributes { verb, group, resource, ..Attributes::default() })
         };
 
         assert_eq!(class("list", "", "pods"), Some(Class::List));
         assert_eq!(class("patch", "apps", "deployments"), Some(Class::Write));
         assert_eq!(class("deletecollection", "", "pods"), Some(Class::Delete));
-        assert_eq!(of_resource(&Attributes::path("get", "/apis")), None);
+        assert_eq!(classify_resource_request(&Attributes::path("get", "/apis")), None);
 
         let exec = Attributes { subresource: "exec".into(), resource: "pods".into(), ..Attributes::default() };
-        assert_eq!(of_resource(&Attributes { verb: "create".into(), ..exec }), Some(Class::Get));
+        assert_eq!(classify_resource_request(&Attributes { verb: "create".into(), ..exec }), Some(Class::Get));
     }
 }

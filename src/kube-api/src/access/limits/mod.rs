@@ -36,7 +36,7 @@ use quilt_shares::{Pool, PoolSpec, Size, Unit};
 
 pub use self::change::{ChangeError, change};
 pub use self::class::Class;
-pub(crate) use self::class::of_resource;
+pub(crate) use self::class::classify_resource_request;
 pub use self::permit::{Demand, Permit, Purpose};
 pub(crate) use self::queue::SEATS;
 pub use self::queue::Working;
@@ -110,18 +110,18 @@ impl Limits {
             let owner = self.owners.find_tenant(cluster, || self.replica.own_view());
             owner.is_some_and(|tenant| self.limit_of(&tenant).is_some())
         };
-        self.in_force().is_some() || self.bound_tenants() && cluster.is_none_or(has_limit)
+        self.in_force().is_some() || self.are_tenants_limited() && cluster.is_none_or(has_limit)
     }
 
     /// Whether tenants have limits as a whole, and Leases and heartbeats are free only while they are small. Release
     /// 0.2.0 accepts any number of Leases and heartbeats.
-    pub fn bound_tenants(&self) -> bool {
+    pub fn are_tenants_limited(&self) -> bool {
         self.replica.is_active(Feature::TenantBudgets)
     }
 
     /// Returns the limit of a tenant as a whole. It does not depend on the settings, which are about users.
     fn limit_of(&self, tenant: &Arc<str>) -> Option<Limit> {
-        if !self.bound_tenants() {
+        if !self.are_tenants_limited() {
             return None;
         }
         self.owners.limit(tenant, || self.replica.own_view())

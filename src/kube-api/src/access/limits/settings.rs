@@ -130,7 +130,7 @@ impl Settings {
     /// Returns the settings that a new control plane starts with. Without a record nothing is limited, as in control
     /// planes that are older than the limits.
     #[must_use]
-    pub fn of_new_control_plane() -> Self {
+    pub fn for_new_control_plane() -> Self {
         Self { enabled: true, ..Self::default() }
     }
 
@@ -349,7 +349,7 @@ mod tests {
 
     #[test]
     fn wrong_settings_are_named() {
-        assert_eq!(Settings::of_new_control_plane().check(), Ok(()));
+        assert_eq!(Settings::for_new_control_plane().check(), Ok(()));
         let empty = Rule { name: "all".into(), requests: Some(1), ..Rule::default() };
         let named = Rule { users: BTreeSet::from(["u".into()]), ..empty.clone() };
         let with = |rules| Settings { rules, ..Settings::default() };

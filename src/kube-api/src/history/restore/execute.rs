@@ -343,7 +343,7 @@ async fn attempt(
     if request.api.replica.is_active(Feature::Commands) {
         let program = if task.undo.is_some() { "quiltd undo" } else { "quiltd restore" };
         author = if task.switches.is_empty() {
-            author::of_restore(&author, program, &request.headers, &plan.report.id)
+            author::format_for_restore(&author, program, &request.headers, &plan.report.id)
         } else {
             // A switch belongs to the command that has prepared the volumes.
             author::of_request(author, &request.headers)

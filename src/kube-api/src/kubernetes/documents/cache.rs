@@ -35,7 +35,7 @@ pub(super) struct Cache<V> {
 
 impl<V: Clone + Send + Sync + 'static> Cache<V> {
     pub(super) fn new(turns: &Arc<Pool>, bytes_max: usize, bytes: fn(&V) -> usize) -> Arc<Self> {
-        let values = cache::Cache::of_bytes(bytes_max, |_, (_, _, bytes)| bytes + ENTRY_BYTES);
+        let values = cache::Cache::with_max_bytes(bytes_max, |_, (_, _, bytes)| bytes + ENTRY_BYTES);
         Arc::new(Self { values, bytes, turns: Arc::clone(turns) })
     }
 

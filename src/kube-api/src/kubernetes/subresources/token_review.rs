@@ -115,7 +115,7 @@ impl PresentedToken {
         };
         Self {
             service_account: ServiceAccountToken::parse(token, now_ms),
-            other: PresentedKeys::of_text(token, now_ms).or_bootstrap_token(BootstrapToken::parse(
+            other: PresentedKeys::from_text(token, now_ms).or_bootstrap_token(BootstrapToken::parse(
                 token,
                 &cluster.id,
                 &api.store,

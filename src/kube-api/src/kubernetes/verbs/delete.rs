@@ -13,7 +13,7 @@ use quilt_values::stored::mark_deleted;
 use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
-use crate::http::negotiate::{Form, Shapes, accept, names_a_type};
+use crate::http::negotiate::{Form, Shapes, accept, names_media_type};
 use crate::http::problem::Problem;
 use crate::http::query::{ListOptions, ReadAt};
 use crate::kubernetes::body;
@@ -45,7 +45,7 @@ pub(crate) async fn delete(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     let WriteOutcome { answer, first, last } =
         request.write(options.dry_run(), |write, view| plan(write, view, &options)).await?;
 
-    let returns_object = request.kind.returns_deleted && names_a_type(&request.headers, Shapes::All);
+    let returns_object = request.kind.returns_deleted && names_media_type(&request.headers, Shapes::All);
     // The object is not converted for the answer, because it may have been deleted for the very reason that its
     // conversion webhook is gone.
     let is_unconverted = |object: &Value| records::is_unconverted(&request.kind, object);
@@ -125,7 +125,7 @@ pub(crate) async fn delete_collection(request: &KubeRequest, bytes: Bytes) -> Re
 
     // A kind with a conversion webhook gets no list, because a failure of that webhook must not make a finished
     // deletion fail.
-    if names_a_type(&request.headers, Shapes::All) && !request.kind.has_webhook() {
+    if names_media_type(&request.headers, Shapes::All) && !request.kind.has_webhook() {
         let renderer = Renderer::new(request, form, include_object);
         match list::respond_with_list(request, renderer, selection, start, list.limit).await {
             // Deleting took longer than history is kept, so the list is lost.

@@ -43,7 +43,7 @@ pub(crate) struct FrontProxy(Cache<(String, String, u64), Arc<str>>);
 
 impl Default for FrontProxy {
     fn default() -> Self {
-        Self(Cache::of_entries(CLUSTERS_MAX))
+        Self(Cache::with_max_entries(CLUSTERS_MAX))
     }
 }
 

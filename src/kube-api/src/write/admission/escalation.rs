@@ -112,7 +112,7 @@ impl EscalationCheck<'_> {
             return Ok(compares);
         }
 
-        let mut compares = self.require_permissions(&Rule::of_role(new))?;
+        let mut compares = self.require_permissions(&Rule::list_from_role(new))?;
 
         // An aggregated role can gain any rule later, so its author must hold every permission.
         let aggregates = |role: &Value| field::get(role, &["aggregationRule"]).is_some();
@@ -149,7 +149,7 @@ impl EscalationCheck<'_> {
         // The role is read from the view and not from the index, because it may be part of the same manifest.
         let (role, revision) = record(self.view, &key)?.ok_or_else(missing)?;
 
-        let mut compares = self.require_permissions(&Rule::of_role(&role))?;
+        let mut compares = self.require_permissions(&Rule::list_from_role(&role))?;
         compares.push(Compare::at(&key, revision));
         Ok(compares)
     }
@@ -289,7 +289,7 @@ mod tests {
     use super::*;
 
     fn rules(value: &Value) -> Vec<Rule> {
-        Rule::of_role(&json!({ "rules": value }))
+        Rule::list_from_role(&json!({ "rules": value }))
     }
 
     fn held(value: &Value) -> Held {

@@ -47,7 +47,7 @@ impl ConversionCache {
 
 impl Default for ConversionCache {
     fn default() -> Self {
-        Self(Cache::of_bytes(BYTES_MAX, |id, content| {
+        Self(Cache::with_max_bytes(BYTES_MAX, |id, content| {
             OVERHEAD_BYTES + content.value.len() + id.key.bytes().len() + id.to.len()
         }))
     }

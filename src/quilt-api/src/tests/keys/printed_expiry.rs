@@ -44,7 +44,7 @@ async fn keys_and_tenant_tokens_end_after_their_printed_second() {
     for (created, field) in [(token, "token"), (key, "api_key")] {
         let expires_at = created["expires_at"].as_u64().expect("a time");
         let is_valid = [expires_at, expires_at + 1].map(|now_secs| {
-            let presented = PresentedKeys::of_text(text(&created[field]), 0).at(0, now_secs);
+            let presented = PresentedKeys::from_text(text(&created[field]), 0).at(0, now_secs);
             presented.authenticate(&view, |_| true).expect("readable").is_some()
         });
         assert_eq!(is_valid, [true, false], "{field}");

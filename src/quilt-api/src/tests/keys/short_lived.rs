@@ -39,7 +39,7 @@ async fn what_a_short_lived_credential_creates_ends_with_it() {
         assert!(end(&shorter.expect(201)) < end(first), "{join}");
         assert!(end(&join) < end(first) + 60, "{join}");
 
-        let later = PresentedKeys::of_text(text(&child, "api_key"), plane.replica.cluster_time_ms() + 600_000);
+        let later = PresentedKeys::from_text(text(&child, "api_key"), plane.replica.cluster_time_ms() + 600_000);
         assert!(later.authenticate(&plane.view().await, |_| true).expect("read").is_none());
         plane.try_register("default", text(&join, "join_token"), registration(field)).await.expect(201);
 

@@ -185,7 +185,7 @@ pub(crate) fn ends_at(text: &str) -> Option<u64> {
 /// Whether a text is a valid credential of the control plane itself, or could be one.
 async fn is_own(store: &Store, text: &str) -> bool {
     let Ok(view) = store.replica.read(Consistency::Stale, store.deadline).await else { return true };
-    let presented = PresentedKeys::of_text(text, store.replica.cluster_time_ms());
+    let presented = PresentedKeys::from_text(text, store.replica.cluster_time_ms());
     !matches!(presented.authenticate(&view, |_| true), Ok(None))
 }
 

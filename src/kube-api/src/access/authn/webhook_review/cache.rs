@@ -23,7 +23,7 @@ type Entries<T> = cache::Cache<Digest, (T, Instant)>;
 
 impl Cache {
     pub(super) fn new(ttl: Duration) -> Self {
-        Self { ttl, users: Entries::of_entries(OUTCOMES_MAX), invalid: Entries::of_entries(OUTCOMES_MAX) }
+        Self { ttl, users: Entries::with_max_entries(OUTCOMES_MAX), invalid: Entries::with_max_entries(OUTCOMES_MAX) }
     }
 
     /// Returns the cached user of a token, or `Some(None)` if the token is known to be invalid.
