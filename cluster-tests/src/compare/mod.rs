@@ -1,6 +1,6 @@
 //! Differential tests against *upstream*, which is Kubernetes itself. This module sends the same requests to
 //! kube-apiserver and to quiltd, and compares the answers. [`node`] compares an agent with a kubelet, and
-//! [`controllers`] compares the controllers. `docs/extend/tests.md` describes them.
+//! [`controllers`] compares the controllers. `docs/extend/comparisons.md` describes them.
 //!
 //! A *finding* is one difference between two answers. It is *deliberate* if a row of the [`Exceptions`] explains it,
 //! and *unwanted* otherwise.

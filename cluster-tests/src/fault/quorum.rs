@@ -1,7 +1,7 @@
 //! The recovery from a lost quorum, which ends the fault `Rot` when the write-ahead logs of a majority are damaged at
 //! once. It is then unknown what these replicas had acknowledged. They must report the damage and not serve, and there
 //! must be no leader. The harness then acts as the operator, and continues with an intact replica in a new epoch, as
-//! described in [the manual](../../../docs/operate/recovery.md).
+//! described in [the manual](../../../docs/operate/lost-quorum.md).
 
 use std::fs;
 use std::time::{Duration, Instant};

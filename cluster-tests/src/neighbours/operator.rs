@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::client::Client;
 use crate::cluster::{elements, text};
 
-const LIMITS_PAGE: &str = "docs/reference/limits.md";
+const LIMITS_PAGE: &str = "docs/reference/pools.md";
 
 pub(super) struct Operator(pub(super) Client);
 

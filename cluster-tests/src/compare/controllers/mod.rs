@@ -1,5 +1,5 @@
 //! Plays the same scenarios against quiltd and against *upstream* (Kubernetes' own controller manager and scheduler),
-//! with scripted nodes. `scenario.rs` describes the scenarios' files, and `docs/extend/tests.md` the commands.
+//! with scripted nodes. `scenario.rs` describes the scenarios' files, and `docs/extend/comparisons.md` the commands.
 //!
 //! A *run* is a scenario under one variant of admission, such as a webhook that refuses writes. Upstream plays it
 //! first. After each step, once nothing changes any more, the *facts* (all that a user can see) are recorded. quiltd

@@ -1,5 +1,5 @@
 //! Runs the same Pods on quiltd's node agent and on Kubernetes' kubelet, and compares what a user sees: the Pods'
-//! status and Events, and what their containers see. `docs/extend/tests.md` describes it.
+//! status and Events, and what their containers see. `docs/extend/comparisons.md` describes it.
 //!
 //! A *case* is a Pod with a list of patches. It goes through *stages*: its start, each patch, and its deletion. A
 //! *view* is what a user sees at the end of a stage, as a set of lines. A *mutant* is a random combination of cases. In
