@@ -7,7 +7,7 @@ use quilt_api_types::Verbatim;
 use quilt_api_types::clusters::{
     self, ClusterTimeouts, Clusters, DeletedClusters, JoinToken, JoinTokenInfo, JoinTokens, NewCluster, NewJoinToken,
 };
-use quilt_host::exit::{Failure, hinted};
+use quilt_host::exit::Failure;
 use quilt_host::output;
 use quilt_kube_api::store::cidr::Ipv4Block;
 use quilt_proto::ClusterId;
@@ -192,10 +192,6 @@ impl Cluster {
                 }
                 let path = format!("/api/admin/clusters/{cluster}");
                 let set: Verbatim<clusters::Cluster> = self.connection.request(&Method::PATCH, &path, &change)?;
-                anyhow::ensure!(
-                    pod_toleration.is_none() || set.pod_toleration_secs.is_some(),
-                    "--pod-toleration had no effect: the replica is of an earlier release; upgrade it first"
-                );
                 self.output.show(&set, |set| {
                     let timeouts =
                         [Some(set.node_timeout_secs), Some(set.placement_grace_secs), set.pod_toleration_secs];
@@ -227,15 +223,6 @@ impl Cluster {
 
     fn create(&self, new: &NewCluster) -> anyhow::Result<()> {
         let created: Verbatim<clusters::Cluster> = self.connection.request(&Method::POST, CLUSTERS, new)?;
-        let ignored = [
-            ("--ttl", new.ttl_secs.is_some() && created.expires_at.is_none()),
-            ("--service-cidr", new.service_cidr.is_some() && created.service_cidr.is_empty()),
-        ];
-        if let Some((flag, _)) = ignored.iter().find(|(_, is_ignored)| *is_ignored) {
-            self.connection.execute(&Method::DELETE, &format!("{CLUSTERS}/{}", created.id), &())?;
-            let failure = Failure::Refused(format!("the replica is of an earlier release, which ignores {flag}"));
-            return Err(hinted(failure, "the cluster was deleted again; upgrade all replicas first"));
-        }
         if let [Ok(pods), Ok(services)] = [&created.pod_cidr, &created.service_cidr].map(|it| Ipv4Block::parse(it)) {
             if pods.overlaps(services) {
                 output::note(&format!(

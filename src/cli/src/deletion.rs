@@ -18,7 +18,7 @@ use crate::listing::{cell, timestamp};
 const NOT_KEPT: &str = "nothing is kept for an undelete until the upgrade of all replicas is finished";
 
 /// A list of deleted clusters or tenants.
-pub(crate) trait Deleted: Default + Serialize + DeserializeOwned {
+pub(crate) trait Deleted: Serialize + DeserializeOwned {
     /// The word in commands.
     const KIND: &'static str;
     const PATH: &'static str;
@@ -57,9 +57,8 @@ fn is_not_found(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| matches!(cause.downcast_ref(), Some(Failure::NotFound(_))))
 }
 
-/// A replica of an earlier release lacks the route, and keeps nothing.
 fn fetch<D: Deleted>(connection: &Connection) -> anyhow::Result<D> {
-    connection.get(D::PATH).or_else(|error| if is_not_found(&error) { Ok(D::default()) } else { Err(error) })
+    connection.get(D::PATH)
 }
 
 /// The one with this ID, or else those with this name, the last deleted first.

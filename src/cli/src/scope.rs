@@ -61,14 +61,7 @@ impl Scope {
 
     async fn find_with(&self, connection: Connection) -> anyhow::Result<(Cluster, TenantCluster)> {
         let session = Session::open(&connection, Limit::Total)?;
-        let Clusters { clusters } = match session.get(ACCESSIBLE_CLUSTERS).await {
-            Err(error) if is_missing(&error) => {
-                let failure =
-                    Failure::Refused("this replica is of an earlier release, which lacks this command".into());
-                return Err(hinted(failure, "upgrade all replicas; quiltd status shows their releases"));
-            }
-            listed => listed?,
-        };
+        let Clusters { clusters } = session.get(ACCESSIBLE_CLUSTERS).await?;
         let found = self.choose(&clusters, "this key has access to")?;
         let id = found.id.clone();
         Ok((found, TenantCluster { id, session, connection }))

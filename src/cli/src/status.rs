@@ -61,7 +61,7 @@ impl Status {
 
     fn fetch(&self, connection: &Connection) -> anyhow::Result<Verbatim<status::Status>> {
         let inactive = if self.inactive { "&inactive=true" } else { "" };
-        connection.get(&format!("{LEADER_STATUS}{inactive}")).map_err(name_the_release)
+        connection.get(&format!("{LEADER_STATUS}{inactive}"))
     }
 
     fn wait_until_healthy(&self, limit: Duration) -> anyhow::Result<Verbatim<status::Status>> {
@@ -138,15 +138,6 @@ fn obstacle(status: &status::Status, committed: &mut Option<u64>) -> Option<Stri
     status.answered_by.as_ref().filter(|asked| !asked.ready).map(|asked| format!("replica {} is not ready", asked.id))
 }
 
-/// Replicas of release 0.1.0 refuse `--inactive`, with a message about the query of the request.
-fn name_the_release(error: anyhow::Error) -> anyhow::Error {
-    if !error.to_string().contains("unknown field `inactive`") {
-        return error;
-    }
-    let error = anyhow::anyhow!("a replica of an earlier release does not count objects without effect");
-    hinted(error, "use a replica of this release with --address URL")
-}
-
 /// Fails if there is no leader. Call it after printing what the replica that answered knows.
 pub(crate) fn require_leader(status: &status::Status) -> anyhow::Result<()> {
     if status.leader.is_some() {
@@ -197,9 +188,6 @@ fn restart(status: &status::Status) -> Option<String> {
     let next = match (&roll.stopped, plan::next_replica(&roll)) {
         (Some(Stop::Cancelled), _) => return None,
         (Some(Stop::Failed(reason)), _) => format!("stopped: {}", output::printable(reason)),
-        (None, Some(step)) if step.instance.is_none() => {
-            format!("replica {} is next, and needs quiltd operator restart --resume", step.id)
-        }
         (None, Some(step)) => format!("replica {} is next", step.id),
         (None, None) => "agents are next".to_owned(),
     };
@@ -314,7 +302,7 @@ fn log_sync(replica: &Member) -> String {
 mod tests {
     use serde_json::json;
 
-    use super::{describe_history, feature_level, name_the_release, obstacle, row};
+    use super::{describe_history, feature_level, obstacle, row};
     use crate::format::typed;
 
     #[test]
@@ -374,15 +362,6 @@ mod tests {
         let status = json!({"revision": 40, "history": {"floor": 12, "floors": [], "floors_left_out": 0}});
         assert_eq!(describe_history(&typed(status)).as_deref(), Some("readable history: revisions 12 to 40"));
         assert_eq!(describe_history(&typed(json!({"revision": 40}))), None);
-    }
-
-    #[test]
-    fn an_earlier_release_cannot_count_inactive_objects() {
-        let old = "Failed to deserialize query string: inactive: unknown field `inactive`, expected `from`";
-        let text = name_the_release(anyhow::anyhow!(old)).to_string();
-        assert!(text.contains("earlier release"), "{text}");
-        assert!(text.contains("--address"), "{text}");
-        assert_eq!(name_the_release(anyhow::anyhow!("no route to host")).to_string(), "no route to host");
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use clap::builder::NonEmptyStringValueParser;
 use quilt_api_types::history::{Command, Commands, CommandsQuery};
 use quilt_api_types::restore::RestoreRequest;
-use quilt_host::exit::{Failure, Hinted, hinted};
+use quilt_host::exit::{Failure, Hinted};
 use quilt_host::output::{self, Table};
 
 use crate::client::block_on;
@@ -11,7 +11,7 @@ use crate::confirm::Confirm;
 use crate::format::{Detail, Output};
 use crate::history::whole_seconds;
 use crate::restore::{Applier, Subject, describe_change};
-use crate::scope::{Scope, TenantCluster, is_missing};
+use crate::scope::{Scope, TenantCluster};
 
 /// Of one command, without `-o wide`.
 const CHANGES_MAX: usize = 3;
@@ -126,14 +126,7 @@ impl Undo {
         let namespace = self.namespace.clone();
         let automatic = self.automatic;
         let query = serde_urlencoded::to_string(CommandsQuery { namespace, limit: Some(limit.into()), automatic })?;
-        match cluster.session.get(&cluster.kubernetes(&format!("quilt/commands?{query}"))).await {
-            Err(error) if is_missing(&error) => {
-                let failure =
-                    Failure::Refused("this replica is of an earlier release, which lacks this command".into());
-                Err(hinted(failure, "upgrade all replicas, or use quiltd restore"))
-            }
-            listed => listed,
-        }
+        cluster.session.get(&cluster.kubernetes(&format!("quilt/commands?{query}"))).await
     }
 
     fn print(&self, list: &Commands) {

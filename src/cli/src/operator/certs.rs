@@ -82,10 +82,8 @@ impl Certs {
                 let status = self.connection.status()?;
                 let agents = self.connection.agents()?;
                 let mut shown = status.json().clone();
-                if let Some(agents) = &agents {
-                    shown["agents"] = json!(agents);
-                }
-                output.show(&shown, |_| table(&status, agents.as_ref()))
+                shown["agents"] = json!(agents);
+                output.show(&shown, |_| table(&status, &agents))
             }
             CertsVerb::Rotate { replace_cas: true } => self.connection.replace_cas(),
             CertsVerb::RevokeClients { cluster, confirm } => {
@@ -96,7 +94,7 @@ impl Certs {
                 Ok(())
             }
             CertsVerb::Retire { confirm } => {
-                let agents = self.connection.agents()?.and_then(|agents| without_ca(&agents));
+                let agents = without_ca(&self.connection.agents()?);
                 let agents = agents.map(|agents| format!("{agents}, and would stop. ")).unwrap_or_default();
                 confirm.ask(&format!("{agents}Refuse clients that only trust an earlier CA?"))?;
                 self.connection.execute(&Method::POST, "/api/admin/certificates/retire-ca", &())?;
@@ -113,15 +111,9 @@ impl Certs {
 }
 
 impl Connection {
-    /// Which agents do not have the current CA. `None` if the replica is of an earlier release.
-    fn agents(&self) -> anyhow::Result<Option<AgentsWithout>> {
-        match self.get("/api/admin/certificates/agents") {
-            Ok(agents) => Ok(Some(agents)),
-            Err(error) => match error.chain().find_map(|cause| cause.downcast_ref::<Failure>()) {
-                Some(Failure::NotFound(_)) => Ok(None),
-                _ => Err(error),
-            },
-        }
+    /// Returns the agents that do not have the current CA.
+    fn agents(&self) -> anyhow::Result<AgentsWithout> {
+        self.get("/api/admin/certificates/agents")
     }
 
     /// Replaces the CAs, and waits until all replicas use the new ones.
@@ -158,11 +150,11 @@ impl Connection {
     }
 }
 
-fn table(status: &Status, agents: Option<&AgentsWithout>) {
+fn table(status: &Status, agents: &AgentsWithout) {
     let now = validity::now();
     let rows = reported::reported(status).into_iter().map(|(id, certificate)| row(id, certificate, now));
     output::table(&["REPLICA", "CERTIFICATE", "CA", "EXPIRES", "DAYS LEFT", "RENEWED FROM"], &rows.collect::<Vec<_>>());
-    if let Some(agents) = agents.and_then(without_ca) {
+    if let Some(agents) = without_ca(agents) {
         output::note(&agents);
     }
 }

@@ -179,12 +179,7 @@ impl Endpoint {
         path: &str,
         body: &impl Serialize,
     ) -> anyhow::Result<Verbatim<operators::Endpoint>> {
-        let answer = self.connection.request(method, path, body);
-        if answer.as_ref().is_err_and(|error| matches!(error.downcast_ref(), Some(Failure::NotFound(_)))) {
-            return Err(Failure::Refused("this replica is of an earlier release, which has no shared names".into()))
-                .hint("upgrade all replicas; quiltd status shows their releases");
-        }
-        answer
+        self.connection.request(method, path, body)
     }
 }
 

@@ -12,7 +12,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
-use quilt_api_types::history::Action;
 use quilt_api_types::restore::RestoreRequest;
 
 pub(crate) use self::apply::{Applier, Subject};
@@ -129,15 +128,7 @@ impl Restore {
                 return Err(Failure::Refused(format!("that command also wrote in namespace '{}'", other.namespace)))
                     .hint(format!("to take back all of it: quiltd undo {id}; for only this namespace, add --at"));
             }
-            match applier.apply(&cluster, &target.name, undo).await {
-                // Release 0.3.0 can only go back to before the change.
-                Err(error) if exit::first_line(&error).contains("unknown field `undo`") => {
-                    output::note("warning: this replica is of an earlier release, and takes back only the last write");
-                    request.at = Some(change.undo_revision.to_string());
-                    request.prune |= change.action == Action::Create;
-                }
-                outcome => return outcome,
-            }
+            return applier.apply(&cluster, &target.name, undo).await;
         }
         applier.apply(&cluster, &target.name, request).await
     }

@@ -1,17 +1,16 @@
-//! Prints the progress of a roll, and takes the turns of replicas that cannot restart on request.
+//! Prints the progress of a *roll*, which is one rolling restart, until the roll is complete or has stopped.
 
 use std::collections::BTreeSet;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{anyhow, bail};
 use quilt_api_types::restart::{Hold, RestartState, Roll, Stop};
-use quilt_api_types::status::{Member, Status};
+use quilt_api_types::status::Status;
 use quilt_host::exit::{self, Failure, hinted};
 use quilt_host::output;
 use quilt_host::restart::plan::{self, Gate};
 
-use super::plane::{POLL_INTERVAL, Plane, takes_requests};
+use super::plane::{POLL_INTERVAL, Plane};
 use super::{Restart, join_names};
 use crate::status::{count_restarted, version};
 
@@ -25,8 +24,6 @@ struct Progress<'a> {
     gate: Gate,
     /// The replicas whose restart was printed.
     announced: BTreeSet<u64>,
-    /// The last replica that this command has restarted, or asked the operator to.
-    handled: Option<u64>,
     printed: BTreeSet<String>,
     last_step: Instant,
 }
@@ -37,7 +34,7 @@ pub(super) fn follow_roll(command: &Restart, roll: Roll, hold: Hold) -> anyhow::
     let gate = Gate::default();
     let printed = BTreeSet::new();
     let last_step = Instant::now();
-    let mut progress = Progress { command, roll, hold, gate, announced, handled: None, printed, last_step };
+    let mut progress = Progress { command, roll, hold, gate, announced, printed, last_step };
     let mut noted = String::new();
     loop {
         let obstacle = match progress.advance() {
@@ -82,27 +79,18 @@ impl Progress<'_> {
         }
         if let Some(step) = plan::next_replica(&self.roll) {
             let id = step.id;
-            return Ok(Some(match plan::find_member(&status, id) {
-                Some(member) if step.instance.is_none() => {
-                    self.take_turn(member)?;
-                    format!(
-                        "replica {id} still runs {}: install the new release there, and restart it",
-                        version(member)
-                    )
-                }
-                _ if plan::needs_backup(&self.roll) => format!("replica {id} takes the backup"),
-                _ => format!("replica {id} has not restarted yet"),
-            }));
+            if plan::needs_backup(&self.roll) {
+                return Ok(Some(format!("replica {id} takes the backup")));
+            }
+            return Ok(Some(format!("replica {id} has not restarted yet")));
         }
-        if !takes_requests(&status) {
-            self.print_step("the replicas now run a release that restarts no agents");
-        } else if !plan::collect_state(&status).roll.as_ref().is_some_and(plan::is_complete) {
+        if !plan::collect_state(&status).roll.as_ref().is_some_and(plan::is_complete) {
             return Ok(Some("agents restart after their next heartbeat".to_owned()));
         }
         self.command
             .print_skipped(&self.roll, &self.command.list_agents_left(&self.roll, &status)?.unwrap_or_default());
         self.print_step(&format!("restarted {}", count_restarted(&self.roll)));
-        if self.hold.is_held && takes_requests(&status) {
+        if self.hold.is_held {
             self.print_step("the feature level is held until quiltd operator finalize");
         }
         Ok(None)
@@ -138,55 +126,5 @@ impl Progress<'_> {
                 Err(hinted(error, "correct that, then quiltd operator restart --resume"))
             }
         }
-    }
-
-    fn take_turn(&mut self, member: &Member) -> anyhow::Result<()> {
-        if plan::needs_backup(&self.roll) {
-            let file = std::path::absolute(format!("before-restart-{}.quilt", self.roll.id))?;
-            self.command.connection.download("/api/admin/snapshot", &file).context("cannot take a backup")?;
-            self.roll.backup = Some(file.display().to_string());
-            self.last_step = Instant::now();
-            return Ok(());
-        }
-        let id = member.id;
-        let host = host_of(&member.address)?;
-        if self.handled.replace(id) == Some(id) {
-            return Ok(());
-        }
-        let Some(template) = &self.command.restart_command else {
-            self.print_step(&format!("restart replica {id} now: ssh root@{host} systemctl restart quiltd"));
-            return Ok(());
-        };
-        let line = template.replace("{host}", host).replace("{id}", &id.to_string());
-        self.print_step(&format!("restarting replica {id}: {line}"));
-        let ended =
-            Command::new("sh").args(["-c", &line]).stdout(std::io::stderr()).status().context("cannot run sh")?;
-        if ended.success() {
-            return Ok(());
-        }
-        let hint = if self.announced.is_empty() {
-            "correct that, then repeat this command"
-        } else {
-            "correct that, then quiltd operator restart --resume --restart-command COMMAND"
-        };
-        Err(hinted(anyhow!("--restart-command has failed for replica {id}: {ended}"), hint))
-    }
-}
-
-/// The host of a peer address, if it is safe in a shell command.
-fn host_of(address: &str) -> anyhow::Result<&str> {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
-    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || ".:-_%".contains(letter);
-    ensure!(host.chars().all(is_plain) && !host.starts_with('-'), "the address {address:?} of a replica names no host");
-    Ok(host)
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn only_host_names_get_into_a_command() {
-        let hosts =
-            ["cp-1.example:7443", "[fd00::1]:7443", "a b:1", "-v:1"].map(|address| super::host_of(address).ok());
-        assert_eq!(hosts, [Some("cp-1.example"), Some("fd00::1"), None, None]);
     }
 }

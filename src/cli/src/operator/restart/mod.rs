@@ -43,9 +43,8 @@ pub(crate) struct Restart {
     /// Take no backup before the first replica restarts.
     #[arg(long)]
     no_backup: bool,
-    /// Shell command that restarts a replica of release 0.2.0, which cannot restart on request. {host} and {id} in it are
-    /// replaced. Without it, you are asked to restart each of them.
-    #[arg(long, value_name = "COMMAND")]
+    /// Has no effect. It is accepted so that existing scripts still run.
+    #[arg(long, hide = true, value_name = "COMMAND")]
     restart_command: Option<String>,
     /// Follow the running restart, or continue one that has failed or was cancelled.
     #[arg(long, conflicts_with_all = ["agents", "hold", "no_backup"])]
@@ -69,6 +68,10 @@ pub(crate) struct Restart {
 
 impl Restart {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
+        if self.restart_command.is_some() {
+            output::note("warning: --restart-command has no effect: replicas restart on request");
+        }
+
         let plane = Plane(&self.connection);
         let is_new = !self.cancel && !self.resume;
         let is_idle = |status: &Status| !plan::collect_state(status).roll.as_ref().is_some_and(plan::is_running);
@@ -84,6 +87,7 @@ impl Restart {
         }
         let was_running = last.as_ref().is_some_and(plan::is_running);
         let roll = if is_new { self.plan_roll(last.as_ref(), &status)? } else { resume_roll(last, &status)? };
+        refuse_outdated_replica(&roll, &status)?;
         if self.hold {
             hold = Hold { id: plan::next_id(&status, hold.id), is_held: true };
         }
@@ -107,16 +111,10 @@ impl Restart {
                 "start it, or remove it with quiltd operator raft remove ID; see quiltd status",
             ));
         }
-        let replicas = plan::order_replicas(status);
-        if self.hold && matches!(replicas.as_slice(), [only] if only.instance.is_none()) {
-            let refusal = Failure::Refused("the only replica is of a release that cannot store a hold".into());
-            let hint = "on its host run touch /var/lib/quiltd/hold-feature-level, then leave out --hold";
-            return Err(hinted(refusal, hint));
-        }
         Ok(Roll {
             id: plan::next_id(status, last.map_or(0, |last| last.id)),
             skips_backup: self.no_backup,
-            replicas,
+            replicas: plan::order_replicas(status),
             agents: self.agents.then(|| AgentSteps { clusters: self.cluster.clone(), ..AgentSteps::default() }),
             ..Roll::default()
         })
@@ -135,14 +133,9 @@ impl Restart {
         }
         for step in roll.replicas.iter().filter(|step| !step.is_done) {
             let Some(member) = plan::find_member(status, step.id) else { continue };
-            let how = match (&step.instance, &self.restart_command) {
-                (Some(_), _) => "",
-                (None, Some(_)) => " with --restart-command",
-                (None, None) => " by hand",
-            };
             let role = role(status, member);
             let version = version(member);
-            steps.push(format!("restart replica {} ({role}, {}, {version}){how}", step.id, member.address));
+            steps.push(format!("restart replica {} ({role}, {}, {version})", step.id, member.address));
         }
         let left = self.list_agents_left(roll, status)?;
         if let Some(left) = &left {
@@ -152,8 +145,6 @@ impl Restart {
             }
             let able = left.iter().map(|agent| u64::from(agent.is_ready && agent.report.is_some())).sum();
             steps.push(format!("restart {}", counted(able, "agent", "agents")));
-        } else if roll.agents.is_some() {
-            steps.push("restart the agents, and name those that need a restart by hand".to_owned());
         }
         (1..).zip(steps).for_each(|(number, step)| self.print_line(&format!("{number}. {step}")));
         self.print_skipped(roll, &left.unwrap_or_default());
@@ -163,9 +154,9 @@ impl Restart {
         Ok(())
     }
 
-    /// The agents that a roll has not restarted. `None` if it has none, or no replica can tell.
+    /// Returns the agents that a roll has not restarted yet, or `None` if the roll does not include agents.
     fn list_agents_left(&self, roll: &Roll, status: &Status) -> anyhow::Result<Option<Vec<Agent>>> {
-        let Some(steps) = roll.agents.as_ref().filter(|_| plane::takes_requests(status)) else { return Ok(None) };
+        let Some(steps) = &roll.agents else { return Ok(None) };
         let mut left = Plane(&self.connection).list_agents(status)?;
         left.retain(|agent| agents::is_selected(steps, agent) && !agents::has_restarted(roll.id, agent));
         Ok(Some(left))
@@ -204,6 +195,17 @@ fn refuse_running(roll: Option<&Roll>) -> anyhow::Result<()> {
     ))
 }
 
+/// Fails if a replica that has yet to restart runs a release that cannot restart on request.
+fn refuse_outdated_replica(roll: &Roll, status: &Status) -> anyhow::Result<()> {
+    // Every release that can restart on request reports the instance of its process.
+    let outdated = roll.replicas.iter().find(|step| !step.is_done && step.instance.is_none());
+    let Some(member) = outdated.and_then(|step| plan::find_member(status, step.id)) else { return Ok(()) };
+
+    let message = format!("replica {} runs {}, which is too old to restart on request", member.id, version(member));
+    let hint = "upgrade one release at a time, each with the quiltd of that release";
+    Err(hinted(Failure::Refused(message), hint))
+}
+
 fn require_unfinished(roll: Option<Roll>, verb: &str) -> anyhow::Result<Roll> {
     roll.filter(|roll| !plan::is_complete(roll)).ok_or_else(|| {
         let error = Failure::NotFound(format!("there is no unfinished restart to {verb}"));
@@ -225,4 +227,26 @@ fn resume_roll(last: Option<Roll>, status: &Status) -> anyhow::Result<Roll> {
     }
     plan::mark_restarted(&mut roll, status);
     Ok(roll)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::format::typed;
+
+    #[test]
+    fn a_replica_that_cannot_restart_on_request_is_refused() {
+        let status: Status = typed(json!({"members": [{"id": 2, "about": {"version": "0.2.0"}}]}));
+        let mut roll = Roll { replicas: plan::order_replicas(&status), ..Roll::default() };
+
+        let error = refuse_outdated_replica(&roll, &status).expect_err("the replica is too old");
+        let text = quilt_host::exit::text(&error);
+        assert!(text.contains("replica 2 runs 0.2.0"), "{text}");
+        assert!(text.contains("one release at a time"), "{text}");
+
+        roll.replicas[0].instance = Some("first".to_owned());
+        refuse_outdated_replica(&roll, &status).expect("the replica restarts on request");
+    }
 }

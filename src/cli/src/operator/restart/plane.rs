@@ -16,11 +16,6 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Clone, Copy)]
 pub(super) struct Plane<'a>(pub(super) &'a Connection);
 
-/// Whether any replica is of a release that knows restarts.
-pub(super) fn takes_requests(status: &Status) -> bool {
-    status.members.iter().any(|member| plan::report_of(member).is_some())
-}
-
 /// A running member that lacks some of `state`.
 fn find_uninformed(state: &RestartState, status: &Status) -> Option<u64> {
     status.members.iter().filter(|member| plan::answers_leader(member)).find_map(|member| {
@@ -82,12 +77,12 @@ impl Plane<'_> {
         })
     }
 
-    /// Sends `state` to one replica, unless the members know it, or none can store it.
+    /// Sends `state` to one replica, unless the members know it already.
     pub(super) fn submit_state(self, state: &RestartState, status: &Status) -> anyhow::Result<()> {
         let known = plan::collect_state(status);
         let mut merged = known.clone();
         plan::merge_state(&mut merged, state);
-        if merged == known || !takes_requests(status) {
+        if merged == known {
             return Ok(());
         }
         self.ask_any(status, |connection| connection.execute(&Method::POST, "/api/admin/restart", state))
@@ -98,16 +93,16 @@ impl Plane<'_> {
             .map(|AgentList { agents }| agents)
     }
 
-    /// Sends a request that a replica of an earlier release answers with 404.
+    /// Sends a request to one replica after the other until one is available: first to those in `--address`, then to
+    /// those that the status names.
     fn ask_any<T>(self, status: &Status, send: impl Fn(&Connection) -> anyhow::Result<T>) -> anyhow::Result<T> {
         let reported = status.members.iter().filter_map(|member| plan::report_of(member)?.url.as_ref());
-        let mut reason = "no upgraded replica is in --address".to_owned();
+        let mut reason = "no replica is in --address".to_owned();
         for url in self.0.address.iter().chain(reported.filter(|_| !self.0.discovery.no_discovery)) {
             let mut connection = Connection { address: vec![url.clone()], ..self.0.clone() };
             connection.discovery.no_discovery = true;
             match send(&connection) {
                 Err(error) if exit::is_temporary(&error) => reason = exit::first_line(&error),
-                Err(error) if matches!(error.downcast_ref(), Some(Failure::NotFound(_))) => {}
                 result => return result,
             }
         }

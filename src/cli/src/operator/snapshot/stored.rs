@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use quilt_api_types::backups::{BackupList, Prune, StoredBackup};
 use quilt_host::backup_files::directory;
-use quilt_host::exit::{Failure, Hinted};
+use quilt_host::exit::Failure;
 use quilt_host::output;
 use quilt_values::size::format_size;
 use reqwest::Method;
@@ -33,12 +33,7 @@ pub(super) fn request<T: DeserializeOwned>(
     body: &impl Serialize,
 ) -> anyhow::Result<T> {
     let connection = connection.with_extra_time(if method == Method::POST { BACKUP_TIME } else { STORE_TIME });
-    let answer = connection.request(method, &format!("/api/admin/backups{path}"), body);
-    if answer.as_ref().is_err_and(|error| matches!(error.downcast_ref(), Some(Failure::NotFound(_)))) {
-        return Err(Failure::Refused("this replica is of an earlier release, which has no scheduled backups".into()))
-            .hint("upgrade all replicas, or use quiltd backup save FILE");
-    }
-    answer
+    connection.request(method, &format!("/api/admin/backups{path}"), body)
 }
 
 pub(super) fn take(connection: &Connection, output: &Output) -> anyhow::Result<()> {
