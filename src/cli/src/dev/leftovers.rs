@@ -66,13 +66,21 @@ pub(crate) async fn remove_containers(data_dirs: impl Iterator<Item = PathBuf>) 
     join_all(removals).await.into_iter().collect()
 }
 
-/// It may still be stopping its Pods, or may have been started by hand from `dev.json`.
+/// Kills the agent that uses `data_dir`. The agent is found by its command line, because it may still be stopping its
+/// Pods after the run has ended, or may have been started by hand from `dev.json`.
 fn kill_agent(data_dir: &Path) {
-    let argument = format!("\0--data-dir={}\0", data_dir.display());
-    for process in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
-        let pid = process.file_name().to_str().and_then(|name| Pid::from_raw(name.parse().ok()?));
-        let command = std::fs::read_to_string(process.path().join("cmdline")).unwrap_or_default();
-        if let Some(pid) = pid.filter(|_| command.contains("\0agent\0--server=") && command.contains(&argument)) {
+    let data_dir_flag = format!("--data-dir={}", data_dir.display());
+    let Ok(processes) = procfs::process::all_processes() else { return };
+
+    for process in processes.flatten() {
+        // The process may have ended since it was listed.
+        let Ok(command) = process.cmdline() else { continue };
+        let arguments = command.get(1..).unwrap_or_default();
+        let is_agent = arguments.windows(2).any(|pair| pair[0] == "agent" && pair[1].starts_with("--server="));
+        if is_agent
+            && arguments.contains(&data_dir_flag)
+            && let Some(pid) = Pid::from_raw(process.pid())
+        {
             let _has_ended = kill_process(pid, Signal::KILL);
         }
     }

@@ -100,13 +100,11 @@ impl Ui {
     }
 }
 
-/// A job in the background is stopped if it reads from its terminal.
+/// Whether this process is a background job of its terminal. Such a job is stopped if it reads from the terminal.
 fn is_in_background() -> bool {
-    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-    let own_group = fields.get(2);
-    let foreground = fields.get(5);
-    std::io::stdin().is_terminal() && own_group != foreground
+    let stat = procfs::process::Process::myself().and_then(|process| process.stat());
+    // `tpgid` is the process group that is in the foreground of the terminal.
+    std::io::stdin().is_terminal() && stat.is_ok_and(|stat| stat.pgrp != stat.tpgid)
 }
 
 fn open_browser(url: &str) {
