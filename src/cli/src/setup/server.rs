@@ -134,8 +134,9 @@ pub(super) fn start(
     let check = if owner.is_some() && token.is_none() { "livez" } else { "readyz" };
     let lost = owner.as_ref().filter(|_| settings.value("peer-advertise").is_none()).and_then(find_lost_address);
     let timeout = if lost.is_some() { options.wait_timeout.min(MOVED_TIMEOUT) } else { options.wait_timeout };
-    let served = service.wait("the replica to serve", timeout, || probe(&paths, &format!("{url}/{check}")));
-    let served = served.map_err(|error| if token.is_some() { blame_firewall(error, settings) } else { error });
+    let advice = token.is_some().then(|| advise_on_firewall(settings));
+    let probe_health = || probe(&paths, &format!("{url}/{check}"));
+    let served = service.wait_with_advice("the replica to serve", timeout, advice.as_deref(), probe_health);
     served.map_err(|error| lost.map_or(error, |lost| Failure::Refused(lost).into()))?;
     let id = Owner::of(data_dir, false)?.map(|owner| owner.replica.0).unwrap_or_default();
     // Otherwise a login that follows at once would not learn of this replica.
@@ -155,16 +156,10 @@ pub(super) fn read_ranges(settings: &Settings) -> anyhow::Result<Ranges> {
     server.ranges.read()
 }
 
-/// A replica that has joined is ready only once the leader has connected to it.
-fn blame_firewall(error: anyhow::Error, settings: &Settings) -> anyhow::Error {
-    if !exit::is_temporary(&error) {
-        return error;
-    }
+/// Returns the hint for a joining replica that does not become ready. It is ready only once the leader has connected to it.
+fn advise_on_firewall(settings: &Settings) -> String {
     let port = settings.value("peer-listen").and_then(|address| address.rsplit(':').next()).unwrap_or_default();
-    let hint = format!(
-        "hint: the other replicas must reach port {port} of this host, so with ufw run: ufw allow {port}/tcp; else "
-    );
-    exit::reworded(error, |text| text.replacen("hint: ", &hint, 1))
+    format!("the other replicas must reach port {port} of this host, so with ufw run: ufw allow {port}/tcp")
 }
 
 /// Says which address this host has lost, if the others dial the replica there.

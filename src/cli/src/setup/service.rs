@@ -109,14 +109,25 @@ impl Service {
     pub(super) fn enable(&self, verb: &str) -> anyhow::Result<()> {
         run("systemctl", &["daemon-reload"])?;
         run("systemctl", &["enable", self.name()])?;
-        run("systemctl", &[verb, self.name()]).map(drop).map_err(|error| self.explain(error))
+        run("systemctl", &[verb, self.name()]).map(drop).map_err(|error| self.explain(error, None))
     }
 
-    /// Repeats `probe` until it succeeds, while the service runs.
+    /// Repeats `probe` until it succeeds. Fails if the service stops, or after `limit`.
     pub(super) fn wait<T>(
         &self,
         what: &str,
         limit: Duration,
+        probe: impl Fn() -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        self.wait_with_advice(what, limit, None, probe)
+    }
+
+    /// Works like [`Self::wait`]. If the time is up, the hint of the error begins with `advice`.
+    pub(super) fn wait_with_advice<T>(
+        &self,
+        what: &str,
+        limit: Duration,
+        advice: Option<&str>,
         probe: impl Fn() -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
         output::note(&format!("waiting for {what}"));
@@ -125,13 +136,13 @@ impl Service {
             std::thread::sleep(POLL_INTERVAL);
             let outcome = probe();
             if !self.is_running() {
-                return Err(self.explain(anyhow::anyhow!("the service {} has failed", self.name())));
+                return Err(self.explain(anyhow::anyhow!("the service {} has failed", self.name()), None));
             }
             match outcome {
                 Ok(value) => return Ok(value),
                 Err(error) if started.elapsed() >= limit => {
                     let text = format!("waited {limit:?} for {what}: {}", exit::first_line(&error));
-                    return Err(self.explain(Failure::TimedOut(text).into()));
+                    return Err(self.explain(Failure::TimedOut(text).into(), advice));
                 }
                 Err(_) => {}
             }
@@ -139,7 +150,7 @@ impl Service {
     }
 
     /// Adds the error with which the service has ended, and its hint. Without one, it prints the end of the log.
-    fn explain(&self, error: anyhow::Error) -> anyhow::Error {
+    fn explain(&self, error: anyhow::Error, advice: Option<&str>) -> anyhow::Error {
         let log = run("journalctl", &["-u", self.name(), "-n", "10", "-o", "cat"]).unwrap_or_default();
         if let Some((_, last)) = format!("\n{log}").rsplit_once("\nerror: ").filter(|_| !self.is_running()) {
             let mut lines = last.lines();
@@ -148,7 +159,8 @@ impl Service {
             return hinted(own, format!("{hint}; then repeat quiltd setup, since systemd may keep trying until then"));
         }
         output::note(log.trim_end());
-        hinted(error, format!("see journalctl -u {}; quiltd setup can be repeated", self.name()))
+        let advice = advice.map(|advice| format!("{advice}; else ")).unwrap_or_default();
+        hinted(error, format!("{advice}see journalctl -u {}; quiltd setup can be repeated", self.name()))
     }
 
     pub(super) fn remove(&self) -> anyhow::Result<()> {
