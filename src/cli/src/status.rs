@@ -50,6 +50,7 @@ impl Status {
         if self.watch {
             return self.watch();
         }
+
         let status = match self.wait {
             Some(limit) => self.wait_until_healthy(limit)?,
             None => self.fetch(&self.connection)?,
@@ -81,6 +82,7 @@ impl Status {
                 Err(error) if exit::is_temporary(&error) => exit::first_line(&error),
                 Err(error) => return Err(error),
             };
+
             if started.elapsed() >= limit {
                 let failure =
                     Failure::TimedOut(format!("the control plane is not healthy after {limit:?}: {obstacle}"));
@@ -98,6 +100,7 @@ impl Status {
                 Err(error) if exit::is_temporary(&error) => Err(exit::first_line(&error)),
                 Err(error) => return Err(error),
             };
+
             let now =
                 status.as_ref().map(|status| (status.summary.clone(), status.alarms.clone())).map_err(String::clone);
             if shown.as_ref() != Some(&now) {
@@ -117,24 +120,30 @@ impl Status {
     }
 }
 
-/// What `--wait` still waits for. Voters must have stored the log up to `committed`, which the first healthy status sets:
-/// under load they never have all of it.
+/// Returns what `--wait` still has to wait for, if anything.
+///
+/// Voters must have stored the Raft log up to the index `committed`, which is taken from the first healthy status. The
+/// index is fixed, because under load voters never have the whole log.
 fn obstacle(status: &status::Status, committed: &mut Option<u64>) -> Option<String> {
-    // The backups of a tenant's claims must not hold up the operator.
+    // The verdict "at risk" counts as healthy, since the backups of a tenant's claims must not hold up the operator.
     if !["healthy", AT_RISK].iter().any(|verdict| status.summary.starts_with(verdict)) {
         return Some(status.summary.clone());
     }
+
     let committed = *committed.get_or_insert(status.committed_index);
     if let Some(behind) = status.members.iter().find(|member| member.voter && member.matched_index < Some(committed)) {
         return Some(format!("replica {} has not caught up", behind.id));
     }
+
     let answers = |member: &Member| member.last_contact_ms.is_some_and(|ms| ms < JOINING_SILENT_MS);
     if let Some(new) = status.members.iter().find(|it| !it.voter && status.joining.contains(&it.id) && answers(it)) {
         return Some(format!("replica {} does not vote yet", new.id));
     }
+
     if plan::may_raise_level(&plan::collect_state(status), status) && backup_error(status).is_none() {
         return feature_level(status);
     }
+
     status.answered_by.as_ref().filter(|asked| !asked.ready).map(|asked| format!("replica {} is not ready", asked.id))
 }
 
@@ -143,6 +152,7 @@ pub(crate) fn require_leader(status: &status::Status) -> anyhow::Result<()> {
     if status.leader.is_some() {
         return Ok(());
     }
+
     let id = status.id;
     if status.removed {
         let error = Failure::Unavailable(format!("replica {id} was removed from the control plane"));
@@ -158,20 +168,23 @@ fn table(status: &status::Status) {
         output::line(&format!("alarm: {alarm}"));
     }
     peers(status);
+
     let lines = [
-        restart(status),
+        describe_restart(status),
         feature_level(status),
         super::backup_status::line(status),
-        certificates(status),
+        describe_certificates(status),
         describe_history(status),
-    ]
-    .into_iter()
-    .flatten();
-    let lines = lines.chain(status.inactive.iter().flat_map(Inactive::describe));
-    lines.chain(status.scanned.as_deref().map(scanned)).for_each(|line| output::line(&line));
+    ];
+    for line in lines.into_iter().flatten().chain(status.inactive.iter().flat_map(Inactive::describe)) {
+        output::line(&line);
+    }
+    if let Some(scan) = status.scanned.as_deref() {
+        output::line(&describe_scan(scan));
+    }
 }
 
-/// Such as `2 of 3 replicas` or `3 replicas and 5 agents`.
+/// Says how far a rolling restart has come, such as `2 of 3 replicas` or `3 replicas and 5 agents`.
 pub(crate) fn count_restarted(roll: &Roll) -> String {
     let replicas = output::counted(roll.replicas.len() as u64, "replica", "replicas");
     let done = roll.replicas.iter().filter(|step| step.is_done).count();
@@ -182,8 +195,8 @@ pub(crate) fn count_restarted(roll: &Roll) -> String {
     }
 }
 
-/// A rolling restart that is running or has failed.
-fn restart(status: &status::Status) -> Option<String> {
+/// Returns the line about a rolling restart that is running or has failed.
+fn describe_restart(status: &status::Status) -> Option<String> {
     let roll = plan::collect_state(status).roll.filter(|roll| !plan::is_complete(roll))?;
     let next = match (&roll.stopped, plan::next_replica(&roll)) {
         (Some(Stop::Cancelled), _) => return None,
@@ -199,7 +212,7 @@ fn backup_error(status: &status::Status) -> Option<&str> {
     plan::report_of(plan::find_member(status, status.leader?)?)?.backup_error.as_deref()
 }
 
-/// The feature level in force, and what holds back the next one.
+/// Returns the line about the feature level in force, and about what holds back the next level.
 pub(crate) fn feature_level(status: &status::Status) -> Option<String> {
     let FeatureLevels { in_force, highest_supported: highest, held_back_by } = status.feature_level.as_deref()?;
     if plan::collect_state(status).hold.is_held {
@@ -208,9 +221,12 @@ pub(crate) fn feature_level(status: &status::Status) -> Option<String> {
     if in_force >= highest {
         return Some(format!("feature level: {in_force}"));
     }
-    if let Some(error) = backup_error(status).filter(|_| held_back_by.is_empty()) {
+    if held_back_by.is_empty()
+        && let Some(error) = backup_error(status)
+    {
         return Some(format!("feature level: {in_force}; level {highest} waits for a backup: {error}"));
     }
+
     let held_back_by: Vec<String> = held_back_by.iter().map(u64::to_string).collect();
     Some(match held_back_by.as_slice() {
         [] => format!("feature level: {in_force}, about to rise to {highest}"),
@@ -222,24 +238,25 @@ pub(crate) fn feature_level(status: &status::Status) -> Option<String> {
     })
 }
 
-/// The certificate that expires first.
-fn certificates(status: &status::Status) -> Option<String> {
+/// Returns the line about the certificate that expires first.
+fn describe_certificates(status: &status::Status) -> Option<String> {
     let (id, first) = reported(status).into_iter().min_by_key(|(_, certificate)| certificate.expires_at)?;
     let days = Validity { expires_at: first.expires_at }.days_left(validity::now());
     Some(format!("certificates: the first to expire is the {} certificate of replica {id}, in {days} days", first.name))
 }
 
-/// The revisions that can be read in every cluster.
+/// Returns the line about the range of revisions that can be read in every cluster.
 fn describe_history(status: &status::Status) -> Option<String> {
     Some(format!("readable history: revisions {} to {}", status.history.as_ref()?.floor, status.revision))
 }
 
-/// The last complete integrity scan of the replica that answers.
-fn scanned(Scanned { took_ms, applied_index, rows, fits }: &Scanned) -> String {
+/// Returns the line about the last complete integrity scan of the replica that answers.
+fn describe_scan(Scanned { took_ms, applied_index, rows, fits }: &Scanned) -> String {
     let result = if *fits { "no corruption" } else { "corruption found" };
     format!("last integrity scan: {rows} rows, {result}, at log entry {applied_index}, took {} s", took_ms / 1_000)
 }
 
+/// Prints the table of replicas.
 pub(crate) fn peers(status: &status::Status) {
     let rows = status.members.iter().map(|replica| row(status, replica));
     output::table(

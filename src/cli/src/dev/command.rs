@@ -1,4 +1,4 @@
-//! `quiltd dev`: a development control plane on this host.
+//! The command line of `quiltd dev`, which runs a development control plane on this host.
 
 use std::path::PathBuf;
 
@@ -67,6 +67,7 @@ impl Dev {
         signals::handle_sighup()?;
         // The clean-up runs code of the agent, whose log does not belong into this terminal.
         log::start_without(directives, &["quilt_agent"])?;
+
         if self.clean_up {
             return dev::clean_up();
         }

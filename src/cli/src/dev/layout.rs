@@ -37,11 +37,11 @@ pub(crate) struct AgentLayout {
     pub(crate) name: String,
     pub(crate) data_dir: PathBuf,
     pub(crate) address: Ipv4Addr,
-    /// The file of its network namespace, if it runs containers.
+    /// The file of the agent's network namespace, if it runs containers.
     pub(crate) namespace: Option<PathBuf>,
 }
 
-/// The name of an agent, from 1.
+/// Returns the name of an agent. Agents are numbered from 1.
 pub(crate) fn agent_name(number: u16) -> String {
     format!("node-{number}")
 }
@@ -50,7 +50,7 @@ pub(crate) fn agent_dir(dir: &Path, number: u16) -> PathBuf {
     dir.join("agents").join(agent_name(number))
 }
 
-/// Credentials in plain text.
+/// The control plane's ID and credentials in plain text, as stored in `keys.json`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Keys {
     pub(crate) control_plane: String,
@@ -62,7 +62,7 @@ pub(crate) struct Layout {
     pub(crate) dir: PathBuf,
     pub(crate) replicas: Vec<ReplicaLayout>,
     pub(crate) agents: Vec<AgentLayout>,
-    /// As in `--runtime`.
+    /// The agents' runtime, as `--runtime` names it.
     pub(crate) runtime: &'static str,
     pub(crate) keys: Keys,
     pub(crate) ca: PathBuf,
@@ -76,7 +76,7 @@ pub(crate) struct Layout {
 
 /// The directory of this run, locked against any other `quiltd dev` until this is dropped.
 pub(crate) struct Directory {
-    /// Absolute.
+    /// The absolute path of the directory.
     pub(crate) path: PathBuf,
     /// Whether to remove the directory at the end, because it was created for this run only.
     pub(crate) is_temporary: bool,
@@ -91,6 +91,7 @@ pub(crate) fn directory(wanted: Option<&Path>, fresh: bool) -> anyhow::Result<Di
         files::private_dir(&dir)?;
         return Ok(Directory { _lock: lock(&dir)?, path: dir.canonicalize()?, is_temporary: true });
     };
+
     let ours = dir.join(MARKER).exists();
     let empty = !dir.exists()
         || fs::read_dir(dir).with_context(|| format!("cannot read '{}'", dir.display()))?.next().is_none();
@@ -101,6 +102,7 @@ pub(crate) fn directory(wanted: Option<&Path>, fresh: bool) -> anyhow::Result<Di
         )))
         .hint("choose a new or an empty directory with --dir DIR");
     }
+
     if ours && fresh {
         let _unused = lock(dir)?;
         fs::remove_dir_all(dir).with_context(|| format!("cannot empty '{}'", dir.display()))?;
@@ -124,6 +126,7 @@ fn lock(dir: &Path) -> anyhow::Result<File> {
     }
 }
 
+/// The ports of the last run, as stored in `ports.json`.
 #[derive(Serialize, Deserialize, Default, PartialEq)]
 struct Ports {
     api: Vec<u16>,
@@ -137,9 +140,10 @@ impl Layout {
         let ports = reserve_ports(dir, options)?;
         let [api, http, peers] = ports.each_ref().map(ReservedPorts::numbers);
         let path = |name: &str| dir.join(name);
-        let keys = keys(&path("keys.json"))?;
-        let serving = authority(&path("pki/ca"), "quiltd serving CA")?;
-        let peer = authority(&path("pki/peer-ca"), "quiltd peer CA")?;
+
+        let keys = load_or_create_keys(&path("keys.json"))?;
+        let serving = load_or_create_authority(&path("pki/ca"), "quiltd serving CA")?;
+        let peer = load_or_create_authority(&path("pki/peer-ca"), "quiltd peer CA")?;
         let root_key = match fs::read(path("pki/root.key")) {
             Ok(key) => key,
             Err(_) => {
@@ -148,6 +152,7 @@ impl Layout {
                 key
             }
         };
+
         let replicas: Vec<_> = (1..=options.replicas)
             .zip(api.into_iter().zip(http).zip(peers))
             .map(|(id, ((api, http), peer))| ReplicaLayout {
@@ -162,6 +167,7 @@ impl Layout {
         for replica in &replicas {
             create_data_dir(replica, &keys, &serving, &peer, &root_key)?;
         }
+
         let agents = (1..=options.agents)
             .map(|n| AgentLayout {
                 name: agent_name(n),
@@ -170,6 +176,7 @@ impl Layout {
                 namespace: runtime.network().map(|network| network.namespace(n)),
             })
             .collect();
+
         let layout = Self {
             dir: dir.to_path_buf(),
             agents,
@@ -184,6 +191,7 @@ impl Layout {
             keys,
             _ports: ports,
         };
+
         files::private_dir(&path("logs"))?;
         files::private_dir(&path("run"))?;
         files::write_public(&layout.ca, layout.ca_pem.as_bytes())?;
@@ -195,14 +203,15 @@ impl Layout {
         Ok(layout)
     }
 
-    /// Gives clients the CA that the replicas have now.
+    /// Writes the CA that the replicas have now into the files for clients.
     pub(crate) fn follow_ca(&self) -> anyhow::Result<()> {
         let former = files::read(&self.ca)?;
         let current = current_ca(&self.replicas)?;
         if former == current {
             return Ok(());
         }
-        // kubectl may have added users and contexts.
+
+        // Only the CA is replaced in the kubeconfig, since kubectl may have added users and contexts.
         let [before, after] = [&former, &current].map(|pem| STANDARD.encode(pem));
         let kubeconfig = files::read_private(&self.kubeconfig)?.replace(&before, &after);
         files::write_private(&self.kubeconfig, kubeconfig.as_bytes())?;
@@ -226,7 +235,8 @@ impl Layout {
     }
 }
 
-/// The newest CA file of the replicas. They follow a change of the CA one after the other.
+/// Returns the newest of the replicas' CA files. They may differ, since replicas follow a change of the CA one after
+/// the other.
 fn current_ca(replicas: &[ReplicaLayout]) -> anyhow::Result<String> {
     let mut newest = (0, String::new());
     for replica in replicas {
@@ -246,8 +256,8 @@ fn contexts(replicas: &[ReplicaLayout]) -> Vec<(String, String)> {
     default.into_iter().chain(each).collect()
 }
 
-/// API, HTTP and peer ports. Port 0 means the ports of the previous run, if there was one: the replicas know each
-/// other's addresses.
+/// Reserves the API, HTTP and peer ports. Port 0 means the ports of the previous run, if there was one, because the
+/// replicas have stored each other's addresses.
 fn reserve_ports(dir: &Path, options: &Options) -> anyhow::Result<[ReservedPorts; 3]> {
     let path = dir.join("ports.json");
     let before: Option<Ports> = fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
@@ -262,6 +272,7 @@ fn reserve_ports(dir: &Path, options: &Options) -> anyhow::Result<[ReservedPorts
         )))
         .hint(format!("use --replicas {}, or start over with --fresh", before.api.len()));
     }
+
     let before = before.unwrap_or_default();
     let pick = |base: u16, before: &[u16], flag| match (base, before.first()) {
         (0, Some(_)) => ports::reserve(before, flag),
@@ -272,16 +283,18 @@ fn reserve_ports(dir: &Path, options: &Options) -> anyhow::Result<[ReservedPorts
         pick(options.http_port, &before.http, "--http-port")?,
         pick(options.peer_port, &before.peer, "--peer-port")?,
     ];
+
     let [api, http, peer] = reserved.each_ref().map(ReservedPorts::numbers);
     files::write_private(&path, &serde_json::to_vec(&Ports { api, http, peer })?)?;
     Ok(reserved)
 }
 
-fn keys(path: &Path) -> anyhow::Result<Keys> {
+fn load_or_create_keys(path: &Path) -> anyhow::Result<Keys> {
     if path.exists() {
         return serde_json::from_str(&files::read_private(path)?)
             .with_context(|| format!("'{}' is invalid; start over with --fresh", path.display()));
     }
+
     let keys = Keys {
         control_plane: uuid::Uuid::new_v4().to_string(),
         admin_token: secret::credential("qa_")?,
@@ -291,11 +304,12 @@ fn keys(path: &Path) -> anyhow::Result<Keys> {
     Ok(keys)
 }
 
-fn authority(stem: &Path, common_name: &str) -> anyhow::Result<Authority> {
+fn load_or_create_authority(stem: &Path, common_name: &str) -> anyhow::Result<Authority> {
     let paths = (stem.with_extension("crt"), stem.with_extension("key"));
     if paths.0.exists() {
         return Ok(Authority::from_pair(files::read_pair(&paths)?));
     }
+
     let authority = Authority::create(common_name)?;
     files::write_pair(&paths, authority.pair())?;
     Ok(authority)
@@ -313,6 +327,7 @@ fn create_data_dir(
     if paths.bootstrap().exists() {
         return Ok(());
     }
+
     identity::issue(&paths, quilt_proto::ReplicaId(replica.id.into()), serving, peer, &[])?;
     identity::write_authorities(&paths, serving, peer)?;
     files::write_private(&paths.root_key(), root_key)?;
@@ -330,12 +345,15 @@ mod tests {
         let first = directory(Some(&dir), false).expect("a new one");
         assert!(!first.is_temporary);
         fs::write(dir.join("data"), "kept").expect("writes");
+
         for fresh in [false, true] {
             let error = directory(Some(&dir), fresh).err().expect("refused");
             assert!(error.to_string().contains("another `quiltd dev` is running"), "{error}");
         }
+
         drop(first);
         assert!(dir.join("data").exists());
+
         drop(directory(Some(&dir), true).expect("free again"));
         assert!(!dir.join("data").exists());
         fs::remove_dir_all(dir).expect("removes");

@@ -16,7 +16,7 @@ use crate::dev::network::{Network, NetworkOwner};
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Images and the data of claims stay in the agents' directories.
+/// Removes the containers and the network of one run. Images and the data of claims stay in the agents' directories.
 pub(crate) async fn remove(network: &Network) -> anyhow::Result<()> {
     let NetworkOwner { dir, agents, .. } = &network.owner;
     let removed = remove_containers((1..=*agents).map(|n| agent_dir(dir, n))).await;
@@ -27,10 +27,11 @@ pub(crate) async fn remove(network: &Network) -> anyhow::Result<()> {
     })
 }
 
-/// Removes what the killed runs in some directories have left, and returns their number.
+/// Removes what killed runs have left, for the directories that `is_chosen` accepts. Returns the number of these runs.
 pub(crate) async fn remove_abandoned(is_chosen: impl Fn(&Path) -> bool) -> anyhow::Result<usize> {
     let Some((mut networks, _lock)) = Network::abandoned()? else { return Ok(0) };
     networks.retain(|network| is_chosen(&network.owner.dir));
+
     let mut result = Ok(networks.len());
     for network in &networks {
         let NetworkOwner { dir, is_temporary, .. } = &network.owner;
@@ -38,6 +39,7 @@ pub(crate) async fn remove_abandoned(is_chosen: impl Fn(&Path) -> bool) -> anyho
             result = Err(error);
             continue;
         }
+
         if *is_temporary {
             let _ = std::fs::remove_dir_all(dir);
         }

@@ -1,4 +1,5 @@
-//! `dev.json`, an interface for other programs. Fields may be added, but never changed or removed.
+//! Writes `dev.json`, which tells other programs the addresses, processes and keys of a development control plane.
+//! Fields may be added, but never changed or removed.
 
 use std::path::Path;
 
@@ -44,15 +45,16 @@ struct Agent {
     log: String,
     data_dir: String,
     address: String,
-    /// For `nsenter --net=`; null unless it runs containers.
+    /// The file to pass to `nsenter --net=`. It is null unless the agent runs containers.
     network_namespace: Option<String>,
 }
 
 impl Manifest {
-    pub(crate) fn of(layout: &Layout, supervisor: &Supervisor) -> Self {
+    pub(crate) fn new(layout: &Layout, supervisor: &Supervisor) -> Self {
         let child = |name: &str| supervisor.child(name);
         let argv = |name: &str| child(name).map(Child::argv).unwrap_or_default();
         let log = |name: &str| layout.log_file(name).display().to_string();
+
         let replicas = layout.replicas.iter().map(|replica| {
             let name = format!("replica-{}", replica.id);
             Replica {
@@ -67,6 +69,7 @@ impl Manifest {
                 log: log(&name),
             }
         });
+
         let agents = layout.agents.iter().map(|agent| Agent {
             name: agent.name.clone(),
             pid: child(&agent.name).and_then(Child::pid),
@@ -76,6 +79,7 @@ impl Manifest {
             address: agent.address.to_string(),
             network_namespace: agent.namespace.as_ref().map(|file| file.display().to_string()),
         });
+
         Self {
             replicas: replicas.collect(),
             agents: agents.collect(),

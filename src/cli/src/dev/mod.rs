@@ -32,6 +32,7 @@ use crate::dev::layout::Layout;
 use crate::dev::runtime::Runtime;
 use crate::dev::supervise::{Child, Supervisor};
 
+/// The flags of `quiltd dev`.
 pub(crate) struct Options {
     pub(crate) replicas: u16,
     pub(crate) agents: u16,
@@ -39,14 +40,14 @@ pub(crate) struct Options {
     pub(crate) fresh: bool,
     pub(crate) restart: bool,
     pub(crate) runtime: Option<RuntimeChoice>,
-    /// Absolute.
+    /// The absolute path of `--registries-file`.
     pub(crate) registries_file: Option<PathBuf>,
     pub(crate) api_port: u16,
     pub(crate) http_port: u16,
     pub(crate) peer_port: u16,
     pub(crate) kv_api: KvApi,
     pub(crate) audit_policy_file: Option<PathBuf>,
-    /// Arguments of the replicas for tokens of other services.
+    /// The replicas' flags for accepting tokens of other services.
     pub(crate) logins: Vec<String>,
     pub(crate) log: String,
 }
@@ -54,7 +55,7 @@ pub(crate) struct Options {
 /// Far more than replicas need to become ready, even on a busy host.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(25);
-/// How often the CA of the replicas is compared with that in the files for clients.
+/// How often the replicas' CA is compared with the CA in the files for clients.
 const CA_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs until it is stopped by a signal.
@@ -66,6 +67,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         if futures::poll!(&mut stop).is_ready() {
             return Ok(());
         }
+
         clean_up_before(options).await?;
         let dir = layout::directory(options.dir.as_deref(), options.fresh)?;
         let result = match Runtime::prepare(options, &dir).await {
@@ -82,6 +84,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
             }
             Err(error) => Err(error),
         };
+
         if dir.is_temporary {
             let _ = std::fs::remove_dir_all(&dir.path);
         }
@@ -89,7 +92,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     })
 }
 
-/// `quiltd dev --clean-up`.
+/// Runs `quiltd dev --clean-up`: removes what killed runs have left.
 pub(crate) fn clean_up() -> anyhow::Result<()> {
     let executor = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     if executor.block_on(leftovers::remove_abandoned(|_| true))? == 0 {
@@ -98,7 +101,8 @@ pub(crate) fn clean_up() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Cleans up after a killed run in the same directory. A run with containers does so for all others too.
+/// Cleans up after a killed run in the same directory. If this run wants containers, also cleans up after killed runs
+/// in other directories.
 async fn clean_up_before(options: &Options) -> anyhow::Result<()> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());
@@ -123,6 +127,7 @@ async fn serve(
     let started = Instant::now();
     let layout = Arc::new(Layout::prepare(dir, options, runtime)?);
     let mut supervisor = Supervisor::new(Arc::clone(&layout), options.restart);
+
     let result = tokio::select! {
         result = start(options, &layout, runtime, &mut supervisor, started) => result,
         () = &mut stop => {
@@ -137,6 +142,7 @@ async fn serve(
         },
         failed => failed,
     };
+
     supervisor.stop().await;
     result
 }
@@ -167,8 +173,10 @@ async fn start(
     }
     // For programs that do not wait for `ready`: this file lists the replicas, but no agents yet.
     supervisor.write_manifest()?;
+
     let client = http::client(Some(&layout.ca_pem), Duration::from_secs(5))?;
     wait_ready(&client, layout, supervisor).await?;
+
     if options.agents > 0 {
         output::note("starting the agents");
         let token = join_token(&client, layout, options.agents).await?;
@@ -182,10 +190,12 @@ async fn start(
         }
     }
     supervisor.write_manifest()?;
+
     if runtime.network().is_some() {
         output::note("waiting for containerd, and importing the image demo:1");
         import_demo(layout, supervisor).await?;
     }
+
     shell::prepare(layout)?;
     output::line(&shell::greeting(layout, started.elapsed()));
     output::line("ready");
@@ -240,9 +250,11 @@ fn check_running(layout: &Layout, supervisor: &mut Supervisor) -> anyhow::Result
 /// Creates a join token. Every agent without an identity uses it once.
 async fn join_token(client: &reqwest::Client, layout: &Layout, agents: u16) -> anyhow::Result<String> {
     let api = &layout.replicas.first().context("there is a first replica")?.api;
-    // The limits of the tenant's key are left to the user. This request also waits for the first feature level.
+    // A token of its own leaves the request limits of the tenant's key to the user. This request also waits for the
+    // first feature level.
     let issue = client.post(format!("{api}/api/admin/tenants/default/tokens"));
     let tenant: Token = create_token(issue.header("x-quilt-admin-key", &layout.keys.admin_token)).await?;
+
     let create = client.post(format!("{api}/api/clusters/default/join-tokens")).bearer_auth(tenant.token);
     let body = NewJoinToken { max_uses: Some(agents.into()), ttl_secs: Some(3600) };
     Ok(create_token::<JoinToken>(create.json(&body)).await?.join_token)

@@ -28,12 +28,14 @@ use serde_json::Value;
 
 use crate::dev::layout::{Directory, agent_name};
 
-/// Has a directory for each network. It is locked while one is chosen, or abandoned ones are removed.
+/// The directory with a subdirectory for each network. It is locked while a network is chosen, or abandoned ones are
+/// removed.
 const NETWORKS: &str = "/run/quiltd-dev";
 const OWNER_FILE: &str = "owner.json";
 const IP_FORWARD: &str = "/proc/sys/net/ipv4/ip_forward";
 
-/// Subnets of 256 addresses follow each of these. A VPN may have a route to a whole private range.
+/// The first three bytes of each range from which /24 subnets are taken. There are several, since a VPN may have a
+/// route to a whole private range.
 const RANGES: [[u8; 3]; 3] = [[10, 241, 0], [172, 30, 0], [192, 168, 192]];
 const SUBNETS_PER_RANGE: u8 = 64;
 
@@ -68,12 +70,14 @@ impl Network {
         files::private_dir(Path::new(NETWORKS))?;
         let all = File::open(NETWORKS)?;
         all.lock()?;
+
         let routes = run("ip -4 route show table all", "")?;
         let free =
             subnets().enumerate().find(|(number, subnet)| !directory(*number).exists() && is_free(*subnet, &routes));
         let (number, subnet) = free
             .context("this host has routes to all subnets that the agents can have")
             .hint("free a subnet of 256 addresses in 10.241.0.0/18, 172.30.0.0/18 or 192.168.192.0/18")?;
+
         files::private_dir(&directory(number))?;
         let lock = File::open(directory(number))?;
         lock.lock()?;
@@ -81,13 +85,14 @@ impl Network {
         Ok(Self { number, subnet, owner, _lock: lock })
     }
 
-    /// The networks whose `quiltd dev` was killed, and a lock that keeps other starts waiting.
+    /// Returns the networks whose `quiltd dev` was killed, and a lock that keeps other starts waiting.
     pub(crate) fn abandoned() -> anyhow::Result<Option<(Vec<Self>, File)>> {
         let all = match File::open(NETWORKS) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             all => all.with_context(|| format!("cannot read '{NETWORKS}'")).hint("run it as root")?,
         };
         all.lock()?;
+
         let networks = subnets().enumerate().filter_map(|(number, subnet)| {
             let lock = File::open(directory(number)).ok().filter(|lock| lock.try_lock().is_ok())?;
             let owner = fs::read(directory(number).join(OWNER_FILE)).unwrap_or_default();
@@ -96,7 +101,7 @@ impl Network {
         Ok(Some((networks.collect(), all)))
     }
 
-    /// The address of an agent, from 1.
+    /// Returns the address of an agent. Agents are numbered from 1.
     pub(crate) fn address(&self, agent: u16) -> Ipv4Addr {
         Ipv4Addr::from_bits(self.subnet.network().to_bits() + u32::from(agent))
     }
@@ -106,7 +111,7 @@ impl Network {
         directory(self.number).join(agent_name(agent))
     }
 
-    /// Also the name of the table.
+    /// Returns the name of the bridge, which is also the name of the nftables table.
     fn bridge(&self) -> String {
         format!("quiltdev{}", self.number)
     }
@@ -115,7 +120,8 @@ impl Network {
         let bridge = self.bridge();
         let subnet = self.subnet;
         let gateway = self.address(254);
-        // Without an address of its own, a bridge changes it with its ports.
+
+        // The bridge gets a fixed MAC address, since it would otherwise change its address as ports are added.
         let mut links = format!(
             "link add {bridge} address 02:71:64:00:00:{:02x} up type bridge\naddress add {gateway}/24 dev {bridge}\n",
             self.number
@@ -128,6 +134,7 @@ impl Network {
             writeln!(links, "link add {bridge}-{agent} master {bridge} up type veth peer name eth0 netns {namespace}")?;
         }
         run("ip -batch -", &links)?;
+
         for agent in 1..=self.owner.agents {
             let links = format!(
                 "link set lo up\naddress add {}/24 dev eth0\nlink set eth0 up\nroute add default via {gateway}\n",
@@ -135,25 +142,29 @@ impl Network {
             );
             run(&format!("nsenter --net={} ip -batch -", self.namespace(agent).display()), &links)?;
         }
+
         let table = format!(
             "table ip {bridge} {{\n chain postrouting {{\n type nat hook postrouting priority 100\n \
              ip saddr {subnet} oifname != \"{bridge}\" masquerade\n }}\n}}\n"
         );
         run("nft -f -", &table)?;
-        // It stays on, since other programs may have come to rely on it.
+
+        // Forwarding is never turned off again, since other programs may have come to rely on it.
         if fs::read_to_string(IP_FORWARD)?.trim() != "1" {
             fs::write(IP_FORWARD, "1").with_context(|| format!("cannot write '{IP_FORWARD}'"))?;
         }
         self.pass_firewall()
     }
 
-    /// Docker and ufw drop what is forwarded, and a drop in one table overrules an accept in another.
+    /// Lets the bridge's traffic pass the host's firewall, or warns. Docker and ufw drop forwarded packets, and a drop
+    /// in one table overrules an accept in another.
     fn pass_firewall(&self) -> anyhow::Result<()> {
         if let Some((iptables, _)) = forward_rules().filter(|(_, rules)| rules.trim() != "-P FORWARD ACCEPT") {
             for rule in self.accept_rules() {
                 run(&format!("{iptables} -w -I FORWARD {rule}"), "")?;
             }
         }
+
         let listing: Value = serde_json::from_str(&run("nft --json list chains", "")?).unwrap_or_default();
         for chain in listing["nftables"].as_array().into_iter().flatten().map(|item| &item["chain"]) {
             if chain["hook"] == "forward" && chain["policy"] == "drop" && chain["name"] != "FORWARD" {
@@ -174,7 +185,8 @@ impl Network {
         [format!("-i {bridge} -j ACCEPT"), format!("-o {bridge} -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT")]
     }
 
-    /// Removes as much as was made. The links, routes and rules of the agents go with their namespaces.
+    /// Removes the network, even if it was only partly created. The links, routes and rules of the agents go with their
+    /// namespaces.
     pub(crate) fn remove(&self) -> anyhow::Result<()> {
         let bridge = self.bridge();
         if let Some((iptables, rules)) = forward_rules() {
@@ -182,6 +194,7 @@ impl Network {
                 run(&format!("{iptables} -w -D FORWARD {rule}"), "")?;
             }
         }
+
         let _never_made = run(&format!("nft delete table ip {bridge}"), "");
         let mut links = format!("link delete {bridge}\n");
         for agent in 1..=self.owner.agents {
@@ -191,6 +204,7 @@ impl Network {
         for agent in 1..=self.owner.agents {
             let _never_made = unmount(self.namespace(agent), UnmountFlags::DETACH);
         }
+
         let directory = directory(self.number);
         match fs::remove_dir_all(&directory) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
@@ -203,20 +217,21 @@ fn directory(number: usize) -> PathBuf {
     Path::new(NETWORKS).join(number.to_string())
 }
 
-/// In the order of their numbers.
+/// Returns all subnets that a network can have, in the order of the networks' numbers.
 fn subnets() -> impl Iterator<Item = Ipv4Net> {
     let range = |[a, b, c]: [u8; 3]| (0..SUBNETS_PER_RANGE).map(move |n| Ipv4Addr::new(a, b, c + n, 0));
     RANGES.into_iter().flat_map(range).map(|address| Ipv4Net::new_assert(address, 24))
 }
 
-/// Whether no address in the output of `ip route` is in a subnet. Routes that stand for the default one do not count.
+/// Whether `subnet` overlaps nothing in `routes`, the output of `ip route`. Prefixes shorter than /8 stand for the
+/// default route, and do not count.
 fn is_free(subnet: Ipv4Net, routes: &str) -> bool {
     let parse = |word: &str| word.parse::<Ipv4Net>().ok().or_else(|| Some(word.parse::<Ipv4Addr>().ok()?.into()));
     let mut used = routes.split_whitespace().filter_map(parse).filter(|used| used.prefix_len() >= 8);
     !used.any(|used| used.contains(&subnet) || subnet.contains(&used))
 }
 
-/// The iptables of this host, if it has one, and its chain `FORWARD`.
+/// Returns the name of this host's iptables program, if it has one, and the rules of its chain `FORWARD`.
 fn forward_rules() -> Option<(&'static str, String)> {
     let list = |iptables| Some((iptables, run(&format!("{iptables} -w -S FORWARD"), "").ok()?));
     ["iptables", "iptables-nft"].into_iter().find_map(list)
@@ -227,8 +242,9 @@ fn run(command: &str, input: &str) -> anyhow::Result<String> {
     let mut words = command.split(' ');
     let program = words.next().unwrap_or_default();
     let mut path = std::env::var_os("PATH").unwrap_or_default();
-    // After su, it lacks these.
+    // After `su`, the PATH lacks these directories.
     path.push(":/usr/sbin:/sbin");
+
     let mut child = Command::new(program)
         .args(words)
         .env("PATH", path)
@@ -239,6 +255,7 @@ fn run(command: &str, input: &str) -> anyhow::Result<String> {
         .process_group(0)
         .spawn()
         .with_context(|| format!("cannot run {program}"))?;
+
     let _shown_by_the_exit_status = child.stdin.take().map(|mut stdin| stdin.write_all(input.as_bytes()));
     let output = child.wait_with_output()?;
     ensure!(output.status.success(), "`{command}` failed: {}", String::from_utf8_lossy(&output.stderr).trim());

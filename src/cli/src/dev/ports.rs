@@ -73,6 +73,7 @@ mod tests {
         let reserved = reserve_from(0, 400, "--api-port").expect("there are free ports").0;
         let others: Vec<TcpListener> =
             (0..500).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("there are more")).collect();
+
         for other in others {
             let port = other.local_addr().expect("bound").port();
             assert!(reserved.iter().all(|(number, _)| *number != port), "{port} was assigned");

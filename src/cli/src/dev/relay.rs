@@ -22,7 +22,7 @@ const PROXY_VARIABLES: [&str; 4] = ["HTTP_PROXY", "HTTPS_PROXY", "http_proxy", "
 const DNS_PORT: u16 = 53;
 const DNS_TIMEOUT: Duration = Duration::from_secs(5);
 const DATAGRAM_BYTES_MAX: usize = 65_535;
-/// After an error such as too many open files.
+/// The pause after an error such as "too many open files".
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The values of the proxy variables that are set.
@@ -30,7 +30,7 @@ pub(crate) fn proxies() -> Vec<String> {
     PROXY_VARIABLES.iter().filter_map(|name| std::env::var_os(name)?.into_string().ok()).collect()
 }
 
-/// Starts tasks that run until the program ends.
+/// Starts the relays for all agents, as tasks that run until the program ends.
 pub(crate) fn start(layout: &Layout, registries_file: Option<&Path>) -> anyhow::Result<()> {
     let read = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
     let replicas: Vec<SocketAddr> =
@@ -39,6 +39,7 @@ pub(crate) fn start(layout: &Layout, registries_file: Option<&Path>) -> anyhow::
     let mut servers =
         loopback_servers(&format!("{} {}", proxies().join(" "), registries_file.map(read).unwrap_or_default()));
     servers.extend(replicas.iter().chain(&resolvers));
+
     for namespace in layout.agents.iter().filter_map(|agent| agent.namespace.as_deref()) {
         let bind = || {
             let listeners = servers.iter().map(std::net::TcpListener::bind).collect::<io::Result<Vec<_>>>()?;
@@ -46,13 +47,16 @@ pub(crate) fn start(layout: &Layout, registries_file: Option<&Path>) -> anyhow::
         };
         let (listeners, sockets) =
             in_namespace(namespace, bind).with_context(|| format!("cannot listen in '{}'", namespace.display()))?;
+
         for (listener, server) in listeners.into_iter().zip(&servers) {
             listener.set_nonblocking(true)?;
-            // It is too late to refuse a connection for a replica that is down, but any other answers the same.
+            // The connection is accepted before a replica turns out to be down. So the other replicas, which give the
+            // same answers, stand in for it.
             let others = if replicas.contains(server) { replicas.as_slice() } else { &[] };
             let targets = std::iter::once(server).chain(others).copied().collect();
             tokio::spawn(relay_connections(TcpListener::from_std(listener)?, targets));
         }
+
         for (socket, resolver) in sockets.into_iter().zip(&resolvers) {
             socket.set_nonblocking(true)?;
             tokio::spawn(relay_queries(Arc::new(UdpSocket::from_std(socket)?), *resolver));
@@ -61,7 +65,8 @@ pub(crate) fn start(layout: &Layout, registries_file: Option<&Path>) -> anyhow::
     Ok(())
 }
 
-/// A socket stays in the namespace of the thread that has made it.
+/// Runs `make` on a thread that has entered the network namespace. A socket stays in the namespace in which it was
+/// created.
 fn in_namespace<T: Send>(namespace: &Path, make: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     let enter = || {
         move_into_link_name_space(File::open(namespace)?.as_fd(), Some(LinkNameSpaceType::Network))?;
@@ -74,7 +79,7 @@ fn loopback_resolvers(resolv_conf: ResolvConf) -> BTreeSet<SocketAddr> {
     resolv_conf.servers.into_iter().filter(IpAddr::is_loopback).map(|address| (address, DNS_PORT).into()).collect()
 }
 
-/// Each `HOST:PORT` in a text whose host is on loopback.
+/// Returns each `HOST:PORT` in `text` whose host is a loopback address.
 fn loopback_servers(text: &str) -> BTreeSet<SocketAddr> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !".:-".contains(c));
     let parse = |word: &str| word.trim_end_matches(':').replace("localhost:", "127.0.0.1:").parse::<SocketAddr>().ok();
@@ -88,6 +93,7 @@ async fn relay_connections(listener: TcpListener, targets: Arc<[SocketAddr]>) {
             tokio::time::sleep(RETRY_INTERVAL).await;
             continue;
         };
+
         let targets = Arc::clone(&targets);
         tokio::spawn(async move {
             let mut server = TcpStream::connect(&*targets).await?;
@@ -98,6 +104,7 @@ async fn relay_connections(listener: TcpListener, targets: Arc<[SocketAddr]>) {
     }
 }
 
+/// Relays each DNS query on `socket` to `resolver`, and its answer back.
 async fn relay_queries(socket: Arc<UdpSocket>, resolver: SocketAddr) {
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
     loop {
@@ -105,6 +112,7 @@ async fn relay_queries(socket: Arc<UdpSocket>, resolver: SocketAddr) {
             tokio::time::sleep(RETRY_INTERVAL).await;
             continue;
         };
+
         let socket = Arc::clone(&socket);
         let query = buffer[..length].to_vec();
         tokio::spawn(tokio::time::timeout(DNS_TIMEOUT, async move {
@@ -127,6 +135,7 @@ mod tests {
         let texts = |servers: BTreeSet<SocketAddr>| servers.iter().map(ToString::to_string).collect::<Vec<_>>();
         let resolv_conf = "#nameserver 127.0.0.9\nnameserver 10.0.0.1\nnameserver\t127.0.0.53 # stub\nsearch a\n";
         assert_eq!(texts(loopback_resolvers(ResolvConf::parse(resolv_conf))), ["127.0.0.53:53"]);
+
         let text = "http://me:word@127.0.0.2:3128/ http://10.0.0.1:3128 mylocalhost:1\n\
             mirrors:\n  localhost:5000:\n    endpoint: [\"http://localhost:5001\"]";
         assert_eq!(texts(loopback_servers(text)), ["127.0.0.1:5000", "127.0.0.1:5001", "127.0.0.2:3128"]);

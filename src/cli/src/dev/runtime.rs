@@ -12,7 +12,7 @@ use crate::dev::layout::{Directory, agent_dir};
 use crate::dev::network::Network;
 use crate::dev::{Options, leftovers};
 
-/// Has the runtime of the last start in a directory.
+/// The name of the file that stores the runtime of the last start in a directory.
 const FILE: &str = "runtime";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -34,7 +34,8 @@ pub(crate) enum Runtime {
 }
 
 impl Runtime {
-    /// Without `--runtime`, a directory keeps the runtime that it had. For containers this creates their network.
+    /// Chooses the runtime, and for containers creates their network. Without `--runtime`, a directory keeps the
+    /// runtime that it had.
     pub(crate) async fn prepare(options: &Options, dir: &Directory) -> anyhow::Result<Self> {
         let before = remembered(&dir.path);
         let choice = options.runtime.or(before).unwrap_or(RuntimeChoice::Process);
@@ -44,9 +45,11 @@ impl Runtime {
                 .hint("add --runtime cri or --runtime auto");
         }
         containers.check().map_err(agent_error)?;
+
         if options.agents == 0 {
             return Ok(Self::Process);
         }
+
         let create_network = || {
             quilt_agent::check_host(&containers).map_err(agent_error)?;
             Network::create(dir, options.agents)
@@ -61,7 +64,9 @@ impl Runtime {
                 Self::Process
             }),
         };
-        // After a reboot, the agents' directories still say that they have containers.
+
+        // A directory that changes from containers to another runtime is cleaned up: after a reboot, its agents'
+        // directories still say that they have containers.
         if before == Some(RuntimeChoice::Cri) && runtime.network().is_none() {
             leftovers::remove_containers((1..=options.agents).map(|n| agent_dir(&dir.path, n))).await?;
         }
@@ -72,7 +77,7 @@ impl Runtime {
         files::write_private(&dir.join(FILE), self.name().as_bytes())
     }
 
-    /// As in `--runtime`.
+    /// Returns the runtime's name, as `--runtime` takes it.
     pub(crate) const fn name(&self) -> &'static str {
         match self {
             Self::Process => "process",

@@ -12,7 +12,7 @@ use quilt_host::tls::files;
 use crate::dev::layout::Layout;
 use crate::dev::relay;
 
-/// Optional absolute path of a kubectl that is not on the `PATH`.
+/// The environment variable with the absolute path of a kubectl that is not on the `PATH`.
 const KUBECTL: &str = "QUILTD_KUBECTL";
 
 /// The smallest control plane that survives the loss of a replica.
@@ -61,12 +61,14 @@ fn environment(layout: &Layout, bin: &Path) -> String {
     if !data_dirs.is_empty() {
         variables.push(("QUILTD_AGENT_DIRS", data_dirs.join(":")));
     }
+
     let mut text = "# Source this file to use kubectl and quiltd with this development control plane.\n".to_owned();
     for (name, value) in variables {
         let _infallible = writeln!(text, "export {name}={}", quoted(&value));
     }
     let _infallible = writeln!(text, "export PATH={}:$PATH", quoted(&bin.display().to_string()));
-    // The addresses of load balancers are those of the nodes, which no proxy reaches.
+
+    // Load balancers have the addresses of the nodes, which no HTTP proxy can reach.
     if layout.has_containers() && !relay::proxies().is_empty() {
         let nodes: Vec<String> = layout.agents.iter().map(|agent| agent.address.to_string()).collect();
         let _infallible = writeln!(text, "export no_proxy=\"{},${{no_proxy:-${{NO_PROXY:-}}}}\"", nodes.join(","));
@@ -80,7 +82,7 @@ fn quoted(text: &str) -> String {
     if text.chars().all(plain) { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
-/// The message once everything runs. Each indented line can be typed as it is.
+/// Returns the message that is shown once everything runs. Each indented line can be typed as it is.
 pub(crate) fn greeting(layout: &Layout, elapsed: Duration) -> String {
     let path = |name: &str| quoted(&layout.dir.join(name).display().to_string());
     let count = layout.replicas.len();
@@ -92,6 +94,7 @@ pub(crate) fn greeting(layout: &Layout, elapsed: Duration) -> String {
         "simulated" => (" with simulated Pods", PROCESS_WORKLOAD, "hello"),
         _ => ("", PROCESS_WORKLOAD, "hello"),
     };
+
     let mut text = format!(
         "Started {replicas} and {agents}{pods} in {seconds:.1} s; data in {dir}\n\n\
          In another terminal:\n  \
@@ -105,6 +108,7 @@ pub(crate) fn greeting(layout: &Layout, elapsed: Duration) -> String {
         dir = layout.dir.display(),
         env = path("env"),
     );
+
     if layout.runtime == "cri" {
         text.push_str("Without a registry, use the image demo:1.\n\n");
     }

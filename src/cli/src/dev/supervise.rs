@@ -1,4 +1,5 @@
-//! [`Supervisor`]: the child processes of `quiltd dev`. They keep running when one of them exits.
+//! [`Supervisor`]: starts, watches and stops the replicas and agents of `quiltd dev`, which are its child processes.
+//! When one child exits, the others keep running.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -29,9 +30,9 @@ pub(crate) struct Child {
     name: String,
     program: PathBuf,
     arguments: Vec<String>,
-    /// In addition to the inherited environment.
+    /// The variables that the child gets in addition to the inherited environment.
     environment: BTreeMap<String, String>,
-    /// `None` after it has exited.
+    /// The running process, or `None` after it has exited.
     process: Option<tokio::process::Child>,
 }
 
@@ -48,6 +49,7 @@ impl Child {
             format!("--peer-listen=127.0.0.1:{}", own.peer_port),
             format!("--initial-cluster={}", members.join(",")),
         ];
+
         if options.kv_api == KvApi::On {
             arguments.push("--kv-api".to_owned());
         }
@@ -71,12 +73,13 @@ impl Child {
             format!("--runtime={}", layout.runtime),
             "--on-shutdown=stop".to_owned(),
         ]);
+
         let mut child = Self::new(own.name.clone(), arguments, &options.log);
         if let Some(namespace) = &own.namespace {
-            child
-                .arguments
-                .extend(options.registries_file.iter().map(|file| format!("--registries-file={}", file.display())));
-            // nsenter replaces itself by the agent, which thus has its pid.
+            if let Some(file) = &options.registries_file {
+                child.arguments.push(format!("--registries-file={}", file.display()));
+            }
+            // nsenter replaces itself by the agent, so the child's pid is the agent's.
             child.arguments = std::iter::once(format!("--net={}", namespace.display())).chain(child.argv()).collect();
             child.program = "nsenter".into();
         }
@@ -99,7 +102,7 @@ impl Child {
         self.environment.clone()
     }
 
-    /// `None` after it has exited.
+    /// Returns the process ID, or `None` after the child has exited.
     pub(crate) fn pid(&self) -> Option<u32> {
         self.process.as_ref().and_then(tokio::process::Child::id)
     }
@@ -142,11 +145,12 @@ impl Supervisor {
             match child.pid().map(|pid| pid.to_string()) {
                 Some(pid) if before.as_ref() == Some(&pid) => {}
                 Some(pid) => files::write_private(&path, pid.as_bytes())?,
-                // The kernel may reuse the pid soon, and a script might kill that process.
+                // The file is removed, since the kernel may reuse the pid soon, and a script might then kill the wrong
+                // process.
                 None => drop(std::fs::remove_file(&path)),
             }
         }
-        Manifest::of(&self.layout, self).write(&self.layout.dir)
+        Manifest::new(&self.layout, self).write(&self.layout.dir)
     }
 
     pub(crate) fn child(&self, name: &str) -> Option<&Child> {
@@ -184,6 +188,7 @@ impl Supervisor {
                 () = &mut stop => return Ok(()),
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
+
             let mut changed = false;
             for n in 0..self.children.len() {
                 changed |= self.check(n);
@@ -202,6 +207,7 @@ impl Supervisor {
             return restart && self.restart(n);
         };
         let Ok(Some(status)) = process.try_wait() else { return false };
+
         let next = if restart { "restarting it" } else { "use --restart to have it restarted" };
         output::note(&format!("{} exited: {status}; {next}", child.name));
         child.process = None;
@@ -228,6 +234,7 @@ impl Supervisor {
     pub(crate) async fn stop(&mut self) {
         self.children.reverse();
         let is_replica = |child: &Child| child.name.starts_with("replica-");
+
         for replicas in [false, true] {
             let deadline = Instant::now() + STOP_GRACE;
             for child in self.children.iter().filter(|child| is_replica(child) == replicas) {
@@ -244,6 +251,7 @@ impl Supervisor {
                 child.process = None;
             }
         }
+
         if let Err(error) = self.write_manifest() {
             output::note(&format!("cannot update dev.json: {error:#}"));
         }

@@ -28,7 +28,8 @@ use crate::{exec_credential, find};
 const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
 /// How long a certificate can be valid, in seconds. The signer would shorten a longer time without an error.
 const VALID_SECS: RangeInclusive<u64> = 600..=8_760 * 3_600;
-/// A certificate that ends this much earlier than asked was not shortened: the clocks of hosts differ.
+/// The tolerance for differing clocks: a certificate that ends at most this much earlier than asked counts as not
+/// shortened.
 const CLOCKS_DIFFER_SECS: u64 = 300;
 /// The command works without a replica, so it does not wait long for one.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -38,7 +39,7 @@ fn validity(text: &str) -> Result<Duration, String> {
     if VALID_SECS.contains(&time.as_secs()) { Ok(time) } else { Err("must be from 10m to 8760h".to_owned()) }
 }
 
-/// Certificates are valid for these two addresses.
+/// Parses the address of the proxy. The replicas' certificates are valid for only two loopback addresses.
 fn loopback(text: &str) -> Result<SocketAddr, String> {
     let is_valid = |at: &SocketAddr| at.port() != 0 && ["127.0.0.1", "::1"].contains(&at.ip().to_string().as_str());
     text.parse()
@@ -89,7 +90,7 @@ pub(crate) struct Kubeconfig {
 }
 
 impl Kubeconfig {
-    /// As with only `--failover`.
+    /// Returns the command as if `--failover` were its only flag.
     pub(super) fn with_failover(connection: Connection) -> Self {
         Self {
             cluster: None,
@@ -112,13 +113,16 @@ impl Kubeconfig {
     pub(super) fn render(&self) -> anyhow::Result<String> {
         let Connection { ca, token_file, .. } = &self.connection;
         let ca = files::read(required(ca.as_deref(), "--ca FILE or QUILTD_CA")?)?;
-        let token =
-            self.command.is_empty().then(|| required(token_file.as_deref(), "--token-file FILE or QUILTD_TOKEN_FILE"));
-        let token = token.transpose()?.map(files::read).transpose()?;
+        let token = if self.command.is_empty() {
+            Some(files::read(required(token_file.as_deref(), "--token-file FILE or QUILTD_TOKEN_FILE")?)?)
+        } else {
+            None
+        };
         if let Some(plain) = self.connection.address.iter().find(|url| self.failover && url.starts_with("http://")) {
             let error = Failure::Usage(format!("--failover needs https URLs in --address, not {plain}"));
             return Err(hinted(error, "use the port of the API, 6443 by default"));
         }
+
         let path = self.cluster_id()?.map(|id| format!("/clusters/{id}")).unwrap_or_default();
         let pair = self.user.as_ref().map(|user| self.certificate(&path, user)).transpose()?;
         let credential = match (self.user.as_deref().zip(pair.as_ref()), &token) {
@@ -126,40 +130,52 @@ impl Kubeconfig {
             (None, Some(token)) => Credential::Token(token.trim()),
             (None, None) => Credential::Exec { user: "login", exec: exec(&self.command) },
         };
+
         let (shared, mut addresses) = self.discover()?;
         let (server, credential) = if self.failover {
-            addresses.extend(shared.filter(|shared| !addresses.contains(shared)));
+            if let Some(shared) = shared
+                && !addresses.contains(&shared)
+            {
+                addresses.push(shared);
+            }
             let listen = self.listen.map_or_else(|| exec_credential::proxy_address(&addresses, &ca), Ok)?;
             (format!("https://{listen}"), self.through_proxy(&credential, &addresses)?)
         } else {
             (shared.or_else(|| addresses.into_iter().next()).context("--address URL is required")?, credential)
         };
+
         Ok(render(&[("quilt".to_owned(), format!("{server}{path}"))], &ca, &credential))
     }
 
-    /// The URL of the control plane's shared name, and the URLs of its replicas, beginning with the given ones.
+    /// Returns the URL of the control plane's shared name, and the URLs of its replicas, beginning with those in
+    /// `--address`.
     pub(super) fn discover(&self) -> anyhow::Result<(Option<String>, Vec<String>)> {
         if self.connection.discovery.no_discovery {
             return Ok((None, self.connection.address.clone()));
         }
+
         let timeout = self.connection.timeout.min(DISCOVERY_TIMEOUT);
         let session = Session::open(&Connection { timeout, ..self.connection.clone() }, Limit::Total)?;
         let endpoint = block_on(session.get::<Endpoint>("/api/admin/endpoint"));
-        // Earlier releases answer that they have no such route.
+        // Only a temporary error gets a warning. After any error, the kubeconfig has no shared name.
         if let Some(error) = endpoint.as_ref().err().filter(|error| exit::is_temporary(error)) {
             output::note(&format!("warning: {}; using the addresses known so far", exit::first_line(error)));
         }
         Ok((endpoint.ok().and_then(|endpoint| endpoint.url), session.urls()))
     }
 
-    /// The same user, with the plugin that starts the proxy.
+    /// Returns a credential for the same user that runs `quiltd exec-credential`, the plugin that starts the failover
+    /// proxy.
     fn through_proxy<'a>(&self, credential: &Credential<'a>, addresses: &[String]) -> anyhow::Result<Credential<'a>> {
         let mut command = vec![own_command()?, "exec-credential".into(), format!("--address={}", addresses.join(","))];
         let millis = self.idle_timeout.as_millis();
         let secs = self.idle_timeout.as_secs();
         let idle_timeout = if millis % 1000 == 0 { format!("{secs}s") } else { format!("{millis}ms") };
         command.push(format!("--idle-timeout={idle_timeout}"));
-        command.extend(self.connection.discovery.no_discovery.then(|| "--no-discovery".to_owned()));
+        if self.connection.discovery.no_discovery {
+            command.push("--no-discovery".to_owned());
+        }
+
         let (user, status) = match *credential {
             Credential::Token(token) => ("admin", Some(json!({ "token": token }))),
             Credential::Certificate { user, pair } => {
@@ -171,6 +187,7 @@ impl Kubeconfig {
                 (user, None)
             }
         };
+
         let mut exec = exec(&command);
         exec["provideClusterInfo"] = json!(true);
         exec["installHint"] = json!("This kubeconfig needs quiltd, which starts a proxy to the replicas.");
@@ -181,7 +198,7 @@ impl Kubeconfig {
         Ok(Credential::Exec { user, exec })
     }
 
-    /// The ID of the cluster in --cluster. Only for a name a replica has to be running.
+    /// Returns the ID of the cluster in `--cluster`. A replica is asked only if the flag has a name.
     fn cluster_id(&self) -> anyhow::Result<Option<String>> {
         let Some(word) = &self.cluster else { return Ok(None) };
         if word == "default" || uuid::Uuid::try_parse(word).is_ok() {
@@ -202,6 +219,7 @@ impl Kubeconfig {
                 "usages": ["client auth", "digital signature"], "expirationSeconds": self.ttl.as_secs(),
             },
         });
+
         let mut request: Value = self.connection.request(&Method::POST, &format!("{cluster}{REQUESTS}"), &wanted)?;
         let approved = json!([{
             "type": "Approved", "status": "True", "reason": "QuiltdKubeconfig",
@@ -212,6 +230,7 @@ impl Kubeconfig {
         let approval = format!("{cluster}{REQUESTS}/{name}/approval");
         let signed = self.connection.request(&Method::PUT, &approval, &request)?;
         let certificate = issued(&signed)?;
+
         let secs = Validity::of(&certificate)?.expires_at.saturating_sub(validity::now());
         if secs + CLOCKS_DIFFER_SECS < self.ttl.as_secs() {
             let minutes = output::counted(secs / 60, "minute", "minutes");
@@ -229,7 +248,8 @@ fn exec(command: &[String]) -> Value {
     })
 }
 
-/// `quiltd` if the `PATH` leads to this program, so that the kubeconfig works on other hosts too. Otherwise its path.
+/// Returns `quiltd` if the `PATH` leads to this program, so that the kubeconfig works on other hosts too. Otherwise
+/// returns the program's path.
 fn own_command() -> anyhow::Result<String> {
     let own = std::env::current_exe()?;
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -237,7 +257,7 @@ fn own_command() -> anyhow::Result<String> {
     Ok(if found.as_ref() == Some(&own) { "quiltd".to_owned() } else { own.display().to_string() })
 }
 
-/// The certificate in a signing request, or why there is none.
+/// Returns the certificate in a CertificateSigningRequest, or an error that says why there is none.
 fn issued(request: &Value) -> anyhow::Result<String> {
     let Some(certificate) = request["status"]["certificate"].as_str() else {
         let conditions = request["status"]["conditions"].as_array().into_iter().flatten();
@@ -266,6 +286,7 @@ mod tests {
             #[command(flatten)]
             command: Kubeconfig,
         }
+
         for id in ["default", "5f5c6f0e-2f5b-4b61-8d39-a7d2d0f3a111"] {
             let line = <Line as clap::Parser>::parse_from(["kubeconfig", "--cluster", id]);
             assert_eq!(line.command.cluster_id().expect("known"), Some(id.to_owned()));

@@ -1,4 +1,4 @@
-//! The text of a kubeconfig.
+//! Renders a kubeconfig, the YAML file that gives kubectl its servers and its credential.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -13,7 +13,7 @@ pub(crate) enum Credential<'a> {
         user: &'a str,
         pair: &'a PemPair,
     },
-    /// With the field `exec` of the user.
+    /// An exec plugin prints the credential. `exec` is the user's field of that name.
     Exec {
         user: &'a str,
         exec: Value,
@@ -23,9 +23,10 @@ pub(crate) enum Credential<'a> {
 /// A kubeconfig with one user, and a context for each named server. The first one is the current context.
 pub(crate) fn render(contexts: &[(String, String)], ca_pem: &str, credential: &Credential<'_>) -> String {
     let ca = STANDARD.encode(ca_pem);
-    // A cluster may be called `no` or `2026`, and a user anything.
+    // Names are quoted for YAML where necessary: a cluster may be called `no` or `2026`, and a user anything.
     let contexts: Vec<_> = contexts.iter().map(|(name, server)| (yaml::text(name), yaml::text(server))).collect();
     let current = contexts.first().map_or("", |(name, _)| name);
+
     let (user, credential) = match credential {
         Credential::Token(token) => ("admin", format!("    token: {}\n", yaml::text(token))),
         Credential::Certificate { user, pair } => {
@@ -40,6 +41,7 @@ pub(crate) fn render(contexts: &[(String, String)], ca_pem: &str, credential: &C
         }
     };
     let user = yaml::text(user);
+
     let clusters: String = contexts
         .iter()
         .map(|(name, server)| {
@@ -50,6 +52,7 @@ pub(crate) fn render(contexts: &[(String, String)], ca_pem: &str, credential: &C
         .iter()
         .map(|(name, _)| format!("- name: {name}\n  context:\n    cluster: {name}\n    user: {user}\n"))
         .collect();
+
     format!(
         "apiVersion: v1\nkind: Config\nclusters:\n{clusters}users:\n- name: {user}\n  user:\n{credential}\
          contexts:\n{entries}current-context: {current}\n"

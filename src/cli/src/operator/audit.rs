@@ -1,4 +1,4 @@
-//! `quiltd operator audit`: checks an audit log.
+//! `quiltd operator audit`: checks the hash chain of an audit log for lines that were changed or removed.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -35,6 +35,8 @@ enum AuditVerb {
 impl Audit {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         let AuditVerb::Check { files } = self.verb;
+
+        // The hidden file beside a log notes where the chain ends. The newest such note counts.
         let mut end = None;
         for path in &files {
             let noted =
@@ -42,6 +44,7 @@ impl Audit {
             end = noted.or(end);
         }
         let knows_end = end.is_some();
+
         let mut check = Check::up_to(end);
         for path in &files {
             let name = path.display().to_string();
@@ -53,11 +56,13 @@ impl Audit {
                 .faults
                 .push("the last line that was written is in none of these files: the end was cut or rotated".into());
         }
+
         check.faults.iter().for_each(|fault| output::line(fault));
         if check.lost > 0 {
             output::note(&format!("{} events were lost when they could not be written", check.lost));
         }
         anyhow::ensure!(check.faults.is_empty(), "the audit log is not intact");
+
         let lines = output::counted(check.lines, "line", "lines");
         if knows_end {
             output::line(&format!("{lines}, none was changed or removed"));

@@ -21,7 +21,7 @@ use quilt_storage::{Manifest, SnapshotError};
 use super::snapshot::Store;
 
 pub(super) struct Backup {
-    /// A file, or a URL in `bucket`.
+    /// The path of the backup's file, or its URL in `bucket`.
     pub(super) path: PathBuf,
     pub(super) manifest: Manifest,
     pub(super) is_encrypted: bool,
@@ -44,8 +44,9 @@ impl Drop for PlainCopy {
     }
 }
 
+/// What a restore needs to know of the control plane in a backup.
 pub(super) struct Contents {
-    /// Whether the backup has anything that shows its root key.
+    /// Whether the backup has anything by which the root key could be verified.
     pub(super) is_key_checked: bool,
     pub(super) authorities: Option<Authorities>,
     pub(super) admin_key_sha256: Option<String>,
@@ -60,7 +61,8 @@ pub(super) fn read_key(file: &Path) -> anyhow::Result<KeyFile> {
     KeyFile::parse(file, &input::read(file)?)
 }
 
-/// The last of the backups at a place, if all are of one history.
+/// Returns the newest of the backups at `place`. Fails unless all are from one control plane and one line of its
+/// history.
 fn choose_newest(place: &Path, all: &[StoredBackup]) -> anyhow::Result<PathBuf> {
     let place = place.display();
     let newest = all.last().ok_or_else(|| Failure::NotFound(format!("'{place}' has no scheduled backups")));
@@ -85,7 +87,7 @@ impl Backup {
         Self::read_header(path, bucket)
     }
 
-    /// Reads only the header.
+    /// Opens a backup file, and reads only its header.
     pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
         Self::read_header(path.to_owned(), None)
     }
@@ -96,6 +98,7 @@ impl Backup {
         if let Some(manifest) = backup.read(|bytes| Ok(Encrypted::open(bytes)?.map(|header| header.manifest)))? {
             return Ok(Self { manifest, is_encrypted: true, ..backup });
         }
+
         if backup.bucket.is_some() {
             backup.make_copy(None, |bytes, mut file| Ok(std::io::copy(bytes, &mut file).map(drop)?))?;
         }
@@ -125,16 +128,17 @@ impl Backup {
         Ok(())
     }
 
-    /// Refuses another key than that of the header, and provides [`Self::plain_file`].
+    /// Checks `key` against the header, and decrypts an encrypted backup into [`Self::plain_file`].
     pub(super) fn decrypt(&self, key: &KeyFile, preferred: Option<&Path>) -> anyhow::Result<()> {
         key.expect(self.manifest.root_key.as_deref(), &self.path)?;
         if !self.is_encrypted || self.copy.get().is_some() {
             return Ok(());
         }
+
         self.make_copy(preferred, |bytes, file| self.open_again(bytes)?.decrypt(&key.key, file))
     }
 
-    /// All that can be checked of an encrypted backup without its key.
+    /// Verifies the checksum, which is all that can be checked of an encrypted backup without its key.
     pub(super) fn verify_checksum(&self) -> anyhow::Result<()> {
         self.read(|bytes| self.open_again(bytes)?.verify_checksum())
     }

@@ -19,7 +19,7 @@ use super::each_replica::Selection;
 use crate::client::Connection;
 use crate::client::session::{Limit, Request, Session};
 
-/// A replica may have to download and unpack the backup.
+/// The extra time for a request, since a replica may have to download and unpack the backup.
 const READ_TIME: Duration = Duration::from_secs(3_600);
 
 pub(crate) struct BackupCluster<'a> {
@@ -30,13 +30,15 @@ pub(crate) struct BackupCluster<'a> {
 }
 
 impl BackupCluster<'_> {
-    /// Reads a file on this host. Without `root_key`, that of the control plane is used.
+    /// Reads the cluster from a backup file on this host. Without `root_key`, the root key of the running control plane
+    /// is used.
     pub(crate) async fn read_file(&self, file: &Path, root_key: Option<&Path>) -> anyhow::Result<Export> {
         let backup = Backup::open(file)?;
         let key = match root_key {
             Some(file) => read_key(file)?,
             None => self.fetch_root_key().await?,
         };
+
         let other_key = |error| match root_key {
             Some(_) => error,
             None => quilt_host::exit::hinted(
@@ -46,6 +48,7 @@ impl BackupCluster<'_> {
         };
         key.expect(backup.manifest.root_key.as_deref(), file).map_err(other_key)?;
         backup.decrypt(&key, None)?;
+
         quilt_storage::read_backup(&backup.plain_file(), &backup.scratch(None)?, |_, store| {
             let view = View::offline(store)?;
             key.check(&view, file).map_err(other_key)?;
@@ -67,6 +70,7 @@ impl BackupCluster<'_> {
         each.timeout = each.timeout.saturating_add(READ_TIME);
         let mut query = BackupQuery { name: name.to_owned(), ..BackupQuery::default() };
         let list = format!("/api/admin/backups/clusters?{}", serde_urlencoded::to_string(&query)?);
+
         let mut failure =
             Err(Failure::NotFound(format!("backup '{name}' not found on this host or through a replica")))
                 .hint("name a file, or one of quiltd backup list");

@@ -1,4 +1,5 @@
-//! `quiltd operator certs`: the certificates of the replicas.
+//! `quiltd operator certs`: lists and renews the certificates of the replicas, replaces and retires their CAs, and
+//! revokes client certificates.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,8 @@ use crate::confirm::Confirm;
 use crate::format::Output;
 use crate::listing::{cell, timestamp};
 
-/// Replicas look for new CAs every 10 s, and report their certificates as often.
+/// The time until a new CA shows in the status: replicas look for new CAs every 10 s, and report their certificates as
+/// often.
 const FIRST_CHANGE: Duration = Duration::from_secs(21);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -119,13 +121,15 @@ impl Connection {
     /// Replaces the CAs, and waits until all replicas use the new ones.
     fn replace_cas(&self) -> anyhow::Result<()> {
         self.execute(&Method::POST, "/api/admin/certificates/replace-ca", &())?;
+
         let started = Instant::now();
         let mut shown = None;
         loop {
             let status = self.status()?;
             let (outdated, total) = reported::outdated(&status);
             let done = total - outdated.len();
-            // The first replica changes over some seconds later.
+
+            // At first no certificate looks outdated, because no replica has changed to the new CAs yet.
             if started.elapsed() > FIRST_CHANGE && outdated.is_empty() {
                 output::line(
                     "all replicas use the new CAs; agents take them by themselves; give other clients the new ca.crt \
@@ -133,9 +137,12 @@ impl Connection {
                 );
                 return Ok(());
             }
-            if !outdated.is_empty() && shown.replace(done) != Some(done) {
+
+            if !outdated.is_empty() && shown != Some(done) {
+                shown = Some(done);
                 output::note(&format!("{done} of {total} certificates are of the current CAs"));
             }
+
             if started.elapsed() > CHANGE_TIMEOUT {
                 let names: Vec<String> =
                     outdated.iter().map(|(id, one)| format!("{} of replica {id}", one.name)).collect();
@@ -203,6 +210,7 @@ mod tests {
             authority: "CA 2".into(),
         };
         assert_eq!(row(2, certificate, 1_800_000_000), ["2", "peer", "CA 2", "2028-01-15", "365", "2027-05-17"]);
+
         let authority =
             Certificate { name: "peer CA".into(), expires_at: 0, renewed_from: None, authority: "CA".into() };
         assert_eq!(row(1, authority, 5), ["1", "peer CA", "CA", "1970-01-01", "0", "-"]);

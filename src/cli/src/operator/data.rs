@@ -63,6 +63,7 @@ fn check(data_dir: &Path) -> anyhow::Result<()> {
         ),
         other => other.into(),
     })?;
+
     let report = quilt_storage::check(data_dir).context("the data directory cannot be checked")?;
     output::line(&format!(
         "read {} log entries and {} state rows; applied up to log entry {}",
@@ -71,6 +72,7 @@ fn check(data_dir: &Path) -> anyhow::Result<()> {
     for problem in &report.problems {
         output::line(problem);
     }
+
     match report.problems.len() {
         0 => {
             output::line("no corruption found");
@@ -101,7 +103,7 @@ const fn advice(remedy: Remedy) -> &'static str {
     }
 }
 
-/// The replica that a data directory belongs to.
+/// Returns the identity of the replica that a data directory belongs to.
 pub(super) fn identity(data_dir: &Path) -> anyhow::Result<Identity> {
     let identity = Home::identity_of(data_dir)?;
     Ok(identity.ok_or_else(|| Failure::NotFound(format!("'{}' contains no replica data", data_dir.display())))?)
@@ -112,6 +114,7 @@ fn hash(data_dir: &Path) -> anyhow::Result<()> {
     home.require_state()?;
     let machine = quilt_state::Machine::open(std::sync::Arc::new(home.state.clone()))?;
     let position = machine.position().unwrap_or_default();
+
     output::table(
         &["REPLICA", "EPOCH", "APPLIED INDEX", "REVISION", "KEYS", "HASH"],
         &[vec![

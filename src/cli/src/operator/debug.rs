@@ -20,13 +20,14 @@ use crate::client::{block_on, duration};
 use crate::format::Output;
 
 const METRICS: &str = "/api/admin/metrics";
-/// The files of each replica with their routes, before and after the interval.
+/// The files that are fetched from each replica before the interval, each with its route.
 const FIRST: &[(&str, &str)] = &[
     ("status.json", STATUS),
     ("config.txt", "/api/admin/debug/config"),
     ("log-level.json", log_level::PATH),
     ("metrics-1.txt", METRICS),
 ];
+/// The files that are fetched after the interval.
 const SECOND: &[(&str, &str)] = &[("metrics-2.txt", METRICS), ("log.jsonl", "/api/admin/debug/log")];
 
 /// Save the status, metrics, configuration and recent log of every replica that answers. Needs no leader.
@@ -64,6 +65,7 @@ impl DebugArchive {
         let name = format!("quiltd-debug-{}", now.strftime("%Y%m%dT%H%M%SZ"));
         let file = self.file.unwrap_or_else(|| format!("{name}.tar.gz").into());
         check_new(&file)?;
+
         let (each, answers) = block_on(async {
             let each = self.selection.find().await?;
             let mut answers = fetch(&each, FIRST).await;
@@ -72,6 +74,7 @@ impl DebugArchive {
             answers.extend(fetch(&each, SECOND).await);
             Ok((each, answers))
         })?;
+
         let mut index = Index {
             file: file.display().to_string(),
             created_at: format!("{now:.0}"),
@@ -90,6 +93,7 @@ impl DebugArchive {
                 }
             }
         }
+
         contents.push(("index.json".to_owned(), serde_json::to_vec_pretty(&index)?.into()));
         contents.sort();
         files::write_chunks(&file, std::iter::once(pack(&name, now, &contents)))?;
@@ -100,7 +104,7 @@ impl DebugArchive {
     }
 }
 
-/// Fails before anything is collected.
+/// Checks that `file` is new and can be written, so that the command fails before it collects anything.
 fn check_new(file: &Path) -> anyhow::Result<()> {
     if file == Path::new("-") {
         return Err(Failure::Usage("the archive cannot be written to standard output".into())).hint("name a file");
@@ -108,12 +112,13 @@ fn check_new(file: &Path) -> anyhow::Result<()> {
     if file.symlink_metadata().is_ok() {
         return Err(Failure::Refused(format!("'{}' exists", file.display()))).hint("name a new file");
     }
+
     let directory = file.with_file_name(".");
     rustix::fs::access(directory, rustix::fs::Access::WRITE_OK)
         .with_context(|| format!("cannot write '{}'", file.display()))
 }
 
-/// The responses of all replicas, by their path in the archive.
+/// Requests `routes` from all replicas, and returns each response with its path in the archive.
 async fn fetch(each: &EachReplica, routes: &[(&str, &str)]) -> Vec<(String, anyhow::Result<Bytes>)> {
     let requests = each.found.iter().flat_map(|(id, url)| {
         routes.iter().map(move |(name, route)| async move {

@@ -32,11 +32,11 @@ pub(super) struct EachReplica {
     http: reqwest::Client,
     ca_pem: Option<String>,
     key: String,
-    /// Of each request.
+    /// The time limit of each request.
     pub(super) timeout: Duration,
-    /// The URLs of those that answer, by ID.
+    /// The URLs of the replicas that answer, by ID.
     pub(super) found: BTreeMap<u64, String>,
-    /// Why the others do not.
+    /// The reason for each replica that does not answer, by ID.
     pub(super) missing: BTreeMap<u64, String>,
 }
 
@@ -45,7 +45,7 @@ impl Selection {
         Self { replica: Vec::new(), connection: connection.clone() }
     }
 
-    /// Finds the replicas, and warns of those that do not answer. It is an error if one of these was asked for.
+    /// Finds the replicas, and warns of those that do not answer. It is an error if `--replica` names one of those.
     pub(super) async fn find(&self) -> anyhow::Result<EachReplica> {
         let connection = &self.connection;
         let session = Session::open(connection, Limit::Total)?;
@@ -55,16 +55,19 @@ impl Selection {
         if let Some(id) = self.replica.iter().find(|id| status.members.iter().all(|member| member.id != **id)) {
             return Err(Failure::NotFound(format!("there is no replica {id}"))).hint("quiltd status shows their IDs");
         }
+
         let is_wanted = |id: &u64| self.replica.is_empty() || self.replica.contains(id);
         let mut each = EachReplica::new(connection)?;
         let mut expected = each.locate_members(&asked, &status).await;
         expected.retain(|id, _| is_wanted(id));
-        let own_urls = expected.values().filter(|_| !connection.discovery.no_discovery).cloned().collect();
+        let own_urls =
+            if connection.discovery.no_discovery { BTreeSet::new() } else { expected.values().cloned().collect() };
         let mut errors = each.identify(&own_urls).await;
-        // Only then the given addresses: one may be that of a load balancer.
+        // The addresses in `--address` are tried last, since one of them may be a load balancer.
         if expected.is_empty() || expected.keys().any(|id| !each.found.contains_key(id)) {
             errors.extend(each.identify(&(&BTreeSet::from_iter(session.urls()) - &own_urls)).await);
         }
+
         each.found.retain(|id, _| is_wanted(id));
         for (id, url) in expected.into_iter().filter(|(id, _)| !each.found.contains_key(id)) {
             let why = errors.get(&url).map_or("it is at none of the known addresses", String::as_str);
@@ -87,13 +90,14 @@ impl EachReplica {
         Ok(Self { http, ca_pem, key, timeout: connection.timeout, found: BTreeMap::new(), missing: BTreeMap::new() })
     }
 
-    /// Where each member should be. One that has lost contact advertises no address, and is looked for on the host of
-    /// its peer address.
+    /// Returns the URL at which each member should answer. A member that has lost contact advertises no address, so the
+    /// host of its peer address is used.
     async fn locate_members(&self, asked: &reqwest::Url, status: &Status) -> BTreeMap<u64, String> {
         let probe = self.http.get(format!("{}/readyz", asked.origin().ascii_serialization())).send().await.ok();
         let advertised = probe.map(|probe| read_advertised(probe.headers())).unwrap_or_default();
         let asked_port = asked.port_or_known_default().unwrap_or(API_PORT);
         let usual_port = advertised.values().next().map_or(asked_port, SocketAddr::port);
+
         let urls = status.members.iter().map(|member| {
             let peer_host = member.address.rsplit_once(':').map_or("", |(host, _)| host);
             let address =
@@ -123,18 +127,20 @@ impl EachReplica {
             .hint("upgrade it; quiltd status shows the releases")
     }
 
-    /// As [`EachReplica::send`]. `None` if the replica lacks the route, or what it names.
+    /// Works like [`EachReplica::send`], but returns `None` if the replica answers 404.
     pub(super) async fn send_optional(&self, url: &str, request: Request<'_>) -> anyhow::Result<Option<Bytes>> {
         let attempt = || {
             let sent = self.http.request(Method::clone(request.method), format!("{url}{}", request.path));
             let sent = sent.bearer_auth(&self.key).timeout(self.timeout);
             request.body.into_iter().fold(sent, reqwest::RequestBuilder::json).send()
         };
+
         let response = match attempt().await {
-            // A replica without contact closes its connections after a moment.
+            // The request is tried twice, since a replica that has lost contact closes its connections after a moment.
             Err(error) if !error.is_timeout() => attempt().await,
             outcome => outcome,
         };
+
         let unreachable = |error| http::unreachable(url, self.ca_pem.as_deref(), &error);
         let response = response.map_err(unreachable)?;
         match response.status() {

@@ -1,4 +1,5 @@
-//! `quiltd operator endpoint`: names that all replicas share, and the floating address.
+//! `quiltd operator endpoint`: manages the names that are in the certificates of all replicas, and the *floating
+//! address* (VIP), an IP address that one ready replica at a time holds.
 
 use std::net::Ipv4Addr;
 use std::num::NonZeroU16;
@@ -117,6 +118,7 @@ impl Endpoint {
                     return Err(Failure::NotFound(format!("{name} is not a shared name")))
                         .hint("quiltd operator endpoint list shows them");
                 }
+
                 let is_floating = shared.vip.as_ref().is_some_and(|vip| vip.ip == *name);
                 let place =
                     if is_floating { "out of the certificates and off the network" } else { "out of the certificates" };
@@ -124,6 +126,7 @@ impl Endpoint {
                     output::line(&format!("would take {name} {place}"));
                     return Ok(());
                 }
+
                 confirm.ask(&format!("take {name} {place}, so that clients can no longer use it?"))?;
                 self.request(&Method::DELETE, &format!("{PATH}/names/{name}"), &())?;
                 output::line(&format!("{name} is taken {place} within seconds"));
@@ -136,6 +139,7 @@ impl Endpoint {
     fn set_vip(&self, ip: Ipv4Addr) -> anyhow::Result<Vip> {
         self.request(&Method::PUT, &format!("{PATH}/vip"), &NewVip { ip: ip.to_string() })?;
         output::note(&format!("waiting for a replica to take {ip}"));
+
         let started = Instant::now();
         let replicas = self.connection.status()?.members.len();
         let vip = loop {
@@ -145,6 +149,7 @@ impl Endpoint {
             }
             std::thread::sleep(POLL_INTERVAL);
         };
+
         warn_of_problems(&vip);
         let error = match vip.holder {
             Some(holder) => {
@@ -160,12 +165,14 @@ impl Endpoint {
     fn add(&self, body: &NewName, output: &Output) -> anyhow::Result<()> {
         let name = &body.name;
         let shared = self.request(&Method::POST, &format!("{PATH}/names"), body)?;
+
         // The name is stored, so a status that cannot be read is no failure.
         for (id, certificate) in self.connection.status().iter().flat_map(|status| reported::reported(status)) {
             if certificate.name == "serving" && certificate.renewed_from.is_none() {
                 output::note(&format!("warning: you installed the certificate of replica {id}: add {name} yourself"));
             }
         }
+
         output.show(&shared, |shared| {
             let url = kubeconfig_url(shared, name);
             let kubeconfigs = url.map(|url| format!("; new kubeconfigs use {url}")).unwrap_or_default();
@@ -183,9 +190,9 @@ impl Endpoint {
     }
 }
 
-/// The server of new kubeconfigs, if it has this name.
+/// Returns the server URL of new kubeconfigs, if `name` is the shared name that they use.
 fn kubeconfig_url<'a>(shared: &'a operators::Endpoint, name: &str) -> Option<&'a str> {
-    shared.url.as_deref().filter(|_| shared.endpoint.as_deref() == Some(name))
+    if shared.endpoint.as_deref() == Some(name) { shared.url.as_deref() } else { None }
 }
 
 fn table(shared: &operators::Endpoint) {
@@ -195,6 +202,7 @@ fn table(shared: &operators::Endpoint) {
         let holder = vip.map(|vip| vip.holder.map_or_else(|| "none known".to_owned(), |id| format!("replica {id}")));
         [name.clone(), cell(kubeconfig_url(shared, name)), cell(holder)][..columns].to_vec()
     };
+
     output::table(&["NAME", "IN KUBECONFIGS", "HOLDER"][..columns], &shared.names.iter().map(row).collect::<Vec<_>>());
     shared.vip.iter().for_each(warn_of_problems);
 }
@@ -216,6 +224,7 @@ mod tests {
         {
             assert_eq!(endpoint(text), Ok((name.to_owned(), NonZeroU16::new(port))));
         }
+
         for wrong in ["", "api:", "api:0", "api:65536", "http://api", "https://api/path"] {
             assert!(endpoint(wrong).is_err(), "{wrong}");
         }

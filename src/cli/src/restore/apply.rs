@@ -1,4 +1,5 @@
-//! [`Applier`]: shows the plan of a restore or an undo, asks, executes it, and says what is left.
+//! Carries out a restore or an undo: shows its plan, asks for confirmation, executes the plan, and reports what could
+//! not be restored.
 
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ const WEBHOOK_INTERVAL: Duration = Duration::from_secs(1);
 const DELETION_TIME: Duration = Duration::from_secs(45);
 const DELETION_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The options of `quiltd restore` or `quiltd undo` that decide how a plan is shown and executed.
 #[derive(Clone, Copy)]
 pub(crate) struct Applier<'a> {
     pub(crate) dry_run: bool,
@@ -32,14 +34,15 @@ pub(crate) struct Applier<'a> {
 /// How the user has chosen what to undo.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Subject {
-    /// By its ID. If it is undone already, the goal is reached, as when a script repeats the undo.
+    /// The user has given the command's ID. If that command is undone already, the goal is reached, as when a script
+    /// repeats the undo.
     NamedCommand,
-    /// If that has nothing to undo, the user has meant another one.
+    /// The user has asked for the last command. If that has nothing to undo, the user has meant another command.
     LastCommand,
 }
 
 impl Applier<'_> {
-    /// `name` is that of the cluster.
+    /// Plans `request`, asks for confirmation, and executes it. `name` is the name of the cluster.
     pub(crate) async fn apply(
         self,
         cluster: &TenantCluster,
@@ -47,12 +50,15 @@ impl Applier<'_> {
         mut request: RestoreRequest,
     ) -> anyhow::Result<()> {
         let cluster = &cluster.with_extra_time(SERVER_TIME)?;
+
         request.dry_run = true;
         let mut planned = plan::send(cluster, &request).await?;
         if !planned.waiting.is_empty() {
+            // Objects whose webhooks do not answer are left out for now, and written in a second step.
             request.defer = true;
             planned = plan::send(cluster, &request).await?;
         }
+
         plan::describe(&planned, self.output.detail()).iter().for_each(|line| self.say(line));
         for warning in leftovers::find(cluster, &request, &planned).await? {
             output::note(&format!("warning: {warning}"));
@@ -61,6 +67,7 @@ impl Applier<'_> {
         if self.dry_run || planned.counts.written() > 0 {
             planned.incomplete.iter().for_each(|loss| output::note(&format!("warning: {loss}")));
         }
+
         if self.dry_run || planned.counts.written() == 0 || check.is_err() {
             let shown = self.output.show(&planned, |_| {});
             check?;
@@ -70,9 +77,11 @@ impl Applier<'_> {
             self.say("nothing was changed");
             return shown;
         }
+
         planned.conflicts.iter().for_each(|conflict| output::note(&format!("warning: {conflict}")));
         self.confirm.ask(&phrase_question(&planned, name))?;
         let mut done = execute(cluster, &mut request, &planned).await?;
+
         if done.changes.is_empty() {
             done.changes.clone_from(&planned.changes);
         }
@@ -83,17 +92,20 @@ impl Applier<'_> {
         let mut incomplete = done.incomplete.clone();
         self.say(&format!("{}; the state before is revision {}", phrase_result(&done), done.undo_revision));
         self.output.show(&done, |_| {})?;
+
         if !planned.waiting.is_empty() {
             let rest = self.write_waiting(cluster, request, planned).await?;
             missed += rest.missed;
             incomplete.extend(rest.incomplete.into_iter().filter(|loss| !done.incomplete.contains(loss)));
         }
+
         check_completeness("not everything came back", &incomplete)?;
         ensure!(missed == 0, "{} could not be restored: see the warnings", count_objects(missed));
         await_deletions(cluster, &done).await
     }
 
-    /// Writes the objects that `first` has skipped, once their webhooks answer. Its result counts as `missed` what it has skipped.
+    /// Writes the objects that the plan `first` has deferred, once their webhooks answer. In the result, `missed`
+    /// counts the objects that this step has skipped.
     async fn write_waiting(
         self,
         cluster: &TenantCluster,
@@ -104,6 +116,7 @@ impl Applier<'_> {
         let at = request.at.as_ref().and(first.source_revision).map(|at| at.to_string());
         let mut request =
             RestoreRequest { at, only: first.waiting, defer: false, plan: None, dry_run: true, ..request };
+
         let deadline = Instant::now() + WEBHOOK_TIME;
         let planned = loop {
             let planned = plan::send(cluster, &request).await?;
@@ -112,7 +125,8 @@ impl Applier<'_> {
             }
             tokio::time::sleep(WEBHOOK_INTERVAL).await;
         };
-        // Force holds only for what the user has seen.
+
+        // `--force` covers only the conflicts that the user has seen in the first plan.
         let conflicts = planned.conflicts.iter().filter(|conflict| !first.conflicts.contains(conflict));
         let reasons = Vec::from_iter(planned.errors.iter().chain(conflicts).cloned());
         if !reasons.is_empty() {
@@ -126,12 +140,15 @@ impl Applier<'_> {
             return Err(anyhow!("all is restored but {left}, because:\n  {reasons}"))
                 .hint(format!("once that is solved, {again}"));
         }
+
         let done = execute(cluster, &mut request, &planned).await?;
         for skipped in planned.changes.iter().filter(|change| change.action == Action::Skip) {
             output::note(&format!("warning: {}/{}: {}", skipped.resource, skipped.name, skipped.notes.join("; ")));
         }
+
         self.say(&phrase_result(&done));
-        await_deletions(cluster, &planned).await.map(|()| Restore { missed: done.counts.skip, ..done })
+        await_deletions(cluster, &planned).await?;
+        Ok(Restore { missed: done.counts.skip, ..done })
     }
 
     /// Prints a line for people: to standard error if a program reads the output.
@@ -140,10 +157,15 @@ impl Applier<'_> {
     }
 }
 
-/// What an undo has deleted still acts as long as a finalizer keeps it.
+/// Waits until the objects that an undo has deleted are gone, since an object still has its effect while a finalizer
+/// keeps it.
 async fn await_deletions(cluster: &TenantCluster, done: &Restore) -> anyhow::Result<()> {
+    if done.command.is_none() {
+        return Ok(());
+    }
+
     let deadline = Instant::now() + DELETION_TIME;
-    for change in done.changes.iter().filter(|_| done.command.is_some()) {
+    for change in &done.changes {
         let Some(note) = change.notes.iter().find(|note| note.starts_with(STAYS)) else { continue };
         let PlannedChange { api_version, resource, namespace, name, .. } = change;
         let root = if api_version.contains('/') { "apis" } else { "api" };
@@ -151,6 +173,7 @@ async fn await_deletions(cluster: &TenantCluster, done: &Restore) -> anyhow::Res
         let scope = if namespace.is_empty() { String::new() } else { format!("namespaces/{namespace}/") };
         let path = format!("{root}/{api_version}/{scope}{}", plural.unwrap_or_default());
         let is_ending = |it: &Value| it["name"] == **name && it["deletionTimestamp"].is_string();
+
         loop {
             match cluster.metadata(&path).await {
                 Ok(all) if all.iter().any(is_ending) => {}
@@ -164,10 +187,12 @@ async fn await_deletions(cluster: &TenantCluster, done: &Restore) -> anyhow::Res
             tokio::time::sleep(DELETION_INTERVAL).await;
         }
     }
+
     Ok(())
 }
 
-/// A restore to the present state has reached its goal. So has the undo of a named command that is undone already.
+/// Decides whether a plan that writes nothing is a success. It is one for a restore to the present state, and for the
+/// undo of a named command that is undone already.
 fn check_empty_plan(planned: &Restore, subject: Subject) -> anyhow::Result<()> {
     check_completeness("nothing was changed, and this cannot come back", &planned.incomplete)?;
     let Some(command) = &planned.command else { return Ok(()) };
@@ -182,10 +207,12 @@ fn check_empty_plan(planned: &Restore, subject: Subject) -> anyhow::Result<()> {
     Err(Failure::NotFound(message)).hint("to choose another command, list them: quiltd undo")
 }
 
+/// Fails with the message `outcome` if `incomplete` lists anything that cannot be restored.
 fn check_completeness(outcome: &str, incomplete: &[String]) -> anyhow::Result<()> {
     if incomplete.is_empty() {
         return Ok(());
     }
+
     let lines = Vec::from_iter(incomplete.iter().map(|loss| output::printable(loss)));
     let error = anyhow!("{outcome}:\n  {}", lines.join("\n  "));
     if incomplete.iter().any(|loss| loss.starts_with("persistentvolumeclaims ")) {
@@ -194,12 +221,14 @@ fn check_completeness(outcome: &str, incomplete: &[String]) -> anyhow::Result<()
     Err(error)
 }
 
+/// Fails if the plan has errors, or has conflicts that the request does not force.
 fn check_plan(planned: &Restore, request: &RestoreRequest) -> anyhow::Result<()> {
     let conflicts = if request.force { &[][..] } else { &planned.conflicts };
     let reasons = [conflicts, &planned.errors].concat();
     if reasons.is_empty() {
         return Ok(());
     }
+
     let message = format!("nothing was changed, because:\n  {}", reasons.join("\n  "));
     match &planned.command {
         Some(command) if !conflicts.is_empty() => Err(anyhow!(message)).hint(format!(
@@ -213,12 +242,16 @@ fn check_plan(planned: &Restore, request: &RestoreRequest) -> anyhow::Result<()>
     }
 }
 
+/// Executes the plan that the user has confirmed. A temporary error gets a hint on how to repeat the command.
 async fn execute(cluster: &TenantCluster, request: &mut RestoreRequest, planned: &Restore) -> anyhow::Result<Restore> {
-    (request.dry_run, request.plan) = (false, Some(planned.id.clone()));
+    request.dry_run = false;
+    request.plan = Some(planned.id.clone());
+
     plan::execute(cluster, request).await.map_err(|error| {
         if !exit::is_temporary(&error) {
             return error;
         }
+
         let how = match (&planned.command, planned.source_revision) {
             (Some(command), _) => format!(" as quiltd undo {}", command.id),
             (None, Some(at)) => format!(" with --at {at}"),
@@ -229,12 +262,13 @@ async fn execute(cluster: &TenantCluster, request: &mut RestoreRequest, planned:
     })
 }
 
-/// The numbers of objects that are deleted and that are otherwise written, each with its verb.
-fn phrase_counts(plan: &Restore, [delete, write]: [&str; 2]) -> String {
+/// Returns a phrase such as `delete 1 object and change 2 objects`, with the given verbs.
+fn phrase_counts(plan: &Restore, delete: &str, write: &str) -> String {
     let deleted = plan.counts.delete;
     let others = plan.counts.written() - plan.counts.delete;
     let deletion = format!("{delete} {}", count_objects(deleted));
     let rest = format!("{write} {}", count_objects(others));
+
     match (deleted, others) {
         (0, _) => rest,
         (_, 0) => deletion,
@@ -243,13 +277,14 @@ fn phrase_counts(plan: &Restore, [delete, write]: [&str; 2]) -> String {
 }
 
 fn phrase_question(plan: &Restore, cluster: &str) -> String {
-    format!("{} in cluster '{cluster}'?", phrase_counts(plan, ["delete", "change"]))
+    format!("{} in cluster '{cluster}'?", phrase_counts(plan, "delete", "change"))
 }
 
-/// Scripts read the line of a restore to a point, which counts deletions as restored objects.
+/// Returns the summary of a finished restore. For a restore to a point, deletions count as restored objects, because
+/// scripts read that line.
 fn phrase_result(done: &Restore) -> String {
     match done.command {
-        Some(_) => phrase_counts(done, ["deleted", "restored"]),
+        Some(_) => phrase_counts(done, "deleted", "restored"),
         None => format!("restored {}", count_objects(done.counts.written())),
     }
 }

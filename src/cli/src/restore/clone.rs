@@ -1,8 +1,8 @@
-//! `quiltd restore --into`: creates a cluster for the objects, and deletes it again unless all arrive.
+//! `quiltd restore --into`: clones a cluster. It creates a new cluster for the objects, and deletes that cluster again
+//! unless all objects arrive.
 
 use anyhow::{Context, anyhow, ensure};
 use futures::FutureExt;
-use futures::future::OptionFuture;
 use quilt_api_types::clusters::{Cluster, Clusters, NewCluster, SERVICE_CIDR};
 use quilt_api_types::restore::{self, RestoreRequest};
 use quilt_host::exit::{self, Failure, Hinted};
@@ -19,11 +19,12 @@ use crate::operator::DataSource;
 use crate::scope::{CLUSTERS, TenantCluster, is_missing};
 use crate::tenant;
 
+/// The result of a clone, as `-o` prints it.
 #[derive(Serialize)]
 struct Cloned {
-    /// Has no ID in a dry run.
+    /// The new cluster. It has no ID in a dry run.
     cluster: Cluster,
-    /// How many the source has.
+    /// The number of objects in the source.
     objects: usize,
     restore: Option<restore::Restore>,
 }
@@ -37,6 +38,7 @@ impl Restore {
         let source = export.cluster.clone().context("the file does not say which cluster it is from");
         let source =
             source.hint("create one with quiltd cluster create, and name it with --cluster instead of --into")?;
+
         let objects = export.items.len();
         let revision = export.revision;
         let is_part = self.object.is_some() || (self.namespace.is_some() && export.namespace.is_none());
@@ -52,6 +54,7 @@ impl Restore {
             return Err(anyhow!("cluster '{name}' exists already"))
                 .hint("choose another name; to restore in an existing cluster, name it with --cluster instead");
         }
+
         let what = format!("{}{}", if is_part { "a selection from " } else { "" }, count_objects(objects));
         self.say(&format!(
             "plan: create cluster '{name}'{owner} with {what} of '{}' at revision {revision}",
@@ -62,20 +65,25 @@ impl Restore {
         } else {
             "note: nodes, keys and the contents of volumes are not copied"
         });
+
         if self.dry_run {
             self.say("nothing was changed; the objects can only be checked once the cluster exists");
             let cluster = Cluster { name: name.to_owned(), ..Cluster::default() };
             return self.output.show(&Cloned { cluster, objects, restore: None }, |_| {});
         }
+
         self.confirm.ask(&format!("create cluster '{name}'?"))?;
         let new = self.copy_settings(source, name);
-        let (cluster, mut done, data) = create((&connection, &session), &new, &request, data.as_ref()).await?;
-        // The control plane does not know that the data follows.
+        let (cluster, mut done, data) = create_clone(&connection, &session, &new, &request, data.as_ref()).await?;
+
+        // The control plane does not know that the data of the claims follows, so its notes that they are empty are
+        // dropped.
         let is_outdated =
             |note: &str| note.starts_with("The contents of volumes") || note.ends_with("without the data");
         for notes in done.changes.iter_mut().map(|change| &mut change.notes).chain([&mut done.notes]) {
             notes.retain(|note| !(self.with_data && is_outdated(note)));
         }
+
         data.iter().for_each(|line| self.say(line));
         let noted: Vec<_> = done.changes.iter().filter(|change| !change.notes.is_empty()).cloned().collect();
         plan::list_changes(&noted, Detail::Wide).iter().for_each(|line| self.say(line));
@@ -84,7 +92,8 @@ impl Restore {
         self.output.show(&Cloned { cluster, objects, restore: Some(done) }, |_| {})
     }
 
-    /// Connects as the owner of the new cluster. The text names it, unless it is the user.
+    /// Connects as the tenant that gets the new cluster. Also returns a phrase that names this tenant, which is empty
+    /// if it is the user's own.
     async fn open_tenant(&self, source: &Cluster) -> anyhow::Result<(Connection, Session, String)> {
         let given = &self.scope.connection;
         if !given.has_admin_key()? {
@@ -118,31 +127,40 @@ impl Restore {
     }
 }
 
-/// With `data`, the claims get backups. The lines say which.
-async fn create(
-    (connection, session): (&Connection, &Session),
+/// Creates the cluster and restores the objects into it. After a failure or Ctrl-C, it deletes the cluster again.
+///
+/// With `data`, the claims begin with backups, and the returned lines say with which.
+async fn create_clone(
+    connection: &Connection,
+    session: &Session,
     new: &NewCluster,
     request: &RestoreRequest,
     data: Option<&DataSource>,
 ) -> anyhow::Result<(Cluster, restore::Restore, Vec<String>)> {
-    // From its first poll on, Ctrl-C does not end the process.
+    // Once this future has been polled, Ctrl-C completes it and no longer ends the process.
     let mut interrupted = std::pin::pin!(signals::termination());
     ensure!(interrupted.as_mut().now_or_never().is_none(), "interrupted");
+
     let created: Cluster = session.request(&Method::POST, CLUSTERS, new).await?;
     let fill = async {
         let cluster = TenantCluster::open(&created.id, connection.with_extra_time(SERVER_TIME))?;
         let done = plan::execute(&cluster, request).await?;
-        let data = data.map(|data| data.take_along(connection, &cluster));
-        Ok((done, OptionFuture::from(data).await.transpose()?.unwrap_or_default()))
+        let lines = match data {
+            Some(data) => data.take_along(connection, &cluster).await?,
+            None => Vec::new(),
+        };
+        Ok((done, lines))
     };
     let filled = tokio::select! {
         filled = fill => filled,
         () = interrupted => Err(anyhow!("interrupted")),
     };
+
     let error = match filled {
         Ok((done, data)) => return Ok((created, done, data)),
         Err(error) => error,
     };
+
     let Cluster { id, name, .. } = created;
     let rest = match session.request::<IgnoredAny>(&Method::DELETE, &format!("{CLUSTERS}/{id}?now=true"), &()).await {
         Err(error) if !is_missing(&error) => {

@@ -42,11 +42,14 @@ impl Export {
             let is_special = file.symlink_metadata().is_ok_and(|found| !found.is_file());
             ensure!(!is_special, Failure::Usage(format!("'{}' exists, and is not a regular file", file.display())));
         }
+
         let scope = Scope { cluster: Some(self.cluster.clone()), connection: connection.clone() };
         let export = block_on(fetch(&scope, self.namespace.as_deref(), self.at.as_deref()))?;
         export.notes.iter().for_each(|note| output::note(&format!("warning: {note}")));
+
         let text = json_text(serde_json::to_string_pretty(&export)?) + "\n";
         let Some(file) = file else { return output.show(&export, |_| output::write(text.as_bytes())) };
+
         files::write_chunks(file, std::iter::once(Ok(text.into())))?;
         let count = count_objects(export.items.len());
         output::line(&format!("saved '{}': {count} at revision {}", file.display(), export.revision));
@@ -54,6 +57,7 @@ impl Export {
     }
 }
 
+/// Requests the objects of a cluster, or of one namespace, as they are now or were at the point `at`.
 pub(super) async fn fetch(scope: &Scope, namespace: Option<&str>, at: Option<&str>) -> anyhow::Result<restore::Export> {
     let cluster = scope.open_any().await?.with_extra_time(SERVER_TIME)?;
     let query = serde_urlencoded::to_string([("namespace", namespace), ("at", at)])?;

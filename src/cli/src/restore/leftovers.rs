@@ -1,4 +1,5 @@
-//! Warns where a restore to a point takes back only a part of a command.
+//! Finds what a restore to an earlier point leaves behind: later revisions of a Helm release, and cluster-wide objects
+//! that were written together with the restored namespace.
 
 use std::collections::BTreeSet;
 
@@ -9,9 +10,12 @@ use super::last_change::describe_change;
 use crate::history;
 use crate::scope::TenantCluster;
 
+/// How many changes of the history are searched.
 const CHANGES_MAX: usize = 1_000;
+/// How many changes a warning names.
 const NAMES_MAX: usize = 5;
 
+/// Returns a warning for each kind of leftover that `plan` has.
 pub(super) async fn find(
     cluster: &TenantCluster,
     request: &RestoreRequest,
@@ -24,8 +28,14 @@ pub(super) async fn find(
                 .into(),
         );
     }
+
     let is_namespace_at_point = request.at.is_some() && request.resource.is_none();
-    let Some(namespace) = request.namespace.as_ref().filter(|_| is_namespace_at_point) else { return Ok(warnings) };
+    if !is_namespace_at_point {
+        return Ok(warnings);
+    }
+    let Some(namespace) = &request.namespace else { return Ok(warnings) };
+
+    // Look for cluster-wide changes by the users who have written in the namespace since that point.
     let query = HistoryQuery { since: plan.source_revision.map(|at| at.to_string()), ..HistoryQuery::default() };
     let changes = history::read(cluster, query, CHANGES_MAX).await?.changes;
     let users =
@@ -33,6 +43,7 @@ pub(super) async fn find(
     let outside =
         changes.iter().filter(|it| it.namespace.is_empty() && it.resource != "namespaces" && users.contains(&it.user));
     let outside = Vec::from_iter(BTreeSet::from_iter(outside.map(describe_change)));
+
     if !outside.is_empty() {
         let more = if outside.len() > NAMES_MAX { ", …" } else { "" };
         warnings.push(format!(
@@ -40,5 +51,6 @@ pub(super) async fn find(
             outside[..outside.len().min(NAMES_MAX)].join(", ")
         ));
     }
+
     Ok(warnings)
 }

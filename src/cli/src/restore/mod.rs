@@ -1,4 +1,5 @@
-//! `quiltd restore`: undo, one cluster from a backup, and clones.
+//! `quiltd restore`: takes back the last command, goes back to an earlier point, restores one cluster from a backup, or
+//! clones a cluster. This file has the command line and the restore within an existing cluster.
 
 mod apply;
 mod clone;
@@ -26,7 +27,7 @@ use crate::format::Output;
 use crate::history::parse_object;
 use crate::scope::{Scope, is_missing};
 
-/// What the server may need to read or admit the objects of a large cluster.
+/// The extra time that the server may need to read or admit the objects of a large cluster.
 const SERVER_TIME: Duration = Duration::from_secs(300);
 
 /// Go back to an earlier point, restore one cluster from a backup, or clone it, while the control plane serves.
@@ -105,6 +106,7 @@ impl Restore {
             return Err(Failure::Usage("--at, --from or --into is required".into()))
                 .hint("to undo the last change of something, name it: KIND/NAME or --namespace NAME");
         }
+
         let (target, cluster) = match self.scope.find_any().await {
             Err(error) if is_missing(&error) && self.from.is_some() => {
                 return Err(Failure::NotFound(exit::first_line(&error))).hint("to create it, add --into NAME");
@@ -112,14 +114,17 @@ impl Restore {
             found => found?,
         };
         let applier = self.build_applier();
+
         if let Some(from) = &self.from {
             source::add_objects(&mut request, self.read_source(from, Some(&target)).await?)?;
         } else if undoes_last_change {
             let change = last_change::find(&cluster, &request).await?;
             self.say(&format!("undo: {}", last_change::describe(&change)));
+
             // A command is taken back as a whole, unless a kind or an object is named.
-            let namespace = request.namespace.clone().filter(|_| request.resource.is_some());
+            let namespace = if request.resource.is_some() { request.namespace.clone() } else { None };
             let undo = RestoreRequest { undo: Some(change.revision), namespace, ..request.clone() };
+            // With `--namespace`, a command that has also written in another namespace is refused.
             if let Some(own) = &self.namespace
                 && let Ok(planned) = plan::send(&cluster, &RestoreRequest { dry_run: true, ..undo.clone() }).await
                 && let Some(other) = planned.changes.iter().find(|it| !["", own].contains(&&*it.namespace))
@@ -130,6 +135,7 @@ impl Restore {
             }
             return applier.apply(&cluster, &target.name, undo).await;
         }
+
         applier.apply(&cluster, &target.name, request).await
     }
 

@@ -1,4 +1,5 @@
-//! Requests to the restore route, and the text of a plan.
+//! Sends requests to the API's route for restores, and renders as text the *plan* that it returns: the list of objects
+//! to create, update or delete.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use crate::history::field_lines;
 use crate::scope::TenantCluster;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Without `-o wide`, for each action. Deletions and objects with notes are all shown.
+/// How many rows a plan shows for each action without `-o wide`. Deletions and objects with notes are always shown.
 const ROWS_MAX: usize = 20;
 
 pub(super) async fn send(cluster: &TenantCluster, request: &RestoreRequest) -> anyhow::Result<Restore> {
@@ -29,6 +30,7 @@ pub(super) async fn execute(cluster: &TenantCluster, request: &RestoreRequest) -
     if restore.state != State::Running {
         return Ok(restore);
     }
+
     output::note("waiting until the leader has written all objects");
     cluster.session.persist();
     let path = cluster.kubernetes(&format!("{RESTORE}?plan={}", restore.id));
@@ -39,15 +41,22 @@ pub(super) async fn execute(cluster: &TenantCluster, request: &RestoreRequest) -
         }
         Ok(restore)
     };
+
     let done = tokio::time::timeout(SERVER_TIME, wait).await;
     done.map_err(|_| Failure::TimedOut(format!("the restore has not ended after {SERVER_TIME:?}")))?
 }
 
-/// The lines of a plan. Without `detail` it has only notes and numbers.
+/// Returns the lines of a plan. Without `detail` they have only its notes and counts.
 pub(super) fn describe(plan: &Restore, detail: Option<Detail>) -> Vec<String> {
-    let mut lines = Vec::from_iter(plan.command.as_ref().map(name_command));
-    lines.extend(detail.map(|detail| list_changes(&plan.changes, detail)).unwrap_or_default());
+    let mut lines = Vec::new();
+    if let Some(command) = &plan.command {
+        lines.push(name_command(command));
+    }
+    if let Some(detail) = detail {
+        lines.extend(list_changes(&plan.changes, detail));
+    }
     lines.extend(plan.notes.iter().map(|note| format!("note: {note}")));
+
     let counts = &plan.counts;
     let numbers = [
         (counts.create, "to create"),
@@ -68,26 +77,39 @@ fn name_command(Command { id, time, user, program, .. }: &Command) -> String {
     format!("command {id}: {program}by {}{time}", user.as_deref().unwrap_or("<unknown>"))
 }
 
+/// Returns a table of the changes, with the changed fields and the notes below each row.
 pub(super) fn list_changes(changes: &[PlannedChange], detail: Detail) -> Vec<String> {
     let mut counts = BTreeMap::<&str, usize>::new();
-    let is_shown = |change: &&PlannedChange| {
+    let mut shown = Vec::new();
+    for change in changes {
         let count = counts.entry(name_action(change.action)).or_default();
         *count += 1;
-        *count <= ROWS_MAX || detail == Detail::Wide || change.action == Action::Delete || !change.notes.is_empty()
-    };
-    let shown: Vec<&PlannedChange> = changes.iter().filter(is_shown).collect();
+
+        let is_always_shown = change.action == Action::Delete || !change.notes.is_empty();
+        if *count <= ROWS_MAX || detail == Detail::Wide || is_always_shown {
+            shown.push(change);
+        }
+    }
+
     let row = |it: &&PlannedChange| {
         let object = format!("{}/{}", resource(&it.api_version, &it.kind), it.name);
         vec![name_action(it.action).to_owned(), it.namespace.clone(), object]
     };
     let rows: Vec<_> = shown.iter().map(row).collect();
     let mut rows = Table::new(&["ACTION", "NAMESPACE", "OBJECT"]).render(&rows).into_iter();
-    let mut lines = Vec::from_iter(rows.next().filter(|_| !shown.is_empty()));
+
+    let mut lines = Vec::new();
+    if let Some(header) = rows.next()
+        && !shown.is_empty()
+    {
+        lines.push(header);
+    }
     for (row, change) in rows.zip(&shown) {
         lines.push(row);
         lines.extend(field_lines(&change.fields));
         lines.extend(change.notes.iter().map(|note| format!("  {note}")));
     }
+
     if shown.len() < changes.len() {
         lines.push(format!("and {} more; -o wide shows all", changes.len() - shown.len()));
     }

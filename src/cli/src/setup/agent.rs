@@ -1,4 +1,5 @@
-//! `quiltd setup agent`.
+//! `quiltd setup agent`: checks this host, writes the agent's configuration and systemd unit, and waits until the node
+//! has joined its cluster.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -19,10 +20,11 @@ use crate::{Command, config};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Containers would inherit any confinement, and their own containerd would not see mounts of the unit. When memory runs
-/// out, the kernel kills them before the agent.
+/// The unit's settings for an agent that runs containers. They confine nothing: containers would inherit any
+/// confinement, and their containerd would not see the unit's mounts. When memory runs out, the kernel kills containers
+/// before the agent.
 const WITH_CONTAINERS: &str = "OOMScoreAdjust=-999\n";
-/// Pods that are processes have no other confinement.
+/// The unit's settings for an agent that runs Pods as processes, which have no other confinement.
 const WITH_PROCESSES: &str = "NoNewPrivileges=yes\nProtectClock=yes\nProtectControlGroups=yes\nProtectKernelModules=yes\n\
     ProtectKernelTunables=yes\nProtectSystem=full\nInaccessiblePaths=-/var/lib/quiltd\n";
 
@@ -36,7 +38,8 @@ pub(super) fn set_up(
     let ca_file = host_path("/etc/quiltd/agent-ca.crt");
     let token_file = host_path("/etc/quiltd/agent-join.token");
     let one = |path: &Path| vec![path.display().to_string()];
-    let pod_cidr = token.as_ref().and_then(|token| token.pod_cidr.clone()).filter(|_| node.is_none());
+    let pod_cidr = if node.is_none() { token.as_ref().and_then(|token| token.pod_cidr.clone()) } else { None };
+
     let reached = match token {
         Some(mut token) => {
             // Behind address translation, only --server may lead to the replicas.
@@ -47,7 +50,10 @@ pub(super) fn set_up(
             if let Some(node) = &node {
                 check_same_cluster(node, &draft, token.cluster.as_deref(), &reached.ca_pem)?;
             }
-            servers.extend(Some(reached.url.clone()).filter(|url| !servers.contains(url)));
+
+            if !servers.contains(&reached.url) {
+                servers.push(reached.url.clone());
+            }
             draft.set("server", servers)?;
             draft.set("cluster", token.cluster.iter().cloned().collect())?;
             draft.set("ca", one(&ca_file))?;
@@ -69,6 +75,7 @@ pub(super) fn set_up(
             block_on(async { Ok(tokio::time::timeout(PROBE_TIMEOUT, StoredNode::confirm(&agent)).await?) })?;
         confirmed.map_err(anyhow::Error::msg)
     };
+
     // A node that was deleted may join again with any name.
     if let Err(error) = StoredNode::check_name(&agent)
         && (reached.is_none() || confirm().is_ok())
@@ -82,6 +89,7 @@ pub(super) fn set_up(
         }
     }
     check_ports(service, &draft, &agent)?;
+
     if options.dry_run {
         draft.print();
         output::line("would start the service quiltd-agent");
@@ -94,14 +102,17 @@ pub(super) fn set_up(
     }
     draft.write()?;
     service.write_unit(if agent.runtime == RuntimeKind::Cri { WITH_CONTAINERS } else { WITH_PROCESSES })?;
+
     service.enable("restart")?;
     let name = service.wait("the node to join", options.wait_timeout, confirm)?;
-    // With its token, a node that was deleted would join again.
+
+    // The token is removed, because a node that was deleted would use it to join again.
     if agent.join_token_file.as_ref() == Some(&token_file) {
         draft.set("join-token-file", Vec::new())?;
         draft.write()?;
         quilt_durable::remove_optional(&token_file)?;
     }
+
     output::note(&format!("node {name} has joined the cluster {}", agent.cluster));
     Ok(())
 }
@@ -110,20 +121,23 @@ pub(super) fn set_defaults(draft: &mut Draft, node: Option<&StoredNode>) -> anyh
     if node.is_none_or(|node| node.has_containers) {
         draft.set_default("runtime", "cri")?;
     }
-    // Firewalls need a fixed one.
+    // Rules of firewalls need a fixed port.
     draft.set_default("kubelet-port", "10250")
 }
 
+/// Checks that the agent's ports are free, unless the agent itself runs and holds them.
 pub(super) fn check_ports(service: &Service, draft: &Draft, agent: &AgentOptions) -> anyhow::Result<()> {
     if service.is_running() {
         return Ok(());
     }
+
     let address = agent.address.unwrap_or_else(|| Ipv4Addr::UNSPECIFIED.into());
     checks::check_port("kubelet-port", SocketAddr::new(address, agent.kubelet_port))?;
     checks::check_ports(&draft.settings)
 }
 
-/// A node that finds itself unknown stops its Pods.
+/// Refuses to point an existing node at another cluster or control plane: the node would be unknown there, and would
+/// stop its Pods.
 pub(super) fn check_same_cluster(
     node: &StoredNode,
     draft: &Draft,
@@ -134,6 +148,7 @@ pub(super) fn check_same_cluster(
     if cluster == Some(&node.cluster) && trusted.is_none_or(|it| http::share_certificate(&it, ca_pem)) {
         return Ok(());
     }
+
     let error = Failure::Refused(format!("this host is the node {} of another cluster", node.name));
     Err(hinted(error, "take it out first: quiltd setup agent --remove; quiltd agent reset"))
 }

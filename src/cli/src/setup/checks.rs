@@ -1,4 +1,4 @@
-//! What `quiltd setup` checks before it changes a host.
+//! The checks that `quiltd setup` makes before it changes a host: ports, disk space, the clock, and address ranges.
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
@@ -12,13 +12,18 @@ use quilt_raft::{DISK_RESERVE_BYTES, disk_reserve};
 use super::service::run;
 use crate::client::{block_on, parse_listen};
 
-/// With less, the log and the reserve leave little room for objects.
+/// The free space below which setup warns: the Raft log and the disk reserve would leave little room for objects.
 const DISK_BYTES_MIN: u64 = 2 << 30;
 
 /// Checks all addresses that the settings listen on.
 pub(super) fn check_ports(settings: &Settings) -> anyhow::Result<()> {
-    let mut keys = settings.all.iter().map(|setting| setting.key()).filter(|key| key.ends_with("listen"));
-    keys.try_for_each(|key| settings.value(key).map_or(Ok(()), |address| check_port(key, parse_listen(address)?)))
+    let keys = settings.all.iter().map(|setting| setting.key()).filter(|key| key.ends_with("listen"));
+    for key in keys {
+        if let Some(address) = settings.value(key) {
+            check_port(key, parse_listen(address)?)?;
+        }
+    }
+    Ok(())
 }
 
 pub(super) fn check_port(key: &str, address: SocketAddr) -> anyhow::Result<()> {
@@ -28,11 +33,13 @@ pub(super) fn check_port(key: &str, address: SocketAddr) -> anyhow::Result<()> {
     })
 }
 
-/// A new replica needs the reserve. One that has data already must be able to start, to let objects be deleted.
+/// Checks the free space for `data_dir`. A new replica is refused if the disk lacks the reserve that replicas keep
+/// free. A replica with data only gets a warning, since it must be able to start so that objects can be deleted.
 pub(super) fn check_disk(data_dir: &Path, is_new: bool) -> anyhow::Result<()> {
     let Some(disk) = data_dir.ancestors().find_map(|path| rustix::fs::statvfs(path).ok()) else { return Ok(()) };
     let [free, total] = [disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize));
     let found = format!("{} has {} MiB free", data_dir.display(), free >> 20);
+
     let reserve = disk_reserve(total, DISK_RESERVE_BYTES);
     if is_new && free < reserve {
         let error =
@@ -45,18 +52,20 @@ pub(super) fn check_disk(data_dir: &Path, is_new: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Warns if the clock of this host is not synchronized by NTP.
 pub(super) fn check_time_server() {
     if run("timedatectl", &["show", "--property=NTPSynchronized", "--value"]).is_ok_and(|it| it.trim() == "no") {
         output::note("warning: the clock of this host follows no time server; run timedatectl set-ntp true");
     }
 }
 
-/// Compares the ranges of a new control plane with the routes of this host. A replica works with any range, so only one
-/// that the user has chosen is refused.
+/// Checks whether the address ranges of a new control plane contain a route of this host. A replica works with any
+/// range, so a default range only gets a warning. A range that the user has chosen is refused.
 pub(super) fn check_ranges(ranges: Ranges) -> anyhow::Result<()> {
     for ((flag, range), given) in ranges.or_defaults().into_iter().zip([ranges.pods, ranges.services]) {
         let routes = block_on(async { Ok(quilt_agent::list_routes_into(range.to_string().parse()?).await) })?;
         let Some((route, _)) = routes.first() else { continue };
+
         let found = format!("{flag} {range} contains this host's route to {route}");
         if given.is_some() {
             return Err(hinted(Failure::Refused(found), format!("choose another {flag}, or remove that route")));
@@ -66,7 +75,8 @@ pub(super) fn check_ranges(ranges: Ranges) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Finds what would keep the agent of a new node with containers from starting. `other_range` says how to get another range.
+/// Checks that no route or firewall keeps a new node with containers from using the Pod range. `other_range` is the
+/// hint on how to get another range.
 pub(super) fn check_pod_network(range: &str, other_range: &str) -> anyhow::Result<()> {
     let range = range.parse()?;
     block_on(async {
@@ -76,6 +86,7 @@ pub(super) fn check_pod_network(range: &str, other_range: &str) -> anyhow::Resul
             let error = Failure::Refused(format!("the range of Pods, {range}, contains this host's route to {route}"));
             return Err(hinted(error, format!("remove that route or link, or {other_range}")));
         }
+
         quilt_agent::check_firewall(range).await.map_err(|missing| hinted(Failure::Refused(missing.what), missing.cure))
     })
 }

@@ -1,5 +1,5 @@
-//! [`Draft`]: the configuration that `quiltd setup` is about to write. It has a file of its own, so that it never
-//! rewrites one of the operator.
+//! [`Draft`]: the configuration that `quiltd setup` is about to write. Setup writes a drop-in file of its own,
+//! `00-setup.yaml`, so that it never rewrites a file of the operator.
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
@@ -16,10 +16,10 @@ use serde_json::{Value, json};
 use super::service::write_shared;
 use crate::{Cli, arguments};
 
-/// `--join-file` takes their place.
+/// The IDs of the flags that setup does not store. `--join-file` takes the place of those for joining.
 const NOT_STORED: [&str; 3] = [config::FILE_FLAG, "join", "token_file"];
 
-/// The flags of another command, all optional. Their values are read as [`Settings`].
+/// Adds the flags of the command `T` to another command, all as optional ones. Their values are read as [`Settings`].
 #[derive(Debug)]
 pub(super) struct FlagsOf<T>(PhantomData<T>);
 
@@ -53,21 +53,23 @@ impl<T> clap::FromArgMatches for FlagsOf<T> {
 
 #[derive(Clone)]
 pub(super) struct Draft {
-    /// As the service will have them.
+    /// All settings, as the service will have them once the draft is written.
     pub(super) settings: Settings,
+    /// The path of setup's drop-in file.
     path: PathBuf,
-    /// What the file at `path` will have.
+    /// The keys and values that the drop-in file will have.
     own: BTreeMap<String, Vec<String>>,
-    /// What it has now.
+    /// The keys and values that the drop-in file has now.
     stored: BTreeMap<String, Vec<String>>,
 }
 
 impl Draft {
-    /// The present configuration, changed by the flags and variables in `matches`.
+    /// Returns the present configuration, changed by the flags and variables in `matches`.
     pub(super) fn open(role: Role, matches: &ArgMatches) -> anyhow::Result<Self> {
         for warning in arguments::check_variables() {
             output::note(&format!("warning: {warning}"));
         }
+
         let program = Cli::command();
         let path = role.default_file().with_extension("d").join("00-setup.yaml");
         let defaults = Settings::new(role, &program, &ArgMatches::default());
@@ -78,16 +80,18 @@ impl Draft {
             draft.own = stored.map(|setting| (setting.key().to_owned(), setting.values)).collect();
             draft.stored = draft.own.clone();
         }
+
         let mut given = Settings::new(role, &program, matches).all;
         given.retain(|setting| setting.is_given());
         for value in given.iter_mut().filter(|setting| setting.is_path()).flat_map(|setting| &mut setting.values) {
             *value = std::path::absolute(&value)?.display().to_string();
         }
+
         if config::other_root().is_some() {
             let data_dir = config::host_path(draft.settings.value("data-dir").unwrap_or_default());
             draft.set_default("data-dir", &data_dir.display().to_string())?;
         }
-        // The data directory has `server.env`, which overrides the other settings.
+        // The data directory is set first, because its file `server.env` overrides the other settings.
         if let Some(data_dir) = given.iter().find(|setting| setting.key() == "data-dir") {
             draft.set("data-dir", data_dir.values.clone())?;
         }
@@ -95,10 +99,11 @@ impl Draft {
         for setting in &given {
             draft.set(setting.key(), setting.values.clone())?;
         }
+
         Ok(draft)
     }
 
-    /// Without values, the key is removed.
+    /// Sets a key, or removes it if `values` is empty. Fails if another source of settings overrides the key.
     pub(super) fn set(&mut self, key: &str, values: Vec<String>) -> anyhow::Result<()> {
         for setting in self.settings.all.iter_mut().filter(|setting| setting.key() == key) {
             setting.offer(values.clone(), Source::DropIn(self.path.clone()));
@@ -107,6 +112,7 @@ impl Draft {
                 return Err(hinted(error, "change or remove it there"));
             }
         }
+
         self.own.insert(key.to_owned(), values);
         self.own.retain(|_, values| !values.is_empty());
         Ok(())
@@ -116,7 +122,7 @@ impl Draft {
         self.own.get(key) != self.stored.get(key)
     }
 
-    /// Sets a key that is set nowhere.
+    /// Sets a key unless some source of settings has set it.
     pub(super) fn set_default(&mut self, key: &str, value: &str) -> anyhow::Result<()> {
         let is_unset = self.settings.all.iter().any(|it| it.key() == key && it.source == Source::Default);
         if is_unset { self.set(key, vec![value.to_owned()]) } else { Ok(()) }
@@ -133,7 +139,7 @@ impl Draft {
         output::line(&format!("would write {}:\n{}", self.path.display(), self.text().trim_end()));
     }
 
-    /// Returns whether the file has changed.
+    /// Writes the drop-in file, and the main file if that is missing. Returns whether the drop-in file has changed.
     pub(super) fn write(&self) -> anyhow::Result<bool> {
         let role = self.settings.role.name();
         let main = self.settings.role.default_file();
@@ -145,6 +151,7 @@ impl Draft {
             );
             write_shared(&main, &text)?;
         }
+
         write_shared(&self.path, &self.text())
     }
 }

@@ -1,4 +1,5 @@
-//! `quiltd setup host`: a replica, a node and a login on one host. Each step finds what an earlier run has done.
+//! `quiltd setup host`: sets up a replica, a node and a login on one host. The command can be repeated, since each step
+//! detects what an earlier run has done.
 
 use anyhow::Context;
 use clap::ArgMatches;
@@ -20,12 +21,13 @@ use crate::login::{Login, StoredLogin};
 use crate::setup_token::{NewSetupToken, Purpose, SetupToken};
 use crate::{Command, config};
 
-/// Flags that both roles have, with different meanings, and those that this command sets itself.
+/// The flags that `setup host` does not take over from the two roles: those that have different meanings for a replica
+/// and a node, and those that the command sets itself.
 const OMITTED: [&str; 9] =
     ["data_dir", "name", "metrics_listen", "id", "initial_cluster", "server", "cluster", "ca", "join_token_file"];
-/// What Pods may not request, because the replica needs it.
+/// The resources that are reserved for the replica, and that Pods cannot request.
 const RESERVED: &str = "memory=256Mi";
-/// As k3s sets it. Charts select such nodes by it.
+/// The label of a node on a replica's host. k3s sets it too, and Helm charts select such nodes by it.
 const ROLE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 const NODES: &str = "/api/v1/nodes";
 
@@ -58,7 +60,7 @@ impl WithBothRoles for clap::Command {
 
 impl Host {
     pub(super) fn set_up(&self, matches: &ArgMatches) -> anyhow::Result<()> {
-        // The hints of the roles name flags that have another form here.
+        // Errors from the replica, the agent and their logs name flags that have another form in this command.
         let translate = |text: &str| {
             text.replace("--name", "--node-name").replace("--data-dir", "data-dir (a key in the files of /etc/quiltd)")
         };
@@ -69,36 +71,41 @@ impl Host {
         let options = &self.options;
         let replica = Service::open(Role::Server)?;
         let node = Service::open(Role::Agent)?;
-        let mut of_replica = Draft::open(Role::Server, matches)?;
-        let mut of_node = Draft::open(Role::Agent, matches)?;
-        for (draft, names) in [(&mut of_replica, &*self.tls_san), (&mut of_node, self.node_name.as_slice())] {
-            if !names.is_empty() {
-                draft.set("name", names.to_vec())?;
-            }
+        let mut replica_draft = Draft::open(Role::Server, matches)?;
+        let mut node_draft = Draft::open(Role::Agent, matches)?;
+        if !self.tls_san.is_empty() {
+            replica_draft.set("name", self.tls_san.clone())?;
         }
-        replica.check_unit().and_then(|()| node.check_unit())?;
-        config::parse(&of_replica.settings)?.check()?;
+        if let Some(name) = &self.node_name {
+            node_draft.set("name", vec![name.clone()])?;
+        }
+        replica.check_unit()?;
+        node.check_unit()?;
+        config::parse(&replica_draft.settings)?.check()?;
+
         let token = options.read_token(Purpose::Host)?;
-        let is_replica = Owner::of(of_replica.settings.data_dir(), token.is_some())?.is_some();
-        let stored = StoredNode::read(of_node.settings.data_dir()).map_err(agent_error)?;
-        let own = server::own_login(&of_replica.settings)?;
+        let is_replica = Owner::of(replica_draft.settings.data_dir(), token.is_some())?.is_some();
+        let stored = StoredNode::read(node_draft.settings.data_dir()).map_err(agent_error)?;
+        let own = server::own_login(&replica_draft.settings)?;
         let ca_pem = match &token {
             Some(token) => token.reach()?.ca_pem,
             None => files::read(&own.ca).unwrap_or_default(),
         };
         check_control_plane(
             &ca_pem,
-            is_replica.then_some(&of_replica),
-            stored.as_ref().map(|stored| (stored, &of_node)),
+            is_replica.then_some(&replica_draft),
+            stored.as_ref().map(|stored| (stored, &node_draft)),
         )?;
+
         // The node is checked first: a range cannot be changed once the replica runs.
-        if self.check_node(&node, &mut of_node, stored.as_ref())? == RuntimeKind::Cri && stored.is_none() && !is_replica
-        {
-            check_pod_network(token.as_ref(), &of_replica)?;
+        let runtime = self.check_node(&node, &mut node_draft, stored.as_ref())?;
+        if runtime == RuntimeKind::Cri && stored.is_none() && !is_replica {
+            check_pod_network(token.as_ref(), &replica_draft)?;
         }
+
         if options.dry_run {
-            server::start(&replica, &of_replica, options, self.allow_vip, token.as_ref())?;
-            of_node.print();
+            server::start(&replica, &replica_draft, options, self.allow_vip, token.as_ref())?;
+            node_draft.print();
             output::line("would start the service quiltd-agent, and log in");
             return Ok(());
         }
@@ -110,27 +117,33 @@ impl Host {
             let login = Login::of_host(Connection::new(Vec::new(), None, None), options.confirm)
                 .log_in(Some((token, Purpose::Host)));
             // An earlier run may have used the token up.
-            let connection = login
-                .map(|login| login.connection())
-                .or_else(|error| known.filter(|it| it.status().is_ok()).ok_or(error))?;
+            let connection = match login {
+                Ok(login) => login.connection(),
+                Err(error) => known.filter(|it| it.status().is_ok()).ok_or(error)?,
+            };
+
             if stored.is_none() {
-                check_node_name(&connection, &of_node)?;
+                check_node_name(&connection, &node_draft)?;
             }
             let token =
-                (!is_replica).then(|| NewSetupToken::new(Purpose::Server, None).request(&connection)).transpose()?;
-            server::start(&replica, &of_replica, options, self.allow_vip, token.as_ref())?;
+                if is_replica { None } else { Some(NewSetupToken::new(Purpose::Server, None).request(&connection)?) };
+            server::start(&replica, &replica_draft, options, self.allow_vip, token.as_ref())?;
             connection
         } else {
-            server::start(&replica, &of_replica, options, self.allow_vip, None)?;
+            server::start(&replica, &replica_draft, options, self.allow_vip, None)?;
             known.unwrap_or_else(|| own.connection())
         };
+
         let connection = self.refresh_login(&replica, connection)?;
-        let data_dir = of_node.settings.data_dir().to_owned();
-        check_membership(&connection, &of_replica)?;
+        let data_dir = node_draft.settings.data_dir().to_owned();
+        check_membership(&connection, &replica_draft)?;
+
         // A node that was deleted meanwhile needs a token too.
-        agent::set_up(&node, of_node, options, Some(NewSetupToken::new(Purpose::Agent, None).request(&connection)?))?;
+        let agent_token = NewSetupToken::new(Purpose::Agent, None).request(&connection)?;
+        agent::set_up(&node, node_draft, options, Some(agent_token))?;
         let name = StoredNode::read(&data_dir).map_err(agent_error)?.context("the node was removed again")?.name;
         node.wait("the node to be ready", options.wait_timeout, || label_ready_node(&connection, &name))?;
+
         packages::check_kubectl(options);
         output::line(&format!("node {name} is ready; try: kubectl get nodes"));
         if is_first {
@@ -152,6 +165,8 @@ impl Host {
         if draft.settings.value("runtime") == Some("cri") {
             draft.set_default("system-reserved", RESERVED)?;
         }
+
+        // The settings must parse before the replica runs, so placeholders stand in for those that come from its token.
         let mut whole = draft.clone();
         for (key, stand_in) in [("server", DEFAULT_ADDRESS), ("cluster", "default"), ("ca", "ca.crt")] {
             whole.set_default(key, stand_in)?;
@@ -159,6 +174,7 @@ impl Host {
         let Command::Agent(command) = config::parse(&whole.settings)?.command else {
             anyhow::bail!("expected an agent")
         };
+
         let agent = command.options()?;
         agent::check_ports(service, draft, &agent)?;
         if agent.runtime == RuntimeKind::Cri {
@@ -174,6 +190,7 @@ impl Host {
                 Err(error) if exit::is_temporary(&error) => Err(error),
                 answer => Ok(answer),
             })?;
+
         let refuse = |error| {
             Failure::Usage(format!(
                 "--join-file is required, since this host has no valid key: {}",
@@ -196,17 +213,20 @@ fn check_pod_network(token: Option<&SetupToken>, replica: &Draft) -> anyhow::Res
     }
 }
 
-/// Hosts from one image often have one name. That is found before their replicas get a vote.
+/// Refuses a node name that the cluster has already, before this host's replica gets a vote. Hosts from one disk image
+/// often have the same name.
 fn check_node_name(connection: &Connection, node: &Draft) -> anyhow::Result<()> {
     let name =
         node.settings.value("name").map(str::to_owned).or_else(machine::hostname).unwrap_or_default().to_lowercase();
     if name.is_empty() || connection.get::<Value>(&format!("{NODES}/{name}")).is_err() {
         return Ok(());
     }
+
     Err(Failure::Refused(format!("the cluster has a node {name} already")))
         .hint(format!("choose another --node-name; or, if that host is gone, run: kubectl delete node {name}"))
 }
 
+/// Fails if the replica on this host was removed from the control plane.
 fn check_membership(connection: &Connection, replica: &Draft) -> anyhow::Result<()> {
     let data_dir = replica.settings.data_dir();
     let status = connection.status()?;
@@ -214,6 +234,7 @@ fn check_membership(connection: &Connection, replica: &Draft) -> anyhow::Result<
     if status.joining.contains(&id) || status.members.iter().any(|member| member.id == id) {
         return Ok(());
     }
+
     Err(Failure::Refused(format!("replica {id} on this host was removed from the control plane"))).hint(format!(
         "run systemctl stop quiltd, move {} away, and repeat this command with --join-file",
         data_dir.display()
@@ -224,7 +245,7 @@ fn has_ca(file: &std::path::Path, ca_pem: &str) -> bool {
     files::read(file).is_ok_and(|own| http::share_certificate(&own, ca_pem))
 }
 
-/// Refuses a host whose replica or node belongs elsewhere, before its login is replaced.
+/// Refuses a host whose replica or node belongs to another control plane, before its login is replaced.
 fn check_control_plane(
     ca_pem: &str,
     replica: Option<&Draft>,
@@ -242,13 +263,14 @@ fn check_control_plane(
     node.map_or(Ok(()), |(node, draft)| agent::check_same_cluster(node, draft, Some("default"), ca_pem))
 }
 
-/// Fails while the node is not ready.
+/// Gives the Node the label [`ROLE_LABEL`]. Fails while the Node is not ready.
 fn label_ready_node(connection: &Connection, name: &str) -> anyhow::Result<()> {
     let nodes: Value = connection.get(NODES)?;
     let is_own = |node: &&Value| field::text(node, &["metadata", "annotations", well_known::NAME]) == Some(name);
     let mut node = field::items(&nodes, &["items"]).iter().find(is_own).context("its Node does not exist")?.clone();
     let ready = condition::get(&node, "Ready").unwrap_or(&Value::Null);
     anyhow::ensure!(ready["status"] == "True", "{}", field::text_or_empty(ready, &["message"]));
+
     field::set(&mut node, &["metadata", "labels", ROLE_LABEL], "true");
     let path = format!("{NODES}/{}", field::text_or_empty(&node, &["metadata", "name"]));
     connection.execute(&Method::PUT, &path, &node)

@@ -1,4 +1,5 @@
-//! `quiltd setup`: makes this host a replica or a node, under systemd.
+//! `quiltd setup`: makes this host a replica, a node or both, as services of systemd. This file has the command line,
+//! and passes each subcommand to its module.
 
 mod agent;
 mod checks;
@@ -23,7 +24,7 @@ use super::client::{Connection, duration};
 use super::confirm::Confirm;
 use crate::setup_token::{NewSetupToken, Purpose, SetupToken};
 
-/// The heading of the flags that `setup` only stores.
+/// The heading in the help for the flags that `setup` only stores in the configuration.
 pub(super) const STORED_FLAGS: &str = "Settings, which are stored in /etc/quiltd";
 
 /// Make this host a replica, a node or both under systemd, and make tokens for further hosts.
@@ -117,23 +118,27 @@ impl Options {
 }
 
 impl Setup {
-    /// `matches` has the settings.
+    /// Runs the subcommand. `matches` has the flags that are stored as settings.
     pub(crate) fn run(self, matches: &ArgMatches) -> anyhow::Result<()> {
         let (role, options, allow_vip) = match self.verb {
             Verb::Token { token, connection } => return token.print(&connection),
             Verb::Host(host) if host.options.remove => {
-                let remove = |role| remove(&Service::open(role)?, &Draft::open(role, matches)?, &host.options);
-                return [Role::Agent, Role::Server].into_iter().try_for_each(remove);
+                for role in [Role::Agent, Role::Server] {
+                    remove(&Service::open(role)?, &Draft::open(role, matches)?, &host.options)?;
+                }
+                return Ok(());
             }
             Verb::Host(host) => return host.set_up(matches),
             Verb::Server { options, allow_vip, .. } => (Role::Server, options, allow_vip),
             Verb::Agent { options, .. } => (Role::Agent, options, false),
         };
+
         let service = Service::open(role)?;
         let draft = Draft::open(role, matches)?;
         if options.remove {
             return remove(&service, &draft, &options);
         }
+
         service.check_unit()?;
         match role {
             Role::Server => server::set_up(&service, &draft, &options, allow_vip),
@@ -142,6 +147,7 @@ impl Setup {
     }
 }
 
+/// Stops and removes a service after a confirmation. Its data and configuration stay.
 fn remove(service: &Service, draft: &Draft, options: &Options) -> anyhow::Result<()> {
     let name = service.name();
     let data_dir = draft.settings.data_dir().display();
@@ -149,10 +155,12 @@ fn remove(service: &Service, draft: &Draft, options: &Options) -> anyhow::Result
         Role::Server => "only quiltd operator raft remove ends a membership",
         Role::Agent => "Pods keep running until quiltd agent reset",
     };
+
     if options.dry_run {
         output::line(&format!("would stop and remove the service {name}; {data_dir} stays, and {rest}"));
         return Ok(());
     }
+
     options.confirm.ask(&format!("Stop and remove the service {name}? {data_dir} stays."))?;
     service.remove()?;
     output::line(&format!("removed the service {name}; {data_dir} stays, and {rest}"));

@@ -1,4 +1,5 @@
-//! The programs of the distribution that a host needs. They are installed on request, and named otherwise.
+//! Checks for the programs that a host needs from its Linux distribution. Missing programs are installed with
+//! `--install-packages`, and otherwise named in a hint.
 
 use std::collections::BTreeSet;
 
@@ -9,6 +10,7 @@ use quilt_host::output;
 use super::Options;
 use super::service::run;
 
+/// Checks that the host can run containers, after installing what is missing if the options ask for that.
 pub(super) fn check_containers(containers: &ContainerOptions, options: &Options) -> anyhow::Result<()> {
     let missing: BTreeSet<&str> =
         quilt_agent::list_missing(containers).iter().flat_map(|it| it.packages).copied().collect();
@@ -21,12 +23,14 @@ pub(super) fn check_containers(containers: &ContainerOptions, options: &Options)
         }
         install(&missing)?;
     }
+
     let offer = if can_install && !options.install_packages { "; or add --install-packages" } else { "" };
     let add_hints = |text: &str| format!("{text}{offer}; or run Pods as processes, with --runtime process");
     quilt_agent::check_host(containers).map_err(|error| exit::reworded(agent_error(error), add_hints))
 }
 
-/// A cluster works without kubectl, so its lack is only a warning. Debian 13 has a package, and Ubuntu a snap.
+/// Installs kubectl on request, and warns if it is missing: a cluster works without it. Debian 13 has it as a package,
+/// and Ubuntu as a snap.
 pub(super) fn check_kubectl(options: &Options) {
     let snap = |error| {
         find_program("snap").ok_or(error).and_then(|_| run("snap", &["install", "--classic", "kubectl"]).map(drop))
@@ -39,16 +43,19 @@ pub(super) fn check_kubectl(options: &Options) {
             Err(error) => format!("cannot install kubectl ({}): use it on another machine", exit::first_line(&error)),
         },
     };
+
     output::note(&format!("warning: {why}, or get it from https://kubernetes.io/docs/tasks/tools/"));
 }
 
 fn install(packages: &[&str]) -> anyhow::Result<()> {
     output::note(&format!("installing {}", packages.join(" ")));
-    // One source that cannot be reached need not be that of these packages.
+    // A failed update is only a warning: the package source that cannot be reached may not be needed.
     if let Err(error) = run("apt-get", &["update"]) {
         output::note(&format!("warning: {}", exit::first_line(&error)));
     }
-    // A new host often installs its updates at the same time. No package that conflicts is removed, such as Docker's containerd.
+
+    // The lock timeout lets a new host finish its automatic updates. `--no-remove` keeps conflicting packages, such as
+    // Docker's containerd.
     let command = "DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-remove --no-install-recommends -o DPkg::Lock::Timeout=300";
     run("env", &command.split(' ').chain(packages.iter().copied()).collect::<Vec<_>>()).map(drop)
 }

@@ -1,4 +1,5 @@
-//! `quiltd setup server`.
+//! `quiltd setup server`: checks this host, writes the replica's configuration and systemd unit, starts the replica,
+//! and waits until it serves.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -23,7 +24,8 @@ use crate::setup_token::{NewSetupToken, Purpose, SetupToken};
 use crate::{Command, config};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a replica may take to serve at another address, which only one that is alone can.
+/// How long to wait for a replica whose host has lost its former address. Only a replica that is alone can serve at a
+/// new one.
 const MOVED_TIMEOUT: Duration = Duration::from_secs(20);
 /// The only directory that the unit may write without a drop-in.
 const STATE_DIRECTORY: &str = "/var/lib/quiltd";
@@ -35,10 +37,12 @@ pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, allow_
     if options.dry_run {
         return Ok(());
     }
+
     let login = own_login(&draft.settings)?;
     if login.token_file.exists() {
         login.store_if_first()?;
     }
+
     if is_first {
         let connection = login.connection();
         service.wait("the first keys", options.wait_timeout, || connection.status())?;
@@ -46,6 +50,7 @@ pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, allow_
         NewSetupToken::first().iter().try_for_each(|token| token.print(&connection))?;
         output::note("give each to --join-file of: quiltd setup server, quiltd setup agent, quiltd login");
     }
+
     if login.token_file.exists() {
         output::note("for more tokens: quiltd setup token server|agent|login");
     } else if token.is_some() {
@@ -60,7 +65,7 @@ pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, allow_
     Ok(())
 }
 
-/// The login with the first admin key, which only the first replica has.
+/// Returns the login with the first admin key. Only the first replica has the file of that key.
 pub(super) fn own_login(settings: &Settings) -> anyhow::Result<StoredLogin> {
     let paths = ReplicaFiles::new(settings.data_dir());
     Ok(StoredLogin { addresses: vec![own_url(settings)?], ca: paths.serving_ca(), token_file: paths.new_admin_key() })
@@ -79,6 +84,7 @@ pub(super) fn start(
     config::parse(settings)?.check()?;
     let owner = Owner::of(data_dir, token.is_some())?;
     let was_running = service.is_running();
+
     if owner.is_none() {
         check_free(data_dir, was_running)?;
     }
@@ -94,6 +100,7 @@ pub(super) fn start(
     }
     checks::check_time_server();
     let reached = token.map(SetupToken::reach).transpose()?;
+
     if options.dry_run {
         draft.print();
         output::line(&match (&owner, &reached) {
@@ -109,13 +116,16 @@ pub(super) fn start(
     if let Some((token, reached)) = token.zip(reached) {
         join(draft, token, reached.url)?;
     }
-    // A replica that still runs as root would write further files. systemd hands them over at its next start.
+
+    // The data of a running replica keeps its owner, since a replica that runs as root would write further files.
+    // systemd changes their owner at the next start.
     let mut own = if was_running { Vec::new() } else { vec![data_dir] };
     if let Some(directory) = audit_directory(settings).filter(|directory| !directory.exists()) {
         service::create_shared_dir(directory)?;
         own.push(directory);
     }
     service::give_to_user(&own)?;
+
     let has_new_settings = draft.write()?;
     let floating = include_str!("../../../quiltd/systemd/floating-address.conf");
     let has_new_rights = allow_vip && service.write_drop_in(service::FLOATING_ADDRESS, floating)?;
@@ -132,14 +142,16 @@ pub(super) fn start(
     let paths = ReplicaFiles::new(data_dir);
     // A replica with data may be the first of several to start, and cannot be ready then.
     let check = if owner.is_some() && token.is_none() { "livez" } else { "readyz" };
-    let lost = owner.as_ref().filter(|_| settings.value("peer-advertise").is_none()).and_then(find_lost_address);
+    let has_fixed_address = settings.value("peer-advertise").is_some();
+    let lost = if has_fixed_address { None } else { owner.as_ref().and_then(find_lost_address) };
     let timeout = if lost.is_some() { options.wait_timeout.min(MOVED_TIMEOUT) } else { options.wait_timeout };
     let advice = token.is_some().then(|| advise_on_firewall(settings));
     let probe_health = || probe(&paths, &format!("{url}/{check}"));
     let served = service.wait_with_advice("the replica to serve", timeout, advice.as_deref(), probe_health);
     served.map_err(|error| lost.map_or(error, |lost| Failure::Refused(lost).into()))?;
+
     let id = Owner::of(data_dir, false)?.map(|owner| owner.replica.0).unwrap_or_default();
-    // Otherwise a login that follows at once would not learn of this replica.
+    // Wait until the replica has advertised its address, so that a login that follows at once learns of it.
     if token.is_some() && !url.starts_with("https://127.0.0.1:") {
         service.wait("clients to find it", options.wait_timeout, || {
             let replicas = probe(&paths, &format!("{url}/readyz"))?;
@@ -147,6 +159,7 @@ pub(super) fn start(
             Ok(())
         })?;
     }
+
     output::note(&format!("replica {id} serves at {url}"));
     Ok(())
 }
@@ -162,19 +175,21 @@ fn advise_on_firewall(settings: &Settings) -> String {
     format!("the other replicas must reach port {port} of this host, so with ufw run: ufw allow {port}/tcp")
 }
 
-/// Says which address this host has lost, if the others dial the replica there.
+/// Returns a message if this host no longer has the address at which the other replicas dial this one.
 fn find_lost_address(owner: &Owner) -> Option<String> {
     let initial = || owner.initial_cluster.iter().find(|(id, _)| *id == owner.replica).map(|(_, address)| address);
     describe_lost_address(owner.replica, owner.joined.as_ref().map(|joined| &joined.address).or_else(initial)?)
 }
 
-/// The directory of a new replica goes to its user with all that is in it.
+/// Checks that a new replica can have `data_dir` to itself, since the directory is given to the replica's user with all
+/// that is in it.
 fn check_free(data_dir: &Path, is_running: bool) -> anyhow::Result<()> {
     let shown = data_dir.display();
     if is_running {
         return Err(Failure::Refused(format!("a replica runs on this host, but its data is not in {shown}")))
             .hint("stop it first: systemctl stop quiltd");
     }
+
     let mut entries = std::fs::read_dir(data_dir).into_iter().flatten().flatten();
     let is_ours = data_dir.ends_with(STATE_DIRECTORY.trim_start_matches('/')) || data_dir.join("tls").exists();
     if !is_ours && entries.any(|entry| entry.file_name() != "lost+found") {
@@ -191,9 +206,11 @@ fn join(draft: &Draft, token: &SetupToken, url: String) -> anyhow::Result<()> {
     joining.set("join", vec![url])?;
     joining.set("token-file", vec![file.display().to_string()])?;
     let Command::Server(server) = config::parse(&joining.settings)?.command else { return Ok(()) };
+
     files::write_private(&file, token.secret.as_bytes())?;
     let joined = server.owner();
     std::fs::remove_file(file)?;
+    // The hints of the join name the command that makes tokens for `quiltd server`.
     let reword = |text: &str| text.replace("quiltd token create", "quiltd setup token server");
     joined.map(drop).map_err(|error| exit::reworded(error, reword))
 }
@@ -202,15 +219,17 @@ fn audit_directory(settings: &Settings) -> Option<&Path> {
     Path::new(settings.value("audit-log-path")?).parent()
 }
 
-/// What the unit has to allow for these settings.
+/// Returns the lines of the unit's drop-in that allow the directories and ports of these settings.
 fn unit_lines(settings: &Settings) -> String {
     let escape = |path: &Path| path.display().to_string().replace('%', "%%");
     let written = [settings.data_dir()].into_iter().chain(audit_directory(settings));
     let written = written.filter(|path| !path.starts_with(STATE_DIRECTORY));
     let mut lines: String = written.map(|path| format!("ReadWritePaths=\"{}\"\n", escape(path))).collect();
+
     if settings.data_dir() != Path::new(STATE_DIRECTORY) {
         lines += &format!("EnvironmentFile=\nEnvironmentFile=-{}/server.env\n", escape(settings.data_dir()));
     }
+
     let addresses = settings.all.iter().filter(|it| it.key().ends_with("listen")).flat_map(|it| &it.values);
     if addresses.filter_map(|it| parse_listen(it).ok()).any(|it| (1..1024).contains(&it.port())) {
         lines += "CapabilityBoundingSet=CAP_NET_BIND_SERVICE\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n";
@@ -224,7 +243,7 @@ fn own_url(settings: &Settings) -> anyhow::Result<String> {
     Ok(format!("https://{address}").trim_end_matches(":443").to_owned())
 }
 
-/// Returns the replicas that the response names.
+/// Requests a health endpoint, and returns the addresses of the replicas that the response advertises.
 fn probe(paths: &ReplicaFiles, url: &str) -> anyhow::Result<BTreeMap<u64, SocketAddr>> {
     let client = http::client(Some(&files::read(&paths.serving_ca())?), PROBE_TIMEOUT)?;
     let response = block_on(async { Ok(client.get(url).send().await?.error_for_status()?) })?;

@@ -1,4 +1,5 @@
-//! [`Service`]: the systemd unit of a role, and its user.
+//! [`Service`]: installs, starts and removes the systemd unit of a replica or an agent. Also creates the Linux user of
+//! replicas, and files that all users can read.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -12,7 +13,7 @@ use quilt_host::output;
 use quilt_host::tls::files::{self, ReplicaFiles};
 
 const USER: &str = "quiltd";
-/// As in the units.
+/// The path of the program in the unit files.
 pub(super) const PROGRAM: &str = "/usr/local/bin/quiltd";
 pub(super) const PACKAGED_PROGRAM: &str = "/usr/bin/quiltd";
 const HEADING: &str = "# Written by quiltd setup. Make your own changes with systemctl edit.\n";
@@ -32,6 +33,7 @@ impl Service {
         if other_root().is_some() {
             return Ok(Self { role, program: PROGRAM.into() });
         }
+
         if !rustix::process::geteuid().is_root() {
             return Err(Failure::Refused("this command needs root".into())).hint("run it with sudo");
         }
@@ -60,7 +62,8 @@ impl Service {
         files::read(&self.unit()).ok().filter(|text| !text.starts_with(HEADING))
     }
 
-    /// Refuses if our unit could not run this program, or would drop the settings in the present one.
+    /// Refuses if the unit of `quiltd setup` could not run this program, or would drop the settings of the present
+    /// unit.
     pub(super) fn check_unit(&self) -> anyhow::Result<()> {
         let program = self.program.display();
         if ["/home", "/root", "/tmp", "/var/tmp"].iter().any(|hidden| self.program.starts_with(hidden)) {
@@ -92,13 +95,15 @@ impl Service {
             files::rename(&unit, &kept)?;
             output::note(&format!("the former unit is now {}", kept.display()));
         }
+
         let text = match self.role {
             Role::Server => include_str!("../../../quiltd/systemd/quiltd.service"),
             Role::Agent => include_str!("../../../quiltd/systemd/quiltd-agent.service"),
         };
         let text = format!("{HEADING}{}", text.replace(PROGRAM, &self.program.display().to_string()));
         let is_new = !self.is_packaged() && write_shared(&unit, &text)?;
-        Ok(self.write_drop_in(SETTINGS, &format!("[Service]\n{lines}"))? || is_new || is_replaced)
+        let has_new_drop_in = self.write_drop_in(SETTINGS, &format!("[Service]\n{lines}"))?;
+        Ok(has_new_drop_in || is_new || is_replaced)
     }
 
     pub(super) fn write_drop_in(&self, name: &str, text: &str) -> anyhow::Result<bool> {
@@ -131,6 +136,7 @@ impl Service {
         probe: impl Fn() -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
         output::note(&format!("waiting for {what}"));
+
         let started = Instant::now();
         loop {
             std::thread::sleep(POLL_INTERVAL);
@@ -149,15 +155,19 @@ impl Service {
         }
     }
 
-    /// Adds the error with which the service has ended, and its hint. Without one, it prints the end of the log.
+    /// Adds to `error` the error and hint with which the service has ended, according to its log. If there are none,
+    /// prints the end of the log.
     fn explain(&self, error: anyhow::Error, advice: Option<&str>) -> anyhow::Error {
         let log = run("journalctl", &["-u", self.name(), "-n", "10", "-o", "cat"]).unwrap_or_default();
-        if let Some((_, last)) = format!("\n{log}").rsplit_once("\nerror: ").filter(|_| !self.is_running()) {
+        if let Some((_, last)) = format!("\n{log}").rsplit_once("\nerror: ")
+            && !self.is_running()
+        {
             let mut lines = last.lines();
             let own = anyhow::anyhow!("{}: {}", exit::first_line(&error), lines.next().unwrap_or_default());
             let hint = lines.find_map(|line| line.strip_prefix("hint: ")).unwrap_or("correct that");
             return hinted(own, format!("{hint}; then repeat quiltd setup, since systemd may keep trying until then"));
         }
+
         output::note(log.trim_end());
         let advice = advice.map(|advice| format!("{advice}; else ")).unwrap_or_default();
         hinted(error, format!("{advice}see journalctl -u {}; quiltd setup can be repeated", self.name()))

@@ -14,7 +14,8 @@ use super::service::{PACKAGED_PROGRAM, PROGRAM, Service};
 use crate::client::block_on;
 use crate::confirm::Confirm;
 
-/// What `install.sh` puts below `/usr/local/share`, besides the man pages. A directory follows its files.
+/// The files that `install.sh` puts below `/usr/local/share`, besides the man pages. Each directory is listed after its
+/// files.
 const SHARED: &str = "bash-completion/completions/quiltd fish/vendor_completions.d/quiltd.fish zsh/site-functions/_quiltd \
     doc/quiltd/LICENSE doc/quiltd/THIRD-PARTY doc/quiltd \
     quiltd/alerts.yaml quiltd/dashboard.json quiltd/quiltd.service quiltd/quiltd-agent.service quiltd";
@@ -37,10 +38,12 @@ impl Uninstall {
         services.iter().try_for_each(Service::check_own_settings)?;
         let node = data_dir(Role::Agent)?;
         let replica = data_dir(Role::Server)?;
+
         self.confirm
             .ask("Stop quiltd on this host, kill its Pods, and remove its images and its program? Data stays.")?;
         services.iter().try_for_each(Service::remove)?;
         output::line("removed the services");
+
         match Reset::open(&node) {
             Ok(Some(reset)) => {
                 block_on(async { Box::pin(reset.remove_pods(output::line)).await.map_err(agent_error) })?;
@@ -48,7 +51,8 @@ impl Uninstall {
             Ok(None) | Err(AgentError::NoDataDirectory { .. }) => {}
             Err(error) => return Err(agent_error(error)),
         }
-        // Only this program can remove what an agent with another data directory has left.
+
+        // The program has to stay while another agent's network exists, since only the program can remove that.
         if host_path("/sys/class/net/quiltvx").exists() {
             return Err(Failure::Refused(format!(
                 "this host has the Pod network of an agent whose data is not in {}",
@@ -56,6 +60,7 @@ impl Uninstall {
             )))
             .hint("stop that agent, set its data-dir in /etc/quiltd/agent.yaml, and repeat this command");
         }
+
         remove_program()?;
         let kept = [
             (replica, "the replica's state, keys and backups"),
@@ -69,7 +74,8 @@ impl Uninstall {
     }
 }
 
-/// The program goes last, so that the command can be repeated after an error.
+/// Removes the man pages, the shared files and the program. The program goes last, so that the command can be repeated
+/// after an error.
 fn remove_program() -> anyhow::Result<()> {
     let share = host_path("/usr/local/share");
     let program = host_path(PROGRAM);
@@ -78,6 +84,7 @@ fn remove_program() -> anyhow::Result<()> {
     let mut paths: Vec<PathBuf> =
         pages.filter(|page| is_ours(&page.file_name().to_string_lossy())).map(|page| page.path()).collect();
     paths.extend(SHARED.split(' ').map(|name| share.join(name)).chain([program.clone()]));
+
     let had_program = program.exists();
     for path in paths {
         if path.is_dir() {
@@ -86,6 +93,7 @@ fn remove_program() -> anyhow::Result<()> {
             quilt_durable::remove_optional(&path).with_context(|| format!("cannot remove {}", path.display()))?;
         }
     }
+
     if had_program {
         output::line(&format!("removed {}, its man pages and its completions", program.display()));
     }

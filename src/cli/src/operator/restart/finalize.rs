@@ -1,4 +1,7 @@
-//! `quiltd operator finalize`: ends the hold of the feature level.
+//! `quiltd operator finalize`: ends an upgrade by letting the feature level rise.
+//!
+//! The *feature level* decides which features the replicas may write to their data. A *hold* keeps the level from
+//! rising, so that the earlier release can still read the data.
 
 use std::time::Duration;
 
@@ -39,6 +42,7 @@ fn levels_of(status: &Status) -> FeatureLevels {
     status.feature_level.as_deref().cloned().unwrap_or_default()
 }
 
+/// Describes a replica that keeps the feature level from rising, if there is one.
 fn find_laggard(status: &Status) -> Option<String> {
     let FeatureLevels { highest_supported, held_back_by, .. } = levels_of(status);
     held_back_by
@@ -50,12 +54,14 @@ impl Finalize {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         let plane = Plane(&self.connection);
         let status = plane.settled_status(find_laggard)?;
+
         let RestartState { roll, hold } = plan::collect_state(&status);
         refuse_running(roll.as_ref())?;
         if let Some(laggard) = find_laggard(&status) {
             let hint = "install the new release on its host, then quiltd operator restart";
             return Err(hinted(Failure::Refused(laggard), hint));
         }
+
         let mut levels = levels_of(&status);
         let from = levels.in_force;
         let to = levels.highest_supported;
@@ -64,9 +70,11 @@ impl Finalize {
             (false, true) => format!("end the hold; no replica supports more than feature level {from}"),
             (false, false) => "nothing to do: the feature level is not held".to_owned(),
         };
+
         if self.dry_run {
             return self.output.show(&levels, |_| output::line(&change));
         }
+
         output::note(&change);
         if hold.is_held {
             if from < to {
@@ -75,16 +83,20 @@ impl Finalize {
             let hold = Hold { id: plan::next_id(&status, hold.id), is_held: false };
             plane.spread_state(&RestartState { roll: None, hold }, self.wait_timeout)?;
         }
+
         let mut noted = None;
         plane.wait_for(self.wait_timeout, |status| {
             levels = levels_of(status);
-            let obstacle = feature_level(status).filter(|_| levels.in_force < to);
-            if let Some(new) = obstacle.as_ref().filter(|_| obstacle != noted) {
+            let obstacle = if levels.in_force < to { feature_level(status) } else { None };
+            if obstacle != noted
+                && let Some(new) = &obstacle
+            {
                 output::note(&format!("waiting: {new}"));
             }
             noted.clone_from(&obstacle);
             Ok(obstacle)
         })?;
+
         self.output.show(&levels, |levels| output::line(&format!("feature level: {}", levels.in_force)))
     }
 }

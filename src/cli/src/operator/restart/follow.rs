@@ -14,7 +14,7 @@ use super::plane::{POLL_INTERVAL, Plane};
 use super::{Restart, join_names};
 use crate::status::{count_restarted, version};
 
-/// A step that takes longer says what it waits for.
+/// After a step has taken this long, the command says what it is waiting for.
 const QUIET_TIME: Duration = Duration::from_secs(10);
 
 struct Progress<'a> {
@@ -24,17 +24,20 @@ struct Progress<'a> {
     gate: Gate,
     /// The replicas whose restart was printed.
     announced: BTreeSet<u64>,
+    /// The lines that were printed, so that each appears only once.
     printed: BTreeSet<String>,
+    /// When the last line was printed. `--wait-timeout` counts from then.
     last_step: Instant,
 }
 
-/// Returns when the roll is complete.
+/// Hands the roll to the replicas, and prints its progress until it is complete.
 pub(super) fn follow_roll(command: &Restart, roll: Roll, hold: Hold) -> anyhow::Result<RestartState> {
     let announced = roll.replicas.iter().filter(|step| step.is_done).map(|step| step.id).collect();
     let gate = Gate::default();
     let printed = BTreeSet::new();
     let last_step = Instant::now();
     let mut progress = Progress { command, roll, hold, gate, announced, printed, last_step };
+
     let mut noted = String::new();
     loop {
         let obstacle = match progress.advance() {
@@ -43,6 +46,7 @@ pub(super) fn follow_roll(command: &Restart, roll: Roll, hold: Hold) -> anyhow::
             Err(error) if exit::is_temporary(&error) => exit::first_line(&error),
             Err(error) => return Err(error),
         };
+
         let waited = progress.last_step.elapsed();
         if waited >= command.wait_timeout {
             let error = Failure::TimedOut(format!("still waiting after {:?}: {obstacle}", command.wait_timeout));
@@ -68,12 +72,14 @@ impl Progress<'_> {
         }
     }
 
-    /// Returns what the roll waits for.
+    /// Exchanges the state of the roll with the replicas once. Returns what the roll waits for, or `None` if it is
+    /// complete.
     fn advance(&mut self) -> anyhow::Result<Option<String>> {
         let plane = Plane(&self.command.connection);
         let status = plane.leader_status()?;
         self.observe_roll(&status)?;
         plane.submit_state(&self.state(), &status)?;
+
         if let Some(obstacle) = self.gate.find_obstacle(&self.roll, &status) {
             return Ok(Some(obstacle));
         }
@@ -87,8 +93,9 @@ impl Progress<'_> {
         if !plan::collect_state(&status).roll.as_ref().is_some_and(plan::is_complete) {
             return Ok(Some("agents restart after their next heartbeat".to_owned()));
         }
-        self.command
-            .print_skipped(&self.roll, &self.command.list_agents_left(&self.roll, &status)?.unwrap_or_default());
+
+        let agents_left = self.command.list_agents_left(&self.roll, &status)?.unwrap_or_default();
+        self.command.print_skipped(&self.roll, &agents_left);
         self.print_step(&format!("restarted {}", count_restarted(&self.roll)));
         if self.hold.is_held {
             self.print_step("the feature level is held until quiltd operator finalize");
@@ -96,15 +103,17 @@ impl Progress<'_> {
         Ok(None)
     }
 
-    /// Takes over and prints what has happened. Fails if the roll has stopped.
+    /// Merges the replicas' state of the roll into ours, and prints what has happened. Fails if the roll has stopped.
     fn observe_roll(&mut self, status: &Status) -> anyhow::Result<()> {
         let mut state = self.state();
         plan::merge_state(&mut state, &plan::collect_state(status));
         let Some(roll) = state.roll.filter(|roll| roll.id == self.roll.id) else {
             return Err(hinted(anyhow!("another restart has replaced this one"), "quiltd operator restart --resume"));
         };
-        (self.roll, self.hold) = (roll, state.hold);
+        self.roll = roll;
+        self.hold = state.hold;
         plan::mark_restarted(&mut self.roll, status);
+
         let roll = self.roll.clone();
         if let Some(backup) = &roll.backup {
             self.print_step(&format!("backup: {backup}"));
@@ -118,6 +127,7 @@ impl Progress<'_> {
         if let Some(steps) = roll.agents.filter(|steps| !steps.batch.is_empty()) {
             self.print_step(&format!("restarting agents: {}", join_names(steps.batch.into_values().collect())));
         }
+
         match roll.stopped {
             None => Ok(()),
             Some(Stop::Cancelled) => bail!("the restart was cancelled after {}", count_restarted(&self.roll)),

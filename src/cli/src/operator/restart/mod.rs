@@ -1,4 +1,8 @@
-//! `quiltd operator restart`: shows the plan, hands it to the replicas, and follows it.
+//! `quiltd operator restart`: a rolling restart, or *roll*, of all replicas and optionally all agents.
+//!
+//! The command shows the plan, hands it to the replicas, and follows their progress. The replicas carry out the plan by
+//! themselves. A *hold* keeps the feature level from rising afterwards, so that the earlier release can still read the
+//! data.
 
 pub(super) mod finalize;
 mod follow;
@@ -75,9 +79,10 @@ impl Restart {
         let plane = Plane(&self.connection);
         let is_new = !self.cancel && !self.resume;
         let is_idle = |status: &Status| !plan::collect_state(status).roll.as_ref().is_some_and(plan::is_running);
-        let status =
-            plane.settled_status(|status| plan::find_weakness(status).filter(|_| is_new && is_idle(status)))?;
+        let status = plane
+            .settled_status(|status| if is_new && is_idle(status) { plan::find_weakness(status) } else { None })?;
         let RestartState { roll: last, mut hold } = plan::collect_state(&status);
+
         if self.cancel {
             let roll = Roll { stopped: Some(Stop::Cancelled), ..require_unfinished(last, "cancel")? };
             let line = format!("cancelled after {}", count_restarted(&roll));
@@ -85,16 +90,19 @@ impl Restart {
             plane.spread_state(&state, self.wait_timeout)?;
             return self.output.show(&state, |_| output::line(&line));
         }
+
         let was_running = last.as_ref().is_some_and(plan::is_running);
         let roll = if is_new { self.plan_roll(last.as_ref(), &status)? } else { resume_roll(last, &status)? };
         refuse_outdated_replica(&roll, &status)?;
         if self.hold {
             hold = Hold { id: plan::next_id(&status, hold.id), is_held: true };
         }
+
         self.print_plan(&roll, hold, &status)?;
         if self.dry_run {
             return self.output.show(&RestartState { roll: Some(roll), hold }, |_| {});
         }
+
         if !was_running {
             self.confirm.ask("Restart them?")?;
         }
@@ -111,6 +119,7 @@ impl Restart {
                 "start it, or remove it with quiltd operator raft remove ID; see quiltd status",
             ));
         }
+
         Ok(Roll {
             id: plan::next_id(status, last.map_or(0, |last| last.id)),
             skips_backup: self.no_backup,
@@ -127,7 +136,10 @@ impl Restart {
     }
 
     fn print_plan(&self, roll: &Roll, hold: Hold, status: &Status) -> anyhow::Result<()> {
-        let mut steps = Vec::from_iter(plan::needs_backup(roll).then(|| "take a backup".to_owned()));
+        let mut steps = Vec::new();
+        if plan::needs_backup(roll) {
+            steps.push("take a backup".to_owned());
+        }
         if hold.is_held {
             steps.push("hold the feature level".to_owned());
         }
@@ -137,6 +149,7 @@ impl Restart {
             let version = version(member);
             steps.push(format!("restart replica {} ({role}, {}, {version})", step.id, member.address));
         }
+
         let left = self.list_agents_left(roll, status)?;
         if let Some(left) = &left {
             if let Some(id) = self.cluster.iter().find(|id| !left.iter().any(|agent| agent.cluster == **id)) {
@@ -146,7 +159,10 @@ impl Restart {
             let able = left.iter().map(|agent| u64::from(agent.is_ready && agent.report.is_some())).sum();
             steps.push(format!("restart {}", counted(able, "agent", "agents")));
         }
-        (1..).zip(steps).for_each(|(number, step)| self.print_line(&format!("{number}. {step}")));
+
+        for (number, step) in (1..).zip(steps) {
+            self.print_line(&format!("{number}. {step}"));
+        }
         self.print_skipped(roll, &left.unwrap_or_default());
         if status.members.iter().filter(|member| member.voter).count() < 3 {
             output::note("warning: with fewer than 3 voters, the API is unavailable while one of them restarts");
@@ -162,12 +178,14 @@ impl Restart {
         Ok(Some(left))
     }
 
+    /// Names the agents in `left` that the roll does not restart, grouped by the reason.
     fn print_skipped(&self, roll: &Roll, left: &[Agent]) {
         let skipped = left.iter().filter(|agent| !agent.is_ready || agent.report.is_none());
         let (unable, down): (Vec<_>, Vec<_>) = skipped.partition(|agent| agent.is_ready);
         let by_hand = "cannot restart on request; run systemctl restart quiltd-agent on";
         let is_late = |agent: &&Agent| roll.agents.as_ref().is_some_and(|steps| steps.skipped.contains(&agent.id));
         let late = left.iter().filter(is_late).collect();
+
         for (skipped, why) in [(unable, by_hand), (down, "left out as not ready"), (late, "skipped after two minutes")]
         {
             if !skipped.is_empty() {
@@ -213,6 +231,7 @@ fn require_unfinished(roll: Option<Roll>, verb: &str) -> anyhow::Result<Roll> {
     })
 }
 
+/// Returns the unfinished roll. One that has stopped gets a new attempt, which forgets the last batch of agents.
 fn resume_roll(last: Option<Roll>, status: &Status) -> anyhow::Result<Roll> {
     let mut roll = require_unfinished(last, "resume")?;
     if roll.stopped.take().is_some() {
@@ -225,6 +244,7 @@ fn resume_roll(last: Option<Roll>, status: &Status) -> anyhow::Result<Roll> {
             };
         }
     }
+
     plan::mark_restarted(&mut roll, status);
     Ok(roll)
 }

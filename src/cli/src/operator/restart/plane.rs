@@ -1,4 +1,5 @@
-//! [`Plane`]: requests to a control plane whose replicas restart, and are of two releases.
+//! [`Plane`]: requests to a control plane during a rolling restart, when any replica may be down for a moment. The
+//! members of the control plane each store a copy of the restart's state, and merge the copies.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +17,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Clone, Copy)]
 pub(super) struct Plane<'a>(pub(super) &'a Connection);
 
-/// A running member that lacks some of `state`.
+/// Returns the ID of a running member that has not stored all of `state`.
 fn find_uninformed(state: &RestartState, status: &Status) -> Option<u64> {
     status.members.iter().filter(|member| plan::answers_leader(member)).find_map(|member| {
         let known = &plan::report_of(member)?.state;
@@ -34,7 +35,8 @@ impl Plane<'_> {
         Ok(Status::clone(&status))
     }
 
-    /// The status without an obstacle, or the last one after `--timeout`: members report a second late.
+    /// Polls the leader's status until it shows no obstacle, since members report a second late. After `--timeout`,
+    /// returns the last status.
     pub(super) fn settled_status(self, find_obstacle: impl Fn(&Status) -> Option<String>) -> anyhow::Result<Status> {
         let started = Instant::now();
         loop {
@@ -47,7 +49,7 @@ impl Plane<'_> {
         }
     }
 
-    /// Repeats `find_obstacle` until it finds none.
+    /// Polls the leader's status until `find_obstacle` finds no obstacle in it.
     pub(super) fn wait_for(
         self,
         limit: Duration,
@@ -61,6 +63,7 @@ impl Plane<'_> {
                 Err(error) if exit::is_temporary(&error) => exit::first_line(&error),
                 Err(error) => return Err(error),
             };
+
             if started.elapsed() >= limit {
                 let error = Failure::TimedOut(format!("still waiting after {limit:?}: {obstacle}"));
                 return Err(hinted(error, "see quiltd status, and the logs of the replicas"));
@@ -85,6 +88,7 @@ impl Plane<'_> {
         if merged == known {
             return Ok(());
         }
+
         self.ask_any(status, |connection| connection.execute(&Method::POST, "/api/admin/restart", state))
     }
 
@@ -96,9 +100,13 @@ impl Plane<'_> {
     /// Sends a request to one replica after the other until one is available: first to those in `--address`, then to
     /// those that the status names.
     fn ask_any<T>(self, status: &Status, send: impl Fn(&Connection) -> anyhow::Result<T>) -> anyhow::Result<T> {
-        let reported = status.members.iter().filter_map(|member| plan::report_of(member)?.url.as_ref());
+        let mut urls: Vec<&String> = self.0.address.iter().collect();
+        if !self.0.discovery.no_discovery {
+            urls.extend(status.members.iter().filter_map(|member| plan::report_of(member)?.url.as_ref()));
+        }
+
         let mut reason = "no replica is in --address".to_owned();
-        for url in self.0.address.iter().chain(reported.filter(|_| !self.0.discovery.no_discovery)) {
+        for url in urls {
             let mut connection = Connection { address: vec![url.clone()], ..self.0.clone() };
             connection.discovery.no_discovery = true;
             match send(&connection) {

@@ -64,6 +64,7 @@ impl Schedule {
             return Err(Failure::Usage("--endpoint, --region, --s3-ca and --virtual-hosted need --to".into()))
                 .hint("name the whole target: --to s3://BUCKET/PREFIX --endpoint URL --credentials-file FILE");
         }
+
         let change = ScheduleChange {
             every_seconds: if self.off { Some(0) } else { self.every },
             keep: self.keep,
@@ -74,6 +75,8 @@ impl Schedule {
             local_only: self.local_only,
             read_only: self.read_only,
         };
+
+        // Without any flag, the command only shows the schedule.
         let change = Some(change).filter(|change| *change != ScheduleChange::default());
         let method = if change.is_some() { Method::PATCH } else { Method::GET };
         self.output.show(&request(&self.connection, &method, "/schedule", &change)?, print_schedule)

@@ -31,11 +31,12 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// `None` if the location is not an `s3://` URL.
+    /// Opens the bucket at `location`. Returns `None` if the location is not an `s3://` URL.
     pub(crate) fn open(&self, location: &Path) -> anyhow::Result<Option<Bucket>> {
         let Some(url) = location.to_str().filter(|text| text.starts_with(bucket::SCHEME)) else {
             return self.require_unused().map(|()| None);
         };
+
         let target = self.read_target(url)?;
         let credentials = self.read_credentials()?;
         let credentials =
@@ -43,12 +44,14 @@ impl Store {
         Bucket::open(&target, &credentials, CancellationToken::new()).map(Some)
     }
 
+    /// Fails if any of the flags is given.
     pub(super) fn require_unused(&self) -> anyhow::Result<()> {
         let flags = "--endpoint, --region, --credentials-file, --s3-ca and --virtual-hosted";
         ensure!(*self == Self::default(), Failure::Usage(format!("{flags} need a location s3://BUCKET/PREFIX")));
         Ok(())
     }
 
+    /// Whether any flag other than `--credentials-file` is given.
     pub(super) fn describes_target(&self) -> bool {
         Self { credentials_file: None, ..self.clone() } != Self::default()
     }
@@ -69,6 +72,7 @@ impl Store {
         let parsed = parse_credentials(&input::read(file)?).with_context(|| input::name(file));
         let (credentials, ignored) =
             parsed.hint("write two lines: aws_access_key_id = ID, aws_secret_access_key = KEY")?;
+
         for line in ignored {
             quilt_host::output::note(&format!(
                 "warning: {}:{line} is ignored: it is not a credential",
@@ -79,16 +83,20 @@ impl Store {
     }
 }
 
-/// Reads the only profile or the default one of a file of the AWS CLI, or the same names as variables of a shell. Also
-/// returns the numbers of the lines with other settings. Errors quote nothing, since any text may be a key.
+/// Parses the credentials in a file of the AWS CLI (its only profile, or the default one), in a list of shell
+/// variables, or in a CSV file. Also returns the numbers of the lines with other settings.
+///
+/// Errors quote nothing from the file, since any text in it may be a secret key.
 fn parse_credentials(text: &str) -> anyhow::Result<(Credentials, Vec<usize>)> {
     if let Some(credentials) = parse_table(text) {
         return Ok((credentials, Vec::new()));
     }
+
     let has_default = text.lines().any(|line| line.trim() == "[default]");
     let mut values = [None, None, None];
     let mut ignored = Vec::new();
     let mut is_skipped = false;
+
     for (line, number) in text.lines().map(str::trim).zip(1..) {
         if line.starts_with('[') {
             is_skipped = has_default && line != "[default]";
@@ -108,6 +116,7 @@ fn parse_credentials(text: &str) -> anyhow::Result<(Credentials, Vec<usize>)> {
             }
         }
     }
+
     let [id, secret, session_token] = values.map(|value| value.filter(|value| !value.is_empty()));
     let access_key_id = id.context("aws_access_key_id is missing")?;
     let secret_access_key = secret.context("aws_secret_access_key is missing")?;
@@ -119,6 +128,7 @@ fn parse_table(text: &str) -> Option<Credentials> {
     let [names, values] = text.lines().filter(|line| !line.trim().is_empty()).collect::<Vec<_>>()[..] else {
         return None;
     };
+
     let [names, values] = [names, values].map(|line| line.split([',', ';']).map(|cell| cell.trim().trim_matches('"')));
     let find = |wanted| {
         Some(names.clone().zip(values.clone()).find(|(name, _)| name.eq_ignore_ascii_case(wanted))?.1.to_owned())
@@ -139,7 +149,9 @@ mod tests {
     #[test]
     fn credentials_are_read_as_people_save_them() {
         let (read, _) = parse_credentials("Access key ID,Secret access key\r\nid,key\r\n\r\n").expect("valid");
-        assert_eq!((&*read.access_key_id, &*read.secret_access_key), ("id", "key"));
+        assert_eq!(read.access_key_id, "id");
+        assert_eq!(read.secret_access_key, "key");
+
         let mut rng = Rng::new(1);
         for _ in 0..500 {
             let mut text =
@@ -150,10 +162,13 @@ mod tests {
                 let quote = rng.one(&["", "'", "\""]);
                 text += &format!("{name}{equals}{quote}{value}{quote}{}", rng.one(&["\n", " \r\n", " # prod\n"]));
             }
+
             let (read, ignored) = parse_credentials(&format!("{text}region = x")).expect("valid");
-            assert_eq!((&*read.access_key_id, &*read.secret_access_key), ("id", "HIDDEN/+:=="), "{text}");
+            assert_eq!(read.access_key_id, "id", "{text}");
+            assert_eq!(read.secret_access_key, "HIDDEN/+:==", "{text}");
             assert_eq!(ignored, [text.lines().count() + 1]);
             assert!(parse_credentials(&text.repeat(2)).is_err());
+
             text.insert(rng.index(text.len()), *rng.one(&['\n', '=', '[', 'ä']));
             assert!(!parse_credentials(&text).is_err_and(|error| error.to_string().contains("HIDDEN")));
         }

@@ -19,13 +19,14 @@ use crate::confirm::Confirm;
 use crate::format::Output;
 use crate::listing::{age, now};
 
-/// Longer than a replica waits for a store that is silent, so that its error arrives.
+/// The extra time for a request. It is longer than a replica waits for a silent S3 store, so that the replica's error
+/// arrives.
 const STORE_TIME: Duration = Duration::from_secs(60);
 const BACKUP_TIME: Duration = Duration::from_secs(3_600);
-/// Their names fit into a request.
+/// How many backups one request deletes, so that their names fit into it.
 const PRUNED_AT_ONCE: usize = 50;
 
-/// Sends a request to a route below that of backups.
+/// Sends a request to `path` below the API's route for backups.
 pub(super) fn request<T: DeserializeOwned>(
     connection: &Connection,
     method: &Method,
@@ -58,6 +59,7 @@ pub(super) fn list(
         store.require_unused()?;
         request(connection, &Method::GET, "", &())?
     };
+
     show(&list, output)?;
     if list.backups.is_empty() {
         output::note("no backups found");
@@ -72,6 +74,7 @@ pub(super) fn prune(dry_run: bool, confirm: Confirm, connection: &Connection, ou
         output::note(&format!("{} to delete; nothing was changed", describe_amount(&plan.backups)));
         return show(&plan, output);
     }
+
     confirm.ask(&format!("delete {} that the schedule no longer keeps?", describe_amount(&plan.backups)))?;
     let mut done = BackupList { replica: plan.replica, ..BackupList::default() };
     for some in plan.backups.chunks(PRUNED_AT_ONCE) {
@@ -79,6 +82,7 @@ pub(super) fn prune(dry_run: bool, confirm: Confirm, connection: &Connection, ou
         done.backups.extend(deleted.backups);
         done.errors.extend(deleted.errors);
     }
+
     output::note(&format!("deleted {}", describe_amount(&done.backups)));
     if done.backups.len() < plan.backups.len() && done.errors.is_empty() {
         output::note("warning: the others are gone already, or the store forbids deletion");
@@ -89,10 +93,12 @@ pub(super) fn prune(dry_run: bool, confirm: Confirm, connection: &Connection, ou
 /// Prints what has succeeded, and then fails if anything has not.
 fn show(list: &BackupList, output: &Output) -> anyhow::Result<()> {
     let row = |backup: &StoredBackup| {
-        let replica = list.replica.filter(|_| backup.name.starts_with('/'));
+        // A backup on a replica's disk is named by its path, and one in the bucket by its URL.
+        let replica = if backup.name.starts_with('/') { list.replica } else { None };
         let replica = replica.map_or_else(|| "-".to_owned(), |id| id.to_string());
         vec![age(backup.taken_at, now()), format_size(backup.bytes), replica, backup.name.clone()]
     };
+
     output.show(list, |list| {
         if !list.backups.is_empty() {
             output::table(&["AGE", "SIZE", "REPLICA", "NAME"], &list.backups.iter().map(row).collect::<Vec<_>>());

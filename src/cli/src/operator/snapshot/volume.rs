@@ -1,4 +1,6 @@
-//! `quiltd backup volume`: the backups of the data of claims.
+//! `quiltd backup volume`: the commands for backups of the data of PersistentVolumeClaims (*claims*).
+//!
+//! This file has the command line, the listing, and the tasks that a claim's node carries out: take, verify and prune.
 
 mod catalog;
 mod claim;
@@ -37,9 +39,9 @@ use crate::confirm::Confirm;
 use crate::format::{Detail, Output};
 use crate::scope::{Scope, is_missing};
 
-/// A replica asks the store about each claim.
+/// The extra time for a request, because the replica asks the S3 store about each claim.
 const STORE_TIME: Duration = Duration::from_secs(300);
-/// A node does one task at a time.
+/// How long a node may take to begin a task. It does one task at a time, so it may be busy with another claim.
 const START_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// List, take, verify and restore backups of the data of claims.
@@ -196,7 +198,7 @@ impl Volume {
         Ok(volumes.iter().filter_map(|volume| KeptVolume::read(volume, nodes.iter())).collect())
     }
 
-    /// The backups of a cluster outlive it.
+    /// Returns the ID of the cluster. The ID of a deleted cluster is accepted too, since backups outlive their cluster.
     async fn find_id(&self) -> anyhow::Result<String> {
         let id = self.scope.cluster.clone().filter(|word| uuid::Uuid::parse_str(word).is_ok());
         match (self.scope.open_any().await, id) {
@@ -205,13 +207,15 @@ impl Volume {
         }
     }
 
-    /// Asks the node of a claim for a task, and waits for its end.
+    /// Asks the node of a claim for a task through an annotation of the claim, and waits until the task has ended.
     async fn request(&self, verb: Verb, named: &Named) -> anyhow::Result<()> {
         let cluster = self.scope.open_any().await?;
         let claim = Claim::new(&named.namespace, &named.claim);
-        // This fails at once without a bucket.
+
+        // Without a bucket, listing the backups fails at once, so the node is not asked in vain.
         let backups = claim.list_backups(&self.scope.connection, &cluster).await?;
         ensure!(verb == Verb::Take || !backups.is_empty(), Failure::NotFound(format!("{claim} has no backups")));
+
         let object =
             cluster.read_object(&claim.path()).await?.ok_or_else(|| Failure::NotFound(format!("{claim} not found")))?;
         let node = match read_volume(&cluster, &object).await?.map(|volume| BoundVolume::read(&volume).location) {
@@ -223,26 +227,31 @@ impl Volume {
             cluster.is_node_ready(&node).await?,
             Failure::Unavailable(format!("node '{node}' of {claim} is not ready"))
         );
+
         let request = format!("{} {}", verb.name(), uuid::Uuid::new_v4());
         cluster.patch_object(&claim.path(), &json!({"metadata": {"annotations": {REQUEST: request}}})).await?;
         cluster.session.persist();
+
         let mut notes = Notes::default();
         let start = Instant::now();
         notes.show(&format!("waiting for node '{node}'"));
         loop {
-            // The request is removed after its answer is there.
+            // The node writes its answer before it removes the request. So the claim is read first, and the volume
+            // second.
             let object = cluster
                 .read_object(&claim.path())
                 .await?
                 .filter(|now| now["metadata"]["uid"] == object["metadata"]["uid"]);
             let object = object.ok_or_else(|| anyhow!("{claim} was deleted"))?;
             let status = VolumeStatus::read(&read_volume(&cluster, &object).await?.unwrap_or_default());
+
             if let Some((_, outcome)) = status.answer.filter(|(answered, _)| *answered == request) {
                 let message = output::printable(&outcome.message);
                 ensure!(!outcome.is_failed, "{claim}: {message}");
                 output::line(&format!("{claim}: {message}"));
                 return Ok(());
             }
+
             ensure!(object["metadata"]["annotations"][REQUEST] == request, "another request has replaced this one");
             match status.progress {
                 Some(progress) => notes.show(&progress),
@@ -257,17 +266,23 @@ impl Volume {
     }
 }
 
+/// Sends a GET request for the path `rest` below the route of a cluster's volume backups.
 async fn read<T: DeserializeOwned>(connection: &Connection, cluster: &str, rest: &str) -> anyhow::Result<T> {
     let (session, path) = open_route(connection, cluster, rest)?;
     explain_missing_route(session.get(&path).await)
 }
 
+/// Returns a session, and the full path for `rest` below the route of a cluster's volume backups.
 fn open_route(connection: &Connection, cluster: &str, rest: &str) -> anyhow::Result<(Session, String)> {
     let routes = if connection.has_admin_key()? { "/api/admin" } else { "/api" };
     let session = Session::open(&connection.with_extra_time(STORE_TIME), Limit::Total)?;
     Ok((session, format!("{routes}/clusters/{cluster}/volume-backups{rest}")))
 }
 
+/// Turns the 404 of a replica that lacks a route into advice to upgrade.
+///
+/// Release 0.4.0 answers with the same code for a missing route and a missing cluster, so only the text tells them
+/// apart.
 fn explain_missing_route<T>(answer: anyhow::Result<T>) -> anyhow::Result<T> {
     match answer {
         Err(error) if is_missing(&error) && error.to_string().contains("route") => refuse_earlier_release(),
@@ -293,7 +308,7 @@ fn format_query(query: &[(&str, Option<&str>)]) -> String {
     format!("?{}", pairs.join("&"))
 }
 
-/// As restic shortens it.
+/// Returns the first eight characters of a backup's ID, as restic shows it.
 fn shorten(backup: &VolumeBackup) -> &str {
     backup.id.get(..8).unwrap_or(&backup.id)
 }

@@ -1,4 +1,5 @@
-//! What a claim can go back to: its backups in the bucket, and its former volumes that nodes still keep.
+//! Lists the states that a PersistentVolumeClaim can go back to, and chooses one for a restore. These are its backups
+//! in the bucket, and its former volumes that nodes still keep.
 
 use anyhow::ensure;
 use quilt_api_types::volume_backups::{Consistency, Integrity, Orphans, VolumeBackup, VolumeBackups};
@@ -26,22 +27,23 @@ pub(super) struct Catalog {
     pub(super) kept_volumes: Vec<KeptVolume>,
 }
 
-/// A volume whose claim is gone, or has got another one.
+/// A volume that a node still keeps although its claim is gone, or has got another volume.
 #[derive(Serialize)]
 pub(super) struct KeptVolume {
     pub(super) namespace: String,
     pub(super) claim: String,
     pub(super) volume: String,
     pub(super) node: String,
-    /// In Unix seconds.
+    /// When the claim has released the volume, in Unix seconds.
     pub(super) released_at: u64,
-    /// Whether it stays until a user removes it.
+    /// Whether the volume stays until a user removes it.
     pub(super) is_retained: bool,
-    /// Whether its Node is gone, or has reported that it lacks the directory.
+    /// Whether the volume's Node is gone, or has reported that it lacks the directory.
     pub(super) is_missing: bool,
 }
 
 impl KeptVolume {
+    /// Reads a PersistentVolume. Returns `None` unless it is a released directory of an agent that has had data.
     pub(super) fn read<'a>(volume: &Value, mut nodes: impl Iterator<Item = &'a Value>) -> Option<Self> {
         let (node, _) = locate_directory(volume)?;
         let has_data = field::get(volume, &["metadata", "annotations", CREATED]).is_some();
@@ -140,7 +142,7 @@ pub(super) struct Choice<'a> {
     pub(super) warnings: Vec<String>,
 }
 
-/// Returns the backup of a claim whose ID begins with `id`. The list has the oldest first.
+/// Returns the backup of a claim whose ID begins with `id`. `all` has the oldest first.
 pub(super) fn find_backup<'a>(all: &'a [VolumeBackup], claim: &Claim, id: &str) -> anyhow::Result<Choice<'a>> {
     let own = Vec::from_iter(all.iter().filter(|backup| claim.has_backup(backup)));
     let found = Vec::from_iter(own.iter().copied().filter(|backup| backup.id.starts_with(id)));
@@ -151,8 +153,8 @@ pub(super) fn find_backup<'a>(all: &'a [VolumeBackup], claim: &Claim, id: &str) 
     Ok(Choice { backup, warnings: list_warnings(backup, &own) })
 }
 
-/// Returns the newest backup of a claim that is neither damaged nor of a copy of the control plane. Those of an earlier namespace
-/// count only if the present one has none. The list has the oldest first.
+/// Returns the newest backup of a claim that is neither damaged nor taken by a copy of the control plane. Backups from
+/// an earlier namespace with the same name count only if the present namespace has none. `all` has the oldest first.
 pub(super) fn choose_backup<'a>(all: &'a [VolumeBackup], claim: &Claim) -> Option<Choice<'a>> {
     let mut own = Vec::from_iter(all.iter().filter(|backup| claim.has_backup(backup)));
     if own.iter().any(|backup| !backup.is_of_earlier_namespace) {
@@ -173,6 +175,7 @@ pub(super) fn is_usable(backup: &VolumeBackup) -> bool {
     backup.integrity != Integrity::Damaged && !backup.is_of_copy
 }
 
+/// Returns the warnings about `backup`. Some suggest a better one among `own`, the backups of the same claim.
 fn list_warnings(backup: &VolumeBackup, own: &[&VolumeBackup]) -> Vec<String> {
     let id = shorten(backup);
     let suggest = |suits: &dyn Fn(&VolumeBackup) -> bool, what: &str| {
@@ -220,7 +223,7 @@ mod tests {
         for (newer, reason) in [(damaged, "is damaged"), (of_copy, "by a copy")] {
             let all = [build_backup("a"), newer];
             let (id, warnings) = choose(&all).expect("a backup");
-            assert!(id == "a", "{id}: {warnings}");
+            assert_eq!(id, "a", "{warnings}");
             assert!(warnings.contains(reason), "{id}: {warnings}");
             assert!(choose(&all[1..]).is_none());
         }
@@ -233,7 +236,7 @@ mod tests {
             VolumeBackup { consistency: Consistency::FilesChanged, ..build_backup("b") },
         ];
         let (id, warnings) = choose(&all).expect("a backup");
-        assert!(id == "b", "{warnings}");
+        assert_eq!(id, "b", "{warnings}");
         assert!(warnings.contains("not of one moment"), "{warnings}");
         assert!(warnings.contains("backup a"), "{warnings}");
     }

@@ -22,7 +22,7 @@ pub(super) fn parse_name(text: &str) -> Result<String, &'static str> {
     if is_name { Ok(text.to_owned()) } else { Err("expected a name of lower-case letters, digits, '-' and '.'") }
 }
 
-/// Shows each state of a long wait once.
+/// Prints the progress of a long wait, and leaves out a note that repeats the one before.
 #[derive(Default)]
 pub(super) struct Notes(String);
 
@@ -56,7 +56,7 @@ impl Claim {
         Self::new(namespace_of(object), name_of(object))
     }
 
-    /// The claim that a volume has, has had, or is filled for.
+    /// Returns the claim that a volume has, has had, or is being filled for.
     pub(super) fn of_volume(volume: &Value) -> Self {
         let intended = field::text(volume, &["metadata", "annotations", FILLED_FOR]);
         if let Some((namespace, name)) = intended.and_then(|text| text.split_once('/')) {
@@ -67,7 +67,7 @@ impl Claim {
         Self::new(read("namespace"), read("name"))
     }
 
-    /// The path of a resource in its namespace.
+    /// Returns the API path of a resource, such as `pods`, in the claim's namespace.
     pub(super) fn collection(&self, resource: &str) -> String {
         format!("api/v1/namespaces/{}/{resource}", self.namespace)
     }

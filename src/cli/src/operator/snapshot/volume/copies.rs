@@ -1,4 +1,4 @@
-//! The data of the claims of a cluster that `quiltd restore --into --with-data` has copied.
+//! `quiltd restore --into --with-data`: lets each claim of a cloned cluster begin with a backup of its original.
 
 use std::collections::BTreeMap;
 
@@ -17,8 +17,10 @@ use crate::scope::TenantCluster;
 
 /// Where the backups for a new cluster come from.
 pub(crate) struct DataSource {
+    /// The ID of the original cluster.
     cluster: String,
-    /// For a copy of an earlier state: until when each claim had been backed up then, in Unix seconds.
+    /// The time of each claim's last backup in the cloned state, in Unix seconds. `None` if the present state is
+    /// cloned.
     limits: Option<BTreeMap<Claim, u64>>,
 }
 
@@ -27,7 +29,8 @@ impl DataSource {
         Self { cluster: cluster.to_owned(), limits: None }
     }
 
-    /// `objects` are those of the earlier state. A node reports each backup on the volume, so they say which ones existed.
+    /// Returns the source for a clone of an earlier state, whose objects are `objects`. A node reports each backup on
+    /// the PersistentVolume, so the objects say which backups existed then.
     pub(crate) fn as_of(cluster: &str, objects: &[Value]) -> Self {
         let of_kind = |kind| objects.iter().filter(move |object| object["kind"] == kind);
         let volumes = BTreeMap::from_iter(of_kind("PersistentVolume").map(|volume| (name_of(volume), volume)));
@@ -42,8 +45,8 @@ impl DataSource {
         Self { cluster: cluster.to_owned(), limits: Some(limits) }
     }
 
-    /// Has each claim of `target`, which has no nodes yet, begin with a backup of the claim with the same name. Returns lines
-    /// about each claim.
+    /// Orders, for each claim of `target`, a backup of the original claim with the same name. `target` has no nodes
+    /// yet. Returns lines for the user about each claim.
     pub(crate) async fn take_along(
         &self,
         connection: &Connection,
@@ -66,6 +69,8 @@ impl DataSource {
         Ok(lines)
     }
 
+    /// Returns the backup for a claim and its warnings: the newest usable backup up to the claim's limit, or else the
+    /// first after it.
     fn choose(&self, backups: &[VolumeBackup], claim: &Claim) -> Option<(VolumeBackup, Vec<String>)> {
         let limit = self.limits.as_ref().and_then(|limits| limits.get(claim)).copied().unwrap_or(u64::MAX);
         let own = backups.iter().filter(|backup| claim.has_backup(backup)).cloned();

@@ -24,12 +24,13 @@ use super::state::{ClusterState, has_ended, has_owner, locate_directory, node_of
 use crate::client::session::RESTORE;
 use crate::scope::TenantCluster;
 
-/// For the Pods that have the former data.
+/// How long the Pods that use the former data may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(600);
-/// The next Pod may never come, because a StatefulSet first waits until its earlier Pods are ready.
+/// How long to wait for a claim's next Pod. It may never come, because a StatefulSet first waits until its earlier Pods
+/// are ready.
 const NEXT_POD_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What a claim gets.
+/// The data that a claim gets.
 pub(super) enum Data {
     Backup(VolumeBackup),
     Empty,
@@ -41,11 +42,12 @@ pub(super) struct Exchange<'a> {
     cluster: &'a TenantCluster,
     state: &'a ClusterState,
     data: BTreeMap<Claim, Data>,
+    /// The node that gets the data of each claim.
     nodes: BTreeMap<Claim, String>,
 }
 
 impl<'a> Exchange<'a> {
-    /// Changes nothing. With `to_node`, all new volumes go there.
+    /// Checks the claims and chooses their nodes, and changes nothing. With `to_node`, all new volumes go to that node.
     pub(super) fn plan(
         cluster: &'a TenantCluster,
         state: &'a ClusterState,
@@ -104,7 +106,7 @@ impl<'a> Exchange<'a> {
             switch.push(ClaimSwitch { namespace: claim.namespace.clone(), claim: claim.name.clone(), volume });
         }
 
-        // From its first poll on, Ctrl-C does not end the process.
+        // Once this future has been polled, Ctrl-C completes it and no longer ends the process.
         let mut interrupted = std::pin::pin!(signals::termination());
         ensure!(interrupted.as_mut().now_or_never().is_none(), "interrupted");
         self.cluster.session.persist();
@@ -151,6 +153,7 @@ impl<'a> Exchange<'a> {
         self.cluster.session.request(&Method::POST, &self.cluster.kubernetes(RESTORE), &request).await
     }
 
+    /// Checks that the claims still have the volumes of the plan, and that their Pods still fit on the chosen nodes.
     async fn check_again(&self) -> anyhow::Result<()> {
         let now = ClusterState::read(self.cluster).await?;
         for claim in self.data.keys() {
@@ -184,6 +187,7 @@ impl<'a> Exchange<'a> {
         exit::reworded(error, |text| format!("{text}{outcome}"))
     }
 
+    /// Reports the switch, and waits until the Pods have the new data.
     async fn finish(&self, volumes: &[NewVolume], done: &Restore) -> anyhow::Result<()> {
         for change in done.changes.iter().filter(|change| change.kind == "PersistentVolumeClaim") {
             let claim = Claim::new(&change.namespace, &change.name);
@@ -215,7 +219,7 @@ impl<'a> Exchange<'a> {
         Ok(())
     }
 
-    /// Waits until no Pod has the former data, so that whoever runs `kubectl wait` next meets the new Pod.
+    /// Waits until no Pod has the former data, so that a `kubectl wait` after this command sees the new Pod.
     async fn wait_for_pods(&self, claim: &Claim) -> anyhow::Result<()> {
         let comes_back = self.state.is_wanted_by_set(claim) || self.state.list_users(claim).any(has_owner);
         let mut notes = Notes::default();
@@ -242,6 +246,7 @@ impl<'a> Exchange<'a> {
     }
 }
 
+/// Whether a claim belongs to a Pod, as the claim of an ephemeral volume does.
 pub(super) fn is_ephemeral(claim: &Value) -> bool {
     field::items(claim, &["metadata", "ownerReferences"]).iter().any(|owner| owner["kind"] == "Pod")
 }
@@ -259,7 +264,7 @@ fn check_claim(state: &ClusterState, claim: &Claim) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the node of a volume that a claim can get.
+/// Checks that a claim can get this volume, and returns the volume's node.
 fn check_volume(state: &ClusterState, volume: &Value) -> anyhow::Result<String> {
     let name = name_of(volume);
     let (node, _) = locate_directory(volume).ok_or_else(|| anyhow!("volume '{name}' is no directory of an agent"))?;

@@ -1,5 +1,6 @@
-//! A claim that has neither a volume nor a Pod cannot be given a node yet. A ConfigMap then names the backup with which its first
-//! volume begins. There is no data that this could harm.
+//! Restores a PersistentVolumeClaim that has neither a volume nor a Pod, and so cannot be given a node yet. An *order*
+//! is a ConfigMap that names the backup with which the claim's first volume begins. The claim has no data that this
+//! could harm.
 
 use quilt_api_types::volume_backups::VolumeBackup;
 use quilt_values::field;
@@ -11,7 +12,8 @@ use super::claim::Claim;
 use super::staging::round_up_size;
 use crate::scope::{TenantCluster, is_missing};
 
-/// Has the next volume of `claim` begin with a backup, which may be of the cluster `source`.
+/// Writes the order that the next volume of `claim` begins with `backup`. `source` names the backup's cluster if that
+/// is another one.
 pub(super) async fn order_backup(
     cluster: &TenantCluster,
     claim: &Claim,
@@ -31,14 +33,15 @@ pub(super) async fn order_backup(
     }
 }
 
-/// Takes back an order that a claim has not used. The next claim with its name would begin with that backup.
+/// Deletes an order that a claim has not used. Otherwise the next claim with this name would begin with that backup.
 pub(super) async fn cancel_order(cluster: &TenantCluster, claim: &Claim) -> anyhow::Result<()> {
     cluster
         .delete_object(&format!("{}/{}{RESTORE_SUFFIX}", claim.collection("configmaps"), claim.name), &Value::Null)
         .await
 }
 
-/// Returns a claim for a backup. It is like the claim that the backup was taken of, if that exists.
+/// Returns a new claim for a backup. It copies the spec of `original`, the claim that the backup was taken of, if that
+/// exists.
 pub(super) fn build_claim(claim: &Claim, original: Option<&Value>, backup: &VolumeBackup) -> Value {
     let size = round_up_size(backup.bytes.unwrap_or(0));
     let plain = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}});

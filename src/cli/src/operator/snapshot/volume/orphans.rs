@@ -1,4 +1,5 @@
-//! `quiltd backup volume orphans`: data on nodes that no claim has and that nothing deletes.
+//! `quiltd backup volume orphans`: lists, adopts and removes *orphans*, the directories on nodes that no claim has and
+//! that nothing deletes.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -81,7 +82,7 @@ struct NamedOrphan {
 struct Orphan {
     name: String,
     node: String,
-    /// As `NAMESPACE/NAME`.
+    /// The claim that the orphan has had, as `NAMESPACE/NAME`.
     claim: Option<String>,
     bytes: Option<u64>,
     /// When its files have last changed or its claim has left it, in Unix seconds.
@@ -96,7 +97,7 @@ enum OrphanState {
     Unknown,
     /// A released volume with the policy `Retain`.
     Retained,
-    /// Such a volume without its directory or its Node.
+    /// A retained volume whose directory or Node is gone.
     Missing,
 }
 
@@ -159,7 +160,8 @@ impl Orphan {
         Ok(Claim::new(namespace.or(former_namespace).unwrap_or("default"), name))
     }
 
-    /// A new volume has the policy `Retain`, so that the data outlives a command that fails.
+    /// Returns the orphan's PersistentVolume, or builds one for `claim`. A new volume has the policy `Retain`, so that
+    /// the data outlives a command that fails.
     fn find_or_build_volume(&self, state: &ClusterState, claim: &Claim) -> anyhow::Result<Value> {
         let Self { name, node, .. } = self;
         match state.volumes.get(name) {
@@ -171,14 +173,15 @@ impl Orphan {
             None => {}
         }
 
-        let mut volume = build_volume(state, claim, (node, name), self.bytes.unwrap_or(0));
+        let mut volume = build_volume(state, claim, node, name, self.bytes.unwrap_or(0));
         field::set(&mut volume, &["spec", "claimRef"], refer_to(claim, &uuid::Uuid::new_v4().to_string()));
         field::set(&mut volume, &["spec", POLICY], "Retain");
         field::set(&mut volume, &["metadata", "annotations", CREATED], "found");
         Ok(volume)
     }
 
-    /// The node deletes the directory as that of any released volume, so it refuses if a Pod or another volume has it.
+    /// Turns the orphan into a released volume with the policy `Delete`, and waits until it is gone. The node deletes
+    /// the directory like that of any such volume, and so refuses if a Pod or another volume uses it.
     async fn remove(&self, cluster: &TenantCluster, state: &ClusterState) -> anyhow::Result<()> {
         let Self { name, node, .. } = self;
         let has_node = state.nodes.contains_key(node);
@@ -191,7 +194,7 @@ impl Orphan {
         if self.state == OrphanState::Unknown {
             cluster.write_object(&Method::POST, VOLUMES, &volume).await?;
         } else {
-            // With its version, so that a volume that was adopted meanwhile stays.
+            // The resource version is a precondition, so that a volume that was adopted meanwhile stays.
             let metadata = json!({"resourceVersion": volume["metadata"]["resourceVersion"], "annotations": {KEEP_DELETED: "false"}});
             cluster.patch_object(&path, &json!({"metadata": metadata, "spec": {POLICY: "Delete"}})).await?;
         }
@@ -214,6 +217,7 @@ impl Orphan {
         Ok(())
     }
 
+    /// Whether the node still reports the orphan's directory.
     async fn is_reported(&self, cluster: &TenantCluster) -> anyhow::Result<bool> {
         let node = cluster.read_object(&format!("{}/{}", NODES, self.node)).await?;
         Ok(node.is_some_and(|node| Reported::read(&node).directories.iter().any(|it| it.handle == self.name)))
@@ -224,7 +228,7 @@ fn list_orphans(state: &ClusterState) -> Vec<Orphan> {
     let known = Vec::from_iter(state.volumes.values().filter_map(locate_directory));
     let mut orphans = Vec::new();
     for (node, object) in &state.nodes {
-        // A volume may be newer than the report.
+        // A PersistentVolume may have been created for a directory after the node's report.
         let mut directories = Reported::read(object).directories;
         directories.retain(|it| !known.iter().any(|(holder, handle)| holder == node && *handle == it.handle));
         orphans.extend(directories.into_iter().map(|directory| Orphan {
@@ -249,7 +253,7 @@ fn list_orphans(state: &ClusterState) -> Vec<Orphan> {
     orphans
 }
 
-/// Says where the list may be incomplete.
+/// Warns of each node whose report of orphans is incomplete or may be out of date.
 fn warn_of_gaps(state: &ClusterState) {
     for node in state.nodes.values() {
         let name = name_of(node);

@@ -20,7 +20,7 @@ use super::claim::Claim;
 use super::requests::{is_terminating, name_of, namespace_of};
 use super::state::{ClusterState, has_owner, list_claims, node_of};
 
-/// Any name does for the cluster in the keys of the copy.
+/// The name of the cluster in the keys of the scheduler's copy. Any name would do.
 const CLUSTER: &str = "copy";
 
 /// Claims that get other data, each with the node that it has to be on, if any.
@@ -51,6 +51,8 @@ pub(super) fn choose_nodes(state: &ClusterState, wishes: &Wishes) -> anyhow::Res
     Ok(nodes)
 }
 
+/// Returns the node for a Pod: the `required` node, else the `present` node if the Pod fits there, else the scheduler's
+/// choice.
 fn place_pod(
     state: &ClusterState,
     snapshot: &Snapshot,
@@ -112,7 +114,11 @@ fn group_claims(state: &ClusterState, wishes: &Wishes) -> Vec<(BTreeSet<Claim>, 
             // A Pod that runs without an owner does not come back.
             let users = state.list_users(&claim).filter(|pod| has_owner(pod) || node_of(pod).is_none());
             for pod in users.cloned().chain(state.imagine_user(&claim)) {
-                unvisited.extend(list_claims(&pod).filter(|other| ungrouped.remove(other)));
+                for other in list_claims(&pod) {
+                    if ungrouped.remove(&other) {
+                        unvisited.push(other);
+                    }
+                }
                 pods.push(pod);
             }
             claims.insert(claim);
@@ -129,7 +135,8 @@ fn group_claims(state: &ClusterState, wishes: &Wishes) -> Vec<(BTreeSet<Claim>, 
     groups
 }
 
-/// Returns the Pod as its owner would create it again, with only those claims that bind it to a place.
+/// Returns the Pod as its owner would create it again, with only those claims whose volumes stay and so bind it to a
+/// node.
 fn release_pod(state: &ClusterState, mut pod: Value, wishes: &Wishes) -> Value {
     let namespace = namespace_of(&pod).to_owned();
     let binds = |volume: &Value| {
@@ -164,12 +171,9 @@ fn build_snapshot(state: &ClusterState) -> anyhow::Result<Snapshot> {
         snapshot.put_node(node);
     }
 
-    for (resource, object) in state
-        .claims
-        .values()
-        .map(|claim| ("persistentvolumeclaims", claim))
-        .chain(state.volumes.values().map(|volume| ("persistentvolumes", volume)))
-    {
+    let claims = state.claims.values().map(|claim| ("persistentvolumeclaims", claim));
+    let volumes = state.volumes.values().map(|volume| ("persistentvolumes", volume));
+    for (resource, object) in claims.chain(volumes) {
         snapshot.put_storage(&build_key(resource, object)?, Some(object));
     }
     for pod in &state.pods {

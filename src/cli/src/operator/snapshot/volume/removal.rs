@@ -1,4 +1,5 @@
-//! `quiltd backup volume undelete` and `erase`.
+//! `quiltd backup volume undelete` and `erase`: bring back deleted backups of claims, or remove backups from the bucket
+//! for good.
 
 use clap::builder::PossibleValuesParser;
 use quilt_api_types::volume_backups::{BackupSet, ChangedBackups, EraseBackups, UndeleteBackups};

@@ -42,7 +42,7 @@ impl TenantCluster {
         self.write_object(&Method::PATCH, path, change).await.map(drop)
     }
 
-    /// An object that does not exist is no error.
+    /// Deletes an object. It is no error if the object does not exist.
     pub(super) async fn delete_object(&self, path: &str, preconditions: &Value) -> anyhow::Result<()> {
         let options = json!({"preconditions": preconditions, "propagationPolicy": "Background"});
         match self.session.request(&Method::DELETE, &self.kubernetes(path), &options).await {

@@ -1,4 +1,5 @@
-//! `quiltd backup volume restore`: chooses claims and their data, for an [`Exchange`].
+//! `quiltd backup volume restore`: chooses the claims to restore and the data for each. An [`Exchange`] then gives the
+//! claims that data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,6 +67,7 @@ pub(super) struct Restore {
     confirm: Confirm,
 }
 
+/// The flags that select several claims.
 const SEVERAL: [&str; 3] = ["pod", "all_claims", "node"];
 
 impl Restore {
@@ -116,7 +118,8 @@ impl Restore {
         source: &Claim,
     ) -> anyhow::Result<Data> {
         if let Some(volume) = self.backup.as_ref().and_then(|name| state.volumes.get(name)) {
-            let kept = KeptVolume::read(volume, state.nodes.values()).filter(|_| Claim::of_volume(volume) == *source);
+            let is_former_volume = Claim::of_volume(volume) == *source;
+            let kept = if is_former_volume { KeptVolume::read(volume, state.nodes.values()) } else { None };
             let missing = || Failure::NotFound(format!("this volume is no kept volume of {source}"));
             let kept = kept.ok_or_else(missing).hint("quiltd backup volume list shows them")?;
             if self.to_node.as_ref().is_some_and(|node| *node != kept.node) {
@@ -197,7 +200,7 @@ impl Restore {
         Ok(claims)
     }
 
-    /// Whether nothing says yet which node the claim needs.
+    /// Whether the claim has no volume, no Pod and no `--to-node`, so that nothing says yet which node it needs.
     fn waits_for_first_pod(&self, state: &ClusterState, claim: &Claim) -> bool {
         let is_new = |object: &serde_json::Value| object["spec"]["volumeName"].is_null() && !is_terminating(object);
         self.to_node.is_none()
@@ -206,6 +209,7 @@ impl Restore {
             && !state.is_wanted_by_set(claim)
     }
 
+    /// Arranges that the claim's first volume begins with `backup`, and creates the claim if it is missing.
     async fn order(
         &self,
         cluster: &TenantCluster,
@@ -254,13 +258,15 @@ impl BackupReader<'_> {
         let listed =
             list_backups(self.connection, &self.cluster.id, &[("namespace", Some(namespace)), ("claim", claim)])
                 .await?;
+        // Release 0.4.0 reports no epoch.
         if listed.epoch.is_none() {
             return refuse_earlier_release();
         }
         Ok(listed.backups)
     }
 
-    /// Prints the warnings, and returns the backup with the grant that it needs. Only an owner gets one.
+    /// Prints the warnings, and returns the backup. A backup from an earlier namespace with the same name is returned
+    /// with the grant that a node needs to read it. Only the role owner gets a grant.
     async fn accept(self, Choice { backup, warnings }: Choice<'_>) -> anyhow::Result<VolumeBackup> {
         let claim = Claim::new(&backup.namespace, &backup.claim);
         warnings.iter().for_each(|warning| output::note(&format!("warning: {claim}: {warning}")));

@@ -1,8 +1,8 @@
 //! [`NewVolume`]: a PersistentVolume that is filled and verified while the claim still has its present one.
 //!
-//! A node fills a directory for the first Pod that uses it. So the volume begins with a claim and a Job of its own in
-//! `kube-system`, where no quota of the application counts. The Job's deadline is a lease: if this command dies, the Job ends and
-//! takes that claim along, and the volume goes like that of any deleted claim.
+//! A node fills a directory for the first Pod that uses it. So the volume begins with a *stand-in* claim and a Job of
+//! its own in `kube-system`, where no quota of the application counts. The Job's deadline is a lease: if this command
+//! dies, the Job ends, the stand-in is deleted with it, and the volume goes like that of any deleted claim.
 
 use std::time::{Duration, Instant};
 
@@ -27,7 +27,7 @@ const JOBS: &str = "apis/batch/v1/namespaces/kube-system/jobs";
 pub(super) const POLICY: &str = "persistentVolumeReclaimPolicy";
 const LEASE: Duration = Duration::from_secs(300);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
-/// Until the node reports its first progress.
+/// How long the node may take to report its first progress.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 const GIB: u64 = 1 << 30;
 
@@ -36,24 +36,24 @@ pub(super) struct NewVolume {
     node: String,
     /// The uid that the claim gets with this volume.
     uid: String,
-    /// As it is when the claim gets it.
+    /// The PersistentVolume as it is when the claim gets it.
     manifest: Value,
-    /// Without one, the volume begins empty.
+    /// The backup that fills the volume. Without one, the volume begins empty.
     source: Option<VolumeSource>,
 }
 
-/// Whether a claim, given as `NAMESPACE/NAME`, is one that had a volume only while that was filled.
+/// Whether a claim, given as `NAMESPACE/NAME`, is a stand-in.
 pub(super) fn is_stand_in(claim: &str) -> bool {
     claim.split_once('/').is_some_and(|(namespace, name)| namespace == NAMESPACE && name.starts_with(STAND_IN_PREFIX))
 }
 
-/// Returns a size for a claim that does not exist.
+/// Rounds a size up to whole GiB, for a claim that does not exist yet.
 pub(super) fn round_up_size(bytes: u64) -> String {
     format!("{}Gi", bytes.div_ceil(GIB).max(1))
 }
 
 /// Returns a volume for the directory `handle` of a node, as the provisioner would make it for `claim`.
-pub(super) fn build_volume(state: &ClusterState, claim: &Claim, (node, handle): (&str, &str), bytes: u64) -> Value {
+pub(super) fn build_volume(state: &ClusterState, claim: &Claim, node: &str, handle: &str, bytes: u64) -> Value {
     let object = state.claims.get(claim);
     let class = state.find_class(object);
     let of_claim = |path: &[&str]| object.and_then(|object| field::get(object, path)).cloned();
@@ -89,8 +89,8 @@ impl NewVolume {
     pub(super) fn plan(state: &ClusterState, claim: &Claim, node: &str, backup: Option<&VolumeBackup>) -> Self {
         let uid = uuid::Uuid::new_v4().to_string();
         let bytes = backup.and_then(|backup| backup.bytes).unwrap_or(0);
-        let mut manifest = build_volume(state, claim, (node, &format!("pvc-{uid}")), bytes);
-        // It is without a claim for a moment.
+        let mut manifest = build_volume(state, claim, node, &format!("pvc-{uid}"), bytes);
+        // The volume has no claim for a moment, and must not be deleted then.
         field::set(&mut manifest, &["metadata", "annotations", KEEP_DELETED], "true");
 
         let source = backup.map(|backup| VolumeSource {
@@ -120,7 +120,7 @@ impl NewVolume {
         format!("{JOBS}/{}", self.stand_in().name)
     }
 
-    /// Has the node begin to fill the volume.
+    /// Creates the Job, the stand-in and the volume, so that the node begins to fill the volume.
     pub(super) async fn begin_filling(&self, cluster: &TenantCluster) -> anyhow::Result<()> {
         let Some(source) = &self.source else { return Ok(()) };
         let stand_in = self.stand_in();
@@ -155,7 +155,8 @@ impl NewVolume {
         cluster.write_object(&Method::POST, VOLUMES, &volume).await.map(drop)
     }
 
-    /// Its container need not start. If it does, it must not end, because the claim would go with the Job.
+    /// Builds the Job whose Pod uses the volume. Its container need not start. If it does, it must not end, because the
+    /// stand-in would be deleted with the Job.
     fn build_job(&self) -> Value {
         let stand_in = self.stand_in();
         let container = json!({
@@ -210,8 +211,8 @@ impl NewVolume {
         }
     }
 
-    /// Otherwise the catalogue and the status would call the backup good until the next verification. A claim that is gone has no
-    /// node that could do it.
+    /// Asks the node of the original claim to verify its backups. Otherwise the list and the status would call the
+    /// damaged backup good until the next verification. A claim that is gone has no node that could verify.
     async fn request_verification(&self, cluster: &TenantCluster) {
         let Some(VolumeSource { namespace: Some(namespace), claim: Some(name), grant: None, .. }) = &self.source else {
             return;
@@ -244,12 +245,12 @@ impl NewVolume {
         cluster.delete_object(&self.job_path(), &Value::Null).await
     }
 
-    /// Lets the volume follow its class from now on.
+    /// Removes the volume's protection from deletion, so that its StorageClass decides from now on.
     pub(super) async fn finish(&self, cluster: &TenantCluster) -> anyhow::Result<()> {
         cluster.patch_object(&self.path(), &json!({"metadata": {"annotations": {KEEP_DELETED: null}}})).await
     }
 
-    /// Deletes all that was made, unless the claim has got the volume after all. Returns whether it has.
+    /// Deletes the Job and the volume, unless the claim has got the volume after all. Returns whether the claim has it.
     pub(super) async fn discard(&self, cluster: &TenantCluster) -> anyhow::Result<bool> {
         cluster.delete_object(&self.job_path(), &Value::Null).await?;
 
@@ -261,7 +262,8 @@ impl NewVolume {
                 return Ok(true);
             }
 
-            // A switch that is still on its way writes the volume too, so only one of the two succeeds.
+            // A request to switch the claim may still be in flight. It writes the volume too, so only one of the two
+            // succeeds.
             let deletion = async {
                 let change = json!({"metadata": {"resourceVersion": volume["metadata"]["resourceVersion"]}, "spec": {POLICY: "Delete"}});
                 let changed = cluster.write_object(&Method::PATCH, &self.path(), &change).await?;

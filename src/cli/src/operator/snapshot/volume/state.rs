@@ -21,8 +21,9 @@ pub(super) struct ClusterState {
     pub(super) volumes: BTreeMap<String, Value>,
     pub(super) claims: BTreeMap<Claim, Value>,
     pub(super) classes: Vec<Value>,
-    /// Those that have not ended.
+    /// The Pods that have not ended.
     pub(super) pods: Vec<Value>,
+    /// The StatefulSets.
     pub(super) sets: Vec<Value>,
 }
 
@@ -153,7 +154,7 @@ pub(super) fn has_owner(pod: &Value) -> bool {
     !field::items(pod, &["metadata", "ownerReferences"]).is_empty()
 }
 
-/// Returns the claims that a Pod names. Those of its ephemeral volumes end with it.
+/// Returns the claims that a Pod names. The claims of its ephemeral volumes are left out, since they end with the Pod.
 pub(super) fn list_claims(pod: &Value) -> impl Iterator<Item = Claim> {
     let volumes = field::items(pod, &["spec", "volumes"]).iter();
     let names = volumes.filter_map(|volume| field::text(volume, &["persistentVolumeClaim", "claimName"]));
@@ -164,6 +165,7 @@ pub(super) fn uses_claim(pod: &Value, claim: &Claim) -> bool {
     namespace_of(pod) == claim.namespace && list_claims(pod).any(|used| used == *claim)
 }
 
+/// Returns the Pod that a StatefulSet makes for `ordinal`, or `None` if that is no number.
 fn build_pod(set: &Value, ordinal: &str) -> Option<Value> {
     ordinal.parse::<u32>().ok()?;
     let name = format!("{}-{ordinal}", name_of(set));
