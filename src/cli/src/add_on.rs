@@ -1,4 +1,4 @@
-//! `quiltd addon`: the manifests that come with this program.
+//! `quiltd addon`: lists, enables and disables *add-ons*, the Kubernetes manifests that are built into this program.
 
 use clap::{Subcommand, ValueEnum};
 use quilt_api_types::manifests::{ADOPTED, Action, Apply, Differences, Manifest, ManifestObject, Resource, Resources};
@@ -79,10 +79,12 @@ impl AddOn {
     }
 }
 
-/// The objects of an add-on in the cluster, without its CRDs. A user's copy of one has its label too, but another name.
+/// Returns the objects of an add-on in the cluster, without its CRDs. Objects are matched by name too, since a user's
+/// copy of one has the add-on's label.
 async fn list_objects(cluster: &TenantCluster, add_on: BuiltIn) -> anyhow::Result<Vec<Resource>> {
     let path = format!("/api/k8s/resources?cluster_id={}&application={}", cluster.id, add_on.application());
     let Resources { mut resources } = cluster.session.get(&path).await?;
+
     let own = manifest::read(&add_on.render(|_| true)?)?;
     resources.retain(|Resource { object, .. }| {
         own.iter().map(|document| &document.parsed.value).any(|own| {
@@ -103,6 +105,7 @@ async fn list(cluster: &TenantCluster, format: &Output) -> anyhow::Result<()> {
             enabled: !list_objects(cluster, *add_on).await?.is_empty(),
         });
     }
+
     format.show(&List { addons }, |list| {
         let row = |it: &Listed| vec![it.name.clone(), if it.enabled { "enabled" } else { "disabled" }.to_owned()];
         output::table(&["NAME", "STATE"], &list.addons.iter().map(row).collect::<Vec<_>>());
@@ -121,6 +124,7 @@ async fn enable(cluster: &TenantCluster, add_on: BuiltIn) -> anyhow::Result<()> 
         application: Some(add_on.application()),
         ..Manifest::default()
     };
+
     let planned: Differences = cluster.session.request(&Method::POST, "/api/k8s/diff", &manifest).await?;
     if planned.warnings.iter().any(|warning| warning.code == ADOPTED) {
         let taken: Vec<_> =
@@ -128,10 +132,12 @@ async fn enable(cluster: &TenantCluster, add_on: BuiltIn) -> anyhow::Result<()> 
         let error = Failure::Refused(format!("another installation has objects of the add-on: {}", taken.join(", ")));
         return Err(hinted(error, "keep that installation, or remove it first"));
     }
+
     let Apply { differences, .. } = cluster.session.request(&Method::POST, "/api/k8s/apply", &manifest).await?;
     differences.warnings.iter().for_each(|warning| output::note(&format!("warning: {}", warning.message)));
     let errors: Vec<&str> = differences.errors.iter().map(|error| error.message.as_str()).collect();
     anyhow::ensure!(errors.is_empty(), "nothing was changed: {}", errors.join("\n"));
+
     output::line(&format!("enabled the add-on {}; its Pods are in the namespace kube-system", add_on.name()));
     Ok(())
 }
@@ -142,6 +148,7 @@ async fn disable(cluster: &TenantCluster, add_on: BuiltIn, confirm: Confirm) -> 
         let names: Vec<String> = objects.iter().map(|it| name_object(&it.object)).collect();
         confirm.ask(&format!("Delete {}?", names.join(", ")))?;
     }
+
     for Resource { id, .. } in objects {
         let path = format!("/api/k8s/resources/{id}?cluster_id={}", cluster.id);
         match cluster.session.request::<IgnoredAny>(&Method::DELETE, &path, &()).await {
@@ -149,6 +156,7 @@ async fn disable(cluster: &TenantCluster, add_on: BuiltIn, confirm: Confirm) -> 
             _ => {}
         }
     }
+
     output::line(&format!("disabled the add-on {}; its CRDs stay", add_on.name()));
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! `quiltd agent`: the node agent.
+//! `quiltd agent`: turns the flags into the options of the node agent, and runs it. `quiltd agent reset` removes what
+//! an agent has left on its host.
 
 mod node;
 
@@ -17,7 +18,7 @@ use quilt_values::quantity::Quantity;
 use crate::client::{duration, parse_listen, tls_address};
 use crate::confirm::Confirm;
 
-/// Hidden subcommand by which the agent starts the keeper of a container.
+/// The hidden subcommand by which the agent starts a *keeper*, the process that supervises one container.
 pub(crate) const CONTAINER_KEEPER: &str = "container-keeper";
 
 const DATA_DIR: &str = "/var/lib/quilt-agent";
@@ -151,7 +152,7 @@ fn reserved_amount(text: &str) -> Result<(String, Quantity), String> {
     Ok((name.to_owned(), amount.ok_or("expected a quantity such as 500m or 1Gi")?))
 }
 
-/// Also takes the form of a kubelet's flag, `unix:///run/crio/crio.sock`.
+/// Parses the path of a Unix socket. Also takes the form of a kubelet's flag, `unix:///run/crio/crio.sock`.
 fn socket_path(text: &str) -> Result<PathBuf, String> {
     let path = text.strip_prefix("unix://").unwrap_or(text);
     if path.is_empty() || path.contains("://") {
@@ -182,6 +183,7 @@ impl ContainerFlags {
             let error = Failure::Usage(format!("{flag} has no effect without --runtime cri"));
             return Err(hinted(error, format!("add --runtime cri, or leave out {flag}")));
         }
+
         let default = ContainerOptions::default();
         Ok(ContainerOptions {
             socket: self.cri_socket,
@@ -225,9 +227,11 @@ impl Agent {
         if let Some(Command::Reset { data_dir, confirm }) = self.command {
             return reset(&data_dir, confirm);
         }
+
         super::start_service(directives)?;
         let mut options = self.options()?;
         quilt_host::restart::program::offer_to_agent(&mut options);
+
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
         let result = runtime.block_on(quilt_agent::run(options, signals::termination()));
         runtime.shutdown_timeout(Duration::from_secs(1));
@@ -246,9 +250,10 @@ impl Agent {
     }
 
     pub(super) fn options(self) -> anyhow::Result<AgentOptions> {
-        // Without a subcommand, clap requires both.
+        // clap requires `--cluster` and `--ca` unless there is a subcommand, so the defaults are never used.
         let cluster = self.cluster.unwrap_or_default();
         let ca = self.ca.unwrap_or_default();
+
         let mut options = AgentOptions::new(self.server, cluster, ca, self.data_dir);
         options.join_token_file = self.join_token_file;
         self.node.fill_options(&mut options)?;
@@ -267,6 +272,7 @@ impl Agent {
             Shutdown::Leave => OnShutdown::LeavePods,
             Shutdown::Stop => OnShutdown::StopPods,
         };
+
         options.check().map_err(agent_error)?;
         Ok(options)
     }
@@ -287,12 +293,14 @@ fn reset(data_dir: &Path, confirm: Confirm) -> anyhow::Result<()> {
         output::line(&format!("nothing to remove: {} has no data of an agent", data_dir.display()));
         return Ok(());
     };
+
     let directory = data_dir.display();
     let pods = reset.pods();
     let claims = reset.claims();
     confirm.ask(&format!(
         "Remove the agent of {directory} from this host, with its Pods ({pods}) and the data of its claims ({claims})?"
     ))?;
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(reset.run(output::line)).map_err(agent_error)
 }

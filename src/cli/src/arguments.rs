@@ -17,18 +17,20 @@ pub(super) fn parse() -> anyhow::Result<ArgMatches> {
     let strict = Cli::command().try_get_matches_from(&words);
     let first = match &strict {
         Ok(matches) => matches.clone(),
-        // A file may have it.
+        // A configuration file may have the missing argument.
         Err(error) if error.kind() == ErrorKind::MissingRequiredArgument => {
             Cli::command().ignore_errors(true).get_matches_from(&words)
         }
         Err(error) => error.exit(),
     };
+
     let inner = innermost(&first);
     let (role, runs_role) = match first.subcommand() {
         Some((name @ ("server" | "operator"), _)) => (Some(Role::Server), name == "server"),
         Some(("agent" | "image", matches)) => (Some(Role::Agent), matches.subcommand().is_none()),
         _ => (None, false),
     };
+
     let mut defaults = read_login(inner)?;
     match role {
         Some(role) if runs_role => {
@@ -47,6 +49,7 @@ pub(super) fn parse() -> anyhow::Result<ArgMatches> {
         }
         _ => {}
     }
+
     if defaults.is_empty() {
         return Ok(strict.unwrap_or_else(|error| error.exit()));
     }
@@ -58,15 +61,16 @@ pub(super) fn innermost(matches: &ArgMatches) -> &ArgMatches {
     matches.subcommand().map_or(matches, |(_, inner)| innermost(inner))
 }
 
-/// `None` also if the command has no such flag.
+/// Returns where the value of a flag comes from, or `None` if it has no value or the command has no such flag.
 fn source(matches: &ArgMatches, id: &str) -> Option<ValueSource> {
     matches.try_get_raw(id).ok().flatten().and_then(|_| matches.value_source(id))
 }
 
-/// Values by the ID of their flag.
+/// Default values, each with the ID of its flag.
 type Defaults = Vec<(&'static str, Vec<String>)>;
 
-/// The connection of the stored login. Its key is only sent to a server that its own CA vouches for.
+/// Returns the addresses, CA and key of the stored login as defaults. Returns none if the command names another CA or
+/// plain HTTP, so that the key only goes to a server that the login's CA vouches for.
 fn read_login(matches: &ArgMatches) -> anyhow::Result<Defaults> {
     let has = |id| source(matches, id).is_some();
     let mut addresses = matches.try_get_many::<String>("address").ok().flatten().into_iter().flatten();
@@ -74,6 +78,7 @@ fn read_login(matches: &ArgMatches) -> anyhow::Result<Defaults> {
     if !is_client || has("ca") || has("join_file") || addresses.any(|url| url.starts_with("http://")) {
         return Ok(Vec::new());
     }
+
     let context = matches.try_get_one::<String>("context").ok().flatten();
     let Some(login) = StoredLogin::choose(context.map(String::as_str))? else { return Ok(Vec::new()) };
     let [ca, key] = [login.ca, login.token_file].map(|path| vec![path.display().to_string()]);
@@ -88,7 +93,8 @@ fn set_defaults(command: Command, defaults: &Defaults) -> Command {
     command.mut_args(set).mut_subcommands(|inner| set_defaults(inner, defaults))
 }
 
-/// An error of clap about settings that do not fit together, of which some are in files.
+/// Converts an error of clap about settings that do not fit together, and adds a hint on how to find the files that
+/// have them.
 pub(super) fn explain(error: &clap::Error, settings: &Settings) -> anyhow::Error {
     let text = error.to_string();
     let words: Vec<_> = text.split("\n\n").next().unwrap_or_default().split_whitespace().skip(1).collect();

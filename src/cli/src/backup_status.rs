@@ -5,7 +5,7 @@ use quilt_api_types::status::Status;
 
 use super::listing::{age, now};
 
-/// As `--every` takes it.
+/// Describes the time between backups, in the units that `--every` takes.
 pub(super) fn describe_period(seconds: u64) -> String {
     match seconds {
         0 => "off".to_owned(),
@@ -15,6 +15,7 @@ pub(super) fn describe_period(seconds: u64) -> String {
     }
 }
 
+/// Returns the line about the schedule and the newest backups, followed by one for each failure that has no alarm.
 pub(super) fn line(status: &Status) -> Option<String> {
     let reports =
         status.members.iter().filter_map(|member| Some((member.id, member.about.as_ref()?.backups.as_ref()?)));
@@ -23,15 +24,18 @@ pub(super) fn line(status: &Status) -> Option<String> {
         let newest = reports.clone().filter_map(|(_, report)| step(report).taken_at).max();
         newest.map_or_else(|| "none yet".to_owned(), |at| format!("the newest is {} old", age(at, now())))
     };
+
     let mut text = format!("backups: {}; {}", describe_period(own.every_seconds), newest(|report| &report.local));
     if let Some(target) = &own.target {
         text += &format!("; in {target} {}", newest(|report| &report.upload));
     }
+
     for (id, report) in reports.filter(|(_, report)| report.alarm.is_none()) {
-        let upload = report.upload.error.iter().filter(|_| status.leader == Some(id));
+        let upload = if status.leader == Some(id) { report.upload.error.as_ref() } else { None };
         for error in report.local.error.iter().chain(upload) {
             text += &format!("\nthe last backup of replica {id} failed: {error}");
         }
     }
+
     Some(text)
 }

@@ -190,6 +190,7 @@ impl Cluster {
                     )
                     .into());
                 }
+
                 let path = format!("/api/admin/clusters/{cluster}");
                 let set: Verbatim<clusters::Cluster> = self.connection.request(&Method::PATCH, &path, &change)?;
                 self.output.show(&set, |set| {
@@ -230,6 +231,7 @@ impl Cluster {
                      address; create the cluster with another --pod-cidr or --service-cidr"
                 ));
             }
+
             let mut replicas =
                 self.connection.address.iter().filter_map(|url| Url::parse(url).ok()?.host_str()?.parse().ok());
             if let Some(address) = replicas.find(|address| pods.contains(*address)) {
@@ -239,10 +241,11 @@ impl Cluster {
                 ));
             }
         }
+
         self.output.show(&created, |created| table(std::slice::from_ref(created)))
     }
 
-    /// Such as `2 nodes, 4 namespaces, 1 pod`.
+    /// Counts what a cluster has, as a phrase such as `2 nodes, 4 namespaces, 1 pod`.
     fn count_contents(&self, id: &str) -> anyhow::Result<String> {
         let count = |one: &str| {
             let list: serde_json::Value = self.connection.get(&format!("/clusters/{id}/api/v1/{one}s?limit=1"))?;
@@ -263,7 +266,7 @@ impl Cluster {
     }
 }
 
-/// Keeps the secret of a token out of URLs, which are logged.
+/// Accepts only a token's ID, so that its secret cannot end up in a URL, which is logged.
 fn parse_token_id(text: &str) -> Result<String, &'static str> {
     let id = uuid::Uuid::parse_str(text).map_err(|_| "expected an ID that quiltd cluster join-tokens lists")?;
     Ok(id.to_string())
@@ -281,10 +284,15 @@ fn table(clusters: &[clusters::Cluster]) {
     let has_expiry = clusters.iter().any(|cluster| cluster.expires_at.is_some());
     let row = |clusters::Cluster { id, name, pod_cidr, node_cidr_prefix, expires_at, .. }: &clusters::Cluster| {
         let mut row = vec![id.clone(), name.clone(), pod_cidr.clone(), node_cidr_prefix.to_string()];
-        row.extend(has_expiry.then(|| cell(expires_at.and_then(timestamp))));
+        if has_expiry {
+            row.push(cell(expires_at.and_then(timestamp)));
+        }
         row
     };
+
     let mut header = vec!["CLUSTER", "NAME", "POD CIDR", "NODE PREFIX"];
-    header.extend(has_expiry.then_some("EXPIRES"));
+    if has_expiry {
+        header.push("EXPIRES");
+    }
     output::table(&header, &clusters.iter().map(row).collect::<Vec<_>>());
 }

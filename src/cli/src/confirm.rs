@@ -33,9 +33,11 @@ pub(crate) fn prompt(question: &str, no_terminal: impl FnOnce() -> anyhow::Error
     if !std::io::stdin().is_terminal() {
         return Err(no_terminal());
     }
+
     let mut out = std::io::stderr().lock();
     write!(out, "{question} [y/N] ")?;
     out.flush()?;
+
     let mut answer = String::new();
     answers.read_line(&mut answer)?;
     if is_yes(&answer) { Ok(()) } else { Err(Failure::Refused("cancelled: nothing was changed".into()).into()) }

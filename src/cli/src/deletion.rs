@@ -1,4 +1,5 @@
-//! What `delete`, `undelete` and `list --deleted` have in common for clusters and tenants.
+//! The commands `delete`, `undelete` and `list --deleted`, which work alike for clusters and tenants. A deleted cluster
+//! or tenant is kept for a day, unless it is deleted with `--now`.
 
 use quilt_api_types::Verbatim;
 use quilt_api_types::clusters::{self, DeletedCluster, DeletedClusters};
@@ -19,13 +20,14 @@ const NOT_KEPT: &str = "nothing is kept for an undelete until the upgrade of all
 
 /// A list of deleted clusters or tenants.
 pub(crate) trait Deleted: Serialize + DeserializeOwned {
-    /// The word in commands.
+    /// The word in commands and messages: `cluster` or `tenant`.
     const KIND: &'static str;
+    /// The API path of the list of deleted clusters or tenants.
     const PATH: &'static str;
-    /// The path of those that are not deleted.
+    /// The API path of the clusters or tenants that are not deleted.
     const COLLECTION: &'static str;
 
-    /// Of tenants, the fields that clusters have too.
+    /// Returns the list in the form of a list of clusters, whose fields tenants have too.
     fn common(&self) -> DeletedClusters;
 }
 
@@ -61,7 +63,7 @@ fn fetch<D: Deleted>(connection: &Connection) -> anyhow::Result<D> {
     connection.get(D::PATH)
 }
 
-/// The one with this ID, or else those with this name, the last deleted first.
+/// Returns the entry whose ID is `word`, or else all entries with that name, the last deleted first.
 fn find<'a>(deleted: &'a DeletedClusters, word: &str) -> Vec<&'a DeletedCluster> {
     let by_id = deleted.clusters.iter().find(|one| one.id == word);
     by_id.map_or_else(|| deleted.clusters.iter().filter(|one| one.name == word).collect(), |one| vec![one])
@@ -73,6 +75,7 @@ pub(crate) fn list<D: Deleted>(connection: &Connection, output: &Output) -> anyh
     if kept_secs == 0 {
         output::note(&format!("warning: {NOT_KEPT}"));
     }
+
     let rows = clusters.into_iter().map(|DeletedCluster { id, name, bytes, deleted_at, kept_until }| {
         vec![id, name, format_size(bytes), cell(timestamp(deleted_at)), cell(timestamp(kept_until))]
     });
@@ -97,6 +100,7 @@ pub(crate) fn undelete<D: Deleted, T: DeserializeOwned>(
         let at = cell(timestamp(last.deleted_at));
         output::note(&format!("{} deleted {kind}s are named '{word}': taking the last, deleted at {at}", found.len()));
     }
+
     let path = format!("{}/{}/undelete", D::COLLECTION, last.id);
     let undeleted = connection.request(&Method::POST, &path, &clusters::Undelete { name })?;
     output::note(&format!("{kind} '{word}' undeleted; its nodes are back once their agents run again"));
@@ -116,7 +120,10 @@ pub(crate) struct Deletion {
 }
 
 impl Deletion {
-    /// `existing` is the ID that `word` stands for among those that are not deleted. `plan` says what goes with that one.
+    /// Deletes the cluster or tenant with the name or ID `word`, after a confirmation.
+    ///
+    /// `existing` is the result of looking `word` up among those that are not deleted. `plan` describes what is deleted
+    /// with an ID.
     pub(crate) fn run<D: Deleted>(
         &self,
         connection: &Connection,
@@ -127,6 +134,7 @@ impl Deletion {
         if existing.as_ref().is_err_and(|error| !is_not_found(error)) {
             return existing.map(drop);
         }
+
         let kind = D::KIND;
         let before = fetch::<D>(connection)?.common();
         let id = self.choose(kind, word, existing, &find(&before, word))?;
@@ -137,15 +145,18 @@ impl Deletion {
         if before.kept_secs == 0 && !self.now {
             output::note(&format!("warning: {NOT_KEPT}"));
         }
+
         let for_good = if self.now || before.kept_secs == 0 { " for good" } else { "" };
         if self.dry_run {
             output::line(&format!("would {plan}{for_good}"));
             return Ok(());
         }
+
         self.confirm.ask(&format!("{plan}{for_good}?"))?;
         let query = if self.now { "?now=true" } else { "" };
         connection.execute(&Method::DELETE, &format!("{}/{id}{query}", D::COLLECTION), &())?;
         output::note(&format!("{kind} '{word}' deleted{for_good}"));
+
         // The deletion has succeeded, whatever becomes of this request.
         if for_good.is_empty()
             && let Ok(after) = fetch::<D>(connection)
@@ -155,7 +166,7 @@ impl Deletion {
         Ok(())
     }
 
-    /// The ID of what to delete. What cannot be undone is never guessed.
+    /// Returns the ID to delete. With `--now`, an ambiguous name is refused, since that deletion cannot be undone.
     fn choose(
         &self,
         kind: &str,
@@ -183,7 +194,7 @@ impl Deletion {
     }
 }
 
-/// Says how to undo the deletion of `id`, and which others have made room for it.
+/// Says how to undo the deletion of `id`, and which earlier deletions are no longer kept in order to make room.
 fn report_kept(kind: &str, id: &str, before: &[DeletedCluster], after: &[DeletedCluster]) {
     let find = |id: &str| after.iter().find(|kept| kept.id == id);
     if let Some(kept) = find(id) {

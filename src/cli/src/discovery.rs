@@ -1,4 +1,5 @@
-//! [`DiscoveryOptions`]: whether a command uses the replicas that it has learned, and where it keeps them.
+//! [`DiscoveryOptions`]: whether a command uses the replica addresses that it learns from responses, and in which
+//! directory it keeps them.
 
 use std::path::PathBuf;
 
@@ -16,7 +17,7 @@ pub(crate) struct DiscoveryOptions {
 }
 
 impl DiscoveryOptions {
-    /// `None` for a user without a home.
+    /// Returns the directory for learned replicas, or `None` for a user without a home.
     pub(crate) fn directory(&self) -> Option<PathBuf> {
         let xdg = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
         let default = || Some(xdg.or_else(|| Some(std::env::home_dir()?.join(".local/state")))?.join("quiltd"));
@@ -32,8 +33,8 @@ impl DiscoveryOptions {
     }
 }
 
-/// Tells control planes apart on a client's host, in hexadecimal digits. The CA alone does not: a copy that was restored
-/// from a backup has the same one.
+/// Returns a hexadecimal hash that identifies a control plane on a client's host. The CA alone would not do, since a
+/// copy that was restored from a backup has the same CA.
 pub(crate) fn control_plane_name(addresses: &[String], ca_pem: &str) -> String {
     let mut parts: Vec<&str> = addresses.iter().map(String::as_str).collect();
     parts.sort_unstable();

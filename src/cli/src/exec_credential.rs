@@ -30,7 +30,7 @@ use crate::proxy::probing_client;
 pub(crate) const API_VERSION: &str = "client.authentication.k8s.io/v1";
 /// The variable with the `status` of the ExecCredential, as JSON.
 pub(crate) const CREDENTIAL: &str = "QUILTD_EXEC_CREDENTIAL";
-/// Below the ports of Services and those that the kernel picks.
+/// The ports for proxies. They are below the node ports of Services and the ports that the kernel picks.
 const PORTS: std::ops::Range<u16> = 20_000..30_000;
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -61,7 +61,7 @@ pub(crate) struct ExecCredential {
 #[derive(Debug, PartialEq, Eq)]
 enum Listener {
     Nothing,
-    /// With the name of its control plane.
+    /// A proxy of quiltd, with the name of its control plane.
     Proxy(String),
     Other,
 }
@@ -73,13 +73,15 @@ impl ExecCredential {
             let error = Failure::Usage("KUBERNETES_EXEC_INFO names no cluster: this command is run by kubectl".into());
             hinted(error, "make a kubeconfig that runs it: quiltd kubeconfig --failover")
         })?;
-        // First, because a login may take longer than the proxy waits.
+
+        // The credential comes first, because a login may take longer than the proxy waits.
         let mut credential = self.credential()?;
         if let Some(listen) = loopback_address(cluster["server"].as_str().unwrap_or_default()) {
             let ca = cluster["certificate-authority-data"].as_str().context("the kubeconfig has no CA certificate")?;
             self.ensure_proxy(listen, &String::from_utf8(STANDARD.decode(ca)?)?)?;
             expire_by(&mut credential["status"], Timestamp::now().saturating_add(self.idle_timeout / 2)?);
         }
+
         output::line(&credential.to_string());
         Ok(())
     }
@@ -92,6 +94,7 @@ impl ExecCredential {
                 .hint("make a new kubeconfig: quiltd kubeconfig --failover")?;
             return Ok(json!({"apiVersion": API_VERSION, "kind": "ExecCredential", "status": status}));
         };
+
         let name = program.display();
         let ran = Command::new(program).args(arguments).stdin(Stdio::inherit()).stderr(Stdio::inherit()).output();
         let ran = ran.with_context(|| format!("cannot run '{name}'"))?;
@@ -100,20 +103,22 @@ impl ExecCredential {
         printed.filter(|it| it["status"].is_object()).with_context(|| format!("'{name}' has printed no ExecCredential"))
     }
 
-    /// Several clients may do this at the same time. The proxy that gets the port serves them all, and the others stop.
+    /// Starts the proxy unless it runs. Several clients may do this at the same time: the proxy that gets the port
+    /// serves them all, and the others stop.
     fn ensure_proxy(&self, listen: SocketAddr, ca_pem: &str) -> anyhow::Result<()> {
         let name = control_plane_name(&self.address, ca_pem);
         let begun = Instant::now();
         let mut started: Option<Child> = None;
         let mut was_other = false;
+
         loop {
             let ended = started.as_mut().map(Child::try_wait).transpose()?.flatten();
             match identify(listen) {
                 Listener::Proxy(found) if found == name => return Ok(()),
                 Listener::Proxy(_) => return Err(port_taken(listen, "the proxy of another kubeconfig")),
-                // A proxy that is just stopping looks the same once.
+                // A proxy that is just stopping also looks like another program, so the first such answer is ignored.
                 Listener::Other if !was_other => was_other = true,
-                // As with `kubectl --server` for a replica on this host.
+                // A replica on this host needs no proxy, as when the user passes `kubectl --server`.
                 Listener::Other if is_replica(listen, ca_pem) => return Ok(()),
                 Listener::Other => return Err(port_taken(listen, "another program")),
                 Listener::Nothing if started.is_none() => started = Some(self.start_proxy(listen, ca_pem)?),
@@ -127,12 +132,16 @@ impl ExecCredential {
         }
     }
 
-    /// The proxy gets neither the credential, nor the client's pipes, nor the signals of its terminal.
+    /// Starts the proxy as a detached process. It gets neither the credential, nor the client's pipes, nor the signals
+    /// of the client's terminal.
     fn start_proxy(&self, listen: SocketAddr, ca_pem: &str) -> anyhow::Result<Child> {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["proxy", "--ca", "/dev/stdin", "--address", &self.address.join(",")]);
         command.args([format!("--listen={listen}"), format!("--idle-timeout={}ms", self.idle_timeout.as_millis())]);
-        command.args(self.discovery.no_discovery.then_some("--no-discovery"));
+        if self.discovery.no_discovery {
+            command.arg("--no-discovery");
+        }
+
         let mut log = Stdio::null();
         if let Some(directory) = self.discovery.directory() {
             command.arg("--state-dir").arg(&directory);
@@ -142,9 +151,10 @@ impl ExecCredential {
                 log = file.into();
             }
         }
+
         command.env_clear().current_dir("/").process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log);
         let mut child = command.spawn().context("cannot start quiltd proxy")?;
-        // If it has ended already, the caller finds out.
+        // An error is ignored here: if the proxy has ended already, the caller finds out.
         let _ended = child.stdin.take().map(|mut stdin| stdin.write_all(ca_pem.as_bytes()));
         Ok(child)
     }
@@ -169,7 +179,7 @@ fn json_variable(name: &str) -> Option<Value> {
     serde_json::from_str(std::env::var_os(name)?.to_str()?).ok()
 }
 
-/// `None` for a server that is not on this host.
+/// Returns the address in the URL `server`, or `None` if it is no loopback address.
 fn loopback_address(server: &str) -> Option<SocketAddr> {
     let url = reqwest::Url::parse(server).ok()?;
     let host = url.host_str()?.trim_matches(['[', ']']);
@@ -177,7 +187,7 @@ fn loopback_address(server: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, url.port_or_known_default()?)).filter(|address| address.ip().is_loopback())
 }
 
-/// The connection also restarts the idle timeout of a proxy.
+/// Finds out what listens at `address`. The connection also restarts the idle timeout of a proxy.
 fn identify(address: SocketAddr) -> Listener {
     let Ok(mut stream) = TcpStream::connect_timeout(&address, PROBE_TIMEOUT) else { return Listener::Nothing };
     let mut response = Vec::new();

@@ -1,5 +1,13 @@
 //! The command line of `quiltd`, with one file for each command. Its definition for clap is also the source of help and
 //! completions.
+//!
+//! Read the crate in this order:
+//!
+//! 1. This file lists the commands, and `arguments` completes a command line from configuration files and the stored
+//! login.
+//! 2. `client` sends requests to the replicas, and `scope` chooses a tenant's cluster for them. `format`, `listing` and
+//! `confirm` talk to the user.
+//! 3. `status` is a small command that shows how these fit together. Any other command can be read on its own.
 #![forbid(unsafe_code)]
 
 mod add_on;
@@ -147,13 +155,16 @@ impl Cli {
 /// Runs this process: its command, or the program that it stands in for.
 #[must_use]
 pub fn run(servers: Servers) -> ExitCode {
-    // A keeper has the environment of its container, where QUILTD_* variables are not options of quiltd.
+    // A keeper, the process that supervises one container for the agent, has that container's environment. QUILTD_*
+    // variables there are not options of quiltd.
     let mut arguments = std::env::args_os().skip(1);
     if arguments.next().is_some_and(|first| first == agent::CONTAINER_KEEPER) {
         return quilt_agent::keeper::run(arguments);
     }
-    // One TLS backend for the whole process. It fails only if one is installed already.
+
+    // The whole process uses one TLS backend. Installing it fails only if one is installed already.
     let _ = quilt_tls::crypto_provider().install_default();
+
     let result = envtest::StandIn::called().map_or_else(|| run_command(servers), |stand_in| stand_in.run(servers));
     let result = result.and_then(|()| restart::program::execute_if_requested());
     let result = result.and_then(|()| match output::write_error() {
@@ -168,14 +179,17 @@ fn run_command(servers: Servers) -> anyhow::Result<()> {
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let inner = arguments::innermost(&matches);
     client::run::name_program(&matches);
+
     let data_dir = inner.try_get_one::<PathBuf>("data_dir").ok().flatten();
     if let (Command::Server(_) | Command::Agent(_), Some(data_dir)) = (&cli.command, data_dir)
         && std::env::var_os(quilt_host::config::CHECK_ONLY).is_some()
     {
         return cli.check().and_then(|()| require_data(data_dir));
     }
+
     let opens_data = matches!(cli.command, Command::Server(_) | Command::Operator(_) | Command::Backup(_));
     let result = dispatch(cli, inner, servers);
+
     if opens_data
         && let Some(data_dir) = data_dir
         && let Err(error) = setup::service::restore_owner(data_dir)
@@ -185,7 +199,8 @@ fn run_command(servers: Servers) -> anyhow::Result<()> {
     result
 }
 
-/// A replica that restarted in an empty directory would begin a new control plane.
+/// Fails if `data_dir` has no data of a replica or a node. A replica that restarted in an empty directory would begin a
+/// new control plane.
 fn require_data(data_dir: &Path) -> anyhow::Result<()> {
     if ReplicaFiles::new(data_dir).bootstrap().exists() || quilt_agent::StoredNode::read(data_dir)?.is_some() {
         return Ok(());
@@ -194,7 +209,7 @@ fn require_data(data_dir: &Path) -> anyhow::Result<()> {
         .into())
 }
 
-/// The first steps of a replica and of an agent.
+/// Sets up signals and the log, which are the first steps of both a replica and an agent.
 fn start_service(directives: &str) -> anyhow::Result<()> {
     signals::handle_sighup()?;
     log::start(directives)?;

@@ -37,12 +37,14 @@ impl NodeFlags {
                 return Err(Failure::Usage(format!("--node-label has {key} twice; keep one")));
             }
         }
+
         for taint in self.node_taint {
             if options.taints.iter().any(|other| other.key == taint.key && other.effect == taint.effect) {
                 return Err(Failure::Usage(format!("--node-taint has {}:{} twice; keep one", taint.key, taint.effect)));
             }
             options.taints.push(taint);
         }
+
         options.external_address = self.node_external_ip;
         options.pods_max = self.max_pods;
         options.storage_path = self.default_local_storage_path;
@@ -54,6 +56,7 @@ fn parse_pair(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
     let key = key.trim();
     let value = value.trim();
+
     if !names::qualified_name(key).is_empty() || !names::label_value(value).is_empty() {
         return Err(
             "expected a key and a value of up to 63 letters, digits, - _ and ., such as example.org/disk=ssd".into()
@@ -103,6 +106,7 @@ mod tests {
         for wrong in ["", "a=b c", "node-role.kubernetes.io/worker=true", "quilt.sh/a=b", "kubernetes.io/hostname=a"] {
             assert!(parse_label(wrong).is_err(), "{wrong}");
         }
+
         assert_eq!(
             parse_taint("gpu:NoExecute"),
             Ok(Taint { key: "gpu".into(), value: String::new(), effect: "NoExecute".into() })
@@ -110,6 +114,7 @@ mod tests {
         for wrong in ["gpu=yes", "gpu:Never", ":NoSchedule"] {
             assert!(parse_taint(wrong).is_err(), "{wrong}");
         }
+
         assert_eq!(parse_sysctl("net/core/*").as_deref(), Ok("net.core.*"));
         for wrong in ["*", "kernel.*", "vm.swappiness", "net.*.a", "net.core.somaxconn=9"] {
             assert!(parse_sysctl(wrong).is_err(), "{wrong}");

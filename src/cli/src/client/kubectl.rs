@@ -1,4 +1,5 @@
-//! [`Kubectl`]: requests for users who have only a kubeconfig. kubectl knows all its forms of credentials.
+//! [`Kubectl`]: sends requests through the kubectl program, for users who have only a kubeconfig. kubectl supports
+//! every form of credential that a kubeconfig can have.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -21,7 +22,7 @@ impl Kubectl {
         Ok(Self { prefix: url.path().trim_end_matches('/').to_owned(), ..kubectl })
     }
 
-    /// `path` is relative to the cluster.
+    /// Sends a GET request. `path` is relative to the cluster's URL.
     pub(crate) fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
         Ok(serde_json::from_str(&self.run(&["get", "--raw", &format!("{}/{path}", self.prefix)])?)?)
     }

@@ -68,12 +68,12 @@ impl Connection {
         Self { address, ca, token_file, tenant_key_file: None, timeout, discovery }
     }
 
-    /// The same connection for requests that take up to `duration` on the server.
+    /// Returns a copy whose timeout is longer by `duration`, for requests that take that long on the server.
     pub(crate) fn with_extra_time(&self, duration: Duration) -> Self {
         Self { timeout: self.timeout.saturating_add(duration), ..self.clone() }
     }
 
-    /// The same connection with one key for all routes.
+    /// Returns a copy that uses the key in `token_file` for all routes.
     pub(crate) fn with_only_key(&self, token_file: Option<PathBuf>) -> Self {
         Self { token_file, tenant_key_file: None, ..self.clone() }
     }
@@ -118,7 +118,8 @@ impl Connection {
         files::write_chunks(to, chunks)
     }
 
-    /// The key to send with a request. An admin key grants no access to routes of tenants.
+    /// Returns the key to send with a request for `path`. Routes of tenants get the tenant's key if there is one, since
+    /// an admin key grants no access to them.
     pub(crate) fn key(&self, path: &str) -> anyhow::Result<Option<String>> {
         let read = |file: Option<&PathBuf>, flag: &'static str| -> anyhow::Result<Option<String>> {
             let key = file.map(|path| files::read(path)).transpose().context(flag);
@@ -126,6 +127,7 @@ impl Connection {
                 .hint("name a file with a key, or replace the stored login: quiltd login --join-file -")?
                 .map(|key| key.trim().to_owned()))
         };
+
         let key = read(self.token_file.as_ref(), "--token-file")?;
         if !is_tenant_route(path) || key.as_deref().is_some_and(|key| !key.starts_with(ADMIN_KEY_PREFIX)) {
             return Ok(key);
@@ -134,19 +136,19 @@ impl Connection {
     }
 }
 
-/// Routes that need the key of a tenant, and the Kubernetes APIs of its clusters.
+/// Whether `path` needs the key of a tenant: a route of the Quilt API, or the Kubernetes API of a tenant's cluster.
 fn is_tenant_route(path: &str) -> bool {
     is_quilt_route(path) || path.starts_with("/clusters/")
 }
 
-/// Routes of the Quilt API for tenants.
+/// Whether `path` is a route of the Quilt API for tenants.
 pub(crate) fn is_quilt_route(path: &str) -> bool {
     ["/api/clusters", "/api/deleted-clusters", "/api/keys", "/api/tenant", "/api/k8s/"]
         .iter()
         .any(|start| path.starts_with(start))
 }
 
-/// Runs the requests of a command.
+/// Runs the requests of a command to their end, on a new single-threaded runtime.
 pub(crate) fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work)
 }
@@ -161,11 +163,13 @@ fn address(text: &str) -> Result<String, String> {
     let expected = || "expected a URL such as https://10.0.0.1:6443".to_owned();
     let with_scheme = if text.contains("://") { text.to_owned() } else { format!("https://{text}") };
     let mut url: reqwest::Url = with_scheme.parse().map_err(|_| expected())?;
+
     let has_path = url.path() != "/" || url.query().is_some() || url.fragment().is_some();
     let has_user = !url.username().is_empty() || url.password().is_some();
     if !["http", "https"].contains(&url.scheme()) || !url.has_host() || has_path || has_user {
         return Err(expected());
     }
+
     if !text.contains("://") && url.port().is_none() {
         url.set_port(Some(API_PORT)).map_err(|()| expected())?;
     }
@@ -179,7 +183,7 @@ pub(crate) fn tls_address(text: &str) -> Result<String, String> {
     found.ok_or_else(|| "expected the https URL of a replica, such as https://10.0.0.1:6443".to_owned())
 }
 
-/// A duration as the fields of requests have it. The server refuses one that is too long.
+/// Converts a duration to the whole seconds that requests have. The server refuses one that is too long.
 pub(crate) fn whole_seconds(duration: Duration) -> i64 {
     duration.as_secs().try_into().unwrap_or(i64::MAX)
 }
@@ -206,6 +210,7 @@ mod tests {
         ] {
             assert_eq!(address(text), Ok(expected.to_owned()), "{text}");
         }
+
         for wrong in [
             "",
             "ftp://cp-1",
@@ -219,6 +224,7 @@ mod tests {
             assert!(address(wrong).is_err(), "{wrong}");
             assert!(tls_address(wrong).is_err(), "{wrong}");
         }
+
         assert_eq!(tls_address("cp-1"), Ok("https://cp-1:6443".to_owned()));
         assert!(tls_address("http://127.0.0.1:8080").is_err());
     }
@@ -238,14 +244,17 @@ mod tests {
             ..Connection::new(Vec::new(), None, token_file)
         };
         let key = |connection: &Connection, path| connection.key(path).expect("readable");
+
         let both = connection(file("admin.key", "qa_a\n"), file("api.key", "qk_t\n"));
         assert_eq!(key(&both, "/api/admin/tenants").as_deref(), Some("qa_a"));
         for path in ["/api/clusters", "/api/k8s/apply", "/clusters/default/api/v1/pods"] {
             assert_eq!(key(&both, path).as_deref(), Some("qk_t"), "{path}");
         }
+
         let own = connection(file("acme.key", "qk_acme"), file("api.key", "qk_t"));
         assert_eq!(key(&own, "/api/clusters").as_deref(), Some("qk_acme"));
         assert_eq!(key(&connection(None, None), "/api/clusters"), None);
+
         let missing = connection(Some(directory.join("missing")), None).key("/api/clusters").expect_err("an error");
         assert!(format!("{missing:#}").starts_with("--token-file: "), "{missing:#}");
         std::fs::remove_dir_all(directory).expect("removes");

@@ -1,4 +1,5 @@
-//! Names this run of quiltd in its requests, so that the history takes its writes as one command.
+//! Adds headers to each request that identify this run of quiltd, so that the cluster's history groups the run's writes
+//! as one command.
 
 use std::sync::{LazyLock, OnceLock};
 
@@ -9,7 +10,7 @@ use reqwest::RequestBuilder;
 static PROGRAM: OnceLock<String> = OnceLock::new();
 static SESSION: LazyLock<String> = LazyLock::new(|| uuid::Uuid::new_v4().to_string());
 
-/// The name has the subcommands, as in `quiltd workload create`, and no arguments.
+/// Stores the program's name for the headers. It has the subcommands, as in `quiltd workload create`, and no arguments.
 pub(crate) fn name_program(matches: &ArgMatches) {
     let subcommands = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
     let words = Vec::from_iter(std::iter::once("quiltd").chain(subcommands.map(|(name, _)| name)));

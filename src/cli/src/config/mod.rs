@@ -1,4 +1,4 @@
-//! `quiltd config`: shows the configuration of this host.
+//! `quiltd config`: shows and checks the configuration of the replica or the agent on this host.
 
 use std::path::PathBuf;
 
@@ -52,11 +52,13 @@ impl Config {
         let is_node = config.is_none() && Role::Agent.default_file().exists() && !Role::Server.default_file().exists();
         let mut given = arguments::read_variables(role.unwrap_or(if is_node { Role::Agent } else { Role::Server }))?;
         given.file = config.or(given.file);
+
         for warning in arguments::check_variables() {
             output::note(&format!("warning: {warning}"));
         }
         let mut settings = given.read_files()?;
         settings.read_environment_file()?;
+
         let row = |it: &Setting| Row { name: it.key().to_owned(), value: it.values.join(","), source: it.origin() };
         output.show(&Shown { settings: settings.all.iter().map(row).collect() }, |shown| {
             let cells = |row: &Row| {
@@ -65,11 +67,12 @@ impl Config {
             };
             output::table(&["KEY", "VALUE", "SOURCE"], &shown.settings.iter().map(cells).collect::<Vec<_>>());
         })?;
+
         parse(&settings)?.check()
     }
 }
 
-/// The command that runs with these settings.
+/// Parses the settings as the command line of their role.
 pub(super) fn parse(settings: &Settings) -> anyhow::Result<Cli> {
     let flags = settings.all.iter().filter(|it| it.source != Source::Default).flat_map(Setting::arguments);
     let words = ["quiltd", settings.role.name()].map(str::to_owned).into_iter().chain(flags);

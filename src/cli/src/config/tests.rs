@@ -1,4 +1,4 @@
-//! Files against the real flags.
+//! Tests the parsing of configuration files against the real flags of `quiltd server` and `quiltd agent`.
 
 use std::path::Path;
 
@@ -27,11 +27,13 @@ fn other_spellings_mean_the_same() {
         ("--data-dir=/etc/a, b", &["data-dir: a, b", "data-dir: /etc/a, b"]),
         ("--log=info,quilt_raft=debug", &["log: info,quilt_raft=debug"]),
     ];
+
     for (expected, texts) in cases {
         for text in *texts {
             assert_eq!(read(Role::Server, text).as_deref(), Ok(*expected), "{text}");
         }
     }
+
     assert_eq!(read(Role::Agent, "eviction-hard: ''\nname: 'no'").as_deref(), Ok("--name=no --eviction-hard="));
 }
 
@@ -79,6 +81,7 @@ fn every_flag_has_a_variable_and_others_are_reported() {
         let mut flags = program.find_subcommand(role.name()).expect("a command").get_arguments();
         assert!(flags.all(|flag| flag.get_env().is_some()));
     }
+
     let variables = ["HOME", "QUILTD_CA", "QUILTD_AGENT_RUNTIME", "QUILTD_STOP_WITH_STDIN", "QUILTD_LISTN"];
     let warnings = check_variables(&program, variables.into_iter().map(str::to_owned));
     assert_eq!(warnings, ["ignoring the unknown variable QUILTD_LISTN; did you mean QUILTD_LISTEN?"]);

@@ -1,4 +1,5 @@
-//! quiltd under the name `kube-apiserver`: what its flags mean here.
+//! Runs quiltd under the name `kube-apiserver`, for envtest: translates the flags of kube-apiserver into the options of
+//! an API server without controllers.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -50,10 +51,12 @@ pub(super) fn serve(mut flags: Flags, servers: Servers) -> anyhow::Result<()> {
     // Endpoints cannot have a loopback address.
     let bound = machine::specified(ip).filter(|ip| !ip.is_loopback());
     let advertise: Option<IpAddr> = flags.take_parsed("advertise-address")?.or(bound).or_else(machine::outgoing);
+
     let mut webhook_allow = vec![WebhookAllow::LOOPBACK];
     for allowed in flags.take_list("webhook-allow") {
         webhook_allow.push(parse_value("webhook-allow", &allowed)?);
     }
+
     let options = ApiOnlyOptions {
         listen,
         advertise: advertise.map(|ip| SocketAddr::new(ip, listen.port())),
@@ -64,6 +67,7 @@ pub(super) fn serve(mut flags: Flags, servers: Servers) -> anyhow::Result<()> {
         webhook_allow,
         settings: read_admission(&mut flags)?,
     };
+
     let modes = flags.take_list("authorization-mode");
     if modes.is_empty() || modes.iter().any(|mode| mode != "RBAC" && mode != "Node") {
         tracing::warn!("requests are always authorized as with --authorization-mode=Node,RBAC");
@@ -88,7 +92,8 @@ fn read_serving_pair(flags: &mut Flags, ip: IpAddr) -> anyhow::Result<PemPair> {
         }
         _ => return Err(Failure::Usage("--tls-cert-file and --tls-private-key-file need each other".into()).into()),
     };
-    // envtest lets the group read the key.
+
+    // The key's permissions are not checked, because envtest lets the group read it.
     Ok(PemPair { certificate: files::read(&paths.0)?, key: files::read(&paths.1)? })
 }
 
@@ -98,6 +103,7 @@ fn read_client_ca(file: &Path) -> anyhow::Result<Arc<dyn ClientCertVerifier>> {
     for certificate in certificates(&files::read(file)?).with_context(invalid)? {
         roots.add(certificate).with_context(invalid)?;
     }
+
     let provider = Arc::new(quilt_tls::crypto_provider());
     WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build().with_context(invalid)
 }
@@ -116,7 +122,7 @@ fn open_logins(flags: &mut Flags) -> anyhow::Result<Arc<ExternalLogins>> {
     Ok(ExternalLogins::open(logins)?)
 }
 
-/// The IPv4 one of the ranges, without host bits.
+/// Returns the first IPv4 range among `ranges`, without host bits.
 fn choose_service_range(ranges: &[String]) -> Result<String, Failure> {
     let Some(first) = ranges.first() else { return Ok("10.0.0.0/24".into()) };
     let chosen = ranges.iter().find(|range| !range.contains(':')).unwrap_or(first);
@@ -126,6 +132,7 @@ fn choose_service_range(ranges: &[String]) -> Result<String, Failure> {
             "invalid value '{chosen}' for --service-cluster-ip-range: expected an IPv4 network with a prefix of 8 to 30"
         ))
     })?;
+
     if ranges.len() > 1 {
         tracing::warn!("--service-cluster-ip-range has no effect beyond {range}: Services have one IPv4 address");
     }
@@ -139,10 +146,12 @@ fn read_admission(flags: &mut Flags) -> Result<ApiOnly, Failure> {
     for plugin in others {
         tracing::warn!("--disable-admission-plugins={plugin} has no effect");
     }
+
     for plugin in flags.take_list("enable-admission-plugins") {
         if !is_optional(&plugin) || disabled_plugins.contains(&plugin) {
             tracing::warn!("--enable-admission-plugins={plugin} has no effect");
         }
     }
+
     Ok(ApiOnly { disabled_plugins, allow_privileged: flags.take_parsed("allow-privileged")?.unwrap_or(false) })
 }

@@ -1,4 +1,5 @@
-//! quiltd under the name `etcd`. envtest waits for its health before it starts kube-apiserver, which here needs no etcd.
+//! Runs quiltd under the name `etcd`, for envtest. It only answers the health check that envtest waits for, since
+//! quiltd as kube-apiserver needs no etcd.
 
 use anyhow::Context;
 use axum::routing::get;
@@ -25,6 +26,7 @@ pub(super) fn serve(mut flags: Flags, _: Servers) -> anyhow::Result<()> {
     if url.scheme() != "http" {
         return Err(Failure::Usage(format!("invalid value '{url}' for --listen-client-urls: expected http://")).into());
     }
+
     flags.warn_of_rest();
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(answer_health(&url))
 }
@@ -32,6 +34,7 @@ pub(super) fn serve(mut flags: Flags, _: Servers) -> anyhow::Result<()> {
 async fn answer_health(url: &Url) -> anyhow::Result<()> {
     let bound = TcpListener::bind(url.socket_addrs(|| None)?.as_slice()).await;
     let port = bound.with_context(|| format!("cannot listen on {url}"))?;
+
     let health = || async { Json(json!({"health": "true", "reason": ""})) };
     let routes: Router = Router::new().route("/health", get(health));
     tokio::select! {

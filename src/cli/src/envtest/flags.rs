@@ -1,11 +1,12 @@
-//! [`Flags`]: the command line of a Go program. It has hundreds of flags, so those that nobody takes are no error.
+//! [`Flags`]: parses a command line in the syntax of Go programs. etcd and kube-apiserver have hundreds of flags, so an
+//! unknown flag is a warning and no error.
 
 use std::fmt::Display;
 use std::str::FromStr;
 
 use quilt_host::exit::Failure;
 
-/// Names without their dashes, and values.
+/// The flags that have not been taken yet: each name without its dashes, and its value.
 #[derive(Debug)]
 pub(super) struct Flags(Vec<(String, String)>);
 
@@ -18,6 +19,7 @@ impl Flags {
             if !word.starts_with('-') {
                 return Err(Failure::Usage(format!("unexpected argument '{word}': expected a flag")));
             }
+
             let flag = word.trim_start_matches('-');
             flags.push(match flag.split_once('=') {
                 Some((name, value)) => (name.to_owned(), value.to_owned()),
@@ -68,10 +70,12 @@ mod tests {
     fn flags_are_read_as_in_go() {
         let parse = |line: &str| Flags::parse(line.split(' ').map(str::to_owned));
         let mut flags = parse("--a=1 --on --a 2 -v 4 --list=x,y --list=z --empty= --gate=A=true --port=x").unwrap();
+
         assert_eq!(flags.take_parsed::<u16>("a").unwrap(), Some(2));
         assert_eq!(flags.take_parsed::<bool>("on").unwrap(), Some(true));
         assert_eq!(flags.take_list("list"), ["x", "y", "z"]);
-        assert_eq!((flags.take("empty"), flags.take("absent")), (None, None));
+        assert_eq!(flags.take("empty"), None);
+        assert_eq!(flags.take("absent"), None);
         assert!(flags.take_parsed::<u16>("port").unwrap_err().to_string().contains("'x' for --port"));
         assert_eq!(flags.0, [("v".to_owned(), "4".to_owned()), ("gate".to_owned(), "A=true".to_owned())]);
         assert!(parse("--a=1 stray").is_err());

@@ -1,4 +1,5 @@
-//! `quiltd envtest`: a directory in which controller-runtime's envtest finds quiltd under the names of its programs.
+//! `quiltd envtest`: lets quiltd stand in for etcd and kube-apiserver in envtest, the test harness of
+//! controller-runtime. The command makes a directory with links to quiltd under those names.
 
 mod apiserver;
 mod etcd;
@@ -18,7 +19,7 @@ use self::flags::Flags;
 /// A program that quiltd stands in for.
 pub(crate) struct StandIn {
     name: &'static str,
-    /// envtest looks in it for flags that it would then pass, such as `--insecure-port`.
+    /// The text for `--help`. envtest searches it for flags that it would then pass, such as `--insecure-port`.
     help: &'static str,
     serve: fn(Flags, Servers) -> anyhow::Result<()>,
 }
@@ -45,6 +46,7 @@ impl StandIn {
             output::line(&format!("quiltd {}", quilt_host::version::full()));
             return Ok(());
         }
+
         let directives = std::env::var_os("QUILTD_LOG").unwrap_or_else(|| "info,openraft=error".into());
         log::start(&directives.to_string_lossy())?;
         (self.serve)(flags, servers)
@@ -68,19 +70,25 @@ impl Envtest {
         let quiltd = std::env::current_exe().context("cannot find the path of this binary")?;
         let dir = std::path::absolute(self.dir.map_or_else(|| default_dir(&quiltd), Ok)?)?;
         std::fs::create_dir_all(&dir).with_context(|| format!("cannot create '{}'", dir.display()))?;
+
         for stand_in in &STAND_INS {
             replace_link(&dir.join(stand_in.name), &quiltd)?;
         }
+
         let link = dir.join("kubectl");
-        if let Some(kubectl) = find_kubectl().filter(|_| !is_other_than_link(&link)) {
+        if let Some(kubectl) = find_kubectl()
+            && !is_other_than_link(&link)
+        {
             replace_link(&link, &kubectl)?;
         }
+
         output::line(&dir.to_string_lossy());
         Ok(())
     }
 }
 
-/// Each binary has its own, so that suites can run with different releases at once.
+/// Returns the default directory. Each quiltd binary has its own, so that suites can run with different releases at
+/// once.
 fn default_dir(quiltd: &Path) -> Result<PathBuf, Failure> {
     let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let cache = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")));
@@ -89,7 +97,7 @@ fn default_dir(quiltd: &Path) -> Result<PathBuf, Failure> {
     Ok(cache.join("quiltd/envtest").join(name))
 }
 
-/// Links are resolved, because the PATH may have the very directory that is being filled.
+/// Finds kubectl on the PATH. Links are resolved, because the PATH may have the very directory that is being filled.
 fn find_kubectl() -> Option<PathBuf> {
     let is_program =
         |file: &PathBuf| file.metadata().is_ok_and(|it| it.is_file() && it.permissions().mode() & 0o111 != 0);
@@ -102,12 +110,13 @@ fn is_other_than_link(path: &Path) -> bool {
     path.symlink_metadata().is_ok_and(|found| !found.is_symlink())
 }
 
-/// Replaces it in one step: another suite may be starting from the same directory.
+/// Creates or replaces a link atomically, since another suite may be starting from the same directory.
 fn replace_link(link: &Path, target: &Path) -> anyhow::Result<()> {
     if is_other_than_link(link) {
         let why = format!("'{}' exists and is not a link: remove it, or choose another --dir", link.display());
         return Err(Failure::Refused(why).into());
     }
+
     let new = link.with_extension(uuid::Uuid::new_v4().to_string());
     std::os::unix::fs::symlink(target, &new)
         .and_then(|()| std::fs::rename(&new, link))

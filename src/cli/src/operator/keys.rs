@@ -1,4 +1,5 @@
-//! `quiltd operator keys`: admin keys and the root key.
+//! `quiltd operator keys`: creates, lists and revokes the admin keys with which operators authenticate. Also exports
+//! and rotates the *root key*, which encrypts Secrets, private keys and backups.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -111,7 +112,7 @@ impl Keys {
             KeysVerb::Create { name, role, ttl, output } => {
                 let new = NewAdminKey { name, role: Some(role), ttl_secs: ttl.map(|ttl| ttl.as_secs()) };
                 let created: Verbatim<CreatedAdminKey> = connection.request(&Method::POST, KEYS, &new)?;
-                // That is earlier than asked for if the key in use expires earlier.
+                // The expiry is printed, because it is earlier than asked for if the key in use expires earlier.
                 if let Some(end) = created.expires_at.and_then(timestamp) {
                     output::note(&format!("the key expires at {end}"));
                 }
@@ -157,17 +158,19 @@ fn find_key<'a>(all: &'a AdminKeys, wanted: &str) -> anyhow::Result<&'a AdminKey
 fn revoke_key(connection: &Connection, wanted: &str, is_dry_run: bool, confirm: Confirm) -> anyhow::Result<()> {
     let all: AdminKeys = connection.get(KEYS)?;
     let key = find_key(&all, wanted)?;
-    if !all.keys.iter().any(|other| other.id != key.id && other.role == AdminRole::Admin && other.expires_at.is_none())
-    {
+    let is_lasting_admin = |other: &AdminKey| other.role == AdminRole::Admin && other.expires_at.is_none();
+    if !all.keys.iter().any(|other| other.id != key.id && is_lasting_admin(other)) {
         let error = Failure::Refused(quilt_kube_api::control_plane::RosterError::LastAdminKey.to_string());
         return Err(hinted(error, "create another one first: quiltd operator keys create NAME"));
     }
+
     let own = if key.id == all.own_id { ", which this command uses" } else { "" };
     let what = format!("{} with ID {}{own}", label(key), key.id);
     if is_dry_run {
         output::line(&format!("would revoke {what}"));
         return Ok(());
     }
+
     confirm.ask(&format!("Revoke {what}?"))?;
     connection.execute(&Method::DELETE, &format!("{KEYS}/{}", key.id), &())?;
     output::line(&format!("revoked {what}"));
@@ -178,6 +181,7 @@ fn export_root_key(connection: &Connection, file: &Path) -> anyhow::Result<()> {
     let exported: ExportedRootKey = connection.request(&Method::POST, &format!("{ROOT_KEY}/export"), &())?;
     let ring = RootKey::parse(&exported.root_key).context("the control plane has sent no valid root key")?;
     let fingerprint = fingerprint(&ring);
+
     if input::is_stdin(file) {
         output::line(&ring.text());
         anyhow::ensure!(!output::is_useless(), "cannot write the root key to standard output");
@@ -185,14 +189,17 @@ fn export_root_key(connection: &Connection, file: &Path) -> anyhow::Result<()> {
         files::write_chunks(file, std::iter::once(Ok(add_saved_keys(ring, file)?.text().into())))?;
         output::line(&format!("saved the root key {fingerprint} to '{}'", file.display()));
     }
+
     connection.execute(&Method::POST, &format!("{ROOT_KEY}/saved"), &SavedRootKey { fingerprint })
 }
 
-/// Keeps the keys of an earlier export in `file`: a restored control plane may lack some. Refuses any other content.
+/// Adds to `ring` the keys of an earlier export in `file`, since a restored control plane may lack some. Refuses a file
+/// with any other content.
 fn add_saved_keys(ring: RootKey, file: &Path) -> anyhow::Result<RootKey> {
     if file.metadata().ok().is_none_or(|found| found.is_file() && found.len() == 0) {
         return Ok(ring);
     }
+
     let saved = if file.is_file() { RootKey::parse(&input::read(file)?) } else { None };
     let related = saved.filter(|saved| saved.fingerprints().iter().any(|known| ring.only(known).is_some()));
     related.map(|saved| ring.followed_by(&saved)).ok_or_else(|| {
@@ -210,10 +217,12 @@ fn rotate_root_key(connection: &Connection, limit: Duration, is_dry_run: bool, c
         });
         return Ok(());
     }
+
     if rotation.is_none() {
         confirm.ask(&format!("Replace the root key {fingerprint}? Your copy of it will not open later backups."))?;
         connection.execute(&Method::POST, &format!("{ROOT_KEY}/rotate"), &())?;
     }
+
     let new = block_on(async {
         let mut progress = "no replica responds".to_owned();
         tokio::time::timeout(limit, Box::pin(wait_for_rotation(connection, &mut progress))).await.map_err(|_| {
@@ -221,14 +230,17 @@ fn rotate_root_key(connection: &Connection, limit: Duration, is_dry_run: bool, c
             hinted(Failure::TimedOut(format!("the rotation has not finished: {progress}")), hint)
         })?
     })?;
+
     output::line(&format!("the root key is now {new}; save it: quiltd operator keys export FILE"));
     Ok(())
 }
 
-/// Prints each new `progress`. Returns the fingerprint of the new key.
+/// Waits until the rotation has ended, and returns the fingerprint of the new key. Prints each change of progress, and
+/// keeps the last in `progress`.
 async fn wait_for_rotation(connection: &Connection, progress: &mut String) -> anyhow::Result<String> {
     let session = Session::open(connection, Limit::Total)?;
     session.persist();
+
     loop {
         let status: RootKeyStatus = session.get(ROOT_KEY).await?;
         let Some(rotation) = status.rotation else { return Ok(status.fingerprint) };

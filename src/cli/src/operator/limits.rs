@@ -1,4 +1,4 @@
-//! `quiltd operator limits`: how much users may ask of the control plane.
+//! `quiltd operator limits`: shows and changes the rate limits for the requests of users.
 
 use clap::Subcommand;
 use quilt_api_types::Verbatim;
@@ -123,11 +123,21 @@ impl Limits {
             LimitsVerb::On => change(LimitChanges { enabled: Some(true), ..LimitChanges::default() })?,
             LimitsVerb::Off => change(LimitChanges { enabled: Some(false), ..LimitChanges::default() })?,
             LimitsVerb::Set(numbers) => change(numbers.body())?,
-            LimitsVerb::Rule(new) => self.connection.request(&Method::PUT, &rule(&new.name)?, &new.body())?,
-            LimitsVerb::RemoveRule { name } => self.connection.request(&Method::DELETE, &rule(name)?, &())?,
+            LimitsVerb::Rule(new) => self.connection.request(&Method::PUT, &rule_path(&new.name)?, &new.body())?,
+            LimitsVerb::RemoveRule { name } => self.connection.request(&Method::DELETE, &rule_path(name)?, &())?,
         };
+
         self.output.show(&limits, |limits| output::table(&["LIMIT", "VALUE", "APPLIES TO"], &rows(limits)))
     }
+}
+
+/// Returns the API path of a rule, with its name percent-encoded.
+fn rule_path(name: &str) -> anyhow::Result<String> {
+    let mut url = reqwest::Url::parse("http://localhost/api/admin/limits/rules")?;
+    if let Ok(mut segments) = url.path_segments_mut() {
+        segments.push(name);
+    }
+    Ok(url.path().to_owned())
 }
 
 impl Numbers {
@@ -160,6 +170,7 @@ fn rows(limits: &Settings) -> Vec<Vec<String>> {
     let row = |name: &str, value: String, about: &str| vec![name.to_owned(), value, about.to_owned()];
     let state = if limits.enabled { "on" } else { "off" };
     let mut rows = vec![row("limits", state.to_owned(), "all users")];
+
     for (name, number, about) in [
         ("window_secs", limits.window_secs, "length of a window, in seconds"),
         ("list", limits.list, "lists"),
@@ -173,6 +184,7 @@ fn rows(limits: &Settings) -> Vec<Vec<String>> {
     ] {
         rows.push(row(name, number.to_string(), about));
     }
+
     for rule in &limits.rules {
         let lists = [("user", &rule.users), ("group", &rule.groups), ("namespace", &rule.namespaces)];
         let conditions = lists.into_iter().filter(|(_, names)| !names.is_empty());
@@ -181,6 +193,7 @@ fn rows(limits: &Settings) -> Vec<Vec<String>> {
         let requests = rule.requests.map_or_else(|| "unlimited".to_owned(), |number| number.to_string());
         rows.push(row(&rule.name, requests, &conditions.collect::<Vec<_>>().join(", ")));
     }
+
     rows
 }
 
@@ -196,6 +209,7 @@ mod tests {
         let rule =
             json!({"name": "ci", "users": [], "groups": ["bots", "robots"], "namespaces": ["ci"], "requests": null});
         let rows = rows(&typed(json!({"enabled": true, "list": 100, "rules": [rule]})));
+
         assert_eq!(rows.first().map(|row| row[1].as_str()), Some("on"));
         assert!(rows.iter().any(|row| row[..2] == ["list", "100"]));
         assert_eq!(rows.last().expect("a rule")[..], ["ci", "unlimited", "group bots or robots, namespace ci"]);

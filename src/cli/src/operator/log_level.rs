@@ -1,4 +1,4 @@
-//! `quiltd operator log-level`: the log level of running replicas.
+//! `quiltd operator log-level`: shows the log level of running replicas, or changes it for a while.
 
 use std::time::Duration;
 
@@ -61,10 +61,13 @@ impl LogLevel {
             None => Method::GET,
         };
         let request = Request { method: &method, body: body.as_ref(), ..Request::get(PATH) };
+
         let answers = block_on(async {
             let each = self.selection.find().await?;
             Ok(join_all(each.found.iter().map(async |(id, url)| (*id, each.send(url, request).await))).await)
         })?;
+
+        // The last error becomes the result of the command, and earlier ones are printed.
         let mut replicas = Vec::new();
         let mut failure = None;
         for (id, answer) in answers {
@@ -78,6 +81,7 @@ impl LogLevel {
                 }
             }
         }
+
         if !replicas.is_empty() {
             self.output.show(&Levels { replicas }, table)?;
         }

@@ -1,4 +1,5 @@
-//! What a restore writes beside the data: certificates and keys for an empty directory, and `server.env`.
+//! Writes the files that a replica needs beside its data when a backup is restored: certificates and keys for an empty
+//! directory, and `server.env`, the file with the replica's settings.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -18,7 +19,7 @@ use super::backup::{Backup, Contents};
 use crate::init::UNIT;
 use crate::server::{LISTEN, PEER_LISTEN, reachable};
 
-/// Variables of `server.env` that were for another replica.
+/// The variables of `server.env` that belong to a former replica, and are dropped when the directory gets a new one.
 const OF_FORMER_REPLICA: [&str; 4] =
     ["QUILTD_ID", "QUILTD_INITIAL_CLUSTER", "QUILTD_JOIN", "QUILTD_REPLICA_TOKEN_FILE"];
 
@@ -53,8 +54,8 @@ impl Addresses {
         names::configured(self.listen.unwrap_or(LISTEN), self.advertise, peer, &self.name)
     }
 
-    /// Sets the variables of the given flags in `server.env`, and keeps its other lines. `new` is the ID in a directory
-    /// that was empty.
+    /// Sets the variables of the given flags in `server.env`, and keeps its other lines. `new` is the replica's ID if
+    /// the directory was empty.
     pub(super) fn write_environment(&self, data_dir: &Path, new: Option<ReplicaId>) -> anyhow::Result<()> {
         let text = |address: Option<SocketAddr>| address.map(|address| address.to_string());
         let variables = [
@@ -68,12 +69,14 @@ impl Addresses {
         if given.is_empty() {
             return Ok(());
         }
+
         let file = ReplicaFiles::new(data_dir).environment();
         let before = if file.exists() { files::read(&file)? } else { files::ENVIRONMENT_HEADING.to_owned() };
         let is_replaced = |line: &str| {
             let variable = line.split_once('=').map_or("", |(variable, _)| variable.trim());
             given.iter().any(|(name, _)| *name == variable) || (new.is_some() && OF_FORMER_REPLICA.contains(&variable))
         };
+
         let kept = before.lines().filter(|line| !is_replaced(line)).map(|line| format!("{line}\n"));
         let after: String = kept.chain(given.iter().map(|(name, value)| format!("{name}={value}\n"))).collect();
         files::write_public(&file, after.as_bytes())
@@ -87,6 +90,7 @@ pub(super) fn require_free(data_dir: &Path, key: &KeyFile) -> anyhow::Result<()>
         let present = || KeyFile::parse(&path, &files::read(&path)?);
         path.exists() && !present().is_ok_and(|present| present.fingerprint() == key.fingerprint())
     };
+
     let used =
         ["identity", "log", "state", "bootstrap.json", "tls"].into_iter().find(|name| data_dir.join(name).exists());
     if let Some(name) = used.or_else(|| has_other_key().then_some("root.key")) {
@@ -96,10 +100,11 @@ pub(super) fn require_free(data_dir: &Path, key: &KeyFile) -> anyhow::Result<()>
              place, add --initial-cluster",
         );
     }
+
     Owner::of(data_dir, false).map(drop)
 }
 
-/// The CAs and the digest of the admin key, which a new replica needs.
+/// Returns the CAs and the digest of the admin key, which a new replica needs. Fails if the backup lacks either.
 pub(super) fn require_keys<'a>(backup: &Backup, contents: &'a Contents) -> anyhow::Result<(&'a Authorities, &'a str)> {
     let lacks = if contents.authorities.is_none() { "the keys of the CAs" } else { "an admin key" };
     let error =
@@ -114,7 +119,8 @@ pub(super) fn require_keys<'a>(backup: &Backup, contents: &'a Contents) -> anyho
 /// Writes all that a restored replica needs beside its data.
 pub(super) fn write(
     data_dir: &Path,
-    (backup, contents): (&Backup, &Contents),
+    backup: &Backup,
+    contents: &Contents,
     key: &KeyFile,
     addresses: &Addresses,
     membership: Membership,
@@ -122,15 +128,18 @@ pub(super) fn write(
     let (authorities, admin_key_sha256) = require_keys(backup, contents)?;
     let paths = ReplicaFiles::new(data_dir);
     let id = ReplicaId(membership.replica);
+
     let own = machine::names(addresses.listen.unwrap_or(LISTEN), None, &addresses.names(&membership.address));
     let (all, shared) =
         Wanted { api_addresses: None, own, shared: Some(contents.shared_names.clone()) }.after(&[], &[].into());
+
     let serving = authorities.serving.clone();
     let peer = authorities.peer.clone();
     files::write_public(&paths.serving_ca(), serving.certificate.as_bytes())?;
     files::write_public(&paths.peer_ca(), peer.certificate.as_bytes())?;
     identity::issue(&paths, id, &Authority::from_pair(serving), &Authority::from_pair(peer), &Vec::from_iter(all))?;
     names::note_shared(&paths, &shared)?;
+
     files::write_private(&paths.root_key(), key.text().as_bytes())?;
     files::write_public(&data_dir.join("quiltd.service"), UNIT.as_bytes())?;
     addresses.write_environment(data_dir, Some(id))?;
@@ -148,7 +157,9 @@ mod tests {
         let before = b"# mine\r\nQUILTD_JOIN=https://a\r\nQUILTD_LISTEN=10.0.0.1:1\r\nQUILTD_LOG_KEEP=1GiB";
         files::write_public(&file, before).expect("writes");
         let addresses = Addresses { listen: "10.0.0.7:6443".parse().ok(), ..Addresses::default() };
+
         addresses.write_environment(&dir, Some(ReplicaId(4))).expect("writes");
+
         let after = files::read(&file).expect("reads");
         assert_eq!(after, "# mine\nQUILTD_LOG_KEEP=1GiB\nQUILTD_ID=4\nQUILTD_LISTEN=10.0.0.7:6443\n");
         std::fs::remove_dir_all(dir).expect("removed");

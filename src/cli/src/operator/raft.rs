@@ -177,11 +177,12 @@ impl Raft {
                 hinted(error, "add --yes to confirm, or --dry-run to see what would change")
             })?;
         }
+
         act()
     }
 }
 
-/// What taking a vote away does to the quorum.
+/// Describes what it does to the quorum if replica `id` loses its vote.
 fn effect(status: &Status, id: u64, verb: &str) -> String {
     let voters = status.members.iter().filter(|replica| replica.voter).count();
     match status.members.iter().find(|replica| replica.id == id) {
@@ -221,6 +222,7 @@ mod tests {
         let status = typed(
             json!({"leader": 1, "members": [member(1, true), member(2, true), member(3, true), member(4, false)]}),
         );
+
         assert_eq!(effect(&status, 2, "remove"), "remove replica 2: voters 3 -> 2, failures tolerated 1 -> 0");
         assert!(effect(&status, 1, "demote").ends_with("transfers leadership first"));
         assert_eq!(effect(&status, 4, "remove"), "remove replica 4: it is a learner, voters stay 3");

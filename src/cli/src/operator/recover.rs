@@ -1,4 +1,8 @@
 //! `quiltd operator recover`: disaster recovery, when a majority of the replicas is lost permanently.
+//!
+//! `collect` reports the Raft log of each surviving replica, and `plan` chooses the survivor with the most complete
+//! log. `apply` starts a new *epoch* from that survivor's data: a new Raft group, which replicas of the old one cannot
+//! join.
 
 use std::path::PathBuf;
 
@@ -87,17 +91,17 @@ struct Plan {
     cluster: String,
     /// The survivor to continue with.
     replica: u64,
-    /// Its epoch when the plan was made.
+    /// The survivor's epoch when the plan was made.
     of_epoch: u64,
-    /// End of its log, with which the new epoch begins.
+    /// The term of the last entry in the survivor's log. The new epoch begins with that entry.
     last_term: u64,
     last_index: u64,
-    /// The voters it knew, with their peer addresses.
+    /// The voters that the survivor knew, with their peer addresses.
     voters: std::collections::BTreeMap<u64, String>,
     /// The other voters that have no output of `collect`, or would not vote.
     missing: Vec<u64>,
-    /// Entries at the end of the log that no survivor knows to be committed. They are kept: some may have been
-    /// acknowledged.
+    /// The number of entries at the end of the log that no survivor knows to be committed. They are kept, since some
+    /// may have been acknowledged.
     kept_uncommitted: u64,
 }
 
@@ -196,6 +200,7 @@ fn explain(plan: &Plan) {
         "continue with replica {}: it has the most complete log, up to entry {} of term {}",
         plan.replica, plan.last_index, plan.last_term
     ));
+
     let replicas = if missing.len() == 1 { "replica" } else { "replicas" };
     if !missing.is_empty() {
         output::note(&format!("lost: {replicas} {}, and every write that only they had", missing.join(", ")));
@@ -214,11 +219,13 @@ fn apply(plan: &Plan, replica: &Target, confirm: Confirm) -> anyhow::Result<Valu
         return Err(Failure::Refused(format!("the plan is for replica {}, not {id}", plan.replica)))
             .hint("run apply on the host of that replica");
     }
+
     let id = replica.existing_id(&plan.cluster)?;
     root_key::check_identity(dir)?;
     let home = open(dir)?;
     let found = quilt_raft::examine(&home)?;
     let backup = dir.join(format!("recover-{}-{}.quilt", plan.of_epoch, plan.last_index));
+    // A plan that was applied before has left a newer epoch and this backup.
     if found.epoch > plan.of_epoch && backup.exists() {
         let epoch = EpochName::of(found.epoch, &quilt_storage::inspect_backup(&backup)?);
         return Ok(serde_json::json!({
@@ -226,20 +233,25 @@ fn apply(plan: &Plan, replica: &Target, confirm: Confirm) -> anyhow::Result<Valu
             "backup": backup, "applied_before": true, "voters": found.voters.len(),
         }));
     }
+
     let same = found.cluster == plan.cluster
         && (found.epoch, found.last_term, found.last_index) == (plan.of_epoch, plan.last_term, plan.last_index);
     if !same || found.replica != plan.replica {
         return Err(Failure::Refused(format!("the data in '{}' has changed since the plan was made", dir.display())))
             .hint("stop the replica, run collect again and make a new plan");
     }
+
     let key = KeyFile::of(dir)?;
     key.check(&View::offline(home.state.clone())?, dir)?;
     let own = found.members.get(&id.0).cloned().or_else(|| replica.initial_cluster.first().map(|_| String::new()));
     let own = own.context("the survivor is no member").hint("name it with --initial-cluster N=HOST:PORT")?;
     let voters = replica.voters(id, own)?;
     refuse_if_quorum_responds(plan, dir)?;
+
     explain(plan);
     confirm.ask(&format!("start a new epoch with replica {}, losing writes that only others had?", plan.replica))?;
+
+    // The survivor's whole log is applied and saved as a backup, which is then restored in a new epoch.
     let applied = quilt_raft::replay(&home)?;
     let snapshot = home.snapshots.newest().context("the state is empty: there is nothing to recover")?;
     let is_key_checked = key.check(&View::offline(home.state.clone())?, dir)?;
@@ -247,6 +259,7 @@ fn apply(plan: &Plan, replica: &Target, confirm: Confirm) -> anyhow::Result<Valu
     files::write_chunks(&backup, chunks.map(|chunk| chunk.map_err(anyhow::Error::from)))?;
     drop(home);
     output::note(&format!("applied the last {applied} entries of the log"));
+
     let backup = Backup::open(&backup)?;
     let contents = backup.contents(&key, None)?;
     let epoch = EpochName::of(restore::wall_us(), &backup.manifest);
@@ -267,7 +280,8 @@ fn print_result(result: &Value) {
     });
 }
 
-/// With a live quorum nothing is lost, and applying the plan would create a second control plane beside it.
+/// Refuses if a majority of the old voters responds. Then nothing is lost, and applying the plan would create a second
+/// control plane beside the first.
 fn refuse_if_quorum_responds(plan: &Plan, dir: &std::path::Path) -> anyhow::Result<()> {
     let own = identity::read(dir)?;
     let probe = quilt_raft::Probe {
@@ -278,6 +292,7 @@ fn refuse_if_quorum_responds(plan: &Plan, dir: &std::path::Path) -> anyhow::Resu
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let reachable = runtime.block_on(quilt_raft::reachable(probe, &plan.voters))?;
+
     let alive = plan.voters.keys().filter(|id| reachable.contains(id)).count();
     if alive * 2 > plan.voters.len() {
         return Err(Failure::Refused(format!(
@@ -295,6 +310,7 @@ fn verify(plan: &Plan, connection: &Connection) -> anyhow::Result<()> {
         return Err(Failure::Refused(format!("the control plane is in epoch {epoch}: the plan was not applied")))
             .hint("run quiltd operator recover apply on the replica that the plan names, and start it");
     }
+
     let leader = leader.ok_or_else(|| Failure::Unavailable(format!("epoch {epoch} has no leader yet")))?;
     output::line(&format!(
         "epoch {epoch} is active: replica {leader} leads, revision {revision}, failures tolerated: {failures_tolerated}"
@@ -354,8 +370,10 @@ mod tests {
     #[test]
     fn the_most_complete_log_is_chosen() {
         let chosen = plan(&[survivor(4, (3, 90), 69), survivor(2, (4, 70), 60)]).expect("a plan");
-        assert_eq!((chosen.replica, chosen.missing.as_slice()), (2, &[1, 3, 5][..]));
+        assert_eq!(chosen.replica, 2);
+        assert_eq!(chosen.missing, [1, 3, 5]);
         assert_eq!(chosen.kept_uncommitted, 1, "the other survivor knows that the rest is committed");
+
         let majority = [survivor(1, (1, 1), 1), survivor(2, (1, 1), 1), survivor(3, (1, 1), 1)];
         assert!(plan(&majority).is_err());
     }

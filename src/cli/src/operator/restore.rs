@@ -1,4 +1,6 @@
-//! `quiltd backup restore`: makes a data directory from a backup.
+//! `quiltd backup restore`: makes a replica's data directory from a backup, either in an empty directory or in place.
+//!
+//! The restored control plane begins a new *epoch*: a new Raft group, which replicas of the old one cannot join.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -84,18 +86,20 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// The ID of the replica whose keys are in the directory. Flags that contradict it are refused.
+    /// Returns the ID of the replica whose keys are in the directory. Flags that contradict it are refused.
     pub(super) fn existing_id(&self, control_plane: &str) -> anyhow::Result<ReplicaId> {
         let dir = self.data_dir.display();
         let hint = "restore into an empty directory with --root-key FILE";
         let Some(owner) = Owner::of(&self.data_dir, false)? else {
             return Err(anyhow::anyhow!("directory '{dir}' has no certificates and keys of a replica")).hint(hint);
         };
+
         let id = owner.replica;
         if owner.control_plane != control_plane {
             let error = format!("{}, but the backup is of control plane {control_plane}", owner.describe());
             return Err(Failure::Refused(error)).hint(hint);
         }
+
         let hint = format!("use --id {id}, and name it in --initial-cluster on all hosts as {id}=HOST:PORT");
         if let Some(given) = self.id.filter(|given| *given != id.0) {
             return Err(Failure::Refused(format!("{}, not to replica {given}", owner.describe()))).hint(hint);
@@ -117,7 +121,8 @@ impl Target {
         }
     }
 
-    /// All voters; without `--initial-cluster` only replica `id` at the address `own`.
+    /// Returns all voters with their peer addresses. Without `--initial-cluster`, that is only replica `id` at the
+    /// address `own`.
     pub(super) fn voters(&self, id: ReplicaId, own: String) -> anyhow::Result<BTreeMap<ReplicaId, String>> {
         let voters: BTreeMap<_, _> = self.initial_cluster.iter().cloned().collect();
         if voters.len() < self.initial_cluster.len() {
@@ -156,16 +161,21 @@ impl Plan<'_> {
     /// Replaces the data, and returns a summary.
     pub(super) fn apply(&self) -> anyhow::Result<Value> {
         // A single replica starts without the former members, so that new ones can join at their addresses.
-        let former = self.contents.roster.iter().filter(|entry| entry.standing != Standing::Removed);
-        let former: Vec<u64> = former.filter(|_| self.voters.len() == 1).map(|entry| entry.id).collect();
+        let mut former: Vec<u64> = Vec::new();
+        if self.voters.len() == 1 {
+            let members = self.contents.roster.iter().filter(|entry| entry.standing != Standing::Removed);
+            former.extend(members.map(|entry| entry.id));
+        }
         let forget = |key: &Key| {
             quilt_kube_api::authn::spent_by_restore(key) || Roster::id_of(key).is_some_and(|id| former.contains(&id))
         };
+
         let done =
             quilt_raft::restore(&self.backup.plain_file(), self.data_dir, &self.new_epoch(&forget)).map_err(refusal)?;
         if self.contents.is_key_checked {
             Home::name_root_key(self.data_dir, &self.key.fingerprint())?;
         }
+
         let aside = quilt_storage::previous_data_dir(self.data_dir, self.epoch.number);
         let mut summary = self.summary();
         summary["keys"] = json!(done.live_keys);
@@ -184,6 +194,8 @@ impl Restore {
             output::note(&format!("the newest is '{}'", backup.path.display()));
         }
         output::note(&format!("backup: {}", backup.describe()));
+
+        // `existing` is the replica's ID for a restore in place, and `None` for an empty directory.
         let has_keys = ReplicaFiles::new(dir).bootstrap().exists();
         let (key, existing) = match given {
             Some(key) if !has_keys || self.target.initial_cluster.is_empty() => {
@@ -195,6 +207,7 @@ impl Restore {
                 (key, Some(id))
             }
         };
+
         let contents = backup.contents(&key, Some(dir))?;
         if existing.is_none() {
             new_directory::require_keys(&backup, &contents)?;
@@ -208,6 +221,7 @@ impl Restore {
         } else if !contents.is_key_checked {
             output::note("warning: the backup has nothing to check root.key with; read a Secret after the start");
         }
+
         let id = existing.map_or_else(|| self.target.new_id(&contents), Ok)?;
         let voters = self.target.voters(id, self.addresses.peer())?;
         let epoch = self.epoch.unwrap_or_else(|| EpochName::of(wall_us(), &backup.manifest));
@@ -219,9 +233,11 @@ impl Restore {
                 Failure::Usage(format!("--peer-advertise is {other}, but --initial-cluster has {address}")).into()
             );
         }
+
         if self.dry_run {
             return self.output.show(&plan.summary(), print_plan);
         }
+
         let summary = plan.apply()?;
         self.mark_rehearsal()?;
         if existing.is_some() {
@@ -229,13 +245,15 @@ impl Restore {
         } else {
             let is_provisional = self.target.initial_cluster.is_empty() && self.addresses.peer_advertise.is_none();
             let membership = Membership { replica: id.0, address, is_provisional };
-            new_directory::write(dir, (&backup, &contents), &key, &self.addresses, membership)?;
+            new_directory::write(dir, &backup, &contents, &key, &self.addresses, membership)?;
         }
+
         self.output.show(&summary, print_result)?;
         self.print_next_steps(&plan);
         Ok(())
     }
 
+    /// Creates the file that marks a rehearsal, or removes one that an earlier restore has left.
     fn mark_rehearsal(&self) -> anyhow::Result<()> {
         let file = self.target.data_dir.join(REHEARSAL_FILE);
         let marked = if self.rehearsal { durable::replace(&file, b"") } else { durable::remove_optional(&file) };
@@ -248,6 +266,7 @@ impl Restore {
         if !self.dry_run {
             self.confirm.ask(&format!("replace the data in '{}' by this backup?", dir.display()))?;
         }
+
         let id = self.target.existing_id(&backup.manifest.cluster)?;
         Home::reserve(dir).map_err(|error| refusal(error.into()))?;
         let key = identity::read(dir)?.root_key;
@@ -257,6 +276,7 @@ impl Restore {
             return Err(Failure::Refused(format!("'{given}' and '{own}' are different keys")))
                 .hint(format!("quiltd backup verify {} --root-key FILE shows the right one", backup.path.display()));
         }
+
         Ok((key, id))
     }
 
@@ -277,6 +297,7 @@ impl Restore {
                 format!("warning: cannot add {names} to '{}': the backup lacks the CA that issued it", file.display())
             });
         }
+
         self.addresses.write_environment(plan.data_dir, None)
     }
 
@@ -289,7 +310,7 @@ impl Restore {
                 "next: start this replica with quiltd setup server, and let the others join: quiltd setup token server",
             );
         }
-        // Only at the first restore: the others are given the epoch.
+        // Only the first restore lists the other replicas. It is the one without `--epoch`.
         for (id, address) in plan.voters.iter().filter(|(id, _)| **id != plan.id && self.epoch.is_none()) {
             output::note(&format!(
                 "also restore replica {id} at {address} from this file, with --epoch {}",
@@ -323,6 +344,7 @@ pub(super) fn print_result(summary: &Value) {
     }
 }
 
+/// Turns an error of the recovery into one with the right exit code.
 fn refusal(error: RecoveryError) -> anyhow::Error {
     match error {
         RecoveryError::Members(text) => Failure::Usage(text).into(),

@@ -1,4 +1,5 @@
-//! `quiltd backup`: backup and restore.
+//! `quiltd backup`, which is also `quiltd operator snapshot`: the command line for backups of the control plane, and
+//! the commands `save`, `inspect` and `verify`.
 
 mod schedule;
 mod store;
@@ -143,7 +144,8 @@ impl Snapshot {
     }
 }
 
-/// An existing file is replaced only by a complete backup, and is kept until the next one.
+/// Downloads a backup to `file`. An existing file is replaced only by a complete backup, and is kept as
+/// `FILE.previous`.
 fn save(file: &Path, plain: bool, connection: &Connection) -> anyhow::Result<()> {
     if file.starts_with("s3:") {
         return Err(Failure::Usage("save writes a file on this host".into()))
@@ -153,10 +155,12 @@ fn save(file: &Path, plain: bool, connection: &Connection) -> anyhow::Result<()>
         return Err(Failure::Usage(format!("'{}' is not a regular file", file.display())))
             .hint("name the file to write, such as backup.quilt");
     }
+
     let beside = |suffix: &str| file.with_added_extension(suffix);
     let partial = beside(&format!("partial-{}", std::process::id()));
     let previous = beside("previous");
     connection.download(&format!("/api/admin/snapshot?encrypt={}", !plain), &partial)?;
+
     let saved = Backup::open(&partial).context("the replica did not send a valid backup").and_then(|backup| {
         if file.exists() {
             keep(file, &previous).with_context(|| format!("cannot write '{}'", previous.display()))?;
@@ -166,6 +170,7 @@ fn save(file: &Path, plain: bool, connection: &Connection) -> anyhow::Result<()>
         Ok(backup)
     });
     let backup = saved.inspect_err(|_| drop(std::fs::remove_file(&partial)))?;
+
     output::line(&format!("saved '{}': {}", file.display(), backup.describe()));
     if !plain && !backup.is_encrypted {
         output::note("warning: below feature level 2, only Secrets and private keys in the file are encrypted");
@@ -173,7 +178,8 @@ fn save(file: &Path, plain: bool, connection: &Connection) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Gives `file` the name `previous`. Where the file system has links, it keeps its own until it is replaced.
+/// Gives `file` the name `previous`. If the file system has hard links, `file` also keeps its own name until it is
+/// replaced.
 fn keep(file: &Path, previous: &Path) -> std::io::Result<()> {
     if previous.exists() {
         std::fs::remove_file(previous)?;
@@ -192,6 +198,7 @@ fn inspect(backup: &Backup, output: &Output) -> anyhow::Result<()> {
         "index": manifest.index, "term": manifest.term, "bytes": manifest.size(), "files": manifest.files.len(),
         "root_key": manifest.root_key, "encrypted": backup.is_encrypted,
     });
+
     output.show(&document, |_| {
         for (name, value) in [
             ("control plane", manifest.cluster.clone()),
@@ -216,22 +223,27 @@ fn verify(place: &Path, store: &Store, root_key: Option<&Path>) -> anyhow::Resul
     let backup = Backup::find(place, store);
     let backup = if place.is_file() && *store == Store::default() { backup.hint(hint) } else { backup }?;
     let file = &backup.path;
+
     if backup.is_encrypted && key.is_none() {
         backup.verify_checksum().hint(hint)?;
         output::note(
             "warning: it is encrypted, so only its checksum is checked; add --root-key FILE to check its rows",
         );
     } else {
-        key.iter().try_for_each(|key| backup.decrypt(key, None))?;
+        if let Some(key) = &key {
+            backup.decrypt(key, None)?;
+        }
         let verified = quilt_storage::verify_backup(&backup.plain_file(), &backup.scratch(None)?).hint(hint)?;
         for problem in &verified.problems {
             output::line(problem);
         }
         anyhow::ensure!(verified.problems.is_empty(), "the rows of '{}' are inconsistent", file.display());
     }
+
     if let Some(key) = &key {
         require_keys(&backup, &backup.contents(key, None)?)?;
     }
+
     output::line(&format!("'{}' is intact: {}", file.display(), backup.describe()));
     if let Some(key) = key {
         output::line(&format!("'{}' is its root key, with fingerprint {}", key.path.display(), key.fingerprint()));

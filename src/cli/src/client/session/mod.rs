@@ -1,5 +1,5 @@
-//! [`Session`]: requests to the replicas at `--address` and those learned from them, and what happens when one of them
-//! does not respond.
+//! [`Session`]: sends requests to the replicas at `--address` and to those learned from them. It fails over to another
+//! replica where that is safe, and waits when the user's rate limit is used up.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -21,17 +21,18 @@ use crate::client::{ADMIN_KEY_PREFIX, Connection, is_quilt_route, run, whole_sec
 pub(crate) use quilt_host::http::Limit;
 use quilt_host::{http, output};
 
-/// Pauses between attempts while no replica responds.
+/// The bounds of the exponential backoff while no replica responds.
 const RETRY_MIN: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 /// The longest that a request waits until the limits of its user allow it again.
 const LIMITED_MAX: Duration = Duration::from_secs(120);
-/// How long a token of a tenant is valid. What is created with it expires with it, so a write gets the most.
+/// How long a tenant's token for reads is valid. A token for writes gets the longest time, because what it creates
+/// expires with it.
 const READ_TOKEN_TTL: Duration = Duration::from_secs(600);
 const WRITE_TOKEN_TTL: Duration = Duration::from_secs(86_400);
-/// Its response is the view of the replica that is asked, which need not be ready.
+/// The route of the status. Its response is the view of the replica that is asked, which need not be ready.
 const STATUS: &str = "/api/admin/status";
-/// Below the Kubernetes API of a cluster. A restore that is sent again changes nothing more.
+/// The route for restores, below the Kubernetes API of a cluster. A restore that is sent again changes nothing more.
 pub(crate) const RESTORE: &str = "quilt/restore";
 
 #[derive(Clone, Copy)]
@@ -65,36 +66,41 @@ pub(crate) struct Session {
     tenant_token: RefCell<Option<(String, Instant)>>,
 }
 
-/// Whether no token of the tenant may stand in for an admin key. A join token is revoked with the key that creates it, and the
-/// history has to name who has changed a workload.
+/// Whether a request must carry the admin key itself, and not a tenant's token that stands in for it. A join token is
+/// revoked with the key that creates it, and the history has to name who has changed a workload.
 fn needs_own_key(method: &Method, path: &str) -> bool {
-    let collection = path.split(['/', '?']).nth(4).filter(|_| is_quilt_route(path));
+    if !is_quilt_route(path) {
+        return false;
+    }
+
+    let collection = path.split(['/', '?']).nth(4);
     collection == Some("join-tokens") || collection == Some("workloads") && method != Method::GET
 }
 
-/// What a response says about the limit of its user.
+/// What the headers of a response say about the rate limit of its user.
 struct Budget {
     limit: u64,
     remaining: u64,
-    /// In seconds since the Unix epoch.
+    /// When the limit begins anew, in Unix seconds.
     resets_at: i64,
-    /// With a refusal because of the limit.
+    /// How long to wait, if the request was refused because of the limit.
     retry_after: Option<Duration>,
 }
 
 impl Budget {
-    fn of(response: &reqwest::Response) -> Option<Self> {
+    fn from_response(response: &reqwest::Response) -> Option<Self> {
         let number = |name: &str| response.headers().get(name)?.to_str().ok()?.parse::<u64>().ok();
         let is_limited = response.status() == StatusCode::TOO_MANY_REQUESTS;
         Some(Self {
             limit: number("x-ratelimit-limit")?,
             remaining: number("x-ratelimit-remaining")?,
             resets_at: number("x-ratelimit-reset")?.try_into().ok()?,
-            retry_after: number("retry-after").filter(|_| is_limited).map(Duration::from_secs),
+            retry_after: if is_limited { number("retry-after").map(Duration::from_secs) } else { None },
         })
     }
 
-    /// None while more than half of the limit is left.
+    /// Returns the pause that spreads the remaining requests over the rest of the window. It is zero while more than
+    /// half of the limit is left.
     fn pause(&self, now: jiff::Timestamp) -> Duration {
         if self.remaining > self.limit / 2 {
             return Duration::ZERO;
@@ -114,6 +120,7 @@ impl Session {
             Some(file) => client.with_context(|| format!("--ca '{}'", file.display()))?,
             None => client?,
         };
+
         let discovery = discovery.discovery(address, ca_pem.as_deref().unwrap_or_default());
         let replicas = Replicas::new(address.clone(), http, discovery, *timeout);
         let persists = Cell::new(false);
@@ -169,6 +176,7 @@ impl Session {
                 Err(error) if self.persists.get() && exit::is_temporary(&error) => error,
                 result => return result,
             };
+
             if pause == RETRY_MIN {
                 output::note(&format!("{}; trying again until a replica answers", exit::first_line(&error)));
             }
@@ -183,11 +191,12 @@ impl Session {
         let mut waited = Duration::ZERO;
         loop {
             let response = self.send_once(request).await?;
-            let budget = Budget::of(&response);
+            let budget = Budget::from_response(&response);
             self.pause.set(budget.as_ref().map_or(Duration::ZERO, |budget| budget.pause(jiff::Timestamp::now())));
             for warning in self.new_warnings(response.headers()) {
                 output::note(&format!("warning: {warning}"));
             }
+
             if response.status().is_success() {
                 return Ok(response);
             }
@@ -207,7 +216,15 @@ impl Session {
         let values = headers.get_all(header::WARNING).into_iter();
         // Such as `299 - "text"`, with the escapes that JSON has too.
         let texts = values.filter_map(|value| serde_json::from_slice(value.as_bytes().strip_prefix(b"299 - ")?).ok());
-        texts.filter(|text: &String| self.warned.borrow_mut().insert(text.clone())).collect()
+
+        let mut warned = self.warned.borrow_mut();
+        let mut new = Vec::new();
+        for text in texts {
+            if warned.insert(String::clone(&text)) {
+                new.push(text);
+            }
+        }
+        new
     }
 
     /// How long to wait before the next request, so that the rest of the limit lasts until it begins anew.
@@ -219,33 +236,41 @@ impl Session {
         format!("/api/admin/tenants/{}/tokens", self.tenant)
     }
 
-    /// The routes of tenants take no admin key. With only that, they are called with a token of [`Session::tenant`].
+    /// Returns the key for a request. The routes of tenants take no admin key, so a user who has only that gets a token
+    /// of [`Session::tenant`].
     async fn choose_key(&self, method: &Method, path: &str) -> anyhow::Result<Option<String>> {
         let key = self.connection.key(path)?;
         if !is_quilt_route(path) || !key.as_deref().is_some_and(|key| key.starts_with(ADMIN_KEY_PREFIX)) {
             return Ok(key);
         }
+
         let now = Instant::now();
         let ttl = if method == Method::GET { READ_TOKEN_TTL } else { WRITE_TOKEN_TTL };
         if let Some((token, _)) = self.tenant_token.borrow().as_ref().filter(|(_, expiry)| *expiry > now + ttl / 2) {
             return Ok(Some(token.clone()));
         }
+
         let body = NewToken { ttl_secs: Some(whole_seconds(ttl)) };
         let Token { token, .. } = Box::pin(self.request(&Method::POST, &self.tokens_path(), &body)).await?;
         self.tenant_token.replace(Some((token.clone(), now + ttl)));
         Ok(Some(token))
     }
 
+    /// Sends a request to one replica after the other, until one serves it or it is not safe to send it again.
     async fn send_once(&self, request: &Request<'_>) -> anyhow::Result<reqwest::Response> {
         let Request { method, path, body, accept } = *request;
         let needs_own_key = needs_own_key(method, path);
         let key = if needs_own_key { self.connection.key(path)? } else { self.choose_key(method, path).await? };
-        // By this key a replica recognizes a request that another one has executed, so it can be sent again.
+
+        // By this idempotency key a replica recognizes a request that another one has executed, so it can be sent
+        // again.
         let id = (*method == Method::POST && is_quilt_route(path)).then(|| uuid::Uuid::new_v4().to_string());
         let is_repeatable =
             *method == Method::GET || id.is_some() || path == self.tokens_path() || path.ends_with(RESTORE);
+
         let mut tried = Vec::new();
-        // The outcome if no other replica does better. A response says more than the lack of one.
+        // These are the outcome if no other replica does better. A refusal is preferred, since it says more than a
+        // failure to connect.
         let mut refusal = None;
         let mut failure = None;
         loop {
@@ -255,6 +280,7 @@ impl Session {
                     return refusal.ok_or_else(|| failure.unwrap_or_else(|| self.explain(&unreachable)));
                 }
             };
+
             let address = &replica.url;
             let mut sent = self.replicas.http().request(method.clone(), format!("{address}{path}"));
             sent = run::add_headers(sent.header(header::ACCEPT, accept));
@@ -273,6 +299,7 @@ impl Session {
             if let Some(body) = body {
                 sent = sent.json(body);
             }
+
             let outcome = tokio::select! {
                 biased;
                 outcome = self.begin(sent.send()) => outcome,
@@ -288,17 +315,19 @@ impl Session {
                 Some(Err(error)) => return Err(unreachable(&error)),
                 None => return Err(http::too_slow(address)),
             }
+
             replica.mark_failed("a request has failed");
             tried.push(replica);
         }
     }
 
     async fn choose(&self, path: &str, tried: &[Arc<Replica>]) -> Result<Arc<Replica>, Unreachable> {
-        // Some commands ask again and again.
+        // The warning is printed only once, since some commands poll the status.
         static WARNED: Once = Once::new();
         if !path.starts_with(STATUS) {
             return self.replicas.choose(tried, FRESH).await;
         }
+
         let replica = self.replicas.choose_given_first(tried).await?;
         if !replica.is_given {
             let warning = format!("warning: no replica of --address responds; asking '{}'", replica.url);
@@ -307,7 +336,7 @@ impl Session {
         Ok(replica)
     }
 
-    /// Why no replica responds, told for the last one that the user has named.
+    /// Returns the error for the case that no replica responds. It describes the last replica that the user has named.
     fn explain(&self, unreachable: &Unreachable) -> anyhow::Error {
         let place = |replica: &Replica| self.connection.address.iter().position(|address| *address == replica.url);
         match unreachable.iter().max_by_key(|(replica, _)| place(replica)) {
@@ -316,7 +345,8 @@ impl Session {
         }
     }
 
-    /// `None` if the response does not begin in time. The client of [`Limit::Begin`] has no other limit.
+    /// Waits for the beginning of a response. With [`Limit::Begin`], whose HTTP client has no time limit of its own,
+    /// returns `None` after the timeout.
     async fn begin<T>(&self, response: impl Future<Output = T>) -> Option<T> {
         match self.limit {
             Limit::Begin => tokio::time::timeout(self.connection.timeout, response).await.ok(),
@@ -325,8 +355,8 @@ impl Session {
     }
 }
 
-/// Whether a request with this response is sent to the next replica. A 503 of a replica means that nothing was applied.
-/// One of a load balancer, which has no `audit-id`, does not.
+/// Whether a request with this response is sent to the next replica. A 503 from a replica means that nothing was
+/// applied. A 503 from a load balancer, which has no `audit-id`, gives no such guarantee.
 fn is_for_another_replica(response: &reqwest::Response, is_repeatable: bool) -> bool {
     match response.status() {
         StatusCode::SERVICE_UNAVAILABLE => is_repeatable || response.headers().contains_key("audit-id"),

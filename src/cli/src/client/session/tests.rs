@@ -1,4 +1,4 @@
-//! Which replica gets a request, with servers that answer as they are told.
+//! Tests which replica gets a request, with fake servers whose answers each test chooses.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -22,12 +22,14 @@ async fn server(probe: &'static str, request: &'static str) -> (String, Arc<Atom
     let url = format!("http://{}", listener.local_addr().expect("bound"));
     let requests = Arc::<AtomicUsize>::default();
     let count = Arc::clone(&requests);
+
     tokio::spawn(async move {
         let mut hanging = Vec::new();
         while let Ok((stream, _)) = listener.accept().await {
             let mut stream = BufReader::new(stream);
             let mut head = String::new();
             while stream.read_line(&mut head).await.is_ok_and(|bytes| bytes > 2) {}
+
             let is_request = !head.is_empty() && !head.starts_with("GET /readyz ");
             count.fetch_add(usize::from(is_request), Ordering::SeqCst);
             let has_hung = request == HANGS && count.load(Ordering::SeqCst) > 0;
@@ -83,6 +85,7 @@ async fn a_request_is_repeated_only_if_that_is_safe() {
                 session.replicas.choose(&others, FRESH).await.expect("responds");
             }
         }
+
         let result = session.request::<Value>(&method, path, &()).await;
         let case = format!("{probe}, {answer}, {method} {path}: {result:?}");
         assert_eq!([at_first.load(Ordering::SeqCst), at_second.load(Ordering::SeqCst)], expected, "{case}");
@@ -99,7 +102,7 @@ async fn a_503_of_all_replicas_is_an_error() {
     assert_eq!(requests.load(Ordering::SeqCst), 1);
 }
 
-/// A follower slows down only when its limit runs out, and then reaches the end of the window.
+/// A command that polls slows down only when its rate limit runs out, and then reaches the end of the window.
 #[test]
 fn requests_are_spread_over_the_rest_of_the_window() {
     let now = jiff::Timestamp::from_second(1_000).expect("a time");
