@@ -7,7 +7,7 @@ use quilt_api_types::{Verbatim, field};
 use quilt_host::exit::{Failure, hinted};
 use serde::de::DeserializeOwned;
 
-/// What a cluster has a list of.
+/// An object of the Quilt API of which a cluster has a list: a node, a workload or a placement.
 pub(crate) trait Listed: Clone + DeserializeOwned {
     /// The field of the response that has the list, and the last part of its path.
     const PLURAL: &'static str;
@@ -18,7 +18,7 @@ pub(crate) trait Listed: Clone + DeserializeOwned {
         None
     }
 
-    /// The Kubernetes object that it comes from, such as `Deployment default/web`.
+    /// Returns the Kubernetes object that this one comes from, such as `Deployment default/web`.
     fn source(&self) -> Option<String> {
         None
     }
@@ -60,8 +60,8 @@ impl Listed for Placement {
     }
 }
 
-/// The object of a list. IDs come before names, so that no object can pose as another by taking its ID as a name.
-/// `kind` is the word for it in commands.
+/// Finds the object with the ID or name `word`. IDs come before names, so that no object can pose as another by taking
+/// its ID as a name. `kind` is the object's type, as commands name it.
 pub(crate) fn object<'a, T: Listed>(
     list: &'a [Verbatim<T>],
     kind: &str,
@@ -70,6 +70,7 @@ pub(crate) fn object<'a, T: Listed>(
     if let Some(found) = list.iter().find(|item| item.id() == word) {
         return Ok(found);
     }
+
     let named: Vec<_> = list.iter().filter(|item| item.name() == Some(word)).collect();
     match named.as_slice() {
         [found] => Ok(found),
@@ -87,7 +88,7 @@ pub(crate) fn objects<T: Listed>(
     words.iter().map(|word| object(list, kind, word).cloned()).collect()
 }
 
-/// Whether one of `words` is the ID or the name of an object. No words stand for all objects.
+/// Whether one of `words` is the ID or the name of an object. If `words` is empty, every object is wanted.
 pub(crate) fn is_wanted(object: &impl Listed, words: &[String]) -> bool {
     words.is_empty() || words.iter().any(|word| object.id() == word || object.name() == Some(word))
 }
@@ -145,7 +146,10 @@ mod tests {
     fn an_id_counts_before_a_name() {
         let list: Vec<Verbatim<Node>> = typed(json!([{"id": "1", "name": "2"}, {"id": "2", "name": "web"}]));
         let id = |word: &str| object(&list, "node", word).expect("found").id.as_str();
-        assert_eq!((id("1"), id("2"), id("web")), ("1", "2", "2"));
+        assert_eq!(id("1"), "1");
+        assert_eq!(id("2"), "2");
+        assert_eq!(id("web"), "2");
+
         let missing = object(&list, "node", "db").expect_err("not found");
         assert_eq!(missing.to_string(), "node 'db' not found\nhint: see quiltd node list");
     }
@@ -169,6 +173,7 @@ mod tests {
             let cluster = |name: &&str| typed(json!({"id": format!("id-{name}"), "name": name}));
             Clusters { clusters: names.iter().map(cluster).collect() }
         };
+
         assert_eq!(only_cluster(&response(&["a"])).expect("one"), "id-a");
         assert!(only_cluster(&response(&[])).expect_err("none").to_string().contains("create one"));
         let several = only_cluster(&response(&["a", "b"])).expect_err("two").to_string();

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use crate::client::session::{Request, Session};
 use crate::scope::{METADATA, TenantCluster};
 
-/// Only changes from now on, and of each object only its metadata.
+/// The query of a watch that sends only the changes from now on.
 const WATCH: &str = "watch=true&sendInitialEvents=false&resourceVersionMatch=NotOlderThan";
 
 /// Changes come in bursts, so a read waits for this many times as long as the last one took. Then a follower takes at
@@ -37,7 +37,7 @@ enum Event {
 pub(crate) struct Follower<'a> {
     cluster: &'a TenantCluster,
     route: String,
-    /// Kubernetes lists, with selectors. A change of the document changes an object in one of them.
+    /// The paths of the Kubernetes watches. Every change of the document changes an object in one of them.
     watched: Vec<String>,
     session: Session,
     events: Option<SelectAll<BoxStream<'static, Event>>>,
@@ -54,18 +54,20 @@ impl<'a> Follower<'a> {
         Ok(Self { cluster, route, watched, session, events: None, pause: PAUSE_MIN })
     }
 
-    /// The document: at once the first time, later when it may have changed. Once it has been read, it survives that no
-    /// replica answers for a while.
+    /// Returns the document: at once the first time, and later when it may have changed. After the first read, it keeps
+    /// trying while no replica answers.
     pub(crate) async fn next<T: DeserializeOwned>(&mut self) -> anyhow::Result<T> {
         self.changed().await;
         if self.events.is_none() {
-            // Before the document is read, so that no change falls between.
+            // The watches begin before the document is read, so that no change falls between the two.
             self.events = Some(self.session.persistently(async || self.watch().await).await?);
         }
+
         let begun = Instant::now();
         let document = self.cluster.session.get(&self.route).await?;
         self.pause = (begun.elapsed() * PAUSE_PER_READ).clamp(PAUSE_MIN, PAUSE_MAX);
         self.pause = self.pause.max(self.cluster.session.pause());
+
         self.session.persist();
         self.cluster.session.persist();
         Ok(document)
@@ -86,6 +88,7 @@ impl<'a> Follower<'a> {
         let Some(events) = &mut self.events else { return };
         let mut event = tokio::time::timeout(SILENCE_MAX, events.next()).await.unwrap_or(None);
         tokio::time::sleep(self.pause).await;
+
         while event == Some(Event::Change) {
             event = match events.next().now_or_never() {
                 Some(next) => next,

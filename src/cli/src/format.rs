@@ -100,19 +100,20 @@ impl Output {
     }
 }
 
-/// JSON allows some control characters as they are. This escapes them.
+/// Escapes the control characters that JSON allows unescaped.
 pub(crate) fn json_text(text: String) -> String {
     let controls = |letter: char| letter.is_control() && letter != '\n';
     if !text.contains(controls) {
         return text;
     }
+
     let escaped = |letter: char| {
         if controls(letter) { format!("\\u{:04x}", u32::from(letter)) } else { letter.to_string() }
     };
     text.chars().map(escaped).collect()
 }
 
-/// A script gets a value as it is.
+/// Makes a value safe to print on a terminal. A script gets the value unchanged.
 fn value_text(text: &str) -> Cow<'_, str> {
     if std::io::stdout().is_terminal() { output::printable(text) } else { Cow::Borrowed(text) }
 }
@@ -141,6 +142,7 @@ fn names(response: &Value) -> Option<Vec<String>> {
         };
         return Some(list.iter().filter_map(named).collect());
     }
+
     let own = name(response).or_else(|| id(response));
     // The response to a GET of one node has the node in a field.
     let own = own.or_else(|| fields.values().filter(|field| field.is_object()).find_map(name));
@@ -150,7 +152,7 @@ fn names(response: &Value) -> Option<Vec<String>> {
     }
 }
 
-/// Kubernetes objects are named as by kubectl, with their type.
+/// Returns an object's name. Kubernetes objects are named as by kubectl, with their type.
 fn name(object: &Value) -> Option<String> {
     let name = object["name"].as_str()?;
     match (object["kind"].as_str(), object["api_version"].as_str()) {
@@ -173,7 +175,7 @@ pub(crate) fn resource(api_version: &str, kind: &str) -> String {
     }
 }
 
-/// What a client reads from this JSON.
+/// Deserializes JSON as a client would, for tests.
 #[cfg(test)]
 pub(crate) fn typed<T: serde::de::DeserializeOwned>(json: Value) -> T {
     serde_json::from_value(json).expect("JSON of this type")
@@ -201,6 +203,7 @@ mod tests {
     fn objects_are_named() {
         let names = |response: Value| names(&response);
         let of = |names: &[&str]| Some(names.iter().map(|name| (*name).to_owned()).collect());
+
         let twins =
             json!({"workloads": [{"id": "1", "name": "a"}, {"id": "2", "name": "b"}, {"id": "3", "name": "b"}]});
         assert_eq!(names(twins), of(&["a", "2", "3"]));

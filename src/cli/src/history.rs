@@ -1,4 +1,4 @@
-//! `quiltd history`: who changed what, and when.
+//! `quiltd history`: shows who changed which objects of a cluster, and when.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -65,6 +65,7 @@ impl History {
             ..HistoryQuery::default()
         };
         let limit = if self.limit == 0 { usize::MAX } else { self.limit };
+
         let Scope { cluster, connection } = &self.scope;
         let has_options = cluster.is_some() || connection.ca.is_some() || connection.address != [DEFAULT_ADDRESS];
         let kubectl = match self.kubeconfig {
@@ -78,6 +79,7 @@ impl History {
             None if has_options => None,
             None => Kubectl::open(None).ok(),
         };
+
         let history = block_on(async {
             match kubectl {
                 Some(kubectl) => read_pages(async |path: &str| kubectl.get(path), query, limit).await,
@@ -104,6 +106,7 @@ async fn read_pages(
 ) -> anyhow::Result<history::History> {
     let mut changes = Vec::new();
     let mut revision = None;
+
     loop {
         query.limit = Some(PAGE_MAX.min(limit - changes.len()));
         let mut page = get(&format!("quilt/history?{}", serde_urlencoded::to_string(&query)?)).await?;
@@ -124,9 +127,13 @@ fn print(history: &history::History) {
         let lines = Table::new(&["TIME", "REVISION", "USER", "ACTION", "NAMESPACE", "OBJECT"]).render(&rows);
         let fields = history.changes.iter().map(|change| field_lines(&change.fields));
         for (line, fields) in lines.iter().zip(std::iter::once(Vec::new()).chain(fields)) {
-            std::iter::once(line).chain(&fields).for_each(|line| output::line(line));
+            output::line(line);
+            for field in &fields {
+                output::line(field);
+            }
         }
     }
+
     if history.next.is_some() {
         output::note("There may be older changes: --limit 0 shows all.");
     } else if let Some(time) = &history.begins_at {
@@ -151,6 +158,7 @@ fn row(change: &ObjectChange) -> Vec<String> {
     ]
 }
 
+/// Drops the fraction of a second from an RFC 3339 time.
 pub(super) fn whole_seconds(time: &str) -> String {
     time.split_once('.').map_or_else(|| time.to_owned(), |(seconds, _)| format!("{seconds}Z"))
 }
@@ -173,7 +181,7 @@ pub(super) fn parse_object(text: &str) -> Result<(String, Option<String>), &'sta
     }
 }
 
-/// Parses the length of the history.
+/// Parses `--history-window`, the time for which earlier versions of objects are kept.
 pub(super) fn parse_window(text: &str) -> Result<Duration, String> {
     let allowed = quilt_raft::HISTORY_WINDOW_MIN..=Duration::from_hours(24);
     Some(duration(text)?).filter(|window| allowed.contains(window)).ok_or_else(|| "expected 75s to 24h".into())

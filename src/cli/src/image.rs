@@ -1,4 +1,4 @@
-//! `quiltd image`: the images of the agents on this host.
+//! `quiltd image`: imports, lists and removes the container images of the agents on this host.
 
 use std::fs::File;
 use std::io::IsTerminal;
@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use crate::format::Output;
 
-/// The agent may be starting.
+/// How long to wait for an agent's image store, since the agent may still be starting.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Import, list and remove the images of an agent on this host.
@@ -96,6 +96,7 @@ impl Image {
             let timeout = if data_dir.exists() { OPEN_TIMEOUT } else { Duration::ZERO };
             stores.push(ImageStore::open(data_dir, timeout).await?);
         }
+
         match self.command {
             Command::Import { file, name } => {
                 let (input, path) = open_input(&file)?;
@@ -131,11 +132,12 @@ impl Image {
     }
 }
 
-/// The file, and what errors call it.
+/// Opens a file or standard input, and returns it with its name for errors.
 fn open_input(file: &Path) -> anyhow::Result<(File, &Path)> {
     if file != Path::new("-") {
         return Ok((File::open(file).with_context(|| format!("cannot read {}", file.display()))?, file));
     }
+
     let stdin = std::io::stdin();
     anyhow::ensure!(!stdin.is_terminal(), Failure::Usage("standard input is a terminal: pipe an archive to it".into()));
     Ok((stdin.as_fd().try_clone_to_owned()?.into(), Path::new("standard input")))
@@ -150,5 +152,6 @@ fn print_table(list: &ImageList, has_several_agents: bool) {
         let size = format_size(image.size_bytes);
         [image.name.clone(), id, size, yes(image.imported), yes(image.in_use), data_dir.clone()][..columns].to_vec()
     };
+
     output::table(&header[..columns], &list.images.iter().map(row).collect::<Vec<_>>());
 }

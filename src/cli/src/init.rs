@@ -16,7 +16,7 @@ use crate::kubeconfig::text::{self, Credential};
 use crate::server::member;
 use crate::server::ranges::RangeFlags;
 
-/// Runs a replica under systemd, configured by the `server.env` in its data directory.
+/// The systemd unit that runs a replica, configured by the `server.env` in its data directory.
 pub(super) const UNIT: &str = include_str!("../../quiltd/systemd/init.service");
 
 /// Create keys and certificates for the first replicas of a control plane.
@@ -47,16 +47,19 @@ impl Init {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         self.check()?;
         self.ranges.read()?;
+
         let path = |name: &str| self.out.join(name);
         files::private_dir(&self.out)?;
         let serving = Authority::create("quiltd serving CA")?;
         let peer = Authority::create("quiltd peer CA")?;
         files::write_pair(&(path("pki/ca.crt"), path("pki/ca.key")), serving.pair())?;
         files::write_pair(&(path("pki/peer-ca.crt"), path("pki/peer-ca.key")), peer.pair())?;
+
         let control_plane = uuid::Uuid::new_v4().to_string();
         let admin_key = secret::credential("qa_")?;
         let root_key = hex::encode(secret::random()?);
         let members = self.initial_cluster.iter().map(|(id, address)| (id.0, address.clone())).collect();
+
         for (id, address) in &self.initial_cluster {
             let paths = ReplicaFiles::new(&path(&format!("replica-{id}")));
             let mut all = self.name.clone();
@@ -68,6 +71,7 @@ impl Init {
             files::write_public(&paths.environment(), self.environment(*id, address).as_bytes())?;
             identity::write_bootstrap(&paths, &control_plane, &admin_key, None, &members)?;
         }
+
         files::write_public(&path("quiltd.service"), UNIT.as_bytes())?;
         files::write_public(&path("ca.crt"), serving.pair().certificate.as_bytes())?;
         files::write_private(&path("root.key"), root_key.as_bytes())?;
@@ -75,6 +79,7 @@ impl Init {
         let contexts: Vec<(String, String)> = self.initial_cluster.iter().map(context).collect();
         let kubeconfig = text::render(&contexts, &serving.pair().certificate, &Credential::Token(&admin_key));
         files::write_private(&path("admin.kubeconfig"), kubeconfig.as_bytes())?;
+
         self.print_next_steps();
         Ok(())
     }
@@ -86,6 +91,7 @@ impl Init {
             let id = pair.first().copied().context("a pair has a first")?;
             return Err(Failure::Usage(format!("--initial-cluster names replica {id} twice")).into());
         }
+
         // Never overwrite keys that replicas may be using.
         if self.out.exists() && std::fs::read_dir(&self.out).is_ok_and(|mut entries| entries.next().is_some()) {
             return Err(Failure::Refused(format!("directory '{}' is not empty", self.out.display())))
@@ -153,6 +159,7 @@ mod tests {
     fn writes_a_data_directory_for_each_replica() {
         let dir = std::env::temp_dir().join(format!("quiltd-init-{}", uuid::Uuid::new_v4()));
         init(dir.clone(), &[(1, "10.0.0.1:7443"), (2, "[fd00::2]:7443"), (3, "cp-3:7443")]).run().expect("makes");
+
         for (id, own) in [(1, "10.0.0.1"), (2, "fd00::2"), (3, "cp-3")] {
             let paths = ReplicaFiles::new(&dir.join(format!("replica-{id}")));
             assert!(paths.bootstrap().exists());
@@ -179,16 +186,19 @@ mod tests {
             assert!(named("api.example.org"), "{own}: {names:?}");
             assert!(named("127.0.0.1"), "{own}: {names:?}");
         }
+
         // Earlier releases wrote no file with the shared names.
         let paths = ReplicaFiles::new(&dir.join("replica-2"));
         let shared = || Vec::from_iter(names::shared_in(&paths).expect("readable"));
         assert_eq!(shared(), ["api.example.org"]);
         std::fs::remove_file(paths.shared_names()).expect("removes");
         assert_eq!(shared(), ["api.example.org"]);
+
         let flags = |id: u64| std::fs::read_to_string(dir.join(format!("replica-{id}/server.env"))).expect("flags");
         assert!(flags(1).contains("QUILTD_ID=1\nQUILTD_LISTEN=10.0.0.1:6443\nQUILTD_PEER_LISTEN=10.0.0.1:7443\n"));
         assert!(flags(2).contains("QUILTD_LISTEN=[fd00::2]:6443\n"), "{}", flags(2));
         assert!(flags(3).contains("QUILTD_PEER_LISTEN=0.0.0.0:7443\n"), "{}", flags(3));
+
         let again = init(dir.clone(), &[(1, "a:1")]).run().expect_err("keys are not overwritten");
         assert!(format!("{again}").contains("is not empty"), "{again}");
         std::fs::remove_dir_all(dir).expect("removes");

@@ -16,7 +16,7 @@ use crate::scope::{TenantCluster, items};
 pub(crate) trait Resource {
     type Item: Listed;
 
-    /// Lists of the Kubernetes API. A change of the list changes an object in one of them.
+    /// The lists of the Kubernetes API to watch. Every change of this resource changes an object in one of them.
     const WATCHED: &'static [&'static str];
     /// Titles of the columns that fit on a screen.
     const COLUMNS: &'static [&'static str];
@@ -26,7 +26,7 @@ pub(crate) trait Resource {
     /// The cells of all columns. `now` is in unix seconds.
     fn row(&self, item: &Self::Item, detail: Detail, now: i64) -> Vec<String>;
 
-    /// Whether the user wants to see it.
+    /// Whether the item is among those that the user has asked for.
     fn accepts(&self, item: &Self::Item) -> bool;
 
     /// Reads what [`Resource::row`] and [`Resource::accepts`] need to know about the list.
@@ -44,6 +44,7 @@ pub(crate) async fn list<R: Resource>(cluster: &TenantCluster, mut resource: R, 
     let mut list = cluster.list().await?;
     resource.learn(cluster, &list).await?;
     list.retain(|item| resource.accepts(item));
+
     let detail = output.detail().unwrap_or(Detail::Screen);
     output.show(&json!({ (R::Item::PLURAL): list }), |_| table(&resource, list.iter().map(Deref::deref), detail))
 }
@@ -72,10 +73,12 @@ async fn follow<R: Resource>(cluster: &TenantCluster, mut resource: R, output: &
     let titles = titles::<R>(detail.unwrap_or(Detail::Screen));
     let mut table = Table::new(&[&["EVENT  "][..], &titles].concat());
     let mut before: Vec<Verbatim<R::Item>> = Vec::new();
+
     while !output::is_useless() {
         let mut list = items(follower.next().await?, R::Item::PLURAL)?;
         resource.learn(cluster, &list).await?;
         list.retain(|item| resource.accepts(item));
+
         let now = now();
         match detail {
             Some(detail) => {
@@ -96,7 +99,7 @@ async fn follow<R: Resource>(cluster: &TenantCluster, mut resource: R, output: &
     Ok(())
 }
 
-/// Heartbeats are not changes.
+/// Whether two versions of an object are equal, apart from the time of a node's last heartbeat.
 fn is_same<T>(old: &Verbatim<T>, new: &Verbatim<T>) -> bool {
     let (Some(old), Some(new)) = (old.json().as_object(), new.json().as_object()) else { return false };
     let count = |object: &Object| object.keys().filter(|key| *key != HEARTBEAT).count();
@@ -113,6 +116,7 @@ fn changes<'a, T: Listed>(
 ) -> Vec<(&'static str, &'a Verbatim<T>)> {
     let before: HashMap<&str, &Verbatim<T>> = old.iter().map(|item| (item.id(), item)).collect();
     let after: HashSet<&str> = new.iter().map(|item| item.id()).collect();
+
     let gone = old.iter().filter(|item| !after.contains(item.id())).map(|item| ("deleted", item));
     let rest = new.iter().filter_map(|item| match before.get(item.id()) {
         None => Some(("added", item)),
@@ -122,7 +126,7 @@ fn changes<'a, T: Listed>(
     gone.chain(rest).collect()
 }
 
-/// Unix seconds.
+/// Returns the current time in Unix seconds.
 pub(crate) fn now() -> i64 {
     jiff::Timestamp::now().as_second()
 }
@@ -154,6 +158,7 @@ mod tests {
         };
         let old = [item("1", "ready", 5), item("2", "ready", 5), item("3", "ready", 5)];
         let new = [item("4", "registered", 5), item("3", "not_ready", 5), item("1", "ready", 99)];
+
         let found: Vec<_> = changes(&old, &new, is_same).into_iter().map(|(event, item)| (event, item.id())).collect();
         assert_eq!(found, [("deleted", "2"), ("added", "4"), ("changed", "3")]);
         assert!(changes(&new, &new, is_same).is_empty());

@@ -31,12 +31,14 @@ fn write_pages(command: &Command, directory: &Path) -> Result<()> {
     let mut text = Vec::new();
     page.render(&mut text)?;
     render_last_sections(command).to_writer(&mut text)?;
+
     let path = directory.join(page.get_filename());
     std::fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
+
     command.get_subcommands().filter(|inner| !inner.is_hide_set()).try_for_each(|inner| write_pages(inner, directory))
 }
 
-/// The variables, and the end of the help with its examples line by line.
+/// Renders the last sections of a page: the environment variables, and the end of the help with its examples.
 fn render_last_sections(command: &Command) -> Roff {
     let mut roff = Roff::new();
     roff.control("SH", ["ENVIRONMENT"]);
@@ -45,6 +47,7 @@ fn render_last_sections(command: &Command) -> Roff {
             roff.control("TP", []).text([roman(variable.to_string_lossy())]).text([roman(format!("Sets --{name}."))]);
         }
     }
+
     for paragraph in command.get_after_help().map(ToString::to_string).unwrap_or_default().split_terminator("\n\n") {
         match paragraph.strip_prefix("Examples:\n") {
             Some(lines) => roff.control("SH", ["EXAMPLES"]).control("nf", []).text([roman(lines)]).control("fi", []),

@@ -1,4 +1,4 @@
-//! `quiltd node`: the nodes of a tenant's cluster.
+//! `quiltd node`: lists, watches, cordons, drains and deletes the nodes of a tenant's cluster.
 
 use std::time::Duration;
 
@@ -122,12 +122,13 @@ impl Node {
         let node = named(cluster, &[word.to_owned()]).await?.remove(0);
         let response: Verbatim<NodeDetails> = cluster.get(&format!("nodes/{}", node.id)).await?;
         let Some(detail) = self.output.detail() else { return self.output.show(&response, |_| {}) };
+
         listing::table(&Nodes::default(), [&response.node], detail);
         Placements::print_of(cluster, |placement| placement.node_id.as_ref() == Some(&node.id), detail).await
     }
 }
 
-/// The nodes that the user names. If one does not exist, nothing has been done to the others yet.
+/// Finds all nodes that the user names before any is changed, so that a wrong name changes nothing.
 async fn named(cluster: &TenantCluster, words: &[String]) -> anyhow::Result<Vec<Verbatim<nodes::Node>>> {
     find::objects(&cluster.list().await?, "node", words)
 }
@@ -146,13 +147,15 @@ async fn act(
     Ok(())
 }
 
-/// Does what `kubectl cordon` does. The Node may have another name than the node, but its UID is the node's ID.
+/// Marks the nodes unschedulable, as `kubectl cordon` does. The Kubernetes Node is found by its UID, which is the
+/// node's ID, since its name may differ.
 async fn cordon(cluster: &TenantCluster, nodes: &[Verbatim<nodes::Node>]) -> anyhow::Result<()> {
     let all = cluster.metadata("api/v1/nodes").await?;
     for node in nodes {
         let shown = output::printable(&node.name);
         let name = all.iter().find(|metadata| metadata["uid"] == node.id).and_then(|found| found["name"].as_str());
         let name = name.ok_or_else(|| Failure::NotFound(format!("node '{shown}' was deleted")))?;
+
         let path = cluster.kubernetes(&format!("api/v1/nodes/{name}?fieldManager=quiltd"));
         let IgnoredAny =
             cluster.session.request(&Method::PATCH, &path, &json!({"spec": {"unschedulable": true}})).await?;
@@ -164,6 +167,7 @@ async fn cordon(cluster: &TenantCluster, nodes: &[Verbatim<nodes::Node>]) -> any
 async fn delete(cluster: &TenantCluster, nodes: &[Verbatim<nodes::Node>], confirm: Confirm) -> anyhow::Result<()> {
     let names: Vec<String> = nodes.iter().map(|node| format!("'{}'", output::printable(&node.name))).collect();
     confirm.ask(&format!("delete node {} and move all placements away?", names.join(", ")))?;
+
     for (node, name) in nodes.iter().zip(names) {
         cluster.execute(&Method::DELETE, &format!("nodes/{}", node.id)).await?;
         output::note(&format!("node {name} deleted"));
@@ -210,7 +214,7 @@ impl Resource for Nodes {
     }
 }
 
-/// A node that is ready but cordoned gets no placements, which `state` alone does not show.
+/// Returns the text for the column STATE. It adds that a ready node is cordoned, since such a node gets no placements.
 fn state(node: &nodes::Node) -> String {
     let cordoned = node.state == NodeState::Ready && !node.schedulable;
     format!("{}{}", node.state, if cordoned { ", cordoned" } else { "" })
@@ -233,10 +237,12 @@ mod tests {
             "public_ip": "203.0.113.10", "agent_version": "1.2", "gpu_inventory": [{"id": "a"}, {"id": "b"}],
             "labels": {"zone": "a", "rack": "1"}, "taints": [{"key": "k", "value": "", "effect": "NoSchedule"}],
             "created_at": 100, "last_heartbeat_at": null});
+
         let row = Nodes::default().row(&typed(node), Detail::Wide, 400);
         assert_eq!(row[..6], ["gpu-1", "ready, cordoned", "203.0.113.10", "2", "1.2", "5m"]);
         assert_eq!(row[6..], ["n-1", "203.0.113.10", "rack=1,zone=a", "k=:NoSchedule", "-"]);
         assert_eq!(row.len(), Nodes::COLUMNS.len() + Nodes::WIDE.len());
+
         let bare = typed(json!({"name": "n", "state": "registered"}));
         assert_eq!(Nodes::default().row(&bare, Detail::Screen, 0), ["n", "registered", "-", "0", "-", "0s"]);
     }

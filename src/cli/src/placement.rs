@@ -1,4 +1,5 @@
-//! `quiltd placement`: the replicas of a cluster's workloads, and the nodes they run on.
+//! `quiltd placement`: lists and watches *placements*. A placement is one replica of a workload, with the node that it
+//! runs on.
 
 use std::collections::HashMap;
 
@@ -116,7 +117,7 @@ impl Placements {
         Ok(placements)
     }
 
-    /// Prints the placements that belong to something else, after an empty line, if there are any.
+    /// Prints an empty line and a table of the placements that `belongs` accepts, if there are any.
     pub(crate) async fn print_of(
         cluster: &TenantCluster,
         belongs: impl Fn(&workloads::Placement) -> bool,
@@ -151,6 +152,7 @@ impl Placements {
         if let Some(found) = list.iter().find(|placement| placement.id == word) {
             return Ok(found);
         }
+
         let named: Vec<_> = list.iter().filter(|placement| self.name(placement) == word).collect();
         match named.as_slice() {
             [found] => Ok(found),
@@ -162,8 +164,8 @@ impl Placements {
         }
     }
 
-    /// Reads the names of the objects with these IDs, unless all are known. An ID that is missing in the list names
-    /// itself, so that it is looked up once.
+    /// Reads the names of the objects with these IDs, unless all are known. An ID that the list lacks is stored as its
+    /// own name, so that it is looked up only once.
     async fn learn_names<T: Listed>(
         &mut self,
         cluster: &TenantCluster,
@@ -243,11 +245,14 @@ mod tests {
         let placement =
             typed(json!({"id": "p", "workload_id": "w", "node_id": "n", "replica_index": 3, "state": "failed",
             "message": message, "container_id": null, "pod_ip": "10.42.0.2", "gpu_ids": ["a", "b"], "created_at": 0}));
+
         let row = placements().row(&placement, Detail::Screen, 60);
         assert_eq!(row[..4], ["web/3", "failed", "node-1", "60s"]);
         assert_eq!(row[4], format!("{}…", "x".repeat(60)));
+
         let wide = placements().row(&placement, Detail::Wide, 60);
         assert_eq!(wide[4..], [message.as_str(), "p", "-", "a,b", "10.42.0.2"]);
+
         let pending =
             json!({"id": "p", "workload_id": "gone", "node_id": null, "replica_index": 0, "state": "pending"});
         assert_eq!(placements().row(&typed(pending), Detail::Screen, 0), ["gone/0", "pending", "-", "0s", "-"]);
@@ -262,6 +267,7 @@ mod tests {
         let find = |word: &str| {
             placements().find(&list, word).map(|found| found.id.clone()).map_err(|error| error.to_string())
         };
+
         assert_eq!(find("web/1"), Ok("2".to_owned()));
         assert_eq!(find("3"), Ok("3".to_owned()));
         assert!(find("web/0").expect_err("ambiguous").contains("use the ID of one: 1, 3"));

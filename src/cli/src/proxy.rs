@@ -1,4 +1,5 @@
-//! `quiltd proxy`: the agent's gateway as a command.
+//! `quiltd proxy`: a local TCP proxy that passes each connection on to a replica that is ready. The agent has the same
+//! proxy built in, as its gateway.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -59,18 +60,21 @@ impl Proxy {
             return Err(Failure::Usage(format!("--address {own} is the proxy itself")))
                 .hint("give the URL of a replica");
         }
+
         let ca_pem = files::read(&self.ca).context("--ca")?;
         let client = probing_client(&ca_pem).with_context(|| format!("--ca '{}'", self.ca.display()))?;
         let discovery = self.discovery.discovery(&self.address, &ca_pem);
         let name = control_plane_name(&self.address, &ca_pem);
         let replicas = Replicas::new(self.address.clone(), client, discovery, PROBE_TIMEOUT);
         machine::raise_open_files();
+
         block_on(async {
             let listener = TcpListener::bind(self.listen).await;
             let listener = listener
                 .with_context(|| format!("cannot listen on {}", self.listen))
                 .hint("choose another address with --listen IP:PORT")?;
             output::line(&format!("listening on {}", listener.local_addr()?));
+
             let gateway = Gateway { listener, replicas: replicas.clone(), name, idle_timeout: self.idle_timeout };
             tokio::select! {
                 () = gateway.serve() => tracing::info!("no connection within --idle-timeout: stopping"),
@@ -92,18 +96,22 @@ fn is_address_of(url: &str, listen: SocketAddr) -> bool {
     url == format!("https://{listen}") || aliases.any(|alias| alias == url)
 }
 
-/// Clients verify a replica by the name 127.0.0.1, so the proxy does not require its address in the certificate either.
+/// Returns the HTTP client that probes replicas. Clients of the proxy verify a replica by the name 127.0.0.1, so this
+/// client does not require the replica's address in its certificate either.
 pub(crate) fn probing_client(ca_pem: &str) -> anyhow::Result<reqwest::Client> {
     Ok(http_client(&http::certificates(ca_pem)?, &[])?)
 }
 
-/// Never completes.
+/// Reads the CA file again and again, and trusts the new CA after a change. Never completes.
 async fn follow_ca(file: &Path, mut current: String, replicas: &Replicas) {
     loop {
         tokio::time::sleep(CA_INTERVAL).await;
+
         // A pipe can be read only once.
-        let read = file.is_file().then(|| files::read(file).ok()).flatten();
-        let Some(pem) = read.filter(|pem| *pem != current) else { continue };
+        if !file.is_file() {
+            continue;
+        }
+        let Some(pem) = files::read(file).ok().filter(|pem| *pem != current) else { continue };
         match probing_client(&pem) {
             Ok(client) => replicas.trust(client),
             Err(error) => tracing::warn!(file = %file.display(), %error, "ignoring the changed file in --ca"),

@@ -42,11 +42,13 @@ fn page() -> Result<String, std::fmt::Error> {
             }
             return;
         }
+
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
         if !command.is_subcommand_required_set() {
             let names = command.get_positionals().map(|it| format!(" {}", it.get_id().as_str().to_uppercase()));
             commands.push_str(&format!("| `{words}{}` | {about} |\n", names.collect::<String>()));
         }
+
         let is_own_option =
             |it: &&Arg| !it.is_positional() && it.get_help_heading() != Some(super::setup::STORED_FLAGS);
         let (global, options): (Vec<&Arg>, Vec<&Arg>) =
@@ -60,6 +62,7 @@ fn page() -> Result<String, std::fmt::Error> {
             own.push_str(&format!("\n## {words}\n\n{OPTIONS}{}", options.into_iter().map(row).collect::<String>()));
         }
     });
+
     let codes = super::AFTER_HELP.lines().last().unwrap_or_default();
     let mut page = INTRODUCTION.to_owned();
     writeln!(page, "| command | what it does |\n| --- | --- |\n{commands}\n{codes}")?;

@@ -18,7 +18,7 @@ pub(crate) const CLUSTERS: &str = "/api/clusters";
 /// The clusters of all tenants that a key may use, with only their IDs, names and tenants.
 const ACCESSIBLE_CLUSTERS: &str = "/api/console/clusters";
 
-/// Kubernetes objects without spec and status, and lists of them.
+/// The media type that asks Kubernetes for only the metadata of objects and lists.
 pub(crate) const METADATA: &str = "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io";
 
 #[derive(Clone, Debug, clap::Args)]
@@ -42,12 +42,14 @@ impl Scope {
         Ok(TenantCluster { id, session, connection: self.connection.clone() })
     }
 
-    /// For commands that only use the Kubernetes API, which takes an admin key in the clusters of all tenants.
+    /// Opens the cluster for a command that only uses the Kubernetes API. That API takes an admin key in the clusters
+    /// of all tenants.
     pub(crate) async fn open_any(&self) -> anyhow::Result<TenantCluster> {
         Ok(self.find_any().await?.1)
     }
 
-    /// As [`Scope::open_any`], with the name and the tenant of the cluster. Those of a tenant's key come first.
+    /// Works like [`Scope::open_any`], and also returns the cluster's name and tenant. If there is a tenant's key, its
+    /// clusters are searched first.
     pub(crate) async fn find_any(&self) -> anyhow::Result<(Cluster, TenantCluster)> {
         let Connection { token_file, tenant_key_file, .. } = &self.connection;
         if tenant_key_file.is_some() && (token_file.is_none() || self.connection.has_admin_key()?) {
@@ -67,12 +69,14 @@ impl Scope {
         Ok((found, TenantCluster { id, session, connection }))
     }
 
-    /// The cluster of `--cluster`, among those of any tenants. `owner` begins a sentence about them.
+    /// Chooses the cluster that `--cluster` names among `all`. `owner` begins the sentence of an error, as in `the
+    /// backup has`.
     pub(crate) fn choose(&self, all: &[Cluster], owner: &str) -> anyhow::Result<Cluster> {
         let word = self.cluster.as_ref();
         if let Some(found) = all.iter().find(|cluster| Some(&cluster.id) == word) {
             return Ok(found.clone());
         }
+
         let matching: Vec<&Cluster> = all.iter().filter(|it| word.is_none_or(|word| it.name == *word)).collect();
         let named = word.map(|word| format!(" '{word}'")).unwrap_or_default();
         let (failure, choices) = match matching.len() {
@@ -80,6 +84,7 @@ impl Scope {
             0 => (Failure::NotFound(format!("{owner} no cluster{named}")), all.iter().collect()),
             count => (Failure::Usage(format!("{owner} {count} clusters{named}")), matching),
         };
+
         let choices = choices.iter().map(|it| format!("\n  {} (ID {}, tenant {})", it.name, it.id, it.tenant_id));
         Err(hinted(failure, format!("choose one by its name or ID:{}", choices.collect::<String>())))
     }
@@ -100,7 +105,8 @@ impl TenantCluster {
         Ok(Self { id: id.to_owned(), session: Session::open(&connection, Limit::Total)?, connection })
     }
 
-    /// The same cluster for requests that take up to `duration` on the server.
+    /// Opens the cluster again with a timeout that is longer by `duration`, for requests that take that long on the
+    /// server.
     pub(crate) fn with_extra_time(&self, duration: Duration) -> anyhow::Result<Self> {
         Self::open(&self.id, self.connection.with_extra_time(duration))
     }

@@ -1,4 +1,5 @@
-//! `quiltd server`: one replica.
+//! `quiltd server`: turns the flags into the options of one replica, joins the control plane if the replica is new, and
+//! runs it.
 
 mod audit;
 pub(crate) mod authentication;
@@ -121,9 +122,10 @@ pub(crate) struct Server {
     audit: AuditFlags,
 }
 
-/// A size needs its unit.
+/// Parses a size, which must have a unit.
 fn bytes(text: &str) -> Result<u64, String> {
-    let size = parse_size(text).filter(|_| text.trim_end().ends_with(char::is_alphabetic)).map(i64::unsigned_abs);
+    let has_unit = text.trim_end().ends_with(char::is_alphabetic);
+    let size = if has_unit { parse_size(text).map(i64::unsigned_abs) } else { None };
     let expected = || "expected a size greater than zero, such as 64KiB, 256MiB or 1GiB".to_owned();
     size.filter(|size| *size > 0).ok_or_else(expected)
 }
@@ -169,7 +171,8 @@ impl Server {
         })
     }
 
-    /// The same for a single replica. The hostname will do if no address is found: no other replica dials it yet.
+    /// Returns the peer address of a replica that is alone. The hostname will do if no address is found, since no other
+    /// replica dials it yet.
     fn single_replica_address(&self, first_start: bool) -> String {
         self.peer_address().unwrap_or_else(|_| {
             let address = machine::peer_address(self.peer_listen);
@@ -191,7 +194,8 @@ impl Server {
         Ok(Joining { url, token_file, data_dir: self.data_dir.clone(), address, names })
     }
 
-    /// Who owns the data directory. A new replica joins first. Flags that contradict the owner are refused.
+    /// Returns the replica that owns the data directory. With `--join`, a new replica joins first. Flags that
+    /// contradict the owner are refused.
     pub(super) fn owner(&self) -> anyhow::Result<Option<Owner>> {
         let joining = self.join.as_ref().zip(self.token_file.as_ref());
         match (Owner::of(&self.data_dir, joining.is_some())?, joining) {
@@ -226,6 +230,7 @@ impl Server {
         super::start_service(directives)?;
         let ranges = self.ranges.read()?;
         let owner = self.owner()?;
+
         let id = ReplicaId(self.id.unwrap_or_else(|| owner.as_ref().map_or(1, |owner| owner.replica.0)));
         let joined = owner.as_ref().and_then(|owner| owner.joined.as_ref());
         let members = match (&owner, joined) {
@@ -237,6 +242,7 @@ impl Server {
         if !members.iter().any(|(member, _)| *member == id) {
             return Err(Failure::Usage(format!("--initial-cluster does not include this replica, {id}")).into());
         }
+
         (servers.replica)(&Options {
             external: self.logins.open()?,
             ui: self.ui.open()?,
@@ -282,12 +288,15 @@ mod tests {
         for wrong in ["cp-2:7443", "0=cp:1", "1=cp", "1=:7443", "x=cp:1"] {
             assert!(member(wrong).is_err(), "{wrong}");
         }
-        assert_eq!((bytes("64KiB"), bytes("1.5GiB \n")), (Ok(64 << 10), Ok(3 << 29)));
+
+        assert_eq!(bytes("64KiB"), Ok(64 << 10));
+        assert_eq!(bytes("1.5GiB \n"), Ok(3 << 29));
         assert_eq!(
             ["2 GiB", "2Gi", "2gib", "2GB", "2B"].map(bytes),
             [2 << 30, 2 << 30, 2 << 30, 2_000_000_000, 2].map(Ok)
         );
         assert!(["0B", "64", "KiB", "99999999999GiB"].iter().all(|wrong| bytes(wrong).is_err()));
+
         assert!(loopback("10.0.0.1:8080").is_err());
         assert!(reachable("0.0.0.0:6443").is_err());
         assert!(reachable("10.0.0.1:6443").is_ok());

@@ -23,7 +23,7 @@ use crate::find;
 
 const CA: &str = "/api/admin/ca";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-/// Beyond this, `quiltd status` has an alarm.
+/// The difference between clocks above which a warning is printed. `quiltd status` raises an alarm at the same value.
 const CLOCKS_DIFFER_SECS: u64 = 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -53,7 +53,7 @@ impl Purpose {
     }
 }
 
-/// Its text is `quiltd-PURPOSE.` and this as JSON in Base64.
+/// The content of a token. The token's text is `quiltd-PURPOSE.`, followed by this struct as JSON in Base64.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SetupToken {
     pub(crate) addresses: Vec<String>,
@@ -64,7 +64,7 @@ pub(crate) struct SetupToken {
     /// The ID of the cluster that agents join.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) cluster: Option<String>,
-    /// The range of its Pods, with which a host is checked before it registers.
+    /// The Pod range of that cluster, against which a host's routes are checked before it joins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) pod_cidr: Option<String>,
 }
@@ -80,17 +80,22 @@ impl SetupToken {
         format!("quiltd-{}.{}", purpose.name(), URL_SAFE_NO_PAD.encode(serde_json::json!(self).to_string()))
     }
 
-    /// Finds the token in a text, which may have those for other purposes too.
+    /// Finds the token for `purpose` in a text, which may have tokens for other purposes too.
     fn parse(text: &str, purpose: Purpose) -> Result<Self, String> {
         let prefix = format!("quiltd-{}.", purpose.name());
         let (_, rest) = text.split_once(&prefix).ok_or_else(|| format!("expected a line that begins with {prefix}"))?;
         let mut encoded = String::new();
-        // Terminals and mail programs break long lines.
-        let found =
-            rest.split(|c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '_').take(500).find_map(|part| {
-                encoded.push_str(part);
-                serde_json::from_slice::<Self>(&URL_SAFE_NO_PAD.decode(&encoded).ok()?).ok()
-            });
+
+        // Terminals and mail programs break long lines, so pieces are appended until they form a token.
+        let mut found = None;
+        for part in rest.split(|c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '_').take(500) {
+            encoded.push_str(part);
+            found = URL_SAFE_NO_PAD.decode(&encoded).ok().and_then(|json| serde_json::from_slice::<Self>(&json).ok());
+            if found.is_some() {
+                break;
+            }
+        }
+
         let is_url = |url: &String| tls_address(url).as_ref() == Ok(url);
         let found = found.filter(|token| !token.addresses.is_empty() && token.addresses.iter().all(is_url));
         found.ok_or_else(|| "it is cut off or changed; copy the whole line".to_owned())
@@ -101,6 +106,7 @@ impl SetupToken {
             let error = Failure::Usage("--join-file takes a file, not the token itself".to_owned());
             return Err(hinted(error, "use --join-file -, and paste the token"));
         }
+
         let text = if input::is_stdin(file) && std::io::stdin().is_terminal() {
             output::note(&format!("Paste the line that begins with quiltd-{}, and press Enter:", purpose.name()));
             std::io::stdin().lines().next().transpose()?.unwrap_or_default()
@@ -132,6 +138,7 @@ impl SetupToken {
                 Err(hinted(Failure::Unavailable(why), hint))
             }
         };
+
         let response = get(http::unverified_client(REQUEST_TIMEOUT)?).await?;
         check_clock(url, &response);
         let pin = ReplicaToken { secret: String::new(), ca_hash: self.ca.clone() };
@@ -139,7 +146,9 @@ impl SetupToken {
             let error = Failure::Refused(format!("the CA certificate of '{url}' does not match the token"));
             hinted(error, "check that the token is of this control plane, and that no proxy intercepts TLS")
         })?;
-        // While the CA is being replaced there are several. Only a verified answer can name the others.
+
+        // While the CA is being replaced, there are several CAs. They are fetched again over verified TLS, since only
+        // that answer can be trusted to name the others.
         let ca_pem = get(http::client(Some(&pinned), REQUEST_TIMEOUT)?).await?.text().await?;
         Ok(Reached { url: url.to_owned(), ca_pem })
     }
@@ -175,7 +184,7 @@ pub(crate) struct NewSetupToken {
 }
 
 impl NewSetupToken {
-    /// The tokens of a new control plane.
+    /// Returns the tokens that the first replica of a new control plane prints.
     pub(crate) fn first() -> [Self; 3] {
         [Self::new(Purpose::Server, Some(2)), Self::new(Purpose::Agent, Some(100)), Self::new(Purpose::Login, None)]
     }
@@ -198,6 +207,7 @@ impl NewSetupToken {
         if let Some((flag, _)) = misplaced.iter().find(|(_, is_misplaced)| *is_misplaced) {
             return Err(Failure::Usage(format!("{flag} has no effect on {} tokens", self.purpose.name())).into());
         }
+
         output::line(&self.request(connection)?.text(self.purpose));
         Ok(())
     }
@@ -206,6 +216,7 @@ impl NewSetupToken {
         let ca = ca_hash(&session.send(&Request::get(CA)).await?.text().await?)?;
         let shared = session.get::<Endpoint>("/api/admin/endpoint").await?.url;
         let uses = self.uses.unwrap_or(1);
+
         let mut cluster = None;
         let mut pod_cidr = None;
         let secret = match self.purpose {
@@ -235,9 +246,16 @@ impl NewSetupToken {
                 session.request::<LoginToken>(&Method::POST, "/api/admin/login-tokens", &body).await?.token
             }
         };
+
         let mut addresses = session.urls();
-        addresses.extend(shared.and_then(|url| tls_address(&url).ok()).filter(|url| !addresses.contains(url)));
+        if let Some(url) = shared.and_then(|url| tls_address(&url).ok())
+            && !addresses.contains(&url)
+        {
+            addresses.push(url);
+        }
         addresses.retain(|url| url.starts_with("https://"));
+
+        // Loopback addresses are of no use to another host, and stay only if there are no others.
         let is_local = |url: &String| ["//127.0.0.1:", "//localhost:", "//[::1]:"].iter().any(|it| url.contains(it));
         if !addresses.iter().all(is_local) {
             addresses.retain(|url| !is_local(url));
@@ -267,12 +285,14 @@ mod tests {
         let token = token("https://10.0.0.1:6443");
         let text = token.text(Purpose::Agent);
         let other = token.text(Purpose::Login);
+
         for at in "quiltd-agent.".len()..text.len() {
             let (head, tail) = text.split_at(at);
             let passed_on = format!("{other}\r\n> \"{head}\r\n> {tail}\"\r\n{other}");
             assert_eq!(SetupToken::parse(&passed_on, Purpose::Agent).as_ref(), Ok(&token));
             assert!(SetupToken::parse(head, Purpose::Agent).expect_err(head).starts_with("it is cut off"));
         }
+
         assert_eq!(
             SetupToken::parse(&text, Purpose::Server),
             Err("expected a line that begins with quiltd-server.".into())

@@ -70,7 +70,7 @@ impl Token {
             TokenVerb::Create { ttl, uses, output } => {
                 let body = NewReplicaToken { ttl_secs: Some(ttl.as_secs()), max_uses: Some(*uses) };
                 let created: Verbatim<CreatedReplicaToken> = self.connection.request(&Method::POST, TOKENS, &body)?;
-                // Only the token, so that it can be redirected to a file.
+                // Only the token is printed, so that it can be redirected to a file.
                 output.show(&created, |created| output::line(&created.token))
             }
             TokenVerb::List { output } => {

@@ -13,9 +13,10 @@ use crate::history::whole_seconds;
 use crate::restore::{Applier, Subject, describe_change};
 use crate::scope::{Scope, TenantCluster};
 
-/// Of one command, without `-o wide`.
+/// How many changes of one command are shown without `-o wide`.
 const CHANGES_MAX: usize = 3;
-/// The users of the two keys that a new control plane gives to whoever has set it up. quiltd chooses between them by itself.
+/// The users of the two keys that a new control plane gives to its operator. They count as one person, since quiltd
+/// chooses between them by itself.
 const FIRST_KEYS: [&str; 2] = ["quilt:admin", "quilt:tenant:default"];
 
 /// List the last commands that changed a cluster, or take one back.
@@ -84,23 +85,27 @@ impl Undo {
             }
             _ => {}
         }
+
         let (target, cluster) = self.scope.find_any().await?;
         let (revision, subject) = match self.command {
             None => return self.output.show(&self.list(&cluster, self.limit).await?, |list| self.print(list)),
             Some(Choice::Revision(revision)) => (revision, Subject::NamedCommand),
             Some(Choice::Last) => (self.find_last(&cluster).await?, Subject::LastCommand),
         };
+
         let applier = Applier { dry_run: self.dry_run, confirm: self.confirm, output: &self.output, subject };
         let request = RestoreRequest { undo: Some(revision), force: self.force, ..RestoreRequest::default() };
         applier.apply(&cluster, &target.name, request).await
     }
 
-    /// Nobody can know that another user has just run a command, so that is never taken back unseen.
+    /// Returns the ID of the last command. If another user has run it, warns, or with `--yes` refuses, since the caller
+    /// may not know of that command.
     async fn find_last(&self, cluster: &TenantCluster) -> anyhow::Result<u64> {
         let Commands { mut commands, caller, .. } = self.list(cluster, 1).await?;
         let last = commands.pop().ok_or_else(|| Failure::NotFound("the history has no command to undo".into()));
         let last =
             last.hint("check --namespace and --automatic; for older changes, use quiltd restore --from BACKUP")?;
+
         if let (Some(user), None) = (&last.user, &caller) {
             let message = format!("the last command is of {user}; this replica is too old to tell whether that is you");
             output::note(&format!("warning: {}", output::printable(&message)));
@@ -133,6 +138,7 @@ impl Undo {
         if list.commands.is_empty() {
             return output::note("No commands found.");
         }
+
         let most = if self.output.detail() == Some(Detail::Wide) { usize::MAX } else { CHANGES_MAX };
         let rows: Vec<_> = list.commands.iter().map(|command| row(command, most)).collect();
         Table::new(&["ID", "TIME", "USER", "PROGRAM", "CHANGES"]).render(&rows).iter().for_each(|it| output::line(it));

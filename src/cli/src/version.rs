@@ -1,4 +1,4 @@
-//! `quiltd version`.
+//! `quiltd version`: prints the version of this binary, and the Kubernetes version that it reports.
 
 use quilt_host::output;
 

@@ -1,4 +1,5 @@
-//! Waits for what a command has started, with an end on failure and after a time.
+//! The flag `--wait`: waits until the replicas of a workload run, or until a drained node has no Pods left. Each wait
+//! ends on a failure or after a time limit.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use quilt_api_types::nodes::Node;
 use quilt_api_types::workloads::{Placement, PlacementState, Workload, WorkloadStatus};
 use quilt_host::exit::{Failure, hinted};
 use quilt_host::output;
-use quilt_values::{field, well_known};
+use quilt_values::{field, phase, well_known};
 use serde_json::Value;
 
 use crate::follow::Follower;
@@ -18,7 +19,8 @@ use crate::scope::{TenantCluster, items};
 
 /// How long all replicas must run: a command that fails at once runs for a moment too.
 const RUNS_FOR: Duration = Duration::from_secs(1);
-/// How long a replica may be down. An agent restarts containers, and one that waits for another may need that.
+/// How long a replica may be down before the wait fails. An agent restarts containers, and a container that waits for
+/// another may need a restart.
 const DOWN_FOR: Duration = Duration::from_secs(5);
 
 /// How long to look for a reason after the time is up.
@@ -35,13 +37,16 @@ enum Progress {
 }
 
 impl Progress {
-    /// The progress of a workload since it got `generation`.
-    fn of(status: &WorkloadStatus, generation: u64) -> Self {
-        match () {
-            () if status.observed_generation < generation => Self::Starts,
-            () if status.running == status.replicas => Self::Runs,
-            () if status.pending + status.assigned + status.running < status.replicas => Self::IsDown,
-            () => Self::Starts,
+    /// Returns the progress of a workload since it got `generation`.
+    fn from_status(status: &WorkloadStatus, generation: u64) -> Self {
+        if status.observed_generation < generation {
+            Self::Starts
+        } else if status.running == status.replicas {
+            Self::Runs
+        } else if status.pending + status.assigned + status.running < status.replicas {
+            Self::IsDown
+        } else {
+            Self::Starts
         }
     }
 }
@@ -56,6 +61,7 @@ pub(crate) async fn wait_running(
     if let Ok(result) = tokio::time::timeout(timeout, follow_workload(cluster, id, *generation)).await {
         return result;
     }
+
     let reason = describe_first(cluster, id, |state| state != PlacementState::Running);
     let reason = match tokio::time::timeout(REASON_MAX, reason).await {
         Ok(reason) => reason?,
@@ -70,21 +76,24 @@ async fn follow_workload(cluster: &TenantCluster, id: &str, generation: u64) -> 
     let pods = format!("api/v1/pods?labelSelector={}%3D{id}", well_known::WORKLOAD);
     let mut follower = Follower::new(cluster, cluster.route(&route), &[&pods, "apis/quilt.sh/v1/workloads"])?;
     let mut reported = String::new();
+
     loop {
         let Workload { status, .. } = follower.next().await?;
-        let progress = Progress::of(&status, generation);
+        let progress = Progress::from_status(&status, generation);
         let report = format!("{} of {} replicas run", status.running, status.replicas);
         if report != reported {
             output::note(&report);
             reported = report;
         }
+
         // Until a replica with a new spec has a node, the old one is shown.
         if progress == Progress::Starts || are_replaced(&cluster.metadata(&pods).await?) {
             continue;
         }
+
         tokio::time::sleep(if progress == Progress::Runs { RUNS_FOR } else { DOWN_FOR }).await;
         let workload: Verbatim<Workload> = cluster.get(&route).await?;
-        match (progress, Progress::of(&workload.status, generation)) {
+        match (progress, Progress::from_status(&workload.status, generation)) {
             (Progress::Runs, Progress::Runs) => return Ok(workload),
             (Progress::IsDown, Progress::IsDown) => {
                 let reason = describe_first(cluster, id, PlacementState::is_end).await?;
@@ -116,6 +125,7 @@ async fn describe_first(
     let list = cluster.list::<Placement>().await?;
     let is_one = |placement: &&Verbatim<Placement>| placement.workload_id == workload && is_wanted(placement.state);
     let Some(placement) = list.iter().find(is_one) else { return Ok("its replicas change all the time".into()) };
+
     let mut placements = Placements::default();
     placements.learn(cluster, std::slice::from_ref(placement)).await?;
     let node = placement.node_id.as_ref().map(|id| format!(" on node '{}'", placements.known(id))).unwrap_or_default();
@@ -142,6 +152,7 @@ pub(crate) async fn wait_drained(
         // A node that is gone has no containers.
         let Some(object) = objects.iter().find(|object| object["uid"] == node.id) else { continue };
         let host = field::text_or_empty(object, &["name"]);
+
         let mut left = Vec::new();
         let waiting = follow_pods(cluster, host, &mut left);
         let Ok(result) = tokio::time::timeout_at(end, waiting).await else {
@@ -160,8 +171,8 @@ pub(crate) async fn wait_drained(
     Ok(())
 }
 
-/// `left` has the names of the Pods that are still there. Pods are counted rather than placements, because a container
-/// that is being stopped is no placement any more.
+/// Waits until a node has no Pods, and keeps the names of the remaining ones in `left`. Pods are counted rather than
+/// placements, because a container that is being stopped is no placement any more.
 async fn follow_pods(cluster: &TenantCluster, node: &str, left: &mut Vec<String>) -> anyhow::Result<()> {
     let pods = format!("api/v1/pods?fieldSelector=spec.nodeName%3D{node}");
     let mut follower = Follower::new(cluster, cluster.kubernetes(&pods), &[&pods])?;
@@ -179,13 +190,14 @@ async fn follow_pods(cluster: &TenantCluster, node: &str, left: &mut Vec<String>
 
 /// The names of the Pods that have not ended and do not stay on a drained node.
 fn running(pods: &[Value]) -> Vec<String> {
-    let has_ended = |pod: &Value| ["Succeeded", "Failed"].iter().any(|phase| pod["status"]["phase"] == *phase);
+    let has_ended = |pod: &Value| phase::terminal(field::text_or_empty(pod, &["status", "phase"])).is_some();
     // A DaemonSet would create its Pod on the same node again.
     let stays = |pod: &Value| {
         let is_of_node = |owner: &Value| ["DaemonSet", "Node"].iter().any(|kind| owner["kind"] == *kind);
         let mut owners = field::items(pod, &["metadata", "ownerReferences"]).iter();
         owners.any(|owner| owner["controller"] == true && is_of_node(owner))
     };
+
     let name = |pod: &Value| field::text_or_empty(pod, &["metadata", "name"]).to_owned();
     pods.iter().filter(|pod| !has_ended(pod) && !stays(pod)).map(name).collect()
 }
@@ -208,8 +220,9 @@ mod tests {
     fn progress_counts_the_present_generation() {
         let of = |generation: u64, [pending, assigned, running, failed]: [u64; 4]| {
             let status = WorkloadStatus { replicas: 3, pending, assigned, running, failed, observed_generation: 2 };
-            Progress::of(&status, generation)
+            Progress::from_status(&status, generation)
         };
+
         assert_eq!(of(2, [0, 0, 3, 0]), Progress::Runs);
         assert_eq!(of(3, [0, 0, 3, 0]), Progress::Starts, "it runs with the old spec");
         assert_eq!(of(2, [1, 1, 1, 0]), Progress::Starts);
@@ -226,6 +239,7 @@ mod tests {
         assert!(!are_replaced(&[ending, new.clone()]));
         assert!(!are_replaced(&[new]));
         assert!(!are_replaced(&[old]));
+
         let pod = |hash: &str| json!({"uid": hash, "annotations": {"quilt.sh/spec-hash": hash}});
         assert!(are_replaced(&[pod("1"), pod("2")]));
         assert!(!are_replaced(&[pod("1"), pod("1")]));
@@ -237,7 +251,7 @@ mod tests {
         assert_eq!(running(&[pod("a", "Running"), pod("b", "Succeeded"), pod("c", "Pending")]), ["a", "c"]);
     }
 
-    /// A drain leaves the Pods of DaemonSets where they are, so nobody waits for their end.
+    /// A drain leaves the Pods of DaemonSets where they are, so the wait ignores them.
     #[test]
     fn pods_that_belong_to_the_node_do_not_count() {
         let pod = |kind: &str| {

@@ -17,19 +17,21 @@ pub(super) struct UserKubeconfig {
 }
 
 impl UserKubeconfig {
-    /// Without a path, the file that `kubectl config` would change.
+    /// Reads the kubeconfig at `path`, or else the file that `kubectl config` would change.
     pub(super) fn open(path: Option<PathBuf>) -> anyhow::Result<Self> {
         let variable = std::env::var_os("KUBECONFIG").unwrap_or_default();
         let listed: Vec<_> = std::env::split_paths(&variable).filter(|path| !path.as_os_str().is_empty()).collect();
         let listed = listed.iter().find(|path| path.exists()).or_else(|| listed.first()).cloned();
         let path =
             path.or(listed).or_else(|| Some(std::env::home_dir()?.join(".kube/config"))).context("HOME is not set")?;
-        // A link stays a link.
+
+        // Symbolic links are resolved, so that writing the file does not replace a link.
         let path = path.canonicalize().or_else(|_| std::path::absolute(&path))?;
         if path.exists() && !path.is_file() {
             return Err(Failure::Usage(format!("the kubeconfig {} is not a file", path.display())))
                 .hint("name another one with --kubeconfig FILE");
         }
+
         let text = if path.exists() { input::read(&path)? } else { String::new() };
         let content =
             parse(&input::name(&path), &text).hint("correct it, or name another one with --kubeconfig FILE")?;
@@ -49,6 +51,7 @@ impl UserKubeconfig {
         if let Some(namespace) = namespace {
             context["namespace"] = namespace;
         }
+
         let entries = [
             json!({"name": name, "cluster": new["clusters"][0]["cluster"]}),
             json!({"name": name, "user": new["users"][0]["user"]}),
@@ -58,6 +61,7 @@ impl UserKubeconfig {
             let others = self.content[list].as_array().into_iter().flatten().filter(|other| other["name"] != name);
             self.content[list] = others.cloned().chain([entry]).collect();
         }
+
         self.content["current-context"] = json!(name);
         Ok(())
     }
@@ -89,8 +93,10 @@ mod tests {
         let mut file = UserKubeconfig { path: PathBuf::new(), content: parse("k", before).expect("valid") };
         assert!(file.has("prod"));
         assert!(!file.has("quilt"));
+
         let new = render(&[("quilt".into(), "https://a".into())], "a", &Credential::Token("t"));
         file.add("prod", &new).and_then(|()| file.add("prod", &new)).expect("added");
+
         let expected = json!({
             "clusters": [{"name": "prod", "cluster": {"server": "https://a", "certificate-authority-data": "YQ=="}}],
             "users": [{"name": "admin", "user": {"token": "007"}}, {"name": "prod", "user": {"token": "t"}}],

@@ -58,7 +58,7 @@ fn context_name(text: &str) -> Result<String, &'static str> {
     is_valid.then(|| text.to_owned()).ok_or("expected letters and digits, also with - _ . @ among them")
 }
 
-/// What a login consists of.
+/// The addresses, the CA and the key that a login stores.
 struct Access {
     addresses: Vec<String>,
     ca_pem: String,
@@ -71,27 +71,35 @@ impl Login {
         self.log_in(token.map(|token| (token, Purpose::Login))).map(drop)
     }
 
-    /// The login of `quiltd setup host`.
+    /// Returns the login that `quiltd setup host` makes for its own host.
     pub(crate) fn of_host(connection: Connection, confirm: Confirm) -> Self {
         Self { join_file: None, context: None, name: None, kubeconfig: None, confirm, connection }
     }
 
-    /// Without a token it takes the connection options.
+    /// Stores a login, and adds its context to the user's kubeconfig. Without a token, the login is made from the
+    /// connection options.
     pub(crate) fn log_in(&self, token: Option<(SetupToken, Purpose)>) -> anyhow::Result<StoredLogin> {
         if let Some(plain) = self.connection.address.iter().find(|url| url.starts_with("http://")) {
             return Err(Failure::Usage(format!("a login needs https URLs in --address, not {plain}")).into());
         }
+
         let context = self.context.clone().or_else(stored::current_context);
         let context = context.as_deref().unwrap_or(stored::FIRST_CONTEXT);
+
         // A token works once, so all that can fail comes before it is used.
         let mut kubeconfig = UserKubeconfig::open(self.kubeconfig.clone())?;
         let directory = stored::directory(context)?;
         files::private_dir(&directory)?;
         let confirm = |ca_pem: &str| self.confirm_replacement(context, &kubeconfig, ca_pem);
         let access = match token {
-            Some(token) => self.redeem_token(token, confirm)?,
-            None => self.check_connection().and_then(|access| confirm(&access.ca_pem).map(|()| access))?,
+            Some((token, purpose)) => self.redeem_token(token, purpose, confirm)?,
+            None => {
+                let access = self.check_connection()?;
+                confirm(&access.ca_pem)?;
+                access
+            }
         };
+
         let ca = directory.join("ca.crt");
         let token_file = directory.join("key");
         files::write_private(&token_file, access.key.as_bytes())?;
@@ -105,6 +113,7 @@ impl Login {
         login.store(context)?;
         kubeconfig.add(context, &command.render()?)?;
         kubeconfig.write()?;
+
         output::line(&format!("logged in; the current context of {} is {context}", kubeconfig.path.display()));
         let overrides = ["QUILTD_ADDRESS", "QUILTD_CA", "QUILTD_TOKEN_FILE"].into_iter();
         let overrides: Vec<_> = overrides.filter(|name| std::env::var_os(name).is_some()).collect();
@@ -123,20 +132,24 @@ impl Login {
         if !is_other {
             return Ok(());
         }
+
         self.confirm
             .ask(&format!("The context {context} has other credentials; --context NAME keeps them. Replace them?"))
     }
 
+    /// Exchanges a login token for a new admin key. `confirm` is called with the CA before the token is used.
     fn redeem_token(
         &self,
-        (mut token, purpose): (SetupToken, Purpose),
+        mut token: SetupToken,
+        purpose: Purpose,
         confirm: impl Fn(&str) -> anyhow::Result<()>,
     ) -> anyhow::Result<Access> {
         let mut addresses = token.addresses.clone();
-        // From outside their network, only --address may lead to the replicas.
+        // From outside the replicas' network, only `--address` may lead to them.
         token.addresses.extend(self.connection.address.iter().filter(|url| *url != DEFAULT_ADDRESS).cloned());
         let Reached { url, ca_pem } = token.reach()?;
         confirm(&ca_pem)?;
+
         let name = self.name.clone().unwrap_or_else(|| {
             let user = std::env::var_os("USER").unwrap_or_else(|| "user".into());
             format!("{}@{}", user.display(), machine::hostname().as_deref().unwrap_or("localhost"))
@@ -153,6 +166,7 @@ impl Login {
                 _ => Err(http::response_error(response).await),
             }
         })?;
+
         addresses.retain(|other| *other != url);
         addresses.insert(0, url);
         Ok(Access { addresses, ca_pem, key: created.key })
@@ -163,6 +177,7 @@ impl Login {
             let error = Failure::Usage("--join-file is required, or --address, --ca and --token-file".into());
             return Err(error).hint(Purpose::Login.hint());
         }
+
         self.connection.status()?;
         let session = Session::open(&self.connection, Limit::Total)?;
         let ca_pem = block_on(async { Ok(session.send(&Request::get("/api/admin/ca")).await?.text().await?) })?;

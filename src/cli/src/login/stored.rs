@@ -1,4 +1,5 @@
-//! [`StoredLogin`]: how commands reach a control plane without flags.
+//! [`StoredLogin`]: the addresses, CA and key that `quiltd login` stores, so that commands reach a control plane
+//! without flags. Each login has a name, its *context*.
 //!
 //! ```text
 //! ~/.config/quiltd/current             the name of the context in use
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::client::Connection;
 
-/// Chooses another context than the current one.
+/// The environment variable that chooses another context than the current one.
 pub(super) const CONTEXT: &str = "QUILTD_CONTEXT";
 pub(super) const FIRST_CONTEXT: &str = "quilt";
 
@@ -41,24 +42,28 @@ pub(super) fn current_context() -> Option<String> {
 impl StoredLogin {
     pub(super) fn read(context: &str) -> anyhow::Result<Option<Self>> {
         let path = directory(context)?.join("login.json");
-        let text = path.exists().then(|| files::read(&path)).transpose()?;
-        let login = text.map(|text| serde_json::from_str(&text)).transpose();
+        if !path.exists() {
+            return Ok(None);
+        }
+
+        let login = serde_json::from_str(&files::read(&path)?).map(Some);
         login.with_context(|| format!("'{}' is damaged", path.display())).hint("delete it, and run quiltd login again")
     }
 
-    /// The login of the `named` context, of that in the variable, or of the current one.
+    /// Returns the login of the `named` context, or else of the context in [`CONTEXT`], or else of the current context.
     pub(crate) fn choose(named: Option<&str>) -> anyhow::Result<Option<Self>> {
         let variable = std::env::var_os(CONTEXT).filter(|name| !name.is_empty());
         let Some(context) = named.or_else(|| variable.as_ref()?.to_str()) else {
-            // The login of a first replica names files in its data directory, and ends with them.
+            // The login on a first replica names files in its data directory, and no longer counts once they are gone.
             let current = current_context().map_or(Ok(None), |context| Self::read(&context))?;
             return Ok(current.filter(|login| login.ca.exists()));
         };
+
         let login = Self::read(context)?.ok_or_else(|| Failure::NotFound(format!("context '{context}' not found")));
         login.map(Some).hint(format!("log in: quiltd login --context {context} --join-file -"))
     }
 
-    /// Also makes the context the current one.
+    /// Stores the login, and makes its context the current one.
     pub(super) fn store(&self, context: &str) -> anyhow::Result<()> {
         files::write_private(&directory(context)?.join("login.json"), &serde_json::to_vec_pretty(self)?)?;
         files::write_private(&home()?.join("current"), context.as_bytes())

@@ -52,6 +52,7 @@ impl Export {
             };
             let exported: ExportedManifest = cluster.session.request(&Method::POST, "/api/k8s/export", &body).await?;
             output::write(exported.output.as_bytes());
+
             let omitted = exported.omitted_secrets;
             if omitted > 0 {
                 output::note(&format!("{omitted} Secrets were left out; add --include-secrets to print them"));

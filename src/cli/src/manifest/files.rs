@@ -8,7 +8,7 @@ use quilt_host::input;
 use quilt_values::document;
 use quilt_values::manifest::{self, Document, ManifestError};
 
-/// Files that a directory stands for.
+/// The extensions of the files that are read from a directory.
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 
 #[derive(Debug)]
@@ -17,10 +17,11 @@ pub(super) struct Manifest {
     parts: Vec<Part>,
 }
 
+/// The part of the joined text that comes from one file.
 #[derive(Debug)]
 struct Part {
     file: String,
-    /// The line of the text on which it begins, counted from 1.
+    /// The line of the joined text on which the part begins, counted from 1.
     begins: usize,
 }
 
@@ -37,10 +38,12 @@ impl Manifest {
         if paths.iter().filter(|path| input::is_stdin(path)).count() > 1 {
             return Err(Failure::Usage("standard input can be read only once".into()).into());
         }
+
         let mut files = Vec::new();
         for path in paths {
             gather(path, subdirectories, &mut files)?;
         }
+
         let text_of = |file: &PathBuf| Ok::<_, anyhow::Error>((input::name(file), input::read(file)?));
         Self::join(files.iter().map(text_of).collect::<Result<_, _>>()?)
     }
@@ -53,6 +56,7 @@ impl Manifest {
             joined.add(file.clone(), text);
             return Ok(joined);
         }
+
         let mut objects = Vec::new();
         for (file, text) in texts {
             let found = match manifest::read(&text) {
@@ -63,7 +67,9 @@ impl Manifest {
             joined.add(file, &text);
             objects.extend(found.into_iter().map(|document| document.parsed.value));
         }
-        // The server reads the text again. An object that it overlooked would be deleted by --prune.
+
+        // The server parses the joined text, and `--prune` would delete an object that got lost in it. So check that
+        // none has.
         let read = manifest::read(&joined.text)?;
         let is_same = read.iter().map(|document| &document.parsed.value).eq(&objects);
         anyhow::ensure!(is_same, "these files cannot be read as one text: pass them one by one");
@@ -77,6 +83,7 @@ impl Manifest {
             }
             self.text.push_str("---\n");
         }
+
         let begins = self.text.matches('\n').count() + 1;
         self.parts.push(Part { file, begins });
         self.text.push_str(text);
@@ -97,7 +104,8 @@ impl Manifest {
             let after = &rest[at + LINE.len()..];
             located.push_str(before);
             let is_word = !before.ends_with(char::is_alphanumeric);
-            match number(after).filter(|_| is_word) {
+            let position = if is_word { number(after) } else { None };
+            match position {
                 Some((line, tail)) => {
                     located.push_str(&self.place(line));
                     rest = tail;
@@ -156,6 +164,7 @@ fn gather(path: &Path, subdirectories: Subdirectories, files: &mut Vec<PathBuf>)
         files.push(path.to_owned());
         return Ok(());
     }
+
     let before = files.len();
     walk(path, subdirectories, files)?;
     if files.len() == before {
@@ -168,12 +177,14 @@ fn gather(path: &Path, subdirectories: Subdirectories, files: &mut Vec<PathBuf>)
     Ok(())
 }
 
-/// Adds the files of a directory in the order of their names. Links to directories are not followed, so this ends.
+/// Adds the files of a directory in the order of their names. Links to directories are not followed, so there are no
+/// cycles.
 fn walk(directory: &Path, subdirectories: Subdirectories, files: &mut Vec<PathBuf>) -> anyhow::Result<()> {
     let cannot_read = || format!("cannot read directory '{}'", directory.display());
     let entries = std::fs::read_dir(directory).with_context(cannot_read)?;
     let mut entries = entries.collect::<Result<Vec<_>, _>>().with_context(cannot_read)?;
     entries.sort_by_key(std::fs::DirEntry::file_name);
+
     for entry in entries {
         let path = entry.path();
         if entry.file_type().with_context(cannot_read)?.is_dir() {
@@ -219,6 +230,7 @@ mod tests {
                 |part: &Part| part.file.strip_prefix(&format!("{}/", root.display())).expect("inside").to_owned();
             Ok::<_, String>(manifest.parts.iter().map(shown).collect::<Vec<_>>())
         };
+
         assert_eq!(names(&[""], Subdirectories::Skip).expect("files"), ["a.json", "b.yaml"]);
         assert_eq!(names(&[""], Subdirectories::Read).expect("files"), ["a.json", "aa/x.yml", "b.yaml"]);
         assert_eq!(names(&["b.yaml", "aa"], Subdirectories::Skip).expect("files"), ["b.yaml", "aa/x.yml"]);
@@ -244,10 +256,12 @@ mod tests {
             ("6.md", "A page\n\n```yaml\nh: 1\n---\ni: 1\n```\n"),
             ("7.yaml", "kind: List\nitems:\n- {j: 1}\n- {k: 1}\n"),
         ];
+
         let texts = files.map(|(file, text)| (file.to_owned(), text.to_owned())).to_vec();
         let manifest = Manifest::join(texts).expect("valid");
         let documents = manifest::read(&manifest.text).expect("valid");
         let places: Vec<String> = documents.iter().map(|document| manifest.place(document.line)).collect();
+
         let expected = [
             "1.yaml:1", "2.yaml:3", "2.yaml:6", "3.json:1", "3.json:3", "3.json:3", "4.yaml:3", "6.md:4", "6.md:6",
             "7.yaml:1", "7.yaml:1",
@@ -262,6 +276,7 @@ mod tests {
             let texts = texts.iter().map(|(file, text)| ((*file).to_owned(), (*text).to_owned()));
             Manifest::join(texts.collect()).map(|_| ()).map_err(|error| error.to_string())
         };
+
         assert!(join(&[("a.yaml", "# nothing")]).expect_err("empty").starts_with("a.yaml: the manifest has no object"));
         assert!(join(&[("a.yaml", ""), ("b.yaml", "")]).expect_err("empty").contains("has no object"));
         let wrong = join(&[("a.yaml", "a: 1"), ("b.yaml", "b: 1\nc: @x\n")]).expect_err("invalid");
@@ -274,6 +289,7 @@ mod tests {
         manifest.add("a.yaml".into(), "a: 1\nb: 2\n");
         manifest.add("b.yaml".into(), "c: 1\nd: 2\n");
         let located = |message: &str| manifest.located(message);
+
         assert_eq!(located("line 5, column 3: expected a key"), "b.yaml:2:3: expected a key");
         assert_eq!(located("repeated: line 1 and line 4"), "repeated: a.yaml:1 and b.yaml:1");
         for same in ["pipeline 5", "line x", "a new line ", "", "line 99999999999999999999999"] {

@@ -66,6 +66,7 @@ impl Files {
             prune: Some(self.prune),
         };
         let body = AppliedManifest { manifest: sent, dry_run: dry_run.then_some(true) };
+
         let response = cluster.session.request(&Method::POST, route, &body).await;
         response.map_err(|error| exit::reworded(error, |text| manifest.located(text)))
     }
@@ -100,12 +101,13 @@ impl Apply {
                 self.files.send(&cluster, &manifest, "/api/k8s/apply", self.dry_run).await?;
             report_issues(&manifest, &response.differences)?;
             anyhow::ensure!(response.status != ApplyStatus::Failed, "the objects were not applied");
+
             self.output.show(&response, |response| {
                 let suffix = if self.dry_run { " (dry run)" } else { "" };
                 for change in &response.differences.diff {
                     let done = match change.action {
                         Action::Create => "created",
-                        // As kubectl says it.
+                        // kubectl uses the same word.
                         Action::Update => "configured",
                         Action::Delete => "deleted",
                         Action::Unchanged => "unchanged",
@@ -145,6 +147,7 @@ impl Diff {
             self.files.send(&cluster, &manifest, "/api/k8s/diff", false).await
         })?;
         report_issues(&manifest, &response)?;
+
         let changes = differences(&response);
         self.output.show(&response, |_| {
             changes.iter().flat_map(|change| lines(change)).for_each(|line| output::line(&line));
@@ -153,7 +156,8 @@ impl Diff {
     }
 }
 
-/// The objects that apply would change. As in kubectl, it is no difference that other fields get an owner.
+/// Returns the objects that apply would change. As in kubectl, an update that only changes the owners of fields does
+/// not count.
 fn differences(response: &manifests::Differences) -> Vec<&Difference> {
     let is_shortened = response.warnings.iter().any(|warning| warning.code == DIFF_SHORTENED);
     let differs = |change: &&Difference| match change.action {
@@ -185,6 +189,7 @@ fn report_issues(manifest: &Manifest, response: &manifests::Differences) -> anyh
     if errors.is_empty() {
         return Ok(());
     }
+
     let problems: Vec<String> = errors.iter().map(|error| problem(manifest, error)).collect();
     let error = anyhow::anyhow!("{}", problems.join("\n"));
     Err(match errors.iter().find_map(|error| error.hint.as_deref()) {
@@ -220,6 +225,7 @@ mod tests {
                 "  data.b: \"x\" removed"
             ]
         );
+
         let cluster =
             json!({"api_version": "v1", "kind": "Namespace", "name": "shop", "namespace": null, "action": "create"});
         assert_eq!(lines(&typed(cluster)), ["create namespace/shop"]);
@@ -235,6 +241,7 @@ mod tests {
             change("update", json!([{"path": "a"}])),
             change("create", json!([])),
         ];
+
         let mut response: manifests::Differences = typed(json!({"diff": diff, "warnings": []}));
         assert_eq!(differences(&response), [&response.diff[2], &response.diff[3]]);
         response.warnings = typed(json!([{"code": "DIFF_SHORTENED"}]));
@@ -248,9 +255,11 @@ mod tests {
         std::fs::write(&path, "a: 1\n---\nb: 1\n").expect("a file");
         let manifest = Manifest::read(std::slice::from_ref(&path), Subdirectories::Skip).expect("a manifest");
         std::fs::remove_file(&path).expect("removes");
+
         let errors = json!({"errors": [
             {"code": "INVALID", "field_path": "spec.replicas", "message": "Deployment a/b on line 3: must not be negative", "hint": null},
             {"code": "INVALID", "field_path": "spec", "message": "spec is required", "hint": "add it"}]});
+
         let error = report_issues(&manifest, &typed(errors)).expect_err("errors").to_string();
         let file = path.display();
         assert_eq!(

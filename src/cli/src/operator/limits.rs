@@ -110,13 +110,6 @@ struct NewRule {
 
 impl Limits {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
-        let rule = |name: &str| {
-            let mut url = reqwest::Url::parse("http://localhost/api/admin/limits/rules")?;
-            if let Ok(mut segments) = url.path_segments_mut() {
-                segments.push(name);
-            }
-            anyhow::Ok(url.path().to_owned())
-        };
         let change = |changes: LimitChanges| self.connection.request(&Method::PATCH, LIMITS, &changes);
         let limits: Verbatim<Settings> = match &self.verb {
             LimitsVerb::Show => self.connection.get(LIMITS)?,

@@ -1,4 +1,4 @@
-//! The flags of the audit log, with the names of kube-apiserver.
+//! The flags of a replica's audit log. They have the same names as those of kube-apiserver.
 
 use std::path::PathBuf;
 
@@ -41,7 +41,7 @@ enum AuditMode {
 }
 
 impl AuditFlags {
-    /// `None` without a policy.
+    /// Returns the options of the audit log, or `None` if there is no policy.
     pub(crate) fn options(self, data_dir: &std::path::Path) -> Option<Options> {
         Some(Options {
             policy_file: self.audit_policy_file?,

@@ -1,4 +1,5 @@
-//! The flags for tokens that other services issue or review, with the names of kube-apiserver.
+//! The flags by which a replica accepts tokens of other services: OpenID Connect issuers, and a webhook that reviews
+//! tokens. They have the same names as those of kube-apiserver.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ pub(crate) struct LoginFlags {
 }
 
 impl LoginFlags {
-    /// `None` if no service is configured.
+    /// Reads the configured files. Returns `None` if no service is configured.
     pub(crate) fn open(self) -> Result<Option<Arc<ExternalLogins>>, ExternalError> {
         let files = ExternalFiles {
             authentication: self.authentication_config,
@@ -35,24 +36,27 @@ impl LoginFlags {
             webhook_version: self.authentication_token_webhook_version,
             ..ExternalFiles::default()
         };
-        let is_configured = files.authentication.is_some() || files.webhook.is_some();
-        is_configured.then(|| ExternalLogins::open(files)).transpose()
+        if files.authentication.is_none() && files.webhook.is_none() {
+            return Ok(None);
+        }
+
+        ExternalLogins::open(files).map(Some)
     }
 
     /// The arguments that give another process the same configuration.
     pub(crate) fn arguments(&self) -> Vec<String> {
-        let authentication = self.authentication_config.iter();
-        let authentication = authentication.map(|file| format!("--authentication-config={}", file.display()));
-        let webhook = self.authentication_token_webhook_config_file.iter().flat_map(|file| {
-            [
+        let mut arguments = Vec::new();
+        if let Some(file) = &self.authentication_config {
+            arguments.push(format!("--authentication-config={}", file.display()));
+        }
+        if let Some(file) = &self.authentication_token_webhook_config_file {
+            let cache_ttl_ms = self.authentication_token_webhook_cache_ttl.as_millis();
+            arguments.extend([
                 format!("--authentication-token-webhook-config-file={}", file.display()),
-                format!(
-                    "--authentication-token-webhook-cache-ttl={}ms",
-                    self.authentication_token_webhook_cache_ttl.as_millis()
-                ),
+                format!("--authentication-token-webhook-cache-ttl={cache_ttl_ms}ms"),
                 format!("--authentication-token-webhook-version={}", self.authentication_token_webhook_version),
-            ]
-        });
-        authentication.chain(webhook).collect()
+            ]);
+        }
+        arguments
     }
 }

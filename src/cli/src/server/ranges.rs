@@ -18,7 +18,7 @@ pub(crate) struct RangeFlags {
 }
 
 impl RangeFlags {
-    /// Refuses ranges that overlap.
+    /// Returns the ranges, and refuses them if they overlap.
     pub(crate) fn read(self) -> anyhow::Result<Ranges> {
         let ranges = Ranges { pods: self.pod_cidr, services: self.service_cidr };
         let [(_, pods), (_, services)] = ranges.or_defaults();

@@ -1,4 +1,5 @@
-//! `quiltd tenant budget`: what tenants may use, and what they do use.
+//! `quiltd tenant budget`: shows and changes a tenant's *budget*, its limits on storage, objects and requests, and
+//! shows how much of it is used.
 
 use clap::Subcommand;
 use quilt_api_types::tenants::{Budget, Enforcement, LIMIT_MAX, OwnTenant, Tenant, Tenants, UNLIMITED};
@@ -10,7 +11,7 @@ use reqwest::Method;
 use super::TENANTS;
 use crate::listing::cell;
 
-/// From this share of a limit on, in percent, a tenant is pointed out.
+/// The percentage of a limit from which on a warning names the tenant.
 const NEARLY_FULL: i128 = 90;
 
 #[derive(Debug, Subcommand)]
@@ -86,8 +87,9 @@ fn count(text: &str) -> Result<i64, String> {
 }
 
 fn size(text: &str) -> Result<i64, String> {
-    // Kubernetes would read 500m as half a byte.
-    let bytes = parse_size(text).filter(|_| !text.trim_end().trim_end_matches(['B', 'b']).ends_with('m'));
+    // A size that ends in `m` is refused, since Kubernetes would read 500m as half a byte.
+    let is_milli = text.trim_end().trim_end_matches(['B', 'b']).ends_with('m');
+    let bytes = if is_milli { None } else { parse_size(text) };
     limit(text, bytes, "a size such as 2GiB, 500Mi or 1.5GB")
 }
 
@@ -95,7 +97,7 @@ fn size(text: &str) -> Result<i64, String> {
 struct Row {
     name: &'static str,
     used: Option<i64>,
-    /// `None` from an earlier release.
+    /// The limit, or `None` if the replica's release does not have it.
     allowed: Option<i64>,
 }
 
@@ -122,7 +124,7 @@ impl Row {
         }))
     }
 
-    /// `12/100`.
+    /// Returns the usage and the limit, such as `12/100`.
     fn share(&self) -> String {
         match self.allowed {
             None | Some(UNLIMITED) => self.text(self.used),
@@ -145,15 +147,20 @@ pub(super) fn usage_cells(tenant: &Tenant) -> impl Iterator<Item = String> {
 
 /// What the operator should know about the budgets of `tenants`.
 fn warnings(tenants: &[Tenant], budgets_enforced: Option<bool>) -> Vec<String> {
-    let full = tenants.iter().filter_map(|tenant| {
+    let mut warnings = Vec::new();
+    for tenant in tenants {
         let rows = Row::all(tenant).filter(Row::is_nearly_full);
         let limits: Vec<_> = rows.map(|row| format!("{} {}", row.name, row.share())).collect();
-        let name = output::printable(&tenant.name);
-        (!limits.is_empty()).then(|| format!("tenant '{name}' is at or near its budget: {}", limits.join(", ")))
-    });
-    let is_off = budgets_enforced == Some(false);
-    full.chain(is_off.then(|| "budgets are not enforced; to enforce them: quiltd tenant budget on".to_owned()))
-        .collect()
+        if !limits.is_empty() {
+            let name = output::printable(&tenant.name);
+            warnings.push(format!("tenant '{name}' is at or near its budget: {}", limits.join(", ")));
+        }
+    }
+
+    if budgets_enforced == Some(false) {
+        warnings.push("budgets are not enforced; to enforce them: quiltd tenant budget on".to_owned());
+    }
+    warnings
 }
 
 pub(super) fn warn(tenants: &[Tenant], budgets_enforced: Option<bool>) {
@@ -185,6 +192,7 @@ impl super::Tenant {
             BudgetVerb::On => return self.enforce(true),
             BudgetVerb::Off => return self.enforce(false),
         };
+
         let list: Tenants = connection.get(TENANTS)?;
         self.show_budget(super::find(&list, tenant)?, list.budgets_enforced)
     }
@@ -241,6 +249,7 @@ mod tests {
         for wrong in ["", "B", "GiB", "-1", "-1Gi", "500m", "500m ", "500mB", "5mb", "2 gigs", "1Ei", "none"] {
             assert!(size(wrong).is_err_and(|error| error.contains("unlimited")), "{wrong}");
         }
+
         assert_eq!(["0", "5000", "unlimited"].map(count), [Ok(0), Ok(5000), Ok(UNLIMITED)]);
         assert!(["", "-1", "1.5", "5k", "9007199254740992"].into_iter().all(|wrong| count(wrong).is_err()));
     }
@@ -252,6 +261,7 @@ mod tests {
             json!({"name": name, "usage": usage, "budget": {"bytes": 1 << 30, "objects": -1, "pods": 100, "clusters": 9}})
         };
         let list: Tenants = typed(json!({"tenants": [tenant("a", 89), tenant("b", 100), {"name": "of 0.2.0"}]}));
+
         assert_eq!(warnings(&list.tenants, Some(true)), ["tenant 'b' is at or near its budget: pods 100/100"]);
         assert_eq!(usage_cells(&list.tenants[0]).collect::<Vec<_>>(), ["1.5KiB/1GiB", "500", "89/100", "1/9"]);
         assert!(warnings(&list.tenants[2..], None).is_empty());

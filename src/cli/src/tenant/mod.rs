@@ -1,4 +1,4 @@
-//! `quiltd tenant`: tenants, their API keys, their tokens and their budgets.
+//! `quiltd tenant`: manages tenants, which own clusters, and their API keys, tokens and budgets.
 
 mod budget;
 
@@ -263,11 +263,13 @@ impl Tenant {
         }
     }
 
-    /// Such as ` (1 cluster, 140 objects, 12 pods)`; empty if the replica has not counted them.
+    /// Counts what a tenant owns, as a phrase such as ` (1 cluster, 140 objects, 12 pods)`. It is empty if the replica
+    /// has not counted.
     fn count_owned(&self, id: &str) -> anyhow::Result<String> {
         let Tenants { tenants, .. } = self.connection.get(TENANTS)?;
         let usage = tenants.iter().find(|tenant| tenant.tenant_id == id).and_then(|tenant| tenant.usage);
         let Some(usage) = usage else { return Ok(String::new()) };
+
         let counts = [(usage.clusters, "cluster"), (usage.objects, "object"), (usage.pods, "pod")];
         let counts = counts.map(|(count, one)| output::counted(count.unsigned_abs(), one, &format!("{one}s")));
         Ok(format!(" ({})", counts.join(", ")))
@@ -279,7 +281,7 @@ impl Tenant {
         Ok(())
     }
 
-    /// The path of a tenant's keys; of the own ones without a tenant.
+    /// Returns the API path of a tenant's keys. Without `tenant`, these are the keys of the caller's own tenant.
     fn keys(&self, tenant: Option<&str>) -> anyhow::Result<String> {
         tenant.map_or_else(|| Ok("/api/keys".to_owned()), |tenant| Ok(format!("{TENANTS}/{}/keys", self.id(tenant)?)))
     }
@@ -292,7 +294,8 @@ impl Tenant {
 
 pub(super) const TENANTS: &str = "/api/admin/tenants";
 
-/// IDs come before names, so that no tenant can pose as another by taking its ID as a name.
+/// Finds a tenant by ID or name. IDs come before names, so that no tenant can pose as another by taking its ID as a
+/// name.
 pub(super) fn find<'a>(Tenants { tenants, .. }: &'a Tenants, word: &str) -> anyhow::Result<&'a tenants::Tenant> {
     let by_id = tenants.iter().find(|tenant| tenant.tenant_id == word);
     let found = by_id.or_else(|| tenants.iter().find(|tenant| tenant.name == word));
@@ -326,6 +329,7 @@ mod tests {
         let list = json!({"tenants": [{"tenant_id": "t-1", "name": "t-2"}, {"tenant_id": "t-2", "name": "acme"}]});
         let list = typed(list);
         let id = |word| find(&list, word).ok().map(|tenant| tenant.tenant_id.as_str());
+
         assert_eq!(id("acme"), Some("t-2"));
         assert_eq!(id("t-2"), Some("t-2"));
         assert_eq!(id("t-1"), Some("t-1"));

@@ -1,4 +1,4 @@
-//! `quiltd ui`: the web console on loopback.
+//! `quiltd ui`: serves the web console on a loopback address, and opens it in a browser.
 
 pub(crate) mod relay;
 
@@ -23,7 +23,7 @@ use crate::client::{Connection, block_on};
 use crate::server::loopback;
 use crate::ui::relay::Relay;
 
-/// The same each time, so that bookmarks work.
+/// The default port. It is fixed, so that bookmarks work.
 const PORT: u16 = 7480;
 
 /// Open the web console in a browser.
@@ -53,11 +53,13 @@ impl Ui {
             }
             _ => error,
         })?;
+
         let replicas = self.find_replicas()?;
         let relay = Relay::new(replicas.clone(), key);
         block_on(async {
             let listener = self.bind().await?;
             let address = listener.local_addr()?;
+
             let links = Arc::clone(&relay);
             let print_url = move || {
                 links.create_link().map(|link| format!("http://{address}{link}")).inspect(|url| output::line(url))
@@ -72,6 +74,7 @@ impl Ui {
                     std::io::stdin().lines().map_while(Result::ok).try_for_each(|_| print_url().map(drop))
                 });
             }
+
             let listener = listener.tap_io(|stream| _ = stream.set_nodelay(true));
             tokio::select! {
                 served = axum::serve(listener, Router::new().fallback(Relay::handle).with_state(relay)).into_future() => served?,

@@ -24,9 +24,9 @@ use quilt_api_types::service::ErrorBody;
 use quilt_host::secret;
 
 const CODE_TTL: Duration = Duration::from_secs(300);
-/// Above the limit of every route.
+/// The size limit of a request's body. It is above the limit of every route of a replica.
 const BODY_BYTES_MAX: usize = 256 << 20;
-/// Cookies for loopback are those of other programs.
+/// The headers that the relay drops: hop-by-hop headers, and cookies, which on loopback belong to other programs.
 const NOT_PASSED_ON: [&str; 8] =
     ["connection", "cookie", "expect", "host", "keep-alive", "set-cookie", "te", "transfer-encoding"];
 
@@ -48,7 +48,9 @@ impl Relay {
         if self.key.is_none() {
             return Ok("/ui/".to_owned());
         }
-        let (code, mut codes) = (secret::credential("")?, self.codes.lock());
+
+        let code = secret::credential("")?;
+        let mut codes = self.codes.lock();
         codes.retain(|_, made| made.elapsed() < CODE_TTL);
         codes.insert(secret::sha256_hex(&code), Instant::now());
         Ok(format!("/ui/#code={code}"))
@@ -59,6 +61,7 @@ impl Relay {
             let message = "quiltd ui only answers its own page, at a loopback address";
             return refuse(StatusCode::FORBIDDEN, message, "open the URL that it has printed");
         }
+
         let response = Box::pin(relay.forward(request)).await;
         response.unwrap_or_else(|error| refuse(StatusCode::BAD_GATEWAY, &error.to_string(), "run quiltd status"))
     }
@@ -72,6 +75,7 @@ impl Relay {
         {
             return self.log_in(&code).await;
         }
+
         let mut headers = end_to_end(parts.headers);
         headers.insert(header::VIA, HeaderValue::from_static(RELAY_VIA));
         let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
@@ -82,21 +86,25 @@ impl Relay {
     async fn log_in(&self, code: &str) -> anyhow::Result<Response> {
         let is_valid =
             self.codes.lock().remove(&secret::sha256_hex(code)).is_some_and(|made| made.elapsed() < CODE_TTL);
-        let Some(key) = self.key.as_ref().filter(|_| is_valid) else {
+        let key = if is_valid { self.key.as_ref() } else { None };
+        let Some(key) = key else {
             let hint = "press Enter in the terminal of quiltd ui for a new one";
             return Ok(refuse(StatusCode::UNAUTHORIZED, "this link was used already, or has expired", hint));
         };
+
         let headers = HeaderMap::from_iter([(header::AUTHORIZATION, HeaderValue::from_str(&format!("Bearer {key}"))?)]);
         let (replica, answer) = self.send(&Method::POST, SESSION_PATH, headers, Bytes::from_static(b"{}")).await?;
         if !answer.status().is_success() {
             return Ok(self.respond(replica, answer, None));
         }
+
         let mut session: Session = answer.json().await?;
         session.key = session.token.is_none().then(|| key.clone());
         Ok(([(header::CACHE_CONTROL, "no-store")], Json(session)).into_response())
     }
 
-    /// A write goes to a second replica only if it has not reached the first, or is a login.
+    /// Sends a request to a replica that is ready. A write goes to a second replica only if it has not reached the
+    /// first, or is a login.
     async fn send(
         &self,
         method: &Method,
@@ -107,6 +115,7 @@ impl Relay {
         // A GET that switches its protocol can start a command.
         let is_repeatable = method.is_safe() && !headers.contains_key(header::UPGRADE) || target == SESSION_PATH;
         let mut tried = Vec::new();
+
         loop {
             let replica = self.replicas.choose(&tried, FRESH).await.ok().context("no replica responds")?;
             let request = self.replicas.http().request(method.clone(), format!("{}{target}", replica.url));
@@ -127,15 +136,18 @@ impl Relay {
         }
     }
 
-    /// A stream ends when its replica is given up, so that the page connects again.
+    /// Passes a replica's response on to the browser, as a stream or a WebSocket. Either ends when the replica is given
+    /// up, so that the page connects again.
     fn respond(&self, replica: Arc<Replica>, answer: reqwest::Response, upgrade: Option<OnUpgrade>) -> Response {
         let status = answer.status();
         let headers = end_to_end(answer.headers().clone());
         let replicas = self.replicas.clone();
         let lost = Box::pin(async move { replicas.supervise(&replica).await });
-        let Some(upgrade) = upgrade.filter(|_| status == StatusCode::SWITCHING_PROTOCOLS) else {
+        let upgrade = if status == StatusCode::SWITCHING_PROTOCOLS { upgrade } else { None };
+        let Some(upgrade) = upgrade else {
             return (status, headers, Body::from_stream(answer.bytes_stream().take_until(lost))).into_response();
         };
+
         tokio::spawn(async move {
             let (Ok(page), Ok(mut server)) = tokio::join!(upgrade, answer.upgrade()) else { return };
             let mut page = TokioIo::new(page);
@@ -148,7 +160,8 @@ impl Relay {
     }
 }
 
-/// Other sites can send requests to loopback, and can point their names at it. The port may be that of an SSH tunnel.
+/// Whether a request comes from the console's own page. Other sites can send requests to loopback, and can point their
+/// DNS names at it. The port is not checked, since it may be that of an SSH tunnel.
 fn is_local(headers: &HeaderMap) -> bool {
     let Some(Ok(authority)) = headers.get(header::HOST).map(|host| Authority::try_from(host.as_bytes())) else {
         return false;

@@ -1,4 +1,5 @@
-//! `quiltd workload`: the workloads of a tenant's cluster.
+//! `quiltd workload`: creates, changes, lists and deletes the *workloads* of a tenant's cluster. A workload runs the
+//! same container on several nodes.
 
 mod spec;
 
@@ -163,7 +164,7 @@ impl Workload {
     }
 }
 
-/// The workloads that the user names. If one does not exist, nothing has been done to the others yet.
+/// Finds all workloads that the user names before any is changed, so that a wrong name changes nothing.
 async fn named(cluster: &TenantCluster, words: &[String]) -> anyhow::Result<Vec<Verbatim<workloads::Workload>>> {
     find::objects(&cluster.list().await?, "workload", words)
 }
@@ -174,18 +175,20 @@ fn quoted_name(workload: &workloads::Workload) -> String {
 
 /// Changes a workload and returns its ID.
 ///
-/// A PUT of the whole spec could undo what somebody else changed since it was read. So the changed fields are sent as a
-/// merge patch of the Kubernetes object, which the server applies to the latest version in one transaction.
+/// A PUT of the whole spec could undo what another client has changed since it was read. So the changed fields are sent
+/// as a merge patch of the Kubernetes object, which the server applies to the latest version in one transaction.
 async fn update(cluster: &TenantCluster, word: &str, changes: &Value) -> anyhow::Result<String> {
     let workload = named(cluster, &[word.to_owned()]).await?.remove(0);
     if let Some(source) = workload.source() {
         let error = anyhow::anyhow!("workload {} is managed by a Kubernetes object: {source}", quoted_name(&workload));
         return Err(hinted(error, "change that one with kubectl or quiltd apply"));
     }
+
     let objects = cluster.metadata(WORKLOADS).await?;
     let object = objects.iter().find(|object| object["uid"] == workload.id);
     let path = object.and_then(|object| Some((object["namespace"].as_str()?, object["name"].as_str()?)));
     let (namespace, name) = path.ok_or_else(|| find::missing("workload", word))?;
+
     let path = cluster.kubernetes(&format!("apis/quilt.sh/v1/namespaces/{namespace}/workloads/{name}"));
     cluster.session.request::<Value>(&Method::PATCH, &path, &json!({ "spec": changes })).await?;
     Ok(workload.id.clone())
@@ -213,6 +216,7 @@ async fn delete(
     let all: Vec<String> =
         workloads.iter().map(|workload| find::with_source(&quoted_name(workload), workload)).collect();
     confirm.ask(&format!("delete workload {} and all placements?", all.join(", ")))?;
+
     for workload in workloads {
         cluster.execute(&Method::DELETE, &format!("workloads/{}", workload.id)).await?;
         output::note(&format!("workload {} deleted", quoted_name(workload)));
@@ -276,10 +280,12 @@ mod tests {
         let mut workload = json!({"id": "w", "name": "web", "source": null, "created_at": 0,
             "spec": {"image": "nginx", "command": ["nginx", "-g", "daemon off;"]},
             "status": {"replicas": 5, "running": 2, "assigned": 1, "pending": 1, "failed": 1}});
+
         let row = Workloads::default().row(&typed(workload.clone()), Detail::Wide, 60);
         assert_eq!(row[..7], ["web", "2/5", "1", "1", "1", "-", "60s"]);
         assert_eq!(row[7..], ["w", "nginx", "nginx -g daemon off;"]);
         assert_eq!(row.len(), Workloads::COLUMNS.len() + Workloads::WIDE.len());
+
         workload["source"] =
             json!({"api_version": "apps/v1", "kind": "Deployment", "namespace": "shop", "name": "web"});
         assert_eq!(Workloads::default().row(&typed(workload), Detail::Screen, 0)[5], "Deployment shop/web");

@@ -71,7 +71,11 @@ impl SpecFlags {
     /// The spec of a new workload.
     pub(crate) fn create(&self, name: Option<&str>) -> anyhow::Result<Value> {
         let mut spec = self.changes()?;
-        spec.extend(name.map(|name| (field!(NewWorkload.name).to_owned(), json!(name))));
+        if let Some(name) = name {
+            spec.insert(field!(NewWorkload.name).to_owned(), json!(name));
+        }
+
+        // Null means to remove, and a new workload has nothing to remove.
         for field in [field!(NewWorkload.environment), field!(NewWorkload.labels)] {
             if let Some(Value::Object(entries)) = spec.get_mut(field) {
                 entries.retain(|_, value| !value.is_null());
@@ -79,6 +83,7 @@ impl SpecFlags {
         }
         spec.retain(|_, value| !value.is_null());
         spec.entry(field!(NewWorkload.replicas)).or_insert(json!(1));
+
         if !spec.contains_key(field!(NewWorkload.name)) {
             return Err(Failure::Usage("the workload has no name: add NAME".into()).into());
         }
@@ -101,9 +106,10 @@ impl SpecFlags {
         Ok(Value::Object(changes))
     }
 
-    /// What the file and the flags say. Null removes a field or an entry.
+    /// Returns the fields that the file and the flags set. Null removes a field or an entry.
     fn changes(&self) -> anyhow::Result<Map<String, Value>> {
         let mut spec = self.file.as_deref().map(spec_of_file).transpose()?.unwrap_or_default();
+
         let gpus = self.gpu.or_else(|| (!self.gpu_id.is_empty()).then_some(self.gpu_id.len() as u64));
         // Without IDs, those of an earlier spec no longer count.
         let gpu_ids = if self.gpu_id.is_empty() { Value::Null } else { json!(self.gpu_id) };
@@ -117,6 +123,7 @@ impl SpecFlags {
             (field!(NewWorkload.gpu_ids), gpus.map(|_| gpu_ids)),
         ];
         spec.extend(given.into_iter().filter_map(|(field, value)| Some((field.to_owned(), value?))));
+
         for (field, entries) in
             [(field!(NewWorkload.environment), &self.env), (field!(NewWorkload.labels), &self.label)]
         {
@@ -138,6 +145,7 @@ fn spec_of_file(path: &Path) -> anyhow::Result<Map<String, Value>> {
         anyhow::bail!("{name} must have one workload");
     };
     let Value::Object(mut document) = document.parsed.value else { anyhow::bail!("{name} has no object") };
+
     if document.contains_key("apiVersion") {
         return Err(hinted(anyhow::anyhow!("{name} has a Kubernetes object"), format!("use quiltd apply -f {name}")));
     }
@@ -147,13 +155,14 @@ fn spec_of_file(path: &Path) -> anyhow::Result<Map<String, Value>> {
     }
 }
 
-/// 100 % is one CPU.
+/// Parses a number of CPUs into a percentage, where 100 % is one CPU.
 fn cpu_percent(text: &str) -> Result<Number, String> {
     let expected = "expected a number of CPUs such as 2, 0.5 or 500m";
     let milli = text.parse::<Quantity>().map_err(|_| expected)?.milli_value();
     if milli <= 0 {
         return Err(expected.into());
     }
+
     // Exact, without floating point: thousandths of a CPU are tenths of a percent.
     let percent = if milli % 10 == 0 { (milli / 10).to_string() } else { format!("{}.{}", milli / 10, milli % 10) };
     percent.parse().map_err(|_| expected.into())
@@ -163,7 +172,7 @@ fn mebibytes(text: &str) -> Result<i64, String> {
     const MEBIBYTE: i64 = 1 << 20;
     let expected = "expected a size such as 512Mi or 2Gi";
     let bytes = text.parse::<Quantity>().map_err(|_| expected)?.value();
-    // Less is certainly meant in another unit.
+    // A size below 1 MiB was certainly meant in another unit.
     if bytes < MEBIBYTE { Err(expected.into()) } else { Ok((bytes - 1) / MEBIBYTE + 1) }
 }
 
@@ -198,10 +207,13 @@ mod tests {
     fn updates_have_only_changes() {
         let replicas = SpecFlags { replicas: Some(0), ..SpecFlags::default() };
         assert_eq!(replicas.update().expect("a change"), json!({"replicas": 0}));
+
         let gpus = SpecFlags { gpu_id: vec!["a".into(), "b".into()], ..SpecFlags::default() };
         assert_eq!(gpus.update().expect("a change"), json!({"gpu_count": 2, "gpu_ids": ["a", "b"]}));
+
         let patch = flags().update().expect("changes");
-        assert_eq!((&patch["environment"], &patch["gpu_ids"]), (&json!({"A": "b=c", "OLD": null}), &Value::Null));
+        assert_eq!(patch["environment"], json!({"A": "b=c", "OLD": null}));
+        assert_eq!(patch["gpu_ids"], Value::Null);
         assert!(SpecFlags::default().update().expect_err("no change").to_string().starts_with("nothing to change"));
     }
 
@@ -218,11 +230,13 @@ mod tests {
             };
             flags.create(None)
         };
+
         let spec = "name: web\nreplicas: 2\nimage: nginx\nenvironment: {A: '1', B: '1'}\nstrict: null\n";
         let expected = json!({"name": "web", "replicas": 2, "image": "nginx", "environment": {"A": "1", "B": "2"}});
         assert_eq!(create(spec).expect("a spec"), expected);
         let nested = format!("id: 1\nspec:\n  {}", spec.replace('\n', "\n  "));
         assert_eq!(create(&nested).expect("a workload"), expected);
+
         assert!(create("apiVersion: v1\nkind: Pod").expect_err("an object").to_string().contains("quiltd apply -f"));
         assert!(create("a: 1\n---\nb: 2").expect_err("two").to_string().contains("must have one workload"));
         let wrong = create("name: web\n  image: x").expect_err("invalid").to_string();
@@ -238,11 +252,13 @@ mod tests {
         for (text, size) in [("512Mi", 512), ("1G", 954), ("1Mi", 1), ("1048577", 2)] {
             assert_eq!(mebibytes(text), Ok(size), "{text}");
         }
+
         for wrong in ["", "0", "-1", "x"] {
             assert!(cpu_percent(wrong).is_err(), "{wrong}");
             assert!(mebibytes(wrong).is_err(), "{wrong}");
         }
         assert!(mebibytes("512").is_err(), "it is certainly not meant in bytes");
+
         for wrong in ["", "=", "A", "-", "=b"] {
             assert!(EntryChange::parse(wrong).is_err(), "{wrong}");
         }
