@@ -25,6 +25,7 @@ fn renamed_flags_are_still_accepted() {
         "workload create a --patience 1m",
         "operator raft promote 4 --patience 1m",
         "operator certs rotate --authorities",
+        "operator restart --restart-command true",
     ] {
         let words = std::iter::once("quiltd").chain(line.split(' '));
         assert!(super::Cli::command().try_get_matches_from(words).is_ok(), "{line}");
@@ -49,8 +50,9 @@ fn page() -> Result<String, std::fmt::Error> {
             commands.push_str(&format!("| `{words}{}` | {about} |\n", names.collect::<String>()));
         }
 
-        let is_own_option =
-            |it: &&Arg| !it.is_positional() && it.get_help_heading() != Some(super::setup::STORED_FLAGS);
+        let is_own_option = |it: &&Arg| {
+            !it.is_positional() && !it.is_hide_set() && it.get_help_heading() != Some(super::setup::STORED_FLAGS)
+        };
         let (global, options): (Vec<&Arg>, Vec<&Arg>) =
             command.get_arguments().filter(is_own_option).partition(|it| it.is_global_set());
         for row in global.into_iter().map(row) {

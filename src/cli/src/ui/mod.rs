@@ -13,7 +13,7 @@ use axum::Router;
 use axum::serve::ListenerExt;
 use quilt_agent::replicas::{PROBE_TIMEOUT, Refresh, Replicas};
 use quilt_api_types::console::{INFO_PATH, SESSION_PATH};
-use quilt_host::exit::{Failure, Hinted, hinted};
+use quilt_host::exit::Hinted;
 use quilt_host::tls::files;
 use quilt_host::{http, output, signals};
 use reqwest::Method;
@@ -46,13 +46,7 @@ pub(crate) struct Ui {
 impl Ui {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         let key = self.connection.key(SESSION_PATH)?;
-        let checked = self.connection.execute(&Method::GET, if key.is_some() { SESSION_PATH } else { INFO_PATH }, &());
-        checked.map_err(|error| match error.downcast_ref() {
-            Some(Failure::NotFound(_)) => {
-                hinted(anyhow::anyhow!("the replica has no console"), "upgrade it; quiltd status shows the releases")
-            }
-            _ => error,
-        })?;
+        self.connection.execute(&Method::GET, if key.is_some() { SESSION_PATH } else { INFO_PATH }, &())?;
 
         let replicas = self.find_replicas()?;
         let relay = Relay::new(replicas.clone(), key);
