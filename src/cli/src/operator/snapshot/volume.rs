@@ -269,7 +269,7 @@ impl Volume {
 /// Sends a GET request for the path `rest` below the route of a cluster's volume backups.
 async fn read<T: DeserializeOwned>(connection: &Connection, cluster: &str, rest: &str) -> anyhow::Result<T> {
     let (session, path) = open_route(connection, cluster, rest)?;
-    explain_missing_route(session.get(&path).await)
+    session.get(&path).await
 }
 
 /// Returns a session, and the full path for `rest` below the route of a cluster's volume backups.
@@ -277,17 +277,6 @@ fn open_route(connection: &Connection, cluster: &str, rest: &str) -> anyhow::Res
     let routes = if connection.has_admin_key()? { "/api/admin" } else { "/api" };
     let session = Session::open(&connection.with_extra_time(STORE_TIME), Limit::Total)?;
     Ok((session, format!("{routes}/clusters/{cluster}/volume-backups{rest}")))
-}
-
-/// Turns the 404 of a replica that lacks a route into advice to upgrade.
-///
-/// Release 0.4.0 answers with the same code for a missing route and a missing cluster, so only the text tells them
-/// apart.
-fn explain_missing_route<T>(answer: anyhow::Result<T>) -> anyhow::Result<T> {
-    match answer {
-        Err(error) if is_missing(&error) && error.to_string().contains("route") => refuse_earlier_release(),
-        read => read,
-    }
 }
 
 fn refuse_earlier_release<T>() -> anyhow::Result<T> {

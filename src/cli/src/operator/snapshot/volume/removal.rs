@@ -6,11 +6,13 @@ use quilt_api_types::volume_backups::{BackupSet, ChangedBackups, EraseBackups, U
 use quilt_host::output;
 use quilt_values::size::format_size;
 use reqwest::Method;
+use serde::Serialize;
 
 use super::claim::parse_name;
-use super::{explain_missing_route, open_route};
+use super::{list_backups, open_route, refuse_earlier_release};
 use crate::client::Connection;
 use crate::confirm::Confirm;
+use crate::scope::is_missing;
 
 #[derive(Debug, clap::Args)]
 struct Claims {
@@ -38,6 +40,30 @@ impl Claims {
         }
     }
 
+    /// Posts `request` to `route` below the cluster's volume backups. A replica of release 0.4.0 lacks these routes, and
+    /// the error then says to upgrade.
+    async fn send(
+        &self,
+        connection: &Connection,
+        cluster: &str,
+        route: &str,
+        request: &impl Serialize,
+    ) -> anyhow::Result<ChangedBackups> {
+        let (session, path) = open_route(connection, cluster, route)?;
+        let error = match session.request(&Method::POST, &path, request).await {
+            Err(error) if is_missing(&error) => error,
+            answer => return answer,
+        };
+
+        // A missing route and a missing cluster both answer 404. Release 0.4.0 shows by a list of backups without an epoch.
+        let namespace = self.namespace();
+        let query = [("namespace", namespace.as_deref()), ("claim", self.claim.as_deref())];
+        match list_backups(connection, cluster, &query).await {
+            Ok(listed) if listed.epoch.is_none() => refuse_earlier_release(),
+            _ => Err(error),
+        }
+    }
+
     fn report(&self, verb: &str, ChangedBackups { backups, bytes }: ChangedBackups) {
         let noun = if backups == 1 { "backup" } else { "backups" };
         output::line(&format!("{}: {verb} {backups} {noun} and {} of files", self.describe(), format_size(bytes)));
@@ -57,8 +83,7 @@ pub(super) struct Undelete {
 impl Undelete {
     pub(super) async fn run(&self, connection: &Connection, cluster: &str) -> anyhow::Result<()> {
         let request = UndeleteBackups { namespace: self.claims.namespace(), claim: self.claims.claim.clone() };
-        let (session, path) = open_route(connection, cluster, "/undelete")?;
-        let changed = explain_missing_route(session.request(&Method::POST, &path, &request).await)?;
+        let changed = self.claims.send(connection, cluster, "/undelete", &request).await?;
         self.claims.report("undeleted", changed);
         Ok(())
     }
@@ -87,8 +112,7 @@ impl Erase {
         confirm.ask(&format!("erase {which} backups of {} in cluster {cluster} for good?", claims.describe()))?;
 
         let request = EraseBackups { which: which.clone(), namespace: claims.namespace(), claim: claims.claim.clone() };
-        let (session, path) = open_route(connection, cluster, "/erase")?;
-        let changed = explain_missing_route(session.request(&Method::POST, &path, &request).await)?;
+        let changed = claims.send(connection, cluster, "/erase", &request).await?;
         claims.report("erased", changed);
         Ok(())
     }
