@@ -57,11 +57,11 @@ enum Verb {
 
 #[derive(Serialize)]
 struct List {
-    addons: Vec<Listed>,
+    addons: Vec<ListedAddOn>,
 }
 
 #[derive(Serialize)]
-struct Listed {
+struct ListedAddOn {
     name: String,
     enabled: bool,
 }
@@ -100,14 +100,14 @@ async fn list_objects(cluster: &TenantCluster, add_on: BuiltIn) -> anyhow::Resul
 async fn list(cluster: &TenantCluster, format: &Output) -> anyhow::Result<()> {
     let mut addons = Vec::new();
     for add_on in BuiltIn::value_variants() {
-        addons.push(Listed {
+        addons.push(ListedAddOn {
             name: add_on.name().to_owned(),
             enabled: !list_objects(cluster, *add_on).await?.is_empty(),
         });
     }
 
     format.show(&List { addons }, |list| {
-        let row = |it: &Listed| vec![it.name.clone(), if it.enabled { "enabled" } else { "disabled" }.to_owned()];
+        let row = |it: &ListedAddOn| vec![it.name.clone(), if it.enabled { "enabled" } else { "disabled" }.to_owned()];
         output::table(&["NAME", "STATE"], &list.addons.iter().map(row).collect::<Vec<_>>());
     })
 }

@@ -24,7 +24,7 @@ enum Format {
     /// The response as it came.
     Json,
     Yaml,
-    /// What other commands accept as the name of each object.
+    /// The name of each object, in the form that other commands accept.
     Name,
     /// Only the values at a path.
     JsonPath(JsonPath),
@@ -33,7 +33,7 @@ enum Format {
 /// How much a table shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Detail {
-    /// What fits on a screen.
+    /// Only the columns that fit on a screen.
     Screen,
     /// Everything, for `-o wide`.
     Wide,

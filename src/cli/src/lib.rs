@@ -4,9 +4,9 @@
 //! Read the crate in this order:
 //!
 //! 1. This file lists the commands, and `arguments` completes a command line from configuration files and the stored
-//! login.
+//!    login.
 //! 2. `client` sends requests to the replicas, and `scope` chooses a tenant's cluster for them. `format`, `listing` and
-//! `confirm` talk to the user.
+//!    `confirm` talk to the user.
 //! 3. `status` is a small command that shows how these fit together. Any other command can be read on its own.
 #![forbid(unsafe_code)]
 

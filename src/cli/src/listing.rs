@@ -108,7 +108,7 @@ fn is_same<T>(old: &Verbatim<T>, new: &Verbatim<T>) -> bool {
 
 const HEARTBEAT: &str = field!(Node.last_heartbeat_at);
 
-/// What changed between two lists: what is gone, in the old order, then the rest in the new order.
+/// Returns the events between two lists: deletions in the old order, then additions and changes in the new order.
 fn changes<'a, T: Listed>(
     old: &'a [Verbatim<T>],
     new: &'a [Verbatim<T>],

@@ -170,7 +170,7 @@ impl Kubeconfig {
         let mut command = vec![own_command()?, "exec-credential".into(), format!("--address={}", addresses.join(","))];
         let millis = self.idle_timeout.as_millis();
         let secs = self.idle_timeout.as_secs();
-        let idle_timeout = if millis % 1000 == 0 { format!("{secs}s") } else { format!("{millis}ms") };
+        let idle_timeout = if millis.is_multiple_of(1000) { format!("{secs}s") } else { format!("{millis}ms") };
         command.push(format!("--idle-timeout={idle_timeout}"));
         if self.connection.discovery.no_discovery {
             command.push("--no-discovery".to_owned());

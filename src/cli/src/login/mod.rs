@@ -55,7 +55,7 @@ pub(crate) struct Login {
 fn context_name(text: &str) -> Result<String, &'static str> {
     let is_valid =
         text.starts_with(char::is_alphanumeric) && text.chars().all(|c| c.is_alphanumeric() || "-_.@".contains(c));
-    is_valid.then(|| text.to_owned()).ok_or("expected letters and digits, also with - _ . @ among them")
+    if is_valid { Ok(text.to_owned()) } else { Err("expected letters and digits, also with - _ . @ among them") }
 }
 
 /// The addresses, the CA and the key that a login stores.

@@ -27,18 +27,18 @@ enum DataVerb {
     )]
     Check {
         #[command(flatten)]
-        target: Target,
+        target: DataDirFlag,
     },
     /// Print the revision and the hash of the state. Replicas with the same applied index have the same hash.
     #[command(after_help = "Examples:\n  quiltd operator data hash\n  quiltd operator data hash --data-dir /mnt/cp-1")]
     Hash {
         #[command(flatten)]
-        target: Target,
+        target: DataDirFlag,
     },
 }
 
 #[derive(Debug, clap::Args)]
-struct Target {
+struct DataDirFlag {
     /// Data directory of the replica.
     #[arg(long, env = "QUILTD_DATA_DIR", default_value = "/var/lib/quiltd", value_name = "DIR")]
     data_dir: PathBuf,
@@ -85,7 +85,7 @@ fn check(data_dir: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// What to do about corruption, as in `docs/operate/recovery.md`.
+/// Returns the advice on what to do about corruption, as in `docs/operate/recovery.md`.
 const fn advice(remedy: Remedy) -> &'static str {
     match remedy {
         Remedy::Start => {

@@ -24,7 +24,7 @@ use crate::confirm::Confirm;
 use crate::format::Output;
 use crate::operator::backup::Backup;
 use crate::operator::data;
-use crate::operator::restore::{self, Target, text};
+use crate::operator::restore::{self, TargetReplica, text};
 
 /// Recover from the permanent loss of a majority of the replicas.
 ///
@@ -66,7 +66,7 @@ enum RecoverVerb {
         /// File with the plan.
         plan: PathBuf,
         #[command(flatten)]
-        replica: Target,
+        replica: TargetReplica,
         #[command(flatten)]
         confirm: Confirm,
         #[command(flatten)]
@@ -212,7 +212,7 @@ fn explain(plan: &Plan) {
     });
 }
 
-fn apply(plan: &Plan, replica: &Target, confirm: Confirm) -> anyhow::Result<Value> {
+fn apply(plan: &Plan, replica: &TargetReplica, confirm: Confirm) -> anyhow::Result<Value> {
     let dir = &replica.data_dir;
     let id = replica.id.map_or_else(|| data::identity(dir).map(|identity| identity.replica), Ok)?;
     if id != plan.replica {
@@ -263,7 +263,8 @@ fn apply(plan: &Plan, replica: &Target, confirm: Confirm) -> anyhow::Result<Valu
     let backup = Backup::open(&backup)?;
     let contents = backup.contents(&key, None)?;
     let epoch = EpochName::of(restore::wall_us(), &backup.manifest);
-    restore::Plan { backup: &backup, contents: &contents, key: &key, data_dir: dir, id, voters, epoch }.apply()
+    restore::ReplicaRestore { backup: &backup, contents: &contents, key: &key, data_dir: dir, id, voters, epoch }
+        .apply()
 }
 
 fn print_result(result: &Value) {

@@ -53,7 +53,7 @@ pub(super) struct Restore {
     #[command(flatten)]
     store: Store,
     #[command(flatten)]
-    target: Target,
+    target: TargetReplica,
     #[command(flatten)]
     addresses: Addresses,
     /// Epoch that the first restore printed; a new one by default.
@@ -73,7 +73,7 @@ pub(super) struct Restore {
 
 /// The replica to restore.
 #[derive(Debug, clap::Args)]
-pub(super) struct Target {
+pub(super) struct TargetReplica {
     /// ID of the replica; by default the one in its data directory, or for an empty one an ID that was never used.
     #[arg(long, env = "QUILTD_ID", value_parser = clap::value_parser!(u64).range(1..), value_name = "N")]
     pub(super) id: Option<u64>,
@@ -85,7 +85,7 @@ pub(super) struct Target {
     pub(super) initial_cluster: Vec<(ReplicaId, String)>,
 }
 
-impl Target {
+impl TargetReplica {
     /// Returns the ID of the replica whose keys are in the directory. Flags that contradict it are refused.
     pub(super) fn existing_id(&self, control_plane: &str) -> anyhow::Result<ReplicaId> {
         let dir = self.data_dir.display();
@@ -133,7 +133,7 @@ impl Target {
 }
 
 /// A restore of the data of one replica.
-pub(super) struct Plan<'a> {
+pub(super) struct ReplicaRestore<'a> {
     pub(super) backup: &'a Backup,
     pub(super) contents: &'a Contents,
     pub(super) key: &'a KeyFile,
@@ -143,7 +143,7 @@ pub(super) struct Plan<'a> {
     pub(super) epoch: EpochName,
 }
 
-impl Plan<'_> {
+impl ReplicaRestore<'_> {
     fn new_epoch<'f>(&self, forget: &'f dyn Fn(&Key) -> bool) -> NewEpoch<'f> {
         let identity = Identity { cluster: self.backup.manifest.cluster.clone(), replica: self.id.0 };
         NewEpoch { identity, epoch: self.epoch, voters: self.voters.clone(), forget }
@@ -225,7 +225,7 @@ impl Restore {
         let id = existing.map_or_else(|| self.target.new_id(&contents), Ok)?;
         let voters = self.target.voters(id, self.addresses.peer())?;
         let epoch = self.epoch.unwrap_or_else(|| EpochName::of(wall_us(), &backup.manifest));
-        let plan = Plan { backup: &backup, contents: &contents, key: &key, data_dir: dir, id, voters, epoch };
+        let plan = ReplicaRestore { backup: &backup, contents: &contents, key: &key, data_dir: dir, id, voters, epoch };
         plan.new_epoch(&|_| false).check(&backup.manifest, dir).map_err(refusal)?;
         let address = plan.voters.get(&id).cloned().unwrap_or_default();
         if let Some(other) = self.addresses.peer_advertise.as_ref().filter(|other| **other != address) {
@@ -281,7 +281,7 @@ impl Restore {
     }
 
     /// Puts the addresses from the flags into the certificate and `server.env` of a replica that was restored in place.
-    fn update_directory(&self, plan: &Plan<'_>, address: &str) -> anyhow::Result<()> {
+    fn update_directory(&self, plan: &ReplicaRestore<'_>, address: &str) -> anyhow::Result<()> {
         let paths = ReplicaFiles::new(plan.data_dir);
         let wanted = Wanted { api_addresses: None, own: self.addresses.names(address), shared: None };
         let missing = wanted.missing(&paths)?;
@@ -301,7 +301,7 @@ impl Restore {
         self.addresses.write_environment(plan.data_dir, None)
     }
 
-    fn print_next_steps(&self, plan: &Plan<'_>) {
+    fn print_next_steps(&self, plan: &ReplicaRestore<'_>) {
         output::note(
             "note: claims have the volumes that they had at the time of the backup; quiltd backup volume orphans lists newer ones",
         );
@@ -330,7 +330,7 @@ fn print_plan(summary: &Value) {
     output::line(&format!("would restore '{dir}' as replica {id} at {address}, with {keys} keys; nothing was changed"));
 }
 
-/// Prints the summary of [`Plan::apply`].
+/// Prints the summary of [`ReplicaRestore::apply`].
 pub(super) fn print_result(summary: &Value) {
     let [dir, epoch, keys, revision, invalid, id, address] =
         ["data_dir", "epoch", "keys", "revision", "void_join_tokens", "replica", "address"]

@@ -145,7 +145,7 @@ pub(super) fn usage_cells(tenant: &Tenant) -> impl Iterator<Item = String> {
     Row::all(tenant).take(USAGE_COLUMNS.len()).map(|row| row.share())
 }
 
-/// What the operator should know about the budgets of `tenants`.
+/// Returns a warning for each tenant that is near a limit, and one if budgets are not enforced.
 fn warnings(tenants: &[Tenant], budgets_enforced: Option<bool>) -> Vec<String> {
     let mut warnings = Vec::new();
     for tenant in tenants {

@@ -78,7 +78,7 @@ fn needs_own_key(method: &Method, path: &str) -> bool {
 }
 
 /// What the headers of a response say about the rate limit of its user.
-struct Budget {
+struct RateLimit {
     limit: u64,
     remaining: u64,
     /// When the limit begins anew, in Unix seconds.
@@ -87,7 +87,7 @@ struct Budget {
     retry_after: Option<Duration>,
 }
 
-impl Budget {
+impl RateLimit {
     fn from_response(response: &reqwest::Response) -> Option<Self> {
         let number = |name: &str| response.headers().get(name)?.to_str().ok()?.parse::<u64>().ok();
         let is_limited = response.status() == StatusCode::TOO_MANY_REQUESTS;
@@ -191,7 +191,7 @@ impl Session {
         let mut waited = Duration::ZERO;
         loop {
             let response = self.send_once(request).await?;
-            let budget = Budget::from_response(&response);
+            let budget = RateLimit::from_response(&response);
             self.pause.set(budget.as_ref().map_or(Duration::ZERO, |budget| budget.pause(jiff::Timestamp::now())));
             for warning in self.new_warnings(response.headers()) {
                 output::note(&format!("warning: {warning}"));

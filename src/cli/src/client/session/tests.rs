@@ -107,7 +107,7 @@ async fn a_503_of_all_replicas_is_an_error() {
 fn requests_are_spread_over_the_rest_of_the_window() {
     let now = jiff::Timestamp::from_second(1_000).expect("a time");
     let pause =
-        |remaining, resets_at| Budget { limit: 100, remaining, resets_at, retry_after: None }.pause(now).as_millis();
+        |remaining, resets_at| RateLimit { limit: 100, remaining, resets_at, retry_after: None }.pause(now).as_millis();
     assert_eq!([pause(99, 1_060), pause(50, 1_030), pause(1, 1_030), pause(10, 990)], [0, 600, 5_000, 0]);
 }
 

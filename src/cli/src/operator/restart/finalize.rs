@@ -11,7 +11,7 @@ use quilt_host::exit::{Failure, hinted};
 use quilt_host::output;
 use quilt_host::restart::plan;
 
-use super::plane::Plane;
+use super::plane::RestartClient;
 use super::refuse_running;
 use crate::client::{Connection, duration};
 use crate::confirm::Confirm;
@@ -52,7 +52,7 @@ fn find_laggard(status: &Status) -> Option<String> {
 
 impl Finalize {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
-        let plane = Plane(&self.connection);
+        let plane = RestartClient(&self.connection);
         let status = plane.settled_status(find_laggard)?;
 
         let RestartState { roll, hold } = plan::collect_state(&status);

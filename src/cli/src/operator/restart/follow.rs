@@ -10,14 +10,14 @@ use quilt_host::exit::{self, Failure, hinted};
 use quilt_host::output;
 use quilt_host::restart::plan::{self, Gate};
 
-use super::plane::{POLL_INTERVAL, Plane};
+use super::plane::{POLL_INTERVAL, RestartClient};
 use super::{Restart, join_names};
 use crate::status::{count_restarted, version};
 
 /// After a step has taken this long, the command says what it is waiting for.
 const QUIET_TIME: Duration = Duration::from_secs(10);
 
-struct Progress<'a> {
+struct RollProgress<'a> {
     command: &'a Restart,
     roll: Roll,
     hold: Hold,
@@ -36,7 +36,7 @@ pub(super) fn follow_roll(command: &Restart, roll: Roll, hold: Hold) -> anyhow::
     let gate = Gate::default();
     let printed = BTreeSet::new();
     let last_step = Instant::now();
-    let mut progress = Progress { command, roll, hold, gate, announced, printed, last_step };
+    let mut progress = RollProgress { command, roll, hold, gate, announced, printed, last_step };
 
     let mut noted = String::new();
     loop {
@@ -60,7 +60,7 @@ pub(super) fn follow_roll(command: &Restart, roll: Roll, hold: Hold) -> anyhow::
     }
 }
 
-impl Progress<'_> {
+impl RollProgress<'_> {
     fn state(&self) -> RestartState {
         RestartState { roll: Some(self.roll.clone()), hold: self.hold }
     }
@@ -75,7 +75,7 @@ impl Progress<'_> {
     /// Exchanges the state of the roll with the replicas once. Returns what the roll waits for, or `None` if it is
     /// complete.
     fn advance(&mut self) -> anyhow::Result<Option<String>> {
-        let plane = Plane(&self.command.connection);
+        let plane = RestartClient(&self.command.connection);
         let status = plane.leader_status()?;
         self.observe_roll(&status)?;
         plane.submit_state(&self.state(), &status)?;

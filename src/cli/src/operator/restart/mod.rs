@@ -20,7 +20,7 @@ use crate::client::{Connection, duration};
 use crate::confirm::Confirm;
 use crate::format::Output;
 use crate::status::{count_restarted, role, version};
-use plane::Plane;
+use plane::RestartClient;
 
 /// How many agents a line names.
 const NAMED_MAX: usize = 20;
@@ -76,7 +76,7 @@ impl Restart {
             output::note("warning: --restart-command has no effect: replicas restart on request");
         }
 
-        let plane = Plane(&self.connection);
+        let plane = RestartClient(&self.connection);
         let is_new = !self.cancel && !self.resume;
         let is_idle = |status: &Status| !plan::collect_state(status).roll.as_ref().is_some_and(plan::is_running);
         let status = plane
@@ -173,7 +173,7 @@ impl Restart {
     /// Returns the agents that a roll has not restarted yet, or `None` if the roll does not include agents.
     fn list_agents_left(&self, roll: &Roll, status: &Status) -> anyhow::Result<Option<Vec<Agent>>> {
         let Some(steps) = &roll.agents else { return Ok(None) };
-        let mut left = Plane(&self.connection).list_agents(status)?;
+        let mut left = RestartClient(&self.connection).list_agents(status)?;
         left.retain(|agent| agents::is_selected(steps, agent) && !agents::has_restarted(roll.id, agent));
         Ok(Some(left))
     }

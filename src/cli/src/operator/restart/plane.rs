@@ -1,4 +1,4 @@
-//! [`Plane`]: requests to a control plane during a rolling restart, when any replica may be down for a moment. The
+//! [`RestartClient`]: requests to a control plane during a rolling restart, when any replica may be down for a moment. The
 //! members of the control plane each store a copy of the restart's state, and merge the copies.
 
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use crate::status::require_leader;
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy)]
-pub(super) struct Plane<'a>(pub(super) &'a Connection);
+pub(super) struct RestartClient<'a>(pub(super) &'a Connection);
 
 /// Returns the ID of a running member that has not stored all of `state`.
 fn find_uninformed(state: &RestartState, status: &Status) -> Option<u64> {
@@ -27,7 +27,7 @@ fn find_uninformed(state: &RestartState, status: &Status) -> Option<u64> {
     })
 }
 
-impl Plane<'_> {
+impl RestartClient<'_> {
     pub(super) fn leader_status(self) -> anyhow::Result<Status> {
         let status = self.0.status()?;
         require_leader(&status)?;

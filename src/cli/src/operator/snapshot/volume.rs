@@ -27,7 +27,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use self::catalog::{Catalog, KeptVolume};
-use self::claim::{Claim, Notes, POLL_INTERVAL, parse_name, read_volume};
+use self::claim::{Claim, POLL_INTERVAL, ProgressNotes, parse_name, read_volume};
 pub(crate) use self::copies::DataSource;
 use self::orphans::Orphans;
 use self::removal::{Erase, Undelete};
@@ -232,7 +232,7 @@ impl Volume {
         cluster.patch_object(&claim.path(), &json!({"metadata": {"annotations": {REQUEST: request}}})).await?;
         cluster.session.persist();
 
-        let mut notes = Notes::default();
+        let mut notes = ProgressNotes::default();
         let start = Instant::now();
         notes.show(&format!("waiting for node '{node}'"));
         loop {

@@ -137,25 +137,25 @@ pub(super) fn describe_backup(backup: &VolumeBackup) -> String {
 }
 
 /// A backup, and what its user has to know before it is restored.
-pub(super) struct Choice<'a> {
+pub(super) struct BackupChoice<'a> {
     pub(super) backup: &'a VolumeBackup,
     pub(super) warnings: Vec<String>,
 }
 
 /// Returns the backup of a claim whose ID begins with `id`. `all` has the oldest first.
-pub(super) fn find_backup<'a>(all: &'a [VolumeBackup], claim: &Claim, id: &str) -> anyhow::Result<Choice<'a>> {
+pub(super) fn find_backup<'a>(all: &'a [VolumeBackup], claim: &Claim, id: &str) -> anyhow::Result<BackupChoice<'a>> {
     let own = Vec::from_iter(all.iter().filter(|backup| claim.has_backup(backup)));
     let found = Vec::from_iter(own.iter().copied().filter(|backup| backup.id.starts_with(id)));
     ensure!(found.len() < 2, Failure::Usage(format!("several IDs begin with '{id}'")));
 
     let missing = || Failure::NotFound(format!("{claim} has no backup {id}"));
     let backup = *found.first().ok_or_else(missing).hint("quiltd backup volume list shows them")?;
-    Ok(Choice { backup, warnings: list_warnings(backup, &own) })
+    Ok(BackupChoice { backup, warnings: list_warnings(backup, &own) })
 }
 
 /// Returns the newest backup of a claim that is neither damaged nor taken by a copy of the control plane. Backups from
 /// an earlier namespace with the same name count only if the present namespace has none. `all` has the oldest first.
-pub(super) fn choose_backup<'a>(all: &'a [VolumeBackup], claim: &Claim) -> Option<Choice<'a>> {
+pub(super) fn choose_backup<'a>(all: &'a [VolumeBackup], claim: &Claim) -> Option<BackupChoice<'a>> {
     let mut own = Vec::from_iter(all.iter().filter(|backup| claim.has_backup(backup)));
     if own.iter().any(|backup| !backup.is_of_earlier_namespace) {
         own.retain(|backup| !backup.is_of_earlier_namespace);
@@ -168,7 +168,7 @@ pub(super) fn choose_backup<'a>(all: &'a [VolumeBackup], claim: &Claim) -> Optio
         let fault = if newest.is_of_copy { "was taken by a copy of the control plane" } else { "is damaged" };
         warnings.push(format!("the newer {} {fault}", describe_backup(newest)));
     }
-    Some(Choice { backup, warnings })
+    Some(BackupChoice { backup, warnings })
 }
 
 pub(super) fn is_usable(backup: &VolumeBackup) -> bool {

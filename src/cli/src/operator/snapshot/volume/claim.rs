@@ -24,9 +24,9 @@ pub(super) fn parse_name(text: &str) -> Result<String, &'static str> {
 
 /// Prints the progress of a long wait, and leaves out a note that repeats the one before.
 #[derive(Default)]
-pub(super) struct Notes(String);
+pub(super) struct ProgressNotes(String);
 
-impl Notes {
+impl ProgressNotes {
     pub(super) fn show(&mut self, text: &str) {
         if self.0 != text {
             output::note(&output::printable(text));
@@ -52,7 +52,7 @@ impl Claim {
         Self { namespace: namespace.to_owned(), name: name.to_owned() }
     }
 
-    pub(super) fn of(object: &Value) -> Self {
+    pub(super) fn from_object(object: &Value) -> Self {
         Self::new(namespace_of(object), name_of(object))
     }
 

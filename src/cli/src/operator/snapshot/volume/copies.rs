@@ -40,7 +40,10 @@ impl DataSource {
             let volume = volumes.get(field::text_or_empty(claim, &["spec", "volumeName"]));
             let reported_at = volume.and_then(|volume| VolumeStatus::read(volume).backup).map(|last| last.at);
             let created_at = Timestamp::parse(field::text_or_empty(claim, &["metadata", "creationTimestamp"]));
-            limits.insert(Claim::of(claim), reported_at.unwrap_or_else(|| created_at.unwrap_or_default().unix_secs()));
+            limits.insert(
+                Claim::from_object(claim),
+                reported_at.unwrap_or_else(|| created_at.unwrap_or_default().unix_secs()),
+            );
         }
         Self { cluster: cluster.to_owned(), limits: Some(limits) }
     }
@@ -56,7 +59,7 @@ impl DataSource {
         backups.retain(|backup| !backup.is_of_earlier_namespace);
 
         let mut lines = Vec::new();
-        for claim in target.list_objects("api/v1/persistentvolumeclaims").await?.iter().map(Claim::of) {
+        for claim in target.list_objects("api/v1/persistentvolumeclaims").await?.iter().map(Claim::from_object) {
             let Some((backup, warnings)) = self.choose(&backups, &claim) else {
                 lines.push(format!("warning: {claim} has no backup, and will begin empty"));
                 continue;
@@ -104,7 +107,7 @@ mod tests {
         for (status, expected) in [(json!({"backup": {"at": 21}}), (20, 0)), (json!({}), (10, 1))] {
             let volume = json!({"kind": "PersistentVolume", "metadata": {"name": "v", "annotations": {STATUS: status.to_string()}}});
             let source = DataSource::as_of("c", &[claim.clone(), volume]);
-            let (backup, warnings) = source.choose(&backups, &Claim::of(&claim)).expect("a backup");
+            let (backup, warnings) = source.choose(&backups, &Claim::from_object(&claim)).expect("a backup");
             assert_eq!((backup.taken_at, warnings.len()), expected);
         }
     }

@@ -15,9 +15,9 @@ use reqwest::Method;
 use serde_json::Value;
 
 use super::catalog::describe_backup;
-use super::claim::{Claim, Notes, POLL_INTERVAL};
+use super::claim::{Claim, POLL_INTERVAL, ProgressNotes};
 use super::order::cancel_order;
-use super::placement::{Wishes, choose_nodes};
+use super::placement::{RequiredNodes, choose_nodes};
 use super::requests::{VOLUMES, is_terminating, name_of};
 use super::staging::{NewVolume, wait_until_filled};
 use super::state::{ClusterState, has_ended, has_owner, locate_directory, node_of, uses_claim};
@@ -54,17 +54,17 @@ impl<'a> Exchange<'a> {
         data: BTreeMap<Claim, Data>,
         to_node: Option<&str>,
     ) -> anyhow::Result<Self> {
-        let mut wishes = Wishes::new();
+        let mut required_nodes = RequiredNodes::new();
         for (claim, data) in &data {
             check_claim(state, claim)?;
             let required = match data {
                 Data::Volume(volume) => Some(check_volume(state, volume)?),
                 Data::Backup(_) | Data::Empty => to_node.map(str::to_owned),
             };
-            wishes.insert(claim.clone(), required);
+            required_nodes.insert(claim.clone(), required);
         }
 
-        let nodes = choose_nodes(state, &wishes)?;
+        let nodes = choose_nodes(state, &required_nodes)?;
         Ok(Self { cluster, state, data, nodes })
     }
 
@@ -162,8 +162,8 @@ impl<'a> Exchange<'a> {
             ensure!(is_same, Failure::Refused(format!("{claim} was deleted or has got another volume meanwhile")));
         }
 
-        let wishes = self.nodes.iter().map(|(claim, node)| (claim.clone(), Some(node.clone()))).collect();
-        choose_nodes(&now, &wishes).map(drop)
+        let required_nodes = self.nodes.iter().map(|(claim, node)| (claim.clone(), Some(node.clone()))).collect();
+        choose_nodes(&now, &required_nodes).map(drop)
     }
 
     /// Removes the new volumes, and adds to the error what has become of the claims.
@@ -222,7 +222,7 @@ impl<'a> Exchange<'a> {
     /// Waits until no Pod has the former data, so that a `kubectl wait` after this command sees the new Pod.
     async fn wait_for_pods(&self, claim: &Claim) -> anyhow::Result<()> {
         let comes_back = self.state.is_wanted_by_set(claim) || self.state.list_users(claim).any(has_owner);
-        let mut notes = Notes::default();
+        let mut notes = ProgressNotes::default();
         let start = Instant::now();
         let mut stopped_at = None;
         loop {

@@ -17,7 +17,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::catalog::KeptVolume;
-use super::claim::{Claim, Notes, POLL_INTERVAL, parse_name};
+use super::claim::{Claim, POLL_INTERVAL, ProgressNotes, parse_name};
 use super::exchange::{Data, Exchange};
 use super::requests::{NODES, VOLUMES, name_of};
 use super::staging::{POLICY, build_volume, is_stand_in, refer_to};
@@ -200,7 +200,7 @@ impl Orphan {
         }
 
         cluster.session.persist();
-        let mut notes = Notes::default();
+        let mut notes = ProgressNotes::default();
         let start = Instant::now();
         while cluster.read_object(&path).await?.is_some() || self.is_reported(cluster).await? {
             if start.elapsed() > REMOVAL_TIMEOUT {

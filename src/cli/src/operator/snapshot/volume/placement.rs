@@ -24,21 +24,24 @@ use super::state::{ClusterState, has_owner, list_claims, node_of};
 const CLUSTER: &str = "copy";
 
 /// Claims that get other data, each with the node that it has to be on, if any.
-pub(super) type Wishes = BTreeMap<Claim, Option<String>>;
+pub(super) type RequiredNodes = BTreeMap<Claim, Option<String>>;
 
 /// Returns the node of each claim, or why a Pod could not start again.
-pub(super) fn choose_nodes(state: &ClusterState, wishes: &Wishes) -> anyhow::Result<BTreeMap<Claim, String>> {
+pub(super) fn choose_nodes(
+    state: &ClusterState,
+    required_nodes: &RequiredNodes,
+) -> anyhow::Result<BTreeMap<Claim, String>> {
     let mut snapshot = build_snapshot(state)?;
-    let groups = group_claims(state, wishes);
-    for pod in wishes.keys().flat_map(|claim| state.list_users(claim)) {
+    let groups = group_claims(state, required_nodes);
+    for pod in required_nodes.keys().flat_map(|claim| state.list_users(claim)) {
         snapshot.remove_pod(&build_key("pods", pod)?);
     }
 
     let mut nodes = BTreeMap::new();
     for (claims, model) in groups {
-        let required = claims.iter().find_map(|claim| wishes.get(claim)?.clone());
+        let required = claims.iter().find_map(|claim| required_nodes.get(claim)?.clone());
         let present = claims.iter().find_map(|claim| state.find_node(claim));
-        let mut pod = release_pod(state, model, wishes);
+        let mut pod = release_pod(state, model, required_nodes);
 
         let node = place_pod(state, &snapshot, &pod, required, present);
         let node = node.map_err(|reason| explain_refusal(state, &claims, &pod, &reason))?;
@@ -103,9 +106,9 @@ fn explain_refusal(state: &ClusterState, claims: &BTreeSet<Claim>, pod: &Value, 
 }
 
 /// Returns the claims that have to be on one node because Pods share them, each set with a Pod that stands for those Pods.
-fn group_claims(state: &ClusterState, wishes: &Wishes) -> Vec<(BTreeSet<Claim>, Value)> {
+fn group_claims(state: &ClusterState, required_nodes: &RequiredNodes) -> Vec<(BTreeSet<Claim>, Value)> {
     let mut groups = Vec::new();
-    let mut ungrouped = BTreeSet::from_iter(wishes.keys().cloned());
+    let mut ungrouped = BTreeSet::from_iter(required_nodes.keys().cloned());
     while let Some(first) = ungrouped.pop_first() {
         let mut claims = BTreeSet::new();
         let mut pods = Vec::new();
@@ -137,12 +140,12 @@ fn group_claims(state: &ClusterState, wishes: &Wishes) -> Vec<(BTreeSet<Claim>, 
 
 /// Returns the Pod as its owner would create it again, with only those claims whose volumes stay and so bind it to a
 /// node.
-fn release_pod(state: &ClusterState, mut pod: Value, wishes: &Wishes) -> Value {
+fn release_pod(state: &ClusterState, mut pod: Value, required_nodes: &RequiredNodes) -> Value {
     let namespace = namespace_of(&pod).to_owned();
     let binds = |volume: &Value| {
         let claim = Claim::new(&namespace, name_of_claim(volume));
         let stays = state.claims.get(&claim).is_some_and(|object| !is_terminating(object));
-        stays && !wishes.contains_key(&claim) && state.find_volume(&claim).is_some()
+        stays && !required_nodes.contains_key(&claim) && state.find_volume(&claim).is_some()
     };
     field::retain(&mut pod, &["spec", "volumes"], binds);
 
@@ -218,7 +221,7 @@ mod tests {
                 state.volumes.insert(name.clone(), volume);
 
                 let claim = json!({"metadata": metadata, "spec": {"volumeName": name}, "status": {"phase": "Bound"}});
-                state.claims.insert(Claim::of(&claim), claim);
+                state.claims.insert(Claim::from_object(&claim), claim);
                 volumes.push(json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
             }
 
@@ -235,8 +238,9 @@ mod tests {
     }
 
     fn choose(claims: &[&str], required: Option<&str>) -> Result<String, String> {
-        let wishes = claims.iter().map(|name| (Claim::new("shop", name), required.map(str::to_owned))).collect();
-        let nodes = choose_nodes(&build_state(), &wishes).map_err(|error| quilt_host::exit::text(&error))?;
+        let required_nodes =
+            claims.iter().map(|name| (Claim::new("shop", name), required.map(str::to_owned))).collect();
+        let nodes = choose_nodes(&build_state(), &required_nodes).map_err(|error| quilt_host::exit::text(&error))?;
         Ok(Vec::from_iter(nodes.into_values()).join(" "))
     }
 

@@ -11,7 +11,7 @@ use quilt_host::output;
 use quilt_values::well_known::LOCAL_VOLUMES;
 use reqwest::Method;
 
-use super::catalog::{Choice, KeptVolume, choose_backup, describe_backup, find_backup};
+use super::catalog::{BackupChoice, KeptVolume, choose_backup, describe_backup, find_backup};
 use super::claim::{Claim, parse_name};
 use super::exchange::{Data, Exchange, is_ephemeral};
 use super::order::{build_claim, order_backup};
@@ -267,7 +267,7 @@ impl BackupReader<'_> {
 
     /// Prints the warnings, and returns the backup. A backup from an earlier namespace with the same name is returned
     /// with the grant that a node needs to read it. Only the role owner gets a grant.
-    async fn accept(self, Choice { backup, warnings }: Choice<'_>) -> anyhow::Result<VolumeBackup> {
+    async fn accept(self, BackupChoice { backup, warnings }: BackupChoice<'_>) -> anyhow::Result<VolumeBackup> {
         let claim = Claim::new(&backup.namespace, &backup.claim);
         warnings.iter().for_each(|warning| output::note(&format!("warning: {claim}: {warning}")));
         if !backup.is_of_earlier_namespace {
@@ -281,7 +281,7 @@ impl BackupReader<'_> {
     }
 }
 
-fn require_backup<'a>(backups: &'a [VolumeBackup], claim: &Claim) -> anyhow::Result<Choice<'a>> {
+fn require_backup<'a>(backups: &'a [VolumeBackup], claim: &Claim) -> anyhow::Result<BackupChoice<'a>> {
     let has_any = backups.iter().any(|backup| claim.has_backup(backup));
     let which = if has_any { "only backups that are damaged or of a copy of the control plane" } else { "no backup" };
     let missing = || Failure::NotFound(format!("{claim} has {which}"));

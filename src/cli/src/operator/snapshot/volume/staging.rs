@@ -16,7 +16,7 @@ use quilt_values::well_known::{HOSTNAME, NO_IMAGE};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::claim::{Claim, FILLED_FOR, Notes, POLL_INTERVAL};
+use super::claim::{Claim, FILLED_FOR, POLL_INTERVAL, ProgressNotes};
 use super::requests::{VOLUMES, name_of};
 use super::state::ClusterState;
 use crate::scope::TenantCluster;
@@ -282,7 +282,7 @@ impl NewVolume {
 /// Completes when all volumes are whole, or one has failed.
 pub(super) async fn wait_until_filled(cluster: &TenantCluster, volumes: &[NewVolume]) -> anyhow::Result<()> {
     let staged = Vec::from_iter(volumes.iter().filter(|volume| volume.source.is_some()));
-    let mut unfilled = Vec::from_iter(staged.iter().map(|volume| (*volume, Notes::default())));
+    let mut unfilled = Vec::from_iter(staged.iter().map(|volume| (*volume, ProgressNotes::default())));
     let start = Instant::now();
     let mut renewed_at = start;
 

@@ -38,7 +38,7 @@ impl ClusterState {
             namespaces: cluster.list_objects("api/v1/namespaces").await?,
             nodes: by_name(cluster.list_objects(NODES).await?),
             volumes: by_name(cluster.list_objects(VOLUMES).await?),
-            claims: claims.into_iter().map(|claim| (Claim::of(&claim), claim)).collect(),
+            claims: claims.into_iter().map(|claim| (Claim::from_object(&claim), claim)).collect(),
             classes: cluster.list_objects("apis/storage.k8s.io/v1/storageclasses").await?,
             pods,
             sets: cluster.list_objects("apis/apps/v1/statefulsets").await?,
