@@ -106,6 +106,7 @@ impl Init {
         let port = address.rsplit_once(':').map_or("7443", |(_, port)| port);
         let host = host(address).parse::<IpAddr>().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         let listen = |port: &str| if host.is_ipv6() { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+
         format!(
             "{}QUILTD_ID={id}\nQUILTD_LISTEN={}\nQUILTD_PEER_LISTEN={}\nQUILTD_INITIAL_CLUSTER={}\n{}",
             files::ENVIRONMENT_HEADING,

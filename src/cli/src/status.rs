@@ -390,8 +390,11 @@ mod tests {
             row(&status, &typed(leader)),
             ["2", "cp-2:7443", "leader", "4", "9", "0 entries", "0 ms", "61.2 ms, slow", "0.1.0", "1", "71 %"]
         );
+
         let newer = typed(json!({"id": 1, "lag_entries": 1, "about": {"version": "0.3.0", "commit": "1234abc"}}));
-        assert_eq!([&row(&status, &newer)[5], &row(&status, &newer)[8]], ["1 entry", "0.3.0+1234abc"]);
+        assert_eq!(row(&status, &newer)[5], "1 entry");
+        assert_eq!(row(&status, &newer)[8], "0.3.0+1234abc");
+
         let learner = json!({"id": 3, "address": "cp-3:7443", "voter": false, "about": null});
         assert_eq!(
             row(&status, &typed(learner)),

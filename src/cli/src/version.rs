@@ -22,6 +22,7 @@ impl Version {
             "kubernetes": kubernetes,
             "feature_level": quilt_raft::FEATURE_LEVEL_SUPPORTED,
         });
+
         self.output.show(&versions, |_| {
             output::line(&format!("quiltd {}", quilt_host::version::full()));
             output::line(&format!("kubernetes {kubernetes}"));

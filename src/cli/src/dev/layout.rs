@@ -111,11 +111,13 @@ pub(crate) fn directory(wanted: Option<&Path>, fresh: bool) -> anyhow::Result<Di
     Ok(Directory { _lock: lock(dir)?, path: dir.canonicalize()?, is_temporary: false })
 }
 
+/// Takes the exclusive lock on a directory's marker file. The lock lasts until the file is closed.
 fn lock(dir: &Path) -> anyhow::Result<File> {
     let path = dir.join(MARKER);
     let mut options = File::options();
     let file = options.write(true).create(true).truncate(false).mode(0o600).open(&path);
     let file = file.with_context(|| format!("cannot write '{}'", path.display()))?;
+
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(fs::TryLockError::WouldBlock) => {

@@ -103,6 +103,7 @@ impl Manifest {
             let before = &rest[..at];
             let after = &rest[at + LINE.len()..];
             located.push_str(before);
+
             let is_word = !before.ends_with(char::is_alphanumeric);
             let position = if is_word { number(after) } else { None };
             match position {
@@ -120,6 +121,7 @@ impl Manifest {
                 }
             }
         }
+
         located + rest
     }
 }

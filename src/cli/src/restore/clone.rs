@@ -100,6 +100,7 @@ impl Restore {
             ensure!(self.tenant.is_none(), Failure::Usage("--tenant needs the admin key".into()));
             return Ok((given.clone(), Session::open(given, Limit::Total)?, String::new()));
         }
+
         let connection = given.with_only_key(given.token_file.clone());
         let mut session = Session::open(&connection, Limit::Total)?;
         let tenants = session.get(tenant::TENANTS).await?;
@@ -109,6 +110,7 @@ impl Restore {
                 .ok_or_else(|| Failure::NotFound(format!("the tenant of '{}' does not exist here", source.name)))
                 .hint("choose one with --tenant NAME; see quiltd tenant list")?,
         };
+
         session.tenant.clone_from(&owner.tenant_id);
         Ok((connection, session, format!(" of tenant '{}'", owner.name)))
     }

@@ -173,12 +173,14 @@ impl Service {
         hinted(error, format!("{advice}see journalctl -u {}; quiltd setup can be repeated", self.name()))
     }
 
+    /// Stops the service, and removes its unit and the drop-ins of `quiltd setup`. A foreign unit is only renamed.
     pub(super) fn remove(&self) -> anyhow::Result<()> {
         let unit = self.unit();
         let drop_ins = self.unit().with_extension("service.d");
         if unit.exists() || self.is_packaged() {
             run("systemctl", &["disable", "--now", self.name()])?;
         }
+
         if self.read_foreign_unit().is_some() {
             files::rename(&unit, &unit.with_extension("service.old"))?;
         }
@@ -186,6 +188,7 @@ impl Service {
             quilt_durable::remove_optional(&file).with_context(|| format!("cannot remove '{}'", file.display()))?;
         }
         let _has_others = std::fs::remove_dir(drop_ins);
+
         run("systemctl", &["daemon-reload"]).map(drop)
     }
 }

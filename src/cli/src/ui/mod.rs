@@ -108,13 +108,15 @@ fn open_browser(url: &str) {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     // Without a desktop xdg-open would start a browser for terminals.
     let desktop = variable("DISPLAY").or_else(|| variable("WAYLAND_DISPLAY")).map(|_| "xdg-open".into());
-    let is_opened = variable("BROWSER").into_iter().chain(desktop).any(|program| {
+
+    for program in variable("BROWSER").into_iter().chain(desktop) {
         let mut command = Command::new(program);
-        // In a group of its own, the browser outlives Ctrl-C.
+        // In a process group of its own, the browser outlives Ctrl-C.
         command.arg(url).process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        command.status().is_ok_and(|status| status.success())
-    });
-    if !is_opened {
-        output::note("No browser could be started: open the link yourself.");
+        if command.status().is_ok_and(|status| status.success()) {
+            return;
+        }
     }
+
+    output::note("No browser could be started: open the link yourself.");
 }

@@ -171,6 +171,7 @@ impl NewVolume {
             "containers": [container],
             "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": stand_in.name}}],
         });
+
         json!({
             "apiVersion": "batch/v1", "kind": "Job",
             "metadata": {"name": stand_in.name, "annotations": {"kubernetes.io/description": format!("restores {}", self.claim)}},
