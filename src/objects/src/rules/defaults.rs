@@ -1,7 +1,8 @@
 //! Declarative defaults: the values that Kubernetes' types declare for absent fields.
 //!
-//! Defaults that depend on other fields are in `hooks`, by kind. Defaults that only the OpenAPI documents have are artefacts
-//! of their generator and not in the table.
+//! Defaults that depend on other fields are in `hooks`, by kind. Some defaults appear only in Kubernetes' OpenAPI
+//! documents.
+//! They are artefacts of the generator of these documents, and are not set.
 
 use serde_json::Value;
 
@@ -45,6 +46,7 @@ mod tests {
                 "livenessProbe": {"grpc": {"port": 1}}}],
             "volumes": [{"name": "v", "iscsi": {"lun": 1}}]
         }});
+
         fill(pods.node(), &mut pod);
         let expected = json!({"spec": {
             "containers": [{"name": "c", "ports": [{"containerPort": 80, "protocol": "TCP"}, {"containerPort": 53, "protocol": "UDP"}],
@@ -52,6 +54,7 @@ mod tests {
             "volumes": [{"name": "v", "iscsi": {"lun": 1, "iscsiInterface": "default"}}]
         }});
         assert_eq!(pod, expected);
+
         fill(pods.node(), &mut pod);
         assert_eq!(pod, expected, "filling again changes nothing");
     }
@@ -63,6 +66,7 @@ mod tests {
         let mut service = json!({"spec": {"ports": [{"port": 80}]}});
         fill(services.node(), &mut service);
         assert_eq!(service, json!({"spec": {"ports": [{"port": 80, "protocol": "TCP"}]}}));
+
         let deployments = registry().resource("apps", "v1", "deployments").expect("served");
         let mut deployment = json!({"spec": {"template": {"spec": {}}}});
         fill(deployments.node(), &mut deployment);

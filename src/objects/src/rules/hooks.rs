@@ -1,5 +1,6 @@
-//! Everything special about a kind: computed defaults, fields that create and update reset, and extra validation.
-//! Verbs call [`of`] and never compare kinds themselves.
+//! The hooks of each kind: functions for its computed defaults, for the fields that create and update reset, and for
+//! extra
+//! validation. The handlers of requests look the hooks up with [`of`], and never compare kinds themselves.
 
 mod api_access;
 mod apps;
@@ -29,13 +30,13 @@ use crate::rules::validate;
 /// How the status of a new object is set.
 #[derive(Clone, Copy)]
 pub enum InitialStatus {
-    /// What the client sends is dropped.
+    /// The client's status is replaced by an empty object.
     Empty,
-    /// What the client sends is dropped. There is no status until somebody writes one, unless the schema has a default.
+    /// The client's status is dropped. The object has no status until one is written, unless the schema has a default.
     Absent,
-    /// Replaced by a computed one.
+    /// The client's status is replaced by the result of this function of the object.
     Computed(fn(&Value) -> Value),
-    /// Kept: nodes register with their status, and data kinds have none.
+    /// The client's status is kept: nodes register with their status, and data kinds have none.
     AsSent,
 }
 
@@ -47,7 +48,8 @@ pub struct Hooks {
     /// On update, keeps the old values of fields that clients may omit. On create (`old` is `None`), computes fields such as
     /// labels from the uid.
     pub prepare: fn(new: &mut Value, old: Option<&Value>),
-    /// Like `prepare`, but last before validation, so that no field manager owns what it sets.
+    /// Has the job of `prepare`, but runs last before validation, so that no field manager owns the fields that it
+    /// sets.
     pub finish: fn(new: &mut Value, old: Option<&Value>),
     /// Checks an object, except for its metadata.
     pub validate: fn(&Value, &mut Vec<FieldError>),
@@ -122,7 +124,7 @@ impl Hooks {
     }
 }
 
-/// Group, kind, hooks. Kinds that are not listed are [`PLAIN`].
+/// The group, the name and the hooks of built-in kinds. Kinds that are not listed have the hooks [`PLAIN`].
 static HOOKS: &[(&str, &str, Hooks)] = &[
     (
         "",
@@ -353,6 +355,7 @@ pub fn complete(kind: &Kind, object: &mut Value) {
         Some(version) => crate::codec::schema_defaults::fill(&version.schema, object),
         None => crate::rules::defaults::fill(kind.node(), object),
     }
+
     (of(kind).defaults)(object);
     crate::codec::always_written::fill(kind, object);
 }
@@ -364,12 +367,13 @@ pub fn merge_string_data(kind: &Kind, object: &mut Value) {
     }
 }
 
-/// The hooks of `kind`.
+/// Returns the hooks of `kind`.
 #[must_use]
 pub fn of(kind: &Kind) -> &'static Hooks {
     if kind.custom.is_some() {
         return &CUSTOM;
     }
+
     let own = HOOKS.iter().find(|(group, name, _)| *group == kind.group && *name == kind.kind);
     own.map_or(&PLAIN, |(_, _, hooks)| hooks)
 }
@@ -381,9 +385,9 @@ pub enum UpdatedPart {
     Main,
     /// The `status` subresource: the status, and as much metadata as the kind allows.
     Status,
-    /// The subresource of Pods for `spec.ephemeralContainers`, and only these.
+    /// The `ephemeralcontainers` subresource of Pods, which changes only `spec.ephemeralContainers`.
     EphemeralContainers,
-    /// The subresource of Pods for the resources of containers, and only these.
+    /// The `resize` subresource of Pods, which changes only the resources of containers.
     Resize,
 }
 
@@ -399,13 +403,15 @@ fn has_status(kind: &Kind) -> bool {
     kind.subresource("status").is_some()
 }
 
-/// Turns a decoded object with defaults into a new one: sets status and generation, drops what only existing objects have.
+/// Prepares a decoded object with defaults for its creation: sets status and generation, and drops the metadata that
+/// only existing objects have.
 ///
 /// The caller has set `metadata.uid`, `name`, `namespace` and `creationTimestamp`.
 pub fn prepare_for_create(kind: &Kind, object: &mut Value) {
     for field in ["resourceVersion", "selfLink", "deletionTimestamp", "deletionGracePeriodSeconds", "generation"] {
         field::remove(object, &["metadata", field]);
     }
+
     let hooks = of(kind);
     if has_status(kind) {
         match hooks.initial_status {
@@ -424,6 +430,7 @@ pub fn prepare_for_create(kind: &Kind, object: &mut Value) {
             }
         }
     }
+
     (hooks.prepare)(object, None);
     crate::codec::always_written::fill(kind, object);
     if kind.generation != Generation::None {
@@ -439,6 +446,7 @@ pub fn prepare_for_update(kind: &Kind, new: &mut Value, old: &Value, part: Updat
             let sent = std::mem::replace(new, old.clone());
             field::keep(new, &sent, &["status"]);
             field::keep(new, &sent, &["metadata", "managedFields"]);
+
             let leaves = of(kind).status_leaves;
             for part in STATUS_METADATA.into_iter().filter(|part| !leaves.contains(part)) {
                 field::keep(new, &sent, &["metadata", part]);
@@ -446,11 +454,13 @@ pub fn prepare_for_update(kind: &Kind, new: &mut Value, old: &Value, part: Updat
         }
         UpdatedPart::EphemeralContainers | UpdatedPart::Resize => {
             let sent = std::mem::replace(new, old.clone());
+
             if part == UpdatedPart::Resize {
                 pod::take_resources(new, &sent);
             } else {
                 field::keep(new, &sent, &["spec", "ephemeralContainers"]);
             }
+
             field::keep(new, &sent, &["metadata", "managedFields"]);
             raise_generation(kind, new, old);
         }
@@ -460,25 +470,30 @@ pub fn prepare_for_update(kind: &Kind, new: &mut Value, old: &Value, part: Updat
             for field in OWN_METADATA {
                 field::keep(new, old, &["metadata", field]);
             }
+
             if has_status(kind) {
                 field::keep(new, old, &["status"]);
             }
+
             (of(kind).prepare)(new, Some(old));
             raise_generation(kind, new, old);
         }
     }
 }
 
+/// Sets the generation of `new` to that of `old`, plus one if a part has changed that counts for this kind.
 fn raise_generation(kind: &Kind, new: &mut Value, old: &Value) {
     let changed = match kind.generation {
         Generation::None => return,
         Generation::Spec => field::get(new, &["spec"]) != field::get(old, &["spec"]),
         Generation::Content => content_differs(kind, new, old),
     };
+
     let changed = changed
         || of(kind)
             .counted_metadata
             .is_some_and(|part| field::get(new, &["metadata", part]) != field::get(old, &["metadata", part]));
+
     let generation = field::int(old, &["metadata", "generation"]).unwrap_or(0) + i64::from(changed);
     if generation > 0 {
         field::set(new, &["metadata", "generation"], generation);

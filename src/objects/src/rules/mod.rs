@@ -1,4 +1,8 @@
-//! Defaults and validation: of built-in kinds by tables and hooks, of custom kinds by their schema and CEL.
+//! Defaults and validation of objects.
+//!
+//! Built-in kinds get theirs from tables and from the functions in [`hooks`]. Custom kinds get theirs from the schema
+//! and
+//! the CEL rules of their CustomResourceDefinition.
 
 mod alphabet;
 pub mod cel;

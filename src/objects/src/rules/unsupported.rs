@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::kinds::{Kind, pod_spec};
 
-/// Group, kind, and what does not happen.
+/// The kinds without effect: group, kind, and the explanation in the warning.
 const KINDS: [(&str, &str, &str); 6] = [
     ("flowcontrol.apiserver.k8s.io", "FlowSchema", "requests are not classified"),
     ("flowcontrol.apiserver.k8s.io", "PriorityLevelConfiguration", "requests are not classified"),
@@ -20,10 +20,12 @@ const KINDS: [(&str, &str, &str); 6] = [
     ("resource.k8s.io", "ResourceSlice", "no devices are allocated"),
 ];
 
-/// Fields of a Pod spec, each with what follows it in its warning. A path covers every item of a list.
+/// The paths of the fields of a Pod spec that have no effect, each with the text of its warning. A path covers every
+/// item of a list.
 static POD_FIELDS: LazyLock<Vec<(Vec<String>, String)>> = LazyLock::new(|| {
     let parsed = allowance::exempt(|| yaml(include_bytes!("../../differences.yaml")));
     let table = parsed.expect("the table is valid: a test checks it").value;
+
     let fields = table.get("node").and_then(Value::as_array).into_iter().flatten().flat_map(|row| {
         let paths = field::items(&row["fields"], &[]).iter().filter_map(Value::as_str);
         paths.map(|path| {
@@ -33,14 +35,16 @@ static POD_FIELDS: LazyLock<Vec<(Vec<String>, String)>> = LazyLock::new(|| {
     fields.collect()
 });
 
-/// One warning for the kind, or one for each field that is set and has no effect.
+/// Returns one warning for the kind, or one for each field that is set and has no effect.
 #[must_use]
 pub fn warnings(kind: &Kind, object: &Value) -> Vec<String> {
     if let Some((_, name, effect)) = KINDS.iter().find(|(group, name, _)| *group == kind.group && *name == kind.kind) {
         return vec![format!("{name} has no effect here yet: {effect}")];
     }
+
     let Some(at) = pod_spec::path(kind) else { return Vec::new() };
     let Some(spec) = field::get(object, at) else { return Vec::new() };
+
     let present = POD_FIELDS.iter().filter(|(path, _)| is_set(spec, path));
     present.map(|(path, warning)| format!("{}.{} {warning}", at.join("."), path.join("."))).collect()
 }
@@ -60,6 +64,7 @@ mod tests {
         for (group, name, _) in KINDS {
             assert!(known(group, name), "{group} {name}");
         }
+
         for (group, name, at) in pod_spec::PATHS {
             let kind = registry().kind(group, "v1", name).expect("a kind");
             for (path, warning) in POD_FIELDS.iter() {
@@ -70,7 +75,7 @@ mod tests {
         }
     }
 
-    /// One warning for a kind or for each field, however often it is set; none for what works.
+    /// A kind or a field gets one warning, however often the field is set. Supported kinds and fields get none.
     #[test]
     fn one_warning_each() {
         let kind = |group, name| registry().kind(group, "v1", name).expect("a kind");
@@ -82,10 +87,13 @@ mod tests {
             "resourceClaims": [{"name": "a"}, {"name": "b"}], "activeDeadlineSeconds": 5}});
         let expected = |at: &str| [format!("{at}.resourceClaims has no effect here yet, and the Pod does not start")];
         assert_eq!(warnings(kind("", "Pod"), &pod), expected("spec"));
+
         let deployment = json!({"spec": {"template": pod}});
         assert_eq!(warnings(kind("apps", "Deployment"), &deployment), expected("spec.template.spec"));
+
         let class = warnings(kind("resource.k8s.io", "DeviceClass"), &json!({}));
         assert_eq!(class, ["DeviceClass has no effect here yet: no devices are allocated"]);
+
         assert!(warnings(kind("", "ConfigMap"), &pod).is_empty());
         assert!(warnings(kind("", "Pod"), &json!({"spec": {"containers": [{"name": "a"}]}})).is_empty());
     }

@@ -10,10 +10,12 @@ const TEMPLATE: [&str; 2] = ["spec", "template"];
 pub(super) fn deployment_defaults(object: &mut Value) {
     pod::template(object, &TEMPLATE);
     let Some(spec) = field::get_mut(object, &["spec"]) else { return };
+
     field::fill(spec, "replicas", 1);
     field::fill(spec, "strategy", json!({}));
     field::fill(spec, "revisionHistoryLimit", 10);
     field::fill(spec, "progressDeadlineSeconds", 600);
+
     if let Some(strategy) = field::get_mut(spec, &["strategy"]) {
         field::fill_text(strategy, "type", "RollingUpdate");
         if field::text(strategy, &["type"]) == Some("RollingUpdate") {
@@ -36,6 +38,7 @@ pub(super) fn replica_set_defaults(object: &mut Value) {
 pub(super) fn replication_controller_defaults(object: &mut Value) {
     pod::template(object, &TEMPLATE);
     let labels = field::get(object, &["spec", "template", "metadata", "labels"]).cloned();
+
     if let Some(spec) = field::get_mut(object, &["spec"]) {
         field::fill(spec, "replicas", 1);
         if let Some(labels) = labels {
@@ -50,9 +53,11 @@ pub(super) fn replication_controller_defaults(object: &mut Value) {
 pub(super) fn stateful_set_defaults(object: &mut Value) {
     pod::template(object, &TEMPLATE);
     let Some(spec) = field::get_mut(object, &["spec"]) else { return };
+
     field::fill(spec, "replicas", 1);
     field::fill(spec, "revisionHistoryLimit", 10);
     field::fill_text(spec, "podManagementPolicy", "OrderedReady");
+
     field::fill(spec, "updateStrategy", json!({}));
     if let Some(strategy) = field::get_mut(spec, &["updateStrategy"]) {
         if field::text_or_empty(strategy, &["type"]).is_empty() {
@@ -65,11 +70,13 @@ pub(super) fn stateful_set_defaults(object: &mut Value) {
             field::fill(rolling, "partition", 0);
         }
     }
+
     field::fill(spec, "persistentVolumeClaimRetentionPolicy", json!({}));
     if let Some(policy) = field::get_mut(spec, &["persistentVolumeClaimRetentionPolicy"]) {
         field::fill_text(policy, "whenDeleted", "Retain");
         field::fill_text(policy, "whenScaled", "Retain");
     }
+
     for claim in field::items_mut(spec, &["volumeClaimTemplates"]) {
         field::fill_text(claim, "apiVersion", "v1");
         field::fill_text(claim, "kind", "PersistentVolumeClaim");
@@ -82,6 +89,7 @@ pub(super) fn daemon_set_defaults(object: &mut Value) {
     pod::template(object, &TEMPLATE);
     let Some(spec) = field::get_mut(object, &["spec"]) else { return };
     field::fill(spec, "revisionHistoryLimit", 10);
+
     field::fill(spec, "updateStrategy", json!({}));
     if let Some(strategy) = field::get_mut(spec, &["updateStrategy"]) {
         field::fill_text(strategy, "type", "RollingUpdate");
@@ -95,7 +103,7 @@ pub(super) fn daemon_set_defaults(object: &mut Value) {
     }
 }
 
-/// Required fields, which must be present before a controller sets them.
+/// Returns the status of a new DaemonSet: the required fields, which must be present before a controller sets them.
 pub(super) fn daemon_set_status(_: &Value) -> Value {
     json!({"currentNumberScheduled": 0, "numberMisscheduled": 0, "desiredNumberScheduled": 0, "numberReady": 0})
 }

@@ -1,4 +1,4 @@
-//! Defaults of Jobs and CronJobs.
+//! Defaults of Jobs and CronJobs, and the generated selector of a Job.
 
 use quilt_values::field;
 use serde_json::{Value, json};
@@ -8,16 +8,21 @@ use super::pod;
 pub(super) fn job_defaults(object: &mut Value) {
     pod::template(object, &["spec", "template"]);
     let Some(spec) = field::get_mut(object, &["spec"]) else { return };
-    // A Job with neither runs one Pod once; one with only `parallelism` is a work queue.
+
+    // A Job with neither `completions` nor `parallelism` runs one Pod once. A Job with only `parallelism` is a work
+    // queue.
     if field::get(spec, &["completions"]).is_none() && field::get(spec, &["parallelism"]).is_none() {
         field::fill(spec, "completions", 1);
     }
     field::fill(spec, "parallelism", 1);
+
     let per_index = field::get(spec, &["backoffLimitPerIndex"]).is_some();
     field::fill(spec, "backoffLimit", if per_index { i64::from(i32::MAX) } else { 6 });
+
     field::fill(spec, "completionMode", "NonIndexed");
     field::fill(spec, "suspend", false);
     field::fill(spec, "manualSelector", false);
+
     let failure_policy = field::get(spec, &["podFailurePolicy"]).is_some();
     field::fill(spec, "podReplacementPolicy", if failure_policy { "Failed" } else { "TerminatingOrFailed" });
     failure_policy_defaults(spec);
@@ -31,19 +36,21 @@ fn failure_policy_defaults(spec: &mut Value) {
     }
 }
 
-/// A Job without labels has those of its template, including the generated ones.
+/// Generates the selector. A Job without labels then gets the labels of its template, including the generated labels.
 pub(super) fn job_prepare(new: &mut Value, old: Option<&Value>) {
     generate_selector(new, old);
+
     let labels = |path: &[&str]| field::get(new, path).filter(|labels| **labels != json!({}));
-    if let (None, Some(of_template)) =
+    if let (None, Some(template_labels)) =
         (labels(&["metadata", "labels"]), labels(&["spec", "template", "metadata", "labels"]))
     {
-        let labels = of_template.clone();
+        let labels = template_labels.clone();
         field::set(new, &["metadata", "labels"], labels);
     }
 }
 
-/// A new Job selects its Pods by its own uid, so that two Jobs never share one.
+/// Makes a new Job select its Pods by its own uid, so that two Jobs never share a Pod. An update that omits the
+/// selector keeps the old selector and its labels.
 fn generate_selector(new: &mut Value, old: Option<&Value>) {
     if let Some(old) = old {
         if field::get(new, &["spec", "selector"]).is_none() {
@@ -57,9 +64,11 @@ fn generate_selector(new: &mut Value, old: Option<&Value>) {
         }
         return;
     }
+
     if field::flag(new, &["spec", "manualSelector"]) || field::get(new, &["spec"]).is_none() {
         return;
     }
+
     let uid = field::text_or_empty(new, &["metadata", "uid"]).to_owned();
     let name = field::text_or_empty(new, &["metadata", "name"]).to_owned();
     for label in JOB_LABELS {
@@ -76,10 +85,12 @@ pub const JOB_LABELS: [&str; 4] =
 pub(super) fn cron_job_defaults(object: &mut Value) {
     pod::template(object, &["spec", "jobTemplate", "spec", "template"]);
     let Some(spec) = field::get_mut(object, &["spec"]) else { return };
+
     field::fill_text(spec, "concurrencyPolicy", "Allow");
     field::fill(spec, "suspend", false);
     field::fill(spec, "successfulJobsHistoryLimit", 3);
     field::fill(spec, "failedJobsHistoryLimit", 1);
+
     if let Some(job) = field::get_mut(spec, &["jobTemplate", "spec"]) {
         failure_policy_defaults(job);
     }

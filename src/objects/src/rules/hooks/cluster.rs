@@ -1,4 +1,5 @@
-//! Defaults of policies, autoscalers, role bindings, webhooks and resource definitions.
+//! Defaults of network policies, CSI drivers, autoscalers, priorities and flow control, role bindings, webhooks and
+//! CustomResourceDefinitions.
 
 use quilt_values::field;
 use serde_json::{Value, json};
@@ -14,6 +15,7 @@ pub(super) fn network_policy_defaults(object: &mut Value) {
             }
         }
     }
+
     if field::items(spec, &["policyTypes"]).is_empty() {
         let egress = !field::items(spec, &["egress"]).is_empty();
         let types = if egress { json!(["Ingress", "Egress"]) } else { json!(["Ingress"]) };
@@ -28,20 +30,24 @@ pub(super) fn csi_driver_defaults(object: &mut Value) {
         field::fill(spec, flag, false);
     }
     field::fill(spec, "fsGroupPolicy", "ReadWriteOnceWithFSType");
+
     if field::items(spec, &["volumeLifecycleModes"]).is_empty() {
         field::set(spec, &["volumeLifecycleModes"], json!(["Persistent"]));
     }
 }
 
-/// Both versions. `v2` has a list of metrics, which defaults to 80 % CPU utilization.
+/// Sets the defaults of both versions of a HorizontalPodAutoscaler. `v2` has a list of metrics, which defaults to 80 %
+/// CPU utilization.
 pub(super) fn autoscaler_defaults(object: &mut Value) {
     let is_v1 = field::text(object, &["apiVersion"]) == Some("autoscaling/v1");
     let Some(spec) = field::get_mut(object, &["spec"]) else { return };
     field::fill(spec, "minReplicas", 1);
+
     if !is_v1 && field::items(spec, &["metrics"]).is_empty() {
         let target = json!({"type": "Utilization", "averageUtilization": 80});
         field::set(spec, &["metrics"], json!([{"type": "Resource", "resource": {"name": "cpu", "target": target}}]));
     }
+
     if let Some(behavior) = field::get_mut(spec, &["behavior"]) {
         let percent = json!({"type": "Percent", "value": 100, "periodSeconds": 15});
         let pods = json!({"type": "Pods", "value": 4, "periodSeconds": 15});
@@ -58,7 +64,7 @@ pub(super) fn autoscaler_defaults(object: &mut Value) {
     }
 }
 
-/// What was requested never changes.
+/// Keeps the stored spec of a CertificateSigningRequest, which never changes.
 pub(super) fn signing_request_prepare(request: &mut Value, old: Option<&Value>) {
     if let Some(old) = old {
         field::keep(request, old, &["spec"]);
@@ -87,12 +93,14 @@ pub(super) fn priority_level_defaults(object: &mut Value) {
     if field::text(spec, &["type"]) == Some("Exempt") {
         field::fill(spec, "exempt", json!({}));
     }
+
     for (kind, shares) in [("exempt", 0), ("limited", 30)] {
         if let Some(level) = field::get_mut(spec, &[kind]) {
             field::fill(level, "nominalConcurrencyShares", shares);
             field::fill(level, "lendablePercent", 0);
         }
     }
+
     if let Some(queuing) = field::get_mut(spec, &["limited", "limitResponse", "queuing"]) {
         fill_number(queuing, "handSize", 8);
         fill_number(queuing, "queues", 64);
@@ -104,6 +112,7 @@ pub(super) fn binding_defaults(object: &mut Value) {
     if let Some(reference) = field::get_mut(object, &["roleRef"]) {
         field::fill_text(reference, "apiGroup", RBAC);
     }
+
     for subject in field::items_mut(object, &["subjects"]) {
         if matches!(field::text_or_empty(subject, &["kind"]), "User" | "Group") {
             field::fill_text(subject, "apiGroup", RBAC);
@@ -118,6 +127,7 @@ pub(super) fn webhook_defaults(object: &mut Value) {
         field::fill(webhook, "namespaceSelector", json!({}));
         field::fill(webhook, "objectSelector", json!({}));
         field::fill(webhook, "timeoutSeconds", 10);
+
         if let Some(service) = field::get_mut(webhook, &["clientConfig", "service"]) {
             field::fill(service, "port", 443);
         }
@@ -140,8 +150,11 @@ pub(super) fn definition_defaults(object: &mut Value) {
     if let Some(service) = field::get_mut(spec, &["conversion", "webhook", "clientConfig", "service"]) {
         field::fill(service, "port", 443);
     }
+
     let kind = field::text_or_empty(spec, &["names", "kind"]).to_owned();
-    if let Some(names) = field::get_mut(spec, &["names"]).filter(|_| !kind.is_empty()) {
+    if let Some(names) = field::get_mut(spec, &["names"])
+        && !kind.is_empty()
+    {
         field::fill_text(names, "singular", &kind.to_lowercase());
         field::fill_text(names, "listKind", &format!("{kind}List"));
     }
@@ -151,6 +164,7 @@ pub(super) fn definition_defaults(object: &mut Value) {
 pub(super) fn definition_prepare(new: &mut Value, _: Option<&Value>) {
     let versions = field::items(new, &["spec", "versions"]).iter();
     let storage = versions.filter(|version| field::flag(version, &["storage"])).find_map(|version| version.get("name"));
+
     let stored = ["status", "storedVersions"];
     if let Some(storage) = storage.cloned().filter(|storage| !field::items(new, &stored).contains(storage)) {
         field::push(new, &stored, storage);

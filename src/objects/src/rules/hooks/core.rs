@@ -7,14 +7,15 @@ use serde_json::{Value, json};
 
 use super::pod;
 
-/// Every namespace has its name as a label, for selectors.
+/// Gives a namespace its name as a label, so that selectors can match it.
 pub(super) fn namespace_defaults(object: &mut Value) {
     if let Some(name) = field::text(object, &["metadata", "name"]).filter(|name| !name.is_empty()).map(str::to_owned) {
         field::set(object, &["metadata", "labels", "kubernetes.io/metadata.name"], name);
     }
 }
 
-/// A namespace has a finalizer until its content is deleted. `spec.finalizers` changes only through `finalize`.
+/// Gives a new namespace the finalizer that stays until its content is deleted. On update, keeps `spec.finalizers`,
+/// which changes only through the `finalize` subresource.
 pub(super) fn namespace_prepare(new: &mut Value, old: Option<&Value>) {
     match old {
         Some(old) => field::keep(new, old, &["spec", "finalizers"]),
@@ -35,6 +36,7 @@ pub(super) fn node_defaults(object: &mut Value) {
             pod::quantities(amounts);
         }
     }
+
     if field::get(object, &["status", "allocatable"]).is_none()
         && let Some(capacity) = field::get(object, &["status", "capacity"]).cloned()
     {
@@ -47,7 +49,7 @@ pub(super) fn secret_defaults(object: &mut Value) {
     merge_string_data(object);
 }
 
-/// `stringData` is write-only: it is merged into `data`.
+/// Merges `stringData`, which is write-only, into `data`.
 pub(super) fn merge_string_data(object: &mut Value) {
     let Some(Value::Object(texts)) = field::remove(object, &["stringData"]) else { return };
     if let Some(data) = field::ensure_map(object, &["data"]) {
@@ -61,6 +63,7 @@ pub(super) fn persistent_volume_defaults(object: &mut Value) {
     let Some(spec) = field::get_mut(object, &["spec"]) else { return };
     field::fill_text(spec, "persistentVolumeReclaimPolicy", "Retain");
     field::fill(spec, "volumeMode", "Filesystem");
+
     if let Some(capacity) = field::get_mut(spec, &["capacity"]) {
         pod::quantities(capacity);
     }
@@ -88,7 +91,8 @@ pub(super) fn quota_defaults(object: &mut Value) {
     }
 }
 
-/// For containers, default limits default to the maxima, and default requests to the default limits, then to the minima.
+/// Sets the defaults of a LimitRange. For containers, default limits default to the maxima, and default requests to the
+/// default limits, then to the minima.
 pub(super) fn limit_range_defaults(object: &mut Value) {
     for limit in field::items_mut(object, &["spec", "limits"]) {
         for list in ["default", "defaultRequest", "max", "min", "maxLimitRequestRatio"] {
@@ -96,9 +100,11 @@ pub(super) fn limit_range_defaults(object: &mut Value) {
                 pod::quantities(amounts);
             }
         }
+
         if field::text(limit, &["type"]) != Some("Container") {
             continue;
         }
+
         for (target, sources) in [("default", ["max"].as_slice()), ("defaultRequest", &["default", "min"])] {
             for source in sources {
                 let Some(amounts) = field::map(limit, &[source]).cloned() else { continue };

@@ -1,6 +1,7 @@
-//! What Pods and workloads get from their other fields, from feature level 2 on.
+//! Values that Pods and workloads derive from their other fields, once the cluster has feature level 2.
 //!
-//! Unlike defaults, these values are never added to what is stored: that would start rollouts, and change running Pods.
+//! Unlike defaults, these values are never added to objects that are already stored: that would start rollouts, and
+//! change running Pods.
 
 use std::collections::HashSet;
 
@@ -14,24 +15,29 @@ use crate::kinds::{Kind, pod_spec};
 const APP_ARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
 const TEMPLATE_GENERATION: [&str; 3] = ["metadata", "annotations", "deprecated.daemonset.template.generation"];
 
+/// Whether `kind` is the built-in kind `name`, which must be a kind with a Pod spec.
 fn is(kind: &Kind, name: &str) -> bool {
     kind.kind == name && pod_spec::path(kind).is_some()
 }
 
-/// As [`super::prepare_for_create`], for the object of a client.
+/// Runs [`super::prepare_for_create`] on an object that a client sent, and sets the derived values.
 pub(crate) fn prepare_for_create(kind: &Kind, object: &mut Value) {
     complete_pod(kind, object);
+
     if is(kind, "DaemonSet") {
         let sent = field::text(object, &TEMPLATE_GENERATION).and_then(|text| text.parse::<i64>().ok());
         field::set(object, &TEMPLATE_GENERATION, sent.unwrap_or(1).max(1).to_string());
     }
+
     let sent = is(kind, "Job").then(|| object["spec"].clone());
     super::prepare_for_create(kind, object);
-    // It gets its first generation with its first change.
+
+    // A CSIDriver gets its first generation with its first change.
     if kind.custom.is_none() && kind.kind == "CSIDriver" {
         field::remove(object, &["metadata", "generation"]);
     }
-    // What a Job says in place of the generated selector and labels stays, so that validation can refuse it.
+
+    // A Job keeps the client's own values of the generated selector and labels, so that validation can refuse them.
     if let Some(sent) = sent {
         let labels = JOB_LABELS.map(|label| vec!["template", "metadata", "labels", label]);
         let selected = field::map(&sent, &["selector", "matchLabels"]).into_iter().flatten();
@@ -44,7 +50,7 @@ pub(crate) fn prepare_for_create(kind: &Kind, object: &mut Value) {
     }
 }
 
-/// Comes before [`super::prepare_for_update`].
+/// Sets the derived values for an update. Must run before [`super::prepare_for_update`].
 pub(crate) fn complete_update(kind: &Kind, new: &mut Value, old: &Value, part: UpdatedPart) {
     if is(kind, "Pod") {
         keep_derived(kind, new, old);
@@ -57,7 +63,7 @@ pub(crate) fn complete_update(kind: &Kind, new: &mut Value, old: &Value, part: U
     } else if is(kind, "DaemonSet") && part == UpdatedPart::Main {
         let before = field::text(old, &TEMPLATE_GENERATION).and_then(|text| text.parse::<i64>().ok());
         let has_changed = field::at(new, &["spec", "template"]) != field::at(old, &["spec", "template"]);
-        // One that is older than the annotation gets it with its next template.
+        // A DaemonSet that is older than the annotation gets it when its template next changes.
         if before.is_some() || has_changed {
             let generation = before.unwrap_or(1).saturating_add(i64::from(has_changed));
             field::set(new, &TEMPLATE_GENERATION, generation.to_string());
@@ -70,13 +76,16 @@ pub(crate) fn complete_pod(kind: &Kind, pod: &mut Value) {
     if !is(kind, "Pod") {
         return;
     }
+
     let metadata = pod["metadata"].as_object();
     let [labels, annotations] =
         ["labels", "annotations"].map(|field| metadata.and_then(|all| all.get(field)).cloned().unwrap_or_default());
     let Some(spec) = field::get_mut(pod, &["spec"]) else { return };
+
     if field::int(spec, &["terminationGracePeriodSeconds"]).is_some_and(i64::is_negative) {
         field::set(spec, &["terminationGracePeriodSeconds"], 1);
     }
+
     for rule in ["podAffinity", "podAntiAffinity"] {
         for term in field::items_mut(spec, &["affinity", rule, "requiredDuringSchedulingIgnoredDuringExecution"]) {
             merge_label_keys(term, &labels);
@@ -89,6 +98,7 @@ pub(crate) fn complete_pod(kind: &Kind, pod: &mut Value) {
     for constraint in field::items_mut(spec, &["topologySpreadConstraints"]) {
         merge_label_keys(constraint, &labels);
     }
+
     if annotations.is_object() && field::at(spec, &["os", "name"]) != "windows" {
         set_app_armor_profiles(spec, &annotations);
     }
@@ -97,12 +107,14 @@ pub(crate) fn complete_pod(kind: &Kind, pod: &mut Value) {
     }
 }
 
-/// The manifest of a Pod can be applied again, although the Pod has more.
+/// Keeps the stored fields that differ from the update only by derived values, so that a Pod's manifest can be applied
+/// again.
 fn keep_derived(kind: &Kind, new: &mut Value, old: &Value) {
     const FIELDS: [&str; 4] = ["affinity", "topologySpreadConstraints", "resources", "terminationGracePeriodSeconds"];
     if FIELDS.iter().all(|field| field::at(new, &["spec", field]) == field::at(old, &["spec", field])) {
         return;
     }
+
     let mut derived = new.clone();
     field::keep(&mut derived, old, &["metadata", "labels"]);
     complete_pod(kind, &mut derived);
@@ -119,6 +131,7 @@ fn merge_label_keys(term: &mut Value, labels: &Value) {
     if field::get(term, &["labelSelector"]).is_none() {
         return;
     }
+
     // A Pod may be completed twice, and may be a copy of another.
     let known: HashSet<&Value> = field::items(term, &EXPRESSIONS).iter().collect();
     let mut added = Vec::new();
@@ -129,15 +142,18 @@ fn merge_label_keys(term: &mut Value, labels: &Value) {
         });
         added.extend(merged.filter(|expression| !known.contains(expression)));
     }
+
     for expression in added {
         field::push(term, &EXPRESSIONS, expression);
     }
 }
 
-/// A container gets the profile that an annotation names, unless it has that one from its Pod.
+/// Gives each container the AppArmor profile that its annotation names, unless the container has a profile or inherits
+/// that same profile from its Pod.
 fn set_app_armor_profiles(spec: &mut Value, annotations: &Value) {
     const PROFILE: [&str; 2] = ["securityContext", "appArmorProfile"];
-    let of_pod = field::get(spec, &PROFILE).cloned();
+    let pod_profile = field::get(spec, &PROFILE).cloned();
+
     for list in CONTAINER_LISTS {
         for container in field::items_mut(spec, &[list]) {
             let key = format!("{APP_ARMOR}{}", field::text_or_empty(container, &["name"]));
@@ -150,14 +166,15 @@ fn set_app_armor_profiles(spec: &mut Value, annotations: &Value) {
                     None => continue,
                 },
             };
-            if field::get(container, &PROFILE).is_none() && of_pod.as_ref() != Some(&profile) {
+            if field::get(container, &PROFILE).is_none() && pod_profile.as_ref() != Some(&profile) {
                 field::set(container, &PROFILE, profile);
             }
         }
     }
 }
 
-/// A Pod with limits of its own requests what its containers do, or else these limits.
+/// Completes the Pod-level resources. If the Pod has limits, a missing request defaults to the request of its
+/// containers, or else to the limit.
 fn complete_pod_resources(spec: &mut Value) {
     let is_huge = |name: &str| name.starts_with("hugepages-");
     let mut requests = List::Requests.of(spec);
@@ -165,17 +182,20 @@ fn complete_pod_resources(spec: &mut Value) {
     if requests.is_empty() && limits.is_empty() {
         return;
     }
+
     limits.add_missing(&List::Limits.of_containers(spec).filtered(|name, _| is_huge(name) && !requests.has(name)));
     if limits.is_empty() {
         return;
     }
+
     requests.add_missing(&List::Requests.of_containers(spec).filtered(|name, _| matches!(name, "cpu" | "memory")));
     requests.add_missing(&limits.filtered(|name, _| amounts::is_pod_level(name)));
+
     field::set(spec, &["resources", "limits"], limits.to_value());
     field::set(spec, &["resources", "requests"], requests.to_value());
 }
 
-/// `podIP` is the first of `podIPs`, and wins if they differ. The class of service stays if a client omits it.
+/// Makes `podIP` the first of `podIPs`; `podIP` wins if they differ. Keeps `qosClass` if a client omits it.
 fn complete_status(status: &mut Value, old: &Value) {
     let own = field::text(status, &["podIP"]);
     let first = field::items(status, &["podIPs"]).first();
@@ -186,6 +206,7 @@ fn complete_status(status: &mut Value, old: &Value) {
         (None, Some(first)) => field::set(status, &["podIP"], first),
         _ => {}
     }
+
     if field::get(status, &["qosClass"]).is_none() {
         field::keep(status, old, &["qosClass"]);
     }
@@ -206,13 +227,16 @@ mod tests {
         let pods = kind("", "Pod");
         let sent = json!({"metadata": {"labels": {"track": "a"}},
             "spec": {"topologySpreadConstraints": [{"labelSelector": {}, "matchLabelKeys": ["track", "other"]}]}});
+
         let mut stored = sent.clone();
         complete_pod(pods, &mut stored);
         complete_pod(pods, &mut stored);
+
         assert_eq!(
             stored["spec"]["topologySpreadConstraints"][0]["labelSelector"],
             json!({"matchExpressions": [{"key": "track", "operator": "In", "values": ["a"]}]})
         );
+
         for old in [&stored, &sent] {
             let mut again = sent.clone();
             complete_update(pods, &mut again, old, UpdatedPart::Main);

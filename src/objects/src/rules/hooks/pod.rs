@@ -1,4 +1,5 @@
-//! Defaults of Pods and Pod templates, as upstream, and the status of a new Pod.
+//! Kubernetes' defaults of Pods and Pod templates, the fields that an update of a Pod keeps, and the status of a new
+//! Pod.
 
 use quilt_values::amounts::quality_of_service;
 use quilt_values::field;
@@ -14,11 +15,12 @@ use crate::rules::system_objects;
 
 pub(crate) const CONTAINER_LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
 
-/// Defaults of a Pod: those of a pod spec, and those that templates do not get.
+/// Sets the defaults of a Pod: the defaults of every Pod spec, and some that templates do not get.
 pub(super) fn defaults(pod: &mut Value) {
     let Some(spec) = field::get_mut(pod, &["spec"]) else { return };
     default_service_account(spec);
-    pod_spec(spec);
+    pod_spec_defaults(spec);
+
     field::fill(spec, "enableServiceLinks", true);
     default_host_ports(spec);
     for list in CONTAINER_LISTS {
@@ -28,12 +30,15 @@ pub(super) fn defaults(pod: &mut Value) {
     }
 }
 
-/// Ports of a Pod in the host's network are ports of the host. Templates do not get this default any more, but those that
-/// earlier releases have stored have it. So it is set on both sides before templates are compared.
+/// Defaults each `hostPort` to the `containerPort` if the Pod uses the host's network.
+///
+/// Templates do not get this default, but templates that earlier releases stored have it. So callers set it on both
+/// templates before they compare them.
 pub fn default_host_ports(spec: &mut Value) {
     if !field::flag(spec, &["hostNetwork"]) {
         return;
     }
+
     for list in CONTAINER_LISTS {
         for container in field::items_mut(spec, &[list]) {
             for port in field::items_mut(container, &["ports"]) {
@@ -53,7 +58,8 @@ pub fn default_service_account(spec: &mut Value) {
     }
 }
 
-/// A Pod without its own tolerations stays on an unavailable node for the grace period of the cluster.
+/// Adds tolerations that keep a Pod on an unready or unreachable node for `grace_secs`, unless it tolerates these
+/// taints already.
 pub fn default_tolerations(spec: &mut Value, grace_secs: u64) {
     for taint in [TAINT_NOT_READY, TAINT_UNREACHABLE] {
         if !tolerates(spec, taint) {
@@ -73,21 +79,22 @@ fn tolerates(spec: &Value, taint: &str) -> bool {
     })
 }
 
-/// Defaults of the pod template at `path`.
+/// Sets the defaults of the Pod template at `path`.
 pub(super) fn template(object: &mut Value, path: &[&str]) {
     if let Some(spec) = field::get_mut(object, path).and_then(|template| template.get_mut("spec"))
         && spec.is_object()
     {
-        pod_spec(spec);
+        pod_spec_defaults(spec);
     }
 }
 
-fn pod_spec(spec: &mut Value) {
+fn pod_spec_defaults(spec: &mut Value) {
     field::fill_text(spec, "dnsPolicy", "ClusterFirst");
     field::fill_text(spec, "restartPolicy", "Always");
     field::fill(spec, "securityContext", json!({}));
     field::fill(spec, "terminationGracePeriodSeconds", 30);
     field::fill_text(spec, "schedulerName", "default-scheduler");
+
     // `serviceAccount` is the deprecated name of `serviceAccountName`; both always have the same value.
     let account =
         ["serviceAccountName", "serviceAccount"].iter().find_map(|key| field::text(spec, &[key])).map(str::to_owned);
@@ -96,29 +103,32 @@ fn pod_spec(spec: &mut Value) {
         let account = field::text_or_empty(spec, &["serviceAccountName"]).to_owned();
         field::set(spec, &["serviceAccount"], account);
     }
+
     for list in CONTAINER_LISTS {
-        for one in field::items_mut(spec, &[list]) {
-            container(one);
+        for container in field::items_mut(spec, &[list]) {
+            container_defaults(container);
         }
     }
-    for one in field::items_mut(spec, &["volumes"]) {
-        volume(one);
+    for volume in field::items_mut(spec, &["volumes"]) {
+        volume_defaults(volume);
     }
     if let Some(overhead) = field::get_mut(spec, &["overhead"]) {
         quantities(overhead);
     }
 }
 
+/// The default lifetime of a projected service account token.
 const TOKEN_SECS: i64 = 3600;
 
-/// Sets the defaults of volumes that level 3 has changed.
+/// Sets the defaults of volumes that depend on whether the cluster has feature level 3.
 pub(crate) fn complete_volumes(kind: &crate::kinds::Kind, object: &mut Value, rules: Rules) {
     let Some(spec) = pod_spec::path(kind).and_then(|path| field::get_mut(object, path)) else { return };
+
     for volume in field::items_mut(spec, &["volumes"]) {
         if rules < Rules::LEVEL_3 {
             let sources = field::items_mut(volume, &["projected", "sources"]).iter_mut();
             let tokens = sources.filter_map(|source| field::get_mut(source, &["serviceAccountToken"]));
-            tokens.for_each(|token| positive(token, "expirationSeconds", TOKEN_SECS));
+            tokens.for_each(|token| fill_if_zero(token, "expirationSeconds", TOKEN_SECS));
         } else if let Some(image) = field::get_mut(volume, &["image"]) {
             fill_pull_policy(image, "reference", "pullPolicy");
         }
@@ -130,19 +140,22 @@ fn fill_pull_policy(holder: &mut Value, image: &str, policy: &str) {
     field::fill_text(holder, policy, default);
 }
 
-fn container(container: &mut Value) {
+fn container_defaults(container: &mut Value) {
     fill_pull_policy(container, "image", "imagePullPolicy");
     field::fill_text(container, "terminationMessagePath", "/dev/termination-log");
     field::fill_text(container, "terminationMessagePolicy", "File");
+
     field::fill(container, "resources", json!({}));
     for group in ["requests", "limits"] {
         if let Some(amounts) = field::get_mut(container, &["resources", group]) {
             quantities(amounts);
         }
     }
+
     for port in field::items_mut(container, &["ports"]) {
         field::fill_text(port, "protocol", "TCP");
     }
+
     for variable in field::items_mut(container, &["env"]) {
         if let Some(reference) = field::get_mut(variable, &["valueFrom", "fieldRef"]) {
             field::fill_text(reference, "apiVersion", "v1");
@@ -151,35 +164,37 @@ fn container(container: &mut Value) {
             field::fill(reference, "divisor", "0");
         }
     }
+
     for name in ["livenessProbe", "readinessProbe", "startupProbe"] {
         if let Some(probe) = field::get_mut(container, &[name]) {
             for (key, value) in
                 [("timeoutSeconds", 1), ("periodSeconds", 10), ("successThreshold", 1), ("failureThreshold", 3)]
             {
-                positive(probe, key, value);
+                fill_if_zero(probe, key, value);
             }
-            http_get(probe);
+            http_get_defaults(probe);
             if let Some(grpc) = field::get_mut(probe, &["grpc"]) {
                 field::fill(grpc, "service", "");
             }
         }
     }
+
     for hook in ["postStart", "preStop"] {
         if let Some(handler) = field::get_mut(container, &["lifecycle", hook]) {
-            http_get(handler);
+            http_get_defaults(handler);
         }
     }
 }
 
 /// Sets a number that is absent or 0.
-fn positive(map: &mut Value, key: &str, value: i64) {
+fn fill_if_zero(map: &mut Value, key: &str, value: i64) {
     field::fill(map, key, value);
     if field::int(map, &[key]) == Some(0) {
         field::set(map, &[key], value);
     }
 }
 
-fn http_get(handler: &mut Value) {
+fn http_get_defaults(handler: &mut Value) {
     if let Some(get) = field::get_mut(handler, &["httpGet"]) {
         field::fill_text(get, "path", "/");
         field::fill_text(get, "scheme", "HTTP");
@@ -192,18 +207,21 @@ fn is_latest(image: &str) -> bool {
     if image.contains('@') {
         return false;
     }
+
     let name = image.strip_suffix(":latest").unwrap_or(image);
     let is_registry = |host: &str| {
         (host.contains(['.', ':']) || host.contains(char::is_uppercase))
             && host.chars().all(|letter| letter.is_ascii_alphanumeric() || ".-:[]".contains(letter))
     };
     let path = name.split_once('/').filter(|(host, _)| is_registry(host)).map_or(name, |(_, path)| path);
+
     let is_end = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit();
     let is_part = |part: &str| {
         part.starts_with(is_end)
             && part.ends_with(is_end)
             && part.chars().all(|letter| is_end(letter) || "._-".contains(letter))
     };
+
     let is_id = image.len() == 64 && image.bytes().all(|byte| byte.is_ascii_hexdigit());
     path.len() <= 255 && !is_id && path.split('/').all(is_part)
 }
@@ -225,41 +243,47 @@ pub(super) fn quantities(amounts: &mut Value) {
     }
 }
 
-fn volume(volume: &mut Value) {
+fn volume_defaults(volume: &mut Value) {
     const MODE: i64 = 0o644;
     if volume.as_object().is_some_and(|map| map.iter().all(|(key, value)| key == "name" || value.is_null())) {
         field::fill(volume, "emptyDir", json!({}));
     }
+
     for source in ["secret", "configMap", "downwardAPI", "projected"] {
         if let Some(source) = field::get_mut(volume, &[source]) {
             field::fill(source, "defaultMode", MODE);
-            field_references(source);
+            field_reference_defaults(source);
         }
     }
+
     for source in field::items_mut(volume, &["projected", "sources"]) {
         if let Some(token) = field::get_mut(source, &["serviceAccountToken"]) {
             field::fill(token, "expirationSeconds", TOKEN_SECS);
         }
         if let Some(downward) = field::get_mut(source, &["downwardAPI"]) {
-            field_references(downward);
+            field_reference_defaults(downward);
         }
     }
+
     if let Some(size) = field::get_mut(volume, &["emptyDir", "sizeLimit"])
         && let Ok(quantity) = Quantity::from_value(size)
     {
         *size = quantity.to_string().into();
     }
+
     if let Some(claim) = field::get_mut(volume, &["ephemeral", "volumeClaimTemplate", "spec"]) {
         field::fill_text(claim, "volumeMode", "Filesystem");
     }
+
     volume_source(volume);
 }
 
-/// Defaults of the volume sources that Pods and PersistentVolumes share.
+/// Sets the defaults of the volume sources that Pods and PersistentVolumes share.
 pub(super) fn volume_source(volume: &mut Value) {
     if let Some(path) = field::get_mut(volume, &["hostPath"]) {
         field::fill(path, "type", "");
     }
+
     let table: [(&str, &[(&str, &str)]); 4] = [
         ("iscsi", &[("iscsiInterface", "default")]),
         ("rbd", &[("pool", "rbd"), ("user", "admin"), ("keyring", "/etc/ceph/keyring")]),
@@ -273,12 +297,13 @@ pub(super) fn volume_source(volume: &mut Value) {
             }
         }
     }
+
     if let Some(disk) = field::get_mut(volume, &["azureDisk"]) {
         field::fill(disk, "readOnly", false);
     }
 }
 
-fn field_references(source: &mut Value) {
+fn field_reference_defaults(source: &mut Value) {
     for item in field::items_mut(source, &["items"]) {
         if let Some(reference) = field::get_mut(item, &["fieldRef"]) {
             field::fill_text(reference, "apiVersion", "v1");
@@ -289,8 +314,11 @@ fn field_references(source: &mut Value) {
     }
 }
 
-/// Ephemeral containers change only through their own subresource. What a new Pod got from the cluster, such as its
-/// priority, its tolerations of unavailable nodes and its access to the API, stays if an update omits it.
+/// Keeps the fields of a Pod that an ordinary update must not lose.
+///
+/// Ephemeral containers change only through their own subresource. The fields that admission added to the new Pod, such
+/// as
+/// its priority, its tolerations of unavailable nodes and its API access volume, stay if an update omits them.
 pub(super) fn prepare(new: &mut Value, old: Option<&Value>) {
     let Some(old) = old else { return };
     field::keep(new, old, &["spec", "ephemeralContainers"]);
@@ -299,9 +327,11 @@ pub(super) fn prepare(new: &mut Value, old: Option<&Value>) {
             field::keep(new, old, &["spec", field]);
         }
     }
+
     if let (Some(new), Some(old)) = (field::get_mut(new, &["spec"]), field::get(old, &["spec"])) {
         api_access::keep(new, old);
     }
+
     for toleration in field::items(old, &["spec", "tolerations"]) {
         let taint = field::text_or_empty(toleration, &["key"]);
         if [TAINT_NOT_READY, TAINT_UNREACHABLE].contains(&taint) && !tolerates(&new["spec"], taint) {
@@ -310,7 +340,8 @@ pub(super) fn prepare(new: &mut Value, old: Option<&Value>) {
     }
 }
 
-/// Takes what a resize may change. A list with other containers is taken as a whole, and validation refuses it.
+/// Copies the fields that a resize may change from `sent`. A list with other containers is copied as a whole, so that
+/// validation refuses it.
 pub(super) fn take_resources(pod: &mut Value, sent: &Value) {
     field::keep(pod, sent, &["spec", "resources"]);
     for list in ["containers", "initContainers"] {
@@ -320,6 +351,7 @@ pub(super) fn take_resources(pod: &mut Value, sent: &Value) {
             field::keep(pod, sent, &["spec", list]);
             continue;
         }
+
         for (container, sent) in own.iter_mut().zip(others) {
             field::keep(container, sent, &["resources"]);
             field::keep(container, sent, &["resizePolicy"]);
@@ -327,7 +359,8 @@ pub(super) fn take_resources(pod: &mut Value, sent: &Value) {
     }
 }
 
-/// The status of a new Pod. The scheduler does not see one with gates.
+/// Returns the status of a new Pod. A Pod with scheduling gates gets its condition here, since the scheduler does not
+/// see it.
 #[must_use]
 pub fn initial_status(pod: &Value) -> Value {
     let mut status = json!({"phase": "Pending", "qosClass": quality_of_service(pod)});
@@ -339,5 +372,6 @@ pub fn initial_status(pod: &Value) -> Value {
         });
         field::push(&mut status, &["conditions"], gated);
     }
+
     status
 }

@@ -8,9 +8,11 @@ use serde_json::{Value, json};
 
 use crate::kinds::{Kind, crd};
 
-/// The replicas of a custom object without any, in the Scale that a patch is applied to.
+/// The placeholder for the replicas of a custom object that has none, in the Scale that a patch is applied to.
 const UNSET: i64 = i32::MIN as i64;
 
+/// Returns the Scale of `object`.
+///
 /// # Errors
 /// A custom object without replicas at the path in its definition, or with a value of the wrong type.
 pub fn read(kind: &Kind, object: &Value) -> Result<Value, Status> {
@@ -24,7 +26,7 @@ pub fn read(kind: &Kind, object: &Value) -> Result<Value, Status> {
     }
 }
 
-/// The Scale that a patch is applied to. Unlike for [`read`], the object needs no replicas.
+/// Returns the Scale that a patch is applied to. Unlike [`read`], this accepts an object without replicas.
 ///
 /// # Errors
 /// A value of the wrong type in a custom object.
@@ -35,10 +37,12 @@ pub fn before_patch(kind: &Kind, object: &Value) -> Result<Value, Status> {
             field::set(&mut metadata, &[field], value.clone());
         }
     }
+
     let (replicas, status) = match custom_scale(kind) {
         Some(custom) => custom_values(custom, object).map_err(|problem| Status::internal(&problem))?,
         None => built_in_values(kind, object),
     };
+
     Ok(
         json!({"kind": "Scale", "apiVersion": "autoscaling/v1", "metadata": metadata, "spec": {"replicas": replicas}, "status": status}),
     )
@@ -48,24 +52,29 @@ fn custom_scale(kind: &Kind) -> Option<&crd::Scale> {
     kind.custom.as_ref()?.scale.as_ref()
 }
 
+/// Returns `spec.replicas` and the status of the Scale of a built-in object.
 fn built_in_values(kind: &Kind, object: &Value) -> (i64, Value) {
     let replicas = field::int(object, &["spec", "replicas"]).unwrap_or(0);
     let mut status = json!({"replicas": field::int(object, &["status", "replicas"]).unwrap_or(0)});
     let ready = ["readyReplicas", "running"].iter().find_map(|field| field::int(object, &["status", field]));
     field::set(&mut status, &["readyReplicas"], ready.unwrap_or(0));
+
     let selector = selector(kind, object);
     if !selector.is_empty() {
         field::set(&mut status, &["selector"], selector);
     }
+
     (replicas, status)
 }
 
+/// Returns `spec.replicas` and the status of the Scale of a custom object.
 fn custom_values(scale: &crd::Scale, object: &Value) -> Result<(i64, Value), String> {
     let replicas = scale.replicas(&scale.spec_replicas, object)?.unwrap_or(UNSET);
     let mut status = json!({"replicas": scale.replicas(&scale.status_replicas, object)?.unwrap_or(0)});
     if let Some(selector) = scale.selector(object)?.filter(|selector| !selector.is_empty()) {
         field::set(&mut status, &["selector"], selector);
     }
+
     Ok((replicas, status))
 }
 
@@ -89,10 +98,13 @@ fn selector(kind: &Kind, object: &Value) -> String {
 pub fn write(kind: &Kind, object: &mut Value, scale: &Value) -> Result<(), Status> {
     let custom = custom_scale(kind);
     let requested = field::get(scale, &["spec", "replicas"]).cloned().unwrap_or_else(|| json!(0));
-    if let Some(custom) = custom.filter(|_| requested == json!(UNSET)) {
+    if let Some(custom) = custom
+        && requested == json!(UNSET)
+    {
         let path = custom.spec_replicas.join(".");
         return Err(Status::bad_request(format!("the spec replicas field \".{path}\" cannot be empty")));
     }
+
     let refused = |detail: &str| {
         let error = FieldError::invalid(&Path::new("spec").child("replicas"), &requested, detail);
         let scale = quilt_values::status::Resource { group: "autoscaling", plural: "scales", kind: "Scale" };
@@ -102,11 +114,13 @@ pub fn write(kind: &Kind, object: &mut Value, scale: &Value) -> Result<(), Statu
             &[error],
         )
     };
+
     let replicas = requested.as_i64().filter(|number| i32::try_from(*number).is_ok());
     let replicas = replicas.ok_or_else(|| refused("must be a 32-bit integer"))?;
     if replicas < 0 {
         return Err(refused("must be greater than or equal to 0"));
     }
+
     match custom {
         Some(custom) => {
             let path: Vec<&str> = custom.spec_replicas.iter().map(String::as_str).collect();
@@ -114,5 +128,6 @@ pub fn write(kind: &Kind, object: &mut Value, scale: &Value) -> Result<(), Statu
         }
         None => field::set(object, &["spec", "replicas"], replicas),
     }
+
     Ok(())
 }

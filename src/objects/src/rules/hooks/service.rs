@@ -9,6 +9,7 @@ pub(super) fn defaults(object: &mut Value) {
     let Some(spec) = field::get_mut(object, &["spec"]) else { return };
     field::fill_text(spec, "type", "ClusterIP");
     field::fill_text(spec, "sessionAffinity", "None");
+
     match field::text_or_empty(spec, &["sessionAffinity"]) {
         "ClientIP" => {
             if let Some(config) = field::ensure_map(spec, &["sessionAffinityConfig", "clientIP"]) {
@@ -20,6 +21,7 @@ pub(super) fn defaults(object: &mut Value) {
         }
         _ => {}
     }
+
     for port in field::items_mut(spec, &["ports"]) {
         field::fill_text(port, "protocol", "TCP");
         let target = field::get(port, &["targetPort"]);
@@ -29,6 +31,7 @@ pub(super) fn defaults(object: &mut Value) {
             field::set(port, &["targetPort"], number);
         }
     }
+
     let service_type = field::text_or_empty(spec, &["type"]).to_owned();
     let external = matches!(service_type.as_str(), "NodePort" | "LoadBalancer");
     if external || (service_type == "ClusterIP" && !field::items(spec, &["externalIPs"]).is_empty()) {
@@ -42,34 +45,38 @@ pub(super) fn defaults(object: &mut Value) {
     }
 }
 
-/// Also of Ingresses.
+/// Returns the status of a new Service or Ingress.
 pub(super) fn initial_status(_: &Value) -> Value {
     json!({"loadBalancer": {}})
 }
 
-/// Users write the endpoints of a headless Service without a selector, and may use both address families.
+/// Whether the Service is headless and has no selector. Users write its endpoints, and may use both address families.
 pub(crate) fn has_any_family(spec: &Value) -> bool {
     field::text(spec, &["clusterIP"]) == Some("None") && field::map(spec, &["selector"]).is_none_or(Map::is_empty)
 }
 
-/// Sets what depends on the stored Service.
+/// Sets the cluster IPs and the address families, and reconciles the allocated values with those of the stored Service.
 pub(super) fn finish(new: &mut Value, old: Option<&Value>) {
     let Some(spec) = field::get_mut(new, &["spec"]) else { return };
     let old = old.and_then(|old| old.get("spec"));
     if let Some(old) = old {
         keep_allocated(spec, old);
     }
+
     let ip = field::text_or_empty(spec, &["clusterIP"]).to_owned();
     // Clients that know only `clusterIP` send the old list back.
     let is_stale = old.is_some_and(|old| !is_same(spec, old, "clusterIP") && is_same(spec, old, "clusterIPs"));
     if is_stale || field::items(spec, &["clusterIPs"]).is_empty() {
-        field::set_or_remove(spec, &["clusterIPs"], (!ip.is_empty()).then(|| json!([ip])));
+        let ips = if ip.is_empty() { None } else { Some(json!([ip])) };
+        field::set_or_remove(spec, &["clusterIPs"], ips);
     }
+
     if needs_cluster_ip(spec) {
         set_families(spec, old);
     } else if matches!(field::text(spec, &["internalTrafficPolicy"]), Some("Cluster" | "Local")) {
         field::remove(spec, &["internalTrafficPolicy"]);
     }
+
     if let Some(old) = old {
         drop_unneeded(spec, old);
         if !is_balancer(spec) && field::get(new, &["status", "loadBalancer"]).is_some() {
@@ -115,19 +122,24 @@ fn keep_allocated(spec: &mut Value, old: &Value) {
     if needs_cluster_ip(spec) && needs_cluster_ip(old) && field::text_or_empty(spec, &["clusterIP"]).is_empty() {
         field::keep(spec, old, &["clusterIP"]);
     }
+
     if needs_health_check(spec)
         && needs_health_check(old)
         && field::int(spec, &["healthCheckNodePort"]).unwrap_or(0) == 0
     {
         field::keep(spec, old, &["healthCheckNodePort"]);
     }
+
     let allocates = |spec: &Value| {
         has_node_ports(spec) && (!is_balancer(spec) || field::flag(spec, &["allocateLoadBalancerNodePorts"]))
     };
     if !allocates(spec) || !allocates(old) {
         return;
     }
-    let (asked, name) = (list_node_ports(spec), |port: &Value| field::text_or_empty(port, &["name"]).to_owned());
+
+    // A port without a node port gets back the node port of its name, unless the update asks for that number elsewhere.
+    let asked = list_node_ports(spec);
+    let name = |port: &Value| field::text_or_empty(port, &["name"]).to_owned();
     let held = field::items(old, &["ports"]).iter().filter_map(|port| Some((name(port), node_port(port)?)));
     let held: BTreeMap<String, i64> = held.filter(|(_, number)| !asked.contains(number)).collect();
     for port in field::items_mut(spec, &["ports"]).iter_mut().filter(|port| node_port(port).is_none()) {
@@ -135,23 +147,31 @@ fn keep_allocated(spec: &mut Value, old: &Value) {
     }
 }
 
+/// Sets `ipFamilyPolicy` and `ipFamilies`, from the stored Service if there is one.
 fn set_families(spec: &mut Value, old: Option<&Value>) {
     let is_any = has_any_family(spec);
     let before = old.and_then(|old| field::text(old, &["ipFamilyPolicy"]));
     field::fill(spec, "ipFamilyPolicy", before.unwrap_or(if is_any { "RequireDualStack" } else { "SingleStack" }));
+
     let is_single = field::text(spec, &["ipFamilyPolicy"]) == Some("SingleStack");
     let mut families = field::items(spec, &["ipFamilies"]).to_vec();
     if is_single && old.is_some_and(|old| is_same(spec, old, "ipFamilies")) {
         families.truncate(1);
     }
+
     // Validation refuses an IPv6 address, and says why.
     if families.is_empty() && !field::text_or_empty(spec, &["clusterIP"]).contains(':') {
         families.push("IPv4".into());
     }
-    if let ([first], true) = (families.as_slice(), is_any && !is_single) {
+
+    if is_any
+        && !is_single
+        && let [first] = families.as_slice()
+    {
         let other = if *first == "IPv6" { "IPv4" } else { "IPv6" };
         families.push(other.into());
     }
+
     field::set(spec, &["ipFamilies"], families);
 }
 
@@ -164,6 +184,7 @@ fn drop_unneeded(spec: &mut Value, old: &Value) {
         (is_balancer, &["allocateLoadBalancerNodePorts", "loadBalancerClass"]),
         (is_external, &["externalTrafficPolicy"]),
     ];
+
     for (needs, fields) in table {
         let is_unneeded = needs(old) && !needs(spec);
         for field in fields {
@@ -172,6 +193,7 @@ fn drop_unneeded(spec: &mut Value, old: &Value) {
             }
         }
     }
+
     if has_node_ports(old) && !has_node_ports(spec) && list_node_ports(spec).is_subset(&list_node_ports(old)) {
         for port in field::items_mut(spec, &["ports"]) {
             field::remove(port, &["nodePort"]);

@@ -26,6 +26,7 @@ fn deployment_defaults() {
             {"name": "b", "image": "r:5000/x:1.2", "resources": {"limits": {"cpu": "1000m", "memory": "1024Mi"}}},
             {"name": "c", "image": "x@sha256:00"}],
             "volumes": [{"name": "v"}, {"name": "s", "secret": {"secretName": "s"}}]}}}});
+
     let object = defaulted(deployments, object);
     let spec = &object["spec"];
     assert_eq!(spec["replicas"], json!(1));
@@ -33,13 +34,16 @@ fn deployment_defaults() {
         spec["strategy"],
         json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": "25%", "maxUnavailable": "25%"}})
     );
-    assert_eq!((&spec["revisionHistoryLimit"], &spec["progressDeadlineSeconds"]), (&json!(10), &json!(600)));
+    assert_eq!(spec["revisionHistoryLimit"], json!(10));
+    assert_eq!(spec["progressDeadlineSeconds"], json!(600));
+
     let pod = &spec["template"]["spec"];
-    assert_eq!(
-        (&pod["restartPolicy"], &pod["dnsPolicy"], &pod["schedulerName"], &pod["terminationGracePeriodSeconds"]),
-        (&json!("Always"), &json!("ClusterFirst"), &json!("default-scheduler"), &json!(30))
-    );
+    assert_eq!(pod["restartPolicy"], json!("Always"));
+    assert_eq!(pod["dnsPolicy"], json!("ClusterFirst"));
+    assert_eq!(pod["schedulerName"], json!("default-scheduler"));
+    assert_eq!(pod["terminationGracePeriodSeconds"], json!(30));
     assert!(pod.get("enableServiceLinks").is_none(), "only pods themselves get it");
+
     let containers = pod["containers"].as_array().expect("list");
     let policies: Vec<&Value> = containers.iter().map(|container| &container["imagePullPolicy"]).collect();
     assert_eq!(policies, [&json!("Always"), &json!("IfNotPresent"), &json!("IfNotPresent")]);
@@ -54,16 +58,17 @@ fn deployment_defaults() {
         json!({"limits": {"cpu": "1", "memory": "1Gi"}}),
         "templates get no requests"
     );
+
     assert_eq!(
         pod["volumes"],
         json!([{"name": "v", "emptyDir": {}}, {"name": "s", "secret": {"secretName": "s", "defaultMode": 420}}])
     );
+
     assert_eq!(defaulted(deployments, object.clone()), object);
+
     let recreate = defaulted(deployments, json!({"spec": {"strategy": {"type": "Recreate"}, "replicas": 0}}));
-    assert_eq!(
-        (&recreate["spec"]["strategy"], &recreate["spec"]["replicas"]),
-        (&json!({"type": "Recreate"}), &json!(0))
-    );
+    assert_eq!(recreate["spec"]["strategy"], json!({"type": "Recreate"}));
+    assert_eq!(recreate["spec"]["replicas"], json!(0));
 }
 
 /// A Pod in the host's network gets host ports, but a template does not.
@@ -73,6 +78,7 @@ fn host_ports() {
         json!({"hostNetwork": true, "containers": [{"name": "a", "image": "a", "ports": [{"containerPort": 80}]}]});
     let pod = defaulted(kind("", "v1", "Pod"), json!({"spec": spec}));
     assert_eq!(pod["spec"]["containers"][0]["ports"][0]["hostPort"], 80);
+
     let deployment = defaulted(kind("apps", "v1", "Deployment"), json!({"spec": {"template": {"spec": spec}}}));
     let port = &deployment["spec"]["template"]["spec"]["containers"][0]["ports"][0];
     assert_eq!(*port, json!({"containerPort": 80, "protocol": "TCP"}));
@@ -90,11 +96,9 @@ fn address_families() {
     for (spec, policy, families) in table {
         let mut service = defaulted(kind("", "v1", "Service"), json!({"spec": spec}));
         (of(kind("", "v1", "Service")).finish)(&mut service, None);
-        assert_eq!(
-            (&service["spec"]["ipFamilyPolicy"], &service["spec"]["ipFamilies"]),
-            (&json!(policy), &families),
-            "{spec}"
-        );
+
+        assert_eq!(service["spec"]["ipFamilyPolicy"], json!(policy), "{spec}");
+        assert_eq!(service["spec"]["ipFamilies"], families, "{spec}");
     }
 }
 
@@ -112,6 +116,7 @@ fn new_pods_are_pending() {
         let pod = json!({"metadata": {"name": "a", "resourceVersion": "9", "generation": 7, "deletionTimestamp": "x"},
             "spec": {"serviceAccount": "old", "containers": [{"name": "a", "image": "a", "resources": resources}]},
             "status": {"phase": "Running"}});
+
         let mut pod = defaulted(pods, pod);
         prepare_for_create(pods, &mut pod);
         assert_eq!(pod["status"], json!({"phase": "Pending", "qosClass": class}), "{resources}");
@@ -165,6 +170,7 @@ fn namespaces() {
     assert_eq!(object["metadata"]["labels"], json!({"kubernetes.io/metadata.name": "a"}));
     assert_eq!(object["spec"], json!({"finalizers": ["kubernetes"]}));
     assert_eq!(object["status"], json!({"phase": "Active"}));
+
     let mut new = json!({"metadata": {"name": "a"}, "spec": {"finalizers": []}});
     prepare_for_update(namespaces, &mut new, &object, UpdatedPart::Main);
     assert_eq!(new["spec"]["finalizers"], json!(["kubernetes"]));
@@ -176,6 +182,7 @@ fn secrets_and_nodes() {
     let secrets = kind("", "v1", "Secret");
     let secret = defaulted(secrets, json!({"data": {"a": "eA==", "b": "eQ=="}, "stringData": {"b": "text", "c": ""}}));
     assert_eq!(secret, json!({"type": "Opaque", "data": {"a": "eA==", "b": "dGV4dA==", "c": ""}}));
+
     let nodes = kind("", "v1", "Node");
     let mut node = defaulted(nodes, json!({"metadata": {"name": "n"}, "status": {"capacity": {"cpu": "4000m"}}}));
     prepare_for_create(nodes, &mut node);
@@ -191,14 +198,15 @@ fn services() {
         json!({"metadata": {"name": "s"}, "spec": {"ports": [{"port": 80}], "type": "LoadBalancer"}}),
     );
     (of(services).finish)(&mut service, None);
+
     let spec = &service["spec"];
     assert_eq!(spec["ports"], json!([{"port": 80, "protocol": "TCP", "targetPort": 80}]));
     assert_eq!(spec["sessionAffinity"], json!("None"));
-    assert_eq!(
-        (&spec["externalTrafficPolicy"], &spec["internalTrafficPolicy"]),
-        (&json!("Cluster"), &json!("Cluster"))
-    );
-    assert_eq!((&spec["ipFamilies"], &spec["allocateLoadBalancerNodePorts"]), (&json!(["IPv4"]), &json!(true)));
+    assert_eq!(spec["externalTrafficPolicy"], json!("Cluster"));
+    assert_eq!(spec["internalTrafficPolicy"], json!("Cluster"));
+    assert_eq!(spec["ipFamilies"], json!(["IPv4"]));
+    assert_eq!(spec["allocateLoadBalancerNodePorts"], json!(true));
+
     let mut old = service.clone();
     old["spec"]["clusterIP"] = json!("10.96.0.9");
     old["spec"]["clusterIPs"] = json!(["10.96.0.9"]);
@@ -208,10 +216,12 @@ fn services() {
     (of(services).finish)(&mut new, Some(&old));
     assert_eq!(new["spec"]["clusterIP"], json!("10.96.0.9"));
     assert_eq!(new["spec"]["ports"][0]["nodePort"], json!(30080));
+
     let mut cluster_ip = old.clone();
     cluster_ip["spec"]["type"] = json!("ClusterIP");
     (of(services).finish)(&mut cluster_ip, Some(&old));
     assert!(cluster_ip["spec"]["ports"][0].get("nodePort").is_none());
+
     let external = defaulted(services, json!({"spec": {"type": "ExternalName", "externalName": "a.b"}}));
     assert!(external["spec"].get("internalTrafficPolicy").is_none());
 }
@@ -227,7 +237,9 @@ fn jobs() {
     prepare_for_create(jobs, &mut job);
     assert_eq!(job["spec"]["selector"], json!({"matchLabels": {"batch.kubernetes.io/controller-uid": "u"}}));
     assert_eq!(job["spec"]["template"]["metadata"]["labels"]["job-name"], json!("j"));
-    assert_eq!((&job["spec"]["completions"], &job["spec"]["backoffLimit"]), (&json!(1), &json!(6)));
+    assert_eq!(job["spec"]["completions"], json!(1));
+    assert_eq!(job["spec"]["backoffLimit"], json!(6));
+
     let mut again =
         defaulted(jobs, json!({"metadata": {"name": "j"}, "spec": {"template": {"spec": {"restartPolicy": "Never"}}}}));
     prepare_for_update(jobs, &mut again, &job, UpdatedPart::Main);
@@ -235,6 +247,7 @@ fn jobs() {
     for unlabelled in [&job, &again] {
         assert_eq!(unlabelled["metadata"]["labels"], job["spec"]["template"]["metadata"]["labels"]);
     }
+
     again["metadata"]["labels"] = json!({"own": "yes"});
     prepare_for_update(jobs, &mut again, &job, UpdatedPart::Main);
     assert_eq!(again["metadata"]["labels"], json!({"own": "yes"}));
@@ -246,20 +259,24 @@ fn scales() {
     let deployments = kind("apps", "v1", "Deployment");
     let mut object = json!({"metadata": {"name": "web", "namespace": "n", "uid": "u", "resourceVersion": "7", "creationTimestamp": "t"},
         "spec": {"replicas": 3, "selector": {"matchLabels": {"b": "1", "a": "2"}}}, "status": {"replicas": 3, "readyReplicas": 2}});
+
     assert_eq!(
         scale::read(deployments, &object).expect("built in"),
         json!({"kind": "Scale", "apiVersion": "autoscaling/v1",
             "metadata": {"name": "web", "namespace": "n", "uid": "u", "resourceVersion": "7", "creationTimestamp": "t"},
             "spec": {"replicas": 3}, "status": {"replicas": 3, "readyReplicas": 2, "selector": "a=2,b=1"}})
     );
+
     scale::write(deployments, &mut object, &json!({"spec": {"replicas": 8}})).expect("valid");
     assert_eq!(object["spec"]["replicas"], json!(8));
     scale::write(deployments, &mut object, &json!({"spec": {}})).expect("absent is zero");
     assert_eq!(object["spec"]["replicas"], json!(0));
+
     let error = scale::write(deployments, &mut object, &json!({"spec": {"replicas": -1}})).expect_err("negative");
     let message =
         "Scale.autoscaling \"web\" is invalid: spec.replicas: Invalid value: -1: must be greater than or equal to 0";
     assert_eq!(error.message, message);
+
     let scalable = registry().kinds().iter().filter(|kind| kind.subresource("scale").is_some());
     for kind in scalable {
         assert_eq!(scale::read(kind, &json!({})).expect("built in")["kind"], json!("Scale"), "{}", kind.kind);
@@ -278,6 +295,7 @@ fn no_shape_panics() {
         json!("text"),
         json!(null),
     ];
+
     for kind in registry().kinds() {
         for shape in &shapes {
             let mut object = defaulted(kind, shape.clone());
@@ -299,7 +317,7 @@ fn hooks_are_about_real_kinds() {
     }
 }
 
-/// Which metadata a write through `/status` changes, for every kind that has one, is as in the kind's strategy upstream.
+/// For every kind with a status, a write through `/status` changes the same parts of the metadata as in Kubernetes.
 #[test]
 fn metadata_through_status() {
     const ALL: &[&str] = &["annotations", "finalizers", "labels", "ownerReferences"];
@@ -320,18 +338,22 @@ fn metadata_through_status() {
     };
     let old = json!({"metadata": metadata("old"), "spec": {"a": "old"}, "status": {"a": "old"}});
     let sent = json!({"metadata": metadata("new"), "spec": {"a": "new"}, "status": {"a": "new"}});
+
     let mut seen = 0;
     for kind in registry().kinds().iter().filter(|kind| kind.subresource("status").is_some()) {
         let own = OTHERS.iter().find(|(group, name, _)| *group == kind.group && *name == kind.kind);
         let expected = if kind.group == "quilt.sh" { &[] } else { own.map_or(ALL, |(_, _, parts)| parts) };
         let mut new = sent.clone();
         prepare_for_update(kind, &mut new, &old, UpdatedPart::Status);
-        assert_eq!((&new["status"], &new["spec"]), (&sent["status"], &old["spec"]), "{}", kind.kind);
+
+        assert_eq!(new["status"], sent["status"], "{}", kind.kind);
+        assert_eq!(new["spec"], old["spec"], "{}", kind.kind);
         let names = new["metadata"].as_object().expect("metadata").keys();
         let changed: Vec<&str> =
             names.map(String::as_str).filter(|name| new["metadata"][name] != old["metadata"][name]).collect();
         assert_eq!(changed, expected, "{} {}", kind.group, kind.kind);
         seen += usize::from(own.is_some());
     }
+
     assert_eq!(seen, OTHERS.len(), "every exception is a kind with a status");
 }
