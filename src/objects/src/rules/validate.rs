@@ -1,7 +1,11 @@
 //! Validation: whether an object may be stored, and if not, which fields are invalid.
 //!
-//! Every kind has [metadata]. Single kinds have [tables], and code that their hooks
-//! call. Objects are decoded and have their defaults, so types are correct and enums are set.
+//! The [metadata] of every kind is checked. A kind may also have rule [tables], and functions that its hooks call. The
+//! objects that arrive here are decoded and have their defaults, so types are correct and enums are set.
+//!
+//! In this module and below, `at` is the path of the checked field, and a *detail* is the explanation in an error. A
+//! *level*
+//! is a feature level of the cluster, which decides the set of [`Rules`] that applies.
 
 mod admission_expressions;
 mod apps;
@@ -40,19 +44,20 @@ use crate::kinds::Kind;
 use crate::kinds::crd::WrittenPart;
 
 pub(crate) const IMMUTABLE: &str = "field is immutable";
-/// With this many errors the checks stop. An error takes a hundred times the bytes of an empty value that causes it.
+/// The number of errors at which the checks stop. An error takes a hundred times the bytes of an empty value that
+/// causes it.
 const ERRORS_MAX: usize = 10_000;
-/// A name that each item of a list repeats in its messages is cut here. No valid name is this long.
+/// The length at which a name is cut if the error of each item of a list repeats it. No valid name is this long.
 const REPEATED_NAME_BYTES_MAX: usize = 256;
 pub(crate) const NOT_NEGATIVE: &str = "must be greater than or equal to 0";
 
-/// The errors of a new object, by all rules.
+/// Returns the errors of a new object under the latest rules.
 #[must_use]
 pub fn create(kind: &Kind, object: &Value) -> Vec<FieldError> {
     check(kind, object, None, Rules::LATEST).errors
 }
 
-/// The errors of a changed object, by all rules.
+/// Returns the errors of a changed object under the latest rules.
 #[must_use]
 pub fn update(kind: &Kind, new: &Value, old: &Value) -> Vec<FieldError> {
     check(kind, new, Some(old), Rules::LATEST).errors
@@ -64,12 +69,16 @@ pub fn update(kind: &Kind, new: &Value, old: &Value) -> Vec<FieldError> {
 #[must_use]
 pub fn check(kind: &Kind, new: &Value, old: Option<&Value>, rules: Rules) -> Findings {
     let mut findings = check_object(kind, new, old, rules);
-    if let (Some(old), false) = (old, findings.errors.is_empty()) {
+    if let Some(old) = old
+        && !findings.errors.is_empty()
+    {
         drop_known(&mut findings.errors, &check_object(kind, old, Some(old), rules).errors);
     }
+
     if let Some(version) = &kind.custom {
         version.check(new, old, WrittenPart::All, &mut findings.errors);
     }
+
     findings
 }
 
@@ -77,24 +86,28 @@ pub fn check(kind: &Kind, new: &Value, old: Option<&Value>, rules: Rules) -> Fin
 fn check_object(kind: &Kind, new: &Value, old: Option<&Value>, rules: Rules) -> Findings {
     let mut findings = Findings::default();
     let hooks = crate::rules::hooks::of(kind);
+
     metadata::check(kind, new, old, rules, &mut findings);
     (hooks.validate)(new, &mut findings.errors);
     if let Some(old) = old {
         (hooks.validate_update)(new, old, &mut findings.errors);
     }
+
     if kind.custom.is_none() {
         tables::check(Section::Kind, kind, new, old, rules, &mut findings);
         declared::check(kind, new, old, &mut findings);
     }
+
     // A table may repeat a rule of the hooks.
     if findings.errors.len() < ERRORS_MAX {
         let mut seen = HashSet::new();
         findings.errors.retain(|error| seen.insert(error.to_string()));
     }
+
     findings
 }
 
-/// The errors in the spec of an access review.
+/// Returns the errors in the spec of an access review.
 #[must_use]
 pub fn check_review(kind: &Kind, review: &Value, rules: Rules) -> Vec<FieldError> {
     let mut findings = Findings::default();
@@ -113,30 +126,44 @@ pub fn check_status(kind: &Kind, new: &Value, old: &Value, rules: Rules) -> Find
         tables::check(Section::Status, kind, new, Some(old), rules, &mut findings);
         findings
     };
+
     let has_metadata = field::get(new, &["metadata"]) != field::get(old, &["metadata"]);
     let mut findings = check(new, has_metadata);
     if !findings.errors.is_empty() {
         drop_known(&mut findings.errors, &check(old, has_metadata).errors);
     }
+
     if let Some(version) = &kind.custom {
         version.check(new, Some(old), WrittenPart::Status, &mut findings.errors);
     }
+
     findings
 }
 
-/// Removes one error for each that the stored object has. An item may have moved within its list.
+/// Removes from `errors` one match for each of `known`, the errors of the stored object. List indexes are ignored,
+/// since an item may have moved.
 pub(crate) fn drop_known(errors: &mut Vec<FieldError>, known: &[FieldError]) {
     // The checks have stopped early, so they may have missed a new error.
     if errors.len() >= ERRORS_MAX {
         return;
     }
+
     let identify = |error: &FieldError| {
         let parts = error.field.split(['[', ']']).filter(|part| part.parse::<usize>().is_err());
         (parts.collect::<String>(), error.body.clone())
     };
     let mut counts = BTreeMap::<_, usize>::new();
-    known.iter().for_each(|error| *counts.entry(identify(error)).or_default() += 1);
-    errors.retain(|error| counts.get_mut(&identify(error)).filter(|left| **left > 0).map(|left| *left -= 1).is_none());
+    for error in known {
+        *counts.entry(identify(error)).or_default() += 1;
+    }
+
+    errors.retain(|error| match counts.get_mut(&identify(error)) {
+        Some(left) if *left > 0 => {
+            *left -= 1;
+            false
+        }
+        _ => true,
+    });
 }
 
 /// Adds one `Invalid` for each detail.
@@ -146,12 +173,12 @@ pub(crate) fn invalid(errors: &mut Vec<FieldError>, at: &Path, value: &str, deta
     }
 }
 
-/// A name that is not validated yet, for the messages about the items of a list.
+/// Shortens a name that is not validated yet, so that the error of each item of a list can repeat it.
 fn repeated_name(name: &str) -> String {
     shortened(&name, REPEATED_NAME_BYTES_MAX)
 }
 
-/// The text at `key`; adds `Required` if it is absent or empty.
+/// Returns the text at `key`. Adds a `Required` error if it is absent or empty.
 pub(crate) fn required_text<'a>(
     object: &'a Value,
     key: &str,
@@ -181,12 +208,14 @@ pub(crate) fn labels(labels: Option<&Value>, at: &Path, errors: &mut Vec<FieldEr
     }
 }
 
+/// Checks the keys and the total size of the annotations of `object`.
 pub(crate) fn annotations(object: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     let mut bytes = 0;
     for (key, value) in field::map(object, &["metadata", "annotations"]).into_iter().flatten() {
         invalid(errors, at, key, names::qualified_name(&key.to_lowercase()));
         bytes += key.len() + value.as_str().unwrap_or_default().len();
     }
+
     if bytes > names::ANNOTATIONS_BYTES_MAX {
         errors.push(FieldError::too_long(at, names::ANNOTATIONS_BYTES_MAX));
     }

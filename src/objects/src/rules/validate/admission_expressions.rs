@@ -10,7 +10,7 @@ use crate::rules::cel::policy::{Environment, Output};
 pub(super) const RULES: Module =
     Module { tables: &[], formats: &[], checks: &[("admission-expressions", check)], setters: &[] };
 
-/// The lists in the spec of a policy, the expression in each item, and what that returns.
+/// The lists in the spec of a policy, the path of the expression in each item, and the expression's result type.
 const EXPRESSIONS: [(&str, &[&str], Output); 5] = [
     ("validations", &["expression"], Output::Bool),
     ("validations", &["messageExpression"], Output::Text),
@@ -30,24 +30,29 @@ fn find_errors(object: &Value) -> Vec<FieldError> {
             environment.compile(text, Output::Bool).map(drop)
         }));
     };
+
     for (index, webhook) in field::items(object, &["webhooks"]).iter().enumerate() {
         check_conditions(&Environment::new(false, false), webhook, &Path::new("webhooks").index(index));
     }
+
     let Some(spec) = field::get(object, &["spec"]) else { return errors };
-    let (at, has) = (Path::new("spec"), |field| field::get(spec, &[field]).is_some());
+    let at = Path::new("spec");
+    let has = |field| field::get(spec, &[field]).is_some();
     let mut environment = Environment::new(has("paramKind"), has("mutations"));
-    // They come before the variables.
+    // Match conditions are evaluated before the variables, so they are compiled without them.
     check_conditions(&environment, spec, &at);
     errors.extend(check_each(spec, &at, "variables", &["expression"], |variable, text| {
         environment.add_variable(field::text_or_empty(variable, &["name"]), text)
     }));
+
     for (list, field, output) in EXPRESSIONS {
         errors.extend(check_each(spec, &at, list, field, |_, text| environment.compile(text, output).map(drop)));
     }
+
     errors
 }
 
-/// Compiles `field` of each item of `list`. Other rules refuse blank ones.
+/// Compiles the expression at `field` of each item of `list`. Skips blank expressions, which other rules refuse.
 fn check_each(
     spec: &Value,
     at: &Path,

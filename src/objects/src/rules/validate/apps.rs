@@ -1,5 +1,8 @@
-//! What relates fields of Deployments, ReplicaSets, ReplicationControllers, StatefulSets and DaemonSets. The rest is in
-//! `apps.rules`.
+//! Checks that relate several fields of a Deployment, ReplicaSet, ReplicationController, StatefulSet or DaemonSet. The
+//! rule
+//! table `apps.rules` calls them, and has the checks of single fields.
+//!
+//! A *share* is a number of Pods or a percentage, as in `maxSurge` and `maxUnavailable`.
 
 use quilt_values::field_error::{FieldError, Path};
 use quilt_values::label_selector::LabelSelector;
@@ -10,8 +13,11 @@ use super::pod::refuse_field;
 use super::tables::{Findings, Subject};
 use super::{NOT_NEGATIVE, Rules, invalid};
 
-/// Checks that a label selector selects the Pods of the template, and no others. `empty` is the kind's word in the error
-/// about an empty selector, and `malformed` the detail of the one that follows those about its parts.
+/// Checks that a label selector is valid and matches the labels of the Pod template.
+///
+/// If `empty` is given, an empty selector is refused, and `empty` names the kind in that error. If `malformed` is
+/// given, it
+/// is the detail of an extra error about a malformed selector, after the errors about the selector's parts.
 pub(super) fn check_selector(
     subject: &Subject<'_>,
     findings: &mut Findings,
@@ -20,7 +26,7 @@ pub(super) fn check_selector(
 ) {
     match (LabelSelector::from_object(Some(subject.value)), empty, malformed) {
         (Err(_), _, Some(detail)) => findings.refuse(subject, detail),
-        // The table has no rule for its values at this level.
+        // Below feature level 2, the rule table does not check the selector's values.
         (Err(error), _, None) if subject.rules < Rules::LEVEL_2 => findings.refuse(subject, &error.to_string()),
         (Err(_), _, None) => {}
         (Ok(selector), Some(word), _) if selector.is_everything() => {
@@ -63,7 +69,7 @@ pub(super) fn check_progress_deadline(subject: &Subject<'_>, findings: &mut Find
     }
 }
 
-/// A share is a number of Pods, or a percentage.
+/// Checks that a share is a number that is not negative, or a percentage.
 pub(super) fn check_share(subject: &Subject<'_>, findings: &mut Findings) {
     if subject.value.as_str().is_some_and(|text| int_or_string::percentage(text).is_err()) {
         let detail = "a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or '93%', \
@@ -80,7 +86,7 @@ pub(super) fn check_share_of_all(subject: &Subject<'_>, findings: &mut Findings)
     }
 }
 
-/// Text that is no number counts as 0.
+/// Whether a share is 0. Text that is not a number counts as 0.
 fn is_zero(share: &Value) -> bool {
     let number = share.as_i64().or_else(|| {
         let text = share.as_str()?;
@@ -114,7 +120,8 @@ pub(super) fn check_daemon_shares(subject: &Subject<'_>, findings: &mut Findings
     }
 }
 
-/// The claims of a StatefulSet become the first volumes of its Pods, and the errors name these.
+/// Checks the names of the claim templates of a StatefulSet. The claims become the first volumes of its Pods, so the
+/// errors name these volumes.
 pub(super) fn check_claim_names(subject: &Subject<'_>, findings: &mut Findings) {
     for (index, claim) in field::items(subject.value, &[]).iter().enumerate() {
         let at = Path::new("spec.template.spec.volumes").index(index);
@@ -137,11 +144,14 @@ pub(super) fn check_stateful_update(subject: &Subject<'_>, findings: &mut Findin
         "persistentVolumeClaimRetentionPolicy",
         "minReadySeconds",
     ];
+
     let Some(old_spec) = subject.old.filter(|old| !old.is_null()) else { return };
+
     let mut checked = subject.value.clone();
     for field in CHANGEABLE {
         field::keep(&mut checked, old_spec, &[field]);
     }
+
     if checked != *old_spec {
         let detail = "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', \
                       'updateStrategy', 'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and \
@@ -150,7 +160,7 @@ pub(super) fn check_stateful_update(subject: &Subject<'_>, findings: &mut Findin
     }
 }
 
-/// An absent count is 0.
+/// Refuses a count for which `is_valid` is false. An absent count is 0.
 fn check_count(subject: &Subject<'_>, findings: &mut Findings, is_valid: impl Fn(i64) -> bool, detail: &str) {
     let count = subject.value.as_i64().unwrap_or(0);
     if !is_valid(count) {

@@ -1,4 +1,5 @@
-//! HorizontalPodAutoscalers.
+//! Validation of HorizontalPodAutoscalers: the bounds of replicas, the scale target, the metrics and the scaling
+//! behavior.
 
 use quilt_values::field_error::{FieldError, Path};
 use quilt_values::quantity::Quantity;
@@ -13,7 +14,7 @@ use crate::kinds::registry::registry;
 
 const PERIOD_SECS_MAX: i64 = 1800;
 const WINDOW_SECS_MAX: i64 = 3600;
-/// Where a metric of each type has its source, in the order in which sources are checked.
+/// Each type of metric and the field that holds its source, in the order in which sources are checked.
 const SOURCES: [(&str, &str); 5] = [
     ("Object", "object"),
     ("External", "external"),
@@ -26,10 +27,12 @@ const METRIC_TYPES: [&str; 5] = ["ContainerResource", "External", "Object", "Pod
 pub(crate) fn autoscaler(object: &Value, errors: &mut Vec<FieldError>) {
     let spec = &object["spec"];
     let at = Path::new("spec");
+
     let min = field::int(spec, &["minReplicas"]);
     if let Some(min) = min.filter(|min| *min < 1) {
         errors.push(FieldError::invalid(&at.child("minReplicas"), &min.into(), "must be greater than or equal to 1"));
     }
+
     let max = field::int(spec, &["maxReplicas"]).unwrap_or_default();
     let at_max = at.child("maxReplicas");
     if max < 1 {
@@ -39,11 +42,12 @@ pub(crate) fn autoscaler(object: &Value, errors: &mut Vec<FieldError>) {
         let detail = "must be greater than or equal to `minReplicas`";
         errors.push(FieldError::invalid(&at_max, &max.into(), detail));
     }
-    reference(&spec["scaleTargetRef"], &at.child("scaleTargetRef"), errors);
+
+    check_reference(&spec["scaleTargetRef"], &at.child("scaleTargetRef"), errors);
     check_metrics_and_behavior(spec, &at, errors);
 }
 
-/// Only ReplicationControllers are in the core group.
+/// Checks that the `apiVersion` of the scale target names a group. Only ReplicationControllers are in the core group.
 pub(super) fn check_scale_target(subject: &Subject<'_>, findings: &mut Findings) {
     let [version, kind] = ["apiVersion", "kind"].map(|field| field::text_or_empty(subject.value, &[field]));
     let mut details = api_version(version);
@@ -51,10 +55,11 @@ pub(super) fn check_scale_target(subject: &Subject<'_>, findings: &mut Findings)
         let has_group = version.split_once('/').is_some_and(|(group, _)| !group.is_empty());
         details = unless(has_group, "apiVersion must specify API group");
     }
+
     invalid(&mut findings.errors, &subject.path().child("apiVersion"), version, details);
 }
 
-/// An autoscaler of `v1` as it is stored.
+/// Converts a `v1` autoscaler to `v2`, in which it is stored.
 fn to_v2(scaler: &Value) -> Value {
     let mut scaler = scaler.clone();
     let kind = registry().kind("autoscaling", "v1", "HorizontalPodAutoscaler").expect("a test checks the table");
@@ -62,7 +67,7 @@ fn to_v2(scaler: &Value) -> Value {
     scaler
 }
 
-/// Checks the CPU target of `v1`, and what its annotations have for `v2`.
+/// Checks the CPU target of a `v1` autoscaler, and the `v2` fields that its annotations carry.
 pub(super) fn check_annotated(subject: &Subject<'_>, findings: &mut Findings) {
     check_metrics_and_behavior(field::at(&to_v2(subject.value), &["spec"]), &Path::new("spec"), &mut findings.errors);
 }
@@ -87,28 +92,30 @@ fn check_metrics_and_behavior(spec: &Value, at: &Path, errors: &mut Vec<FieldErr
     for (index, metric) in field::items(spec, &["metrics"]).iter().enumerate() {
         check_metric(metric, &at.child("metrics").index(index), errors);
     }
+
     for direction in ["scaleUp", "scaleDown"] {
         if let Some(rules) = field::get(spec, &["behavior", direction]) {
-            scaling_rules(rules, &at.child("behavior").child(direction), errors);
+            check_scaling_rules(rules, &at.child("behavior").child(direction), errors);
         }
     }
 }
 
-fn reference(reference: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+fn check_reference(reference: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     for field in ["kind", "name"] {
-        path_segment(reference, field, "", at, errors);
+        check_path_segment(reference, field, "", at, errors);
     }
 }
 
-/// The text at `key`, which must be given and fit into a path.
-fn path_segment(holder: &Value, key: &str, missing: &str, at: &Path, errors: &mut Vec<FieldError>) {
+/// Checks that the text at `key` is present and valid as a segment of a URL path. `missing` is the detail if it is
+/// absent.
+fn check_path_segment(holder: &Value, key: &str, missing: &str, at: &Path, errors: &mut Vec<FieldError>) {
     match field::text_or_empty(holder, &[key]) {
         "" => errors.push(FieldError::required(&at.child(key), missing)),
         text => invalid(errors, &at.child(key), text, names::path_segment(text)),
     }
 }
 
-fn scaling_rules(rules: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+fn check_scaling_rules(rules: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     if let Some(window) = field::int(rules, &["stabilizationWindowSeconds"]) {
         let at = at.child("stabilizationWindowSeconds");
         if window < 0 {
@@ -119,11 +126,14 @@ fn scaling_rules(rules: &Value, at: &Path, errors: &mut Vec<FieldError>) {
             errors.push(FieldError::invalid(&at, &window.into(), &detail));
         }
     }
+
     one_of(rules, "selectPolicy", &["Disabled", "Max", "Min"], at, errors);
+
     let policies = field::items(rules, &["policies"]);
     if policies.is_empty() {
         errors.push(FieldError::required(&at.child("policies"), "must specify at least one Policy"));
     }
+
     for (index, policy) in policies.iter().enumerate() {
         let at = at.child("policies").index(index);
         let kind = field::text_or_empty(policy, &["type"]);
@@ -140,6 +150,7 @@ fn scaling_rules(rules: &Value, at: &Path, errors: &mut Vec<FieldError>) {
             }
         }
     }
+
     if let Some(tolerance) = field::get(rules, &["tolerance"])
         && Quantity::from_value(tolerance).is_ok_and(Quantity::is_negative)
     {
@@ -155,15 +166,18 @@ fn check_metric(metric: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     if !METRIC_TYPES.contains(&kind) {
         errors.push(FieldError::not_supported(&at.child("type"), &kind.into(), &METRIC_TYPES));
     }
+
     let mut present = SOURCES.iter().filter_map(|(_, field)| Some((*field, field::get(metric, &[*field])?)));
     if let Some((field, source)) = present.next() {
         check_source(field, source, &at.child(field), errors);
     }
+
     let expected = SOURCES.iter().find(|(name, _)| *name == kind).map(|(_, field)| *field);
     if let Some(field) = expected.filter(|field| field::get(metric, &[*field]).is_none()) {
         let detail = "must populate information for the given metric source";
         errors.push(FieldError::required(&at.child(field), detail));
     }
+
     let present: Vec<&str> =
         SOURCES.iter().map(|(_, field)| *field).filter(|field| field::get(metric, &[*field]).is_some()).collect();
     for other in present.iter().filter(|field| present.len() > 1 && expected != Some(**field)) {
@@ -186,14 +200,16 @@ fn check_source(field: &str, source: &Value, at: &Path, errors: &mut Vec<FieldEr
         }
         _ => {
             if field == "object" {
-                reference(&source["describedObject"], &at.child("describedObject"), errors);
+                check_reference(&source["describedObject"], &at.child("describedObject"), errors);
             }
-            path_segment(&source["metric"], "name", "must specify a metric name", &at.child("metric"), errors);
+            check_path_segment(&source["metric"], "name", "must specify a metric name", &at.child("metric"), errors);
         }
     }
+
     let target = &source["target"];
     let at = at.child("target");
     check_target(target, &at, errors);
+
     let has = |field: &str| field::get(target, &[field]).is_some();
     let (missing, detail) = match field {
         "object" => ("averageValue", "must set either a target value or averageValue"),
@@ -209,6 +225,7 @@ fn check_source(field: &str, source: &Value, at: &Path, errors: &mut Vec<FieldEr
     if !has(missing) && alternative.is_none_or(|field| !has(field)) {
         errors.push(FieldError::required(&at.child(missing), detail));
     }
+
     let both = match field {
         "external" => Some(("value", "may not set both a target value for metric and a per-pod target")),
         "resource" | "containerResource" => {
@@ -230,6 +247,7 @@ fn check_target(target: &Value, at: &Path, errors: &mut Vec<FieldError>) {
         let detail = "must be either Utilization, Value, or AverageValue";
         errors.push(FieldError::invalid(&at.child("type"), &kind.into(), detail));
     }
+
     for field in ["value", "averageValue"] {
         if let Some(amount) = field::get(target, &[field])
             && Quantity::from_value(amount).is_ok_and(|amount| amount.nano() <= 0)
@@ -237,6 +255,7 @@ fn check_target(target: &Value, at: &Path, errors: &mut Vec<FieldError>) {
             errors.push(FieldError::invalid(&at.child(field), amount, "must be positive"));
         }
     }
+
     if let Some(percent) = field::int(target, &["averageUtilization"]).filter(|percent| *percent < 1) {
         errors.push(FieldError::invalid(&at.child("averageUtilization"), &percent.into(), "must be greater than 0"));
     }

@@ -1,4 +1,5 @@
-//! What relates fields of Jobs and CronJobs. The rest is in `batch.rules`, and policies are in [`super::job_policy`].
+//! Checks that relate several fields of a Job or a CronJob. The rule table `batch.rules` calls them, and has the checks
+//! of single fields. Failure and success policies are checked in [`super::job_policy`].
 
 use std::collections::BTreeSet;
 
@@ -8,7 +9,7 @@ use quilt_values::schedule::Schedule;
 use quilt_values::{condition, field, names};
 use serde_json::{Value, json};
 
-use super::job_policy::{parse_indexes, wrong};
+use super::job_policy::{invalid_without_value, parse_indexes};
 use super::pod::refuse_field;
 use super::tables::{Findings, Subject};
 use super::{IMMUTABLE, Rules, apps, invalid};
@@ -16,7 +17,7 @@ use crate::rules::hooks;
 
 /// Highest parallelism and number of failed indexes of an indexed Job.
 const INDEXES_MAX: i64 = 100_000;
-/// The same for Jobs with more completions than [`INDEXES_MAX`] and a limit of failures for each index.
+/// The limit that replaces [`INDEXES_MAX`] for a Job with more completions than that and with `backoffLimitPerIndex`.
 const INDEXES_OF_LARGE_MAX: i64 = 10_000;
 
 fn is_indexed(spec: &Value) -> bool {
@@ -24,14 +25,18 @@ fn is_indexed(spec: &Value) -> bool {
 }
 
 pub(super) fn check_selector(subject: &Subject<'_>, findings: &mut Findings) {
-    apps::check_selector(subject, findings, (subject.rules < Rules::LEVEL_2).then_some("job"), None);
+    // Only feature level 1 refuses an empty selector.
+    let empty = if subject.rules < Rules::LEVEL_2 { Some("job") } else { None };
+    apps::check_selector(subject, findings, empty, None);
 }
 
-/// Without `manualSelector`, a Job has its own uid and name as labels, and selects by nothing else.
+/// Checks that a Job without `manualSelector` has its own uid and name as labels of its template, and selects by
+/// nothing else.
 pub(super) fn check_generated_selector(subject: &Subject<'_>, findings: &mut Findings) {
     let job = subject.value;
     let Some(uid) = field::text(job, &["metadata", "uid"]) else { return };
     let labels = field::at(job, &["spec", "template", "metadata", "labels"]);
+
     let mut generated = json!({});
     for label in hooks::JOB_LABELS {
         let value =
@@ -46,10 +51,12 @@ pub(super) fn check_generated_selector(subject: &Subject<'_>, findings: &mut Fin
         }
         field::set(&mut generated, &[label], value);
     }
+
     if subject.old.is_none() && *field::at(job, &["metadata", "labels"]) == generated {
-        // They are a copy of the template's, which has the same errors.
+        // The Job's labels are a copy of the template's labels, whose errors are already reported.
         findings.errors.retain(|error| error.field != "metadata.labels");
     }
+
     let selector = LabelSelector::from_object(field::get(job, &["spec", "selector"]));
     if selector.is_ok_and(|selector| !selector.matches(generated.as_object())) {
         refuse_field(subject, findings, "spec.selector", "`selector` not auto-generated");
@@ -60,7 +67,7 @@ pub(super) fn refuse_manual_selector(subject: &Subject<'_>, findings: &mut Findi
     findings.errors.push(FieldError::not_supported(&subject.path(), subject.value, &["nil", "false"]));
 }
 
-/// The Pods of an indexed Job have its name and their index as their host name.
+/// Checks that the host names of an indexed Job's Pods, which are the Job's name and an index, are DNS labels.
 pub(super) fn check_host_names(subject: &Subject<'_>, findings: &mut Findings) {
     let name = field::text_or_empty(subject.value, &["metadata", "name"]);
     let spec = &subject.value["spec"];
@@ -83,6 +90,7 @@ pub(super) fn check_managed_by(subject: &Subject<'_>, findings: &mut Findings) {
         return findings.refuse(subject, "must be a domain-prefixed path (such as \"acme.io/foo\")");
     };
     invalid(&mut findings.errors, &subject.path(), domain, names::dns1123_subdomain(domain));
+
     let is_allowed = |letter: char| {
         if subject.rules < Rules::LEVEL_2 {
             return !letter.is_whitespace();
@@ -95,7 +103,7 @@ pub(super) fn check_managed_by(subject: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
-/// The limits of an indexed Job. They bound the lists of indexes in its status.
+/// Checks the limits of an indexed Job, which bound the lists of indexes in its status.
 pub(super) fn check_index_limits(subject: &Subject<'_>, findings: &mut Findings) {
     let int = |field: &str| field::int(subject.value, &[field]);
     let mut limit = |field: &str, max: Option<i64>, words: &str| {
@@ -103,8 +111,10 @@ pub(super) fn check_index_limits(subject: &Subject<'_>, findings: &mut Findings)
             refuse_field(subject, findings, field, &format!("must be less than or equal to {words}"));
         }
     };
+
     limit("maxFailedIndexes", int("completions"), "completions");
     limit("maxFailedIndexes", Some(INDEXES_MAX), &INDEXES_MAX.to_string());
+
     if int("completions") > Some(INDEXES_MAX) && int("backoffLimitPerIndex").is_some() {
         let words = format!(
             "{INDEXES_OF_LARGE_MAX} when completions are above {INDEXES_MAX} and used with backoff limit per index"
@@ -118,7 +128,7 @@ pub(super) fn check_index_limits(subject: &Subject<'_>, findings: &mut Findings)
     }
 }
 
-/// For the spec of an indexed Job.
+/// Warns if the spec of an indexed Job has too many completions and too high a parallelism to track its indexes.
 pub(super) fn warn_of_size(subject: &Subject<'_>, findings: &mut Findings) {
     let int = |field: &str| field::int(subject.value, &[field]);
     if int("completions") > Some(INDEXES_MAX) && int("parallelism") > Some(INDEXES_OF_LARGE_MAX) {
@@ -130,13 +140,14 @@ pub(super) fn warn_of_size(subject: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
-/// Only an indexed Job can grow and shrink.
+/// Checks a change of `completions`. Only an indexed Job can grow and shrink.
 pub(super) fn check_completions(subject: &Subject<'_>, findings: &mut Findings) {
     let spec = subject.value;
     let completions = &subject.value["completions"];
     if subject.old.is_none_or(|old| old["completions"] == *completions) {
         return;
     }
+
     if !is_indexed(spec) {
         refuse_field(subject, findings, "completions", IMMUTABLE);
     } else if !completions.is_null() && spec["parallelism"] != *completions {
@@ -146,6 +157,7 @@ pub(super) fn check_completions(subject: &Subject<'_>, findings: &mut Findings) 
 
 pub(super) fn check_template_update(subject: &Subject<'_>, findings: &mut Findings) {
     let (Some(old), Some(job)) = (subject.old.filter(|old| *old != subject.value), subject.old_object) else { return };
+
     let [new, mut before] = [subject.value, old].map(|template| {
         let mut template = template.clone();
         if let Some(spec) = field::get_mut(&mut template, &["spec"]) {
@@ -153,17 +165,19 @@ pub(super) fn check_template_update(subject: &Subject<'_>, findings: &mut Findin
         }
         template
     });
+
     let has_stopped = (field::get(job, &["status", "startTime"]).is_none() || condition::is_true(job, "Suspended"))
         && field::int(job, &["status", "active"]).unwrap_or(0) == 0;
     if field::flag(job, &["spec", "suspend"]) && (has_stopped || subject.rules < Rules::LEVEL_2) {
         adopt_placement(&mut before, &new);
     }
+
     if new != before {
         findings.refuse(subject, IMMUTABLE);
     }
 }
 
-/// Takes over what queues may change while a Job is suspended: where its Pods run, and what they need.
+/// Copies from `new` the fields that may change while a Job is suspended: where its Pods run, and their resources.
 fn adopt_placement(before: &mut Value, new: &Value) {
     const MUTABLE: [&[&str]; 6] = [
         &["metadata", "labels"],
@@ -173,12 +187,14 @@ fn adopt_placement(before: &mut Value, new: &Value) {
         &["spec", "schedulingGates"],
         &["spec", "affinity", "nodeAffinity"],
     ];
+
     for path in MUTABLE {
         field::keep(before, new, path);
     }
     if field::map(before, &["spec", "affinity"]).is_some_and(serde_json::Map::is_empty) {
         field::keep(before, new, &["spec", "affinity"]);
     }
+
     for list in ["initContainers", "containers"] {
         let containers = field::items_mut(before, &["spec", list]).iter_mut();
         for (container, new) in containers.zip(field::items(new, &["spec", list])) {
@@ -216,12 +232,13 @@ pub(super) fn check_uncounted(subject: &Subject<'_>, findings: &mut Findings) {
             }
         }
     }
+
     if !known.is_empty() && ["Complete", "Failed"].into_iter().any(|kind| condition::is_true(subject.object, kind)) {
         findings.refuse(subject, "must be empty for finished job");
     }
 }
 
-/// What clients may rely on, whichever controller runs the Job.
+/// Checks the invariants of a Job's status that clients may rely on, whichever controller runs the Job.
 pub(super) fn check_status(subject: &Subject<'_>, findings: &mut Findings) {
     let status = subject.value;
     let spec = &subject.object["spec"];
@@ -229,6 +246,7 @@ pub(super) fn check_status(subject: &Subject<'_>, findings: &mut Findings) {
         ["Complete", "Failed", "FailureTarget", "SuccessCriteriaMet"]
             .map(|kind| condition::is_true(subject.object, kind));
     let is_finished = is_complete || has_failed;
+
     for (is_wrong, detail) in [
         (is_complete && has_failed, "Complete=True and Failed=true conditions"),
         (is_complete && is_failing, "Complete=True and FailureTarget=true conditions"),
@@ -242,9 +260,12 @@ pub(super) fn check_status(subject: &Subject<'_>, findings: &mut Findings) {
         ),
     ] {
         if is_wrong {
-            findings.errors.push(wrong(&subject.path().child("conditions"), &format!("cannot set {detail}")));
+            findings
+                .errors
+                .push(invalid_without_value(&subject.path().child("conditions"), &format!("cannot set {detail}")));
         }
     }
+
     // Times are in canonical form, so they sort as text.
     let [start, end] = ["startTime", "completionTime"].map(|field| field::text(status, &[field]));
     let never_runs = spec["suspend"] == true && spec["completions"] == 0;
@@ -257,6 +278,7 @@ pub(super) fn check_status(subject: &Subject<'_>, findings: &mut Findings) {
             findings.errors.push(FieldError::required(&subject.path().child(field), &detail));
         }
     }
+
     let count = |field: &str| field::int(status, &[field]).unwrap_or(0);
     for (is_wrong, field, detail) in [
         (
@@ -287,9 +309,11 @@ pub(super) fn check_status(subject: &Subject<'_>, findings: &mut Findings) {
             refuse_field(subject, findings, field, detail);
         }
     }
+
     check_indexes(subject, findings);
 }
 
+/// Checks that `completedIndexes` and `failedIndexes` are well-formed and do not overlap.
 fn check_indexes(subject: &Subject<'_>, findings: &mut Findings) {
     let spec = &subject.object["spec"];
     let Some(completions) = field::int(spec, &["completions"]) else { return };
@@ -301,6 +325,7 @@ fn check_indexes(subject: &Subject<'_>, findings: &mut Findings) {
             Vec::new()
         })
     });
+
     let mut intervals = [completed, failed].concat();
     intervals.sort_unstable();
     if let Some((_, (index, _))) = intervals.iter().zip(intervals.iter().skip(1)).find(|(one, next)| next.0 <= one.1) {
@@ -309,20 +334,26 @@ fn check_indexes(subject: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
-/// What has happened to a Job cannot be taken back.
+/// Checks that a status update takes nothing back: terminal conditions stay, counters do not fall, and times do not
+/// change.
 pub(super) fn check_status_update(subject: &Subject<'_>, findings: &mut Findings) {
     let (Some(old), Some(old_job)) = (subject.old, subject.old_object) else { return };
     let status = subject.value;
     let job = subject.object;
     let spec = &subject.object["spec"];
     let at = |field: &str| subject.path().child(field);
+
     for (kind, word) in
         [("Failed", "terminal "), ("Complete", "terminal "), ("FailureTarget", "terminal "), ("SuccessCriteriaMet", "")]
     {
         if condition::is_true(old_job, kind) && !condition::is_true(job, kind) {
-            findings.errors.push(wrong(&at("conditions"), &format!("cannot disable the {word}{kind}=True condition")));
+            findings.errors.push(invalid_without_value(
+                &at("conditions"),
+                &format!("cannot disable the {word}{kind}=True condition"),
+            ));
         }
     }
+
     let can_shrink = is_indexed(spec) && spec["completions"] == spec["parallelism"];
     for field in ["failed", "succeeded"] {
         let [now, before] = [status, old].map(|status| field::int(status, &[field]).unwrap_or(0));
@@ -334,10 +365,12 @@ pub(super) fn check_status_update(subject: &Subject<'_>, findings: &mut Findings
             ));
         }
     }
+
     let has_changed = |field: &str| field::get(old, &[field]).is_some_and(|before| *before != status[field]);
     if has_changed("completionTime") && !status["completionTime"].is_null() {
         refuse_field(subject, findings, "completionTime", IMMUTABLE);
     }
+
     let is_resuming = condition::is_true(old_job, "Suspended") && !condition::is_true(job, "Suspended");
     if has_changed("startTime") && !is_resuming && spec["suspend"] != true {
         findings.errors.push(FieldError::required(&at("startTime"), "startTime cannot be removed for unsuspended job"));

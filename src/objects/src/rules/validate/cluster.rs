@@ -1,4 +1,5 @@
-//! Rules of the kinds that configure a cluster.
+//! The rule tables of the kinds that configure a cluster, and the functions that these tables call: for leases, roles,
+//! disruption budgets, signing requests, API services, flow control and access reviews, among others.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -67,11 +68,13 @@ fn check_role_selector(subject: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
-/// Also moves the errors of single tolerations to where Kubernetes has them.
+/// Refuses duplicate tolerations. Also moves the errors of single tolerations to the path at which Kubernetes reports
+/// them.
 fn check_tolerations(subject: &Subject<'_>, findings: &mut Findings) {
     for error in &mut findings.errors {
         error.field = error.field.replacen(".tolerations[", ".tolerations.tolerations[", 1);
     }
+
     let mut seen = HashSet::new();
     for (index, toleration) in field::items(subject.value, &[]).iter().enumerate() {
         if !seen.insert(["key", "operator", "value", "effect"].map(|field| field::text_or_empty(toleration, &[field])))
@@ -100,10 +103,11 @@ fn require_attributes(subject: &Subject<'_>, findings: &mut Findings) {
     findings.errors.push(FieldError::invalid(&subject.path().child("resourceAttributes"), &Value::Null, detail));
 }
 
-/// A number of Pods, or a percentage.
+/// Checks a disruption budget, which is a number of Pods or a percentage.
 fn check_budget(subject: &Subject<'_>, findings: &mut Findings) {
     let digits = subject.text().strip_suffix('%');
     let digits = digits.filter(|digits| !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()));
+
     let detail = match (subject.value.as_i64(), digits) {
         (Some(..0), _) => NOT_NEGATIVE,
         (Some(_), _) => return,
@@ -114,17 +118,19 @@ fn check_budget(subject: &Subject<'_>, findings: &mut Findings) {
              for validation is '[0-9]+%')"
         }
     };
+
     findings.refuse(subject, detail);
 }
 
 fn check_signer_name(subject: &Subject<'_>, findings: &mut Findings) {
     const BYTES_MAX: usize = 571;
-    // The API refuses a name without a slash, together with what else is wrong.
+    // The API's handler refuses a name without a slash, and reports it together with the other errors.
     let Some((domain, path)) = subject.text().split_once('/') else { return };
     if path.contains('/') {
         let detail = "must be a fully qualified domain and path of the form 'example.com/signer-name'";
         return findings.refuse(subject, detail);
     }
+
     let at = subject.path();
     let errors = &mut findings.errors;
     let check_labels = |text: &str, check: fn(&str) -> Vec<String>| -> Vec<String> {
@@ -132,6 +138,7 @@ fn check_signer_name(subject: &Subject<'_>, findings: &mut Findings) {
         let Some((label, details)) = first else { return Vec::new() };
         details.iter().map(|detail| format!("validating label {label:?}: {detail}")).collect()
     };
+
     if domain.len() > names::SUBDOMAIN_BYTES_MAX {
         errors.push(FieldError::too_long(&at, names::SUBDOMAIN_BYTES_MAX));
     }
@@ -139,17 +146,20 @@ fn check_signer_name(subject: &Subject<'_>, findings: &mut Findings) {
     let detail = "should be a domain with at least two segments separated by dots";
     invalid(errors, &at, domain, unless(domain.contains('.'), detail));
     invalid(errors, &at, path, check_labels(path, names::dns1123_subdomain));
+
     if subject.text().len() > BYTES_MAX {
         errors.push(FieldError::too_long(&at, BYTES_MAX));
     }
 }
 
-/// The types table refuses other unknown usages.
+/// Refuses an empty usage in a CertificateSigningRequest. The table of types refuses the other unknown usages.
 fn check_usage(subject: &Subject<'_>, findings: &mut Findings) {
+    if !subject.text().is_empty() {
+        return;
+    }
+
     let kind = registry().kind("certificates.k8s.io", "v1", "CertificateSigningRequest");
-    if let Some((field, _)) =
-        kind.filter(|_| subject.text().is_empty()).and_then(|kind| kind.node().path("spec.usages"))
-    {
+    if let Some((field, _)) = kind.and_then(|kind| kind.node().path("spec.usages")) {
         let usages: Vec<&str> = field.enumeration.iter().map(|usage| &**usage).collect();
         findings.errors.push(FieldError::not_supported(&subject.path(), subject.value, &usages));
     }
@@ -195,12 +205,13 @@ fn default_stored_version(definition: &mut Value) {
     }
 }
 
-/// The formats of texts that no value is checked against.
+/// Returns the string formats that the schemas of `versions` name and that validation does not know.
 fn list_unknown_formats(versions: &Value) -> BTreeSet<&str> {
     let versions = field::items(versions, &[]).iter();
     let mut open: Vec<&Value> =
         versions.filter_map(|version| field::get(version, &["schema", "openAPIV3Schema"])).collect();
     let mut formats = BTreeSet::new();
+
     while let Some(schema) = open.pop() {
         if field::text(schema, &["type"]) == Some("string") {
             formats.extend(field::text(schema, &["format"]).filter(|format| !values::is_text_format(format)));
@@ -208,6 +219,7 @@ fn list_unknown_formats(versions: &Value) -> BTreeSet<&str> {
         open.extend(field::map(schema, &["properties"]).into_iter().flat_map(serde_json::Map::values));
         open.extend(["items", "additionalProperties"].into_iter().filter_map(|keyword| schema.get(keyword)));
     }
+
     formats
 }
 
@@ -254,7 +266,8 @@ fn check_flow_verbs(subject: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
-/// A hand is dealt from the 60 bits of a hash.
+/// Checks the `handSize` of shuffle sharding. A hand of queues is chosen by 60 bits of a hash, so at most 2^60 hands
+/// may exist.
 fn check_hand_size(subject: &Subject<'_>, findings: &mut Findings) {
     let [size, queues] = ["handSize", "queues"].map(|field| field::int(subject.value, &[field]).unwrap_or(0));
     let hands = u32::try_from(size).ok().map(|size| u128::from(queues.unsigned_abs()).checked_pow(size));
@@ -266,5 +279,6 @@ fn check_hand_size(subject: &Subject<'_>, findings: &mut Findings) {
             format!("required entropy bits of deckSize {queues} and handSize {size} should not be greater than 60")
         }
     };
+
     findings.errors.push(FieldError::invalid(&subject.path().child("handSize"), &size.into(), &detail));
 }

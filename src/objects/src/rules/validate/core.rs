@@ -1,4 +1,4 @@
-//! Nodes, ConfigMaps, Secrets, service accounts and role bindings.
+//! Validation of Nodes, ConfigMaps, Secrets, service accounts and role bindings, and the rule table of the core group.
 
 use std::collections::HashSet;
 
@@ -44,7 +44,7 @@ const DATA_BYTES_MAX: usize = 1 << 20;
 const IMMUTABLE_SET: &str = "field is immutable when `immutable` is set";
 
 pub(crate) fn node(object: &Value, errors: &mut Vec<FieldError>) {
-    // Kubernetes reports them there.
+    // Kubernetes reports the errors of `spec.taints` at this path.
     let at = Path::new("metadata.taints");
     let mut known = HashSet::new();
     for (index, taint) in field::items(object, &["spec", "taints"]).iter().enumerate() {
@@ -60,6 +60,7 @@ pub(crate) fn node(object: &Value, errors: &mut Vec<FieldError>) {
             errors.push(go_struct::duplicate(&at, taint, "Key Value Effect TimeAdded?", detail));
         }
     }
+
     for list in ["capacity", "allocatable"] {
         for (resource, amount) in field::map(object, &["status", list]).into_iter().flatten() {
             let detail = match Quantity::from_value(amount) {
@@ -77,6 +78,7 @@ pub(crate) fn node_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>
         let before = field::get(old, &["spec", *field]).filter(|value| value.as_str() != Some(""));
         before.is_some() && before != field::get(new, &["spec", *field])
     };
+
     for (fields, at, word) in [
         (["podCIDR", "podCIDRs"].as_slice(), "spec.podCIDRs", "podCIDR"),
         (["providerID"].as_slice(), "spec.providerID", "providerID"),
@@ -88,7 +90,7 @@ pub(crate) fn node_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>
     }
 }
 
-/// `podCIDR` is the first of `podCIDRs`, and decides if they differ.
+/// Makes `podCIDR` the first of `podCIDRs`. `podCIDR` wins if they differ.
 fn match_pod_cidrs(spec: &mut Value) {
     let first = field::items(spec, &["podCIDRs"]).first().cloned();
     match (field::get(spec, &["podCIDR"]).cloned(), first) {
@@ -98,7 +100,7 @@ fn match_pod_cidrs(spec: &mut Value) {
     }
 }
 
-/// Kubelets no longer read their configuration from the API.
+/// Drops the fields of dynamic kubelet configuration. Kubelets no longer read their configuration from the API.
 fn drop_dynamic_config(node: &mut Value) {
     field::remove(node, &["spec", "configSource"]);
     field::remove(node, &["status", "config"]);
@@ -130,18 +132,19 @@ fn check_addresses(subject: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
-fn data_keys(object: &Value, list: &str, errors: &mut Vec<FieldError>) {
+fn check_data_keys(object: &Value, list: &str, errors: &mut Vec<FieldError>) {
     for (key, _) in field::map(object, &[list]).into_iter().flatten() {
         invalid(errors, &Path::new(list).key(key), key, names::config_map_key(key));
     }
 }
 
-/// Number of bytes in base64 text; `None` if it is not valid.
+/// Returns the number of bytes that base64 text encodes, or `None` if the text is not valid.
 fn decoded_bytes(value: &Value) -> Option<usize> {
     STANDARD.decode(value.as_str().unwrap_or_default()).ok().map(|bytes| bytes.len())
 }
 
-/// Number of bytes in `list`. Adds an error for values that are not base64, without showing them.
+/// Returns the decoded size of all values in the map `list`. Adds an error for values that are not base64, without
+/// showing them.
 fn base64_bytes(object: &Value, list: &str, errors: &mut Vec<FieldError>) -> usize {
     let mut bytes = 0;
     for (key, value) in field::map(object, &[list]).into_iter().flatten() {
@@ -153,12 +156,14 @@ fn base64_bytes(object: &Value, list: &str, errors: &mut Vec<FieldError>) -> usi
             }
         }
     }
+
     bytes
 }
 
 pub(crate) fn config_map(object: &Value, errors: &mut Vec<FieldError>) {
-    data_keys(object, "data", errors);
-    data_keys(object, "binaryData", errors);
+    check_data_keys(object, "data", errors);
+    check_data_keys(object, "binaryData", errors);
+
     let mut bytes = base64_bytes(object, "binaryData", errors);
     for (key, value) in field::map(object, &["data"]).into_iter().flatten() {
         bytes += value.as_str().unwrap_or_default().len();
@@ -167,15 +172,18 @@ pub(crate) fn config_map(object: &Value, errors: &mut Vec<FieldError>) {
             errors.push(FieldError::invalid(&at, &key.as_str().into(), "duplicate of key present in binaryData"));
         }
     }
+
     if bytes > DATA_BYTES_MAX {
         errors.push(FieldError::too_long(&Path::new("[]"), DATA_BYTES_MAX));
     }
 }
 
-fn frozen(new: &Value, old: &Value, fields: &[&str], errors: &mut Vec<FieldError>) {
+/// Refuses changes of `fields` if the stored object has `immutable` set.
+fn check_immutable_data(new: &Value, old: &Value, fields: &[&str], errors: &mut Vec<FieldError>) {
     if !field::flag(old, &["immutable"]) {
         return;
     }
+
     if !field::flag(new, &["immutable"]) {
         errors.push(FieldError::forbidden(&Path::new("immutable"), IMMUTABLE_SET));
     }
@@ -187,15 +195,16 @@ fn frozen(new: &Value, old: &Value, fields: &[&str], errors: &mut Vec<FieldError
 }
 
 pub(crate) fn config_map_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
-    frozen(new, old, &["data", "binaryData"], errors);
+    check_immutable_data(new, old, &["data", "binaryData"], errors);
 }
 
 pub(crate) fn secret(object: &Value, errors: &mut Vec<FieldError>) {
-    data_keys(object, "data", errors);
+    check_data_keys(object, "data", errors);
     let at = Path::new("data");
     if base64_bytes(object, "data", errors) > DATA_BYTES_MAX {
         errors.push(FieldError::too_long(&at, DATA_BYTES_MAX));
     }
+
     let has = |key: &str| field::get(object, &["data", key]).is_some();
     let secret_type = field::text_or_empty(object, &["type"]);
     let needed: &[&str] = match secret_type {
@@ -208,10 +217,12 @@ pub(crate) fn secret(object: &Value, errors: &mut Vec<FieldError>) {
     for key in needed.iter().filter(|key| !has(key)) {
         errors.push(FieldError::required(&at.key(key), ""));
     }
+
     if secret_type == "kubernetes.io/basic-auth" && !has("username") && !has("password") {
         errors.push(FieldError::required(&at.key("username"), ""));
         errors.push(FieldError::required(&at.key("password"), ""));
     }
+
     if secret_type == "kubernetes.io/service-account-token" {
         let key = "kubernetes.io/service-account.name";
         if field::text_or_empty(object, &["metadata", "annotations", key]).is_empty() {
@@ -227,6 +238,7 @@ fn decode(data: &Value, key: &str) -> Option<Vec<u8>> {
 fn check_docker_config(subject: &Subject<'_>, findings: &mut Findings) {
     let key = format!(".{}", field::text_or_empty(subject.object, &["type"]).trim_start_matches("kubernetes.io/"));
     let Some(bytes) = decode(subject.value, &key) else { return };
+
     let wrong_type =
         |name: &str| format!("json: cannot unmarshal {name} into Go value of type map[string]interface {{}}");
     let detail = match serde_json::from_slice::<IgnoredAny>(&bytes).map(|_| bytes.trim_ascii_start().first()) {
@@ -236,11 +248,14 @@ fn check_docker_config(subject: &Subject<'_>, findings: &mut Findings) {
         Ok(Some(b't' | b'f')) => wrong_type("bool"),
         Ok(_) => wrong_type("number"),
         Err(error) if error.is_eof() => "unexpected end of JSON input".to_owned(),
-        Err(error) => match bytes.first().filter(|_| (error.line(), error.column()) == (1, 1)) {
-            Some(first) => format!("invalid character '{}' looking for beginning of value", first.escape_ascii()),
-            None => error.to_string(),
+        Err(error) => match bytes.first() {
+            Some(first) if error.line() == 1 && error.column() == 1 => {
+                format!("invalid character '{}' looking for beginning of value", first.escape_ascii())
+            }
+            _ => error.to_string(),
         },
     };
+
     findings.errors.push(FieldError::invalid(&subject.path().key(&key), &"<secret contents redacted>".into(), &detail));
 }
 
@@ -276,7 +291,7 @@ fn keep_only_name(reference: &mut Value) {
 
 pub(crate) fn secret_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
     immutable_text(new, old, "type", errors);
-    frozen(new, old, &["data"], errors);
+    check_immutable_data(new, old, &["data"], errors);
 }
 
 fn immutable_text(new: &Value, old: &Value, field: &str, errors: &mut Vec<FieldError>) {

@@ -1,6 +1,6 @@
 //! The rules that the kinds table declares: allowed values, bounds and immutability.
 //!
-//! They run after the hand-written checks and skip the fields for which those have found an error.
+//! These rules run after the hand-written checks, and skip the fields for which these checks have found an error.
 
 use std::collections::BTreeSet;
 
@@ -15,11 +15,11 @@ use crate::rules::custom::lazy_path::Place;
 /// Limits the walk through recursive types. No other type is nested as deeply.
 const DEPTH_MAX: usize = 64;
 
-/// Leaves out the status: controllers of another version may write other values.
+/// Checks every field except the status, in which controllers of another version may write other values.
 pub(super) fn check(kind: &Kind, new: &Value, old: Option<&Value>, findings: &mut Findings) {
     let mut found = Vec::new();
     walk(kind.node(), new, old, &Place::Root(&Path::new("")), 0, &mut |field, value, before, at| {
-        rules(field, value, at, &mut found);
+        check_field(field, value, at, &mut found);
         if field.immutable && before.is_some_and(|before| before != value && !before.is_null()) {
             found.push(FieldError::invalid(&at.path(), value, IMMUTABLE));
         }
@@ -27,17 +27,21 @@ pub(super) fn check(kind: &Kind, new: &Value, old: Option<&Value>, findings: &mu
     if found.is_empty() {
         return;
     }
+
     let judged = findings.errors.iter().map(|error| &error.field).chain(&findings.unchecked);
     let mut judged: BTreeSet<String> = judged.cloned().collect();
     findings.errors.extend(found.into_iter().filter(|error| judged.insert(error.field.clone())));
 }
 
+/// A function of a field, its value, its stored value and its place in the object.
 type Visit<'v> = dyn FnMut(&Field, &Value, Option<&Value>, &Place<'_>) + 'v;
 
+/// Calls `visit` for each field below `value` that is set, and with null for each required field that is unset.
 fn walk(node: Node<'_>, value: &Value, old: Option<&Value>, at: &Place<'_>, depth: usize, visit: &mut Visit<'_>) {
     if depth > DEPTH_MAX {
         return;
     }
+
     match value {
         Value::Object(map) if node.object().is_some() => {
             let fields = node.object().into_iter().flat_map(|object| object.fields());
@@ -47,6 +51,7 @@ fn walk(node: Node<'_>, value: &Value, old: Option<&Value>, at: &Place<'_>, dept
                     visit(field, &Value::Null, None, &Place::Child(at, &field.name));
                 }
             }
+
             for (key, value) in map.iter().filter(|(key, value)| !value.is_null() && (depth > 0 || *key != "status")) {
                 if let Some((field, place)) = node.field(key) {
                     let at = Place::Child(at, key);
@@ -63,7 +68,7 @@ fn walk(node: Node<'_>, value: &Value, old: Option<&Value>, at: &Place<'_>, dept
                 }
             }
         }
-        // Items have no identity here, so those of the old list are not compared with the new ones.
+        // List items have no identity here, so they are not compared with the items of the old list.
         Value::Array(items) => {
             for (index, value) in items.iter().enumerate() {
                 if let Some(element) = node.element() {
@@ -75,8 +80,8 @@ fn walk(node: Node<'_>, value: &Value, old: Option<&Value>, at: &Place<'_>, dept
     }
 }
 
-/// Adds an error if the value is not one of the allowed ones.
-fn allowed(field: &Field, value: &Value, at: &Place<'_>, found: &mut Vec<FieldError>) {
+/// Adds an error if the field is an enumeration and does not list the value.
+fn check_enumeration(field: &Field, value: &Value, at: &Place<'_>, found: &mut Vec<FieldError>) {
     if let Some(text) = value.as_str()
         && !text.is_empty()
         && !field.enumeration.is_empty()
@@ -98,15 +103,17 @@ fn is_unset(value: &Value) -> bool {
     }
 }
 
-fn rules(field: &Field, value: &Value, at: &Place<'_>, found: &mut Vec<FieldError>) {
+fn check_field(field: &Field, value: &Value, at: &Place<'_>, found: &mut Vec<FieldError>) {
     if value.is_null() {
         found.push(FieldError::required(&at.path(), ""));
         return;
     }
-    allowed(field, value, at, found);
+
+    check_enumeration(field, value, at, found);
     for (index, item) in value.as_array().into_iter().flatten().enumerate() {
-        allowed(field, item, &Place::Index(at, index), found);
+        check_enumeration(field, item, &Place::Index(at, index), found);
     }
+
     for (rule, bound) in &field.rules {
         let Ok(bound) = bound.parse::<i64>() else { continue };
         let size = usize::try_from(bound).unwrap_or(0);

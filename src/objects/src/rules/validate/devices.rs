@@ -1,4 +1,5 @@
-//! Device classes, resource claims and resource slices.
+//! The rule table of dynamic resource allocation (device classes, resource claims and resource slices), and the
+//! functions that it calls.
 
 use quilt_values::field_error::FieldError;
 use quilt_values::{field, names};
@@ -54,6 +55,7 @@ fn semantic_version(text: &str) -> Vec<String> {
         |word: &str| !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
     let is_number = |word: &str| word.bytes().all(|byte| byte.is_ascii_digit());
     let is_short = |word: &str| is_word(word) && !(is_number(word) && word.len() > 1 && word.starts_with('0'));
+
     let (rest, build) = text.split_once('+').unwrap_or((text, "0"));
     let (core, prerelease) = rest.split_once('-').unwrap_or((rest, "0"));
     let is_valid = core.split('.').count() == 3
@@ -63,11 +65,13 @@ fn semantic_version(text: &str) -> Vec<String> {
     unless(is_valid, "must be a string compatible with semver.org spec 2.0.0")
 }
 
-/// The fields of `device` are not checked.
+/// Checks that a CEL device selector compiles and returns a boolean. The fields of the variable `device` are not
+/// checked.
 fn check_expression(subject: &Subject<'_>, findings: &mut Findings) {
     if subject.text().len() > BYTES_MAX || subject.old == Some(subject.value) {
         return;
     }
+
     let detail = match Program::compile(subject.text(), &[("device", Type::Dyn)]) {
         Ok(program) if matches!(program.root.ty, Type::Bool | Type::Dyn) => return,
         Ok(program) => format!("must evaluate to bool or the unknown type, not {}", program.root.ty),
@@ -87,13 +91,15 @@ fn refuse_both_requests(subject: &Subject<'_>, findings: &mut Findings) {
     findings.errors.push(FieldError::invalid(&subject.path(), &Value::Null, detail));
 }
 
+/// The shape of the Go struct of tolerations, by which errors print a value as Kubernetes does.
 const TOLERATIONS: &str = "Tolerations? { Key Operator Value Effect TolerationSeconds? }";
 
-/// The spec of a claim or of a template.
+/// Refuses a change of the spec of a ResourceClaim or a ResourceClaimTemplate.
 fn check_same_spec(subject: &Subject<'_>, findings: &mut Findings) {
     if subject.old.is_none_or(|old| old == subject.value) {
         return;
     }
+
     let class = "DeviceClassName Selectors? { CEL? { Expression } } AllocationMode Count=0";
     let claim = format!(
         "Devices {{ Requests? {{ Name Exactly? {{ {class} AdminAccess? {TOLERATIONS} Capacity? }} \
@@ -101,6 +107,7 @@ fn check_same_spec(subject: &Subject<'_>, findings: &mut Findings) {
          Constraints? {{ Requests? MatchAttribute? DistinctAttribute? }} \
          Config? {{ Requests? Opaque? {{ Driver Parameters? }} }} }}"
     );
+
     let Some(spec) = subject.value.get("spec") else { return findings.refuse_struct(subject, &claim, IMMUTABLE) };
     let mut shown = subject.value.get("metadata").cloned().unwrap_or_default();
     field::set(&mut shown, &["spec"], spec.clone());
@@ -108,7 +115,7 @@ fn check_same_spec(subject: &Subject<'_>, findings: &mut Findings) {
     findings.errors.push(quilt_values::go_struct::invalid(&subject.path(), &shown, &shape, IMMUTABLE));
 }
 
-/// For an allocation that has changed. If there was one, nothing else about it matters.
+/// Refuses a changed allocation if the claim had one before. The other errors in the allocation are then dropped.
 fn check_same_allocation(subject: &Subject<'_>, findings: &mut Findings) {
     if subject.old.is_some_and(|old| !old.is_null()) {
         findings.errors.retain(|error| !error.field.starts_with("status.allocation"));
@@ -127,7 +134,7 @@ fn check_template_metadata(subject: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
-/// `REQUEST` or `REQUEST/SUBREQUEST` of the same claim.
+/// Checks that the text is `REQUEST` or `REQUEST/SUBREQUEST`, and names a request of the same claim.
 fn check_request_name(subject: &Subject<'_>, findings: &mut Findings) {
     let text = subject.text();
     let spec = field::get(subject.object, &["spec", "spec"]).or_else(|| subject.object.get("spec"));
@@ -135,16 +142,19 @@ fn check_request_name(subject: &Subject<'_>, findings: &mut Findings) {
         // Longer lists are refused anyway.
         list.iter().take(64).position(|item| field::text_or_empty(item, &["name"]) == name)
     };
+
     let requests = field::items(spec.unwrap_or(&Value::Null), &["devices", "requests"]);
     let (name, subrequest) = text.split_once('/').map_or((text, None), |(name, rest)| (name, Some(rest)));
     let exists = find(requests, name).and_then(|index| requests.get(index)).is_some_and(|request| {
         subrequest.is_none_or(|name| find(field::items(request, &["firstAvailable"]), name).is_some())
     });
+
     if text.matches('/').count() < 2 {
         for part in text.split('/') {
             invalid(&mut findings.errors, &subject.path(), part, names::dns1123_label(part));
         }
     }
+
     let detail =
         "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'";
     invalid(&mut findings.errors, &subject.path(), text, unless(exists, detail));
@@ -175,6 +185,7 @@ fn check_nodes(subject: &Subject<'_>, findings: &mut Findings) {
         |field: &&str| field::get(subject.value, &[*field]).is_some_and(|value| *value != false && *value != "");
     let fields = ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"].into_iter().filter(is_set);
     let fields: Vec<String> = fields.map(|field| format!("`{field}`")).collect();
+
     match fields.len() {
         0 => findings.errors.push(FieldError::required(&subject.path(), DETAIL)),
         1 => {}
@@ -195,7 +206,7 @@ fn check_attribute_count(subject: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
-/// `[DOMAIN/]IDENTIFIER`.
+/// Checks that the name of an attribute has the form `[DOMAIN/]IDENTIFIER`.
 fn check_attribute_name(subject: &Subject<'_>, findings: &mut Findings) {
     const FORM: &str = "a valid C identifier must start with alphabetic character or '_', followed by a string of \
                         alphanumeric characters or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName', regex used for \
@@ -204,6 +215,7 @@ fn check_attribute_name(subject: &Subject<'_>, findings: &mut Findings) {
     let at = subject.path();
     let errors = &mut findings.errors;
     let (domain, id) = text.split_once('/').map_or((None, text), |(domain, id)| (Some(domain), id));
+
     match domain {
         _ if subject.value.is_null() => return errors.push(FieldError::required(&at, "")),
         _ if text.is_empty() => return errors.push(FieldError::required(&at, "name required")),
@@ -216,6 +228,7 @@ fn check_attribute_name(subject: &Subject<'_>, findings: &mut Findings) {
         }
         None => {}
     }
+
     if id.is_empty() {
         return errors.push(FieldError::required(&at, "the name must not be empty"));
     }

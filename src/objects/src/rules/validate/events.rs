@@ -1,4 +1,5 @@
-//! Events. Both APIs report errors with the field names of the core group.
+//! Validation of Events, in the core group and in `events.k8s.io`. Both APIs report errors with the field names of the
+//! core group.
 
 use quilt_values::field_error::{FieldError, Path};
 use quilt_values::{field, go_struct, names};
@@ -17,7 +18,7 @@ fn is_set(event: &Value, field: &str) -> bool {
     field::get(event, &[field]).is_some_and(|value| !value.is_null() && *value != "" && *value != serde_json::json!({}))
 }
 
-/// Upstream does not show these values.
+/// Returns an `Invalid` error that shows an empty value, as Kubernetes does for these fields.
 fn refuse(field: &str, detail: &str) -> FieldError {
     FieldError::invalid(&Path::new(field), &"".into(), detail)
 }
@@ -26,6 +27,7 @@ fn check_common(event: &Value, controller_field: &str, errors: &mut Vec<FieldErr
     let text = |field: &str| field::text_or_empty(event, &[field]);
     let namespace = field::text_or_empty(event, &["metadata", "namespace"]);
     let involved = field::text_or_empty(event, &["involvedObject", "namespace"]);
+
     let has_time = is_set(event, "eventTime");
     let fits = match involved {
         "" => namespace == "default" || (has_time && namespace == "kube-system"),
@@ -35,15 +37,18 @@ fn check_common(event: &Value, controller_field: &str, errors: &mut Vec<FieldErr
         let at = Path::new("involvedObject.namespace");
         errors.push(FieldError::invalid(&at, &involved.into(), "does not match event.namespace"));
     }
+
     if !has_time {
         return;
     }
+
     let controller = text("reportingComponent");
     let at = Path::new(controller_field);
     if controller.is_empty() {
         errors.push(FieldError::required(&at, ""));
     }
     invalid(errors, &at, controller, names::qualified_name(controller));
+
     for (field, max) in [("reportingInstance", 128), ("action", 128), ("reason", 128), ("message", 1024)] {
         if text(field).is_empty() && field != "message" {
             errors.push(FieldError::required(&Path::new(field), ""));
@@ -60,11 +65,12 @@ fn to_core(event: &Value) -> Value {
     event
 }
 
-/// An Event of `events.k8s.io`, of which only the series can change.
+/// Checks an Event of `events.k8s.io`. An update can change only its series.
 pub(super) fn check(subject: &Subject<'_>, findings: &mut Findings) {
     let event = to_core(subject.value);
     let old = subject.old.map(to_core);
     let errors = &mut findings.errors;
+
     check_common(&event, "reportingController", errors);
     if let Some(series) = field::get(&event, &["series"]) {
         if field::int(series, &["count"]).unwrap_or(0) < 2 {
@@ -74,6 +80,7 @@ pub(super) fn check(subject: &Subject<'_>, findings: &mut Findings) {
             errors.push(FieldError::required(&Path::new("series.lastObservedTime"), ""));
         }
     }
+
     match old {
         Some(old) => check_unchanged(&event, &old, errors),
         None => check_new(&event, errors),
@@ -85,13 +92,16 @@ fn check_new(event: &Value, errors: &mut Vec<FieldError>) {
     if !name.is_empty() {
         invalid(errors, &Path::new("metadata.name"), name, names::dns1123_subdomain(name));
     }
+
     if !is_set(event, "eventTime") {
         errors.push(FieldError::required(&Path::new("eventTime"), ""));
     }
+
     let kind = field::text_or_empty(event, &["type"]);
     if !["Normal", "Warning"].contains(&kind) {
         errors.push(refuse("type", &format!("has invalid value: {kind}")));
     }
+
     let deprecated = ["firstTimestamp", "lastTimestamp", "count", "source"].into_iter();
     errors.extend(deprecated.filter(|field| is_set(event, field)).map(|field| refuse(field, "needs to be unset")));
 }

@@ -1,4 +1,4 @@
-//! What relates fields in the `podFailurePolicy` and `successPolicy` of Jobs.
+//! Checks that relate several fields in the `podFailurePolicy` and the `successPolicy` of a Job.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +11,8 @@ use super::tables::{Findings, Subject};
 
 const INDEXES_BYTES_MAX: usize = 64 * 1024;
 
-/// An error about a value that is too large to be shown.
-pub(super) fn wrong(at: &Path, detail: &str) -> FieldError {
+/// Returns an `Invalid` error for a value that is too large to be shown.
+pub(super) fn invalid_without_value(at: &Path, detail: &str) -> FieldError {
     FieldError::new(FieldErrorReason::Invalid, at, None, detail)
 }
 
@@ -23,15 +23,17 @@ pub(super) fn check_one_trigger(subject: &Subject<'_>, findings: &mut Findings) 
         (false, false) => "specifying one of OnExitCodes and OnPodConditions is required",
         _ => return,
     };
-    findings.errors.push(wrong(&subject.path(), detail));
+    findings.errors.push(invalid_without_value(&subject.path(), detail));
 }
 
-/// What the failure rules of a Job's spec need from the rest of it.
+/// Checks that the rest of a Job's spec has what its failure rules refer to: `backoffLimitPerIndex`, and the named
+/// containers.
 pub(super) fn check_failure_references(subject: &Subject<'_>, findings: &mut Findings) {
     let spec = subject.value;
     let containers = ["containers", "initContainers"].map(|list| field::items(spec, &["template", "spec", list]));
     let names: BTreeSet<&str> =
         containers.into_iter().flatten().filter_map(|one| field::text(one, &["name"])).collect();
+
     for (index, rule) in field::items(spec, &["podFailurePolicy", "rules"]).iter().enumerate() {
         let at = subject.path().child("podFailurePolicy.rules").index(index);
         if rule["action"] == "FailIndex" && field::get(spec, &["backoffLimitPerIndex"]).is_none() {
@@ -49,6 +51,7 @@ pub(super) fn check_exit_codes(subject: &Subject<'_>, findings: &mut Findings) {
     let values = field::items(subject.value, &["values"]);
     let at = subject.path().child("values");
     let errors = &mut findings.errors;
+
     if values.is_empty() {
         errors.push(FieldError::invalid(&at, &subject.value["values"], "at least one value is required"));
     }
@@ -57,12 +60,13 @@ pub(super) fn check_exit_codes(subject: &Subject<'_>, findings: &mut Findings) {
             errors.push(FieldError::invalid(&at.index(index), value, "must not be 0 for the In operator"));
         }
     }
+
     if !values.is_sorted_by_key(Value::as_i64) {
         errors.push(FieldError::invalid(&at, &values.into(), "must be ordered"));
     }
 }
 
-/// For the spec of an indexed Job.
+/// Checks the rules of the success policy in the spec of an indexed Job.
 pub(super) fn check_success_rules(subject: &Subject<'_>, findings: &mut Findings) {
     let completions = field::int(subject.value, &["completions"]).unwrap_or(0);
     let errors = &mut findings.errors;
@@ -74,6 +78,7 @@ pub(super) fn check_success_rules(subject: &Subject<'_>, findings: &mut Findings
             let detail = "at least one of succeededCount or succeededIndexes must be specified";
             errors.push(FieldError::required(&at, detail));
         }
+
         let indexes = listed.map(|text| {
             let at = at.child("succeededIndexes");
             if text.len() > INDEXES_BYTES_MAX {
@@ -88,10 +93,12 @@ pub(super) fn check_success_rules(subject: &Subject<'_>, findings: &mut Findings
                 0
             })
         });
+
         let Some(count) = count else { continue };
         if count < 0 {
             errors.push(FieldError::invalid(&at.child("succeededCount"), &count.into(), NOT_NEGATIVE));
         }
+
         let limits = [
             (Some(completions), "the number of specified completions"),
             (indexes, "the number of indexes in the specified succeededIndexes field"),
@@ -105,8 +112,12 @@ pub(super) fn check_success_rules(subject: &Subject<'_>, findings: &mut Findings
     }
 }
 
-/// The first and last index of each interval in a text such as `0,2-4`.
+/// Returns the first and the last index of each interval in a text such as `0,2-4`.
 pub(super) fn parse_indexes(text: &str, completions: i64) -> Result<Vec<(i64, i64)>, String> {
+    if text.is_empty() {
+        return Ok(Vec::new());
+    }
+
     let index = |text: &str| match text.parse::<i64>() {
         Err(_) => Err(format!("cannot convert string to integer for index: {text:?}")),
         Ok(index) if index >= completions => Err(format!("too large index: {text:?}")),
@@ -114,8 +125,9 @@ pub(super) fn parse_indexes(text: &str, completions: i64) -> Result<Vec<(i64, i6
     };
     let unordered =
         |previous: i64, current: i64| Err(format!("non-increasing order, previous: {previous}, current: {current}"));
+
     let mut intervals: Vec<(i64, i64)> = Vec::new();
-    for interval in text.split(',').filter(|_| !text.is_empty()) {
+    for interval in text.split(',') {
         let (first, end) = match interval.split_once('-') {
             Some((_, end)) if end.contains('-') => {
                 return Err(format!(
@@ -136,10 +148,12 @@ pub(super) fn parse_indexes(text: &str, completions: i64) -> Result<Vec<(i64, i6
                 (index, index)
             }
         };
+
         if let Some(&(_, last)) = intervals.last().filter(|(_, last)| *last >= first) {
             return unordered(last, first);
         }
         intervals.push((first, end));
     }
+
     Ok(intervals)
 }

@@ -1,4 +1,4 @@
-//! The metadata of objects.
+//! Validation of the metadata that every object has: names, labels, annotations, owner references and finalizers.
 
 use std::collections::HashSet;
 
@@ -11,7 +11,7 @@ use super::{Findings, Rules, annotations, invalid, labels};
 use crate::kinds::Kind;
 use crate::rules::hooks;
 
-/// Groups whose kinds may have any finalizer. Custom kinds and the Events of the core group may too.
+/// The groups whose kinds may have any finalizer. Custom kinds and the Events of the core group may also have any.
 const ANY_FINALIZER: [&str; 7] = [
     "admissionregistration.k8s.io",
     "apiextensions.k8s.io",
@@ -25,6 +25,7 @@ const ANY_FINALIZER: [&str; 7] = [
 pub(super) fn check(kind: &Kind, new: &Value, old: Option<&Value>, rules: Rules, findings: &mut Findings) {
     let at = Path::new("metadata");
     let name_rule = hooks::of(kind).name_rule;
+
     if rules >= Rules::LEVEL_2 && old.is_none() {
         check_prefix(new, name_rule, &mut findings.errors);
     }
@@ -32,13 +33,14 @@ pub(super) fn check(kind: &Kind, new: &Value, old: Option<&Value>, rules: Rules,
     if let Some(old) = old {
         check_update(new, old, &mut findings.errors);
     }
+
     if rules >= Rules::LEVEL_2 {
         check_owner_types(new, &mut findings.errors);
         check_finalizers(kind, new, old, findings);
     }
 }
 
-/// Checks `generateName` once the name is made from it.
+/// Checks `generateName` of an object whose name is already set.
 fn check_prefix(object: &Value, name_rule: fn(&str) -> Vec<String>, errors: &mut Vec<FieldError>) {
     let [name, prefix] = ["name", "generateName"].map(|field| field::text_or_empty(object, &["metadata", field]));
     if !name.is_empty() && !prefix.is_empty() {
@@ -53,20 +55,26 @@ fn check_prefix(object: &Value, name_rule: fn(&str) -> Vec<String>, errors: &mut
 pub(crate) fn drop_repeated_owners(object: &mut Value) -> Option<String> {
     let references =
         field::get_mut(object, &["metadata", "ownerReferences"])?.as_array_mut().filter(|all| all.len() > 1)?;
+
     let mut seen = HashSet::new();
     let mut uids = Vec::new();
     references.retain(|reference| {
         let is_first = seen.insert(reference.clone());
-        uids.extend((!is_first).then(|| field::text_or_empty(reference, &["uid"]).to_owned()));
+        if !is_first {
+            uids.push(field::text_or_empty(reference, &["uid"]).to_owned());
+        }
         is_first
     });
-    (!uids.is_empty()).then(|| {
-        format!(
-            ".metadata.ownerReferences contains duplicate entries; API server dedups owner references in 1.20+, and may \
+
+    if uids.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        ".metadata.ownerReferences contains duplicate entries; API server dedups owner references in 1.20+, and may \
              reject such requests as early as 1.24; please fix your requests; duplicate UID(s) observed: {}",
-            uids.join(", ")
-        )
-    })
+        uids.join(", ")
+    ))
 }
 
 fn check_owner_types(object: &Value, errors: &mut Vec<FieldError>) {
@@ -94,11 +102,13 @@ fn check_finalizers(kind: &Kind, new: &Value, old: Option<&Value>, findings: &mu
     if finalizers.is_empty() || old.is_some_and(|old| field::items(old, &PATH) == finalizers) {
         return;
     }
+
     let at = Path::new("metadata.finalizers");
     if ["orphan", "foregroundDeletion"].iter().all(|name| finalizers.iter().any(|own| own == name)) {
         let detail = "finalizer orphan and foregroundDeletion cannot be both set";
         findings.errors.push(FieldError::invalid(&at, &finalizers.into(), detail));
     }
+
     let is_free = ANY_FINALIZER.contains(&&*kind.group) || (kind.group.is_empty() && kind.kind == "Event");
     let before: HashSet<&Value> = old.into_iter().flat_map(|old| field::items(old, &PATH)).collect();
     for (index, finalizer) in finalizers.iter().enumerate().filter(|(_, own)| !is_free && !before.contains(own)) {
@@ -115,7 +125,7 @@ fn check_finalizers(kind: &Kind, new: &Value, old: Option<&Value>, findings: &mu
     }
 }
 
-/// Checks the metadata of `object`, which is at `at`.
+/// Checks the metadata of `object`. `at` is the path of the metadata.
 pub(crate) fn object_meta(
     object: &Value,
     at: &Path,
@@ -135,6 +145,7 @@ pub(crate) fn object_meta(
     } else {
         invalid(errors, &at.child("name"), name, name_rule(name));
     }
+
     let namespace = field::text_or_empty(object, &["metadata", "namespace"]);
     match (is_namespaced, namespace.is_empty()) {
         (true, true) => errors.push(FieldError::required(&at.child("namespace"), "")),
@@ -142,15 +153,16 @@ pub(crate) fn object_meta(
         (false, true) => {}
         (false, false) => errors.push(FieldError::forbidden(&at.child("namespace"), "not allowed on this type")),
     }
+
     labels(field::get(object, &["metadata", "labels"]), &at.child("labels"), errors);
     annotations(object, &at.child("annotations"), errors);
-    owner_references(object, &at.child("ownerReferences"), errors);
+    check_owner_references(object, &at.child("ownerReferences"), errors);
     for finalizer in field::items(object, &["metadata", "finalizers"]).iter().filter_map(Value::as_str) {
         invalid(errors, &at.child("finalizers"), finalizer, names::qualified_name(finalizer));
     }
 }
 
-fn owner_references(object: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+fn check_owner_references(object: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     let mut controller: Option<String> = None;
     for reference in field::items(object, &["metadata", "ownerReferences"]) {
         for (key, detail) in [
@@ -163,6 +175,7 @@ fn owner_references(object: &Value, at: &Path, errors: &mut Vec<FieldError>) {
                 errors.push(FieldError::invalid(&at.child(key), &"".into(), detail));
             }
         }
+
         if field::flag(reference, &["controller"]) {
             let name = ["kind", "name"].map(|field| field::text_or_empty(reference, &[field])).join("/");
             if let Some(first) = &controller {
@@ -171,7 +184,7 @@ fn owner_references(object: &Value, at: &Path, errors: &mut Vec<FieldError>) {
                 );
                 let value = field::get(object, &["metadata", "ownerReferences"]).unwrap_or(&Value::Null);
                 errors.push(FieldError::invalid(at, value, &detail));
-                // Each such error shows the whole list.
+                // The error shows the whole list, so one such error is enough.
                 return;
             }
             controller = Some(name);
@@ -179,10 +192,12 @@ fn owner_references(object: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     }
 }
 
+/// Refuses new finalizers on an object that is being deleted.
 fn check_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
     if field::get(old, &["metadata", "deletionTimestamp"]).is_none() {
         return;
     }
+
     let before: HashSet<&Value> = field::items(old, &["metadata", "finalizers"]).iter().collect();
     let mut added: Vec<String> = field::items(new, &["metadata", "finalizers"])
         .iter()
@@ -191,6 +206,7 @@ fn check_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
         .collect();
     added.sort();
     added.dedup();
+
     if !added.is_empty() {
         let detail = format!(
             "no new finalizers can be added if the object is being deleted, found new finalizers []string{{{}}}",

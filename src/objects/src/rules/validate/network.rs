@@ -1,4 +1,5 @@
-//! What the tables of the network's kinds cannot say. Services and their endpoints are in [`super::service`].
+//! The rule tables of the networking kinds, and the functions that they call for Ingresses, NetworkPolicies,
+//! ServiceCIDRs and IPAddresses. The functions for Services and their endpoints are in [`super::service`].
 
 use std::net::IpAddr;
 
@@ -67,6 +68,7 @@ pub(super) fn canonical_ip(text: &str) -> Vec<String> {
 
 fn canonical_cidr(text: &str) -> Vec<String> {
     let Some((ip, length)) = parse_lenient_cidr(text) else { return vec![NOT_A_CIDR.into()] };
+
     let canonical = format!("{ip}/{length}");
     let problem = match ip {
         IpAddr::V4(_) if canonical != text => "must not have leading 0s in IP or prefix length".into(),
@@ -79,7 +81,10 @@ fn canonical_cidr(text: &str) -> Vec<String> {
 }
 
 fn no_ip(text: &str) -> Vec<String> {
-    Vec::from_iter(parse_lenient_ip(text).map(|_| "must be a DNS name, not an IP address".into()))
+    match parse_lenient_ip(text) {
+        Some(_) => vec!["must be a DNS name, not an IP address".into()],
+        None => Vec::new(),
+    }
 }
 
 fn host(text: &str) -> Vec<String> {
@@ -89,6 +94,7 @@ fn host(text: &str) -> Vec<String> {
     if text.strip_prefix("*.").is_some_and(|rest| names::dns1123_subdomain(rest).is_empty()) {
         return Vec::new();
     }
+
     vec![
         "a wildcard DNS-1123 subdomain must start with '*.', followed by a valid DNS subdomain, which must consist of \
          lower case alphanumeric characters, '-' or '.' and end with an alphanumeric character (e.g. '*.example.com', \
@@ -133,6 +139,7 @@ fn check_backend(backend: &Subject<'_>, findings: &mut Findings) {
     let has_name = !field::text_or_empty(backend.value, &["service", "port", "name"]).is_empty();
     let has_number = field::int(backend.value, &["service", "port", "number"]).is_some_and(|number| number != 0);
     let invalid = |detail: &str| FieldError::invalid(&backend.path(), &"".into(), detail);
+
     findings.errors.push(match (has("service"), has("resource")) {
         (true, true) => invalid("cannot set both resource and service backends"),
         (false, false) => invalid("resource or service backend is required"),
@@ -173,6 +180,7 @@ fn check_controller(controller: &Subject<'_>, findings: &mut Findings) {
     else {
         return invalid(errors, &at, text, vec!["must be a domain-prefixed path (such as \"acme.io/foo\")".into()]);
     };
+
     invalid(errors, &at, domain, names::dns1123_subdomain(domain));
     if !path.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/-._~%!$&'()*+,;=:".contains(&byte)) {
         let detail = r"Invalid path (regex used for validation is '[A-Za-z0-9/\-._~%!$&'()*+,;=:]+')";
@@ -194,6 +202,7 @@ fn check_end_port(port: &Subject<'_>, findings: &mut Findings) {
     let mut refuse = |shown: i64, detail: &str| {
         findings.errors.push(FieldError::invalid(&port.path().child("endPort"), &shown.into(), detail));
     };
+
     match field::get(port.value, &["port"]).map(Value::as_i64) {
         None => refuse(last, "may not be specified when `port` is not specified"),
         Some(None) => refuse(last, "may not be specified when `port` is non-numeric"),
@@ -211,7 +220,8 @@ fn check_end_port(port: &Subject<'_>, findings: &mut Findings) {
 fn check_exceptions(block: &Subject<'_>, findings: &mut Findings) {
     let text = field::text_or_empty(block.value, &["cidr"]);
     let Some((whole, length)) = parse_lenient_cidr(text) else { return };
-    // Agents would leave such a range out, and allow or deny other addresses than the author means.
+
+    // Node agents skip a range with leading zeros, and would then allow or deny other addresses than the author means.
     let has_zeros = |text: &str| {
         let (address, length) = text.split_once('/').unwrap_or_default();
         address.parse::<IpAddr>().is_err() || (length.len() > 1 && length.starts_with('0'))
@@ -220,6 +230,7 @@ fn check_exceptions(block: &Subject<'_>, findings: &mut Findings) {
     if has_zeros(text) {
         findings.errors.push(FieldError::invalid(&block.path().child("cidr"), &text.into(), zeros));
     }
+
     for (index, except) in field::items(block.value, &["except"]).iter().enumerate() {
         let text = except.as_str().unwrap_or_default();
         let detail = match parse_lenient_cidr(text) {
@@ -232,11 +243,12 @@ fn check_exceptions(block: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
-/// A change can only add a range of the other family.
+/// Checks the ranges of a ServiceCIDR. An update can only add a range of the other address family.
 fn check_service_cidrs(spec: &Subject<'_>, findings: &mut Findings) {
     let cidrs = field::items(spec.value, &["cidrs"]);
     let at = spec.path().child("cidrs");
     let errors = &mut findings.errors;
+
     if let Some(old) = spec.old.map(|old| field::items(old, &["cidrs"])) {
         if old.len() != cidrs.len() && (old.len(), cidrs.len()) != (1, 2) {
             return errors.push(FieldError::invalid(&at, &cidrs.into(), IMMUTABLE));
@@ -247,11 +259,13 @@ fn check_service_cidrs(spec: &Subject<'_>, findings: &mut Findings) {
             return;
         }
     }
+
     if cidrs.iter().filter_map(Value::as_str).any(|cidr| cidr.contains(':')) {
         findings
             .without_effect
             .push("spec.cidrs: an IPv6 range has no effect here: Services get IPv4 addresses".into());
     }
+
     let is_ipv4 = |cidr: &Value| parse_lenient_cidr(cidr.as_str()?).map(|(ip, _)| ip.is_ipv4());
     match cidrs {
         [] => return errors.push(FieldError::required(&at, "at least one CIDR required")),
@@ -260,6 +274,7 @@ fn check_service_cidrs(spec: &Subject<'_>, findings: &mut Findings) {
         }
         _ => {}
     }
+
     for (index, cidr) in cidrs.iter().filter_map(Value::as_str).enumerate() {
         invalid(errors, &at.index(index), cidr, canonical_cidr(cidr));
     }
@@ -279,6 +294,7 @@ fn check_parent(parent: &Subject<'_>, findings: &mut Findings) {
             ["group", "resource", "namespace", "name"].map(|field| field::text_or_empty(parent, &[field]));
         format!("{{\"Group\":{group:?},\"Resource\":{resource:?},\"Namespace\":{namespace:?},\"Name\":{name:?}}}")
     };
+
     let shown = show(parent.value);
     if parent.old.is_some_and(|old| show(old) != shown) {
         let reason = quilt_values::field_error::FieldErrorReason::Invalid;

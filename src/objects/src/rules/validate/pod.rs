@@ -1,4 +1,4 @@
-//! Pods and Pod templates: their tables, those of the kinds that have templates, and the functions that these name.
+//! The rule tables of Pods and of the kinds that have Pod templates, and the functions that these tables call by name.
 
 mod annotations;
 mod containers;
@@ -133,16 +133,16 @@ pub(super) const RULES: Module = Module {
 };
 
 pub(super) fn problem_if(is_wrong: bool, problem: &str) -> Vec<String> {
-    is_wrong.then(|| problem.to_owned()).into_iter().collect()
+    if is_wrong { vec![problem.to_owned()] } else { Vec::new() }
 }
 
-/// Refuses a field of the value of a rule. `field` may have several names, separated by dots.
+/// Refuses a field within the checked value. `field` may be a path of several names, separated by dots.
 pub(super) fn refuse_field(subject: &Subject<'_>, findings: &mut Findings, field: &str, detail: &str) {
     let value = field.split('.').try_fold(subject.value, |value, name| value.get(name));
     findings.errors.push(FieldError::invalid(&subject.path().child(field), value.unwrap_or(&Value::Null), detail));
 }
 
-/// The Pod spec that the value of a rule is part of.
+/// Returns the Pod spec that contains the checked value.
 fn enclosing_spec<'a>(subject: &Subject<'a>) -> &'a Value {
     const PATHS: [&[&str]; 4] = [
         &["spec", "jobTemplate", "spec", "template", "spec"],
@@ -163,10 +163,10 @@ struct Container<'a> {
 
 impl<'a> Container<'a> {
     fn all(spec: &'a Value) -> impl Iterator<Item = Self> {
-        Self::of_lists(spec, ["containers", "initContainers", "ephemeralContainers"])
+        Self::in_lists(spec, ["containers", "initContainers", "ephemeralContainers"])
     }
 
-    fn of_lists<const N: usize>(spec: &'a Value, lists: [&'static str; N]) -> impl Iterator<Item = Self> {
+    fn in_lists<const N: usize>(spec: &'a Value, lists: [&'static str; N]) -> impl Iterator<Item = Self> {
         lists.into_iter().flat_map(move |list| {
             field::items(spec, &[list]).iter().enumerate().map(move |(index, value)| Self { value, list, index })
         })

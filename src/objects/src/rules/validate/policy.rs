@@ -1,4 +1,4 @@
-//! Rules of quotas, limit ranges, the overhead of runtime classes, and priority classes.
+//! Validation of quotas, limit ranges, the overhead of runtime classes, and priority classes.
 
 use std::collections::BTreeSet;
 
@@ -8,13 +8,15 @@ use quilt_values::quantity::Quantity;
 use quilt_values::{field, go_struct, names};
 use serde_json::Value;
 
-use super::shared::{container_resource, is_extended_resource, is_of_quotas, resource_amount, resource_name, unless};
+use super::shared::{
+    container_resource, is_extended_resource, is_quota_resource, resource_amount, resource_name, unless,
+};
 use super::tables::{Findings, Rules, Subject};
 use super::{IMMUTABLE, immutable, invalid, one_of};
 use crate::rules::system_objects::PRIORITY_CLASSES;
 
 const SCOPES: [&str; 5] = ["BestEffort", "CrossNamespacePodAffinity", "NotBestEffort", "NotTerminating", "Terminating"];
-/// Highest priority of a class that is not the cluster's own.
+/// The highest priority of a class that is not a system class.
 const PRIORITY_MAX: i64 = 1_000_000_000;
 
 fn entries(map: &Value) -> impl Iterator<Item = (&String, &Value)> {
@@ -28,10 +30,11 @@ fn field<'a>(holder: &'a Value, name: &str) -> &'a Value {
 pub(super) fn check_quota_resources(subject: &Subject<'_>, findings: &mut Findings) {
     for (name, amount) in entries(subject.value) {
         let mut details = resource_name(name);
-        details.extend(unless(name.contains('/') || is_of_quotas(name), "must be a standard resource for quota"));
+        details.extend(unless(name.contains('/') || is_quota_resource(name), "must be a standard resource for quota"));
         let at = subject.path().key(name);
         invalid(&mut findings.errors, &at, name, details);
-        // Level 1 allows fractions of extended resources.
+
+        // Feature level 1 allows fractions of extended resources.
         let is_exempt = subject.rules < Rules::LEVEL_2 && name.contains('/') && !name.starts_with("count/");
         let details = resource_amount(if is_exempt { "" } else { name }, amount);
         findings.errors.extend(details.iter().map(|detail| FieldError::invalid(&at, amount, detail)));
@@ -83,10 +86,12 @@ pub(super) fn check_scopes(subject: &Subject<'_>, findings: &mut Findings) {
     let spec = subject.value;
     let errors = &mut findings.errors;
     let names = entries(field(spec, "hard")).map(|(name, _)| name.as_str());
-    let resources: Vec<&str> = names.filter(|name| is_of_quotas(name)).collect();
+    let resources: Vec<&str> = names.filter(|name| is_quota_resource(name)).collect();
+
     let fits = |scopes: &BTreeSet<&str>| {
         scopes.iter().all(|scope| !is_scope(scope) || fits_scope(scope, &resources, subject.rules))
     };
+
     let scopes = list_scopes(spec);
     let shown = field(spec, "scopes");
     let at = subject.path().child("scopes");
@@ -104,10 +109,12 @@ pub(super) fn check_scopes(subject: &Subject<'_>, findings: &mut Findings) {
     let expressions = field::items(spec, &["scopeSelector", "matchExpressions"]);
     let selected: BTreeSet<&str> =
         expressions.iter().map(|expression| field::text_or_empty(expression, &["scopeName"])).collect();
+
     if !fits(&selected) {
         let shape = "MatchExpressions { ScopeName Operator Values? }";
         errors.push(go_struct::invalid(&at, field(spec, "scopeSelector"), shape, MISAPPLIED));
     }
+
     for expression in expressions {
         check_scope_expression(expression, subject.rules, &at, errors);
     }
@@ -119,12 +126,14 @@ pub(super) fn check_scopes(subject: &Subject<'_>, findings: &mut Findings) {
 fn check_scope_expression(expression: &Value, rules: Rules, at: &Path, errors: &mut Vec<FieldError>) {
     let [name, operator] = ["scopeName", "operator"].map(|field| field::text_or_empty(expression, &[field]));
     invalid(errors, &at.child("scopeName"), name, unless(is_scope(name), "unsupported scope"));
+
     if SCOPES.contains(&name) && operator != "Exists" && (rules >= Rules::LEVEL_2 || operator != "DoesNotExist") {
         let detail = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, \
                       ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort \
                       or ResourceQuotaScopeCrossNamespacePodAffinity";
         errors.push(FieldError::invalid(&at.child("operator"), &operator.into(), detail));
     }
+
     match (operator, field::items(expression, &["values"])) {
         ("In" | "NotIn", []) => {
             let detail = "must be at least one value when `operator` is 'In' or 'NotIn' for scope selector";
@@ -148,24 +157,27 @@ pub(super) fn check_overhead(subject: &Subject<'_>, findings: &mut Findings) {
             .errors
             .extend(resource_amount(name, amount).iter().map(|detail| FieldError::invalid(&at, amount, detail)));
     }
+
     let has_huge_pages = entries(subject.value).any(|(name, _)| name.starts_with("hugepages-"));
     if has_huge_pages && ["cpu", "memory"].iter().all(|name| subject.value.get(name).is_none()) {
         findings.errors.push(FieldError::forbidden(&at, "HugePages require cpu or memory"));
     }
 }
 
-/// An item of a limit range.
+/// Checks an item of a LimitRange.
 pub(super) fn check_limit(subject: &Subject<'_>, findings: &mut Findings) {
     let limit = subject.value;
     let at = subject.path();
     let errors = &mut findings.errors;
     let kind = field::text_or_empty(limit, &["type"]);
+
     let is_strict = subject.rules >= Rules::LEVEL_2;
     let mut details = if is_strict { names::qualified_name(kind) } else { Vec::new() };
     if details.is_empty() && !["Pod", "Container", "PersistentVolumeClaim"].contains(&kind) {
         details = unless(kind.contains('/'), "must be a standard limit type or fully qualified");
     }
     invalid(errors, &at.child("type"), kind, details);
+
     let check_name: fn(&str) -> Vec<String> = match kind {
         _ if !is_strict => names::qualified_name,
         "Pod" | "Container" => container_resource,
@@ -180,12 +192,14 @@ pub(super) fn check_limit(subject: &Subject<'_>, findings: &mut Findings) {
             invalid(errors, &at.child(list).key(name), name, check_name(name));
         }
     }
+
     if kind == "PersistentVolumeClaim"
         && ["min", "max"].into_iter().all(|list| field::get(limit, &[list, "storage"]).is_none())
     {
         let detail = "either minimum or maximum storage value is required, but neither was provided";
         errors.push(FieldError::required(&at.child("limits"), detail));
     }
+
     check_order(limit, kind != "Pod", &at, errors);
     check_ratios(limit, is_strict, &at, errors);
     if is_strict && kind != "Pod" {
@@ -193,9 +207,10 @@ pub(super) fn check_limit(subject: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
-/// Minima, defaults and maxima of one resource must not contradict each other.
+/// Checks that the minimum, the defaults and the maximum of each resource do not contradict each other.
 fn check_order(limit: &Value, has_defaults: bool, at: &Path, errors: &mut Vec<FieldError>) {
-    // The smaller and the larger list with their names in messages, the list with the error, and that whose value it shows.
+    // Each row has: the list that must be smaller and its name in the message, the list that must be larger and its
+    // name, the list at which the error is reported, and the list whose value the error shows.
     const ORDER: [[&str; 6]; 6] = [
         ["min", "min", "max", "max", "min", "min"],
         ["min", "min", "defaultRequest", "default request", "defaultRequest", "defaultRequest"],
@@ -232,11 +247,13 @@ fn check_ratios(limit: &Value, is_strict: bool, at: &Path, errors: &mut Vec<Fiel
                 micros.abs() % 1_000_000
             ));
         }
+
         invalid(errors, &at.child("maxLimitRequestRatio").key(name), &ratio.to_string(), details);
     }
 }
 
-/// Huge pages and extended resources cannot be overcommitted.
+/// Checks that the default request equals the default limit for huge pages and extended resources, which cannot be
+/// overcommitted.
 fn check_equal_defaults(limit: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     let limits = Amounts::read(limit, &["default"]);
     for (name, request) in Amounts::read(limit, &["defaultRequest"]).iter() {
@@ -274,6 +291,7 @@ pub(crate) fn priority_class(object: &Value, errors: &mut Vec<FieldError>) {
         let detail = format!("maximum allowed value of a user defined priority is {PRIORITY_MAX}");
         errors.push(FieldError::forbidden(&Path::new("value"), &detail));
     }
+
     one_of(object, "preemptionPolicy", &["PreemptLowerPriority", "Never"], &Path::new(""), errors);
 }
 
@@ -357,6 +375,7 @@ mod tests {
                 (spec(json!({}), json!(["Cat"])), &["spec.scopes: Invalid value: [\"Cat\"]: unsupported scope"]),
             ],
         );
+
         let selector = |operator: &str| {
             json!({"spec": {"hard": {"pods": "1"}, "scopeSelector": {"matchExpressions": [
                 {"scopeName": "PriorityClass", "operator": operator}]}}})
@@ -392,7 +411,7 @@ mod tests {
         );
     }
 
-    /// The value of a class never changes, and high ones are the cluster's own.
+    /// The value of a class never changes, and high values are reserved for the system classes.
     #[test]
     fn priority_classes() {
         let class = |name: &str, value: i64| json!({"metadata": {"name": name}, "value": value});
@@ -414,6 +433,7 @@ mod tests {
                 ),
             ],
         );
+
         let mut errors = Vec::new();
         priority_class_update(&class("a", 1), &class("a", 2), &mut errors);
         assert_eq!(errors.len(), 1);

@@ -1,4 +1,5 @@
-//! What the tables of Services, Endpoints and EndpointSlices cannot say.
+//! The functions that the rule table of Services, Endpoints and EndpointSlices calls, for checks that a table cannot
+//! express.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -29,23 +30,27 @@ pub(super) fn check_annotations(service: &Subject<'_>, findings: &mut Findings) 
     }
 }
 
-/// What is allocated cannot change as long as the type needs it.
+/// Checks that the allocated values of a Service do not change as long as its type needs them.
 pub(super) fn check_change(service: &Subject<'_>, findings: &mut Findings) {
     let (Some(new), Some(old)) = (service.value.get("spec"), service.old.and_then(|old| old.get("spec"))) else {
         return;
     };
+
     let both = |field: &str| [new, old].map(|spec| field::text_or_empty(spec, &[field]));
     let types = both("type");
     let [ip, old_ip] = both("clusterIP");
     let errors = &mut findings.errors;
     let value = |field: &str| new.get(field).unwrap_or(&Value::Null);
+
     let is_readable = ip == "None" || ip.parse::<IpAddr>().is_ok();
     if is_readable && !old_ip.is_empty() && ip != old_ip && !types.contains(&"ExternalName") {
         errors.push(FieldError::invalid(&Path::new("spec.clusterIPs[0]"), value("clusterIPs"), UNCHANGEABLE));
     }
+
     if service.rules < Rules::LEVEL_2 || types != ["LoadBalancer"; 2] {
         return;
     }
+
     let changes = |field: &str| field::get(new, &[field]) != field::get(old, &[field]);
     if changes("loadBalancerClass") {
         errors.push(FieldError::invalid(
@@ -72,7 +77,7 @@ pub(super) fn check_selector(selector: &Subject<'_>, findings: &mut Findings) {
     labels(Some(selector.value), &selector.path(), &mut findings.errors);
 }
 
-/// Each index with the name of its port.
+/// Returns the index and the name of each port.
 fn list_port_names<'a>(ports: &Subject<'a>) -> impl Iterator<Item = (usize, &'a str)> + use<'a> {
     field::items(ports.value, &[]).iter().map(|port| field::text_or_empty(port, &["name"])).enumerate()
 }
@@ -86,6 +91,7 @@ pub(super) fn require_port_names(ports: &Subject<'_>, findings: &mut Findings) {
 
 pub(super) fn check_port_names(ports: &Subject<'_>, findings: &mut Findings) {
     require_port_names(ports, findings);
+
     let mut seen = BTreeSet::new();
     for (index, name) in list_port_names(ports).filter(|(_, name)| !name.is_empty()) {
         let at = ports.path().index(index).child("name");
@@ -96,11 +102,13 @@ pub(super) fn check_port_names(ports: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
-/// Unlike `unique`, it counts the empty name.
+/// Refuses duplicate port names of an EndpointSlice. Unlike the table's rule `unique`, this also counts the empty name.
 pub(super) fn check_slice_port_names(ports: &Subject<'_>, findings: &mut Findings) {
     let mut seen = BTreeSet::new();
-    for (index, name) in list_port_names(ports).filter(|(_, name)| !seen.insert(*name)) {
-        findings.errors.push(FieldError::duplicate(&ports.path().index(index).child("name"), &name.into()));
+    for (index, name) in list_port_names(ports) {
+        if !seen.insert(name) {
+            findings.errors.push(FieldError::duplicate(&ports.path().index(index).child("name"), &name.into()));
+        }
     }
 }
 
@@ -119,10 +127,14 @@ pub(super) fn check_distinct_ports(ports: &Subject<'_>, findings: &mut Findings)
             let protocol = field::text_or_empty(port, &["protocol"]);
             let number = field::int(port, &[field]).unwrap_or(0);
             let is_node_port = field == "nodePort";
-            if (is_node_port && (number == 0 || ports.rules < Rules::LEVEL_2)) || seen.insert((field, protocol, number))
-            {
+            if is_node_port && (number == 0 || ports.rules < Rules::LEVEL_2) {
                 continue;
             }
+            let is_first = seen.insert((field, protocol, number));
+            if is_first {
+                continue;
+            }
+
             let at = ports.path().index(index);
             if is_node_port {
                 findings.errors.push(FieldError::duplicate(&at.child(field), &number.into()));
@@ -136,7 +148,8 @@ pub(super) fn check_distinct_ports(ports: &Subject<'_>, findings: &mut Findings)
     }
 }
 
-/// Each step relies on those before it.
+/// Checks the cluster IPs and the address families, in steps. A step runs only if the earlier steps, on which it
+/// relies, found no error.
 pub(super) fn check_cluster_ips(spec: &Subject<'_>, findings: &mut Findings) {
     let mut errors = check_addresses(spec.value, spec.rules);
     for step in [check_families, check_single_stack, check_supported_families] {
@@ -158,30 +171,37 @@ fn check_addresses(spec: &Value, rules: Rules) -> Vec<FieldError> {
     let is_strict = rules >= Rules::LEVEL_2;
     let mut errors = Vec::new();
     let refuse = |detail: &str| FieldError::invalid(&at, &ips.into(), detail);
+
     match ips.first().and_then(Value::as_str) {
-        Some(_) if ip.is_empty() => {
-            errors.extend(is_strict.then(|| refuse("must be empty when `clusterIP` is not specified")));
+        Some(_) if ip.is_empty() && is_strict => {
+            errors.push(refuse("must be empty when `clusterIP` is not specified"));
         }
-        Some(first) if first != ip && (is_strict || !first.is_empty()) => {
+        Some(first) if !ip.is_empty() && first != ip && (is_strict || !first.is_empty()) => {
             errors.push(refuse("first value must match `clusterIP`"));
         }
         _ => {}
     }
+
     if is_strict && ips.len() > 2 {
         errors.push(refuse("may only hold up to 2 values"));
     }
+
     for (index, ip) in ips.iter().enumerate().filter(|(_, ip)| family_of(ip).is_none()) {
         match ip.as_str().unwrap_or_default() {
             "" | "None" if !is_strict => {}
             "None" if index == 0 => {
-                errors.extend((ips.len() > 1).then(|| refuse("'None' must be the first and only value")));
+                if ips.len() > 1 {
+                    errors.push(refuse("'None' must be the first and only value"));
+                }
             }
             _ => errors.push(FieldError::invalid(&at.index(index), ip, NOT_AN_IP)),
         }
     }
+
     if is_strict && errors.is_empty() && matches!(ips, [first, second] if family_of(first) == family_of(second)) {
         errors.push(refuse("may specify no more than one IP for each IP family"));
     }
+
     errors
 }
 
@@ -189,6 +209,7 @@ fn check_families(spec: &Value) -> Vec<FieldError> {
     let families = field::items(spec, &["ipFamilies"]);
     let at = Path::new("spec.ipFamilies");
     let mut errors = Vec::new();
+
     let mut seen = BTreeSet::new();
     for (index, family) in families.iter().enumerate() {
         if *family != "IPv4" && *family != "IPv6" {
@@ -198,10 +219,12 @@ fn check_families(spec: &Value) -> Vec<FieldError> {
             errors.push(FieldError::duplicate(&at.index(index), family));
         }
     }
+
     let policies = ["PreferDualStack", "RequireDualStack", "SingleStack"];
     if let Some(policy) = field::text(spec, &["ipFamilyPolicy"]).filter(|policy| !policies.contains(policy)) {
         errors.push(FieldError::not_supported(&Path::new("spec.ipFamilyPolicy"), &policy.into(), &policies));
     }
+
     for (index, (ip, family)) in field::items(spec, &["clusterIPs"]).iter().zip(families).enumerate() {
         if let Some(family @ ("IPv4" | "IPv6")) = family.as_str()
             && family_of(ip).is_some_and(|own| own != family)
@@ -210,6 +233,7 @@ fn check_families(spec: &Value) -> Vec<FieldError> {
             errors.push(FieldError::invalid(&Path::new("spec.clusterIPs").index(index), ip, &detail));
         }
     }
+
     errors
 }
 
@@ -223,20 +247,24 @@ fn check_single_stack(spec: &Value) -> Vec<FieldError> {
             errors.push(FieldError::invalid(&Path::new("spec.ipFamilyPolicy"), &policy.into(), &detail));
         }
     }
+
     let without_family = ips.iter().enumerate().skip(field::items(spec, &["ipFamilies"]).len());
     for (index, _) in without_family.filter(|(_, ip)| family_of(ip) == Some("IPv6")) {
         let detail = "IPv6 is not configured on this cluster";
         errors.push(FieldError::invalid(&Path::new("spec.clusterIPs").index(index), &ips.into(), detail));
     }
+
     errors
 }
 
-/// Clusters have IPv4 only. Users who write the endpoints of a headless Service can have both families.
+/// Refuses IPv6 and dual-stack Services, since clusters have IPv4 only. A headless Service without a selector may have
+/// both families.
 fn check_supported_families(spec: &Value) -> Vec<FieldError> {
     let mut errors = Vec::new();
     if crate::rules::hooks::service::has_any_family(spec) {
         return errors;
     }
+
     if let Some(policy @ "RequireDualStack") = field::text(spec, &["ipFamilyPolicy"]) {
         let detail = "this cluster is not configured for dual-stack services";
         errors.push(FieldError::invalid(&Path::new("spec.ipFamilyPolicy"), &policy.into(), detail));
@@ -245,30 +273,34 @@ fn check_supported_families(spec: &Value) -> Vec<FieldError> {
         let at = Path::new("spec.ipFamilies").index(index);
         errors.push(FieldError::invalid(&at, family, "not configured on this cluster"));
     }
+
     errors
 }
 
-/// The field replaces the annotation.
+/// Checks the source ranges of a load balancer. The field takes precedence over the annotation.
 pub(super) fn check_source_ranges(spec: &Subject<'_>, findings: &mut Findings) {
     let listed = field::items(spec.value, &["loadBalancerSourceRanges"]);
     let (at, ranges): (Path, Vec<&str>) = match field::text(spec.object, &["metadata", "annotations", SOURCE_RANGES]) {
-        // Upstream's errors have the capital letter.
+        // Kubernetes' errors spell the field with a capital letter.
         _ if !listed.is_empty() => {
             (Path::new("spec.LoadBalancerSourceRanges"), listed.iter().filter_map(Value::as_str).collect())
         }
         Some(text) => {
-            let ranges = text.split(',').filter(|_| !text.trim().is_empty());
-            (Path::new("metadata.annotations").key(SOURCE_RANGES), ranges.collect())
+            let ranges = if text.trim().is_empty() { Vec::new() } else { text.split(',').collect() };
+            (Path::new("metadata.annotations").key(SOURCE_RANGES), ranges)
         }
         None => return,
     };
+
     if field::text(spec.value, &["type"]) != Some("LoadBalancer") {
         findings.errors.push(FieldError::forbidden(&at, "may only be used when `type` is 'LoadBalancer'"));
     }
+
     let ranges = ranges.into_iter().map(str::trim).enumerate();
     let find_problem = |range: &str| match parse_lenient_cidr(range) {
         None => Some(NOT_A_CIDR.to_owned()),
-        Some(_) => super::shared::strict_cidr(range).pop().filter(|_| spec.rules >= Rules::LEVEL_3),
+        Some(_) if spec.rules >= Rules::LEVEL_3 => super::shared::strict_cidr(range).pop(),
+        Some(_) => None,
     };
     let problems = ranges.filter_map(|(index, range)| Some((index, range, find_problem(range)?)));
     for (index, range, problem) in problems.take(ERRORS_MAX) {
@@ -277,7 +309,8 @@ pub(super) fn check_source_ranges(spec: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
-/// Refuses addresses that lead to the node itself. Replicas on one host have such addresses.
+/// Refuses an endpoint address that leads to the node itself. The `kubernetes` Service may have loopback addresses,
+/// which replicas on one host use.
 pub(super) fn check_routable_ip(ip: &Subject<'_>, findings: &mut Findings) {
     let Some(address) = parse_lenient_ip(ip.text()).map(|address| address.to_canonical()) else { return };
     let metadata = |field: &str| field::text_or_empty(ip.object, &["metadata", field]);
@@ -285,6 +318,7 @@ pub(super) fn check_routable_ip(ip: &Subject<'_>, findings: &mut Findings) {
         IpAddr::V4(own) => (own.is_link_local(), matches!(own.octets(), [224, 0, 0, _])),
         IpAddr::V6(own) => (own.is_unicast_link_local(), matches!(own.octets(), [0xff, scope, ..] if scope & 0xf == 2)),
     };
+
     let detail = match address {
         _ if address.is_unspecified() => format!("may not be unspecified ({})", ip.text()),
         _ if address.is_loopback() && (metadata("namespace"), metadata("name")) != API_SERVICE => {
@@ -294,6 +328,7 @@ pub(super) fn check_routable_ip(ip: &Subject<'_>, findings: &mut Findings) {
         _ if is_local_multicast => "may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)".into(),
         _ => return,
     };
+
     findings.errors.push(FieldError::invalid(&ip.path(), ip.value, &detail));
 }
 

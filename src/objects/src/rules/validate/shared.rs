@@ -1,4 +1,5 @@
-//! The formats and checks that tables of many kinds name.
+//! The formats and checks that the rule tables of many kinds use: IP addresses, CIDR ranges, and names and amounts of
+//! resources.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -30,21 +31,26 @@ pub(super) const RULES: Module = Module {
     setters: &[],
 };
 
-/// The result of a format with one rule.
+/// Returns `detail` as the only problem, unless the value is valid.
 pub(super) fn unless(is_valid: bool, detail: &str) -> Vec<String> {
     if is_valid { Vec::new() } else { vec![detail.to_owned()] }
 }
 
 fn parse_decimal(text: &str) -> Option<u8> {
-    text.parse().ok().filter(|_| !text.starts_with('+'))
+    if text.starts_with('+') {
+        return None;
+    }
+    text.parse().ok()
 }
 
-/// Parses an address as Kubernetes does in its older fields: leading zeros are allowed, and IPv4-mapped ones are kept.
+/// Parses an address as Kubernetes does in its older fields: leading zeros are allowed, and IPv4-mapped addresses are
+/// kept.
 pub(super) fn parse_lenient_ip(text: &str) -> Option<IpAddr> {
     let parse_v4 = |text: &str| {
         let bytes: Vec<u8> = text.splitn(5, '.').map(parse_decimal).collect::<Option<_>>()?;
         <[u8; 4]>::try_from(bytes).ok().map(Ipv4Addr::from)
     };
+
     match text.rsplit_once(':') {
         None => parse_v4(text).map(IpAddr::V4),
         Some((head, tail)) if tail.contains('.') => format!("{head}:{}", parse_v4(tail)?).parse().ok(),
@@ -52,7 +58,7 @@ pub(super) fn parse_lenient_ip(text: &str) -> Option<IpAddr> {
     }
 }
 
-/// The address as it is written, and the length of the prefix.
+/// Parses a range leniently. Returns the address with its host bits, and the length of the prefix.
 pub(super) fn parse_lenient_cidr(text: &str) -> Option<(IpAddr, u8)> {
     let (address, length) = text.split_once('/')?;
     let address = parse_lenient_ip(address)?;
@@ -86,10 +92,11 @@ pub(super) fn strict_ip(text: &str) -> Vec<String> {
     }
 }
 
-/// The same for a valid range.
+/// Refuses a valid CIDR range that programs read in different ways.
 pub(super) fn strict_cidr(text: &str) -> Vec<String> {
     let Some((ip, length)) = parse_lenient_cidr(text) else { return Vec::new() };
     let is_plain = |address: &str| address.parse::<IpAddr>().is_ok();
+
     if !text.strip_suffix(&format!("/{length}")).is_some_and(is_plain) {
         vec!["must not have leading 0s in IP or prefix length".to_owned()]
     } else if ip.to_canonical() == ip {
@@ -108,7 +115,7 @@ pub(super) fn api_version(text: &str) -> Vec<String> {
 }
 
 /// Resources without a domain that only quotas have, apart from [`COUNTED`] objects.
-const OF_QUOTAS: [&str; 7] = [
+const QUOTA_ONLY_RESOURCES: [&str; 7] = [
     "limits.cpu",
     "limits.ephemeral-storage",
     "limits.memory",
@@ -117,6 +124,7 @@ const OF_QUOTAS: [&str; 7] = [
     "requests.memory",
     "requests.storage",
 ];
+/// The kinds of objects that quotas count, which are also names of resources.
 pub(super) const COUNTED: [&str; 9] = [
     "configmaps",
     "persistentvolumeclaims",
@@ -129,20 +137,20 @@ pub(super) const COUNTED: [&str; 9] = [
     "services.nodeports",
 ];
 
-fn is_of_containers(name: &str) -> bool {
+fn is_container_resource(name: &str) -> bool {
     ["cpu", "memory", "ephemeral-storage"].contains(&name) || name.starts_with("hugepages-")
 }
 
-pub(super) fn is_of_quotas(name: &str) -> bool {
-    is_of_containers(name)
-        || OF_QUOTAS.contains(&name)
+pub(super) fn is_quota_resource(name: &str) -> bool {
+    is_container_resource(name)
+        || QUOTA_ONLY_RESOURCES.contains(&name)
         || COUNTED.contains(&name)
         || name.starts_with("requests.hugepages-")
 }
 
 pub(super) fn resource_name(name: &str) -> Vec<String> {
     let details = names::qualified_name(name);
-    let is_known = name.contains('/') || name == "storage" || is_of_quotas(name);
+    let is_known = name.contains('/') || name == "storage" || is_quota_resource(name);
     if details.is_empty() { unless(is_known, "must be a standard resource type or fully qualified") } else { details }
 }
 
@@ -152,12 +160,12 @@ pub(super) fn container_resource(name: &str) -> Vec<String> {
         let is_valid = name.contains("kubernetes.io/") || is_extended_resource(name);
         unless(is_valid, "doesn't follow extended resource name standard")
     } else {
-        unless(is_of_containers(name), "must be a standard resource for containers")
+        unless(is_container_resource(name), "must be a standard resource for containers")
     });
     details
 }
 
-/// What is wrong with an amount of a resource.
+/// Returns the problems of an amount of the resource `name`.
 pub(super) fn resource_amount(name: &str, amount: &Value) -> Vec<String> {
     let Ok(amount) = Quantity::from_value(amount) else { return Vec::new() };
     let is_counted = COUNTED.contains(&name) || is_extended_resource(name);
@@ -174,6 +182,7 @@ fn condition_reason(text: &str) -> Vec<String> {
     let is_valid = text.starts_with(|first: char| first.is_ascii_alphabetic())
         && !text.ends_with([',', ':'])
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_,:".contains(&byte));
+
     unless(
         is_valid,
         "a condition reason must start with alphabetic character, optionally followed by a string of alphanumeric \
@@ -191,6 +200,7 @@ fn check_annotations(subject: &Subject<'_>, findings: &mut Findings) {
         }
         bytes += key.len() + value.as_str().unwrap_or_default().len();
     }
+
     if bytes > names::ANNOTATIONS_BYTES_MAX {
         findings.errors.push(FieldError::too_long(&subject.path(), names::ANNOTATIONS_BYTES_MAX));
     }
@@ -212,21 +222,25 @@ fn warn_of_unusual_ip(subject: &Subject<'_>, findings: &mut Findings) {
         IpAddr::V4(_) => format!("non-standard IP address {text:?} {FUTURE}: use \"{usual}\""),
         IpAddr::V6(_) => format!("IPv6 address {text:?} should be in RFC 5952 canonical format (\"{usual}\")"),
     };
+
     findings.warnings.push(format!("{}: {problem}", subject.path()));
 }
 
 fn warn_of_unusual_cidr(subject: &Subject<'_>, findings: &mut Findings) {
     let text = subject.text();
     let Some((written, length)) = parse_lenient_cidr(text) else { return };
+
     let address = written.to_canonical();
     let length = length.saturating_sub(count_bits(written) - count_bits(address));
     let network = format!("{}/{length}", mask(address, length));
+
     let mut warn = |problem: String| findings.warnings.push(format!("{}: {problem}", subject.path()));
     let is_ambiguous = mask(address, length) != address;
     if is_ambiguous {
         let single = format!("{address}/{}", count_bits(address));
         warn(format!("CIDR value {text:?} is ambiguous in this context (should be {network:?} or {single:?}?)"));
     }
+
     if address.is_ipv4() && format!("{address}/{length}") != text {
         warn(format!("non-standard CIDR value {text:?} {FUTURE}: use {network:?}"));
     } else if !is_ambiguous && network != text {

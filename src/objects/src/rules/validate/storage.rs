@@ -1,4 +1,5 @@
-//! Rules of volumes, claims and the kinds of storage drivers.
+//! The rule tables of volumes, claims and the kinds of storage drivers, and the functions that these tables call by
+//! name.
 
 mod claim;
 mod drivers;

@@ -1,6 +1,10 @@
 //! Validation, defaults and warnings of the built-in kinds, as tables in `kinds/rules/`.
 //!
-//! `docs/extend/a-rule.md` describes their format. What relates several fields is a [`Check`] that a table names.
+//! A rule table is a text file. Each line names a field and its rules, and tabs nest the lines. `docs/extend/a-rule.md`
+//! describes the format. A rule that relates several fields is a Rust function, a [`Check`], that a table calls by
+//! name.
+//!
+//! This file has the parsed form of the tables. `parse` builds it once, and `apply` runs it on an object.
 
 mod apply;
 mod parse;
@@ -39,23 +43,24 @@ pub(super) struct Module {
     pub setters: &'static [(&'static str, Setter)],
 }
 
-/// Returns what is wrong with a text.
+/// A function that returns the problems of a text. Tables call it with `is NAME`.
 pub(super) type Format = fn(&str) -> Vec<String>;
+/// A function that checks a value. Tables call it with `check NAME`.
 pub(super) type Check = fn(&Subject<'_>, &mut Findings);
-/// Sets defaults. It must be idempotent.
+/// A function that sets defaults, and must be idempotent. Tables call it with `set NAME`.
 pub(super) type Setter = fn(&mut Value);
 
-/// Which rules apply: those of a feature level and of all before it. Replicas of different releases must accept and store
-/// the same.
+/// The rules that apply: those of one feature level of the cluster and of all earlier levels. The level decides, and
+/// not the release, because replicas of different releases must accept and store the same objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rules(u32);
 
 impl Rules {
-    /// These apply at every level.
+    /// The rules that apply at every feature level.
     pub const LEVEL_1: Self = Self(1);
     pub const LEVEL_2: Self = Self(2);
     pub const LEVEL_3: Self = Self(3);
-    /// All that this release has.
+    /// All rules that this release has.
     pub const LATEST: Self = Self(u32::MAX);
 
     #[must_use]
@@ -78,24 +83,25 @@ pub(super) struct Subject<'a> {
 }
 
 impl Subject<'_> {
-    /// It allocates: call it only for an error.
+    /// Returns the path of the value. This allocates, so call it only for an error.
     pub(super) fn path(&self) -> Path {
         self.at.path()
     }
 
-    /// The value if it is a text, else the empty text.
+    /// Returns the value if it is a text, and the empty text otherwise.
     pub(super) fn text(&self) -> &str {
         self.value.as_str().unwrap_or_default()
     }
 }
 
+/// The errors and warnings that validation has found in an object.
 #[derive(Debug, Default)]
 pub struct Findings {
     pub errors: Vec<FieldError>,
     pub warnings: Vec<String>,
-    /// Warnings about what is stored, but ignored.
+    /// Warnings about kinds and fields that are stored, but ignored.
     pub without_effect: Vec<String>,
-    /// Fields for which the tables replace what their type declares.
+    /// The fields to which the rules declared by their type do not apply, because the rule tables replace them.
     pub(super) unchecked: Vec<String>,
 }
 
@@ -121,19 +127,22 @@ pub(super) enum Section {
 
 #[derive(Default)]
 struct Tables {
-    /// By section and kind: the `apiVersion`, and the index of its set.
+    /// For each section and name of a kind: the kind's `apiVersion`s, each with its index into `sets`.
     kinds: HashMap<(Section, &'static str), Vec<(&'static str, usize)>>,
+    /// The top-level blocks of all tables.
     sets: Vec<Vec<Item>>,
 }
 
+/// A line of a table, or one rule on a line.
 enum Item {
-    /// `own` are the rules on its line, and `nested` those below it.
+    /// A line about the field at `path`. `own` are the rules on the line, and `nested` are the lines below it.
     Field {
         path: Vec<Step>,
         presence: Presence,
         own: Vec<Item>,
         nested: Vec<Item>,
-        /// Whether an absent value can break one of these rules. Most fields are absent, and need no look otherwise.
+        /// Whether an absent value can break one of these rules. If not, an absent field is skipped, and most fields
+        /// are absent.
         checks_absent: bool,
     },
     If {
@@ -153,6 +162,7 @@ enum Item {
     Set(Setter),
 }
 
+/// A step of a path: into a field, or into each item of a list, each value of a map or each key of a map.
 #[derive(Clone, Copy)]
 enum Step {
     Child(&'static str),
@@ -161,13 +171,14 @@ enum Step {
     Keys,
 }
 
-/// Which values the rules about values see.
+/// Which values count as *seen*. Most rules ignore a value that is not seen.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Presence {
+    /// A value is seen unless it is absent or the empty text.
     NotEmpty,
-    /// Also the empty text.
+    /// The empty text is also seen.
     Present,
-    /// Also an absent one, as the empty text or 0.
+    /// An absent value is also seen, as the empty text or 0.
     Always,
 }
 
@@ -183,9 +194,9 @@ struct Rule {
     test: Test,
     /// Replaces the detail of the error.
     message: Option<&'static str>,
-    /// Replaces its field.
+    /// Replaces the path of the error.
     at: Option<&'static str>,
-    /// Replaces its reason.
+    /// Replaces the reason of the error.
     reason: Option<FieldErrorReason>,
     since: Rules,
 }
@@ -206,12 +217,17 @@ enum Test {
 }
 
 impl Tables {
-    fn of(&self, section: Section, kind: &Kind) -> &[Item] {
+    /// Returns the lines of one section of a kind's table. Custom kinds have none.
+    fn find_section(&self, section: Section, kind: &Kind) -> &[Item] {
+        if kind.custom.is_some() {
+            return &[];
+        }
+
         let is_same =
             |api_version: &str| crate::kinds::split_api_version(api_version) == (&*kind.group, &*kind.version);
         let name: &str = &kind.kind;
         let kinds: &HashMap<(Section, &str), _> = &self.kinds;
-        let versions = kinds.get(&(section, name)).filter(|_| kind.custom.is_none());
+        let versions = kinds.get(&(section, name));
         let found = versions.into_iter().flatten().find(|(api_version, _)| is_same(api_version));
         found.map_or(&[], |(_, index)| self.set(*index))
     }
@@ -236,10 +252,10 @@ pub(super) fn check(
     rules: Rules,
     findings: &mut Findings,
 ) {
-    TABLES.check(TABLES.of(section, kind), object, old, rules, findings);
+    TABLES.check(TABLES.find_section(section, kind), object, old, rules, findings);
 }
 
-/// Sets the defaults of the kind's table, which level 1 lacks. Idempotent.
+/// Sets the defaults of the kind's table, which feature level 1 does not have. Idempotent.
 pub fn set_defaults(kind: &Kind, object: &mut Value, rules: Rules) {
-    apply::set_defaults(&TABLES, TABLES.of(Section::Defaults, kind), object, rules);
+    apply::set_defaults(&TABLES, TABLES.find_section(Section::Defaults, kind), object, rules);
 }

@@ -23,11 +23,12 @@ fn errors(kind: &Kind, object: &Value) -> Vec<String> {
     create(kind, &object).iter().map(ToString::to_string).collect()
 }
 
-/// `base` with `value` at the JSON pointer `at` (removed when null).
+/// Returns a copy of `base` with `value` at the JSON pointer `at`. A null value removes the field.
 fn with(base: &Value, at: &str, value: Value) -> Value {
     let mut object = base.clone();
     let steps: Vec<&str> = at.trim_start_matches('/').split('/').collect();
     let (last, way) = steps.split_last().expect("a path");
+
     let mut place = &mut object;
     for step in way {
         place = match step.parse::<usize>() {
@@ -35,6 +36,7 @@ fn with(base: &Value, at: &str, value: Value) -> Value {
             Err(_) => place.as_object_mut().expect("a map").entry(*step).or_insert_with(|| json!({})),
         };
     }
+
     if value.is_null() {
         place.as_object_mut().expect("a map").remove(*last);
     } else {
@@ -53,6 +55,7 @@ fn pod() -> Value {
 fn metadata() {
     let pods = kind("", "v1", "Pod");
     assert_eq!(errors(pods, &pod()), Vec::<String>::new());
+
     let owner = json!({"apiVersion": "v1", "kind": "K", "name": "n", "uid": "u", "controller": true});
     let table = [
         ("/metadata/name", json!(null), "metadata.name: Required value: name or generateName is required"),
@@ -74,13 +77,16 @@ fn metadata() {
         ),
         ("/metadata/ownerReferences", json!([owner, owner]), "metadata.ownerReferences: Invalid value: [{"),
     ];
+
     for (at, value, expected) in table {
         let found = errors(pods, &with(&pod(), at, value.clone()));
         assert!(found.len() == 1, "{at} = {value}: {found:?}");
         assert!(found[0].starts_with(expected), "{at} = {value}: {found:?}");
     }
+
     let generated = with(&with(&pod(), "/metadata/name", json!(null)), "/metadata/generateName", json!("web-"));
     assert!(errors(pods, &generated).is_empty());
+
     let nodes = kind("", "v1", "Node");
     let found = errors(nodes, &json!({"metadata": {"name": "n", "namespace": "x"}}));
     assert_eq!(found, ["metadata.namespace: Forbidden: not allowed on this type"]);
@@ -164,11 +170,13 @@ fn pods() {
             "spec.activeDeadlineSeconds: Invalid value: 0: must be between 1",
         ),
     ];
+
     for (at, value, expected) in table {
         let found = errors(pods, &with(&pod(), &at, value.clone()));
         assert!(found.len() == 1, "{at} = {value}: {found:?}");
         assert!(found[0].starts_with(expected), "{at} = {value}: {found:?}");
     }
+
     let two = json!([{"name": "c", "image": "i"}, {"name": "c", "image": "i"}]);
     assert_eq!(
         errors(pods, &with(&pod(), "/spec/containers", two)),
@@ -183,6 +191,7 @@ fn pod_updates() {
     let old = with(&pod(), "/spec/tolerations", json!([{"key": "a", "operator": "Exists", "effect": "NoExecute"}]));
     let mut old = old;
     (hooks::of(pods).defaults)(&mut old);
+
     let more = json!([{"key": "a", "operator": "Exists", "effect": "NoExecute"}, {"key": "b", "operator": "Exists"}]);
     for (at, value) in [
         ("/spec/containers/0/image", json!("j")),
@@ -193,6 +202,7 @@ fn pod_updates() {
         let found = update(pods, &with(&old, at, value), &old);
         assert!(found.is_empty(), "{at}: {found:?}");
     }
+
     for (at, value, field) in [
         ("/spec/nodeName", json!("n"), "spec"),
         ("/spec/containers/0/name", json!("d"), "spec"),
@@ -214,6 +224,7 @@ fn deployment() -> Value {
 fn deployments() {
     let deployments = kind("apps", "v1", "Deployment");
     assert_eq!(errors(deployments, &deployment()), Vec::<String>::new());
+
     let table = [
         ("/spec/selector", json!({}), "spec.selector: Invalid value: {}: empty selector is invalid for deployment"),
         (
@@ -253,15 +264,18 @@ fn deployments() {
             "spec.progressDeadlineSeconds: Invalid value: 0: must be greater than minReadySeconds",
         ),
     ];
+
     for (at, value, expected) in table {
         let found = errors(deployments, &with(&deployment(), at, value.clone()));
         assert!(found.len() == 1, "{at} = {value}: {found:?}");
         assert!(found[0].starts_with(expected), "{at} = {value}: {found:?}");
     }
+
     assert_eq!(
         errors(deployments, &with(&deployment(), "/spec/selector", json!(null)))[0],
         "spec.selector: Required value"
     );
+
     let other = with(
         &with(&deployment(), "/spec/selector/matchLabels/app", json!("x")),
         "/spec/template/metadata/labels/app",
@@ -285,8 +299,10 @@ fn other_workloads() {
     );
     let set = with(&set, "/spec/template/spec/containers/0/volumeMounts", json!([{"name": "data", "mountPath": "/d"}]));
     assert_eq!(errors(stateful, &set), Vec::<String>::new());
+
     let found = update(stateful, &with(&set, "/spec/serviceName", json!("other")), &set);
-    assert_eq!((found.len(), found[0].field.as_str()), (1, "spec"));
+    assert_eq!(found.len(), 1);
+    assert_eq!(found[0].field, "spec");
     assert!(update(stateful, &with(&set, "/spec/replicas", json!(3)), &set).is_empty());
 
     let jobs = kind("batch", "v1", "Job");
@@ -316,7 +332,8 @@ fn claims_keep_their_volume() {
     assert!(update(claims, &with(&bound, "/metadata/labels", json!({"a": "b"})), &bound).is_empty());
     for changed in [claim, with(&bound, "/spec/volumeName", json!("of-others"))] {
         let found = update(claims, &changed, &bound);
-        assert_eq!((found.len(), found[0].field.as_str()), (1, "spec"), "{changed}");
+        assert_eq!(found.len(), 1, "{changed}");
+        assert_eq!(found[0].field, "spec", "{changed}");
     }
 }
 
@@ -326,6 +343,7 @@ fn services() {
     let services = kind("", "v1", "Service");
     let service = json!({"metadata": {"name": "s", "namespace": "d"}, "spec": {"ports": [{"port": 80}]}});
     assert_eq!(errors(services, &service), Vec::<String>::new());
+
     let table = [
         ("/spec/ports", json!([]), "spec.ports: Required value"),
         (
@@ -352,11 +370,13 @@ fn services() {
         ),
         ("/metadata/name", json!("a.b"), "metadata.name: Invalid value: \"a.b\": must not contain dots"),
     ];
+
     for (at, value, expected) in table {
         let found = errors(services, &with(&service, at, value.clone()));
         assert!(found.len() == 1, "{at} = {value}: {found:?}");
         assert!(found[0].starts_with(expected), "{at} = {value}: {found:?}");
     }
+
     let old = with(&with(&service, "/spec/clusterIP", json!("10.0.0.1")), "/spec/clusterIPs", json!(["10.0.0.1"]));
     let new = with(&with(&service, "/spec/clusterIP", json!("10.0.0.2")), "/spec/clusterIPs", json!(["10.0.0.2"]));
     assert_eq!(
@@ -374,8 +394,10 @@ fn core_kinds() {
         errors(config_maps, &with(&base, "/data", json!({"a/b": ""})))[0]
             .starts_with("data[a/b]: Invalid value: \"a/b\"")
     );
+
     let large = with(&base, "/data", json!({"a": "x".repeat(1_048_577)}));
     assert!(errors(config_maps, &large)[0].contains("Too long: may not be more than 1048576 bytes"));
+
     let frozen = with(&base, "/immutable", json!(true));
     let found = update(config_maps, &with(&frozen, "/data", json!({"a": "2"})), &frozen);
     assert_eq!(found[0].to_string(), "data: Forbidden: field is immutable when `immutable` is set");
@@ -387,6 +409,7 @@ fn core_kinds() {
     }
     let labelled = with(&secret, "/metadata/labels", json!({"a": "b"}));
     assert!(update(secrets, &labelled, &secret).is_empty(), "metadata is not frozen");
+
     let secret = json!({"metadata": {"name": "c", "namespace": "d"}, "data": {"a": "eA=="}});
     assert!(errors(secrets, &secret).is_empty());
     let found = errors(secrets, &with(&secret, "/data/a", json!("not base64!")));
@@ -406,6 +429,7 @@ fn core_kinds() {
         found[0].to_string(),
         "spec.podCIDRs: Forbidden: node updates may not change podCIDR except from \"\" to valid"
     );
+
     let taints = json!([{"key": "a", "effect": "NoSchedule"}, {"key": "a", "effect": "NoSchedule"}, {"effect": "x"}]);
     let found = errors(nodes, &with(&node, "/spec/taints", taints));
     assert_eq!(found.len(), 4, "{found:?}");
@@ -435,6 +459,7 @@ fn declared_rules() {
         errors(controllers, &controller),
         ["spec.minReadySeconds: Invalid value: -1: must be greater than or equal to 0"]
     );
+
     let classes = kind("storage.k8s.io", "v1", "StorageClass");
     let class = json!({"metadata": {"name": "c"}, "volumeBindingMode": "Later"});
     assert_eq!(
@@ -444,9 +469,11 @@ fn declared_rules() {
             "volumeBindingMode: Unsupported value: \"Later\": supported values: \"Immediate\", \"WaitForFirstConsumer\""
         ]
     );
+
     let old = json!({"metadata": {"name": "c"}, "provisioner": "a"});
     let found = update(classes, &with(&old, "/provisioner", json!("b")), &old);
     assert_eq!(found[0].to_string(), "provisioner: Forbidden: updates to provisioner are forbidden.");
+
     let policies = kind("networking.k8s.io", "v1", "NetworkPolicy");
     let policy =
         json!({"metadata": {"name": "p", "namespace": "d"}, "spec": {"podSelector": {}, "policyTypes": ["Sideways"]}});
@@ -454,6 +481,7 @@ fn declared_rules() {
         errors(policies, &policy),
         ["spec.policyTypes[0]: Unsupported value: \"Sideways\": supported values: \"Ingress\", \"Egress\""]
     );
+
     let roles = kind("rbac.authorization.k8s.io", "v1", "ClusterRole");
     let role = json!({"metadata": {"name": "system:x"}, "rules": [{"apiGroups": [""], "resources": ["pods"]}]});
     assert_eq!(errors(roles, &role), ["rules[0].verbs: Required value: verbs must contain at least one value"]);
@@ -465,6 +493,7 @@ fn workloads() {
     let workloads = kind("quilt.sh", "v1", "Workload");
     let base = json!({"metadata": {"name": "w", "namespace": "default"}, "spec": {"name": "web", "replicas": 1, "command": ["x"]}});
     assert_eq!(errors(workloads, &base), Vec::<String>::new());
+
     let table = [
         ("/spec/replicas", json!(0), "spec.replicas: Invalid value: 0: must be between 1 and 10000, inclusive"),
         ("/spec/replicas", json!(10001), "spec.replicas: Invalid value: 10001"),
@@ -480,11 +509,13 @@ fn workloads() {
         ("/spec/environment", json!({"A=B": "x"}), "spec.environment: Invalid value: \"A=B\": names must not be empty"),
         ("/spec/gpu_ids", json!(["a"]), "spec.gpu_ids: Invalid value: [\"a\"]: must hold exactly gpu_count (0) ids"),
     ];
+
     for (at, value, expected) in table {
         let found = errors(workloads, &with(&base, at, value.clone()));
         assert!(found.len() == 1, "{at} = {value}: {found:?}");
         assert!(found[0].starts_with(expected), "{at} = {value}: {found:?}");
     }
+
     let image = json!({"metadata": base["metadata"], "spec": {"name": "web", "replicas": 1, "image": "web:1"}});
     assert_eq!(errors(workloads, &image), Vec::<String>::new(), "an image has a command");
 }
@@ -500,6 +531,7 @@ fn no_shape_panics() {
         json!("text"),
         json!(null),
     ];
+
     for kind in registry().kinds() {
         for shape in &shapes {
             assert!(!create(kind, shape).is_empty(), "{}", kind.kind);
@@ -543,6 +575,7 @@ fn file_modes() {
             Some(("projected.sources[1].secret.items[0].mode", 644)),
         ),
     ];
+
     let pods = kind("", "v1", "Pod");
     let deployments = kind("apps", "v1", "Deployment");
     for (source, expected) in cases {
@@ -552,12 +585,14 @@ fn file_modes() {
         let pod = json!({"metadata": {"name": "p", "namespace": "n"}, "spec": spec});
         let deployment = json!({"metadata": {"name": "p", "namespace": "n"}, "spec": {
             "selector": {"matchLabels": {"a": "b"}}, "template": {"metadata": {"labels": {"a": "b"}}, "spec": spec}}});
+
         for (kind, object, prefix) in [(pods, &pod, "spec"), (deployments, &deployment, "spec.template.spec")] {
             let texts: Vec<String> = create(kind, object).iter().map(ToString::to_string).collect();
             let expected =
                 expected.map(|(field, value)| format!("{prefix}.volumes[0].{field}: Invalid value: {value}: {DETAIL}"));
             assert_eq!(texts, Vec::from_iter(expected), "{source}");
-            // One that was stored before the rule can still be changed elsewhere.
+
+            // An object that was stored before the rule existed can still be changed in other fields.
             let mut labelled = object.clone();
             labelled["metadata"]["labels"] = json!({"a": "b"});
             assert_eq!(update(kind, &labelled, object), [], "{source}");

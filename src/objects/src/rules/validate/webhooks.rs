@@ -1,4 +1,5 @@
-//! The structure of webhook configurations and admission policies.
+//! The rule table of webhook configurations and admission policies, and the functions that it calls. Their CEL
+//! expressions are checked in `admission_expressions`.
 
 use std::collections::HashSet;
 
@@ -56,7 +57,8 @@ fn cel_identifier(text: &str) -> Vec<String> {
     unless(is_valid || text.trim().is_empty(), "must be a valid CEL identifier")
 }
 
-/// Unlike `required`, it leaves the empty text to the list of values.
+/// Refuses an absent `sideEffects`. Unlike the table's rule `required`, this leaves the empty text to the check of
+/// allowed values.
 fn require_side_effects(subject: &Subject<'_>, findings: &mut Findings) {
     if subject.value.is_null() {
         findings.errors.push(FieldError::required(&subject.path(), "must specify one of None, NoneOnDryRun"));
@@ -73,11 +75,12 @@ fn check_review_versions(subject: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
-/// A resource must not be covered by a wildcard before it.
+/// Checks that no resource of a rule is already covered by a wildcard before it.
 fn check_resources(subject: &Subject<'_>, findings: &mut Findings) {
     let resources = field::items(subject.value, &[]);
     let mut earlier = HashSet::new();
     let mut last_plain = "*";
+
     for (index, item) in resources.iter().enumerate() {
         let text = item.as_str().unwrap_or_default();
         match text.split_once('/') {
@@ -94,6 +97,7 @@ fn check_resources(subject: &Subject<'_>, findings: &mut Findings) {
         }
         earlier.insert(text);
     }
+
     if resources.len() > 1 && earlier.contains("*/*") {
         findings.refuse(subject, "if '*/*' is present, must not specify other resources");
     }
@@ -102,12 +106,13 @@ fn check_resources(subject: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
-/// The audit log has the key after the name of the policy.
+/// Checks the key of an audit annotation, which appears in the audit log as `POLICY/KEY`.
 fn check_audit_key(subject: &Subject<'_>, findings: &mut Findings) {
     let name = field::text_or_empty(subject.object, &["metadata", "name"]);
     if name.is_empty() {
         return findings.refuse(subject, "requires metadata.name be non-empty");
     }
+
     let key = format!("{}/{}", repeated_name(name), subject.text());
     invalid(&mut findings.errors, &subject.path(), &key, names::qualified_name(&key));
 }
@@ -118,10 +123,12 @@ fn check_param_version(subject: &Subject<'_>, findings: &mut Findings) {
     if version.contains('/') {
         return findings.refuse(subject, &format!("unexpected GroupVersion string: {text}"));
     }
+
     let mut refuse = |part: &str, details: &[String]| {
         let errors = join("", details).into_iter();
         findings.errors.extend(errors.map(|detail| FieldError::invalid(&subject.path(), &Value::from(part), &detail)));
     };
+
     if !group.is_empty() {
         refuse(group, &names::dns1123_subdomain(group));
     }

@@ -1,4 +1,4 @@
-//! `quilt.sh/v1` Workloads. The rules for `spec` are the same in both APIs.
+//! Validation of `quilt.sh/v1` Workloads. The rules for `spec` are the same in the Kubernetes API and in the Quilt API.
 
 use std::collections::BTreeSet;
 
@@ -8,10 +8,10 @@ use serde_json::Value;
 
 const REPLICAS_MAX: i64 = 10_000;
 const NAME_CHARS_MAX: usize = 253;
-/// More than any machine has. Every amount computed from it fits a quantity.
+/// The highest CPU limit. No machine has this much, and every amount computed from it fits a quantity.
 const CPU_PERCENT_MAX: f64 = 1e9;
 const GPUS_MAX: i64 = 1024;
-/// Largest spec: the limit of a stored object, minus room for metadata and status.
+/// The size of the largest spec: the limit of a stored object, minus room for metadata and status.
 const SPEC_BYTES_MAX: usize = 1 << 20;
 
 pub(crate) fn workload(object: &Value, errors: &mut Vec<FieldError>) {
@@ -20,10 +20,12 @@ pub(crate) fn workload(object: &Value, errors: &mut Vec<FieldError>) {
         errors.push(FieldError::required(&at, ""));
         return;
     };
-    number(spec, "replicas", 1, REPLICAS_MAX, &at, errors);
+
+    check_range(spec, "replicas", 1, REPLICAS_MAX, &at, errors);
     if field::get(spec, &["replicas"]).is_none() {
         errors.push(FieldError::required(&at.child("replicas"), ""));
     }
+
     match field::text_or_empty(spec, &["name"]) {
         "" => errors.push(FieldError::required(&at.child("name"), "")),
         name if name.chars().count() > NAME_CHARS_MAX || name.chars().any(char::is_control) => {
@@ -32,10 +34,12 @@ pub(crate) fn workload(object: &Value, errors: &mut Vec<FieldError>) {
         }
         _ => {}
     }
+
     if field::items(spec, &["command"]).is_empty() && field::text_or_empty(spec, &["image"]).is_empty() {
         errors.push(FieldError::required(&at.child("command"), "must not be empty without an image"));
     }
-    number(spec, "memory_limit_mb", 1, i64::from(i32::MAX), &at, errors);
+
+    check_range(spec, "memory_limit_mb", 1, i64::from(i32::MAX), &at, errors);
     if let Some(percent) = field::get(spec, &["cpu_limit_percent"])
         && !percent.as_f64().is_some_and(|percent| percent > 0.0 && percent <= CPU_PERCENT_MAX)
     {
@@ -45,7 +49,8 @@ pub(crate) fn workload(object: &Value, errors: &mut Vec<FieldError>) {
             "must be greater than 0 and at most 1000000000",
         ));
     }
-    number(spec, "gpu_count", 0, GPUS_MAX, &at, errors);
+
+    check_range(spec, "gpu_count", 0, GPUS_MAX, &at, errors);
     let ids = field::items(spec, &["gpu_ids"]);
     if field::get(spec, &["gpu_ids"]).is_some() {
         let count = field::int(spec, &["gpu_count"]).unwrap_or(0);
@@ -54,6 +59,7 @@ pub(crate) fn workload(object: &Value, errors: &mut Vec<FieldError>) {
             let detail = format!("must hold exactly gpu_count ({count}) ids");
             errors.push(FieldError::invalid(&at.child("gpu_ids"), value, &detail));
         }
+
         let mut known = BTreeSet::new();
         for (index, id) in ids.iter().enumerate() {
             if !known.insert(id.to_string()) {
@@ -61,6 +67,7 @@ pub(crate) fn workload(object: &Value, errors: &mut Vec<FieldError>) {
             }
         }
     }
+
     for field in ["environment", "labels"] {
         for name in field::map(spec, &[field]).into_iter().flatten().map(|(name, _)| name) {
             if name.is_empty() || name.contains(['\0', '=']) {
@@ -69,17 +76,18 @@ pub(crate) fn workload(object: &Value, errors: &mut Vec<FieldError>) {
             }
         }
     }
+
     if spec.to_string().len() > SPEC_BYTES_MAX {
         errors.push(FieldError::too_long(&at, SPEC_BYTES_MAX));
     }
 }
 
-/// The start of a text, for messages.
+/// Returns the start of a text, for messages.
 fn shown(text: &str) -> String {
     text.chars().take(64).collect()
 }
 
-fn number(spec: &Value, key: &str, min: i64, max: i64, at: &Path, errors: &mut Vec<FieldError>) {
+fn check_range(spec: &Value, key: &str, min: i64, max: i64, at: &Path, errors: &mut Vec<FieldError>) {
     if let Some(value) = field::get(spec, &[key])
         && !value.as_i64().is_some_and(|number| (min..=max).contains(&number))
     {

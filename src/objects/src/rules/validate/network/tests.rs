@@ -1,4 +1,5 @@
-//! The network's kinds at both feature levels. The recording of upstream's verdicts covers single fields.
+//! Tests of the validation of Services, Endpoints and NetworkPolicies. Single fields are covered elsewhere, by the
+//! recorded verdicts of Kubernetes.
 
 use quilt_values::field;
 use serde_json::{Value, json};
@@ -18,6 +19,7 @@ fn write(kind: &Kind, spec: &Value, old: Option<&Value>, rules: Rules) -> (Value
         None => hooks::prepare_for_create(kind, &mut object),
     }
     (hooks::of(kind).finish)(&mut object, old);
+
     let fields = check(kind, &object, old, rules).errors.into_iter().map(|error| error.field).collect();
     (object, fields)
 }
@@ -41,6 +43,7 @@ fn new_rules_of_services_wait_for_their_level() {
         let (old, errors) = write(services(), &spec, None, Rules::LEVEL_1);
         assert_eq!(errors, [""; 0], "{spec}");
         assert_eq!(write(services(), &spec, None, Rules::LATEST).1, [field]);
+
         spec["selector"] = json!({"a": "b"});
         assert_eq!(write(services(), &spec, Some(&old), Rules::LATEST).1, [""; 0], "it stays changeable: {spec}");
     }
@@ -52,7 +55,9 @@ fn a_new_type_drops_what_it_does_not_need() {
         "externalTrafficPolicy": "Local", "healthCheckNodePort": 30081, "loadBalancerClass": "a",
         "ipFamilyPolicy": "PreferDualStack"});
     let (old, errors) = write(services(), &spec, None, Rules::LATEST);
-    assert_eq!((errors.len(), &old["status"]), (0, &json!({"loadBalancer": {}})));
+    assert_eq!(errors.len(), 0);
+    assert_eq!(old["status"], json!({"loadBalancer": {}}));
+
     let internal = "clusterIP clusterIPs internalTrafficPolicy ipFamilies ipFamilyPolicy ports sessionAffinity type";
     for (changes, expected) in [
         (json!({"type": "ClusterIP"}), Ok(internal)),
@@ -66,14 +71,19 @@ fn a_new_type_drops_what_it_does_not_need() {
         for (field, value) in field::map(&changes, &[]).expect("a map") {
             spec[field] = value.clone();
         }
+
         let (new, errors) = write(services(), &spec, Some(&old), Rules::LATEST);
         let mut fields: Vec<&str> = field::map(&new, &["spec"]).expect("a map").keys().map(String::as_str).collect();
         fields.sort_unstable();
         match expected {
-            Ok(kept) => assert_eq!((fields.join(" ").as_str(), errors.len()), (kept, 0), "{changes}"),
+            Ok(kept) => {
+                assert_eq!(fields.join(" "), kept, "{changes}");
+                assert_eq!(errors.len(), 0, "{changes}");
+            }
             Err(field) => assert_eq!(errors, [field], "{changes}"),
         }
     }
+
     let omitting = json!({"type": "LoadBalancer", "ports": [{"port": 80}], "externalTrafficPolicy": "Local",
         "loadBalancerClass": "a"});
     assert_eq!(write(services(), &omitting, Some(&old), Rules::LATEST).0["spec"], old["spec"]);
@@ -96,6 +106,7 @@ fn policies() {
     let peer = |peer: Value| json!({"to": [peer]});
     let block = |cidr: &str, except: &str| peer(json!({"ipBlock": {"cidr": cidr, "except": [except]}}));
     let expression = json!({"matchExpressions": [{"key": "a", "operator": "In"}]});
+
     for (rule, field) in [
         (json!({}), None),
         (port(json!({"protocol": "UDP"})), None),

@@ -1,4 +1,5 @@
-//! The annotations of Pods that have a meaning: mirror Pods, the cost of deletion, and the old forms of security profiles.
+//! Checks the annotations of Pods that Kubernetes interprets: the mark of mirror Pods, the deletion cost, and the old
+//! forms of security profiles.
 
 use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};
@@ -10,7 +11,7 @@ use super::{Container, volumes};
 use crate::rules::validate::invalid;
 use crate::rules::validate::tables::{Findings, Subject};
 
-/// Before the name of a container.
+/// The prefix of an annotation that sets an AppArmor profile. The name of a container follows it.
 pub(super) const APP_ARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
 pub(super) const CONTAINER_SECCOMP: &str = "container.seccomp.security.alpha.kubernetes.io/";
 pub(super) const POD_SECCOMP: &str = "seccomp.security.alpha.kubernetes.io/pod";
@@ -26,15 +27,17 @@ pub(super) fn find<'a>(pod: &'a Value, key: &str) -> Option<&'a str> {
     field::text(pod, &["metadata", "annotations", key])
 }
 
-/// Of a Pod or a template.
+/// Checks the size and the values of the annotations of a Pod or a Pod template.
 pub(super) fn check_values(subject: &Subject<'_>, findings: &mut Findings) {
     let pod = subject.value;
     let errors = &mut findings.errors;
     let is_template = !std::ptr::eq(pod, subject.object);
     let at = || subject.path().child(if is_template { "annotations" } else { "metadata.annotations" });
+
     if is_template && list(pod).map(|(key, value)| key.len() + value.len()).sum::<usize>() > ANNOTATIONS_BYTES_MAX {
         errors.push(FieldError::too_long(&at(), ANNOTATIONS_BYTES_MAX));
     }
+
     let mut names = None::<std::collections::BTreeSet<&str>>;
     for (key, value) in list(pod) {
         let mut refuse = |shown: &str, detail: &str| {
@@ -71,10 +74,11 @@ fn is_cost(text: &str) -> bool {
     text.parse::<i32>().is_ok() && (text == "0" || !text.starts_with(['+', '0']))
 }
 
-/// What a Pod has started with cannot change.
+/// Refuses changes of the annotations that take effect when a Pod starts: the mirror mark and AppArmor profiles.
 pub(super) fn check_changes(subject: &Subject<'_>, findings: &mut Findings) {
     let Some(old) = subject.old else { return };
     let new = subject.value;
+
     let changed =
         list(old).filter(|(key, value)| find(new, key) != Some(*value)).map(|(key, _)| (key, "remove or update"));
     let added = list(new).filter(|(key, _)| find(old, key).is_none()).map(|(key, _)| (key, "add"));
@@ -89,37 +93,46 @@ pub(super) fn check_changes(subject: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
-/// A profile that is given twice, as a field and as an annotation, must be the same.
+/// Checks that a profile that is given twice, as a field and as an annotation, is the same in both.
 pub(super) fn check_profiles(subject: &Subject<'_>, findings: &mut Findings) {
     let pod = subject.value;
     let spec = &subject.value["spec"];
     if field::get(pod, &["metadata", "annotations"]).is_none() {
         return;
     }
-    let mut compare = |key: &str,
-                       profile: Option<&Value>,
-                       holder: Option<Container<'_>>,
-                       (word, field): (&str, &str)| {
-        let Some((part, name)) = find(pod, key).zip(profile).and_then(|(text, profile)| differ(text, profile)) else {
+
+    let mut compare = |key: &str, profile: Option<&Value>, holder: Option<Container<'_>>, kind: &ProfileKind| {
+        let ProfileKind { word, field } = kind;
+        let Some((part, name)) = find(pod, key).zip(profile).and_then(|(text, profile)| find_difference(text, profile))
+        else {
             return;
         };
         let at = holder.map_or_else(|| Path::new("spec"), |container| container.path(&Path::new("spec")));
         let at = at.child("securityContext").child(field).child(part);
         findings.errors.push(FieldError::forbidden(&at, &format!("{word} {name} in annotation and field must match")));
     };
-    let seccomp = ("seccomp", "seccompProfile");
-    let app_armor = ("apparmor", "appArmorProfile");
-    compare(POD_SECCOMP, field::get(spec, &["securityContext", seccomp.1]), None, seccomp);
+
+    let seccomp = &ProfileKind { word: "seccomp", field: "seccompProfile" };
+    let app_armor = &ProfileKind { word: "apparmor", field: "appArmorProfile" };
+    compare(POD_SECCOMP, field::get(spec, &["securityContext", seccomp.field]), None, seccomp);
     for container in Container::all(spec) {
         let own = |field: &str| field::get(container.value, &["securityContext", field]);
-        compare(&format!("{CONTAINER_SECCOMP}{}", container.name()), own(seccomp.1), Some(container), seccomp);
-        let profile = own(app_armor.1).or_else(|| field::get(spec, &["securityContext", app_armor.1]));
+        compare(&format!("{CONTAINER_SECCOMP}{}", container.name()), own(seccomp.field), Some(container), seccomp);
+        let profile = own(app_armor.field).or_else(|| field::get(spec, &["securityContext", app_armor.field]));
         compare(&format!("{APP_ARMOR}{}", container.name()), profile, Some(container), app_armor);
     }
 }
 
-/// The field of the profile that differs from the annotation, and its name in the error.
-fn differ(annotation: &str, profile: &Value) -> Option<(&'static str, &'static str)> {
+/// A kind of security profile: seccomp or AppArmor.
+struct ProfileKind {
+    /// The kind's name in errors.
+    word: &'static str,
+    /// The field of a security context that holds such a profile.
+    field: &'static str,
+}
+
+/// Returns the field of the profile that differs from the annotation, and the word for that field in the error.
+fn find_difference(annotation: &str, profile: &Value) -> Option<(&'static str, &'static str)> {
     let is_same_type = match field::text_or_empty(profile, &["type"]) {
         "Unconfined" => annotation == "unconfined",
         "RuntimeDefault" => matches!(annotation, "runtime/default" | "docker/default"),

@@ -1,4 +1,4 @@
-//! Containers: their names, ports, variables and handlers.
+//! Checks of a Pod's containers (names, ports, environment variables and handlers), and of its DNS search domains.
 
 use std::collections::BTreeSet;
 
@@ -43,7 +43,7 @@ pub(super) fn judge_header_name(name: &str) -> Vec<String> {
     )
 }
 
-/// The name of an object, which may end with a dash.
+/// Returns the problems of a prefix of an object's name, which may end with a dash.
 pub(super) fn judge_name_prefix(name: &str) -> Vec<String> {
     match name.strip_suffix('-').filter(|start| !start.is_empty()) {
         Some(start) => names::dns1123_subdomain(&format!("{start}a")),
@@ -51,15 +51,18 @@ pub(super) fn judge_name_prefix(name: &str) -> Vec<String> {
     }
 }
 
-/// Names are unique over all lists, and an ephemeral container looks at one of the others.
+/// Checks that container names are unique over all lists, and that an ephemeral container targets a regular or init
+/// container.
 pub(super) fn check_names(subject: &Subject<'_>, findings: &mut Findings) {
     let mut known = BTreeSet::new();
     let mut targets = BTreeSet::new();
     for container in Container::all(subject.value) {
-        let (name, at) = (container.name(), |field: &str| container.path(&subject.path()).child(field));
+        let name = container.name();
+        let at = |field: &str| container.path(&subject.path()).child(field);
         if !name.is_empty() && !known.insert(name) {
             findings.errors.push(FieldError::duplicate(&at("name"), &name.into()));
         }
+
         let target = field::text_or_empty(container.value, &["targetContainerName"]);
         if container.list != "ephemeralContainers" {
             targets.insert(name);
@@ -71,11 +74,12 @@ pub(super) fn check_names(subject: &Subject<'_>, findings: &mut Findings) {
 
 pub(super) fn check_host_ports(subject: &Subject<'_>, findings: &mut Findings) {
     let mut taken = BTreeSet::new();
-    for container in Container::of_lists(subject.value, ["containers", "initContainers"]) {
+    for container in Container::in_lists(subject.value, ["containers", "initContainers"]) {
         // Init containers run one after the other.
         if container.list == "initContainers" {
             taken.clear();
         }
+
         for (index, port) in container.items("ports") {
             let Some(number) = field::int(port, &["hostPort"]).filter(|number| *number != 0) else { continue };
             let at = || container.path(&subject.path()).child("ports").index(index).child("hostPort");
@@ -83,6 +87,7 @@ pub(super) fn check_host_ports(subject: &Subject<'_>, findings: &mut Findings) {
             if !taken.insert((protocol, address, number)) {
                 findings.errors.push(FieldError::duplicate(&at(), &format!("{protocol}/{address}/{number}").into()));
             }
+
             if container.list == "containers"
                 && field::flag(subject.value, &["hostNetwork"])
                 && field::int(port, &["containerPort"]) != Some(number)
@@ -94,7 +99,7 @@ pub(super) fn check_host_ports(subject: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
-/// A number or a name.
+/// Checks a port, which is a number or a name.
 pub(super) fn check_port(subject: &Subject<'_>, findings: &mut Findings) {
     let number = subject.value.as_i64().unwrap_or(0);
     if let Some(name) = subject.value.as_str() {
@@ -177,6 +182,7 @@ pub(super) fn check_field_reference(
     let subscript =
         field.strip_suffix("']").and_then(|start| start.split_once("['")).filter(|(map, _)| !map.is_empty());
     let known = if field == "spec.host" { "spec.nodeName" } else { field };
+
     let problem = match subscript {
         _ if field.is_empty() => return errors.push(FieldError::required(&at().child("fieldPath"), "")),
         _ if version != "v1" => format!("unsupported pod version: {version}"),
@@ -192,6 +198,7 @@ pub(super) fn check_field_reference(
         }
         None => format!("field label not supported: {field}"),
     };
+
     let detail = format!("error converting fieldPath: {problem}");
     errors.push(FieldError::invalid(&at().child("fieldPath"), &field.into(), &detail));
 }
@@ -208,6 +215,7 @@ pub(super) fn check_resource_reference(reference: &Value, at: &dyn Fn() -> Path,
         Some(name) if name.starts_with("hugepages-") => ("hugepages", BYTE_DIVISORS),
         _ => return errors.push(FieldError::not_supported(&at().child("resource"), &resource.into(), &RESOURCES)),
     };
+
     let divisor = field::text(reference, &["divisor"]).unwrap_or("0");
     if divisor != "0" && !divisors.split([',', ' ']).any(|allowed| allowed == divisor) {
         let detail = format!("only divisor's values {divisors} are supported with the {word} resource");
@@ -215,7 +223,7 @@ pub(super) fn check_resource_reference(reference: &Value, at: &dyn Fn() -> Path,
     }
 }
 
-/// Search domains may have underscores, and end with a dot.
+/// Checks the DNS search domains. They may have underscores, and may end with a dot.
 pub(super) fn check_dns_searches(subject: &Subject<'_>, findings: &mut Findings) {
     let searches = || field::items(subject.value, &[]).iter().map(|search| search.as_str().unwrap_or_default());
     if searches().map(|search| search.len() + 1).sum::<usize>() > SEARCHES_BYTES_MAX + 1 {
@@ -223,11 +231,13 @@ pub(super) fn check_dns_searches(subject: &Subject<'_>, findings: &mut Findings)
             format!("must not have more than {SEARCHES_BYTES_MAX} characters (including spaces) in the search list");
         findings.refuse(subject, &detail);
     }
+
     let is_label = |label: &str| {
         let label = label.strip_prefix('_').unwrap_or(label).replace('_', "-");
         label.split('-').all(|part| part.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit()))
             && !(label.is_empty() || label.starts_with('-') || label.ends_with('-'))
     };
+
     for (index, search) in searches().enumerate().filter(|(_, search)| *search != ".") {
         let domain = search.strip_suffix('.').unwrap_or(search);
         let mut problems = problem_if(domain.len() > names::SUBDOMAIN_BYTES_MAX, "must be no more than 253 characters");

@@ -1,4 +1,4 @@
-//! What may change through the subresource `resize`: the CPU and memory of containers.
+//! Validation of writes to a Pod's `resize` subresource, which may change only CPU and memory.
 
 use quilt_values::amounts::quality_of_service;
 use quilt_values::field;
@@ -19,11 +19,13 @@ pub(crate) fn check(kind: &Kind, new: &Value, old: &Value, rules: Rules) -> Find
     let at = Path::new("spec");
     let spec = &new["spec"];
     let old_spec = &old["spec"];
+
     if field::get(old, &["metadata", "annotations", MIRROR]).is_some() {
         forbid(&Path::new(""), "static pods cannot be resized");
     } else if field::at(old_spec, &["os", "name"]) == "windows" {
         forbid(&Path::new(""), "windows pods cannot be resized");
     }
+
     for list in LISTS {
         let now = field::items(spec, &[list]);
         let before = field::items(old_spec, &[list]);
@@ -31,6 +33,7 @@ pub(crate) fn check(kind: &Kind, new: &Value, old: &Value, rules: Rules) -> Find
             forbid(&at.child(list), &format!("{list} may not be added or removed on resize"));
             continue;
         }
+
         for (index, _) in now.iter().zip(before).enumerate().filter(|(_, (now, before))| now["name"] != before["name"])
         {
             forbid(
@@ -39,12 +42,14 @@ pub(crate) fn check(kind: &Kind, new: &Value, old: &Value, rules: Rules) -> Find
             );
         }
     }
+
     if findings.errors.is_empty() {
         findings = crate::rules::validate::check(kind, new, Some(old), rules);
-        // An ordinary update may not change what a resize does.
+        // That check forbids changes of the spec as for an ordinary update, but a resize may make them.
         findings.errors.retain(|error| error.field != "spec" || error.reason != FieldErrorReason::Forbidden);
         check_amounts(new, old, &mut findings.errors);
     }
+
     findings
 }
 
@@ -52,17 +57,20 @@ fn check_amounts(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
     let at = Path::new("spec");
     let spec = &new["spec"];
     let old_spec = &old["spec"];
+
     if quality_of_service(new) != quality_of_service(old) {
         let detail = "Pod QOS Class may not change as a result of resizing";
         errors.push(FieldError::invalid(&at, &quality_of_service(old).into(), detail));
     }
+
     // A node that can resize containers reports their resources.
     let statuses = field::items(old, &["status", "containerStatuses"]);
     let running = statuses.iter().find(|status| field::get(status, &["state", "running"]).is_some());
     if running.is_some_and(|status| field::get(status, &["resources"]).is_none()) {
         errors.push(FieldError::forbidden(&at, "Pod running on node without support for resize"));
     }
-    check_holder(
+
+    check_resource_changes(
         spec,
         old_spec,
         &at,
@@ -70,7 +78,8 @@ fn check_amounts(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
         "only cpu and memory resources are mutable at pod-level",
         errors,
     );
-    for (now, before) in Container::of_lists(spec, LISTS).zip(Container::of_lists(old_spec, LISTS)) {
+
+    for (now, before) in Container::in_lists(spec, LISTS).zip(Container::in_lists(old_spec, LISTS)) {
         let detail = match (now.list, now.value["restartPolicy"] == "Always") {
             ("containers", _) => "only cpu and memory resources are mutable",
             (_, true) => "only cpu and memory resources for sidecar containers are mutable",
@@ -80,14 +89,22 @@ fn check_amounts(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
                 continue;
             }
         };
-        check_holder(now.value, before.value, &now.path(&at), "resource", detail, errors);
+        check_resource_changes(now.value, before.value, &now.path(&at), "resource", detail, errors);
     }
 }
 
 /// Compares the `resources` of a container, or of a Pod spec.
-fn check_holder(new: &Value, old: &Value, at: &Path, word: &str, immutable: &str, errors: &mut Vec<FieldError>) {
+fn check_resource_changes(
+    new: &Value,
+    old: &Value,
+    at: &Path,
+    word: &str,
+    immutable: &str,
+    errors: &mut Vec<FieldError>,
+) {
     let new = &new["resources"];
     let old = &old["resources"];
+
     let mut has_other_change = new["claims"] != old["claims"];
     for group in ["requests", "limits"] {
         let names = |resources| field::map(resources, &[group]).into_iter().flatten().map(|(name, _)| name.as_str());
@@ -98,6 +115,7 @@ fn check_holder(new: &Value, old: &Value, at: &Path, word: &str, immutable: &str
         let mut others = names(new).chain(names(old)).filter(|name| !matches!(*name, "cpu" | "memory"));
         has_other_change |= others.any(|name| field::at(new, &[group, name]) != field::at(old, &[group, name]));
     }
+
     if has_other_change {
         errors.push(FieldError::forbidden(&Path::new("spec"), immutable));
     }

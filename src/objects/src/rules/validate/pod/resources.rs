@@ -12,7 +12,7 @@ use super::{Container, enclosing_spec};
 use crate::rules::validate::tables::{Findings, Subject};
 use crate::rules::validate::{ERRORS_MAX, NOT_NEGATIVE, Rules};
 
-/// What quotas count.
+/// The kinds of objects that quotas count, which are also names of resources.
 const COUNTED: [&str; 9] = [
     "configmaps",
     "persistentvolumeclaims",
@@ -28,18 +28,18 @@ const HUGE_PAGES: &str = "hugepages-";
 
 type Amounts<'a> = Option<&'a Map<String, Value>>;
 
-/// Whether Kubernetes defines the resource. Others are devices, which come in whole numbers.
+/// Whether Kubernetes defines the resource. The other resources are devices, which come in whole numbers.
 fn is_native(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
 
-fn is_of_containers(name: &str) -> bool {
+fn is_container_resource(name: &str) -> bool {
     matches!(name, "cpu" | "memory" | "ephemeral-storage") || name.starts_with(HUGE_PAGES)
 }
 
 fn is_standard(name: &str) -> bool {
-    let of_quota = name.strip_prefix("requests.").or_else(|| name.strip_prefix("limits."));
-    is_of_containers(of_quota.unwrap_or(name))
+    let without_quota_prefix = name.strip_prefix("requests.").or_else(|| name.strip_prefix("limits."));
+    is_container_resource(without_quota_prefix.unwrap_or(name))
         || matches!(name, "storage" | "requests.storage")
         || COUNTED.contains(&name)
 }
@@ -49,13 +49,15 @@ fn judge_name(name: &str, is_pod_level: bool, rules: Rules) -> Vec<String> {
     if rules < Rules::LEVEL_2 {
         return problems;
     }
+
     if problems.is_empty() && !name.contains('/') && !is_standard(name) {
         problems.push("must be a standard resource type or fully qualified".into());
     }
+
     if is_pod_level {
         return problems;
     }
-    if !name.contains('/') && !is_of_containers(name) {
+    if !name.contains('/') && !is_container_resource(name) {
         problems.push("must be a standard resource for containers".into());
     } else if !is_native(name) && (name.starts_with("requests.") || !problems.is_empty()) {
         problems.push("doesn't follow extended resource name standard".into());
@@ -71,7 +73,10 @@ fn judge_amount(name: &str, amount: Quantity, rules: Rules) -> Vec<String> {
     if !is_native(name) && !amount.is_whole() {
         problems.push("must be an integer".into());
     }
-    if let Some(size) = name.strip_prefix(HUGE_PAGES).filter(|_| rules >= Rules::LEVEL_2) {
+
+    if let Some(size) = name.strip_prefix(HUGE_PAGES)
+        && rules >= Rules::LEVEL_2
+    {
         let size = size.parse::<Quantity>().ok().filter(|size| size.is_whole() && size.value() > 0);
         if size.is_none_or(|size| amount.value() % size.value() != 0) {
             problems.push(format!("{amount} is not positive integer multiple of {name}"));
@@ -80,10 +85,13 @@ fn judge_amount(name: &str, amount: Quantity, rules: Rules) -> Vec<String> {
     problems
 }
 
+/// Checks the names and amounts of `lists`, which are the limits and the requests, and that each request fits its
+/// limit.
 fn check_amounts(subject: &Subject<'_>, lists: [Amounts<'_>; 2], is_pod_level: bool, errors: &mut Vec<FieldError>) {
     let rules = subject.rules;
     let [limits, _] = lists;
     let refuse = |at: &Path, shown: &str, detail: &str| FieldError::invalid(at, &shown.into(), detail);
+
     for (group, list) in ["limits", "requests"].into_iter().zip(lists) {
         for (name, value) in list.into_iter().flatten() {
             let at = || subject.path().child(group).key(name);
@@ -92,6 +100,7 @@ fn check_amounts(subject: &Subject<'_>, lists: [Amounts<'_>; 2], is_pod_level: b
             if is_pod_level && problems.is_empty() && !amounts::is_pod_level(name) {
                 errors.push(FieldError::not_supported(&at(), &name.as_str().into(), &["cpu", HUGE_PAGES, "memory"]));
             }
+
             let amount = match Quantity::from_value(value) {
                 Ok(amount) => amount,
                 Err(error) => {
@@ -101,9 +110,11 @@ fn check_amounts(subject: &Subject<'_>, lists: [Amounts<'_>; 2], is_pod_level: b
             };
             let problems = judge_amount(name, amount, rules);
             errors.extend(problems.iter().map(|problem| refuse(&at(), &amount.to_string(), problem)));
+
             if group == "limits" {
                 continue;
             }
+
             let is_exact = rules >= Rules::LEVEL_2 && (!is_native(name) || name.starts_with(HUGE_PAGES));
             let detail = match limits.and_then(|limits| Quantity::from_value(limits.get(name)?).ok()) {
                 Some(limit) if is_exact && amount != limit => format!("must be equal to {name} limit of {limit}"),
@@ -118,6 +129,7 @@ fn check_amounts(subject: &Subject<'_>, lists: [Amounts<'_>; 2], is_pod_level: b
             errors.push(refuse(&subject.path().child("requests"), &amount.to_string(), &detail));
         }
     }
+
     let all = || lists.into_iter().flatten().flat_map(Map::keys);
     if rules >= Rules::LEVEL_2
         && all().any(|name| name.starts_with(HUGE_PAGES))
@@ -139,11 +151,12 @@ pub(super) fn check_overhead(subject: &Subject<'_>, findings: &mut Findings) {
     check_amounts(subject, [subject.value.as_object(), None], false, &mut findings.errors);
 }
 
-/// What a Pod has as a whole covers its containers.
+/// Checks the Pod-level resources, which must cover the resources of the containers.
 pub(super) fn check_pod_level(subject: &Subject<'_>, findings: &mut Findings) {
     let spec = enclosing_spec(subject);
     let errors = &mut findings.errors;
     check_amounts(subject, read_lists(subject.value), true, errors);
+
     for (list, group) in [(List::Requests, "requests"), (List::Limits, "limits")] {
         let needed = list.of_containers(spec);
         for (name, own) in
@@ -159,8 +172,9 @@ pub(super) fn check_pod_level(subject: &Subject<'_>, findings: &mut Findings) {
             }
         }
     }
+
     let limits = List::Limits.of(spec);
-    for container in Container::of_lists(spec, ["containers"]) {
+    for container in Container::in_lists(spec, ["containers"]) {
         for (name, own) in List::Limits.of(container.value).iter() {
             if let Some(limit) = limits.get(name).filter(|limit| own > *limit) {
                 let at = container.path(&subject.path()).key(name).child("limits");
@@ -171,13 +185,15 @@ pub(super) fn check_pod_level(subject: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
-/// Containers use claims of their Pod, each once: either as a whole, or single requests of it.
+/// Checks that containers use only the resource claims of their Pod, each once: either as a whole, or by single
+/// requests.
 pub(super) fn check_claims(subject: &Subject<'_>, findings: &mut Findings) {
-    /// Bounds the message, which each wrong claim repeats.
+    /// The most names of claims that an error lists. The error of each wrong claim repeats the list.
     const LISTED_MAX: usize = 32;
+
     let errors = &mut findings.errors;
-    let of_pod = field::items(subject.value, &["resourceClaims"]).iter();
-    let of_pod: BTreeSet<&str> = of_pod.filter_map(|claim| field::text(claim, &["name"])).collect();
+    let pod_claims = field::items(subject.value, &["resourceClaims"]).iter();
+    let pod_claims: BTreeSet<&str> = pod_claims.filter_map(|claim| field::text(claim, &["name"])).collect();
     for container in Container::all(subject.value) {
         let mut used = BTreeSet::new();
         let mut used_names = BTreeSet::new();
@@ -185,12 +201,14 @@ pub(super) fn check_claims(subject: &Subject<'_>, findings: &mut Findings) {
             if errors.len() >= ERRORS_MAX {
                 return;
             }
+
             let at = container.path(&subject.path()).child("resources.claims").index(index);
             let [name, request] = ["name", "request"].map(|field| field::text_or_empty(claim, &[field]));
             if name.is_empty() {
                 errors.push(FieldError::required(&at, ""));
                 continue;
             }
+
             if used.contains(&(name, "")) || (request.is_empty() && used_names.contains(name)) {
                 errors.push(FieldError::duplicate(&at, &name.into()));
             } else if !request.is_empty() {
@@ -199,10 +217,13 @@ pub(super) fn check_claims(subject: &Subject<'_>, findings: &mut Findings) {
                     errors.push(FieldError::duplicate(&at, &format!("{name}/{request}").into()));
                 }
             }
+
             used.insert((name, request));
             used_names.insert(name);
-            if !of_pod.contains(name) {
-                let listed = of_pod.iter().copied().filter(|name| (1..=names::LABEL_BYTES_MAX).contains(&name.len()));
+
+            if !pod_claims.contains(name) {
+                let listed =
+                    pod_claims.iter().copied().filter(|name| (1..=names::LABEL_BYTES_MAX).contains(&name.len()));
                 let listed = listed.take(LISTED_MAX).collect::<Vec<_>>().join(", ");
                 let end = if listed.is_empty() { " which is empty".to_owned() } else { format!(": {listed}") };
                 let detail = format!("must be one of the names in pod.spec.resourceClaims{end}");

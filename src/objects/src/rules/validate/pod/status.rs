@@ -1,4 +1,4 @@
-//! The status of a Pod.
+//! Checks of a Pod's status: the states of containers, resource claims and IP addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,10 +12,12 @@ fn name(item: &Value) -> &str {
     field::text_or_empty(item, &["name"])
 }
 
-/// A container that has ended stays so, unless it is to be restarted.
+/// Checks that a terminated container stays terminated, unless its restart policy restarts it.
 pub(super) fn check_states(subject: &Subject<'_>, findings: &mut Findings) {
-    let (Some(old), spec) = (subject.old, &subject.object["spec"]) else { return };
+    let Some(old) = subject.old else { return };
+    let spec = &subject.object["spec"];
     let has_rules = || super::Container::all(spec).any(|container| container.value.get("restartPolicyRules").is_some());
+
     for (statuses, list) in [
         ("containerStatuses", "containers"),
         ("initContainerStatuses", "initContainers"),
@@ -24,10 +26,11 @@ pub(super) fn check_states(subject: &Subject<'_>, findings: &mut Findings) {
         let now = field::items(subject.value, &[statuses]).iter();
         let alive: BTreeSet<&str> =
             now.filter(|one| field::get(one, &["state", "terminated"]).is_none()).map(name).collect();
-        // A rule of one container may restart all.
+        // A restart rule of one container may restart all containers.
         if alive.is_empty() || (list != "ephemeralContainers" && has_rules()) {
             continue;
         }
+
         let own_policies = field::items(spec, &[list]).iter();
         let own_policies: BTreeMap<&str, &str> =
             own_policies.filter_map(|one| Some((name(one), field::text(one, &["restartPolicy"])?))).collect();
@@ -40,6 +43,7 @@ pub(super) fn check_states(subject: &Subject<'_>, findings: &mut Findings) {
                 Some("OnFailure") => field::int(end, &["exitCode"]).unwrap_or(0) != 0,
                 _ => true,
             };
+
             if !restarts && alive.contains(name(before)) {
                 let at = subject.path().child(statuses).index(index).child("state");
                 findings.errors.push(FieldError::forbidden(&at, "may not be transitioned to non-terminated state"));

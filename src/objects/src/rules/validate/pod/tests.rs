@@ -1,4 +1,5 @@
-//! What the comparison with Kubernetes cannot show: the rules of level 1, and objects that are older than a rule.
+//! Tests of Pod validation that the comparison with Kubernetes cannot cover: the rules of feature level 1, and objects
+//! that are older than a rule.
 
 use quilt_values::field;
 use serde_json::{Value, json};
@@ -7,13 +8,14 @@ use crate::kinds::registry::registry;
 use crate::rules::hooks;
 use crate::rules::validate::{Rules, check};
 
-/// An object of each kind, with these fields in its Pod spec.
+/// Returns an object of each kind that has a Pod spec, with `fields` in that spec.
 fn objects(fields: &Value) -> Vec<(&'static crate::kinds::Kind, Value)> {
     let complete = |&(group, name, path): &(&str, &str, &[&str])| {
         let kind = registry().kind(group, "v1", name).expect("a built-in kind");
         let policy = if group == "batch" { "Never" } else { "Always" };
         let mut spec = json!({"containers": [{"name": "c", "image": "i"}], "restartPolicy": policy});
         fields.as_object().expect("a map").iter().for_each(|(field, value)| spec[field] = value.clone());
+
         let mut object = json!({"metadata": {"name": "a", "namespace": "d"}});
         field::set(&mut object, path, spec);
         field::set(&mut object, &[&path[..path.len() - 1], &["metadata", "labels", "a"]].concat(), "b");
@@ -22,13 +24,15 @@ fn objects(fields: &Value) -> Vec<(&'static crate::kinds::Kind, Value)> {
             ("", _) => {}
             _ => object["spec"]["selector"] = json!({"matchLabels": {"a": "b"}}),
         }
+
         hooks::complete(kind, &mut object);
         (kind, object)
     };
+
     crate::kinds::pod_spec::PATHS.iter().map(complete).collect()
 }
 
-/// Level 1 accepts these, so they may be stored, and their labels must remain changeable.
+/// Feature level 1 accepts these objects, so they may be stored, and their labels must remain changeable.
 #[test]
 fn new_rules_judge_only_what_is_new() {
     let mount = json!([{"name": "c", "image": "i", "volumeMounts": [{"name": "v", "mountPath": "/v"}]}]);
@@ -42,6 +46,7 @@ fn new_rules_judge_only_what_is_new() {
         for (kind, old) in objects(&fields) {
             assert_eq!(check(kind, &old, None, Rules::LEVEL_1).errors, [], "{old}");
             assert_ne!(check(kind, &old, None, Rules::LATEST).errors, [], "{old}");
+
             let mut new = old.clone();
             new["metadata"]["labels"]["new"] = json!("label");
             assert_eq!(check(kind, &new, Some(&old), Rules::LATEST).errors, [], "{old}");

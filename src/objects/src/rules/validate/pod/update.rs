@@ -1,4 +1,4 @@
-//! What may change in the spec of a Pod.
+//! Checks an update of a Pod's spec, in which only a few fields may change.
 
 use std::collections::{HashMap, HashSet};
 
@@ -14,14 +14,18 @@ const UPDATE_FORBIDDEN: &str = "pod updates may not change fields other than \
     additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was \
     previously negative)";
 
-/// Only images, the deadline and additional tolerations of a Pod can change. While it has scheduling gates, its
-/// choice of nodes can also be narrowed.
+/// Checks that an update changes only images, the deadline and additional tolerations. While a Pod has scheduling
+/// gates,
+/// its choice of nodes can also be narrowed.
 pub(super) fn check_update(subject: &Subject<'_>, findings: &mut Findings) {
     let new_spec = subject.value;
     let errors = &mut findings.errors;
     let Some(old_spec) = subject.old.filter(|old| !old.is_null() && *old != new_spec) else { return };
+
     let at = subject.path();
-    ephemeral_containers_update(new_spec, old_spec, &at.child("ephemeralContainers"), errors);
+    check_ephemeral_containers_update(new_spec, old_spec, &at.child("ephemeralContainers"), errors);
+
+    // Each step checks one allowed change and undoes it in this copy. Any difference that remains is forbidden.
     let mut checked = new_spec.clone();
     for list in ["containers", "initContainers"] {
         let before = field::items(old_spec, &[list]);
@@ -33,15 +37,19 @@ pub(super) fn check_update(subject: &Subject<'_>, findings: &mut Findings) {
             field::keep(container, before, &["image"]);
         }
     }
-    // These change only through `ephemeralcontainers`, which uses this function too.
+
+    // Ephemeral containers change only through the `ephemeralcontainers` subresource, which uses this function too.
     field::keep(&mut checked, old_spec, &["ephemeralContainers"]);
-    deadline_update(new_spec, old_spec, &at, errors);
+
+    check_deadline_update(new_spec, old_spec, &at, errors);
     field::keep(&mut checked, old_spec, &["activeDeadlineSeconds"]);
+
     if field::int(old_spec, &["terminationGracePeriodSeconds"]).is_some_and(|seconds| seconds < 0)
         && field::int(new_spec, &["terminationGracePeriodSeconds"]) == Some(1)
     {
         field::keep(&mut checked, old_spec, &["terminationGracePeriodSeconds"]);
     }
+
     let without_seconds = |toleration: &Value| {
         let mut toleration = toleration.clone();
         field::remove(&mut toleration, &["tolerationSeconds"]);
@@ -53,6 +61,7 @@ pub(super) fn check_update(subject: &Subject<'_>, findings: &mut Findings) {
         errors.push(FieldError::forbidden(&at.child("tolerations"), detail));
     }
     field::keep(&mut checked, old_spec, &["tolerations"]);
+
     let gates = field::items(old_spec, &["schedulingGates"]);
     let known: HashSet<&Value> = gates.iter().collect();
     let new_gates = field::items(new_spec, &["schedulingGates"]).iter().enumerate();
@@ -62,22 +71,25 @@ pub(super) fn check_update(subject: &Subject<'_>, findings: &mut Findings) {
         errors.push(FieldError::forbidden(&at.child("schedulingGates").index(index).child("name"), &detail));
     }
     field::keep(&mut checked, old_spec, &["schedulingGates"]);
+
     if !gates.is_empty() {
-        scheduling::narrowed(new_spec, old_spec, &at, errors);
+        scheduling::check_narrowed(new_spec, old_spec, &at, errors);
         field::keep(&mut checked, old_spec, &["nodeSelector"]);
-        let of_pods = |spec| ["podAffinity", "podAntiAffinity"].map(|rule| field::get(spec, &["affinity", rule]));
-        if of_pods(new_spec) == of_pods(old_spec) {
+        let pod_affinities =
+            |spec| ["podAffinity", "podAntiAffinity"].map(|rule| field::get(spec, &["affinity", rule]));
+        if pod_affinities(new_spec) == pod_affinities(old_spec) {
             field::keep(&mut checked, old_spec, &["affinity"]);
         }
     }
+
     if checked != *old_spec {
         let changes = super::shapes::diff_specs(old_spec, &checked);
         errors.push(FieldError::forbidden(&at, &format!("{UPDATE_FORBIDDEN}{changes}")));
     }
 }
 
-/// Ephemeral containers can only be added.
-fn ephemeral_containers_update(new: &Value, old: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+/// Checks that ephemeral containers are only added, never changed or removed.
+fn check_ephemeral_containers_update(new: &Value, old: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     let new = field::items(new, &["ephemeralContainers"]).iter().rev();
     let new: HashMap<&str, &Value> = new.map(|one| (field::text_or_empty(one, &["name"]), one)).collect();
     for before in field::items(old, &["ephemeralContainers"]) {
@@ -92,7 +104,7 @@ fn ephemeral_containers_update(new: &Value, old: &Value, at: &Path, errors: &mut
     }
 }
 
-fn deadline_update(new: &Value, old: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+fn check_deadline_update(new: &Value, old: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     let seconds = |spec: &Value| field::int(spec, &["activeDeadlineSeconds"]);
     let at = at.child("activeDeadlineSeconds");
     match (seconds(new), seconds(old)) {

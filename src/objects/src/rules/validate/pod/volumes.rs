@@ -1,4 +1,4 @@
-//! Volumes of Pods: the paths of their files, and what refers to them.
+//! Checks of a Pod's volumes: the paths of their files, and the mounts, devices and variables that refer to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,13 +22,14 @@ pub(super) fn judge_descending_path(path: &str) -> Vec<String> {
     [problem_if(path.starts_with('/'), "must be a relative path"), judge_backsteps(path)].concat()
 }
 
-/// Names that start with `..` are those of the directories through which the files of a volume are replaced.
+/// Returns the problems of the path of a file in a volume. Names that start with `..` are reserved for the directories
+/// through which the files are replaced atomically.
 pub(super) fn judge_file_path(path: &str) -> Vec<String> {
     let is_reserved = path.starts_with("..") && !path.starts_with("../");
     [judge_descending_path(path), problem_if(is_reserved, "must not start with '..'")].concat()
 }
 
-/// The errors do not name the item, as upstream.
+/// Checks the files of a downward API volume. As in Kubernetes, the errors do not name the index of the file.
 pub(super) fn check_downward_files(subject: &Subject<'_>, findings: &mut Findings) {
     let errors = &mut findings.errors;
     let at = |field: &str| subject.path().child(field);
@@ -40,12 +41,14 @@ pub(super) fn check_downward_files(subject: &Subject<'_>, findings: &mut Finding
         if subject.rules < Rules::LEVEL_2 {
             continue;
         }
+
         let path = field::text_or_empty(file, &["path"]);
         if path.is_empty() {
             errors.push(FieldError::required(&at("path"), ""));
         }
         errors
             .extend(judge_file_path(path).iter().map(|detail| FieldError::invalid(&at("path"), &path.into(), detail)));
+
         match (field::get(file, &["fieldRef"]), field::get(file, &["resourceFieldRef"])) {
             (Some(field), resource) => {
                 check_field_reference(field, &FILE_FIELDS, &|| at("fieldRef"), errors);
@@ -65,7 +68,7 @@ pub(super) fn check_downward_files(subject: &Subject<'_>, findings: &mut Finding
     }
 }
 
-/// Each source is of one kind, and no two write the same file.
+/// Checks that each source of a projected volume is of one kind, and that no two sources write the same file.
 pub(super) fn check_projected_paths(subject: &Subject<'_>, findings: &mut Findings) {
     let mut known = BTreeSet::new();
     for (index, source) in field::items(subject.value, &["sources"]).iter().enumerate() {
@@ -79,6 +82,7 @@ pub(super) fn check_projected_paths(subject: &Subject<'_>, findings: &mut Findin
                 }
             }
         }
+
         if source.as_object().is_some_and(|kinds| kinds.len() > 1) {
             let detail = "may not specify more than 1 volume type per source";
             findings.errors.push(FieldError::forbidden(&subject.path().child("sources").index(index), detail));
@@ -86,10 +90,12 @@ pub(super) fn check_projected_paths(subject: &Subject<'_>, findings: &mut Findin
     }
 }
 
-/// The claim of an ephemeral volume is named after the Pod and the volume, and belongs to that volume alone.
+/// Checks the claims of ephemeral volumes. Such a claim is named after the Pod and the volume, and no other volume may
+/// use it.
 pub(super) fn check_ephemeral_claims(subject: &Subject<'_>, findings: &mut Findings) {
     let pod = repeated_name(field::text_or_empty(subject.object, &["metadata", "name"]));
     let volumes = field::items(subject.value, &[]);
+
     let mut claims = BTreeSet::new();
     for (index, volume) in volumes.iter().enumerate().filter(|(_, volume)| volume.get("ephemeral").is_some()) {
         let name = field::text_or_empty(volume, &["name"]);
@@ -103,6 +109,7 @@ pub(super) fn check_ephemeral_claims(subject: &Subject<'_>, findings: &mut Findi
         }
         claims.insert(claim);
     }
+
     for (index, volume) in volumes.iter().enumerate() {
         if let Some(claim) = field::text(volume, &["persistentVolumeClaim", "claimName"])
             && claims.contains(claim)
@@ -114,7 +121,7 @@ pub(super) fn check_ephemeral_claims(subject: &Subject<'_>, findings: &mut Findi
     }
 }
 
-/// The volumes of a Pod spec by name. As upstream, one that has an error does not count.
+/// Returns the volumes of a Pod spec by name. As in Kubernetes, a volume that has an error is left out.
 fn index_volumes<'a>(subject: &Subject<'a>, errors: &[FieldError]) -> BTreeMap<&'a str, &'a Value> {
     let mut faulty = BTreeSet::new();
     if !errors.is_empty() {
@@ -122,18 +129,21 @@ fn index_volumes<'a>(subject: &Subject<'a>, errors: &[FieldError]) -> BTreeMap<&
         let indexes = errors.iter().filter_map(|error| error.field.strip_prefix(&start)?.split_once(']'));
         faulty.extend(indexes.filter_map(|(index, _)| index.parse::<usize>().ok()));
     }
+
     let volumes = field::items(subject.value, &["volumes"]).iter().enumerate();
     let valid = volumes.filter(|(index, _)| !faulty.contains(index));
     let mut by_name: BTreeMap<_, _> =
         valid.map(|(_, volume)| (field::text_or_empty(volume, &["name"]), volume)).collect();
+
     // The claims of a StatefulSet become volumes of its Pods.
     for claim in field::items(subject.object, &["spec", "volumeClaimTemplates"]) {
         by_name.extend(field::text(claim, &["metadata", "name"]).map(|name| (name, claim)));
     }
+
     by_name
 }
 
-/// Mounts, devices and variables name volumes of the right kind.
+/// Checks that mounts, devices and variables name volumes of the right kind.
 pub(super) fn check_mounts(subject: &Subject<'_>, findings: &mut Findings) {
     let volumes = index_volumes(subject, &findings.errors);
     let errors = &mut findings.errors;
@@ -141,6 +151,7 @@ pub(super) fn check_mounts(subject: &Subject<'_>, findings: &mut Findings) {
         let at = |list: &str, index: usize, field: &str| {
             container.path(&subject.path()).child(list).index(index).child(field)
         };
+
         for (index, mount) in container.items("volumeMounts") {
             let name = field::text_or_empty(mount, &["name"]);
             if !volumes.contains_key(name) {
@@ -150,12 +161,12 @@ pub(super) fn check_mounts(subject: &Subject<'_>, findings: &mut Findings) {
         if subject.rules < Rules::LEVEL_2 {
             continue;
         }
+
         let mounts = ("volumeMounts", "mountPath");
         let devices = ("volumeDevices", "devicePath");
         let has_devices = container.items(devices.0).len() > 0;
-        for ((list, path), (other, other_path)) in
-            [(mounts, devices), (devices, mounts)].into_iter().filter(|_| has_devices)
-        {
+        let pairs: &[_] = if has_devices { &[(mounts, devices), (devices, mounts)] } else { &[] };
+        for &((list, path), (other, other_path)) in pairs {
             for (field, other_field, words) in [("name", "name", ""), (path, other_path, " as a path")] {
                 let taken: BTreeSet<_> =
                     container.items(other).filter_map(|(_, item)| field::text(item, &[other_field])).collect();
@@ -167,6 +178,7 @@ pub(super) fn check_mounts(subject: &Subject<'_>, findings: &mut Findings) {
                 }
             }
         }
+
         let mut refer = |list: &str, field: &[&str], sources: &[&str], detail: &str| {
             for (index, item) in container.items(list) {
                 if list == "env" && field::get(item, &["valueFrom", "fileKeyRef"]).is_none() {
@@ -181,7 +193,8 @@ pub(super) fn check_mounts(subject: &Subject<'_>, findings: &mut Findings) {
                 }
             }
         };
-        // Only the template of a claim has `metadata`.
+
+        // `metadata` identifies the claim template of a StatefulSet: no volume has that field.
         let detail = "can only use volume source type of PersistentVolumeClaim or Ephemeral for block mode";
         refer("volumeDevices", &["name"], &["persistentVolumeClaim", "ephemeral", "metadata"], detail);
         let detail = "referenced volume must be of type emptyDir";

@@ -12,9 +12,10 @@ use super::annotations::{self, APP_ARMOR, CONTAINER_SECCOMP, POD_SECCOMP};
 use crate::rules::validate::repeated_name;
 use crate::rules::validate::tables::{Findings, Subject};
 
-/// How many items of a list are compared with each other.
+/// The most items of a list that are compared pairwise, which takes quadratic time.
 const COMPARED_MAX: usize = 128;
 
+/// The deprecated labels of nodes, each with the advice in its warning.
 const NODE_LABELS: [(&str, &str); 7] = [
     ("app.kubernetes.io/created-by", "deprecated since v1.9"),
     ("beta.kubernetes.io/arch", "deprecated since v1.14; use \"kubernetes.io/arch\" instead"),
@@ -27,6 +28,7 @@ const NODE_LABELS: [(&str, &str); 7] = [
     ("failure-domain.beta.kubernetes.io/zone", "deprecated since v1.17; use \"topology.kubernetes.io/zone\" instead"),
     ("node-role.kubernetes.io/master", "use \"node-role.kubernetes.io/control-plane\" instead"),
 ];
+/// The annotations that have no effect any more, each with the advice in its warning.
 const ANNOTATIONS: [(&str, &str); 3] = [
     (
         "scheduler.alpha.kubernetes.io/critical-pod",
@@ -67,7 +69,7 @@ pub(super) fn warn_of_node_label(subject: &Subject<'_>, findings: &mut Findings)
     }
 }
 
-/// What to say about a deprecated label of nodes.
+/// Returns the advice about a node label, if the label is deprecated.
 pub(in crate::rules::validate) fn node_label_advice(label: &str) -> Option<&'static str> {
     NODE_LABELS.iter().find(|(known, _)| *known == label).map(|(_, advice)| *advice)
 }
@@ -92,7 +94,7 @@ pub(super) fn warn_of_annotations(subject: &Subject<'_>, findings: &mut Findings
     }
 }
 
-/// Upstream spells the field in another way than the type does.
+/// Warns of a StorageOS volume. Kubernetes spells the field `storageOS` in this warning.
 pub(super) fn warn_of_storage_os(subject: &Subject<'_>, findings: &mut Findings) {
     let at = subject.path().to_string().replace("storageos", "storageOS");
     findings.warnings.push(format!("{at}: deprecated in v1.22, non-functional in v1.25+"));
@@ -104,7 +106,7 @@ pub(super) fn warn_of_grace_period(subject: &Subject<'_>, findings: &mut Finding
     }
 }
 
-/// Such as `memory: 512m`, in a list of amounts or in requests and limits.
+/// Warns of a fractional number of bytes, such as `memory: 512m`, in a list of amounts or in requests and limits.
 pub(super) fn warn_of_fractional_bytes(subject: &Subject<'_>, findings: &mut Findings) {
     find_fractional_bytes(subject.value, &|| subject.path(), findings);
 }
@@ -126,6 +128,7 @@ pub(super) fn warn_of_stateful_set(subject: &Subject<'_>, findings: &mut Finding
         let at = || subject.path().child("volumeClaimTemplates").index(index).child("resources");
         find_fractional_bytes(field::at(claim, &["spec", "resources"]), &at, findings);
     }
+
     if field::int(subject.value, &["revisionHistoryLimit"]).is_some_and(i64::is_negative) {
         let text = "a negative value retains all historical revisions; a value >= 0 is recommended";
         warn(findings, &subject.path().child("revisionHistoryLimit"), text);
@@ -148,7 +151,7 @@ pub(super) fn warn_of_duplicates(subject: &Subject<'_>, findings: &mut Findings)
     }
 }
 
-/// A variable may be defined again to extend it.
+/// Warns of a variable that is defined twice, unless the second definition extends the first by referring to it.
 pub(super) fn warn_of_hidden_variables(subject: &Subject<'_>, findings: &mut Findings) {
     let mut known = BTreeSet::new();
     for (index, variable) in field::items(subject.value, &[]).iter().enumerate() {
@@ -156,6 +159,7 @@ pub(super) fn warn_of_hidden_variables(subject: &Subject<'_>, findings: &mut Fin
         if known.insert(name) {
             continue;
         }
+
         let reference = format!("$({name})");
         if value == reference || !value.contains(&reference) {
             let text = format!("hides previous definition of {name:?}, which may be dropped when using apply");
@@ -164,7 +168,7 @@ pub(super) fn warn_of_hidden_variables(subject: &Subject<'_>, findings: &mut Fin
     }
 }
 
-/// Annotations in place of the fields `seccompProfile` and `appArmorProfile`.
+/// Warns of annotations that are used in place of the fields `seccompProfile` and `appArmorProfile`.
 pub(super) fn warn_of_profiles(subject: &Subject<'_>, findings: &mut Findings) {
     const SECCOMP: &str = "non-functional in v1.27+; use the \"seccompProfile\" field instead";
     let pod = subject.value;
@@ -172,14 +176,16 @@ pub(super) fn warn_of_profiles(subject: &Subject<'_>, findings: &mut Findings) {
     if field::get(pod, &["metadata", "annotations"]).is_none() {
         return;
     }
+
     let has = |holder: &Value, field: &str| field::get(holder, &["securityContext", field]).is_some();
     let mut warn_unless = |has_field: bool, key: &str, text: &str| {
         if !has_field && annotations::find(pod, key).is_some() {
             warn(findings, &subject.path().child("metadata.annotations").key(key), text);
         }
     };
+
     warn_unless(has(spec, "seccompProfile"), POD_SECCOMP, SECCOMP);
-    // The field of a Pod may have been derived from the annotation.
+    // In a Pod, unlike in a template, a container's field may have been derived from the annotation.
     let is_template = !std::ptr::eq(pod, subject.object);
     for container in Container::all(spec) {
         let name = container.name();
@@ -191,12 +197,14 @@ pub(super) fn warn_of_profiles(subject: &Subject<'_>, findings: &mut Findings) {
 }
 
 pub(super) fn warn_of_ports(subject: &Subject<'_>, findings: &mut Findings) {
-    let containers = Container::of_lists(subject.value, ["initContainers", "containers"]);
+    let containers = Container::in_lists(subject.value, ["initContainers", "containers"]);
     let ports =
         containers.flat_map(|container| container.items("ports").map(move |(index, port)| (container, index, port)));
     let ports: Vec<_> = ports.take(COMPARED_MAX).collect();
+
     let at = |container: Container<'_>, index: usize| container.path(&subject.path()).child("ports").index(index);
     let numbers = |port: &Value| ["containerPort", "hostPort"].map(|field| field::int(port, &[field]).unwrap_or(0));
+
     let mut named = BTreeMap::new();
     for (position, &(container, index, port)) in ports.iter().enumerate() {
         let [name, protocol, address] =
@@ -207,6 +215,7 @@ pub(super) fn warn_of_ports(subject: &Subject<'_>, findings: &mut Findings) {
                 format!("{{Name:{name} HostPort:0 ContainerPort:{number} Protocol:{protocol} HostIP:{address}}}");
             warn(findings, &at(container, index), &format!("hostIP set without hostPort: {shown}"));
         }
+
         for &(other_container, other_index, other) in ports.iter().take(position) {
             let [other_number, other_on_host] = numbers(other);
             let other_address = field::text_or_empty(other, &["hostIP"]);
@@ -224,6 +233,7 @@ pub(super) fn warn_of_ports(subject: &Subject<'_>, findings: &mut Findings) {
             let text = format!("{relation} port definition with {}", at(other_container, other_index));
             warn(findings, &at(container, index), &text);
         }
+
         let (first_position, first_container, first_index) = *named.entry(name).or_insert((position, container, index));
         if !name.is_empty() && first_position != position {
             let first = at(first_container, first_index);
@@ -235,7 +245,7 @@ pub(super) fn warn_of_ports(subject: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
-/// Where the files of a volume come from: the field, and its word in the warning.
+/// The sources of the files of a volume: the field, and its name in the warning.
 const FILE_SOURCES: [(&str, &str); 4] = [
     ("configMap", "ConfigMap"),
     ("secret", "Secret"),
@@ -243,13 +253,14 @@ const FILE_SOURCES: [(&str, &str); 4] = [
     ("serviceAccountToken", "ServiceAccountToken"),
 ];
 
-/// Two files of a volume have the same path, or one would be the directory of the other.
+/// Warns if two files of a volume have the same path, or if one would be the directory of the other.
 pub(super) fn warn_of_overlaps(subject: &Subject<'_>, findings: &mut Findings) {
     let volume = repeated_name(field::text_or_empty(subject.value, &["name"]));
     let projected = field::items(subject.value, &["projected", "sources"]);
     if projected.iter().any(|source| source.as_object().is_some_and(serde_json::Map::is_empty)) {
         findings.warnings.push(format!("volume {volume:?} (Projected) has no sources provided"));
     }
+
     let mut files = Vec::new();
     for holder in projected.iter().chain([subject.value]) {
         for (field, word) in FILE_SOURCES {
@@ -259,6 +270,7 @@ pub(super) fn warn_of_overlaps(subject: &Subject<'_>, findings: &mut Findings) {
             files.extend(paths.map(|path| (path.trim_end_matches('/'), word, source)));
         }
     }
+
     let contains = |outer: &str, inner: &str| {
         inner.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     };
@@ -266,10 +278,12 @@ pub(super) fn warn_of_overlaps(subject: &Subject<'_>, findings: &mut Findings) {
         let name = field::text(source, &["name"]).or_else(|| field::text(source, &["secretName"]));
         name.map_or_else(|| word.to_owned(), |name| format!("{word} {:?}", repeated_name(name)))
     };
+
     for (position, &(path, word, source)) in files.iter().enumerate().take(COMPARED_MAX) {
         let mut earlier = files.iter().take(position);
         let found = earlier.find(|(other, _, _)| contains(path, other) || contains(other, path));
         let Some(&(other, other_word, other_source)) = found else { continue };
+
         let other = repeated_name(other);
         let own = describe(word, source);
         let others = describe(other_word, other_source);

@@ -1,4 +1,4 @@
-//! Claims, and the sizes and access modes that volumes have too.
+//! Checks of PersistentVolumeClaims. The checks of sizes and access modes also apply to PersistentVolumes.
 
 use quilt_values::field_error::{FieldError, Path};
 use quilt_values::quantity::Quantity;
@@ -54,7 +54,7 @@ pub(super) fn check_only_storage(capacity: &Subject<'_>, findings: &mut Findings
     }
 }
 
-/// Level 1 accepts a size of 0.
+/// Checks the requested size of a claim. Feature level 1 accepts a size of 0.
 pub(super) fn check_size(resources: &Subject<'_>, findings: &mut Findings) {
     const REQUEST: [&str; 2] = ["requests", "storage"];
     let size = amount(resources.value, &REQUEST);
@@ -63,6 +63,7 @@ pub(super) fn check_size(resources: &Subject<'_>, findings: &mut Findings) {
     } else if size.is_negative() || (size <= Quantity::ZERO && resources.rules >= Rules::LEVEL_2) {
         findings.errors.push(not_positive(&resources.path().key("storage"), size));
     }
+
     for list in ["requests", "limits"] {
         let size = amount(resources.value, &[list, "storage"]);
         if !size.is_whole() {
@@ -97,6 +98,7 @@ pub(super) fn check_template_metadata(metadata: &Subject<'_>, findings: &mut Fin
 pub(super) fn check_same_data_source(spec: &Subject<'_>, findings: &mut Findings) {
     let get = |name| field::get(spec.value, &[name]);
     let (Some(source), Some(reference)) = (get("dataSource"), get("dataSourceRef")) else { return };
+
     let differs = |field: &&str| field::get(source, &[field]) != field::get(reference, &[field]);
     let detail = if !field::text_or_empty(reference, &["namespace"]).is_empty() {
         "may not be specified when dataSourceRef.namespace is specified"
@@ -108,12 +110,15 @@ pub(super) fn check_same_data_source(spec: &Subject<'_>, findings: &mut Findings
     findings.errors.push(FieldError::invalid(&spec.path(), &json!({}), detail));
 }
 
-/// A claim can get a volume and a class once. When it is bound, its size and its attributes can change.
+/// Checks an update of a claim. A claim can get a volume and a class once. When it is bound, its size and its
+/// attributes class can change.
 pub(super) fn check_change(claim: &Subject<'_>, findings: &mut Findings) {
     let Some(old) = claim.old else { return };
     let empty = json!({});
     let [spec, old_spec] = [claim.value, old].map(|claim| claim.get("spec").unwrap_or(&empty));
-    // The new spec with the changes undone that are allowed. Level 1 allows all but that of the volume.
+
+    // `rest` is the new spec with the allowed changes undone. Feature level 1 allows every change except that of the
+    // volume.
     let mut rest = if claim.rules >= Rules::LEVEL_2 { spec.clone() } else { old_spec.clone() };
     let has_volume = !field::text_or_empty(old_spec, &["volumeName"]).is_empty();
     let mut before = old_spec.clone();
@@ -146,9 +151,11 @@ pub(super) fn check_change(claim: &Subject<'_>, findings: &mut Findings) {
     if is_bound {
         field::keep(&mut rest, old_spec, &["volumeAttributesClassName"]);
     }
-    // The stored claim may be older than this default.
+
+    // The stored claim may be older than the defaults of data sources.
     complete_data_sources(&mut before, true);
     complete_data_sources(&mut rest, true);
+
     let mut refuse = |at: &str, detail: &str| findings.errors.push(FieldError::forbidden(&Path::new(at), detail));
     if rest != before {
         let detail = "spec is immutable after creation except resources.requests and volumeAttributesClassName for \
@@ -158,10 +165,12 @@ pub(super) fn check_change(claim: &Subject<'_>, findings: &mut Findings) {
     if claim.rules < Rules::LEVEL_2 {
         return;
     }
+
     // An expansion that failed can be retried with a smaller size.
     if size < old_size && size <= amount(old, &["status", "capacity", "storage"]) {
         refuse("spec.resources.requests.storage", "field can not be less than status.capacity");
     }
+
     let attributes = field::text(spec, &["volumeAttributesClassName"]);
     if attributes != field::text(old_spec, &["volumeAttributesClassName"])
         && attributes.is_none_or(str::is_empty)
@@ -173,7 +182,7 @@ pub(super) fn check_change(claim: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
-/// Of the names that belong to Kubernetes, a claim's status has only `storage`.
+/// Checks the name of a resource in a claim's status. `storage` is the only allowed name that belongs to Kubernetes.
 pub(super) fn check_resource_name(key: &Subject<'_>, findings: &mut Findings) {
     let name = key.value.as_str().unwrap_or_default();
     let is_native = !name.contains('/') || name.contains("kubernetes.io/");

@@ -1,4 +1,4 @@
-//! Classes, attachments, and what CSI drivers say about themselves.
+//! Checks of StorageClasses, VolumeAttachments, CSIDrivers and CSINodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,8 +20,11 @@ pub(super) fn check_name(name: &Subject<'_>, findings: &mut Findings) {
     invalid(&mut findings.errors, &name.path(), &lower, names::qualified_name(&lower));
 }
 
-/// The class `local-path` comes back when it is deleted, so another provisioner can only take it over. Volumes that exist
-/// name their driver themselves.
+/// Refuses a change of a class's provisioner, unless the old one is the built-in provisioner of local volumes.
+///
+/// The class `local-path` is created again when it is deleted, so another provisioner can take it over only by an
+/// update.
+/// Existing volumes are not affected, since they name their driver themselves.
 pub(super) fn check_provisioner_change(provisioner: &Subject<'_>, findings: &mut Findings) {
     let Some(old) = provisioner.old.filter(|old| *old != provisioner.value) else { return };
     if *old == LOCAL_VOLUMES {
@@ -36,6 +39,7 @@ pub(super) fn check_parameters(parameters: &Subject<'_>, findings: &mut Findings
         findings.errors.push(FieldError::too_long(&parameters.path(), PARAMETERS_MAX));
         return;
     }
+
     if parameters.value.get("").is_some() {
         findings.errors.push(FieldError::invalid(&parameters.path(), &"".into(), "field can not be empty."));
     }
@@ -58,6 +62,7 @@ pub(super) fn check_distinct_topologies(terms: &Subject<'_>, findings: &mut Find
             (field::text_or_empty(expression, &["key"]), values)
         });
         let labels: BTreeMap<_, _> = labels.collect();
+
         if labels.is_empty() || !seen.insert(labels) {
             let at = terms.path().index(index).child("matchLabelExpressions");
             findings.errors.push(FieldError::duplicate(&at, &"".into()));
@@ -76,6 +81,7 @@ pub(super) fn check_attachment_source(source: &Subject<'_>, findings: &mut Findi
         }
         _ => return,
     };
+
     findings.errors.push(error);
 }
 
@@ -91,19 +97,20 @@ pub(super) fn check_attachment_change(spec: &Subject<'_>, findings: &mut Finding
 }
 
 pub(super) fn warn_of_topology_key(key: &Subject<'_>, findings: &mut Findings) {
-    let advice = node_label_advice(key.value.as_str().unwrap_or_default());
-    findings.warnings.extend(advice.map(|advice| format!("{}: {advice}", key.path())));
+    if let Some(advice) = node_label_advice(key.value.as_str().unwrap_or_default()) {
+        findings.warnings.push(format!("{}: {advice}", key.path()));
+    }
 }
 
 pub(super) fn warn_of_topology_labels(labels: &Subject<'_>, findings: &mut Findings) {
     for key in labels.value.as_object().into_iter().flat_map(serde_json::Map::keys) {
-        findings
-            .warnings
-            .extend(node_label_advice(key).map(|advice| format!("{}: {advice}", labels.path().child(key))));
+        if let Some(advice) = node_label_advice(key) {
+            findings.warnings.push(format!("{}: {advice}", labels.path().child(key)));
+        }
     }
 }
 
-/// Unlike with `unique`, the empty audience counts.
+/// Refuses duplicate audiences. Unlike the table's rule `unique`, this also counts the empty audience.
 pub(super) fn check_token_audiences(requests: &Subject<'_>, findings: &mut Findings) {
     let mut seen = BTreeSet::new();
     for (index, request) in field::items(requests.value, &[]).iter().enumerate() {
@@ -115,10 +122,12 @@ pub(super) fn check_token_audiences(requests: &Subject<'_>, findings: &mut Findi
     }
 }
 
-/// Drivers come and go. Of one that stays, only the number of volumes can change.
+/// Checks an update of a CSINode. Drivers may be added and removed, but in an existing driver only the number of
+/// volumes can change.
 pub(super) fn check_node_drivers_change(drivers: &Subject<'_>, findings: &mut Findings) {
     let before = drivers.old.map_or(&[][..], |old| field::items(old, &[]));
     let before: BTreeMap<_, _> = before.iter().map(|driver| (field::text(driver, &["name"]), driver)).collect();
+
     for driver in field::items(drivers.value, &[]) {
         let Some(old) = before.get(&field::text(driver, &["name"])) else { continue };
         if old.get("nodeID") != driver.get("nodeID")

@@ -1,4 +1,5 @@
-//! The sources of volumes, in Pods and in PersistentVolumes.
+//! Checks of volume sources, in Pods and in PersistentVolumes. A source is the field that says what backs a volume,
+//! such as `nfs` or `csi`.
 
 use std::sync::LazyLock;
 
@@ -9,7 +10,8 @@ use serde_json::Value;
 
 use crate::rules::validate::tables::{Findings, Subject};
 
-/// In the order in which Kubernetes looks for the one that counts.
+/// The sources of a Pod's volume, in Kubernetes' order. If a volume has several, the first counts and the others are
+/// refused.
 const POD_SOURCES: &str = "emptyDir hostPath gitRepo gcePersistentDisk awsElasticBlockStore secret nfs iscsi glusterfs \
     flocker persistentVolumeClaim rbd cinder cephfs quobyte downwardAPI fc flexVolume configMap azureFile vsphereVolume \
     photonPersistentDisk portworxVolume azureDisk storageos projected scaleIO csi ephemeral image";
@@ -19,6 +21,7 @@ const PERSISTENT_SOURCES: &str = "hostPath gcePersistentDisk awsElasticBlockStor
 const SOURCES_WITH_MOUNT_OPTIONS: &str = "gcePersistentDisk awsElasticBlockStore glusterfs nfs rbd quobyte cephfs iscsi \
     cinder azureFile vsphereVolume azureDisk photonPersistentDisk";
 
+/// The shape of the Go struct of a PersistentVolume's source, by which errors print a value as Kubernetes does.
 pub(super) const SOURCE_SHAPE: &str = "\
     GCEPersistentDisk? { PDName FSType Partition=0 ReadOnly=false } AWSElasticBlockStore? { VolumeID FSType \
     Partition=0 ReadOnly=false } HostPath? { Path Type? } Glusterfs? { EndpointsName:endpoints Path ReadOnly=false \
@@ -43,7 +46,7 @@ const AFFINITY_SHAPE: &str = "Required? { NodeSelectorTerms? { MatchExpressions?
 const PORTAL_TOO_LONG: &str = "Total length of <volume name>:<iscsi.targetPortal> must be under 64 characters if \
     iscsi.initiatorName is specified.";
 
-/// Labels of nodes, and their successors.
+/// The deprecated labels of nodes, and their successors.
 const RENAMED_LABELS: [(&str, &str); 5] = [
     ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"),
     ("failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"),
@@ -57,7 +60,7 @@ fn present<'a>(sources: &'static str, volume: &'a Value) -> impl Iterator<Item =
 }
 
 pub(super) fn check_one_pod_source(volume: &Subject<'_>, findings: &mut Findings) {
-    // Most volumes have a name and a source.
+    // A shortcut: most volumes have only a name and one source.
     if volume.value.as_object().is_some_and(|fields| fields.len() > 2 || !fields.contains_key("name")) {
         refuse_sources(present(POD_SOURCES, volume.value).skip(1), volume, findings);
     }
@@ -73,11 +76,12 @@ pub(super) fn check_one_persistent_source(spec: &Subject<'_>, findings: &mut Fin
         }
         Some(_) => {}
     }
-    // Kubernetes accepts this one beside another.
+
+    // Kubernetes accepts `flexVolume` beside another source.
     refuse_sources(sources.filter(|source| *source != "flexVolume"), spec, findings);
 }
 
-/// Replaces the errors within each of these sources by one about the source.
+/// Replaces the errors within each of `sources` by one error that forbids the source.
 fn refuse_sources(sources: impl Iterator<Item = &'static str>, volume: &Subject<'_>, findings: &mut Findings) {
     for source in sources {
         let (within, reported) = match source {
@@ -86,9 +90,11 @@ fn refuse_sources(sources: impl Iterator<Item = &'static str>, volume: &Subject<
             "downwardAPI" => (source, "downwarAPI"),
             _ => (source, source),
         };
+
         let at = volume.path();
         let prefix = at.to_string();
         let within = format!("{}.", at.child(within));
+
         let others = findings.errors.iter().rposition(|error| !error.field.starts_with(&prefix));
         let own = findings.errors.split_off(others.map_or(0, |last| last + 1));
         findings.errors.extend(own.into_iter().filter(|error| !format!("{}.", error.field).starts_with(&within)));
@@ -136,6 +142,7 @@ pub(super) fn check_azure_disk_uri(disk: &Subject<'_>, findings: &mut Findings) 
         Some(_) => ("https://", "https://{account-name}.blob.core.windows.net/{container-name}/{disk-name}.vhd"),
         None => return,
     };
+
     let uri = field::text_or_empty(disk.value, &["diskURI"]);
     if !uri.starts_with(start) {
         findings.errors.push(FieldError::not_supported(&disk.path().child("diskURI"), &uri.into(), &[form]));
@@ -155,6 +162,7 @@ pub(super) fn check_mount_options_annotation(volume: &Subject<'_>, findings: &mu
     if field::get(volume.value, &["metadata", "annotations", KEY]).is_none() {
         return;
     }
+
     let at = Path::new("metadata.annotations");
     findings.warnings.push(format!("{}: deprecated since v1.31; use \"mountOptions\" attribute instead", at.key(KEY)));
     if volume.value.get("spec").is_none_or(|spec| present(SOURCES_WITH_MOUNT_OPTIONS, spec).next().is_none()) {
@@ -163,14 +171,16 @@ pub(super) fn check_mount_options_annotation(volume: &Subject<'_>, findings: &mu
     }
 }
 
-/// The source of a PersistentVolume is immutable, except that it can get a secret for expansion.
+/// Checks that the source of a PersistentVolume does not change, except that it can get a secret for expansion.
 pub(super) fn check_source_change(spec: &Subject<'_>, findings: &mut Findings) {
     const EXPAND_SECRET: [&str; 2] = ["csi", "controllerExpandSecretRef"];
     let Some(old) = spec.old else { return };
+
     let mut new = spec.value.clone();
     if field::get(old, &EXPAND_SECRET).is_none() {
         field::remove(&mut new, &EXPAND_SECRET);
     }
+
     if PERSISTENT_SOURCES.split(' ').any(|source| field::get(&new, &[source]) != field::get(old, &[source])) {
         let at = Path::new("spec.persistentvolumesource");
         let diff = go_struct::diff(old, &new, SOURCE_SHAPE);
@@ -180,6 +190,7 @@ pub(super) fn check_source_change(spec: &Subject<'_>, findings: &mut Findings) {
 
 pub(super) fn check_affinity_change(affinity: &Subject<'_>, findings: &mut Findings) {
     let Some(old) = affinity.old.filter(|old| !old.is_null() && *old != affinity.value) else { return };
+
     let rename = |affinity: &Value| {
         let mut renamed = affinity.clone();
         for term in field::items_mut(&mut renamed, &["required", "nodeSelectorTerms"]) {
@@ -192,6 +203,7 @@ pub(super) fn check_affinity_change(affinity: &Subject<'_>, findings: &mut Findi
         }
         renamed
     };
+
     if rename(old) != rename(affinity.value) {
         let detail = "field is immutable, except for updating from beta label to GA";
         findings.errors.push(go_struct::invalid(&Path::new("nodeAffinity"), affinity.value, AFFINITY_SHAPE, detail));
@@ -199,7 +211,7 @@ pub(super) fn check_affinity_change(affinity: &Subject<'_>, findings: &mut Findi
 }
 
 fn problem_if(is_wrong: bool, detail: &str) -> Vec<String> {
-    is_wrong.then(|| detail.to_owned()).into_iter().collect()
+    if is_wrong { vec![detail.to_owned()] } else { Vec::new() }
 }
 
 pub(super) fn path_without_parent(path: &str) -> Vec<String> {
@@ -227,6 +239,7 @@ pub(super) fn iscsi_name(name: &str) -> Vec<String> {
         let qualified = r"iqn\.[0-9]{4}-[0-9]{2}\.[[:alnum:].-]+:[^,;*&$|[:space:]]+$";
         Regex::new(&format!("{qualified}|^eui.[[:alnum:]]{{16}}$|^naa.[[:alnum:]]{{32}}$")).expect("a valid pattern")
     });
+
     if ["iqn", "eui", "naa"].iter().any(|start| name.starts_with(start)) {
         problem_if(!NAME.is_match(name), "must be valid format")
     } else {

@@ -1,4 +1,5 @@
-//! What the comparison with Kubernetes cannot show: level 1, and objects that level 1 has stored.
+//! Tests of claims that the comparison with Kubernetes cannot cover: feature level 1, and objects that were stored at
+//! that level.
 
 use quilt_values::field;
 use quilt_values::volumes::complete_data_sources;
@@ -47,6 +48,7 @@ fn changes_of_claims() {
         ("Bound", &none, json!({"volumeAttributesClassName": "a"}), "", ""),
         ("Bound", &size("0"), size("0"), "", ""),
     ];
+
     for (phase, before, after, released, all) in table {
         for (rules, expected) in [(Rules::LEVEL_1, released), (Rules::LATEST, all)] {
             let errors = check(claims(), &claim(phase, &after), Some(&claim(phase, before)), rules).errors;
@@ -70,10 +72,12 @@ fn data_sources_are_copied_or_dropped() {
         let stored = claim("Pending", &json!({field: source}));
         let mut completed = stored.clone();
         complete_data_sources(field::get_mut(&mut completed, &["spec"]).expect("a spec"), false);
+
         for field in ["dataSource", "dataSourceRef"] {
             assert_eq!(completed["spec"].get(field), is_kept.then_some(source), "{field} {source}");
         }
-        // Level 1 has stored the claim as it was sent.
+
+        // Feature level 1 stores the claim as it was sent.
         let mut updated = stored.clone();
         complete_data_sources(field::get_mut(&mut updated, &["spec"]).expect("a spec"), field == "dataSource");
         assert_eq!(check(claims(), &updated, Some(&stored), Rules::LATEST).errors, []);

@@ -1,4 +1,4 @@
-//! Applies rule tables to an object.
+//! Applies parsed rule tables to an object: checks it, or sets its defaults.
 
 use std::collections::HashSet;
 
@@ -12,6 +12,8 @@ use crate::rules::validate::{ERRORS_MAX, IMMUTABLE};
 
 static ABSENT: Value = Value::Null;
 
+/// Applies `items` to the subject. `presence` decides whether the subject's value is seen; most rules ignore a value
+/// that is not.
 pub(super) fn check(
     tables: &Tables,
     items: &[Item],
@@ -24,6 +26,7 @@ pub(super) fn check(
         if findings.errors.len() >= ERRORS_MAX {
             return;
         }
+
         match item {
             Item::Field { path, presence, own, nested, checks_absent } => {
                 visit(path, *checks_absent, subject, &mut |subject| {
@@ -73,13 +76,15 @@ fn is_seen(value: &Value, presence: Presence) -> bool {
     }
 }
 
-/// Calls `each` for every value at `path`, and `with_absent` for an absent one, unless it would be in a list or map.
+/// Calls `each` for every value at `path`. With `with_absent`, also calls it for an absent field, unless that would be
+/// inside an absent list or map.
 fn visit(path: &[Step], with_absent: bool, subject: &Subject<'_>, each: &mut dyn FnMut(&Subject<'_>)) {
     let Some((step, rest)) = path.split_first() else { return each(subject) };
     let mut enter = |value: &Value, old: &dyn Fn(&Value) -> Option<&Value>, at: &Place<'_>| {
         let old = subject.old.map(|before| old(before).unwrap_or(&ABSENT));
         visit(rest, with_absent, &Subject { value, old, at, ..*subject }, each);
     };
+
     let entries = subject.value.as_object().into_iter().flatten();
     match *step {
         Step::Child(name) => {
@@ -108,7 +113,7 @@ fn is_zero(value: &Value) -> bool {
     is_unset(value) || *value == 0 || *value == false || value.as_object().is_some_and(serde_json::Map::is_empty)
 }
 
-/// Upstream does not tell an empty list or text from an absent one.
+/// Whether two values differ. As in Kubernetes, an empty list or text equals an absent one.
 fn differs(new: &Value, old: &Value) -> bool {
     new != old && !(is_unset(new) && is_unset(old))
 }
@@ -138,6 +143,7 @@ impl Condition {
 impl Rule {
     fn check(&self, subject: &Subject<'_>, is_seen: bool, findings: &mut Findings) {
         use FieldErrorReason::{Duplicate, Forbidden, Invalid, NotSupported, Required, TooLong};
+
         let value = subject.value;
         let mut report = |at: &Place<'_>, reason: FieldErrorReason, shown: &Value, detail: &str| {
             let reason = self.reason.unwrap_or(reason);
@@ -146,6 +152,7 @@ impl Rule {
             findings.errors.push(FieldError::new(reason, &path, shown.as_deref(), self.message.unwrap_or(detail)));
             findings.unchecked.push(at.path().to_string());
         };
+
         let at = subject.at;
         let text = value.as_str().unwrap_or_default();
         match &self.test {
@@ -212,11 +219,12 @@ impl Rule {
     }
 }
 
-/// The path that `at=` names, such as `../name` or `/spec.ports`.
+/// Resolves the path in a rule's `at=` option, such as `../name` or `/spec.ports`.
 fn resolve(mut at: &Place<'_>, relative: &str) -> Path {
     if let Some(absolute) = relative.strip_prefix('/') {
         return Path::new(absolute);
     }
+
     for part in relative.split('/') {
         match (part, at) {
             ("..", Place::Child(parent, _) | Place::Key(parent, _) | Place::Index(parent, _)) => at = parent,
@@ -231,10 +239,13 @@ pub(super) fn set_defaults(tables: &Tables, items: &[Item], value: &mut Value, r
         match item {
             Item::Field { path, presence, own, nested, .. } => visit_mut(path, value, &mut |value| {
                 for default in own {
-                    if let (Item::Default(default), false) = (default, is_seen(value, *presence) && !value.is_null()) {
+                    if let Item::Default(default) = default
+                        && (!is_seen(value, *presence) || value.is_null())
+                    {
                         *value = default.clone();
                     }
                 }
+
                 if !value.is_null() {
                     set_defaults(tables, own, value, rules);
                     set_defaults(tables, nested, value, rules);
@@ -251,7 +262,8 @@ pub(super) fn set_defaults(tables: &Tables, items: &[Item], value: &mut Value, r
     }
 }
 
-/// Calls `each` for every value at `path`, and for an absent one in an object that exists.
+/// Calls `each` for every value at `path`, and with null for an absent field of an object that exists. Inserts that
+/// field if `each` sets it.
 fn visit_mut(path: &[Step], value: &mut Value, each: &mut dyn FnMut(&mut Value)) {
     let Some((step, rest)) = path.split_first() else { return each(value) };
     match (step, value) {
@@ -259,6 +271,7 @@ fn visit_mut(path: &[Step], value: &mut Value, each: &mut dyn FnMut(&mut Value))
             if let Some(child) = map.get_mut(*name) {
                 return visit_mut(rest, child, each);
             }
+
             let mut child = Value::Null;
             visit_mut(rest, &mut child, each);
             if !child.is_null() {

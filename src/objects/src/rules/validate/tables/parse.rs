@@ -1,4 +1,5 @@
-//! Reads the text of rule tables.
+//! Parses the text of rule tables, whose format `docs/extend/a-rule.md` describes. Tabs nest the lines, and `;`
+//! separates the rules on a line.
 
 use std::collections::HashMap;
 use std::iter::Peekable;
@@ -24,29 +25,32 @@ const FORMATS: [(&str, Format); 9] = [
 
 const SINCE: &str = "since=";
 
-/// A line without its tabs, and their number.
+/// The number of leading tabs of a line, and its text without them.
 type Line = (usize, &'static str);
 
 struct Parser<'a> {
     modules: &'a [&'a Module],
     set_names: HashMap<&'static str, usize>,
     lines: Peekable<vec::IntoIter<Line>>,
-    /// The level of the rules in this table that name none.
+    /// The feature level of the rules in the current table that have no `since=` of their own.
     since: Option<Rules>,
 }
 
-/// The error quotes the line.
+/// Parses the tables of all `modules`. An error quotes the faulty line.
 pub(super) fn parse(modules: &[&Module]) -> Result<Tables, String> {
     let lines: Vec<Line> = (modules.iter().flat_map(|module| module.tables).flat_map(|table| table.lines()))
         .map(|line| (line.len() - line.trim_start_matches('\t').len(), line.trim()))
         .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
         .collect();
+
+    // A `use` may come before the set that it names, so the names are collected first.
     let mut set_names = HashMap::new();
     for (index, (_, line)) in lines.iter().filter(|(depth, line)| *depth == 0 && !line.starts_with(SINCE)).enumerate() {
         if line.strip_prefix("set ").is_some_and(|name| set_names.insert(name, index).is_some()) {
             return Err(format!("{line}: defined twice"));
         }
     }
+
     let mut parser = Parser { modules, set_names, lines: lines.into_iter().peekable(), since: None };
     let mut tables = Tables::default();
     while let Some((depth, line)) = parser.lines.next() {
@@ -54,6 +58,7 @@ pub(super) fn parse(modules: &[&Module]) -> Result<Tables, String> {
             parser.since = Some(parse_level(level)?);
             continue;
         }
+
         let (section, api_version, kind) = match (depth, words(line).as_slice()) {
             (0, ["set", _]) => (None, "", ""),
             (0, ["kind", api_version, kind]) => (Some(Section::Kind), *api_version, *kind),
@@ -61,6 +66,7 @@ pub(super) fn parse(modules: &[&Module]) -> Result<Tables, String> {
             (0, ["defaults", api_version, kind]) => (Some(Section::Defaults), *api_version, *kind),
             _ => return Err(format!("{line}: expected kind, status, defaults or set, or fewer tabs")),
         };
+
         if let Some(section) = section {
             let versions = tables.kinds.entry((section, kind)).or_default();
             if versions.iter().any(|(known, _)| *known == api_version) {
@@ -68,8 +74,10 @@ pub(super) fn parse(modules: &[&Module]) -> Result<Tables, String> {
             }
             versions.push((api_version, tables.sets.len()));
         }
+
         tables.sets.push(parser.parse_block(1)?);
     }
+
     Ok(tables)
 }
 
@@ -88,6 +96,7 @@ impl Parser<'_> {
     fn parse_line(&self, line: &'static str, nested: Vec<Item>, otherwise: Vec<Item>) -> Result<Item, String> {
         let words = words(line);
         let Some((first, rest)) = words.split_first() else { return Err("empty".into()) };
+
         if *first == "if" {
             return Ok(Item::If {
                 conditions: rest.iter().copied().map(parse_condition).collect::<Result<_, _>>()?,
@@ -95,9 +104,11 @@ impl Parser<'_> {
                 otherwise,
             });
         }
+
         if !otherwise.is_empty() {
             return Err("else without if".into());
         }
+
         let (path, presence) = parse_path(first);
         let own = rest.split(|word| *word == ";").filter(|words| !words.is_empty()).map(|words| self.parse_rule(words));
         let own: Vec<Item> = own.collect::<Result<_, _>>()?;
@@ -109,6 +120,7 @@ impl Parser<'_> {
         if let ["default", json] = words {
             return serde_json::from_str(json).map(Item::Default).map_err(|error| error.to_string());
         }
+
         let mut message = None;
         let mut at = None;
         let mut reason = None;
@@ -125,11 +137,13 @@ impl Parser<'_> {
                 _ => plain.push(word),
             }
         }
+
         if let (Some(_), Some(word @ (&"use" | &"set" | &"default" | &"warn" | &"unchecked"))) = (since, plain.first())
         {
             return Err(format!("{word} takes no since=: put the line below `if @since=LEVEL`"));
         }
         let since = since.or(self.since).ok_or("the table must begin with since=LEVEL")?;
+
         let modules = || self.modules.iter();
         let test = match *plain.as_slice() {
             ["use", name] => {
@@ -161,6 +175,7 @@ impl Parser<'_> {
             ["immutable-once-set"] => Test::ImmutableOnceSet,
             _ => return Err(format!("unknown rule {plain:?}")),
         };
+
         Ok(Item::Rule(Rule { test, message, at, reason, since }))
     }
 }
@@ -181,8 +196,8 @@ fn parse_level(word: &str) -> Result<Rules, String> {
     parse_number(word).map(Rules::at)
 }
 
-/// Splits at spaces, and makes `;` a word. A message goes to the first quote that ends the line or stands before `;`, so
-/// it may contain other quotes.
+/// Splits a line at spaces, and makes `;` a word. A quoted message extends to the first quote that ends the line or
+/// stands before `;`, so it may contain other quotes.
 fn words(mut line: &'static str) -> Vec<&'static str> {
     let mut words = Vec::new();
     while !line.is_empty() {
@@ -204,8 +219,14 @@ fn parse_path(word: &'static str) -> (Vec<Step>, Presence) {
         let suffixes = [("[]", Step::Items), ("{}", Step::Values), ("{key}", Step::Keys)];
         let found = suffixes.into_iter().find_map(|(suffix, step)| Some((part.strip_suffix(suffix)?, Some(step))));
         let (name, step) = found.unwrap_or((part, None));
-        steps.extend((!name.is_empty()).then_some(Step::Child(name)).into_iter().chain(step));
+        if !name.is_empty() {
+            steps.push(Step::Child(name));
+        }
+        if let Some(step) = step {
+            steps.push(step);
+        }
     }
+
     let presence = match (word.chars().last(), steps.last()) {
         (Some('!'), _) => Presence::Always,
         (Some('?'), _) | (_, None | Some(Step::Items | Step::Values | Step::Keys)) => Presence::Present,
@@ -218,6 +239,7 @@ fn parse_condition(word: &'static str) -> Result<Condition, String> {
     if let Some(level) = word.strip_prefix("@since=") {
         return parse_level(level).map(Condition::Since);
     }
+
     Ok(match word {
         "@create" => Condition::Create,
         "@update" => Condition::Update,

@@ -1,4 +1,4 @@
-//! The format of rule tables, and that the built-in ones fit the types of their kinds.
+//! Tests of the format of rule tables, and that the built-in tables fit the types of their kinds.
 
 use std::collections::HashSet;
 
@@ -55,6 +55,7 @@ fn collect_unmatched(items: &[Item], matched: &HashSet<*const Item>, unmatched: 
             }
             _ => continue,
         };
+
         if matched.contains(&std::ptr::from_ref(item)) {
             blocks.into_iter().for_each(|items| collect_unmatched(items, matched, unmatched));
         } else {
@@ -74,6 +75,7 @@ fn every_line_is_about_a_field_of_some_kind() {
             note_matches(TABLES.set(*index), kind.node(), &mut matched);
         }
     }
+
     let mut unmatched = Vec::new();
     TABLES.sets.iter().for_each(|items| collect_unmatched(items, &matched, &mut unmatched));
     assert_eq!(unmatched, [""; 0]);
@@ -114,6 +116,7 @@ fn rules_on_create() {
         ("a warn \"deprecated\"", json!({"a": 1}), "a: deprecated"),
         ("a immutable", json!({"a": 1}), ""),
     ];
+
     for (lines, object, expected) in table {
         assert_eq!(check_lines(lines, &object, None, Rules::LATEST), expected, "{lines}");
     }
@@ -129,6 +132,7 @@ fn rules_on_update() {
         ("a\n\t\tif @change\n\t\t\t. invalid \"no\"", json!({"a": 1}), json!({"a": 2}), "a: Invalid value: 1: no"),
         ("if @create\n\t\ta required", json!({}), json!({}), ""),
     ];
+
     for (lines, new, old, expected) in table {
         assert_eq!(check_lines(lines, &new, Some(&old), Rules::LATEST), expected, "{lines}");
     }
@@ -153,7 +157,7 @@ fn new_defaults_wait_for_their_level() {
     }
 }
 
-/// Counts the lines that refuse or change an object at a level, or bring in others that do.
+/// Counts the items that refuse or change an object at a feature level, or that include a set of other rules.
 fn count_rules(items: &[Item], rules: Rules) -> usize {
     let is_later = |condition: &Condition| matches!(condition, Condition::Since(since) if *since > rules);
     let count = |item: &Item| match item {
@@ -184,6 +188,7 @@ fn defaults_fill_only_objects_that_exist() {
     let tables =
         parse_table("set a\n\ta default {}\n\t\tb default \"x\"\n\tc.d default 1\n\te[].f default 2").expect("a table");
     let mut object = json!({"e": [{}, {"f": 0}]});
+
     apply::set_defaults(&tables, tables.set(0), &mut object, Rules::LEVEL_2);
     assert_eq!(object, json!({"a": {"b": "x"}, "e": [{"f": 2}, {"f": 0}]}));
 }

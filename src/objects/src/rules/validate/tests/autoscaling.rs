@@ -1,4 +1,4 @@
-//! HorizontalPodAutoscalers.
+//! Tests of the validation of HorizontalPodAutoscalers.
 
 use serde_json::json;
 
@@ -12,6 +12,7 @@ fn autoscalers() {
     let resource = |target| json!([{"type": "Resource", "resource": {"name": "cpu", "target": target}}]);
     let policy =
         |value: i64, period: i64| json!({"policies": [{"type": "Pods", "value": value, "periodSeconds": period}]});
+
     let table = [
         ("/spec/maxReplicas", json!(3), ""),
         ("/spec/minReplicas", json!(-1), "spec.minReplicas: Invalid value: -1: must be greater than or equal to 1"),
@@ -68,6 +69,7 @@ fn autoscalers() {
             "spec.metrics[0].pods: Required value: must populate information for the given metric source",
         ),
     ];
+
     for (at, value, expected) in table {
         let found = errors(kind("autoscaling", "v2", "HorizontalPodAutoscaler"), &with(&scaler, at, value.clone()));
         let expected: Vec<&str> = [expected].into_iter().filter(|text| !text.is_empty()).collect();

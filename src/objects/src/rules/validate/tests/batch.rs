@@ -1,4 +1,4 @@
-//! Jobs, their policies, and CronJobs.
+//! Tests of the validation of Jobs, their failure and success policies, and CronJobs.
 
 use serde_json::{Value, json};
 
@@ -20,7 +20,7 @@ fn check(spec: &Value, expected: &[&str]) {
     assert_eq!(errors(kind("batch", "v1", "Job"), &job(spec)), expected, "{spec}");
 }
 
-/// What goes with indexes, and how many there may be.
+/// The fields that indexed Jobs need and allow, and the limits of their size.
 #[test]
 fn indexed_jobs() {
     let indexed = |rest: &Value| {
@@ -30,6 +30,7 @@ fn indexed_jobs() {
         }
         spec
     };
+
     check(&indexed(&json!({"backoffLimitPerIndex": 1, "maxFailedIndexes": 3})), &[]);
     check(
         &json!({"completionMode": "Indexed", "parallelism": 2}),
@@ -64,10 +65,12 @@ fn indexed_jobs() {
             "spec.maxFailedIndexes: Required value: must be specified when completions is above 100000",
         ],
     );
+
     let long = with(&job(&indexed(&json!({}))), "/metadata/name", json!("a".repeat(62)));
     let found = errors(kind("batch", "v1", "Job"), &long);
     assert!(found.len() == 1, "{found:?}");
     assert!(found[0].contains("will not able to create pod with invalid DNS label: aaa"), "{found:?}");
+
     check(
         &json!({"managedBy": "queue"}),
         &["spec.managedBy: Invalid value: \"queue\": must be a domain-prefixed path (such as \"acme.io/foo\")"],
@@ -79,8 +82,10 @@ fn failure_policies() {
     let rules = |rules: Value| json!({"podFailurePolicy": {"rules": rules}});
     let codes = |codes: Value| rules(json!([{"action": "FailJob", "onExitCodes": codes}]));
     let at = "spec.podFailurePolicy.rules[0]";
+
     check(&codes(json!({"containerName": "main", "operator": "In", "values": [1, 42]})), &[]);
     check(&rules(json!([{"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]}])), &[]);
+
     let table = [
         (
             rules(json!([{"action": "Count"}])),
@@ -117,10 +122,12 @@ fn failure_policies() {
             ".onExitCodes.values: Too many: 256: must have at most 255 items",
         ),
     ];
+
     for (spec, expected) in table {
         let separator = if expected.starts_with('.') { "" } else { ": " };
         check(&spec, &[&format!("{at}{separator}{expected}")]);
     }
+
     let restarts = with(
         &job(&codes(json!({"operator": "In", "values": [1]}))),
         "/spec/template/spec/restartPolicy",
@@ -138,6 +145,7 @@ fn failure_policies() {
 fn success_policies() {
     let rule = |rule: Value| json!({"completionMode": "Indexed", "completions": 5, "successPolicy": {"rules": [rule]}});
     let at = "spec.successPolicy.rules[0]";
+
     check(&rule(json!({"succeededIndexes": "0,2-4", "succeededCount": 4})), &[]);
     check(
         &json!({"successPolicy": {"rules": [{"succeededCount": 1}]}}),
@@ -145,6 +153,7 @@ fn success_policies() {
             "spec.successPolicy: Invalid value: {\"Rules\":[{\"SucceededIndexes\":null,\"SucceededCount\":1}]}: requires indexed completion mode",
         ],
     );
+
     let parsing = |text: &str, problem: &str| {
         let expected =
             format!("{at}.succeededIndexes: Invalid value: \"{text}\": error parsing succeededIndexes: {problem}");
@@ -154,6 +163,7 @@ fn success_policies() {
     parsing("x", "cannot convert string to integer for index: \"x\"");
     parsing("1,1", "non-increasing order, previous: 1, current: 1");
     parsing("3-2", "non-increasing order, previous: 3, current: 2");
+
     let counted = |wanted: Value, problem: &str| {
         check(&rule(wanted), &[&format!("{at}.succeededCount: Invalid value: {problem}")]);
     };
@@ -173,6 +183,7 @@ fn changes_of_jobs() {
     };
     let suspended = job(&json!({"suspend": true, "completionMode": "Indexed", "completions": 2, "parallelism": 2}));
     let running = with(&suspended, "/spec/suspend", json!(false));
+
     let affinity = json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution":
         {"nodeSelectorTerms": [{"matchExpressions": [{"key": "a", "operator": "Exists"}]}]}}});
     for (at, value) in [("nodeSelector", json!({"zone": "a"})), ("affinity", affinity)] {
@@ -180,6 +191,7 @@ fn changes_of_jobs() {
         assert!(found(&suspended, &at, value.clone()).is_empty(), "{at}");
         assert_eq!(found(&running, &at, value), ["spec.template"], "{at}");
     }
+
     let image = "/spec/template/spec/containers/0/image";
     assert_eq!(found(&suspended, image, json!("other")), ["spec.template"]);
     assert_eq!(found(&running, "/spec/completions", json!(3)), ["spec.completions"]);
@@ -193,6 +205,7 @@ fn cron_jobs() {
     let template = with(&json!({"spec": template}), "/spec/selector", Value::Null);
     let cron =
         json!({"metadata": {"name": "c", "namespace": "d"}, "spec": {"schedule": "@daily", "jobTemplate": template}});
+
     let table = [
         ("/spec/timeZone", json!("Europe/Berlin"), ""),
         ("/spec/timeZone", json!(""), "spec.timeZone: Invalid value: \"\": timeZone must be nil or non-empty string"),
@@ -224,6 +237,7 @@ fn cron_jobs() {
             "spec.jobTemplate.spec.backoffLimitPerIndex: Invalid value: 1: requires indexed completion mode",
         ),
     ];
+
     for (at, value, expected) in table {
         let found = errors(kind("batch", "v1", "CronJob"), &with(&cron, at, value.clone()));
         let expected: Vec<&str> = [expected].into_iter().filter(|text| !text.is_empty()).collect();

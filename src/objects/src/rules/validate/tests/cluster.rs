@@ -1,4 +1,4 @@
-//! What the comparison with Kubernetes cannot show: objects of earlier releases, and feature level 1.
+//! Tests that the comparison with Kubernetes cannot cover: objects of earlier releases, and feature level 1.
 
 use serde_json::{Value, json};
 
@@ -6,7 +6,7 @@ use super::{kind, with};
 use crate::kinds::split_api_version;
 use crate::rules::validate::{Rules, check, check_status};
 
-/// Objects that level 1 accepts, and the field for which level 2 refuses them.
+/// Returns objects that feature level 1 accepts, each with the field for which level 2 refuses it.
 fn list_outdated() -> Vec<(&'static str, &'static str, Value, &'static str)> {
     const RBAC: &str = "rbac.authorization.k8s.io/v1";
     let target = json!({"kind": "Deployment", "name": "d"});
@@ -56,6 +56,7 @@ fn objects_of_level_one_stay_changeable_and_deletable() {
         if kind.is_namespaced() {
             object = with(&object, "/metadata/namespace", json!("d"));
         }
+
         assert_eq!(check(kind, &object, None, Rules::LEVEL_1).errors, [], "{name}");
         let refused = check(kind, &object, None, Rules::LATEST).errors;
         assert_eq!(refused.first().map(|error| error.field.as_str()), Some(field), "{name}");
@@ -63,6 +64,7 @@ fn objects_of_level_one_stay_changeable_and_deletable() {
         let labelled = with(&object, "/metadata/labels", json!({"a": "b"}));
         assert_eq!(check(kind, &labelled, Some(&object), Rules::LATEST).errors, [], "{name}");
         assert_eq!(check_status(kind, &labelled, &object, Rules::LATEST).errors, [], "{name}");
+
         let deleting = with(&object, "/metadata/deletionTimestamp", json!("2026-01-01T00:00:00Z"));
         let held = with(&deleting, "/metadata/finalizers", json!(["keep", "example.com/keep"]));
         let released = with(&held, "/metadata/finalizers", json!(["keep"]));

@@ -1,4 +1,4 @@
-//! What validation builds is bounded by the size of the object.
+//! Tests that the errors and warnings of an object are bounded by the object's size.
 
 use quilt_values::document::{DecodeError, MAX_VALUES};
 use serde_json::{Value, json};
@@ -21,6 +21,7 @@ fn messages_do_not_repeat_a_long_name() {
     let source = json!({"configMap": {"name": long, "items": vec![json!({"key": "k", "path": "p"}); 200]}});
     let files = json!([{"name": long, "projected": {"sources": [source]}}]);
     let keys = many(200, |key| json!({"key": key, "valueExpression": "null"}));
+
     for (kind, object) in [
         (pods, with(&claims, "/metadata/name", json!(long))),
         (pods, with(&pod(), "/spec/volumes", files)),
@@ -53,7 +54,9 @@ fn a_pod_has_few_affinity_terms_unless_it_is_stored() {
         let terms = many(count, |key| json!({"topologyKey": key}));
         with(&pod(), "/spec/affinity/podAffinity/requiredDuringSchedulingIgnoredDuringExecution", terms)
     };
+
     assert_eq!(errors(pods, &with_terms(100)), [""; 0]);
+
     let stored = with_terms(101);
     assert!(errors(pods, &stored).concat().ends_with("Too many: 101: must have at most 100 items"));
     assert_eq!(update(pods, &with(&stored, "/metadata/labels/a", json!("b")), &stored), []);
@@ -71,15 +74,18 @@ fn json_in_protobuf_counts_towards_the_limits_of_the_body() {
         }
         [&bytes, content].concat()
     };
+
     let decode = |entries: usize, json: &str| {
         let managed = field(17, &field(7, &field(1, json.as_bytes()))).repeat(entries);
         let types = field(1, &[field(1, b"v1"), field(2, b"ConfigMap")].concat());
         let body = [b"k8s\0".to_vec(), types, field(2, &field(1, &managed))].concat();
         decode::protobuf(registry(), kind("", "v1", "ConfigMap").target(), &body).map(drop)
     };
+
     let half = json!({"a": vec![0; MAX_VALUES / 2]}).to_string();
     assert!(decode(1, &half).is_ok());
     assert!(matches!(decode(2, &half), Err(DecodeError::TooMany)));
+
     let deep = format!("{}0{}", r#"{"a":"#.repeat(63), "}".repeat(63));
     assert!(matches!(decode(1, &deep), Err(DecodeError::TooDeep)));
 }

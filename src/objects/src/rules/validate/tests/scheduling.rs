@@ -1,4 +1,4 @@
-//! Affinity and spread constraints.
+//! Tests of the validation of affinity and spread constraints.
 
 use serde_json::{Value, json};
 
@@ -18,6 +18,7 @@ fn rules_are_checked() {
     let apart = |term: Value| ("affinity", json!({"podAntiAffinity": {REQUIRED: [term]}}));
     let zones = json!({"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "DoNotSchedule"});
     let spread = |field: &str, value: Value| ("topologySpreadConstraints", json!([with(&zones, field, value)]));
+
     let table = [
         (expression(json!({"key": "a", "operator": "Gt", "values": ["1"]})), ""),
         (apart(json!({"topologyKey": "zone", "labelSelector": {"matchLabels": {"a": "b"}}})), ""),
@@ -53,6 +54,7 @@ fn rules_are_checked() {
         ),
         (("topologySpreadConstraints", json!([zones, zones])), "Duplicate value: \"{zone, DoNotSchedule}\""),
     ];
+
     for ((field, value), expected) in table {
         let found = errors(kind("", "v1", "Pod"), &with(&pod(), &format!("/spec/{field}"), value)).join("\n");
         assert!(found.contains(expected), "{expected}: {found}");
@@ -71,6 +73,7 @@ fn the_nodes_of_a_gated_pod_can_be_narrowed() {
         let found = update(kind("", "v1", "Pod"), &with(&ungated, at, value), old);
         found.iter().map(ToString::to_string).collect::<String>()
     };
+
     for (at, value, expected) in [
         ("/spec/nodeSelector", json!({"a": "1", "b": "2"}), ""),
         ("/spec/affinity", on_nodes(&json!([{"matchExpressions": [exists("a"), exists("b")]}])), ""),
