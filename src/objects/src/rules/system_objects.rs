@@ -27,7 +27,7 @@ pub const API_ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 pub const CLUSTER_INFO: (&str, &str) = ("kube-public", "cluster-info");
 pub const KUBEADM_CONFIG: (&str, &str) = ("kube-system", "kubeadm-config");
 pub const KUBELET_CONFIG: (&str, &str) = ("kube-system", "kubelet-config");
-/// The ConfigMap from which the servers of APIServices learn whom to trust.
+/// The ConfigMap from which the servers of APIServices learn which CAs and clients to trust.
 pub const EXTENSION_AUTHENTICATION: (&str, &str) = ("kube-system", "extension-apiserver-authentication");
 /// The ConfigMaps that `kubeadm join` reads.
 pub const JOIN_CONFIG_MAPS: [(&str, &str); 3] = [CLUSTER_INFO, KUBEADM_CONFIG, KUBELET_CONFIG];
@@ -78,14 +78,14 @@ pub fn api_service(mut metadata: Value, address: Ipv4Addr) -> Value {
 /// The [`cluster_objects`] exist as long as this namespace does.
 pub const CLUSTER_OBJECTS_NAMESPACE: &str = "kube-system";
 
-/// Default roles have this annotation. Without it, or with another value than `false`, later releases add what is missing.
+/// The annotation of default roles. Unless its value is `false`, later releases add their missing parts.
 const AUTO_UPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 
-/// Priority classes and their values.
+/// The system priority classes and their values.
 pub const PRIORITY_CLASSES: [(&str, i64); 2] =
     [("system-cluster-critical", 2_000_000_000), ("system-node-critical", 2_000_001_000)];
 
-/// The class of volumes in directories of nodes, with the name that k3s gives it.
+/// The storage class of volumes in directories of nodes, with the name that k3s gives it.
 const STORAGE_CLASS: &str = "local-path";
 
 /// An object that every cluster has.
@@ -98,9 +98,9 @@ pub struct SystemObject {
     pub name: &'static str,
     /// Everything except the name, the namespace, the uid and the time of creation.
     pub content: Value,
-    /// Whether it waits for the feature `UpstreamObjects`.
+    /// Whether the object is created only once the cluster has the feature `UpstreamObjects`.
     pub needs_feature: bool,
-    /// Texts that a stored role or binding has if nothing is missing in it.
+    /// Fragments of JSON that a stored role or binding contains if nothing is missing in it.
     marks: Vec<String>,
 }
 
@@ -112,17 +112,20 @@ static OBJECTS: LazyLock<Vec<SystemObject>> = LazyLock::new(|| {
         });
         SystemObject::new("scheduling.k8s.io", "priorityclasses", name, content)
     });
+
     let volumes = json!({
         "metadata": {"annotations": {(DEFAULT_CLASS): "true"}}, "provisioner": LOCAL_VOLUMES,
         "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer",
     });
     let volumes = SystemObject::new("storage.k8s.io", "storageclasses", STORAGE_CLASS, volumes);
-    let later = roles::of_controllers().into_iter().chain(served::all());
+
+    let later = roles::for_controllers().into_iter().chain(served::all());
     let later = later.map(|object| SystemObject { needs_feature: true, ..object });
     roles::all().into_iter().chain(classes).chain([volumes]).chain(later).collect()
 });
 
-/// Roles, their bindings, priority classes, the storage class, APIServices and the objects of flow control.
+/// Returns the objects of every cluster: roles, their bindings, priority classes, the storage class, APIServices and
+/// the objects of flow control.
 #[must_use]
 pub fn cluster_objects() -> &'static [SystemObject] {
     &OBJECTS
@@ -141,7 +144,8 @@ impl SystemObject {
             let fields = fields.filter(|(field, _)| !except.contains(&field.as_str()));
             fields.map(|(field, value)| format!("\"{field}\":{value}")).collect::<Vec<_>>()
         };
-        // The rules of an aggregated role are those of others.
+
+        // The rules of an aggregated role come from other roles, so they are no mark of its own.
         let except: &[&str] =
             if content.get("aggregationRule").is_some() { &["metadata", "rules"] } else { &["metadata"] };
         let marks = match group {
@@ -150,37 +154,40 @@ impl SystemObject {
             }
             _ => [Vec::new(), Vec::new()],
         };
+
         Self { group, resource, namespace: "", name, content, needs_feature: false, marks: marks.concat() }
     }
 
-    /// The object as it is created. `own` has its name, uid and time of creation.
+    /// Returns the object as it is created. `own` has its name, uid and time of creation.
     #[must_use]
     pub fn create(&self, own: &Value) -> Value {
         identify(self.content.clone(), own, self.namespace)
     }
 
-    /// Whether nothing is missing in the stored object, as far as a quick look can say. Parsing the default roles of all
-    /// clusters would take a new leader too long.
+    /// Whether nothing is missing in the stored object, judged by a search for substrings. Parsing the default roles of
+    /// all clusters would take a new leader too long.
     #[must_use]
     pub fn is_intact(&self, stored: &[u8]) -> bool {
         std::str::from_utf8(stored).is_ok_and(|stored| self.marks.iter().all(|mark| stored.contains(mark)))
     }
 
-    /// Adds what is missing in a stored role or binding, as upstream does at each start. What users have added stays.
-    /// Returns false if there is nothing to add, or if an annotation forbids it.
+    /// Adds the missing parts to a stored role or binding, as Kubernetes does at each start. The additions of users
+    /// stay. Returns false if there is nothing to add, or if an annotation forbids it.
     #[must_use]
     pub fn repair(&self, stored: &mut Value) -> bool {
         if self.group != roles::GROUP || field::text(stored, &["metadata", "annotations", AUTO_UPDATE]) == Some("false")
         {
             return false;
         }
+
         let before = stored.clone();
         for part in ["labels", "annotations"] {
             for (key, value) in field::map(&self.content, &["metadata", part]).into_iter().flatten() {
                 field::set(stored, &["metadata", part, key], value.clone());
             }
         }
-        // A controller keeps the rules of aggregated roles.
+
+        // A controller maintains the rules of aggregated roles.
         let is_aggregated = self.content.get("aggregationRule").is_some();
         let lists = [&["aggregationRule", "clusterRoleSelectors"][..], &["subjects"], &["rules"]];
         for path in lists.into_iter().filter(|path| !(is_aggregated && path.contains(&"rules"))) {
@@ -190,6 +197,7 @@ impl SystemObject {
                 }
             }
         }
+
         *stored != before
     }
 
@@ -212,10 +220,13 @@ pub fn is_controller_account(namespace: &str, name: &str) -> bool {
 
 /// Gives a new object the name, uid and time of creation in `own`.
 fn identify(mut object: Value, own: &Value, namespace: &str) -> Value {
-    let namespace = Some("namespace").filter(|_| !namespace.is_empty());
-    for field in ["name", "uid", "creationTimestamp"].into_iter().chain(namespace) {
+    for field in ["name", "uid", "creationTimestamp"] {
         field::set_or_remove(&mut object, &["metadata", field], own.get(field).cloned());
     }
+    if !namespace.is_empty() {
+        field::set_or_remove(&mut object, &["metadata", "namespace"], own.get("namespace").cloned());
+    }
+
     for condition in field::items_mut(&mut object, &["status", "conditions"]) {
         field::set_or_remove(condition, &["lastTransitionTime"], own.get("creationTimestamp").cloned());
     }
@@ -229,6 +240,7 @@ fn covers(rule: &Value, wanted: &Value) -> bool {
         let wanted = field::items(wanted, &[field]);
         own.iter().any(|item| item == "*") || wanted.iter().all(|item| own.contains(item))
     };
+
     let names = |rule: &Value| field::items(rule, &["resourceNames"]).len();
     let all_names = names(rule) == 0 || names(wanted) > 0 && has("resourceNames");
     field::get(rule, &["verbs"]).is_some()
@@ -253,6 +265,7 @@ mod tests {
             let SystemObject { group, resource, namespace, name, .. } = own;
             assert!(is_cluster_object(group, resource, name), "{resource} {name}");
             assert!(!is_cluster_object(group, resource, "other"));
+
             let kind = registry().stored(group, resource).expect("a kind");
             let mut content = own.content.clone();
             field::set(&mut content, &["metadata", "name"], *name);
@@ -260,6 +273,7 @@ mod tests {
                 field::set(&mut content, &["metadata", "namespace"], *namespace);
             }
             let mut stored = content.clone();
+
             crate::rules::hooks::complete(kind, &mut content);
             assert_eq!(content, stored, "{resource} {name} has all defaults");
             assert_eq!(crate::rules::validate::create(kind, &content), [], "{resource} {name}");
@@ -274,6 +288,7 @@ mod tests {
         for own in cluster_objects().iter().filter(|own| own.resource == "clusterrolebindings") {
             object("clusterroles", field::text_or_empty(&own.content, &["roleRef", "name"]));
         }
+
         for rule in cluster_objects().iter().flat_map(|own| field::items(&own.content, &["rules"])) {
             for list in rule.as_object().into_iter().flat_map(|rule| rule.values()).filter_map(Value::as_array) {
                 assert!(list.iter().enumerate().all(|(at, word)| !list[..at].contains(word)), "{rule}");
@@ -281,7 +296,7 @@ mod tests {
         }
     }
 
-    /// Released control planes have stored the roles without rules. What users have added to a role stays.
+    /// Earlier releases have stored the roles without rules. The rules that users have added to a role stay.
     #[test]
     fn roles_are_repaired() {
         let view = object("clusterroles", "system:aggregate-to-view");
@@ -292,17 +307,22 @@ mod tests {
         assert_eq!(stored["metadata"]["labels"]["own"], "x");
         assert_eq!(field::items(&stored, &["rules"]).len(), field::items(&view.content, &["rules"]).len() + 1);
         assert!(!view.repair(&mut stored), "nothing is missing any more");
+
         let mut protected = json!({"metadata": {"annotations": {(AUTO_UPDATE): "false"}}, "rules": []});
         assert!(!view.repair(&mut protected));
+
         let mut all = json!({"rules": [{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}]});
         assert!(view.repair(&mut all), "its labels are missing");
         assert_eq!(field::items(&all, &["rules"]).len(), 1, "one rule covers the others");
+
         let binding = object("clusterrolebindings", "system:discovery");
         let mut stored = binding.content.clone();
         assert!(!binding.binds_another_role(&stored));
+
         stored["subjects"] = json!([]);
         assert!(binding.repair(&mut stored));
         assert_eq!(stored["subjects"], binding.content["subjects"]);
+
         stored["roleRef"]["name"] = json!("view");
         assert!(binding.binds_another_role(&stored));
     }

@@ -9,10 +9,10 @@ pub const IP_ADDRESSES: (&str, &str) = ("networking.k8s.io", "ipaddresses");
 pub const SERVICE_CIDRS: (&str, &str) = ("networking.k8s.io", "servicecidrs");
 /// The name of the ServiceCIDR with the cluster's own range.
 pub const DEFAULT_RANGE: &str = "kubernetes";
-/// Keeps a ServiceCIDR as long as a Service depends on it.
+/// The finalizer that keeps a ServiceCIDR as long as a Service depends on it.
 pub const RANGE_FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 
-/// `own` has the name, uid and time of creation.
+/// Returns the default ServiceCIDR. `own` has its name, uid and time of creation.
 #[must_use]
 pub fn default_range(own: &Value, cidr: &str) -> Value {
     let message = "Kubernetes default Service CIDR is ready";
@@ -23,7 +23,8 @@ pub fn default_range(own: &Value, cidr: &str) -> Value {
     identify(content, own, "")
 }
 
-/// `own` has the address as its name, the uid and the time of creation; `service` has a namespace and a name.
+/// Returns the IPAddress of a Service's cluster IP. `own` has the address as its name, the uid and the time of
+/// creation; `service` has a namespace and a name.
 #[must_use]
 pub fn ip_address(own: &Value, service: &Value) -> Value {
     let labels = json!({"ipaddress.kubernetes.io/ip-family": "IPv4", "ipaddress.kubernetes.io/managed-by": "ipallocator.k8s.io"});

@@ -1,4 +1,4 @@
-//! The table of default roles and their bindings, with the names and rules of upstream.
+//! The default RBAC roles and their bindings, with the names and rules that they have in Kubernetes.
 
 use std::iter::{from_fn, once};
 
@@ -9,7 +9,8 @@ use super::{CLUSTER_INFO, JOINING_NODES, KUBEADM_CONFIG, KUBELET_CONFIG, SystemO
 
 pub(super) const GROUP: &str = "rbac.authorization.k8s.io";
 
-/// A rule. Each list is words in one text; the group `core` has no name in rules.
+/// A rule of a role. Each field is a list of words separated by spaces. The group `core` stands for the empty group
+/// name.
 struct Rule {
     verbs: &'static str,
     groups: &'static str,
@@ -42,30 +43,30 @@ const CREATE_LEASES: Rule = on("create", "coordination.k8s.io", "leases");
 const METRICS_READER: &str = "system:aggregated-metrics-reader";
 
 /// A role that is the union of all ClusterRoles with a label.
-struct Aggregated {
+struct AggregatedRole {
     name: &'static str,
-    /// The label of the roles that it gathers.
+    /// The label of the roles whose rules it aggregates.
     gathers: &'static str,
-    /// The label that it has itself.
+    /// Its own label, by which another role aggregates it. Empty if it has none.
     label: &'static str,
     /// The roles whose rules it has in a new cluster, in the order in which they are gathered.
     parts: &'static [&'static str],
 }
 
-const AGGREGATED: [Aggregated; 3] = [
-    Aggregated {
+const AGGREGATED: [AggregatedRole; 3] = [
+    AggregatedRole {
         name: "admin",
         gathers: "aggregate-to-admin",
         label: "",
         parts: &["system:aggregate-to-edit", "system:aggregate-to-view", METRICS_READER, "system:aggregate-to-admin"],
     },
-    Aggregated {
+    AggregatedRole {
         name: "edit",
         gathers: "aggregate-to-edit",
         label: "aggregate-to-admin",
         parts: &["system:aggregate-to-edit", "system:aggregate-to-view", METRICS_READER],
     },
-    Aggregated {
+    AggregatedRole {
         name: "view",
         gathers: "aggregate-to-view",
         label: "aggregate-to-edit",
@@ -283,7 +284,8 @@ const ROLES: &[(&str, &[Rule])] = &[
     ),
 ];
 
-/// Roles with a binding of the same name, and its subjects: users, groups (`@`) or service accounts (`namespace/name`).
+/// The roles that have a binding of the same name, each with its subjects: users, groups (`@`) or service accounts
+/// (`namespace/name`).
 const BINDINGS: [(&str, &str); 12] = [
     ("cluster-admin", "@system:masters"),
     ("system:basic-user", "@system:authenticated"),
@@ -300,25 +302,27 @@ const BINDINGS: [(&str, &str); 12] = [
     ("system:volume-scheduler", "system:kube-scheduler"),
 ];
 
-/// Roles of tenants' keys. A key has the group `quilt:keys:` and the name of its role.
-const OF_KEYS: [(&str, &str); 3] =
+/// The bindings for tenants' API keys, each with its role. A key is in the group `quilt:keys:ROLE`.
+const KEY_BINDINGS: [(&str, &str); 3] =
     [("quilt:keys:view", "view"), ("quilt:keys:edit", "edit"), ("quilt:keys:admin", "admin")];
 
 /// Bindings of [`JOINING_NODES`] and their roles, with the names that `kubeadm init` gives them.
-const OF_JOINING_NODES: [(&str, &str); 3] = [
+const JOINING_NODE_BINDINGS: [(&str, &str); 3] = [
     ("kubeadm:get-nodes", "kubeadm:get-nodes"),
     ("kubeadm:kubelet-bootstrap", "system:node-bootstrapper"),
     ("kubeadm:node-autoapprove-bootstrap", "system:certificates.k8s.io:certificatesigningrequests:nodeclient"),
 ];
 
-/// Roles for reading a ConfigMap of `kubeadm join`. Each has a binding of the same name, to these groups.
+/// The roles for reading a ConfigMap of `kubeadm join`: the name, the ConfigMap, and the groups that a binding of the
+/// same name binds.
 const CONFIG_READERS: [(&str, (&str, &str), &[&str]); 3] = [
     ("kubeadm:bootstrap-signer-clusterinfo", CLUSTER_INFO, &["system:unauthenticated", JOINING_NODES]),
     ("kubeadm:kubelet-config", KUBELET_CONFIG, &["system:nodes", JOINING_NODES]),
     ("kubeadm:nodes-kubeadm-config", KUBEADM_CONFIG, &["system:nodes", JOINING_NODES]),
 ];
 
-/// The one Role that extension API servers look for: it reads how they can verify the API's own requests.
+/// The Role that extension API servers look for. It lets them read the ConfigMap by which they verify the API's
+/// requests.
 const READER: &str = "extension-apiserver-authentication-reader";
 
 fn words(text: &str) -> Vec<&str> {
@@ -343,7 +347,8 @@ fn rules(rules: &[Rule]) -> Value {
     rules.iter().map(Rule::to_json).collect()
 }
 
-/// `label` says which aggregated role gathers the rules of this one.
+/// Returns the metadata of a default role or binding. `label` says which aggregated role gathers the rules of this
+/// role.
 fn metadata(label: &str) -> Value {
     let mut labels = Map::from_iter([("kubernetes.io/bootstrapping".to_owned(), json!("rbac-defaults"))]);
     if !label.is_empty() {
@@ -374,11 +379,13 @@ fn binding(name: &'static str, role: &str, subjects: impl Iterator<Item = Value>
     if !subjects.is_empty() {
         field::set(&mut content, &["subjects"], subjects);
     }
+
     SystemObject::new(GROUP, "clusterrolebindings", name, content)
 }
 
 fn role_binding(
-    (namespace, name): (&'static str, &'static str),
+    namespace: &'static str,
+    name: &'static str,
     role: &str,
     subjects: impl Iterator<Item = Value>,
 ) -> SystemObject {
@@ -389,20 +396,21 @@ fn role_binding(
     SystemObject { namespace, ..SystemObject::new(GROUP, "rolebindings", name, content) }
 }
 
-/// What kubelets and kube-proxy need in order to join.
+/// Returns the roles and bindings that kubelets and kube-proxy need in order to join.
 fn for_nodes() -> impl Iterator<Item = SystemObject> {
-    let joining = OF_JOINING_NODES.iter().map(|(name, role)| binding(name, role, once(group(JOINING_NODES))));
+    let joining = JOINING_NODE_BINDINGS.iter().map(|(name, role)| binding(name, role, once(group(JOINING_NODES))));
     let proxy = binding("kubeadm:node-proxier", "system:node-proxier", once(subject("kube-system/kube-proxy")));
     let readers = CONFIG_READERS.into_iter().flat_map(|(name, (namespace, map), groups)| {
         let role = json!({"metadata": metadata(""), "rules": rules(&[named("get", "core", "configmaps", map)])});
         let role = SystemObject { namespace, ..SystemObject::new(GROUP, "roles", name, role) };
-        [role, role_binding((namespace, name), name, groups.iter().copied().map(group))]
+        [role, role_binding(namespace, name, name, groups.iter().copied().map(group))]
     });
+
     joining.chain([proxy]).chain(readers)
 }
 
 pub(super) fn all() -> Vec<SystemObject> {
-    let aggregated = AGGREGATED.iter().map(|Aggregated { name, gathers, label, parts }| {
+    let aggregated = AGGREGATED.iter().map(|AggregatedRole { name, gathers, label, parts }| {
         let selector = json!({"matchLabels": {(format!("{GROUP}/{gathers}")): "true"}});
         let parts = parts.iter().flat_map(|part| ROLES.iter().filter(move |(name, _)| name == part));
         let rules: Value = parts.flat_map(|(_, rules)| *rules).map(Rule::to_json).collect();
@@ -410,6 +418,7 @@ pub(super) fn all() -> Vec<SystemObject> {
         let content = json!({"metadata": metadata(label), "aggregationRule": aggregation, "rules": rules});
         SystemObject::new(GROUP, "clusterroles", name, content)
     });
+
     let roles = ROLES.iter().map(|(name, own)| {
         let label = match *name {
             // The roles `edit` and `admin` gather the rules of `view`.
@@ -418,20 +427,24 @@ pub(super) fn all() -> Vec<SystemObject> {
         };
         SystemObject::new(GROUP, "clusterroles", name, json!({"metadata": metadata(label), "rules": rules(own)}))
     });
+
     let bindings =
         BINDINGS.iter().map(|(name, subjects)| binding(name, name, subjects.split_whitespace().map(subject)));
-    let keys = OF_KEYS.iter().map(|(name, role)| binding(name, role, once(group(name))));
+    let keys = KEY_BINDINGS.iter().map(|(name, role)| binding(name, role, once(group(name))));
+
     let names = "extension-apiserver-authentication";
     let reader = json!({"metadata": metadata(""), "rules": rules(&[named(READ, "core", "configmaps", names)])});
     let reader = SystemObject { namespace: "kube-system", ..SystemObject::new(GROUP, "roles", READER, reader) };
+
     aggregated.chain(roles).chain(bindings).chain(keys).chain([reader]).chain(for_nodes()).collect()
 }
 
-/// The roles of `kinds/controllers.roles`, and their bindings.
-pub(super) fn of_controllers() -> Vec<SystemObject> {
+/// Returns the roles of `kinds/controllers.roles`, and their bindings.
+pub(super) fn for_controllers() -> Vec<SystemObject> {
     let table = include_str!("../../../kinds/controllers.roles");
     let mut lines = table.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).peekable();
     let mut objects = Vec::new();
+
     while let Some(line) = lines.next() {
         let (role, subjects) = line.split_once(' ').unwrap_or((line, ""));
         let (namespace, name) = role.split_once('/').unwrap_or(("", role));
@@ -439,6 +452,7 @@ pub(super) fn of_controllers() -> Vec<SystemObject> {
         let content = json!({"metadata": metadata(""), "rules": rules(&own)});
         let resource = if namespace.is_empty() { "clusterroles" } else { "roles" };
         objects.push(SystemObject { namespace, ..SystemObject::new(GROUP, resource, name, content) });
+
         let subjects = match (subjects, name.rsplit_once(':')) {
             ("", _) => continue,
             ("self", Some((_, account))) => format!("kube-system/{account}"),
@@ -447,11 +461,12 @@ pub(super) fn of_controllers() -> Vec<SystemObject> {
         let subjects = subjects.split_whitespace().map(subject);
         objects.push(match namespace {
             "" => binding(name, name, subjects),
-            _ => role_binding((namespace, name), name, subjects),
+            _ => role_binding(namespace, name, name, subjects),
         });
     }
+
     let readers = ["system:kube-controller-manager", "system:kube-scheduler"].into_iter().map(subject);
-    objects.push(role_binding(("kube-system", "system::extension-apiserver-authentication-reader"), READER, readers));
+    objects.push(role_binding("kube-system", "system::extension-apiserver-authentication-reader", READER, readers));
     objects
 }
 

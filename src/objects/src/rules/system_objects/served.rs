@@ -11,7 +11,7 @@ pub const AUTOMANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 const METRICS: &str = "v1beta1.metrics.k8s.io";
 const FLOW_CONTROL: &str = "flowcontrol.apiserver.k8s.io";
 
-/// Each name with the priorities of its group and its version.
+/// The name of each built-in APIService, with the priorities of its group and its version.
 const BUILT_IN: &[(&str, i64, i64)] = &[
     ("v1.", 18000, 1),
     ("v1.admissionregistration.k8s.io", 16700, 15),
@@ -35,12 +35,12 @@ const BUILT_IN: &[(&str, i64, i64)] = &[
     ("v1.storage.k8s.io", 16800, 15),
     ("v2.autoscaling", 17500, 30),
     ("v1.quilt.sh", 16000, 15),
-    // Those of metrics-server, so that applying its APIService causes no conflict.
+    // The priorities are those of metrics-server, so that applying its APIService causes no conflict.
     (METRICS, 100, 100),
 ];
 
-/// The APIService `VERSION.GROUP` of a group that the replicas serve.
-fn local(name: &str, automanaged: &str, (group_priority, version_priority): (i64, i64)) -> Value {
+/// Returns the APIService `VERSION.GROUP` of a group that the replicas serve themselves.
+fn local_api_service(name: &str, automanaged: &str, group_priority: i64, version_priority: i64) -> Value {
     let (version, group) = name.split_once('.').unwrap_or_default();
     let mut object = json!({
         "spec": {"version": version, "groupPriorityMinimum": group_priority, "versionPriority": version_priority},
@@ -48,6 +48,7 @@ fn local(name: &str, automanaged: &str, (group_priority, version_priority): (i64
             {"type": "Available", "status": "True", "reason": "Local", "message": "Local APIServices are always available"},
         ]},
     });
+
     if !group.is_empty() {
         field::set(&mut object, &["spec", "group"], group);
     }
@@ -57,10 +58,10 @@ fn local(name: &str, automanaged: &str, (group_priority, version_priority): (i64
     object
 }
 
-/// The APIService of one version of a group of custom resources. `own` has its name, uid and time of creation.
+/// Returns the APIService of one version of a group of custom resources. `own` has its name, uid and time of creation.
 #[must_use]
 pub fn custom_api_service(own: &Value) -> Value {
-    super::identify(local(field::text_or_empty(own, &["name"]), "true", (1000, 100)), own, "")
+    super::identify(local_api_service(field::text_or_empty(own, &["name"]), "true", 1000, 100), own, "")
 }
 
 /// Whether this stored object only stands in for the APIService of metrics-server, whose installation replaces it.
@@ -70,7 +71,7 @@ pub fn is_placeholder(group: &str, resource: &str, name: &str, stored: &[u8]) ->
     name == METRICS && (group, resource) == API_SERVICES && serde_json::from_slice(stored).is_ok_and(is_local)
 }
 
-/// A FlowSchema for all requests of `groups`, and the priority level of the same name.
+/// Returns a FlowSchema for all requests of `groups`, and the priority level of the same name.
 fn flow(name: &'static str, groups: &[&str], mut schema: Value, level: &Value) -> [SystemObject; 2] {
     let metadata = json!({"generation": 1, "annotations": {"apf.kubernetes.io/autoupdate-spec": "true"}});
     let subjects: Value = groups.iter().map(|group| json!({"kind": "Group", "group": {"name": group}})).collect();
@@ -80,10 +81,12 @@ fn flow(name: &'static str, groups: &[&str], mut schema: Value, level: &Value) -
     });
     field::set(&mut schema, &["rules"], vec![rule]);
     field::set(&mut schema, &["priorityLevelConfiguration", "name"], name);
+
     let message =
         format!("This FlowSchema references the PriorityLevelConfiguration object named {name:?} and it exists");
     let status =
         json!({"conditions": [{"type": "Dangling", "status": "False", "reason": "Found", "message": message}]});
+
     [
         ("flowschemas", json!({"metadata": metadata, "spec": schema, "status": status})),
         ("prioritylevelconfigurations", json!({"metadata": metadata, "spec": level, "status": {}})),
@@ -93,14 +96,16 @@ fn flow(name: &'static str, groups: &[&str], mut schema: Value, level: &Value) -
 
 pub(super) fn all() -> impl Iterator<Item = SystemObject> {
     let services = BUILT_IN.iter().map(|(name, group, version)| {
-        SystemObject::new(API_SERVICES.0, API_SERVICES.1, name, local(name, "onstart", (*group, *version)))
+        SystemObject::new(API_SERVICES.0, API_SERVICES.1, name, local_api_service(name, "onstart", *group, *version))
     });
+
     let exempt = flow(
         "exempt",
         &["system:masters"],
         json!({"matchingPrecedence": 1}),
         &json!({"type": "Exempt", "exempt": {"nominalConcurrencyShares": 0, "lendablePercent": 0}}),
     );
+
     let limited = json!({"nominalConcurrencyShares": 5, "limitResponse": {"type": "Reject"}, "lendablePercent": 0});
     let catch_all = flow(
         "catch-all",
@@ -108,6 +113,7 @@ pub(super) fn all() -> impl Iterator<Item = SystemObject> {
         json!({"matchingPrecedence": 10000, "distinguisherMethod": {"type": "ByUser"}}),
         &json!({"type": "Limited", "limited": limited}),
     );
+
     services.chain(exempt).chain(catch_all)
 }
 
@@ -120,7 +126,7 @@ mod tests {
     #[test]
     fn every_group_and_version_has_an_api_service() {
         let served = crate::kinds::registry::registry().group_versions().into_iter();
-        // As in Kubernetes, where the aggregator serves this group.
+        // Kubernetes has no APIService for the group of APIServices either.
         let served = served.filter(|(group, _)| *group != API_SERVICES.0);
         let served: BTreeSet<String> = served.map(|(group, version)| format!("{version}.{group}")).collect();
         assert_eq!(BUILT_IN.iter().map(|(name, ..)| (*name).to_owned()).collect::<BTreeSet<_>>(), served);
