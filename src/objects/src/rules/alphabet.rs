@@ -1,43 +1,52 @@
 //! [`Alphabet`] keeps the automata of patterns with Unicode classes small.
 //!
 //! An automaton over bytes needs hundreds of states for `\pL`, and has a copy of them for each repetition of `\pL{1,255}`.
-//! But a pattern tells only a few sets of characters apart. So one character stands for each set, in the pattern and in the
-//! text. It has the same length in UTF-8, so that positions stay the same.
+//! But a pattern distinguishes only a few sets of characters. So each set is replaced by one *representative*
+//! character, in
+//! the pattern and in the text. A representative has the same length in UTF-8, so that the positions of matches stay
+//! the same.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
 
 use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, Hir, HirKind, Repetition};
 
-/// Different classes of a pattern, each a bit of a set.
+/// The most distinct classes that a reduced pattern may have. Each class is one bit of a `u64`.
 const CLASSES_MAX: usize = 64;
 
+/// The mapping from characters to their representatives, for one pattern.
 #[derive(Debug, Default)]
 pub(crate) struct Alphabet {
-    /// The first character of each range, in order, and the one that stands for it. Empty if each stands for itself.
+    /// The first character of each range, in order, and the range's representative. Empty if no character is replaced.
     ranges: Vec<(char, char)>,
     /// The size of the original classes. The time to reduce them is proportional to it.
     pub(crate) bytes: usize,
 }
 
 impl Alphabet {
-    /// The pattern for texts that went through [`Self::map`]. Both patterns have the syntax of the `regex` crate.
+    /// Returns the pattern for texts that went through [`Self::map`], and its alphabet. Both patterns have the syntax
+    /// of the `regex` crate.
     pub(crate) fn reduce(pattern: String) -> (String, Self) {
         let has_classes = pattern.contains("\\p") || pattern.contains("\\P");
-        let Some(hir) = has_classes.then(|| regex_syntax::parse(&pattern).ok()).flatten() else {
+        if !has_classes {
+            return (pattern, Self::default());
+        }
+        let Ok(hir) = regex_syntax::parse(&pattern) else {
             return (pattern, Self::default());
         };
+
         let mut classes = Vec::new();
         let mut bytes = 0;
         collect_classes(&hir, &mut classes, &mut bytes);
         if classes.len() > CLASSES_MAX {
             return (pattern, Self::default());
         }
+
         let edges = classes
             .iter()
             .flat_map(ClassUnicode::iter)
             .flat_map(|range| [u32::from(range.start()), u32::from(range.end()) + 1]);
-        // Where the length in UTF-8 changes, and after the surrogates.
+        // A range also starts where the length in UTF-8 changes, and after the surrogates.
         let mut starts: Vec<char> = edges
             .chain([0x80, 0x800, 0xe000, 0x1_0000])
             .filter_map(char::from_u32)
@@ -45,26 +54,30 @@ impl Alphabet {
             .collect();
         starts.sort_unstable();
         starts.dedup();
+
         let mut firsts = HashMap::new();
-        let stand_in = |start: char| {
+        let representative = |start: char| {
             let set = classes.iter().fold(0_u64, |set, class| (set << 1) | u64::from(contains(class, start)));
             (start, *firsts.entry((set, start.len_utf8())).or_insert(start))
         };
-        let ranges = starts.into_iter().map(stand_in).collect();
+        let ranges = starts.into_iter().map(representative).collect();
+
         let kept = firsts.values().map(|first| ClassUnicodeRange::new(*first, *first));
         let kept = ClassUnicode::new(kept.chain([ClassUnicodeRange::new('\0', '\x7f')]));
         (restrict_classes(hir, &kept).to_string(), Self { ranges, bytes })
     }
 
+    /// Replaces each character of `text` by its representative.
     pub(crate) fn map<'a>(&self, text: &'a str) -> Cow<'a, str> {
         if self.ranges.is_empty() || text.is_ascii() {
             return text.into();
         }
-        let stand_in = |own: char| {
+
+        let representative = |own: char| {
             let range = self.ranges.partition_point(|(start, _)| *start <= own).checked_sub(1);
             range.and_then(|range| self.ranges.get(range)).map_or(own, |(_, first)| *first)
         };
-        text.chars().map(stand_in).collect::<String>().into()
+        text.chars().map(representative).collect::<String>().into()
     }
 }
 
@@ -73,7 +86,8 @@ fn contains(class: &ClassUnicode, character: char) -> bool {
     ranges.get(ranges.partition_point(|range| range.end() < character)).is_some_and(|range| range.start() <= character)
 }
 
-/// A literal character outside ASCII is a class of its own.
+/// Collects the distinct classes of `hir` that reach beyond ASCII. A literal character outside ASCII is a class of its
+/// own.
 fn collect_classes(hir: &Hir, classes: &mut Vec<ClassUnicode>, bytes: &mut usize) {
     let mut add = |class: &ClassUnicode| {
         *bytes += size_of_val(class.ranges());
@@ -81,6 +95,7 @@ fn collect_classes(hir: &Hir, classes: &mut Vec<ClassUnicode>, bytes: &mut usize
             classes.push(class.clone());
         }
     };
+
     match hir.kind() {
         HirKind::Class(Class::Unicode(class)) => add(class),
         HirKind::Literal(literal) => {
@@ -91,6 +106,7 @@ fn collect_classes(hir: &Hir, classes: &mut Vec<ClassUnicode>, bytes: &mut usize
     }
 }
 
+/// Intersects each Unicode class of `hir` with `kept`.
 fn restrict_classes(hir: Hir, kept: &ClassUnicode) -> Hir {
     let restrict = |parts: Vec<Hir>| parts.into_iter().map(|part| restrict_classes(part, kept)).collect();
     match hir.into_kind() {

@@ -1,46 +1,49 @@
 //! Translates regular expressions from Go's syntax to that of the `regex` crate.
 //!
-//! They differ in details: for Go `\d`, `\w`, `\s` and `\b` are ASCII, `{` is a plain character unless it begins a
-//! repetition, and classes have no operators. Every character is therefore written as a number.
+//! The two differ in details: in Go, `\d`, `\w`, `\s` and `\b` are ASCII, `{` is a plain character unless it begins a
+//! repetition, and classes have no operators. So the translation writes literal characters as code points, such as
+//! `\x{2E}`.
 
 use std::fmt::Write as _;
 use std::str::Chars;
 
 const REPEAT_MAX: u32 = 1000;
 
-/// What precedes a repetition operator.
+/// The element before a repetition operator.
 #[derive(Clone, Copy, PartialEq)]
-enum Last<'a> {
+enum Preceding<'a> {
     /// Nothing that can be repeated.
     None,
     Expression,
-    /// A repetition that begins here.
+    /// A repetition, with the pattern's text from its operator on.
     Repetition(&'a str),
 }
 
-/// Translates `pattern`, or returns the error of Go.
+/// Translates `pattern`, or returns the error that Go would report.
 pub(crate) fn translate(pattern: &str) -> Result<String, String> {
     let mut out = String::with_capacity(pattern.len() * 2);
     let mut depth = 0_usize;
-    let mut last = Last::None;
+    let mut last = Preceding::None;
     let mut rest = pattern;
+
     while let Some(next) = rest.chars().next() {
         let here = rest;
         let after = rest.strip_prefix(next).unwrap_or_default();
-        let mut now = Last::Expression;
+        let mut now = Preceding::Expression;
         rest = after;
+
         match next {
             '(' if after.starts_with('?') => {
                 let (group, tail) = group(here)?;
                 rest = tail;
                 out.push_str(&group);
                 depth += usize::from(!group.ends_with(')'));
-                now = Last::None;
+                now = Preceding::None;
             }
             '(' => {
                 depth += 1;
                 out.push_str("(?:");
-                now = Last::None;
+                now = Preceding::None;
             }
             ')' => {
                 depth = depth.checked_sub(1).ok_or_else(|| error("unexpected )", pattern))?;
@@ -48,7 +51,7 @@ pub(crate) fn translate(pattern: &str) -> Result<String, String> {
             }
             '|' => {
                 out.push('|');
-                now = Last::None;
+                now = Preceding::None;
             }
             '^' | '$' | '.' => out.push(next),
             '[' => rest = class(here, &mut out)?,
@@ -79,6 +82,7 @@ pub(crate) fn translate(pattern: &str) -> Result<String, String> {
         }
         last = now;
     }
+
     if depth > 0 { Err(error("missing closing )", pattern)) } else { Ok(out) }
 }
 
@@ -86,7 +90,7 @@ fn error(problem: &str, at: &str) -> String {
     format!("{problem}: `{at}`")
 }
 
-/// The part of `from` before `rest`.
+/// Returns the part of `from` before `rest`.
 fn consumed<'a>(from: &'a str, rest: &str) -> &'a str {
     from.get(..from.len() - rest.len()).unwrap_or(from)
 }
@@ -95,27 +99,26 @@ fn literal(c: char, out: &mut String) {
     if c.is_ascii_alphanumeric() {
         out.push(c);
     } else {
-        numbered(c, out);
+        push_code_point(c, out);
     }
 }
 
-fn numbered(c: char, out: &mut String) {
+fn push_code_point(c: char, out: &mut String) {
     let _ = write!(out, "\\x{{{:X}}}", u32::from(c));
 }
 
 /// Parses the `?` that makes a repetition lazy.
 fn lazy<'a>(rest: &'a str, out: &mut String) -> &'a str {
-    rest.strip_prefix('?').map_or(rest, |tail| {
-        out.push('?');
-        tail
-    })
+    let Some(tail) = rest.strip_prefix('?') else { return rest };
+    out.push('?');
+    tail
 }
 
-fn repetition<'a>(last: Last<'a>, here: &'a str, rest: &str) -> Result<Last<'a>, String> {
+fn repetition<'a>(last: Preceding<'a>, here: &'a str, rest: &str) -> Result<Preceding<'a>, String> {
     match last {
-        Last::Expression => Ok(Last::Repetition(here)),
-        Last::Repetition(first) => Err(error("invalid nested repetition operator", consumed(first, rest))),
-        Last::None => Err(error("missing argument to repetition operator", consumed(here, rest))),
+        Preceding::Expression => Ok(Preceding::Repetition(here)),
+        Preceding::Repetition(first) => Err(error("invalid nested repetition operator", consumed(first, rest))),
+        Preceding::None => Err(error("missing argument to repetition operator", consumed(here, rest))),
     }
 }
 
@@ -127,14 +130,17 @@ fn repeat(from: &str) -> Option<(u32, Option<u32>, &str)> {
         let is_plain = !digits.is_empty() && (digits == "0" || !digits.starts_with('0'));
         is_plain.then(|| (digits.parse().unwrap_or(u32::MAX), rest))
     }
+
     let (low, rest) = number(from.strip_prefix('{')?)?;
     if let Some(rest) = rest.strip_prefix('}') {
         return Some((low, None, rest));
     }
+
     let rest = rest.strip_prefix(',')?;
     if let Some(rest) = rest.strip_prefix('}') {
         return Some((low, None, rest));
     }
+
     let (high, rest) = number(rest)?;
     Some((low, Some(high), rest.strip_prefix('}')?))
 }
@@ -149,10 +155,12 @@ fn group(from: &str) -> Result<(String, &str), String> {
         }
         return Ok(("(?:".to_owned(), rest));
     }
+
     let mut rest = inner.chars();
     let mut flags: Vec<(char, bool)> = Vec::new();
     let mut on = true;
     let mut is_complete = true;
+
     while let Some(c) = rest.next() {
         match c {
             'i' | 'm' | 's' | 'U' => {
@@ -160,7 +168,10 @@ fn group(from: &str) -> Result<(String, &str), String> {
                 flags.push((c, on));
                 is_complete = true;
             }
-            '-' if on => (on, is_complete) = (false, false),
+            '-' if on => {
+                on = false;
+                is_complete = false;
+            }
             ':' | ')' if is_complete => {
                 let with = |value: bool| flags.iter().filter(move |(_, on)| *on == value).map(|(flag, _)| *flag);
                 let mut group = String::from("(?");
@@ -169,6 +180,7 @@ fn group(from: &str) -> Result<(String, &str), String> {
                     group.push('-');
                     group.extend(with(false));
                 }
+
                 // `(?)`, without a flag, is valid only in Go.
                 if flags.is_empty() && c == ')' {
                     group.push(':');
@@ -179,6 +191,7 @@ fn group(from: &str) -> Result<(String, &str), String> {
             _ => break,
         }
     }
+
     Err(error("invalid or unsupported Perl syntax", consumed(from, rest.as_str())))
 }
 
@@ -189,22 +202,25 @@ fn escape<'a>(from: &'a str, out: &mut String) -> Result<&'a str, String> {
         text.chars().for_each(|c| literal(c, out));
         return Ok(rest);
     }
+
     for (sequence, translated) in [("\\A", "\\A"), ("\\z", "\\z"), ("\\b", "(?-u:\\b)"), ("\\B", "(?-u:\\B)")] {
         if let Some(rest) = from.strip_prefix(sequence) {
             out.push_str(translated);
             return Ok(rest);
         }
     }
-    if let Some(rest) = named_class(from, out)? {
+
+    if let Some(rest) = parse_named_class(from, out)? {
         return Ok(rest);
     }
+
     let (c, rest) = character(from)?;
     literal(c, out);
     Ok(rest)
 }
 
 /// Parses `\d`, `\pL` and the like, in a class or outside.
-fn named_class<'a>(from: &'a str, out: &mut String) -> Result<Option<&'a str>, String> {
+fn parse_named_class<'a>(from: &'a str, out: &mut String) -> Result<Option<&'a str>, String> {
     for (sequence, translated) in [
         ("\\d", "[0-9]"),
         ("\\D", "[^0-9]"),
@@ -218,6 +234,7 @@ fn named_class<'a>(from: &'a str, out: &mut String) -> Result<Option<&'a str>, S
             return Ok(Some(rest));
         }
     }
+
     let Some((mut negated, inner)) = from
         .strip_prefix("\\p")
         .map(|rest| (false, rest))
@@ -225,6 +242,7 @@ fn named_class<'a>(from: &'a str, out: &mut String) -> Result<Option<&'a str>, S
     else {
         return Ok(None);
     };
+
     let (mut name, rest) = match inner.strip_prefix('{') {
         Some(braced) => braced.split_once('}').ok_or_else(|| error("invalid character class range", from))?,
         None => {
@@ -233,11 +251,14 @@ fn named_class<'a>(from: &'a str, out: &mut String) -> Result<Option<&'a str>, S
         }
     };
     if let Some(inverse) = name.strip_prefix('^') {
-        (negated, name) = (!negated, inverse);
+        negated = !negated;
+        name = inverse;
     }
+
     if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_') {
         return Err(error("invalid character class range", consumed(from, rest)));
     }
+
     let _ = write!(out, "\\{}{{{name}}}", if negated { 'P' } else { 'p' });
     Ok(Some(rest))
 }
@@ -247,6 +268,7 @@ fn character(from: &str) -> Result<(char, &str), String> {
     let mut rest = from.strip_prefix('\\').unwrap_or_default().chars();
     let invalid = |rest: &Chars<'_>| error("invalid escape sequence", consumed(from, rest.as_str()));
     let Some(c) = rest.next() else { return Err(error("trailing backslash at end of expression", "")) };
+
     let found = match c {
         'a' => '\x07',
         'f' => '\x0c',
@@ -260,6 +282,7 @@ fn character(from: &str) -> Result<(char, &str), String> {
             if c != '0' && is_octal(rest.clone().next()).is_none() {
                 return Err(invalid(&rest));
             }
+
             let mut code = c.to_digit(8).unwrap_or_default();
             for _ in 0..2 {
                 let Some(digit) = is_octal(rest.clone().next()) else { break };
@@ -273,6 +296,7 @@ fn character(from: &str) -> Result<(char, &str), String> {
             if braced {
                 rest.next();
             }
+
             let mut code = 0_u32;
             let mut digits = 0;
             loop {
@@ -309,13 +333,15 @@ fn class<'a>(from: &'a str, out: &mut String) -> Result<&'a str, String> {
         out.push('^');
         rest = inner;
     }
+
     let mut is_first = true;
     loop {
-        if let Some(tail) = rest.strip_prefix(']').filter(|_| !is_first) {
+        if !is_first && let Some(tail) = rest.strip_prefix(']') {
             out.push(']');
             return Ok(tail);
         }
         is_first = false;
+
         if let Some((name, tail)) = rest.strip_prefix("[:").and_then(|inner| inner.split_once(":]")) {
             if !ASCII_CLASSES.contains(&name.strip_prefix('^').unwrap_or(name)) {
                 return Err(error("invalid character class range", consumed(rest, tail)));
@@ -324,14 +350,17 @@ fn class<'a>(from: &'a str, out: &mut String) -> Result<&'a str, String> {
             rest = tail;
             continue;
         }
-        if let Some(tail) = named_class(rest, out)? {
+
+        if let Some(tail) = parse_named_class(rest, out)? {
             rest = tail;
             continue;
         }
+
         let start = rest;
         let (low, tail) = member(rest, from)?;
         rest = tail;
-        numbered(low, out);
+        push_code_point(low, out);
+
         if let Some(tail) = rest.strip_prefix('-').filter(|tail| !tail.starts_with(']')) {
             let (high, tail) = member(tail, from)?;
             rest = tail;
@@ -339,7 +368,7 @@ fn class<'a>(from: &'a str, out: &mut String) -> Result<&'a str, String> {
                 return Err(error("invalid character class range", consumed(start, rest)));
             }
             out.push('-');
-            numbered(high, out);
+            push_code_point(high, out);
         }
     }
 }

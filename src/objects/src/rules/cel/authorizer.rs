@@ -1,4 +1,5 @@
-//! The `authorizer` of admission policies: calls describe a request, and `check` asks whether it would be allowed.
+//! The CEL variable `authorizer` of admission policies: a chain of calls describes a request, and `check` asks whether
+//! it would be allowed.
 
 use quilt_values::field;
 use serde_json::Value;
@@ -9,14 +10,15 @@ use super::meter::Failure;
 use super::special::Special;
 use super::value::Val;
 
-/// As in Kubernetes, so that an expression can make two checks.
+/// The cost of `check`, as in Kubernetes. The limit of an expression has room for two checks.
 const CHECK_COST: u64 = 350_000;
 
+/// The request that an expression asks the authorizer about.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccessCheck {
-    /// Namespace and name; `None` for the user of the request.
+    /// The namespace and name of the service account to check; `None` for the user of the admitted request.
     pub service_account: Option<(String, String)>,
-    /// Set for a request that is not about a resource.
+    /// The URL path of a request that is not about a resource.
     pub path: Option<String>,
     pub group: String,
     pub resource: String,
@@ -28,6 +30,7 @@ pub struct AccessCheck {
     pub label_selector: String,
 }
 
+/// The authorizer's answer to an [`AccessCheck`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decision {
     pub is_allowed: bool,
@@ -36,8 +39,8 @@ pub struct Decision {
 }
 
 impl AccessCheck {
-    /// The resource of an `AdmissionRequest`.
-    pub(super) fn of_request(request: &Value) -> Self {
+    /// Returns a check of the resource that an `AdmissionRequest` is about.
+    pub(super) fn from_request(request: &Value) -> Self {
         let text = |path: &[&str]| field::text_or_empty(request, path).to_owned();
         Self {
             group: text(&["resource", "group"]),
@@ -53,7 +56,8 @@ impl AccessCheck {
         let text =
             |number: usize| arguments.get(number).and_then(Val::text).map(str::to_owned).ok_or(Failure::NoOverload);
         evaluation.meter.charge(if call == Call::Check { CHECK_COST } else { 1 })?;
-        // Each call copies what the earlier ones have set.
+
+        // Each call copies the fields that the earlier calls have set, and is charged for that memory.
         let account = self.service_account.iter().flat_map(|(namespace, name)| [namespace, name]);
         let others = [
             &self.group,
@@ -66,6 +70,7 @@ impl AccessCheck {
         ];
         let bytes = account.chain(&self.path).chain(others).map(String::len).chain(arguments.iter().map(Val::size));
         evaluation.meter.allocate(size_of::<Self>() + bytes.sum::<usize>())?;
+
         let mut next = self.clone();
         let first = text(0)?;
         match call {
@@ -87,6 +92,7 @@ impl AccessCheck {
             }
             _ => return Err(Failure::NoOverload),
         }
+
         Ok(Special::AccessCheck(Box::new(next)).into())
     }
 }
@@ -96,8 +102,8 @@ impl Decision {
         Ok(match call {
             Call::Allowed => Val::Bool(self.is_allowed),
             Call::Errored => Val::Bool(self.error.is_some()),
-            Call::Reason => Val::Made(self.reason.as_str().into()),
-            Call::Error => Val::Made(self.error.as_deref().unwrap_or_default().into()),
+            Call::Reason => Val::OwnedText(self.reason.as_str().into()),
+            Call::Error => Val::OwnedText(self.error.as_deref().unwrap_or_default().into()),
             _ => return Err(Failure::NoOverload),
         })
     }

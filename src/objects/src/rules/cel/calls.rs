@@ -1,5 +1,5 @@
-//! Calls functions: conversions, times, searches, and those of the types that Kubernetes adds. Functions of strings and
-//! lists have modules of their own.
+//! Evaluates calls of CEL functions: conversions, parts of times, regular expressions, and the functions of the types
+//! that Kubernetes adds. The functions of strings and lists are in `text` and `lists`.
 
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -31,13 +31,14 @@ pub(super) fn call<'a>(
     {
         return check.call(evaluation, call, rest);
     }
+
     let meter = &mut evaluation.meter;
     match (call, arguments) {
         (Call::EscapeKey, [key]) => {
             let key = key.text().ok_or(Failure::NoOverload)?;
             meter.scan(key.len())?;
             meter.allocate(2 * key.len())?;
-            Ok(Val::Made(key.replace('~', "~0").replace('/', "~1").into()))
+            Ok(Val::OwnedText(key.replace('~', "~0").replace('/', "~1").into()))
         }
         (Call::Matches | Call::Find | Call::FindAll, _) => search(evaluation, call, arguments, pattern),
         (Call::Size, [value]) => size(value, meter),
@@ -150,16 +151,19 @@ fn search<'a>(
     let meter = &mut evaluation.meter;
     let patterns = &mut evaluation.searches;
     let part = |(start, end): (usize, usize)| text.get(start..end).unwrap_or_default();
+
     if call == Call::Matches {
         let matches =
-            patterns.search((text, pattern), known, meter, |pattern, scratch| pattern.is_match(text, scratch))?;
+            patterns.search(text, pattern, known, meter, |pattern, scratch| pattern.is_match(text, scratch))?;
         return Ok(Val::Bool(matches));
     }
+
     let limit = match (call, rest) {
         (Call::Find, _) => 1,
         (_, [Val::Int(limit)]) => usize::try_from(*limit).unwrap_or(usize::MAX),
         _ => usize::MAX,
     };
+
     let mut found = Vec::new();
     let mut from = 0;
     // As in Go, an empty match directly after another match is skipped.
@@ -167,22 +171,25 @@ fn search<'a>(
     while found.len() < limit && from <= text.len() {
         let rest = text.get(from..).unwrap_or_default();
         let next =
-            patterns.search((rest, pattern), known, meter, |pattern, scratch| pattern.find(text, from, scratch))?;
+            patterns.search(rest, pattern, known, meter, |pattern, scratch| pattern.find(text, from, scratch))?;
         let Some((start, end)) = next else { break };
         if start < end || last_end != Some(start) {
             meter.allocate_items(2)?;
             found.push(part((start, end)));
         }
+
         last_end = Some(end);
         let step = text.get(end..).and_then(|rest| rest.chars().next()).map_or(1, char::len_utf8);
         from = if start == end { end + step } else { end };
     }
+
     if call == Call::FindAll {
         return text::list(found, meter);
     }
+
     let first = found.first().copied().unwrap_or_default();
     meter.allocate(first.len())?;
-    Ok(Val::Made(Rc::from(first)))
+    Ok(Val::OwnedText(Rc::from(first)))
 }
 
 impl Call {
@@ -206,9 +213,12 @@ impl Call {
 fn convert<'a>(call: Call, value: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
     meter.charge(1)?;
     let text = value.text();
-    if let Some(text) = text.filter(|_| !matches!(call, Call::TypeOf | Call::ToDyn | Call::ToText)) {
+    if let Some(text) = text
+        && !matches!(call, Call::TypeOf | Call::ToDyn | Call::ToText)
+    {
         meter.scan(text.len())?;
     }
+
     match call {
         Call::TypeOf => Ok(Val::TypeName(value.type_name())),
         Call::ToDyn => Ok(value.clone()),
@@ -253,7 +263,7 @@ fn convert<'a>(call: Call, value: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
 
 fn to_text<'a>(value: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
     let shown = match value {
-        Val::Text(_) | Val::Made(_) => return Ok(value.clone()),
+        Val::Text(_) | Val::OwnedText(_) => return Ok(value.clone()),
         Val::Special(special) => match &**special {
             Special::Ip(address) => address.to_string(),
             Special::Cidr(cidr) => format!("{}/{}", cidr.address, cidr.prefix),
@@ -273,7 +283,7 @@ fn to_text<'a>(value: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
         }
         _ => return Err(Failure::NoOverload),
     };
-    Ok(Val::Made(Rc::from(shown)))
+    Ok(Val::OwnedText(Rc::from(shown)))
 }
 
 /// Calls a function of optional values. Returns `None` for any other function.
@@ -293,6 +303,7 @@ fn special_call<'a>(call: Call, value: &Val<'a>, rest: &[Val<'a>], meter: &mut M
     if let Some(text) = value.text() {
         return parse(call, text, rest.first(), meter);
     }
+
     let Val::Special(value) = value else { return Err(Failure::NoOverload) };
     meter.charge(1)?;
     match &**value {
@@ -321,11 +332,13 @@ fn parse<'a>(call: Call, text: &str, option: Option<&Val<'a>>, meter: &mut Meter
     meter.charge(1)?;
     // Parsed values are not much larger than their text.
     meter.allocate(4 * text.len() + 64)?;
+
     let semver = || match option {
         Some(Val::Bool(true)) => Semver::parse_tolerant(text),
         _ => Semver::parse(text),
     };
     let quantity = || Amount::parse(text);
+
     Ok(match call {
         Call::ToQuantity => Val::from(Special::Quantity(quantity().map_err(|error| error.to_string())?)),
         Call::IsQuantity => Val::Bool(quantity().is_ok()),
@@ -368,6 +381,7 @@ fn quantity_call<'a>(call: Call, amount: Amount, rest: &[Val<'a>]) -> Outcome<'a
         }
         _ => None,
     };
+
     let Amount { quantity, is_integer } = amount;
     Ok(match (call, other) {
         (Call::Sign, _) => Val::Int(quantity.nano().signum() as i64),
@@ -413,19 +427,20 @@ fn url_call<'a>(call: Call, url: &Url, meter: &mut Meter) -> Outcome<'a> {
         _ => return Err(Failure::NoOverload),
     };
     meter.allocate(text.len())?;
-    Ok(Val::Made(Rc::from(text)))
+    Ok(Val::OwnedText(Rc::from(text)))
 }
 
-/// The parameters of a URL by name, each a list of values.
+/// Returns the query parameters of a URL as a map from each name to a list of values.
 fn query<'a>(url: &Url, meter: &mut Meter) -> Outcome<'a> {
     meter.scan(url.query.len())?;
     meter.allocate(64 * url.query.len())?;
+
     let mut parameters = url.parameters();
     parameters.sort_by(|(a, _), (b, _)| a.cmp(b));
     let entries = parameters.chunk_by(|(a, _), (b, _)| a == b).filter_map(|group| {
         let (name, _) = group.first()?;
-        let values = group.iter().map(|(_, value)| Val::Made(Rc::from(value.as_str())));
-        Some((Val::Made(Rc::from(name.as_str())), Val::list(values.collect())))
+        let values = group.iter().map(|(_, value)| Val::OwnedText(Rc::from(value.as_str())));
+        Some((Val::OwnedText(Rc::from(name.as_str())), Val::list(values.collect())))
     });
     Ok(Val::Map(Rc::new(entries.collect())))
 }
@@ -450,6 +465,7 @@ fn cidr_call<'a>(call: Call, cidr: Cidr, rest: &[Val<'a>], meter: &mut Meter) ->
         Some(Val::Special(other)) => Some(&**other),
         _ => None,
     };
+
     Ok(match (call, special, text) {
         (Call::ToIp, ..) => Val::from(Special::Ip(cidr.address)),
         (Call::PrefixLength, ..) => Val::Int(cidr.prefix.into()),

@@ -1,4 +1,5 @@
-//! The type checker turns a syntax tree into a program. It finds all errors of an expression, with the messages of CEL.
+//! The type checker of CEL: turns a syntax tree into a program. It finds all errors of an expression, with the messages
+//! that Kubernetes gives.
 
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ use super::types::{Type, Unknowns};
 
 /// Maximum number of errors reported for one expression.
 const ERRORS_MAX: usize = 20;
-/// Memory for the patterns of one expression.
+/// The most memory that the regular expressions of one expression may take.
 const PATTERN_BYTES_MAX: usize = 4 << 20;
 
 /// Checks an expression over variables with these names and types.
@@ -28,8 +29,10 @@ pub(super) fn check(expr: &Expr, dialect: Dialect, variables: &[(&str, Type)]) -
         used: vec![false; variables.len()],
         pattern_bytes: 0,
     };
+
     let mut root = checker.expr(expr);
     root.ty = checker.unknowns.resolve(&root.ty);
+
     if checker.errors.is_empty() {
         Ok(Program { root, used: checker.used, pattern_bytes: checker.pattern_bytes })
     } else {
@@ -41,12 +44,12 @@ pub(super) fn check(expr: &Expr, dialect: Dialect, variables: &[(&str, Type)]) -
 struct Checker {
     dialect: Dialect,
     unknowns: Unknowns,
-    /// The innermost ones are last. Programs refer to them by number.
+    /// The variables in scope, with the innermost last. Programs refer to them by index.
     variables: Vec<(String, Type)>,
     errors: Vec<SyntaxError>,
-    /// Above 0 in the arguments of `format`, where list items may have different types.
+    /// The number of enclosing calls of `format`, in whose arguments list items may have different types.
     mixed: usize,
-    /// For each variable that is not one of a macro.
+    /// Whether the expression uses each of its variables. The variables of macros are not included.
     used: Vec<bool>,
     pattern_bytes: usize,
 }
@@ -75,10 +78,13 @@ fn type_named(name: &str) -> Option<Type> {
     })
 }
 
-/// The dotted name, if the expression is one, such as `google.protobuf.Duration`.
+/// Returns the dotted name that the expression is, such as `google.protobuf.Duration`.
 fn qualified(expr: &Expr) -> Option<String> {
     // No known name has more parts.
-    (expr.depth <= 3).then(|| dotted_name(expr)).flatten()
+    if expr.depth > 3 {
+        return None;
+    }
+    dotted_name(expr)
 }
 
 fn no_overload(function: &str, is_member: bool, arguments: &[Type]) -> String {
@@ -144,15 +150,19 @@ impl Checker {
             let ty = self.variables.get(number).map_or(Type::Dyn, |(_, ty)| ty.clone());
             return Node { ty, kind: NodeKind::Variable(number) };
         }
+
         if let Some(ty) = type_named(name) {
             return Node { ty: Type::Meta(Arc::new(ty.clone())), kind: NodeKind::Type(ty) };
         }
+
         self.failed(at, format!("undeclared reference to '{name}' (in container '')"))
     }
 
     fn select(&mut self, expr: &Expr, operand: &Expr, field: &str, optional: bool) -> Node {
-        // Some variables have a dot in their name. That of a macro hides them.
-        if let (ExprKind::Name(first), false) = (&operand.kind, optional) {
+        // Some variables have a dot in their name. A macro's variable that is named like the first part hides them.
+        if let ExprKind::Name(first) = &operand.kind
+            && !optional
+        {
             let name = format!("{first}.{field}");
             let last = self
                 .variables
@@ -163,6 +173,7 @@ impl Checker {
                 return self.name(expr.at, &name);
             }
         }
+
         let is_variable = |name: &str| self.variables.iter().any(|(variable, _)| variable == name);
         if !optional
             && let Some(name) = qualified(expr)
@@ -171,6 +182,7 @@ impl Checker {
         {
             return Node { ty: Type::Meta(Arc::new(ty.clone())), kind: NodeKind::Type(ty) };
         }
+
         let operand = self.expr(operand);
         let is_optional = matches!(self.unknowns.shallow(&operand.ty), Type::Optional(_));
         let (selected, mut ty) = self.field(expr.at, &operand.ty, field);
@@ -186,11 +198,12 @@ impl Checker {
         if let Type::Optional(value) = &operand {
             operand = self.unknowns.shallow(value);
         }
+
         let unknown = |name: &str| Selected { name: name.into(), field: None };
         match &operand {
             Type::Object(declared) => match declared.field(name).map(|field| (&*field.key, &field.value)) {
                 Some((key, value)) => {
-                    let ty = Type::of(value);
+                    let ty = Type::from_declared(value);
                     (Selected { name: name.into(), field: Some((key.into(), Arc::clone(value))) }, ty)
                 }
                 None => {
@@ -217,18 +230,22 @@ impl Checker {
         let is_known = |name: &String| self.dialect == Dialect::Mutation || !name.starts_with("jsonpatch.");
         let full = full.filter(|name| is_known(name) && !signatures(name).is_empty());
         let (function, target) = full.as_deref().map_or((function, target), |name| (name, None));
+
         let is_format = function == "format";
         self.mixed += usize::from(is_format);
         let nodes: Vec<Node> = target.into_iter().chain(arguments).map(|argument| self.expr(argument)).collect();
         self.mixed -= usize::from(is_format);
+
         let known = signatures(function);
         if known.is_empty() {
             return self.failed(at, format!("undeclared reference to '{function}' (in container '')"));
         }
+
         let types: Vec<Type> = nodes.iter().map(|node| self.unknowns.resolve(&node.ty)).collect();
         let Some((call, ty)) = self.overload(known, target.is_some(), &types) else {
             return self.failed(at, no_overload(function, target.is_some(), &types));
         };
+
         let places = target.into_iter().chain(arguments).map(|argument| argument.at);
         let pattern = self.literals(call, function, &nodes, &places.collect::<Vec<_>>());
         if call == Call::KnownFormat {
@@ -245,6 +262,7 @@ impl Checker {
             if signature.is_member != is_member || signature.parameters.len() != arguments.len() {
                 continue;
             }
+
             let mark = self.unknowns.mark();
             let first = self.unknowns.add(4);
             let fits = signature.parameters.iter().zip(arguments).all(|(parameter, argument)| {
@@ -255,6 +273,7 @@ impl Checker {
                 let ty = unknowns.shallow(&Type::Unknown(first + number));
                 matches!(ty, Type::Unknown(_)) || test(&ty)
             };
+
             if !fits
                 || !is(&self.unknowns, COMPARABLE, Type::is_comparable)
                 || !is(&self.unknowns, SUMMABLE, Type::is_summable)
@@ -262,6 +281,7 @@ impl Checker {
                 self.unknowns.undo(mark);
                 continue;
             }
+
             let result = self.unknowns.resolve(&instance(&signature.result, first));
             match &mut found {
                 None => found = Some((signature.call, result)),
@@ -281,12 +301,13 @@ impl Checker {
         let number = usize::from(matches!(call, Call::Matches | Call::Find | Call::FindAll));
         let Some(Literal::Text(text)) = nodes.get(number).and_then(Node::literal) else { return None };
         let at = places.get(number).copied().unwrap_or_default();
+
         let mut pattern = None;
         let is_valid = match call {
             Call::Matches | Call::Find | Call::FindAll => {
                 if self.pattern_bytes <= PATTERN_BYTES_MAX {
                     pattern = Pattern::new(text).ok();
-                    // One that is refused may have taken as long as the largest.
+                    // A pattern that is refused may have taken as long to compile as the largest allowed one.
                     self.pattern_bytes += pattern.as_ref().map_or(PROGRAM_BYTES_MAX, Pattern::bytes);
                 }
                 if self.pattern_bytes > PATTERN_BYTES_MAX {
@@ -302,6 +323,7 @@ impl Checker {
             Call::ToTimestamp => time::parse_timestamp(text).is_some(),
             _ => return None,
         };
+
         if !is_valid {
             self.fail(at, format!("invalid {function} argument"));
         }
@@ -313,22 +335,25 @@ impl Checker {
         if self.unknowns.accepts(items, item) {
             return;
         }
+
         if self.mixed > 0 {
             if let Type::Unknown(number) = items {
                 self.unknowns.set_any(*number);
             }
             return;
         }
+
         let expected = self.unknowns.resolve(items);
         let found = self.unknowns.resolve(item);
         self.fail(at, format!("expected type '{expected}' but found '{found}'"));
     }
 
-    /// The type of an item. That of `?item` is the type within its optional value.
+    /// Returns the type of an item of a list or map. For `?item`, that is the type within the optional value.
     fn present(&mut self, ty: &Type, optional: bool, at: usize) -> Type {
         if !optional {
             return ty.clone();
         }
+
         let value = Type::Unknown(self.unknowns.add(1));
         if !self.unknowns.accepts(&Type::optional(value.clone()), ty) {
             let found = self.unknowns.resolve(ty);
@@ -346,6 +371,7 @@ impl Checker {
             self.join(&ty, &found, item.at);
             nodes.push((node, *optional));
         }
+
         let is_constant = nodes.iter().all(|(node, optional)| node.literal().is_some() && !optional);
         Node { ty: self.unknowns.resolve(&Type::list(ty)), kind: NodeKind::List { items: nodes, is_constant } }
     }
@@ -354,6 +380,7 @@ impl Checker {
         let first = self.unknowns.add(2);
         let keys = Type::Unknown(first);
         let values = Type::Unknown(first + 1);
+
         let mut nodes = Vec::with_capacity(entries.len());
         for (key, value, optional) in entries {
             let key_node = self.expr(key);
@@ -362,23 +389,28 @@ impl Checker {
                 self.fail(key.at, format!("unsupported key type: {key_type}"));
             }
             self.join(&keys, &key_type, key.at);
+
             let value_node = self.expr(value);
             let found = self.present(&value_node.ty, *optional, value.at);
             self.join(&values, &found, value.at);
             nodes.push((key_node, value_node, *optional));
         }
+
         Node { ty: self.unknowns.resolve(&Type::map(keys, values)), kind: NodeKind::Map(nodes) }
     }
 
-    /// It becomes a map. The fields of an `Object` are checked when it is merged into an object of some kind.
+    /// Checks a struct literal, which becomes a map. The fields of an `Object` are checked later, when it is merged
+    /// into an object of some kind.
     fn structure(&mut self, at: usize, name: &str, fields: &[(Expr, Expr, bool)]) -> Node {
         let is_patch = name == "JSONPatch";
         if self.dialect != Dialect::Mutation || !(is_patch || name.split('.').next() == Some("Object")) {
             return self.failed(at, format!("undeclared reference to '{name}' (in container '')"));
         }
+
         let mut nodes = Vec::with_capacity(fields.len());
         for (key, value, optional) in fields {
-            if let (ExprKind::Literal(Literal::Text(field)), true) = (&key.kind, is_patch)
+            if is_patch
+                && let ExprKind::Literal(Literal::Text(field)) = &key.kind
                 && !["op", "path", "from", "value"].contains(&&**field)
             {
                 self.fail(key.at, format!("undefined field '{field}'"));
@@ -387,6 +419,7 @@ impl Checker {
             self.present(&node.ty, *optional, value.at);
             nodes.push((self.expr(key), node, *optional));
         }
+
         Node { ty: Type::Dyn, kind: NodeKind::Map(nodes) }
     }
 
@@ -403,7 +436,7 @@ impl Checker {
         nodes
     }
 
-    /// The types of the variables of a macro.
+    /// Returns the types of the variables of a macro that iterates over `range`.
     fn iterated(&mut self, at: usize, fold: &Fold, range: &Type) -> Vec<Type> {
         let mut range = self.unknowns.resolve(range);
         if matches!(fold.kind, Macro::OptionalMap | Macro::OptionalFlatMap) {
@@ -413,10 +446,12 @@ impl Checker {
             }
             return vec![self.unknowns.resolve(&value)];
         }
+
         if matches!(range, Type::Unknown(_)) {
             self.unknowns.accepts(&range, &Type::Dyn);
             range = Type::Dyn;
         }
+
         let two = fold.variables.len() == 2;
         match range {
             Type::List(items) if two => vec![Type::Int, (*items).clone()],
@@ -440,11 +475,13 @@ impl Checker {
     fn fold(&mut self, at: usize, fold: &Fold) -> Node {
         let range = self.expr(&fold.range);
         let types = self.iterated(at, fold, &range.ty);
+
         let first = self.variables.len();
         self.variables.extend(fold.variables.iter().cloned().zip(types.iter().cloned()));
         let filter = fold.filter.as_ref().map(|filter| (filter.at, self.expr(filter)));
         let body = self.expr(&fold.body);
         self.variables.truncate(first);
+
         let found = self.unknowns.resolve(&body.ty);
         let operator = match fold.kind {
             Macro::All => Some("_&&_"),
@@ -465,6 +502,7 @@ impl Checker {
                 self.fail(at, message);
             }
         }
+
         let ty = match fold.kind {
             Macro::All | Macro::Exists | Macro::ExistsOne => Type::Bool,
             Macro::List => Type::list(found),
@@ -489,13 +527,14 @@ impl Checker {
                 self.unknowns.resolve(&range.ty)
             }
         };
+
         let filter = filter.map(|(_, node)| node);
         let variables = fold.variables.len();
         Node { ty, kind: NodeKind::Fold(Box::new(Loop { kind: fold.kind, range, first, variables, filter, body })) }
     }
 }
 
-/// A type of a signature, with its parameters numbered from `first`.
+/// Instantiates a type of a signature: numbers its type parameters from `first`.
 fn instance(ty: &Type, first: u32) -> Type {
     match ty {
         Type::Unknown(number) => Type::Unknown(first + number),
@@ -507,7 +546,7 @@ fn instance(ty: &Type, first: u32) -> Type {
     }
 }
 
-/// `format.uuid()` is short for `format.named('uuid').value()`.
+/// Expands a call such as `format.uuid()` to `format.named('uuid').value()`.
 fn known_format(function: &str) -> Node {
     let name = function.rsplit('.').next().unwrap_or_default();
     let name = Node { ty: Type::Text, kind: NodeKind::Literal(Literal::Text(name.into())) };
@@ -516,11 +555,12 @@ fn known_format(function: &str) -> Node {
     Node { ty: Type::Format, kind: call(Call::OptionalValue, true, found) }
 }
 
-/// Operators are separate from other calls because they run most often.
+/// Returns the node of a call. Operators get node kinds of their own because they run most often.
 fn operation(call: Call, is_member: bool, nodes: Vec<Node>, pattern: Option<Box<CallPattern>>) -> NodeKind {
     if is_member || pattern.is_some() {
         return NodeKind::Call { call, is_member, arguments: nodes, pattern };
     }
+
     let nodes = match call {
         Call::Choose => match <[Node; 3]>::try_from(nodes) {
             Ok(nodes) => return NodeKind::Choose(Box::new(nodes)),
@@ -528,6 +568,7 @@ fn operation(call: Call, is_member: bool, nodes: Vec<Node>, pattern: Option<Box<
         },
         _ => nodes,
     };
+
     if call.is_operator() {
         return match <[Node; 2]>::try_from(nodes) {
             Ok(nodes) => NodeKind::Binary(call, Box::new(nodes)),
@@ -537,5 +578,6 @@ fn operation(call: Call, is_member: bool, nodes: Vec<Node>, pattern: Option<Box<
             },
         };
     }
+
     NodeKind::Call { call, is_member, arguments: nodes, pattern }
 }

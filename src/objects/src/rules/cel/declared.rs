@@ -1,4 +1,5 @@
-//! [`Declared`]: the structure of a JSON value as expressions see it. Undeclared fields are not visible.
+//! [`Declared`]: the structure of a JSON value as CEL expressions see it, usually derived from a schema. Undeclared
+//! fields are not visible.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +35,7 @@ pub(crate) enum Shape {
         kind: ListType,
     },
     Map(Arc<Declared>),
-    /// By escaped name.
+    /// The fields of an object, by their escaped names.
     Object(BTreeMap<String, Field>),
 }
 
@@ -46,7 +47,8 @@ pub(crate) struct Field {
 }
 
 impl Shape {
-    /// An object with those of these fields whose names can be escaped. Of two with one name, the last counts.
+    /// Returns an object with those `fields` whose names can be escaped. If two fields have the same name, the last one
+    /// counts.
     pub(crate) fn object<'a>(fields: impl IntoIterator<Item = (&'a str, Arc<Declared>)>) -> Self {
         let field = |(key, value): (&str, _)| Some((escape(key)?, Field { key: key.into(), value }));
         Self::Object(fields.into_iter().filter_map(field).collect())
@@ -56,7 +58,7 @@ impl Shape {
 /// Words of the language that the parser does not take for identifiers.
 const WORDS: [&str; 4] = ["true", "false", "null", "in"];
 
-/// The name of a property in expressions. `None` if they cannot refer to it.
+/// Returns the name of a property in expressions, escaped as in Kubernetes. `None` if expressions cannot refer to it.
 pub(crate) fn escape(name: &str) -> Option<String> {
     if name.is_empty() || name.starts_with(|c: char| c.is_ascii_digit()) {
         return None;
@@ -64,6 +66,7 @@ pub(crate) fn escape(name: &str) -> Option<String> {
     if WORDS.contains(&name) || RESERVED.contains(&name) {
         return Some(format!("__{name}__"));
     }
+
     let mut escaped = String::with_capacity(name.len());
     let mut rest = name;
     while let Some(first) = rest.chars().next() {
@@ -81,10 +84,11 @@ pub(crate) fn escape(name: &str) -> Option<String> {
         }
         rest = rest.get(first.len_utf8()..).unwrap_or_default();
     }
+
     Some(escaped)
 }
 
-/// The name that [`escape`] has turned into `escaped`.
+/// Returns the name that [`escape`] has turned into `escaped`.
 pub(super) fn unescape(escaped: &str) -> String {
     const ESCAPES: [(&str, &str); 4] =
         [("__underscores__", "__"), ("__dot__", "."), ("__dash__", "-"), ("__slash__", "/")];
@@ -92,6 +96,7 @@ pub(super) fn unescape(escaped: &str) -> String {
     if let Some(word) = word.filter(|word| WORDS.contains(word) || RESERVED.contains(word)) {
         return word.to_owned();
     }
+
     let mut name = String::new();
     let mut rest = escaped.chars();
     loop {
@@ -138,7 +143,11 @@ impl Declared {
     /// A field by its name in an expression. Reserved words such as `namespace` need no escaping there.
     pub(super) fn field(&self, name: &str) -> Option<&Field> {
         let Shape::Object(fields) = &self.shape else { return None };
-        fields.get(name).or_else(|| fields.get(&escape(name).filter(|_| RESERVED.contains(&name))?))
+        let field = fields.get(name);
+        if field.is_none() && RESERVED.contains(&name) {
+            return fields.get(&escape(name)?);
+        }
+        field
     }
 
     /// The value of a property, by its name in JSON.

@@ -1,4 +1,4 @@
-//! Estimates the cost of an expression for the largest values that its variables can have.
+//! Estimates the cost of a CEL expression for the largest values that its variables can have.
 //!
 //! Expressions are refused if an estimate is too high, so estimates have to equal those of Kubernetes, including its
 //! quirks.
@@ -41,18 +41,18 @@ impl Size {
 /// Where in the schema a value comes from.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Place<'a> {
-    /// From nowhere: it was calculated.
+    /// The value was calculated, and has no place in the schema.
     None,
     At(&'a Declared),
     /// A key of a map. Its length is not limited, and not counted.
     Key,
-    /// Not declared.
+    /// The schema does not declare the value.
     Unknown,
 }
 
-/// What is known about the value of an expression.
+/// The estimate for an expression: its cost, and the size of its value as far as that is known.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Known<'a> {
+pub(super) struct Estimate<'a> {
     pub(super) cost: u64,
     pub(super) size: Option<Size>,
     /// The size of the items of a list, or the values of a map.
@@ -60,27 +60,27 @@ pub(super) struct Known<'a> {
     pub(super) place: Place<'a>,
 }
 
-impl Known<'_> {
+impl Estimate<'_> {
     pub(super) fn size(&self) -> Size {
         self.size.unwrap_or(Size::UNKNOWN)
     }
 }
 
 pub(super) struct Estimator<'a> {
-    /// The first variable.
+    /// The place of the first variable.
     root: Place<'a>,
-    variables: Vec<Known<'a>>,
+    variables: Vec<Estimate<'a>>,
 }
 
-/// The maximum cost of an expression whose variables are declared like this.
+/// Returns the maximum cost of an expression whose variables have these declarations.
 pub(crate) fn estimate(node: &Node, variables: &[&Declared]) -> u64 {
     let root = variables.first().map_or(Place::Unknown, |first| Place::At(first));
-    let variables = variables.iter().map(|one| Known { cost: 0, size: None, elements: None, place: Place::At(one) });
+    let variables = variables.iter().map(|one| Estimate { cost: 0, size: None, elements: None, place: Place::At(one) });
     Estimator { root, variables: variables.collect() }.node(node).cost
 }
 
 impl<'a> Estimator<'a> {
-    /// The place of a part of a value. Like Kubernetes, treats a part of a calculated value as the root.
+    /// Returns the place of a part of a value. Like Kubernetes, treats a part of a calculated value as the root.
     fn below(&self, place: Place<'a>, part: impl FnOnce(&'a Declared) -> Place<'a>) -> Place<'a> {
         match place {
             Place::None => self.root,
@@ -94,7 +94,7 @@ impl<'a> Estimator<'a> {
     }
 
     /// Finds the size of a value whose cost is known.
-    pub(super) fn sized(&self, mut known: Known<'a>, ty: &Type) -> Known<'a> {
+    pub(super) fn sized(&self, mut known: Estimate<'a>, ty: &Type) -> Estimate<'a> {
         if known.size.is_none() {
             known.size = match known.place {
                 Place::At(declared) => Some(Size { min: 0, max: declared.size_max }),
@@ -105,21 +105,21 @@ impl<'a> Estimator<'a> {
         known
     }
 
-    pub(super) fn node(&mut self, node: &Node) -> Known<'a> {
+    pub(super) fn node(&mut self, node: &Node) -> Estimate<'a> {
         let known = self.unsized_node(node);
         self.sized(known, &node.ty)
     }
 
-    fn unsized_node(&mut self, node: &Node) -> Known<'a> {
-        let made = |cost: u64| Known { cost, size: None, elements: None, place: Place::None };
+    fn unsized_node(&mut self, node: &Node) -> Estimate<'a> {
+        let made = |cost: u64| Estimate { cost, size: None, elements: None, place: Place::None };
         match &node.kind {
-            NodeKind::Literal(literal) => Known { size: Some(literal_size(literal)), ..made(0) },
+            NodeKind::Literal(literal) => Estimate { size: Some(literal_size(literal)), ..made(0) },
             NodeKind::Variable(number) => {
                 let known = self.variables.get(*number).copied().unwrap_or_else(|| made(0));
-                Known { cost: 1, ..known }
+                Estimate { cost: 1, ..known }
             }
             // Kubernetes sizes every name like the first variable.
-            NodeKind::Type(_) => Known { place: self.root, ..made(1) },
+            NodeKind::Type(_) => Estimate { place: self.root, ..made(1) },
             NodeKind::Select { operand, field, optional } => {
                 let inner = self.node(operand);
                 let counts = *optional || matches!(operand.ty, Type::Map(..) | Type::Object(_) | Type::Unknown(_));
@@ -127,7 +127,7 @@ impl<'a> Estimator<'a> {
                     declared.field(&field.name).map_or(Place::Unknown, |field| Place::At(&field.value))
                 });
                 let place = if *optional { Place::None } else { place };
-                Known { place, ..made(inner.cost.saturating_add(counts.into())) }
+                Estimate { place, ..made(inner.cost.saturating_add(counts.into())) }
             }
             NodeKind::Has { operand, .. } => made(self.node(operand).cost),
             NodeKind::List { items, .. } => {
@@ -138,8 +138,9 @@ impl<'a> Estimator<'a> {
                     cost = cost.saturating_add(item.cost);
                     elements = Some(elements.map_or_else(|| item.size(), |elements| elements.or(item.size())));
                 }
+
                 let elements = Some(elements.unwrap_or(Size::exactly(0)));
-                Known { size: Some(Size::exactly(items.len() as u64)), elements, ..made(cost) }
+                Estimate { size: Some(Size::exactly(items.len() as u64)), elements, ..made(cost) }
             }
             NodeKind::Map(entries) => {
                 let mut cost = 30_u64;
@@ -150,8 +151,9 @@ impl<'a> Estimator<'a> {
                     cost = cost.saturating_add(key.cost).saturating_add(value.cost);
                     elements = Some(elements.map_or_else(|| value.size(), |elements| elements.or(value.size())));
                 }
+
                 let elements = Some(elements.unwrap_or(Size::exactly(0)));
-                Known { size: Some(Size::exactly(entries.len() as u64)), elements, ..made(cost) }
+                Estimate { size: Some(Size::exactly(entries.len() as u64)), elements, ..made(cost) }
             }
             NodeKind::And(terms) | NodeKind::Or(terms) => {
                 made(terms.iter().fold(0, |cost, term| self.node(term).cost.saturating_add(cost)))
@@ -161,7 +163,7 @@ impl<'a> Estimator<'a> {
                 let condition = self.node(condition);
                 let yes = self.node(yes);
                 let no = self.node(no);
-                Known {
+                Estimate {
                     size: Some(yes.size().or(no.size())),
                     elements: yes.elements.zip(no.elements).map(|(yes, no)| yes.or(no)),
                     ..made(condition.cost.saturating_add(yes.cost.max(no.cost)))
@@ -174,19 +176,20 @@ impl<'a> Estimator<'a> {
         }
     }
 
-    fn call(&mut self, function: Call, is_member: bool, arguments: &[Node]) -> Known<'a> {
-        let known: Vec<Known<'a>> = arguments.iter().map(|argument| self.node(argument)).collect();
+    fn call(&mut self, function: Call, is_member: bool, arguments: &[Node]) -> Estimate<'a> {
+        let known: Vec<Estimate<'a>> = arguments.iter().map(|argument| self.node(argument)).collect();
         let parts = known.iter().fold(0_u64, |cost, argument| cost.saturating_add(argument.cost));
         let result = call(self, function, is_member, arguments, &known);
-        Known { cost: result.cost.saturating_add(parts), ..result }
+        Estimate { cost: result.cost.saturating_add(parts), ..result }
     }
 
-    /// Sets what is known about the variables of a macro for each item of `range`.
-    fn bind(&mut self, fold: &Loop, range: &Known<'a>) {
+    /// Sets the estimates of the variables of a macro that iterates over `range`.
+    fn bind(&mut self, fold: &Loop, range: &Estimate<'a>) {
         let is_map = matches!(fold.range.ty, Type::Map(..));
-        let variable = |place| Known { cost: 0, size: None, elements: None, place };
+        let variable = |place| Estimate { cost: 0, size: None, elements: None, place };
         let key = variable(self.below(range.place, |_| if is_map { Place::Key } else { Place::Unknown }));
         let value = variable(self.element(range.place));
+
         self.variables.truncate(fold.first);
         match fold.variables {
             2 => self.variables.extend([key, value]),
@@ -195,20 +198,22 @@ impl<'a> Estimator<'a> {
         }
     }
 
-    fn fold(&mut self, fold: &Loop) -> Known<'a> {
+    fn fold(&mut self, fold: &Loop) -> Estimate<'a> {
         let range = self.node(&fold.range);
         if matches!(fold.kind, Macro::OptionalMap | Macro::OptionalFlatMap) {
-            let value = Known { cost: 0, size: None, elements: None, place: Place::Unknown };
+            let value = Estimate { cost: 0, size: None, elements: None, place: Place::Unknown };
             self.variables.truncate(fold.first);
             self.variables.push(value);
             let body = self.node(&fold.body);
             // The optional value is evaluated twice.
             let cost = range.cost.saturating_mul(2).saturating_add(body.cost).saturating_add(13);
-            return Known { cost, size: None, elements: None, place: Place::None };
+            return Estimate { cost, size: None, elements: None, place: Place::None };
         }
+
         self.bind(fold, &range);
         let filter = fold.filter.as_ref().map_or(0, |filter| self.node(filter).cost);
         let body = self.node(&fold.body);
+
         // The cost of the macro itself: once, and for each item.
         let (once, each) = match fold.kind {
             Macro::All => (1, 3),
@@ -218,6 +223,7 @@ impl<'a> Estimator<'a> {
             Macro::TransformMapEntry => (31, 2),
             _ => (11, 12),
         };
+
         let count = range.size();
         let step = filter.saturating_add(body.cost).saturating_add(each);
         let mut cost = range.cost.saturating_add(once).saturating_add(count.max.saturating_mul(step));
@@ -225,12 +231,13 @@ impl<'a> Estimator<'a> {
             let pairs = count.max.saturating_mul(count.max);
             cost = cost.saturating_add(pairs.saturating_mul(2)).saturating_add(22);
         }
+
         let is_container = !matches!(fold.kind, Macro::All | Macro::Exists | Macro::ExistsOne);
         let elements = if fold.kind == Macro::SortBy { range.elements } else { Some(Size { min: 0, ..body.size() }) };
-        Known {
+        Estimate {
             cost,
             size: Some(if is_container { count } else { Size::ONE }),
-            elements: elements.filter(|_| matches!(fold.kind, Macro::List | Macro::SortBy)),
+            elements: if matches!(fold.kind, Macro::List | Macro::SortBy) { elements } else { None },
             place: Place::None,
         }
     }

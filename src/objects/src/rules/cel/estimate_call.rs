@@ -1,6 +1,6 @@
-//! Estimates the cost of function calls, and the size of their results.
+//! Estimates the cost of calls of CEL functions and the size of their results, with the formulas of Kubernetes.
 
-use super::estimate::{Estimator, Known, Place, Size};
+use super::estimate::{Estimate, Estimator, Place, Size};
 use super::functions::Call;
 use super::program::Node;
 use super::syntax::Literal;
@@ -28,21 +28,23 @@ const fn is_text(ty: &Type) -> bool {
     matches!(ty, Type::Text | Type::Bytes | Type::Dyn | Type::Unknown(_))
 }
 
-/// The cost of a call without that of its arguments, and what is known about the result.
+/// Returns the cost of a call without the cost of its arguments, and the size of its result.
 pub(super) fn call<'a>(
     estimator: &Estimator<'a>,
     call: Call,
     is_member: bool,
     nodes: &[Node],
-    arguments: &[Known<'a>],
-) -> Known<'a> {
-    let size = |number: usize| arguments.get(number).map_or(Size::UNKNOWN, Known::size);
+    arguments: &[Estimate<'a>],
+) -> Estimate<'a> {
+    let size = |number: usize| arguments.get(number).map_or(Size::UNKNOWN, Estimate::size);
     let ty = |number: usize| nodes.get(number).map_or(&Type::Dyn, |node| &node.ty);
-    let sized = |cost: u64, size: Option<Size>| Known { cost, size, elements: None, place: Place::None };
+    let sized = |cost: u64, size: Option<Size>| Estimate { cost, size, elements: None, place: Place::None };
     let plain = |cost: u64| sized(cost, None);
     let list = |steps: u64, size: Size| sized(steps.saturating_add(11), Some(size));
+
     let first = size(0);
     let second = size(1);
+
     match call {
         Call::Equal | Call::NotEqual => match ty(0) {
             Type::Quantity | Type::Ip | Type::Cidr | Type::Semver | Type::Url => plain(1),
@@ -58,7 +60,7 @@ pub(super) fn call<'a>(
             Type::List(_) => {
                 let elements = arguments.first().and_then(|known| known.elements);
                 let elements = elements.zip(arguments.get(1).and_then(|known| known.elements)).map(|(a, b)| a.or(b));
-                Known { elements, ..sized(1, Some(first.plus(second))) }
+                Estimate { elements, ..sized(1, Some(first.plus(second))) }
             }
             a if is_text(a) && is_text(ty(1)) => sized(tenth(first.plus(second).max).max(1), Some(first.plus(second))),
             _ => plain(1),
@@ -71,16 +73,16 @@ pub(super) fn call<'a>(
             let Some(container) = arguments.first() else { return plain(1) };
             let place =
                 if matches!(ty(0), Type::Optional(_)) { Place::None } else { estimator.element(container.place) };
-            Known { size: container.elements, place, ..plain(1) }
+            Estimate { size: container.elements, place, ..plain(1) }
         }
-        Call::ToDyn => arguments.first().map_or_else(|| plain(1), |known| Known { cost: 1, ..*known }),
+        Call::ToDyn => arguments.first().map_or_else(|| plain(1), |known| Estimate { cost: 1, ..*known }),
         Call::ToBytes if matches!(ty(0), Type::Text) => {
             sized(tenth(first.max), Some(Size { min: first.min, max: first.max.saturating_mul(4) }))
         }
         Call::ToText if matches!(ty(0), Type::Bytes) => {
             sized(tenth(first.max), Some(Size { min: first.min / 4, max: first.max }))
         }
-        // It may be bytes, whose size is known.
+        // A `dyn` value may be bytes, whose size is known.
         Call::ToText if matches!(ty(0), Type::Dyn) => sized(1, Some(Size { min: 0, ..first })),
         Call::StartsWith | Call::EndsWith => plain(tenth(second.max)),
         Call::Contains => plain(tenth(first.max).saturating_mul(tenth(second.max))),
@@ -154,7 +156,7 @@ const fn doubled(size: u64) -> u64 {
 }
 
 /// The size of the items of a list that the schema declares.
-fn element_size(list: Option<&Known<'_>>) -> Size {
+fn element_size(list: Option<&Estimate<'_>>) -> Size {
     match list.map(|list| list.place) {
         Some(Place::At(declared)) => {
             declared.elements().map_or(Size::UNKNOWN, |items| Size { min: 0, max: items.size_max })
@@ -163,7 +165,7 @@ fn element_size(list: Option<&Known<'_>>) -> Size {
     }
 }
 
-/// The size of a text after replacements.
+/// Returns the size of `text` after `old` is replaced by `new`.
 fn replaced(text: Size, old: Size, new: Size) -> Size {
     let (count, kept) = if old.min == 0 {
         // The replacement is inserted around every character.
@@ -174,6 +176,7 @@ fn replaced(text: Size, old: Size, new: Size) -> Size {
         (text.max.div_ceil(old.min), 0)
     };
     let max = count.saturating_mul(new.max).saturating_add(kept);
+
     let (count, kept) = if old.max == 0 {
         (text.min.saturating_add(1), text.min)
     } else if old.max <= new.min {

@@ -1,4 +1,4 @@
-//! [`Evaluation`] runs programs and charges for every step.
+//! [`Evaluation`]: the tree-walking interpreter of CEL programs. It charges every step to a [`Meter`].
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -25,9 +25,9 @@ const MAP_COST: u64 = 30;
 
 pub(crate) struct Evaluation<'a> {
     pub(crate) meter: Meter,
-    /// Those of the program, then those of macros.
+    /// The values of the program's variables, followed by the variables of the running macros.
     variables: Vec<Val<'a>>,
-    /// Variables whose own expression has failed. Only reading them is an error.
+    /// The variables whose own expression has failed. That is an error only if they are read.
     failed: BTreeMap<usize, Failure>,
     pub(super) authorize: Option<&'a dyn Fn(&AccessCheck) -> Decision>,
     pub(crate) searches: Searches<'a>,
@@ -39,7 +39,7 @@ pub(crate) struct Evaluation<'a> {
 }
 
 impl<'a> Evaluation<'a> {
-    /// All evaluations with these values share `limit` units.
+    /// Creates an evaluation over these values of the variables. All its runs share the cost `limit`.
     pub(crate) fn new(variables: Vec<Val<'a>>, limit: u64) -> Self {
         Self {
             meter: Meter::new(limit),
@@ -56,7 +56,10 @@ impl<'a> Evaluation<'a> {
     pub(super) fn set_variable(&mut self, number: usize, outcome: Outcome<'a>) {
         match (outcome, self.variables.get_mut(number)) {
             (Ok(value), Some(variable)) => *variable = value,
-            (outcome, _) => self.failed.extend(outcome.err().map(|failure| (number, failure))),
+            (Ok(_), None) => {}
+            (Err(failure), _) => {
+                self.failed.insert(number, failure);
+            }
         }
     }
 
@@ -67,8 +70,8 @@ impl<'a> Evaluation<'a> {
         }
         match &node.kind {
             NodeKind::Literal(literal) => {
-                // Free in Kubernetes. Charged here, so that even an expression with nothing but literals reaches the
-                // limit.
+                // A literal is free in Kubernetes. It is charged here, so that even an expression with nothing but
+                // literals reaches the limit.
                 self.meter.work(1)?;
                 Ok(value_of(literal))
             }
@@ -100,11 +103,13 @@ impl<'a> Evaluation<'a> {
     fn select(&mut self, operand: &'a Node, field: &'a Selected, optional: bool) -> Outcome<'a> {
         let operand = self.run(operand)?;
         self.meter.charge(1)?;
+
         let (operand, optional) = match operand {
             Val::Optional(None) => return Ok(Val::Optional(None)),
             Val::Optional(Some(value)) => ((*value).clone(), true),
             operand => (operand, optional),
         };
+
         match find(&operand, field, self.unescapes_keys)? {
             Some(found @ Val::Optional(_)) if optional => Ok(found),
             found if optional => Ok(Val::optional(found)),
@@ -128,6 +133,7 @@ impl<'a> Evaluation<'a> {
             self.meter.charge(LIST_COST)?;
         }
         self.meter.allocate_items(items.len())?;
+
         let mut values = Vec::with_capacity(items.len());
         for (item, optional) in items {
             match self.run(item)? {
@@ -135,12 +141,14 @@ impl<'a> Evaluation<'a> {
                 value => values.push(value),
             }
         }
+
         Ok(Val::list(values))
     }
 
     fn map(&mut self, entries: &'a [(Node, Node, bool)]) -> Outcome<'a> {
         self.meter.charge(MAP_COST)?;
         self.meter.allocate_items(2 * entries.len())?;
+
         let mut values = Vec::with_capacity(entries.len());
         for (key, value, optional) in entries {
             let key = self.run(key)?;
@@ -149,10 +157,11 @@ impl<'a> Evaluation<'a> {
                 value => values.push((key, value)),
             }
         }
+
         sorted_map(values)
     }
 
-    /// `&&` and `||`: the first term with the value `decisive` decides, even if others have errors.
+    /// Evaluates `&&` or `||`: the first term with the value `decisive` decides, even if other terms have errors.
     fn decide(&mut self, terms: &'a [Node], decisive: bool) -> Outcome<'a> {
         let mut failure = None;
         for term in terms {
@@ -161,9 +170,12 @@ impl<'a> Evaluation<'a> {
                 return Ok(Val::Bool(decisive));
             }
         }
+
         failure.map_or(Ok(Val::Bool(!decisive)), Err)
     }
 
+    /// Whether the outcome of a term is `decisive`. Keeps the first error in `failure`, for the case that no term
+    /// decides.
     fn decides(
         &mut self,
         outcome: Outcome<'a>,
@@ -176,6 +188,7 @@ impl<'a> Evaluation<'a> {
             Err(Failure::Limit) => return Err(Failure::Limit),
             Err(error) => error,
         };
+
         self.meter.catch()?;
         failure.get_or_insert(error);
         Ok(false)
@@ -202,11 +215,12 @@ impl<'a> Evaluation<'a> {
         if let (Call::In, NodeKind::List { items, is_constant: true }) = (call, &second.kind) {
             return self.is_one_of(&a, items);
         }
+
         let b = self.run(second)?;
         operators::binary(call, &a, &b, &mut self.meter)
     }
 
-    /// `value in [...]` with literals only, which is common for enumerations.
+    /// Evaluates `value in [...]` for a list of only literals, which is common for enumerations.
     fn is_one_of(&mut self, value: &Val<'a>, items: &'a [(Node, bool)]) -> Outcome<'a> {
         for (item, _) in items {
             if let Some(literal) = item.literal()
@@ -220,7 +234,7 @@ impl<'a> Evaluation<'a> {
 
     fn call(&mut self, node: &'a Node) -> Outcome<'a> {
         let NodeKind::Call { call, arguments, pattern, .. } = &node.kind else { return Err(Failure::NoOverload) };
-        // These do not need their second argument if the first has a value.
+        // `or` and `orValue` do not evaluate their second argument if the first has a value.
         if let (Call::OptionalOr | Call::OptionalOrValue, [first, second]) = (call, arguments.as_slice()) {
             let Val::Optional(value) = self.run(first)? else { return Err(Failure::NoOverload) };
             self.meter.charge(1)?;
@@ -230,10 +244,12 @@ impl<'a> Evaluation<'a> {
                 None => self.run(second),
             };
         }
+
         let mut values = [const { Val::Null }; 4];
         for (value, argument) in values.iter_mut().zip(arguments) {
             *value = self.run(argument)?;
         }
+
         let values = values.get(..arguments.len()).ok_or(Failure::NoOverload)?;
         calls::call(self, *call, values, pattern.as_deref())
     }
@@ -255,6 +271,7 @@ impl<'a> Evaluation<'a> {
             }
             _ => {}
         }
+
         self.meter.charge(1)?;
         match fold.kind {
             Macro::All => self.quantify(fold, &range, false),
@@ -295,6 +312,7 @@ impl<'a> Evaluation<'a> {
             }
             return Ok(());
         }
+
         self.meter.allocate_items(range.size())?;
         self.meter.work(range.size() as u64)?;
         for key in range.keys().ok_or(Failure::NoOverload)? {
@@ -307,7 +325,7 @@ impl<'a> Evaluation<'a> {
         Ok(())
     }
 
-    /// `all` and `exists`.
+    /// Evaluates the macro `exists` if `decisive` is true, and `all` otherwise.
     fn quantify(&mut self, fold: &'a Loop, range: &Val<'a>, decisive: bool) -> Outcome<'a> {
         let mut failure = None;
         let mut decided = false;
@@ -317,6 +335,7 @@ impl<'a> Evaluation<'a> {
             decided = this.decides(outcome, decisive, &mut failure)?;
             Ok(decided)
         })?;
+
         match failure {
             Some(failure) if !decided => Err(failure),
             _ => Ok(Val::Bool(decided == decisive)),
@@ -331,6 +350,7 @@ impl<'a> Evaluation<'a> {
             this.meter.charge(if found { 2 } else { 0 })?;
             Ok(false)
         })?;
+
         self.meter.charge(1)?;
         Ok(Val::Bool(count == 1))
     }
@@ -342,7 +362,7 @@ impl<'a> Evaluation<'a> {
         Ok(kept)
     }
 
-    /// The values of the body for all items that the filter accepts.
+    /// Returns the values of the macro's body for all items that its filter accepts.
     fn collect(&mut self, fold: &'a Loop, range: &Val<'a>) -> Result<Vec<Val<'a>>, Failure> {
         self.meter.charge(LIST_COST)?;
         let mut values = Vec::new();
@@ -351,6 +371,7 @@ impl<'a> Evaluation<'a> {
                 this.meter.charge(1)?;
                 return Ok(false);
             }
+
             this.meter.charge(LIST_COST + 2)?;
             // Twice the size of an item, because a growing list is copied from time to time.
             this.meter.allocate_items(2)?;
@@ -368,6 +389,7 @@ impl<'a> Evaluation<'a> {
                 this.meter.charge(1)?;
                 return Ok(false);
             }
+
             this.meter.charge(3)?;
             this.meter.allocate_items(4)?;
             let value = this.run(&fold.body)?;
@@ -375,6 +397,7 @@ impl<'a> Evaluation<'a> {
                 entries.push((key.clone(), value));
                 return Ok(false);
             }
+
             this.meter.allocate_items(4 * value.size())?;
             this.meter.work(value.size() as u64)?;
             for key in value.keys().ok_or(Failure::NoOverload)? {
@@ -405,14 +428,16 @@ fn find<'a>(operand: &Val<'a>, field: &'a Selected, unescapes: bool) -> Result<O
         let map: &'a Map<String, Value> = map;
         return map.get(&**key).filter(|value| !value.is_null()).map(|value| read(value, declared)).transpose();
     }
+
     match operand.entry(&Val::Text(&field.name))? {
-        None if unescapes && field.name.contains("__") => operand.entry(&Val::Made(unescape(&field.name).into())),
+        None if unescapes && field.name.contains("__") => operand.entry(&Val::OwnedText(unescape(&field.name).into())),
         found => Ok(found),
     }
 }
 
 fn sorted_map<'a>(mut entries: Vec<(Val<'a>, Val<'a>)>) -> Outcome<'a> {
     entries.sort_by(|(a, _), (b, _)| key_order(a, b));
+
     let count = entries.len();
     entries.dedup_by(|(a, _), (b, _)| key_order(a, b).is_eq());
     if entries.len() < count {

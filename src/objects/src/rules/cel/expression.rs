@@ -12,7 +12,7 @@ use super::program::{Node, NodeKind, Program};
 use super::types::Type;
 use super::value::{Val, key_order, read};
 
-/// What is known about a variable when an expression is compiled.
+/// The type of a variable when an expression is compiled.
 #[derive(Clone, Debug)]
 pub enum Variable {
     /// Any JSON value, or null.
@@ -28,7 +28,7 @@ impl Variable {
         match self {
             Self::Any => Type::Dyn,
             Self::Map => Type::map(Type::Text, Type::Dyn),
-            Self::Declared(declared) => Type::of(declared),
+            Self::Declared(declared) => Type::from_declared(declared),
         }
     }
 
@@ -47,7 +47,7 @@ pub(super) enum Numbers {
     Doubles,
 }
 
-/// What an expression has to return.
+/// The type that an expression has to return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Returns {
     /// True or false.
@@ -71,6 +71,7 @@ impl Expression {
     pub fn compile(text: &str, variables: &[(&'static str, Variable)], returns: Returns) -> Result<Self, String> {
         let types: Vec<_> = variables.iter().map(|(name, variable)| (*name, variable.ty())).collect();
         let root = Program::compile(text, &types).map_err(|errors| format!("compilation failed: {errors}"))?.root;
+
         let (is_valid, expected) = match returns {
             Returns::Condition => (matches!(root.ty, Type::Bool), "bool"),
             Returns::Texts => {
@@ -80,6 +81,7 @@ impl Expression {
         if !is_valid {
             return Err(format!("must evaluate to {expected}"));
         }
+
         Ok(Self { root, variables: variables.to_vec() })
     }
 
@@ -90,7 +92,8 @@ impl Expression {
         number.is_some_and(|number| selects(&self.root, number, field))
     }
 
-    /// The result for a value of each variable, in their order: a boolean, text, a list of texts, or null.
+    /// Returns the result for `values`, one for each variable in their order: a boolean, text, a list of texts, or
+    /// null.
     ///
     /// # Errors
     /// When the expression fails, has too much to do, or returns something else.
@@ -98,11 +101,14 @@ impl Expression {
         if values.len() != self.variables.len() {
             return Err(format!("it has {} variables, but got {} values", self.variables.len(), values.len()));
         }
-        // Numbers in claims are doubles in Kubernetes, and were integers in earlier releases. Both kinds of rules work.
+
+        // Numbers in the claims of a token are doubles in Kubernetes, and were integers in earlier releases. So the
+        // expression is tried with both, and rules written for either work.
         let outcome = match self.run(values, Numbers::Integers) {
             Err(Failure::Error(_) | Failure::NoOverload) => self.run(values, Numbers::Doubles),
             outcome => outcome,
         };
+
         match outcome {
             Ok(value) => result(&value).ok_or_else(|| format!("it returned a {}", value.type_name())),
             Err(Failure::Limit) => Err("actual cost limit exceeded".to_owned()),
@@ -119,15 +125,16 @@ impl Expression {
     }
 }
 
-/// A JSON value whose type is not declared. Its depth is limited where it was parsed.
+/// Converts a JSON value whose type is not declared. The recursion is bounded, since the value's depth was limited when
+/// it was parsed.
 pub(super) fn any(value: &Value, numbers: Numbers) -> Val<'_> {
     match value {
         Value::Null => Val::Null,
         Value::Bool(value) => Val::Bool(*value),
-        Value::Number(number) => number
-            .as_i64()
-            .filter(|_| numbers == Numbers::Integers)
-            .map_or_else(|| Val::Double(number.as_f64().unwrap_or(f64::NAN)), Val::Int),
+        Value::Number(number) => match number.as_i64() {
+            Some(whole) if numbers == Numbers::Integers => Val::Int(whole),
+            _ => Val::Double(number.as_f64().unwrap_or(f64::NAN)),
+        },
         Value::String(text) => Val::Text(text),
         Value::Array(items) => Val::list(items.iter().map(|item| any(item, numbers)).collect()),
         Value::Object(map) => {
@@ -184,7 +191,7 @@ mod tests {
         Expression::compile(text, &[("claims", Variable::Map)], returns)
     }
 
-    fn of_claims(text: &str, returns: Returns) -> Result<Value, String> {
+    fn evaluate_on_claims(text: &str, returns: Returns) -> Result<Value, String> {
         over_claims(text, returns)?.evaluate(&[&claims()])
     }
 
@@ -199,12 +206,13 @@ mod tests {
         Expression::compile(text, &[user()], Returns::Condition)
     }
 
-    /// Variables keep their values beside those of macros, which may hide them.
+    /// Variables keep their values beside the variables of macros, which may hide them.
     #[test]
     fn there_may_be_any_number_of_variables() {
         let variables = [("object", Variable::Any), ("oldObject", Variable::Any), ("claims", Variable::Map), user()];
         let values = [&json!({"size": 3}), &Value::Null, &claims(), &json!({"username": "ada", "groups": ["ops"]})];
         let compile = |text| Expression::compile(text, &variables, Returns::Condition).expect(text);
+
         for text in [
             "oldObject == null && object.size == 3",
             "user.groups.all(group, claims.roles.exists(role, role == group && object.size > 2))",
@@ -212,10 +220,12 @@ mod tests {
         ] {
             assert_eq!(compile(text).evaluate(&values), Ok(json!(true)), "{text}");
         }
+
         let expression = compile("claims.sub == user.uid");
         assert!(expression.refers_to("user", "uid"));
         assert!(!expression.refers_to("claims", "uid"));
         assert_eq!(expression.evaluate(&values[..2]), Err("it has 4 variables, but got 2 values".into()));
+
         let constant = Expression::compile("[1, 2].exists(x, x > 1)", &[], Returns::Condition).expect("valid");
         assert_eq!(constant.evaluate(&[]), Ok(json!(true)));
     }
@@ -235,8 +245,9 @@ mod tests {
             "claims.kubernetes__dot__io.namespace == 'shop'",
             "has(claims.kubernetes__dot__io) && !has(claims.other__dot__io)",
         ] {
-            assert_eq!(of_claims(condition, Returns::Condition), Ok(json!(true)), "{condition}");
+            assert_eq!(evaluate_on_claims(condition, Returns::Condition), Ok(json!(true)), "{condition}");
         }
+
         for (text, value) in [
             ("claims.email.split('@')[0]", json!("ada")),
             ("'team:' + claims.nested.team", json!("team:core")),
@@ -245,18 +256,19 @@ mod tests {
             ("claims.?groups.orValue([])", json!([])),
             ("claims.nothing", json!(null)),
         ] {
-            assert_eq!(of_claims(text, Returns::Texts), Ok(value), "{text}");
+            assert_eq!(evaluate_on_claims(text, Returns::Texts), Ok(value), "{text}");
         }
+
         for (text, why) in [
             ("claims.missing", "no such key: missing"),
             ("claims.exp", "it returned a int"),
             ("claims.roles.map(a, claims.roles.map(b, 'x'))", "it returned a list"),
         ] {
-            assert_eq!(of_claims(text, Returns::Texts), Err(why.into()), "{text}");
+            assert_eq!(evaluate_on_claims(text, Returns::Texts), Err(why.into()), "{text}");
         }
     }
 
-    /// What cannot work is refused before the first evaluation.
+    /// An expression that cannot work is refused before the first evaluation.
     #[test]
     fn invalid_expressions_are_refused() {
         let refused = |text, returns| over_claims(text, returns).expect_err(text);
@@ -293,6 +305,7 @@ mod tests {
         ] {
             assert!(refers(text), "{text}");
         }
+
         for text in ["'claims.email'", "claims.sub", "claims.nested.email", "claims.roles.map(email, email)"] {
             assert!(!refers(text), "{text}");
         }

@@ -1,4 +1,4 @@
-//! `string.format([...])`, and the conversion of values to text.
+//! The CEL function `string.format([...])`, and the conversion of values to text.
 
 use std::fmt::Write as _;
 use std::rc::Rc;
@@ -14,30 +14,35 @@ const PRECISION_MAX: usize = 100;
 
 pub(super) fn format<'a>(format: &str, arguments: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
     meter.scan(format.len())?;
+
     let mut out = String::new();
     let mut number = 0;
     let mut rest = format;
     while let Some((before, after)) = rest.split_once('%') {
         meter.allocate(2 * before.len())?;
         out.push_str(before);
+
         if let Some(after) = after.strip_prefix('%') {
             out.push('%');
             rest = after;
             continue;
         }
+
         let (precision, after) = precision(after)?;
         let clause = after.chars().next().ok_or(Failure::text("unexpected end of string"))?;
         rest = after.get(clause.len_utf8()..).unwrap_or_default();
+
         let value = arguments.item(number).ok_or_else(|| Failure::from(format!("index {number} out of range")))??;
         number += 1;
         clause_text(clause, precision, &value, &mut out, meter)?;
     }
+
     meter.allocate(2 * rest.len() + out.len())?;
     out.push_str(rest);
-    Ok(Val::Made(Rc::from(out)))
+    Ok(Val::OwnedText(Rc::from(out)))
 }
 
-/// The precision in `%.3f`.
+/// Parses the precision of a clause such as `%.3f`, and returns it with the text after it. The default is 6.
 fn precision(text: &str) -> Result<(usize, &str), Failure> {
     let Some(digits) = text.strip_prefix('.') else { return Ok((6, text)) };
     let end = digits.find(|c: char| !c.is_ascii_digit()).unwrap_or(digits.len());
@@ -57,6 +62,7 @@ fn clause_text(
 ) -> Result<(), Failure> {
     // No number is longer than this, whatever its precision.
     meter.allocate(512)?;
+
     let wrong = || Failure::from(format!("error during formatting: type {} is not for %{clause}", value.type_name()));
     let _ = match (clause, value) {
         ('s', _) => return show(value, out, meter),
@@ -87,6 +93,7 @@ fn clause_text(
                 Val::Bytes(bytes) => &**bytes,
                 value => value.text().ok_or_else(wrong)?.as_bytes(),
             };
+
             meter.scan(bytes.len())?;
             meter.allocate(4 * bytes.len())?;
             for byte in bytes {
@@ -112,12 +119,14 @@ pub(super) fn show(value: &Val<'_>, out: &mut String, meter: &mut Meter) -> Resu
         out.push_str(text);
         Ok(())
     };
+
     if let Some(text) = value.text() {
         return push(text);
     }
     if let Some(ty) = value.as_type() {
         return push(ty);
     }
+
     match value {
         Val::Null => push("null"),
         Val::Bool(value) => push(&value.to_string()),
@@ -162,13 +171,14 @@ pub(super) fn show(value: &Val<'_>, out: &mut String, meter: &mut Meter) -> Resu
 /// Appends a part of a list or map as it would be written in an expression.
 fn show_literal(value: &Val<'_>, out: &mut String, meter: &mut Meter) -> Result<(), Failure> {
     let (before, after) = match value {
-        Val::Text(_) | Val::Made(_) => ("", ""),
+        Val::Text(_) | Val::OwnedText(_) => ("", ""),
         Val::Bytes(_) => ("b", ""),
         Val::Timestamp(_) => ("timestamp(", ")"),
         Val::Duration(_) => ("duration(", ")"),
         Val::Double(_) => return clause_text('f', 6, value, out, meter),
         _ => return show(value, out, meter),
     };
+
     let mut plain = String::new();
     show(value, &mut plain, meter)?;
     let quoted = serde_json::Value::from(plain).to_string();

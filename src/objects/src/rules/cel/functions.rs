@@ -1,4 +1,4 @@
-//! Functions and operators: their names, and the types they take and return.
+//! The table of CEL's functions and operators: their names, and the types that they take and return.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
@@ -186,7 +186,7 @@ pub(super) const SUMMABLE: u32 = 3;
 pub(super) struct Signature {
     pub(super) call: Call,
     pub(super) is_member: bool,
-    /// The receiver, if any, is the first one.
+    /// The types of the parameters. The receiver, if any, comes first.
     pub(super) parameters: Vec<Type>,
     pub(super) result: Type,
 }
@@ -202,7 +202,7 @@ static SIGNATURES: LazyLock<HashMap<&'static str, Vec<Signature>>> = LazyLock::n
     signatures
 });
 
-/// The signatures of a function. Empty if it does not exist.
+/// Returns the signatures of a function. Empty if the function does not exist.
 pub(super) fn signatures(function: &str) -> &'static [Signature] {
     SIGNATURES.get(function).map_or(&[], Vec::as_slice)
 }
@@ -229,6 +229,7 @@ fn ty(text: &str) -> Option<Type> {
     if let Some(number) = ANY.iter().position(|any| *any == text) {
         return Some(Type::Unknown(u32::try_from(number).ok()?));
     }
+
     if let Some((outer, inner)) = text.strip_suffix('>').and_then(|text| text.split_once('<')) {
         let mut parts = split(inner).map(ty);
         let first = parts.next()??;
@@ -239,6 +240,7 @@ fn ty(text: &str) -> Option<Type> {
             _ => Type::map(first, parts.next()??),
         });
     }
+
     Some(match text {
         "dyn" => Type::Dyn,
         "bool" => Type::Bool,
@@ -274,6 +276,7 @@ mod tests {
                 assert!(signature(*call, text).is_some(), "{names:?}: {text}");
             }
         }
+
         let index = signatures("getQuery");
         assert_eq!(
             index.iter().map(|found| found.result.to_string()).collect::<Vec<_>>(),

@@ -1,4 +1,4 @@
-//! The lexer: splits the text of an expression into tokens.
+//! The lexer of CEL: splits the text of an expression into tokens.
 
 use super::syntax::{Literal, SyntaxError};
 
@@ -19,7 +19,7 @@ pub(super) struct Lexer<'a> {
     at: usize,
 }
 
-/// Longer ones first.
+/// The operators and brackets. Longer marks come first, so that the longest one matches.
 const MARKS: [&str; 26] = [
     "&&", "||", "==", "!=", "<=", ">=", "<", ">", "!", "+", "-", "*", "/", "%", "?", ":", ".", ",", "(", ")", "[", "]",
     "{", "}", "=", "`",
@@ -46,24 +46,28 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// The next token and where it begins.
+    /// Returns the next token and the position at which it begins.
     pub(super) fn next(&mut self) -> Result<(Token, usize), SyntaxError> {
         self.skip_space();
         let at = self.at;
         let rest = self.rest();
         let Some(first) = rest.chars().next() else { return Ok((Token::End, at)) };
+
         if let Some(literal) = self.text_literal(rest)? {
             return Ok((Token::Literal(literal), at));
         }
+
         if first.is_ascii_alphabetic() || first == '_' {
             let length = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(rest.len());
             self.at += length;
             return Ok((Token::Name(rest.get(..length).unwrap_or_default().to_owned()), at));
         }
+
         let is_fraction = first == '.' && rest.as_bytes().get(1).is_some_and(u8::is_ascii_digit);
         if first.is_ascii_digit() || is_fraction {
             return Ok((self.number(rest)?, at));
         }
+
         let mark = MARKS.into_iter().find(|mark| rest.starts_with(mark) && !["=", "`"].contains(mark));
         let Some(mark) = mark else {
             return Err(SyntaxError::new(at, format!("Syntax error: token recognition error at: '{first}'")));
@@ -75,12 +79,14 @@ impl<'a> Lexer<'a> {
     fn number(&mut self, text: &str) -> Result<Token, SyntaxError> {
         let digits = |text: &str| text.bytes().take_while(u8::is_ascii_digit).count();
         let at = self.at;
+
         if let Some(hex) = text.strip_prefix("0x") {
             let length = hex.bytes().take_while(u8::is_ascii_hexdigit).count();
             self.at += 2 + length;
             let value = u64::from_str_radix(hex.get(..length).unwrap_or_default(), 16);
             return self.whole(value.ok(), at);
         }
+
         let mut length = digits(text);
         let whole = length;
         let after = |length: usize| text.get(length..).unwrap_or_default();
@@ -94,11 +100,13 @@ impl<'a> Lexer<'a> {
                 length += 1 + sign + exponent;
             }
         }
+
         self.at += length;
         let number = text.get(..length).unwrap_or_default();
         if length == whole {
             return self.whole(number.parse().ok(), at);
         }
+
         let double = number.parse::<f64>().ok().filter(|double| double.is_finite());
         let double = double.ok_or_else(|| SyntaxError::new(at, "invalid double literal".into()))?;
         Ok(Token::Literal(Literal::Double(double)))
@@ -110,11 +118,12 @@ impl<'a> Lexer<'a> {
             let value = value.ok_or_else(|| SyntaxError::new(at, "invalid uint literal".into()))?;
             return Ok(Token::Literal(Literal::Uint(value)));
         }
+
         let value = value.filter(|value| *value <= i64::MIN.unsigned_abs());
         value.map(Token::Int).ok_or_else(|| SyntaxError::new(at, "invalid int literal".into()))
     }
 
-    /// The string or bytes at the start of `text`, if there are any.
+    /// Reads the string or bytes literal at the start of `text`, if there is one.
     fn text_literal(&mut self, text: &str) -> Result<Option<Literal>, SyntaxError> {
         let at = self.at;
         let prefix = text.bytes().take(2).take_while(|byte| b"rRbB".contains(byte)).count();
@@ -124,10 +133,12 @@ impl<'a> Lexer<'a> {
         if !quoted.starts_with(['"', '\'']) || (prefix.len() == 2 && !(is_raw && is_bytes)) {
             return Ok(None);
         }
+
         let is_long = quoted.starts_with("\"\"\"") || quoted.starts_with("'''");
         let (quote, body) = quoted.split_at(if is_long { 3 } else { 1 });
         let unfinished =
             || SyntaxError::new(at, format!("Syntax error: token recognition error at: '{}'", first_line(text)));
+
         let mut out = Vec::new();
         let mut rest = body;
         loop {
@@ -135,6 +146,7 @@ impl<'a> Lexer<'a> {
                 self.at += text.len() - after.len();
                 break;
             }
+
             let first = rest.chars().next().ok_or_else(unfinished)?;
             let after = rest.get(first.len_utf8()..).unwrap_or_default();
             if first == '\\' && !is_raw {
@@ -148,12 +160,14 @@ impl<'a> Lexer<'a> {
                 rest = after.get(1..).unwrap_or_default();
                 continue;
             }
+
             if matches!(first, '\n' | '\r') && !is_long {
                 return Err(unfinished());
             }
             out.extend_from_slice(first.encode_utf8(&mut [0; 4]).as_bytes());
             rest = after;
         }
+
         if is_bytes {
             return Ok(Some(Literal::Bytes(out.into())));
         }

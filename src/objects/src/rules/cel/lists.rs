@@ -1,4 +1,4 @@
-//! Functions of lists and sets.
+//! The CEL functions of lists and sets.
 
 use std::cmp::Ordering;
 
@@ -34,6 +34,7 @@ fn squared(count: usize) -> u64 {
 pub(super) fn call<'a>(call: Call, arguments: &[Val<'a>], meter: &mut Meter) -> Outcome<'a> {
     let [list, rest @ ..] = arguments else { return Err(Failure::NoOverload) };
     let count = list.items().ok_or(Failure::NoOverload)?;
+
     match (call, rest) {
         (Call::IsSorted, []) => {
             scan(list, meter)?;
@@ -106,6 +107,7 @@ fn sum<'a>(list: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
     let mut items = items(list)?.into_iter();
     // The type of an empty sum is not known here. An `int` zero equals a zero of any other type.
     let Some(mut sum) = items.next() else { return Ok(Val::Int(0)) };
+
     for item in items {
         sum = add(&sum, &item, meter)?;
     }
@@ -115,6 +117,7 @@ fn sum<'a>(list: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
 fn extreme<'a>(call: Call, list: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
     scan(list, meter)?;
     let (name, better) = if call == Call::Max { ("max", Ordering::Greater) } else { ("min", Ordering::Less) };
+
     let mut best: Option<Val<'a>> = None;
     for item in items(list)? {
         match &best {
@@ -122,6 +125,7 @@ fn extreme<'a>(call: Call, list: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
             _ => best = Some(item),
         }
     }
+
     best.ok_or_else(|| format!("{name} called on empty list").into())
 }
 
@@ -137,6 +141,7 @@ fn slice<'a>(list: &Val<'a>, start: i64, end: i64, meter: &mut Meter) -> Outcome
     if last > count {
         return wrong(format!("list is length {count}"));
     }
+
     charge_list(last - first, (last - first) as u64, meter)?;
     let items: Result<Vec<_>, _> = (first..last).filter_map(|number| list.item(number)).collect();
     Ok(Val::list(items?))
@@ -146,6 +151,7 @@ fn flatten<'a>(list: &Val<'a>, depth: i64, meter: &mut Meter) -> Outcome<'a> {
     if depth < 0 {
         return Err(Failure::text("level must be non-negative"));
     }
+
     meter.charge(11)?;
     let mut flat = Vec::new();
     flatten_into(list, depth, &mut flat, meter)?;
@@ -170,6 +176,7 @@ fn flatten_into<'a>(list: &Val<'a>, depth: i64, flat: &mut Vec<Val<'a>>, meter: 
 pub(super) fn sort_by<'a>(list: &Val<'a>, keys: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
     let count = list.items().ok_or(Failure::NoOverload)?;
     charge_list(2 * count, squared(count).saturating_mul(2), meter)?;
+
     let keys = items(keys)?;
     for pair in keys.windows(2) {
         if let [a, b] = pair
@@ -178,6 +185,7 @@ pub(super) fn sort_by<'a>(list: &Val<'a>, keys: &Val<'a>, meter: &mut Meter) -> 
             return Err(Failure::text("list elements must have the same type"));
         }
     }
+
     let mut pairs: Vec<(Val<'a>, Val<'a>)> = keys.into_iter().zip(items(list)?).collect();
     pairs.sort_by(|(a, _), (b, _)| key_order(a, b));
     Ok(Val::list(pairs.into_iter().map(|(_, item)| item).collect()))
@@ -188,6 +196,7 @@ fn sets<'a>(call: Call, a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Outcome<
     let ways = if call == Call::SetEquivalent { 2 } else { 1 };
     meter.charge(pairs.saturating_mul(ways).saturating_add(1))?;
     meter.allocate_items(a.size() + b.size())?;
+
     let a = items(a)?;
     let b = items(b)?;
     let mut all = |of: &[Val<'a>], within: &[Val<'a>]| {
@@ -198,6 +207,7 @@ fn sets<'a>(call: Call, a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Outcome<
         }
         Ok(true)
     };
+
     Ok(Val::Bool(match call {
         Call::SetContains => all(&b, &a)?,
         Call::SetEquivalent => all(&b, &a)? && all(&a, &b)?,

@@ -1,10 +1,10 @@
-//! Expands macros: calls such as `has(self.x)` and `self.list.all(item, item > 0)`, whose arguments are not evaluated
-//! first.
+//! Expands CEL's macros: calls such as `has(self.x)` and `self.list.all(item, item > 0)`, whose arguments are not
+//! evaluated first.
 
 use super::parser::node;
 use super::syntax::{Expr, ExprKind, Fold, Macro, SyntaxError};
 
-/// A call without a receiver: `has`, or a function.
+/// Returns the expression for a call without a receiver: the macro `has`, or a function.
 pub(super) fn global(at: usize, function: String, mut arguments: Vec<Expr>) -> Result<Expr, SyntaxError> {
     if function == "has" && arguments.len() == 1 {
         let Expr { at: place, kind, .. } = arguments.remove(0);
@@ -13,10 +13,11 @@ pub(super) fn global(at: usize, function: String, mut arguments: Vec<Expr>) -> R
             _ => Err(SyntaxError::new(place, "invalid argument to has() macro".into())),
         };
     }
+
     node(at, ExprKind::Call { function, target: None, arguments })
 }
 
-/// A call with a receiver.
+/// Returns the expression for a call with a receiver: a macro such as `all`, or a function.
 pub(super) fn member(at: usize, target: Expr, function: String, mut arguments: Vec<Expr>) -> Result<Expr, SyntaxError> {
     // Kind, number of variables, and whether a filter is among the arguments.
     let (kind, variables, has_filter) = match (function.as_str(), arguments.len()) {
@@ -33,6 +34,7 @@ pub(super) fn member(at: usize, target: Expr, function: String, mut arguments: V
         ("sortBy", 2) => (Macro::SortBy, 1, false),
         _ => return node(at, ExprKind::Call { function, target: Some(Box::new(target)), arguments }),
     };
+
     let mut rest = arguments.split_off(variables);
     let mut names: Vec<String> = Vec::with_capacity(variables);
     for variable in arguments {
@@ -48,6 +50,7 @@ pub(super) fn member(at: usize, target: Expr, function: String, mut arguments: V
             }
         }
     }
+
     let filter = if has_filter { Some(rest.remove(0)) } else { None };
     let body = match rest.pop() {
         Some(body) => body,

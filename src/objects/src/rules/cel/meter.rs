@@ -1,4 +1,4 @@
-//! [`Meter`] limits the steps and the memory of an evaluation.
+//! [`Meter`] limits the steps and the memory of the evaluation of a CEL expression.
 //!
 //! Work whose time depends on the size of the data is charged before it is done. The costs are those of Kubernetes, so
 //! that an expression that stays within the limits there does so here. Work that Kubernetes does not count, such as comparing
@@ -20,7 +20,8 @@ pub(crate) enum Failure {
     Limit,
     /// An error of the expression. `&&` and `||` ignore it if another term decides.
     Error(Cow<'static, str>),
-    /// The same, for operands of types that the operator or the function does not take.
+    /// An error for operands of types that the operator or the function does not take. It is ignored like any other
+    /// error.
     NoOverload,
 }
 
@@ -40,14 +41,14 @@ impl From<String> for Failure {
 
 #[derive(Debug)]
 pub(crate) struct Meter {
-    /// In tenths of a unit.
+    /// The cost so far, in tenths of a unit.
     spent: u64,
     limit: u64,
     bytes: u64,
 }
 
 impl Meter {
-    /// `limit` in units.
+    /// Creates a meter that allows `limit` units.
     pub(crate) const fn new(limit: u64) -> Self {
         Self { spent: 0, limit: limit.saturating_mul(10), bytes: 0 }
     }
@@ -63,11 +64,13 @@ impl Meter {
         self.bytes
     }
 
+    /// Charges whole units, for work that Kubernetes counts.
     #[inline]
     pub(crate) fn charge(&mut self, units: u64) -> Result<(), Failure> {
         self.work(units.saturating_mul(10))
     }
 
+    /// Charges tenths of a unit, for work that Kubernetes does not count.
     #[inline]
     pub(crate) fn work(&mut self, tenths: u64) -> Result<(), Failure> {
         self.spent = self.spent.saturating_add(tenths);
@@ -89,7 +92,7 @@ impl Meter {
         if self.bytes > BYTES_MAX { Err(Failure::Limit) } else { Ok(()) }
     }
 
-    /// Allocates a list of `count` items. An entry of a map counts as two.
+    /// Charges the memory of a list of `count` items. An entry of a map counts as two.
     pub(crate) fn allocate_items(&mut self, count: usize) -> Result<(), Failure> {
         self.allocate(count.saturating_mul(size_of::<super::value::Val<'_>>()))
     }

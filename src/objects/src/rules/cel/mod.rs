@@ -1,8 +1,10 @@
 //! CEL, the Common Expression Language, with the libraries, messages and costs that it has in Kubernetes.
 //!
-//! Users write both the expressions and the values, so the cost of an evaluation has to be limited. The steps are
-//! [`parser`] → [`checker`] → [`evaluation`], where every step is charged to a [`meter`]. [`estimate`] calculates in
-//! advance what a program may cost. [`Expression`] is all of that over JSON values, for other crates.
+//! Users write both the expressions and the values, so the cost of an evaluation has to be limited. An expression goes
+//! through [`parser`] → [`checker`] → [`evaluation`], and every step of the evaluation is charged to a [`meter`].
+//! [`estimate`] calculates in advance what a program may cost. [`Expression`] offers all these steps over JSON values
+//! to
+//! other crates.
 
 mod authorizer;
 mod calls;

@@ -1,5 +1,5 @@
-//! Arithmetic of `double`, and conversions between numbers. Only expressions use floating point; the rest of this crate
-//! avoids it.
+//! The arithmetic of CEL's `double`, and the conversions between its numbers. Only expressions use floating point; the
+//! rest of this crate avoids it.
 #![allow(
     clippy::float_arithmetic,
     clippy::cast_possible_truncation,
@@ -12,12 +12,14 @@ use std::cmp::Ordering;
 use super::meter::Failure;
 use super::value::Val;
 
-/// Compares an `int` or `uint` with a `double`, exactly: not every large one has a `double`. `None` for NaN.
+/// Compares an `int` or `uint` with a `double` exactly, although not every large integer has a `double`. `None` for
+/// NaN.
 pub(super) fn compare(whole: i128, double: f64) -> Option<Ordering> {
     if double.is_nan() {
         return None;
     }
-    // What is beyond an i128 becomes its bound, which is beyond `whole` too.
+
+    // A `double` beyond the range of an i128 saturates at the bound, which is beyond `whole` too.
     match whole.cmp(&(double as i128)) {
         Ordering::Equal => 0.0_f64.partial_cmp(&double.fract()),
         order => Some(order),
@@ -26,7 +28,7 @@ pub(super) fn compare(whole: i128, double: f64) -> Option<Ordering> {
 
 /// The number as an `int`, if it is whole and in range.
 pub(super) fn whole(number: f64) -> Option<i64> {
-    (number.fract() == 0.0).then(|| truncated(number)).flatten()
+    if number.fract() == 0.0 { truncated(number) } else { None }
 }
 
 /// The whole part of a number, if it is in the range of `int`.
@@ -68,12 +70,14 @@ pub(super) fn text(number: f64) -> String {
     if number.is_infinite() {
         return if number > 0.0 { "+Inf".into() } else { "-Inf".into() };
     }
+
     let shortest = format!("{number:e}");
     let (digits, exponent) = shortest.split_once('e').unwrap_or((&shortest, "0"));
     let exponent: i32 = exponent.parse().unwrap_or(0);
     if (-4..6).contains(&exponent) {
         return format!("{number}");
     }
+
     let sign = if exponent < 0 { '-' } else { '+' };
     format!("{digits}e{sign}{:02}", exponent.abs())
 }
@@ -125,9 +129,13 @@ mod tests {
     #[test]
     fn numbers_convert_within_their_bounds() {
         assert_eq!(truncated(-1.9), Some(-1));
-        assert_eq!((truncated(9.3e18), truncated(f64::NAN)), (None, None));
-        assert_eq!((whole(2.0), whole(2.5)), (Some(2), None));
-        assert_eq!((truncated_unsigned(-1.0), truncated_unsigned(3.9)), (None, Some(3)));
+        assert_eq!(truncated(9.3e18), None);
+        assert_eq!(truncated(f64::NAN), None);
+        assert_eq!(whole(2.0), Some(2));
+        assert_eq!(whole(2.5), None);
+        assert_eq!(truncated_unsigned(-1.0), None);
+        assert_eq!(truncated_unsigned(3.9), Some(3));
+
         for (number, shown) in
             [(1.0, "1"), (10.5, "10.5"), (123_456_789.0, "1.23456789e+08"), (1e-5, "1e-05"), (f64::INFINITY, "+Inf")]
         {

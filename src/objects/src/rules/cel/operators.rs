@@ -1,4 +1,4 @@
-//! Operators with one or two operands.
+//! Evaluates the CEL operators that have one or two operands.
 
 use std::cmp::Ordering;
 use std::rc::Rc;
@@ -33,6 +33,7 @@ pub(super) fn binary<'a>(call: Call, a: &Val<'a>, b: &Val<'a>, meter: &mut Meter
         meter.scan(smaller())?;
         compare(a, b).ok_or(Failure::NoOverload)
     };
+
     Ok(match call {
         Call::Equal | Call::NotEqual => {
             meter.scan(smaller())?;
@@ -108,18 +109,21 @@ pub(super) fn add<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Outcome<'a
         let length = first.len() + second.len();
         meter.scan(length)?;
         meter.allocate(length)?;
-        return Ok(Val::Made(Rc::from([first, second].concat())));
+        return Ok(Val::OwnedText(Rc::from([first, second].concat())));
     }
+
     if let (Val::Bytes(first), Val::Bytes(second)) = (a, b) {
         let length = first.len() + second.len();
         meter.scan(length)?;
         meter.allocate(length)?;
         return Ok(Val::Bytes(Arc::from([&**first, &**second].concat())));
     }
+
     meter.charge(1)?;
     if a.items().is_some() && b.items().is_some() {
         return concatenate(a, b, meter);
     }
+
     Ok(match (a, b) {
         (Val::Int(a), Val::Int(b)) => Val::Int(a.checked_add(*b).ok_or(INT_OVERFLOW)?),
         (Val::Uint(a), Val::Uint(b)) => Val::Uint(a.checked_add(*b).ok_or(UINT_OVERFLOW)?),
@@ -139,10 +143,12 @@ fn concatenate<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
     meter.allocate_items(count)?;
     // Copying is cheap but not free. In Kubernetes it is free, because the new list refers to the old ones.
     meter.work(count as u64)?;
+
     let mut items = Vec::with_capacity(count);
     for number in 0..a.size() {
         items.extend(a.item(number).transpose()?);
     }
+
     let kind = match a {
         Val::Array(_, Declared { shape: Shape::List { kind, .. }, .. }) => Some(kind),
         _ => None,
@@ -164,12 +170,14 @@ fn concatenate<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
             None => items.push(item),
         }
     }
+
     Ok(Val::list(items))
 }
 
 fn is_same_item(kind: &ListType, a: &Val<'_>, b: &Val<'_>, meter: &mut Meter) -> Result<bool, Failure> {
     let ListType::Map(keys) = kind else { return equal(a, b, meter) };
     let (Val::Object(a, _), Val::Object(b, _)) = (a, b) else { return Ok(false) };
+
     for key in keys {
         let same = match (a.get(&**key), b.get(&**key)) {
             (Some(a), Some(b)) => equal_json(a, b, meter)?,
@@ -187,6 +195,7 @@ fn is_in(value: &Val<'_>, container: &Val<'_>, meter: &mut Meter) -> Result<bool
         meter.charge(1)?;
         return Ok(container.entry(value)?.is_some());
     };
+
     meter.charge(count as u64)?;
     for number in 0..count {
         if let Some(item) = container.item(number).transpose()?
@@ -198,7 +207,7 @@ fn is_in(value: &Val<'_>, container: &Val<'_>, meter: &mut Meter) -> Result<bool
     Ok(false)
 }
 
-/// `container[key]`, or `container[?key]` if `optional`.
+/// Evaluates `container[key]`, or `container[?key]` if `optional`.
 fn index<'a>(container: &Val<'a>, key: &Val<'a>, optional: bool) -> Outcome<'a> {
     if let Val::Optional(value) = container {
         return match value {
@@ -209,6 +218,7 @@ fn index<'a>(container: &Val<'a>, key: &Val<'a>, optional: bool) -> Outcome<'a> 
             None => Ok(Val::Optional(None)),
         };
     }
+
     let found = if container.items().is_some() {
         let number = match key {
             Val::Int(number) => Some(*number),
@@ -221,10 +231,11 @@ fn index<'a>(container: &Val<'a>, key: &Val<'a>, optional: bool) -> Outcome<'a> 
     } else {
         container.entry(key)?.ok_or_else(|| format!("no such key: {}", shown(key)))
     };
+
     if optional { Ok(Val::optional(found.ok())) } else { Ok(found?) }
 }
 
-/// A key as error messages show it.
+/// Returns a key as error messages show it.
 fn shown(key: &Val<'_>) -> String {
     match key {
         Val::Bool(value) => value.to_string(),

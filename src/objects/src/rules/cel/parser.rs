@@ -1,5 +1,5 @@
-//! The parser turns text into a syntax tree and expands macros. It limits the depth and the size of the tree, so that
-//! code that works on it can use recursion.
+//! The recursive descent parser of CEL: turns text into a syntax tree, and expands macros. It limits the depth and the
+//! size of the tree, so that code that works on the tree can use recursion.
 
 use super::declared::unescape;
 use super::lexer::{Lexer, Token};
@@ -16,7 +16,7 @@ pub(crate) const DEPTH_MAX: u16 = 100;
 const OPERAND: &str =
     "{'[', '{', '(', '.', '-', '!', 'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER}";
 
-/// Words that are no identifiers, apart from `true`, `false`, `null` and `in`.
+/// The reserved words, which cannot be identifiers. `true`, `false`, `null` and `in` are not listed.
 pub(crate) const RESERVED: [&str; 17] = [
     "as",
     "break",
@@ -43,6 +43,7 @@ pub(crate) fn parse(text: &str) -> Result<Expr, SyntaxError> {
         let message = format!("expression code point size exceeds limit: size: {length}, limit {LENGTH_MAX}");
         return Err(SyntaxError::new(0, message));
     }
+
     let mut lexer = Lexer::new(text);
     let (token, at) = lexer.next()?;
     let mut parser = Parser { text, lexer, token, at, nesting: 0 };
@@ -50,6 +51,7 @@ pub(crate) fn parse(text: &str) -> Result<Expr, SyntaxError> {
     if parser.token != Token::End {
         return Err(parser.unexpected("<EOF>"));
     }
+
     Ok(expr)
 }
 
@@ -84,6 +86,7 @@ pub(crate) fn node(at: usize, kind: ExprKind) -> Result<Expr, SyntaxError> {
             fold.range.depth.max(fold.body.depth).max(fold.filter.as_ref().map_or(0, |filter| filter.depth))
         }
     };
+
     if below >= DEPTH_MAX {
         return Err(too_deep(at));
     }
@@ -110,6 +113,7 @@ impl Parser<'_> {
         Ok(std::mem::replace(&mut self.token, next))
     }
 
+    /// Consumes the next token if it is `mark`, and returns whether it was.
     fn eat(&mut self, mark: &str) -> Result<bool, SyntaxError> {
         let found = matches!(self.token, Token::Mark(next) if next == mark);
         if found {
@@ -149,31 +153,33 @@ impl Parser<'_> {
         if self.nesting > DEPTH_MAX {
             return Err(too_deep(self.at));
         }
-        let condition = self.either()?;
+
+        let condition = self.disjunction()?;
         let at = self.at;
         let expr = if self.eat("?")? {
-            let yes = self.either()?;
+            let yes = self.disjunction()?;
             self.expect(":")?;
             let no = self.expression()?;
             call(at, "_?_:_", vec![condition, yes, no])?
         } else {
             condition
         };
+
         self.nesting -= 1;
         Ok(expr)
     }
 
-    fn either(&mut self) -> Result<Expr, SyntaxError> {
-        let first = self.both()?;
+    fn disjunction(&mut self) -> Result<Expr, SyntaxError> {
+        let first = self.conjunction()?;
         let at = self.at;
         let mut terms = vec![first];
         while self.eat("||")? {
-            terms.push(self.both()?);
+            terms.push(self.conjunction()?);
         }
         if terms.len() > 1 { node(at, ExprKind::Or(terms)) } else { Ok(terms.remove(0)) }
     }
 
-    fn both(&mut self) -> Result<Expr, SyntaxError> {
+    fn conjunction(&mut self) -> Result<Expr, SyntaxError> {
         let first = self.binary(0)?;
         let at = self.at;
         let mut terms = vec![first];
@@ -183,7 +189,7 @@ impl Parser<'_> {
         if terms.len() > 1 { node(at, ExprKind::And(terms)) } else { Ok(terms.remove(0)) }
     }
 
-    /// Parses relations, sums and products: operators with a precedence of at least `level`.
+    /// Parses relations, sums and products by precedence climbing: the operators with a precedence of at least `level`.
     fn binary(&mut self, level: u8) -> Result<Expr, SyntaxError> {
         let mut left = self.unary()?;
         while let Some((operator, name)) = self.operator().filter(|(found, _)| *found >= level) {
@@ -220,11 +226,14 @@ impl Parser<'_> {
             Token::Mark("-") => ("-", "-_"),
             _ => return self.member(),
         };
+
         let mut count = 0_usize;
         while self.eat(mark)? {
             count += 1;
             // A minus before a number is part of the number.
-            if let (Token::Int(value), "-") = (&self.token, mark) {
+            if mark == "-"
+                && let Token::Int(value) = &self.token
+            {
                 let value = 0_i64.checked_sub_unsigned(*value);
                 self.advance()?;
                 let number = value.ok_or_else(|| SyntaxError::new(at, "invalid int literal".into()))?;
@@ -232,7 +241,9 @@ impl Parser<'_> {
                     parser.members(node(at, ExprKind::Literal(Literal::Int(number)))?)
                 });
             }
-            if let (Token::Literal(Literal::Double(value)), "-") = (&self.token, mark) {
+            if mark == "-"
+                && let Token::Literal(Literal::Double(value)) = &self.token
+            {
                 let number = number::negate(*value);
                 self.advance()?;
                 return self.negated(count - 1, at, name, |parser| {
@@ -240,6 +251,7 @@ impl Parser<'_> {
                 });
             }
         }
+
         self.negated(count, at, name, Self::member)
     }
 
@@ -272,6 +284,7 @@ impl Parser<'_> {
                     return Err(self.unexpected("IDENTIFIER"));
                 }
                 self.advance()?;
+
                 let open = self.at;
                 if !optional && self.eat("(")? {
                     let arguments = self.arguments(")")?;
@@ -301,6 +314,7 @@ impl Parser<'_> {
         if self.eat(close)? {
             return Ok(arguments);
         }
+
         loop {
             arguments.push(self.expression()?);
             if !self.eat(",")? {
@@ -360,11 +374,13 @@ impl Parser<'_> {
             }
             _ => None,
         };
+
         let name = name.clone();
         self.advance()?;
         if let Some(literal) = literal {
             return node(at, ExprKind::Literal(literal));
         }
+
         let open = self.at;
         if self.eat("(")? {
             let arguments = self.arguments(")")?;
@@ -383,6 +399,7 @@ impl Parser<'_> {
                 break;
             }
         }
+
         node(at, ExprKind::List(items))
     }
 
@@ -408,6 +425,7 @@ impl Parser<'_> {
                 break;
             }
         }
+
         Ok(entries)
     }
 }

@@ -1,4 +1,4 @@
-//! [`Pattern`]: a regular expression in Go's syntax whose searches take a limited time.
+//! [`Pattern`]: a regular expression of CEL, in Go's syntax, whose searches take a limited time.
 //!
 //! The time of a search is proportional to the length of the text plus the states of the automaton that it has to
 //! build. Their number is limited, and [`Scratch::bytes`] returns their size, so that the caller can charge for them.
@@ -13,9 +13,10 @@ use regex_automata::{Input, MatchKind, hybrid};
 use crate::rules::alphabet::Alphabet;
 use crate::rules::go_regex;
 
-/// Bytes of a pattern's automaton without any search.
+/// The largest size of a pattern's NFA, before any search.
 pub(crate) const PROGRAM_BYTES_MAX: usize = 1 << 20;
-/// Bytes of an automaton that is complete before the first search. Larger ones are built while they search.
+/// The largest size of a DFA that is built completely before the first search. A larger DFA is built lazily, during
+/// searches.
 const COMPLETE_BYTES_MAX: usize = 64 << 10;
 /// Maximum size of the states that searches with one [`Scratch`] may build.
 const SCRATCH_BYTES_MAX: usize = 256 << 10;
@@ -37,10 +38,10 @@ pub(crate) struct TooComplex;
 
 #[derive(Debug)]
 pub(crate) struct Pattern {
-    /// Whether there is a match. `None` if it would be too large.
+    /// The fully built DFA that says whether there is a match. `None` if it would be too large.
     complete: Option<dense::DFA<Vec<u32>>>,
     forward: hybrid::dfa::DFA,
-    /// Finds the start of a match from its end.
+    /// The lazy DFA that finds the start of a match from its end.
     reverse: hybrid::dfa::DFA,
     alphabet: Alphabet,
     bytes: usize,
@@ -66,22 +67,25 @@ impl Pattern {
     /// # Errors
     /// Patterns that Go refuses too, and patterns that are too large.
     pub(crate) fn new(pattern: &str) -> Result<Self, PatternError> {
-        let mut compiled = Self::for_few(pattern)?;
+        let mut compiled = Self::for_few_searches(pattern)?;
+
         let config = dense::Config::new()
             .start_kind(StartKind::Unanchored)
             .dfa_size_limit(Some(COMPLETE_BYTES_MAX))
             .determinize_size_limit(Some(COMPLETE_BYTES_MAX));
         compiled.complete = dense::Builder::new().configure(config).build_from_nfa(compiled.forward.get_nfa()).ok();
         compiled.bytes += compiled.complete.as_ref().map_or(0, dense::DFA::memory_usage);
+
         Ok(compiled)
     }
 
     /// Compiles a pattern for a few searches: compiling is cheaper, and matching slower.
     ///
     /// # Errors
-    /// As for [`Self::new`].
-    pub(crate) fn for_few(pattern: &str) -> Result<Self, PatternError> {
+    /// Patterns that Go refuses too, and patterns that are too large.
+    pub(crate) fn for_few_searches(pattern: &str) -> Result<Self, PatternError> {
         let (translated, alphabet) = Alphabet::reduce(go_regex::translate(pattern).map_err(PatternError)?);
+
         let program = |reverse: bool| -> Result<NFA, PatternError> {
             thompson::Compiler::new()
                 .syntax(syntax::Config::new().utf8(false).nest_limit(NESTING_MAX))
@@ -103,6 +107,7 @@ impl Pattern {
             let built = hybrid::dfa::Builder::new().configure(config).build_from_nfa(program);
             built.map_err(|_| PatternError(format!("expression too large: `{pattern}`")))
         };
+
         let forward = program(false)?;
         let reverse = program(true)?;
         let bytes = forward.memory_usage() + reverse.memory_usage() + alphabet.bytes;
@@ -130,11 +135,12 @@ impl Pattern {
         if let Some(complete) = &self.complete {
             return complete.try_search_fwd(&input).map(|end| end.is_some()).map_err(|_| TooComplex);
         }
+
         let cache = scratch.forward.get_or_insert_with(|| self.forward.create_cache());
         self.forward.try_search_fwd(cache, &input).map(|end| end.is_some()).map_err(|_| TooComplex)
     }
 
-    /// The first match that begins at byte `from` or later, as a range of bytes.
+    /// Returns the first match that begins at byte `from` or later, as a range of bytes.
     ///
     /// # Errors
     /// [`TooComplex`]
@@ -148,6 +154,7 @@ impl Pattern {
         let cache = scratch.forward.get_or_insert_with(|| self.forward.create_cache());
         let input = Input::new(text).range(from..);
         let Some(end) = self.forward.try_search_fwd(cache, &input).map_err(|_| TooComplex)? else { return Ok(None) };
+
         let cache = scratch.reverse.get_or_insert_with(|| self.reverse.create_cache());
         let input = Input::new(text).range(from..end.offset()).anchored(regex_automata::Anchored::Yes);
         let start = self.reverse.try_search_rev(cache, &input).map_err(|_| TooComplex)?;
@@ -186,8 +193,9 @@ mod tests {
             ("^.$", "\n", false),
             ("", "anything", true),
         ];
+
         for (pattern, text, expected) in table {
-            for compile in [Pattern::new, Pattern::for_few] {
+            for compile in [Pattern::new, Pattern::for_few_searches] {
                 let compiled = compile(pattern).unwrap_or_else(|error| panic!("{pattern}: {error}"));
                 assert_eq!(compiled.is_match(text, &mut Scratch::default()), Ok(expected), "{pattern} on {text}");
             }
@@ -203,6 +211,7 @@ mod tests {
             let refused = Pattern::new(pattern).expect_err(pattern);
             assert_eq!(refused.to_string(), format!("error parsing regexp: {error}"));
         }
+
         assert!(Pattern::new(&format!("{}{}", "(".repeat(50_000), ")".repeat(50_000))).is_err());
     }
 
@@ -221,6 +230,7 @@ mod tests {
         let pattern = Pattern::new("[ab]*a[ab]{200}c").expect("valid");
         let mut rng = Rng::new(1);
         let text: String = (0..100_000).map(|_| *rng.one(&['a', 'b'])).collect();
+
         let mut scratch = Scratch::default();
         assert_eq!(pattern.is_match(&text, &mut scratch), Err(TooComplex));
         assert!(scratch.bytes() <= 2 * SCRATCH_BYTES_MAX, "{}", scratch.bytes());

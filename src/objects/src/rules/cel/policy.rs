@@ -1,4 +1,4 @@
-//! Expressions of admission policies, and the match conditions of webhooks.
+//! Compiles and evaluates the CEL expressions of admission policies, and the match conditions of webhooks.
 
 use std::sync::{Arc, LazyLock};
 
@@ -17,19 +17,20 @@ use super::special::Special;
 use super::types::Type;
 use super::value::Val;
 
-/// What the expressions of a policy may cost together, for one binding and parameter.
+/// The most that the expressions of a policy may cost together, for one binding and parameter.
 pub const POLICY_BUDGET: u64 = 10_000_000;
-/// The same for a list of match conditions.
+/// The most that a list of match conditions may cost together.
 pub const CONDITIONS_BUDGET: u64 = 2_500_000;
 
-/// The numbers of two built-in variables, and of the first that a policy defines.
+/// The indexes of two built-in variables, and of the first variable that a policy defines.
 const AUTHORIZER: usize = 5;
 const REQUEST_RESOURCE: usize = 6;
 const FIRST_DEFINED: usize = 8;
-/// Every expression is compiled with room for this many, so that the variables of its macros come after all of them.
+/// The most variables that a policy may define. Every expression is compiled with room for this many, so that the
+/// variables of its macros come after all of them.
 const DEFINED_MAX: usize = 256;
 
-/// What an expression has to return.
+/// The type that an expression has to return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Output {
     Bool,
@@ -83,6 +84,7 @@ static DECLARED: LazyLock<[Type; 2]> = LazyLock::new(|| {
     let object = |names: &[&'static str], others: Vec<(&'static str, Arc<Declared>)>| {
         Declared::object(names.iter().map(|name| (*name, text())).chain(others))
     };
+
     let kind = object(&["group", "version", "kind"], vec![]);
     let resource = object(&["group", "version", "resource"], vec![]);
     let request = object(
@@ -97,6 +99,7 @@ static DECLARED: LazyLock<[Type; 2]> = LazyLock::new(|| {
             ("options", any()),
         ],
     );
+
     let mut metadata =
         vec![("labels", Declared::map(text())), ("annotations", Declared::map(text())), ("finalizers", texts())];
     metadata.extend(
@@ -108,7 +111,8 @@ static DECLARED: LazyLock<[Type; 2]> = LazyLock::new(|| {
         ("spec", object(&[], vec![("finalizers", texts())])),
         ("status", object(&["phase"], vec![("conditions", Declared::list(any()))])),
     ]);
-    [Type::of(&request), Type::of(&namespace)]
+
+    [Type::from_declared(&request), Type::from_declared(&namespace)]
 });
 
 impl Environment {
@@ -124,9 +128,11 @@ impl Environment {
             ("namespaceObject", namespace),
             ("authorizer", Type::Authorization("Authorizer")),
             ("authorizer.requestResource", Type::Authorization("ResourceCheck")),
-            // Each one that is defined has a dotted name. This is only for the error about another.
-            ("variables", Type::of(&Declared::object([]))),
+            // Each defined variable has a dotted name of its own. This entry only provides the error about an undefined
+            // one.
+            ("variables", Type::from_declared(&Declared::object([]))),
         ];
+
         Self {
             dialect: if is_mutating { Dialect::Mutation } else { Dialect::Validation },
             types: types.map(|(name, ty)| (name.to_owned(), ty)).into(),
@@ -137,11 +143,12 @@ impl Environment {
     /// Defines `variables.NAME` for the expressions that are compiled later.
     ///
     /// # Errors
-    /// The expression is invalid. Those that use the variable then fail when they run.
+    /// The expression is invalid. The expressions that use the variable then fail when they run.
     pub fn add_variable(&mut self, name: &str, text: &str) -> Result<(), String> {
         if self.defined.len() >= DEFINED_MAX {
             return Err(format!("a policy may have at most {DEFINED_MAX} variables"));
         }
+
         let program = self.check(text, true);
         let ty = program.as_ref().map_or(Type::Dyn, |program| program.root.ty.clone());
         let outcome = program.as_ref().map(drop).map_err(String::clone);
@@ -154,6 +161,7 @@ impl Environment {
     /// The expression is invalid, in the words of Kubernetes.
     pub fn compile(&self, text: &str, output: Output) -> Result<Compiled, String> {
         let program = self.check(text, output != Output::Text)?;
+
         let ty = &program.root.ty;
         let (is_valid, expected) = match output {
             Output::Bool => (matches!(ty, Type::Bool), "bool"),
@@ -165,6 +173,7 @@ impl Environment {
         if !is_valid {
             return Err(format!("must evaluate to {expected} but got {ty}"));
         }
+
         Ok(Compiled { text: text.to_owned(), program })
     }
 
@@ -176,7 +185,7 @@ impl Environment {
             .map_err(|errors| format!("compilation failed: {errors}"))
     }
 
-    /// Evaluates expressions of this environment, until they have cost `budget` together.
+    /// Returns an evaluator for expressions of this environment, which stops when they have cost `budget` together.
     #[must_use]
     pub fn evaluator<'a>(&'a self, inputs: Inputs<'a>, budget: u64) -> Evaluator<'a> {
         let mut evaluation = Evaluation::new(vec![Val::Null; FIRST_DEFINED + DEFINED_MAX], 0);
@@ -189,9 +198,9 @@ pub struct Evaluator<'a> {
     environment: &'a Environment,
     inputs: Inputs<'a>,
     evaluation: Evaluation<'a>,
-    /// A variable gets its value when the first expression that names it is evaluated.
+    /// Whether each variable has its value yet. It gets it when the first expression that names it is evaluated.
     is_known: Vec<bool>,
-    /// `None` once the budget is exceeded.
+    /// The remaining budget. `None` once the budget is exceeded.
     left: Option<u64>,
 }
 
@@ -218,18 +227,21 @@ impl<'a> Evaluator<'a> {
     fn prepare_variables(&mut self, program: &Program) {
         let environment = self.environment;
         let definition = |number: usize| environment.defined.get(number.checked_sub(FIRST_DEFINED)?);
-        // A variable refers only to earlier ones, so one pass from the end finds all.
+
+        // A variable refers only to earlier variables, so one pass from the end finds all that are needed.
         let mut needed = program.used.clone();
         for number in (FIRST_DEFINED..needed.len()).rev() {
             if let (Some(true), Some(Ok(own))) = (needed.get(number), definition(number)) {
                 needed.iter_mut().zip(&own.used).for_each(|(needed, used)| *needed |= used);
             }
         }
+
         for (number, (name, _)) in environment.types.iter().enumerate() {
             match (needed.get(number), self.is_known.get_mut(number)) {
                 (Some(true), Some(is_known)) if !*is_known => *is_known = true,
                 _ => continue,
             }
+
             let name = name.trim_start_matches("variables.");
             let outcome = match definition(number) {
                 None => Ok(self.read_input(number)),
@@ -246,7 +258,7 @@ impl<'a> Evaluator<'a> {
         let Inputs { object, old_object, params, request, namespace, .. } = self.inputs;
         let check = match number {
             AUTHORIZER => AccessCheck::default(),
-            REQUEST_RESOURCE => AccessCheck::of_request(request),
+            REQUEST_RESOURCE => AccessCheck::from_request(request),
             _ => {
                 let inputs = [object, old_object, params, request, namespace];
                 return inputs.get(number).map_or(Val::Null, |value| any(value, Numbers::Integers));
@@ -264,11 +276,12 @@ fn describe(failure: &Failure) -> &str {
     }
 }
 
-/// A value may refer to a large one many times, so the copy is charged.
+/// Converts a result to JSON. The copy is charged, since a result may refer to one large value many times.
 fn to_json(value: &Val<'_>, depth: usize, meter: &mut Meter) -> Result<Value, Failure> {
     if depth > MAX_DEPTH {
         return Err(format!("the result nests deeper than {MAX_DEPTH} levels").into());
     }
+
     meter.allocate(size_of::<Value>() + value.size())?;
     Ok(match value {
         Val::Null => Value::Null,
@@ -318,11 +331,13 @@ mod tests {
         ] {
             environment.add_variable(name, text).expect(text);
         }
+
         let compiled = environment.compile(text, output)?;
         let request =
             json!({"name": "web", "namespace": "shop", "resource": {"group": "apps", "resource": "deployments"}});
         let object = &json!({"size": 3});
         let none = &Value::Null;
+
         let inputs =
             Inputs { object, old_object: none, params: none, request: &request, namespace: none, authorize: &echo };
         environment.evaluator(inputs, budget).evaluate(&compiled).map_err(|error| error.to_string())

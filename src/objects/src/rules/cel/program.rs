@@ -1,4 +1,4 @@
-//! [`Program`]: the syntax tree after type checking, with names resolved.
+//! [`Program`]: a compiled CEL expression, which is its syntax tree after type checking, with names resolved.
 
 use std::sync::Arc;
 
@@ -13,16 +13,16 @@ use super::types::Type;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Dialect {
     Validation,
-    /// Also has `Object{…}`, `JSONPatch{…}` and `jsonpatch.escapeKey`.
+    /// The dialect of mutating policies, which also has `Object{…}`, `JSONPatch{…}` and `jsonpatch.escapeKey`.
     Mutation,
 }
 
 #[derive(Debug)]
 pub(crate) struct Program {
     pub(crate) root: Node,
-    /// Whether it refers to each of its variables.
+    /// Whether the program refers to each of its variables.
     pub(super) used: Vec<bool>,
-    /// Memory of its patterns.
+    /// The memory that the program's regular expressions take.
     pub(crate) pattern_bytes: usize,
 }
 
@@ -77,7 +77,8 @@ pub(crate) enum NodeKind {
     Choose(Box<[Node; 3]>),
     Unary(Call, Box<Node>),
     Binary(Call, Box<[Node; 2]>),
-    /// The receiver, if any, is the first argument. `pattern` is set if the pattern is a literal.
+    /// A call of a function. The receiver, if any, is the first argument. `pattern` is set if the call has a literal
+    /// regular expression.
     Call {
         call: Call,
         is_member: bool,
@@ -109,7 +110,7 @@ pub(crate) struct Loop {
     pub(crate) kind: Macro,
     pub(crate) range: Node,
     pub(crate) first: usize,
-    /// 1 or 2.
+    /// The number of variables: 1 or 2.
     pub(crate) variables: usize,
     pub(crate) filter: Option<Node>,
     pub(crate) body: Node,

@@ -1,4 +1,4 @@
-//! [`Searches`] runs and charges for the searches with regular expressions.
+//! [`Searches`] runs the regular expression searches of one CEL evaluation, charges for them, and caches their state.
 
 use std::rc::Rc;
 
@@ -7,17 +7,19 @@ use super::pattern::{Pattern, Scratch, TooComplex};
 use super::program::CallPattern;
 
 /// The number of compiled patterns that are kept, apart from literals.
-const MADE_MAX: usize = 8;
+const DYNAMIC_MAX: usize = 8;
 /// The cost of compiling the smallest pattern.
 const COMPILE_COST: u64 = 300;
 
 #[derive(Default)]
 pub(crate) struct Searches<'a> {
+    /// The literal patterns, which were compiled with the expression.
     known: Vec<(&'a CallPattern, Scratch)>,
-    made: Vec<(Rc<str>, Pattern, Scratch)>,
+    /// The patterns that were compiled during the evaluation, oldest first.
+    dynamic: Vec<(Rc<str>, Pattern, Scratch)>,
 }
 
-/// The cost of a search in Kubernetes: a tenth of the length of the text times a quarter of that of the pattern.
+/// Returns the cost of a search in Kubernetes: a tenth of the text's length times a quarter of the pattern's length.
 pub(super) const fn cost(text: usize, pattern: usize) -> u64 {
     ((text as u64 + 1).div_ceil(10)).saturating_mul((pattern as u64).div_ceil(4))
 }
@@ -26,7 +28,8 @@ impl<'a> Searches<'a> {
     /// Searches `text` for `pattern`. `known` is the compiled pattern if it is a literal.
     pub(super) fn search<T>(
         &mut self,
-        (text, pattern): (&str, &str),
+        text: &str,
+        pattern: &str,
         known: Option<&'a CallPattern>,
         meter: &mut Meter,
         mut search: impl FnMut(&Pattern, &mut Scratch) -> Result<T, TooComplex>,
@@ -34,9 +37,10 @@ impl<'a> Searches<'a> {
         meter.charge(cost(text.len(), known.map_or(pattern.len(), |known| known.length)))?;
         let (compiled, scratch) = match known {
             Some(known) => self.known(known),
-            None => self.made(pattern, meter)?,
+            None => self.dynamic(pattern, meter)?,
         }
         .ok_or(Failure::NoOverload)?;
+
         let before = scratch.bytes();
         let found = search(compiled, scratch).map_err(|TooComplex| Failure::Limit)?;
         meter.charge(scratch.bytes().saturating_sub(before) as u64 / 4)?;
@@ -52,21 +56,22 @@ impl<'a> Searches<'a> {
         self.known.get_mut(place).map(|(_, scratch)| (&known.pattern, scratch))
     }
 
-    fn made(&mut self, pattern: &str, meter: &mut Meter) -> Result<Option<(&Pattern, &mut Scratch)>, Failure> {
-        let found = self.made.iter().position(|(text, ..)| **text == *pattern);
+    fn dynamic(&mut self, pattern: &str, meter: &mut Meter) -> Result<Option<(&Pattern, &mut Scratch)>, Failure> {
+        let found = self.dynamic.iter().position(|(text, ..)| **text == *pattern);
         let place = match found {
             Some(place) => place,
             None => {
                 meter.charge(COMPILE_COST.saturating_add(2 * pattern.len() as u64))?;
-                let compiled = Pattern::for_few(pattern).map_err(|error| Failure::from(error.to_string()))?;
+                let compiled = Pattern::for_few_searches(pattern).map_err(|error| Failure::from(error.to_string()))?;
                 meter.charge(compiled.bytes() as u64 / 8)?;
-                if self.made.len() == MADE_MAX {
-                    self.made.remove(0);
+
+                if self.dynamic.len() == DYNAMIC_MAX {
+                    self.dynamic.remove(0);
                 }
-                self.made.push((pattern.into(), compiled, Scratch::default()));
-                self.made.len() - 1
+                self.dynamic.push((pattern.into(), compiled, Scratch::default()));
+                self.dynamic.len() - 1
             }
         };
-        Ok(self.made.get_mut(place).map(|(_, compiled, scratch)| (&*compiled, scratch)))
+        Ok(self.dynamic.get_mut(place).map(|(_, compiled, scratch)| (&*compiled, scratch)))
     }
 }

@@ -1,4 +1,4 @@
-//! Types that Kubernetes adds to CEL: quantities, addresses, URLs, versions and formats of names.
+//! The types that Kubernetes adds to CEL: quantities, addresses, URLs, semantic versions and named formats.
 
 use std::cmp::Ordering;
 use std::net::IpAddr;
@@ -24,7 +24,8 @@ pub(crate) enum Special {
 #[derive(Clone, Copy, Debug, Eq)]
 pub(crate) struct Amount {
     pub(super) quantity: Quantity,
-    /// Whether Kubernetes holds it as an integer. That depends on how it was written: `1.5Gi` and `1000m` are none.
+    /// Whether Kubernetes holds the quantity as an integer. That depends on how it was written: it does not for `1.5Gi`
+    /// or `1000m`.
     pub(super) is_integer: bool,
 }
 
@@ -37,11 +38,13 @@ impl PartialEq for Amount {
 impl Amount {
     pub(super) fn parse(text: &str) -> Result<Self, QuantityError> {
         let quantity: Quantity = text.parse()?;
+
         let unsigned = text.trim_start_matches(['+', '-']);
         let (number, suffix) =
             unsigned.split_at(unsigned.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(unsigned.len()));
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         let digits = whole.trim_start_matches('0').len().max(1) + fraction.len();
+
         let is_integer = match ["Ki", "Mi", "Gi", "Ti", "Pi", "Ei"].iter().position(|own| *own == suffix) {
             Some(step) => fraction.is_empty() && digits + 3 * (step + 1) < 15,
             // The last digit must count whole units.
@@ -54,7 +57,8 @@ impl Amount {
         Ok(Self { quantity, is_integer })
     }
 
-    /// `None` also for an amount that was capped.
+    /// Returns the amount if Kubernetes holds it as an integer. `None` also for an amount that was capped at the range
+    /// of `i64`.
     pub(super) fn integer(self) -> Option<i64> {
         Some(self.quantity.value()).filter(|value| self.is_integer && value.unsigned_abs() < i64::MAX.unsigned_abs())
     }
@@ -75,7 +79,7 @@ impl Special {
     }
 }
 
-/// Parses an address, which must not be an IPv4 address within IPv6.
+/// Parses an address, which must not be an IPv4-mapped IPv6 address.
 pub(super) fn parse_ip(text: &str) -> Result<IpAddr, String> {
     let address: IpAddr = text.parse().map_err(|_| {
         format!(
@@ -126,10 +130,15 @@ impl Cidr {
                 "network address parse error during conversion from string: netip.ParsePrefix({text:?}): invalid prefix"
             )
         };
+
         let (address, prefix) = text.split_once('/').ok_or_else(wrong)?;
         let address = parse_ip(address)?;
         let is_plain = prefix == "0" || !prefix.starts_with(['0', '+']);
-        let prefix = prefix.parse::<u8>().ok().filter(|_| is_plain).ok_or_else(wrong)?;
+        if !is_plain {
+            return Err(wrong());
+        }
+
+        let prefix = prefix.parse::<u8>().map_err(|_| wrong())?;
         let bits = if address.is_ipv4() { 32 } else { 128 };
         if prefix <= bits { Ok(Self { address, prefix }) } else { Err(wrong()) }
     }
@@ -162,11 +171,11 @@ impl Cidr {
     }
 }
 
-/// A version of <https://semver.org>.
+/// A semantic version, as <https://semver.org> defines it.
 #[derive(Clone, Debug)]
 pub(crate) struct Semver {
     pub(super) numbers: [u64; 3],
-    before: Vec<Identifier>,
+    prerelease: Vec<Identifier>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -180,9 +189,11 @@ impl Semver {
         if text.is_empty() {
             return Err("Version string empty");
         }
+
         let (version, build) = text.split_once('+').map_or((text, None), |(version, build)| (version, Some(build)));
-        let (numbers, before) =
-            version.split_once('-').map_or((version, None), |(numbers, before)| (numbers, Some(before)));
+        let (numbers, prerelease) =
+            version.split_once('-').map_or((version, None), |(numbers, prerelease)| (numbers, Some(prerelease)));
+
         let mut parts = numbers.split('.');
         let mut number = || -> Result<u64, &'static str> {
             let part = parts.next().ok_or("No Major.Minor.Patch elements found")?;
@@ -198,11 +209,13 @@ impl Semver {
         if parts.next().is_some() {
             return Err("Invalid character(s) found in patch number");
         }
+
         let is_word =
             |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
         if build.is_some_and(|build| !build.split('.').all(is_word)) {
             return Err("Invalid character(s) found in build meta data");
         }
+
         let identifier = |part: &str| match part.parse() {
             _ if !is_word(part) => Err("Invalid character(s) found in prerelease"),
             Ok(number) if part.bytes().all(|byte| byte.is_ascii_digit()) => {
@@ -215,17 +228,19 @@ impl Semver {
             }
             _ => Ok(Identifier::Word(part.to_owned())),
         };
-        let before = before.map_or(Ok(Vec::new()), |before| before.split('.').map(identifier).collect())?;
-        Ok(Self { numbers, before })
+        let prerelease =
+            prerelease.map_or(Ok(Vec::new()), |prerelease| prerelease.split('.').map(identifier).collect())?;
+        Ok(Self { numbers, prerelease })
     }
 
-    /// Parses versions such as `v1.2` too.
+    /// Parses a version, and also accepts short forms such as `v1.2`.
     pub(super) fn parse_tolerant(text: &str) -> Result<Self, &'static str> {
         let text = text.strip_prefix('v').unwrap_or(text);
         let mut parts: Vec<String> = text.splitn(3, '.').map(without_zeros).collect();
         if parts.len() < 3 && parts.last().is_some_and(|last| last.contains(['+', '-'])) {
             return Err("short version cannot contain PreRelease/Build meta data");
         }
+
         parts.resize(3, "0".to_owned());
         Self::parse(&parts.join("."))
     }
@@ -234,8 +249,10 @@ impl Semver {
 fn without_zeros(part: &str) -> String {
     let trimmed = part.trim_start_matches('0');
     let has_number = trimmed.starts_with(|c: char| c.is_ascii_digit());
-    if part.len() <= 1 || has_number {
-        if part.len() <= 1 { part } else { trimmed }.to_owned()
+    if part.len() <= 1 {
+        part.to_owned()
+    } else if has_number {
+        trimmed.to_owned()
     } else {
         format!("0{trimmed}")
     }
@@ -244,11 +261,11 @@ fn without_zeros(part: &str) -> String {
 impl Ord for Semver {
     fn cmp(&self, other: &Self) -> Ordering {
         // A release comes after its own prereleases.
-        let is_release = |version: &Self| version.before.is_empty();
+        let is_release = |version: &Self| version.prerelease.is_empty();
         self.numbers
             .cmp(&other.numbers)
             .then_with(|| is_release(self).cmp(&is_release(other)))
-            .then_with(|| self.before.cmp(&other.before))
+            .then_with(|| self.prerelease.cmp(&other.prerelease))
     }
 }
 
@@ -304,12 +321,13 @@ impl Format {
         })
     }
 
-    /// The errors of `text`. Empty if it has this format.
+    /// Returns the errors of `text`. Empty if it has this format.
     pub(super) fn errors(self, text: &str) -> Vec<String> {
         use base64::Engine as _;
         // A prefix may end with a dash, because something follows it.
         let prefix = || text.strip_suffix('-').map_or_else(|| text.to_owned(), |start| format!("{start}a"));
         let unless = |valid: bool, error: &str| if valid { Vec::new() } else { vec![error.to_owned()] };
+
         match self {
             Self::Dns1123Label => names::dns1123_label(text),
             Self::Dns1123Subdomain => names::dns1123_subdomain(text),
@@ -340,7 +358,7 @@ impl Format {
     }
 }
 
-/// 32 hexadecimal digits, with or without dashes between the groups.
+/// Whether `text` is 32 hexadecimal digits, with or without dashes between the groups.
 fn is_uuid(text: &str) -> bool {
     let groups = [8, 4, 4, 4, 12];
     let mut rest = text;
@@ -367,8 +385,10 @@ mod tests {
         for pair in ordered.windows(2) {
             assert!(Semver::parse(pair[0]) < Semver::parse(pair[1]), "{pair:?}");
         }
+
         assert_eq!(Semver::parse("1.2.3+a"), Semver::parse("1.2.3+b"));
         assert_eq!(Semver::parse_tolerant("v01.2").map(|version| version.numbers), Ok([1, 2, 0]));
+
         for bad in ["", "1", "1.2", "01.2.3", "1.2.3-", "1.2.3-01", "1.2.3+", "v1.2.3", "1.2.3.4", "1.2.x"] {
             assert!(Semver::parse(bad).is_err(), "{bad}");
         }
@@ -383,6 +403,7 @@ mod tests {
         assert!(!cidr("10.0.0.0/8").contains_cidr(cidr("0.0.0.0/0")));
         assert_eq!(cidr("10.1.2.3/16").masked(), cidr("10.1.0.0/16"));
         assert_eq!(cidr("fd00::1/64").masked(), cidr("fd00::/64"));
+
         for bad in ["10.0.0.0", "10.0.0.0/33", "10.0.0.0/08", "::ffff:1.2.3.4/100", "x/8"] {
             assert!(Cidr::parse(bad).is_err(), "{bad}");
         }

@@ -1,4 +1,4 @@
-//! The syntax tree of an expression, and errors with their position in its text.
+//! The syntax tree of a CEL expression, and errors with their position in its text.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ pub(crate) enum ExprKind {
         operand: Box<Expr>,
         field: String,
     },
-    /// Also an operator. Its name is the one that messages show, such as `_+_`.
+    /// A call of a function or an operator. An operator has the name that messages show, such as `_+_`.
     Call {
         function: String,
         target: Option<Box<Expr>>,
@@ -92,13 +92,14 @@ impl SyntaxError {
         Self { at, message }
     }
 
-    /// The error with its line, as the compiler of Kubernetes shows it.
+    /// Returns the error with its line of `text`, as Kubernetes' compiler shows it.
     pub(crate) fn display(&self, text: &str) -> String {
         let before = text.get(..self.at).unwrap_or(text);
         let line_start = before.rfind('\n').map_or(0, |newline| newline + 1);
         let line = before.matches('\n').count() + 1;
         let column = before.get(line_start..).unwrap_or_default().chars().count();
         let source = text.get(line_start..).unwrap_or_default().lines().next().unwrap_or_default().replace('\t', " ");
+
         let mut shown = format!("ERROR: <input>:{line}:{}: {}\n | {source}\n | ", column + 1, self.message);
         for character in source.chars().take(column) {
             // Kubernetes marks a character outside ASCII with this wide dot.

@@ -1,4 +1,4 @@
-//! Functions of strings. Positions count characters, as in Kubernetes.
+//! The CEL functions of strings. Positions count characters, as in Kubernetes.
 
 use std::rc::Rc;
 
@@ -7,14 +7,14 @@ use super::functions::Call;
 use super::meter::{Failure, Meter};
 use super::value::Val;
 
-fn made<'a>(text: &str, meter: &mut Meter) -> Outcome<'a> {
+fn new_text<'a>(text: &str, meter: &mut Meter) -> Outcome<'a> {
     meter.allocate(text.len())?;
-    Ok(Val::Made(Rc::from(text)))
+    Ok(Val::OwnedText(Rc::from(text)))
 }
 
 pub(super) fn list<'a>(parts: Vec<&str>, meter: &mut Meter) -> Outcome<'a> {
     meter.allocate_items(parts.len())?;
-    let parts: Result<Vec<_>, _> = parts.into_iter().map(|part| made(part, meter)).collect();
+    let parts: Result<Vec<_>, _> = parts.into_iter().map(|part| new_text(part, meter)).collect();
     Ok(Val::list(parts?))
 }
 
@@ -23,6 +23,7 @@ pub(super) fn call<'a>(call: Call, arguments: &[Val<'a>], meter: &mut Meter) -> 
     if call == Call::Join {
         return join(first, rest.first(), meter);
     }
+
     let text = first.text().ok_or(Failure::NoOverload)?;
     let second = rest.first().and_then(Val::text);
     match (call, rest, second) {
@@ -40,7 +41,7 @@ pub(super) fn call<'a>(call: Call, arguments: &[Val<'a>], meter: &mut Meter) -> 
             meter.charge(1)?;
             meter.work(text.len() as u64 / 16)?;
             let at = character(text, *at)?;
-            made(text.get(at..).and_then(|rest| rest.get(..rest.chars().next()?.len_utf8())).unwrap_or(""), meter)
+            new_text(text.get(at..).and_then(|rest| rest.get(..rest.chars().next()?.len_utf8())).unwrap_or(""), meter)
         }
         (Call::IndexOf | Call::LastIndexOf, [_, from @ ..], Some(part)) => {
             meter.scan(text.len())?;
@@ -53,15 +54,15 @@ pub(super) fn call<'a>(call: Call, arguments: &[Val<'a>], meter: &mut Meter) -> 
         }
         (Call::LowerAscii, ..) => {
             meter.scan(text.len())?;
-            made(&text.to_ascii_lowercase(), meter)
+            new_text(&text.to_ascii_lowercase(), meter)
         }
         (Call::UpperAscii, ..) => {
             meter.scan(text.len())?;
-            made(&text.to_ascii_uppercase(), meter)
+            new_text(&text.to_ascii_uppercase(), meter)
         }
         (Call::Trim, ..) => {
             meter.scan(text.len())?;
-            made(text.trim(), meter)
+            new_text(text.trim(), meter)
         }
         (Call::Replace, [_, with, limit @ ..], Some(old)) => {
             replace(text, old, with.text().ok_or(Failure::NoOverload)?, limit.first(), meter)
@@ -76,24 +77,25 @@ pub(super) fn call<'a>(call: Call, arguments: &[Val<'a>], meter: &mut Meter) -> 
                 [Val::Int(end)] => character(text, *end)?,
                 _ => text.len(),
             };
-            made(text.get(character(text, *start)?..end).unwrap_or_default(), meter)
+            new_text(text.get(character(text, *start)?..end).unwrap_or_default(), meter)
         }
         (Call::Quote, ..) => {
             meter.scan(text.len())?;
             meter.allocate(text.len().saturating_mul(2))?;
-            made(&quote(text), meter)
+            new_text(&quote(text), meter)
         }
         _ => Err(Failure::NoOverload),
     }
 }
 
-/// The byte position of a character. The end of the text is valid too.
+/// Returns the byte position of the character with the index `number`. The end of the text is valid too.
 fn character(text: &str, number: i64) -> Result<usize, Failure> {
     let wrong = || Failure::from(format!("index out of range: {number}"));
     let position = usize::try_from(number).map_err(|_| wrong())?;
     if text.is_ascii() {
         return if position <= text.len() { Ok(position) } else { Err(wrong()) };
     }
+
     let mut places = text.char_indices().map(|(at, _)| at).chain(Some(text.len()));
     places.nth(position).ok_or_else(wrong)
 }
@@ -104,6 +106,7 @@ fn position(call: Call, text: &str, part: &str, from: Option<i64>) -> Result<i64
     if let Some(from) = from.filter(|from| *from < 0) {
         return Err(format!("index out of range: {from}").into());
     }
+
     if part.is_empty() {
         let default = if call == Call::IndexOf { 0 } else { length };
         return Ok(from.unwrap_or(default).min(length));
@@ -111,6 +114,7 @@ fn position(call: Call, text: &str, part: &str, from: Option<i64>) -> Result<i64
     if from.is_some_and(|from| from >= length) {
         return Ok(-1);
     }
+
     let found = if call == Call::IndexOf {
         let start = character(text, from.unwrap_or(0))?;
         text.get(start..).and_then(|rest| rest.find(part)).map(|at| start + at)
@@ -134,22 +138,26 @@ fn limit(value: Option<&Val<'_>>) -> Result<Option<usize>, Failure> {
 fn replace<'a>(text: &str, old: &str, with: &str, count: Option<&Val<'_>>, meter: &mut Meter) -> Outcome<'a> {
     meter.charge((2 * text.len() as u64).div_ceil(10))?;
     let count = limit(count)?.unwrap_or(usize::MAX);
+
     // Calculates the size of the result first: it may be much longer than the text.
     let found = text.matches(old).take(count).count();
     let length = text.len() - found * old.len() + found.saturating_mul(with.len());
     meter.allocate(length)?;
     meter.work(length as u64 / 64)?;
-    Ok(Val::Made(Rc::from(text.replacen(old, with, count))))
+    Ok(Val::OwnedText(Rc::from(text.replacen(old, with, count))))
 }
 
 fn split<'a>(text: &str, separator: &str, count: Option<&Val<'_>>, meter: &mut Meter) -> Outcome<'a> {
     meter.charge((2 * text.len() as u64).div_ceil(10))?;
     let count = limit(count)?.unwrap_or(usize::MAX);
+
     if separator.is_empty() {
         // One part for each character; the last part has the rest.
         let mut parts = Vec::new();
         let mut rest = text;
-        while let Some(first) = rest.chars().next().filter(|_| parts.len() < count) {
+        while parts.len() < count
+            && let Some(first) = rest.chars().next()
+        {
             let length = if parts.len() + 1 == count { rest.len() } else { first.len_utf8() };
             meter.allocate_items(2)?;
             let (part, after) = rest.split_at(length);
@@ -158,6 +166,7 @@ fn split<'a>(text: &str, separator: &str, count: Option<&Val<'_>>, meter: &mut M
         }
         return list(parts, meter);
     }
+
     meter.allocate_items(text.matches(separator).take(count).count())?;
     list(text.splitn(count, separator).collect(), meter)
 }
@@ -168,6 +177,7 @@ fn join<'a>(parts: &Val<'a>, separator: Option<&Val<'a>>, meter: &mut Meter) -> 
         Some(separator) => separator.text().ok_or(Failure::NoOverload)?,
         None => "",
     };
+
     let mut joined = String::new();
     for number in 0..count {
         let Some(part) = parts.item(number).transpose()? else { break };
@@ -178,8 +188,9 @@ fn join<'a>(parts: &Val<'a>, separator: Option<&Val<'a>>, meter: &mut Meter) -> 
         meter.allocate(2 * length)?;
         joined.extend([separator, part]);
     }
+
     meter.charge(1)?;
-    made(&joined, meter)
+    new_text(&joined, meter)
 }
 
 fn quote(text: &str) -> String {

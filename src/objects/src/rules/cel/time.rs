@@ -1,4 +1,4 @@
-//! Timestamps and durations, in the formats of Go.
+//! The timestamps and durations of CEL, in the formats of Go.
 
 use std::cmp::Ordering;
 use std::fmt::Write as _;
@@ -11,7 +11,8 @@ use super::functions::Call;
 use super::meter::Failure;
 
 const NANOS: i64 = 1_000_000_000;
-/// Times are counted from here, since the `Timestamp` of jiff lacks the last day of the year 9999.
+/// The time from which seconds are counted. Civil times are used, since jiff's `Timestamp` lacks the last day of the
+/// year 9999.
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 /// The seconds of the years 1 to 9999.
 const SECONDS: std::ops::RangeInclusive<i64> = -62_135_596_800..=253_402_300_799;
@@ -89,6 +90,7 @@ impl Time {
             time.minute(),
             time.second()
         );
+
         if self.nanos > 0 {
             let _ = write!(text, ".{}", format!("{:09}", self.nanos).trim_end_matches('0'));
         }
@@ -102,7 +104,7 @@ impl Time {
         text
     }
 
-    /// A part of the date or time, in a zone such as `+01:00` or `Europe/Berlin`. The default is UTC.
+    /// Returns a part of the date or time, in a zone such as `+01:00` or `Europe/Berlin`. The default is UTC.
     pub(super) fn part(self, call: Call, zone: Option<&str>) -> Result<i64, Failure> {
         let offset = match zone {
             None | Some("UTC" | "") => 0,
@@ -116,6 +118,7 @@ impl Time {
                 fixed.or_else(named).ok_or_else(|| format!("unknown time zone {zone}"))?
             }
         };
+
         let civil = self.civil(offset).ok_or(Failure::text("timestamp overflow"))?;
         Ok(match call {
             Call::FullYear => i64::from(civil.year()),
@@ -132,10 +135,10 @@ impl Time {
     }
 }
 
-/// `+hh:mm` or `-hh:mm` in minutes.
+/// Parses `+hh:mm` or `-hh:mm`, and returns it in minutes.
 fn offset(text: &str) -> Option<i16> {
     let (hours, minutes) = text.get(1..)?.split_once(':')?;
-    let number = |text: &str| text.parse::<i16>().ok().filter(|_| text.len() == 2 && !text.starts_with('+'));
+    let number = |text: &str| if text.len() == 2 && !text.starts_with('+') { text.parse::<i16>().ok() } else { None };
     let total = number(hours).filter(|hours| *hours < 24)? * 60 + number(minutes).filter(|minutes| *minutes < 60)?;
     match text.chars().next()? {
         '+' => Some(total),
@@ -151,6 +154,7 @@ pub(super) fn parse_timestamp(text: &str) -> Option<Time> {
     if !text.get(10..11)?.eq_ignore_ascii_case("t") {
         return None;
     }
+
     let (time, zone) = rest.split_at(rest.find(['Z', 'z', '+', '-'])?);
     let offset_minutes = if zone.eq_ignore_ascii_case("z") { 0 } else { offset(zone)? };
     let (clock, fraction) = time.split_once('.').unwrap_or((time, "0"));
@@ -158,12 +162,14 @@ pub(super) fn parse_timestamp(text: &str) -> Option<Time> {
     if clock.len() != 8 || !is_number(fraction) {
         return None;
     }
+
     let part = |text: &str, range: std::ops::Range<usize>| {
         text.get(range).filter(|text| is_number(text)).and_then(|text| text.parse::<i8>().ok())
     };
     if clock.get(2..3)? != ":" || clock.get(5..6)? != ":" {
         return None;
     }
+
     let nanos = format!("{fraction:0<9}").get(..9)?.parse().ok()?;
     let time = jiff::civil::Time::new(part(clock, 0..2)?, part(clock, 3..5)?, part(clock, 6..8)?, 0).ok()?;
     let seconds = date_of(date)?.to_datetime(time).duration_since(EPOCH).as_secs() - i64::from(offset_minutes) * 60;
@@ -171,12 +177,16 @@ pub(super) fn parse_timestamp(text: &str) -> Option<Time> {
 }
 
 fn date_of(text: &str) -> Option<jiff::civil::Date> {
+    if text.len() != 10 {
+        return None;
+    }
+
     let mut parts = text.split('-');
     let mut part = |length: usize| parts.next().filter(|part| part.len() == length && !part.starts_with('+'));
     let year = part(4)?.parse().ok()?;
     let month = part(2)?.parse().ok()?;
     let day = part(2)?.parse().ok()?;
-    jiff::civil::Date::new(year, month, day).ok().filter(|_| text.len() == 10)
+    jiff::civil::Date::new(year, month, day).ok()
 }
 
 /// Parses a day, such as `2026-01-31`.
@@ -190,6 +200,7 @@ pub(super) fn parse_format(text: &str) -> Option<i64> {
     if let Some(nanos) = duration::parse(text) {
         return Some(nanos);
     }
+
     let trimmed = text.trim();
     let (number, unit) = trimmed.split_at(trimmed.find(|c: char| !c.is_ascii_digit() && c != '.')?);
     let (unit, scale) = match unit.trim() {
@@ -230,10 +241,12 @@ mod tests {
         {
             assert_eq!(parse_timestamp(text).expect(text).text(), text);
         }
+
         let time = parse_timestamp("2011-08-18T00:30:00+01:00").expect("valid");
         assert_eq!(time, parse_timestamp("2011-08-17T23:30:00Z").expect("valid"));
         assert_eq!(time.part(Call::Date, None), Ok(17));
         assert_eq!(time.part(Call::Date, Some("01:00")), Ok(18));
+
         assert_eq!(parse_date("1997-07-16").expect("valid").text(), "1997-07-16T00:00:00Z");
         for bad in ["", "2011-08-18", "2011-13-18T00:00:00Z", "2011-08-18T25:00:00Z", "2011-08-18T00:00:00", "é"] {
             assert_eq!(parse_timestamp(bad), None, "{bad}");
@@ -247,6 +260,7 @@ mod tests {
         for (text, shown) in table {
             assert_eq!(duration::parse(text).map(duration::format_seconds).as_deref(), shown, "{text}");
         }
+
         assert_eq!(parse_format("2 days").map(duration::format_seconds).as_deref(), Some("172800s"));
         assert_eq!(duration::parse("9999999999999h"), None);
     }

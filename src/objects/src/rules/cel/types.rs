@@ -1,4 +1,4 @@
-//! Types of expressions, and which of them are compatible.
+//! The types of CEL expressions, and the unification that infers them and decides which are compatible.
 
 use std::fmt;
 use std::sync::Arc;
@@ -27,14 +27,14 @@ pub(crate) enum Type {
     /// One of the types of the `authorizer`, by its name.
     Authorization(&'static str),
     List(Arc<Type>),
-    /// Keys are scalars.
+    /// A map, with the types of its keys and its values. Keys are scalars.
     Map(Arc<Type>, Arc<Type>),
     Optional(Arc<Type>),
     /// The type of a type.
     Meta(Arc<Type>),
     /// An object of the schema. Two are the same type only if they are declared at the same place.
     Object(Arc<Declared>),
-    /// Not inferred yet; see [`Unknowns`]. In signatures, a type parameter.
+    /// A type that is not inferred yet; see [`Unknowns`]. In signatures, a type parameter.
     Unknown(u32),
 }
 
@@ -51,8 +51,8 @@ impl Type {
         Self::Optional(Arc::new(value))
     }
 
-    /// The type of a value of the schema.
-    pub(crate) fn of(declared: &Arc<Declared>) -> Self {
+    /// Returns the type of a declared value.
+    pub(crate) fn from_declared(declared: &Arc<Declared>) -> Self {
         match &declared.shape {
             Shape::Bool => Self::Bool,
             Shape::Int => Self::Int,
@@ -62,8 +62,8 @@ impl Type {
             Shape::Duration => Self::Duration,
             Shape::Date | Shape::DateTime => Self::Timestamp,
             Shape::IntOrString => Self::Dyn,
-            Shape::List { items, .. } => Self::list(Self::of(items)),
-            Shape::Map(values) => Self::map(Self::Text, Self::of(values)),
+            Shape::List { items, .. } => Self::list(Self::from_declared(items)),
+            Shape::Map(values) => Self::map(Self::Text, Self::from_declared(values)),
             Shape::Object(_) => Self::Object(Arc::clone(declared)),
         }
     }
@@ -149,7 +149,7 @@ impl fmt::Display for Type {
     }
 }
 
-/// Infers types that are unknown at first, such as that of the items of `[]`.
+/// The type variables of an expression, such as the type of the items of `[]`, which are inferred by unification.
 #[derive(Debug, Default)]
 pub(crate) struct Unknowns {
     known: Vec<Option<Type>>,
@@ -199,7 +199,8 @@ impl Unknowns {
         }
     }
 
-    /// Whether a value of type `from` is valid where `to` is expected. If it is, keeps what follows for unknown types.
+    /// Whether a value of type `from` is valid where `to` is expected. If it is, the unknown types keep what this has
+    /// inferred for them.
     pub(crate) fn accepts(&mut self, to: &Type, from: &Type) -> bool {
         let mark = self.changes.len();
         let accepted = self.try_accept(to, from);
@@ -236,7 +237,7 @@ impl Unknowns {
     fn try_accept(&mut self, to: &Type, from: &Type) -> bool {
         match (self.shallow(to), self.shallow(from)) {
             (Type::Unknown(a), Type::Unknown(b)) => {
-                // The newer one refers to the older one, so that chains stay short.
+                // The newer variable refers to the older one, so that chains stay short.
                 if a != b {
                     self.set(a.max(b), Type::Unknown(a.min(b)));
                 }
@@ -271,7 +272,7 @@ impl Unknowns {
         }
     }
 
-    /// Whether `ty` contains the unknown type `number`. A type cannot be a part of itself.
+    /// Whether `ty` contains the unknown type `number` (the occurs check): a type cannot be a part of itself.
     fn mentions(&self, ty: &Type, number: u32) -> bool {
         match self.shallow(ty) {
             Type::Unknown(other) => other == number,

@@ -1,9 +1,9 @@
-//! [`Url`]: a URL as Go's `net/url` parses it. Nothing is normalised.
+//! [`Url`]: a URL value of CEL, as Go's `net/url` parses it. Nothing is normalised.
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Url {
     pub(super) scheme: String,
-    /// Includes the port.
+    /// The host, including the port.
     pub(super) host: String,
     pub(super) path: String,
     pub(super) query: String,
@@ -20,6 +20,7 @@ impl Url {
         if text.chars().any(|c| c.is_ascii_control()) {
             return Err(wrong("net/url: invalid control character in URL"));
         }
+
         let is_scheme = |scheme: &str| {
             scheme.starts_with(|c: char| c.is_ascii_alphabetic())
                 && scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
@@ -28,6 +29,7 @@ impl Url {
         if text.starts_with(':') {
             return Err(wrong("missing protocol scheme"));
         }
+
         let (rest, fragment) = rest.split_once('#').unwrap_or((rest, ""));
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let mut url = Self {
@@ -40,6 +42,7 @@ impl Url {
             // `mailto:x` has no host and no path.
             return if scheme.is_empty() { Err(wrong("invalid URI for request")) } else { Ok(url) };
         }
+
         let path = match rest.strip_prefix("//") {
             Some(authority) if !scheme.is_empty() => {
                 let (authority, path) = authority.split_at(authority.find('/').unwrap_or(authority.len()));
@@ -50,6 +53,7 @@ impl Url {
             }
             _ => rest,
         };
+
         check_escapes(path).map_err(|why| wrong(&why))?;
         url.path = escaped(path);
         Ok(url)
@@ -90,6 +94,7 @@ fn check_host(host: &str) -> Result<(), String> {
     if !is_port {
         return Err(format!("invalid port {port:?} after host"));
     }
+
     match host.chars().find(|c| " <>\"\\^`{}|".contains(*c)) {
         Some(invalid) => Err(format!("invalid character {:?} in host name", invalid.to_string())),
         None => check_escapes(host),
@@ -122,6 +127,7 @@ fn escaped(path: &str) -> String {
 
 fn unescape(text: &str) -> Option<String> {
     check_escapes(text).ok()?;
+
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((first, after)) = rest.split_first() {
@@ -146,12 +152,17 @@ mod tests {
     #[test]
     fn urls_are_parsed() {
         let url = Url::parse("HTTPS://user@[::1]:8443/a b/%41?k=v1&k=v%202&x#f").expect("valid");
-        assert_eq!((&*url.scheme, &*url.host, url.hostname(), url.port()), ("https", "[::1]:8443", "::1", "8443"));
+        assert_eq!(url.scheme, "https");
+        assert_eq!(url.host, "[::1]:8443");
+        assert_eq!(url.hostname(), "::1");
+        assert_eq!(url.port(), "8443");
         assert_eq!(url.path, "/a%20b/%41");
         let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         assert_eq!(url.parameters(), [pair("k", "v1"), pair("k", "v 2"), pair("x", "")]);
+
         assert_eq!(Url::parse("/path").map(|url| url.path).as_deref(), Ok("/path"));
         assert_eq!(Url::parse("example.com").map(|_| ()), Err("parse \"example.com\": invalid URI for request".into()));
+
         for bad in ["", "../x", "https://a:b/", "https://[::1/", "https://a b/", "/%zz", ":x"] {
             assert!(Url::parse(bad).is_err(), "{bad}");
         }

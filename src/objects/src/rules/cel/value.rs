@@ -1,4 +1,5 @@
-//! [`Val`]: a value during an evaluation. Values of variables are referenced instead of copied.
+//! [`Val`]: a value during the evaluation of a CEL expression, and the comparison of such values. The values of
+//! variables are referenced instead of copied.
 
 use std::cmp::Ordering;
 use std::rc::Rc;
@@ -24,21 +25,21 @@ pub(crate) enum Val<'a> {
     /// A string of a variable or the expression.
     Text(&'a str),
     /// A string that the evaluation has created.
-    Made(Rc<str>),
+    OwnedText(Rc<str>),
     Bytes(Arc<[u8]>),
     Timestamp(Time),
-    /// In nanoseconds.
+    /// A duration in nanoseconds.
     Duration(i64),
     /// An object or map within a variable.
     Object(&'a Map<String, Value>, &'a Declared),
     /// A list within a variable.
     Array(&'a Vec<Value>, &'a Declared),
     List(Rc<Vec<Val<'a>>>),
-    /// Sorted by key.
+    /// A map that the evaluation has created. Its entries are sorted by key.
     Map(Rc<Vec<(Val<'a>, Val<'a>)>>),
     Optional(Option<Rc<Val<'a>>>),
     Type(&'a Type),
-    /// The type of a value.
+    /// The result of `type(value)`.
     TypeName(&'static str),
     Special(Rc<Special>),
 }
@@ -98,7 +99,7 @@ impl<'a> Val<'a> {
     pub(crate) fn text(&self) -> Option<&str> {
         match self {
             Self::Text(text) => Some(text),
-            Self::Made(text) => Some(text),
+            Self::OwnedText(text) => Some(text),
             _ => None,
         }
     }
@@ -115,7 +116,7 @@ impl<'a> Val<'a> {
     pub(crate) fn size(&self) -> usize {
         match self {
             Self::Text(text) => text.len(),
-            Self::Made(text) => text.len(),
+            Self::OwnedText(text) => text.len(),
             Self::Bytes(bytes) => bytes.len(),
             Self::Object(map, _) => map.len(),
             Self::Array(items, _) => items.len(),
@@ -186,7 +187,7 @@ impl<'a> Val<'a> {
             Self::Int(_) => "int",
             Self::Uint(_) => "uint",
             Self::Double(_) => "double",
-            Self::Text(_) | Self::Made(_) => "string",
+            Self::Text(_) | Self::OwnedText(_) => "string",
             Self::Bytes(_) => "bytes",
             Self::Timestamp(_) => "google.protobuf.Timestamp",
             Self::Duration(_) => "google.protobuf.Duration",
@@ -239,7 +240,7 @@ impl<'a> Val<'a> {
             Self::Double(value) => *value == 0.0,
             Self::Optional(value) => value.is_none(),
             Self::Text(_)
-            | Self::Made(_)
+            | Self::OwnedText(_)
             | Self::Bytes(_)
             | Self::Object(..)
             | Self::Array(..)
@@ -250,21 +251,22 @@ impl<'a> Val<'a> {
     }
 }
 
-/// The order of keys, of a map or to sort by. It is total: NaN follows the other numbers, which are equal across their
-/// types, and values that cannot be compared are equal.
+/// Orders the keys of a map, or the keys of a sort. The order is total: NaN follows the other numbers, which are equal
+/// across their types, and values that cannot be compared are equal.
 pub(crate) fn key_order(a: &Val<'_>, b: &Val<'_>) -> Ordering {
     const fn rank(key: &Val<'_>) -> u8 {
         match key {
             Val::Bool(_) => 0,
             Val::Double(number) if number.is_nan() => 2,
             Val::Int(_) | Val::Uint(_) | Val::Double(_) => 1,
-            Val::Text(_) | Val::Made(_) => 3,
+            Val::Text(_) | Val::OwnedText(_) => 3,
             Val::Bytes(_) => 4,
             Val::Timestamp(_) => 5,
             Val::Duration(_) => 6,
             _ => 7,
         }
     }
+
     match (a, b) {
         (Val::Int(a), Val::Int(b)) => a.cmp(b),
         _ => rank(a).cmp(&rank(b)).then_with(|| compare(a, b).unwrap_or(Ordering::Equal)),
@@ -321,12 +323,13 @@ fn equal_lists(a: &Val<'_>, b: &Val<'_>, meter: &mut Meter) -> Result<bool, Fail
     if count != b.size() {
         return Ok(false);
     }
+
     // Sets, and lists whose items have keys, are equal in any order.
     let is_ordered = !matches!(a, Val::Array(_, declared)
         if matches!(&declared.shape, Shape::List { kind: ListType::Set | ListType::Map(_), .. }));
     for number in 0..count {
         let Some(item) = a.item(number).transpose()? else { return Ok(false) };
-        // Begins at the same position, where it usually is.
+        // The search begins at the same position, where the equal item usually is.
         let mut places = (number..count).chain(0..number).take(if is_ordered { 1 } else { count });
         let found = places.try_fold(false, |found, place| {
             if found {
@@ -341,6 +344,7 @@ fn equal_lists(a: &Val<'_>, b: &Val<'_>, meter: &mut Meter) -> Result<bool, Fail
             return Ok(false);
         }
     }
+
     Ok(true)
 }
 
@@ -348,6 +352,7 @@ fn equal_maps(a: &Val<'_>, b: &Val<'_>, meter: &mut Meter) -> Result<bool, Failu
     if a.size() != b.size() {
         return Ok(false);
     }
+
     if let (Val::Object(a, declared), Val::Object(b, other)) = (a, b)
         && matches!(declared.shape, Shape::Object(_))
     {
@@ -366,6 +371,7 @@ fn equal_maps(a: &Val<'_>, b: &Val<'_>, meter: &mut Meter) -> Result<bool, Failu
         }
         return Ok(true);
     }
+
     for key in a.keys().unwrap_or_default() {
         meter.work(2)?;
         let (Some(value), Some(other)) = (a.entry(&key)?, b.entry(&key)?) else { return Ok(false) };

@@ -1,4 +1,4 @@
-//! Definitions in API groups of the Kubernetes project need an annotation that says who approved them.
+//! The approval annotation, which a CustomResourceDefinition needs if its API group belongs to the Kubernetes project.
 
 use quilt_values::well_known::API_APPROVAL;
 
@@ -6,7 +6,7 @@ use quilt_values::well_known::API_APPROVAL;
 pub enum Approval {
     /// The annotation is a URL.
     Given,
-    /// It begins with `unapproved`.
+    /// The annotation begins with `unapproved`.
     Waived,
     Missing,
     Invalid,
@@ -20,11 +20,12 @@ pub fn is_needed(group: &str) -> bool {
 }
 
 impl Approval {
-    /// The meaning of the annotation, and a message that explains it.
+    /// Returns the meaning of the annotation, and a message that explains it.
     #[must_use]
     pub fn of(annotation: &str) -> (Self, String) {
         const SEE: &str = "see https://github.com/kubernetes/enhancements/pull/1111";
         let needed = format!("protected groups must have approval annotation {API_APPROVAL:?}");
+
         if annotation.is_empty() {
             (Self::Missing, format!("{needed}, {SEE}"))
         } else if annotation.starts_with("unapproved") {
@@ -43,5 +44,6 @@ fn is_url(text: &str) -> bool {
     let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
     let is_scheme = scheme.starts_with(|first: char| first.is_ascii_alphabetic())
         && scheme.chars().all(|one| one.is_ascii_alphanumeric() || "+-.".contains(one));
+
     is_scheme && !host.is_empty() && !text.contains(|one: char| one.is_ascii_control() || one == ' ')
 }

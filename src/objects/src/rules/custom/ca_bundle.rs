@@ -1,4 +1,5 @@
-//! `caBundle`: the certificates that have to have signed the one of a webhook, or that are its own.
+//! Parses the `caBundle` of a webhook: base64 of PEM certificates, which are the CAs of the webhook's certificate or
+//! that certificate itself.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -8,7 +9,7 @@ use serde_json::Value;
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const END: &str = "-----END CERTIFICATE-----";
 
-/// The certificates in a `caBundle`, DER-encoded. There is at least one: otherwise the error says why not, in the words of
+/// Returns the certificates in a `caBundle`, DER-encoded. If there is none, the error says why, in the words of
 /// Kubernetes.
 pub fn certificates(bundle: &str) -> Result<Vec<Vec<u8>>, String> {
     let refuse = |why: &str| Err(format!("unable to load root certificates: {why}"));
@@ -17,9 +18,11 @@ pub fn certificates(bundle: &str) -> Result<Vec<Vec<u8>>, String> {
     if !text.contains("-----BEGIN ") {
         return refuse("unable to parse bytes as PEM block");
     }
+
     let blocks = text.split(BEGIN).skip(1).filter_map(|rest| rest.split_once(END));
     let decoded = blocks.filter_map(|(block, _)| STANDARD.decode(block.split_whitespace().collect::<String>()).ok());
     let (found, malformed): (Vec<_>, Vec<_>) = decoded.partition(|der| is_certificate(der));
+
     match (found.is_empty(), malformed.is_empty()) {
         (false, _) => Ok(found),
         (true, false) => refuse("failed to parse certificate: x509: malformed certificate"),
@@ -27,7 +30,8 @@ pub fn certificates(bundle: &str) -> Result<Vec<Vec<u8>>, String> {
     }
 }
 
-/// Whether the `caBundle` of a definition is valid, if it has one. Otherwise the definition is not established.
+/// Whether the `caBundle` of a CustomResourceDefinition is absent or valid. A definition with an invalid bundle is not
+/// established.
 #[must_use]
 pub fn is_valid(definition: &Value) -> bool {
     let bundle = field::text_or_empty(definition, &["spec", "conversion", "webhook", "clientConfig", "caBundle"]);
@@ -49,7 +53,7 @@ fn is_certificate(der: &[u8]) -> bool {
     parts().is_some()
 }
 
-/// Tag and content of the first element, and what comes after it.
+/// Returns the tag and the content of the first DER element, and the bytes after it.
 fn element(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     let (tag, rest) = der.split_first()?;
     let (first, rest) = rest.split_first()?;
@@ -61,6 +65,7 @@ fn element(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
         }
         _ => return None,
     };
+
     let (content, rest) = rest.split_at_checked(length)?;
     Some((*tag, content, rest))
 }
@@ -84,7 +89,9 @@ mod tests {
             pem("CERTIFICATE", b"x"),
             pem("CERTIFICATE", &certificate)
         );
+
         assert_eq!(read(bundle), Ok(vec![certificate.to_vec()]));
+
         for (text, why) in [
             (String::new(), "unable to parse bytes as PEM block"),
             ("\n".into(), "unable to parse bytes as PEM block"),

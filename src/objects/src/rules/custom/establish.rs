@@ -1,5 +1,5 @@
-//! Establishes a definition, so that its objects are served. A controller does so soon after a definition is created. A
-//! write that also creates objects of the new kind establishes it at once, in the same way.
+//! Establishes a CustomResourceDefinition, so that its objects are served. A controller does so soon after a definition
+//! is created. A write that also creates objects of the new kind establishes the definition at once, in the same way.
 
 use quilt_values::{condition, field};
 use serde_json::{Value, json};
@@ -7,22 +7,24 @@ use serde_json::{Value, json};
 /// Status, reason and message of a condition.
 pub type Outcome = (&'static str, &'static str, &'static str);
 
-/// Condition `NamesAccepted` of a definition whose names are free.
+/// The condition `NamesAccepted` of a definition whose names no other definition uses.
 pub const NAMES_ACCEPTED: Outcome = ("True", "NoConflicts", "no conflicts found");
-/// Condition `Established` of a new definition whose names are free.
+/// The condition `Established` of a new definition whose names no other definition uses.
 pub const ESTABLISHED: Outcome = ("True", "InitialNamesAccepted", "the initial names have been accepted");
-/// Keeps a definition until its objects are deleted.
+/// The finalizer that keeps a definition until its objects are deleted.
 pub const FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
 
 /// Accepts the names of a complete definition. The caller has checked that they are free.
 pub fn establish(definition: &mut Value, now: &str) {
     let names = field::get(definition, &["spec", "names"]).cloned();
     field::set_or_remove(definition, &["status", "acceptedNames"], names);
+
     for (kind, (status, reason, message)) in [("NamesAccepted", NAMES_ACCEPTED), ("Established", ESTABLISHED)] {
         let condition =
             json!({"type": kind, "status": status, "reason": reason, "message": message, "lastTransitionTime": now});
         condition::set(definition, condition);
     }
+
     if !field::items(definition, &["metadata", "finalizers"]).iter().any(|finalizer| finalizer == FINALIZER) {
         field::push(definition, &["metadata", "finalizers"], FINALIZER);
     }

@@ -1,4 +1,4 @@
-//! Makes the kinds of a definition, one for each served version.
+//! Builds the kinds of a CustomResourceDefinition, one for each served version.
 
 use std::sync::{Arc, OnceLock};
 
@@ -13,13 +13,14 @@ use crate::kinds::registry::registry;
 use crate::kinds::schema::{Gvk, Text};
 use crate::kinds::{Generation, Kind, Origin, Scope, Subresource, Verb, api_version, rank_version};
 
-/// Each served version has a copy of the names and of the conversion. Versions whose copies exceed this are not served.
+/// The limit for the copies of the names and of the conversion settings, of which each served version has one. The
+/// versions beyond this limit are not served.
 const COPIED_BYTES_MAX: usize = 8 << 20;
-/// Short names take this many times their JSON in memory.
+/// The factor by which short names take more room in memory than in JSON.
 const NAMES_WEIGHT: usize = 16;
 
-/// Whether the objects of this `CustomResourceDefinition` are served. Clients can write the condition, so it does not count
-/// where the control plane's own records or built-in kinds are stored.
+/// Whether the objects of this `CustomResourceDefinition` are served. Clients can write the condition `Established`, so
+/// it is ignored for a definition that names the storage of the control plane's own records or of a built-in kind.
 #[must_use]
 pub fn is_established(definition: &Value) -> bool {
     let group = field::text_or_empty(definition, &["spec", "group"]);
@@ -29,7 +30,7 @@ pub fn is_established(definition: &Value) -> bool {
         && registry().stored(group, plural).is_none()
 }
 
-/// The kinds of all served versions, even if the definition is not established.
+/// Returns the kinds of all served versions, even if the definition is not established.
 #[must_use]
 pub fn kinds(definition: &Value) -> Vec<Arc<Kind>> {
     let known = Versions::new(versions(definition).iter().map(|version| schema(definition, version)).collect());
@@ -38,6 +39,7 @@ pub fn kinds(definition: &Value) -> Vec<Arc<Kind>> {
         NAMES_WEIGHT * field::size(names(definition)) + field::size(field::at(definition, &["spec", "conversion"]));
     let storage = versions(definition).iter().find(|version| field::flag(version, &["storage"]));
     let is_terminating = condition::is_true(definition, "Terminating");
+
     served
         .take((COPIED_BYTES_MAX / copied).max(1))
         .map(|(version, schema)| Arc::new(kind(definition, version, schema, &known, storage, is_terminating)))
@@ -48,7 +50,7 @@ fn is_served(version: &Value) -> bool {
     field::flag(version, &["served"])
 }
 
-/// `spec.versions`.
+/// Returns the items of `spec.versions`.
 #[must_use]
 pub fn versions(definition: &Value) -> &[Value] {
     field::items(definition, &["spec", "versions"])
@@ -58,8 +60,10 @@ fn schema(definition: &Value, version: &Value) -> VersionSchema {
     let names = names(definition);
     let group = field::text_or_empty(definition, &["spec", "group"]);
     let name = field::text_or_empty(version, &["name"]);
+
     let mut structural = Structural::parse(field::get(version, &["schema", "openAPIV3Schema"]).unwrap_or(&Value::Null));
     prune::defaults(&mut structural);
+
     let [kind, list_kind] = ["kind", "listKind"].map(|key| field::text_or_empty(names, &[key]));
     let (types, id) = topology::types(group, name, kind, list_kind, &structural);
     VersionSchema {
@@ -91,6 +95,7 @@ fn kind(
     let storage_version = storage.map_or(name, |version| field::text_or_empty(version, &["name"])).to_owned();
     let fields = field::items(version, &["selectableFields"]).iter();
     let fields = fields.filter_map(|field| field::text(field, &["jsonPath"])?.strip_prefix('.'));
+
     Kind {
         group: group.to_owned().into(),
         version: name.to_owned().into(),
@@ -128,7 +133,7 @@ fn kind(
     }
 }
 
-/// The accepted names, or the requested ones until the controller has checked them.
+/// Returns the accepted names, or the requested names until the controller has checked them.
 fn names(definition: &Value) -> &Value {
     let accepted = field::get(definition, &["status", "acceptedNames"]);
     accepted
@@ -151,6 +156,7 @@ fn conversion(definition: &Value) -> Conversion {
     if field::text(conversion, &["strategy"]) != Some("Webhook") {
         return Conversion::None;
     }
+
     let versions = field::items(conversion, &["webhook", "conversionReviewVersions"]).iter();
     Conversion::Webhook {
         client_config: field::get(conversion, &["webhook", "clientConfig"]).cloned().unwrap_or_default(),
@@ -158,7 +164,7 @@ fn conversion(definition: &Value) -> Conversion {
     }
 }
 
-/// The declared warning, or else one that recommends the newest version.
+/// Returns the warning of a deprecated version: the declared one, or else one that recommends the newest version.
 fn deprecation(definition: &Value, version: &Value) -> Option<String> {
     if !field::flag(version, &["deprecated"]) {
         return None;
@@ -166,17 +172,20 @@ fn deprecation(definition: &Value, version: &Value) -> Option<String> {
     if let Some(warning) = field::text(version, &["deprecationWarning"]) {
         return Some(warning.to_owned());
     }
+
     let name = |version| field::text_or_empty(version, &["name"]);
     let shown = |version: &str| {
         let group = field::text_or_empty(definition, &["spec", "group"]);
         format!("{} {}", api_version(group, version), field::text_or_empty(definition, &["spec", "names", "kind"]))
     };
+
     let current = versions(definition)
         .iter()
         .filter(|other| is_served(other) && !field::flag(other, &["deprecated"]))
         .map(name)
         .filter(|other| rank_version(other) > rank_version(name(version)))
         .max_by_key(|other| rank_version(other));
+
     let warning = format!("{} is deprecated", shown(name(version)));
     Some(match current {
         Some(current) => format!("{warning}; use {}", shown(current)),

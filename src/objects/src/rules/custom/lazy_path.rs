@@ -1,8 +1,9 @@
-//! [`Place`]: where a value is in an object.
+//! [`Place`]: the location of a value in an object, from which a path is built only when an error needs it.
 
 use quilt_values::field_error::Path;
 
-/// It refers to the place above. A path is made only for an error: keys may be megabytes long.
+/// A location in an object, as a linked list to the root. Building a path for every value would be slow: keys may be
+/// megabytes long.
 pub(crate) enum Place<'p> {
     Root(&'p Path),
     Child(&'p Place<'p>, &'p str),
@@ -12,7 +13,7 @@ pub(crate) enum Place<'p> {
 
 #[cfg(test)]
 thread_local! {
-    /// How many paths were made, counting those above.
+    /// The number of calls of `Place::path`, including its recursive calls for the parents.
     pub(super) static PATHS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 

@@ -1,4 +1,5 @@
-//! Custom resources: the kinds that `CustomResourceDefinitions` define.
+//! Custom resources: the validation of `CustomResourceDefinitions` (*definitions*), the kinds that they define, and the
+//! validation and conversion of the objects of these kinds.
 
 pub mod approval;
 pub mod ca_bundle;

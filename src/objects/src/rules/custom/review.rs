@@ -1,5 +1,5 @@
-//! `ConversionReview`: what a conversion webhook is asked, and which answers are accepted. The messages are those of
-//! Kubernetes.
+//! `ConversionReview`: builds the request to the conversion webhook of a custom kind, and checks the webhook's answer.
+//! The error messages are those of Kubernetes.
 
 use quilt_values::field_error::{FieldError, Path};
 use quilt_values::{document, field};
@@ -15,16 +15,16 @@ const KIND: &str = "ConversionReview";
 /// A request to convert objects.
 #[derive(Debug)]
 pub struct Review<'a> {
-    /// `v1` or `v1beta1`.
+    /// The version of `ConversionReview`: `v1` or `v1beta1`.
     version: &'static str,
-    /// Random. The answer has to repeat it.
+    /// A random id, which the answer has to repeat.
     uid: &'a str,
     objects: &'a [Value],
-    /// Such as `example.com/v1`.
+    /// The `apiVersion` to convert to, such as `example.com/v1`.
     to: &'a str,
 }
 
-/// A part of an answer that is not accepted.
+/// The part of a converted object for which an answer is refused.
 #[derive(Clone, Copy)]
 enum AnswerPart {
     Type,
@@ -58,39 +58,42 @@ struct Outcome {
 }
 
 impl<'a> Review<'a> {
-    /// `accepted` are the `conversionReviewVersions` of the definition. The first known one is used.
+    /// Creates a request in the first known version of `accepted`, the `conversionReviewVersions` of the definition.
     pub fn new(accepted: &[String], uid: &'a str, objects: &'a [Value], to: &'a str) -> Result<Self, String> {
         let known = accepted.iter().find_map(|version| ["v1", "v1beta1"].into_iter().find(|known| known == version));
         let version = known.ok_or_else(|| "no supported conversion review versions".to_owned())?;
         Ok(Self { version, uid, objects, to })
     }
 
-    /// The body of the request.
+    /// Returns the body of the request.
     #[must_use]
     pub fn body(&self) -> Vec<u8> {
         let head = json!({"kind": KIND, "apiVersion": format!("{GROUP}/{}", self.version)}).to_string();
         let mut body = head.strip_suffix('}').unwrap_or_default().to_owned().into_bytes();
+
         let uid = Value::from(self.uid);
         let to = Value::from(self.to);
         body.extend(format!(r#","request":{{"uid":{uid},"desiredAPIVersion":{to},"objects":["#).into_bytes());
+
         for (index, object) in self.objects.iter().enumerate() {
             if index > 0 {
                 body.push(b',');
             }
             body.extend(object.to_string().into_bytes());
         }
+
         body.extend(b"]}}");
         body
     }
 
-    /// The message for a request that failed.
+    /// Returns the message for a request that failed.
     #[must_use]
     pub fn failed(&self, why: &str) -> String {
         format!("{} failed: {why}", self.webhook())
     }
 
-    /// The converted objects, in the order of the ones sent. Like in Kubernetes, a webhook can only change labels and
-    /// annotations in their metadata.
+    /// Returns the converted objects of an answer, in the order of the request. As in Kubernetes, a webhook can change
+    /// only labels and annotations in their metadata.
     pub fn read(&self, answer: &[u8]) -> Result<Vec<Value>, String> {
         let converted = self.converted(answer).map_err(|why| self.failed(&why))?;
         let count = converted.len();
@@ -98,6 +101,7 @@ impl<'a> Review<'a> {
         if count != expected {
             return Err(format!("{} returned {count} objects, expected {expected}", self.webhook()));
         }
+
         let pairs = self.objects.iter().zip(converted).enumerate();
         pairs
             .map(|(index, (original, converted))| {
@@ -125,18 +129,21 @@ impl<'a> Review<'a> {
     fn converted<'b>(&self, answer: &'b [u8]) -> Result<Vec<&'b RawValue>, String> {
         let answer: Answer<'_> =
             serde_json::from_slice(answer).map_err(|error| format!("the response is not a {KIND}: {error}"))?;
-        // Like in Kubernetes, older webhooks may get type and uid wrong.
+
+        // As in Kubernetes, a `v1beta1` webhook may answer with a wrong type and uid.
         let is_checked = self.version == "v1";
         let version = answer.api_version.unwrap_or_default();
         let kind = answer.kind.unwrap_or_default();
         if is_checked && (version != format!("{GROUP}/v1") || kind != KIND) {
             return Err(format!("expected webhook response of {GROUP}/v1, Kind={KIND}, got {version}, Kind={kind}"));
         }
+
         let response = answer.response.ok_or("no response provided")?;
         let uid = response.uid.unwrap_or_default();
         if is_checked && uid != self.uid {
             return Err(format!("expected response.uid={:?}, got {uid:?}", self.uid));
         }
+
         let result = response.result.unwrap_or_default();
         let status = result.status.unwrap_or_default();
         match result.message.filter(|message| !message.is_empty()) {
@@ -150,6 +157,7 @@ impl<'a> Review<'a> {
         let parsed =
             document::parse(converted.get().as_bytes()).map_err(|error| (AnswerPart::Type, error.to_string()))?;
         let mut object = parsed.value;
+
         let [wanted, got] = [original, &object].map(|object| field::text_or_empty(object, &["kind"]));
         let version = field::text_or_empty(&object, &["apiVersion"]);
         if version != self.to {
@@ -159,12 +167,14 @@ impl<'a> Review<'a> {
         if wanted != got {
             return Err((AnswerPart::Type, format!("invalid kind (expected {wanted}, received {got})")));
         }
+
         for (field, name) in [("name", "name"), ("namespace", "namespace"), ("uid", "UID")] {
             let [wanted, got] = [original, &object].map(|object| field::text_or_empty(object, &["metadata", field]));
             if wanted != got {
                 return Err((AnswerPart::Object, format!("must have the same {name}: {wanted} != {got}")));
             }
         }
+
         restore_metadata(original, &mut object).map_err(|why| (AnswerPart::Metadata, why))?;
         Ok(object)
     }
@@ -177,6 +187,7 @@ pub fn restore_metadata(original: &Value, converted: &mut Value) -> Result<(), S
         Some(other) => return Err(format!("invalid metadata of type {} in converted object", go_type(other))),
         None => return Err("missing metadata in converted object".to_owned()),
     };
+
     let mut metadata = field::map(original, &["metadata"]).cloned().unwrap_or_default();
     for field in ["labels", "annotations"] {
         match given.get(field) {
@@ -194,6 +205,7 @@ pub fn restore_metadata(original: &Value, converted: &mut Value) -> Result<(), S
             }
         }
     }
+
     field::set(converted, &["metadata"], metadata);
     Ok(())
 }
@@ -203,6 +215,7 @@ fn check_texts(field: &str, texts: &Map<String, Value>) -> Result<(), String> {
     if let Some((key, value)) = texts.iter().find(|(_, value)| !value.is_string()) {
         return Err(format!("metadata.{field}[{key}] must be a string, but is {} in converted object", go_type(value)));
     }
+
     let mut errors = Vec::new();
     let object = json!({"metadata": {field: texts}});
     if field == "labels" {
@@ -210,6 +223,7 @@ fn check_texts(field: &str, texts: &Map<String, Value>) -> Result<(), String> {
     } else {
         validate::annotations(&object, &Path::new("metadata.annotation"), &mut errors);
     }
+
     let mut texts: Vec<String> = errors.iter().map(FieldError::to_string).collect();
     match texts.len() {
         0 => Ok(()),
@@ -218,7 +232,7 @@ fn check_texts(field: &str, texts: &Map<String, Value>) -> Result<(), String> {
     }
 }
 
-/// How messages of Kubernetes name the type of a JSON value.
+/// Returns the name that Kubernetes' messages use for the type of a JSON value.
 const fn go_type(value: &Value) -> &'static str {
     match value {
         Value::Null => "<nil>",
@@ -264,16 +278,18 @@ mod tests {
             json!({"apiVersion": "apiextensions.k8s.io/v1beta1", "kind": "ConversionReview",
                 "request": {"uid": "r", "desiredAPIVersion": "example.com/v2", "objects": objects}})
         );
+
         let unknown = Review::new(&["v2".to_owned()], "r", &objects, "example.com/v2").expect_err("unknown");
         assert_eq!(unknown, "no supported conversion review versions");
     }
 
-    /// Labels and annotations are the webhook's, all other metadata stays.
+    /// The labels and annotations come from the webhook's answer. All other metadata stays.
     #[test]
     fn metadata_is_restored() {
         let mut changed = converted("a");
         changed["metadata"] = json!({"name": "a", "uid": "u", "resourceVersion": "9", "finalizers": ["x/y"],
             "annotations": {"old": "size"}});
+
         let read = read("v1", &[database("a")], &answer(&[changed])).expect("accepted");
         assert_eq!(
             read,
@@ -295,6 +311,7 @@ mod tests {
             object[field] = value;
             answer(&[object])
         };
+
         let table = [
             (json!("x"), "failed: the response is not a ConversionReview: "),
             (
@@ -339,10 +356,12 @@ mod tests {
                 "returned invalid metadata: metadata.labels: Invalid value: \"-\"",
             ),
         ];
+
         for (answer, expected) in table {
             let refused = read("v1", &[database("a")], &answer).expect_err("refused");
             assert!(refused.starts_with(&format!("{HOOK} {expected}")), "{refused}");
         }
+
         // Objects in another order have other names.
         let swapped = read("v1", &[database("a"), database("b")], &answer(&[converted("b"), converted("a")]));
         assert_eq!(

@@ -1,4 +1,4 @@
-//! The types of a custom kind: which fields there are, and how they merge.
+//! Builds the types of a custom kind from its schema: which fields there are, and how they merge.
 //!
 //! Where any value is allowed the type is [`Shape::Json`], or an object that preserves unknown fields.
 
@@ -11,10 +11,12 @@ use crate::kinds::schema::{Field, Gvk, ListWire, Object, Schema, Shape, Type, Ty
 const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
 const SCALE: &str = "io.k8s.api.autoscaling.v1.Scale";
 
-/// The schema with the kind, its list and `Scale`, and the kind's type in it. `ObjectMeta` and the like are those of built-in kinds.
+/// Returns the types of the kind, of its list and of `Scale`, and the id of the kind's type. `ObjectMeta` and the like
+/// are copied from the built-in kinds.
 pub(crate) fn types(group: &str, version: &str, kind: &str, list_kind: &str, root: &Structural) -> (Schema, TypeId) {
-    let mut builder = Builder { types: Schema::default(), copied: HashMap::new() };
+    let mut builder = TypesBuilder { types: Schema::default(), copied: HashMap::new() };
     builder.built_in(SCALE);
+
     let package: Vec<&str> = group.rsplit('.').chain([version]).collect();
     let package = package.join(".");
     let named = |kind: &str, object: Object| Type {
@@ -27,8 +29,10 @@ pub(crate) fn types(group: &str, version: &str, kind: &str, list_kind: &str, roo
         }],
         atomic: false,
     };
+
     let own = builder.object(root, true);
     let own = builder.types.add(named(kind, own));
+
     if !list_kind.is_empty() && list_kind != kind {
         let items = builder.types.add_shape(Shape::List(own, ListWire::Repeated));
         let items = Field { required: true, ..Field::new("items", 0, items) };
@@ -36,16 +40,17 @@ pub(crate) fn types(group: &str, version: &str, kind: &str, list_kind: &str, roo
         fields.push(items);
         builder.types.add(named(list_kind, Object::new(fields, UnknownFields::Prune)));
     }
+
     (builder.types, own)
 }
 
-struct Builder {
+struct TypesBuilder {
     types: Schema,
-    /// Types of built-in kinds, and their copies.
+    /// The id of the copy of each built-in type that was copied so far.
     copied: HashMap<TypeId, TypeId>,
 }
 
-impl Builder {
+impl TypesBuilder {
     fn value(&mut self, schema: &Structural) -> TypeId {
         let shape = match schema.ty {
             _ if schema.int_or_string => Shape::IntOrString,
@@ -68,13 +73,17 @@ impl Builder {
             },
             None => Shape::Json,
         };
+
         self.types.add(Type { name: "".into(), shape, gvks: Vec::new(), atomic: schema.atomic })
     }
 
-    /// A resource (`is_resource`) has `apiVersion`, `kind` and `metadata` even if its schema does not declare them.
+    /// Builds the type of an object. A resource (`is_resource`) has `apiVersion`, `kind` and `metadata` even if its
+    /// schema does not declare them.
     fn object(&mut self, schema: &Structural, is_resource: bool) -> Object {
         let mut fields = if is_resource { self.envelope("ObjectMeta") } else { Vec::new() };
-        // A schema may have thousands of properties, so neither check looks at all others.
+
+        // A schema may have thousands of properties, so the checks for a duplicate and for `required` avoid a scan of
+        // all of them.
         let envelope = fields.len();
         let required = schema.limits.required.iter().collect::<HashSet<_>>();
         for (name, property) in &schema.properties {
@@ -90,6 +99,7 @@ impl Builder {
                 ..Field::new(name.clone(), 0, self.value(property))
             });
         }
+
         let preserves = schema.preserves_unknown_fields || schema.additional != Additional::None;
         Object::new(fields, if preserves { UnknownFields::Preserve } else { UnknownFields::Prune })
     }
@@ -109,9 +119,12 @@ impl Builder {
         if let Some(known) = self.copied.get(&from) {
             return *known;
         }
+
+        // The copy is registered before its parts are copied, so that a recursive type finds it.
         let ty = registry().types().get(from);
         let id = self.types.add(Type { shape: Shape::Json, ..ty.clone() });
         self.copied.insert(from, id);
+
         let shape = match &ty.shape {
             Shape::OrArray(inner) => Shape::OrArray(self.copy(*inner)),
             Shape::OrBool(inner) => Shape::OrBool(self.copy(*inner)),
@@ -125,6 +138,7 @@ impl Builder {
             }
             plain => plain.clone(),
         };
+
         self.types.replace(id, Type { shape, ..ty.clone() });
         id
     }

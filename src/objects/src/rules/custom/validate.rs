@@ -9,7 +9,7 @@ use crate::kinds::crd::Version;
 use crate::kinds::crd::WrittenPart;
 
 impl Version {
-    /// Checks `new`, or only its status. Values that are the same in `old` remain valid.
+    /// Checks `new`, or only its status. Errors in values that are the same in `old` are ignored.
     pub(crate) fn check(&self, new: &Value, old: Option<&Value>, part: WrittenPart, errors: &mut Vec<FieldError>) {
         match (part, old) {
             (WrittenPart::Status, Some(old)) => values::check_status(&self.schema, new, old, errors),
@@ -18,12 +18,14 @@ impl Version {
         if let Some(scale) = &self.scale {
             scale.check(new, part, errors);
         }
+
         let rules = self.rules.get_or_init(|| Box::new(Rules::compile(&self.schema)));
         let rules: &Rules = rules.downcast_ref().expect("only this function sets it");
         if rules.is_empty() {
             return;
         }
-        // Rules rely on values that match the schema. They see the whole object, even if only the status changes.
+
+        // CEL rules rely on values that match the schema. They see the whole object, even if only the status changes.
         if errors.iter().any(|error| error.reason.prevents_rules()) {
             let detail = "some validation rules were not checked because the object was invalid; correct the existing errors to complete validation";
             errors.push(FieldError::invalid(&Path::new("<nil>"), &Value::Null, detail));

@@ -2,7 +2,8 @@
 //!
 //! Three things are checked: the keywords of the schema, embedded resources, and that the items of sets and of lists
 //! with keys are unique. An update may keep invalid values that it does not change, since the schema may have become
-//! stricter after the object was written. The time is limited, since users write both the schema and the object.
+//! stricter after the object was written. The work of a check is limited, since users write both the schema and the
+//! object.
 
 mod embedded;
 mod format;
@@ -16,26 +17,29 @@ use std::io;
 
 pub(crate) use format::is_text_format;
 pub(super) use keywords::Budget;
+#[cfg(test)]
+pub(super) use keywords::STEPS_SPENT;
 use quilt_values::field_error::{FieldError, FieldErrorReason, Path};
 use serde_json::Value;
 
 use super::lazy_path::Place;
 use crate::kinds::crd::structural::Structural;
 
-/// Most errors that are reported, and their size together.
+/// The most errors that are reported.
 pub(super) const ERRORS_MAX: usize = 100;
+/// The largest size of all reported errors together.
 pub(super) const ERROR_BYTES_MAX: usize = 1 << 20;
-/// Longer values are cut in messages. An object of 3 MiB could otherwise cause a response of 300.
+/// The length at which values are cut in messages. An object of 3 MiB could otherwise cause a response of 300 MiB.
 pub(super) const SHOWN_BYTES_MAX: usize = 4096;
 
-/// Checks `new`, which is at `at`, and adds what is wrong to `errors`. `old` is the value before an update.
+/// Checks `new`, which is at `at`, and adds its errors to `errors`. `old` is the value before an update.
 ///
-/// Unlike most validation functions, it ignores errors in parts that equal `old`.
+/// Unlike most validation functions, this one ignores errors in parts that equal `old`.
 pub fn check(schema: &Structural, new: &Value, old: Option<&Value>, at: &Path, errors: &mut Vec<FieldError>) {
     check_within(&mut Budget::default(), schema, new, old, at, errors);
 }
 
-/// As [`check`], for several values that share one budget.
+/// Does what [`check`] does, with a budget that several values share.
 pub(super) fn check_within(
     budget: &mut Budget,
     schema: &Structural,
@@ -51,7 +55,7 @@ pub(super) fn check_within(
     found.report(errors);
 }
 
-/// Checks only the `status` of an object that was changed through the subresource. `schema` is that of the whole
+/// Checks only the `status` of an object that was changed through the subresource. `schema` is the schema of the whole
 /// object.
 pub fn check_status(schema: &Structural, new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
     let mut found = Errors::default();
@@ -63,11 +67,12 @@ pub fn check_status(schema: &Structural, new: &Value, old: &Value, errors: &mut 
     found.report(errors);
 }
 
-/// The error of an invalid `pattern`, as Go reports it.
+/// Returns the error of an invalid `pattern`, as Go reports it.
 pub(super) fn pattern_error(budget: &mut Budget, pattern: &str) -> Option<String> {
     if !budget.spend(1) {
         return Some("the patterns of this schema are too large together".to_owned());
     }
+
     let (pattern, cost) = pattern::Pattern::get(pattern);
     budget.spend(cost);
     pattern.regex.as_ref().err().cloned()
@@ -109,26 +114,27 @@ impl Errors {
     }
 }
 
-/// Stands for the errors that are not reported.
+/// Returns the final error that stands for the errors that are not reported.
 pub(super) fn and_more() -> FieldError {
     general(&Path::new(""), "there may be more errors: only the first ones are reported")
 }
 
-/// The field of errors about the whole value at `at`. Kubernetes calls the root `<nil>`.
+/// Returns the path for errors about the whole value at `at`. Kubernetes calls the root `<nil>`.
 fn whole(at: &Path) -> Path {
     if at.to_string().is_empty() { Path::new("<nil>") } else { at.clone() }
 }
 
-/// An error that shows no value.
+/// Returns an error that shows no value.
 fn general(at: &Path, detail: &str) -> FieldError {
     FieldError::new(FieldErrorReason::Invalid, &whole(at), Some("\"\""), detail)
 }
 
-/// `value` as messages show it.
+/// Returns `value` as messages show it.
 pub(super) fn shown(value: &Value) -> String {
     if let Value::Number(number) = value {
         return number::shown(number);
     }
+
     let mut text = Shown(Vec::new());
     let is_whole = serde_json::to_writer(&mut text, value).is_ok();
     let mut text = String::from_utf8_lossy(&text.0).into_owned();

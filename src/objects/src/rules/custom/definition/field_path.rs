@@ -1,14 +1,15 @@
-//! Paths to fields of a schema: `.spec.size`, `.spec['size']`.
+//! Resolves a JSON path, such as `.spec.size` or `.spec['size']`, in the schema of a custom kind.
 
 use crate::kinds::crd::structural::{Additional, Structural};
 
+/// Whether a path may use the notation `['name']`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Brackets {
     Allowed,
     Forbidden,
 }
 
-/// The names on the way to a field, and its schema, which is `None` where any value is allowed.
+/// Returns the names on the way to a field, and the field's schema, which is `None` where any value is allowed.
 ///
 /// # Errors
 /// Invalid syntax, and fields that the schema does not have.
@@ -33,7 +34,7 @@ pub(crate) fn resolve<'s>(
                 (name.to_owned(), rest)
             }
             '[' if brackets == Brackets::Forbidden => return Err("array notation is not allowed".to_owned()),
-            '[' => quoted(rest.get(1..).unwrap_or_default())?,
+            '[' => parse_quoted_name(rest.get(1..).unwrap_or_default())?,
             _ => {
                 return Err(format!(
                     "expected [ or . but got: {}",
@@ -41,6 +42,7 @@ pub(crate) fn resolve<'s>(
                 ));
             }
         };
+
         let unknown = || "does not refer to a valid field".to_owned();
         let holder = place.ok_or_else(unknown)?;
         place = match &holder.additional {
@@ -51,14 +53,16 @@ pub(crate) fn resolve<'s>(
         };
         names.push(name);
     }
+
     Ok((names, place))
 }
 
-/// Reads `'name']`.
-fn quoted(text: &str) -> Result<(String, &str), String> {
+/// Parses `'name']`. Returns the name and the text after the bracket.
+fn parse_quoted_name(text: &str) -> Result<(String, &str), String> {
     let inner = text.strip_prefix('\'').ok_or_else(|| {
         format!("expected single quoted string but got {}", text.split(['.', '[', ']']).next().unwrap_or_default())
     })?;
+
     let mut name = String::new();
     let mut letters = inner.char_indices();
     while let Some((at, letter)) = letters.next() {
@@ -75,5 +79,6 @@ fn quoted(text: &str) -> Result<(String, &str), String> {
             letter => name.push(letter),
         }
     }
+
     Err("unexpected end of JSON path".to_owned())
 }

@@ -1,4 +1,5 @@
-//! Checks the keywords of a schema: which ones are allowed, and with which values.
+//! Checks the keywords in the OpenAPI schema of a CustomResourceDefinition: which keywords are allowed, and with which
+//! values.
 
 use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};
@@ -10,31 +11,33 @@ use crate::kinds::crd::structural::Structural;
 
 const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
 
-/// The position of a schema.
+/// Where a nested schema is within the whole schema.
 #[derive(Clone, Copy, Default)]
-struct Place<'a> {
+struct SchemaPosition<'a> {
     is_root: bool,
-    /// Below `apiVersion`, `kind` or `metadata` of an object.
+    /// Whether the schema is below `apiVersion`, `kind` or `metadata` of an object.
     in_metadata: bool,
-    /// Why a default is not allowed.
+    /// The reason why a default is not allowed here, if it is not.
     no_default: Option<&'a str>,
 }
 
 /// Checks a whole schema.
 pub(super) fn check(schema: &Value, at: &Path, errors: &mut Vec<FieldError>) {
-    walk(schema, at, Place { is_root: true, ..Place::default() }, errors);
+    walk(schema, at, SchemaPosition { is_root: true, ..SchemaPosition::default() }, errors);
 }
 
 fn text<'a>(schema: &'a Value, key: &str) -> Option<&'a str> {
     field::text(schema, &[key])
 }
 
-fn walk(schema: &Value, at: &Path, place: Place<'_>, errors: &mut Vec<FieldError>) {
+fn walk(schema: &Value, at: &Path, place: SchemaPosition<'_>, errors: &mut Vec<FieldError>) {
     if errors.len() >= ERRORS_MAX {
         return;
     }
-    unsupported(schema, at, place, errors);
-    let below = Place { is_root: false, ..place };
+
+    check_unsupported(schema, at, place, errors);
+
+    let below = SchemaPosition { is_root: false, ..place };
     let get = |key: &str| field::get(schema, &[key]);
     if let Some(additional) = get("additionalProperties") {
         let has_members = field::map(schema, &["properties"]).is_some_and(|members| !members.is_empty());
@@ -43,22 +46,24 @@ fn walk(schema: &Value, at: &Path, place: Place<'_>, errors: &mut Vec<FieldError
             errors.push(FieldError::forbidden(&at.child("additionalProperties"), detail));
         }
         let reason = place.in_metadata.then_some("inside additionalProperties applying to object metadata");
-        let below = Place { no_default: reason.or(place.no_default), ..below };
+        let below = SchemaPosition { no_default: reason.or(place.no_default), ..below };
         if additional.is_object() {
             walk(additional, &at.child("additionalProperties"), below, errors);
         }
     }
+
     let is_object = place.is_root || field::flag(schema, &["x-kubernetes-embedded-resource"]);
     for (name, member) in field::map(schema, &["properties"]).into_iter().flatten() {
         let at = at.child("properties").key(name);
         if is_object && OWN_MEMBERS.contains(&name.as_str()) {
             let reason = format!("in top-level {name}");
             let no_default = if place.is_root { Some(reason.as_str()) } else { place.no_default };
-            walk(member, &at, Place { is_root: false, in_metadata: true, no_default }, errors);
+            walk(member, &at, SchemaPosition { is_root: false, in_metadata: true, no_default }, errors);
         } else {
             walk(member, &at, below, errors);
         }
     }
+
     if let Some(not) = get("not") {
         walk(not, &at.child("not"), below, errors);
     }
@@ -76,13 +81,15 @@ fn walk(schema: &Value, at: &Path, place: Place<'_>, errors: &mut Vec<FieldError
         Some(item) => walk(item, &at.child("items"), below, errors),
         None => {}
     }
-    merging(schema, at, errors);
-    rules(schema, at, errors);
+
+    check_merge_types(schema, at, errors);
+    check_rule_texts(schema, at, errors);
 }
 
-fn unsupported(schema: &Value, at: &Path, place: Place<'_>, errors: &mut Vec<FieldError>) {
+fn check_unsupported(schema: &Value, at: &Path, place: SchemaPosition<'_>, errors: &mut Vec<FieldError>) {
     let get = |key: &str| field::get(schema, &[key]);
     let mut forbid = |key: &str, detail: &str| errors.push(FieldError::forbidden(&at.child(key), detail));
+
     if get("default").is_some()
         && let Some(reason) = place.no_default
     {
@@ -106,6 +113,7 @@ fn unsupported(schema: &Value, at: &Path, place: Place<'_>, errors: &mut Vec<Fie
         let detail = "uniqueItems cannot be set to true since the runtime complexity becomes quadratic";
         forbid("uniqueItems", detail);
     }
+
     if let Some(ty) = text(schema, "type").filter(|ty| !ty.is_empty() && !TYPES.contains(ty)) {
         errors.push(FieldError::not_supported(&at.child("type"), &ty.into(), &TYPES));
     }
@@ -115,11 +123,12 @@ fn unsupported(schema: &Value, at: &Path, place: Place<'_>, errors: &mut Vec<Fie
     }
 }
 
-/// Checks how lists and maps merge.
-fn merging(schema: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+/// Checks the keywords that say how lists and maps merge: `x-kubernetes-map-type`, `-list-type` and `-list-map-keys`.
+fn check_merge_types(schema: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     let ty = text(schema, "type").unwrap_or_default();
     let map_type = text(schema, "x-kubernetes-map-type");
     let list_type = text(schema, "x-kubernetes-list-type");
+
     for (key, declared, wanted, values) in [
         ("x-kubernetes-map-type", map_type, "object", &["atomic", "granular"][..]),
         ("x-kubernetes-list-type", list_type, "array", &["atomic", "set", "map"][..]),
@@ -136,6 +145,7 @@ fn merging(schema: &Value, at: &Path, errors: &mut Vec<FieldError>) {
             errors.push(FieldError::not_supported(&at.child(key), &declared.into(), values));
         }
     }
+
     let keys = field::items(schema, &["x-kubernetes-list-map-keys"]);
     if !keys.is_empty() && list_type != Some("map") {
         let at = at.child("x-kubernetes-list-type");
@@ -145,12 +155,14 @@ fn merging(schema: &Value, at: &Path, errors: &mut Vec<FieldError>) {
             Some(other) => FieldError::invalid(&at, &other.into(), detail),
         });
     }
+
     let items = field::get(schema, &["items"]).filter(|items| items.is_object());
     match list_type {
-        Some("set") if ty == "array" => items.into_iter().for_each(|items| set_items(items, at, errors)),
-        Some("map") => map_items(schema, keys, items, at, errors),
+        Some("set") if ty == "array" => items.into_iter().for_each(|items| check_set_items(items, at, errors)),
+        Some("map") => check_map_items(schema, keys, items, at, errors),
         _ => {}
     }
+
     if let (Some(list_type @ ("set" | "map")), Some(items)) = (list_type, items)
         && field::flag(items, &["nullable"])
     {
@@ -159,7 +171,7 @@ fn merging(schema: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     }
 }
 
-fn set_items(items: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+fn check_set_items(items: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     let (key, is_atomic) = match text(items, "type") {
         Some("array") => {
             ("x-kubernetes-list-type", text(items, "x-kubernetes-list-type").is_none_or(|ty| ty == "atomic"))
@@ -167,6 +179,7 @@ fn set_items(items: &Value, at: &Path, errors: &mut Vec<FieldError>) {
         Some("object") => ("x-kubernetes-map-type", text(items, "x-kubernetes-map-type") == Some("atomic")),
         _ => return,
     };
+
     if !is_atomic {
         let found = items.get("x-kubernetes-list-type").unwrap_or(&Value::Null);
         let detail = "must be atomic as item of a list with x-kubernetes-list-type=set";
@@ -174,11 +187,12 @@ fn set_items(items: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     }
 }
 
-fn map_items(schema: &Value, keys: &[Value], items: Option<&Value>, at: &Path, errors: &mut Vec<FieldError>) {
+fn check_map_items(schema: &Value, keys: &[Value], items: Option<&Value>, at: &Path, errors: &mut Vec<FieldError>) {
     if keys.is_empty() {
         let detail = "must not be empty if x-kubernetes-list-type is map";
         errors.push(FieldError::required(&at.child("x-kubernetes-list-map-keys"), detail));
     }
+
     let items_at = at.child("items");
     let Some(items) = items else {
         errors.push(match schema.get("items") {
@@ -189,12 +203,14 @@ fn map_items(schema: &Value, keys: &[Value], items: Option<&Value>, at: &Path, e
         });
         return;
     };
+
     let ty = items.get("type").cloned().unwrap_or_else(|| "".into());
     if ty != "object" {
         let detail = "must be object if parent array's x-kubernetes-list-type is map";
         errors.push(FieldError::invalid(&items_at.child("type"), &ty, detail));
         return;
     }
+
     let keys_at = at.child("x-kubernetes-list-map-keys");
     let required = field::items(items, &["required"]);
     for (index, key) in keys.iter().enumerate() {
@@ -203,10 +219,12 @@ fn map_items(schema: &Value, keys: &[Value], items: Option<&Value>, at: &Path, e
         if keys.iter().take(index).any(|other| other == key) {
             errors.push(FieldError::invalid(&keys_at, &all(), "must not contain duplicate entries"));
         }
+
         let Some(property) = field::get(items, &["properties", name]) else {
             errors.push(FieldError::invalid(&keys_at, &all(), "entries must all be names of item properties"));
             continue;
         };
+
         let at = items_at.child("properties").key(name);
         if matches!(text(property, "type"), Some("array" | "object")) {
             let detail = "must be a scalar type if parent array's x-kubernetes-list-type is map";
@@ -225,13 +243,15 @@ fn map_items(schema: &Value, keys: &[Value], items: Option<&Value>, at: &Path, e
 }
 
 /// Checks the texts of validation rules. Their expressions are checked in [`crate::rules::custom::validations`].
-fn rules(schema: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+fn check_rule_texts(schema: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     const REASONS: [&str; 4] =
         ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
     const NOT_BLANK: &str = "must be non-empty if specified";
     const ONE_LINE: &str = "must not contain line breaks";
     let declared = field::items(schema, &["x-kubernetes-validations"]);
-    let structural = declared.iter().any(|rule| text(rule, "fieldPath").is_some()).then(|| Structural::parse(schema));
+    let has_field_path = declared.iter().any(|rule| text(rule, "fieldPath").is_some());
+    let structural = has_field_path.then(|| Structural::parse(schema));
+
     for (index, rule) in declared.iter().enumerate() {
         let at = at.child("x-kubernetes-validations").index(index);
         let part = |key: &str| text(rule, key).unwrap_or_default();
@@ -240,6 +260,7 @@ fn rules(schema: &Value, at: &Path, errors: &mut Vec<FieldError>) {
         let expression = part("rule");
         let message = part("message");
         let path = part("fieldPath");
+
         if expression.trim().is_empty() {
             errors.push(FieldError::required(&at.child("rule"), "rule is not specified"));
         } else if is_blank(message) {
@@ -250,6 +271,7 @@ fn rules(schema: &Value, at: &Path, errors: &mut Vec<FieldError>) {
             let detail = "message must be specified if rule contains line breaks";
             errors.push(FieldError::required(&at.child("message"), detail));
         }
+
         if is_blank(part("messageExpression")) {
             let detail = "messageExpression must be non-empty if specified";
             errors.push(FieldError::required(&at.child("messageExpression"), detail));
@@ -257,6 +279,7 @@ fn rules(schema: &Value, at: &Path, errors: &mut Vec<FieldError>) {
         if let Some(reason) = text(rule, "reason").filter(|reason| !REASONS.contains(reason)) {
             errors.push(FieldError::not_supported(&at.child("reason"), &reason.into(), &REASONS));
         }
+
         let mut bad_path =
             |detail: &str| errors.push(FieldError::invalid(&at.child("fieldPath"), &path.into(), detail));
         if is_blank(path) {

@@ -1,7 +1,8 @@
-//! Whether a `CustomResourceDefinition` is valid, with the fields and messages of Kubernetes.
+//! Validation of a `CustomResourceDefinition` (a *definition*), with the field paths and messages of Kubernetes.
 //!
-//! Kubernetes reports errors in what all versions have in common without an index: `spec.validation.openAPIV3Schema`
-//! and `spec.subresources`, not `spec.versions[0].schema.openAPIV3Schema`.
+//! If all versions have the same schema or the same subresources, Kubernetes reports the errors in them without an
+//! index: at
+//! `spec.validation.openAPIV3Schema` and `spec.subresources`, not at `spec.versions[0].schema.openAPIV3Schema`.
 
 pub(crate) mod conversion;
 mod defaults;
@@ -30,22 +31,30 @@ pub(crate) fn validate(definition: &Value, errors: &mut Vec<FieldError>) {
     let at = Path::new("spec");
     let spec = field::get(definition, &["spec"]).unwrap_or(&nothing);
     let group = field::text_or_empty(spec, &["group"]);
+
     let wanted = format!("{}.{group}", field::text_or_empty(spec, &["names", "plural"]));
     let name = field::text_or_empty(definition, &["metadata", "name"]);
     if name != wanted {
         let detail = "must be spec.names.plural+\".\"+spec.group";
         errors.push(FieldError::invalid(&Path::new("metadata.name"), &name.into(), detail));
     }
+
     if group.is_empty() {
         errors.push(FieldError::required(&at.child("group"), ""));
     } else if group == well_known::INTERNAL_GROUP {
         errors.push(FieldError::forbidden(&at.child("group"), "the control plane has its own records in this group"));
-    } else if !joined(errors, &at.child("group"), group, "", &names::dns1123_subdomain(group)) && !group.contains('.') {
-        let detail = "should be a domain with at least one dot";
-        errors.push(FieldError::invalid(&at.child("group"), &group.into(), detail));
+    } else {
+        let problems = names::dns1123_subdomain(group);
+        report_joined(errors, &at.child("group"), group, "", &problems);
+        if problems.is_empty() && !group.contains('.') {
+            let detail = "should be a domain with at least one dot";
+            errors.push(FieldError::invalid(&at.child("group"), &group.into(), detail));
+        }
     }
-    chosen(spec, "scope", &["Cluster", "Namespaced"], &at, errors);
-    versions(definition, &at, errors);
+
+    require_one_of(spec, "scope", &["Cluster", "Namespaced"], &at, errors);
+    check_versions(definition, &at, errors);
+
     let names_at = at.child("names");
     let names = field::get(spec, &["names"]).unwrap_or(&nothing);
     for key in ["plural", "singular", "kind", "listKind"] {
@@ -54,12 +63,14 @@ pub(crate) fn validate(definition: &Value, errors: &mut Vec<FieldError>) {
         }
     }
     check_names(names, &names_at, errors);
+
     conversion::check(spec, &at.child("conversion"), errors);
     if let Some(accepted) = field::get(definition, &["status", "acceptedNames"]) {
         check_names(accepted, &Path::new("status.acceptedNames"), errors);
     }
-    stored_versions(definition, errors);
-    approval(definition, group, errors);
+
+    check_stored_versions(definition, errors);
+    check_approval(definition, group, errors);
     if field::flag(spec, &["preserveUnknownFields"]) {
         let detail =
             "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema instead";
@@ -67,8 +78,8 @@ pub(crate) fn validate(definition: &Value, errors: &mut Vec<FieldError>) {
     }
 }
 
-/// Status, reason and message of condition `NonStructuralSchema`. `None` if all schemas are structural, which is always
-/// the case for a definition that [`validate`] accepts.
+/// Returns the status, reason and message of the condition `NonStructuralSchema`. `None` if all schemas are structural,
+/// which is always the case for a definition that [`validate`] accepts.
 #[must_use]
 pub fn non_structural(definition: &Value) -> Option<(&'static str, &'static str, String)> {
     let mut errors = Vec::new();
@@ -76,6 +87,7 @@ pub fn non_structural(definition: &Value) -> Option<(&'static str, &'static str,
     if field::flag(definition, &["spec", "preserveUnknownFields"]) {
         errors.push(FieldError::invalid(&at.child("preserveUnknownFields"), &true.into(), "must be false"));
     }
+
     for (index, version) in kind::versions(definition).iter().enumerate() {
         let Some(schema) = field::get(version, &["schema", "openAPIV3Schema"]) else { continue };
         if let Some(problem) = structure::unsupported(schema) {
@@ -89,37 +101,38 @@ pub fn non_structural(definition: &Value) -> Option<(&'static str, &'static str,
             &mut errors,
         );
     }
+
     let mut messages: Vec<String> = errors.iter().take(ERRORS_MAX).map(ToString::to_string).collect();
     let message = if messages.len() > 1 { format!("[{}]", messages.join(", ")) } else { messages.pop()? };
     Some(("True", "Violations", message))
 }
 
-/// Checks a change. Objects may exist once the definition is established.
+/// Checks a change of a definition. More fields are immutable once it is established, since objects may then exist.
 pub(crate) fn validate_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
     let nothing = Value::Null;
     let at = Path::new("spec");
     let [new_spec, old_spec] = [new, old].map(|definition| field::get(definition, &["spec"]).unwrap_or(&nothing));
     let [new_names, old_names] = [new_spec, old_spec].map(|spec| field::get(spec, &["names"]).unwrap_or(&nothing));
+
     if kind::is_established(old) {
         immutable(new_spec, old_spec, "scope", &at, errors);
         immutable(new_names, old_names, "kind", &at.child("names"), errors);
         conversion::check_update(new_spec, old_spec, &at.child("conversion"), errors);
     }
+
     immutable(new_spec, old_spec, "group", &at, errors);
     immutable(new_names, old_names, "plural", &at.child("names"), errors);
 }
 
-/// Adds a single `Invalid` error with all details. Returns whether there are any.
-fn joined(errors: &mut Vec<FieldError>, at: &Path, value: &str, prefix: &str, details: &[String]) -> bool {
-    if details.is_empty() {
-        return false;
+/// Adds a single `Invalid` error with all `details`, if there are any.
+fn report_joined(errors: &mut Vec<FieldError>, at: &Path, value: &str, prefix: &str, details: &[String]) {
+    if !details.is_empty() {
+        errors.push(FieldError::invalid(at, &value.into(), &format!("{prefix}{}", details.join(","))));
     }
-    errors.push(FieldError::invalid(at, &value.into(), &format!("{prefix}{}", details.join(","))));
-    true
 }
 
 /// Adds an error if the text at `key` is absent or not one of `words`.
-fn chosen(holder: &Value, key: &str, words: &[&str], at: &Path, errors: &mut Vec<FieldError>) {
+fn require_one_of(holder: &Value, key: &str, words: &[&str], at: &Path, errors: &mut Vec<FieldError>) {
     match field::text_or_empty(holder, &[key]) {
         "" => errors.push(FieldError::required(&at.child(key), "")),
         word if words.contains(&word) => {}
@@ -131,28 +144,32 @@ pub(crate) fn check_names(names: &Value, at: &Path, errors: &mut Vec<FieldError>
     let text = |key: &str| field::text_or_empty(names, &[key]);
     for key in ["plural", "singular"] {
         if !text(key).is_empty() {
-            joined(errors, &at.child(key), text(key), "", &names::dns1035_label(text(key)));
+            report_joined(errors, &at.child(key), text(key), "", &names::dns1035_label(text(key)));
         }
     }
+
     for key in ["kind", "listKind"] {
         if !text(key).is_empty() {
             let prefix = "may have mixed case, but should otherwise match: ";
-            joined(errors, &at.child(key), text(key), prefix, &names::dns1035_label(&text(key).to_lowercase()));
+            report_joined(errors, &at.child(key), text(key), prefix, &names::dns1035_label(&text(key).to_lowercase()));
         }
     }
+
     if !text("kind").is_empty() && text("kind") == text("listKind") {
         let detail = "kind and listKind may not be the same";
         errors.push(FieldError::invalid(&at.child("listKind"), &text("listKind").into(), detail));
     }
+
     for key in ["shortNames", "categories"] {
         for (index, name) in field::items(names, &[key]).iter().enumerate() {
             let name = name.as_str().unwrap_or_default();
-            joined(errors, &at.child(key).index(index), name, "", &names::dns1035_label(name));
+            report_joined(errors, &at.child(key).index(index), name, "", &names::dns1035_label(name));
         }
     }
 }
 
-fn versions(definition: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+/// Checks `spec.versions`. A part that is the same in all versions is checked once, and reported without an index.
+fn check_versions(definition: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     let versions = kind::versions(definition);
     let is_common = |key: &str| {
         versions.iter().all(|version| version.get(key) == versions.first().and_then(|first| first.get(key)))
@@ -160,14 +177,17 @@ fn versions(definition: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     let has_status = |version: &Value| field::get(version, &["subresources", "status"]).is_some();
     let [schema, subresources, columns, fields] =
         ["schema", "subresources", "additionalPrinterColumns", "selectableFields"].map(is_common);
+
     let mut parsed = None;
     for (index, version) in versions.iter().enumerate() {
         let own = at.child("versions").index(index);
         let shown = |is_common: bool| if is_common { at } else { &own };
         let is_first = index == 0;
+
         let name = field::text_or_empty(version, &["name"]);
-        joined(errors, &own.child("name"), name, "", &names::dns1035_label(name));
-        parts::deprecation(version, &own, errors);
+        report_joined(errors, &own.child("name"), name, "", &names::dns1035_label(name));
+        parts::check_deprecation(version, &own, errors);
+
         match field::get(version, &["schema", "openAPIV3Schema"]) {
             None => {
                 errors.push(FieldError::required(&own.child("schema").child("openAPIV3Schema"), ""));
@@ -180,27 +200,30 @@ fn versions(definition: &Value, at: &Path, errors: &mut Vec<FieldError>) {
                 parsed = check_schema(declared, has_status, &at, errors);
             }
         }
+
         if is_first || !subresources {
-            parts::subresources(version, &shown(subresources).child("subresources"), errors);
+            parts::check_subresources(version, &shown(subresources).child("subresources"), errors);
         }
         if is_first || !columns {
-            parts::columns(version, &shown(columns).child("additionalPrinterColumns"), errors);
+            parts::check_columns(version, &shown(columns).child("additionalPrinterColumns"), errors);
         }
         if (is_first || !(fields && schema))
             && let Some(parsed) = &parsed
         {
-            parts::selectable_fields(version, parsed, &shown(fields && schema).child("selectableFields"), errors);
+            parts::check_selectable_fields(version, parsed, &shown(fields && schema).child("selectableFields"), errors);
         }
     }
+
     let shown: Value = versions.iter().map(|version| version.get("name").cloned().unwrap_or_default()).collect();
     let mut names: Vec<&str> = versions.iter().map(|version| field::text_or_empty(version, &["name"])).collect();
     names.sort_unstable();
     if names.windows(2).any(|pair| matches!(pair, [first, second] if first == second)) {
         errors.push(FieldError::invalid(&at.child("versions"), &shown, "must contain unique version names"));
     }
+
     if let Some(first) = versions.first() {
         let name = field::text_or_empty(first, &["name"]);
-        joined(
+        report_joined(
             errors,
             &at.child("version"),
             name,
@@ -208,21 +231,23 @@ fn versions(definition: &Value, at: &Path, errors: &mut Vec<FieldError>) {
             &if name.is_empty() { Vec::new() } else { names::dns1035_label(name) },
         );
     }
+
     if versions.iter().filter(|version| field::flag(version, &["storage"])).count() != 1 {
         let detail = "must have exactly one version marked as storage version";
         errors.push(FieldError::invalid(&at.child("versions"), &shown, detail));
     }
 }
 
-/// Checks a schema and returns it parsed.
+/// Checks a schema and returns it parsed. Returns `None` if it has a keyword that structural schemas do not support.
 fn check_schema(schema: &Value, has_status: bool, at: &Path, errors: &mut Vec<FieldError>) -> Option<Structural> {
     let known = errors.len();
     if has_status {
-        parts::root_with_status(schema, at, errors);
+        parts::check_root_with_status(schema, at, errors);
     }
     if field::flag(schema, &["nullable"]) {
         errors.push(FieldError::forbidden(&at.child("nullable"), "nullable cannot be true at the root"));
     }
+
     let unsupported = structure::unsupported(schema);
     let parsed = Structural::parse(schema);
     if unsupported.is_none() {
@@ -232,22 +257,28 @@ fn check_schema(schema: &Value, has_status: bool, at: &Path, errors: &mut Vec<Fi
             defaults::check(&parsed, at, errors);
         }
     }
+
     keywords::check(schema, at, errors);
-    if let Some(problem) = unsupported.filter(|_| errors.len() == known) {
+    if let Some(problem) = unsupported
+        && errors.len() == known
+    {
         errors.push(FieldError::invalid(at, &"".into(), problem));
     }
+
     if errors.len() == known {
         validations::check_schema(&parsed, at, errors);
     }
-    // Runs the rules only now that their cost is known to be limited.
+
+    // The CEL rules run on the defaults only now that their cost is known to be limited.
     if errors.len() == known {
         defaults::check_rules(&parsed, at, errors);
     }
+
     unsupported.is_none().then_some(parsed)
 }
 
-/// Every version in which objects may be stored must remain.
-fn stored_versions(definition: &Value, errors: &mut Vec<FieldError>) {
+/// Checks that every version in which objects may be stored remains in `spec.versions`.
+fn check_stored_versions(definition: &Value, errors: &mut Vec<FieldError>) {
     let at = Path::new("status.storedVersions");
     let stored = field::items(definition, &["status", "storedVersions"]);
     let all = Value::from(stored);
@@ -255,14 +286,16 @@ fn stored_versions(definition: &Value, errors: &mut Vec<FieldError>) {
         errors.push(FieldError::invalid(&at, &all, "must have at least one stored version"));
         return;
     }
+
     let versions = kind::versions(definition);
-    // Each error repeats the list, and a second storage version is an error already.
+    // Two storage versions are enough to check: each error repeats the list, and a second one is already an error.
     for version in versions.iter().filter(|version| field::flag(version, &["storage"])).take(2) {
         let name = field::text_or_empty(version, &["name"]);
         if !stored.iter().any(|stored| stored == name) {
             errors.push(FieldError::invalid(&at, &all, &format!("must have the storage version {name}")));
         }
     }
+
     let known: HashSet<&Value> = versions.iter().filter_map(|version| version.get("name")).collect();
     for (index, name) in stored.iter().enumerate() {
         if !known.contains(name) {
@@ -276,10 +309,11 @@ fn stored_versions(definition: &Value, errors: &mut Vec<FieldError>) {
     }
 }
 
-fn approval(definition: &Value, group: &str, errors: &mut Vec<FieldError>) {
+fn check_approval(definition: &Value, group: &str, errors: &mut Vec<FieldError>) {
     if !approval::is_needed(group) {
         return;
     }
+
     let at = Path::new("metadata.annotations").key(well_known::API_APPROVAL);
     let annotation = field::text_or_empty(definition, &["metadata", "annotations", well_known::API_APPROVAL]);
     match Approval::of(annotation) {

@@ -1,4 +1,5 @@
-//! Checks the other parts of a version: deprecation, subresources, printer columns and selectable fields.
+//! Checks the parts of a CustomResourceDefinition's version other than its schema: deprecation, subresources, printer
+//! columns and selectable fields.
 
 use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};
@@ -10,21 +11,23 @@ use crate::kinds::crd::structural::{JsonType, Structural};
 const WARNING_BYTES_MAX: usize = 256;
 const SELECTABLE_FIELDS_MAX: usize = 8;
 
-pub(super) fn deprecation(version: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+pub(super) fn check_deprecation(version: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     let Some(warning) = field::text(version, &["deprecationWarning"]) else { return };
     let mut refuse =
         |detail: &str| errors.push(FieldError::invalid(&at.child("deprecationWarning"), &warning.into(), detail));
+
     if !field::flag(version, &["deprecated"]) {
         refuse("can only be set for deprecated versions");
         return;
     }
+
     if warning.len() > WARNING_BYTES_MAX {
         refuse("must be <= 256 characters long");
     }
     if warning.is_empty() {
         refuse("must not be an empty string");
     }
-    // For Go, no space other than the ASCII one is printable.
+    // Go considers no space printable except the ASCII space.
     if let Some((index, _)) = warning.char_indices().find(|(_, c)| c.is_control() || (c.is_whitespace() && *c != ' ')) {
         let detail =
             format!("must only contain printable UTF-8 characters; non-printable character found at index {index}");
@@ -32,9 +35,10 @@ pub(super) fn deprecation(version: &Value, at: &Path, errors: &mut Vec<FieldErro
     }
 }
 
-/// With a status subresource, the status is validated by its own schema alone, so the root must not restrict it.
-pub(super) fn root_with_status(schema: &Value, at: &Path, errors: &mut Vec<FieldError>) {
-    /// Messages of Kubernetes have the names of the fields in Go.
+/// Checks the root of the schema of a version with a status subresource. The status is validated by its own schema
+/// alone, so the root must not restrict it.
+pub(super) fn check_root_with_status(schema: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+    /// The allowed keywords, each with the name of its field in Go, which Kubernetes' message shows.
     const ALLOWED: [(&str, &str); 22] = [
         ("description", "Description"),
         ("type", "Type"),
@@ -59,6 +63,7 @@ pub(super) fn root_with_status(schema: &Value, at: &Path, errors: &mut Vec<Field
         ("x-kubernetes-preserve-unknown-fields", "XPreserveUnknownFields"),
         ("x-kubernetes-validations", "XValidations"),
     ];
+
     match field::text(schema, &["type"]) {
         None | Some("" | "object") => {}
         Some(other) => {
@@ -67,6 +72,7 @@ pub(super) fn root_with_status(schema: &Value, at: &Path, errors: &mut Vec<Field
             errors.push(FieldError::invalid(&at.child("type"), &other.into(), detail));
         }
     }
+
     let is_allowed = |key: &&String| ALLOWED.iter().any(|(allowed, _)| allowed == key);
     if let Some(other) = field::map(schema, &[]).into_iter().flat_map(|map| map.keys()).find(|key| !is_allowed(key)) {
         let names = ALLOWED.map(|(_, name)| name).join(" ");
@@ -76,9 +82,10 @@ pub(super) fn root_with_status(schema: &Value, at: &Path, errors: &mut Vec<Field
     }
 }
 
-pub(super) fn subresources(version: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+pub(super) fn check_subresources(version: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     let Some(scale) = field::get(version, &["subresources", "scale"]) else { return };
     let at = at.child("scale");
+
     for (key, roots, required, detail) in [
         ("specReplicasPath", &[".spec."][..], true, "should be a json path under .spec"),
         ("statusReplicasPath", &[".status."][..], true, "should be a json path under .status"),
@@ -95,14 +102,18 @@ pub(super) fn subresources(version: &Value, at: &Path, errors: &mut Vec<FieldErr
             if required {
                 errors.push(FieldError::required(&at, ""));
             }
-        } else if simple_path(path, &at, errors) && !roots.iter().any(|root| path.starts_with(root)) {
+            continue;
+        }
+
+        let is_simple = check_simple_path(path, &at, errors);
+        if is_simple && !roots.iter().any(|root| path.starts_with(root)) {
             errors.push(FieldError::invalid(&at, &path.into(), detail));
         }
     }
 }
 
-/// Adds an error and returns false if `path` does not begin like one.
-fn simple_path(path: &str, at: &Path, errors: &mut Vec<FieldError>) -> bool {
+/// Adds an error and returns false if `path` does not begin with a dot, as a simple JSON path does.
+fn check_simple_path(path: &str, at: &Path, errors: &mut Vec<FieldError>) -> bool {
     let is_valid = path.starts_with('.');
     if !is_valid {
         errors.push(FieldError::invalid(at, &path.into(), "must be a simple json path starting with ."));
@@ -110,36 +121,41 @@ fn simple_path(path: &str, at: &Path, errors: &mut Vec<FieldError>) -> bool {
     is_valid
 }
 
-pub(super) fn columns(version: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+pub(super) fn check_columns(version: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     const TYPES: [&str; 5] = ["boolean", "date", "integer", "number", "string"];
     const FORMATS: [&str; 8] = ["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
+
     for (index, column) in field::items(version, &["additionalPrinterColumns"]).iter().enumerate() {
         let at = at.index(index);
         let text = |key: &str| field::text_or_empty(column, &[key]);
         if text("name").is_empty() {
             errors.push(FieldError::required(&at.child("name"), ""));
         }
-        let (ty, one_of) = (text("type"), |words: &[&str]| format!("must be one of {}", words.join(",")));
+
+        let ty = text("type");
+        let one_of = |words: &[&str]| format!("must be one of {}", words.join(","));
         if ty.is_empty() {
             errors.push(FieldError::required(&at.child("type"), &one_of(&TYPES)));
         } else if !TYPES.contains(&ty) {
             errors.push(FieldError::invalid(&at.child("type"), &ty.into(), &one_of(&TYPES)));
         }
+
         let format = text("format");
         if !format.is_empty() && !FORMATS.contains(&format) {
             errors.push(FieldError::invalid(&at.child("format"), &format.into(), &one_of(&FORMATS)));
         }
+
         let path_at = at.child("JSONPath");
         match text("jsonPath") {
             "" => errors.push(FieldError::required(&path_at, "")),
             path => {
-                simple_path(path, &path_at, errors);
+                check_simple_path(path, &path_at, errors);
             }
         }
     }
 }
 
-pub(super) fn selectable_fields(version: &Value, schema: &Structural, at: &Path, errors: &mut Vec<FieldError>) {
+pub(super) fn check_selectable_fields(version: &Value, schema: &Structural, at: &Path, errors: &mut Vec<FieldError>) {
     let mut known: Vec<Vec<String>> = Vec::new();
     for (index, field) in field::items(version, &["selectableFields"]).iter().enumerate() {
         let at = at.index(index).child("jsonPath");
@@ -148,6 +164,7 @@ pub(super) fn selectable_fields(version: &Value, schema: &Structural, at: &Path,
             errors.push(FieldError::required(&at, ""));
             continue;
         }
+
         let (names, found) = match field_path::resolve(path, schema, Brackets::Forbidden) {
             Ok(found) => found,
             Err(problem) => {
@@ -155,6 +172,7 @@ pub(super) fn selectable_fields(version: &Value, schema: &Structural, at: &Path,
                 continue;
             }
         };
+
         if names.first().is_some_and(|name| name == "metadata") {
             errors.push(FieldError::invalid(&at, &path.into(), "must not point to fields in metadata"));
         }
@@ -164,12 +182,14 @@ pub(super) fn selectable_fields(version: &Value, schema: &Structural, at: &Path,
                           are allowed.";
             errors.push(FieldError::invalid(&at, &path.into(), detail));
         }
+
         if known.contains(&names) {
             errors.push(FieldError::duplicate(&at, &path.into()));
         } else if known.len() <= SELECTABLE_FIELDS_MAX {
             known.push(names);
         }
     }
+
     if known.len() > SELECTABLE_FIELDS_MAX {
         let fields = field::items(version, &["selectableFields"]).len();
         errors.push(FieldError::too_many(at, fields, SELECTABLE_FIELDS_MAX));

@@ -1,5 +1,8 @@
-//! Checks that a schema is structural: every value has a type, which is declared outside of `allOf`, `anyOf`, `oneOf`
-//! and `not`. Those only restrict the value.
+//! Checks that the schema of a CustomResourceDefinition is *structural*: every value has a type, which is declared
+//! outside of
+//! `allOf`, `anyOf`, `oneOf` and `not`. The schemas below these four keywords are called *restrictions*, since they may
+//! only
+//! restrict the value.
 
 use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};
@@ -7,7 +10,7 @@ use serde_json::{Map, Value};
 
 use super::ERRORS_MAX;
 
-/// The position of a schema.
+/// The kind of value that a schema describes: the whole object, an item of a list, or a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Level {
     Root,
@@ -15,7 +18,8 @@ enum Level {
     Field,
 }
 
-/// Why `schema` cannot be read as a structural one, apart from what [`check`] finds.
+/// Returns why `schema` cannot be read as a structural schema, if it has an unsupported keyword. [`check`] finds the
+/// other problems.
 pub(super) fn unsupported(schema: &Value) -> Option<&'static str> {
     let map = schema.as_object()?;
     const KEYWORDS: [(&str, &str); 7] = [
@@ -27,6 +31,7 @@ pub(super) fn unsupported(schema: &Value) -> Option<&'static str> {
         ("additionalItems", "OpenAPIV3Schema 'additionalItems' is not supported"),
         ("definitions", "OpenAPIV3Schema 'definitions' is not supported"),
     ];
+
     if let Some((_, problem)) = KEYWORDS.iter().find(|(keyword, _)| map.contains_key(*keyword)) {
         return Some(problem);
     }
@@ -36,6 +41,7 @@ pub(super) fn unsupported(schema: &Value) -> Option<&'static str> {
     if map.get("x-kubernetes-preserve-unknown-fields") == Some(&Value::Bool(false)) {
         return Some("internal error: 'x-kubernetes-preserve-unknown-fields' must be true or undefined");
     }
+
     let single = ["items", "additionalProperties", "not"].iter().filter_map(|key| map.get(*key));
     let lists = ["allOf", "anyOf", "oneOf"].iter().flat_map(|key| field::items(schema, &[key]));
     single.chain(lists).chain(members(schema).map(|(_, member)| member)).find_map(unsupported)
@@ -44,8 +50,9 @@ pub(super) fn unsupported(schema: &Value) -> Option<&'static str> {
 /// Adds an error for everything that is not structural.
 pub(super) fn check(schema: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     let mut found = Vec::new();
-    value(schema, Level::Root, at, &mut found);
-    restrictions_have_fields(schema, schema, at, at, &mut found);
+    check_value(schema, Level::Root, at, &mut found);
+    check_fields_of_restrictions(schema, schema, at, at, &mut found);
+
     found.sort_by_cached_key(ToString::to_string);
     errors.append(&mut found);
 }
@@ -62,42 +69,46 @@ fn type_of(schema: &Value) -> &str {
     field::text_or_empty(schema, &["type"])
 }
 
-fn value(schema: &Value, level: Level, at: &Path, errors: &mut Vec<FieldError>) {
+fn check_value(schema: &Value, level: Level, at: &Path, errors: &mut Vec<FieldError>) {
     if errors.len() >= ERRORS_MAX {
         return;
     }
+
     match field::get(schema, &["items"]) {
-        Some(items) => value(items, Level::Item, &at.child("items"), errors),
+        Some(items) => check_value(items, Level::Item, &at.child("items"), errors),
         None if type_of(schema) == "array" => {
             errors.push(FieldError::required(&at.child("items"), "must be specified"));
         }
         None => {}
     }
     for (name, member) in members(schema) {
-        value(member, Level::Field, &at.child("properties").key(name), errors);
+        check_value(member, Level::Field, &at.child("properties").key(name), errors);
     }
+
     let additional = field::get(schema, &["additionalProperties"]);
     if let Some(additional) = additional {
         if level == Level::Root {
             errors.push(FieldError::forbidden(&at.child("additionalProperties"), "must not be used at the root"));
         }
         if additional.is_object() {
-            value(additional, Level::Field, &at.child("additionalProperties"), errors);
+            check_value(additional, Level::Field, &at.child("additionalProperties"), errors);
         }
     }
+
     let is_embedded = flag(schema, "x-kubernetes-embedded-resource");
-    let is_either = flag(schema, "x-kubernetes-int-or-string");
+    let is_int_or_string = flag(schema, "x-kubernetes-int-or-string");
     let preserves = flag(schema, "x-kubernetes-preserve-unknown-fields");
     for (key, set) in
         [("x-kubernetes-preserve-unknown-fields", preserves), ("x-kubernetes-embedded-resource", is_embedded)]
     {
-        if is_either && set {
+        if is_int_or_string && set {
             let detail = "must be false if x-kubernetes-int-or-string is true";
             errors.push(FieldError::invalid(&at.child(key), &true.into(), detail));
         }
     }
+
     let in_all = field::items(schema, &["allOf"]).first().is_some_and(is_integer_or_string);
-    restrictions(schema, is_integer_or_string(schema), in_all, at, errors);
+    check_restrictions(schema, is_integer_or_string(schema), in_all, at, errors);
 
     let ty = type_of(schema);
     if is_embedded && ty != "object" {
@@ -106,7 +117,7 @@ fn value(schema: &Value, level: Level, at: &Path, errors: &mut Vec<FieldError>) 
             "" => FieldError::required(&at.child("type"), detail),
             other => FieldError::invalid(&at.child("type"), &other.into(), detail),
         });
-    } else if ty.is_empty() && !is_either && !preserves {
+    } else if ty.is_empty() && !is_int_or_string && !preserves {
         let detail = match level {
             Level::Root => "must not be empty at the root",
             Level::Item => "must not be empty for specified array items",
@@ -114,6 +125,7 @@ fn value(schema: &Value, level: Level, at: &Path, errors: &mut Vec<FieldError>) 
         };
         errors.push(FieldError::required(&at.child("type"), detail));
     }
+
     if is_embedded && additional.is_some() {
         let detail = "must not be used if x-kubernetes-embedded-resource is set";
         errors.push(FieldError::forbidden(&at.child("additionalProperties"), detail));
@@ -121,8 +133,9 @@ fn value(schema: &Value, level: Level, at: &Path, errors: &mut Vec<FieldError>) 
     if level == Level::Root && !ty.is_empty() && ty != "object" {
         errors.push(FieldError::invalid(&at.child("type"), &ty.into(), "must be object at the root"));
     }
+
     if level == Level::Root || is_embedded {
-        envelope(schema, level, at, errors);
+        check_envelope(schema, level, at, errors);
     }
     if is_embedded && !preserves && members(schema).next().is_none() {
         let detail =
@@ -132,7 +145,7 @@ fn value(schema: &Value, level: Level, at: &Path, errors: &mut Vec<FieldError>) 
 }
 
 /// Checks what a schema declares for `apiVersion`, `kind` and `metadata`.
-fn envelope(schema: &Value, level: Level, at: &Path, errors: &mut Vec<FieldError>) {
+fn check_envelope(schema: &Value, level: Level, at: &Path, errors: &mut Vec<FieldError>) {
     for (name, ty) in [("kind", "string"), ("apiVersion", "string"), ("metadata", "object")] {
         let Some(member) = field::get(schema, &["properties", name]) else { continue };
         if type_of(member) != ty {
@@ -140,6 +153,7 @@ fn envelope(schema: &Value, level: Level, at: &Path, errors: &mut Vec<FieldError
             errors.push(FieldError::invalid(&at, &type_of(member).into(), &format!("must be {ty}")));
         }
     }
+
     let Some(Value::Object(metadata)) = field::get(schema, &["properties", "metadata"]) else { return };
     if level == Level::Root {
         let is_known = |(key, value): (&String, &Value)| match key.as_str() {
@@ -149,6 +163,7 @@ fn envelope(schema: &Value, level: Level, at: &Path, errors: &mut Vec<FieldError
             }
             _ => false,
         };
+
         if !metadata.iter().all(is_known) {
             let detail =
                 "must not specify anything other than name and generateName, but metadata is implicitly specified";
@@ -165,8 +180,8 @@ fn is_integer_or_string(schema: &Value) -> bool {
     matches!(field::items(schema, &["anyOf"]), [first, second] if is(first, "integer") && is(second, "string"))
 }
 
-/// The schemas that only restrict `schema`, with their paths.
-fn restricting<'a>(
+/// Returns the restrictions of `schema`, each with its keyword, its index and its path.
+fn list_restrictions<'a>(
     schema: &'a Value,
     at: &'a Path,
 ) -> impl Iterator<Item = (&'static str, usize, &'a Value, Path)> + 'a {
@@ -177,17 +192,17 @@ fn restricting<'a>(
     lists.chain(field::get(schema, &["not"]).map(|not| ("not", 0, not, at.child("not"))))
 }
 
-/// Checks the schemas that restrict `schema`. `known` and `known_in_all` are set where `anyOf`, here or in the first
-/// `allOf`, repeats `x-kubernetes-int-or-string`.
-fn restrictions(schema: &Value, known: bool, known_in_all: bool, at: &Path, errors: &mut Vec<FieldError>) {
-    for (key, index, inner, at) in restricting(schema, at) {
+/// Checks the restrictions of `schema`. `known` is set if its `anyOf` only repeats `x-kubernetes-int-or-string`, and
+/// `known_in_all` if the `anyOf` in its first `allOf` does. Such an `anyOf` is skipped.
+fn check_restrictions(schema: &Value, known: bool, known_in_all: bool, at: &Path, errors: &mut Vec<FieldError>) {
+    for (key, index, inner, at) in list_restrictions(schema, at) {
         if !(known && key == "anyOf") {
-            restriction(inner, known_in_all && key == "allOf" && index == 0, &at, errors);
+            check_restriction(inner, known_in_all && key == "allOf" && index == 0, &at, errors);
         }
     }
 }
 
-fn restriction(schema: &Value, known: bool, at: &Path, errors: &mut Vec<FieldError>) {
+fn check_restriction(schema: &Value, known: bool, at: &Path, errors: &mut Vec<FieldError>) {
     const FORBIDDEN: [(&str, &str); 12] = [
         ("type", "must be empty to be structural"),
         ("additionalProperties", "must be undefined to be structural"),
@@ -202,16 +217,19 @@ fn restriction(schema: &Value, known: bool, at: &Path, errors: &mut Vec<FieldErr
         ("x-kubernetes-list-type", "must be undefined to be structural"),
         ("x-kubernetes-map-type", "must be undefined to be structural"),
     ];
+
     if errors.len() >= ERRORS_MAX {
         return;
     }
-    restrictions(schema, known, false, at, errors);
+
+    check_restrictions(schema, known, false, at, errors);
     if let Some(items) = field::get(schema, &["items"]) {
-        restriction(items, false, &at.child("items"), errors);
+        check_restriction(items, false, &at.child("items"), errors);
     }
     for (name, member) in members(schema) {
-        restriction(member, false, &at.child("properties").key(name), errors);
+        check_restriction(member, false, &at.child("properties").key(name), errors);
     }
+
     let is_set = |value: &Value| match value {
         Value::Null | Value::Bool(false) => false,
         Value::String(text) => !text.is_empty(),
@@ -225,6 +243,7 @@ fn restriction(schema: &Value, known: bool, at: &Path, errors: &mut Vec<FieldErr
             errors.push(FieldError::forbidden(&at.child(key), detail));
         }
     }
+
     if !field::items(schema, &["x-kubernetes-validations"]).is_empty() {
         errors.push(FieldError::forbidden(&at.child("x-kubernetes-validations"), "must be empty to be structural"));
     }
@@ -234,20 +253,21 @@ fn restriction(schema: &Value, known: bool, at: &Path, errors: &mut Vec<FieldErr
     }
 }
 
-/// Every field that a restriction mentions must also be declared outside of it, in `schema`.
-fn restrictions_have_fields(
+/// Checks that every field that a restriction of `restricted` mentions is also declared outside of restrictions, in
+/// `schema`.
+fn check_fields_of_restrictions(
     restricted: &Value,
     schema: &Value,
     schema_at: &Path,
     at: &Path,
     errors: &mut Vec<FieldError>,
 ) {
-    for (_, _, inner, at) in restricting(restricted, at) {
-        restriction_has_fields(inner, Some(schema), schema_at, &at, errors);
+    for (_, _, inner, at) in list_restrictions(restricted, at) {
+        check_fields_of_restriction(inner, Some(schema), schema_at, &at, errors);
     }
 }
 
-fn restriction_has_fields(
+fn check_fields_of_restriction(
     restriction: &Value,
     schema: Option<&Value>,
     schema_at: &Path,
@@ -261,14 +281,15 @@ fn restriction_has_fields(
         errors.push(FieldError::required(schema_at, &format!("because it is defined in {at}")));
         return;
     };
-    restrictions_have_fields(restriction, schema, schema_at, at, errors);
+
+    check_fields_of_restrictions(restriction, schema, schema_at, at, errors);
     if let Some(items) = field::get(restriction, &["items"]) {
         let below = field::get(schema, &["items"]);
-        restriction_has_fields(items, below, &schema_at.child("items"), &at.child("items"), errors);
+        check_fields_of_restriction(items, below, &schema_at.child("items"), &at.child("items"), errors);
     }
     for (name, member) in members(restriction) {
         let below = field::get(schema, &["properties", name]);
         let [schema_at, at] = [schema_at, at].map(|at| at.child("properties").key(name));
-        restriction_has_fields(member, below, &schema_at, &at, errors);
+        check_fields_of_restriction(member, below, &schema_at, &at, errors);
     }
 }

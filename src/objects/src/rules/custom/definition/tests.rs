@@ -1,10 +1,9 @@
-//! A valid definition, and what makes it invalid, with the messages of Kubernetes.
-
-use std::time::{Duration, Instant};
+//! Tests of the validation of CustomResourceDefinitions, which expect the messages of Kubernetes.
 
 use serde_json::{Value, json};
 
 use super::*;
+use crate::rules::custom::values::STEPS_SPENT;
 
 /// A valid definition with one version. `spec` is the schema of the field with that name.
 fn definition(spec: &Value) -> Value {
@@ -32,7 +31,7 @@ fn plain() -> Value {
     definition(&json!({"type": "object", "properties": {"size": {"type": "integer"}, "name": {"type": "string"}}}))
 }
 
-/// `definition` with other values at JSON pointers; null removes.
+/// Returns `definition` with other values at JSON pointers. A null value removes the field.
 fn changed(mut definition: Value, changes: &[(&str, Value)]) -> Value {
     for (pointer, value) in changes {
         let (parent, key) = pointer.rsplit_once('/').expect("a pointer");
@@ -53,6 +52,7 @@ fn changed(mut definition: Value, changes: &[(&str, Value)]) -> Value {
 #[test]
 fn definitions_are_checked() {
     assert_eq!(errors(&plain()), Vec::<String>::new());
+
     let second =
         json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});
     type Case<'a> = (&'a [(&'a str, Value)], &'a [&'a str]);
@@ -182,6 +182,7 @@ fn definitions_are_checked() {
             ],
         ),
     ];
+
     for (changes, expected) in table {
         assert_eq!(errors(&changed(plain(), changes)), *expected, "{changes:?}");
     }
@@ -194,10 +195,11 @@ fn at_most_eight_fields_are_selectable() {
     let fields: Value = names.iter().map(|name| json!({"jsonPath": format!(".spec.{name}")})).collect();
     let definition = definition(&json!({"type": "object", "properties": properties}));
     let definition = changed(definition, &[("/spec/versions/0/selectableFields", fields)]);
+
     assert_eq!(errors(&definition), ["spec.selectableFields: Too many: 9: must have at most 8 items"]);
 }
 
-/// The table has schemas of `spec`, and their errors without the common prefix.
+/// Each row of the table has a schema of `spec`, and its errors without their common prefix.
 #[test]
 fn schemas_are_checked() {
     let list = |items: Value, more: Value| {
@@ -292,6 +294,7 @@ fn schemas_are_checked() {
             ],
         ),
     ];
+
     for (schema, expected) in table {
         let expected: Vec<String> =
             expected.iter().map(|error| format!("spec.validation.openAPIV3Schema.properties[spec]{error}")).collect();
@@ -331,17 +334,20 @@ fn roots_are_checked() {
             Some(": Invalid value: \"\": OpenAPIV3Schema 'schema' is not supported".into()),
         ),
     ];
+
     for (schema, expected) in table {
         let definition = changed(plain(), &[("/spec/versions/0/schema/openAPIV3Schema", schema.clone())]);
         let expected: Vec<String> =
             expected.iter().map(|error| format!("spec.validation.openAPIV3Schema{error}")).collect();
         assert_eq!(errors(&definition), expected, "{schema}");
     }
+
     let restricted = json!({"type": "object", "anyOf": [{"properties": {"x": {"minimum": 1}}}]});
     let restricted = changed(plain(), &[("/spec/versions/0/schema/openAPIV3Schema", restricted)]);
     let missing = "spec.validation.openAPIV3Schema.properties[x]: Required value: because it is defined in \
                    spec.validation.openAPIV3Schema.anyOf[0].properties[x]";
     assert_eq!(errors(&restricted), [missing]);
+
     let schema = json!({"type": "object", "anyOf": [{"required": ["spec"]}]});
     let definition = changed(
         plain(),
@@ -353,7 +359,7 @@ fn roots_are_checked() {
     assert_eq!(errors(&definition), [format!("spec.validation.openAPIV3Schema: Invalid value: \"anyOf\": {status}")]);
 }
 
-/// Errors in what all versions have in common are reported once, others with the index of the version.
+/// An error in a part that all versions share is reported once. Other errors have the index of their version.
 #[test]
 fn errors_name_their_version() {
     let schema = |ty: &str| json!({"openAPIV3Schema": {"type": "object", "properties": {"spec": {"type": ty}}}});
@@ -383,6 +389,7 @@ fn errors_name_their_version() {
             ],
         ),
     ];
+
     for (first, second, field, expected) in table {
         let changes = [("/spec/versions/0/schema", first), ("/spec/versions/-", version(second, field))];
         assert_eq!(errors(&changed(plain(), &changes)), expected, "{changes:?}");
@@ -396,6 +403,7 @@ fn defaults_follow_the_rules() {
         json!({"type": "object", "default": {"size": size}, "properties": {"size": {"type": "integer"}},
             "x-kubernetes-validations": [{"rule": "self.size > 0"}]})
     };
+
     assert_eq!(errors(&definition(&spec(1))), Vec::<String>::new());
     let expected =
         "spec.validation.openAPIV3Schema.properties[spec].default: Invalid value: failed rule: self.size > 0";
@@ -413,10 +421,9 @@ fn changes_are_checked() {
         validate_update(&new, old, &mut errors);
         errors.iter().map(|error| error.field.clone()).collect::<Vec<_>>()
     };
-    assert_eq!(
-        (check(&old), check(&established)),
-        (vec!["spec.group".to_owned()], vec!["spec.scope".into(), "spec.group".into()])
-    );
+
+    assert_eq!(check(&old), ["spec.group"]);
+    assert_eq!(check(&established), ["spec.scope", "spec.group"]);
 }
 
 /// Objects of an established definition may depend on its webhook, so a valid `caBundle` stays valid.
@@ -437,7 +444,9 @@ fn valid_ca_bundles_stay_valid() {
         validate_update(&with(new), &old, &mut errors);
         errors.iter().map(ToString::to_string).collect::<Vec<_>>()
     };
+
     assert_eq!(errors(&with(broken)), Vec::<String>::new(), "it may become valid before the definition is served");
+
     let refused = "spec.conversion.webhookClientConfig.caBundle: Invalid value: \"YnJva2Vu\": unable to load root \
                    certificates: unable to parse bytes as PEM block";
     assert_eq!(check(valid, broken, &established), [refused]);
@@ -449,8 +458,7 @@ fn valid_ca_bundles_stay_valid() {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "the test measures time")]
-/// The definitions of popular operators are up to about one megabyte large.
+/// The definitions of popular operators are up to about one megabyte large. The test counts steps instead of time.
 #[test]
 fn large_definitions_are_checked_in_time() {
     let field = |number: usize| {
@@ -464,8 +472,9 @@ fn large_definitions_are_checked_in_time() {
     let groups: Value = (0..100).map(group).collect();
     let definition = definition(&json!({"type": "object", "properties": groups}));
     assert!(definition.to_string().len() > 1_000_000);
-    let started = Instant::now();
+
+    STEPS_SPENT.set(0);
     assert_eq!(errors(&definition), Vec::<String>::new());
     assert_eq!(kind::kinds(&definition).len(), 1);
-    assert!(started.elapsed() < Duration::from_secs(2), "{:?}", started.elapsed());
+    assert_eq!(STEPS_SPENT.get(), 100 * 50, "each default takes one step");
 }

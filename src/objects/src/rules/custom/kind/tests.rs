@@ -1,4 +1,4 @@
-//! Definitions become kinds, and the code that all kinds share works with their objects.
+//! Tests that definitions become kinds, and that the code that all kinds share works with their objects.
 
 use proptest::prelude::*;
 use quilt_values::document::DecodeError;
@@ -57,20 +57,23 @@ fn served_versions_are_kinds() {
     let definition = definition();
     assert!(is_established(&definition));
     assert!(!is_established(&json!({})));
+
     let kinds = kinds(&definition);
     let names: Vec<String> = kinds.iter().map(|kind| kind.api_version()).collect();
     assert_eq!(names, ["example.com/v1", "example.com/v1alpha1"]);
+
     let kind = &kinds[0];
-    assert_eq!(
-        (&*kind.plural, &*kind.list_kind, &*kind.short_names),
-        ("databases", "DatabaseList", &["db".into()][..])
-    );
+    assert_eq!(&*kind.plural, "databases");
+    assert_eq!(&*kind.list_kind, "DatabaseList");
+    assert_eq!(kind.short_names, ["db"]);
     assert_eq!(kind.selectable_fields, ["spec.engine"]);
     let subresources: Vec<&str> = kind.subresources.iter().map(|sub| &*sub.name).collect();
     assert_eq!(subresources, ["scale", "status"]);
+
     let custom = kind.custom.as_ref().expect("a custom kind");
     assert_eq!(custom.scale.as_ref().map(|scale| scale.spec_replicas.join(".")), Some("spec.replicas".to_owned()));
     assert_eq!(custom.deprecation, None);
+
     let old = kinds[1].custom.as_ref().expect("a custom kind");
     assert_eq!(kinds[1].storage_version, "v1");
     assert_eq!(
@@ -80,12 +83,13 @@ fn served_versions_are_kinds() {
     assert!(kinds[1].versions.get("example.com/v1beta1").is_some(), "objects may be stored in a version not served");
 }
 
-/// No definition gives access to what a built-in kind has stored.
+/// No definition gives access to the stored objects of a built-in kind.
 #[test]
 fn built_in_kinds_cannot_be_defined() {
     let mut definition = definition();
     definition["spec"]["group"] = json!("networking.k8s.io");
     assert!(is_established(&definition));
+
     definition["status"]["acceptedNames"]["plural"] = json!("ingresses");
     assert!(!is_established(&definition));
 }
@@ -101,6 +105,7 @@ fn types_have_the_topology_of_the_schema() {
     for path in ["metadata.ownerReferences.uid", "spec.template.metadata.labels", "spec.template.spec", "spec.port"] {
         assert!(node.path(path).is_some(), "{path}");
     }
+
     let list = node.schema().named("com.example.v1.DatabaseList").expect("has a list type");
     assert!(list.path("items.spec.engine").is_some());
 }
@@ -114,6 +119,7 @@ fn objects_are_decoded() {
         "engine": 7, "size": null, "port": "http", "replicas": null, "free": {"x": {"y": null}}, "options": {"a": "b"},
         "users": [{"name": "u", "age": 3}], "template": {"kind": "Pod", "metadata": {"labels": {}, "x": 1}, "spec": {"z": 1}},
     }});
+
     let decoded = decode(sent.clone(), FieldValidation::Warn).expect("decodes");
     assert_eq!(
         decoded.object,
@@ -122,6 +128,7 @@ fn objects_are_decoded() {
             "template": {"kind": "Pod", "metadata": {}, "spec": {}},
         }})
     );
+
     let unknown = [
         "metadata.colour",
         "extra",
@@ -132,9 +139,11 @@ fn objects_are_decoded() {
     ];
     let warnings: Vec<String> = unknown.iter().map(|path| format!("unknown field \"{path}\"")).collect();
     assert_eq!(decoded.warnings, warnings);
+
     assert!(
         matches!(decode(sent, FieldValidation::Strict), Err(DecodeError::Strict { problems, .. }) if problems == warnings)
     );
+
     let wrong = decode(json!({"metadata": {"labels": {"a": 1}}}), FieldValidation::Warn).expect_err("a label is text");
     assert!(matches!(wrong, DecodeError::Field { path, .. } if path == "metadata.labels.a"));
 }
@@ -146,6 +155,7 @@ fn generation_counts_changes_of_content() {
     let mut object = json!({"metadata": {"name": "a"}, "spec": {"engine": "x"}, "status": {"replicas": 1}});
     hooks::prepare_for_create(&kinds[0], &mut object);
     assert_eq!(object, json!({"metadata": {"name": "a", "generation": 1}, "spec": {"engine": "x"}}));
+
     let old = json!({"metadata": {"generation": 1}, "spec": {"engine": "x"}, "status": {"replicas": 1}});
     let table = [
         (0, UpdatedPart::Main, "/metadata", json!({"labels": {"a": "b"}}), 1),
@@ -154,6 +164,7 @@ fn generation_counts_changes_of_content() {
         (0, UpdatedPart::Main, "/spec", json!({"engine": "y"}), 2),
         (1, UpdatedPart::Main, "/status", json!({"replicas": 2}), 2),
     ];
+
     for (kind, part, pointer, value, generation) in table {
         let mut new = old.clone();
         *new.pointer_mut(pointer).expect("is there") = value.clone();
@@ -182,8 +193,11 @@ fn objects_are_scaled_by_the_paths_of_their_definition() {
     let kinds = kinds(&definition);
     let kind = &*kinds[0];
     let mut object = json!({"metadata": {"name": "a"}, "spec": {"size": 2}, "status": {"size": 1, "selector": "a=b"}});
+
     let read = scale::read(kind, &object).expect("has replicas");
-    assert_eq!((&read["spec"], &read["status"]), (&json!({"replicas": 2}), &json!({"replicas": 1, "selector": "a=b"})));
+    assert_eq!(read["spec"], json!({"replicas": 2}));
+    assert_eq!(read["status"], json!({"replicas": 1, "selector": "a=b"}));
+
     scale::write(kind, &mut object, &json!({"spec": {"replicas": 5}})).expect("valid");
     assert_eq!(object["spec"], json!({"size": 5}));
 
@@ -191,9 +205,12 @@ fn objects_are_scaled_by_the_paths_of_their_definition() {
     let without = json!({"metadata": {"name": "a"}});
     let missing = "Internal error occurred: the spec replicas field \".spec.size\" does not exist".to_owned();
     assert_eq!(message(scale::read(kind, &without)), Err((500, missing)));
+
     let unchanged = scale::before_patch(kind, &without).expect("a patch may set the first replicas");
     let refused = scale::write(kind, &mut { without }, &unchanged).expect_err("the patch set none");
-    assert_eq!((refused.code(), &*refused.message), (400, "the spec replicas field \".spec.size\" cannot be empty"));
+    assert_eq!(refused.code(), 400);
+    assert_eq!(&*refused.message, "the spec replicas field \".spec.size\" cannot be empty");
+
     let text = scale::read(kind, &json!({"spec": {"size": "x"}})).expect_err("not a number");
     assert!(
         text.message.ends_with(".spec.size accessor error: x is of the type string, expected int64"),
@@ -227,7 +244,7 @@ fn objects_are_stored_as_their_schema_makes_them() {
     );
 }
 
-/// What the scale subresource could not read is refused when it is written.
+/// A value that the scale subresource could not read is refused when it is written.
 #[test]
 fn values_for_the_scale_subresource_are_checked() {
     let kinds = kinds(&definition());
@@ -238,6 +255,7 @@ fn values_for_the_scale_subresource_are_checked() {
     let status = ".status.replicas: Invalid value: 2147483648: should be less than or equal to 2147483647";
     let old = object(1, 1);
     let new = object(-1, 1 << 31);
+
     assert_eq!(texts(crate::rules::validate::create(&kinds[0], &new)), [spec, status]);
     assert_eq!(texts(crate::rules::validate::update(&kinds[0], &new, &old)), [spec, status]);
     assert_eq!(
@@ -255,6 +273,7 @@ fn large_names_and_conversions_limit_the_served_versions() {
         spec["versions"] = json!(versions);
         kinds(&json!({"spec": spec})).len()
     };
+
     assert_eq!(count(json!({"conversion": {"webhook": "x".repeat(100_000)}})), 50);
     assert_eq!(count(json!({"conversion": {"webhook": "x".repeat(1_000_000)}})), 8);
     assert_eq!(count(json!({"names": {"categories": vec!["a"; 50_000]}})), 3);

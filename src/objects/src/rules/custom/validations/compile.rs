@@ -1,4 +1,4 @@
-//! Compiling one rule.
+//! Compiles one CEL rule of `x-kubernetes-validations`: its condition, and the expression of its message.
 
 use std::sync::Arc;
 
@@ -7,23 +7,23 @@ use crate::rules::cel::declared::Declared;
 use crate::rules::cel::program::{Node, Program};
 use crate::rules::cel::types::Type;
 
-/// The number of the variable `oldSelf`.
+/// The index of the variable `oldSelf`.
 const OLD_SELF: usize = 1;
-/// Memory for the patterns of all rules of a schema.
+/// The most memory that the regular expressions in all rules of a schema may take.
 const PATTERN_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Debug)]
 pub(super) struct Compiled {
     pub(super) condition: Node,
-    /// Whether it refers to the old value, which makes it a transition rule.
+    /// Whether the condition refers to `oldSelf`, which makes the rule a transition rule.
     pub(super) uses_old_self: bool,
     /// The expression that makes the message, if any. An invalid one is reported when the definition is written, and
     /// ignored later.
     pub(super) message: Option<Result<Node, String>>,
 }
 
-/// Compiles a rule for values of `declared`. `None` if it is empty. `pattern_bytes` is the memory that the patterns of the
-/// schema take so far.
+/// Compiles a rule for values of the type `declared`. Returns `None` if the rule is empty. `pattern_bytes` is the
+/// memory that the regular expressions of the schema take so far.
 pub(super) fn compile(
     rule: &Rule,
     declared: &Arc<Declared>,
@@ -32,9 +32,11 @@ pub(super) fn compile(
     if rule.rule.trim().is_empty() {
         return None;
     }
-    let this = Type::of(declared);
+
+    let this = Type::from_declared(declared);
     let old = if rule.optional_old_self { Type::optional(this.clone()) } else { this.clone() };
     let variables = [("self", this), ("oldSelf", old)];
+
     let too_large =
         || format!("the patterns of all rules of the schema take more than {} MiB together", PATTERN_BYTES_MAX >> 20);
     let mut expression = |text: &str| -> Result<Program, String> {
@@ -45,15 +47,22 @@ pub(super) fn compile(
         *pattern_bytes += program.pattern_bytes;
         if *pattern_bytes > PATTERN_BYTES_MAX { Err(too_large()) } else { Ok(program) }
     };
+
     let program = match expression(&rule.rule) {
         Ok(program) if matches!(program.root.ty, Type::Bool) => program,
         Ok(_) => return Some(Err("cel expression must evaluate to a bool".into())),
         Err(errors) => return Some(Err(format!("compilation failed: {errors}"))),
     };
-    let message = (!rule.message_expression.is_empty()).then(|| match expression(&rule.message_expression) {
-        Ok(message) if matches!(message.root.ty, Type::Text) => Ok(message.root),
-        Ok(_) => Err("messageExpression must evaluate to a string".into()),
-        Err(errors) => Err(format!("messageExpression compilation failed: {errors}")),
-    });
+
+    let message = if rule.message_expression.is_empty() {
+        None
+    } else {
+        Some(match expression(&rule.message_expression) {
+            Ok(message) if matches!(message.root.ty, Type::Text) => Ok(message.root),
+            Ok(_) => Err("messageExpression must evaluate to a string".into()),
+            Err(errors) => Err(format!("messageExpression compilation failed: {errors}")),
+        })
+    };
+
     Some(Ok(Compiled { uses_old_self: program.uses(OLD_SELF), condition: program.root, message }))
 }

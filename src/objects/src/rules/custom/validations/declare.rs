@@ -1,4 +1,5 @@
-//! The part of a schema that rules can see. Undeclared fields and fields without a type are not visible.
+//! Derives the CEL type of `self` from a schema, with the size bounds that cost estimates need. Undeclared fields and
+//! fields without a type are not visible to rules.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -10,13 +11,14 @@ use crate::rules::cel::declared::{Declared, Shape};
 /// The request size that estimates assume, in bytes.
 pub(super) const REQUEST_BYTES: u64 = 3 * 1024 * 1024;
 
-/// Returns `None` if rules cannot see the value. `is_resource` is set for the root of an object and for embedded
-/// resources.
+/// Returns the CEL type of a value, or `None` if rules cannot see the value. `is_resource` is set for the root of an
+/// object and for embedded resources.
 pub(super) fn declare(schema: &Structural, is_resource: bool) -> Option<Arc<Declared>> {
     let limits = &schema.limits;
     let text_max = || limits.max_length.map_or(REQUEST_BYTES - 2, |length| length.saturating_mul(4));
     let declared =
         |shape, size_max, bytes_min| Some(Arc::new(Declared { shape, nullable: schema.nullable, size_max, bytes_min }));
+
     if schema.int_or_string {
         return declared(Shape::IntOrString, text_max(), 1);
     }
@@ -54,7 +56,7 @@ pub(super) fn declare(schema: &Structural, is_resource: bool) -> Option<Arc<Decl
     }
 }
 
-/// The visible fields, and the size of the smallest object in bytes.
+/// Returns the shape with the visible fields, and the size of the smallest such object in bytes of JSON.
 fn fields(schema: &Structural, is_resource: bool) -> (Shape, u64) {
     let mut fields = Vec::new();
     let mut bytes_min = 2;
@@ -66,6 +68,7 @@ fn fields(schema: &Structural, is_resource: bool) -> (Shape, u64) {
         }
         fields.push((name.as_str(), value));
     }
+
     if is_resource && !declares_metadata(schema) {
         let text = || Structural { ty: Some(JsonType::String), ..Structural::default() };
         let named = Structural {
@@ -76,6 +79,7 @@ fn fields(schema: &Structural, is_resource: bool) -> (Shape, u64) {
         let always = [("apiVersion", text()), ("kind", text()), ("metadata", named)];
         fields.extend(always.iter().filter_map(|(name, property)| Some((*name, declare(property, false)?))));
     }
+
     (Shape::object(fields), bytes_min)
 }
 
@@ -107,11 +111,14 @@ mod tests {
                 "port": {"x-kubernetes-int-or-string": true},
             },
         }));
+
         let root = declare(&schema, true).expect("visible");
         let Shape::Object(fields) = &root.shape else { panic!("an object") };
         assert_eq!(fields.keys().collect::<Vec<_>>(), ["apiVersion", "kind", "metadata", "names", "port"]);
+
         let names = root.property("names").expect("declared");
-        assert_eq!((names.size_max, root.bytes_min), ((3 * 1024 * 1024 - 2) / 3, 2 + 5 + 2 + 4));
+        assert_eq!(names.size_max, (3 * 1024 * 1024 - 2) / 3);
+        assert_eq!(root.bytes_min, 2 + 5 + 2 + 4);
         assert_eq!(names.elements().map(|item| item.size_max), Some(20));
     }
 }

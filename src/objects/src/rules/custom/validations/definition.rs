@@ -1,4 +1,5 @@
-//! Checks the rules of a definition when it is written.
+//! Checks the CEL rules of a CustomResourceDefinition when it is written: that they compile, and that their estimated
+//! cost is within the limits.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -27,15 +28,18 @@ pub fn check_schema(schema: &Structural, at: &Path, errors: &mut Vec<FieldError>
     if !has_rules(schema) {
         return;
     }
+
     let report = Report::new(errors);
     if report.is_full() {
         // Rules that were not checked must not count as valid.
         errors.push(and_more());
         return;
     }
-    let mut check = Check { total: 0, pattern_bytes: 0, expensive: Vec::new(), errors: report };
+
+    let mut check = SchemaCheck { total: 0, pattern_bytes: 0, expensive: Vec::new(), errors: report };
     let root = Scope { declared: declare(schema, true), count: Some(1), uncorrelated: None };
     check.node(schema, at, &root);
+
     if check.total > SCHEMA_LIMIT {
         for (path, _) in &check.expensive {
             let detail = "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";
@@ -46,29 +50,31 @@ pub fn check_schema(schema: &Structural, at: &Path, errors: &mut Vec<FieldError>
     }
 }
 
-/// What the position of a schema means for its rules.
+/// The facts about a nested schema that its rules depend on.
 struct Scope {
     declared: Option<Arc<Declared>>,
-    /// How many values there can be. `None` if a list or map above has no limit.
+    /// How many values with this schema one object can have. `None` if an enclosing list or map has no limit.
     count: Option<u64>,
-    /// The outermost list above whose items cannot be matched with their old values.
+    /// The outermost enclosing list whose items cannot be matched with their old values.
     uncorrelated: Option<Path>,
 }
 
-struct Check<'e> {
+struct SchemaCheck<'e> {
+    /// The estimated cost of all rules so far.
     total: u64,
-    /// Memory of the patterns of all rules.
+    /// The memory that the regular expressions of all rules take so far.
     pattern_bytes: usize,
     /// The most expensive expressions, beginning with the worst.
     expensive: Vec<(Path, u64)>,
     errors: Report<'e>,
 }
 
-impl Check<'_> {
+impl SchemaCheck<'_> {
     fn node(&mut self, schema: &Structural, at: &Path, scope: &Scope) {
         if self.errors.is_full() {
             return;
         }
+
         for (index, rule) in schema.rules.iter().enumerate() {
             let at = at.child("x-kubernetes-validations").index(index);
             match &scope.declared {
@@ -80,12 +86,14 @@ impl Check<'_> {
                 )),
             }
         }
+
         let factor = match (schema.ty, &schema.additional) {
             (Some(JsonType::Array), _) => schema.limits.max_items,
             (Some(JsonType::Object), Additional::Schema(_) | Additional::Any) => schema.limits.max_properties,
             _ => Some(1),
         };
         let count = scope.count.zip(factor).map(|(count, factor)| count.saturating_mul(factor));
+
         if let Additional::Schema(values) = &schema.additional {
             let declared = scope.declared.as_ref().and_then(|declared| declared.elements().cloned());
             let below = Scope { declared, count, uncorrelated: scope.uncorrelated.clone() };
@@ -112,6 +120,7 @@ impl Check<'_> {
         if self.errors.is_full() {
             return;
         }
+
         let Some(compiled) = compile(rule, declared, &mut self.pattern_bytes) else { return };
         let compiled = match compiled {
             Ok(compiled) => compiled,
@@ -120,10 +129,12 @@ impl Check<'_> {
                 return;
             }
         };
-        // As many of the smallest values, with a comma each, as fit into the largest request.
+
+        // Without a limit, assume as many of the smallest values, with a comma each, as fit into the largest request.
         let count = scope.count.unwrap_or(REQUEST_BYTES / (declared.bytes_min + 1));
         let cost = estimate(&compiled.condition, &[declared, declared]).saturating_mul(count);
         self.cost("estimated rule cost", &at.child("rule"), cost);
+
         match &compiled.message {
             Some(Err(error)) => self.errors.add(invalid(&at.child("messageExpression"), rule, error)),
             Some(Ok(message)) => {
@@ -132,6 +143,7 @@ impl Check<'_> {
             }
             None => {}
         }
+
         if !compiled.uses_old_self {
             if rule.optional_old_self {
                 let detail = "may not be set if oldSelf is not used in rule";
@@ -148,6 +160,7 @@ impl Check<'_> {
         if cost > RULE_LIMIT {
             self.errors.add(FieldError::forbidden(at, &too_expensive(name, cost, RULE_LIMIT)));
         }
+
         self.total = self.total.saturating_add(cost);
         if cost >= SCHEMA_LIMIT / 100 {
             self.expensive.push((at.clone(), cost));
@@ -158,11 +171,12 @@ impl Check<'_> {
 }
 
 fn too_expensive(name: &str, cost: u64, limit: u64) -> String {
-    // The rounded quotient: the whole part, and the digits after the point.
+    // Returns the rounded quotient of cost and limit: the whole part, and the digits after the point.
     let quotient = |scale: u64| {
         let scaled = (u128::from(cost) * u128::from(scale) + u128::from(limit) / 2) / u128::from(limit);
         (scaled / u128::from(scale), scaled % u128::from(scale))
     };
+
     let mut factor = String::new();
     let _ = if cost > limit.saturating_mul(100) {
         write!(factor, "more than 100x")
@@ -173,18 +187,20 @@ fn too_expensive(name: &str, cost: u64, limit: u64) -> String {
         let (whole, rest) = quotient(10);
         write!(factor, "{whole}.{rest}x")
     };
+
     format!(
         "{name} exceeds budget by factor of {factor} (try simplifying the rule, or adding maxItems, maxProperties, and maxLength where arrays, maps, and strings are declared)"
     )
 }
 
-/// An error that shows the rule as Kubernetes has it in memory.
+/// Returns an error that prints the rule as Kubernetes prints its Go struct.
 fn invalid(at: &Path, rule: &Rule, detail: &str) -> FieldError {
     let text = |text: &str| {
         let quoted = shown(&text.into());
         // Go escapes these for HTML.
         quoted.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026")
     };
+
     let reason = if rule.reason.is_empty() { "null".to_owned() } else { text(&rule.reason) };
     let optional = if rule.optional_old_self { "true" } else { "null" };
     let shown = format!(
@@ -194,6 +210,7 @@ fn invalid(at: &Path, rule: &Rule, detail: &str) -> FieldError {
         text(&rule.message_expression),
         text(&rule.field_path),
     );
+
     let mut error = FieldError::invalid(at, &Value::Null, detail);
     error.body = format!("Invalid value: {shown}: {detail}");
     error

@@ -1,11 +1,11 @@
-//! [`Report`]: the errors of rules, within the limits of one answer.
+//! [`Report`]: collects the errors of CEL rules, up to the number and the size that one response may have.
 
 use quilt_values::field_error::FieldError;
 
 use crate::rules::custom::values::{ERROR_BYTES_MAX, ERRORS_MAX, and_more};
 
 pub(super) struct Report<'e> {
-    /// Those of other checks come first, and count.
+    /// All errors of the request. The errors of earlier checks come first, and count towards the limits.
     errors: &'e mut Vec<FieldError>,
     bytes: usize,
 }
@@ -20,11 +20,12 @@ impl<'e> Report<'e> {
         self.errors.len() >= ERRORS_MAX || self.bytes >= ERROR_BYTES_MAX
     }
 
-    /// Adds an error if there is room. After the last one comes another, which says that there may be more.
+    /// Adds an error if there is room. If that fills the report, adds a final error that says that there may be more.
     pub(super) fn add(&mut self, error: FieldError) {
         if self.is_full() {
             return;
         }
+
         self.bytes += size(&error);
         self.errors.push(error);
         if self.is_full() {

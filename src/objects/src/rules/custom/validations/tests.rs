@@ -1,4 +1,5 @@
-//! Tests of rules: their results, their costs and their error messages.
+//! Tests of the CEL rules of custom resources: their results, costs and error messages. This file has the shared
+//! schemas and assertions.
 
 mod definition;
 mod estimates;
@@ -19,7 +20,7 @@ use crate::rules::cel::Declared;
 use crate::rules::cel::program::{Node, Program};
 use crate::rules::cel::types::Type;
 
-/// The errors of an object, without the path of its root.
+/// Returns the errors of an object under the rules of `schema`.
 pub(super) fn check(schema: &Value, new: &Value, old: Option<&Value>) -> Vec<String> {
     let mut errors = Vec::new();
     Rules::compile(&Structural::parse(schema)).check(new, old, &Path::new(""), &mut errors);
@@ -27,7 +28,7 @@ pub(super) fn check(schema: &Value, new: &Value, old: Option<&Value>) -> Vec<Str
 }
 
 pub(super) fn program(rule: &str, declared: &Arc<Declared>) -> Node {
-    Program::compile(rule, &["self", "oldSelf"].map(|name| (name, Type::of(declared)))).expect(rule).root
+    Program::compile(rule, &["self", "oldSelf"].map(|name| (name, Type::from_declared(declared)))).expect(rule).root
 }
 
 /// A schema of an object with these properties and rules.
@@ -101,7 +102,7 @@ pub(super) fn all_hold(rules: &[&str]) {
     assert_eq!(errors, Vec::<String>::new());
 }
 
-/// Checks the errors of rules. The expected ones omit `Invalid value: `.
+/// Checks that each rule fails with its error. The expected errors omit `Invalid value: `.
 pub(super) fn all_fail(rules: &[(&str, &str)]) {
     for (rule, error) in rules {
         assert_eq!(run(rule), [format!(": Invalid value: {error}")], "{rule}");

@@ -1,4 +1,8 @@
-//! [`Rules`]: the compiled rules of a schema, and how they check an object.
+//! [`Rules`]: the compiled CEL rules of a schema, and the walk that runs them on an object.
+//!
+//! A *transition rule* refers to `oldSelf`, the stored value. *Ratcheting* is Kubernetes' term for ignoring the failure
+//! of
+//! any other rule if an update leaves the value unchanged.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -33,7 +37,7 @@ const OUT_OF_BUDGET: &str =
 #[derive(Debug)]
 pub struct Rules {
     root: Option<Site>,
-    /// Memory of their patterns.
+    /// The memory that the regular expressions of the rules take.
     pattern_bytes: usize,
 }
 
@@ -45,7 +49,7 @@ struct Site {
     ty: Option<JsonType>,
     rules: Vec<SiteRule>,
     properties: BTreeMap<String, Site>,
-    /// Items of a list, or values of a map.
+    /// The node for the items of a list, or for the values of a map.
     elements: Option<Box<Site>>,
     /// Rules in `allOf`, which see the same value.
     all_of: Vec<Site>,
@@ -63,18 +67,18 @@ impl Rules {
     /// Compiles all rules of a schema. An invalid rule refuses every object that it applies to.
     #[must_use]
     pub fn compile(schema: &Structural) -> Self {
-        Self::of(schema, true)
+        Self::compile_schema(schema, true)
     }
 
     /// Compiles the rules for a value within an object.
     pub(crate) fn compile_value(schema: &Structural) -> Self {
-        Self::of(schema, schema.embedded_resource)
+        Self::compile_schema(schema, schema.embedded_resource)
     }
 
-    fn of(schema: &Structural, is_resource: bool) -> Self {
+    fn compile_schema(schema: &Structural, is_resource: bool) -> Self {
         let mut pattern_bytes = 0;
         let root = if has_rules(schema) {
-            site(schema, schema, declare(schema, is_resource), &mut pattern_bytes)
+            compile_site(schema, schema, declare(schema, is_resource), &mut pattern_bytes)
         } else {
             None
         };
@@ -86,13 +90,13 @@ impl Rules {
         self.root.is_none()
     }
 
-    /// What compiling them has cost, in the units of the limits.
+    /// Returns the cost of compiling the rules, in the units of the cost limits.
     pub(crate) const fn cost(&self) -> u64 {
         self.pattern_bytes as u64 / 8
     }
 
-    /// Checks an object. On updates `old` is the stored one: transition rules compare with it, and a value that did not
-    /// change does not fail.
+    /// Checks an object. On updates `old` is the stored object: transition rules compare with it, and a value that did
+    /// not change does not fail.
     pub fn check(&self, new: &Value, old: Option<&Value>, at: &Path, errors: &mut Vec<FieldError>) {
         self.check_within(OBJECT_LIMIT, new, old, at, errors);
     }
@@ -107,10 +111,11 @@ impl Rules {
         errors: &mut Vec<FieldError>,
     ) -> u64 {
         let Some(root) = &self.root else { return limit };
-        let mut run = Run { remaining: limit, errors: Report::new(errors) };
+        let mut run = RuleRun { remaining: limit, errors: Report::new(errors) };
         let old = old.filter(|old| !old.is_null());
         let correlated = old.map(|old| Correlated::new(new, old, root.declared.as_deref()));
-        // Only a limit ends it early, and that has been reported.
+
+        // Only a limit ends the walk early, and its error has been reported.
         let _ = run.value(root, new, old, Ratchet { current: correlated.as_ref(), nearest: None }, &Place::Root(at));
         run.remaining
     }
@@ -126,8 +131,12 @@ pub(crate) fn has_rules(schema: &Structural) -> bool {
         || schema.limits.all_of.iter().any(has_rules)
 }
 
-/// `rules` has the rules, `node` the structure. They differ within `allOf`, whose schemas have no structure.
-fn site(
+/// Compiles the rules of a schema and of the schemas below it. Returns `None` if there are none.
+///
+/// The rules are taken from `rules`, and the structure from `node`. The two differ only within `allOf`, whose schemas
+/// have
+/// no structure.
+fn compile_site(
     rules: &Structural,
     node: &Structural,
     declared: Option<Arc<Declared>>,
@@ -141,6 +150,7 @@ fn site(
         Some(SiteRule { rule: rule.clone(), compiled, field: shown_path(&rule.field_path, node) })
     });
     let mut found = Site { rules: compiled.collect(), ty: node.ty, ..Site::default() };
+
     if let Some(declared) = &declared {
         for (name, property) in &rules.properties {
             let Some(below) = node.properties.get(name) else { continue };
@@ -149,10 +159,14 @@ fn site(
                 Some(_) => declared.property(name).cloned(),
                 None => declare(below, below.embedded_resource),
             };
-            let below = value.and_then(|value| site(property, below, Some(value), pattern_bytes));
-            found.properties.extend(below.map(|below| (name.clone(), below)));
+            if let Some(value) = value
+                && let Some(site) = compile_site(property, below, Some(value), pattern_bytes)
+            {
+                found.properties.insert(name.clone(), site);
+            }
         }
     }
+
     let elements = match (&rules.items, &node.items, &rules.additional, &node.additional) {
         (Some(rules), Some(node), ..) => Some((rules, node)),
         (_, _, Additional::Schema(rules), Additional::Schema(node)) => Some((rules, node)),
@@ -160,11 +174,13 @@ fn site(
     };
     if let Some((rules, node)) = elements {
         let value = declared.as_ref().and_then(|declared| declared.elements().cloned());
-        found.elements = site(rules, node, value, pattern_bytes).map(Box::new);
+        found.elements = compile_site(rules, node, value, pattern_bytes).map(Box::new);
     }
+
     let all_of = rules.limits.all_of.iter();
-    found.all_of = all_of.filter_map(|rules| site(rules, node, declared.clone(), pattern_bytes)).collect();
+    found.all_of = all_of.filter_map(|rules| compile_site(rules, node, declared.clone(), pattern_bytes)).collect();
     found.declared = declared;
+
     let is_empty =
         found.rules.is_empty() && found.properties.is_empty() && found.elements.is_none() && found.all_of.is_empty();
     (!is_empty).then_some(found)
@@ -201,24 +217,26 @@ impl<'a> Correlated<'a> {
         if let Some(known) = self.unchanged.get() {
             return known;
         }
+
         let mut meter = Meter::new(*remaining);
         let compared = match self.declared.map(|declared| (read(self.new, declared), read(self.old, declared))) {
             Some((Ok(new), Ok(old))) => equal(&new, &old, &mut meter),
             _ => equal_json(self.new, self.old, &mut meter),
         };
         *remaining = remaining.saturating_sub(meter.cost());
+
         let unchanged = compared == Ok(true);
         self.unchanged.set(Some(unchanged));
         unchanged
     }
 }
 
-/// Ratcheting: the errors of a value are ignored if it has not changed.
+/// The values by which ratcheting decides: the errors of a value are ignored if it has not changed.
 #[derive(Clone, Copy)]
 struct Ratchet<'c> {
-    /// The value itself, if it has an old one.
+    /// The value itself, if it has an old value.
     current: Option<&'c Correlated<'c>>,
-    /// The nearest value above that has an old one.
+    /// The nearest enclosing value that has an old value.
     nearest: Option<&'c Correlated<'c>>,
 }
 
@@ -227,7 +245,7 @@ impl<'c> Ratchet<'c> {
         self.current.or(self.nearest).is_some_and(|correlated| correlated.is_unchanged(remaining))
     }
 
-    /// For a value below this one.
+    /// Returns the ratchet for a child of this value.
     fn below(self, correlated: Option<&'c Correlated<'c>>) -> Self {
         match self.current {
             Some(current) => Self { current: correlated, nearest: Some(current) },
@@ -236,15 +254,24 @@ impl<'c> Ratchet<'c> {
     }
 }
 
-/// The budget is exhausted, or the room for errors. That was reported.
+/// The cost budget or the room for errors is used up. An error that says so has been reported.
 struct Exhausted;
 
-struct Run<'r> {
+/// The values of a rule's variables `self` and `oldSelf`, and their type.
+#[derive(Clone, Copy)]
+struct RuleInput<'a> {
+    new: &'a Value,
+    old: Option<&'a Value>,
+    declared: &'a Declared,
+}
+
+/// One check of an object, with the cost that remains and the errors so far.
+struct RuleRun<'r> {
     remaining: u64,
     errors: Report<'r>,
 }
 
-impl Run<'_> {
+impl RuleRun<'_> {
     fn value(
         &mut self,
         site: &Site,
@@ -256,12 +283,14 @@ impl Run<'_> {
         if new.is_null() {
             return Ok(());
         }
+
         if !site.rules.is_empty() {
             self.rules(site, new, old, ratchet, place)?;
         }
         for all_of in &site.all_of {
             self.value(all_of, new, old, Ratchet { current: None, ..ratchet }, place)?;
         }
+
         match new {
             Value::Object(new) => {
                 let previous = |key: &str| old?.get(key).filter(|old| !old.is_null());
@@ -276,6 +305,7 @@ impl Run<'_> {
                     let old = previous(key);
                     let correlated = old.map(|old| Correlated::new(value, old, below.declared.as_deref()));
                     let place = if is_map { Place::Key(place, key) } else { Place::Child(place, key) };
+
                     // Old objects are converted to the requested version, which hides changes of these two fields.
                     let is_type = ratchet.nearest.is_none()
                         && ratchet.current.is_some()
@@ -300,10 +330,11 @@ impl Run<'_> {
             }
             _ => {}
         }
+
         Ok(())
     }
 
-    /// Adds an error. No rule runs after the last one.
+    /// Adds an error. Fails if the report is then full, so that no further rule runs.
     fn report(&mut self, error: FieldError) -> Result<(), Exhausted> {
         self.errors.add(error);
         if self.errors.is_full() { Err(Exhausted) } else { Ok(()) }
@@ -327,11 +358,12 @@ impl Run<'_> {
                 self.invalid(site, place, OUT_OF_BUDGET)?;
                 return Err(Exhausted);
             }
+
             match (&rule.compiled, &site.declared) {
                 (Ok(compiled), Some(declared)) => {
                     // A transition rule needs an old value.
                     if !compiled.uses_old_self || old.is_some() || rule.rule.optional_old_self {
-                        self.rule(site, rule, compiled, (new, old, declared), ratchet, place)?;
+                        self.rule(site, rule, compiled, RuleInput { new, old, declared }, ratchet, place)?;
                     }
                 }
                 (Ok(_), None) => {}
@@ -346,12 +378,14 @@ impl Run<'_> {
         site: &'a Site,
         rule: &'a SiteRule,
         compiled: &'a Compiled,
-        (new, old, declared): (&'a Value, Option<&'a Value>, &'a Declared),
+        input: RuleInput<'a>,
         ratchet: Ratchet<'_>,
         place: &Place<'_>,
     ) -> Result<(), Exhausted> {
+        let RuleInput { new, old, declared } = input;
         let shown = if rule.rule.message.is_empty() { rule.rule.rule.trim() } else { rule.rule.message.trim() };
         let limit = EXPRESSION_LIMIT.min(self.remaining);
+
         let variables = read(new, declared).and_then(|new| {
             let old = if compiled.uses_old_self || compiled.message.is_some() {
                 old.map(|old| read(old, declared)).transpose()?
@@ -360,12 +394,14 @@ impl Run<'_> {
             };
             Ok(vec![new, if rule.rule.optional_old_self { Val::optional(old) } else { old.unwrap_or(Val::Null) }])
         });
+
         let outcome = variables.and_then(|variables| {
             let mut evaluation = Evaluation::new(variables, limit);
             let outcome = evaluation.run(&compiled.condition);
             self.remaining = self.remaining.saturating_sub(evaluation.meter.cost());
             Ok((outcome?, evaluation))
         });
+
         let evaluation = match outcome {
             Ok((Val::Bool(true), _)) => return Ok(()),
             Ok((_, evaluation)) => evaluation,
@@ -388,14 +424,16 @@ impl Run<'_> {
                 return self.invalid(site, place, &detail);
             }
             Err(Failure::Error(error)) => {
-                // It may contain a whole value.
+                // The error may contain a whole value.
                 let error = shortened(&error, SHOWN_BYTES_MAX);
                 return self.invalid(site, place, &format!("{error} evaluating rule: {shown}"));
             }
         };
+
         if !compiled.uses_old_self && ratchet.forgives(&mut self.remaining) {
             return Ok(());
         }
+
         let path = if rule.field.is_empty() { place.path() } else { place.path().child(&rule.field) };
         let detail = match &compiled.message {
             Some(Ok(message)) => match self.message(evaluation, message, &rule.rule.message_expression) {
@@ -411,6 +449,7 @@ impl Run<'_> {
         let detail = detail.unwrap_or_else(|| {
             if rule.rule.message.is_empty() { format!("failed rule: {shown}") } else { shown.to_owned() }
         });
+
         self.report(error(&rule.rule.reason, &path, new, &detail))
     }
 
@@ -425,6 +464,7 @@ impl Run<'_> {
         evaluation.meter = Meter::new(limit);
         let outcome = evaluation.run(message);
         self.remaining = self.remaining.saturating_sub(evaluation.meter.cost());
+
         match outcome {
             Err(Failure::Limit) if limit < EXPRESSION_LIMIT => Err(
                 "messageExpression evaluation failed due to running out of cost budget, no further validation rules will be run".into(),
@@ -451,7 +491,7 @@ fn error(reason: &str, path: &Path, value: &Value, detail: &str) -> FieldError {
             FieldError { reason: FieldErrorReason::Duplicate, field: path.to_string(), body: "Duplicate value".into() }
         }
         "FieldValueDuplicate" => FieldError::new(FieldErrorReason::Duplicate, path, Some(&shown(value)), ""),
-        // Objects and lists would be too long.
+        // An object or a list would be too long to show.
         _ if is_large => FieldError {
             reason: FieldErrorReason::Invalid,
             field: path.to_string(),
@@ -483,7 +523,7 @@ impl<'a> OldItems<'a> {
     }
 }
 
-/// The keys of an item as JSON. `None` unless all are present and scalar.
+/// Returns the values of an item's keys as JSON. `None` unless all are present and scalar.
 fn item_key(item: &Value, keys: &[Text]) -> Option<String> {
     let mut all = String::new();
     for key in keys {

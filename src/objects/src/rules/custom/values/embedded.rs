@@ -20,10 +20,11 @@ pub(super) fn check(schema: &Structural, value: &Value, at: &Place<'_>, errors: 
     if errors.is_full() {
         return;
     }
+
     match value {
         Value::Object(map) => {
             if schema.embedded_resource {
-                resource(value, at, errors);
+                check_resource(value, at, errors);
             }
             for (key, member) in map {
                 if let Some(schema) = schema.properties.get(key) {
@@ -44,7 +45,7 @@ pub(super) fn check(schema: &Structural, value: &Value, at: &Place<'_>, errors: 
     }
 }
 
-fn resource(object: &Value, at: &Place<'_>, errors: &mut Errors) {
+fn check_resource(object: &Value, at: &Place<'_>, errors: &mut Errors) {
     for key in ["apiVersion", "kind"] {
         let at = Place::Child(at, key);
         let detail = match object.get(key) {
@@ -53,32 +54,34 @@ fn resource(object: &Value, at: &Place<'_>, errors: &mut Errors) {
                 continue;
             }
             Some(Value::String(text)) if text.is_empty() => Some("must not be empty".to_owned()),
-            Some(Value::String(text)) if key == "kind" => kind(text),
-            Some(Value::String(text)) => api_version(text),
+            Some(Value::String(text)) if key == "kind" => find_kind_problem(text),
+            Some(Value::String(text)) => find_api_version_problem(text),
             Some(_) => Some("must be a string".to_owned()),
         };
         if let (Some(detail), Some(value)) = (detail, object.get(key)) {
             errors.add(FieldError::new(FieldErrorReason::Invalid, &at.path(), Some(&shown(value)), &detail));
         }
     }
+
     if let Some(metadata) = object.get("metadata") {
-        self::metadata(metadata, at, errors);
+        check_metadata(metadata, at, errors);
     }
 }
 
-fn api_version(text: &str) -> Option<String> {
+fn find_api_version_problem(text: &str) -> Option<String> {
     (text.matches('/').count() > 1).then(|| format!("unexpected GroupVersion string: {text}"))
 }
 
-fn kind(text: &str) -> Option<String> {
+fn find_kind_problem(text: &str) -> Option<String> {
     let problems = names::dns1035_label(&text.to_lowercase());
     (!problems.is_empty()).then(|| format!("may have mixed case, but should otherwise match: {}", problems.join(",")))
 }
 
 /// Checks the metadata of the object at `at`.
-fn metadata(metadata: &Value, at: &Place<'_>, errors: &mut Errors) {
+fn check_metadata(metadata: &Value, at: &Place<'_>, errors: &mut Errors) {
     let node = registry().types().named(OBJECT_META).expect("the table has ObjectMeta: a test checks it");
     let target = Target { group: "", version: "v1", kind: "ObjectMeta", node, custom: None };
+
     match decode::value(target, metadata.clone(), FieldValidation::Ignore) {
         Ok(decoded) => {
             let mut metadata = decoded.object;
@@ -86,6 +89,7 @@ fn metadata(metadata: &Value, at: &Place<'_>, errors: &mut Errors) {
             field::fill_text(&mut metadata, "name", "fakename");
             let object = json!({ "metadata": metadata });
             let is_namespaced = !field::text_or_empty(&object, &["metadata", "namespace"]).is_empty();
+
             let mut found = Vec::new();
             object_meta(&object, &Path::new("metadata"), names::path_segment, is_namespaced, &mut found);
             for mut error in found {

@@ -1,4 +1,4 @@
-//! The formats that Kubernetes checks in custom resources. It ignores all others.
+//! The values of the schema keyword `format` that Kubernetes checks in custom resources. All other formats are ignored.
 
 mod internet;
 
@@ -12,7 +12,7 @@ use crate::kinds::crd::structural::JsonType;
 
 type Check = fn(&str) -> bool;
 
-/// Formats of strings. Names are without dashes.
+/// The formats of strings, by their names without dashes.
 const STRINGS: &[(&str, Check)] = &[
     ("bsonobjectid", |text| matches(text, "^[0-9a-fA-F]{24}$")),
     ("byte", is_base64),
@@ -42,7 +42,7 @@ const STRINGS: &[(&str, Check)] = &[
     ("uuid5", |text| is_uuid(text, Some('5'))),
 ];
 
-/// The format if it applies to these types, or else an empty string.
+/// Returns the format if it applies to these types, or else an empty string.
 pub(super) fn effective<'a>(format: &'a str, types: &[JsonType]) -> &'a str {
     let counts = match types {
         [JsonType::Integer] => matches!(format, "int32" | "int64"),
@@ -73,6 +73,7 @@ pub(super) fn holds(ty: JsonType, format: &str, number: &Number) -> bool {
     let is_between = |low: i64, high: i64| {
         value.is_integer() && (Decimal::new(&low.into())..=Decimal::new(&high.into())).contains(&value)
     };
+
     match (ty, format) {
         (JsonType::Integer, "int32") => is_between(i32::MIN.into(), i32::MAX.into()),
         (JsonType::Integer, _) => is_between(i64::MIN, i64::MAX),
@@ -85,7 +86,7 @@ fn matches(text: &str, pattern: &str) -> bool {
     Pattern::get(pattern).0.is_match(text)
 }
 
-/// Non-empty Base64 in the standard alphabet, with padding.
+/// Whether `text` is non-empty Base64 in the standard alphabet, with padding.
 fn is_base64(text: &str) -> bool {
     let data = text.strip_suffix("==").or_else(|| text.strip_suffix('=')).unwrap_or(text);
     let in_alphabet = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'+' || byte == b'/';
@@ -122,12 +123,13 @@ const UNITS: &[(&[&str], &str)] = &[
     (&["w", "wk"], "week"),
 ];
 
-/// A duration of Go such as `1h30m`, or of Scala such as `2 days`. Like Kubernetes, accepts any text that contains a
-/// valid amount.
+/// Whether `text` is a duration of Go such as `1h30m`, or of Scala such as `2 days`. Like Kubernetes, accepts any text
+/// that contains a valid amount.
 fn is_duration(text: &str) -> bool {
     if text.trim_start_matches(['+', '-']) == "0" {
         return true;
     }
+
     let mut found = false;
     let mut rest = text;
     while let Some(start) = rest.find(|c: char| c.is_ascii_digit()) {
@@ -138,6 +140,7 @@ fn is_duration(text: &str) -> bool {
         let end = unit.find(|c: char| !c.is_ascii_alphabetic() && c != 'µ').unwrap_or(unit.len());
         let (unit, after) = unit.split_at(end);
         rest = after;
+
         if unit.is_empty() {
             continue;
         }
@@ -147,6 +150,7 @@ fn is_duration(text: &str) -> bool {
         let unit = unit.to_lowercase();
         found |= UNITS.iter().any(|(exact, start)| exact.contains(&unit.as_str()) || unit.starts_with(start));
     }
+
     found
 }
 
@@ -155,7 +159,7 @@ fn is_rgb(text: &str) -> bool {
     matches(text, &format!(r"^rgb\({number},{number},{number}\)$"))
 }
 
-/// A UUID of any version, or of a certain one. The dashes are optional.
+/// Whether `text` is a UUID, of `version` if that is given. The dashes are optional.
 fn is_uuid(text: &str, version: Option<char>) -> bool {
     let mut digits = String::with_capacity(32);
     let mut rest = text;
@@ -164,9 +168,11 @@ fn is_uuid(text: &str, version: Option<char>) -> bool {
         digits.push_str(group);
         rest = if digits.len() < 32 { tail.strip_prefix('-').unwrap_or(tail) } else { tail };
     }
+
     let has_version = version.is_none_or(|version| digits.chars().nth(12) == Some(version));
     let has_variant =
         !matches!(version, Some('4' | '5')) || digits.chars().nth(16).is_some_and(|digit| "89abAB".contains(digit));
+
     rest.is_empty() && digits.bytes().all(|byte| byte.is_ascii_hexdigit()) && has_version && has_variant
 }
 
@@ -182,7 +188,7 @@ fn is_isbn13(text: &str) -> bool {
     digits.len() == 13 && digits.iter().all(|digit| *digit < 10) && weighted.sum::<u32>().is_multiple_of(10)
 }
 
-/// The digits without spaces and dashes; `X` is 10. Empty if there are other characters.
+/// Returns the digits without spaces and dashes; `X` is 10. Empty if there are other characters.
 fn isbn_digits(text: &str) -> Vec<u32> {
     let parts = text.chars().filter(|c| !matches!(c, ' ' | '\t' | '\n' | '\x0c' | '\r' | '-'));
     let digits = parts.take(14).map(|c| if c == 'X' { Some(10) } else { c.to_digit(10) });
@@ -197,6 +203,7 @@ fn is_credit_card(text: &str) -> bool {
         let digit = digit.to_digit(10)?;
         Some(if is_doubled { digit * 2 / 10 + digit * 2 % 10 } else { digit })
     });
+
     matches(&digits, issuers) && luhn.sum::<u32>().is_multiple_of(10)
 }
 
@@ -271,6 +278,7 @@ mod tests {
             ("uuid4", &["123e4567-e89b-42d3-a456-426614174000"], &["123e4567-e89b-42d3-c456-426614174000"]),
             ("uuid5", &["123e4567-e89b-52d3-b456-426614174000"], &["123e4567-e89b-42d3-a456-426614174000"]),
         ];
+
         for (format, good, bad) in table {
             for text in *good {
                 assert_eq!(check_text(format, text), Some(true), "{format}: {text:?}");
@@ -279,6 +287,7 @@ mod tests {
                 assert_eq!(check_text(format, text), Some(false), "{format}: {text:?}");
             }
         }
+
         assert_eq!(table.len(), STRINGS.len());
         assert_eq!(check_text("int-or-string", "x"), None);
     }

@@ -1,4 +1,4 @@
-//! Applies the keywords of a schema: types, limits, and `allOf`, `anyOf`, `oneOf` and `not`.
+//! Checks a custom object against the keywords of its schema: types, limits, and `allOf`, `anyOf`, `oneOf` and `not`.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -27,17 +27,24 @@ pub(super) fn check(
     at: &Path,
     errors: &mut Errors,
 ) {
-    let mut check = Check { at, name: String::new(), budget };
+    let mut check = KeywordCheck { at, name: String::new(), budget };
     let found = check.value(schema, new, old);
+
     if budget.steps > 0 {
         errors.extend(found.errors.list);
     } else if !old.is_some_and(|old| has_same_content(new, old)) {
-        // Metadata can still be changed, because the schema may be newer than the object.
+        // An update of only the metadata stays possible, because the schema may be newer than the object.
         errors.add(general(at, "the object is too large for its schema: checking it would take too much time"));
     }
 }
 
-/// The number of steps that are left.
+#[cfg(test)]
+thread_local! {
+    /// The steps that all budgets of this thread have spent.
+    pub(in crate::rules::custom) static STEPS_SPENT: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
+/// The number of steps that a check has left.
 pub(in crate::rules::custom) struct Budget {
     steps: usize,
 }
@@ -51,6 +58,11 @@ impl Default for Budget {
 impl Budget {
     /// Uses up steps, and returns whether any are left.
     pub(super) fn spend(&mut self, steps: usize) -> bool {
+        #[cfg(test)]
+        {
+            STEPS_SPENT.set(STEPS_SPENT.get().saturating_add(steps));
+        }
+
         self.steps = self.steps.saturating_sub(steps);
         self.steps > 0
     }
@@ -58,7 +70,7 @@ impl Budget {
 
 /// The result of checking one value.
 #[derive(Default)]
-struct Found {
+struct CheckResult {
     errors: Errors,
     /// How much of the schema matched. If no alternative matches, the errors of the closest one are reported.
     matches: usize,
@@ -66,7 +78,7 @@ struct Found {
     is_changed: bool,
 }
 
-impl Found {
+impl CheckResult {
     fn is_valid(&self) -> bool {
         self.errors.is_empty()
     }
@@ -78,16 +90,16 @@ impl Found {
     }
 }
 
-struct Check<'a> {
+struct KeywordCheck<'a> {
     at: &'a Path,
     /// The path of the current value in messages.
     name: String,
     budget: &'a mut Budget,
 }
 
-impl Check<'_> {
+impl KeywordCheck<'_> {
     /// Checks one value. Ignores its errors if it equals `old`.
-    fn value(&mut self, schema: &Structural, value: &Value, old: Option<&Value>) -> Found {
+    fn value(&mut self, schema: &Structural, value: &Value, old: Option<&Value>) -> CheckResult {
         let mut found = self.keywords(schema, value, old);
         if !found.is_valid()
             && !found.is_changed
@@ -99,15 +111,17 @@ impl Check<'_> {
                 found.is_changed = true;
             }
         }
+
         found
     }
 
-    fn keywords(&mut self, schema: &Structural, value: &Value, old: Option<&Value>) -> Found {
-        let mut found = Found::default();
+    fn keywords(&mut self, schema: &Structural, value: &Value, old: Option<&Value>) -> CheckResult {
+        let mut found = CheckResult::default();
         let limits = &schema.limits;
         if !self.budget.spend(1 + limits.enumeration.len() + limits.required.len()) {
             return found;
         }
+
         let types = types(schema);
         let format = format::effective(&limits.format, types);
         if !types.is_empty() || !format.is_empty() || value.is_null() {
@@ -117,10 +131,12 @@ impl Check<'_> {
             }
             found.matches += usize::from(!value.is_null());
         }
+
         if value.is_null() {
             self.enumeration(limits, value, &mut found);
             return found;
         }
+
         self.alternatives(limits, value, &mut found);
         found.matches += 4;
         match value {
@@ -129,17 +145,19 @@ impl Check<'_> {
             Value::Array(items) => self.items(schema, items, old, &mut found),
             _ => {}
         }
+
         self.enumeration(limits, value, &mut found);
         if let Value::Object(map) = value {
             found.matches += 1;
             self.members(schema, map, old.and_then(Value::as_object), &mut found);
         }
+
         found
     }
 
-    fn alternatives(&mut self, limits: &Limits, value: &Value, found: &mut Found) {
+    fn alternatives(&mut self, limits: &Limits, value: &Value, found: &mut CheckResult) {
         if !limits.any_of.is_empty() {
-            let mut closest: Option<Found> = None;
+            let mut closest: Option<CheckResult> = None;
             for schema in &limits.any_of {
                 let result = self.value(schema, value, None);
                 if result.is_valid() {
@@ -150,14 +168,18 @@ impl Check<'_> {
                     closest = Some(result);
                 }
             }
+
             if closest.as_ref().is_some_and(|closest| !closest.is_valid()) {
                 self.general(&format!("{:?} must validate at least one schema (anyOf)", self.name), found);
             }
-            closest.into_iter().for_each(|closest| found.merge(closest));
+            if let Some(closest) = closest {
+                found.merge(closest);
+            }
         }
+
         if !limits.one_of.is_empty() {
             let mut valid = Vec::new();
-            let mut closest: Option<Found> = None;
+            let mut closest: Option<CheckResult> = None;
             for schema in &limits.one_of {
                 let result = self.value(schema, value, None);
                 if result.is_valid() {
@@ -166,6 +188,7 @@ impl Check<'_> {
                     closest = Some(result);
                 }
             }
+
             let only = if valid.len() == 1 { valid.pop() } else { None };
             if only.is_none() {
                 let problem = match valid.len() {
@@ -175,8 +198,13 @@ impl Check<'_> {
                 let detail = format!("{:?} must validate one and only one schema (oneOf). {problem}", self.name);
                 self.general(&detail, found);
             }
-            only.or_else(|| closest.filter(|_| valid.is_empty())).into_iter().for_each(|result| found.merge(result));
+
+            let reported = if valid.is_empty() { only.or(closest) } else { only };
+            if let Some(result) = reported {
+                found.merge(result);
+            }
         }
+
         if !limits.all_of.is_empty() {
             let mut valid = 0;
             for schema in &limits.all_of {
@@ -184,11 +212,13 @@ impl Check<'_> {
                 valid += usize::from(result.is_valid());
                 found.merge(result);
             }
+
             if valid < limits.all_of.len() {
                 let none = if valid == 0 { ". None validated" } else { "" };
                 self.general(&format!("{:?} must validate all the schemas (allOf){none}", self.name), found);
             }
         }
+
         if let Some(schema) = &limits.not
             && self.value(schema, value, None).is_valid()
         {
@@ -196,8 +226,9 @@ impl Check<'_> {
         }
     }
 
-    fn text(&mut self, limits: &Limits, format: &str, text: &str, found: &mut Found) {
+    fn text(&mut self, limits: &Limits, format: &str, text: &str, found: &mut CheckResult) {
         found.matches += 1;
+
         // As in Kubernetes, only the first problem is reported.
         let length = || text.chars().count() as u64;
         let value = || shown(&Value::String(text.to_owned()));
@@ -217,6 +248,7 @@ impl Check<'_> {
                 self.invalid(&value(), &format!("should match '{}{invalid}'", limits.pattern), found);
             }
         }
+
         if let Some(is_valid) = format::check_text(format, text) {
             found.matches += 1;
             self.budget.spend(text.len() / 16);
@@ -226,7 +258,7 @@ impl Check<'_> {
         }
     }
 
-    fn number(&mut self, limits: &Limits, types: &[JsonType], format: &str, number: &Number, found: &mut Found) {
+    fn number(&mut self, limits: &Limits, types: &[JsonType], format: &str, number: &Number, found: &mut CheckResult) {
         found.matches += 2;
         if let [ty] = types
             && !format::holds(*ty, format, number)
@@ -236,6 +268,7 @@ impl Check<'_> {
             let detail = format!("Checked value must be of type {} {format} in {}", ty.name(), self.name);
             self.general(&detail, found);
         }
+
         let value = Decimal::new(number);
         if let Some(factor) = &limits.multiple_of {
             if !Decimal::new(factor).is_positive() {
@@ -247,6 +280,7 @@ impl Check<'_> {
                 self.invalid(&number::shown(number), &detail, found);
             }
         }
+
         let mut bound = |bound: &Option<Bound>, is_low: bool, words: [&str; 2]| {
             let Some(Bound { value: limit, exclusive }) = bound else { return };
             let order = value.cmp(&Decimal::new(limit));
@@ -261,7 +295,7 @@ impl Check<'_> {
         bound(&limits.maximum, false, ["less than or equal to", "less than"]);
     }
 
-    fn items(&mut self, schema: &Structural, items: &[Value], old: Option<&Value>, found: &mut Found) {
+    fn items(&mut self, schema: &Structural, items: &[Value], old: Option<&Value>, found: &mut CheckResult) {
         found.matches += 2;
         let limits = &schema.limits;
         if let Some(item_schema) = &schema.items {
@@ -273,6 +307,7 @@ impl Check<'_> {
                 found.merge(result);
             }
         }
+
         let size = items.len() as u64;
         if let Some(min) = limits.min_items.filter(|min| size < *min) {
             self.invalid(&size.to_string(), &format!("should have at least {min} items"), found);
@@ -280,6 +315,7 @@ impl Check<'_> {
         if let Some(max) = limits.max_items.filter(|max| size > *max) {
             self.too_many(items.len(), max, found);
         }
+
         if limits.unique_items {
             let mut seen = HashSet::new();
             if !items.iter().all(|item| seen.insert(item.to_string())) {
@@ -288,11 +324,12 @@ impl Check<'_> {
         }
     }
 
-    fn enumeration(&mut self, limits: &Limits, value: &Value, found: &mut Found) {
+    fn enumeration(&mut self, limits: &Limits, value: &Value, found: &mut CheckResult) {
         let allowed = &limits.enumeration;
         if allowed.is_empty() || allowed.iter().any(|allowed| is_equal(allowed, value)) {
             return;
         }
+
         let text = |value: &Value| match value {
             Value::String(text) => Value::from(text.as_str()).to_string(),
             other => Value::from(other.to_string()).to_string(),
@@ -310,7 +347,7 @@ impl Check<'_> {
         schema: &Structural,
         map: &Map<String, Value>,
         old: Option<&Map<String, Value>>,
-        found: &mut Found,
+        found: &mut CheckResult,
     ) {
         let limits = &schema.limits;
         let size = map.len() as u64;
@@ -320,6 +357,7 @@ impl Check<'_> {
         if let Some(max) = limits.max_properties.filter(|max| size > *max) {
             self.too_many(map.len(), max, found);
         }
+
         let is_root = self.name.is_empty();
         for (key, value) in map {
             let (member, step) = match (schema.properties.get(key), &schema.additional) {
@@ -328,12 +366,15 @@ impl Check<'_> {
                 (None, Additional::Schema(values)) => (&**values, Cow::Owned(format!(".{key}"))),
                 (None, Additional::None | Additional::Any) => continue,
             };
-            // These two are always checked: they change with the requested version, not only when a user changes them.
+
+            // `apiVersion` and `kind` are always checked: they change with the requested version, not only when a user
+            // changes them.
             let old = if is_root && matches!(key.as_str(), "apiVersion" | "kind") { None } else { old };
             let old = old.and_then(|old| old.get(key));
             let result = self.within(&step, |check| check.value(member, value, old));
             found.merge(result);
         }
+
         for key in limits.required.iter().filter(|key| !map.contains_key(*key)) {
             let field = self.within(&format!(".{key}"), |check| check.field());
             self.report(FieldError::required(&field, ""), found);
@@ -357,29 +398,29 @@ impl Check<'_> {
         }
     }
 
-    fn report(&mut self, error: FieldError, found: &mut Found) {
+    fn report(&mut self, error: FieldError, found: &mut CheckResult) {
         self.budget.spend((error.field.len() + error.body.len()) / 256);
         found.errors.add(error);
     }
 
-    /// `value` is the value as the message shows it.
-    fn invalid(&mut self, value: &str, problem: &str, found: &mut Found) {
+    /// Reports an invalid value. `value` is the text that the message shows.
+    fn invalid(&mut self, value: &str, problem: &str, found: &mut CheckResult) {
         let detail = format!("{} in body {problem}", self.name);
         self.report(FieldError::new(FieldErrorReason::Invalid, &self.field(), Some(value), &detail), found);
     }
 
     /// Reports an error that Kubernetes assigns to no field.
-    fn general(&mut self, detail: &str, found: &mut Found) {
+    fn general(&mut self, detail: &str, found: &mut CheckResult) {
         self.report(general(self.at, detail), found);
     }
 
-    fn type_error(&mut self, expected: &str, actual: &str, found: &mut Found) {
+    fn type_error(&mut self, expected: &str, actual: &str, found: &mut CheckResult) {
         let actual = shown(&Value::from(actual));
         let detail = format!("{} in body must be of type {expected}: {actual}", self.name);
         self.report(FieldError::new(FieldErrorReason::TypeInvalid, &self.field(), Some(&actual), &detail), found);
     }
 
-    fn too_many(&mut self, size: usize, max: u64, found: &mut Found) {
+    fn too_many(&mut self, size: usize, max: u64, found: &mut CheckResult) {
         let max = usize::try_from(max).unwrap_or(usize::MAX);
         self.report(FieldError::too_many(&self.field(), size, max), found);
     }
@@ -400,7 +441,7 @@ fn types(schema: &Structural) -> &'static [JsonType] {
     }
 }
 
-/// The expected and the actual type, if they differ, as Kubernetes names them.
+/// Returns the expected and the actual type, as Kubernetes names them, if they differ.
 fn type_error(schema: &Structural, types: &[JsonType], format: &str, value: &Value) -> Option<(String, &'static str)> {
     let names = || types.iter().map(|ty| ty.name()).collect::<Vec<_>>().join(",");
     let (actual, actual_format) = match value {
@@ -412,11 +453,13 @@ fn type_error(schema: &Structural, types: &[JsonType], format: &str, value: &Val
         Value::Number(number) if number.is_i64() => (JsonType::Integer, "int64"),
         Value::Number(_) => (JsonType::Number, "float64"),
     };
+
     let is_integer = |number: &Number| {
         let number = Decimal::new(number);
         let max = FLOAT_INTEGER_MAX;
         number.is_integer() && (Decimal::new(&(-max).into())..=Decimal::new(&max.into())).contains(&number)
     };
+
     // Kubernetes also accepts a list instead of a string with a format. No client could read such an object.
     let matches = types.contains(&actual)
         || (actual == JsonType::Integer && types.contains(&JsonType::Number))

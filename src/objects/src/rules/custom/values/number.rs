@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 
 use serde_json::Number;
 
-/// `digits × 10^exponent`. Digits do not end in zero, so equal numbers have equal fields.
+/// The number `digits × 10^exponent`. The digits do not end in zero, so equal numbers have equal fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Decimal {
     negative: bool,
@@ -22,6 +22,7 @@ impl Decimal {
         } else {
             format!("{:e}", number.as_f64().unwrap_or_default())
         };
+
         Self::parse(&text).unwrap_or(Self { negative: false, digits: 0, exponent: 0 })
     }
 
@@ -34,6 +35,7 @@ impl Decimal {
         if digits == 0 {
             return Some(Self { negative: false, digits, exponent: 0 });
         }
+
         let exponent = exponent.parse::<i32>().ok()? - i32::try_from(fraction.len()).ok()?;
         Some(Self { negative, digits, exponent })
     }
@@ -51,11 +53,13 @@ impl Decimal {
         let digits = u128::from(self.digits);
         let divisor = u128::from(factor.digits);
         let shift = self.exponent - factor.exponent;
+
         if shift < 0 {
             // A u64 has 20 digits at most.
-            let scale = 10_u128.checked_pow(shift.unsigned_abs()).filter(|_| shift >= -19);
+            let scale = if shift >= -19 { 10_u128.checked_pow(shift.unsigned_abs()) } else { None };
             return digits == 0 || scale.is_some_and(|scale| digits.is_multiple_of(divisor * scale));
         }
+
         let mut rest = digits % divisor;
         for _ in 0..shift {
             if rest == 0 {
@@ -63,10 +67,11 @@ impl Decimal {
             }
             rest = rest * 10 % divisor;
         }
+
         rest == 0
     }
 
-    /// Position of the first digit, relative to the decimal point.
+    /// Returns the position of the first digit, relative to the decimal point.
     fn magnitude(self) -> i32 {
         self.exponent + i32::try_from(self.digits.checked_ilog10().unwrap_or_default()).unwrap_or_default()
     }
@@ -75,6 +80,7 @@ impl Decimal {
         if self.digits == 0 || other.digits == 0 {
             return self.digits.cmp(&other.digits);
         }
+
         self.magnitude().cmp(&other.magnitude()).then_with(|| {
             // Equal magnitudes: the exponents differ by less than the 20 digits of a u64.
             let lowest = self.exponent.min(other.exponent);
@@ -118,6 +124,7 @@ fn shown_as_float(number: &Number) -> String {
     let Some((mantissa, exponent)) = text.split_once('e').and_then(|(m, e)| Some((m, e.parse::<i32>().ok()?))) else {
         return text;
     };
+
     if (-4..6).contains(&exponent) {
         return format!("{float}");
     }
@@ -160,11 +167,13 @@ mod tests {
             "1e20",
             "1.7976931348623157e308",
         ];
+
         for (at, low) in ascending.iter().enumerate() {
             for (other, high) in ascending.iter().enumerate() {
                 assert_eq!(decimal(low).cmp(&decimal(high)), at.cmp(&other), "{low} and {high}");
             }
         }
+
         assert_eq!(decimal("-0.0"), decimal("0"));
         assert_eq!(decimal("1.0"), decimal("1"));
     }
@@ -203,6 +212,7 @@ mod tests {
         ] {
             assert_eq!(shown(&number.parse().expect("is a number")), text);
         }
+
         let float = Number::from_f64(0.5).expect("is finite");
         assert_eq!(
             [shown_limit(&1_000_000.into(), &float), shown_limit(&1_000_000.into(), &5.into())],

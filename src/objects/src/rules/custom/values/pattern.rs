@@ -1,5 +1,5 @@
-//! Patterns of schemas. They are in Go's syntax, which [`go_regex`] converts to that of the `regex` crate. Both match
-//! in linear time.
+//! The regular expressions of the schema keyword `pattern`. They are in Go's syntax, which [`go_regex`] converts to
+//! that of the `regex` crate. Both engines match in linear time.
 //!
 //! All schemas share a cache of compiled patterns. The size of each pattern and of the cache is limited. A pattern that
 //! cannot be compiled matches no value, as in Kubernetes.
@@ -20,20 +20,20 @@ const CACHE_BYTES_MAX: u64 = 16 << 20;
 /// Additional memory that a match may use.
 const MATCH_BYTES_MAX: usize = 256 << 10;
 
-type Patterns = Cache<String, Arc<Pattern>, Memory>;
+type Patterns = Cache<String, Arc<Pattern>, MemoryWeighter>;
 
 static COMPILED: LazyLock<Patterns> = LazyLock::new(new_cache);
 
-/// So few expected entries give one shard, which has room for the largest pattern.
+/// Creates the cache. With only 32 expected entries it has one shard, which has room for the largest pattern.
 fn new_cache() -> Patterns {
-    Cache::with_weighter(32, CACHE_BYTES_MAX, Memory)
+    Cache::with_weighter(32, CACHE_BYTES_MAX, MemoryWeighter)
 }
 
 /// Weighs the entries of the cache in bytes.
 #[derive(Clone)]
-struct Memory;
+struct MemoryWeighter;
 
-impl Weighter<String, Arc<Pattern>> for Memory {
+impl Weighter<String, Arc<Pattern>> for MemoryWeighter {
     fn weight(&self, text: &String, pattern: &Arc<Pattern>) -> u64 {
         (pattern.size + pattern.alphabet.bytes + text.len()) as u64
     }
@@ -49,7 +49,7 @@ pub(super) struct Pattern {
 }
 
 impl Pattern {
-    /// The pattern and the cost of getting it, in steps of the budget.
+    /// Returns the compiled pattern, and the cost of getting it in steps of the budget. A cached pattern costs nothing.
     pub(super) fn get(text: &str) -> (Arc<Self>, usize) {
         Self::get_in(&COMPILED, text)
     }
@@ -58,13 +58,14 @@ impl Pattern {
         if let Some(pattern) = cache.get(text) {
             return (pattern, 0);
         }
+
         let pattern = Arc::new(Self::compile(text));
         cache.insert(text.to_owned(), Arc::clone(&pattern));
         let cost = (pattern.size + pattern.alphabet.bytes + text.len()) / 16;
         (pattern, cost)
     }
 
-    /// The cost of matching `text`, in steps of the budget.
+    /// Returns the cost of matching `text`, in steps of the budget.
     pub(super) fn cost(&self, text: &str) -> usize {
         text.len().saturating_mul(self.size / SIZES[0])
     }
@@ -79,10 +80,12 @@ impl Pattern {
             alphabet: Alphabet::default(),
             size: SIZES[0],
         };
+
         let (translated, alphabet) = match go_regex::translate(pattern) {
             Ok(translated) => Alphabet::reduce(translated),
             Err(error) => return failed(error),
         };
+
         for size in SIZES {
             match RegexBuilder::new(&translated).size_limit(size).dfa_size_limit(MATCH_BYTES_MAX).build() {
                 Ok(regex) => return Self { regex: Ok(regex), alphabet, size },
@@ -90,6 +93,7 @@ impl Pattern {
                 Err(_) => return failed(format!("invalid character class range: `{pattern}`")),
             }
         }
+
         failed("expression too large".to_owned())
     }
 }
@@ -190,12 +194,14 @@ mod tests {
         assert_eq!(Pattern::get("^[a-z]$").1, 0);
     }
 
-    /// Patterns that are used once leave the cache at its limit. One that is used between them stays, however large.
+    /// The cache stays within its limit when many patterns are used once. A pattern that is used between them stays
+    /// cached, however large.
     #[test]
     fn the_cache_is_limited() {
         let cache = new_cache();
         let large = "^(a{1,1000}){1,30}$";
         assert_eq!(Pattern::get_in(&cache, large).0.size, 4 << 20);
+
         for number in 0..40 {
             Pattern::get_in(&cache, &format!("*{number}{}", "a".repeat(1 << 20)));
             assert!(cache.weight() <= CACHE_BYTES_MAX);

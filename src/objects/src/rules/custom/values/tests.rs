@@ -1,4 +1,4 @@
-//! Schemas and objects, with the errors that Kubernetes reports for them.
+//! Tests of the validation of custom objects against their schema, which expect the errors that Kubernetes reports.
 
 use serde_json::{Value, json};
 
@@ -23,6 +23,7 @@ fn types() {
         format!("spec.x: Invalid value: \"{actual}\": spec.x in body must be of type {expected}: \"{actual}\"")
     };
     let int_or_string = json!({"x-kubernetes-int-or-string": true, "anyOf": [{"type": "integer"}, {"type": "string"}]});
+
     for (schema, value, error) in [
         (json!({"type": "integer"}), json!("string"), Some(wrong("integer", "string"))),
         (json!({"type": "integer"}), json!(true), Some(wrong("integer", "boolean"))),
@@ -49,6 +50,7 @@ fn types() {
     ] {
         assert_eq!(field(&schema, &value), error.into_iter().collect::<Vec<_>>(), "{schema} {value}");
     }
+
     assert_eq!(
         field(&json!({"type": "integer", "format": "int32"}), &json!(3_000_000_000_u32)),
         ["<nil>: Invalid value: \"\": Checked value must be of type integer with format int32 in spec.x"]
@@ -115,6 +117,7 @@ fn limits() {
     ] {
         assert_eq!(field(&schema, &value), [format!("spec.x: {error}")], "{schema} {value}");
     }
+
     for (schema, value) in [
         (json!({"minimum": 1, "maximum": 1, "multipleOf": 1}), json!(1)),
         (json!({"minLength": 1, "maxLength": 1, "pattern": "."}), json!("é")),
@@ -144,6 +147,7 @@ fn fields() {
             },
         }},
     });
+
     assert_eq!(errors(&schema, &json!({}), None), ["spec: Required value"]);
     assert_eq!(
         errors(&schema, &json!({"spec": {"hosts": [{"name": 1}, {}], "labels": {"a.b": 1}}}), None),
@@ -157,6 +161,7 @@ fn fields() {
         errors(&schema, &json!(1), None),
         ["<nil>: Invalid value: \"integer\":  in body must be of type object: \"integer\""]
     );
+
     let mut found = Vec::new();
     let integer = Structural::parse(&json!({"type": "integer"}));
     check(&integer, &json!("a"), None, &Path::new("spec.default"), &mut found);
@@ -173,6 +178,7 @@ fn alternatives() {
     let one = |error: &str| format!("<nil>: Invalid value: \"\": {error}");
     let a_or_b = json!([{"required": ["a"]}, {"required": ["b"], "properties": {"c": {"type": "string"}}}]);
     let with = |key: &str, schemas: &Value| json!({"type": "object", (key): schemas});
+
     for (schema, value, expected) in [
         (with("anyOf", &a_or_b), json!({"a": 1}), vec![]),
         (
@@ -221,6 +227,7 @@ fn unique_items() {
     let item = json!({"type": "object", "properties": {"a": {"type": "string"}, "b": {"type": "integer"}}});
     let list = |ty: &str, keys: &[&str]| json!({"type": "array", "items": &item, "x-kubernetes-list-type": ty, "x-kubernetes-list-map-keys": keys});
     let set = json!({"type": "array", "items": {"type": "string"}, "x-kubernetes-list-type": "set"});
+
     for (schema, value, expected) in [
         (set.clone(), json!(["a", "b", "a", "a"]), vec!["spec.x[2]: Duplicate value: \"a\""]),
         (set, json!(["a", "b"]), vec![]),
@@ -251,6 +258,7 @@ fn embedded_resources() {
     let valid = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"labels": {"a": "b"}}, "spec": 1});
     assert_eq!(field(&schema, &valid), [""; 0]);
     assert_eq!(field(&schema, &json!({})), ["spec.x.apiVersion: Required value", "spec.x.kind: Required value"]);
+
     let found = field(
         &schema,
         &json!({"apiVersion": "a/b/c", "kind": "", "metadata": {"name": "a/b", "labels": {"a": "b c"}}}),
@@ -264,6 +272,7 @@ fn embedded_resources() {
         ]
     );
     assert!(found[3].starts_with("spec.x.metadata.labels: Invalid value: \"b c\": a valid label"), "{}", found[3]);
+
     let wrong = json!({"apiVersion": 1, "kind": "my kind", "metadata": {"name": 1}});
     let found = field(&schema, &wrong);
     assert_eq!(found[0], "spec.x.apiVersion: Invalid value: 1: must be a string");
@@ -271,7 +280,7 @@ fn embedded_resources() {
     assert!(found[2].starts_with("spec.x.metadata: Invalid value: {\"name\":1}: name: "), "{}", found[2]);
 }
 
-/// Paths are made for errors only: making one for each value takes as long as the keys above it are.
+/// Paths are built only for errors: building one takes time in proportion to the length of all keys above the value.
 #[test]
 fn valid_values_need_no_path() {
     let item =
@@ -279,6 +288,7 @@ fn valid_values_need_no_path() {
     let list = json!({"type": "array", "x-kubernetes-list-type": "set", "items": item});
     let schema = json!({"type": "object", "additionalProperties": list});
     let pod = |name: &str| json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}});
+
     for (name, expected) in [("b", (0, 0)), ("a", (1, 3))] {
         PATHS.set(0);
         let found = errors(&schema, &json!({"key": [pod("a"), pod(name)]}), None);
@@ -286,7 +296,7 @@ fn valid_values_need_no_path() {
     }
 }
 
-/// What an update does not change may be invalid: the schema may have become stricter.
+/// A part that an update does not change may be invalid: the schema may have become stricter.
 #[test]
 fn unchanged_parts() {
     let small = json!({"type": "integer", "maximum": 5});
@@ -305,6 +315,7 @@ fn unchanged_parts() {
         let found = errors(&schema, &json!({"spec": new}), Some(&json!({"spec": old})));
         found.iter().map(|error| error.split(": ").next().unwrap_or_default().to_owned()).collect()
     };
+
     for (old, new, expected) in [
         (json!({"size": 9}), json!({"size": 9}), vec![]),
         (json!({"size": 9}), json!({"size": 9, "other": 1}), vec!["spec.must"]),
@@ -330,7 +341,7 @@ fn unchanged_parts() {
             json!({"must": 1, "plain": [big("a"), {"name": "b"}]}),
             vec!["spec.plain[0].size"],
         ),
-        // So are values with alternatives.
+        // Values with alternatives are also compared as a whole.
         (json!({"must": 1, "all": {"size": 9}}), json!({"must": 2, "all": {"size": 9}}), vec![]),
         (
             json!({"must": 1, "all": {"size": 9}}),
@@ -356,6 +367,7 @@ fn status() {
         check_status(&schema, &object(new), &object(old), &mut errors);
         errors.iter().map(ToString::to_string).collect()
     };
+
     assert_eq!(found(json!({"size": 9}), json!({"size": 9, "other": 1})), [""; 0]);
     assert_eq!(
         found(json!({}), json!({"size": 9})),
@@ -375,6 +387,7 @@ fn costs_are_limited() {
         .map(|number| (format!("key{number}"), json!("ab".repeat(100))))
         .collect::<serde_json::Map<_, _>>()
         .into();
+
     let found = errors(&nested, &object, None);
     assert_eq!(
         found,

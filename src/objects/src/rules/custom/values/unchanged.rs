@@ -1,5 +1,5 @@
-//! Finds the old value of each part of an object, by keys where a list has them, and the parts that an update has not
-//! changed.
+//! Finds the parts of a custom object that an update has not changed, so that their errors can be ignored. The items of
+//! a list with keys are matched with the old items by these keys.
 
 use std::collections::HashMap;
 
@@ -18,22 +18,24 @@ pub(super) struct OldItems<'a> {
 impl<'a> OldItems<'a> {
     pub(super) fn new(schema: &'a Structural, old: &'a Value) -> Option<Self> {
         let (Some(ListType::Map(keys)), Value::Array(old)) = (&schema.list_type, old) else { return None };
+
         let mut items = HashMap::with_capacity(old.len());
         for item in old {
             if let Some(key) = key(keys, item) {
                 items.entry(key).or_insert(item);
             }
         }
+
         Some(Self { keys, items })
     }
 
-    /// The old value of `item`.
+    /// Returns the old item that has the keys of `item`.
     pub(super) fn get(&self, item: &Value) -> Option<&'a Value> {
         self.items.get(&key(self.keys, item)?).copied()
     }
 }
 
-/// The values of all keys as text. `None` if one is missing, or is a list or an object.
+/// Returns the values of an item's keys as text. `None` if a value is missing, or is a list or an object.
 fn key(keys: &[Text], item: &Value) -> Option<String> {
     let mut text = String::new();
     for key in keys {
@@ -49,6 +51,7 @@ pub(super) fn is_unchanged(schema: Option<&Structural>, new: &Value, old: &Value
     if !budget.spend(1) {
         return false;
     }
+
     match (new, old) {
         (Value::Array(new_items), Value::Array(old_items)) => {
             let items = schema.and_then(|schema| schema.items.as_deref());

@@ -1,4 +1,4 @@
-//! Checks that the items of sets and the keys of lists are unique.
+//! Checks that the items of sets, and the keys of the items of lists with keys, are unique in a custom object.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -11,45 +11,48 @@ use crate::kinds::crd::structural::{Additional, Structural};
 use crate::kinds::schema::{ListType, Text};
 use crate::rules::custom::lazy_path::Place;
 
-/// Adds the duplicates in `new`, unless `old` had some too.
+/// Adds an error for each duplicate in `new`, unless `old` had duplicates too.
 pub(super) fn check(schema: &Structural, new: &Value, old: Option<&Value>, at: &Place<'_>, errors: &mut Errors) {
     let mut found = Errors::default();
-    value(schema, new, at, &mut found);
-    let had_errors = || {
-        let mut before = Errors::default();
-        old.is_some_and(|old| {
-            value(schema, old, at, &mut before);
-            !before.is_empty()
-        })
-    };
-    if !found.is_empty() && !had_errors() {
+    find_duplicates(schema, new, at, &mut found);
+    if found.is_empty() {
+        return;
+    }
+
+    let mut before = Errors::default();
+    if let Some(old) = old {
+        find_duplicates(schema, old, at, &mut before);
+    }
+    if before.is_empty() {
         errors.extend(found.list);
     }
 }
 
-fn value(schema: &Structural, document: &Value, at: &Place<'_>, errors: &mut Errors) {
+fn find_duplicates(schema: &Structural, document: &Value, at: &Place<'_>, errors: &mut Errors) {
     if errors.is_full() {
         return;
     }
+
     match document {
         Value::Object(map) => {
             for (key, member) in map {
                 if let Some(schema) = schema.properties.get(key) {
-                    value(schema, member, &Place::Child(at, key), errors);
+                    find_duplicates(schema, member, &Place::Child(at, key), errors);
                 } else if let Additional::Schema(schema) = &schema.additional {
-                    value(schema, member, &Place::Key(at, key), errors);
+                    find_duplicates(schema, member, &Place::Key(at, key), errors);
                 }
             }
         }
         Value::Array(items) => {
             match &schema.list_type {
-                Some(ListType::Set) => duplicates(items.iter().map(Cow::Borrowed), at, errors),
-                Some(ListType::Map(keys)) => by_keys(keys, items, at, errors),
+                Some(ListType::Set) => report_duplicates(items.iter().map(Cow::Borrowed), at, errors),
+                Some(ListType::Map(keys)) => check_keys(keys, items, at, errors),
                 Some(ListType::Atomic) | None => {}
             }
+
             if let Some(schema) = &schema.items {
                 for (index, item) in items.iter().enumerate() {
-                    value(schema, item, &Place::Index(at, index), errors);
+                    find_duplicates(schema, item, &Place::Index(at, index), errors);
                 }
             }
         }
@@ -57,22 +60,23 @@ fn value(schema: &Structural, document: &Value, at: &Place<'_>, errors: &mut Err
     }
 }
 
-fn by_keys(keys: &[Text], items: &[Value], at: &Place<'_>, errors: &mut Errors) {
+fn check_keys(keys: &[Text], items: &[Value], at: &Place<'_>, errors: &mut Errors) {
     if let Some((index, item)) = items.iter().enumerate().find(|(_, item)| !item.is_object() && !item.is_null()) {
         let detail = "must be an object for an array of list-type map";
         let at = Place::Index(at, index).path();
         errors.add(FieldError::new(FieldErrorReason::Invalid, &at, Some(&shown(item)), detail));
         return;
     }
+
     let key_of = |item: &Value| {
         let parts = keys.iter().filter_map(|key| Some((key.to_string(), item.get(&**key)?.clone())));
         Cow::Owned(Value::Object(parts.collect::<Map<_, _>>()))
     };
-    duplicates(items.iter().map(key_of), at, errors);
+    report_duplicates(items.iter().map(key_of), at, errors);
 }
 
 /// Reports each value that occurs more than once, where it occurs for the second time.
-fn duplicates<'a>(values: impl Iterator<Item = Cow<'a, Value>>, at: &Place<'_>, errors: &mut Errors) {
+fn report_duplicates<'a>(values: impl Iterator<Item = Cow<'a, Value>>, at: &Place<'_>, errors: &mut Errors) {
     let mut seen: HashMap<String, usize> = HashMap::new();
     for (index, value) in values.enumerate() {
         let times = seen.entry(value.to_string()).or_default();

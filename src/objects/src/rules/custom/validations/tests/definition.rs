@@ -1,4 +1,4 @@
-//! Checks of rules when a definition is written.
+//! Tests of the checks that CEL rules get when their definition is written.
 
 use quilt_values::field_error::Path;
 use serde_json::{Value, json};
@@ -35,10 +35,12 @@ fn expressions_are_checked() {
             "optionalOldSelf: Invalid value: true: may not be set if oldSelf is not used in rule",
         ),
     ];
+
     for (rule, error) in table {
         let found = errors(&every_type(&json!([rule])));
         assert_eq!(found, [format!("schema.x-kubernetes-validations[0].{error}")], "{rule}");
     }
+
     assert_eq!(
         errors(&every_type(&json!([{"rule": "self.text == oldSelf.text", "fieldPath": ".text"}]))),
         Vec::<String>::new()
@@ -54,6 +56,7 @@ fn old_values_must_be_known() {
             "items": object(&json!({"name": name}), &json!([]))});
         object(&json!({"list": list}), &json!([]))
     };
+
     assert_eq!(errors(&schema("map")), Vec::<String>::new());
     assert_eq!(
         errors(&schema("atomic")),
@@ -79,6 +82,7 @@ fn rules_that_may_be_too_expensive_are_refused() {
     };
     let at = "schema.properties[list].x-kubernetes-validations[0].rule";
     let nested = "self.all(a, self.all(b, a == b))";
+
     assert_eq!(
         errors(&list(json!({}), nested)),
         [
@@ -91,12 +95,15 @@ fn rules_that_may_be_too_expensive_are_refused() {
             ),
         ]
     );
+
     assert_eq!(errors(&list(json!({"maxItems": 100, "maxLength": 10}), nested)), Vec::<String>::new());
+
     let expensive = list(json!({"maxItems": 1000, "maxLength": 100}), nested);
     assert_eq!(
         errors(&expensive),
         [format!("{at}: Forbidden: estimated rule cost exceeds budget by factor of 4.5x {ADVICE}")]
     );
+
     let one = list(json!({"maxItems": 480, "maxLength": 100}), nested);
     assert_eq!(
         errors(&one),
@@ -109,6 +116,7 @@ fn rules_that_may_be_too_expensive_are_refused() {
 fn usual_rules_are_accepted() {
     let size = json!({"x-kubernetes-int-or-string": true});
     let named = json!({"type": "object", "properties": {"namespace": {"type": "string"}}});
+
     for (mut schema, rule) in [
         (size.clone(), "type(self) == int ? self < 5 : self.endsWith('%')"),
         (size, "isQuantity(string(self)) && string(self).matches('a')"),

@@ -1,4 +1,5 @@
-//! Estimates and costs equal those of Kubernetes 1.36, so that the same definitions and objects are accepted.
+//! Tests that the estimated and the actual costs of CEL rules equal those of Kubernetes 1.36, so that the same
+//! definitions and objects are accepted.
 
 use serde_json::{Value, json};
 
@@ -49,6 +50,7 @@ fn estimates() {
             _ => limited(scalar(kind), "maxLength", limit),
         }
     };
+
     // Schema, rule, its estimate without a limit, a limit, and the estimate with that limit.
     let table = [
         ("list number", "self.all(x, true)", 4_718_591, 10, 32),
@@ -92,12 +94,14 @@ fn estimates() {
         ("enum", "self.contains('A')", 2, 1000, 401),
         ("int-or-string", "isQuantity(self)", 314_574, 20, 9),
     ];
+
     for (kind, rule, without, limit, with) in table {
         let cost = |limit| {
             let declared = declare(&Structural::parse(&made(kind, limit)), false).expect("visible");
             estimate(&program(rule, &declared), &[&declared, &declared])
         };
-        assert_eq!((cost(None), cost(Some(limit))), (without, with), "{kind}: {rule}");
+        assert_eq!(cost(None), without, "{kind}: {rule}");
+        assert_eq!(cost(Some(limit)), with, "{kind}: {rule}");
     }
 }
 
@@ -118,10 +122,12 @@ fn costs() {
         ("self.list[0] == 3", 4),
         ("self.list.all(x, x > 0)", 3 + 3 * 5),
     ];
+
     for (rule, cost) in table {
         let program = program(rule, &declared);
         let mut evaluation = Evaluation::new(vec![read(&value, &declared).expect("valid"); 2], 1000);
         assert!(evaluation.run(&program).is_ok(), "{rule}");
+
         // Literals and comparisons add tenths.
         let spent = evaluation.meter.cost();
         assert!((cost..=cost + 1 + cost / 10).contains(&spent), "{rule}: {spent} instead of {cost}");

@@ -1,4 +1,5 @@
-//! Expressions that try to occupy a thread or exhaust memory. The tests measure steps and bytes instead of time.
+//! Tests of CEL expressions that would occupy a thread or exhaust memory. The tests measure steps and bytes instead of
+//! time.
 
 use std::sync::Arc;
 
@@ -35,12 +36,14 @@ fn spend(rule: &str, value: &Value) -> Spent {
     let schema = Structural::parse(&every_type(&json!([])));
     let declared = declare(&schema, true).expect("visible");
     let program = program(rule, &declared);
+
     let mut evaluation = Evaluation::new(vec![read(value, &declared).expect("valid"); 2], LIMIT);
     let failure = evaluation.run(&program).err();
     Spent { failure, cost: evaluation.meter.cost(), bytes: evaluation.meter.bytes(), steps: evaluation.steps }
 }
 
-/// Nested loops, strings that double in length, and every function that can do a lot of work in one call.
+/// Returns expensive rules, each with an object: nested loops, strings that double in length, and every function that
+/// can do a lot of work in one call.
 fn hostile() -> Vec<(String, Value)> {
     let numbers: Vec<u32> = (0..1000).collect();
     let words: Vec<String> = (0..1000).map(|number| format!("{number}{}", "x".repeat(1000))).collect();
@@ -48,11 +51,13 @@ fn hostile() -> Vec<(String, Value)> {
         "list": numbers, "words": words, "set": words, "long": "ab".repeat(500_000), "text": "a".repeat(1000),
         "other": "[ab]*a[ab]{200}c", "hosts": numbers.iter().map(|number| json!({"name": number.to_string()})).collect::<Vec<_>>(),
     });
+
     let loops = |depth: usize, body: &str| {
         let open: String = (0..depth).map(|number| format!("self.list.all(x{number}, ")).collect();
         format!("{open}{body}{}", ")".repeat(depth))
     };
     let chain = |start: &str, call: &str, count: usize| format!("{start}{}", call.repeat(count));
+
     let rules = [
         loops(5, "true"),
         loops(3, "x0 + x1 + x2 >= 0"),
@@ -85,6 +90,7 @@ fn hostile() -> Vec<(String, Value)> {
         "self.list.map(x, url('https://h/?' + self.long).getQuery()).size() == 0".to_owned(),
         "self.list.map(x, timestamp('2000-01-01T00:00:00Z') + duration(string(x) + 'h')).size() == 0".to_owned(),
     ];
+
     rules.into_iter().map(|rule| (rule, value.clone())).collect()
 }
 
@@ -105,6 +111,7 @@ fn every_expression_ends_within_its_budget() {
 fn expensive_expressions_fail() {
     let stopped = hostile().into_iter().filter(|(rule, value)| spend(rule, value).failure == Some(Failure::Limit));
     assert!(stopped.count() >= 24);
+
     let numbers: Vec<u32> = (0..1000).collect();
     let rules = json!([{"rule": "self.list.all(a, self.list.all(b, a >= 0 || b >= 0))"}, {"rule": "false"}]);
     assert_eq!(
@@ -121,9 +128,11 @@ fn all_rules_share_a_budget() {
     let numbers: Vec<u32> = (0..35).collect();
     let rules = vec![json!({"rule": "self.list.all(a, self.list.all(b, a >= 0 || b >= 0))"}); 100];
     let rules = Rules::compile(&Structural::parse(&every_type(&rules.into())));
+
     let mut errors = Vec::new();
     let limit = OBJECT_LIMIT / 100;
     assert_eq!(rules.check_within(limit, &json!({"list": numbers}), None, &Path::new(""), &mut errors), 0);
+
     let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
     assert_eq!(
         errors,
@@ -133,7 +142,7 @@ fn all_rules_share_a_budget() {
     );
 }
 
-/// Sorting panics if the order contradicts itself.
+/// The order of keys must be total, because sorting panics if the order contradicts itself.
 #[test]
 fn keys_have_a_total_order() {
     let large = 1 << 53;
@@ -151,6 +160,7 @@ fn keys_have_a_total_order() {
         Val::Bytes(Arc::from(b"a".as_slice())),
         Val::Null,
     ];
+
     for a in &values {
         for b in &values {
             assert_eq!(key_order(a, b), key_order(b, a).reverse(), "{a:?} {b:?}");
@@ -160,20 +170,23 @@ fn keys_have_a_total_order() {
             }
         }
     }
+
     let numbers = "lists.range(100).map(x, x % 3 == 0 ? double('NaN') : double(100 - x))";
     all_hold(&[&format!("{numbers}.sort().slice(0, 3) == [2.0, 3.0, 5.0]")]);
 }
 
-/// Neither many errors nor long ones make an answer large. The last one says that there may be more.
+/// Neither many errors nor long errors make a response large. The last error says that there may be more.
 #[test]
 fn errors_are_limited() {
     let list = |rule: Value| {
         let item = json!({"type": "string", "x-kubernetes-validations": [rule]});
         object(&json!({"list": {"type": "array", "items": item}}), &json!([]))
     };
+
     let errors = check(&list(json!({"rule": "self == ''"})), &json!({"list": vec!["x".repeat(10_000); 200]}), None);
     assert_eq!(errors.len(), 100 + 1);
     assert!(errors.iter().all(|error| error.len() < 4300));
+
     let long = json!({"rule": "self == ''", "message": "m".repeat(100_000)});
     assert_eq!(check(&list(long), &json!({"list": vec!["x"; 200]}), None).len(), 11 + 1);
 }
@@ -191,16 +204,18 @@ fn patterns_share_their_memory() {
         check_schema(&schema, &Path::new(""), &mut errors);
         errors.iter().map(ToString::to_string).collect::<Vec<_>>()
     };
+
     let found = errors(vec![rule(most + 1)]);
     assert!(found.len() == 1, "{found:?}");
     assert!(found[0].contains("this expression take more than 4 MiB"), "{found:?}");
+
     let rules = (16 << 20) / (most * bytes);
     let found = errors(vec![rule(most); rules + 1]);
     assert!(found.len() == 1, "{found:?}");
     assert!(found[0].contains("all rules of the schema take more than 16 MiB"), "{found:?}");
 }
 
-/// What is too deep or too long is refused, and what is just not runs on a small stack.
+/// An expression that is too deep or too long is refused. One just within the limits runs on a small stack.
 #[test]
 fn nesting_is_limited() {
     let nested = |depth: usize| {
@@ -217,20 +232,24 @@ fn nesting_is_limited() {
         ]
     };
     let schema = |rule: &str| object(&json!({}), &json!([{"rule": rule}]));
+
     for rule in nested(usize::from(DEPTH_MAX) - 5) {
         assert_eq!(check(&schema(&rule), &json!({}), None), Vec::<String>::new(), "{rule}");
     }
+
     for depth in [usize::from(DEPTH_MAX) + 1, 5000] {
         for rule in nested(depth) {
             let error = parse(&rule).expect_err("is too deep");
             assert_eq!(error.message, format!("expression recursion limit exceeded: {DEPTH_MAX}"), "{rule}");
         }
     }
+
     let long = "a".repeat(100_001);
     assert_eq!(
         parse(&long).expect_err("is too long").message,
         "expression code point size exceeds limit: size: 100001, limit 100000"
     );
+
     // Many terms of one operator are not nested.
     assert!(parse(&vec!["true"; 10_000].join(" && ")).is_ok());
 }
@@ -253,6 +272,7 @@ fn definitions_with_expensive_rules_are_refused() {
         check_schema(&schema, &Path::new("schema"), &mut errors);
         errors.len()
     };
+
     for (rule, _) in hostile().iter().filter(|(rule, _)| rule.matches("self.list.all").count() > 1) {
         assert!(schema(rule) > 0, "{rule}");
     }
@@ -271,7 +291,7 @@ proptest::proptest! {
     #[test]
     fn no_text_panics(rule in "\\PC{0,40}") {
         let declared = declare(&Structural::parse(&every_type(&json!([]))), true).expect("visible");
-        let _ = Program::compile(&rule, &[("self", Type::of(&declared))]);
+        let _ = Program::compile(&rule, &[("self", Type::from_declared(&declared))]);
     }
 }
 

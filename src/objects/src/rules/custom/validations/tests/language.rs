@@ -1,4 +1,4 @@
-//! The language itself.
+//! Tests of the CEL language itself: literals, operators, fields, macros, optional values and errors.
 
 use super::{all_fail, all_hold};
 
@@ -180,9 +180,11 @@ fn errors_of_the_compiler() {
             "ERROR: <input>:1:5: undefined field 'undeclared'\n | self.undeclared == ''\n | ....^",
         ),
     ];
+
     for (rule, error) in table {
         let expected = format!(": Invalid value: \"object\": rule compile error: compilation failed: {error}");
         assert_eq!(super::run(rule), [expected], "{rule}");
     }
+
     all_fail(&[("self.number", "\"object\": rule compile error: cel expression must evaluate to a bool")]);
 }

@@ -1,4 +1,4 @@
-//! Functions of the CEL libraries that Kubernetes enables.
+//! Tests of the functions of the CEL libraries that Kubernetes enables.
 
 use super::{all_fail, all_hold};
 
@@ -23,6 +23,7 @@ fn text() {
         "'abc'.find('x') == '' && 'ab'.findAll('') == ['', '', ''] && 'abc'.matches('b') && matches('abc', '^a')",
         "self.words.all(w, self.text.matches(w) || !self.text.matches(w))",
     ]);
+
     all_fail(&[
         (
             "self.text.substring(13) == ''",
@@ -47,6 +48,7 @@ fn lists_and_sets() {
         "sets.contains(self.set, ['a']) && sets.equivalent(self.set, ['b', 'a', 'a']) && sets.intersects(self.set, ['b', 'x'])",
         "!sets.contains(self.set, ['x']) && !sets.intersects(self.set, [])",
     ]);
+
     all_fail(&[("[].max() == 1", "\"object\": max called on empty list evaluating rule: [].max() == 1")]);
 }
 
@@ -88,6 +90,7 @@ fn kubernetes_types() {
         "format.named('uuid').value().validate('123e4567-e89b-12d3-a456-426614174000') == optional.none() && !format.named('x').hasValue()",
         "!format.dns1123LabelPrefix().validate('my-').hasValue() && format.date().validate('x').value() == ['invalid date']",
     ]);
+
     all_fail(&[
         (
             "ip(self.other).family() == 4",

@@ -1,4 +1,4 @@
-//! Where rules apply, and what their errors look like.
+//! Tests of the places in an object at which CEL rules apply, and of the form of their errors.
 
 use serde_json::{Value, json};
 
@@ -22,6 +22,7 @@ fn rules_apply_at_every_node() {
     );
     let new = json!({"metadata": {"name": "bad"}, "one": 0, "list": [1, 0], "map": {"a": 0, "b": 1}, "1x": 0, "all": 0,
         "embedded": {"kind": "Node"}});
+
     let mut errors = check(&schema, &new, None);
     errors.sort();
     assert_eq!(
@@ -36,6 +37,7 @@ fn rules_apply_at_every_node() {
             "one: Invalid value: 0: must be positive",
         ]
     );
+
     assert_eq!(check(&schema, &json!({"metadata": {"name": "good"}, "one": null}), None), Vec::<String>::new());
 }
 
@@ -47,6 +49,7 @@ fn messages_reasons_and_paths() {
         assert_eq!(errors.len(), 1, "{rule}");
         errors[0].clone()
     };
+
     let long = "a".repeat(6000);
     let table = [
         (json!({"rule": " self.x > 1 "}), "spec: Invalid value: failed rule: self.x > 1"),
@@ -81,6 +84,7 @@ fn messages_reasons_and_paths() {
             "spec: Invalid value: \"object\": division by zero evaluating rule: m",
         ),
     ];
+
     for (rule, expected) in table {
         assert_eq!(error(rule), expected);
     }
@@ -117,10 +121,12 @@ fn validation_includes_rules() {
         let errors = errors.iter().map(ToString::to_string).filter(|error| error.contains("x-kubernetes-validations"));
         errors.collect::<Vec<_>>()
     };
+
     assert_eq!(errors(&definition("self.min <= self.max")), Vec::<String>::new());
     let wrong = errors(&definition("self.low <= self.max"));
     assert!(wrong.len() == 1, "{wrong:?}");
     assert!(wrong[0].contains("undefined field 'low'"), "{wrong:?}");
+
     let kinds = crate::rules::custom::kind::kinds(&definition("self.min <= self.max"));
     let thing = |spec: Value| {
         let thing = json!({"apiVersion": "example.com/v1", "kind": "Thing", "metadata": {"name": "x"}, "spec": spec});

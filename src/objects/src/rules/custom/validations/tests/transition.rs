@@ -1,4 +1,4 @@
-//! Updates: rules that compare with the old value, and values that have not changed.
+//! Tests of CEL rules on updates: transition rules, which compare with the old value, and values that have not changed.
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -23,6 +23,7 @@ fn transition_rules_run_where_an_old_value_is_known() {
     let grows = json!({"rule": "self.size >= oldSelf.size", "message": "must not shrink"});
     let old = json!({"list": [{"name": "a", "size": 3}, {"name": "b", "size": 2}]});
     let new = json!({"list": [{"name": "b", "size": 1}, {"name": "c", "size": 0}, {"name": "a", "size": 3}]});
+
     assert_eq!(check(&list(&json!("map"), &grows), &new, Some(&old)), ["list[0]: Invalid value: must not shrink"]);
     assert_eq!(check(&list(&json!("map"), &grows), &new, None), Vec::<String>::new());
     for kind in ["atomic", "set"] {
@@ -36,10 +37,12 @@ fn rules_with_an_optional_old_value_always_run() {
         "messageExpression": "'starts with 1, not ' + string(self.size)"});
     let schema = object(&json!({"x": item(&rule)}), &json!([]));
     let value = |size: i32| json!({"x": {"size": size}});
+
     assert_eq!(check(&schema, &value(2), None), ["x: Invalid value: starts with 1, not 2"]);
     assert_eq!(check(&schema, &value(1), None), Vec::<String>::new());
     assert_eq!(check(&schema, &value(2), Some(&value(1))), Vec::<String>::new());
     assert_eq!(check(&schema, &value(2), Some(&json!({"x": null}))), ["x: Invalid value: starts with 1, not 2"]);
+
     let rule = json!({"rule": "oldSelf.orValue(self).size <= self.size", "optionalOldSelf": true, "message": "grow"});
     let schema = object(&json!({"x": item(&rule)}), &json!([]));
     assert_eq!(check(&schema, &value(1), Some(&value(2))), ["x: Invalid value: grow"]);
@@ -52,6 +55,7 @@ fn unchanged_values_are_accepted() {
         let items = sizes.iter().enumerate().map(|(number, size)| json!({"name": number.to_string(), "size": size}));
         json!({"list": items.collect::<Vec<_>>()})
     };
+
     // In a list with keys, each unchanged item is accepted. In any other list, items are accepted only if the whole
     // list is unchanged.
     for (kind, errors) in [("map", vec![1]), ("atomic", vec![0, 1])] {
@@ -61,6 +65,7 @@ fn unchanged_values_are_accepted() {
         assert_eq!(check(&schema, &value(&[20, 30]), Some(&value(&[20, 3]))), expected, "{kind}");
         assert_eq!(check(&schema, &value(&[20, 30]), Some(&value(&[20, 30]))), Vec::<String>::new(), "{kind}");
     }
+
     // A transition rule is about the change, so it also applies to an unchanged value.
     let never = json!({"rule": "self.size != oldSelf.size", "message": "must change"});
     let value = json!({"list": [{"name": "a", "size": 1}]});

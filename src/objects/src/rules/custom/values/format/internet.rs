@@ -8,7 +8,7 @@ pub(super) fn is_ipv4(text: &str) -> bool {
     is_dotted(text) || (text.contains('.') && text.parse::<Ipv6Addr>().is_ok())
 }
 
-/// Four decimal numbers. Leading zeros are allowed.
+/// Whether `text` is four decimal bytes separated by dots. Leading zeros are allowed.
 fn is_dotted(text: &str) -> bool {
     let parts: Vec<&str> = text.split('.').collect();
     parts.len() == 4 && parts.iter().all(|part| number(part).is_some_and(|number| number <= 255))
@@ -33,7 +33,8 @@ pub(super) fn is_cidr(text: &str) -> bool {
     number(length).is_some_and(|length| length <= length_max)
 }
 
-/// 6, 8 or 20 bytes, as pairs of digits separated by colons or dashes, or as groups of four separated by dots.
+/// Whether `text` is a MAC address: 6, 8 or 20 bytes, as pairs of digits separated by colons or dashes, or as groups of
+/// four separated by dots.
 pub(super) fn is_mac(text: &str) -> bool {
     let bytes = |separator: char, digits: usize| {
         let groups: Vec<&str> = text.split(separator).collect();
@@ -43,27 +44,31 @@ pub(super) fn is_mac(text: &str) -> bool {
     [(':', 2), ('-', 2), ('.', 4)].iter().any(|(separator, digits)| matches!(bytes(*separator, *digits), 6 | 8 | 20))
 }
 
-/// One label, in which only the second character may be a dash, or several labels, the last with letters only.
+/// Whether `text` is a host name: one label, in which only the second character may be a dash, or several labels, the
+/// last with letters only.
 pub(super) fn is_hostname(text: &str) -> bool {
     let is_word = |part: &str| {
         !part.is_empty()
             && (part.bytes().all(|byte| byte.is_ascii_alphanumeric()) || matches(part, r"^[a-zA-Z0-9\p{S}\p{L}]+$"))
     };
     let len = |part: &str| part.chars().count();
+
     if text.len() > 255 || text.split('.').any(|label| label.len() > 63) {
         return false;
     }
+
     let Some((labels, last)) = text.rsplit_once('.') else {
         let rest = text.chars().next().and_then(|first| text.strip_prefix(first)).unwrap_or_default();
         return is_word(&text.replacen('-', "", usize::from(rest.starts_with('-'))));
     };
+
     let is_label = |label: &str| !label.starts_with('-') && !label.ends_with('-') && is_word(&label.replace('-', ""));
     let is_top =
         len(last) >= 2 && last.chars().all(|c| c.is_ascii_alphabetic() || (!c.is_ascii() && c.is_alphabetic()));
     labels.split('.').all(is_label) && is_top
 }
 
-/// An address as in an email header, with or without a name: `Ann <a@example.com>`.
+/// Whether `text` is an address as in an email header, with or without a name: `Ann <a@example.com>`.
 pub(super) fn is_email(text: &str) -> bool {
     let text = text.trim_matches([' ', '\t']);
     match text.strip_suffix('>') {
@@ -83,7 +88,7 @@ fn is_visible(c: char) -> bool {
     c > ' ' && c != '\x7f'
 }
 
-/// Words separated by single dots.
+/// Whether `text` is words separated by single dots (a dot-atom of RFC 5322).
 fn is_atoms(text: &str) -> bool {
     let is_atom = |word: &str| !word.is_empty() && word.chars().all(|c| is_visible(c) && !"()<>[]:;@\\,\"".contains(c));
     text.split('.').all(is_atom)
@@ -91,6 +96,7 @@ fn is_atoms(text: &str) -> bool {
 
 fn is_quoted(text: &str) -> bool {
     let Some(inner) = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) else { return false };
+
     let mut chars = inner.chars();
     while let Some(c) = chars.next() {
         let is_valid = match c {
@@ -102,17 +108,18 @@ fn is_quoted(text: &str) -> bool {
             return false;
         }
     }
+
     text.len() > 1
 }
 
-/// The name before an address: words or a quoted string, or nothing.
+/// Whether `text` is valid as the name before an address: words, a quoted string, or nothing.
 fn is_phrase(text: &str) -> bool {
     let text = text.trim_matches([' ', '\t']);
     let is_word = |word: &str| word.chars().all(|c| is_visible(c) && !"()<>[]:;@\\,\"".contains(c));
     text.split([' ', '\t']).all(is_word) || is_quoted(text)
 }
 
-/// An absolute URI or an absolute path.
+/// Whether `text` is an absolute URI or an absolute path.
 pub(super) fn is_uri(text: &str) -> bool {
     if text.bytes().any(|byte| byte < b' ' || byte == 0x7f) {
         return false;
@@ -120,6 +127,7 @@ pub(super) fn is_uri(text: &str) -> bool {
     if text == "*" {
         return true;
     }
+
     let (scheme, rest) = match text.split_once(':') {
         Some(("", _)) => return false,
         Some((scheme, rest)) if is_scheme(scheme) => (scheme, rest),
@@ -129,14 +137,15 @@ pub(super) fn is_uri(text: &str) -> bool {
     if !path.starts_with('/') {
         return !scheme.is_empty();
     }
-    match path.strip_prefix("//").filter(|_| !scheme.is_empty()) {
-        None => is_escaped(path),
-        Some(path) => {
+
+    match path.strip_prefix("//") {
+        Some(path) if !scheme.is_empty() => {
             let (authority, path) = path.split_at(path.find('/').unwrap_or(path.len()));
             let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
             let is_user = |c: char| c.is_ascii_alphanumeric() || "-._:~!$&'()*+,;=%@".contains(c);
             user.chars().all(is_user) && is_escaped(user) && is_host(host) && is_escaped(path)
         }
+        _ => is_escaped(path),
     }
 }
 
@@ -163,6 +172,7 @@ fn is_host(text: &str) -> bool {
             is_ipv6(address) && is_port(port)
         });
     }
+
     let (name, port) = text.split_at(text.rfind(':').unwrap_or(text.len()));
     let is_name = |c: char| !c.is_ascii() || c.is_ascii_alphanumeric() || "-._~!$&'()*+,;=:[]<>\"%".contains(c);
     // Only characters outside ASCII may be escaped.
