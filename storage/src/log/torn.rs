@@ -8,6 +8,8 @@ use std::fs::OpenOptions;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crc32c::crc32c;
+
 use crate::files;
 
 /// Size of a block. Records that do not fit in a block are split into fragments.
@@ -227,30 +229,6 @@ fn has_record_start(rest: &[u8], offset: usize) -> bool {
 const fn masked(sum: u32) -> u32 {
     sum.rotate_right(15).wrapping_add(0xa282_ead8)
 }
-
-/// CRC-32C, the polynomial of RocksDB's log.
-fn crc32c(bytes: &[u8]) -> u32 {
-    let step = |sum: u32, byte: &u8| (sum >> 8) ^ TABLE[usize::from(sum.to_le_bytes()[0] ^ byte)];
-    !bytes.iter().fold(!0, step)
-}
-
-/// The lookup table of CRC-32C.
-const TABLE: [u32; 256] = {
-    let mut table = [0; 256];
-    let mut at = 0;
-    while at < 256 {
-        // The index is below 256.
-        let mut sum = at as u32;
-        let mut bit = 0;
-        while bit < 8 {
-            sum = if sum & 1 == 1 { (sum >> 1) ^ 0x82f6_3b78 } else { sum >> 1 };
-            bit += 1;
-        }
-        table[at] = sum;
-        at += 1;
-    }
-    table
-};
 
 #[cfg(test)]
 mod tests {

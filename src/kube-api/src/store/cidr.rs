@@ -4,23 +4,23 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
 
+use ipnet::Ipv4Net;
+
 /// The valid prefix lengths of a range for Services. The smallest range still has room beside the addresses of the API
 /// and of DNS.
 pub const SERVICE_PREFIXES: RangeInclusive<u8> = 12..=27;
 
+/// A network without host bits. Unlike a bare [`Ipv4Net`], it numbers its subnets and addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ipv4Block {
-    base: u32,
-    prefix: u8,
-}
+pub struct Ipv4Block(Ipv4Net);
 
 /// The networks whose addresses are not [`routable`].
 const SPECIAL: [Ipv4Block; 5] = [
-    Ipv4Block { base: 0, prefix: 8 },
-    Ipv4Block { base: Ipv4Addr::new(127, 0, 0, 0).to_bits(), prefix: 8 },
-    Ipv4Block { base: Ipv4Addr::new(169, 254, 0, 0).to_bits(), prefix: 16 },
-    Ipv4Block { base: Ipv4Addr::new(224, 0, 0, 0).to_bits(), prefix: 4 },
-    Ipv4Block { base: u32::MAX, prefix: 32 },
+    Ipv4Block(Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 8)),
+    Ipv4Block(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8)),
+    Ipv4Block(Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0, 0), 16)),
+    Ipv4Block(Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 4)),
+    Ipv4Block(Ipv4Net::new_assert(Ipv4Addr::BROADCAST, 32)),
 ];
 
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
@@ -33,7 +33,8 @@ pub enum CidrError {
 }
 
 impl Ipv4Block {
-    /// Parses `a.b.c.d/n`, where the address must be that of the network.
+    /// Parses `a.b.c.d/n`, where the address must be that of the network. The parser of `ipnet` would also accept
+    /// addresses with leading zeros, which other programs read as octal.
     pub fn parse(text: &str) -> Result<Self, CidrError> {
         let (address, prefix) = text.split_once('/').ok_or(CidrError::Malformed)?;
         let address: Ipv4Addr = address.parse().map_err(|_| CidrError::Malformed)?;
@@ -44,13 +45,10 @@ impl Ipv4Block {
             return Err(CidrError::Malformed);
         }
         let prefix: u8 = prefix.parse().map_err(|_| CidrError::Malformed)?;
-        if prefix > 32 {
-            return Err(CidrError::Malformed);
-        }
+        let written = Ipv4Net::new(address, prefix).map_err(|_| CidrError::Malformed)?;
 
-        let base = u32::from(address) & mask(prefix);
-        let block = Self { base, prefix };
-        if base == u32::from(address) { Ok(block) } else { Err(CidrError::HostBits(block)) }
+        let block = Self(written.trunc());
+        if block.0 == written { Ok(block) } else { Err(CidrError::HostBits(block)) }
     }
 
     /// Parses the range of Pods or Services. The error says what was expected.
@@ -58,8 +56,8 @@ impl Ipv4Block {
         match Self::parse(text.trim()) {
             Err(CidrError::Malformed) => Err("expected one IPv4 network, such as 10.43.0.0/16".to_owned()),
             Err(CidrError::HostBits(network)) => Err(format!("expected the address of a network, such as {network}")),
-            Ok(block) if !prefixes.contains(&block.prefix) => {
-                Err(format!("expected a prefix of {} to {}, not {}", prefixes.start(), prefixes.end(), block.prefix))
+            Ok(block) if !prefixes.contains(&block.prefix()) => {
+                Err(format!("expected a prefix of {} to {}, not {}", prefixes.start(), prefixes.end(), block.prefix()))
             }
             Ok(block) if SPECIAL.into_iter().any(|special| special.overlaps(block)) => {
                 Err("expected a network without loopback, link-local, multicast or broadcast addresses".to_owned())
@@ -77,12 +75,12 @@ impl Ipv4Block {
     }
 
     pub const fn prefix(self) -> u8 {
-        self.prefix
+        self.0.prefix_len()
     }
 
     /// The number of subnets with this prefix length; 0 if they are larger than the network.
     pub const fn subnets(self, prefix: u8) -> u64 {
-        if prefix < self.prefix || prefix > 32 { 0 } else { 1 << (prefix - self.prefix) }
+        if prefix < self.prefix() || prefix > 32 { 0 } else { 1 << (prefix - self.prefix()) }
     }
 
     /// The subnet with this prefix length at `index`.
@@ -92,12 +90,18 @@ impl Ipv4Block {
         }
 
         let offset = index.checked_shl(u32::from(32 - prefix))?;
-        Some(Self { base: self.base + u32::try_from(offset).ok()?, prefix })
+        let first = self.address(u32::try_from(offset).ok()?);
+        Ipv4Net::new(first, prefix).ok().map(Self)
     }
 
     /// The index of `subnet`, if it is one of the subnets with this prefix length.
     pub(crate) fn index_of(self, prefix: u8, subnet: Self) -> Option<u64> {
-        (subnet.prefix == prefix && self.includes(subnet)).then(|| u64::from(subnet.base - self.base) >> (32 - prefix))
+        if subnet.prefix() != prefix || !self.includes(subnet) {
+            return None;
+        }
+
+        let offset = subnet.0.addr().to_bits() - self.0.addr().to_bits();
+        Some(u64::from(offset) >> (32 - prefix))
     }
 
     /// The number of addresses.
@@ -106,11 +110,11 @@ impl Ipv4Block {
     }
 
     pub fn address(self, index: u32) -> Ipv4Addr {
-        Ipv4Addr::from(self.base.wrapping_add(index))
+        Ipv4Addr::from(self.0.addr().to_bits().wrapping_add(index))
     }
 
     pub fn contains(self, address: Ipv4Addr) -> bool {
-        u32::from(address) & mask(self.prefix) == self.base
+        self.0.contains(&address)
     }
 
     pub fn overlaps(self, other: Self) -> bool {
@@ -119,13 +123,13 @@ impl Ipv4Block {
 
     /// Whether `other` is this network or a part of it.
     pub fn includes(self, other: Self) -> bool {
-        self.prefix <= other.prefix && self.contains(other.address(0))
+        self.0.contains(&other.0)
     }
 }
 
 impl fmt::Display for Ipv4Block {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", Ipv4Addr::from(self.base), self.prefix)
+        write!(f, "{}", self.0)
     }
 }
 
@@ -133,10 +137,6 @@ impl fmt::Display for Ipv4Block {
 /// the sender's own services, or to the metadata service of its cloud.
 pub fn routable(text: &str) -> Option<Ipv4Addr> {
     text.parse().ok().filter(|address| !SPECIAL.iter().any(|special| special.contains(*address)))
-}
-
-const fn mask(prefix: u8) -> u32 {
-    if prefix == 0 { 0 } else { u32::MAX << (32 - prefix) }
 }
 
 #[cfg(test)]
