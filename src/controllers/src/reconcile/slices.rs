@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 use crate::cache::object::Object;
 use crate::plan::admission::Refusal;
 use crate::plan::{Plan, deletion};
-use crate::typed::{self, Loaded, kind};
+use crate::typed::{self, Kind, Loaded, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
 pub(crate) const SLICES: (&str, &str) = ("discovery.k8s.io", "endpointslices");
@@ -280,7 +280,7 @@ fn distribute(existing: &[Loaded<kind::EndpointSlice>], groups: &[Group], capaci
 /// Returns the cached slices of the owner `uid` that `manager` maintains, in the order of their keys. A slice that is
 /// being deleted is replaced, and so left out.
 pub(super) fn cached<'a>(view: &View<'a>, uid: &str, manager: &str) -> Vec<&'a Object> {
-    let owned = view.cluster.owned_by(uid).filter(|object| object.key.parts().resource == SLICES.1);
+    let owned = view.cluster.owned_by(uid).filter(|object| kind::EndpointSlice::is_stored_at(&object.key));
     let own = owned.filter(|object| object.labels.get(MANAGED_BY).is_some_and(|by| by == manager));
     own.filter(|object| object.deletion.is_none()).map(|object| &**object).collect()
 }

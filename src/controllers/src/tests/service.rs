@@ -358,6 +358,24 @@ fn a_terminating_service_follows_its_pods() {
     assert_eq!(slice_lengths(&world), [2]);
 }
 
+/// A custom resource may have the plural `endpointslices` too, and even the labels and the owner of a real slice.
+#[test]
+fn a_custom_object_is_not_taken_for_a_slice() {
+    let (mut world, _) = large_service(1, "");
+    let (_, mut copy) = world.all("discovery.k8s.io", "endpointslices").remove(0);
+    copy["apiVersion"] = json!("example.com/v1");
+    copy["metadata"]["uid"] = Value::Null;
+    let custom = World::key("example.com", "endpointslices", "default", "custom");
+    world.put(&custom, copy);
+    let written = world.get(&custom);
+
+    world.restart();
+    world.settle();
+
+    assert_eq!(world.get(&custom), written);
+    assert_eq!(slice_lengths(&world), [1]);
+}
+
 #[test]
 fn a_slice_without_its_owner_is_replaced() {
     let (mut world, _) = large_service(1, "");
