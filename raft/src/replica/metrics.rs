@@ -97,7 +97,7 @@ impl Status {
         let help = "Oldest revision at which every cluster can be read and watched";
         gauge("quiltd_history_floor_revision", self.history.floor, help);
 
-        let help = "Whether the replica has stopped because of corrupt data";
+        let help = "Whether the replica has found damage and is about to restart";
         gauge("quiltd_damage_found", self.has_stopped_damaged.into(), help);
 
         if let Some(pass) = &self.scanned {
