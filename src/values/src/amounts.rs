@@ -12,7 +12,7 @@ use crate::quantity::Quantity;
 pub struct Amounts(BTreeMap<String, Quantity>);
 
 impl Amounts {
-    /// The amounts in the map at `path`. What is not a quantity is ignored.
+    /// Reads the amounts in the map at `path`. Ignores values that are not quantities.
     #[must_use]
     pub fn read(document: &Value, path: &[&str]) -> Self {
         let amounts = field::map(document, path).into_iter().flatten();
@@ -49,7 +49,7 @@ impl Amounts {
         }
     }
 
-    /// Adds the amounts of resources that are not there yet.
+    /// Copies from `other` the amounts of resources that have no amount here yet.
     pub fn add_missing(&mut self, other: &Self) {
         for (name, amount) in other.iter() {
             self.0.entry(name.to_owned()).or_insert(amount);
@@ -65,12 +65,11 @@ impl Amounts {
         }
     }
 
-    /// Only the amounts for which `keep` returns true.
+    /// Returns the amounts for which `keep` returns true.
     #[must_use]
     pub fn filtered(&self, keep: impl Fn(&str, Quantity) -> bool) -> Self {
-        Self(
-            self.0.iter().filter(|(name, amount)| keep(name, **amount)).map(|(name, at)| (name.clone(), *at)).collect(),
-        )
+        let kept = self.0.iter().filter(|(name, amount)| keep(name, **amount));
+        Self(kept.map(|(name, amount)| (name.clone(), *amount)).collect())
     }
 
     #[must_use]
@@ -111,14 +110,14 @@ impl List {
         }
     }
 
-    /// The amounts of a container, or those that a Pod spec sets for all its containers together.
+    /// Returns the amounts in `resources` of `holder`, which is a container or a Pod spec.
     #[must_use]
     pub fn of(self, holder: &Value) -> Amounts {
         Amounts::read(holder, &["resources", self.field()])
     }
 
-    /// What a Pod spec sets for all its containers together. With a limit but no request, it requests what the containers
-    /// do, or else the limit.
+    /// Returns the amounts that a Pod spec sets for all its containers together. If a resource has a limit but no
+    /// request, the request defaults to the total of the containers, or else to the limit.
     #[must_use]
     pub fn at_pod_level(self, spec: &Value) -> Amounts {
         let mut amounts = self.of(spec);
@@ -127,10 +126,12 @@ impl List {
             amounts.add_missing(&self.of_containers(spec).filtered(|name, _| limits.has(name)));
             amounts.add_missing(&limits);
         }
+
         amounts.filtered(|name, _| is_pod_level(name))
     }
 
-    /// What a Pod needs: the amounts of the Pod level, and those of its containers for all other resources.
+    /// Returns a Pod's effective amounts: the Pod-level amounts, and the total of its containers for all other
+    /// resources.
     #[must_use]
     pub fn of_pod(self, spec: &Value) -> Amounts {
         let mut amounts = self.at_pod_level(spec);
@@ -138,13 +139,14 @@ impl List {
         amounts
     }
 
-    /// What the containers of a Pod need at the same time, at most. Sidecars, which are init containers that keep running,
-    /// run beside both the other init containers and the containers.
+    /// Returns the peak amounts that the containers of a Pod need at the same time. Sidecars, which are init containers
+    /// that keep running, run beside both the later init containers and the regular containers.
     pub fn of_containers(self, spec: &Value) -> Amounts {
         let mut running = Amounts::default();
         for container in field::items(spec, &["containers"]) {
             running.add(&self.of(container));
         }
+
         let mut sidecars = Amounts::default();
         let mut starting = Amounts::default();
         for container in field::items(spec, &["initContainers"]) {
@@ -158,11 +160,13 @@ impl List {
                 starting.raise_to(&needed);
             }
         }
+
         running.raise_to(&starting);
         running
     }
 
-    /// As [`List::of_pod`], with the overhead of the Pod's runtime. Resources without a limit do not get one by it.
+    /// Returns [`List::of_pod`] plus the overhead of the Pod's runtime. The overhead does not give a limit to a
+    /// resource that has none.
     #[must_use]
     pub fn with_overhead(self, spec: &Value) -> Amounts {
         let mut amounts = self.of_pod(spec);
@@ -172,14 +176,16 @@ impl List {
     }
 }
 
-/// The QoS class of a Pod. Amounts of the Pod as a whole replace those of its containers.
+/// Returns the QoS class of a Pod. Pod-level amounts, if set, replace the amounts of its containers.
 #[must_use]
 pub fn quality_of_service(pod: &Value) -> &'static str {
     let spec = &pod["spec"];
-    let has_own = ["requests", "limits"].into_iter().any(|group| field::get(spec, &["resources", group]).is_some());
+    let has_own =
+        ["requests", "limits"].into_iter().any(|group| field::get(spec, &["resources", group]).is_some());
     let containers = ["initContainers", "containers"].map(|list| field::items(spec, &[list]));
     let holders = if has_own { [std::slice::from_ref(spec), &[]] } else { containers };
-    let mut any = false;
+
+    let mut has_any_amount = false;
     let mut guaranteed = true;
     for holder in holders.into_iter().flatten() {
         for resource in ["cpu", "memory"] {
@@ -190,11 +196,13 @@ pub fn quality_of_service(pod: &Value) -> &'static str {
             };
             let request = amount("requests");
             let limit = amount("limits");
-            any |= request.is_some() || limit.is_some();
+
+            has_any_amount |= request.is_some() || limit.is_some();
             guaranteed &= limit.is_some() && (request.is_none() || request == limit);
         }
     }
-    match (any, guaranteed) {
+
+    match (has_any_amount, guaranteed) {
         (false, _) => "BestEffort",
         (true, true) => "Guaranteed",
         (true, false) => "Burstable",
@@ -218,13 +226,17 @@ mod tests {
         let check = |spec: &Value, expected: &str| {
             assert_eq!(List::Requests.of_pod(spec).to_string(), expected, "{spec}");
         };
+
         check(&spec, "cpu=1500m,memory=2Gi");
         assert_eq!(List::Requests.with_overhead(&spec).to_string(), "cpu=1501m,memory=2Gi");
         assert_eq!(List::Limits.with_overhead(&spec), Amounts::default());
+
         spec["initContainers"] = json!([container("2", "1Mi"), sidecar, container("2", "1Mi")]);
         check(&spec, "cpu=2100m,memory=2058Mi");
+
         spec["resources"] = json!({"requests": {"cpu": "4"}});
         check(&spec, "cpu=4,memory=2058Mi");
+
         spec["resources"] =
             json!({"limits": {"cpu": "8", "hugepages-2Mi": "4Mi"}, "requests": {"example.com/gpu": "1"}});
         check(&spec, "cpu=2100m,hugepages-2Mi=4Mi,memory=2058Mi");
@@ -236,6 +248,7 @@ mod tests {
         let cases: Vec<Value> =
             serde_json::from_str(include_str!("../../../cluster-tests/browser/unit/requests.json")).expect("a list");
         assert!(!cases.is_empty());
+
         for case in cases {
             let requested = List::Requests.with_overhead(&case["spec"]).get(field::text_or_empty(&case, &["resource"]));
             let expected = Quantity::from_value(&case["expected"]).expect("a quantity");

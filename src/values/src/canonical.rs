@@ -22,7 +22,7 @@ pub enum CanonicalError {
     NoRevision { splice_at: u32, revision: u64 },
 }
 
-/// An encoded object without a revision, and the offset for it.
+/// An encoded object without a revision, and the offset at which the revision is to be inserted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Canonical {
     /// Canonical JSON with `"resourceVersion":""`.
@@ -40,6 +40,7 @@ pub fn encode(object: &Value) -> Canonical {
     let empty = Map::new();
     let object = object.as_object().unwrap_or(&empty);
     let metadata = object.get("metadata").and_then(Value::as_object).unwrap_or(&empty);
+
     let mut out = Vec::with_capacity(1024);
     let mut splice_at = 0;
     write_map(&mut out, object, &["apiVersion", "kind", "metadata"], Some("metadata"), |out| {
@@ -49,15 +50,17 @@ pub fn encode(object: &Value) -> Canonical {
             out.push(b'"');
         });
     });
+
     let splice_at = u32::try_from(splice_at).expect("a request body is limited to a few MiB");
     Canonical { bytes: out.into(), splice_at }
 }
 
-/// Encodes a custom resource: as [`encode`], but `apiVersion` is kept and comes first.
+/// Encodes a custom resource like [`encode`], but keeps `apiVersion` as the first field.
 #[must_use]
 pub fn encode_custom(object: &Value) -> Canonical {
     let Canonical { bytes, splice_at } = encode(object);
     let Some(version) = object.get("apiVersion").and_then(Value::as_str) else { return Canonical { bytes, splice_at } };
+
     let head = custom_head(version);
     let added = u32::try_from(head.len() - 1).expect("a request body is limited to a few MiB");
     // There is always `metadata`, so a comma is right.
@@ -65,21 +68,23 @@ pub fn encode_custom(object: &Value) -> Canonical {
     Canonical { bytes: bytes.into(), splice_at: splice_at + added }
 }
 
-/// Encodes a custom resource that was not read under its schema: `apiVersion` comes last. So [`Prefix::serve`] does not
-/// take the record for an object that is as the schema of today makes it.
+/// Encodes a custom resource that has not been pruned and defaulted by its schema, with `apiVersion` as the last field.
+/// [`Prefix::serve`] refuses such a record, so it is never served as if it matched the current schema.
 #[must_use]
 pub fn encode_unread(object: &Value) -> Canonical {
     let Canonical { bytes, splice_at } = encode(object);
     let Some(version) = object.get("apiVersion").and_then(Value::as_str) else { return Canonical { bytes, splice_at } };
+
     let mut out = bytes.strip_suffix(b"}").unwrap_or_default().to_vec();
     // There is always `metadata`, so a comma is right.
     out.extend_from_slice(br#","apiVersion":"#);
     write_scalar(&mut out, &version);
     out.push(b'}');
+
     Canonical { bytes: out.into(), splice_at }
 }
 
-/// How a custom resource stored in this version begins.
+/// Returns the first bytes of a custom resource that is stored in this version.
 fn custom_head(api_version: &str) -> Vec<u8> {
     let mut head = br#"{"apiVersion":"#.to_vec();
     write_scalar(&mut head, &api_version);
@@ -90,7 +95,7 @@ fn custom_head(api_version: &str) -> Vec<u8> {
 /// Whether a custom resource is stored in this version.
 #[must_use]
 pub fn is_in_version(stored: &[u8], api_version: &str) -> bool {
-    // It is the first field, or the last one in objects of controllers.
+    // `apiVersion` is the first field, or the last field in objects that controllers wrote.
     let head = custom_head(api_version);
     let field = head.get(1..head.len() - 1).unwrap_or_default();
     let is_last =
@@ -114,6 +119,7 @@ fn write_map(
         .collect();
     // The map type is sorted today; a dependency may switch serde_json to insertion order for the whole build.
     entries.sort_unstable_by_key(|(key, _)| *key);
+
     let mut write_own = Some(write_own);
     write_entries(out, entries, |out, value| match (value, write_own.take_if(|_| value.is_none())) {
         (Some(value), _) => write_value(out, value),
@@ -162,17 +168,19 @@ fn write_scalar(out: &mut Vec<u8>, scalar: &impl serde::Serialize) {
 }
 
 impl Canonical {
-    /// The bytes with `revision`, as the state machine stores them: for dry runs and tests.
+    /// Returns the bytes with `revision` inserted, as the state machine stores them. Dry runs and tests use this.
     #[must_use]
     pub fn splice(&self, revision: u64) -> Bytes {
-        write_between(&self.bytes, self.splice_at as usize, self.splice_at as usize, revision)
+        replace_with_revision(&self.bytes, self.splice_at as usize, self.splice_at as usize, revision)
     }
 }
 
-fn write_between(bytes: &[u8], from: usize, to: usize, revision: u64) -> Bytes {
+/// Returns a copy of `bytes` in which the digits of `revision` replace the range `from..to`.
+fn replace_with_revision(bytes: &[u8], from: usize, to: usize, revision: u64) -> Bytes {
     let digits = revision.to_string();
     let head = bytes.get(..from).unwrap_or_default();
     let tail = bytes.get(to..).unwrap_or_default();
+
     let mut out = BytesMut::with_capacity(head.len() + digits.len() + tail.len());
     out.extend_from_slice(head);
     out.extend_from_slice(digits.as_bytes());
@@ -188,18 +196,19 @@ pub fn resplice(stored: &[u8], splice_at: u32, old: u64, new: u64) -> Result<Byt
     let digits = old.to_string();
     let from = splice_at as usize;
     let to = from + digits.len();
-    let there = from > 0
+    let is_in_place = from > 0
         && stored.get(from - 1) == Some(&b'"')
         && stored.get(from..to) == Some(digits.as_bytes())
         && stored.get(to) == Some(&b'"');
-    if there {
-        Ok(write_between(stored, from, to, new))
+
+    if is_in_place {
+        Ok(replace_with_revision(stored, from, to, new))
     } else {
         Err(CanonicalError::NoRevision { splice_at, revision: old })
     }
 }
 
-/// Parses stored bytes as an object with this `kind`, and with this `apiVersion` unless they have their own.
+/// Parses stored bytes as an object, sets its `kind`, and sets its `apiVersion` unless the bytes contain one.
 ///
 /// # Errors
 /// Bytes that are not a JSON object: the record is corrupt.
@@ -211,7 +220,7 @@ pub fn parse_as(api_version: &str, kind: &str, stored: &[u8]) -> Result<Value, C
     Ok(object)
 }
 
-/// What precedes stored bytes in a response: `{"kind":"Pod","apiVersion":"v1",`.
+/// The bytes that precede a stored object in a response: `{"kind":"Pod","apiVersion":"v1",`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Prefix {
     served: Arc<[u8]>,
@@ -220,13 +229,13 @@ pub struct Prefix {
 }
 
 impl Prefix {
-    /// For a custom kind, whose objects are stored with their `apiVersion`.
+    /// Builds the prefix of a custom kind, whose objects are stored with their `apiVersion`.
     #[must_use]
     pub fn custom(api_version: &str, kind: &str) -> Self {
         Self { stored: custom_head(api_version).into(), ..Self::new(api_version, kind) }
     }
 
-    /// Build it once per kind and reuse it.
+    /// Builds the prefix of a built-in kind. Build it once per kind and reuse it.
     #[must_use]
     pub fn new(api_version: &str, kind: &str) -> Self {
         let mut out = br#"{"kind":"#.to_vec();
@@ -234,6 +243,7 @@ impl Prefix {
         out.extend_from_slice(br#","apiVersion":"#);
         write_scalar(&mut out, &api_version);
         out.push(b',');
+
         Self { served: out.into(), stored: Arc::from(*b"{") }
     }
 
@@ -262,16 +272,19 @@ mod tests {
     fn form_is_fixed() {
         let object = json!({"kind": "Pod", "apiVersion": "v1", "spec": {"b": [1, {"z": 1, "a": null}], "a": "é\n"},
             "metadata": {"uid": "u", "name": "x", "resourceVersion": "77"}});
+
         let canonical = encode(&object);
         assert_eq!(
             std::str::from_utf8(&canonical.bytes).expect("utf-8"),
             r#"{"metadata":{"name":"x","resourceVersion":"","uid":"u"},"spec":{"a":"é\n","b":[1,{"a":null,"z":1}]}}"#
         );
+
         let stored = canonical.splice(12);
         assert_eq!(
             parse_as("v1", "Pod", &stored).expect("parses").pointer("/metadata/resourceVersion"),
             Some(&json!("12"))
         );
+
         let prefix = Prefix::new("v1", "Pod");
         let (head, tail) = prefix.serve(&stored).expect("a built-in kind");
         assert_eq!(head, br#"{"kind":"Pod","apiVersion":"v1","#);
@@ -283,16 +296,20 @@ mod tests {
     #[test]
     fn custom_resources_keep_their_version() {
         let object = json!({"kind": "Db", "apiVersion": "x.io/v1", "Aa": 1, "metadata": {"name": "x"}});
+
         let canonical = encode_custom(&object);
         let stored = canonical.splice(12);
         assert_eq!(
             std::str::from_utf8(&stored).expect("utf-8"),
             r#"{"apiVersion":"x.io/v1","Aa":1,"metadata":{"name":"x","resourceVersion":"12"}}"#
         );
+
         assert_eq!(resplice(&stored, canonical.splice_at, 12, 345).expect("in place"), canonical.splice(345));
         assert_eq!(parse_as("x.io/v2", "Db", &stored).expect("parses")["apiVersion"], json!("x.io/v1"));
+
         let prefix = Prefix::custom("x.io/v1", "Db");
         assert!(prefix.serve(&stored).is_some());
+
         let unread = encode_unread(&object).splice(12);
         for record in [&stored, &unread] {
             assert!(is_in_version(record, "x.io/v1"));
@@ -300,6 +317,7 @@ mod tests {
         }
         assert_eq!(prefix.serve(&unread), None);
         assert_eq!(parse_as("x.io/v2", "Db", &unread).expect("parses"), parse_as("", "Db", &stored).expect("parses"));
+
         assert_eq!(
             encode_custom(&json!({"metadata": {}})),
             encode(&json!({})),
@@ -325,6 +343,7 @@ mod tests {
         let stored = canonical.splice(99);
         let deleted = resplice(&stored, canonical.splice_at, 99, 100).expect("in place");
         assert_eq!(deleted, canonical.splice(100));
+
         assert!(resplice(&stored, canonical.splice_at, 9, 100).is_err());
         assert!(resplice(&stored, canonical.splice_at + 1, 99, 100).is_err());
         assert!(resplice(&stored, 0, 99, 100).is_err());
@@ -358,11 +377,13 @@ mod tests {
             let canonical = encode(&object);
             let stored = canonical.splice(revision);
             let parsed = parse_as("v1", "Thing", &stored).expect("parses");
+
             object["metadata"]["resourceVersion"] = json!(revision.to_string());
             object["apiVersion"] = json!("v1");
             object["kind"] = json!("Thing");
             prop_assert_eq!(&parsed, &object);
             prop_assert_eq!(&encode(&parsed), &canonical, "canonical form is a fixed point");
+
             let respliced = resplice(&stored, canonical.splice_at, revision, next).expect("in place");
             prop_assert_eq!(respliced, canonical.splice(next));
         }

@@ -5,22 +5,22 @@ use serde_json::Value;
 use crate::field;
 
 const CONDITIONS: [&str; 2] = ["status", "conditions"];
-/// The fields that make a condition new; the others are times and counters.
+/// The fields whose change counts as a change of the condition. All other fields are times and counters.
 const CONTENT: [&str; 3] = ["status", "reason", "message"];
 
-fn is_of(condition: &Value, kind: &str) -> bool {
+fn has_type(condition: &Value, kind: &str) -> bool {
     field::text(condition, &["type"]) == Some(kind)
 }
 
-/// The condition of type `kind`.
+/// Returns the condition of type `kind`.
 #[must_use]
 pub fn get<'a>(object: &'a Value, kind: &str) -> Option<&'a Value> {
-    field::items(object, &CONDITIONS).iter().find(|condition| is_of(condition, kind))
+    field::items(object, &CONDITIONS).iter().find(|condition| has_type(condition, kind))
 }
 
-/// The condition of type `kind`, to change it.
+/// Returns the condition of type `kind` for modification.
 pub fn get_mut<'a>(object: &'a mut Value, kind: &str) -> Option<&'a mut Value> {
-    field::items_mut(object, &CONDITIONS).iter_mut().find(|condition| is_of(condition, kind))
+    field::items_mut(object, &CONDITIONS).iter_mut().find(|condition| has_type(condition, kind))
 }
 
 /// Whether the status of condition `kind` is `True`.
@@ -36,17 +36,20 @@ pub fn is_true(object: &Value, kind: &str) -> bool {
 pub fn set(object: &mut Value, mut condition: Value) -> bool {
     let kind = field::text_or_empty(&condition, &["type"]);
     let Some(conditions) = field::ensure_items(object, &CONDITIONS) else { return false };
-    let Some(known) = conditions.iter_mut().find(|known| is_of(known, kind)) else {
+    let Some(known) = conditions.iter_mut().find(|known| has_type(known, kind)) else {
         conditions.push(condition);
         return true;
     };
+
     keep_transition_time(&mut condition, known);
     let is_same = |field: &str| field::text_or_empty(known, &[field]) == field::text_or_empty(&condition, &[field]);
     let changed = !CONTENT.into_iter().all(is_same);
+
     if let (Some(known), Value::Object(condition)) = (known.as_object_mut(), condition) {
         known.retain(|field, _| !CONTENT.contains(&field.as_str()));
         known.extend(condition);
     }
+
     changed
 }
 
@@ -61,7 +64,7 @@ pub fn keep_transition_time(condition: &mut Value, known: &Value) {
 
 /// Removes the condition of type `kind`.
 pub fn remove(object: &mut Value, kind: &str) {
-    field::retain(object, &CONDITIONS, |condition| !is_of(condition, kind));
+    field::retain(object, &CONDITIONS, |condition| !has_type(condition, kind));
 }
 
 #[cfg(test)]
@@ -77,6 +80,7 @@ mod tests {
         let ready = |status: &str, reason: &str, now: &str| json!({"type": "Ready", "status": status, "reason": reason, "lastTransitionTime": now});
         let since =
             |node: &Value| field::text_or_empty(get(node, "Ready").expect("set"), &["lastTransitionTime"]).to_owned();
+
         for (status, reason, now, changed, expected) in [
             ("True", "Posting", "t1", true, "t1"),
             ("True", "Posting", "t2", false, "t1"),
@@ -96,9 +100,11 @@ mod tests {
             {"type": "Ready", "status": "False", "reason": "Down", "message": "m", "lastHeartbeatTime": "t0"},
             {"type": "Other", "status": "True"},
         ]}});
+
         assert!(set(&mut object, json!({"type": "Ready", "status": "True", "lastTransitionTime": "t1"})));
         let ready = json!({"type": "Ready", "status": "True", "lastHeartbeatTime": "t0", "lastTransitionTime": "t1"});
         assert_eq!(object, json!({"status": {"conditions": [ready, {"type": "Other", "status": "True"}]}}));
+
         remove(&mut object, "Ready");
         assert_eq!(object, json!({"status": {"conditions": [{"type": "Other", "status": "True"}]}}));
     }

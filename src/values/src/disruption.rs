@@ -1,5 +1,5 @@
-//! [`Disruption`]: why the control plane ends a Pod that has done nothing wrong. The condition `DisruptionTarget` says it,
-//! so that a `podFailurePolicy` can tell such an end from a failure.
+//! [`Disruption`]: why the control plane terminates a healthy Pod. The reason is recorded in the Pod's condition
+//! `DisruptionTarget`, so that a Job's `podFailurePolicy` can distinguish a disruption from a failure.
 
 use serde_json::{Value, json};
 
@@ -9,18 +9,18 @@ const CONDITION: &str = "DisruptionTarget";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disruption<'a> {
-    /// Its node has a taint of effect `NoExecute` that it does not tolerate, or no longer.
+    /// The Pod's node has a `NoExecute` taint that the Pod does not tolerate, or no longer tolerates.
     Taint,
-    /// It was evicted through the API, or because its node is draining.
+    /// The Pod was evicted through the API, or because its node is draining.
     Eviction,
-    /// A Pod of higher priority needs its place. With the name of that Pod's scheduler.
+    /// A Pod of higher priority needs this Pod's place. Holds the name of the preempting Pod's scheduler.
     Preemption(&'a str),
-    /// Its node does not exist any more.
+    /// The Pod's node no longer exists.
     NodeGone,
 }
 
 impl Disruption<'_> {
-    /// `reason` of the condition.
+    /// Returns the `reason` of the condition.
     #[must_use]
     pub const fn reason(self) -> &'static str {
         match self {

@@ -3,22 +3,24 @@
 use std::time::Duration;
 
 const SECOND: u64 = 1_000_000_000;
-/// Later digits of a fraction are less than a nanosecond in every unit.
+/// Digits of a fraction beyond this count are worth less than a nanosecond in every unit.
 const FRACTION_DIGITS_MAX: usize = 18;
 
-/// The nanoseconds of a duration: a sign, then numbers with a unit each, or `0`.
+/// Parses a duration into nanoseconds. It is an optional sign followed by numbers with a unit each, or `0`.
 #[must_use]
 pub fn parse(text: &str) -> Option<i64> {
     let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
     if rest == "0" {
         return Some(0);
     }
+
     let is_number = |c: char| c.is_ascii_digit() || c == '.';
     let mut total = 0_i128;
     loop {
         let (number, after) = rest.split_at(rest.find(|c| !is_number(c))?);
         let (unit, after) = after.split_at(after.find(is_number).unwrap_or(after.len()));
         total = total.checked_add(parse_amount(number, unit)?)?;
+
         rest = after;
         if rest.is_empty() {
             return i64::try_from(if text.starts_with('-') { -total } else { total }).ok();
@@ -26,7 +28,7 @@ pub fn parse(text: &str) -> Option<i64> {
     }
 }
 
-/// A timeout as flags and query parameters have it: a duration that is not negative, or a number of seconds.
+/// Parses the timeout of a flag or query parameter: a duration that is not negative, or a bare number of seconds.
 #[must_use]
 pub fn parse_timeout(text: &str) -> Option<Duration> {
     match text.parse() {
@@ -45,23 +47,26 @@ fn parse_amount(number: &str, unit: &str) -> Option<i128> {
         "h" => 3600 * SECOND,
         _ => return None,
     });
+
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if fraction.contains('.') || (whole.is_empty() && fraction.is_empty()) {
         return None;
     }
+
     let digits = |text: &str| if text.is_empty() { Some(0) } else { text.parse::<u64>().ok().map(i128::from) };
     let fraction = fraction.get(..FRACTION_DIGITS_MAX).unwrap_or(fraction);
     let divisor = 10_i128.pow(u32::try_from(fraction.len()).ok()?);
     Some(digits(whole)? * scale + digits(fraction)? * scale / divisor)
 }
 
-/// Nanoseconds as Go writes them.
+/// Formats nanoseconds as Go's `Duration.String` does.
 #[must_use]
 pub fn format(nanos: i64) -> String {
     let sign = if nanos < 0 { "-" } else { "" };
     let nanos = nanos.unsigned_abs();
     let minutes = nanos / (60 * SECOND);
     let seconds = decimal(nanos % (60 * SECOND), 9);
+
     match nanos {
         1..1_000 => format!("{sign}{nanos}ns"),
         1_000..1_000_000 => format!("{sign}{}µs", decimal(nanos, 3)),
@@ -72,12 +77,12 @@ pub fn format(nanos: i64) -> String {
     }
 }
 
-/// Nanoseconds as seconds, however many or few: `3723.004s`.
+/// Formats nanoseconds as seconds, without other units: `3723.004s`.
 pub fn format_seconds(nanos: i64) -> String {
     format!("{}{}s", if nanos < 0 { "-" } else { "" }, decimal(nanos.unsigned_abs(), 9))
 }
 
-/// `amount` with its last `places` digits after the point, without trailing zeros.
+/// Formats `amount` with its last `places` digits after the decimal point, without trailing zeros.
 fn decimal(amount: u64, places: usize) -> String {
     let digits = format!("{amount:0width$}", width = places + 1);
     let (whole, fraction) = digits.split_at(digits.len() - places);
@@ -107,6 +112,7 @@ mod tests {
         ] {
             assert_eq!(parse(text).map(format).as_deref(), Some(written), "{text}");
         }
+
         for text in ["", "-", "1", "s", ".s", "1d", "1s1", "1 s", "1.2.3s", "--1s", "1e3s", "9223372036854775808ns"] {
             assert_eq!(parse(text), None, "{text}");
         }
@@ -117,6 +123,7 @@ mod tests {
         for (text, ms) in [("10s", 10_000), ("1m30s", 90_000), ("250ms", 250), ("7", 7_000)] {
             assert_eq!(parse_timeout(text), Some(Duration::from_millis(ms)), "{text}");
         }
+
         for text in ["", "x", "s", "1x", "-5s", "-5", "1e400h"] {
             assert_eq!(parse_timeout(text), None, "{text}");
         }

@@ -1,5 +1,5 @@
-//! Events (kind Event) of the control plane's components. [`Recorder`] queues them: they are written with low priority, and
-//! dropped when there are too many.
+//! Kubernetes Events that the control plane's components report. [`Recorder`] queues them and limits their rate with a
+//! token bucket. They are written with low priority, and dropped when there are too many.
 
 use std::borrow::Cow;
 use std::collections::{HashMap, VecDeque};
@@ -12,16 +12,18 @@ use serde_json::{Value, json};
 use crate::timestamp::Timestamp;
 use crate::{field, stored};
 
-/// Events that may wait to be written. Later ones are dropped.
+/// Maximum number of Events that wait to be written. Further Events are dropped.
 pub const WAITING_MAX: usize = 1_000;
-/// Bytes of Events in one transaction. More important writes may have to wait for that long.
+/// Maximum bytes of Events in one transaction, which more important writes may have to wait for.
 pub const BATCH_BYTES_MAX: usize = 32 << 10;
-/// Bytes of Events that one recorder may write about a cluster at once, and per second after that: about 20 Events.
+/// The capacity of the token bucket: the bytes of Events that one recorder may write about a cluster in a burst.
 const BURST_BYTES: u64 = 256 << 10;
+/// The refill rate of the token bucket, about 20 Events per second.
 const BYTES_PER_SECOND: u64 = 16 << 10;
-/// The pause once that is used up. Without it, each Event would be a transaction of its own.
+/// The pause once the bucket is empty. Without a pause, each Event would be a transaction of its own.
 const PAUSE_MS: u64 = 1_000;
-/// Events remembered, so that a repetition increments the count of an Event instead of creating another.
+/// Maximum number of written Events that are remembered, so that a repetition increments the count of an Event instead
+/// of creating another.
 const REMEMBERED_MAX: usize = 2_000;
 /// Longer messages are truncated.
 const MESSAGE_BYTES_MAX: usize = 1_024;
@@ -83,19 +85,20 @@ pub const REASONS_OF_NODES: [&str; 47] = [
     "SysctlForbidden",
     "AppArmor",
     "SupplementalGroupsPolicyNotSupported",
-    // No kubelet has this one: the runtime of the node ignores a field of the Pod.
+    // Not a kubelet's reason: the node's runtime ignores a field of the Pod.
     "Unsupported",
-    // Nor these, about the directory of a claim.
+    // Not a kubelet's reasons either: they concern the directory of a PersistentVolumeClaim.
     "ClaimOverSize",
     "DiskAlmostFull",
 ];
 
-/// Reasons of the Events that a replica makes of the heartbeats of a Node.
+/// Reasons of the Events that a replica derives from the heartbeats of a Node.
 pub const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
 pub const DUPLICATE_NODE: &str = "DuplicateNode";
 
 impl PendingEvent {
-    /// The warning about a Node that a replica has sent to the leader. It has no namespace.
+    /// Converts a warning about a Node that a replica has sent to the leader. Its namespace is empty. Returns `None`
+    /// for an unknown reason.
     #[must_use]
     pub fn about_node(event: &PodEvent) -> Option<Self> {
         let PodEvent { message, name, namespace, reason, uid, .. } = event;
@@ -104,7 +107,7 @@ impl PendingEvent {
         Some(Self { regarding, kind: EventType::Warning, reason, message: message.clone() })
     }
 
-    /// The Event that a node reports about a Pod.
+    /// Converts an Event that a node reports about a Pod.
     ///
     /// # Errors
     /// The name of a field that is empty, or has a value that nodes do not report.
@@ -117,6 +120,7 @@ impl PendingEvent {
         if let Some((field, _)) = texts.into_iter().find(|(_, text)| text.is_empty()) {
             return Err(field);
         }
+
         Ok(Self {
             regarding: ObjectReference { field_path: field_path.clone(), ..ObjectReference::pod(namespace, name, uid) },
             kind: match r#type.as_str() {
@@ -154,20 +158,20 @@ pub struct ObjectReference {
     pub namespace: String,
     pub name: String,
     pub uid: String,
-    /// Empty unless it is about a part of the object.
+    /// Empty unless the Event is about a part of the object, such as a container.
     pub field_path: String,
 }
 
 impl ObjectReference {
     #[must_use]
     pub fn of(api_version: &'static str, kind: &'static str, value: &Value) -> Self {
-        let of = |field| field::text_or_empty(value, &["metadata", field]).to_owned();
+        let metadata = |field| field::text_or_empty(value, &["metadata", field]).to_owned();
         Self {
             api_version: api_version.into(),
             kind: kind.into(),
-            namespace: of("namespace"),
-            name: of("name"),
-            uid: of("uid"),
+            namespace: metadata("namespace"),
+            name: metadata("name"),
+            uid: metadata("uid"),
             field_path: String::new(),
         }
     }
@@ -186,7 +190,7 @@ impl ObjectReference {
 struct Recorded {
     key: Key,
     uid: String,
-    first: String,
+    first_timestamp: String,
     count: u64,
 }
 
@@ -194,16 +198,17 @@ struct Recorded {
 #[derive(Debug)]
 pub struct Recorder {
     cluster: String,
-    /// Each with the component that reports it.
+    /// The queued Events, each with the component that reports it.
     waiting: VecDeque<(&'static str, PendingEvent)>,
-    /// By uid with the part of the object, reason and message.
+    /// The written Events, keyed by the object's uid plus field path, the reason and the message.
     recorded: HashMap<(String, &'static str, String), Recorded>,
-    /// Bytes that may be written, as of `counted_ms`. Negative after an Event that was larger than the rest.
+    /// The token bucket: bytes that may be written, as of `counted_ms`. Negative after an Event that was larger than
+    /// the remainder.
     allowance: i64,
     counted_ms: Option<u64>,
     paused_until_ms: u64,
     dropped: u64,
-    /// The time in the name of the last Event.
+    /// The timestamp, in nanoseconds, in the name of the last Event.
     named_ns: u64,
 }
 
@@ -228,6 +233,7 @@ impl Recorder {
             self.dropped = self.dropped.saturating_add(1);
             return;
         }
+
         let end = event.message.floor_char_boundary(MESSAGE_BYTES_MAX);
         event.message.truncate(end);
         self.waiting.push_back((component, event));
@@ -239,14 +245,17 @@ impl Recorder {
         self.dropped
     }
 
-    /// When to call [`Recorder::batch`], if anything waits. All `now_ms` must be from one monotonic clock.
+    /// Returns when to call [`Recorder::batch`], or `None` if no Event waits. Every `now_ms` must come from the same
+    /// monotonic clock.
     pub fn due_ms(&mut self, now_ms: u64) -> Option<u64> {
         if self.waiting.is_empty() {
             return None;
         }
+
         self.refill(now_ms);
         let owed = u64::try_from(1_i64.saturating_sub(self.allowance)).unwrap_or(0);
-        Some(now_ms.saturating_add(owed.saturating_mul(1_000).div_ceil(BYTES_PER_SECOND)).max(self.paused_until_ms))
+        let wait_ms = owed.saturating_mul(1_000).div_ceil(BYTES_PER_SECOND);
+        Some(now_ms.saturating_add(wait_ms).max(self.paused_until_ms))
     }
 
     fn refill(&mut self, now_ms: u64) {
@@ -259,16 +268,19 @@ impl Recorder {
         }
     }
 
-    /// The next Events as one transaction, if any are due. `wall_ms` is the time in the Events; `draw` returns 128 random bits.
+    /// Returns the next Events as one transaction, if any are due. `wall_ms` is the time in the Events; `draw` returns
+    /// 128 random bits.
     pub fn batch(&mut self, now_ms: u64, wall_ms: u64, draw: &mut dyn FnMut() -> u128) -> Option<Txn> {
         if self.due_ms(now_ms)? > now_ms {
             return None;
         }
+
         let now = Timestamp(wall_ms).rfc3339();
         // As in Kubernetes, names end with the time in nanoseconds: kubectl shows Events of one second in their order.
         // The random part keeps the names of two recorders apart.
         let part_of_ms = u64::try_from(draw() % 1_000_000).unwrap_or(0);
         self.named_ns = self.named_ns.max(wall_ms.saturating_mul(1_000_000).saturating_add(part_of_ms));
+
         let mut ops = Vec::new();
         let mut bytes = 0_usize;
         while self.allowance > 0
@@ -280,12 +292,19 @@ impl Recorder {
             self.allowance = self.allowance.saturating_sub(i64::try_from(size).unwrap_or(i64::MAX));
             ops.push(op);
         }
+
         if self.allowance <= 0 {
             self.paused_until_ms = now_ms.saturating_add(PAUSE_MS);
         }
-        (!ops.is_empty()).then(|| Txn::new(Vec::new(), ops))
+
+        if ops.is_empty() {
+            return None;
+        }
+        Some(Txn::new(Vec::new(), ops))
     }
 
+    /// Returns the write of `event` and its size in bytes. A repetition overwrites the earlier Event with a higher
+    /// count.
     fn record(
         &mut self,
         component: &str,
@@ -297,11 +316,13 @@ impl Recorder {
             "" => "default",
             namespace => namespace,
         };
+
         if self.recorded.len() >= REMEMBERED_MAX {
             self.recorded.clear();
         }
-        let same = (event.regarding.uid.clone() + &event.regarding.field_path, event.reason, event.message.clone());
-        let recorded = match self.recorded.get_mut(&same) {
+
+        let identity = (event.regarding.uid.clone() + &event.regarding.field_path, event.reason, event.message.clone());
+        let recorded = match self.recorded.get_mut(&identity) {
             Some(recorded) => {
                 recorded.count = recorded.count.saturating_add(1);
                 recorded.clone()
@@ -310,11 +331,12 @@ impl Recorder {
                 self.named_ns = self.named_ns.saturating_add(1);
                 let name = format!("{}.{:016x}", event.regarding.name, self.named_ns);
                 let key = Key::new(&self.cluster, "", "events", namespace, &name).ok()?;
-                let recorded = Recorded { key, uid: uid(draw()), first: now.to_owned(), count: 1 };
-                self.recorded.insert(same, recorded.clone());
+                let recorded = Recorded { key, uid: uid(draw()), first_timestamp: now.to_owned(), count: 1 };
+                self.recorded.insert(identity, recorded.clone());
                 recorded
             }
         };
+
         let put =
             stored::put_built_in(&recorded.key, &object(event, namespace, &recorded, now, component), Bytes::new());
         let size = put.value.len();
@@ -322,29 +344,30 @@ impl Recorder {
     }
 }
 
-/// The Event as stored.
+/// Builds the Event object that is stored.
 fn object(event: &PendingEvent, namespace: &str, recorded: &Recorded, now: &str, component: &str) -> Value {
     let regarding = &event.regarding;
     let mut object = json!({
         "metadata": {
             "name": recorded.key.parts().name, "namespace": namespace, "uid": recorded.uid,
-            "creationTimestamp": recorded.first,
+            "creationTimestamp": recorded.first_timestamp,
         },
         "involvedObject": {
             "apiVersion": regarding.api_version, "kind": regarding.kind, "name": regarding.name,
             "namespace": regarding.namespace, "uid": regarding.uid,
         },
         "reason": event.reason, "message": event.message, "type": event.kind.name(), "count": recorded.count,
-        "firstTimestamp": recorded.first, "lastTimestamp": now, "eventTime": null,
+        "firstTimestamp": recorded.first_timestamp, "lastTimestamp": now, "eventTime": null,
         "source": { "component": component }, "reportingComponent": component, "reportingInstance": "",
     });
+
     if !regarding.field_path.is_empty() {
         field::set(&mut object, &["involvedObject", "fieldPath"], regarding.field_path.as_str());
     }
     object
 }
 
-/// A version 4 UUID as text.
+/// Formats random bits as a version 4 UUID.
 fn uid(bits: u128) -> String {
     let part = |shift: u32, mask: u128| (bits >> shift) & mask;
     format!(
@@ -385,19 +408,25 @@ mod tests {
             bits += 1;
             bits << 64 | bits
         };
+
         for message in ["no node", "no node", "too small"] {
             recorder.add("default-scheduler", pending("a", message));
         }
+
         assert_eq!(recorder.due_ms(5), Some(5));
         let events = values(&recorder.batch(5, NOW, &mut draw).expect("due"));
+
         assert_eq!(events.len(), 3);
         assert_eq!(events[0]["metadata"]["name"], events[1]["metadata"]["name"]);
-        assert_eq!((&events[0]["count"], &events[1]["count"], &events[2]["count"]), (&json!(1), &json!(2), &json!(1)));
+        assert_eq!(events[0]["count"], 1);
+        assert_eq!(events[1]["count"], 2);
+        assert_eq!(events[2]["count"], 1);
         assert_ne!(events[0]["metadata"]["name"], events[2]["metadata"]["name"]);
         assert_eq!(events[2]["metadata"]["namespace"], "default");
         assert_eq!(events[2]["lastTimestamp"], "2026-01-08T10:00:00Z");
         let uid = events[0]["metadata"]["uid"].as_str().expect("text");
-        assert_eq!((uid.len(), uid.split('-').count()), (36, 5), "{uid}");
+        assert_eq!(uid.len(), 36, "{uid}");
+        assert_eq!(uid.split('-').count(), 5, "{uid}");
         assert_eq!(recorder.due_ms(5), None);
     }
 
@@ -411,6 +440,7 @@ mod tests {
             bits /= 3;
             bits
         };
+
         for (batch, wall_ms) in [NOW, NOW, NOW + 1, NOW - 5_000].into_iter().enumerate() {
             for event in 0..3 {
                 recorder.add("job-controller", pending("a", &format!("{batch} {event}")));
@@ -418,7 +448,8 @@ mod tests {
             let events = values(&recorder.batch(5, wall_ms, &mut draw).expect("due"));
             names.extend(events.iter().map(|event| event["metadata"]["name"].to_string()));
         }
-        assert!(names.len() == 12, "{names:?}");
+
+        assert_eq!(names.len(), 12, "{names:?}");
         assert!(names.is_sorted_by(|earlier, later| earlier < later), "{names:?}");
     }
 
@@ -428,11 +459,12 @@ mod tests {
         let event =
             json!({"namespace": "d", "name": "p", "uid": "u", "type": "Warning", "reason": "BackOff", "message": "m"});
         let read = |event: &Value| serde_json::from_value::<PodEvent>(event.clone()).expect("all fields are texts");
+
         let pending = PendingEvent::of_node(&read(&event)).expect("valid");
-        assert_eq!(
-            (pending.regarding, pending.kind, pending.reason),
-            (ObjectReference::pod("d", "p", "u"), EventType::Warning, "BackOff")
-        );
+        assert_eq!(pending.regarding, ObjectReference::pod("d", "p", "u"));
+        assert_eq!(pending.kind, EventType::Warning);
+        assert_eq!(pending.reason, "BackOff");
+
         for (field, value) in [("uid", ""), ("name", ""), ("type", "Bad"), ("reason", "Scheduled"), ("message", "")] {
             let mut wrong = event.clone();
             wrong[field] = json!(value);
@@ -449,6 +481,7 @@ mod tests {
             recorder.add("default-scheduler", pending(&format!("p{at}"), &"é".repeat(2_000)));
         }
         assert_eq!(recorder.dropped(), 3);
+
         let mut written = 0;
         while let Some(txn) = recorder.batch(5, NOW, &mut draw) {
             let bytes: usize = values(&txn).iter().map(|value| value.to_string().len()).sum();
@@ -456,6 +489,7 @@ mod tests {
             written += bytes as u64;
         }
         assert!((BURST_BYTES - 1..BURST_BYTES + 4_096).contains(&written), "{written}");
+
         let due = recorder.due_ms(5).expect("much waits");
         assert_eq!(due, 5 + PAUSE_MS);
         assert!(recorder.batch(due - 1, NOW, &mut draw).is_none());

@@ -5,13 +5,13 @@
 
 use serde_json::{Map, Value};
 
-/// The value at `path`, unless it is absent or null.
+/// Returns the value at `path`, unless it is absent or null.
 #[must_use]
 pub fn get<'a>(document: &'a Value, path: &[&str]) -> Option<&'a Value> {
     path.iter().try_fold(document, |place, key| place.get(*key)).filter(|value| !value.is_null())
 }
 
-/// The same, and `Null` for what is absent.
+/// Returns the value at `path`, or `Null` if it is absent.
 #[must_use]
 pub fn at<'a>(document: &'a Value, path: &[&str]) -> &'a Value {
     get(document, path).unwrap_or(&Value::Null)
@@ -66,6 +66,7 @@ pub fn ensure_map<'a>(document: &'a mut Value, path: &[&str]) -> Option<&'a mut 
         }
         place = place.as_object_mut()?.entry(*key).or_insert(Value::Null);
     }
+
     if place.is_null() {
         *place = Value::Object(Map::new());
     }
@@ -149,7 +150,7 @@ pub fn keep(target: &mut Value, source: &Value, path: &[&str]) {
     set_or_remove(target, path, get(source, path).cloned());
 }
 
-/// About the length of a value as JSON, and never more.
+/// Estimates the length of a value as JSON. The estimate is never too high.
 #[must_use]
 pub fn size(value: &Value) -> usize {
     match value {
@@ -167,7 +168,7 @@ pub fn equal_except(one: &Value, other: &Value, ignored: &[&str]) -> bool {
     one.eq(other)
 }
 
-/// Whether `path` is set, in any item of the lists on the way.
+/// Whether `path` is set. If the path passes through a list, it is enough that one item has the rest of the path.
 #[must_use]
 pub fn is_set(place: &Value, path: &[impl AsRef<str>]) -> bool {
     match (place, path) {
@@ -194,10 +195,12 @@ mod tests {
         assert!(get(&document, &["spec", "gone"]).is_none());
         assert!(get(&document, &["spec", "text", "deeper"]).is_none());
         assert!(items(&document, &["spec", "replicas"]).is_empty());
+
         set(&mut document, &["status", "a", "b"], 1);
         set(&mut document, &["spec", "text", "deeper"], 1);
         push(&mut document, &["spec", "text"], 1);
         assert_eq!(document, json!({"spec": {"replicas": 3, "gone": null, "text": "x"}, "status": {"a": {"b": 1}}}));
+
         keep(&mut document, &json!({"spec": {"gone": 1}}), &["spec", "gone"]);
         keep(&mut document, &json!({}), &["status"]);
         assert_eq!(document, json!({"spec": {"replicas": 3, "gone": 1, "text": "x"}}));
@@ -208,11 +211,14 @@ mod tests {
     fn lists_come_and_go_with_their_items() {
         let mut document = json!({"metadata": {"finalizers": null}});
         let path = ["metadata", "finalizers"];
+
         push(&mut document, &path, "a");
         push(&mut document, &path, "b");
         assert_eq!(items(&document, &path), [json!("a"), json!("b")]);
+
         retain(&mut document, &path, |item| item == "b");
         assert_eq!(document, json!({"metadata": {"finalizers": ["b"]}}));
+
         retain(&mut document, &path, |_| false);
         assert_eq!(document, json!({"metadata": {}}));
     }

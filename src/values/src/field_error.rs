@@ -6,34 +6,35 @@ use serde_json::Value;
 
 use crate::shorten::shortened;
 
-/// The paths of all fields below a key repeat it. No valid label is longer.
+/// The length at which a key is truncated in a path, since the paths of all fields below the key repeat it. No valid
+/// label key is longer.
 const KEY_BYTES_MAX: usize = 400;
 
 /// What is wrong with a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum FieldErrorReason {
-    /// It must be given.
+    /// The field is missing.
     Required,
-    /// Its value breaks a rule.
+    /// The value breaks a rule.
     Invalid,
     /// The value does not have the type that the schema of a custom resource declares.
     TypeInvalid,
-    /// Its value is not one of the allowed words.
+    /// The value is not one of the allowed values.
     NotSupported,
-    /// Its value was used before.
+    /// The value repeats one that must be unique.
     Duplicate,
-    /// It must not be given here.
+    /// The field must not be set here.
     Forbidden,
-    /// Its text has too many bytes.
+    /// The text has too many bytes.
     TooLong,
-    /// Its list has too many items.
+    /// The list has too many items.
     TooMany,
-    /// It refers to something that is not there.
+    /// The value refers to something that does not exist.
     NotFound,
 }
 
 impl FieldErrorReason {
-    /// The word of `details.causes[].reason`.
+    /// Returns the text for `details.causes[].reason` in a `Status`.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -49,7 +50,7 @@ impl FieldErrorReason {
         }
     }
 
-    /// Whether this error prevents the evaluation of validation rules, which rely on values that match the schema.
+    /// Whether this error prevents the evaluation of CEL validation rules, which rely on values that match the schema.
     #[must_use]
     pub const fn prevents_rules(self) -> bool {
         matches!(self, Self::Required | Self::TypeInvalid | Self::NotSupported | Self::TooLong | Self::TooMany)
@@ -79,13 +80,18 @@ pub struct FieldError {
 }
 
 impl FieldError {
-    /// `value` is the value as the message shows it.
+    /// Builds an error. `value` is the field's value, already formatted for the message.
     pub fn new(reason: FieldErrorReason, field: &Path, value: Option<&str>, detail: &str) -> Self {
         let mut body = reason.text().to_owned();
-        for part in value.into_iter().chain(Some(detail).filter(|detail| !detail.is_empty())) {
+        if let Some(value) = value {
             body.push_str(": ");
-            body.push_str(part);
+            body.push_str(value);
         }
+        if !detail.is_empty() {
+            body.push_str(": ");
+            body.push_str(detail);
+        }
+
         Self { reason, field: field.to_string(), body }
     }
 
@@ -118,7 +124,7 @@ impl FieldError {
         Self::new(FieldErrorReason::Forbidden, field, None, detail)
     }
 
-    /// The text, or all of it together, has more than `bytes_max` bytes.
+    /// The field's text, or all its texts together, exceed `bytes_max` bytes.
     #[must_use]
     pub fn too_long(field: &Path, bytes_max: usize) -> Self {
         Self::new(FieldErrorReason::TooLong, field, None, &format!("may not be more than {}", count(bytes_max, "byte")))
@@ -137,8 +143,9 @@ impl FieldError {
     }
 }
 
-pub fn count(number: usize, one: &str) -> String {
-    format!("{number} {one}{}", if number == 1 { "" } else { "s" })
+/// Formats a number with its noun: `1 byte`, `2 bytes`.
+pub fn count(number: usize, singular: &str) -> String {
+    format!("{number} {singular}{}", if number == 1 { "" } else { "s" })
 }
 
 impl fmt::Display for FieldError {
@@ -205,9 +212,11 @@ mod tests {
             (FieldError::too_long(&path, 1), "spec.containers[0].name: Too long: may not be more than 1 byte"),
             (FieldError::too_many(&path, 9, 2), "spec.containers[0].name: Too many: 9: must have at most 2 items"),
         ];
+
         for (error, text) in table {
             assert_eq!(error.to_string(), text);
         }
+
         assert_eq!(Path::new("data").key("a.b").to_string(), "data[a.b]");
     }
 

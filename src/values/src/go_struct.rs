@@ -1,8 +1,15 @@
-//! How errors of Kubernetes show a struct, and the difference between two: as JSON with the field names of Go.
+//! Formats a struct, or the diff of two, as Kubernetes' error messages do: as JSON with the field names of the Go type.
 //!
-//! A *shape* lists the fields of a struct in their order. `Name` is a text, `Name?` is `null` if it is absent, and `Name=0`
-//! has that value then. `name` is left out then. `Name:json` has another name in the API. `{ … }` after a field is the shape
-//! of its value or its items. The words are separated by spaces.
+//! A *shape* describes the Go type. It lists the fields in their order, separated by spaces:
+//!
+//! | word | meaning |
+//! | --- | --- |
+//! | `Name` | shown as `""` if absent |
+//! | `Name?` | shown as `null` if absent |
+//! | `Name=0` | shown as the given JSON value if absent |
+//! | `name` | omitted if absent |
+//! | `Name:json` | the field is called `json` in the API |
+//! | `{ … }` | the shape of the preceding field's value, or of its items |
 
 use std::fmt::Write;
 use std::ops::Range;
@@ -12,15 +19,17 @@ use serde_json::Value;
 
 use crate::field_error::{FieldError, FieldErrorReason, Path};
 
-/// Longer texts are not compared.
+/// Values with more lines than this get no diff.
 const LINES_MAX: usize = 5000;
 /// If more lines lie between the first and the last change, all of them count as changed.
 const ALIGNED_MAX: usize = 200;
+/// The number of unchanged lines shown around a change.
 const CONTEXT: usize = 3;
 
 struct Field<'a> {
     name: &'a str,
     api_name: &'a str,
+    /// The value shown if the field is absent. `None` omits the field.
     absent: Option<Value>,
     fields: Vec<Self>,
 }
@@ -32,6 +41,7 @@ fn parse<'a>(words: &mut dyn Iterator<Item = &'a str>) -> Vec<Field<'a>> {
             last.fields = parse(words);
             continue;
         }
+
         let (names, absent) = match (word.split_once('='), word.strip_suffix('?')) {
             (Some((names, zero)), _) => (names, serde_json::from_str(zero).ok()),
             (None, Some(names)) => (names, Some(Value::Null)),
@@ -40,9 +50,11 @@ fn parse<'a>(words: &mut dyn Iterator<Item = &'a str>) -> Vec<Field<'a>> {
         let (name, api_name) = names.split_once(':').unwrap_or((names, names));
         fields.push(Field { name, api_name, absent, fields: Vec::new() });
     }
+
     fields
 }
 
+/// A value that serializes with the names and the order of a shape's fields.
 struct Shaped<'a>(&'a Value, &'a [Field<'a>]);
 
 impl Serialize for Shaped<'_> {
@@ -64,7 +76,7 @@ impl Serialize for Shaped<'_> {
     }
 }
 
-/// `value` as JSON of this shape.
+/// Formats `value` as JSON of this shape.
 pub fn show(value: &Value, shape: &str) -> Option<String> {
     serde_json::to_string(&Shaped(value, &parse(&mut shape.split_whitespace()))).ok()
 }
@@ -79,19 +91,22 @@ pub fn duplicate(at: &Path, value: &Value, shape: &str, detail: &str) -> FieldEr
     FieldError::new(FieldErrorReason::Duplicate, at, show(value, shape).as_deref(), detail)
 }
 
-/// A unified diff, with a line break before it.
+/// Returns a unified diff that begins with a line break, or an empty string if there is no diff to show.
 pub fn diff(old: &Value, new: &Value, shape: &str) -> String {
     let fields = parse(&mut shape.split_whitespace());
     let [old, new] = [old, new].map(|value| {
         let text = serde_json::to_string_pretty(&Shaped(value, &fields)).unwrap_or_default();
-        // Each level has one space, not two.
+        // Kubernetes indents each level by one space, serde by two.
         let halve = |line: &str| line.split_at((line.len() - line.trim_start().len()) / 2).1.to_owned();
         text.lines().take(LINES_MAX + 1).map(halve).collect::<Vec<_>>()
     });
+
     let mut lines = Vec::new();
     if old.len().max(new.len()) <= LINES_MAX {
         align_between_ends(&old, &new, &mut lines);
     }
+
+    // Each changed line with its context is a hunk, and hunks that touch are merged.
     let mut hunks: Vec<Range<usize>> = Vec::new();
     for (at, _) in lines.iter().enumerate().filter(|(_, (mark, _))| *mark != ' ') {
         let hunk = at.saturating_sub(CONTEXT)..lines.len().min(at + 1 + CONTEXT);
@@ -100,6 +115,7 @@ pub fn diff(old: &Value, new: &Value, shape: &str) -> String {
             _ => hunks.push(hunk),
         }
     }
+
     let mut text = if hunks.is_empty() { String::new() } else { "\n".to_owned() };
     for hunk in hunks {
         let range = |other: char| {
@@ -111,16 +127,19 @@ pub fn diff(old: &Value, new: &Value, shape: &str) -> String {
             let _ = writeln!(text, "{mark}{line}");
         }
     }
+
     text
 }
 
-/// Keeps the lines that are the same at both ends, those of the longer end first.
+/// Marks the common prefix and suffix as kept, and aligns the lines between them. If prefix and suffix overlap, the
+/// longer one wins.
 fn align_between_ends<'a>(old: &'a [String], new: &'a [String], lines: &mut Vec<(char, &'a str)>) {
     let first = old.iter().zip(new).take_while(|(one, other)| one == other).count();
     let last = old.iter().rev().zip(new.iter().rev()).take_while(|(one, other)| one == other).count();
     let both = old.len().min(new.len());
     let (first, last) = if first >= last { (first, last.min(both - first)) } else { (first.min(both - last), last) };
     let [changed, new_changed] = [old, new].map(|text| text.get(first..text.len() - last).unwrap_or_default());
+
     lines.extend(old.iter().take(first).map(|line| (' ', line.as_str())));
     if changed.len().max(new_changed.len()) <= ALIGNED_MAX {
         align(changed, new_changed, lines);
@@ -131,7 +150,8 @@ fn align_between_ends<'a>(old: &'a [String], new: &'a [String], lines: &mut Vec<
     lines.extend(old.iter().skip(old.len() - last).map(|line| (' ', line.as_str())));
 }
 
-/// Marks each line as kept, removed or added. The longest common run is kept, then the same on both sides of it.
+/// Marks each line as kept, removed or added (Ratcliff-Obershelp): keeps the longest common run, and recurses on both
+/// sides of it.
 fn align<'a>(old: &'a [String], new: &'a [String], lines: &mut Vec<(char, &'a str)>) {
     let mut best = (0, 0, 0);
     for start in 0..old.len() {
@@ -143,14 +163,18 @@ fn align<'a>(old: &'a [String], new: &'a [String], lines: &mut Vec<(char, &'a st
             }
         }
     }
+
     let (start, new_start, length) = best;
     if length == 0 {
         lines.extend(old.iter().map(|line| ('-', line.as_str())));
-        return lines.extend(new.iter().map(|line| ('+', line.as_str())));
+        lines.extend(new.iter().map(|line| ('+', line.as_str())));
+        return;
     }
+
     let (before, rest) = old.split_at(start);
     let (new_before, new_rest) = new.split_at(new_start);
     let (kept, after) = rest.split_at(length);
+
     align(before, new_before, lines);
     lines.extend(kept.iter().map(|line| (' ', line.as_str())));
     align(after, new_rest.split_at(length).1, lines);
@@ -169,6 +193,7 @@ mod tests {
         let new = json!({"place": {"name": "b"}});
         let expected = "\n@@ -2,7 +2,7 @@\n  \"First\": null,\n  \"Size\": 0,\n  \"Path\": {\n-  \"Name\": \"a\"\n+  \
                         \"Name\": \"b\"\n  },\n  \"On\": false,\n  \"Last\": \"\"\n";
+
         assert_eq!(diff(&old, &new, shape), expected);
         assert_eq!(diff(&old, &old, shape), "");
     }

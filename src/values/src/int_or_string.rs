@@ -25,7 +25,7 @@ pub fn percentage(text: &str) -> Result<i64, NotAPercentage> {
     digits.parse().map_err(|_| NotAPercentage)
 }
 
-/// The count that `value` stands for, percentages being of `total`.
+/// Returns the count that `value` stands for. A percentage refers to `total`.
 ///
 /// # Errors
 /// Text that is not a percentage, or a value that is neither an integer nor text.
@@ -47,9 +47,9 @@ pub fn resolve(value: &Value, total: i64, rounding: Rounding) -> Result<i64, Not
 /// How far a rolling update may depart from the desired number of Pods.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RollingBounds {
-    /// Pods above the desired number.
+    /// How many Pods may exist above the desired number.
     pub max_surge: i64,
-    /// Pods below it.
+    /// How many of the desired Pods may be unavailable.
     pub max_unavailable: i64,
 }
 
@@ -63,10 +63,12 @@ impl RollingBounds {
         };
         let max_surge = count(max_surge, Rounding::Up);
         let mut max_unavailable = count(max_unavailable, Rounding::Down);
+
         // Validation refuses two zeros, but two percentages can both round to 0, and then the update could not proceed.
         if max_surge == 0 && max_unavailable == 0 {
             max_unavailable = 1;
         }
+
         Self { max_surge, max_unavailable: max_unavailable.min(desired.max(0)) }
     }
 }

@@ -1,6 +1,6 @@
 //! [`JsonPath`]: kubectl's dialect of JSONPath, for printer columns and `-o jsonpath=`.
 //!
-//! Fields (`.spec.hosts`, `['a.b']`, `.a\.b`), indexes, slices, `*`, `..`, unions and filters
+//! The dialect has fields (`.spec.hosts`, `['a.b']`, `.a\.b`), indexes, slices, `*`, `..`, unions and filters
 //! (`.status.conditions[?(@.type=="Ready")].status`).
 
 use std::cmp::Ordering;
@@ -58,24 +58,24 @@ enum Comparison {
 
 #[derive(Clone, Debug, PartialEq)]
 enum Operand {
-    /// Relative to the item.
+    /// A path relative to the item that the filter tests.
     Path(Vec<Step>),
     Literal(Value),
 }
 
 impl JsonPath {
-    /// All values at this path.
+    /// Returns all values at this path.
     #[must_use]
     pub fn find<'a>(&'a self, document: &'a Value) -> Vec<&'a Value> {
         walk(&self.steps, document)
     }
 
-    /// The field names with which the path begins. It reads nothing outside the value that they lead to.
+    /// Returns the field names with which the path begins. The path reads nothing outside the value that they lead to.
     pub fn leading_fields(&self) -> impl Iterator<Item = &str> {
         self.steps.iter().map_while(|step| if let Step::Field(name) = step { Some(name.as_str()) } else { None })
     }
 
-    /// The first value at this path.
+    /// Returns the first value at this path.
     #[must_use]
     pub fn first<'a>(&'a self, document: &'a Value) -> Option<&'a Value> {
         // Fast path: most paths have only field names.
@@ -174,6 +174,7 @@ impl Filter {
         let Some(left) = self.left.value(item) else { return false };
         let Some((comparison, right)) = &self.right else { return true };
         let Some(right) = right.value(item) else { return false };
+
         let order = match (left, right) {
             (Value::String(left), Value::String(right)) => Some(left.cmp(right)),
             (Value::Number(left), Value::Number(right)) => match (left.as_i64(), right.as_i64()) {
@@ -183,6 +184,7 @@ impl Filter {
             (Value::Bool(left), Value::Bool(right)) => Some(left.cmp(right)),
             _ => None,
         };
+
         order.is_some_and(|order| match comparison {
             Comparison::Equal => order == Ordering::Equal,
             Comparison::NotEqual => order != Ordering::Equal,
@@ -207,12 +209,13 @@ impl FromStr for JsonPath {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let steps = steps(text, 0).map_err(|problem| format!("invalid JSONPath '{text}': {problem}"))?;
+        let steps = parse_steps(text, 0).map_err(|problem| format!("invalid JSONPath '{text}': {problem}"))?;
         Ok(Self { text: text.to_owned(), steps })
     }
 }
 
-fn steps(text: &str, filters: usize) -> Result<Vec<Step>, String> {
+/// Parses a path. `filter_depth` is the number of filters that enclose it.
+fn parse_steps(text: &str, filter_depth: usize) -> Result<Vec<Step>, String> {
     let mut steps = Vec::new();
     let mut rest = text.strip_prefix(['$', '@']).unwrap_or(text);
     while !rest.is_empty() {
@@ -220,7 +223,7 @@ fn steps(text: &str, filters: usize) -> Result<Vec<Step>, String> {
             steps.push(Step::Descend);
             // `..name` and `..[0]` have no further dot.
             if !after.starts_with('[') {
-                rest = field(after, &mut steps)?;
+                rest = parse_field(after, &mut steps)?;
                 continue;
             }
             rest = after;
@@ -228,24 +231,26 @@ fn steps(text: &str, filters: usize) -> Result<Vec<Step>, String> {
             if after.is_empty() && steps.is_empty() {
                 return Ok(steps);
             }
-            rest = field(after, &mut steps)?;
+            rest = parse_field(after, &mut steps)?;
         } else if let Some(after) = rest.strip_prefix('[') {
-            let (inner, after) = bracket(after).ok_or("a '[' is not closed")?;
-            steps.push(selection(inner, filters)?);
+            let (inner, after) = split_at_closing_bracket(after).ok_or("a '[' is not closed")?;
+            steps.push(parse_selection(inner, filter_depth)?);
             rest = after;
         } else {
             return Err(format!("expected '.' or '[' at '{rest}'"));
         }
     }
+
     Ok(steps)
 }
 
-/// Parses a name. A backslash escapes the next character.
-fn field<'a>(text: &'a str, steps: &mut Vec<Step>) -> Result<&'a str, String> {
+/// Parses a field name or `*` into `steps`, and returns the remaining text. A backslash escapes the next character.
+fn parse_field<'a>(text: &'a str, steps: &mut Vec<Step>) -> Result<&'a str, String> {
     if let Some(rest) = text.strip_prefix('*') {
         steps.push(Step::Each);
         return Ok(rest);
     }
+
     let mut name = String::new();
     let mut letters = text.char_indices();
     let mut end = text.len();
@@ -262,12 +267,13 @@ fn field<'a>(text: &'a str, steps: &mut Vec<Step>) -> Result<&'a str, String> {
     if name.is_empty() {
         return Err("a field has no name".to_owned());
     }
+
     steps.push(Step::Field(name));
     Ok(text.get(end..).unwrap_or_default())
 }
 
 /// Splits at the closing bracket. Ignores brackets in quotes and nested ones.
-fn bracket(text: &str) -> Option<(&str, &str)> {
+fn split_at_closing_bracket(text: &str) -> Option<(&str, &str)> {
     let mut depth = 0_usize;
     let mut quote = None;
     let mut escaped = false;
@@ -284,28 +290,34 @@ fn bracket(text: &str) -> Option<(&str, &str)> {
             _ => {}
         }
     }
+
     None
 }
 
 /// Parses the text between brackets.
-fn selection(text: &str, filters: usize) -> Result<Step, String> {
+fn parse_selection(text: &str, filter_depth: usize) -> Result<Step, String> {
     let text = text.trim();
     if let Some(filter) = text.strip_prefix("?(").and_then(|text| text.strip_suffix(')')) {
-        if filters >= FILTERS_MAX {
+        if filter_depth >= FILTERS_MAX {
             return Err(format!("filters nest deeper than {FILTERS_MAX} levels"));
         }
-        return Ok(Step::Filter(Box::new(self::filter(filter, filters + 1)?)));
+        return Ok(Step::Filter(Box::new(parse_filter(filter, filter_depth + 1)?)));
     }
+
     let parts = split_unquoted(text, ',');
     if parts.len() > 1 {
-        return Ok(Step::Union(parts.into_iter().map(|part| selection(part, filters)).collect::<Result<_, _>>()?));
+        return Ok(Step::Union(
+            parts.into_iter().map(|part| parse_selection(part, filter_depth)).collect::<Result<_, _>>()?,
+        ));
     }
+
     if text == "*" {
         return Ok(Step::Each);
     }
     if let Some(Value::String(name)) = quoted(text) {
         return Ok(Step::Field(name));
     }
+
     let number = |text: &str| -> Result<Option<i64>, String> {
         let text = text.trim();
         let wrong = || format!("'{text}' is neither an index nor a quoted name");
@@ -324,7 +336,7 @@ fn selection(text: &str, filters: usize) -> Result<Step, String> {
     }
 }
 
-fn filter(text: &str, filters: usize) -> Result<Filter, String> {
+fn parse_filter(text: &str, filter_depth: usize) -> Result<Filter, String> {
     const COMPARISONS: [(&str, Comparison); 6] = [
         ("==", Comparison::Equal),
         ("!=", Comparison::NotEqual),
@@ -333,28 +345,32 @@ fn filter(text: &str, filters: usize) -> Result<Filter, String> {
         ("<", Comparison::Less),
         (">", Comparison::Greater),
     ];
+
     let Some(at) = unquoted(text, |letter| matches!(letter, '=' | '!' | '<' | '>')).next() else {
-        return Ok(Filter { left: operand(text, filters)?, right: None });
+        return Ok(Filter { left: parse_operand(text, filter_depth)?, right: None });
     };
+
     let (left, rest) = text.split_at_checked(at).unwrap_or((text, ""));
     let found = COMPARISONS.iter().find_map(|(sign, comparison)| Some((rest.strip_prefix(sign)?, *comparison)));
     let (right, comparison) = found.ok_or_else(|| format!("'{text}' has no valid comparison"))?;
-    Ok(Filter { left: operand(left, filters)?, right: Some((comparison, operand(right, filters)?)) })
+    Ok(Filter { left: parse_operand(left, filter_depth)?, right: Some((comparison, parse_operand(right, filter_depth)?)) })
 }
 
-fn operand(text: &str, filters: usize) -> Result<Operand, String> {
+fn parse_operand(text: &str, filter_depth: usize) -> Result<Operand, String> {
     let text = text.trim();
     if text.starts_with(['@', '.', '$']) {
-        return Ok(Operand::Path(steps(text, filters)?));
+        return Ok(Operand::Path(parse_steps(text, filter_depth)?));
     }
+
     let literal = quoted(text).or_else(|| serde_json::from_str(text).ok().filter(|value: &Value| !value.is_object()));
     literal.map(Operand::Literal).ok_or_else(|| format!("'{text}' is neither a path nor a value"))
 }
 
-/// The text in single or double quotes.
+/// Returns the unescaped content of `text` if it is in single or double quotes.
 fn quoted(text: &str) -> Option<Value> {
     let quote = text.chars().next().filter(|quote| matches!(quote, '\'' | '"'))?;
     let inner = text.strip_prefix(quote)?.strip_suffix(quote)?;
+
     let mut plain = String::new();
     let mut letters = inner.chars();
     while let Some(letter) = letters.next() {
@@ -363,7 +379,7 @@ fn quoted(text: &str) -> Option<Value> {
     Some(Value::String(plain))
 }
 
-/// The positions of characters outside of quotes.
+/// Returns the positions of the wanted characters that are outside of quotes.
 fn unquoted(text: &str, is_wanted: impl Fn(char) -> bool) -> impl Iterator<Item = usize> {
     let mut quote = None;
     text.char_indices().filter_map(move |(at, letter)| {
@@ -384,6 +400,7 @@ fn split_unquoted(text: &str, separator: char) -> Vec<&str> {
         parts.extend(text.get(start..at));
         start = at + separator.len_utf8();
     }
+
     parts.extend(text.get(start..));
     parts
 }
@@ -428,11 +445,13 @@ mod tests {
             (r#".status.conditions[?(@.type!="Ready")].type"#, json!(["Synced"])),
             (".status.conditions[?(@.gone)].type", json!([])),
         ];
+
         for (text, expected) in table {
             let path: JsonPath = text.parse().unwrap_or_else(|error| panic!("{error}"));
             assert_eq!(json!(path.find(&document)), expected, "{text}");
             assert_eq!(path.first(&document), expected.get(0), "{text}");
         }
+
         assert_eq!(".".parse::<JsonPath>().expect("the whole").find(&document), [&document]);
     }
 

@@ -11,7 +11,8 @@ struct Header {
     kid: Option<String>,
     /// Extensions that the verifier has to support.
     crit: Option<Value>,
-    /// Without it, serde would take a list for a header, and skip other fields even if they are not valid JSON.
+    /// Without this field, serde would accept a list as a header, and skip unknown fields even if they are not valid
+    /// JSON.
     #[serde(flatten)]
     _others: Map<String, Value>,
 }
@@ -27,7 +28,8 @@ pub struct Jwt<'a> {
 }
 
 impl<'a> Jwt<'a> {
-    /// `None` if `text` is not a token, or if its header has critical extensions. The caller limits its length.
+    /// Returns `None` if `text` is not a token, or if its header has critical extensions. The caller limits the length
+    /// of `text`.
     #[must_use]
     pub fn parse(text: &'a str) -> Option<Self> {
         let (signed, signature) = text.rsplit_once('.')?;
@@ -36,12 +38,14 @@ impl<'a> Jwt<'a> {
         if header.crit.is_some() || claims.contains('.') {
             return None;
         }
+
         let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
         Some(Self { algorithm: header.alg, key_id: header.kid, signed, signature })
     }
 }
 
-/// The claims in [`Jwt::signed`], which anybody can have written. `None` if they are not a JSON object.
+/// Decodes the claims in [`Jwt::signed`], which are untrusted until the signature is verified. Returns `None` if they
+/// are not a JSON object.
 #[must_use]
 pub fn parse_claims(signed: &str) -> Option<Map<String, Value>> {
     let (_, claims) = signed.split_once('.')?;

@@ -21,9 +21,9 @@ pub enum Test {
     NotIn(Vec<String>),
     Exists,
     DoesNotExist,
-    /// Present, an integer, and greater.
+    /// Present, an integer, and greater than this bound.
     GreaterThan(i64),
-    /// Present, an integer, and less.
+    /// Present, an integer, and less than this bound.
     LessThan(i64),
 }
 
@@ -33,10 +33,11 @@ pub struct Requirement {
     pub test: Test,
 }
 
-/// All requirements must hold. Without any, every object matches.
+/// A set of requirements that must all hold. A selector without requirements matches every object.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct LabelSelector {
     requirements: Vec<Requirement>,
+    /// Whether the selector matches no object, whatever its requirements are.
     nothing: bool,
 }
 
@@ -58,7 +59,7 @@ impl LabelSelector {
         self.requirements.is_empty() && !self.nothing
     }
 
-    /// Ordered by key.
+    /// Returns the requirements, ordered by key.
     #[must_use]
     pub fn requirements(&self) -> &[Requirement] {
         &self.requirements
@@ -84,11 +85,13 @@ impl LabelSelector {
     /// Unknown operators, wrong numbers of values, and keys and values that are not valid in labels.
     pub fn from_object(selector: Option<&Value>) -> Result<Self, LabelSelectorError> {
         let Some(selector) = selector.filter(|selector| !selector.is_null()) else { return Ok(Self::nothing()) };
+
         let mut requirements = Vec::new();
         for (key, value) in field::map(selector, &["matchLabels"]).into_iter().flatten() {
             let value = value.as_str().unwrap_or_default().to_owned();
             requirements.push(requirement(key, Test::In(vec![value])).map_err(LabelSelectorError)?);
         }
+
         for expression in field::items(selector, &["matchExpressions"]) {
             let values = || texts(field::items(expression, &["values"]));
             let operator = field::text_or_empty(expression, &["operator"]);
@@ -105,13 +108,16 @@ impl LabelSelector {
                 "DoesNotExist" => Test::DoesNotExist,
                 _ => return Err(LabelSelectorError(format!("\"{operator}\" is not a valid label selector operator"))),
             };
+
             let key = field::text_or_empty(expression, &["key"]);
             requirements.push(requirement(key, test).map_err(LabelSelectorError)?);
         }
+
         Ok(Self::sorted(requirements))
     }
 
-    /// The selector of a map of labels, as Services and ReplicationControllers have. Absent or empty matches nothing.
+    /// Builds a selector from a map of labels, as Services and ReplicationControllers have. An absent or empty map
+    /// matches nothing.
     #[must_use]
     pub fn from_map(labels: Option<&Map<String, Value>>) -> Self {
         let requirements: Vec<Requirement> = labels
@@ -125,7 +131,7 @@ impl LabelSelector {
         if requirements.is_empty() { Self::nothing() } else { Self::sorted(requirements) }
     }
 
-    /// The selector with further requirements. One that matches nothing still does.
+    /// Adds further requirements. A selector that matches nothing keeps matching nothing.
     #[must_use]
     pub fn and(mut self, further: impl IntoIterator<Item = Requirement>) -> Self {
         self.requirements.extend(further);
@@ -142,7 +148,7 @@ impl LabelSelector {
         self.matches_with(|key| labels.get(key).map(String::as_str))
     }
 
-    /// A label and its value that every matching object has, for a lookup in an index.
+    /// Returns a label and its value that every matching object has, for a lookup in an index.
     #[must_use]
     pub fn pinned(&self) -> Option<(&str, &str)> {
         self.requirements.iter().find_map(|requirement| match &requirement.test {
@@ -207,14 +213,15 @@ fn texts(values: &[Value]) -> Vec<String> {
     values.iter().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-fn checked_key(key: &str) -> Result<(), String> {
+fn check_key(key: &str) -> Result<(), String> {
     let errors = names::qualified_name(key);
     if errors.is_empty() { Ok(()) } else { Err(format!("key: Invalid value: \"{key}\": {}", errors.join("; "))) }
 }
 
-/// A requirement with a valid key and valid values, which are sorted and unique.
+/// Validates the key and the values, and returns a requirement whose values are sorted and unique.
 fn requirement(key: &str, mut test: Test) -> Result<Requirement, String> {
-    checked_key(key)?;
+    check_key(key)?;
+
     if let Test::In(values) | Test::NotIn(values) = &mut test {
         values.sort();
         values.dedup();
@@ -228,6 +235,7 @@ fn requirement(key: &str, mut test: Test) -> Result<Requirement, String> {
             }
         }
     }
+
     Ok(Requirement { key: key.to_owned(), test })
 }
 
@@ -267,6 +275,7 @@ fn lex(text: &str) -> Result<Vec<Token<'_>>, String> {
         tokens.push(token);
         rest = tail.trim_start_matches(is_space);
     }
+
     Ok(tokens)
 }
 
@@ -295,8 +304,10 @@ impl<'a> Parser<'_, 'a> {
                     return Err(format!("found '{other}', expected: !, identifier, or 'end of string'"));
                 }
             }
+
             let one = self.requirement().map_err(|why| format!("unable to parse requirement: {why}"))?;
             requirements.push(one);
+
             match self.next() {
                 Token::End => return Ok(requirements),
                 Token::Symbol(",") => {
@@ -315,17 +326,20 @@ impl<'a> Parser<'_, 'a> {
         if negated {
             self.next();
         }
+
         let key = match self.next() {
             Token::Word(key) => key,
             other => return Err(format!("found '{}', expected: identifier", other.literal())),
         };
-        checked_key(key)?;
+        check_key(key)?;
+
         if negated {
             return requirement(key, Test::DoesNotExist);
         }
         if matches!(self.peek(), Token::End | Token::Symbol(",")) {
             return requirement(key, Test::Exists);
         }
+
         let operator = self.next();
         let test = match operator {
             Token::Word("in") => Test::In(self.values()?),
@@ -359,12 +373,13 @@ impl<'a> Parser<'_, 'a> {
         })
     }
 
-    /// `(a,b)`. Nothing before or after a comma is the empty value, `()` has no values.
+    /// Parses a list of values such as `(a,b)`. An omitted value, as in `(,b)` or `()`, is the empty string.
     fn values(&mut self) -> Result<Vec<String>, String> {
         match self.next() {
             Token::Symbol("(") => {}
             other => return Err(format!("found '{}' expected: '('", other.literal())),
         }
+
         let mut values = Vec::new();
         loop {
             match self.peek() {
@@ -375,6 +390,7 @@ impl<'a> Parser<'_, 'a> {
                 Token::Symbol("," | ")") => values.push(String::new()),
                 other => return Err(format!("found '{}', expected: ',', ')' or identifier", other.literal())),
             }
+
             match self.next() {
                 Token::Symbol(",") => {}
                 Token::Symbol(")") => return Ok(values),
@@ -418,6 +434,7 @@ mod tests {
             for labels in no {
                 assert!(!selector.matches(labels.as_object()), "{text} must not match {labels}");
             }
+
             assert_eq!(LabelSelector::parse(&selector.to_string()), Ok(selector), "{text} survives its text form");
         }
     }
@@ -440,10 +457,12 @@ mod tests {
                  must be an integer",
             ),
         ];
+
         for (text, message) in table {
             let error = LabelSelector::parse(text).expect_err(text);
             assert_eq!(error.to_string(), message, "{text}");
         }
+
         for text in ["-a=b", "a=-b", "a/b/c", "a=b c", "(a)", "a===b", "a=(b)"] {
             assert!(LabelSelector::parse(text).is_err(), "{text}");
         }
@@ -454,6 +473,7 @@ mod tests {
     fn objects() {
         assert!(!LabelSelector::from_object(None).expect("valid").matches(None));
         assert!(LabelSelector::from_object(Some(&json!({}))).expect("valid").matches(None));
+
         let selector = LabelSelector::from_object(Some(&json!({"matchLabels": {"b": "1", "a": "2"},
             "matchExpressions": [{"key": "c", "operator": "NotIn", "values": ["y", "x"]},
                                  {"key": "d", "operator": "DoesNotExist"}]})))
@@ -461,6 +481,7 @@ mod tests {
         assert_eq!(selector.to_string(), "a=2,b=1,c notin (x,y),!d");
         assert!(selector.matches_object(&json!({"metadata": {"labels": {"a": "2", "b": "1"}}})));
         assert!(!selector.matches_object(&json!({"metadata": {"labels": {"a": "2", "b": "1", "c": "x"}}})));
+
         for bad in [
             json!({"matchExpressions": [{"key": "a", "operator": "in", "values": ["b"]}]}),
             json!({"matchExpressions": [{"key": "a", "operator": "In"}]}),
@@ -469,6 +490,7 @@ mod tests {
         ] {
             assert!(LabelSelector::from_object(Some(&bad)).is_err(), "{bad}");
         }
+
         assert!(
             !LabelSelector::from_map(json!({}).as_object()).matches(None),
             "a Service without selector has no pods"

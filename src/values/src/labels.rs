@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 
-/// Sorted by key. A `BTreeMap` would take 600 bytes even for one label.
+/// Pairs of key and value, sorted by key. A `BTreeMap` would take 600 bytes even for one label.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Labels(Box<[(String, String)]>);
 
@@ -37,7 +37,7 @@ impl From<BTreeMap<String, String>> for Labels {
     }
 }
 
-/// Of several values for a key, the last one counts.
+/// If a key is repeated, its last value wins.
 impl FromIterator<(String, String)> for Labels {
     fn from_iter<I: IntoIterator<Item = (String, String)>>(labels: I) -> Self {
         let labels = Vec::from_iter(labels);

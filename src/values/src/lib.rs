@@ -2,6 +2,11 @@
 //! selectors, JSON and YAML documents, the stored form, and summaries of Pods and Nodes.
 //!
 //! Pure: no clock, no randomness, no async, and no IO except for reading the host's time zones.
+//!
+//! Read [`field`] first: most modules use it to reach into an object, which is a JSON value. [`document`] parses a
+//! request's body, [`canonical`] and [`stored`] turn an object into stored bytes, and [`scan`] and [`summary`] read
+//! those bytes without a full parse. [`status`] and [`field_error`] are the errors of the API. Each other module covers
+//! one type of value and can be read alone.
 #![forbid(unsafe_code)]
 #![deny(clippy::float_arithmetic, clippy::cast_possible_truncation, clippy::indexing_slicing)]
 

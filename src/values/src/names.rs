@@ -1,7 +1,7 @@
 //! The syntax of names, label keys and label values, with the error messages of Kubernetes.
 //!
-//! Every check returns a list of errors, empty if the text is valid. Which rule applies to which kind is decided in
-//! `validate` and `hooks`.
+//! Every check returns a list of errors, empty if the text is valid. The crate `quilt-objects` decides which check
+//! applies to which kind.
 
 /// Longest DNS-1123 label.
 pub const LABEL_BYTES_MAX: usize = 63;
@@ -47,6 +47,7 @@ pub fn dns1123_label(text: &str) -> Vec<String> {
                 .to_owned()
         });
     }
+
     errors
 }
 
@@ -65,6 +66,7 @@ pub fn dns1123_subdomain(text: &str) -> Vec<String> {
                 .to_owned(),
         );
     }
+
     errors
 }
 
@@ -75,6 +77,7 @@ pub fn dns1035_label(text: &str) -> Vec<String> {
     if text.len() > LABEL_BYTES_MAX {
         errors.push(too_long(LABEL_BYTES_MAX));
     }
+
     let starts_with_letter = text.as_bytes().first().is_some_and(u8::is_ascii_lowercase);
     if !starts_with_letter || !is_word(text, is_lower_alphanumeric, b"-") {
         errors.push(
@@ -84,6 +87,7 @@ pub fn dns1035_label(text: &str) -> Vec<String> {
                 .to_owned(),
         );
     }
+
     errors
 }
 
@@ -99,6 +103,7 @@ pub fn path_segment(text: &str) -> Vec<String> {
             errors.push(format!("may not contain '{forbidden}'"));
         }
     }
+
     errors
 }
 
@@ -108,6 +113,7 @@ pub fn qualified_name(text: &str) -> Vec<String> {
     const FORM: &str = "must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an \
                         alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for \
                         validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')";
+
     let mut errors = Vec::new();
     let parts: Vec<&str> = text.split('/').collect();
     let name = match parts.as_slice() {
@@ -126,6 +132,7 @@ pub fn qualified_name(text: &str) -> Vec<String> {
             )];
         }
     };
+
     if name.is_empty() {
         errors.push("name part must be non-empty".to_owned());
     } else if name.len() > LABEL_BYTES_MAX {
@@ -134,6 +141,7 @@ pub fn qualified_name(text: &str) -> Vec<String> {
     if !is_word(name, |byte| byte.is_ascii_alphanumeric(), b"-_.") {
         errors.push(format!("name part {FORM}"));
     }
+
     errors
 }
 
@@ -161,6 +169,7 @@ pub fn label_value(text: &str) -> Vec<String> {
                 .to_owned(),
         );
     }
+
     errors
 }
 
@@ -171,6 +180,7 @@ pub fn config_map_key(text: &str) -> Vec<String> {
     if text.len() > SUBDOMAIN_BYTES_MAX {
         errors.push(too_long(SUBDOMAIN_BYTES_MAX));
     }
+
     let letters = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
     if text.is_empty() || !text.bytes().all(letters) {
         errors.push(
@@ -179,11 +189,13 @@ pub fn config_map_key(text: &str) -> Vec<String> {
                 .to_owned(),
         );
     }
+
     if text == "." || text == ".." {
         errors.push(format!("must not be '{text}'"));
     } else if text.starts_with("..") {
         errors.push("must not start with '..'".to_owned());
     }
+
     errors
 }
 
@@ -207,6 +219,7 @@ pub fn port_name(text: &str) -> Vec<String> {
     if text.len() > 15 {
         errors.push(too_long(15));
     }
+
     let lower = |byte: u8| is_lower_alphanumeric(byte) || byte == b'-';
     if !text.bytes().all(lower) {
         errors.push("must contain only alpha-numeric characters (a-z, 0-9), and hyphens (-)".to_owned());
@@ -220,35 +233,37 @@ pub fn port_name(text: &str) -> Vec<String> {
     if text.starts_with('-') || text.ends_with('-') {
         errors.push("must not begin or end with a hyphen".to_owned());
     }
+
     errors
 }
 
-/// A name from `base` (`metadata.generateName`) and a suffix made of the caller's random bytes.
+/// Builds a name from `base` (`metadata.generateName`) and a suffix made of the caller's random bytes.
 #[must_use]
 pub fn generate(base: &str, entropy: [u8; SUFFIX_LETTERS]) -> String {
     let mut cut = base.len().min(GENERATE_BASE_BYTES_MAX);
     while !base.is_char_boundary(cut) {
         cut -= 1;
     }
+
     let mut name = base.get(..cut).unwrap_or_default().to_owned();
     name.push_str(&suffix(entropy));
     name
 }
 
-/// One letter of the suffix alphabet for each random byte.
+/// Returns one letter of the suffix alphabet for each random byte.
 #[must_use]
 pub fn suffix(entropy: [u8; SUFFIX_LETTERS]) -> String {
     entropy.iter().map(|byte| letter(u64::from(*byte))).collect()
 }
 
-/// A suffix that is the same for the same text.
+/// Derives a suffix from the SHA-256 hash of `text`, so that the same text always has the same suffix.
 #[must_use]
 pub fn suffix_of(text: &str) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
     suffix(digest.as_ref().first_chunk().copied().unwrap_or_default())
 }
 
-/// `hash` in the suffix alphabet, as part of a name.
+/// Encodes `hash` as ten letters of the suffix alphabet, for use in a name.
 #[must_use]
 pub fn encode_hash(mut hash: u64) -> String {
     let letters = std::iter::repeat_with(|| {
@@ -289,6 +304,7 @@ mod tests {
             (port_name, &["http", "a-1", "1a"], &["", "1", "a--b", "-a", "a-", "Http", "abcdefghijklmnop"]),
             (path_segment, &["system:x", "a b"], &[".", "..", "a/b", "a%b"]),
         ];
+
         for (position, (rule, good, bad)) in table.iter().enumerate() {
             for text in *good {
                 assert_eq!(rule(text), Vec::<String>::new(), "rule {position}: {text:?}");

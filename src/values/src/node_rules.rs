@@ -21,19 +21,19 @@ pub struct Toleration {
 }
 
 impl Toleration {
-    /// For how long it tolerates a taint of effect `NoExecute`; `None` without a limit.
+    /// Returns for how long a `NoExecute` taint is tolerated, or `None` if there is no limit.
     #[must_use]
     pub fn seconds(&self) -> Option<u64> {
         self.seconds.map(|seconds| u64::try_from(seconds).unwrap_or_default())
     }
 
-    /// Whether it is about taints of this effect.
+    /// Whether the toleration applies to taints of this effect. An empty effect applies to all taints.
     #[must_use]
     pub fn is_about(&self, effect: &str) -> bool {
         self.effect.as_deref().is_none_or(|own| own.is_empty() || own == effect)
     }
 
-    /// Whether it tolerates this taint.
+    /// Whether the toleration matches the taint with this key, value and effect.
     #[must_use]
     pub fn tolerates(&self, key: &str, value: &str, effect: &str) -> bool {
         let own_key = self.key.as_deref().unwrap_or_default();
@@ -75,7 +75,7 @@ impl Term {
         (!self.labels.is_empty() || !self.fields.is_empty()) && by_labels && by_fields
     }
 
-    /// The name of the only node that it matches, if it says so.
+    /// Returns the node's name if the term pins `metadata.name` to exactly one node.
     #[must_use]
     pub fn only_node(&self) -> Option<&str> {
         let named = self.fields.iter().find(|wanted| wanted.key == "metadata.name" && wanted.operator == "In")?;
@@ -99,7 +99,8 @@ struct Requirement {
 }
 
 impl Requirement {
-    /// Whether `value` meets it; `None` when the node has no such label. An unknown operator is never met.
+    /// Whether `value` meets the requirement. `value` is `None` if the node has no such label. An unknown operator is
+    /// never met.
     fn holds(&self, value: Option<&str>) -> bool {
         let values = self.values.as_deref().unwrap_or_default();
         let listed = || value.is_some_and(|value| values.iter().any(|wanted| wanted == value));
@@ -107,6 +108,7 @@ impl Requirement {
             let bound: i64 = values.first()?.parse().ok()?;
             Some((value?.parse::<i64>().ok()?, bound))
         };
+
         match self.operator.as_str() {
             "In" => listed(),
             "NotIn" => !listed(),
@@ -119,7 +121,7 @@ impl Requirement {
     }
 }
 
-/// The rules of one Pod spec. Malformed ones match nothing.
+/// The node name, node selector, required node affinity and tolerations of one Pod spec. Malformed rules match nothing.
 #[derive(Clone, Debug, Default)]
 pub struct NodeRules {
     name: String,
@@ -134,6 +136,7 @@ impl NodeRules {
         let required =
             ["affinity", "nodeAffinity", "requiredDuringSchedulingIgnoredDuringExecution", "nodeSelectorTerms"];
         let selector = field::map(spec, &["nodeSelector"]).into_iter().flatten();
+
         Self {
             name: field::text_or_empty(spec, &["nodeName"]).to_owned(),
             selector: selector
@@ -160,11 +163,13 @@ impl NodeRules {
     }
 }
 
-/// Gives a Pod the zone and the region of its node, whose labels `find` looks up. Its own values stay: its owner may select
-/// them, and would replace it without end.
+/// Gives a Pod the zone and region labels of its node, whose labels `find` looks up. Labels that the Pod already has
+/// stay: its controller may select on them, and would otherwise replace the Pod endlessly.
 pub fn copy_topology_labels<'a>(pod: &mut Value, find: impl Fn(&str) -> Option<&'a str>) {
     for label in ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"] {
-        if let Some(value) = find(label).filter(|_| field::get(pod, &["metadata", "labels", label]).is_none()) {
+        if let Some(value) = find(label)
+            && field::get(pod, &["metadata", "labels", label]).is_none()
+        {
             field::set(pod, &["metadata", "labels", label], value);
         }
     }
@@ -176,7 +181,7 @@ mod tests {
 
     use super::*;
 
-    /// All rules must hold, of the terms of an affinity any.
+    /// All rules must hold, but one term of an affinity is enough.
     #[test]
     fn nodes_are_selected() {
         let affinity = |terms: Value| {
@@ -186,6 +191,7 @@ mod tests {
         let by_name = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["n1"]}]});
         let by_label = json!({"matchExpressions": [{"key": "disk", "operator": "Exists"}]});
         let labels = Labels::from_iter([("zone".to_owned(), "a".to_owned())]);
+
         for (spec, expected) in [
             (json!({}), true),
             (json!({"nodeName": "n2"}), false),
@@ -198,6 +204,7 @@ mod tests {
         ] {
             assert_eq!(NodeRules::of(&spec).select("n1", &labels), expected, "{spec}");
         }
+
         assert_eq!(Term::deserialize(&by_name).expect("a term").only_node(), Some("n1"));
         assert_eq!(Term::deserialize(&by_label).expect("a term").only_node(), None);
     }

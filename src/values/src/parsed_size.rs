@@ -1,10 +1,10 @@
 //! Estimates from JSON text how much memory its parsed value takes. Small objects take a hundred times their text.
 
-/// The first node of the B-tree of an object.
+/// The size of the first B-tree node of an object.
 const OBJECT_BYTES: usize = 640;
-/// The first four places of a list.
+/// The size of the first four slots of a list.
 const LIST_BYTES: usize = 128;
-/// A further place in either, with the spare ones.
+/// The size of each further entry of an object or list, including spare capacity.
 const ENTRY_BYTES: usize = 64;
 /// The smallest allocation.
 const STRING_BYTES: usize = 32;
@@ -14,7 +14,7 @@ pub const OBJECT_PARSED_BYTES_MAX: usize = 192 << 20;
 /// Ordinary objects take about 16 times their text.
 const EXPANSION_MAX: usize = 24;
 
-/// The most memory that objects which are held at once may take, for so many bytes of text.
+/// Returns the memory limit for objects that are parsed at the same time, given the total length of their text.
 pub const fn parsed_bytes_max(text_bytes: usize) -> usize {
     OBJECT_PARSED_BYTES_MAX.saturating_add(text_bytes.saturating_mul(EXPANSION_MAX))
 }
@@ -22,16 +22,16 @@ pub const fn parsed_bytes_max(text_bytes: usize) -> usize {
 /// Whether these texts may all be parsed at once.
 pub fn fit_when_parsed<'a>(texts: impl Iterator<Item = &'a [u8]> + Clone) -> bool {
     let text_bytes = texts.clone().map(<[u8]>::len).sum::<usize>();
-    // Most are too short to need a look.
+    // Fast path: short texts fit even if every byte opens an object.
     text_bytes < OBJECT_PARSED_BYTES_MAX / OBJECT_BYTES
         || texts.map(parsed_bytes).sum::<usize>() <= parsed_bytes_max(text_bytes)
 }
 
-/// Why they may not.
+/// The error message for texts that fail [`fit_when_parsed`].
 pub const TOO_MANY_VALUES: &str =
     "the objects that this has to read at once hold too many small values: delete the largest";
 
-/// About the most that the value of `text` takes. It need not be valid JSON.
+/// Estimates the most memory that the parsed value of `text` takes. The text need not be valid JSON.
 pub fn parsed_bytes(text: &[u8]) -> usize {
     let mut total = text.len();
     let mut rest = text;
@@ -49,10 +49,11 @@ pub fn parsed_bytes(text: &[u8]) -> usize {
             _ => 0,
         };
     }
+
     total
 }
 
-/// What follows the next quote that is not escaped.
+/// Returns the text after the next quote that is not escaped.
 fn skip_string(mut text: &[u8]) -> &[u8] {
     loop {
         match text {

@@ -30,29 +30,32 @@ enum Field<'a> {
 }
 
 impl<'a> PartialObject<'a> {
-    /// Parses the fields at `paths`. They must include those from which the tags of the record are made.
+    /// Parses the fields at `paths`. They must include the fields from which the record's tags (its indexed values) are
+    /// derived.
     ///
     /// # Errors
     /// The record is corrupt.
     pub fn parse(key: &'a Key, record: &'a Record, paths: &[[&str; 2]]) -> Result<Self, serde_json::Error> {
         let mut unparsed: Sections<'a> = match serde_json::from_slice(&record.value) {
             Ok(sections) => sections,
-            // It has another shape, so all of it is parsed.
+            // Not every top-level field is an object, so the whole record is parsed.
             Err(_) => {
                 let value = serde_json::from_slice(&record.value)?;
                 return Ok(Self { key, record, value, unparsed: Sections::new() });
             }
         };
+
         let mut value = Value::Object(Map::new());
         for [section, name] in paths {
             if let Some(field) = unparsed.get_mut(*section).and_then(|fields| fields.remove(*name)) {
                 field::set(&mut value, &[*section, *name], serde_json::from_str::<Value>(field.get())?);
             }
         }
+
         Ok(Self { key, record, value, unparsed })
     }
 
-    /// The operation that writes the object back.
+    /// Returns the operation that writes the object back.
     #[must_use]
     pub fn put(&self) -> Put {
         let encoded = if self.unparsed.is_empty() { crate::canonical::encode(&self.value) } else { self.encode() };
@@ -69,6 +72,7 @@ impl<'a> PartialObject<'a> {
             sections.entry(section).or_default().extend(fields.map(|(name, field)| (&**name, Field::Parsed(field))));
         }
         sections.entry("metadata").or_default().insert("resourceVersion", Field::Revision);
+
         let mut out = Vec::with_capacity(self.record.value.len() + 256);
         let mut splice_at = 0;
         write_entries(&mut out, sections, |out, fields| {
@@ -81,6 +85,7 @@ impl<'a> PartialObject<'a> {
                 }
             });
         });
+
         Canonical { bytes: out.into(), splice_at: u32::try_from(splice_at).expect("an object has a few MiB at most") }
     }
 }
@@ -102,6 +107,7 @@ mod tests {
             field::set(pod, &["spec", "nodeName"], "n1");
             field::remove(pod, &["status", "nominatedNodeName"]);
         };
+
         for pod in [
             json!({"metadata": {"name": "p", "uid": "u", "annotations": {"a": "ä\n", "c": ""}},
                 "spec": {"containers": [{"name": "c"}], "priority": 0}, "status": {"nominatedNodeName": "n1"}}),
@@ -112,8 +118,10 @@ mod tests {
             let record = Record { mod_revision: 7, value: canonical::encode(&pod).splice(7), ..Record::default() };
             let mut whole = StoredObject::parse(key.clone(), &record).expect("an object");
             let mut partial = PartialObject::parse(&key, &record, &paths).expect("an object");
+
             change(&mut whole.value);
             change(&mut partial.value);
+
             assert_eq!(partial.put(), whole.put_built_in(), "{pod}");
         }
     }

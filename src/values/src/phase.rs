@@ -1,6 +1,6 @@
 //! Phases of a Pod.
 
-/// `phase` if it is one in which a Pod has ended, `Succeeded` or `Failed`. A Pod never leaves these.
+/// Returns `phase` if it is terminal: `Succeeded` or `Failed`. A Pod never leaves these phases.
 #[must_use]
 pub fn terminal(phase: &str) -> Option<&'static str> {
     ["Succeeded", "Failed"].into_iter().find(|terminal| *terminal == phase)

@@ -39,6 +39,7 @@ const DECIMAL: [(&str, i32); 10] =
     [("n", -9), ("u", -6), ("m", -3), ("", 0), ("k", 3), ("M", 6), ("G", 9), ("T", 12), ("P", 15), ("E", 18)];
 const BINARY: [(&str, u32); 6] = [("Ki", 10), ("Mi", 20), ("Gi", 30), ("Ti", 40), ("Pi", 50), ("Ei", 60)];
 
+/// The multiplier that a suffix stands for, as an exponent of ten or of two.
 enum Scale {
     Ten(i32),
     Two(u32),
@@ -51,6 +52,7 @@ fn scale(suffix: &str) -> Option<(Scale, Format)> {
     if let Some((_, exponent)) = BINARY.iter().find(|(text, _)| *text == suffix) {
         return Some((Scale::Two(*exponent), Format::BinarySi));
     }
+
     let digits = suffix.strip_prefix(['e', 'E'])?;
     let exponent: i32 = digits.strip_prefix('+').unwrap_or(digits).parse().ok()?;
     // Beyond these bounds every amount is either capped or rounds to one nano; the bound keeps the work small.
@@ -105,14 +107,14 @@ impl Quantity {
         self.nano % NANO == 0
     }
 
-    /// The sum, capped. Its format is that of the first amount, unless that is zero.
+    /// Returns the sum, capped. It has the format of `self`, unless `self` is zero.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
         let format = if self.nano == 0 { other.format } else { self.format };
         Self { nano: clamp(self.nano.saturating_add(other.nano)), format }
     }
 
-    /// The difference, capped, in the format that the sum would have.
+    /// Returns the difference, capped, in the format that the sum would have.
     #[must_use]
     pub fn minus(self, other: Self) -> Self {
         self.plus(Self { nano: -other.nano, ..other })
@@ -151,19 +153,22 @@ impl FromStr for Quantity {
             Some(b'+') => (false, text.get(1..).unwrap_or_default()),
             _ => (false, text),
         };
+
         let end = unsigned.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(unsigned.len());
         let (number, suffix) = unsigned.split_at(end);
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         if fraction.contains('.') || (whole.is_empty() && fraction.is_empty()) {
             return Err(QuantityError);
         }
+
         let (scale, format) = scale(suffix).ok_or(QuantityError)?;
         let nano = magnitude(whole, fraction, &scale);
         Ok(Self { nano: if negative { -nano } else { nano }, format })
     }
 }
 
-/// `whole.fraction` times `scale` in nano units, rounded up and capped. All digits count, however many there are.
+/// Returns `whole.fraction` times `scale` in nano units, rounded up and capped. All digits count, however many there
+/// are.
 fn magnitude(whole: &str, fraction: &str, scale: &Scale) -> i128 {
     let limit = WHOLE_MAX * NANO;
     // A digit at decimal position p (p = 0 is the last of `whole`) is worth digit × 10^(p + 9 + exponent) nano.
@@ -171,8 +176,10 @@ fn magnitude(whole: &str, fraction: &str, scale: &Scale) -> i128 {
         Scale::Ten(exponent) => (*exponent, 1),
         Scale::Two(bits) => (0, 1_i128 << bits),
     };
+
     let digits = whole.bytes().chain(fraction.bytes()).map(|byte| i128::from(byte - b'0'));
-    // Position of the last digit kept exactly: finer ones (below 10^-30) only matter for rounding up.
+    // The amount is `mantissa` × 10^`power` nano. The mantissa keeps 28 significant digits; later digits only decide
+    // whether to round up.
     let mut mantissa: i128 = 0;
     let mut dropped = false;
     let mut power = 9 + exponent + i32::try_from(whole.len()).unwrap_or(i32::MAX / 2);
@@ -184,25 +191,30 @@ fn magnitude(whole: &str, fraction: &str, scale: &Scale) -> i128 {
         power = power.saturating_sub(1);
         mantissa = mantissa * 10 + digit;
     }
+
     if mantissa == 0 {
         return 0;
     }
     if power > 30 {
         return limit;
     }
-    let scaled = |up: i128| 10_i128.pow(up.unsigned_abs().try_into().unwrap_or(0));
+
+    let power_of_ten = |up: i128| 10_i128.pow(up.unsigned_abs().try_into().unwrap_or(0));
     if power >= 0 {
-        let amount = mantissa.checked_mul(scaled(i128::from(power))).and_then(|amount| amount.checked_mul(factor));
+        let amount =
+            mantissa.checked_mul(power_of_ten(i128::from(power))).and_then(|amount| amount.checked_mul(factor));
         return amount.map_or(limit, |amount| (amount + i128::from(dropped)).min(limit));
     }
     if power < -38 {
         return 1;
     }
-    let divisor = scaled(i128::from(power));
+
+    let divisor = power_of_ten(i128::from(power));
     // The whole part is multiplied at once. The rest is doubled bit by bit: exact, and no wider integer is needed.
     let Some(mut amount) = mantissa.checked_div(divisor).and_then(|whole| whole.checked_mul(factor)) else {
         return limit;
     };
+
     let mut rest = (mantissa % divisor).unsigned_abs();
     let divisor = divisor.unsigned_abs();
     let mut tail: i128 = 0;
@@ -214,6 +226,7 @@ fn magnitude(whole: &str, fraction: &str, scale: &Scale) -> i128 {
             tail += 1;
         }
     }
+
     amount = amount.saturating_add(tail + i128::from(rest != 0 || dropped));
     amount.min(limit)
 }
@@ -225,6 +238,7 @@ impl fmt::Display for Quantity {
         if self.nano == 0 {
             return f.write_str("0");
         }
+
         let small = self.nano.abs() < 1024 * NANO;
         match self.format {
             Format::BinarySi if !small && self.is_whole() => {
@@ -252,7 +266,7 @@ impl fmt::Display for Quantity {
     }
 }
 
-/// The amount with as many factors of 1000 as possible moved into the exponent.
+/// Returns the amount and its decimal exponent, with as many factors of 1000 as possible moved into the exponent.
 fn reduced(nano: i128) -> (i128, i32) {
     let mut amount = nano;
     let mut exponent = -9;
@@ -260,6 +274,7 @@ fn reduced(nano: i128) -> (i128, i32) {
         amount /= 1000;
         exponent += 3;
     }
+
     (amount, exponent)
 }
 
@@ -322,12 +337,14 @@ mod tests {
             ("8Ei", "9223372036854775807", i64::MAX, i64::MAX),
             ("1e99", "9223372036854775807", i64::MAX, i64::MAX),
         ];
+
         for (text, canonical, value, milli) in table {
             let quantity: Quantity = text.parse().unwrap_or_else(|_| panic!("{text} is a quantity"));
             assert_eq!(quantity.to_string(), canonical, "{text}");
             assert_eq!(quantity.value(), value, "{text}");
             assert_eq!(quantity.milli_value(), milli, "{text}");
         }
+
         for bad in ["", "a", "1.2.3", "1 Gi", "Gi", "1gi", "1KI", "--1", "1e", "1e1.5", ".", "-", "1mm", "０"] {
             assert_eq!(bad.parse::<Quantity>(), Err(QuantityError), "{bad:?}");
         }
@@ -339,8 +356,10 @@ mod tests {
         let quantity = |text: &str| text.parse::<Quantity>().expect("valid");
         assert!(quantity("1Gi") > quantity("1G"));
         assert_eq!(quantity("1000m"), quantity("1"));
+
         assert_eq!(quantity("100m").plus(quantity("0.9")).to_string(), "1");
         assert_eq!(Quantity::ZERO.plus(quantity("1Gi")).to_string(), "1Gi");
+
         assert!(quantity("-1").is_negative());
         assert!(!quantity("1500m").is_whole());
         assert_eq!(Quantity::from_value(&serde_json::json!(0.5)).expect("number").to_string(), "500m");

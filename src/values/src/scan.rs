@@ -1,20 +1,21 @@
 //! Reads parts of stored JSON without building a document.
 //!
-//! The JSON is what this crate has written: it has no white space, and it is not validated again. Other input gives
+//! The input is canonical JSON as this crate writes it: it has no white space, and it is not validated again. Other
+//! input gives
 //! `None` or meaningless parts, but never a panic.
 
 use std::borrow::Cow;
 
 use wide::u8x16;
 
-/// The members of an object: the name as it is written between its quotes, and the value as JSON.
+/// Iterates over the members of an object: the name as it is written between its quotes, and the value as JSON.
 pub fn members(json: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     let mut reader = Reader::new(json);
     let is_object = reader.take(b'{');
     std::iter::from_fn(move || if is_object && reader.has_next(b'}')? { reader.member() } else { None })
 }
 
-/// The items of a list, as JSON.
+/// Iterates over the items of a list, as JSON.
 pub fn elements(json: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut reader = Reader::new(json);
     let is_list = reader.take(b'[');
@@ -27,20 +28,26 @@ pub fn member<'a>(json: &'a [u8], name: &str) -> Option<&'a [u8]> {
     find(json, &[name])
 }
 
-/// The value at `path` as JSON, which may be `null`. Nothing after it is read.
+/// Returns the value at `path` as JSON, which may be `null`. The text after that value is not read.
 #[must_use]
 pub fn find<'a>(json: &'a [u8], path: &[&str]) -> Option<&'a [u8]> {
     let mut reader = Reader::new(json);
     for name in path {
-        reader.take(b'{').then_some(())?;
+        if !reader.take(b'{') {
+            return None;
+        }
+
         loop {
-            reader.has_next(b'}')?.then_some(())?;
+            if !reader.has_next(b'}')? {
+                return None;
+            }
             if reader.name()?.is(name) {
                 break;
             }
             reader.value()?;
         }
     }
+
     reader.value()
 }
 
@@ -53,7 +60,7 @@ pub fn text(json: &[u8]) -> Option<Cow<'_, str>> {
 /// A JSON string.
 #[derive(Clone, Copy)]
 pub struct Quoted<'a> {
-    /// With its quotes.
+    /// The string as JSON, including its quotes.
     json: &'a [u8],
     has_escapes: bool,
 }
@@ -63,7 +70,7 @@ impl<'a> Quoted<'a> {
         if let [_, written @ .., _] = self.json { written } else { &[] }
     }
 
-    /// The text, which is not checked to be UTF-8.
+    /// Returns the unescaped bytes, which are not checked to be UTF-8.
     #[inline]
     pub fn bytes(self) -> Option<Cow<'a, [u8]>> {
         if self.has_escapes { Some(self.text()?.into_owned().into_bytes().into()) } else { Some(self.written().into()) }
@@ -99,7 +106,7 @@ impl<'a> Reader<'a> {
         self.rest.first().copied()
     }
 
-    /// Passes `byte` if it comes next.
+    /// Consumes `byte` if it comes next, and returns whether it did.
     #[inline]
     pub fn take(&mut self, byte: u8) -> bool {
         match self.rest {
@@ -111,26 +118,29 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Whether the object or list that ends with `end` has another entry. Passes the comma or the end.
+    /// Whether the object or list that ends with `end` has another entry. Consumes the comma or the closing bracket.
     #[inline]
     pub fn has_next(&mut self, end: u8) -> Option<bool> {
         self.peek()?;
         Some(self.take(b',') || !self.take(end))
     }
 
-    /// What was read since `earlier`.
+    /// Returns the bytes that were consumed since the position `earlier`.
     pub fn since(self, earlier: Self) -> Option<&'a [u8]> {
         earlier.rest.get(..earlier.rest.len().checked_sub(self.rest.len())?)
     }
 
     #[inline]
     pub fn string(&mut self) -> Option<Quoted<'a>> {
-        (self.peek()? == b'"').then_some(())?;
+        if self.peek()? != b'"' {
+            return None;
+        }
+
         let (end, has_escapes) = find_string_end(self.rest, 1)?;
         Some(Quoted { json: self.advance(end)?, has_escapes })
     }
 
-    /// The name of a member. Passes the colon too.
+    /// Consumes the name of a member and its colon, and returns the name.
     #[inline]
     pub fn name(&mut self) -> Option<Quoted<'a>> {
         let name = self.string()?;
@@ -141,7 +151,7 @@ impl<'a> Reader<'a> {
         Some((self.name()?.written(), self.value()?))
     }
 
-    /// The next value as JSON. It is never empty.
+    /// Consumes the next value and returns it as JSON, which is never empty.
     pub fn value(&mut self) -> Option<&'a [u8]> {
         let end = match self.peek()? {
             b'"' => find_string_end(self.rest, 1)?.0,
@@ -160,14 +170,14 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// A bit for each of 32 bytes that is `byte`.
+/// Returns a mask with one bit for each of the block's 32 bytes, set where the byte equals `byte`.
 #[inline]
 fn mark_bytes(block: [u8x16; 2], byte: u8) -> u32 {
     let [low, high] = block.map(|half| half.simd_eq(u8x16::splat(byte)).to_bitmask());
     low | high << 16
 }
 
-/// The end of the JSON as a whole block.
+/// Pads the last bytes of the JSON with zeros to a whole block.
 #[cold]
 fn pad_block(bytes: &[u8]) -> [u8; 32] {
     let mut block = [0; 32];
@@ -175,25 +185,32 @@ fn pad_block(bytes: &[u8]) -> [u8; 32] {
     block
 }
 
-/// The offset after the bracket that closes the one at the start. It looks at 32 bytes at once, with a bit for each.
+/// Returns the offset after the bracket that closes the one at the start of `json`. Like simdjson, it classifies blocks
+/// of 32 bytes into bit masks.
 fn find_closing_bracket(json: &[u8]) -> Option<usize> {
-    // All bits are set if a block begins within a string, and the first one if it begins after a backslash.
     let mut depth = 0;
+    // All bits are set if the block begins within a string.
     let mut in_string = 0_u32;
+    // A bit for each escaped byte. Bit 0 is carried over if the previous block ended with an escaping backslash.
     let mut escaped = 0_u64;
+
     for (number, bytes) in json.chunks(32).enumerate() {
         let block: [u8x16; 2] = wide::bytemuck::cast(bytes.first_chunk().copied().unwrap_or_else(|| pad_block(bytes)));
+
         let mut backslashes = u64::from(mark_bytes(block, b'\\')) & !escaped;
         while backslashes != 0 {
             let first = backslashes & backslashes.wrapping_neg();
             escaped |= first << 1;
             backslashes &= !(first | first << 1);
         }
+
         #[expect(clippy::cast_possible_truncation, reason = "the last bit is for the next block")]
         let quotes = mark_bytes(block, b'"') & !(escaped as u32);
-        // Each quote inverts the bits after it.
+        // Prefix XOR: each quote inverts the bits after it, which leaves the bytes within strings set.
         let strings = [1, 2, 4, 8, 16].into_iter().fold(quotes, |bits, shift| bits ^ bits << shift) ^ in_string;
-        (in_string, escaped) = ((strings.cast_signed() >> 31).cast_unsigned(), escaped >> 32);
+        in_string = (strings.cast_signed() >> 31).cast_unsigned();
+        escaped >>= 32;
+
         // Square and curly brackets differ in one bit.
         let block = block.map(|half| half | u8x16::splat(0x20));
         let opening = mark_bytes(block, b'{') & !strings;
@@ -207,10 +224,12 @@ fn find_closing_bracket(json: &[u8]) -> Option<usize> {
             brackets &= brackets - 1;
         }
     }
+
     None
 }
 
-/// The offset after the quote that ends the string whose content begins at `at`, and whether it has escapes.
+/// Returns the offset after the quote that ends the string whose content begins at `at`, and whether the string has
+/// escapes.
 #[inline]
 fn find_string_end(json: &[u8], mut at: usize) -> Option<(usize, bool)> {
     const ONES: u64 = u64::from_le_bytes([1; 8]);
@@ -219,8 +238,10 @@ fn find_string_end(json: &[u8], mut at: usize) -> Option<(usize, bool)> {
         let difference = word ^ (ONES * u64::from(byte));
         difference.wrapping_sub(ONES) & !difference & (ONES << 7)
     };
+
     let mut has_escapes = false;
     loop {
+        // Skip eight bytes at a time up to the next quote or backslash.
         if let Some(chunk) = json.get(at..)?.first_chunk::<8>() {
             let word = u64::from_le_bytes(*chunk);
             let marks = mark(word, b'"') | mark(word, b'\\');
@@ -230,9 +251,13 @@ fn find_string_end(json: &[u8], mut at: usize) -> Option<(usize, bool)> {
             }
             at += (marks.trailing_zeros() / 8) as usize;
         }
+
         match *json.get(at)? {
             b'"' => return Some((at + 1, has_escapes)),
-            b'\\' => (at, has_escapes) = (at + 2, true),
+            b'\\' => {
+                at += 2;
+                has_escapes = true;
+            }
             _ => at += 1,
         }
     }
@@ -253,13 +278,16 @@ mod tests {
                 let list = json!([word, {"a": [word, {}]}, -1.5, null, []]);
                 let object = json!({"#": list, "y": {&word: word, "z": true}, "z": word}).to_string();
                 let json = object.as_bytes();
+
                 assert_eq!(find(json, &["y", &word]).and_then(text).as_deref(), Some(&*word), "{object}");
                 assert_eq!(member(json, "z").and_then(text).as_deref(), Some(&*word), "{object}");
                 assert_eq!(find(json, &["y", "z"]), Some(&b"true"[..]));
                 assert_eq!(members(json).map(|(name, _)| name).collect::<Vec<_>>(), [b"#", b"y", b"z"]);
+
                 let items = elements(member(json, "#").expect("a list"));
                 let items = items.map(|item| serde_json::from_slice::<serde_json::Value>(item).expect("JSON"));
                 assert_eq!(items.collect::<serde_json::Value>(), list);
+
                 for absent in [&["a"][..], &["#", "a"], &["z", "z"], &["y", "a"]] {
                     assert_eq!(find(json, absent), None, "{absent:?}");
                 }

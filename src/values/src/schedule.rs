@@ -7,11 +7,12 @@ use jiff::tz::{Offset, TimeZone};
 use crate::timestamp::Timestamp;
 use crate::{duration, time_zone};
 
-/// A schedule without a time in this period has none: a leap year comes at least every eight years.
+/// How far to search. A schedule that is not due within this period is never due: a leap year comes at least every
+/// eight years.
 const HORIZON_SECS: u64 = 8 * 366 * DAY_SECS;
 const DAY_SECS: u64 = 24 * 60 * 60;
 
-/// Times in one time zone.
+/// The times at which a CronJob is due, in its time zone.
 #[derive(Clone, Debug)]
 pub struct Schedule {
     times: Times,
@@ -33,7 +34,8 @@ struct Fields {
     days: u64,
     months: u64,
     weekdays: u64,
-    /// Whether a day has to match both fields. If both are restricted, one is enough.
+    /// Whether a day has to match both `days` and `weekdays`. As in cron, one match is enough if both fields are
+    /// restricted.
     needs_both: bool,
 }
 
@@ -78,12 +80,13 @@ impl Schedule {
     /// Parses the fields `schedule` and `timeZone` of a CronJob. Without a time zone, it is UTC.
     ///
     /// # Errors
-    /// What is wrong with the text.
+    /// An invalid schedule or an unknown time zone.
     pub fn parse(text: &str, zone: Option<&str>) -> Result<Self, ScheduleError> {
         let zone = match zone {
             None => TimeZone::UTC,
             Some(name) => time_zone::find(name).ok_or_else(|| ScheduleError::Zone(name.to_owned()))?,
         };
+
         let times = match text {
             "@yearly" | "@annually" => fields("0 0 1 1 *")?,
             "@monthly" => fields("0 0 1 * *")?,
@@ -96,16 +99,19 @@ impl Schedule {
                 None => fields(text)?,
             },
         };
+
         Ok(Self { times, zone })
     }
 
-    /// The first time after `after`. Times that a clock change skips do not exist; those that it repeats exist twice.
+    /// Returns the first due time after `after`. A local time that a daylight-saving change skips is never due, and one
+    /// that it repeats is due twice.
     #[must_use]
     pub fn next(&self, after: Timestamp) -> Option<Timestamp> {
         let fields = match &self.times {
             Times::Every(seconds) => return Some(Timestamp(after.0 - after.0 % 1000).plus_secs(*seconds)),
             Times::Fields(fields) => fields,
         };
+
         let mut at = (after.unix_secs() / 60 + 1) * 60;
         let end = at.saturating_add(HORIZON_SECS);
         while at < end {
@@ -114,16 +120,18 @@ impl Schedule {
                 minutes => at = at.saturating_add(minutes * 60),
             }
         }
+
         None
     }
 
-    /// The last time after `after` and not after `until`.
+    /// Returns the last due time after `after` and not after `until`.
     #[must_use]
     pub fn latest(&self, after: Timestamp, until: Timestamp) -> Option<Timestamp> {
         if let Times::Every(seconds) = self.times {
             let passed = until.unix_secs().saturating_sub(after.unix_secs()) / seconds * seconds;
             return (passed > 0).then(|| Timestamp(after.0 - after.0 % 1000).plus_secs(passed));
         }
+
         // Longer periods are searched only if there was no time in the shorter ones, so few times are visited.
         for period in [DAY_SECS / 24, DAY_SECS, 31 * DAY_SECS, HORIZON_SECS] {
             let from = after.max(until.minus_secs(period));
@@ -133,6 +141,7 @@ impl Schedule {
                 return latest;
             }
         }
+
         None
     }
 
@@ -140,7 +149,7 @@ impl Schedule {
         Some(self.zone.to_datetime(instant(at)?))
     }
 
-    /// RFC 3339 in the schedule's time zone.
+    /// Formats `at` as RFC 3339 in the schedule's time zone.
     #[must_use]
     pub fn format(&self, at: Timestamp) -> String {
         match instant(at).map(|instant| (instant, self.zone.to_offset(instant))) {
@@ -155,12 +164,13 @@ fn instant(at: Timestamp) -> Option<jiff::Timestamp> {
 }
 
 impl Fields {
-    /// 0 if the schedule has this time; else a number of minutes in which there is none. Clocks change by multiples of 15
-    /// minutes, and by less than 3 hours.
+    /// Returns 0 if the schedule is due at `at`, or else a number of minutes in which it is certainly not due. The
+    /// steps allow for daylight-saving changes, which are multiples of 15 minutes and less than 3 hours.
     fn minutes_to_skip(&self, at: DateTime) -> u64 {
         let hour = u64::from(at.hour().unsigned_abs());
         let minute = u64::from(at.minute().unsigned_abs());
         let to_quarter = 15 - minute % 15;
+
         if !self.has_day(at) {
             let left = 24 * 60 - hour * 60 - minute;
             return left.saturating_sub(180).max(to_quarter);
@@ -187,6 +197,7 @@ fn fields(text: &str) -> Result<Times, ScheduleError> {
     let [minutes, hours, days, months, weekdays] = parts.as_slice() else {
         return Err(ScheduleError::Fields { found: parts.len(), text: parts.join(" ") });
     };
+
     let (days, any_day) = DAYS.parse(days)?;
     let (weekdays, any_weekday) = WEEKDAYS.parse(weekdays)?;
     Ok(Times::Fields(Fields {
@@ -200,10 +211,10 @@ fn fields(text: &str) -> Result<Times, ScheduleError> {
 }
 
 impl Bounds {
-    /// The values of a field as bits, and whether it is unrestricted.
+    /// Parses a field. Returns its permitted values as bits, and whether it is unrestricted.
     fn parse(&self, text: &str) -> Result<(u64, bool), ScheduleError> {
         let mut bits = 0;
-        let mut any = false;
+        let mut is_unrestricted = false;
         for part in text.split(',').filter(|part| !part.is_empty()) {
             let syntax = || ScheduleError::Syntax(part.to_owned());
             let (range, step) = part.split_once('/').map_or((part, None), |(range, step)| (range, Some(step)));
@@ -215,8 +226,9 @@ impl Bounds {
             if step == 0 {
                 return Err(ScheduleError::Step(part.to_owned()));
             }
+
             let (first, last) = if range == "*" || range == "?" {
-                any |= step == 1;
+                is_unrestricted |= step == 1;
                 (self.min, self.max)
             } else if let Some((first, last)) = range.split_once('-') {
                 if last.contains('-') {
@@ -230,13 +242,15 @@ impl Bounds {
             if first < self.min || last > self.max || first > last {
                 return Err(ScheduleError::Range { min: self.min, max: self.max, text: part.to_owned() });
             }
+
             let step = usize::try_from(step).unwrap_or(usize::MAX);
             bits = (first..=last).step_by(step).fold(bits, |bits, value| bits | (1 << value));
         }
+
         if bits == 0 {
             return Err(ScheduleError::Number(text.to_owned()));
         }
-        Ok((bits, any))
+        Ok((bits, is_unrestricted))
     }
 
     fn value(&self, text: &str) -> Result<u32, ScheduleError> {
@@ -249,11 +263,14 @@ impl Bounds {
 }
 
 fn number(text: &str) -> Result<u32, ScheduleError> {
-    let digits = text.bytes().all(|byte| byte.is_ascii_digit());
-    text.parse().ok().filter(|_| digits).ok_or_else(|| ScheduleError::Number(text.to_owned()))
+    let is_digits = text.bytes().all(|byte| byte.is_ascii_digit());
+    match text.parse() {
+        Ok(number) if is_digits => Ok(number),
+        _ => Err(ScheduleError::Number(text.to_owned())),
+    }
 }
 
-/// The whole seconds of a duration such as `1h30m`. Less counts as one.
+/// Parses a duration such as `1h30m` into whole seconds, at least one.
 fn seconds(text: &str) -> Result<u64, ScheduleError> {
     let nanos = duration::parse(text).ok_or_else(|| ScheduleError::Duration(text.to_owned()))?;
     Ok((nanos / 1_000_000_000).max(1).unsigned_abs())
@@ -267,7 +284,8 @@ mod tests {
         Timestamp::parse(text).expect("a time")
     }
 
-    /// Times follow the clock of the zone: one that a change skips is skipped, one that it repeats comes twice.
+    /// Due times follow the zone's clock: a local time that a daylight-saving change skips is skipped, and a repeated
+    /// one comes twice.
     #[test]
     fn the_next_time_is_found() {
         for (text, zone, after, expected) in [
@@ -283,7 +301,7 @@ mod tests {
             ("@every 1.5h", None, "2026-01-01T00:00:07Z", "2026-01-01T01:30:07Z"),
             ("@every 2500ms", None, "2026-01-01T00:00:07Z", "2026-01-01T00:00:09Z"),
             ("@every 1ms", None, "2026-01-01T00:00:07Z", "2026-01-01T00:00:08Z"),
-            // These have stopped changing their clocks: Asuncion in 2024, Coyhaique in 2025, Vancouver in 2026.
+            // These zones have stopped changing their clocks: Asuncion in 2024, Coyhaique in 2025, Vancouver in 2026.
             ("0 6 * * *", Some("America/Asuncion"), "2026-07-01T00:00:00Z", "2026-07-01T09:00:00Z"),
             ("0 6 * * *", Some("America/Coyhaique"), "2026-07-01T00:00:00Z", "2026-07-01T09:00:00Z"),
             ("* 6 * * *", Some("America/Vancouver"), "2026-12-26T13:30:00Z", "2026-12-26T13:31:00Z"),
@@ -294,6 +312,7 @@ mod tests {
             let schedule = Schedule::parse(text, zone).expect(text);
             assert_eq!(schedule.next(at(after)), Some(at(expected)), "{text}");
         }
+
         assert_eq!(Schedule::parse("0 0 31 2 *", None).expect("valid").next(at("2026-01-01T00:00:00Z")), None);
     }
 
@@ -322,6 +341,7 @@ mod tests {
                     let minutes = (1..=3 * 24 * 60).map(|minute| start.plus_secs(minute * 60));
                     let is_due = |time: &Timestamp| fields.minutes_to_skip(schedule.local(*time).expect("valid")) == 0;
                     let expected: Vec<Timestamp> = minutes.filter(is_due).collect();
+
                     let found = std::iter::successors(schedule.next(start), |time| schedule.next(*time));
                     let found: Vec<Timestamp> = found.take_while(|time| *time <= end).collect();
                     assert_eq!(found, expected, "{text} in {zone}");
@@ -360,6 +380,7 @@ mod tests {
         ] {
             assert!(Schedule::parse(text, None).is_err(), "{text}");
         }
+
         assert_eq!(
             Schedule::parse("@daily", Some("Mars/Base")).map(|_| ()),
             Err(ScheduleError::Zone("Mars/Base".into()))

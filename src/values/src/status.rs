@@ -86,7 +86,7 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// The value in JSON; empty if Kubernetes has none.
+    /// Returns the value of `reason` in JSON; empty if Kubernetes has none.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -155,7 +155,7 @@ impl From<&FieldError> for Cause {
     }
 }
 
-/// `details`. Empty fields are omitted in JSON.
+/// The `details` of a `Status`. Empty fields are omitted in JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Details {
@@ -204,7 +204,7 @@ struct Metadata<'a> {
 }
 
 impl Details {
-    fn of(resource: Resource<'_>, name: &str) -> Self {
+    fn for_object(resource: Resource<'_>, name: &str) -> Self {
         Self {
             name: name.to_owned(),
             group: resource.group.to_owned(),
@@ -235,11 +235,12 @@ pub struct Status {
     pub reason: Option<Reason>,
     pub message: String,
     pub details: Option<Details>,
-    /// `metadata.continue`: with it an expired list can continue.
+    /// `metadata.continue`: the token with which a client can continue an expired list.
     pub continue_token: Option<String>,
-    /// The code is 201 instead of 200.
+    /// Whether a success has the code 201 instead of 200.
     pub is_created: bool,
-    /// The code and the reason that a webhook or a policy has chosen. They are sent in place of those of `reason`.
+    /// The code and the reason that an admission webhook or policy has chosen. They override the code and the text of
+    /// `reason`.
     pub decided: Option<Box<(u16, String)>>,
 }
 
@@ -277,7 +278,7 @@ impl Status {
         Self { reason: Some(reason), message: message.into(), ..Self::success() }
     }
 
-    /// The refusal of a webhook or a policy, with the code and the reason that it has chosen.
+    /// Overrides the code and the reason with those that a refusing admission webhook or policy has chosen.
     #[must_use]
     pub fn decided(self, code: u16, reason: &str) -> Self {
         Self { decided: Some(Box::new((code, reason.to_owned()))), ..self }
@@ -334,7 +335,7 @@ impl Status {
     /// A successful deletion. `kind` is the plural, or for Pods the kind, because generated clients parse it as a Pod.
     #[must_use]
     pub fn deleted(resource: Resource<'_>, kind: &str, name: &str, uid: &str) -> Self {
-        let details = Details { kind: kind.to_owned(), uid: uid.to_owned(), ..Details::of(resource, name) };
+        let details = Details { kind: kind.to_owned(), uid: uid.to_owned(), ..Details::for_object(resource, name) };
         Self {
             reason: None,
             message: String::new(),
@@ -363,7 +364,7 @@ impl Status {
         Self { is_created: true, ..Self::success() }
     }
 
-    /// 400.
+    /// 400: the request is malformed.
     #[must_use]
     pub fn bad_request(message: impl Into<String>) -> Self {
         Self::new(Reason::BadRequest, message)
@@ -375,7 +376,7 @@ impl Status {
         Self::new(Reason::Unauthorized, "Unauthorized")
     }
 
-    /// 403.
+    /// 403: the request is refused for the reason `why`.
     #[must_use]
     pub fn forbidden(resource: Resource<'_>, name: &str, why: &str) -> Self {
         let message = match (resource.plural.is_empty(), name.is_empty()) {
@@ -383,10 +384,10 @@ impl Status {
             (false, true) => format!("{} is forbidden: {why}", resource.qualified()),
             (false, false) => format!("{} \"{name}\" is forbidden: {why}", resource.qualified()),
         };
-        Self::about(Reason::Forbidden, message, Details::of(resource, name))
+        Self::about(Reason::Forbidden, message, Details::for_object(resource, name))
     }
 
-    /// 403 of the authorizer.
+    /// 403: the authorizer has denied a request for a resource.
     #[must_use]
     pub fn denied(attempt: Attempt<'_>) -> Self {
         let Attempt { user, verb, resource, subresource, namespace, name } = attempt;
@@ -395,6 +396,7 @@ impl Status {
             || " at the cluster scope".to_owned(),
             |namespace| format!(" in the namespace \"{namespace}\""),
         );
+
         let why = format!(
             "User \"{user}\" cannot {verb} resource \"{}{slash}{subresource}\" in API group \"{}\"{place}",
             resource.plural, resource.group
@@ -413,7 +415,7 @@ impl Status {
     #[must_use]
     pub fn not_found(resource: Resource<'_>, name: &str) -> Self {
         let message = format!("{} \"{name}\" not found", resource.qualified());
-        Self::about(Reason::NotFound, message, Details::of(resource, name))
+        Self::about(Reason::NotFound, message, Details::for_object(resource, name))
     }
 
     /// 404 for a resource, version or path.
@@ -422,14 +424,14 @@ impl Status {
         Self::about(Reason::NotFound, "the server could not find the requested resource".to_owned(), Details::default())
     }
 
-    /// 405.
+    /// 405: the resource does not support the verb.
     #[must_use]
     pub fn method_not_allowed(resource: Resource<'_>, verb: &str) -> Self {
         let message = format!("{verb} is not supported on resources of kind \"{}\"", resource.qualified());
-        Self::about(Reason::MethodNotAllowed, message, Details::of(resource, ""))
+        Self::about(Reason::MethodNotAllowed, message, Details::for_object(resource, ""))
     }
 
-    /// 406.
+    /// 406: the client accepts none of the media types that the server can send.
     #[must_use]
     pub fn not_acceptable(media_types: &[&str]) -> Self {
         let message = format!("only the following media types are accepted: {}", media_types.join(", "));
@@ -440,7 +442,7 @@ impl Status {
     #[must_use]
     pub fn already_exists(resource: Resource<'_>, name: &str) -> Self {
         let message = format!("{} \"{name}\" already exists", resource.qualified());
-        Self::about(Reason::AlreadyExists, message, Details::of(resource, name))
+        Self::about(Reason::AlreadyExists, message, Details::for_object(resource, name))
     }
 
     /// 409: all generated names that were tried are taken.
@@ -450,14 +452,14 @@ impl Status {
             "{} \"{name}\" already exists, the server was not able to generate a unique name for the object",
             resource.qualified()
         );
-        Self::about(Reason::AlreadyExists, message, Details::of(resource, name)).with_retry_after(1)
+        Self::about(Reason::AlreadyExists, message, Details::for_object(resource, name)).with_retry_after(1)
     }
 
-    /// 409.
+    /// 409: the request conflicts with the object's current state.
     #[must_use]
     pub fn conflict(resource: Resource<'_>, name: &str, why: &str) -> Self {
         let message = format!("Operation cannot be fulfilled on {} \"{name}\": {why}", resource.qualified());
-        Self::about(Reason::Conflict, message, Details::of(resource, name))
+        Self::about(Reason::Conflict, message, Details::for_object(resource, name))
     }
 
     /// 409: the client's version is outdated.
@@ -489,7 +491,7 @@ impl Status {
         Self::about(Reason::Conflict, message.into(), Details { causes, ..Details::default() })
     }
 
-    /// 410.
+    /// 410: what the request asks for is no longer available.
     #[must_use]
     pub fn gone(message: impl Into<String>) -> Self {
         Self::new(Reason::Gone, message)
@@ -518,13 +520,13 @@ impl Status {
         Self { continue_token: Some(token), ..Self::expired(MESSAGE) }
     }
 
-    /// 413.
+    /// 413: the request is too large.
     #[must_use]
     pub fn too_large(why: &str) -> Self {
         Self::new(Reason::RequestEntityTooLarge, format!("Request entity too large: {why}"))
     }
 
-    /// 415.
+    /// 415: the body has a media type that the server cannot read.
     #[must_use]
     pub fn unsupported_media_type(media_types: &[&str]) -> Self {
         let message = format!(
@@ -537,18 +539,25 @@ impl Status {
     /// 422 with one cause for each field error.
     #[must_use]
     pub fn invalid(resource: Resource<'_>, name: &str, errors: &[FieldError]) -> Self {
+        // The message lists each distinct error once, while the causes keep all of them.
         let mut seen = HashSet::new();
-        let different = errors.iter().filter(|error| seen.insert((error.field.as_str(), error.body.as_str())));
-        let texts: Vec<String> = different.map(ToString::to_string).collect();
+        let mut texts = Vec::new();
+        for error in errors {
+            let is_new = seen.insert((error.field.as_str(), error.body.as_str()));
+            if is_new {
+                texts.push(error.to_string());
+            }
+        }
         let why = match texts.as_slice() {
             [] => String::new(),
             [one] => format!(": {one}"),
             many => format!(": [{}]", many.join(", ")),
         };
+
         let details = Details {
             kind: resource.kind.to_owned(),
             causes: errors.iter().map(Cause::from).collect(),
-            ..Details::of(resource, name)
+            ..Details::for_object(resource, name)
         };
         let message = format!("{} \"{name}\" is invalid{why}", resource.qualified_kind());
         Self::about(Reason::Invalid, message, details)
@@ -560,13 +569,13 @@ impl Status {
         Self::new(Reason::Invalid, message)
     }
 
-    /// 429.
+    /// 429: the client has to retry later, after at least one second.
     #[must_use]
     pub fn too_many_requests(message: impl Into<String>, retry_after_seconds: u32) -> Self {
         Self::new(Reason::TooManyRequests, message).with_retry_after(retry_after_seconds.max(1))
     }
 
-    /// 429 of an eviction that a disruption budget does not allow.
+    /// 429: a PodDisruptionBudget does not allow an eviction.
     #[must_use]
     pub fn disruption_budget(budget: &str, retry_after_seconds: u32) -> Self {
         let cause = format!("The disruption budget {budget} does not allow another disruption right now");
@@ -577,7 +586,7 @@ impl Status {
         .with_cause("DisruptionBudget", cause, "")
     }
 
-    /// 500.
+    /// 500: an error of the server.
     #[must_use]
     pub fn internal(why: &str) -> Self {
         Self::new(Reason::InternalError, format!("Internal error occurred: {why}")).with_cause("", why, "")
@@ -589,7 +598,7 @@ impl Status {
         Self::new(Reason::ServiceUnavailable, message).with_retry_after(1)
     }
 
-    /// 504.
+    /// 504: the request did not finish in time.
     #[must_use]
     pub fn timeout(why: &str) -> Self {
         Self::new(Reason::Timeout, format!("Timeout: {why}"))
@@ -680,6 +689,7 @@ mod tests {
             (Status::too_old(3, 9), 410, "Expired", "too old resource version: 3 (9)"),
             (Status::version_ahead(9, 3), 504, "Timeout", "Timeout: Too large resource version: 9, current: 3"),
         ];
+
         for (status, code, reason, message) in table {
             let value = status.to_value();
             assert_eq!(status.code(), code, "{message}");
@@ -709,21 +719,27 @@ mod tests {
                      "message": "Invalid value: -1: must be greater than or equal to 0"}]},
                 "code": 422})
         );
+
         assert_eq!(
             Status::deleted(PODS, "Pod", "x", "u-1").to_value(),
             json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success",
                 "details": {"name": "x", "kind": "Pod", "uid": "u-1"}})
         );
+
         assert_eq!(
             Status::not_found(PODS, "x").to_json(),
             r#"{"kind":"Status","apiVersion":"v1","metadata":{},"status":"Failure","message":"pods \"x\" not found","reason":"NotFound","details":{"name":"x","kind":"pods"},"code":404}"#
         );
+
         assert_eq!(
             Status::created().to_json(),
             r#"{"kind":"Status","apiVersion":"v1","metadata":{},"status":"Success","code":201}"#
         );
+
         let limited = Status::disruption_budget("b", 10);
-        assert_eq!((limited.code(), limited.retry_after_seconds()), (429, Some(10)));
+        assert_eq!(limited.code(), 429);
+        assert_eq!(limited.retry_after_seconds(), Some(10));
+
         let expired = Status::list_expired("tok".to_owned()).to_value();
         assert_eq!(expired.pointer("/metadata/continue"), Some(&json!("tok")));
     }

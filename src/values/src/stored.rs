@@ -1,4 +1,5 @@
-//! [`StoredObject`]: an object between the record it was read from and the operation that writes it back.
+//! [`StoredObject`]: an object parsed from a stored record, and the functions that build the `Put` that writes an
+//! object to the store.
 
 use bytes::Bytes;
 use quilt_proto::{Key, Put, Record, Revision};
@@ -10,19 +11,22 @@ use crate::timestamp::Timestamp;
 
 /// How long an Event is kept, in cluster time.
 const EVENT_TTL_MS: u64 = 3_600_000;
-/// A signing request is deleted this long after its last change: later if nobody has decided on it yet.
+/// A CertificateSigningRequest is deleted this long after its last change: sooner if it was approved or denied, later
+/// if it is pending.
 const DECIDED_REQUEST_TTL_MS: u64 = 3_600_000;
 const PENDING_REQUEST_TTL_MS: u64 = 24 * 3_600_000;
 
-/// The operation that stores `object`, of a built-in kind, under `key`.
+/// Returns the operation that stores `object`, of a built-in kind, under `key`.
 ///
-/// `sealed` holds its sensitive fields, encrypted. A writer that does not decrypt them passes on what it has read.
+/// `sealed` holds the object's sensitive fields, encrypted. A writer that does not decrypt them passes on the bytes
+/// that it has read.
 #[must_use]
 pub fn put_built_in(key: &Key, object: &Value, sealed: Bytes) -> Put {
     put_encoded(key, object, canonical::encode(object), sealed)
 }
 
-/// The same for an object that is encoded already.
+/// Returns the operation that stores an object that is encoded already. `object` determines its index tags and its time
+/// to live.
 #[must_use]
 pub fn put_encoded(key: &Key, object: &Value, encoded: Canonical, sealed: Bytes) -> Put {
     let parts = key.parts();
@@ -36,6 +40,7 @@ pub fn put_encoded(key: &Key, object: &Value, encoded: Canonical, sealed: Bytes)
         }
         _ => (Vec::new(), 0),
     };
+
     Put { key: key.bytes().clone(), value: encoded.bytes, splice_at: encoded.splice_at, sealed, ttl_ms, tags }
 }
 
@@ -52,7 +57,7 @@ pub struct StoredObject {
     pub revision: Revision,
     /// The object without `kind`. Only custom resources have an `apiVersion`, that of their stored version.
     pub value: Value,
-    /// Its sensitive fields, encrypted.
+    /// The object's sensitive fields, encrypted.
     pub sealed: Bytes,
 }
 
@@ -136,10 +141,11 @@ impl StoredObject {
     }
 }
 
-/// Marks an object as being deleted, with its end in `grace_secs`.
+/// Marks an object as being deleted, with a grace period that ends in `grace_secs`.
 pub fn mark_deleted(object: &mut Value, now: Timestamp, grace_secs: u64) {
     field::set(object, &["metadata", "deletionTimestamp"], now.plus_secs(grace_secs).rfc3339());
     field::set(object, &["metadata", "deletionGracePeriodSeconds"], grace_secs);
+
     if let Some(generation) = field::int(object, &["metadata", "generation"]) {
         field::set(object, &["metadata", "generation"], generation + 1);
     }
@@ -175,8 +181,10 @@ mod tests {
             ("services", &bound, vec![], 0),
         ] {
             let put = put_built_in(&key(resource), object, Bytes::new());
-            assert_eq!((put.tags, put.ttl_ms), (tags, ttl_ms), "{resource}");
+            assert_eq!(put.tags, tags, "{resource}");
+            assert_eq!(put.ttl_ms, ttl_ms, "{resource}");
         }
+
         let requests =
             Key::new("c", "certificates.k8s.io", "certificatesigningrequests", "", "a").expect("a valid key");
         let decided = json!({"status": {"conditions": [{"type": "Denied"}]}});

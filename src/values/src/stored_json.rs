@@ -1,4 +1,4 @@
-//! Parses stored JSON within the allowance of the current request.
+//! Parses stored JSON within the current request's allowance, which is its budget of memory and time.
 
 use quilt_shares::allowance;
 use serde::Deserialize;
@@ -9,7 +9,8 @@ use crate::parsed_size::parsed_bytes;
 /// A shorter text takes a few megabytes at most when it is parsed, so an estimate is not worth its time.
 const SHORT_BYTES: usize = 32 << 10;
 
-/// As `serde_json::from_slice`, but a request that cannot afford the value is stopped before the value is built.
+/// Parses like `serde_json::from_slice`, but a request that cannot afford the value is stopped before the value is
+/// built.
 ///
 /// # Errors
 /// The text is not valid, or the request has to stop.

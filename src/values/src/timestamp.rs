@@ -24,7 +24,7 @@ impl Timestamp {
         self.0 / 1000
     }
 
-    /// As Kubernetes writes times: RFC 3339 in UTC, whole seconds.
+    /// Formats the time as Kubernetes does: RFC 3339 in UTC, with whole seconds.
     #[must_use]
     pub fn rfc3339(self) -> String {
         let seconds = i64::try_from(self.unix_secs()).unwrap_or(i64::MAX);
@@ -61,9 +61,11 @@ mod tests {
         let time = Timestamp(1_767_866_400_000);
         assert_eq!(time.rfc3339(), "2026-01-08T10:00:00Z");
         assert_eq!(serde_json::json!(time), "2026-01-08T10:00:00Z");
+
         assert_eq!(Timestamp::parse(&time.rfc3339()), Some(time));
         assert_eq!(Timestamp::parse("2026-01-08T10:00:00.250000Z"), Some(Timestamp(time.0 + 250)));
         assert_eq!(Timestamp::parse("yesterday"), None);
+
         assert_eq!(time.plus_secs(90).minus_secs(30).rfc3339(), "2026-01-08T10:01:00Z");
         assert_eq!(Timestamp(u64::MAX).rfc3339(), "9999-12-30T22:00:00Z");
     }

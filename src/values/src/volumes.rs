@@ -1,4 +1,5 @@
-//! [`Claim`], [`Volume`] and [`Class`]: what the scheduler and the controllers have to agree on to give a claim its volume.
+//! [`Claim`], [`Volume`] and [`Class`]: views of PersistentVolumeClaims, PersistentVolumes and StorageClasses. The
+//! scheduler and the controllers share these rules for binding a claim to a volume.
 
 use std::fmt::Write;
 
@@ -14,24 +15,24 @@ use crate::quantity::Quantity;
 use crate::stored::StoredObject;
 use crate::well_known::{DEFAULT_CLASS, HOSTNAME, LOCAL_VOLUMES};
 
-/// Claim, annotation: the node on which its volume has to be usable. Provisioners remove it if that is impossible.
+/// Annotation of a claim: the node on which its volume has to be usable. Provisioners remove it if that is impossible.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// Claim, annotation: it has been bound.
+/// Annotation of a claim that has been bound.
 pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-/// Claim and volume, annotation: no user has made the reference to the other.
+/// Annotation of a claim or volume whose reference to its counterpart was set by the control plane, not by a user.
 pub const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
-/// Claim and volume, annotation: the older form of `storageClassName`, which has precedence.
+/// Annotation of a claim or volume: the older form of `storageClassName`. The annotation takes precedence.
 pub const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 
-/// Finalizers that keep what is in use.
+/// Finalizers that prevent the deletion of a claim, a volume or a VolumeAttributesClass that is in use.
 pub const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
 pub const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
 pub const ATTRIBUTES_PROTECTION: &str = "kubernetes.io/vac-protection";
 
-/// What a claim asks for, and a volume offers.
+/// The storage that a claim requests or a volume offers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Storage {
-    /// Empty for none.
+    /// The name of the StorageClass; empty if there is none.
     pub class: String,
     pub bytes: i64,
     attributes_class: String,
@@ -62,14 +63,14 @@ impl Storage {
 pub struct Claim {
     pub reference: ClaimReference,
     pub storage: Storage,
-    /// The volume that it has or asks for; empty for none.
+    /// The name of the volume that the claim is bound to or asks for; empty if there is none.
     pub volume: String,
     pub is_bound: bool,
     pub is_lost: bool,
     pub is_terminating: bool,
-    /// Empty for none.
+    /// The value of [`SELECTED_NODE`]; empty if there is none.
     pub selected_node: String,
-    /// The uid of its managing controller.
+    /// The uid of the claim's managing controller.
     pub owner: String,
     selector: LabelSelector,
 }
@@ -97,6 +98,7 @@ impl Claim {
         let mut owners = field::items(claim, &["metadata", "ownerReferences"]).iter();
         let owner = owners.find(|owner| field::flag(owner, &["controller"]));
         let selector = field::get(claim, &["spec", "selector"]);
+
         Self {
             reference: claim.get("metadata").map(ClaimReference::read).unwrap_or_default(),
             storage: Storage::read(claim, &["spec", "resources", "requests", "storage"]),
@@ -113,17 +115,21 @@ impl Claim {
 
 /// Annotation of a claim or its class: the time between two backups, or `off`.
 pub const BACKUP_EVERY: &str = "volumes.quilt.sh/backup-every";
-/// Annotation of a volume of [`LOCAL_VOLUMES`]: what its directory is filled with when it is created, as JSON.
+/// Annotation of a volume of [`LOCAL_VOLUMES`]: the source, as JSON, from which its directory is filled when it is
+/// created.
 pub const SOURCE: &str = "volumes.quilt.sh/source";
-/// With the name of a claim in front, that of a ConfigMap: it names the backup that the next such claim begins with.
+/// Suffix that turns a claim's name into the name of a ConfigMap. That ConfigMap names the backup from which the next
+/// claim of this name is restored.
 pub const RESTORE_SUFFIX: &str = ".restore.volumes.quilt.sh";
 
-/// Gives a claim's `dataSource` and `dataSourceRef` each other's value. Drops a source in another namespace, and one that only
-/// `dataSourceRef` may name, unless the claim `had_source` before.
+/// Copies whichever of a claim's `dataSource` and `dataSourceRef` is set to the other field. Drops a source in another
+/// namespace. Also drops a `dataSource` of a kind that only `dataSourceRef` may name, unless the claim had a source
+/// before (`had_source`).
 pub fn complete_data_sources(spec: &mut Value, had_source: bool) {
     if !field::text_or_empty(spec, &["dataSourceRef", "namespace"]).is_empty() {
         field::remove(spec, &["dataSourceRef"]);
     }
+
     if let Some(mut reference) = field::get(spec, &["dataSourceRef"]).cloned() {
         field::remove(&mut reference, &["namespace"]);
         field::fill(spec, "dataSource", reference);
@@ -134,15 +140,16 @@ pub fn complete_data_sources(spec: &mut Value, had_source: bool) {
             field::set(spec, &["dataSourceRef"], source);
         }
     }
+
     for field in ["dataSource", "dataSourceRef"] {
         if let Some(source) = field::get_mut(spec, &[field]) {
-            // Go writes it even if it is absent.
+            // Kubernetes writes `apiGroup` as null if it is absent.
             field::fill(source, "apiGroup", Value::Null);
         }
     }
 }
 
-/// A malformed one selects nothing.
+/// Parses a label selector. A malformed selector matches nothing.
 #[must_use]
 pub fn read_selector(selector: &Value) -> LabelSelector {
     LabelSelector::from_object(Some(selector)).unwrap_or_else(|_| LabelSelector::nothing())
@@ -153,11 +160,11 @@ pub fn read_selector(selector: &Value) -> LabelSelector {
 pub struct Volume {
     pub name: String,
     pub storage: Storage,
-    /// The claim that it is bound to or reserved for.
+    /// The claim that the volume is bound to or reserved for.
     pub claim: Option<ClaimReference>,
-    /// Its CSI driver; empty for none.
+    /// The volume's CSI driver; empty if there is none.
     pub driver: String,
-    /// Any of these must hold for a node, if there are any.
+    /// The volume's required node affinity, if it has one. A node must match at least one term.
     pub node_terms: Option<Vec<Term>>,
     labels: Labels,
     is_terminating: bool,
@@ -184,7 +191,7 @@ impl Volume {
         self.node_terms.as_ref().is_none_or(|terms| terms.iter().any(|term| term.holds(node, labels)))
     }
 
-    /// Whether the claim can get it, on some node.
+    /// Whether `claim` can be bound to this volume, ignoring node affinity.
     #[must_use]
     pub fn suits(&self, claim: &Claim) -> bool {
         if self.is_terminating || !(claim.volume.is_empty() || claim.volume == self.name) {
@@ -207,7 +214,8 @@ impl Volume {
         is_reserved && (fits || self.driver == LOCAL_VOLUMES)
     }
 
-    /// Of the volumes that suit it, a claim gets the lowest: one that is reserved for it, or else the smallest.
+    /// Returns the sort key among the volumes that suit a claim. The lowest wins: a volume that is reserved for the
+    /// claim, or else the smallest.
     #[must_use]
     pub const fn rank(&self) -> (bool, i64) {
         (self.claim.is_none(), self.storage.bytes)
@@ -219,6 +227,7 @@ pub fn reserve(volume: &mut Value, claim: &ClaimReference) {
     if field::get(volume, &["spec", "claimRef"]).is_none() {
         field::set(volume, &["metadata", "annotations", BOUND_BY_CONTROLLER], "yes");
     }
+
     let reference = json!({
         "apiVersion": "v1", "kind": "PersistentVolumeClaim",
         "namespace": claim.namespace, "name": claim.name, "uid": claim.uid,
@@ -230,9 +239,9 @@ pub fn reserve(volume: &mut Value, claim: &ClaimReference) {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Class {
     pub provisioner: String,
-    /// Its claims get no existing volume before a Pod has a node.
+    /// `WaitForFirstConsumer`: claims of this class get no existing volume before their Pod has a node.
     pub waits_for_consumer: bool,
-    /// In `allowedTopologies`, the values that each label may have.
+    /// The terms of `allowedTopologies`, each a list of labels with their allowed values.
     topologies: Vec<Vec<(String, Vec<Value>)>>,
 }
 
@@ -250,19 +259,19 @@ impl Class {
         }
     }
 
-    /// Whether its volumes are directories of agents' nodes.
+    /// Whether the class's volumes are directories that agents keep on their nodes.
     #[must_use]
     pub fn is_local(&self) -> bool {
         self.provisioner == LOCAL_VOLUMES
     }
 
-    /// Whether its claims get no new volume before a Pod has a node.
+    /// Whether claims of this class get no new volume before their Pod has a node.
     #[must_use]
     pub fn needs_node(&self) -> bool {
         self.waits_for_consumer || self.is_local()
     }
 
-    /// Whether it makes volumes for a node with these labels.
+    /// Whether the class can provision a volume for a node with these labels.
     #[must_use]
     pub fn provisions_for(&self, labels: &Labels) -> bool {
         let has = |(key, values): &(String, Vec<Value>)| {
@@ -295,7 +304,8 @@ pub fn default_class(classes: Vec<StoredObject>) -> Option<StoredObject> {
     newest_marked(classes, &[DEFAULT_CLASS, "storageclass.beta.kubernetes.io/is-default-class"])
 }
 
-/// Of objects that are equally new, it is the first.
+/// Returns the newest object that has one of the annotations in `marks` set to `true`. If several are equally new, the
+/// first wins.
 pub fn newest_marked(objects: Vec<StoredObject>, marks: &[&str]) -> Option<StoredObject> {
     let is_marked = |object: &StoredObject| marks.iter().any(|mark| object.annotation(mark) == Some("true"));
     objects.into_iter().rev().filter(is_marked).max_by_key(StoredObject::created_at)
@@ -327,17 +337,18 @@ pub fn name_in_use(driver: &str, handle: &str) -> String {
 /// that the agent has chosen.
 pub const CREATED: &str = "volumes.quilt.sh/created";
 
-/// Annotation of a volume: the provisioner that has made it, and deletes it.
+/// Annotation of a volume: the provisioner that created it and will delete it.
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 
 /// Annotation of a volume of [`LOCAL_VOLUMES`] or its class: with `false` its data is deleted with its claim, at once.
 pub const KEEP_DELETED: &str = "volumes.quilt.sh/keep-deleted";
 
-/// Annotation of a volume that is older than the epoch: the last epoch that has reviewed whether it may be deleted.
+/// Annotation of a volume that predates the last restore of the cluster: the last epoch in which its deletion was
+/// reviewed. Each restore begins a new epoch.
 pub const REVIEWED_IN_EPOCH: &str = "volumes.quilt.sh/reviewed-in-epoch";
 
-/// Whether a volume comes from a restored state, and must not be deleted yet: that state may lack the undo of a deletion. An
-/// epoch is also the revision at which it begins.
+/// Whether a volume comes from a restored state and must not be deleted yet, because that state may predate the undo of
+/// a deletion. An epoch is identified by the revision at which it begins.
 #[must_use]
 pub fn awaits_review(volume: &Value, create_revision: u64, epoch: u64) -> bool {
     create_revision < epoch && annotation(volume, REVIEWED_IN_EPOCH).and_then(|text| text.parse().ok()) != Some(epoch)
@@ -355,7 +366,7 @@ pub fn place_directory(volume: &mut Value, handle: &str, node: &str, host: &str)
     field::set(volume, &["spec", "volumeMode"], "Filesystem");
 }
 
-/// Annotation of a claim of [`LOCAL_VOLUMES`]: about how much its files take on the disk.
+/// Annotation of a claim of [`LOCAL_VOLUMES`]: the approximate disk space that its files take.
 pub const USED: &str = "volumes.quilt.sh/used";
 
 /// Condition of a claim: its resizer has expanded the volume, and a node has to do the rest.
@@ -366,11 +377,12 @@ pub const RESIZE_PENDING: &str = "FileSystemResizePending";
 pub struct BoundVolume {
     pub name: String,
     pub location: Location,
-    /// With `ro` if the volume is read-only.
+    /// The mount options, including `ro` if the volume is read-only.
     pub mount_options: Vec<String>,
-    /// Whether it is a device without a file system.
+    /// Whether the volume is a block device without a file system.
     pub is_block: bool,
-    /// The size to which its node has to expand it, which only its claim can say.
+    /// The size to which the node has to expand the volume. It is set only while the claim has the condition
+    /// [`RESIZE_PENDING`].
     pub expands_to: Option<i64>,
 }
 
@@ -414,15 +426,17 @@ impl BoundVolume {
         } else {
             Location::Unsupported
         };
+
         let is_read_only = ["csi", "nfs"].iter().any(|source| field::flag(spec, &[source, "readOnly"]));
         let options = field::items(spec, &["mountOptions"]).iter().filter_map(Value::as_str);
         let options = options.flat_map(|options| options.split(',')).chain(is_read_only.then_some("ro"));
+
         let name = field::text_or_empty(volume, &["metadata", "name"]).to_owned();
         let is_block = text(&["volumeMode"]) == "Block";
         Self { name, location, mount_options: options.map(str::to_owned).collect(), is_block, expands_to: None }
     }
 
-    /// About how much memory it takes.
+    /// Estimates the memory that this value takes.
     pub fn bytes(&self) -> usize {
         let location = match &self.location {
             Location::Directory { handle, node, mark } => {
@@ -432,6 +446,7 @@ impl BoundVolume {
             Location::Nfs { server, path } => server.len() + path.len(),
             Location::Csi | Location::Unsupported => 0,
         };
+
         self.name.len()
             + location
             + self.mount_options.iter().map(|option| size_of::<String>() + option.len()).sum::<usize>()

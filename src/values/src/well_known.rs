@@ -1,10 +1,13 @@
 //! Well-known labels, annotations, taints and resources: names by which the API, the controllers and the scheduler
 //! exchange facts on objects.
+//!
+//! A comment that begins with a kind, such as "Node:", describes an annotation on objects of that kind, unless it says
+//! label or condition.
 
 /// Prefix of the names that only the control plane writes.
 pub const PREFIX: &str = "quilt.sh/";
 
-/// Node, label: a Quilt agent runs it.
+/// Node, label: a Quilt agent runs the node.
 pub const AGENT: &str = "quilt.sh/agent";
 /// Node, label: the architecture of its processors.
 pub const ARCH: &str = "kubernetes.io/arch";
@@ -18,7 +21,7 @@ pub const ALLOCATION: &str = "quilt.sh/allocation";
 pub const AGENT_VERSION: &str = "quilt.sh/agent-version";
 /// Annotation of a Node with the resources that its agent has device plugins for, separated by commas.
 pub const DEVICE_RESOURCES: &str = "quilt.sh/device-resources";
-/// Among the `declaredFeatures` of a Node whose agent resizes Pods.
+/// Listed in the `declaredFeatures` of a Node whose agent resizes Pods.
 pub const RESIZE_FEATURE: &str = "InPlacePodVerticalScaling";
 /// Node: the last state its agent reported, except `draining`.
 pub const REPORTED_STATE: &str = "quilt.sh/reported-state";
@@ -66,7 +69,7 @@ pub const NO_IMAGE: &str = "quilt.sh/none";
 
 /// Workload: unix seconds of the last change of its spec.
 pub const UPDATED_AT: &str = "quilt.sh/updated-at";
-/// Label by which Quilt's own manifests belong to an application. The one name under [`PREFIX`] that users write.
+/// Label that assigns Quilt's own manifests to an application. It is the only name under [`PREFIX`] that users write.
 pub const APPLICATION: &str = "quilt.sh/application";
 
 /// Resource that counts devices.
@@ -121,7 +124,7 @@ pub const FAILING_REASONS: [&str; 8] = [
 /// Group of the control plane's own records, such as join tokens. No object of it is served.
 pub const INTERNAL_GROUP: &str = "internal.quilt.sh";
 
-/// The architecture of this program, by its name in Go and so in Kubernetes.
+/// Returns the architecture of this program, named as in Go and Kubernetes.
 #[must_use]
 pub fn architecture() -> &'static str {
     match std::env::consts::ARCH {
@@ -132,7 +135,7 @@ pub fn architecture() -> &'static str {
     }
 }
 
-/// Marks the copy of a static Pod that its kubelet creates.
+/// Annotation of a mirror Pod: the copy of a static Pod that its kubelet creates in the API.
 pub const MIRROR: &str = "kubernetes.io/config.mirror";
 
 /// Namespace and name of the Service of the API.

@@ -20,15 +20,15 @@ pub use text::{replace_bare_returns, utf8};
 pub(crate) use yaml::documents_up_to;
 pub use yaml::{YamlDocument, YamlStep, yaml, yaml_documents, yaml_line};
 
-/// As upstream.
+/// The largest request body, the same as in Kubernetes.
 pub const MAX_BODY_BYTES: usize = 3 * 1024 * 1024;
 /// Deepest nesting of objects and lists, which limits recursion.
 pub const MAX_DEPTH: usize = 64;
-/// Most values in one body, which limits memory: see [`parsed_bytes`].
+/// Maximum number of values in one body, which limits memory: see [`parsed_bytes`].
 pub const MAX_VALUES: usize = 250_000;
-/// Most unknown, and most duplicate, fields reported for one body.
+/// Maximum number of unknown fields, and separately of duplicate fields, that are reported for one body.
 pub const MAX_FIELD_ERRORS: usize = 100;
-/// The rest of a longer path is not reported. Keys may be megabytes long.
+/// The length at which a field's path is truncated in messages. Keys may be megabytes long.
 pub const PATH_BYTES_MAX: usize = 1024;
 
 #[derive(Debug, Error, PartialEq, Eq)]
@@ -72,7 +72,7 @@ pub enum DecodeError {
     Strict {
         kind: String,
         version: String,
-        /// One per field.
+        /// One message for each field.
         problems: Vec<String>,
     },
 }
@@ -87,7 +87,8 @@ impl DecodeError {
     }
 }
 
-/// The path of a value, for messages. It is built on the stack during the walk.
+/// The path of a value in a document, for messages. It is a linked list on the stack of the code that walks the
+/// document.
 #[derive(Clone, Copy)]
 pub struct Place<'a> {
     parent: Option<&'a Place<'a>>,
@@ -112,7 +113,7 @@ impl<'a> Place<'a> {
         Place { parent: Some(self), step: Step::Index(index) }
     }
 
-    /// The path as unknown and duplicate fields are reported.
+    /// Returns the path, truncated for a report of an unknown or duplicate field.
     pub fn reported(&self) -> String {
         shortened(self, PATH_BYTES_MAX)
     }
@@ -123,6 +124,7 @@ impl std::fmt::Display for Place<'_> {
         if let Some(parent) = self.parent {
             parent.fmt(f)?;
         }
+
         match self.step {
             Step::Root => Ok(()),
             Step::Key(key) if self.parent.is_some_and(|parent| matches!(parent.step, Step::Root)) => f.write_str(key),
@@ -132,7 +134,7 @@ impl std::fmt::Display for Place<'_> {
     }
 }
 
-/// The type of a value, for messages.
+/// Returns the name of a value's JSON type, for messages.
 pub fn name_of(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",

@@ -8,18 +8,26 @@ use super::{DecodeError, MAX_BODY_BYTES, MAX_DEPTH, MAX_FIELD_ERRORS, MAX_VALUES
 
 /// `serde_json` replaces an object with this key by the JSON in the key's string, so such an object cannot be stored.
 pub const RESERVED_KEY: &str = "$serde_json::private::RawValue";
-/// The most depth and values.
-const BODY_LIMITS: (usize, usize) = (MAX_DEPTH, MAX_VALUES);
-/// `serde_json` reads nothing deeper.
-const STORED_LIMITS: (usize, usize) = (128, usize::MAX);
+
+/// How deep a document may nest, and how many values it may hold.
+#[derive(Clone, Copy)]
+struct Limits {
+    depth_max: usize,
+    values_max: usize,
+}
+
+/// The limits of a request's body.
+const BODY_LIMITS: Limits = Limits { depth_max: MAX_DEPTH, values_max: MAX_VALUES };
+/// The limits of a stored object. `serde_json` reads nothing deeper than 128 levels.
+const STORED_LIMITS: Limits = Limits { depth_max: 128, values_max: usize::MAX };
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Parsed {
-    /// The last of duplicate keys counts.
+    /// The document. If a key is repeated, its last value wins.
     pub value: Value,
     /// Paths of the duplicate keys.
     pub duplicates: Vec<String>,
-    /// For the same keys in YAML, their lines in the words of Kubernetes' parser.
+    /// For YAML only: a message with the line of each duplicate key, worded as by Kubernetes' parser.
     pub lines: Vec<String>,
 }
 
@@ -38,18 +46,18 @@ pub fn parse(body: &[u8]) -> Result<Parsed, DecodeError> {
 
 /// Like [`parse`], for a caller that limits the length of the body itself.
 pub fn parse_long(body: &[u8]) -> Result<Parsed, DecodeError> {
-    tree(body, Duplicates::Report, BODY_LIMITS)
+    parse_within(body, Duplicates::Report, BODY_LIMITS)
 }
 
 /// Parses a body in which no object may have a key twice. The caller limits its length.
 pub fn parse_unique(body: &[u8]) -> Result<Value, DecodeError> {
-    tree(body, Duplicates::Refuse, BODY_LIMITS).map(|parsed| parsed.value)
+    parse_within(body, Duplicates::Refuse, BODY_LIMITS).map(|parsed| parsed.value)
 }
 
-/// Parses what may be as large and as deep as a stored object. The caller limits its [`super::parsed_bytes`], which holds
-/// since [`RESERVED_KEY`] is an ordinary key here.
+/// Parses text that may be as large and as deep as a stored object. The caller limits its [`super::parsed_bytes`]. That
+/// estimate holds because [`RESERVED_KEY`] is an ordinary key here.
 pub fn parse_large(text: &[u8]) -> Result<Value, DecodeError> {
-    tree(text, Duplicates::Report, STORED_LIMITS).map(|parsed| parsed.value)
+    parse_within(text, Duplicates::Report, STORED_LIMITS).map(|parsed| parsed.value)
 }
 
 pub fn has_reserved_key(value: &Value) -> bool {
@@ -60,13 +68,16 @@ pub fn has_reserved_key(value: &Value) -> bool {
     }
 }
 
-fn tree(body: &[u8], on_duplicate: Duplicates, (depth_max, values_max): (usize, usize)) -> Result<Parsed, DecodeError> {
+fn parse_within(body: &[u8], on_duplicate: Duplicates, limits: Limits) -> Result<Parsed, DecodeError> {
+    let Limits { depth_max, values_max } = limits;
     let body = &*text::utf8(body)?;
     let mut state =
         ParseState { on_duplicate, depth_max, values_max, duplicates: Vec::new(), values: 0, stopped: None };
+
     let mut deserializer = serde_json::Deserializer::from_slice(body);
-    let seed = Tree { state: &mut state, place: &Place::ROOT, depth: 0 };
+    let seed = ValueSeed { state: &mut state, place: &Place::ROOT, depth: 0 };
     let parsed = seed.deserialize(&mut deserializer).and_then(|value| deserializer.end().map(|()| value));
+
     match (parsed, state.stopped) {
         (_, Some(Stopped::Depth)) => Err(DecodeError::TooDeep),
         (_, Some(Stopped::Values)) => Err(DecodeError::TooMany),
@@ -77,14 +88,14 @@ fn tree(body: &[u8], on_duplicate: Duplicates, (depth_max, values_max): (usize, 
     }
 }
 
-/// What to do about a key that an object has already.
+/// What to do when a key occurs twice in an object.
 #[derive(Clone, Copy, PartialEq)]
 enum Duplicates {
     Report,
     Refuse,
 }
 
-/// Why parsing has stopped before the end, if not for the syntax.
+/// Why parsing stopped early, for causes other than a syntax error.
 enum Stopped {
     Depth,
     Values,
@@ -101,13 +112,14 @@ struct ParseState {
     stopped: Option<Stopped>,
 }
 
-struct Tree<'s, 'p> {
+/// Deserializes one value at `place`, and counts it against the limits.
+struct ValueSeed<'s, 'p> {
     state: &'s mut ParseState,
     place: &'p Place<'p>,
     depth: usize,
 }
 
-impl Tree<'_, '_> {
+impl ValueSeed<'_, '_> {
     fn enter<E: serde::de::Error>(&mut self) -> Result<(), E> {
         if self.depth >= self.state.depth_max {
             self.state.stopped = Some(Stopped::Depth);
@@ -117,7 +129,7 @@ impl Tree<'_, '_> {
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Tree<'_, '_> {
+impl<'de> DeserializeSeed<'de> for ValueSeed<'_, '_> {
     type Value = Value;
 
     fn deserialize<D: serde::Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
@@ -130,11 +142,12 @@ impl<'de> DeserializeSeed<'de> for Tree<'_, '_> {
             self.state.stopped = Some(Stopped::Exceeded(exceeded));
             return Err(D::Error::custom(exceeded));
         }
+
         deserializer.deserialize_any(self)
     }
 }
 
-impl<'de> Visitor<'de> for Tree<'_, '_> {
+impl<'de> Visitor<'de> for ValueSeed<'_, '_> {
     type Value = Value;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -171,10 +184,11 @@ impl<'de> Visitor<'de> for Tree<'_, '_> {
 
     fn visit_seq<A: SeqAccess<'de>>(mut self, mut items: A) -> Result<Value, A::Error> {
         self.enter()?;
+
         let mut list = Vec::new();
         loop {
             let place = self.place.index(list.len());
-            let seed = Tree { state: &mut *self.state, place: &place, depth: self.depth + 1 };
+            let seed = ValueSeed { state: &mut *self.state, place: &place, depth: self.depth + 1 };
             match items.next_element_seed(seed)? {
                 Some(item) => list.push(item),
                 None => return Ok(Value::Array(list)),
@@ -184,14 +198,16 @@ impl<'de> Visitor<'de> for Tree<'_, '_> {
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut entries: A) -> Result<Value, A::Error> {
         self.enter()?;
+
         let mut map = Map::new();
         while let Some(key) = entries.next_key::<String>()? {
             if self.state.on_duplicate == Duplicates::Refuse && map.contains_key(&key) {
                 self.state.stopped = Some(Stopped::Duplicate);
                 return Err(A::Error::custom("duplicate key"));
             }
+
             let place = self.place.key(&key);
-            let seed = Tree { state: &mut *self.state, place: &place, depth: self.depth + 1 };
+            let seed = ValueSeed { state: &mut *self.state, place: &place, depth: self.depth + 1 };
             let value = entries.next_value_seed(seed)?;
             if map.contains_key(&key) && self.state.duplicates.len() < MAX_FIELD_ERRORS {
                 let path = place.reported();
@@ -199,8 +215,10 @@ impl<'de> Visitor<'de> for Tree<'_, '_> {
                     self.state.duplicates.push(path);
                 }
             }
+
             map.insert(key, value);
         }
+
         Ok(Value::Object(map))
     }
 }

@@ -15,11 +15,13 @@ pub(super) fn cause(text: &[u8], error: &serde_json::Error) -> String {
     if error.is_eof() {
         return at(text, text.len(), "the text ends before all braces, brackets and quotes are closed");
     }
-    let offset = last_read(text, error);
+
+    let offset = last_read_offset(text, error);
     let found = text[offset..].chars().next();
     let before = text[..offset].trim_end().chars().next_back();
     let line = text[..offset].rsplit('\n').next().unwrap_or_default();
     let begins_value = matches!(before, Some('{' | ',' | ':' | '[') | None);
+
     let problem = match found {
         Some(quote) if TYPOGRAPHIC_QUOTES.contains(&quote) => format!("{quote} is not a quote of JSON: write \""),
         Some('\'') => "text needs double quotes".into(),
@@ -28,7 +30,8 @@ pub(super) fn cause(text: &[u8], error: &serde_json::Error) -> String {
         Some(letter) if !letter.is_ascii() && (letter.is_whitespace() || is_invisible(letter)) => {
             format!("an invisible character (U+{:04X}): remove it", u32::from(letter))
         }
-        // A text that begins with `"` and was meant to end with one of these has ended at a later `"`.
+        // A string that was opened with `"` and closed with a typographic quote runs on to the next `"`, so the parser
+        // fails later in the line.
         _ if line.contains(TYPOGRAPHIC_QUOTES) => {
             format!("{}; this line has quotation marks other than \"", message(error))
         }
@@ -37,14 +40,16 @@ pub(super) fn cause(text: &[u8], error: &serde_json::Error) -> String {
         }
         _ => message(error),
     };
+
     at(text, offset, &problem)
 }
 
-/// Describes a key that its object has already, which the parser has just read.
+/// Describes the duplicate key that the parser has just read.
 pub(super) fn duplicate(text: &[u8], error: &serde_json::Error) -> String {
     let text = String::from_utf8_lossy(text);
+
     // The key ends with the last quote before the position.
-    let read = text.get(..=last_read(&text, error)).unwrap_or(&text);
+    let read = text.get(..=last_read_offset(&text, error)).unwrap_or(&text);
     let end = read.rfind('"').unwrap_or_default();
     let is_escaped = |quote: usize| {
         let slashes = text[..quote].bytes().rev().take_while(|byte| *byte == b'\\').count();
@@ -52,6 +57,7 @@ pub(super) fn duplicate(text: &[u8], error: &serde_json::Error) -> String {
     };
     let begin = text[..end].rmatch_indices('"').map(|(quote, _)| quote).find(|quote| !is_escaped(*quote));
     let begin = begin.unwrap_or_default();
+
     let key: String = text[begin..].chars().skip(1).take(64).take_while(|letter| *letter != '"').collect();
     at(&text, begin, &format!("the key \"{key}\" occurs twice in this object"))
 }
@@ -60,26 +66,26 @@ fn is_invisible(letter: char) -> bool {
     matches!(letter, '\u{200B}'..='\u{200F}' | '\u{202A}'..='\u{202E}' | '\u{2060}'..='\u{2064}' | '\u{FEFF}')
 }
 
-/// The parser's own description, without the position.
+/// Returns the parser's own description of the error, without the position.
 fn message(error: &serde_json::Error) -> String {
     let text = error.to_string();
     text.rfind(" at line ").map_or(text.as_str(), |end| &text[..end]).to_owned()
 }
 
-/// Offset of the last character that the parser has read. It counts columns in bytes.
-fn last_read(text: &str, error: &serde_json::Error) -> usize {
+/// Returns the offset of the last character that the parser has read. The parser counts columns in bytes.
+fn last_read_offset(text: &str, error: &serde_json::Error) -> usize {
     let lines_before = error.line().saturating_sub(1);
     let line = text.split_inclusive('\n').take(lines_before).map(str::len).sum::<usize>();
     text.floor_char_boundary((line + error.column().saturating_sub(1)).min(text.len()))
 }
 
-/// Adds line and column of `offset`.
+/// Prefixes `problem` with the line and column of `offset`.
 fn at(text: &str, offset: usize, problem: &str) -> String {
     let (line, column) = line_and_column(text, offset);
     format!("line {line}, column {column}: {problem}")
 }
 
-/// Both are counted from 1, the column in characters.
+/// Returns the line and column of `offset`. Both count from 1, and the column counts characters.
 pub(super) fn line_and_column(text: &str, offset: usize) -> (usize, usize) {
     let before = &text[..offset];
     let line = before.matches('\n').count() + 1;
@@ -118,8 +124,10 @@ mod tests {
         ] {
             assert_eq!(problem(text), expected, "{text}");
         }
+
         let half = problem("{\"name”: \"x\"}");
         assert!(half.ends_with("this line has quotation marks other than \""), "{half}");
+
         let latin = parse_unique(b"{\n\"a\": \"\xe4\"}").expect_err("not UTF-8").to_string();
         assert!(latin.ends_with("line 2, column 7: invalid UTF-8: save the file as UTF-8"), "{latin}");
     }
@@ -129,7 +137,9 @@ mod tests {
     #[test]
     fn duplicates_are_refused_only_on_request() {
         let parsed = parse(br#"{"a": 1, "a": 2}"#).expect("accepted");
-        assert_eq!((parsed.value, parsed.duplicates), (serde_json::json!({"a": 2}), vec!["a".to_owned()]));
+        assert_eq!(parsed.value, serde_json::json!({"a": 2}));
+        assert_eq!(parsed.duplicates, ["a"]);
+
         assert!(parse_unique(br#"{"a": {"b": 1}, "c": {"b": 1}, "b": [{"a": 1}, {"a": 1}]}"#).is_ok());
     }
 

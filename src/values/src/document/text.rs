@@ -17,7 +17,8 @@ pub fn utf8(body: &[u8]) -> Result<Cow<'_, [u8]>, DecodeError> {
         }
         [0xFF, 0xFE, text @ ..] => utf16(text, u16::from_le_bytes),
         [0xFE, 0xFF, text @ ..] => utf16(text, u16::from_be_bytes),
-        // Both formats begin with an ASCII character.
+        // UTF-16 without a byte-order mark: JSON and YAML begin with an ASCII character, so one of the first two bytes
+        // is zero.
         [first, 0, ..] if *first != 0 => utf16(body, u16::from_le_bytes),
         [0, first, ..] if *first != 0 => utf16(body, u16::from_be_bytes),
         _ => Ok(Cow::Borrowed(body)),
@@ -47,6 +48,7 @@ fn utf16(text: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, [u8]>, DecodeE
     if !rest.is_empty() {
         return Err(broken());
     }
+
     let letters: Result<String, _> = char::decode_utf16(pairs.iter().map(|pair| unit(*pair))).collect();
     Ok(Cow::Owned(letters.map_err(|_| broken())?.into_bytes()))
 }
@@ -75,9 +77,11 @@ mod tests {
             little,
             big,
         ];
+
         for body in bodies {
             assert_eq!(utf8(&body).as_deref(), Ok(text.as_bytes()), "{body:?}");
         }
+
         assert_eq!(utf8(b"").as_deref(), Ok(&b""[..]));
         for broken in [&b"\xFF\xFE{"[..], b"\xFF\xFE\x00\xD8", b"\xFF\xFE\0\0{\0\0\0"] {
             let error = utf8(broken).expect_err("refused").to_string();

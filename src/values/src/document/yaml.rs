@@ -23,7 +23,8 @@ use super::{DecodeError, MAX_BODY_BYTES, MAX_DEPTH, MAX_FIELD_ERRORS, MAX_VALUES
 /// bytes expand to gigabytes.
 const ALIASED_VALUES_MAX: usize = 1_000;
 
-/// Maximum number of places at which a text is repaired. It is parsed again after each.
+/// Maximum number of places at which a text is rewritten to accept what Kubernetes' parser accepts. The text is parsed
+/// again after each repair.
 const REPAIRS_MAX: usize = 100;
 
 const KEY_BYTES_SHOWN: usize = 256;
@@ -33,7 +34,8 @@ const KEY_BYTES_SHOWN: usize = 256;
 /// # Errors
 /// Invalid YAML, no document or several, and more values or levels than a JSON body may have.
 pub fn yaml(body: &[u8]) -> Result<Parsed, DecodeError> {
-    // Programs apply JSON, which has a faster parser. YAML has its own rules for floats and repeated keys.
+    // Programs usually send JSON, which has a faster parser. Floats and repeated keys follow other rules in YAML, so
+    // such bodies take the slow path.
     if body.starts_with(b"{\"")
         && body.len() <= MAX_BODY_BYTES
         && let Ok(value) = super::parse_unique(body)
@@ -41,6 +43,7 @@ pub fn yaml(body: &[u8]) -> Result<Parsed, DecodeError> {
     {
         return Ok(value.into());
     }
+
     let mut documents = yaml_documents(body)?.into_iter();
     match (documents.next(), documents.next()) {
         (Some(document), None) => Ok(document.parsed),
@@ -64,7 +67,7 @@ fn has_float(value: &Value) -> bool {
 /// One document of a manifest.
 #[derive(Clone, Debug, PartialEq)]
 pub struct YamlDocument {
-    /// The line on which it begins, counted from 1.
+    /// The line on which the document begins, counted from 1.
     pub line: usize,
     pub parsed: Parsed,
 }
@@ -77,23 +80,26 @@ pub fn yaml_documents(body: &[u8]) -> Result<Vec<YamlDocument>, DecodeError> {
     documents_up_to(body, MAX_BODY_BYTES)
 }
 
-/// As [`yaml_documents`], with another limit of the size.
+/// Parses like [`yaml_documents`], but with a size limit of `bytes_max`.
 pub(crate) fn documents_up_to(body: &[u8], bytes_max: usize) -> Result<Vec<YamlDocument>, DecodeError> {
     if body.len() > bytes_max {
         return Err(DecodeError::TooLarge { bytes: body.len() });
     }
+
     let bytes = text::utf8(body)?;
     let text = std::str::from_utf8(&bytes).map_err(|error| not_utf8(&bytes, error))?;
     let text = &*text::replace_bare_returns(text);
     if let Some(offset) = comment::in_json(text) {
         return Err(error_at(text, offset, comment::PROBLEM));
     }
+
     let first = match read_documents(text)? {
         Ok(documents) => return Ok(documents),
         Err(error) => error,
     };
+
     let mut repaired = repair::repair(text, &first);
-    // All attempts together read about as much as the largest body has.
+    // The attempts are limited so that together they read about `bytes_max` bytes.
     for _ in 0..REPAIRS_MAX.min(bytes_max / text.len().max(1)) {
         let Some(next) = repaired else { break };
         match read_documents(&next)? {
@@ -101,39 +107,45 @@ pub(crate) fn documents_up_to(body: &[u8], bytes_max: usize) -> Result<Vec<YamlD
             Err(error) => repaired = repair::repair(&next, &error),
         }
     }
+
     Err(cause::error(text, &first))
 }
 
-/// The inner error is one of syntax.
+/// Parses `text` once. The inner error is a syntax error, which a repair may remove; the outer error is final.
 fn read_documents(text: &str) -> Result<Result<Vec<YamlDocument>, ScanError>, DecodeError> {
     let options = granit_parser::options! { emit_comments: false };
     let mut documents = Vec::new();
-    let mut tree = Tree::default();
+    let mut builder = DocumentBuilder::default();
     let mut values = 0;
+
     for next in Parser::new_from_str_with_options(text, options) {
         let (event, span) = match next {
             Ok(next) => next,
             Err(error) => return Ok(Err(error)),
         };
         match event {
-            Event::DocumentStart(..) => tree = Tree { values, aliased: (0, tree.aliased.1), ..Tree::default() },
+            Event::DocumentStart(..) => {
+                builder = DocumentBuilder { values, aliased_bytes: builder.aliased_bytes, ..DocumentBuilder::default() }
+            }
             Event::DocumentEnd => {
-                if let Some((_, first)) = tree.events.first().filter(|(event, _)| !is_empty(event)) {
+                if let Some((_, first)) = builder.events.first().filter(|(event, _)| !is_empty(event)) {
                     let line = first.line();
-                    let value = tree.node(&mut 0, &Place::ROOT, 0)?;
-                    documents.push(YamlDocument { line, parsed: Parsed { value, ..std::mem::take(&mut tree.found) } });
+                    let value = builder.build_value(&mut 0, &Place::ROOT, 0)?;
+                    documents
+                        .push(YamlDocument { line, parsed: Parsed { value, ..std::mem::take(&mut builder.found) } });
                 }
-                values = tree.values;
+                values = builder.values;
             }
             Event::Scalar(value, style @ (ScalarStyle::Literal | ScalarStyle::Folded), anchor, tag) => {
                 // The parser adds a line break to the last line if it has none.
                 let cut = span.end.byte_offset() == Some(text.len()) && !text.ends_with('\n');
                 let value = if cut { value.trim_end_matches('\n').to_owned().into() } else { value };
-                tree.push(Event::Scalar(value, style, anchor, tag), span.start)?;
+                builder.push(Event::Scalar(value, style, anchor, tag), span.start)?;
             }
-            event => tree.push(event, span.start)?,
+            event => builder.push(event, span.start)?,
         }
     }
+
     Ok(Ok(documents))
 }
 
@@ -147,14 +159,14 @@ fn error_at(text: &str, offset: usize, problem: &str) -> DecodeError {
     DecodeError::Yaml { line, column, problem: problem.into() }
 }
 
-/// The parser returns `~` for a missing value.
+/// Whether the event is an absent value, which the parser reports as empty text or `~`.
 fn is_empty(event: &Event<'_>) -> bool {
     matches!(event, Event::Scalar(text, ScalarStyle::Plain, _, None) if text.is_empty() || text == "~")
 }
 
 /// The events of one document. An alias reads the events of its target again, so nothing is copied in advance.
 #[derive(Default)]
-struct Tree<'a> {
+struct DocumentBuilder<'a> {
     events: Vec<(Event<'a>, Marker)>,
     /// The position of the first event of each anchor, by its number.
     anchors: HashMap<usize, usize>,
@@ -162,14 +174,17 @@ struct Tree<'a> {
     open: Vec<usize>,
     /// The number of aliases that are being read.
     aliases: usize,
-    /// The number of values and the bytes of text that aliases have repeated, the bytes also in earlier documents.
-    aliased: (usize, usize),
+    /// The number of values that aliases have repeated in this document.
+    aliased_values: usize,
+    /// The bytes of text that aliases have repeated in this document and all earlier ones.
+    aliased_bytes: usize,
+    /// The number of values built in this document and all earlier ones.
     values: usize,
-    /// Without a value.
+    /// The duplicate keys found so far. Its `value` is unused.
     found: Parsed,
 }
 
-impl<'a> Tree<'a> {
+impl<'a> DocumentBuilder<'a> {
     fn push(&mut self, event: Event<'a>, at: Marker) -> Result<(), DecodeError> {
         let anchor = match &event {
             Event::Scalar(_, _, anchor, _) | Event::SequenceStart(_, anchor, _) | Event::MappingStart(_, anchor, _) => {
@@ -178,11 +193,13 @@ impl<'a> Tree<'a> {
             Event::Alias(_) | Event::SequenceEnd | Event::MappingEnd => 0,
             _ => return Ok(()),
         };
+
         allowance::charge_step()?;
         // More events than values, because keys and the ends of lists and objects are events too.
         if self.events.len() >= 3 * MAX_VALUES {
             return Err(DecodeError::TooMany);
         }
+
         if anchor > 0 {
             self.anchors.insert(anchor, self.events.len());
         }
@@ -191,13 +208,14 @@ impl<'a> Tree<'a> {
     }
 
     /// Builds the value that begins at event `at`, and moves `at` past it.
-    fn node(&mut self, at: &mut usize, place: &Place<'_>, depth: usize) -> Result<Value, DecodeError> {
+    fn build_value(&mut self, at: &mut usize, place: &Place<'_>, depth: usize) -> Result<Value, DecodeError> {
         let begin = *at;
         let Some((event, marker)) = self.events.get(begin).cloned() else {
             return Err(DecodeError::NoDocument); // the parser always completes a node
         };
         *at += 1;
         self.count(&event, marker)?;
+
         match event {
             Event::Scalar(text, style, _, tag) => {
                 scalar::value(&text, style, tag.as_deref()).map_err(|problem| error(marker, problem))
@@ -205,15 +223,15 @@ impl<'a> Tree<'a> {
             Event::Alias(anchor) => {
                 let mut target = self.target(anchor, marker)?;
                 self.aliases += 1;
-                let value = self.node(&mut target, place, depth);
+                let value = self.build_value(&mut target, place, depth);
                 self.aliases -= 1;
                 value
             }
             Event::SequenceStart(..) => {
                 self.enter(begin, depth)?;
                 let mut items = Vec::new();
-                while !self.ends(at) {
-                    items.push(self.node(at, &place.index(items.len()), depth + 1)?);
+                while !self.take_end(at) {
+                    items.push(self.build_value(at, &place.index(items.len()), depth + 1)?);
                 }
                 Ok(Value::Array(items))
             }
@@ -227,14 +245,16 @@ impl<'a> Tree<'a> {
     fn object(&mut self, at: &mut usize, place: &Place<'_>, depth: usize) -> Result<Map<String, Value>, DecodeError> {
         let mut map = Map::new();
         let mut merged = Vec::new();
-        while !self.ends(at) {
-            let (key, merges, marker) = self.key(at)?;
+
+        while !self.take_end(at) {
+            let (key, is_merge_key, marker) = self.key(at)?;
             let place = place.key(&key);
-            let value = self.node(at, &place, depth)?;
-            if merges {
+            let value = self.build_value(at, &place, depth)?;
+            if is_merge_key {
                 merged.push((value, marker));
                 continue;
             }
+
             if map.contains_key(&key) && self.found.duplicates.len() < MAX_FIELD_ERRORS {
                 let path = place.reported();
                 if !self.found.duplicates.contains(&path) {
@@ -246,6 +266,7 @@ impl<'a> Tree<'a> {
             }
             map.insert(key, value);
         }
+
         // The object's own keys take precedence over merged ones, and earlier merged objects over later ones.
         for (value, marker) in merged {
             for source in if let Value::Array(items) = value { items } else { vec![value] } {
@@ -257,29 +278,32 @@ impl<'a> Tree<'a> {
                 }
             }
         }
+
         Ok(map)
     }
 
-    /// The key at `at` as it is written, and whether it is the merge key `<<`.
+    /// Reads the key at `at`. Returns its text, whether it is the merge key `<<`, and its position.
     fn key(&mut self, at: &mut usize) -> Result<(String, bool, Marker), DecodeError> {
         let Some((event, marker)) = self.events.get(*at).cloned() else { return Err(DecodeError::NoDocument) };
         *at += 1;
+
         let is_repeated = self.aliases > 0 || matches!(event, Event::Alias(_));
         let target = match event {
             Event::Alias(anchor) => self.events.get(self.target(anchor, marker)?).map(|(event, _)| event.clone()),
             event => Some(event),
         };
+
         match target {
             Some(Event::Scalar(text, style, _, tag)) => {
-                self.repeat(0, if is_repeated { text.len() } else { 0 }, marker)?;
-                let merges = text == "<<" && style == ScalarStyle::Plain && !tag.as_deref().is_some_and(is_text);
-                Ok((text.into_owned(), merges, marker))
+                self.count_aliased(0, if is_repeated { text.len() } else { 0 }, marker)?;
+                let is_merge_key = text == "<<" && style == ScalarStyle::Plain && !tag.as_deref().is_some_and(is_text);
+                Ok((text.into_owned(), is_merge_key, marker))
             }
             _ => Err(error(marker, "a key must be text, not a list or an object")),
         }
     }
 
-    /// The position of the first event of an anchor.
+    /// Returns the position of the first event of an anchor.
     fn target(&self, anchor: usize, alias: Marker) -> Result<usize, DecodeError> {
         let target = self.anchors.get(&anchor).ok_or_else(|| error(alias, "the alias has no anchor before it"))?;
         if self.open.contains(target) {
@@ -297,13 +321,13 @@ impl<'a> Tree<'a> {
     }
 
     /// Whether the innermost list or object ends at `at`. If it does, moves past its end.
-    fn ends(&mut self, at: &mut usize) -> bool {
-        let ends = matches!(self.events.get(*at), None | Some((Event::SequenceEnd | Event::MappingEnd, _)));
-        if ends {
+    fn take_end(&mut self, at: &mut usize) -> bool {
+        let has_ended = matches!(self.events.get(*at), None | Some((Event::SequenceEnd | Event::MappingEnd, _)));
+        if has_ended {
             *at += 1;
             self.open.pop();
         }
-        ends
+        has_ended
     }
 
     fn count(&mut self, event: &Event<'_>, marker: Marker) -> Result<(), DecodeError> {
@@ -312,13 +336,15 @@ impl<'a> Tree<'a> {
         if self.values > MAX_VALUES {
             return Err(DecodeError::TooMany);
         }
+
         let bytes = if let Event::Scalar(text, ..) = event { text.len() } else { 0 };
-        if self.aliases > 0 { self.repeat(1, bytes, marker) } else { Ok(()) }
+        if self.aliases > 0 { self.count_aliased(1, bytes, marker) } else { Ok(()) }
     }
 
-    fn repeat(&mut self, values: usize, bytes: usize, marker: Marker) -> Result<(), DecodeError> {
-        self.aliased = (self.aliased.0 + values, self.aliased.1 + bytes);
-        if self.aliased.0 > ALIASED_VALUES_MAX || self.aliased.1 > MAX_BODY_BYTES {
+    fn count_aliased(&mut self, values: usize, bytes: usize, marker: Marker) -> Result<(), DecodeError> {
+        self.aliased_values += values;
+        self.aliased_bytes += bytes;
+        if self.aliased_values > ALIASED_VALUES_MAX || self.aliased_bytes > MAX_BODY_BYTES {
             let problem = format!("aliases (*name) repeat more than {ALIASED_VALUES_MAX} values: write them out");
             return Err(error(marker, problem));
         }

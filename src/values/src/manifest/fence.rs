@@ -1,15 +1,16 @@
-//! Code fences: a manifest that was copied with the text around it.
+//! Extracts a manifest from Markdown code fences, for a manifest that was copied with the text around it.
 
 /// The languages of blocks that are manifests. Other blocks, such as commands, are skipped.
 const LANGUAGES: [&str; 4] = ["", "yaml", "yml", "json"];
 
-/// The language after the mark of a fence; `None` for other lines.
+/// Returns the language that a fence line names, or `None` if the line is not a fence.
 fn language(line: &str) -> Option<&str> {
     let marked = line.strip_prefix("```").or_else(|| line.strip_prefix("~~~"))?;
     Some(marked.trim_matches(['`', '~']).split_whitespace().next().unwrap_or_default())
 }
 
-/// The content of all fenced manifests as documents, each line in its old place. `None` without a fence.
+/// Returns the fenced manifests as YAML documents, or `None` if there is no fence. Other lines become empty, so that
+/// line numbers stay the same.
 pub(super) fn content(text: &str) -> Option<String> {
     let fences: Vec<&str> = text.lines().filter_map(language).collect();
     // A single fence without a language ends the manifest.
@@ -19,6 +20,7 @@ pub(super) fn content(text: &str) -> Option<String> {
         _ => false,
     };
     let mut is_manifest = is_open;
+
     let mut content = String::with_capacity(text.len());
     for line in text.lines() {
         match language(line) {
@@ -33,5 +35,6 @@ pub(super) fn content(text: &str) -> Option<String> {
         }
         content.push('\n');
     }
+
     Some(content)
 }

@@ -1,7 +1,8 @@
 //! Manifests: texts with objects, as people write, paste and generate them.
 //!
 //! YAML documents, JSON documents one after the other, an array and a `List` are all read as a sequence of objects. Text
-//! around a code fence is skipped. What cannot be read is refused with its line, its column and the cause.
+//! around a Markdown code fence is skipped. Text that cannot be read is refused with its line, its column and the
+//! cause.
 
 mod fence;
 mod json;
@@ -18,17 +19,17 @@ pub use write::{Format, write};
 
 /// Largest manifest.
 pub const BYTES_MAX: usize = 4 << 20;
-/// Most objects in one manifest. Each takes a few operations of a transaction, whose number is limited.
+/// Maximum number of objects in one manifest. Each takes a few operations of a transaction, whose number is limited.
 pub const OBJECTS_MAX: usize = 1_000;
-/// No valid `apiVersion` and `kind` are longer together.
+/// An upper bound on the combined length of a valid `apiVersion` and `kind`.
 const TYPE_BYTES_MAX: usize = 400;
 
 /// One object of a manifest.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Document {
-    /// The line on which it begins, counted from 1. Objects of a list have that of the list.
+    /// The line on which the object begins, counted from 1. The items of a list have the list's line.
     pub line: usize,
-    /// Its value is an object.
+    /// The parsed document, whose value is always an object.
     pub parsed: Parsed,
 }
 
@@ -77,50 +78,58 @@ pub fn read(text: &str) -> Result<Vec<Document>, ManifestError> {
     if text.len() > BYTES_MAX {
         return Err(ManifestError::TooLarge { bytes: text.len() });
     }
+
     let text = &*document::replace_bare_returns(text);
     // Clients join several files into one manifest, and each may begin with a byte-order mark.
     let text = &text.strip_prefix('\u{feff}').unwrap_or(text).replace("\n\u{feff}", "\n");
+
     let found = match parse(text) {
         Ok(found) => found,
         // A fence is never valid YAML, except in indented text.
         Err(error) => match fence::content(text) {
             Some(content) => parse(&content)?,
-            None => return Err(stray_line(text, &error).unwrap_or(error)),
+            None => return Err(find_stray_line(text, &error).unwrap_or(error)),
         },
     };
+
     let mut objects = Vec::new();
     for YamlDocument { line, parsed } in found {
         flatten(line, parsed, &mut objects)?;
     }
+
     if objects.is_empty() { Err(ManifestError::Empty) } else { Ok(objects) }
 }
 
 fn parse(text: &str) -> Result<Vec<YamlDocument>, ManifestError> {
-    if let Some(error) = wide_space(text) {
+    if let Some(error) = find_wide_space(text) {
         return Err(error);
     }
+
     match json::documents(text)? {
         Some(documents) => Ok(documents),
         None => Ok(document::documents_up_to(text.as_bytes(), BYTES_MAX)?),
     }
 }
 
-/// Finds a line that is indented with a space of a web page or a word processor, which YAML takes for text.
-fn wide_space(text: &str) -> Option<ManifestError> {
+/// Returns an error for the first line that is indented with a non-ASCII space, as pasted from a web page or a word
+/// processor. YAML takes such a space for text.
+fn find_wide_space(text: &str) -> Option<ManifestError> {
     let is_wide = |line: &str| line.starts_with(|first: char| first.is_whitespace() && !first.is_ascii());
     let line = text.lines().position(is_wide)? + 1;
     let problem = "a special space, such as a no-break space: indent with normal spaces".into();
     Some(ManifestError::Syntax { line, column: 1, problem })
 }
 
-/// Finds a title or a note that caused the error. The parser reports a place after it.
-fn stray_line(text: &str, error: &ManifestError) -> Option<ManifestError> {
+/// Returns a better error if a stray line, such as a title or a note, caused `error`. The parser reports a later
+/// position.
+fn find_stray_line(text: &str, error: &ManifestError) -> Option<ManifestError> {
     let ManifestError::Syntax { line: last, .. } = error else { return None };
     let is_stray = |line: &str| {
         let line = line.trim_end();
         line.starts_with(char::is_alphanumeric) && !line.contains(": ") && !line.ends_with(':')
     };
     let (at, line) = text.lines().enumerate().take(last + 1).find(|(_, line)| is_stray(line))?;
+
     let is_wide = |next: char| next.is_whitespace() && !next.is_ascii();
     let problem = if line.split(':').skip(1).any(|rest| rest.starts_with(is_wide)) {
         "a special space after \":\", such as a no-break space: type a normal one"
@@ -129,6 +138,7 @@ fn stray_line(text: &str, error: &ManifestError) -> Option<ManifestError> {
     } else {
         "this line belongs to no object: remove it, or begin it with \"#\""
     };
+
     Some(ManifestError::Syntax { line: at + 1, column: 1, problem: problem.into() })
 }
 
@@ -141,7 +151,7 @@ fn flatten(line: usize, parsed: Parsed, objects: &mut Vec<Document>) -> Result<(
         Value::Object(map) if is_list(&map) => {
             let mut list = Value::Object(map);
             let Some(Value::Array(mut items)) = field::remove(&mut list, &["items"]) else { return Ok(()) };
-            complete(&list, &mut items);
+            fill_item_types(&list, &mut items);
             flatten_items(line, items, "items", &duplicates, objects)
         }
         Value::Object(_) if objects.len() == OBJECTS_MAX => Err(ManifestError::TooManyObjects),
@@ -172,22 +182,23 @@ fn flatten_items(
     Ok(())
 }
 
-/// A `List` or a list of one kind, as `kubectl get -o yaml` writes it. A custom kind may have such a name too, but its
-/// objects have names.
+/// Whether the object is a `List` or a list of one kind, as `kubectl get -o yaml` writes it. The name of a custom kind
+/// may end in `List` too, but its objects have a `metadata.name`.
 fn is_list(map: &Map<String, Value>) -> bool {
     let kind = map.get("kind").and_then(Value::as_str).unwrap_or_default();
     let has_name = map.get("metadata").is_some_and(|metadata| field::get(metadata, &["name"]).is_some());
     kind.ends_with("List") && !has_name && map.get("items").is_some_and(Value::is_array)
 }
 
-/// The items of a list of one kind may omit their type.
-fn complete(list: &Value, items: &mut [Value]) {
+/// Fills in `apiVersion` and `kind`, which the items of a list of one kind may omit.
+fn fill_item_types(list: &Value, items: &mut [Value]) {
     let kind = field::text_or_empty(list, &["kind"]);
     let Some(kind) = kind.strip_suffix("List").filter(|kind| !kind.is_empty()) else { return };
     let api_version = field::text_or_empty(list, &["apiVersion"]);
     if api_version.len() + kind.len() > TYPE_BYTES_MAX {
         return;
     }
+
     for item in items.iter_mut().filter(|item| item.is_object()).take(OBJECTS_MAX) {
         field::fill(item, "apiVersion", api_version);
         field::fill(item, "kind", kind);

@@ -17,7 +17,7 @@ fn both() -> Vec<Value> {
     vec![json!({"kind": "ConfigMap", "metadata": {"name": "a"}}), json!({"kind": "Secret", "metadata": {"name": "b"}})]
 }
 
-/// Every form of the same two objects is read as them.
+/// Every way of writing the same two objects is read as those objects.
 #[test]
 fn forms() {
     let [a, b] = both().try_into().expect("two");
@@ -46,19 +46,22 @@ fn forms() {
         format!("{A}---\n{B}```\n"),
         format!("```yaml\n{A}---\n{B}"),
     ];
+
     for form in forms {
         assert_eq!(objects(&form), Ok(both()), "{form}");
         assert_eq!(objects(&form.replace('\n', "\r")), Ok(both()), "with CR: {form}");
     }
+
     // The items of a list of one kind have no type of their own.
     let list = json!({"apiVersion": "apps/v1", "kind": "DeploymentList", "items": [{"metadata": {"name": "d"}}, null]});
     let expected = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "d"}});
     assert_eq!(objects(&list.to_string()), Ok(vec![expected]));
+
     let shopping = json!({"kind": "ShoppingList", "metadata": {"name": "s"}, "items": [{"a": 1}]});
     assert_eq!(objects(&shopping.to_string()), Ok(vec![shopping]));
 }
 
-/// JSON that is indented with tabs.
+/// Formats `value` as JSON that is indented with tabs.
 fn tabbed(value: &Value) -> String {
     let text = serde_json::to_string_pretty(value).expect("JSON");
     text.replace("  ", "\t")
@@ -71,15 +74,17 @@ fn fences_in_values() {
     assert_eq!(objects(text), Ok(vec![json!({"kind": "ConfigMap", "data": {"readme": "```yaml\na: b\n```\n"}})]));
 }
 
-/// Lines and duplicate fields are those of the text.
+/// Each document reports its line in the text and its own duplicate fields.
 #[test]
 fn places() {
     let text = format!("# one\n{A}---\n\n{B}  name: c\n");
     let read = read(&text).expect("valid");
     let places: Vec<_> = read.iter().map(|document| (document.line, document.parsed.duplicates.clone())).collect();
     assert_eq!(places, [(2, vec![]), (7, vec!["metadata.name".to_owned()])]);
+
     let list = super::read("kind: List\nitems:\n- {a: 1}\n- {b: 1, b: 2}\n").expect("valid");
     assert_eq!(list[1].parsed.duplicates, ["b"]);
+
     let json = super::read("{\"a\": 1}\n\n{\"b\": 1}").expect("valid");
     assert_eq!(json.iter().map(|document| document.line).collect::<Vec<_>>(), [1, 3]);
 }
@@ -104,13 +109,16 @@ fn refusals() {
         ("{\"a\": 1} {\"b\": @}".into(), "line 1, column 16: '@'"),
         ("{\"a\": 1}\n{\"b\": [1, // one\n 2]}".into(), "line 2, column 11: JSON and YAML have no comments with //"),
     ];
+
     for (text, expected) in table {
         let message = objects(&text).expect_err(&text);
         assert!(message.contains(expected), "{text:?}: {message}");
     }
+
     let many = "a: 1\n---\n".repeat(OBJECTS_MAX + 1);
     assert_eq!(read(&many), Err(ManifestError::TooManyObjects));
     assert_eq!(read(&" ".repeat(BYTES_MAX + 1)), Err(ManifestError::TooLarge { bytes: BYTES_MAX + 1 }));
+
     let values = format!("{{\"a\": [{}1]}}\n", "1,".repeat(MAX_VALUES / 2));
     assert_eq!(read(&values.repeat(3)), Err(ManifestError::TooManyValues));
 }
@@ -161,7 +169,7 @@ fn value() -> impl Strategy<Value = Value> {
 }
 
 proptest! {
-    /// What is written is read as the same objects.
+    /// A written manifest is read back as the same objects.
     #[test]
     fn written_manifests_are_read(values in proptest::collection::vec(value(), 1..4)) {
         let objects: Vec<Value> = values.into_iter().map(|value| json!({"kind": "X", "spec": value})).collect();
@@ -183,6 +191,7 @@ fn a_long_text_is_not_repeated_without_limit() {
     let long = "x".repeat(40_000);
     let aliases = |count| vec!["*a"; count].join(",");
     let document = format!("a: &a {long}\nb: [{}]\n---\n", aliases(50));
+
     for text in [
         format!("a: &a {long}\nb: [{}]", vec!["{*a : 1}"; 100].join(",")),
         format!("a: &a\n  ? {long}\n  : 1\nb: [{}]", aliases(100)),
@@ -192,6 +201,7 @@ fn a_long_text_is_not_repeated_without_limit() {
         let error = read(&text).map(drop).expect_err("too large").to_string();
         assert!(error.contains("aliases") || error.contains("the limit is"), "{error}");
     }
+
     let list = serde_json::json!({"apiVersion": long, "kind": "PodList", "items": [{}]});
     assert!(read(&list.to_string()).expect("a list")[0].parsed.value.get("apiVersion").is_none());
 }

@@ -24,7 +24,7 @@ impl Format {
     }
 }
 
-/// A manifest that [`super::read`] reads as `objects`, and other parsers too.
+/// Returns a manifest that [`super::read`], and other parsers too, read as `objects`.
 #[must_use]
 pub fn write(objects: &[Value], format: Format) -> String {
     match format {

@@ -7,23 +7,24 @@ use serde_json::{Map, Number, Value};
 /// Parsers look at most 1,024 characters ahead for the colon after a key.
 const KEY_BYTES_MAX: usize = 1_000;
 
-/// What is not text in YAML 1.1, in any case of letters.
+/// The words that YAML 1.1 may read as a boolean or null, compared without regard to case.
 const WORDS: [&str; 9] = ["y", "n", "yes", "no", "on", "off", "true", "false", "null"];
 
-/// One document. It ends with exactly one line break, and has no space before that.
+/// Formats one document. It ends with exactly one line break, and has no space before that.
 #[must_use]
 pub fn document(value: &Value) -> String {
     let mut out = String::new();
-    node(&mut out, value, 0);
+    write_value(&mut out, value, 0);
     out
 }
 
-/// Text on one line: as it is if no parser can take it for something else, otherwise quoted.
+/// Formats text for one line: unquoted if no parser can take it for something else, otherwise quoted.
 #[must_use]
 pub fn text(text: &str) -> Cow<'_, str> {
     if is_plain(text) {
         return text.into();
     }
+
     let mut quoted = String::from('"');
     for letter in text.chars() {
         match letter {
@@ -33,18 +34,19 @@ pub fn text(text: &str) -> Cow<'_, str> {
         }
     }
     quoted.push('"');
+
     quoted.into()
 }
 
-/// Writes a value where the line has got to, and ends its last line. Further keys or items begin at column `indent`.
-fn node(out: &mut String, value: &Value, indent: usize) {
+/// Appends a value to the current line, and ends the value's last line. Further keys or items begin at column `indent`.
+fn write_value(out: &mut String, value: &Value, indent: usize) {
     match value {
-        Value::Object(map) if !map.is_empty() => members(out, map, indent),
+        Value::Object(map) if !map.is_empty() => write_members(out, map, indent),
         Value::Array(items) if !items.is_empty() => {
             for item in items {
                 begin_line(out, indent);
                 out.push_str("- ");
-                node(out, item, indent + 2);
+                write_value(out, item, indent + 2);
             }
         }
         Value::String(lines) if is_block(lines) => {
@@ -60,7 +62,7 @@ fn node(out: &mut String, value: &Value, indent: usize) {
     }
 }
 
-fn members(out: &mut String, map: &Map<String, Value>, indent: usize) {
+fn write_members(out: &mut String, map: &Map<String, Value>, indent: usize) {
     for (key, value) in map {
         begin_line(out, indent);
         let key = text(key);
@@ -70,13 +72,14 @@ fn members(out: &mut String, map: &Map<String, Value>, indent: usize) {
         } else {
             out.push_str(&key);
         }
+
         let (colon, indent) = match value {
             Value::Object(map) if !map.is_empty() => (":\n", indent + 2),
             Value::Array(items) if !items.is_empty() => (":\n", indent),
             _ => (": ", indent + 2),
         };
         out.push_str(colon);
-        node(out, value, indent);
+        write_value(out, value, indent);
     }
 }
 
@@ -87,7 +90,7 @@ fn begin_line(out: &mut String, indent: usize) {
     }
 }
 
-/// In YAML 1.1 a number with an exponent needs a point and a sign.
+/// Formats a number. In YAML 1.1, a number with an exponent needs a decimal point and a signed exponent.
 fn number(number: &Number) -> String {
     let text = number.to_string();
     let Some((digits, exponent)) = text.split_once('e') else { return text };
@@ -103,7 +106,8 @@ fn is_printable(letter: char) -> bool {
     letter == ' ' || !is_special
 }
 
-/// Whether text can be written line by line. Parsers disagree about white space at the ends of a block, and editors and
+/// Whether text can be written as a block scalar (`|`). Parsers disagree about white space at the ends of a block, and
+/// editors and
 /// shells remove it.
 fn is_block(text: &str) -> bool {
     text.contains('\n')
@@ -118,6 +122,7 @@ fn is_plain(text: &str) -> bool {
         || text.ends_with([' ', ':'])
         || text.contains(": ")
         || text.contains(" #");
+
     !matches!(text, "" | "-")
         && !has_syntax
         && text.chars().all(is_printable)
@@ -125,12 +130,14 @@ fn is_plain(text: &str) -> bool {
         && !may_be_number_or_date(text)
 }
 
-/// `1Gi` and `10.0.0.1` are not; `1_000`, `0x1F`, `12:30` and `2026-01-08` may be.
+/// Whether a parser may read `text` as a number or a date, like `1_000`, `0x1F`, `12:30` and `2026-01-08`, but unlike
+/// `1Gi` and `10.0.0.1`.
 fn may_be_number_or_date(text: &str) -> bool {
     let text = text.strip_prefix(['+', '-']).unwrap_or(text);
     if !text.starts_with(|first: char| first.is_ascii_digit() || matches!(first, '.' | '_')) {
         return false;
     }
+
     let text = text.replace('_', "").to_ascii_lowercase();
     let has_only_digits = |text: &str, others: &str| text.chars().all(|c| c.is_ascii_digit() || others.contains(c));
     text.parse::<f64>().is_ok()
@@ -147,7 +154,7 @@ mod tests {
     use super::*;
     use crate::document;
 
-    /// The parser of kubectl reads each of these as the value on the left.
+    /// kubectl's parser reads each written text as the value on its left.
     #[test]
     fn text_is_quoted_where_parsers_differ() {
         for (value, written) in [
@@ -196,6 +203,7 @@ mod tests {
         for seed in 0..5_000 {
             let rng = &mut Rng::new(seed);
             let value = json!({any_text(rng): any_value(rng, 4)});
+
             let written = document(&value);
             assert_eq!(written.trim_end().len() + 1, written.len(), "{written:?}");
             let read = document::yaml(written.as_bytes()).map(|parsed| parsed.value).map_err(|error| error.to_string());

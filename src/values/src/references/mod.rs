@@ -1,8 +1,9 @@
-//! What a Pod takes from other objects: variables and files from ConfigMaps and Secrets, logins, the volumes of its claims,
+//! Resolves what a Pod takes from other objects: variables and files from ConfigMaps and Secrets, registry logins, the
+//! volumes of its claims,
 //! and the handler of its RuntimeClass.
 //!
 //! A small Pod can refer to a large object many times. So contents are shared and never copied, and a Pod whose references
-//! add up to more than a limit gets none.
+//! add up to more than a limit fails with [`TooLarge`].
 
 mod pull_secrets;
 
@@ -19,14 +20,14 @@ use crate::condition;
 use crate::field::{self, items, text_or_empty};
 use crate::volumes::{self, BoundVolume, RESIZE_PENDING, ephemeral_claim_name};
 
-/// What the references of one Pod may add up to.
+/// The limit on the total size of one Pod's resolved references.
 pub const BYTES_MAX: usize = 32 << 20;
-/// What a variable or a file counts besides its name and its content.
+/// The overhead that each variable or file is charged, besides its name and its content.
 const ENTRY_BYTES: usize = 256;
 /// Logins are parsed and copied for each Pod, so an image pull secret counts this many times.
 const PULL_SECRET_WEIGHT: usize = 16;
 
-/// By key, path or name.
+/// Values by their key in a ConfigMap or Secret, by file path, or by variable name.
 pub type Contents = BTreeMap<String, Bytes>;
 
 /// A kind of object that a Pod refers to.
@@ -40,7 +41,7 @@ pub enum Referred {
 }
 
 impl Referred {
-    /// The namespace of such an object, for a Pod in `namespace`.
+    /// Returns the namespace of such an object for a Pod in `namespace`. It is empty for cluster-scoped kinds.
     #[must_use]
     pub const fn namespace(self, namespace: &str) -> &str {
         if matches!(self, Self::Volume | Self::RuntimeClass) { "" } else { namespace }
@@ -74,6 +75,7 @@ impl Source {
         };
         let decoded =
             |field| texts(field).filter_map(|(key, text)| Some((key.clone(), STANDARD.decode(text).ok()?.into())));
+
         if resource == Referred::ConfigMap.resource() {
             let plain = texts("data").map(|(key, text)| (key.clone(), Bytes::from(text.to_owned())));
             Self::Data(Arc::new(plain.chain(decoded("binaryData")).collect()))
@@ -85,22 +87,23 @@ impl Source {
     }
 }
 
-/// What the references of a Pod resolve to. Missing objects are only named: `optional` decides whether it can start.
+/// The resolved references of a Pod. A missing object is listed and is no error: the reference's `optional` decides
+/// whether the Pod can start.
 #[derive(Default)]
 pub struct Resolved {
-    /// By container. The values are UTF-8.
+    /// The environment variables, by container name. The values are UTF-8.
     pub env: BTreeMap<String, Contents>,
-    /// By volume, for those with a ConfigMap or Secret that exists.
+    /// The files by volume name, for volumes whose ConfigMap or Secret exists.
     pub files: BTreeMap<String, Contents>,
-    /// By volume, for those whose claim is bound.
+    /// The PersistentVolumes by the Pod's volume name, for volumes whose claim is bound.
     pub claims: BTreeMap<String, BoundVolume>,
     pub logins: Vec<Login>,
     /// The image pull secrets that do not exist, or have no valid login.
     pub missing_pull_secrets: Vec<String>,
-    /// As `configmap/NAME` and `secret/NAME`.
+    /// The ConfigMaps and Secrets that do not exist, as `configmap/NAME` and `secret/NAME`.
     pub missing_sources: BTreeSet<String>,
     pub runtime_handler: Option<String>,
-    /// What all of it counts against the limit.
+    /// The total size that counts against the limit.
     pub bytes: usize,
 }
 
@@ -113,10 +116,10 @@ pub struct Resolved {
 )]
 pub struct TooLarge;
 
-/// Resolves the references of a Pod. `find` gets the kind and the name of an object.
+/// Resolves the references of a Pod. `find` looks up an object by kind and name.
 ///
 /// # Errors
-/// They add up to more than `bytes_max`.
+/// The references add up to more than `bytes_max`.
 pub fn resolve(
     pod: &Value,
     bytes_max: usize,
@@ -125,21 +128,30 @@ pub fn resolve(
     let mut resolver = Resolver { find: &mut find, bytes_max, resolved: Resolved::default() };
     let class = resolver.object(Referred::RuntimeClass, text_or_empty(pod, &["spec", "runtimeClassName"]));
     resolver.resolved.runtime_handler = class.map(|class| text_or_empty(&class, &["handler"]).to_owned());
+
     for field in ["initContainers", "containers", "ephemeralContainers"] {
         items(pod, &["spec", field]).iter().try_for_each(|container| resolver.add_variables(container))?;
     }
+
     for volume in items(pod, &["spec", "volumes"]) {
         resolver.add_files(volume)?;
         resolver.add_claim(pod, volume)?;
     }
-    // Admission has added those of the service account.
-    let names = items(pod, &["spec", "imagePullSecrets"]).iter().map(|secret| text_or_empty(secret, &["name"]));
+
+    // Admission has already added the pull secrets of the service account to this list.
     let mut seen = BTreeSet::from([""]);
-    names.filter(|name| seen.insert(name)).try_for_each(|name| resolver.add_logins(name))?;
+    for secret in items(pod, &["spec", "imagePullSecrets"]) {
+        let name = text_or_empty(secret, &["name"]);
+        let is_new = seen.insert(name);
+        if is_new {
+            resolver.add_logins(name)?;
+        }
+    }
+
     Ok(resolver.resolved)
 }
 
-/// The objects that a Pod names, each once. Volumes are named by its claims.
+/// Returns the objects that a Pod names. PersistentVolumes are not included, since only the Pod's claims name them.
 #[must_use]
 pub fn references(pod: &Value) -> BTreeSet<(Referred, String)> {
     let mut found = BTreeSet::new();
@@ -150,7 +162,7 @@ pub fn references(pod: &Value) -> BTreeSet<(Referred, String)> {
     found
 }
 
-/// The claim behind a volume of a Pod and its PersistentVolume, if they are bound to each other.
+/// Returns the claim behind a volume of a Pod and the claim's PersistentVolume, if they are bound to each other.
 pub fn find_claim(
     pod: &Value,
     volume: &Value,
@@ -160,6 +172,7 @@ pub fn find_claim(
     let ephemeral = field::get(volume, &["ephemeral"]).map(|_| own_name());
     let named = text_or_empty(volume, &["persistentVolumeClaim", "claimName"]);
     let claim = find(Referred::Claim, ephemeral.as_deref().unwrap_or(named))?;
+
     let is_pod = |owner: &Value| {
         field(owner, &["controller"]) == true && field(owner, &["uid"]) == field(pod, &["metadata", "uid"])
     };
@@ -167,12 +180,13 @@ pub fn find_claim(
     if is_foreign || field(&claim, &["status", "phase"]) != "Bound" {
         return None;
     }
+
     // A claim can name any volume, also one with the data of another namespace.
     let bound = find(Referred::Volume, text_or_empty(&claim, &["spec", "volumeName"]))?;
     (field(&bound, &["spec", "claimRef", "uid"]) == field(&claim, &["metadata", "uid"])).then_some([claim, bound])
 }
 
-/// Null if it is absent.
+/// Returns the value at `path`, or null if it is absent.
 fn field<'a>(parent: &'a Value, path: &[&str]) -> &'a Value {
     field::get(parent, path).unwrap_or(&Value::Null)
 }
@@ -190,7 +204,11 @@ impl Resolver<'_> {
     }
 
     fn object(&mut self, kind: Referred, name: &str) -> Option<Arc<Value>> {
-        match (self.find)(kind, Some(name).filter(|name| !name.is_empty())?)? {
+        if name.is_empty() {
+            return None;
+        }
+
+        match (self.find)(kind, name)? {
             Source::Object(object) => Some(object),
             Source::Data(_) => None,
         }
@@ -200,11 +218,13 @@ impl Resolver<'_> {
         if let Some(Source::Data(contents)) = (self.find)(kind, name) {
             return Some(contents);
         }
+
         self.resolved.missing_sources.insert(format!("{}/{name}", kind.resource().trim_end_matches('s')));
         None
     }
 
-    /// The reference that `parent` has in one of two fields, for a ConfigMap and a Secret, with the data that it names.
+    /// Returns the reference in `parent` and the data that it names. `fields` are the names of the ConfigMap's and the
+    /// Secret's reference.
     fn follow<'a>(&mut self, parent: &'a Value, fields: [&str; 2]) -> Option<(&'a Value, Arc<Contents>)> {
         let mut references =
             [Referred::ConfigMap, Referred::Secret].into_iter().zip(fields.map(|name| field(parent, &[name])));
@@ -223,14 +243,16 @@ impl Resolver<'_> {
         let mut variables = Contents::new();
         let mut set = |resolver: &mut Self, name: String, value: &Bytes| match std::str::from_utf8(value) {
             Ok(_) => resolver.put(&mut variables, name, value),
-            // A large value takes as long to skip as to take.
+            // A value that is not UTF-8 is skipped, but the bytes that were checked still count against the limit.
             Err(error) => resolver.count(name.len() + error.valid_up_to()),
         };
+
         for source in items(container, &["envFrom"]) {
             let Some((_, contents)) = self.follow(source, ["configMapRef", "secretRef"]) else { continue };
             let prefix = text_or_empty(source, &["prefix"]);
             contents.iter().try_for_each(|(key, value)| set(self, format!("{prefix}{key}"), value))?;
         }
+
         for variable in items(container, &["env"]) {
             if let Some((reference, contents)) =
                 self.follow(field(variable, &["valueFrom"]), ["configMapKeyRef", "secretKeyRef"])
@@ -239,6 +261,7 @@ impl Resolver<'_> {
                 set(self, text_or_empty(variable, &["name"]).to_owned(), value)?;
             }
         }
+
         if !variables.is_empty() {
             self.resolved.env.insert(text_or_empty(container, &["name"]).to_owned(), variables);
         }
@@ -250,6 +273,7 @@ impl Resolver<'_> {
         for source in [volume].into_iter().chain(items(volume, &["projected", "sources"])) {
             let Some((reference, contents)) = self.follow(source, ["configMap", "secret"]) else { continue };
             let files = files.get_or_insert_default();
+
             let wanted = items(reference, &["items"]);
             if wanted.is_empty() {
                 contents.iter().try_for_each(|(key, content)| self.put(files, key.clone(), content))?;
@@ -260,16 +284,21 @@ impl Resolver<'_> {
                 }
             }
         }
-        self.resolved.files.extend(files.map(|files| (text_or_empty(volume, &["name"]).to_owned(), files)));
+
+        if let Some(files) = files {
+            self.resolved.files.insert(text_or_empty(volume, &["name"]).to_owned(), files);
+        }
         Ok(())
     }
 
     fn add_claim(&mut self, pod: &Value, volume: &Value) -> Result<(), TooLarge> {
         let find = &mut |kind, name: &str| self.object(kind, name);
         let Some([claim, bound]) = find_claim(pod, volume, find) else { return Ok(()) };
+
         let size = volumes::bytes(&bound, &["spec", "capacity", "storage"]);
-        let expands_to = size.filter(|_| condition::is_true(&claim, RESIZE_PENDING));
+        let expands_to = if condition::is_true(&claim, RESIZE_PENDING) { size } else { None };
         let bound = BoundVolume { expands_to, ..BoundVolume::read(&bound) };
+
         self.count(bound.bytes())?;
         self.resolved.claims.insert(text_or_empty(volume, &["name"]).to_owned(), bound);
         Ok(())
@@ -281,6 +310,7 @@ impl Resolver<'_> {
             _ => Arc::default(),
         };
         self.count(data.values().map(Bytes::len).sum::<usize>() * PULL_SECRET_WEIGHT)?;
+
         let logins = pull_secrets::logins(&data);
         if logins.is_empty() {
             self.resolved.missing_pull_secrets.push(name.to_owned());
@@ -316,13 +346,16 @@ mod tests {
             ]
         };
         let resolve = |spec: &Value| resolve(&json!({"spec": spec}), BYTES_MAX, |_, _| Some(large.clone()));
+
         for spec in specs(31) {
             let resolved = resolve(&spec).expect("within the limit");
             let contents = resolved.env.values().chain(resolved.files.values()).flat_map(BTreeMap::values);
             assert_eq!(contents.map(|content| content.as_ptr()).collect::<BTreeSet<_>>().len(), 1);
             assert_eq!(references(&json!({"spec": spec})).len(), 1);
         }
+
         assert!(specs(32).iter().all(|spec| resolve(spec).is_err()));
+
         let repeated = resolve(&json!({"imagePullSecrets": vec![&name; 1_000]})).expect("it is read once");
         assert_eq!(repeated.missing_pull_secrets, ["c"]);
     }

@@ -1,4 +1,5 @@
-//! The logins in an image pull secret, which has the configuration of Docker in one of two formats.
+//! Reads the registry logins of an image pull secret, which holds a Docker configuration as `.dockerconfigjson` or as
+//! the older `.dockercfg`.
 
 use std::collections::BTreeMap;
 
@@ -11,13 +12,13 @@ use super::Contents;
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct Login {
-    /// As the Secret has it.
+    /// The registry, exactly as written in the Secret.
     pub registry: String,
     pub username: String,
     pub password: String,
 }
 
-/// By registry. An invalid entry does not spoil the others.
+/// The entries by registry. They are parsed one by one, so that an invalid entry does not affect the rest.
 type Entries<'a> = BTreeMap<String, &'a RawValue>;
 
 #[derive(Deserialize)]
@@ -33,7 +34,7 @@ struct Entry {
     password: Option<String>,
 }
 
-/// Entries without a valid login are left out.
+/// Returns the logins in a Secret's data. Entries without a valid login are skipped.
 pub(super) fn logins(data: &Contents) -> Vec<Login> {
     let current =
         || serde_json::from_slice(data.get(".dockerconfigjson")?).ok().map(|file: Configuration<'_>| file.auths);
@@ -41,12 +42,13 @@ pub(super) fn logins(data: &Contents) -> Vec<Login> {
     entries.into_iter().flatten().filter_map(|(registry, entry)| login(registry, entry)).collect()
 }
 
-/// As for a kubelet, `auth` counts if there is one.
+/// Parses one entry. As in the kubelet, `auth` takes precedence over `username` and `password`.
 fn login(registry: String, entry: &RawValue) -> Option<Login> {
     let entry: Entry = serde_json::from_str(entry.get()).ok()?;
     let mut auth = entry.auth.unwrap_or_default();
     // `base64` wraps its output, and some tools omit the padding.
     auth.retain(|letter| !letter.is_ascii_whitespace() && letter != '=');
+
     let (username, password) = if auth.is_empty() {
         (entry.username.unwrap_or_default(), entry.password.unwrap_or_default())
     } else {
@@ -54,6 +56,7 @@ fn login(registry: String, entry: &RawValue) -> Option<Login> {
         let (username, password) = decoded.split_once(':')?;
         (username.to_owned(), password.to_owned())
     };
+
     (!username.is_empty() || !password.is_empty()).then_some(Login { registry, username, password })
 }
 
@@ -76,8 +79,10 @@ mod tests {
             "no-colon": {"auth": "bWU="}, "not-base64": {"auth": "?"}, "empty": {}, "text": "x",
         });
         let expected = ["a me p", "b me p:qr", "c me p:qr"];
+
         assert_eq!(read(".dockerconfigjson", &json!({"auths": entries}).to_string()), expected);
         assert_eq!(read(".dockercfg", &entries.to_string()), expected);
+
         for (key, file) in [(".dockerconfigjson", "{"), (".dockerconfigjson", "{}"), (".dockercfg", "[]"), ("a", "{}")]
         {
             assert!(read(key, file).is_empty(), "{key} {file}");

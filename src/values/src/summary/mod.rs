@@ -1,5 +1,5 @@
 //! [`Summary`]: the few fields of a stored object that controllers, scheduler and indexes keep in memory, read without
-//! building a document. All who read the same version of a Pod or a Node get the same summary (decision 50).
+//! building a document. All readers of the same version of a Pod or a Node share one summary (decision 50).
 
 mod node;
 mod pod;
@@ -25,22 +25,22 @@ pub use node::{NodeFacts, NodeNetwork, Ready, Taint};
 pub use pod::{Phase, PodFacts, PodSpec, Port};
 pub use text::Text;
 
-/// Has the attach controller manage the volumes of a Node.
+/// The annotation of a Node that lets the attach controller manage the Node's volumes.
 pub const ATTACH_MANAGED: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
-/// The start of the annotations that count the failures of a Job's index.
+/// The prefix of the annotations that count the failures of a Job's index.
 const JOB_INDEX_ANNOTATIONS: &str = "batch.kubernetes.io/job-index-";
 
-/// One version of an object. `F` is what is kept of its kind.
+/// The summary of one version of an object. `F` holds the fields that are specific to its kind.
 #[derive(Debug)]
 pub struct Summary<F: ?Sized> {
     pub meta: Meta,
-    /// Of the stored bytes, if others can find it.
+    /// The hash of the stored bytes, or `UNLISTED` if the summary is not in the shared table.
     digest: u64,
     facts: F,
 }
 
 impl Summary<()> {
-    /// Of an object that has only one reader.
+    /// Builds a summary outside the shared table, for an object that has only one reader.
     #[must_use]
     pub const fn unshared(meta: Meta) -> Self {
         Self { meta, digest: table::UNLISTED, facts: () }
@@ -55,25 +55,25 @@ impl<F: ?Sized> Deref for Summary<F> {
     }
 }
 
-/// What is kept of every kind.
+/// The metadata that the summaries of all kinds have.
 #[derive(Debug)]
 pub struct Meta {
-    /// Where it is stored.
+    /// The key under which the object is stored.
     pub key: Key,
-    /// The same in a quarter of the size, for indexes.
+    /// The key behind a pointer, which takes a quarter of the space in an index.
     pub handle: Arc<Key>,
     pub revision: Revision,
     /// `metadata.uid`.
     pub uid: Text,
     /// `metadata.labels`.
     pub labels: Arc<Labels>,
-    /// Those that [`is_kept`] accepts. A map would need several times the memory.
+    /// The annotations that [`is_kept`] accepts. A map would need several times the memory.
     annotations: Box<[(Text, Text)]>,
     /// `metadata.ownerReferences`.
     pub owners: Arc<[Owner]>,
     /// `metadata.finalizers`.
     pub finalizers: Box<[String]>,
-    /// `metadata.deletionTimestamp`: when its grace period ends.
+    /// `metadata.deletionTimestamp`: when the object's grace period ends.
     pub deletion: Option<Timestamp>,
     /// `metadata.creationTimestamp`.
     pub created: Timestamp,
@@ -94,9 +94,10 @@ pub struct Owner {
 impl Meta {
     #[must_use]
     pub fn new(key: &Key, revision: Revision, raw: RawMeta) -> Self {
-        // The key of an event may be a part of a large buffer, which it would keep.
+        // The key is copied: in a watch event it may be a slice of a large buffer, which it would keep alive.
         let key = Key::from_bytes(Bytes::copy_from_slice(key.bytes())).unwrap_or_else(|_| key.clone());
         let annotations = raw.annotations.unwrap_or_default().into_iter().filter(|(name, _)| is_kept(name));
+
         Self {
             handle: Arc::new(key.clone()),
             key,
@@ -111,7 +112,7 @@ impl Meta {
         }
     }
 
-    /// The owner that is its managing controller.
+    /// Returns the owner that is the object's managing controller.
     #[must_use]
     pub fn controller(&self) -> Option<&Owner> {
         self.owners.iter().find(|owner| owner.controller)
@@ -133,20 +134,22 @@ impl Meta {
         self.shared_annotation(name).map(Text::as_str)
     }
 
-    /// As [`Meta::annotation`], for those who keep the value.
+    /// Returns an annotation like [`Meta::annotation`], but as a [`Text`] that callers can keep without a copy.
     #[must_use]
     pub fn shared_annotation(&self, name: &str) -> Option<&Text> {
         debug_assert!(is_kept(name), "annotation {name} is not kept");
         self.annotations.iter().find(|(known, _)| known.as_str() == name).map(|(_, value)| value)
     }
 
-    /// Uses the memory of another object for what is the same in both, as in its versions and in all Pods of one owner.
+    /// Shares memory with `other` for the fields that are equal, as they often are between versions of an object and
+    /// between Pods of one owner.
     pub fn share(&mut self, other: &Self) {
         share(&mut self.key, &other.key);
         share(&mut self.handle, &other.handle);
         share(&mut self.uid, &other.uid);
         share(&mut self.labels, &other.labels);
         share(&mut self.owners, &other.owners);
+
         for ((name, value), (other_name, other_value)) in self.annotations.iter_mut().zip(&other.annotations) {
             share(name, other_name);
             share(value, other_value);
@@ -154,14 +157,14 @@ impl Meta {
     }
 }
 
-/// Replaces `own` by a clone of `other` if they are equal. For types whose clones have the same memory.
+/// Replaces `own` by a clone of `other` if they are equal. This saves memory for reference-counted types.
 pub fn share<T: PartialEq + Clone>(own: &mut T, other: &T) {
     if own == other {
         own.clone_from(other);
     }
 }
 
-/// Whether anybody reads this annotation from a summary.
+/// Whether summaries keep this annotation, because some code reads it from them.
 fn is_kept(name: &str) -> bool {
     [PLACEMENT_ID, SPEC_HASH, REPLACES, SPREAD, POD_DELETION_COST, GPU_IDS, API_APPROVAL].contains(&name)
         || [POD_AGENT, POD_NETWORK, GPU_INVENTORY, ATTACH_MANAGED].contains(&name)
@@ -179,7 +182,7 @@ struct Raw<Spec, Status> {
     status: Option<Status>,
 }
 
-/// `metadata` as it is parsed.
+/// An object's `metadata`, as it is deserialized.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RawMeta {

@@ -1,4 +1,4 @@
-//! [`NodeFacts`]: what is kept of a Node.
+//! [`NodeFacts`]: the fields of a Node that controllers and the scheduler keep in memory.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ pub struct NodeFacts {
     pub out_of_service: bool,
     /// When the `NoExecute` taint of a node that is not ready or unreachable was set.
     pub unavailable_since: Option<Timestamp>,
-    /// If its agent carries the traffic of Services.
+    /// The node's addresses, if its agent carries the traffic of Services.
     pub network: Option<Box<NodeNetwork>>,
     /// Taints of effect `PreferNoSchedule`.
     pub soft_taints: Box<[Taint]>,
@@ -37,9 +37,9 @@ pub struct NodeFacts {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeNetwork {
-    /// The public ones first.
+    /// The node's IPv4 addresses, external before internal.
     pub addresses: Vec<Ipv4Addr>,
-    /// Where the agent serves logs.
+    /// The port on which the agent serves logs.
     pub agent_port: Option<u16>,
 }
 
@@ -65,7 +65,7 @@ pub enum Ready {
 }
 
 impl NodeFacts {
-    /// The summary of a stored Node, which is parsed unless somebody holds it.
+    /// Returns the summary of a stored Node. The bytes are parsed only if no other reader holds that summary.
     ///
     /// # Errors
     /// The record is corrupt.
@@ -79,9 +79,11 @@ impl Facts for NodeFacts {
         let raw: Raw<RawSpec, RawStatus<'_>> = serde_json::from_slice(bytes)?;
         let meta = Meta::new(key, revision, raw.metadata.unwrap_or_default());
         let has_network = raw.status.is_some() && meta.annotation(POD_NETWORK) == Some("true");
+
         let spec = raw.spec.unwrap_or_default();
         let status = raw.status.unwrap_or_default();
         let ready = status.conditions.iter().flatten().find(|condition| condition.r#type.as_deref() == Some("Ready"));
+
         let all: Vec<Taint> = spec.taints.into_iter().flatten().map(Taint::from).collect();
         let has = |key: &str| all.iter().any(|taint| taint.key == key);
         let draining = has(TAINT_DRAINING);
@@ -91,6 +93,7 @@ impl Facts for NodeFacts {
         let unavailable = taints.iter().find(|taint| {
             taint.effect == "NoExecute" && (taint.key == TAINT_NOT_READY || taint.key == TAINT_UNREACHABLE)
         });
+
         let facts = Self {
             ready: ready.map_or(Ready::Unknown, |ready| match ready.status.as_deref() {
                 Some("True") => Ready::Yes,
@@ -178,6 +181,7 @@ impl RawStatus<'_> {
             .into_iter()
             .flat_map(|kind| listed().filter(move |entry| entry.r#type.as_deref() == Some(kind)))
             .filter_map(|entry| entry.address.as_deref()?.parse::<Ipv4Addr>().ok());
+
         let port = self.daemon_endpoints.as_ref().and_then(|endpoints| endpoints.kubelet_endpoint.as_ref()?.port);
         let agent_port = port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port != 0);
         NodeNetwork { addresses: addresses.collect(), agent_port }

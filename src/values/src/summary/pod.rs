@@ -1,4 +1,4 @@
-//! [`PodFacts`]: what is kept of a Pod.
+//! [`PodFacts`]: the fields of a Pod that controllers and the scheduler keep in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
@@ -21,53 +21,55 @@ use crate::well_known::{FAILING_REASONS, REPLICA_INDEX};
 pub struct PodFacts {
     /// `spec.nodeName`, empty while unbound.
     pub node: Text,
-    /// `status.nominatedNodeName`: the node where Pods were evicted for it.
+    /// `status.nominatedNodeName`: the node on which other Pods were preempted for this Pod.
     pub nominated: Option<Box<str>>,
     pub phase: Phase,
-    /// It has failed because its node has evicted it.
+    /// Whether the Pod has failed because its node has evicted it.
     pub evicted: bool,
     /// Since when condition Ready is True.
     pub ready_since: Option<Timestamp>,
     /// `status.podIP`.
     pub ip: Text,
-    /// When it was bound to its node.
+    /// When the Pod was bound to its node.
     pub bound: Option<Timestamp>,
     /// `status.startTime`.
     pub started: Option<Timestamp>,
-    /// When the last container has ended, for Pods that have.
+    /// When the last container ended, if the Pod has succeeded or failed.
     pub ended: Option<Timestamp>,
     /// Restarts of all containers.
     pub restarts: u64,
-    /// The most restarts of one regular container, and of one sidecar. Surplus Pods are ranked by them.
+    /// The highest restart count among the regular containers, and among the sidecars. Surplus Pods are ranked by these
+    /// counts.
     pub most_restarts: (u32, u32),
     /// A container waits to be started again after a failure, or has failed.
     pub failing: bool,
-    /// The scheduler has found no node for it.
+    /// Whether the scheduler has found no node for the Pod.
     pub unschedulable: bool,
     /// Index among its owner's Pods, once assigned.
     pub replica_index: Option<u32>,
-    /// Grows with each change of its spec, such as a resize.
+    /// `metadata.generation`, which grows with each change of the spec, such as a resize.
     pub generation: i64,
     pub spec: Arc<PodSpec>,
 }
 
-/// What most Pods of one template have in common.
+/// The summary of a Pod's spec. Most Pods of one template share it.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct PodSpec {
-    /// While unbound, the only node to which it can be bound: that of a `DaemonSet`'s Pod.
+    /// The only node that an unbound Pod's affinity allows, as for the Pod of a `DaemonSet`.
     pub only_node: Option<Box<str>>,
     pub tolerations: Arc<[Toleration]>,
-    /// The Service under which it has a name of its own.
+    /// `spec.subdomain`: the Service under which the Pod has a DNS name of its own.
     pub subdomain: Option<Box<str>>,
-    /// Names of the PersistentVolumeClaims that it uses.
+    /// Names of the PersistentVolumeClaims that the Pod uses.
     pub claims: Box<[Box<str>]>,
-    /// So many of these, from the first, are those of its `ephemeral` volumes.
+    /// How many entries at the start of `claims` belong to `ephemeral` volumes.
     pub ephemeral_claims: usize,
-    /// The ports of its node that it takes.
+    /// The ports that the Pod takes on its node.
     pub host_ports: Box<[Port]>,
     /// `spec.affinity` as JSON.
     pub affinity: Option<Text>,
-    /// The other fields of the spec that decide on its node, as JSON. The scheduler parses both once for a template.
+    /// The other fields of the spec that affect scheduling, as JSON. The scheduler parses this and `affinity` once per
+    /// template.
     pub scheduling: Text,
 }
 
@@ -90,7 +92,7 @@ pub struct Port {
 }
 
 impl Port {
-    /// `field` has its number.
+    /// Reads a port whose number is in the field named `field`. The protocol defaults to TCP.
     #[must_use]
     pub fn read(port: &Value, field: &str) -> Option<Self> {
         let number = u16::try_from(field::int(port, &[field])?).ok().filter(|number| *number > 0)?;
@@ -110,7 +112,7 @@ impl std::fmt::Display for Port {
 }
 
 impl PodFacts {
-    /// The summary of a stored Pod, which is parsed unless somebody holds it.
+    /// Returns the summary of a stored Pod. The bytes are parsed only if no other reader holds that summary.
     ///
     /// # Errors
     /// The record is corrupt.
@@ -118,7 +120,7 @@ impl PodFacts {
         table::read(key, revision, bytes)
     }
 
-    /// The summary of a stored Pod, if somebody holds it.
+    /// Returns the summary of a stored Pod if another reader holds it. Never parses.
     #[must_use]
     pub fn find(key: &Key, revision: Revision, bytes: &[u8]) -> Option<Arc<Summary<Self>>> {
         table::find(key, revision, bytes)
@@ -139,22 +141,27 @@ impl Facts for PodFacts {
         let meta = raw.metadata.unwrap_or_default();
         let mut spec = raw.spec.unwrap_or_default();
         let status = raw.status.unwrap_or_default();
+
         let conditions = status.conditions.unwrap_or_default();
-        let is_a = |condition: &RawCondition, kind: &str| condition.r#type.as_deref() == Some(kind);
+        let has_type = |condition: &RawCondition, kind: &str| condition.r#type.as_deref() == Some(kind);
         let true_since = |kind: &str| {
-            let found = conditions.iter().find(|one| is_a(one, kind) && one.status.as_deref() == Some("True"));
+            let found = conditions.iter().find(|one| has_type(one, kind) && one.status.as_deref() == Some("True"));
             found.map(|condition| time(condition.last_transition_time.as_deref()))
         };
+
         let containers = status.container_statuses.unwrap_or_default();
         let init_containers = status.init_container_statuses.unwrap_or_default();
         let all = || containers.iter().chain(&init_containers);
-        // Only a resize makes them differ from the spec. Other Pods of one template keep sharing their summary.
+
+        // Allocations differ from the spec only after a resize. Skipping them otherwise lets the Pods of one template
+        // share their `PodSpec`.
         if meta.generation.is_some_and(|generation| generation > 1) {
             spec.add_allocations(status.allocated_resources, all());
             spec.is_infeasible = conditions
                 .iter()
-                .any(|one| is_a(one, "PodResizePending") && one.reason.as_deref() == Some("Infeasible"));
+                .any(|one| has_type(one, "PodResizePending") && one.reason.as_deref() == Some("Infeasible"));
         }
+
         let phase = match status.phase.as_deref().unwrap_or_default() {
             "Running" => Phase::Running,
             "Succeeded" => Phase::Succeeded,
@@ -162,6 +169,7 @@ impl Facts for PodFacts {
             "Unknown" => Phase::Unknown,
             _ => Phase::Pending,
         };
+
         let facts = Self {
             node: spec.node_name.as_deref().unwrap_or_default().into(),
             nominated: status.nominated_node_name.filter(|node| !node.is_empty()),
@@ -180,7 +188,7 @@ impl Facts for PodFacts {
             failing: containers.iter().any(RawContainer::is_failing),
             unschedulable: conditions
                 .iter()
-                .any(|one| is_a(one, "PodScheduled") && one.reason.as_deref() == Some("Unschedulable")),
+                .any(|one| has_type(one, "PodScheduled") && one.reason.as_deref() == Some("Unschedulable")),
             replica_index: meta.annotations.as_ref().and_then(|all| all.get(REPLICA_INDEX)?.parse().ok()),
             generation: meta.generation.unwrap_or_default(),
             spec: Arc::new(spec.summarize(key.parts().name)?),
@@ -200,7 +208,7 @@ impl Facts for PodFacts {
     }
 }
 
-/// It is serialized as [`PodSpec::scheduling`].
+/// A Pod's `spec`, as it is deserialized. Serializing it again gives [`PodSpec::scheduling`].
 #[derive(Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct RawSpec<'a> {
@@ -227,7 +235,7 @@ struct RawSpec<'a> {
     preemption_policy: Option<&'a RawValue>,
     #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
     allocated: Option<&'a RawValue>,
-    /// Its node will never grant the resize.
+    /// Whether the Pod's node will never grant its resize.
     #[serde(skip_deserializing, skip_serializing_if = "std::ops::Not::not")]
     is_infeasible: bool,
 }
@@ -274,19 +282,22 @@ impl<'a> RawSpec<'a> {
 
     fn summarize(self, pod: &str) -> Result<PodSpec, serde_json::Error> {
         let scheduling = Text::from(serde_json::to_string(&self)?);
+
         let mut host_ports = Vec::new();
         let containers = self.containers.iter().chain(&self.init_containers).flatten().flatten();
-        // Few Pods have any, and the ports of the others are not parsed.
+        // Few Pods have host ports, so a list of ports is parsed only if its text mentions one.
         for ports in containers.filter_map(|one| one.ports).filter(|ports| ports.get().contains("\"hostPort\"")) {
             let ports: Value = serde_json::from_str(ports.get())?;
             host_ports.extend(field::items(&ports, &[]).iter().filter_map(|port| Port::read(port, "hostPort")));
         }
+
         let volumes = self.volumes.unwrap_or_default();
         let ephemeral = volumes.iter().filter(|volume| volume.ephemeral.is_some());
         let ephemeral = ephemeral.map(|volume| ephemeral_claim_name(pod, volume.name.as_deref().unwrap_or_default()));
         let mut claims: Vec<Box<str>> = ephemeral.map(Box::from).collect();
         let ephemeral_claims = claims.len();
         claims.extend(volumes.into_iter().filter_map(|volume| volume.persistent_volume_claim?.claim_name));
+
         let only_node = match (self.affinity, self.node_name) {
             (Some(affinity), None) => serde_json::from_str::<RawAffinity>(affinity.get())?.only_node(),
             _ => None,

@@ -1,6 +1,8 @@
-//! The table in which readers find the summaries that others hold. It keeps none alive: an entry goes with its summary.
+//! An interning table through which readers share summaries. It holds weak references: an entry is removed when its
+//! summary is dropped.
 //!
-//! A summary is a function of key, revision and bytes, and is only found by all three. So one table serves the process.
+//! A summary depends only on key, revision and bytes, and a lookup compares all three. So one table can serve the whole
+//! process.
 
 use std::any::Any;
 use std::collections::HashMap;
@@ -17,16 +19,17 @@ pub(super) const UNLISTED: u64 = 0;
 
 type Entries = HashMap<u64, Weak<dyn Any + Send + Sync>>;
 
-/// The newest summary of each key, and the last one of each family. No summary may be dropped while it is locked.
+/// The newest summary of each key, and the last parsed summary of each [`family`]. No summary may be dropped while the
+/// table is locked, because dropping locks it too.
 static TABLE: LazyLock<Mutex<Entries>> = LazyLock::new(Mutex::default);
-/// Its seed is secret, so that nobody can choose objects with the same hash.
+/// The hasher's seed is random, so that users cannot choose objects with colliding hashes.
 static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
-/// What is kept of a kind with several readers.
+/// The kind-specific part of a summary that several readers share.
 pub(super) trait Facts: Sized + Send + Sync + 'static {
     fn parse(key: &Key, revision: Revision, bytes: &[u8]) -> Result<(Meta, Self), serde_json::Error>;
 
-    /// Uses the memory of `other` for what is the same in both.
+    /// Shares memory with `other` for the fields that are equal.
     fn share(&mut self, other: &Self);
 }
 
@@ -38,7 +41,8 @@ fn digest(bytes: &[u8]) -> u64 {
     xxh3_64_with_seed(bytes, HASHER.hash_one(())) | 1
 }
 
-/// Objects of one kind, namespace and first owner are mostly alike.
+/// Hashes an object's family: its cluster, resource, namespace and first owner. Objects of one family are mostly alike,
+/// so they can share memory.
 fn family(meta: &Meta) -> u64 {
     let at = meta.key.parts();
     HASHER.hash_one((at.cluster, at.resource, at.namespace, meta.owners.first().map(|owner| &owner.uid)))
@@ -50,17 +54,17 @@ fn get<F: Facts>(id: u64) -> Option<Arc<Summary<F>>> {
 }
 
 impl<F> Summary<F> {
-    fn is_of(&self, key: &Key, revision: Revision, digest: impl FnOnce() -> u64) -> bool {
+    fn is_version(&self, key: &Key, revision: Revision, digest: impl FnOnce() -> u64) -> bool {
         self.meta.revision == revision && self.meta.key == *key && self.digest == digest()
     }
 }
 
-/// The summary of this version, if somebody holds it.
+/// Returns the summary of this version if a reader holds it.
 pub(super) fn find<F: Facts>(key: &Key, revision: Revision, bytes: &[u8]) -> Option<Arc<Summary<F>>> {
-    get::<F>(HASHER.hash_one(key)).filter(|known| known.is_of(key, revision, || digest(bytes)))
+    get::<F>(HASHER.hash_one(key)).filter(|known| known.is_version(key, revision, || digest(bytes)))
 }
 
-/// The summary of this version, which is parsed unless somebody holds it.
+/// Returns the summary of this version, and parses it unless a reader holds it.
 pub(super) fn read<F: Facts>(
     key: &Key,
     revision: Revision,
@@ -68,22 +72,25 @@ pub(super) fn read<F: Facts>(
 ) -> Result<Arc<Summary<F>>, serde_json::Error> {
     let id = HASHER.hash_one(key);
     let digest = digest(bytes);
-    let is_wanted = |known: &&Arc<Summary<F>>| known.is_of(key, revision, || digest);
+    let is_wanted = |known: &&Arc<Summary<F>>| known.is_version(key, revision, || digest);
+
     let known = get::<F>(id);
     if let Some(known) = known.as_ref().filter(is_wanted) {
         return Ok(Arc::clone(known));
     }
+
     let (mut meta, mut facts) = F::parse(key, revision, bytes)?;
     let family = family(&meta);
     for similar in known.iter().chain(&get::<F>(family)) {
         meta.share(&similar.meta);
         facts.share(&similar.facts);
     }
+
     let parsed = Arc::new(Summary { meta, digest, facts });
     let entry: Weak<Summary<F>> = Arc::downgrade(&parsed);
     let entry: Weak<dyn Any + Send + Sync> = entry;
 
-    // Another reader may have parsed the same in the meantime.
+    // Another reader may have parsed the same version in the meantime.
     let mut table = lock();
     let listed = table.get(&id).and_then(Weak::upgrade).map(|listed| listed.downcast::<Summary<F>>());
     let newest = listed.as_ref().and_then(|listed| listed.as_ref().ok());
@@ -93,6 +100,7 @@ pub(super) fn read<F: Facts>(
         table.insert(family, entry);
     }
     drop(table);
+
     Ok(same.unwrap_or(parsed))
 }
 
@@ -101,6 +109,7 @@ impl<F: ?Sized> Drop for Summary<F> {
         if self.digest == UNLISTED {
             return;
         }
+
         let ids = [HASHER.hash_one(&self.meta.key), family(&self.meta)];
         let mut table = lock();
         for id in ids {
@@ -108,6 +117,7 @@ impl<F: ?Sized> Drop for Summary<F> {
                 table.remove(&id);
             }
         }
+
         if table.len() < table.capacity() / 8 {
             table.shrink_to_fit();
         }
@@ -142,13 +152,14 @@ mod tests {
         let version = |revision, bytes: &str| read::<Counted>(&key, Revision::new(revision), bytes.as_bytes());
         let found = |revision, bytes: &str| find::<Counted>(&key, Revision::new(revision), bytes.as_bytes());
         assert!(found(2, "b").is_none());
+
         let held = [version(2, "b").expect("read"), version(2, "b").expect("read"), found(2, "b").expect("held")];
         assert!(held.iter().all(|one| Arc::ptr_eq(one, &held[0])));
         assert_eq!(PARSED.take(), 1);
         assert!(found(2, "other").is_none());
         assert!(found(3, "b").is_none());
 
-        // A reader that is behind does not displace what it will want next.
+        // A reader that lags behind does not displace the newer summary, which it will want next.
         assert_eq!(version(1, "a").expect("read").meta.revision, Revision::new(1));
         assert!(Arc::ptr_eq(&version(2, "b").expect("read"), &held[0]));
         assert_eq!(PARSED.take(), 1);
@@ -171,12 +182,15 @@ mod tests {
             });
             PodFacts::read(&key, Revision::new(revision), value.to_string().as_bytes()).expect("a pod")
         };
+
         let a = pod("a", 1, "1");
         let b = pod("b", 2, "1");
         let resized = pod("a", 3, "2");
+
         assert!(Arc::ptr_eq(&a.spec, &b.spec));
         assert!(Arc::ptr_eq(&a.meta.labels, &b.meta.labels));
         assert!(Arc::ptr_eq(&a.meta.owners, &b.meta.owners));
+
         assert!(a.spec != resized.spec);
         assert!(Arc::ptr_eq(&a.tolerations, &resized.tolerations));
         assert!(Arc::ptr_eq(&a.meta.handle, &resized.meta.handle));

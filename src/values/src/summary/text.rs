@@ -1,4 +1,4 @@
-//! [`Text`]: a string whose clones have the same memory.
+//! [`Text`]: an immutable, reference-counted string, whose clones share their memory.
 
 use std::borrow::Borrow;
 use std::fmt;

@@ -9,21 +9,30 @@ pub(super) fn error(text: &str, error: &ScanError) -> DecodeError {
     if *error.kind() == ErrorKind::RecursionLimitExceeded {
         return DecodeError::TooDeep;
     }
+
     let problem = cause(error.kind());
     let found = super::error(*error.marker(), problem.as_str());
     let line = error.marker().line();
     if problem == TAB {
         return at_tab(text, line, &problem).unwrap_or(found);
     }
-    let comment = [NO_COLON, STRAY_COLON].contains(&problem.as_str()).then(|| comment::before(text, line)).flatten();
-    comment.map_or(found, |(line, column)| DecodeError::Yaml { line, column, problem: comment::PROBLEM.into() })
+
+    // A `//` comment on an earlier line shows up as a missing or stray colon.
+    if [NO_COLON, STRAY_COLON].contains(&problem.as_str())
+        && let Some((line, column)) = comment::before(text, line)
+    {
+        return DecodeError::Yaml { line, column, problem: comment::PROBLEM.into() };
+    }
+
+    found
 }
 
 const TAB: &str = "a tab where YAML allows only spaces: indent with spaces";
 const NO_COLON: &str = "a key without \":\" after it";
 const STRAY_COLON: &str = "a \":\" that does not belong here: quote text that contains one";
 
-/// Finds a line that is indented with a tab. The parser reports a position before it.
+/// Returns an error at the first line, from line `from` on, that is indented with a tab. The parser reports an earlier
+/// position.
 fn at_tab(text: &str, from: usize, problem: &str) -> Option<DecodeError> {
     let mut lines = text.lines().enumerate().skip(from.saturating_sub(1));
     lines.find_map(|(index, line)| {

@@ -11,8 +11,8 @@ pub enum YamlStep {
     Index(usize),
 }
 
-/// The line, counted from 1, of the value at `path` in the first document that has one. If the value is missing, this is
-/// the line of the nearest value around it.
+/// Returns the line, counted from 1, of the value at `path` in the first non-empty document. If the value is missing,
+/// returns the line of the nearest enclosing value.
 #[must_use]
 pub fn yaml_line(text: &str, path: &[YamlStep]) -> Option<usize> {
     let options = granit_parser::options! { emit_comments: false };
@@ -31,19 +31,20 @@ pub fn yaml_line(text: &str, path: &[YamlStep]) -> Option<usize> {
             _ => {}
         }
     }
+
     let mut at = 0;
     let mut line = events.first()?.1;
     for step in path {
-        let Some(part) = part(&events, at, step) else { break };
-        (at, line) = part;
+        let Some(child) = find_child(&events, at, step) else { break };
+        (at, line) = child;
     }
     Some(line)
 }
 
 type Events<'a> = [(Event<'a>, usize)];
 
-/// Position and line of a part of the value at `at`.
-fn part(events: &Events<'_>, at: usize, step: &YamlStep) -> Option<(usize, usize)> {
+/// Returns the event index and the line of the child that `step` selects in the value at `at`.
+fn find_child(events: &Events<'_>, at: usize, step: &YamlStep) -> Option<(usize, usize)> {
     match (&events.get(at)?.0, step) {
         (Event::MappingStart(..), YamlStep::Key(name)) => {
             let mut key = at + 1;
@@ -65,6 +66,7 @@ fn part(events: &Events<'_>, at: usize, step: &YamlStep) -> Option<(usize, usize
                 }
                 item = end(events, item);
             }
+
             let (event, line) = events.get(item)?;
             (!matches!(event, Event::SequenceEnd)).then_some((item, *line))
         }
@@ -72,7 +74,7 @@ fn part(events: &Events<'_>, at: usize, step: &YamlStep) -> Option<(usize, usize
     }
 }
 
-/// The position after the value at `at`.
+/// Returns the index of the first event after the value at `at`.
 fn end(events: &Events<'_>, at: usize) -> usize {
     let mut depth = 0_usize;
     let mut next = at;
@@ -94,7 +96,7 @@ fn end(events: &Events<'_>, at: usize) -> usize {
 mod tests {
     use super::*;
 
-    /// Keys and items have the line on which they begin, and missing values that of what should contain them.
+    /// A key or item has the line on which it begins, and a missing value has the line of its parent.
     #[test]
     fn values_are_found() {
         let text = "---\n# nothing\n---\na:\n  - b: {c: 1,\n      d: 2}\n    e: [x,\n      y]\n  - - f\nkey: text\n";
@@ -112,9 +114,12 @@ mod tests {
             (vec![key("a"), YamlStep::Index(7)], 4),
             (vec![key("key"), second], 10),
         ];
+
         for (path, line) in table {
             assert_eq!(yaml_line(text, &path), Some(line), "{path:?}");
         }
-        assert_eq!((yaml_line("", &[]), yaml_line("a: [", &[])), (None, None));
+
+        assert_eq!(yaml_line("", &[]), None);
+        assert_eq!(yaml_line("a: [", &[]), None);
     }
 }

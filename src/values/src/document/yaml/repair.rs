@@ -2,10 +2,11 @@
 
 use serde_saphyr::granit_parser::{ErrorKind, ScanError};
 
-/// Within quotes the indentation of a line is not a part of the text, so that too much does no harm.
+/// The number of spaces inserted before an under-indented line of quoted text. Indentation is not part of a quoted
+/// text, so too much does no harm.
 const INDENTATION: usize = 64;
 
-/// A valid spelling of `text` at the place of `error`; `None` if Kubernetes refuses that place too.
+/// Returns `text` with a valid spelling at the place of `error`, or `None` if Kubernetes refuses that place too.
 pub(super) fn repair(text: &str, error: &ScanError) -> Option<String> {
     let (before, rest) = text.split_at_checked(error.marker().byte_offset()?)?;
     match error.kind() {

@@ -56,9 +56,11 @@ fn scalars() {
         ("|\n  0400\n# end", json!("0400\n")),
         ("|\n  0400", json!("0400")),
     ];
+
     for (text, expected) in table {
         assert_eq!(read(text), Ok(expected), "{text:?}");
     }
+
     assert_eq!(read("{a: , b: ~, c: ''}"), Ok(json!({"a": null, "b": null, "c": ""})));
     for refused in [".inf", "-.INF", ".nan", "!!int x", "!!binary =", "!!binary /w=="] {
         assert!(read(refused).is_err(), "{refused}");
@@ -85,6 +87,7 @@ fn forms_of_a_manifest() {
         expected.to_string().into(),
         utf16,
     ];
+
     for form in forms {
         let read = yaml(&form).map(|parsed| parsed.value);
         assert_eq!(read, Ok(expected.clone()), "{}", String::from_utf8_lossy(&form));
@@ -114,10 +117,12 @@ fn errors() {
         ("a: &a [*a]\n", "line 1, column 8: the alias refers to an object or list that contains it"),
         ("a: 1\nb: .inf\n", "line 2, column 4: .inf has no equivalent in JSON"),
     ];
+
     for (text, expected) in table {
         let message = read(text).expect_err(text);
         assert!(message.contains(expected), "{text:?}: {message}");
     }
+
     let message = yaml(b"a: 1\nb: \xE4\n").expect_err("Latin-1").to_string();
     assert!(message.contains("line 2, column 4: invalid UTF-8"), "{message}");
 }
@@ -131,6 +136,7 @@ fn what_only_kubernetes_accepts() {
     ] {
         assert_eq!(read(text), Ok(expected), "{text:?}");
     }
+
     assert!(read(&"- [-]\n".repeat(REPAIRS_MAX + 1)).is_err());
 }
 
@@ -154,6 +160,7 @@ fn comments_of_other_languages() {
             "{text:?}: {message}"
         );
     }
+
     for (text, expected) in [
         ("{\"a\": \"// /* */\"} # // note", json!("// /* */")),
         ("{\"a\": [/*]}", json!(["/*"])),
@@ -171,9 +178,11 @@ fn aliases_merges_and_duplicates() {
     let text = "base: &base {a: 1, b: [x]}\nother: &other {b: 2, c: 3}\ncopy: *base\n\
                 merged:\n  a: 0\n  <<: [*base, *other]\n  d: 1\n  d: 2\n0400: text\nyes: text\n";
     let Parsed { value, duplicates, lines } = yaml(text.as_bytes()).expect("valid");
+
     assert_eq!(value["copy"], json!({"a": 1, "b": ["x"]}));
     assert_eq!(value["merged"], json!({"a": 0, "b": ["x"], "c": 3, "d": 2}));
-    assert_eq!((&value["0400"], &value["yes"]), (&json!("text"), &json!("text")));
+    assert_eq!(value["0400"], json!("text"));
+    assert_eq!(value["yes"], json!("text"));
     assert_eq!(duplicates, ["merged.d"]);
     assert!(lines[0].starts_with("line "), "{lines:?}");
     assert!(lines[0].ends_with(": key \"d\" already set in map"), "{lines:?}");
@@ -196,11 +205,14 @@ fn limits() {
         nested.push_str(&format!("a{level}: &a{level} [{inner}]\n"));
     }
     assert!(read(&nested).expect_err("refused").contains("repeat more than 1000 values"));
+
     let long = format!("a: &a {}\nb: [{}]\n", "x".repeat(100_000), vec!["*a"; 50].join(", "));
     assert!(read(&long).expect_err("refused").contains("repeat more than"));
+
     for depth in [MAX_DEPTH + 1, 5_000] {
         assert_eq!(yaml(&[b"[".repeat(depth), b"]".repeat(depth)].concat()), Err(DecodeError::TooDeep));
     }
+
     let many = format!("[{}]", "1,".repeat(MAX_VALUES + 1));
     assert_eq!(yaml(many.as_bytes()), Err(DecodeError::TooMany));
 }
