@@ -180,8 +180,7 @@ impl List {
 #[must_use]
 pub fn quality_of_service(pod: &Value) -> &'static str {
     let spec = &pod["spec"];
-    let has_own =
-        ["requests", "limits"].into_iter().any(|group| field::get(spec, &["resources", group]).is_some());
+    let has_own = ["requests", "limits"].into_iter().any(|group| field::get(spec, &["resources", group]).is_some());
     let containers = ["initContainers", "containers"].map(|list| field::items(spec, &[list]));
     let holders = if has_own { [std::slice::from_ref(spec), &[]] } else { containers };
 

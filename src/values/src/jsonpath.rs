@@ -353,7 +353,10 @@ fn parse_filter(text: &str, filter_depth: usize) -> Result<Filter, String> {
     let (left, rest) = text.split_at_checked(at).unwrap_or((text, ""));
     let found = COMPARISONS.iter().find_map(|(sign, comparison)| Some((rest.strip_prefix(sign)?, *comparison)));
     let (right, comparison) = found.ok_or_else(|| format!("'{text}' has no valid comparison"))?;
-    Ok(Filter { left: parse_operand(left, filter_depth)?, right: Some((comparison, parse_operand(right, filter_depth)?)) })
+    Ok(Filter {
+        left: parse_operand(left, filter_depth)?,
+        right: Some((comparison, parse_operand(right, filter_depth)?)),
+    })
 }
 
 fn parse_operand(text: &str, filter_depth: usize) -> Result<Operand, String> {
