@@ -1,7 +1,7 @@
 //! The Kubernetes object model as data: kinds, types, decoding, defaults, validation and patches, driven by one table.
 //!
 //! Each layer imports only those after it: [`views`], [`admission`], [`apply`], [`rules`], [`codec`], [`kinds`]. What needs no kind
-//! is in `quilt-values`.
+//! is in `quilt-values`. Read the layers from the bottom up, beginning with [`kinds`].
 //!
 //! Pure: no clock, no randomness, no async and no IO.
 #![forbid(unsafe_code)]

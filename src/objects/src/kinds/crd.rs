@@ -1,4 +1,5 @@
-//! What the kind of a CustomResourceDefinition (CRD) has that built-in kinds do not.
+//! The parts of a kind that only kinds from a CustomResourceDefinition (CRD, or "definition") have: schema, printer
+//! columns, scale and conversion.
 
 pub mod columns;
 mod scale;
@@ -23,13 +24,14 @@ pub struct Version {
     pub schema: Arc<Structural>,
     /// The name of the definition.
     pub definition: String,
-    /// The columns after the name.
+    /// The printer columns that follow the column with the object's name.
     pub columns: Vec<Column>,
     pub scale: Option<Scale>,
     /// The warning of a deprecated version.
     pub deprecation: Option<String>,
     pub conversion: Conversion,
-    /// Its CEL rules, whose type belongs to a higher layer. They are compiled when the first object is checked.
+    /// The version's CEL rules, compiled when the first object is checked. They are `Any` because their type belongs to
+    /// a higher layer.
     pub(crate) rules: OnceLock<Box<dyn Any + Send + Sync>>,
     /// The definition is being deleted, so no new objects may be created.
     pub is_terminating: bool,

@@ -119,7 +119,7 @@ pub struct Target<'a> {
     pub version: &'a str,
     pub kind: &'a str,
     pub node: Node<'a>,
-    /// The schema of a custom kind. It determines which fields are known, instead of `node`.
+    /// The schema of a custom kind. If it is set, it determines which fields are known, and `node` does not.
     pub custom: Option<&'a Structural>,
 }
 
@@ -187,7 +187,7 @@ impl Kind {
         self.scope == Scope::Namespaced
     }
 
-    /// Whether a webhook converts its objects from one version to another.
+    /// Whether a webhook converts the kind's objects between versions.
     pub fn has_webhook(&self) -> bool {
         self.custom.as_ref().is_some_and(|version| version.conversion != crd::Conversion::None)
     }
@@ -197,7 +197,7 @@ impl Kind {
         Target { group: &self.group, version: &self.version, kind: &self.kind, node: self.node(), custom }
     }
 
-    /// Parses the stored bytes of one of its objects.
+    /// Parses the stored bytes of an object of this kind.
     ///
     /// # Errors
     /// Bytes that are not a JSON object: the record is corrupt.
@@ -205,14 +205,14 @@ impl Kind {
         canonical::parse_as(&self.api_version(), &self.kind, stored)
     }
 
-    /// What precedes the stored bytes of its objects in a response.
+    /// Returns the bytes, with `kind` and `apiVersion`, that precede a stored object of this kind in a response.
     #[must_use]
     pub fn prefix(&self) -> Prefix {
         let new = if self.custom.is_some() { Prefix::custom } else { Prefix::new };
         new(&self.api_version(), &self.kind)
     }
 
-    /// One of its objects, as the subject of an Event.
+    /// Returns a reference to an object of this kind, as the subject of an Event.
     #[must_use]
     pub fn refer_to(&self, namespace: &str, name: &str, uid: &str) -> ObjectReference {
         let namespace = namespace.to_owned();
@@ -258,13 +258,15 @@ impl<'a> From<&'a Kind> for Resource<'a> {
     }
 }
 
-/// Orders versions as Kubernetes does: stable before beta before alpha, higher before lower, others last.
+/// Returns a sort key that ranks versions as Kubernetes does. From highest to lowest: stable, beta, alpha, and any
+/// other name; within a stage, by number.
 pub(crate) fn rank_version(version: &str) -> (u8, u32, u32) {
     let number = |text: &str| text.parse::<u32>().ok();
     let Some(rest) = version.strip_prefix('v') else { return (0, 0, 0) };
     if let Some(major) = number(rest) {
         return (3, major, 0);
     }
+
     for (word, stage) in [("beta", 2), ("alpha", 1)] {
         if let Some((major, minor)) = rest.split_once(word)
             && let (Some(major), Some(minor)) = (number(major), number(minor))
@@ -272,10 +274,12 @@ pub(crate) fn rank_version(version: &str) -> (u8, u32, u32) {
             return (stage, major, minor);
         }
     }
+
     (0, 0, 0)
 }
 
-/// The path of a selectable field. Some fields also have an older name, and some have a name that is not a path.
+/// Returns the path of a selectable field. Some fields also have an older name, and some have a name that is not a
+/// path.
 pub(crate) fn selectable_path(field: &str) -> &str {
     match field {
         "source" => "source.component",

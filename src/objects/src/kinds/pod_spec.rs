@@ -1,4 +1,4 @@
-//! Where objects have the spec of a Pod.
+//! The path of the Pod spec in Pods and in the kinds that have a Pod template.
 
 use crate::kinds::Kind;
 
@@ -15,7 +15,7 @@ pub(crate) const PATHS: [(&str, &str, &[&str]); 9] = [
     ("batch", "Job", &["spec", "template", "spec"]),
 ];
 
-/// `None` if objects of the kind have no Pod spec.
+/// Returns the path of the Pod spec in objects of `kind`, or `None` if they have none.
 pub(crate) fn path(kind: &Kind) -> Option<&'static [&'static str]> {
     PATHS.iter().find(|(group, name, _)| *name == kind.kind && *group == kind.group).map(|(_, _, path)| *path)
 }

@@ -10,7 +10,7 @@ use crate::kinds::{Kind, Target};
 
 pub use text::TableError;
 
-/// The generated tables and our own. Types may refer to each other in any order.
+/// The tables generated from Kubernetes, and those of Quilt's own kinds. Types may refer to each other in any order.
 const TABLES: &[&str] = &[
     include_str!("../../kinds/v1.36.types"),
     include_str!("../../kinds/v1.36.kinds"),
@@ -31,7 +31,7 @@ pub fn registry() -> &'static Registry {
 #[derive(Debug)]
 pub struct Registry {
     types: Arc<Schema>,
-    /// In an `Arc`, so that a request can hold built-in and custom kinds in the same way.
+    /// Each kind is in an `Arc`, so that a request can hold built-in and custom kinds in the same way.
     kinds: Vec<Arc<Kind>>,
     by_resource: HashMap<Names, usize>,
     by_kind: HashMap<Names, usize>,
@@ -82,8 +82,8 @@ impl Registry {
         &self.types
     }
 
-    /// The type of any request body, resource or not: `Scale`, `Eviction`, `Binding`, reviews, `DeleteOptions`. The last is the
-    /// same type in every group and version.
+    /// Returns the type of any request body, resource or not: `Scale`, `Eviction`, `Binding`, reviews, `DeleteOptions`.
+    /// `DeleteOptions` is the same type in every group and version.
     pub fn target(&self, group: &str, version: &str, kind: &str) -> Option<Target<'_>> {
         let key = if kind == "DeleteOptions" { ("", "v1", kind) } else { (group, version, kind) };
         let &((group, version, kind), id) = self.by_gvk.get(&key)?;

@@ -103,8 +103,10 @@ pub enum ListWire {
 #[derive(Clone, Debug, Default)]
 pub struct Object {
     fields: Vec<Field>,
-    /// The [`abbreviate`]d name of each. They are searched instead of the fields, which are large.
+    /// The [`abbreviate`]d name of each field. A lookup scans these instead of the fields, which are large.
     marks: Vec<u32>,
+    /// For each field with a wire form: its `embedded_in`, its number and its index in `fields`. Sorted for binary
+    /// search.
     wire: Vec<(Vec<u32>, u32, usize)>,
     unknown: UnknownFields,
 }
@@ -175,7 +177,8 @@ pub struct PatchStrategy {
 }
 
 impl Field {
-    /// The one reference that Kubernetes declares as granular: users name the claim, and binding adds its uid.
+    /// Whether this is `claimRef`, the only object reference whose fields have separate managers in Kubernetes: users
+    /// name the claim, and binding adds its uid.
     pub(crate) fn is_granular(&self) -> bool {
         self.number != 0 && self.name == "claimRef"
     }
@@ -203,17 +206,18 @@ impl Field {
     }
 }
 
-/// Up to this many fields are searched one by one.
+/// Objects with up to this many fields use a linear search, and larger ones a binary search.
 const SEARCHED_MAX: usize = 64;
 
-/// The length of a name, and its first and last byte. Few fields of an object have the same.
+/// Packs the length of a name and its first and last byte into a number. Few fields of an object share that number.
 #[inline]
 fn abbreviate(name: &[u8]) -> u32 {
-    let ([low, high, ..], byte) = (name.len().to_le_bytes(), |byte: Option<&u8>| byte.copied().unwrap_or(0));
+    let [low, high, ..] = name.len().to_le_bytes();
+    let byte = |byte: Option<&u8>| byte.copied().unwrap_or(0);
     u32::from_le_bytes([low, high, byte(name.first()), byte(name.last())])
 }
 
-/// Most names differ in their first byte, which saves a call.
+/// Compares two names. Most differ in their first byte, which saves a call of `memcmp`.
 #[inline]
 fn compare_names(one: &str, other: &str) -> Ordering {
     one.as_bytes().first().cmp(&other.as_bytes().first()).then_with(|| one.cmp(other))
@@ -229,11 +233,12 @@ impl Object {
             .map(|(at, f)| (f.embedded_in.clone(), f.number, at))
             .collect();
         wire.sort_unstable();
+
         let marks = fields.iter().map(|field| abbreviate(field.name.as_bytes())).collect();
         Self { fields, marks, wire, unknown }
     }
 
-    /// Ordered by JSON name.
+    /// Returns the fields, ordered by JSON name.
     pub fn fields(&self) -> &[Field] {
         &self.fields
     }
@@ -242,13 +247,14 @@ impl Object {
         if self.fields.len() > SEARCHED_MAX {
             return self.fields.get(self.fields.binary_search_by(|field| (*field.name).cmp(name)).ok()?);
         }
+
         let mark = abbreviate(name.as_bytes());
         let mut fields = self.marks.iter().zip(&self.fields);
         fields.find(|(own, field)| **own == mark && field.name == name).map(|(_, field)| field)
     }
 
-    /// Calls `each` for every field with its value in `map`, and sets the field to the value that it returns. Both are sorted,
-    /// so no field is looked up.
+    /// Calls `each` for every declared field with its value in `map`. If `each` returns a value, the field is set to
+    /// it. Fields and map are both sorted, so this is a merge join without lookups.
     pub(crate) fn complete(
         &self,
         map: &mut Map<String, Value>,
@@ -268,6 +274,7 @@ impl Object {
                 added.push((field.name.clone().into_owned(), value));
             }
         }
+
         map.extend(added);
     }
 
@@ -397,6 +404,7 @@ impl<'a> Node<'a> {
             found = Some((field, next));
             place = next;
         }
+
         found
     }
 }

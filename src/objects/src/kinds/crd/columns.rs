@@ -1,10 +1,10 @@
-//! Printer columns of custom kinds.
+//! Printer columns of custom kinds: the `additionalPrinterColumns` that `kubectl get` shows.
 
 use quilt_values::field;
 use quilt_values::jsonpath::JsonPath;
 use serde_json::{Value, json};
 
-/// A column. Every kind also has the name as its first one.
+/// A printer column. Every table also has the object's name as its first column.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Column {
     pub(crate) name: String,
@@ -17,7 +17,8 @@ pub struct Column {
     pub(crate) path: JsonPath,
 }
 
-/// The columns that a version declares, up to the first with an invalid path. A version without any has the age.
+/// Parses the columns that a version declares, up to the first with an invalid path. A version that declares none gets
+/// the column `Age`.
 pub(crate) fn parse(version: &Value) -> Vec<Column> {
     let declared = field::items(version, &["additionalPrinterColumns"]);
     if declared.is_empty() {
@@ -25,6 +26,7 @@ pub(crate) fn parse(version: &Value) -> Vec<Column> {
             "description": "When the object was created."});
         return column(&age).into_iter().collect();
     }
+
     declared.iter().map_while(column).collect()
 }
 
@@ -32,6 +34,7 @@ fn column(column: &Value) -> Option<Column> {
     let text = |key: &str| field::text_or_empty(column, &[key]).to_owned();
     let path: JsonPath = text("jsonPath").parse().ok()?;
     let description = text("description");
+
     Some(Column {
         name: text("name"),
         ty: text("type"),

@@ -4,7 +4,7 @@ use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};
 use serde_json::Value;
 
-/// Each path is a list of field names.
+/// The paths of the `scale` subresource's values in a custom object. Each path is a list of field names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scale {
     pub spec_replicas: Vec<String>,
@@ -25,6 +25,8 @@ impl Scale {
         }
     }
 
+    /// Reads the number of replicas at `path`.
+    ///
     /// # Errors
     /// A value that is not an integer.
     pub(crate) fn replicas(&self, path: &[String], object: &Value) -> Result<Option<i64>, String> {
@@ -32,6 +34,8 @@ impl Scale {
         value.as_i64().map(Some).ok_or_else(|| wrong_type(path, value, "int64"))
     }
 
+    /// Reads the label selector, if the definition names a path for it.
+    ///
     /// # Errors
     /// A value that is not a string.
     pub(crate) fn selector<'a>(&self, object: &'a Value) -> Result<Option<&'a str>, String> {
@@ -46,6 +50,7 @@ impl Scale {
             self.check_replicas(&self.spec_replicas, object, errors);
         }
         self.check_replicas(&self.status_replicas, object, errors);
+
         if let (Err(problem), Some(path)) = (self.selector(object), &self.label_selector) {
             errors.push(FieldError::invalid(&at(path), &"".into(), &problem));
         }
@@ -53,14 +58,14 @@ impl Scale {
 
     fn check_replicas(&self, path: &[String], object: &Value, errors: &mut Vec<FieldError>) {
         let invalid = |value: i64, detail: &str| FieldError::invalid(&at(path), &value.into(), detail);
-        errors.extend(match self.replicas(path, object) {
-            Err(problem) => Some(invalid(0, &problem)),
-            Ok(Some(number)) if number < 0 => Some(invalid(number, "should be a non-negative integer")),
+        match self.replicas(path, object) {
+            Err(problem) => errors.push(invalid(0, &problem)),
+            Ok(Some(number)) if number < 0 => errors.push(invalid(number, "should be a non-negative integer")),
             Ok(Some(number)) if number > i64::from(i32::MAX) => {
-                Some(invalid(number, &format!("should be less than or equal to {}", i32::MAX)))
+                errors.push(invalid(number, &format!("should be less than or equal to {}", i32::MAX)));
             }
-            Ok(_) => None,
-        });
+            Ok(_) => {}
+        }
     }
 }
 
@@ -86,9 +91,11 @@ fn value_at<'a>(path: &[String], object: &'a Value) -> Result<Option<&'a Value>,
             None => return Ok(None),
         }
     }
+
     Ok(Some(value))
 }
 
+/// Words a type mismatch as Kubernetes does, with the names of Go's types.
 fn wrong_type(path: &[String], value: &Value, expected: &str) -> String {
     let found = match value {
         Value::Null => "<nil>",
@@ -99,6 +106,7 @@ fn wrong_type(path: &[String], value: &Value, expected: &str) -> String {
         Value::Array(_) => "[]interface {}",
         Value::Object(_) => "map[string]interface {}",
     };
+
     let shown = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     format!(".{} accessor error: {shown} is of the type {found}, expected {expected}", path.join("."))
 }

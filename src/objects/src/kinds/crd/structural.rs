@@ -34,7 +34,7 @@ pub struct Structural {
     pub list_type: Option<ListType>,
     /// `x-kubernetes-map-type: atomic`.
     pub atomic: bool,
-    /// Nodes without limits share one value.
+    /// The value restrictions. All nodes without restrictions share one allocation.
     pub limits: Arc<Limits>,
     /// `x-kubernetes-validations`.
     pub rules: Vec<Rule>,
@@ -141,6 +141,7 @@ impl Structural {
         let text = |key: &str| field::text_or_empty(schema, &[key]).to_owned();
         let flag = |key: &str| field::flag(schema, &[key]);
         let properties = field::map(schema, &["properties"]).into_iter().flatten();
+
         Self {
             ty: JsonType::parse(field::text_or_empty(schema, &["type"])),
             nullable: flag("nullable"),
@@ -186,7 +187,7 @@ fn list_type(schema: &Value) -> Option<ListType> {
     }
 }
 
-/// Most nodes have no limits, which take half of the memory of a node.
+/// The shared value for nodes without limits. Most nodes have none, and limits would take half of a node's memory.
 static NO_LIMITS: LazyLock<Arc<Limits>> = LazyLock::new(Arc::default);
 
 impl Limits {
@@ -203,6 +204,7 @@ impl Limits {
         };
         let schemas = |key: &str| field::items(schema, &[key]).iter().map(Structural::parse).collect();
         let required = field::items(schema, &["required"]).iter();
+
         Self {
             format: text("format"),
             pattern: text("pattern"),
@@ -259,15 +261,22 @@ mod tests {
             },
             "x-kubernetes-validations": [{"rule": "self.size > 1", "message": "too small", "optionalOldSelf": true}],
         }));
-        assert_eq!((schema.ty, schema.limits.required.as_slice()), (Some(JsonType::Object), &["size".to_owned()][..]));
+
+        assert_eq!(schema.ty, Some(JsonType::Object));
+        assert_eq!(schema.limits.required, ["size"]);
+
         let size = &schema.properties["size"];
         assert_eq!(size.limits.minimum, Some(Bound { value: 1.into(), exclusive: true }));
         assert_eq!(size.default, Some(json!(3)));
+
         let hosts = &schema.properties["hosts"];
         assert_eq!(hosts.list_type, Some(ListType::Map(vec!["name".into()])));
         let host = hosts.items.as_ref().expect("has items");
         assert_eq!(host.member("any").and_then(|value| value.ty), Some(JsonType::String));
-        assert_eq!((&*schema.rules[0].message, schema.rules[0].optional_old_self), ("too small", true));
+
+        assert_eq!(schema.rules[0].message, "too small");
+        assert!(schema.rules[0].optional_old_self);
+
         assert_eq!(Structural::parse(&json!({})), Structural::default());
     }
 }

@@ -1,4 +1,4 @@
-//! The versions of a definition, and how an object gets from one to another.
+//! The versions of a CustomResourceDefinition, and the interface for converting objects between them.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::structural::Structural;
 use crate::kinds::schema::{Node, Schema, TypeId};
 
-/// What all versions of a definition know of one, served or not.
+/// The schema of one version of a definition, whether that version is served or not.
 #[derive(Debug)]
 pub struct VersionSchema {
     /// Such as `example.com/v1`.
@@ -25,7 +25,7 @@ impl VersionSchema {
     }
 }
 
-/// All versions of a custom kind, its own included. Built-in kinds have none.
+/// All versions of a custom kind's definition, including the kind's own. Built-in kinds have none.
 #[derive(Clone, Debug, Default)]
 pub struct Versions {
     pub(crate) all: Arc<[VersionSchema]>,
@@ -43,7 +43,7 @@ impl Versions {
         self.all.iter().find(|version| version.api_version == api_version)
     }
 
-    /// The same versions, with what calls the definition's webhook.
+    /// Returns a copy that uses `converter` to call the definition's conversion webhook.
     #[must_use]
     pub fn converted_by(&self, converter: Arc<dyn Converter>) -> Self {
         Self { converter: Some(converter), ..self.clone() }
@@ -57,17 +57,17 @@ impl Versions {
 /// Why an object has to be in another version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// It was read in the version that it is stored in.
+    /// The object was read in its storage version and is wanted in another.
     Read,
-    /// It is about to be stored.
+    /// The object is about to be stored.
     Store,
-    /// A change is compared with the fields that a manager owns in that version.
+    /// A change is compared with the fields that a field manager owns in that version.
     Compare,
 }
 
 /// Converts objects by the webhook of their definition.
 pub trait Converter: fmt::Debug + Send + Sync {
-    /// `object` in the version `to`, such as `example.com/v1`.
+    /// Returns `object` in the version `to`, such as `example.com/v1`.
     ///
     /// `None` if the webhook has not been asked yet, or if it cannot convert the object. The caller gives up, and starts
     /// again once the webhook has answered.

@@ -1,4 +1,4 @@
-//! The embedded kinds table.
+//! Tests of the embedded table of built-in kinds: it parses, is complete, and matches Kubernetes.
 
 use super::{Registry, TABLES, registry};
 use crate::kinds::schema::{ListType, Shape};
@@ -12,12 +12,15 @@ fn lookups_find_the_same_kind() {
     assert_eq!(by_resource.plural, by_kind.plural);
     assert_eq!(by_kind.scope, Scope::Namespaced);
     assert!(by_kind.allows(Verb::Watch));
+
     assert!(registry().resource("quilt.sh", "v1", "nothing").is_none());
+
     let (field, _) = by_kind.node().path("spec.gpu_ids").expect("a field of Workload");
     assert_eq!(field.name, "gpu_ids");
 }
 
-/// The table has all stable resources and subresources of Kubernetes 1.36, and our three.
+/// The table has all stable resources and subresources of Kubernetes 1.36, and three of `quilt.sh` and
+/// `metrics.k8s.io`.
 #[test]
 fn all_stable_resources_are_served() {
     let (own, upstream): (Vec<_>, Vec<_>) =
@@ -31,19 +34,26 @@ fn all_stable_resources_are_served() {
 #[test]
 fn deployment_is_as_documented() {
     let kind = registry().resource("apps", "v1", "deployments").expect("served");
-    assert_eq!((&*kind.kind, &*kind.list_kind, &*kind.singular), ("Deployment", "DeploymentList", "deployment"));
+    assert_eq!(kind.kind, "Deployment");
+    assert_eq!(kind.list_kind, "DeploymentList");
+    assert_eq!(kind.singular, "deployment");
     assert_eq!(kind.short_names, ["deploy"]);
     assert_eq!(kind.categories, ["all"]);
     assert_eq!(kind.generation, Generation::Spec);
     assert_eq!(kind.verbs, Verb::ALL);
+
     let scale = kind.subresource("scale").expect("deployments scale");
     assert_eq!((&*scale.kind.group, &*scale.kind.kind), ("autoscaling", "Scale"));
+
     let (replicas, _) = kind.node().path("spec.replicas").expect("a field");
     assert!(replicas.pointer);
     assert!(replicas.omitempty);
+
     let (ports, node) = kind.node().path("spec.template.spec.containers.ports").expect("a field");
     assert_eq!(ports.list_type, Some(ListType::Map(vec!["containerPort".into(), "protocol".into()])));
-    assert_eq!((ports.patch.merge, &*ports.patch.merge_key), (true, "containerPort"));
+    assert!(ports.patch.merge);
+    assert_eq!(ports.patch.merge_key, "containerPort");
+
     let protocol = node.element().and_then(|port| port.field("protocol")).expect("a field").0;
     assert_eq!(protocol.default, Some("TCP".into()));
     assert_eq!(protocol.enumeration, ["SCTP", "TCP", "UDP"]);
@@ -54,6 +64,7 @@ fn deployment_is_as_documented() {
 fn aliases_share_a_store() {
     let events = registry().resource("events.k8s.io", "v1", "events").expect("served");
     assert_eq!((&*events.storage_group, &*events.storage_version), ("", "v1"));
+
     let scalers = registry().resource("autoscaling", "v1", "horizontalpodautoscalers").expect("served");
     assert_eq!((&*scalers.storage_group, &*scalers.storage_version), ("autoscaling", "v2"));
 }
@@ -73,6 +84,7 @@ fn bodies_are_found() {
     ] {
         assert!(registry().target(group, version, kind).is_some(), "{group}/{version} {kind}");
     }
+
     assert!(registry().target("apps", "v1", "DeleteOptions").is_some());
     assert_eq!(registry().delete_options().kind, "DeleteOptions");
 }
@@ -88,11 +100,13 @@ fn the_table_is_consistent() {
                 kind.kind
             );
         }
+
         assert_eq!(kind.list_kind.is_empty(), !kind.allows(Verb::List), "{}", kind.kind);
         for sub in &kind.subresources {
             let found = registry().target(&sub.kind.group, &sub.kind.version, &sub.kind.kind).is_some();
             assert!(found || sub.kind.kind.ends_with("Options"), "{}/{}", kind.plural, sub.name);
         }
+
         let (_, metadata) = kind.node().field("metadata").expect("every kind has metadata");
         assert!(matches!(metadata.shape(), Shape::Object(_)));
     }

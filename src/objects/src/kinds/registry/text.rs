@@ -1,4 +1,4 @@
-//! The text format of the kinds table.
+//! Parses the text of the kinds table, which describes the built-in kinds and their types, into a [`Registry`].
 //!
 //! Its lines, sorted by the generator, are `type NAME [atomic] [preserve] [gvk=..]` followed by indented fields,
 //! `type NAME = SHAPE` for types with a special form, and `kind GROUP/VERSION KIND key=value..` followed by indented `sub`
@@ -34,6 +34,7 @@ struct Builder {
     open: Option<OpenType>,
 }
 
+/// An object type whose fields are still being read.
 struct OpenType {
     id: TypeId,
     ty: Type,
@@ -48,23 +49,26 @@ pub(super) fn parse(tables: &[&'static str]) -> Result<Registry, TableError> {
             builder.declare(content).map_err(|problem| TableError { table, line: line + 1, problem })?;
         }
     }
+
     for (table, text) in tables.iter().enumerate() {
         for (line, content) in text.lines().enumerate() {
             builder.read(content).map_err(|problem| TableError { table, line: line + 1, problem })?;
         }
-        builder.close();
+        builder.finish_open_type();
     }
+
     builder.finish().map_err(|problem| TableError { table: tables.len(), line: 0, problem })
 }
 
 impl Builder {
-    /// First pass: every named type gets its id, so that the order does not matter.
+    /// Gives the type that `line` declares its id. This is the first pass, so that types can refer to later ones.
     fn declare(&mut self, line: &'static str) -> Result<(), String> {
         let Some(rest) = line.strip_prefix("type ") else { return Ok(()) };
         let name = rest.split(' ').next().unwrap_or_default();
         if self.schema.id(name).is_some() {
             return Err(format!("type {name} is declared twice"));
         }
+
         let id = self.schema.add(placeholder(name));
         self.interned.insert(name, id);
         Ok(())
@@ -74,12 +78,13 @@ impl Builder {
         if line.is_empty() || line.starts_with('#') {
             return Ok(());
         }
+
         if let Some(rest) = line.strip_prefix("type ") {
-            self.close();
+            self.finish_open_type();
             return self.read_type(rest);
         }
         if let Some(rest) = line.strip_prefix("kind ") {
-            self.close();
+            self.finish_open_type();
             return self.read_kind(rest);
         }
         if let Some(rest) = line.strip_prefix("\tsub ") {
@@ -91,7 +96,7 @@ impl Builder {
         Err(format!("unknown line {line:?}"))
     }
 
-    fn close(&mut self) {
+    fn finish_open_type(&mut self) {
         if let Some(open) = self.open.take() {
             let shape = Shape::Object(Object::new(open.fields, open.unknown));
             self.schema.replace(open.id, Type { shape, ..open.ty });
@@ -102,11 +107,13 @@ impl Builder {
         let (name, rest) = rest.split_once(' ').unwrap_or((rest, ""));
         let id = self.schema.id(name).ok_or("type was not declared")?;
         let mut ty = placeholder(name);
+
         if let Some(shape) = rest.strip_prefix("= ") {
-            ty.shape = self.special(shape)?;
+            ty.shape = self.special_shape(shape)?;
             self.schema.replace(id, ty);
             return Ok(());
         }
+
         let mut unknown = UnknownFields::Prune;
         for word in rest.split(' ').filter(|word| !word.is_empty()) {
             match word.split_once('=') {
@@ -116,11 +123,12 @@ impl Builder {
                 _ => return Err(format!("unknown word {word:?} on a type")),
             }
         }
+
         self.open = Some(OpenType { id, ty, fields: Vec::new(), unknown });
         Ok(())
     }
 
-    fn special(&mut self, shape: &'static str) -> Result<Shape, String> {
+    fn special_shape(&mut self, shape: &'static str) -> Result<Shape, String> {
         if let Some((form, inner)) = shape.split_once(' ') {
             let inner = self.type_of(inner)?;
             return match form {
@@ -138,6 +146,7 @@ impl Builder {
         if let Some(id) = self.interned.get(expression) {
             return Ok(*id);
         }
+
         let shape = if let Some(inner) = expression.strip_prefix("[]") {
             Shape::List(self.type_of(inner)?, ListWire::Repeated)
         } else if let Some(inner) = expression.strip_prefix("<>") {
@@ -147,6 +156,7 @@ impl Builder {
         } else {
             primitive(expression).ok_or_else(|| format!("unknown type {expression:?}"))?
         };
+
         let id = self.schema.add_shape(shape);
         self.interned.insert(expression, id);
         Ok(id)
@@ -159,12 +169,14 @@ impl Builder {
             rest = tail;
             first
         };
+
         let name = word();
         let number = word().parse().map_err(|_| format!("field {name} has no wire number"))?;
         let expression = word();
         let ty = self.type_of(expression)?;
         let mut field = Field::new(name, number, ty);
         field.format = Text::Borrowed(implied_format(&self.schema.get(ty).shape));
+
         while !rest.is_empty() {
             if let Some(json) = rest.strip_prefix("default=") {
                 field.default =
@@ -173,8 +185,9 @@ impl Builder {
             }
             let (word, tail) = rest.split_once(' ').unwrap_or((rest, ""));
             rest = tail;
-            flag(&mut field, word)?;
+            set_field_option(&mut field, word)?;
         }
+
         let open = self.open.as_mut().ok_or("a field outside a type")?;
         if open.fields.iter().any(|other| other.name == name) {
             return Err(format!("field {name} is declared twice"));
@@ -210,6 +223,7 @@ impl Builder {
             custom: None,
             versions: Versions::default(),
         };
+
         let mut type_name = "";
         for word in words {
             let (key, value) = word.split_once('=').ok_or_else(|| format!("unknown word {word:?} on a kind"))?;
@@ -245,9 +259,11 @@ impl Builder {
                 _ => return Err(format!("unknown key {key:?} on a kind")),
             }
         }
+
         if kind.plural.is_empty() || kind.singular.is_empty() {
             return Err(format!("{name} needs plural and singular"));
         }
+
         kind.schema = self.schema.id(type_name).ok_or_else(|| format!("{name} has the unknown type {type_name:?}"))?;
         self.kinds.push((kind, type_name));
         Ok(())
@@ -268,6 +284,7 @@ impl Builder {
         let mut kinds: Vec<Arc<Kind>> =
             self.kinds.into_iter().map(|(kind, _)| Arc::new(Kind { types: Arc::clone(&types), ..kind })).collect();
         kinds.sort_by(|a, b| (&a.group, &a.version, &a.plural).cmp(&(&b.group, &b.version, &b.plural)));
+
         let mut by_resource = HashMap::new();
         let mut by_kind = HashMap::new();
         let mut by_gvk = HashMap::new();
@@ -281,12 +298,14 @@ impl Builder {
             let names = (group, version, borrowed(&kind.kind));
             by_gvk.insert(names, (names, kind.schema));
         }
+
         for (id, ty) in types.types() {
             for gvk in &ty.gvks {
                 let names = (borrowed(&gvk.group), borrowed(&gvk.version), borrowed(&gvk.kind));
                 by_gvk.insert(names, (names, id));
             }
         }
+
         Ok(Registry { types, kinds, by_resource, by_kind, by_gvk })
     }
 }
@@ -300,7 +319,7 @@ fn placeholder(name: &'static str) -> Type {
     }
 }
 
-/// All strings of a parsed table borrow from its text.
+/// Returns the static string of `text`. All names in a parsed table borrow from the table's text.
 fn borrowed(text: &Text) -> &'static str {
     match text {
         Text::Borrowed(text) => text,
@@ -321,7 +340,7 @@ fn verbs(list: &str) -> Result<Vec<Verb>, String> {
     Ok(verbs)
 }
 
-/// `v1/Pod` or `apps/v1/Deployment`.
+/// Parses a group, version and kind, such as `v1/Pod` or `apps/v1/Deployment`.
 fn parse_gvk(text: &'static str) -> Result<Gvk, String> {
     let (api_version, kind) = text.rsplit_once('/').ok_or_else(|| format!("{text:?} is not a group/version/kind"))?;
     let (group, version) = split_api_version(api_version);
@@ -360,7 +379,7 @@ fn implied_format(shape: &Shape) -> &'static str {
     }
 }
 
-fn flag(field: &mut Field, word: &'static str) -> Result<(), String> {
+fn set_field_option(field: &mut Field, word: &'static str) -> Result<(), String> {
     let unknown = || format!("unknown word {word:?} on field {}", field.name);
     let Some((key, value)) = word.split_once('=') else {
         match word {
@@ -374,6 +393,7 @@ fn flag(field: &mut Field, word: &'static str) -> Result<(), String> {
         }
         return Ok(());
     };
+
     match key {
         "in" => {
             let path: Result<Vec<u32>, _> = value.split('.').map(str::parse).collect();
