@@ -1,8 +1,8 @@
 //! Fields that Kubernetes always writes, even if they are zero: typed clients fail on objects without them.
 //!
 //! Go omits a zero value only if the field is a pointer or has `omitempty`; the kinds table records both. Objects are
-//! stored with these fields. Those of earlier releases may lack them: parsing adds them, and [`Missing`] finds the
-//! objects that would otherwise be served as stored.
+//! stored with these fields. Objects that earlier releases stored may lack them: parsing adds the fields, and
+//! [`Missing`] finds the objects that must be parsed instead of being served as stored.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
@@ -18,12 +18,15 @@ use crate::kinds::{Kind, Origin};
 ///
 /// Fields of a spec that users have to set are not added, so that validation reports them.
 pub fn fill(kind: &Kind, object: &mut Value) {
-    if let (true, Value::Object(map)) = (applies(kind), object) {
-        fields(kind.node(), map, Section::Root);
+    if applies(kind)
+        && let Value::Object(map) = object
+    {
+        fill_object(kind.node(), map, Section::Root);
     }
 }
 
-/// Custom resources and Quilt's own kinds have only the fields that were written.
+/// Whether the kind has always-written fields. Custom resources and Quilt's own kinds have only the fields that a
+/// client wrote.
 fn applies(kind: &Kind) -> bool {
     kind.origin == Origin::BuiltIn && kind.group != "quilt.sh"
 }
@@ -32,13 +35,14 @@ fn applies(kind: &Kind) -> bool {
 enum Section {
     Root,
     Spec,
-    /// Written by components. Kubernetes does not validate its fields.
+    /// The status, which components write. Kubernetes does not validate its fields.
     Status,
 }
 
 impl Section {
-    /// The part to which `field` belongs. `None` for the type and the metadata, where nothing is always written.
-    fn of(self, field: &Field) -> Option<Self> {
+    /// Returns the section to which `field`, a field within this section, belongs. `None` for the type and the
+    /// metadata, where nothing is always written.
+    fn of_field(self, field: &Field) -> Option<Self> {
         match (self, &*field.name) {
             (Self::Root, "apiVersion" | "kind" | "metadata") => None,
             (Self::Root, "status") => Some(Self::Status),
@@ -47,36 +51,38 @@ impl Section {
         }
     }
 
-    /// Whether `field` of this part is present even if nobody has set it.
+    /// Whether `field` of this section is present even if it was never set.
     fn always_has(self, field: &Field, node: Node<'_>) -> bool {
-        // In Go, times are structs, which `omitempty` does not omit. Those of conditions are not worth their space.
+        // In Go, times are structs, which `omitempty` does not omit. Nested times, as in conditions, are not worth
+        // their space.
         let is_time = self == Self::Root && matches!(node.shape(), Shape::Time | Shape::MicroTime);
         !field.pointer && (is_time || (!field.omitempty && (self == Self::Status || !field.required)))
     }
 }
 
-fn fields(node: Node<'_>, map: &mut Map<String, Value>, part: Section) {
+fn fill_object(node: Node<'_>, map: &mut Map<String, Value>, part: Section) {
     let Some(object) = node.object() else { return };
     object.complete(map, |field, value| {
-        let inner = part.of(field)?;
+        let inner = part.of_field(field)?;
         let node = node.at(field.ty);
+
         match value.filter(|value| !value.is_null()) {
             Some(value) => {
-                values(node, value, inner);
+                fill_value(node, value, inner);
                 None
             }
             None if part.always_has(field, node) => {
-                // Go writes an absent list as null. Clients with types refuse that only if the field is required.
-                // Within a spec it would count as a change of what earlier releases have stored.
+                // Go writes an absent list as null, which typed clients refuse only if the field is required. Within a
+                // spec, a null would count as a change to objects that earlier releases stored.
                 let is_null = part != Section::Spec && !field.required && matches!(node.shape(), Shape::List(..));
                 let mut value = if is_null { Value::Null } else { zero(node) };
-                values(node, &mut value, inner);
+                fill_value(node, &mut value, inner);
                 Some(value)
             }
             // A status is always present if one of its fields is.
             None if inner == Section::Status && part == Section::Root && node.object().is_some() => {
                 let mut status = Map::new();
-                fields(node, &mut status, inner);
+                fill_object(node, &mut status, inner);
                 (!status.is_empty()).then(|| status.into())
             }
             None => None,
@@ -84,14 +90,14 @@ fn fields(node: Node<'_>, map: &mut Map<String, Value>, part: Section) {
     });
 }
 
-fn values(node: Node<'_>, value: &mut Value, part: Section) {
+fn fill_value(node: Node<'_>, value: &mut Value, part: Section) {
     match (node.shape(), value) {
-        (Shape::Object(_), Value::Object(map)) => fields(node, map, part),
+        (Shape::Object(_), Value::Object(map)) => fill_object(node, map, part),
         (Shape::List(element, _), Value::Array(items)) => {
-            items.iter_mut().for_each(|item| values(node.at(*element), item, part));
+            items.iter_mut().for_each(|item| fill_value(node.at(*element), item, part));
         }
         (Shape::Map(element), Value::Object(map)) => {
-            map.values_mut().for_each(|item| values(node.at(*element), item, part));
+            map.values_mut().for_each(|item| fill_value(node.at(*element), item, part));
         }
         _ => {}
     }
@@ -105,7 +111,7 @@ pub struct Missing {
 }
 
 impl Missing {
-    /// Every request asks, so it is computed once.
+    /// Returns the finder for `kind`. Every request needs one, so all are computed once.
     #[must_use]
     pub fn of(kind: &Kind) -> &'static Self {
         static NONE: Missing = Missing { keys: Vec::new() };
@@ -117,14 +123,18 @@ impl Missing {
             };
             registry().kinds().iter().map(find).collect()
         });
-        BY_TYPE.get(&kind.schema).filter(|_| applies(kind)).unwrap_or(&NONE)
+
+        if !applies(kind) {
+            return &NONE;
+        }
+        BY_TYPE.get(&kind.schema).unwrap_or(&NONE)
     }
 
-    /// Adds the fields at the root, in the spec and in the status. Those of list items are left out, since a list may
-    /// be empty.
+    /// Adds the always-written keys at the root, in the spec and in the status. Keys of list items are left out, since
+    /// a list may be empty.
     fn add(&mut self, node: Node<'_>, part: Section) {
         for field in node.object().into_iter().flat_map(|object| object.fields()) {
-            let Some(inner) = part.of(field) else { continue };
+            let Some(inner) = part.of_field(field) else { continue };
             if part.always_has(field, node.at(field.ty)) {
                 self.keys.push(format!("\"{}\":", field.name).into_bytes());
             } else if part == Section::Root && matches!(&*field.name, "spec" | "status") {
@@ -202,6 +212,7 @@ mod tests {
             (kind("apps", "v1", "Deployment"), json!({"spec": {}}), json!({"spec": {}})),
             (kind("quilt.sh", "v1", "Workload"), json!({"spec": {}}), json!({"spec": {}})),
         ];
+
         for (kind, mut object, expected) in table {
             fill(kind, &mut object);
             assert_eq!(object, expected, "{}", kind.kind);
@@ -218,8 +229,10 @@ mod tests {
             "spec": {"serviceName": "x"}, "status": {"replicas": 1}});
         let missing = Missing::of(sets);
         assert!(missing.is_in(&canonical::encode(&object).bytes));
+
         fill(sets, &mut object);
         assert!(!missing.is_in(&canonical::encode(&object).bytes));
+
         for name in ["Pod", "Service", "ConfigMap", "Secret", "Node", "Namespace"] {
             assert!(Missing::of(kind("", "v1", name)).keys.is_empty(), "{name}");
         }

@@ -4,8 +4,9 @@
 //! built-in kinds are stored as served. Values for which `autoscaling/v1` has no field are in annotations, as upstream.
 //!
 //! A custom resource may be stored in any version of its definition. With the strategy `None` only its `apiVersion` changes, and
-//! fields that the other version does not have are lost. With `Webhook`, its [`Converter`](crate::kinds::crd::Converter) has to have
-//! asked the webhook before.
+//! fields that the other version does not have are lost. With `Webhook`, the kind's
+//! [`Converter`](crate::kinds::crd::Converter) must already have the webhook's answer; otherwise the conversion fails
+//! with [`Unconverted`].
 
 mod autoscaler;
 mod event;
@@ -55,7 +56,8 @@ pub fn to_stored(kind: &Kind, object: &mut Value) -> Result<(), Unconverted> {
         let stored = api_version(&kind.storage_group, &kind.storage_version);
         return if stored == kind.api_version() { Ok(()) } else { to_version(kind, object, &stored, Purpose::Store) };
     }
-    if let Some(map) = open(kind, object, &kind.storage_group, &kind.storage_version) {
+
+    if let Some(map) = begin_conversion(kind, object, &kind.storage_group, &kind.storage_version) {
         match Conversion::of(kind) {
             Conversion::None | Conversion::Custom => {}
             Conversion::Event => event::to_core(map),
@@ -69,7 +71,8 @@ pub fn to_served(kind: &Kind, object: &mut Value) -> Result<(), Unconverted> {
     if kind.custom.is_some() {
         return to_version(kind, object, &kind.api_version(), Purpose::Read);
     }
-    if let Some(map) = open(kind, object, &kind.group, &kind.version) {
+
+    if let Some(map) = begin_conversion(kind, object, &kind.group, &kind.version) {
         match Conversion::of(kind) {
             Conversion::None | Conversion::Custom => {}
             Conversion::Event => event::from_core(map),
@@ -79,7 +82,7 @@ pub fn to_served(kind: &Kind, object: &mut Value) -> Result<(), Unconverted> {
     Ok(())
 }
 
-/// The name under which a top-level field of a built-in kind is stored.
+/// Returns the name under which a top-level field of a built-in kind is stored.
 pub(crate) fn stored_name<'a>(kind: &Kind, name: &'a str) -> &'a str {
     if Conversion::of(kind) == Conversion::Event { event::core_name(name) } else { name }
 }
@@ -94,13 +97,15 @@ fn to_version(kind: &Kind, object: &mut Value, to: &str, purpose: Purpose) -> Re
     } else if let Some(present) = object.get_mut("apiVersion") {
         *present = to.into();
     }
+
     if let Some(version) = kind.versions.get(to) {
         prune::apply_schema(&version.structural, object);
     }
     Ok(())
 }
 
-/// Applies the schema of the version in which a custom resource is stored, as before every conversion.
+/// Prunes and defaults a custom resource by the schema of the version in which it is stored. This precedes every
+/// conversion.
 pub fn as_stored(kind: &Kind, object: &mut Value) {
     let stored = field::text(object, &["apiVersion"]).and_then(|stored| kind.versions.get(stored));
     if let Some(version) = stored {
@@ -114,14 +119,15 @@ pub fn is_for_webhook(kind: &Kind, object: &Value, to: &str) -> bool {
     kind.has_webhook() && field::text(object, &["apiVersion"]).is_some_and(|from| from != to)
 }
 
-/// A custom resource in the version `to`, to compare it with what field managers own there. No schema is applied, so that
-/// converting it back loses nothing.
+/// Returns a custom resource in the version `to`, to compare it with the fields that field managers own in that
+/// version. No schema is applied, so that converting it back loses nothing.
 pub(crate) fn for_comparison(kind: &Kind, object: &Value, to: &str) -> Option<Value> {
     let is_empty = field::map(object, &["metadata"]).is_none_or(Map::is_empty)
         && object.as_object().is_none_or(|map| map.keys().all(|key| prune::OWN_MEMBERS.contains(&&**key)));
     if !is_empty && is_for_webhook(kind, object, to) {
         return kind.versions.convert(object, to, Purpose::Compare);
     }
+
     let mut object = object.clone();
     if let Some(present) = object.get_mut("apiVersion") {
         *present = to.into();
@@ -129,11 +135,18 @@ pub(crate) fn for_comparison(kind: &Kind, object: &Value, to: &str) -> Option<Va
     Some(object)
 }
 
-/// The fields of an object that needs a conversion, with `apiVersion` already changed.
-fn open<'a>(kind: &Kind, object: &'a mut Value, group: &str, version: &str) -> Option<&'a mut Map<String, Value>> {
+/// Sets `apiVersion` and returns the object's fields for further changes, or returns `None` if the kind needs no
+/// conversion.
+fn begin_conversion<'a>(
+    kind: &Kind,
+    object: &'a mut Value,
+    group: &str,
+    version: &str,
+) -> Option<&'a mut Map<String, Value>> {
     if Conversion::of(kind) == Conversion::None {
         return None;
     }
+
     let map = object.as_object_mut()?;
     if let Some(present) = map.get_mut("apiVersion") {
         *present = api_version(group, version).into();
@@ -141,7 +154,7 @@ fn open<'a>(kind: &Kind, object: &'a mut Value, group: &str, version: &str) -> O
     Some(map)
 }
 
-/// The object at `key`, created if absent.
+/// Returns the object at `key`, and creates it if it is absent.
 fn section<'a>(map: &'a mut Map<String, Value>, key: &str) -> Option<&'a mut Map<String, Value>> {
     map.entry(key).or_insert_with(|| Value::Object(Map::new())).as_object_mut()
 }

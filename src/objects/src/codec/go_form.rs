@@ -1,7 +1,7 @@
 //! Gives objects the form in which Go writes them: with every struct that is no pointer, such as `resources: {}`, with the
 //! zeros of required fields, and with amounts in whole thousandths. JSON patches and templates rely on these fields.
 //!
-//! What Go writes as `null` stays absent: agents of earlier releases would not read it.
+//! Fields that Go writes as `null` stay absent, because agents of earlier releases cannot read such nulls.
 
 use quilt_values::field;
 use quilt_values::quantity::Quantity;
@@ -11,11 +11,12 @@ use crate::codec::decode::zero;
 use crate::kinds::schema::{Node, Shape};
 use crate::kinds::{Kind, Origin, pod_spec};
 
-/// Idempotent.
+/// Adds the fields that Go would write to an object of a built-in kind, and rounds its resource amounts. Idempotent.
 pub(crate) fn fill(kind: &Kind, object: &mut Value) {
     if kind.origin == Origin::BuiltIn && kind.group != "quilt.sh" {
-        // The amounts of devices are not lists of resources, and Kubernetes keeps an overhead as it is.
-        fill_value(kind.node(), object, !["resource.k8s.io", "node.k8s.io"].contains(&&*kind.group));
+        // The amounts of devices are not resource lists, and Kubernetes does not round the overhead of a RuntimeClass.
+        let rounds = !["resource.k8s.io", "node.k8s.io"].contains(&&*kind.group);
+        fill_value(kind.node(), object, rounds);
     }
 }
 
@@ -27,12 +28,17 @@ fn fill_value(node: Node<'_>, value: &mut Value, rounds: bool) {
                 fill_value(inner, value, rounds);
                 return None;
             }
+
             let is_written = || match inner.shape() {
                 Shape::Object(_) | Shape::Quantity | Shape::IntOrString | Shape::Duration => true,
                 Shape::Bool | Shape::Int32 | Shape::Int64 | Shape::String => !field.omitempty,
                 _ => false,
             };
-            let mut value = (!field.pointer && is_written()).then(|| zero(inner))?;
+            if field.pointer || !is_written() {
+                return None;
+            }
+
+            let mut value = zero(inner);
             fill_value(inner, &mut value, rounds);
             Some(value)
         }),
@@ -53,7 +59,8 @@ fn round(value: &mut Value) {
     }
 }
 
-/// The object without the empty structs of [`fill`]. Rules take a field that is present for one that is set.
+/// Returns a copy of the object without the empty structs that [`fill`] adds. Validation rules would treat them as
+/// fields that the user has set.
 pub(crate) fn without_empty_structs(kind: &Kind, object: &Value) -> Value {
     let mut object = object.clone();
     strip(kind.node(), &mut object);
@@ -72,12 +79,13 @@ fn strip(node: Node<'_>, value: &mut Value) {
     }
 }
 
-/// The Pod template of a workload. Any change of it starts a rollout.
+/// Returns the path of a workload's Pod template. Any change of the template starts a rollout.
 pub(crate) fn template_path(kind: &Kind) -> Option<&'static [&'static str]> {
     pod_spec::path(kind)?.split_last().map(|(_, template)| template).filter(|template| !template.is_empty())
 }
 
-/// If `new` and `old` have the same template, both get it as it is `stored`, which may be without the form.
+/// If `new` and `old` have the same Pod template, replaces it in both by the template in `stored`, which may lack the
+/// fields of [`fill`]. So filling alone starts no rollout.
 pub(crate) fn keep_template(kind: &Kind, new: &mut Value, old: &mut Value, stored: &Value) {
     if let Some(path) = template_path(kind).filter(|path| field::get(new, path) == field::get(old, path)) {
         field::keep(new, stored, path);
@@ -98,7 +106,9 @@ mod tests {
         let pod = |cpu: &str| json!({"spec": {"containers": [{"name": "a"}], "securityContext": {}, "overhead": {"cpu": cpu}}});
         let mut filled = pod("500u");
         fill(kind, &mut filled);
-        assert_eq!((&filled["spec"]["containers"][0]["resources"], &filled["status"]), (&json!({}), &json!({})));
+
+        assert_eq!(filled["spec"]["containers"][0]["resources"], json!({}));
+        assert_eq!(filled["status"], json!({}));
         assert_eq!(without_empty_structs(kind, &filled), pod("1m"));
     }
 
@@ -107,10 +117,12 @@ mod tests {
         let kind = registry().kind("apps", "v1", "Deployment").expect("a kind");
         let with =
             |image: &str| json!({"spec": {"template": {"spec": {"containers": [{"name": "a", "image": image}]}}}});
+
         for (image, is_kept) in [("old", true), ("new", false)] {
             let mut new = with(image);
             let mut old = with("old");
             [&mut new, &mut old].into_iter().for_each(|object| fill(kind, object));
+
             keep_template(kind, &mut new, &mut old, &with("old"));
             assert_eq!(new["spec"]["template"] == with(image)["spec"]["template"], is_kept);
         }

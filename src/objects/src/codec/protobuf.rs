@@ -12,20 +12,21 @@ use crate::kinds::registry::registry;
 use crate::kinds::schema::{Field, ListWire, Node, Object, Shape};
 use crate::kinds::{Target, split_api_version};
 
-/// Stored objects are less deep. Only the schemas of resource definitions can nest at all.
+/// The limit on nesting, which stored objects never reach. Only the schemas in CustomResourceDefinitions are recursive.
 const DEPTH_MAX: usize = 256;
 
-/// The numbers of the fields of every list, and of the content of an envelope.
+/// The protobuf field numbers of the metadata and the items of every list, and of the content of an envelope.
 const LIST_METADATA: u32 = 1;
 const LIST_ITEMS: u32 = 2;
 const ENVELOPE_RAW: u32 = 2;
 
-/// The type of an answer; `None` if it has no wire form.
+/// Returns the type of a response, or `None` if it has no protobuf form.
 #[must_use]
 pub fn target<'a>(api_version: &'a str, kind: &'a str) -> Option<Target<'a>> {
     let (group, version) = split_api_version(api_version);
     let known = match (api_version, kind) {
-        // On the wire, these are like any object and any list, without the other fields.
+        // On the wire, partial metadata is like any object or list with only its metadata, so the types of ConfigMaps
+        // serve.
         ("meta.k8s.io/v1", "PartialObjectMetadata") => registry().target("", "v1", "ConfigMap"),
         ("meta.k8s.io/v1", "PartialObjectMetadataList") => registry().target("", "v1", "ConfigMapList"),
         _ => registry().target(group, version, kind),
@@ -33,20 +34,21 @@ pub fn target<'a>(api_version: &'a str, kind: &'a str) -> Option<Target<'a>> {
     Some(Target { group, version, kind, node: known?.node, custom: None })
 }
 
-/// An object with its envelope; `None` if its `apiVersion` and `kind` name no built-in type.
+/// Encodes an object with its envelope. Returns `None` if its `apiVersion` and `kind` name no built-in type.
 #[must_use]
 pub fn encode(json: &[u8]) -> Option<Vec<u8>> {
     let text = |name| scan::member(json, name).and_then(scan::text);
     let api_version = text("apiVersion")?;
     let kind = text("kind")?;
     let node = target(&api_version, &kind)?.node;
+
     let mut writer = Writer::new(json);
     writer.begin_envelope(&api_version, &kind);
     writer.value(node, ENVELOPE_RAW)?;
     Some(writer.out)
 }
 
-/// An object of the type `node` as an item of a list.
+/// Encodes an object of the type `node` as an item of a list.
 #[must_use]
 pub fn encode_item(node: Node<'_>, json: &[u8]) -> Option<Vec<u8>> {
     let mut writer = Writer::new(json);
@@ -54,11 +56,13 @@ pub fn encode_item(node: Node<'_>, json: &[u8]) -> Option<Vec<u8>> {
     Some(writer.out)
 }
 
-/// What comes before the items of a list, which have `items_bytes` together. Nothing comes after them.
+/// Encodes the bytes that precede the items of a list. `items_bytes` is the total length of the items, which end the
+/// response.
 #[must_use]
 pub fn encode_list_head(api_version: &str, kind: &str, metadata: &[u8], items_bytes: u64) -> Option<Vec<u8>> {
     let mut fields = Writer::new(metadata);
     fields.value(target(api_version, kind)?.node.field("metadata")?.1, LIST_METADATA)?;
+
     let mut head = Writer::new(metadata);
     head.begin_envelope(api_version, kind);
     head.header(ENVELOPE_RAW, fields.out.len() as u64 + items_bytes);
@@ -66,7 +70,8 @@ pub fn encode_list_head(api_version: &str, kind: &str, metadata: &[u8], items_by
     Some(head.out)
 }
 
-/// What comes before the object of a watch event, which has `object_bytes` with its envelope.
+/// Encodes the bytes that precede the object of a watch event. `object_bytes` is the object's length, including its
+/// envelope.
 #[must_use]
 pub fn encode_event_head(event_type: &str, object_bytes: usize) -> Vec<u8> {
     let mut raw = Writer::new(&[]);
@@ -74,6 +79,7 @@ pub fn encode_event_head(event_type: &str, object_bytes: usize) -> Vec<u8> {
     raw.header(1, object_bytes as u64);
     event.bytes(1, event_type.as_bytes());
     event.header(2, (raw.out.len() + object_bytes) as u64);
+
     let length = u32::try_from(event.out.len() + raw.out.len() + object_bytes).unwrap_or(u32::MAX);
     [&length.to_be_bytes()[..], &event.out, &raw.out].concat()
 }
@@ -84,6 +90,7 @@ fn push_varint(out: &mut Vec<u8>, mut value: u64) {
         out.push(byte | 0x80);
         value >>= 7;
     }
+
     let [byte, ..] = value.to_le_bytes();
     out.push(byte);
 }
@@ -92,7 +99,7 @@ fn parse_number<T: std::str::FromStr + Default>(json: &[u8]) -> T {
     std::str::from_utf8(json).ok().and_then(|text| text.parse().ok()).unwrap_or_default()
 }
 
-/// Its functions return `None` if the JSON is malformed.
+/// Reads JSON and appends its protobuf form to `out`. Its methods return `None` if the JSON is malformed.
 struct Writer<'a> {
     json: Reader<'a>,
     out: Vec<u8>,
@@ -134,7 +141,7 @@ impl<'a> Writer<'a> {
         self.out.len()
     }
 
-    /// Writes the length of the message.
+    /// Ends the message whose content began at `start`, by filling in its length.
     #[inline]
     fn close(&mut self, start: usize) {
         match (u8::try_from(self.out.len() - start), self.out.get_mut(start - 1)) {
@@ -143,22 +150,25 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// The same for a length of several bytes, for which the content is moved.
+    /// Ends a message whose length needs several bytes. The content is moved to make room for them.
     fn close_long(&mut self, start: usize) {
         let end = self.out.len();
         push_varint(&mut self.out, (end - start) as u64);
         let width = self.out.len() - end;
         let mut length = [0; 10];
         length.iter_mut().zip(self.out.iter().skip(end)).for_each(|(to, from)| *to = *from);
+
         self.out.copy_within(start..end, start + width - 1);
         self.out.truncate(end + width - 1);
         self.out.iter_mut().skip(start - 1).zip(length).take(width).for_each(|(to, from)| *to = from);
     }
 
-    /// The members of the object that comes next. Those that the type does not have on the wire are left out.
+    /// Writes the members of the next JSON object. Members without a protobuf field are left out.
     fn message(&mut self, node: Node<'_>, object: &Object) -> Option<()> {
         self.json.take(b'{');
-        // Both are sorted, so the search continues where the last one has ended.
+
+        // Members and fields are both sorted, so each search continues where the last one ended, and starts over only
+        // if it fails.
         let mut later = object.fields().iter();
         while self.json.has_next(b'}')? {
             let name = self.json.name()?.bytes()?;
@@ -167,10 +177,12 @@ impl<'a> Writer<'a> {
                 let own = field.name.as_bytes();
                 own.len() == name.len() && own.last() == name.last() && own == &*name
             };
-            let field = later.find(is_named).or_else(|| {
+            let mut field = later.find(is_named);
+            if field.is_none() {
                 later = object.fields().iter();
-                later.find(is_named)
-            });
+                field = later.find(is_named);
+            }
+
             match field {
                 Some(field) if field.number != 0 && self.json.peek()? != b'n' => {
                     self.field(node.at(field.ty), &field.embedded_in, field.number)?;
@@ -199,6 +211,7 @@ impl<'a> Writer<'a> {
             self.close(start);
             return Some(());
         }
+
         match node.shape() {
             Shape::String if self.json.peek()? == b'"' => self.text(number),
             Shape::List(element, ListWire::Repeated) => self.items(node.at(*element), number),
@@ -231,7 +244,8 @@ impl<'a> Writer<'a> {
         Some(())
     }
 
-    /// Stored objects have the types of their fields. A value of another type becomes zero.
+    /// Writes the next JSON value as field `number`. Stored objects match their types; a value of another type becomes
+    /// zero.
     fn value(&mut self, node: Node<'_>, number: u32) -> Option<()> {
         match node.shape() {
             Shape::String if self.json.peek()? == b'"' => self.text(number)?,
@@ -259,7 +273,7 @@ impl<'a> Writer<'a> {
         Some(())
     }
 
-    /// What follows the length of a value.
+    /// Writes the content of a length-delimited value.
     fn content(&mut self, node: Node<'_>) -> Option<()> {
         match (node.shape(), self.json.peek()?) {
             (Shape::Object(object), b'{') => self.message(node, object),
@@ -306,7 +320,8 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Times are stored in UTC. The seconds are always written: an empty message is no time at all.
+    /// Writes a time, which is stored in UTC. The seconds are written even if zero, because an empty message means no
+    /// time at all.
     fn time(&mut self, text: &str) {
         let Ok(time) = text.trim_end_matches('Z').parse::<jiff::civil::DateTime>() else { return };
         let since = time.duration_since(jiff::civil::date(1970, 1, 1).into());
@@ -324,7 +339,7 @@ mod tests {
     use super::*;
     use crate::codec::decode;
 
-    /// Lists and metadata-only answers are written without a look at these numbers.
+    /// Lists and metadata-only responses are written with fixed field numbers, so all kinds must agree on them.
     #[test]
     fn all_kinds_number_metadata_and_items_alike() {
         let has_wire_form = |group: &str| !matches!(group, "quilt.sh" | "metrics.k8s.io");
@@ -347,7 +362,7 @@ mod tests {
         }
     }
 
-    /// The numbers are those of `core/v1/generated.proto`.
+    /// The expected bytes use the field numbers of `core/v1/generated.proto`.
     #[test]
     fn zeros_are_written_and_nulls_are_not() {
         let item = |kind, json: &str| encode_item(target("v1", kind).expect("a type").node, json.as_bytes());
@@ -358,6 +373,7 @@ mod tests {
             ("Pod", r#"{"status":{"startTime":"1970-01-01T00:00:00Z"}}"#, &[0x12, 6, 0x1a, 4, 0x3a, 2, 8, 0]),
             ("Pod", r#"{"status":{},"metadata":{}}"#, &[0x12, 4, 0x1a, 0, 0x0a, 0]),
         ];
+
         for (kind, json, expected) in cases {
             assert_eq!(item(kind, json).as_deref(), Some(expected), "{json}");
         }

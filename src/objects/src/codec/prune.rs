@@ -1,4 +1,4 @@
-//! Removes fields that a schema does not know, like Kubernetes.
+//! Prunes custom resources as Kubernetes does: removes the fields that their structural schema does not declare.
 
 use quilt_values::document::PATH_BYTES_MAX;
 use quilt_values::shorten::shortened;
@@ -14,16 +14,16 @@ const MAX_REPORTED: usize = 100;
 /// Removes unknown fields and returns their paths, such as `spec.x`. Keeps `apiVersion`, `kind` and `metadata`, also
 /// those of embedded resources.
 pub fn prune(schema: &Structural, object: &mut Value) -> Vec<String> {
-    let mut walk = Walk::default();
-    walk.value(Some(schema), object, true, false);
-    walk.unknown
+    let mut pruner = Pruner::default();
+    pruner.value(Some(schema), object, true, false);
+    pruner.unknown
 }
 
 /// Removes unknown fields from a value that is not a whole object.
 pub(crate) fn prune_value(schema: &Structural, value: &mut Value) -> Vec<String> {
-    let mut walk = Walk::default();
-    walk.value(Some(schema), value, schema.embedded_resource, false);
-    walk.unknown
+    let mut pruner = Pruner::default();
+    pruner.value(Some(schema), value, schema.embedded_resource, false);
+    pruner.unknown
 }
 
 /// Removes nulls where the schema neither allows them nor has a default: clients send them for absent fields.
@@ -43,13 +43,14 @@ pub fn nulls(schema: &Structural, value: &mut Value) {
     }
 }
 
-/// Removes unknown fields from the defaults in `schema`. Definitions with such defaults are refused now, but earlier
+/// Removes unknown fields from the defaults in `schema`. New definitions with such defaults are refused, but earlier
 /// releases have stored them.
 pub(crate) fn defaults(schema: &mut Structural) {
     if let Some(mut default) = schema.default.take() {
         prune_value(schema, &mut default);
         schema.default = Some(default);
     }
+
     schema.properties.values_mut().for_each(defaults);
     if let Additional::Schema(values) = &mut schema.additional {
         defaults(values);
@@ -60,25 +61,29 @@ pub(crate) fn defaults(schema: &mut Structural) {
 }
 
 #[derive(Default)]
-struct Walk {
+struct Pruner {
     path: String,
     unknown: Vec<String>,
 }
 
-impl Walk {
-    /// `preserves` is set for the items of a list that preserves unknown fields. Without a schema, no field is known.
+impl Pruner {
+    /// Prunes `value`. `is_resource` keeps its `apiVersion`, `kind` and `metadata`. `preserves` is set for the items of
+    /// a list that preserves unknown fields. Without a schema, no field is known.
     fn value(&mut self, schema: Option<&Structural>, value: &mut Value, is_resource: bool, preserves: bool) {
         let preserves = preserves || schema.is_some_and(|schema| schema.preserves_unknown_fields);
         let length = self.path.len();
+
         match value {
             Value::Object(map) => map.retain(|key, value| {
                 if is_resource && OWN_MEMBERS.contains(&key.as_str()) {
                     return true;
                 }
+
                 if length > 0 {
                     self.path.push('.');
                 }
                 self.path.push_str(key);
+
                 let (known, below) = match schema {
                     Some(schema) => match (schema.properties.get(key), &schema.additional) {
                         (Some(property), _) => (true, Some(property)),
@@ -89,11 +94,13 @@ impl Walk {
                     },
                     None => (false, None),
                 };
+
                 if known {
                     self.value(below, value, below.is_some_and(|below| below.embedded_resource), false);
                 } else if !preserves && self.unknown.len() < MAX_REPORTED {
                     self.unknown.push(shortened(&self.path, PATH_BYTES_MAX));
                 }
+
                 self.path.truncate(length);
                 known || preserves
             }),
@@ -102,6 +109,7 @@ impl Walk {
                 if preserves && below.is_none() {
                     return;
                 }
+
                 for (index, item) in items.iter_mut().enumerate() {
                     self.path.push_str(&format!("[{index}]"));
                     self.value(below, item, below.is_some_and(|below| below.embedded_resource), preserves);
@@ -160,6 +168,7 @@ mod tests {
             (json!({"a": {"metadata": 1}}), json!({"a": {}}), &["a.metadata"]),
             (json!({"a": "text", "list": {"x": 1}}), json!({"a": "text", "list": {}}), &["list.x"]),
         ];
+
         for (mut object, pruned, unknown) in table {
             assert_eq!(prune(&schema, &mut object), unknown);
             assert_eq!(object, pruned);

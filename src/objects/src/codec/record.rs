@@ -1,4 +1,4 @@
-//! The operations that store objects of any kind.
+//! Builds the `Put` operations that write objects to the store, for built-in and custom kinds alike.
 
 use bytes::Bytes;
 use quilt_proto::{Key, Put};
@@ -8,25 +8,27 @@ use serde_json::Value;
 
 use crate::kinds::registry::registry;
 
-/// The operation that stores `object` under `key`.
+/// Returns the operation that stores `object` under `key`.
 ///
-/// `sealed` holds its sensitive fields, encrypted. A writer that does not decrypt them passes on what it has read.
+/// `sealed` holds the object's sensitive fields, encrypted. A writer that does not decrypt them passes on the bytes
+/// that it has read.
 #[must_use]
 pub fn put(key: &Key, object: &Value, sealed: Bytes) -> Put {
     let encoded = if is_custom(key) { canonical::encode_custom(object) } else { canonical::encode(object) };
     put_encoded(key, object, encoded, sealed)
 }
 
-/// The operation that writes an object back, sensitive fields included.
+/// Returns the operation that writes an object back, sensitive fields included.
 #[must_use]
 pub fn put_back(object: &StoredObject) -> Put {
     let StoredObject { key, value, sealed, .. } = object;
-    // A custom resource is still as the schema made it when it was stored: that schema may have changed since.
+    // The schema of a custom resource may have changed since it was stored, so it is encoded in the form that makes
+    // readers apply the schema again.
     let encoded = if is_custom(key) { canonical::encode_unread(value) } else { canonical::encode(value) };
     put_encoded(key, value, encoded, sealed.clone())
 }
 
-/// A resource that the kinds table does not have is a custom one.
+/// Whether `key` belongs to a custom resource, which is any resource that the table of built-in kinds lacks.
 fn is_custom(key: &Key) -> bool {
     let parts = key.parts();
     registry().stored(parts.group, parts.resource).is_none()
@@ -50,8 +52,10 @@ mod tests {
         let record = Record { mod_revision: 7, value: encoded.splice(7), sealed: first.sealed, ..Record::default() };
         let mut object = StoredObject::parse(key, &record).expect("an object");
         assert_eq!(object.revision, Revision::new(7));
+
         field::set(&mut object.value, &["metadata", "labels", "a"], "b");
         let second = put_back(&object);
+
         assert_eq!(second.sealed, "sealed");
         assert_eq!(second.value, r#"{"metadata":{"labels":{"a":"b"},"name":"x","resourceVersion":""}}"#);
     }
@@ -63,6 +67,7 @@ mod tests {
         let first =
             put(&key, &json!({"apiVersion": "example.com/v1", "kind": "Database", "metadata": {}}), Bytes::new());
         assert_eq!(first.value, r#"{"apiVersion":"example.com/v1","metadata":{"resourceVersion":""}}"#);
+
         let encoded = Canonical { bytes: first.value, splice_at: first.splice_at };
         let record = Record { mod_revision: 7, value: encoded.splice(7), ..Record::default() };
         let second = put_back(&StoredObject::parse(key, &record).expect("an object"));

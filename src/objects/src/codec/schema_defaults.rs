@@ -1,4 +1,4 @@
-//! Applies the defaults of a schema like Kubernetes.
+//! Applies the defaults in a custom resource's structural schema, as Kubernetes does.
 
 use serde_json::Value;
 
@@ -24,6 +24,7 @@ fn fill_value(schema: &Structural, value: &mut Value, budget: &mut usize) {
                     map.insert(name.clone(), default);
                 }
             }
+
             for (key, value) in map.iter_mut() {
                 match (schema.properties.get(key), &schema.additional) {
                     (Some(property), _) => fill_value(property, value, budget),
@@ -48,9 +49,12 @@ fn fill_element(schema: &Structural, value: &mut Value, budget: &mut usize) {
     {
         *value = default;
     }
+
     fill_value(schema, value, budget);
 }
 
+/// Returns a copy of the schema's default, and charges its size to `budget`. Returns `None` if there is no default or
+/// it exceeds the budget.
 fn default_of(name: &str, schema: &Structural, budget: &mut usize) -> Option<Value> {
     let default = schema.default.as_ref()?;
     *budget = budget.checked_sub(name.len() + size(default))?;
@@ -94,6 +98,7 @@ mod tests {
                 json!({"size": 1, "none": "", "inner": {"a": "b"}, "list": [{"a": "b"}, {"a": 1}], "map": {"k": 1}, "absent": {"a": "b"}}),
             ),
         ];
+
         for (mut object, filled) in table {
             fill(&schema, &mut object);
             assert_eq!(object, filled);
@@ -106,6 +111,7 @@ mod tests {
         let item = json!({"type": "object", "properties": {"a": {"type": "string", "default": "x".repeat(100_000)}}});
         let schema = Structural::parse(&json!({"type": "array", "items": item}));
         let mut object = Value::from(vec![json!({}); 100_000]);
+
         fill(&schema, &mut object);
         assert!(size(&object) < 2 * BYTES_MAX);
     }
@@ -115,6 +121,7 @@ mod tests {
         let name = "x".repeat(1_000_000);
         let schema = Structural::parse(&serde_json::json!({"items": {"properties": {&name: {"default": 1}}}}));
         let mut list = Value::from(vec![serde_json::json!({}); 10]);
+
         fill(&schema, &mut list);
         assert!(list[3].get(&name).is_some());
         assert!(list[4].get(&name).is_none());

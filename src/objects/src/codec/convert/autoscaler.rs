@@ -1,4 +1,5 @@
-//! Autoscalers: `autoscaling/v1` has a field only for a CPU target. Everything else of `v2` is in annotations there.
+//! Converts HorizontalPodAutoscalers between `autoscaling/v1` and `v2`. `v1` has a field only for a CPU target, and
+//! keeps everything else of `v2` as JSON in annotations.
 
 use quilt_values::{document, go_struct};
 use serde_json::{Map, Value, json};
@@ -16,10 +17,10 @@ const CURRENT_SHAPE: &str = r#"type object { target { kind name apiVersion } met
     containerResource { name currentAverageUtilization currentAverageValue="0" container }
     external { metricName metricSelector currentValue currentAverageValue }"#;
 
-/// A field of a metric: its name in `v1`, its path in `v2`.
+/// The fields of a metric source, each with its name in `v1` and its path in `v2`.
 type Names = &'static [(&'static str, &'static [&'static str])];
 
-/// Target metrics, by member.
+/// The fields of target metrics (`spec.metrics`), by metric source.
 const TARGET: &[(&str, Names)] = &[
     (
         "containerResource",
@@ -67,7 +68,7 @@ const TARGET: &[(&str, Names)] = &[
     ),
 ];
 
-/// Current metrics, by member.
+/// The fields of current metrics (`status.currentMetrics`), by metric source.
 const CURRENT: &[(&str, Names)] = &[
     (
         "containerResource",
@@ -126,21 +127,28 @@ pub(super) fn to_v2(scaler: &mut Map<String, Value>) {
         .collect::<Vec<_>>();
     let behavior = take_annotation(scaler, BEHAVIOR).filter(Value::is_object).map(from_go_names);
     let conditions = take_annotation(scaler, CONDITIONS).filter(Value::is_array);
+
     if let Some(spec) = scaler.get_mut("spec").and_then(Value::as_object_mut) {
         if let Some(percent) = spec.remove("targetCPUUtilizationPercentage") {
             let target = json!({"type": "Utilization", "averageUtilization": percent});
             metrics.push(json!({"type": "Resource", "resource": {"name": "cpu", "target": target}}));
         }
-        put(spec, "metrics", Some(Value::Array(metrics)).filter(|list| *list != json!([])));
+        if !metrics.is_empty() {
+            spec.insert("metrics".to_owned(), Value::Array(metrics));
+        }
         put(spec, "behavior", behavior);
     }
+
     let measured =
         scaler.get_mut("status").and_then(|status| status.as_object_mut()?.remove("currentCPUUtilizationPercentage"));
-    if let Some(percent) = measured.filter(|_| !current.iter().any(|metric| find_cpu(metric, "current").is_some())) {
+    if let Some(percent) = measured
+        && !current.iter().any(|metric| find_cpu(metric, "current").is_some())
+    {
         current
             .push(json!({"type": "Resource", "resource": {"name": "cpu", "current": {"averageUtilization": percent}}}));
     }
-    let current = Some(Value::Array(current)).filter(|list| *list != json!([]));
+
+    let current = if current.is_empty() { None } else { Some(Value::Array(current)) };
     if (current.is_some() || conditions.is_some())
         && let Some(status) = section(scaler, "status")
     {
@@ -155,9 +163,10 @@ pub(super) fn to_v1(scaler: &mut Map<String, Value>) {
         let mut metrics = list(spec.remove("metrics"));
         let percent = take_cpu(&mut metrics);
         put(spec, "targetCPUUtilizationPercentage", percent);
-        annotations.push((METRICS, converted(&metrics, TARGET)));
+        annotations.push((METRICS, metrics_to_v1(&metrics, TARGET)));
         annotations.push((BEHAVIOR, spec.remove("behavior")));
     }
+
     if let Some(status) = scaler.get_mut("status").and_then(Value::as_object_mut) {
         let current = list(status.remove("currentMetrics"));
         put(
@@ -165,9 +174,10 @@ pub(super) fn to_v1(scaler: &mut Map<String, Value>) {
             "currentCPUUtilizationPercentage",
             current.iter().find_map(|metric| find_cpu(metric, "current")).cloned(),
         );
-        annotations.push((CURRENT_METRICS, converted(&current, CURRENT)));
+        annotations.push((CURRENT_METRICS, metrics_to_v1(&current, CURRENT)));
         annotations.push((CONDITIONS, status.remove("conditions").filter(|list| *list != json!([]))));
     }
+
     for (name, value) in annotations {
         let Some(value) = value else { continue };
         if let Some(annotations) = section(scaler, "metadata").and_then(|metadata| section(metadata, "annotations")) {
@@ -177,25 +187,29 @@ pub(super) fn to_v1(scaler: &mut Map<String, Value>) {
     }
 }
 
-fn converted(metrics: &[Value], names: &[(&str, Names)]) -> Option<Value> {
+fn metrics_to_v1(metrics: &[Value], names: &[(&str, Names)]) -> Option<Value> {
     (!metrics.is_empty()).then(|| metrics.iter().map(|metric| metric_to_v1(metric, names)).collect())
 }
 
-/// The percentage of a CPU metric, for which `v1` has a field.
+/// Returns the utilization percentage of a CPU metric, for which `v1` has a field. `member` is `target` or `current`.
 fn find_cpu<'a>(metric: &'a Value, member: &str) -> Option<&'a Value> {
     let resource = metric.get("resource")?;
     let is_cpu = metric.get("type")? == "Resource" && resource.get("name")? == "cpu";
-    resource.get(member)?.get("averageUtilization").filter(|_| is_cpu)
+    if !is_cpu {
+        return None;
+    }
+    resource.get(member)?.get("averageUtilization")
 }
 
-/// Removes the first CPU target that has only a percentage, and returns that.
+/// Removes the first CPU target that has only a percentage, and returns the percentage.
 fn take_cpu(metrics: &mut Vec<Value>) -> Option<Value> {
     let is_plain = |metric: &Value| metric.pointer("/resource/target/averageValue").is_none();
     let at = metrics.iter().position(|metric| is_plain(metric) && find_cpu(metric, "target").is_some())?;
     find_cpu(&metrics.remove(at), "target").cloned()
 }
 
-/// Kubernetes writes the behavior with capitals, and with nulls.
+/// Lowercases the first letter of every key and drops nulls. Kubernetes writes the behavior annotation with Go's field
+/// names, and with nulls.
 fn from_go_names(value: Value) -> Value {
     match value {
         Value::Array(items) => items.into_iter().map(from_go_names).collect(),
@@ -220,6 +234,7 @@ fn metric_to_v1(metric: &Value, names: &[(&str, Names)]) -> Value {
             }
         }
     }
+
     out
 }
 
@@ -233,6 +248,7 @@ fn metric_to_v2(metric: &Value, names: &[(&str, Names)], is_target: bool) -> Val
                 set(&mut out, &path, value.clone());
             }
         }
+
         if is_target {
             let target = out.get(*member).and_then(|found| found.get("target"));
             let has = |name: &str| target.is_some_and(|target| target.get(name).is_some());
@@ -244,6 +260,7 @@ fn metric_to_v2(metric: &Value, names: &[(&str, Names)], is_target: bool) -> Val
             set(&mut out, &[member, "target", "type"], kind.into());
         }
     }
+
     out
 }
 
@@ -269,6 +286,7 @@ fn take_annotation(scaler: &mut Map<String, Value>, name: &str) -> Option<Value>
     let metadata = scaler.get_mut("metadata")?.as_object_mut()?;
     let annotations = metadata.get_mut("annotations")?.as_object_mut()?;
     let value = document::parse(annotations.get(name)?.as_str()?.as_bytes()).ok()?.value;
+
     annotations.remove(name);
     if annotations.is_empty() {
         metadata.remove("annotations");

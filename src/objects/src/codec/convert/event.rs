@@ -1,8 +1,8 @@
-//! Events: the same fields under two sets of names.
+//! Converts Events between `events.k8s.io` and the core group, which have the same fields under different names.
 
 use serde_json::{Map, Value};
 
-/// Name in `events.k8s.io`, name in the core group.
+/// The fields whose names differ: the name in `events.k8s.io`, then the name in the core group.
 const NAMES: &[(&str, &str)] = &[
     ("deprecatedCount", "count"),
     ("deprecatedFirstTimestamp", "firstTimestamp"),

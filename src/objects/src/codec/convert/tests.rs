@@ -1,4 +1,5 @@
-//! Conversions are as upstream documents them, and lossless in both directions.
+//! Tests that conversions between served and stored versions match Kubernetes' documentation, and are lossless in both
+//! directions.
 
 use serde_json::{Value, json};
 
@@ -17,9 +18,11 @@ fn check(kind: &Kind, served: Value, stored: Value) {
     let mut converted = served.clone();
     to_stored(kind, &mut converted).expect("converts");
     assert_eq!(converted, stored, "as stored");
+
     let target =
         registry().kind(&kind.storage_group, &kind.storage_version, &kind.kind).expect("the stored kind is served too");
     assert_eq!(value(target, converted.clone(), FieldValidation::Strict).expect("fits").object, stored);
+
     to_served(kind, &mut converted).expect("converts");
     assert_eq!(converted, served, "as served");
     assert_eq!(value(kind, converted, FieldValidation::Strict).expect("fits").object, served);
@@ -79,9 +82,11 @@ fn nothing_is_lost_on_the_way_through_v1() {
             "currentMetrics": [{"type": "Pods", "pods": {"metric": {"name": "m"}, "current": {"averageValue": "4"}}}]}});
     let kind = kind("autoscaling", "v1", "horizontalpodautoscalers");
     let mut object = stored.clone();
+
     to_served(kind, &mut object).expect("converts");
     assert_eq!(object["spec"], json!({"scaleTargetRef": {"kind": "Deployment", "name": "d"}, "maxReplicas": 3}));
     assert_eq!(object["metadata"]["annotations"].as_object().map(serde_json::Map::len), Some(4));
+
     to_stored(kind, &mut object).expect("converts");
     assert_eq!(object, stored);
 }
@@ -93,6 +98,7 @@ fn only_shared_stores_convert() {
         let aliased = kind.storage_group != kind.group || kind.storage_version != kind.version;
         assert_eq!(Conversion::of(kind) != Conversion::None, aliased, "{}", kind.kind);
     }
+
     let pods = kind("", "v1", "pods");
     let mut pod = json!({"apiVersion": "v1", "note": "x"});
     to_stored(pods, &mut pod).expect("converts");

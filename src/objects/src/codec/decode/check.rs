@@ -25,6 +25,7 @@ pub(super) fn check(
         problem: format!("expected {expected}, got {}", name_of(value)),
     };
     let mismatch = |problem: String| Mismatch { path: place.to_string(), problem };
+
     match node.shape() {
         Shape::Bool => match value {
             Value::Bool(_) => Ok(()),
@@ -42,7 +43,9 @@ pub(super) fn check(
         },
         Shape::Double => match value {
             Value::Number(number) => {
-                if let Some(float) = number.as_f64().filter(|_| !number.is_i64()) {
+                if !number.is_i64()
+                    && let Some(float) = number.as_f64()
+                {
                     *value = scalar::number(float);
                 }
                 Ok(())
@@ -147,6 +150,7 @@ fn check_object(
             }
             continue;
         };
+
         if !value.is_null() {
             check(node.at(field.ty), value, &place.key(key), unknown)?;
         }
@@ -154,6 +158,7 @@ fn check_object(
             dropped.push(key.clone());
         }
     }
+
     for key in &dropped {
         map.remove(key);
     }
@@ -165,6 +170,7 @@ pub(super) fn is_redundant(field: &Field, node: Node<'_>, value: &Value) -> bool
     if field.pointer || !field.omitempty {
         return false;
     }
+
     match value {
         Value::Null => true,
         Value::Bool(flag) => !flag,
@@ -200,7 +206,7 @@ pub(crate) fn zero(node: Node<'_>) -> Value {
     }
 }
 
-/// Puts text into its canonical form.
+/// Replaces a string value by its canonical form, which `form` computes. Any other value is a mismatch.
 fn text(
     value: &mut Value,
     expected: &str,
@@ -211,6 +217,7 @@ fn text(
         let problem = format!("expected {expected}, got {}", name_of(value));
         return Err(Mismatch { path: place.to_string(), problem });
     };
+
     *text = form(text).map_err(|problem| Mismatch { path: place.to_string(), problem })?;
     Ok(())
 }

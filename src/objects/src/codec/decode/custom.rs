@@ -9,7 +9,8 @@ use crate::codec::prune;
 use crate::kinds::crd::structural::Structural;
 use crate::kinds::schema::Node;
 
-/// Checks the envelope and removes unknown fields, whose paths it adds to `unknown`.
+/// Checks the metadata and embedded resources of a custom object, and removes unknown fields, whose paths it adds to
+/// `unknown`.
 pub(super) fn check_custom(
     node: Node<'_>,
     schema: &Structural,
@@ -18,8 +19,10 @@ pub(super) fn check_custom(
 ) -> Result<(), Mismatch> {
     let Some((_, metadata)) = node.field("metadata") else { return Ok(()) };
     check_metadata(metadata, object, &Place::ROOT, unknown)?;
+
     unknown.extend(prune::prune(schema, object));
     prune::nulls(schema, object);
+
     check_embedded(metadata, schema, object, &Place::ROOT, unknown)
 }
 
@@ -57,6 +60,7 @@ fn check_embedded(
             }
         }
     }
+
     match value {
         Value::Object(map) => {
             for (key, value) in map.iter_mut() {

@@ -1,4 +1,4 @@
-//! JSON bodies.
+//! Decodes JSON request bodies, and documents that are already parsed, against the type of their kind.
 
 use quilt_values::document::{DecodeError, Place, name_of};
 use quilt_values::document::{Parsed, parse};
@@ -38,14 +38,16 @@ pub fn parsed<'a>(
     let Value::Object(map) = &value else {
         return Err(DecodeError::NotAnObject { found: name_of(&value) });
     };
-    type_meta(target, map)?;
+    check_type_meta(target, map)?;
+
     let mut unknown = Vec::new();
-    match target.custom {
+    let checked = match target.custom {
         Some(schema) => check_custom(target.node, schema, &mut value, &mut unknown),
         None => check(target.node, &mut value, &Place::ROOT, &mut unknown),
-    }
-    .map_err(|mismatch| field_error(target, mismatch))?;
+    };
+    checked.map_err(|mismatch| field_error(target, mismatch))?;
     complete(target, &mut value);
+
     let problems: Vec<String> = unknown
         .iter()
         .map(|path| format!("unknown field {path:?}"))
@@ -62,6 +64,7 @@ pub fn parsed<'a>(
         FieldValidation::Ignore => Vec::new(),
         FieldValidation::Warn | FieldValidation::Strict => problems,
     };
+
     Ok(Decoded { object: value, warnings })
 }
 
@@ -74,8 +77,8 @@ pub(super) fn field_error(target: Target<'_>, mismatch: Mismatch) -> DecodeError
     }
 }
 
-/// Refuses bodies of another type.
-fn type_meta(target: Target<'_>, map: &Map<String, Value>) -> Result<(), DecodeError> {
+/// Refuses a body whose `apiVersion` or `kind` names another type than `target`.
+fn check_type_meta(target: Target<'_>, map: &Map<String, Value>) -> Result<(), DecodeError> {
     let text = |name: &str| match map.get(name) {
         None | Some(Value::Null) => Ok(""),
         Some(Value::String(text)) => Ok(text.as_str()),
@@ -87,7 +90,7 @@ fn type_meta(target: Target<'_>, map: &Map<String, Value>) -> Result<(), DecodeE
     expect_type(target, text("apiVersion")?, text("kind")?)
 }
 
-/// Every object has its type and metadata, even if empty.
+/// Sets `apiVersion` and `kind`, and adds an empty `metadata` if the type has one and the object lacks it.
 pub(super) fn complete(target: Target<'_>, object: &mut Value) {
     let Value::Object(map) = object else { return };
     map.insert("apiVersion".to_owned(), target.api_version().into());
@@ -97,7 +100,8 @@ pub(super) fn complete(target: Target<'_>, object: &mut Value) {
     }
 }
 
-/// Version and kind may be absent. `DeleteOptions` may have the version of any group.
+/// Checks `api_version` and `kind` against `target`. Both may be empty, and `DeleteOptions` may have the version of any
+/// group.
 pub(super) fn expect_type(target: Target<'_>, api_version: &str, kind: &str) -> Result<(), DecodeError> {
     let other_version = !api_version.is_empty() && split_api_version(api_version) != (target.group, target.version);
     if other_version && target.kind != "DeleteOptions" {

@@ -1,4 +1,5 @@
-//! Protobuf bodies of built-in kinds: the `k8s\0` envelope, then a walk that the kinds table drives.
+//! Decodes protobuf bodies of built-in kinds into JSON values: first the `k8s\0` envelope, then the message, by the
+//! field numbers in the kinds table.
 //!
 //! The zero-value rule: Go always writes fields that are not pointers, zero or not, and pointers only if set. So a zero in a
 //! pointer field was set on purpose and is kept. Any other zero is dropped if JSON would omit it.
@@ -32,20 +33,23 @@ pub fn protobuf<'a>(registry: &Registry, target: impl Into<Target<'a>>, body: &[
     if body.len() > MAX_BODY_BYTES {
         return Err(DecodeError::TooLarge { bytes: body.len() });
     }
+
     let envelope = envelope(body)?;
     expect_type(target, envelope.api_version, envelope.kind)?;
     if envelope.content_type == "application/json" {
         return super::json(target, envelope.raw, FieldValidation::Ignore);
     }
-    let mut walk = Walk { registry, values: 0 };
+
+    let mut decoder = MessageDecoder { registry, values: 0 };
     let mut map = Map::new();
-    walk.message(target.node, envelope.raw, &mut map, &Place::ROOT, 0).map_err(|fault| fault.into_error(target))?;
+    decoder.message(target.node, envelope.raw, &mut map, &Place::ROOT, 0).map_err(|fault| fault.into_error(target))?;
+
     let mut object = Value::Object(map);
     complete(target, &mut object);
     Ok(Decoded { object, warnings: Vec::new() })
 }
 
-/// `runtime.Unknown`.
+/// Kubernetes' `runtime.Unknown`: the type of an object and its encoded bytes.
 #[derive(Default)]
 struct Envelope<'a> {
     api_version: &'a str,
@@ -58,6 +62,7 @@ fn envelope(body: &[u8]) -> Result<Envelope<'_>, DecodeError> {
     let broken = |what: &str| DecodeError::Wire(what.to_owned());
     let text = |bytes| std::str::from_utf8(bytes).map_err(|_| broken("the envelope contains text that is not UTF-8"));
     let rest = body.strip_prefix(MAGIC).ok_or_else(|| broken("it does not start with \"k8s\\0\""))?;
+
     let mut found = Envelope::default();
     let mut reader = Reader::new(rest);
     while let Some((number, content)) = reader.field().map_err(broken)? {
@@ -79,12 +84,14 @@ fn envelope(body: &[u8]) -> Result<Envelope<'_>, DecodeError> {
             _ => {}
         }
     }
+
     match found.content_type {
         "" | "application/json" | "application/vnd.kubernetes.protobuf" => Ok(found),
         other => Err(broken(&format!("the content type {other:?} is not supported"))),
     }
 }
 
+/// Why decoding a message stopped.
 enum Fault {
     TooDeep,
     TooMany,
@@ -107,29 +114,32 @@ fn fault(place: &Place<'_>, problem: impl Into<String>) -> Fault {
     Fault::Mismatch(Mismatch { path: place.to_string(), problem: problem.into() })
 }
 
-/// An item of a list or map. As in JSON, it may be absent only if its type has a zero value, or may be any value.
+/// Replaces an absent item of a list or map by the zero value of its type. As in JSON, an item may be absent only if
+/// its type has a zero value or allows any value.
 fn or_zero(element: Node<'_>, item: Value, place: &Place<'_>) -> Result<Value, Fault> {
     let item = if item.is_null() { zero(element) } else { item };
     if item.is_null() && !matches!(element.shape(), Shape::Json) { Err(fault(place, "has no value")) } else { Ok(item) }
 }
 
-struct Walk<'r> {
+/// Decodes the messages of one body, and counts their values against the limit.
+struct MessageDecoder<'r> {
     registry: &'r Registry,
     values: usize,
 }
 
-impl Walk<'_> {
+impl MessageDecoder<'_> {
     fn count(&mut self) -> Result<(), Fault> {
         allowance::charge_step().map_err(Fault::Exceeded)?;
         self.values += 1;
         if self.values > MAX_VALUES { Err(Fault::TooMany) } else { Ok(()) }
     }
 
-    /// Embedded JSON shares the limits of the whole body.
+    /// Counts the values of embedded JSON, which shares the limits of the whole body.
     fn count_within(&mut self, value: &Value, depth: usize) -> Result<(), Fault> {
         if depth > MAX_DEPTH {
             return Err(Fault::TooDeep);
         }
+
         let members = value.as_object().into_iter().flat_map(Map::values);
         members.chain(value.as_array().into_iter().flatten()).try_for_each(|inner| {
             self.count()?;
@@ -148,11 +158,13 @@ impl Walk<'_> {
         if depth >= MAX_DEPTH {
             return Err(Fault::TooDeep);
         }
+
         let Some(object) = node.object() else { return Err(fault(place, "is not a message")) };
         self.fields(node, object, &mut Vec::new(), bytes, into, place, depth)?;
         if into.is_empty() {
             return Ok(());
         }
+
         // The wire format has no empty lists. Add those that Go's JSON would contain.
         for field in object.fields().iter().filter(|field| field.number != 0 && !field.pointer && !field.omitempty) {
             let inner = node.at(field.ty);
@@ -163,7 +175,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Reads the fields of a message, or of the one embedded in it at `path`.
+    /// Reads the fields of a message, or of the message that is embedded in it at `path`.
     #[expect(clippy::too_many_arguments, reason = "one recursive step: the position in type, message and document")]
     fn fields(
         &mut self,
@@ -204,6 +216,7 @@ impl Walk<'_> {
     ) -> Result<(), Fault> {
         let inner = node.at(field.ty);
         let earlier = into.remove(&*field.name);
+
         let value = match inner.shape() {
             Shape::List(element, ListWire::Repeated) => {
                 self.item(inner.at(*element), content, earlier, place, depth)?
@@ -220,12 +233,14 @@ impl Walk<'_> {
             }
             _ => self.value(inner, content, place, depth)?,
         };
+
         if !value.is_null() && !is_redundant(field, inner, &value) {
             into.insert(field.name.clone().into_owned(), value);
         }
         Ok(())
     }
 
+    /// Appends one item, or a packed run of numbers, to the `earlier` items of a repeated field.
     fn item(
         &mut self,
         element: Node<'_>,
@@ -238,6 +253,7 @@ impl Walk<'_> {
             Some(Value::Array(items)) => items,
             _ => Vec::new(),
         };
+
         if let (Shape::Bool | Shape::Int32 | Shape::Int64, Content::Bytes(packed)) = (element.shape(), content) {
             let mut reader = Reader::new(packed);
             while let Some(number) = reader.packed().map_err(|what| fault(place, what))? {
@@ -246,13 +262,14 @@ impl Walk<'_> {
             }
             return Ok(Value::Array(items));
         }
+
         let place = place.index(items.len());
         let item = self.value(element, content, &place, depth)?;
         items.push(or_zero(element, item, &place)?);
         Ok(Value::Array(items))
     }
 
-    /// A map entry is a message with a key and a value.
+    /// Adds one entry to the `earlier` entries of a map. On the wire, an entry is a message with a key and a value.
     fn entry(
         &mut self,
         element: Node<'_>,
@@ -265,6 +282,7 @@ impl Walk<'_> {
             Some(Value::Object(map)) => map,
             _ => Map::new(),
         };
+
         let mut key = "";
         let mut value = None;
         let mut reader = Reader::new(bytes_of(content, place)?);
@@ -275,6 +293,7 @@ impl Walk<'_> {
                 _ => {}
             }
         }
+
         let inner = place.key(key);
         let value = match value {
             Some(content) => self.value(element, content, &inner, depth)?,
@@ -284,12 +303,13 @@ impl Walk<'_> {
         Ok(Value::Object(map))
     }
 
-    /// A value of any shape that is not repeated.
+    /// Decodes a value of any shape that is not repeated.
     fn value(&mut self, node: Node<'_>, content: Content<'_>, place: &Place<'_>, depth: usize) -> Result<Value, Fault> {
         self.count()?;
         if depth >= MAX_DEPTH {
             return Err(Fault::TooDeep);
         }
+
         Ok(match node.shape() {
             Shape::Bool => Value::Bool(varint_of(content, place)? != 0),
             Shape::Int32 => {
@@ -371,7 +391,8 @@ impl Walk<'_> {
         Ok(Value::Object(map))
     }
 
-    /// The schema and the list of schemas of a value that may be either.
+    /// Decodes a value that is either one schema (field 1) or a list of schemas (field 2), and returns both
+    /// alternatives.
     fn alternatives(
         &mut self,
         node: Node<'_>,
@@ -390,20 +411,22 @@ impl Walk<'_> {
                 _ => {}
             }
         }
+
         Ok((schema, list))
     }
 
-    /// An empty message is the zero time, which is null in JSON.
+    /// Decodes a time. An empty message is Go's zero time, which is null in JSON.
     fn time(&mut self, content: Content<'_>, precision: Precision, place: &Place<'_>) -> Result<Value, Fault> {
         if bytes_of(content, place)?.is_empty() {
             return Ok(Value::Null);
         }
+
         let parts = Parts::read(content, place)?;
         let text = scalar::time_of(parts.int(1), parts.int(2), precision).map_err(|problem| fault(place, problem))?;
         Ok(Value::String(text))
     }
 
-    /// JSON in a message, or, if a Go client nested a typed object, another envelope.
+    /// Decodes a raw field: JSON, or another envelope if a Go client has nested a typed object.
     fn raw(&mut self, raw: &[u8], place: &Place<'_>, depth: usize) -> Result<Value, Fault> {
         if raw.is_empty() {
             return Ok(Value::Null);
@@ -413,11 +436,13 @@ impl Walk<'_> {
             self.count_within(&parsed.value, depth)?;
             return Ok(parsed.value);
         }
+
         let envelope = envelope(raw).map_err(|error| fault(place, error.to_string()))?;
         let (group, version) = split_api_version(envelope.api_version);
         let Some(target) = self.registry.target(group, version, envelope.kind) else {
             return Err(fault(place, format!("contains an object of the unknown kind {:?}", envelope.kind)));
         };
+
         let mut map = Map::new();
         self.message(target.node, envelope.raw, &mut map, place, depth + 1)?;
         let mut object = Value::Object(map);
@@ -489,7 +514,7 @@ fn varint_of(content: Content<'_>, place: &Place<'_>) -> Result<u64, Fault> {
     }
 }
 
-/// Negative numbers are encoded as two's complement.
+/// Reinterprets a varint as signed: negative numbers are encoded as two's complement.
 fn signed(value: u64) -> i64 {
     i64::from_le_bytes(value.to_le_bytes())
 }

@@ -1,4 +1,5 @@
-//! The canonical form of times, quantities, durations and base64. Both decoders use it, so that they give equal text.
+//! Computes the canonical text of times, quantities, durations and base64. The JSON and the protobuf decoder both use
+//! it, so that they produce equal text.
 
 use base64::Engine as _;
 use base64::alphabet::STANDARD;
@@ -19,7 +20,7 @@ pub(super) enum Precision {
     Micros,
 }
 
-/// RFC 3339 text to its canonical form in UTC.
+/// Converts RFC 3339 text to its canonical form in UTC.
 pub(super) fn time(text: &str, precision: Precision) -> Result<String, String> {
     let fail = || format!("{text:?} is not an RFC 3339 time");
     // The parser accepts other notations too; only the date-time form with `T` is valid here.
@@ -27,6 +28,8 @@ pub(super) fn time(text: &str, precision: Precision) -> Result<String, String> {
     if !is_date_time {
         return Err(fail());
     }
+
+    // jiff cannot represent the end of the year 9999, so such a time is parsed 400 years earlier.
     let rendered = match text.strip_prefix("9999-") {
         Some(rest) => format!("9599-{rest}").parse().ok().and_then(|time| render_later(time, precision)),
         None => text.parse().ok().and_then(|time| render(time, precision)),
@@ -34,7 +37,7 @@ pub(super) fn time(text: &str, precision: Precision) -> Result<String, String> {
     rendered.ok_or_else(fail)
 }
 
-/// Seconds and nanoseconds since 1970 to the canonical form.
+/// Converts seconds and nanoseconds since 1970 to the canonical form.
 pub(super) fn time_of(seconds: i64, nanos: i64, precision: Precision) -> Result<String, String> {
     let fail = || format!("{seconds} seconds and {nanos} nanoseconds are not a valid time");
     let nanos = i32::try_from(nanos).map_err(|_| fail())?;
@@ -42,6 +45,7 @@ pub(super) fn time_of(seconds: i64, nanos: i64, precision: Precision) -> Result<
         Precision::Seconds => 0,
         Precision::Micros => nanos,
     };
+
     let rendered = match Timestamp::new(seconds, nanos) {
         Ok(time) => render(time, precision),
         Err(_) => Timestamp::new(seconds.saturating_sub(CYCLE_SECONDS), nanos)
@@ -51,7 +55,7 @@ pub(super) fn time_of(seconds: i64, nanos: i64, precision: Precision) -> Result<
     rendered.ok_or_else(fail)
 }
 
-/// The calendar repeats after 400 years.
+/// The seconds in 400 years, after which the Gregorian calendar repeats.
 const CYCLE_SECONDS: i64 = 146_097 * 86_400;
 
 /// Renders the time 400 years later: a `Timestamp` lacks the last day of the year 9999.
@@ -62,7 +66,7 @@ fn render_later(time: Timestamp, precision: Precision) -> Option<String> {
     (year <= 9999).then(|| format!("{year}-{rest}"))
 }
 
-/// `None` before the year 0, which RFC 3339 cannot express.
+/// Formats a time. Returns `None` before the year 0, which RFC 3339 cannot express.
 fn render(time: Timestamp, precision: Precision) -> Option<String> {
     let text = match precision {
         Precision::Seconds => format!("{time:.0}"),
@@ -71,12 +75,12 @@ fn render(time: Timestamp, precision: Precision) -> Option<String> {
     (!text.starts_with('-')).then_some(text)
 }
 
-/// Quantity as text or number to its canonical text.
+/// Converts a quantity, given as text or as a number, to its canonical text.
 pub(super) fn quantity(value: &Value) -> Result<String, String> {
     Quantity::from_value(value).map(|quantity| quantity.to_string()).map_err(|error| error.to_string())
 }
 
-/// Base64 text to its canonical form. Line breaks are ignored, as in Go.
+/// Converts base64 text to its canonical form. Line breaks are ignored, as in Go.
 pub(super) fn bytes(text: &str) -> Result<String, String> {
     let compact: String;
     let text = if text.contains(['\r', '\n']) {
@@ -88,7 +92,7 @@ pub(super) fn bytes(text: &str) -> Result<String, String> {
     BASE64.decode(text).map(|raw| base64(&raw)).map_err(|error| format!("not valid base64: {error}"))
 }
 
-/// A number without `.0`, as Go writes it; null if it is not finite.
+/// Converts a float to a JSON number without `.0`, as Go writes it, or to null if it is not finite.
 pub(super) fn number(float: f64) -> Value {
     format!("{float}").parse::<i64>().map_or_else(|_| Value::from(float), Value::from)
 }
@@ -97,7 +101,7 @@ pub(super) fn base64(raw: &[u8]) -> String {
     BASE64.encode(raw)
 }
 
-/// Go duration text (`1h2m3.5s`) to its canonical form.
+/// Converts a Go duration (`1h2m3.5s`) to its canonical form.
 pub(super) fn duration(text: &str) -> Result<String, String> {
     duration::parse(text).map(duration::format).ok_or_else(|| format!("{text:?} is not a duration"))
 }

@@ -1,4 +1,5 @@
-//! Decoding: error messages, the zero-value rule, and that both encodings of a body give the same object.
+//! Tests of decoding: error messages, which zero values are dropped, and that JSON and protobuf bodies give the same
+//! object.
 
 mod generator;
 
@@ -46,6 +47,7 @@ fn wrong_types_name_the_field() {
         let error = decode(group, plural, &body).expect_err("refused").to_string();
         assert!(error.ends_with(expected), "{error}");
     };
+
     check(
         "apps",
         "deployments",
@@ -77,9 +79,11 @@ fn wrong_types_name_the_field() {
         json!({"spec": {"ports": [{"targetPort": true}]}}),
         "expected an integer or a string, got a boolean",
     );
+
     let error = decode("", "pods", &json!({"spec": {"containers": [{"resources": {"limits": {"cpu": "x"}}}]}}))
         .expect_err("refused");
     assert!(error.to_string().contains("spec.containers[0].resources.limits.cpu: "), "{error}");
+
     let error = decode("", "pods", &json!([])).expect_err("refused");
     assert_eq!(error.to_string(), "the body must be a JSON object, not a list");
 }
@@ -89,6 +93,7 @@ fn wrong_types_name_the_field() {
 fn unknown_and_duplicate_fields_follow_the_validation() {
     let body = br#"{"metadata":{"name":"a","name":"b"},"spec":{"replicas":1,"x":1,"template":{"spec":{"containers":[{"y":1}]}}}}"#;
     let kind = kind("apps", "deployments");
+
     let warned = json(kind, body, FieldValidation::Warn).expect("accepted");
     assert_eq!(warned.object["metadata"]["name"], "b");
     assert_eq!(warned.object["spec"].get("x"), None);
@@ -98,7 +103,9 @@ fn unknown_and_duplicate_fields_follow_the_validation() {
         "duplicate field \"metadata.name\"",
     ];
     assert_eq!(warned.warnings, problems);
+
     assert!(json(kind, body, FieldValidation::Ignore).expect("accepted").warnings.is_empty());
+
     let error = json(kind, body, FieldValidation::Strict).expect_err("refused");
     let expected = format!(
         "Deployment in version \"v1\" cannot be handled as a Deployment: strict decoding error: {}",
@@ -108,18 +115,20 @@ fn unknown_and_duplicate_fields_follow_the_validation() {
     assert_eq!(error.status().code(), 400);
 }
 
-/// Of long paths only the beginning is reported, and strict validation refuses the body all the same.
+/// Long paths are truncated in reports, and strict validation still refuses the body.
 #[test]
 fn reported_paths_are_short() {
     let key = "x".repeat(1000);
     let body = format!("{{\"{key}\": {{\"{key}\": {{\"a\": 1, \"a\": 2}}}}}}");
     let path = format!("{key}.{}…", "x".repeat(23));
+
     for parsed in [parse(body.as_bytes()), yaml(body.as_bytes())] {
         let mut parsed = parsed.expect("valid");
         assert_eq!(parsed.duplicates, [path.as_str()]);
         let schema = json!({"additionalProperties": {"additionalProperties": {"type": "object"}}});
         assert_eq!(prune(&Structural::parse(&schema), &mut parsed.value), [path.as_str()]);
     }
+
     let strict = json(kind("", "pods"), body.as_bytes(), FieldValidation::Strict);
     assert!(matches!(strict, Err(DecodeError::Strict { problems, .. }) if problems.len() == 2));
 }
@@ -128,11 +137,15 @@ fn reported_paths_are_short() {
 #[test]
 fn type_names_are_added_and_checked() {
     let object = decode("", "pods", &json!({"metadata": {"name": "a"}})).expect("accepted").object;
-    assert_eq!((&object["apiVersion"], &object["kind"]), (&json!("v1"), &json!("Pod")));
+    assert_eq!(object["apiVersion"], "v1");
+    assert_eq!(object["kind"], "Pod");
+
     let error = decode("", "pods", &json!({"apiVersion": "apps/v1", "kind": "Pod"})).expect_err("refused");
     assert_eq!(error.to_string(), "the API version in the data (apps/v1) does not match the expected API version (v1)");
+
     let error = decode("", "pods", &json!({"kind": "Node"})).expect_err("refused");
     assert_eq!(error.to_string(), "the kind in the data (Node) does not match the expected kind (Pod)");
+
     let options = registry().delete_options();
     let body =
         br#"{"apiVersion":"policy/v1","kind":"DeleteOptions","gracePeriodSeconds":0,"preconditions":{"uid":"u"}}"#;
@@ -154,6 +167,7 @@ fn values_are_normalised() {
         },
         "status": {}
     });
+
     let decoded = decode("apps", "deployments", &body).expect("accepted").object;
     assert_eq!(
         decoded,
@@ -168,12 +182,13 @@ fn values_are_normalised() {
             }
         })
     );
+
     let lease = json!({"spec": {"renewTime": "2026-01-02T03:04:05.5+01:00", "leaseDurationSeconds": 0}});
     let lease = decode("coordination.k8s.io", "leases", &lease).expect("accepted").object;
     assert_eq!(lease["spec"], json!({"renewTime": "2026-01-02T02:04:05.500000Z", "leaseDurationSeconds": 0}));
 }
 
-/// Unknown fields of a Workload's spec are kept as sent, of its status they are dropped.
+/// Unknown fields are kept as sent in a Workload's spec, and dropped from its status.
 #[test]
 fn workload_keeps_unknown_spec_fields() {
     let body = json!({"spec": {"name": "w", "replicas": 1, "command": ["x"], "mine": {"a": null}, "strict": false}, "status": {"x": 1}});
@@ -187,13 +202,17 @@ fn workload_keeps_unknown_spec_fields() {
 fn limits_hold() {
     let deep = format!("{}{}", "[".repeat(MAX_DEPTH + 1), "]".repeat(MAX_DEPTH + 1));
     assert_eq!(parse(deep.as_bytes()), Err(DecodeError::TooDeep));
+
     let fine = format!("{}{}", "[".repeat(MAX_DEPTH), "]".repeat(MAX_DEPTH));
     assert!(parse(fine.as_bytes()).is_ok());
+
     let many = format!("[{}0]", "0,".repeat(MAX_VALUES));
     assert_eq!(parse(many.as_bytes()), Err(DecodeError::TooMany));
+
     let large = vec![b' '; quilt_values::document::MAX_BODY_BYTES + 1];
     let error = parse(&large).expect_err("refused");
     assert_eq!(error.status().code(), 413);
+
     assert!(matches!(parse(b"{\"a\":}"), Err(DecodeError::Syntax(_))));
     assert!(matches!(parse(b"{} {}"), Err(DecodeError::Syntax(_))));
     assert!(matches!(parse(b""), Err(DecodeError::Syntax(_))));
@@ -207,19 +226,21 @@ fn the_zero_value_rule_holds_on_the_wire() {
     let message =
         [field_bytes(1, &metadata), field_bytes(2, &spec), field_bytes(3, &[]), field_bytes(99, b"later")].concat();
     let body = envelope("apps/v1", "Deployment", &message);
+
     let decoded = protobuf(registry(), kind("apps", "deployments"), &body).expect("accepted").object;
     let expected =
         json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"}, "spec": {"replicas": 0}});
     assert_eq!(decoded, expected);
 }
 
-/// A hand-written body of `kubectl auth can-i`.
+/// The body that `kubectl auth can-i` sends, built field by field, is decoded.
 #[test]
 fn an_access_review_is_read() {
     let attributes = [field_bytes(1, b"default"), field_bytes(2, b"list"), field_bytes(5, b"pods")].concat();
     let message = [field_bytes(1, &[]), field_bytes(2, &field_bytes(1, &attributes)), field_bytes(3, &[])].concat();
     let body = envelope("authorization.k8s.io/v1", "SelfSubjectAccessReview", &message);
     let target = registry().target("authorization.k8s.io", "v1", "SelfSubjectAccessReview").expect("known");
+
     let review = protobuf(registry(), target, &body).expect("accepted").object;
     assert_eq!(
         review["spec"],
@@ -239,6 +260,7 @@ fn recorded_kubectl_bodies_are_read() {
         let shown: Value = serde_json::from_str(shown).expect("JSON");
         let (group, version) = split_api_version(shown["apiVersion"].as_str().expect("a version"));
         let target = registry().target(group, version, shown["kind"].as_str().expect("a kind")).expect("known");
+
         let expected = value(target, shown, FieldValidation::Strict).expect("kubectl shows valid objects").object;
         assert_eq!(protobuf(registry(), target, &body).expect("accepted").object, expected);
     }
@@ -254,13 +276,15 @@ fn special_forms_are_read_from_the_wire() {
     let pod = protobuf(registry(), kind("", "pods"), &body).expect("accepted").object;
     assert_eq!(pod["spec"]["volumes"], json!([{"name": "v", "emptyDir": {}}]));
     assert_eq!(pod["spec"]["securityContext"]["supplementalGroups"], json!([1, 2, 3]));
+
     let entry = [field_bytes(1, b"key"), field_bytes(2, &[0xff, 0x00])].concat();
     let body = envelope("v1", "Secret", &field_bytes(2, &entry));
     let secret = protobuf(registry(), kind("", "secrets"), &body).expect("accepted").object;
     assert_eq!(secret["data"], json!({"key": "/wA="}));
 }
 
-/// An object with such a value could be stored, but never be patched or sent back as JSON.
+/// Protobuf values that JSON would refuse are refused too: such an object could be stored, but never be patched or sent
+/// back as JSON.
 #[test]
 fn the_wire_has_no_values_that_json_refuses() {
     let refusal = |group: &str, plural, message: Vec<u8>| {
@@ -268,6 +292,7 @@ fn the_wire_has_no_values_that_json_refuses() {
         let body = envelope(&kind.api_version(), &kind.kind, &message);
         protobuf(registry(), kind, &body).expect_err("refused").to_string()
     };
+
     let before_year_0 = field_varint(1, (-70_000_000_000_i64).cast_unsigned());
     for (time, problem) in [
         (Vec::new(), "has no value"),
@@ -277,6 +302,7 @@ fn the_wire_has_no_values_that_json_refuses() {
         let disrupted = field_bytes(2, &[field_bytes(1, b"pod"), time].concat());
         assert!(refusal("policy", "poddisruptionbudgets", field_bytes(3, &disrupted)).contains(problem), "{problem}");
     }
+
     let data = field_bytes(2, &field_bytes(1, b"[1]"));
     assert!(refusal("apps", "controllerrevisions", data).contains("is not an object"));
     assert!(super::scalar::time("0000-01-01T00:00:00+01:00", super::scalar::Precision::Seconds).is_err());
@@ -296,12 +322,16 @@ fn required_lists_are_present_when_empty() {
 fn broken_messages_are_refused() {
     let pods = kind("", "pods");
     let refuse = |body: &[u8]| protobuf(registry(), pods, body).expect_err("refused").to_string();
+
     assert!(refuse(b"{}").contains("does not start with"));
     assert!(refuse(&envelope("v1", "Node", &[])).contains("expected kind (Pod)"));
+
     let text = refuse(&envelope("v1", "Pod", &field_bytes(1, &field_bytes(1, &[0xff]))));
     assert!(text.ends_with("metadata.name: is not valid UTF-8"), "{text}");
+
     let text = refuse(&envelope("v1", "Pod", &field_bytes(2, &[0x0a, 0x05, 0x00])));
     assert!(text.ends_with("spec: the message ends inside a field"), "{text}");
+
     let text = refuse(&envelope("v1", "Pod", &field_varint(2, 1)));
     assert!(text.ends_with("spec: is not of the expected wire type"), "{text}");
 }
@@ -314,6 +344,7 @@ fn deep_messages_are_refused() {
         // JSONSchemaProps.not is a JSONSchemaProps.
         schema = field_bytes(28, &schema);
     }
+
     let version = field_bytes(4, &field_bytes(1, &schema));
     let body =
         envelope("apiextensions.k8s.io/v1", "CustomResourceDefinition", &field_bytes(2, &field_bytes(7, &version)));
@@ -328,9 +359,11 @@ proptest! {
         let (kind, object) = generator::object(seed);
         let target: Target<'_> = kind.target();
         let from_json = value(target, object, FieldValidation::Strict).expect("the generator follows the schema").object;
+
         let body = encode(from_json.to_string().as_bytes()).expect("a built-in kind");
         let from_wire = protobuf(registry(), target, &body).expect("the encoder follows the schema").object;
         assert_eq!(from_wire, from_json);
+
         // Decoding is idempotent.
         let again = json(target, from_json.to_string().as_bytes(), FieldValidation::Strict).expect("still fits").object;
         assert_eq!(again, from_json);

@@ -20,16 +20,18 @@ impl<'a> Reader<'a> {
         Self { rest: bytes }
     }
 
-    /// The next field's number and content, or `None` at the end.
+    /// Reads the next field's number and content. Returns `None` at the end.
     pub(super) fn field(&mut self) -> Result<Option<(u32, Content<'a>)>, &'static str> {
         if self.rest.is_empty() {
             return Ok(None);
         }
+
         let tag = self.varint()?;
         let number = u32::try_from(tag >> 3).map_err(|_| "a field number is out of range")?;
         if number == 0 {
             return Err("a field number is zero");
         }
+
         let content = match tag & 7 {
             0 => Content::Varint(self.varint()?),
             1 => Content::Fixed64(self.array()?),
@@ -43,7 +45,7 @@ impl<'a> Reader<'a> {
         Ok(Some((number, content)))
     }
 
-    /// The next varint of a packed list, or `None` at the end.
+    /// Reads the next varint of a packed list. Returns `None` at the end.
     pub(super) fn packed(&mut self) -> Result<Option<u64>, &'static str> {
         if self.rest.is_empty() { Ok(None) } else { self.varint().map(Some) }
     }
@@ -53,15 +55,18 @@ impl<'a> Reader<'a> {
         for shift in (0..64).step_by(7) {
             let (&byte, rest) = self.rest.split_first().ok_or("the message ends inside a number")?;
             self.rest = rest;
+
             // The tenth byte holds only one bit.
             if shift == 63 && byte > 1 {
                 return Err("a number has more than 64 bits");
             }
+
             value |= u64::from(byte & 0x7f) << shift;
             if byte & 0x80 == 0 {
                 return Ok(value);
             }
         }
+
         Err("a number has more than 64 bits")
     }
 

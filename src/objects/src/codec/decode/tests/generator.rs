@@ -1,4 +1,4 @@
-//! Random valid objects from a seed.
+//! Generates random objects of built-in kinds from a seed. They match their types, for the tests of the decoders.
 
 use std::sync::Arc;
 
@@ -9,15 +9,17 @@ use crate::kinds::Kind;
 use crate::kinds::registry::registry;
 use crate::kinds::schema::{Node, Shape};
 
-/// An object of some built-in kind that has a wire form.
+/// Returns a random built-in kind that has a protobuf form, and a random object of that kind.
 pub(super) fn object(seed: u64) -> (&'static Kind, Value) {
     let mut rng = Rng::new(seed);
     let kinds: Vec<&Arc<Kind>> = registry().kinds().iter().filter(|kind| kind.group != "quilt.sh").collect();
     let kind = *rng.one(&kinds);
+
     let mut object = structure(kind.node(), &mut rng, 0);
     for name in ["apiVersion", "kind"] {
         object.remove(name);
     }
+
     (kind, Value::Object(object))
 }
 
@@ -25,7 +27,8 @@ fn structure(node: Node<'_>, rng: &mut Rng, depth: u64) -> Map<String, Value> {
     let mut map = Map::new();
     for field in node.object().expect("a message").fields().iter().filter(|field| field.number != 0) {
         let inner = node.at(field.ty);
-        // Go always writes these, so a JSON body without them is another object.
+        // Go always writes such a field, so a JSON body without it would decode to a different object than the protobuf
+        // body.
         let always = !field.pointer && !field.omitempty;
         if always || rng.below(4 + depth * 4) == 0 {
             let mut made = value(inner, rng, depth);
