@@ -1,4 +1,4 @@
-//! Decoding of an applied configuration.
+//! Decodes the body of a server-side apply: the configuration that a field manager wants to own.
 
 use quilt_values::document::{DecodeError, Parsed};
 use serde_json::{Map, Value};
@@ -17,6 +17,7 @@ pub fn decode<'a>(
     let target = target.into();
     let document = document.into();
     let sent = document.value.clone();
+
     let mut decoded = decode::parsed(target, document, validation)?;
     restore(Type::root(target.node), &mut decoded.object, &sent);
     Ok(decoded)
@@ -32,6 +33,7 @@ fn restore(ty: Type<'_>, decoded: &mut Value, sent: &Value) {
                     let bare = if value.is_object() { Value::Object(Map::new()) } else { value.clone() };
                     decoded.insert(key.clone(), bare);
                 }
+
                 if let Some(decoded) = decoded.get_mut(key) {
                     restore(member, decoded, value);
                 }

@@ -1,4 +1,4 @@
-//! Checks that an applied configuration identifies each list item once.
+//! Checks the configuration of a server-side apply: each item of a keyed list or a set must have a unique identity.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -10,18 +10,19 @@ use super::topology::{Topology, Type};
 /// Maximum number of errors reported for one configuration.
 const MAX_ERRORS: usize = 20;
 
-/// Returns upstream's error messages, each with the path of its list.
+/// Checks `value`. The error has the messages of Kubernetes, each with the path of its list.
 pub(super) fn check(ty: Type<'_>, value: &Value) -> Result<(), String> {
-    let mut walk = Walk::default();
-    walk.visit(ty, value);
-    match walk.errors.as_slice() {
+    let mut checker = ListChecker::default();
+    checker.visit(ty, value);
+
+    match checker.errors.as_slice() {
         [] => Ok(()),
         [error] => Err(error.clone()),
         errors => Err(format!("errors:\n  {}", errors.join("\n  "))),
     }
 }
 
-/// The path of a list or map in `value` that is owned as a whole.
+/// Returns the path of the first list or map in `value` that is atomic, which means owned as a whole.
 pub(super) fn find_atomic(ty: Type<'_>, value: &Value) -> Option<String> {
     match (ty.topology(value), value) {
         (Topology::Whole, Value::Object(_) | Value::Array(_)) => Some(String::new()),
@@ -37,17 +38,17 @@ pub(super) fn find_atomic(ty: Type<'_>, value: &Value) -> Option<String> {
 }
 
 #[derive(Default)]
-struct Walk {
+struct ListChecker {
     path: String,
     errors: Vec<String>,
 }
 
-impl Walk {
+impl ListChecker {
     fn visit(&mut self, ty: Type<'_>, value: &Value) {
         match value {
             Value::Object(map) => {
                 for (key, value) in map {
-                    self.below(ty.member(key), value, &format_args!(".{key}"));
+                    self.visit_child(ty.member(key), value, &format_args!(".{key}"));
                 }
             }
             Value::Array(items) => self.visit_items(ty, items, ty.topology(value)),
@@ -55,7 +56,7 @@ impl Walk {
         }
     }
 
-    fn below(&mut self, ty: Type<'_>, value: &Value, step: &dyn Display) {
+    fn visit_child(&mut self, ty: Type<'_>, value: &Value, step: &dyn Display) {
         if value.is_object() || value.is_array() {
             let length = self.path.len();
             self.path.push_str(&step.to_string());
@@ -71,15 +72,16 @@ impl Walk {
                 return;
             }
             if topology == Topology::Whole {
-                self.below(ty.item(), item, &format_args!("[{index}]"));
+                self.visit_child(ty.item(), item, &format_args!("[{index}]"));
                 continue;
             }
+
             match ty.step(topology, item) {
                 Ok(step) => {
                     if seen.contains(&step) {
                         self.errors.push(format!("{}: duplicate entries for key {step}", self.path));
                     }
-                    self.below(ty.item(), item, &step);
+                    self.visit_child(ty.item(), item, &step);
                     seen.insert(step);
                 }
                 Err(problem) => {

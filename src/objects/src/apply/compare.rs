@@ -1,4 +1,5 @@
-//! The differences between two versions of an object.
+//! Computes the differences between two versions of an object as sets of fields, to decide whose ownership a write
+//! affects.
 
 use std::collections::BTreeMap;
 
@@ -36,10 +37,11 @@ impl Changes {
 impl Type<'_> {
     pub(super) fn compare(self, old: Option<&Value>, new: Option<&Value>) -> Changes {
         let mut changes = Changes::default();
-        // The result of a request that has to stop is neither stored nor sent.
+        // Stopping early is safe: the result of a request that has exceeded its allowance is neither stored nor sent.
         if old == new || allowance::charge_step().is_err() {
             return changes;
         }
+
         let topologies = (old.map(|value| self.topology(value)), new.map(|value| self.topology(value)));
         let topology = match topologies {
             (Some(old), Some(new)) if old != new => {
@@ -51,6 +53,7 @@ impl Type<'_> {
             (Some(topology), _) | (None, Some(topology)) => topology,
             (None, None) => return changes,
         };
+
         let is_bare = |value: Option<&Value>| match value {
             Some(Value::Object(map)) => map.is_empty(),
             Some(Value::Array(items)) => topology == Topology::Members || items.is_empty(),
@@ -61,6 +64,7 @@ impl Type<'_> {
             changes.set.here |= new.is_some();
             return changes;
         }
+
         match topology {
             Topology::Members => {
                 self.compare_members(old.and_then(Value::as_object), new.and_then(Value::as_object), &mut changes);
@@ -85,6 +89,7 @@ impl Type<'_> {
             let mut before = old.and_then(|old| old.get(key));
             let mut after = new.and_then(|new| new.get(key));
             let nothing = Value::Object(Map::new());
+
             if member.is_implied() {
                 before = before.or_else(|| old.map(|_| &nothing));
                 after = after.or_else(|| new.map(|_| &nothing));
@@ -94,7 +99,9 @@ impl Type<'_> {
             }
             changes.put(|| Step::Field(key.clone()), member.compare(before, after));
         }
-        // They come and go with their struct, such as a condition.
+
+        // Go always writes times, so a time that is absent counts as added or removed with its struct, such as a
+        // condition.
         if let (Some(only), None) | (None, Some(only)) = (old, new) {
             for time in self.implied_times().filter(|time| !only.contains_key(*time)) {
                 let fields = if old.is_none() { &mut changes.set } else { &mut changes.removed };
@@ -114,6 +121,7 @@ impl Type<'_> {
                 }
             }
         }
+
         for (step, [old, new]) in both {
             // Items with the same key are owned together, as a whole.
             let child = match (old.as_slice(), new.as_slice()) {

@@ -1,4 +1,4 @@
-//! What the controllers of the control plane own.
+//! Records in `metadata.managedFields` which fields the controllers of the control plane own.
 //!
 //! Controllers write often, and records take up a third of an object. So the objects that they create have no records:
 //! their owner is known. In other objects controllers own the status, and its record changes only when fields are added
@@ -13,7 +13,7 @@ use super::step::Step;
 use super::topology::Type;
 use crate::kinds::Kind;
 
-/// The name that clients know from upstream.
+/// The field manager of all controllers, named as clients know it from Kubernetes.
 pub(super) const CONTROLLERS: &str = "kube-controller-manager";
 
 /// The owner of the rules of aggregated `ClusterRoles`.
@@ -28,12 +28,13 @@ pub(super) fn is_controlled(object: &Value) -> bool {
 }
 
 /// Records the controllers as the owner of the whole status after one of them has written it. Objects without records
-/// get none. Neither do those of the core group, since agents write the status of Nodes and Pods.
+/// get none. Objects of the core group are skipped too, since agents write the status of Nodes and Pods.
 pub fn own_status(kind: &Kind, object: &mut Value) {
     let entries = field::items(object, &["metadata", "managedFields"]);
     if entries.is_empty() || kind.group.is_empty() {
         return;
     }
+
     let mut fields = FieldSet::default();
     if let Some(status) = field::get(object, &["status"]) {
         fields.put(Step::Field("status".to_owned()), Type::root(kind.node()).member("status").owned(status));
@@ -43,6 +44,7 @@ pub fn own_status(kind: &Kind, object: &mut Value) {
             fields.insert(&["metadata", "annotations", key]);
         }
     }
+
     let text = |entry, field| field::text_or_empty(entry, &[field]);
     let own = entries.iter().find(|entry| {
         text(entry, "manager") == CONTROLLERS
@@ -52,6 +54,7 @@ pub fn own_status(kind: &Kind, object: &mut Value) {
     if fields.is_empty() || own.and_then(|entry| entry.get("fieldsV1")) == Some(&fields.to_value()) {
         return;
     }
+
     let Ok(mut managers) = Managers::read(object) else { return };
     let manager = Manager {
         name: CONTROLLERS.to_owned(),
@@ -68,12 +71,14 @@ pub fn own_status(kind: &Kind, object: &mut Value) {
 /// rules is then a conflict, and one without rules keeps them. Roles without records get none.
 pub fn own_rules(role: &mut Value, now: &str) {
     let Some(mut managers) = Managers::read(role).ok().filter(|managers| !managers.records.is_empty()) else { return };
+
     let mut fields = FieldSet::default();
     fields.insert(&["rules"]);
     for record in &mut managers.records {
         record.fields.subtract_trees(&fields);
     }
     managers.drop_empty();
+
     let manager = Manager {
         name: AGGREGATION.to_owned(),
         operation: Operation::Apply,
@@ -84,7 +89,7 @@ pub fn own_rules(role: &mut Value, now: &str) {
     managers.write(role);
 }
 
-/// Whether a role has records, but none of [`own_rules`].
+/// Whether a role has records, but not the one that [`own_rules`] writes.
 #[must_use]
 pub fn lacks_owner_of_rules(role: &Value) -> bool {
     let entries = field::items(role, &["metadata", "managedFields"]);

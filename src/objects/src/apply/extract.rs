@@ -1,4 +1,4 @@
-//! The part of an object that some of its managers own.
+//! Extracts the part of an object that some of its field managers own, according to `metadata.managedFields`.
 
 use quilt_values::field;
 use serde_json::Value;
@@ -10,11 +10,12 @@ use super::supersede::as_stored;
 use super::topology::{Topology, Type};
 use crate::kinds::Kind;
 
-/// `object` with its name, its type, and only the fields of these managers. `None` if its records do not tell: it has
-/// none, or they name the fields of another version.
+/// Returns `object` with only its name, its type, and the fields of the wanted managers. Returns `None` if the object
+/// has no `managedFields`, or if they name the fields of another API version.
 pub fn extract(kind: &Kind, object: &Value, is_wanted: impl Fn(&Manager) -> bool) -> Option<Value> {
     let managers = Managers::read(object).ok().filter(|managers| !managers.records.is_empty())?;
     let version = kind.api_version();
+
     let mut fields = FieldSet::default();
     for record in managers.records.into_iter().filter(|record| is_wanted(&record.manager)) {
         if record.manager.api_version != version || field::text_or_empty(object, &["apiVersion"]) != version {
@@ -22,6 +23,7 @@ pub fn extract(kind: &Kind, object: &Value, is_wanted: impl Fn(&Manager) -> bool
         }
         fields.add(&as_stored(kind, record.fields));
     }
+
     for path in [&["apiVersion"][..], &["kind"], &["metadata", "name"], &["metadata", "namespace"]] {
         fields.insert(path);
     }
@@ -29,7 +31,7 @@ pub fn extract(kind: &Kind, object: &Value, is_wanted: impl Fn(&Manager) -> bool
 }
 
 impl Type<'_> {
-    /// `None` if nothing of the value is in the set.
+    /// Returns the part of `value` that is in `set`, or `None` if there is no such part.
     fn extract(self, value: &Value, set: &FieldSet) -> Option<Value> {
         match (self.topology(value), value) {
             _ if set.children.is_empty() => Some(value.clone()),
@@ -39,7 +41,8 @@ impl Type<'_> {
                     Some((key.clone(), self.member(key).extract(member, owned)?))
                 });
                 let members: serde_json::Map<String, Value> = members.collect();
-                // An empty object can mean something, as `emptyDir` does. Applied, it owns what defaults put into it.
+                // An empty object can have a meaning, as `emptyDir` does. Its manager then also gets the fields that
+                // defaults have put into it.
                 Some(if members.is_empty() { value.clone() } else { members.into() })
             }
             (topology @ (Topology::Items(_) | Topology::Values), Value::Array(items)) => {
@@ -54,6 +57,8 @@ impl Type<'_> {
     fn extract_item(self, topology: Topology<'_>, item: &Value, set: &FieldSet) -> Option<Value> {
         let step = self.step(topology, item).ok()?;
         let mut extracted = self.item().extract(item, set.children.get(&step)?)?;
+
+        // An item must keep its identity, even if other managers own its key fields.
         if let Topology::Items(keys) = topology
             && self.step(topology, &extracted) != Ok(step)
         {
@@ -61,6 +66,7 @@ impl Type<'_> {
                 field::keep(&mut extracted, item, &[&**key]);
             }
         }
+
         Some(extracted)
     }
 }

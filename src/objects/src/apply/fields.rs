@@ -11,7 +11,7 @@ use thiserror::Error;
 
 use super::step::Step;
 
-/// The path of each field repeats what is above it.
+/// The length at which the path of a parent is truncated in messages, since the path of each child repeats it.
 const ABOVE_BYTES_MAX: usize = 400;
 
 /// The stored form of a set is not valid.
@@ -23,12 +23,12 @@ pub struct Malformed;
 pub struct FieldSet {
     /// The field itself is in the set.
     pub(super) here: bool,
-    /// None of them is empty.
+    /// The sets below the field. No child is empty.
     pub(super) children: BTreeMap<Step, FieldSet>,
 }
 
 impl FieldSet {
-    /// The set of the field alone.
+    /// Returns the set that has only the field itself.
     pub(super) fn leaf() -> Self {
         Self { here: true, children: BTreeMap::new() }
     }
@@ -40,7 +40,7 @@ impl FieldSet {
     /// Parses the stored form. Unknown kinds of path elements are skipped.
     pub fn parse(value: &Value) -> Result<Self, Malformed> {
         let mut set = Self::parse_below(value, 0)?;
-        // Nobody owns an object as a whole.
+        // No manager owns an object as a whole.
         set.here = false;
         Ok(set)
     }
@@ -55,6 +55,7 @@ impl FieldSet {
         if depth > MAX_DEPTH {
             return Err(Malformed);
         }
+
         let mut set = Self::default();
         for (step, inner) in map {
             if step == "." {
@@ -63,6 +64,7 @@ impl FieldSet {
                 set.put(step, Self::parse_below(inner, depth + 1)?);
             }
         }
+
         set.here |= set.children.is_empty();
         Ok(set)
     }
@@ -76,7 +78,7 @@ impl FieldSet {
         Value::Object(map)
     }
 
-    /// Adds what is in `child` to the field at `step`.
+    /// Adds the fields of `child` below `step`.
     pub(super) fn put(&mut self, step: Step, child: FieldSet) {
         if child.is_empty() {
             return;
@@ -155,8 +157,8 @@ impl FieldSet {
         }
     }
 
-    /// The fields as messages show them, such as `.spec.containers[name="a"].image`: first those on this level, then those
-    /// below each.
+    /// Returns the fields as messages show them, such as `.spec.containers[name="a"].image`. The fields of each level
+    /// come before their children.
     pub fn paths(&self) -> Vec<String> {
         let mut paths = Vec::new();
         self.collect("", &mut paths);
@@ -166,6 +168,7 @@ impl FieldSet {
     fn collect(&self, above: &str, paths: &mut Vec<String>) {
         let here = self.children.iter().filter(|(_, inner)| inner.here);
         paths.extend(here.map(|(step, _)| format!("{above}{step}")));
+
         for (step, inner) in &self.children {
             inner.collect(&shortened(&format_args!("{above}{step}"), ABOVE_BYTES_MAX), paths);
         }

@@ -19,25 +19,27 @@ pub(super) const KUBECTL: &str = "kubectl";
 /// Maximum size of all annotations of an object together, as upstream.
 const MAX_ANNOTATION_BYTES: usize = 256 * 1024;
 
-/// The fields in the annotation of `live` whose values have not changed since.
+/// Returns the fields in the annotation of `live` whose values have not changed since they were applied.
 pub(super) fn unchanged_fields(kind: &Kind, live: &Value) -> FieldSet {
     configuration(kind, live).map(|configuration| unchanged_in(kind, &configuration, live)).unwrap_or_default()
 }
 
-/// The content of the annotation, if it is an object of this version.
+/// Returns the decoded annotation, if it holds an object of the kind's API version.
 pub(super) fn configuration(kind: &Kind, live: &Value) -> Option<Value> {
     let document: Value = serde_json::from_str(field::text(live, &["metadata", "annotations", LAST_APPLIED])?).ok()?;
     if field::text_or_empty(&document, &["apiVersion"]) != kind.api_version() {
         return None;
     }
+
     applied::decode(kind, document, FieldValidation::Ignore).ok().map(|decoded| decoded.object)
 }
 
-/// The fields of `configuration` that have the same value in `live`.
+/// Returns the fields of `configuration` that have the same value in `live`.
 pub(super) fn unchanged_in(kind: &Kind, configuration: &Value, live: &Value) -> FieldSet {
     let ty = Type::root(kind.node());
     let mut fields = ty.owned(configuration);
     let changes = ty.compare(Some(configuration), Some(live));
+
     fields.subtract(&changes.set);
     fields.subtract(&changes.removed);
     fields
@@ -48,9 +50,12 @@ pub(super) fn refresh(object: &mut Value, applied: &Value) {
     if field::text_or_empty(object, &["metadata", "annotations", LAST_APPLIED]).is_empty() {
         return;
     }
+
     let mut applied = applied.clone();
     field::remove(&mut applied, &["metadata", "annotations", LAST_APPLIED]);
     field::set(object, &["metadata", "annotations", LAST_APPLIED], format!("{applied}\n"));
+
+    // The annotation is dropped if it would make the object invalid.
     let annotations = field::map(object, &["metadata", "annotations"]);
     let bytes = |(key, value): (&String, &Value)| key.len() + value.as_str().map_or(0, str::len);
     if annotations.into_iter().flatten().map(bytes).sum::<usize>() > MAX_ANNOTATION_BYTES {

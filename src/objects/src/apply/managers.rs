@@ -87,10 +87,12 @@ impl Managers {
             if manager.api_version.is_empty() || text("fieldsType") != "FieldsV1" {
                 return Err(Malformed);
             }
+
             let fields = entry.get("fieldsV1").filter(|fields| !fields.is_null());
             let fields = fields.map(FieldSet::parse).transpose()?.unwrap_or_default();
             managers.set(Record { manager, fields, time: text("time") });
         }
+
         Ok(managers)
     }
 
@@ -109,6 +111,7 @@ impl Managers {
             let key = |record: &Record| (record.manager.operation, record.time.clone());
             key(a).cmp(&key(b)).then_with(|| a.manager.cmp(&b.manager))
         });
+
         let entry = |record: &&Record| {
             let operation = match record.manager.operation {
                 Operation::Apply => "Apply",
@@ -118,7 +121,7 @@ impl Managers {
                 "manager": record.manager.name, "operation": operation, "apiVersion": record.manager.api_version,
                 "fieldsType": "FieldsV1",
             });
-            // The macro would copy it.
+            // Set outside of `json!`, which would copy the value.
             field::set(&mut entry, &["fieldsV1"], record.fields.to_value());
             for (key, text) in [("time", &record.time), ("subresource", &record.manager.subresource)] {
                 if !text.is_empty() {
@@ -127,6 +130,7 @@ impl Managers {
             }
             entry
         };
+
         records.iter().map(entry).collect()
     }
 
@@ -155,6 +159,7 @@ impl Managers {
             .into_iter()
             .partition(|record| record.manager.operation == Operation::Update);
         let mut count = updating.len();
+
         if count > MAX_UPDATING {
             updating.sort_by(by_age);
             let mut merged: BTreeMap<String, Record> = BTreeMap::new();
@@ -175,7 +180,8 @@ impl Managers {
                     }
                 }
             }
-            // One of them may itself be the result of an earlier merge.
+
+            // A kept record may itself be the result of an earlier merge.
             for record in kept {
                 let bucket =
                     merged.get_mut(&record.manager.api_version).filter(|bucket| bucket.manager.is(&record.manager));
@@ -188,6 +194,7 @@ impl Managers {
         } else {
             others.extend(updating);
         }
+
         self.records = others;
     }
 }
@@ -203,14 +210,12 @@ pub(super) fn same_but_times(old: &Value, new: &Value) -> bool {
         fields.filter(|(key, _)| *key != "time").map(|(key, value)| (key.clone(), value.clone())).collect::<Map<_, _>>()
     };
     let mut left: Vec<_> = old.as_array().into_iter().flatten().map(without_time).collect();
-    let right = new.as_array().into_iter().flatten().map(without_time);
+
     // Records are sorted by time, so their order may differ.
-    let all_found = right.into_iter().all(|entry| match left.iter().position(|other| *other == entry) {
-        Some(at) => {
-            left.swap_remove(at);
-            true
-        }
-        None => false,
-    });
-    all_found && left.is_empty()
+    for entry in new.as_array().into_iter().flatten().map(without_time) {
+        let Some(at) = left.iter().position(|other| *other == entry) else { return false };
+        left.swap_remove(at);
+    }
+
+    left.is_empty()
 }

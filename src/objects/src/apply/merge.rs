@@ -1,4 +1,4 @@
-//! Merging an applied configuration into an object, and removing fields from it.
+//! Merges the configuration of a server-side apply into the live object, and removes sets of fields from an object.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ pub(super) enum Emptied {
 }
 
 impl Type<'_> {
-    /// `live` with all fields of `applied`.
+    /// Returns `live` with all fields of `applied` merged into it.
     pub(super) fn merged(self, live: &Value, applied: &Value) -> Value {
         match (self.topology(applied), live, applied) {
             (Topology::Whole, ..) => applied.clone(),
@@ -41,7 +41,8 @@ impl Type<'_> {
         }
     }
 
-    /// Keeps the order of the applied items. Other live items stay in front of the applied item that followed them.
+    /// Merges two lists, in the order of the applied items. Other live items stay in front of the applied item that
+    /// followed them.
     fn merged_items(self, topology: Topology<'_>, live: &[Value], applied: &[Value]) -> Vec<Value> {
         let steps = |items: &[Value]| -> Vec<Option<Step>> {
             items.iter().map(|item| self.step(topology, item).ok()).collect()
@@ -49,6 +50,7 @@ impl Type<'_> {
         let live_steps = steps(live);
         let applied_steps = steps(applied);
         let wanted: BTreeSet<&Step> = applied_steps.iter().flatten().collect();
+
         // If several live items have the same key, the applied item replaces them instead of being merged with one of
         // them.
         let mut present: BTreeMap<&Step, Option<&Value>> = BTreeMap::new();
@@ -58,13 +60,15 @@ impl Type<'_> {
             }
         }
         let is_wanted = |step: &Option<Step>| step.as_ref().is_some_and(|step| wanted.contains(step));
-        // For each applied item, the first one from it onwards that is also in the live list.
+
+        // For each applied item, find the first applied item at or after it that is also in the live list.
         let mut next_shared = vec![None; applied.len()];
         let mut next = None;
         for (step, slot) in applied_steps.iter().zip(&mut next_shared).rev() {
             next = step.as_ref().filter(|step| present.contains_key(step)).or(next);
             *slot = next;
         }
+
         let mut others = live_steps.iter().zip(live).peekable();
         let mut merged = Vec::with_capacity(live.len() + applied.len());
         for ((step, item), next) in applied_steps.iter().zip(applied).zip(next_shared) {
@@ -76,9 +80,11 @@ impl Type<'_> {
             if next == step.as_ref() {
                 others.next();
             }
+
             let old = step.as_ref().and_then(|step| present.get(step).copied().flatten());
             merged.push(old.map_or_else(|| item.clone(), |old| self.item().merged(old, item)));
         }
+
         merged.extend(others.filter(|(step, _)| !is_wanted(step)).map(|(_, item)| item.clone()));
         merged
     }
@@ -113,6 +119,7 @@ impl Type<'_> {
             }
             _ => false,
         };
+
         if is_empty {
             match value {
                 _ if emptied == Emptied::Null => *value = Value::Null,

@@ -1,6 +1,8 @@
 //! Server-side apply and field ownership.
 //!
-//! An apply merges a manager's configuration into the object, removes the fields that the manager applied before and no
+//! A *manager* is a named writer, and its *record* is its entry in `metadata.managedFields`, which lists the fields
+//! that it owns. An apply merges a manager's configuration into the object, removes the fields that the manager applied
+//! before and no
 //! longer does, and is refused if it would change fields of other managers, unless forced. Any other write makes its manager
 //! the owner of what it changes. The type declares whether a list, map or object is owned as a whole or in parts.
 //!
@@ -55,13 +57,14 @@ pub enum Force {
     /// A change of a field that another manager owns is a conflict.
     #[default]
     Refuse,
-    /// Such fields change their owner.
+    /// The applying manager takes such fields from their owners.
     Take,
-    /// The same, and what the manager no longer applies is removed even if a person or a tool has also set it. The first
-    /// such apply continues from the last `kubectl apply`.
+    /// Like `Take`, and fields that the manager no longer applies are removed even if a person or a tool has also set
+    /// them. The first such apply treats the last `kubectl apply` as its predecessor.
     Supersede,
 }
 
+/// Who writes an object, through which subresource, and when.
 #[derive(Clone, Copy)]
 pub struct Writer<'a> {
     pub manager: &'a str,
@@ -91,7 +94,7 @@ pub enum ApplyError {
 }
 
 impl ApplyError {
-    /// The response. A conflict has one cause for each manager and field.
+    /// Returns the error response. A conflict has one cause for each manager and field.
     pub fn status(&self) -> Status {
         match self {
             Self::Malformed(text) => Status::bad_request(text.clone()),
@@ -112,6 +115,7 @@ fn conflict_text(conflicts: &[Conflict]) -> String {
     if let [Conflict { manager, field }] = conflicts {
         return format!("Apply failed with 1 conflict: conflict with {manager}: {field}");
     }
+
     let mut lines = Vec::new();
     let mut last = None;
     for Conflict { manager, field } in conflicts {
@@ -121,11 +125,12 @@ fn conflict_text(conflicts: &[Conflict]) -> String {
         lines.push(format!("- {field}"));
         last = Some(manager);
     }
+
     format!("Apply failed with {} conflicts: {}", conflicts.len(), lines.join("\n"))
 }
 
-/// Merges `parts` into `object` without recording owners, for a mutating policy. It may not set a list, map or object that
-/// is owned as a whole, since that would drop the rest of it.
+/// Merges `parts` into `object` without recording owners, for a mutating admission policy. `parts` may not set a list,
+/// map or object that is owned as a whole, since that would drop the rest of that value.
 pub(crate) fn merge_parts(kind: &Kind, object: &Value, parts: &Value) -> Result<Value, String> {
     let root = Type::root(kind.node());
     check::check(root, parts)?;
@@ -161,6 +166,7 @@ pub fn apply(
             kind.group, kind.version, kind.kind
         ));
     }
+
     let api_version = kind.api_version();
     let nothing = json!({"apiVersion": api_version, "kind": kind.kind, "metadata": {}});
     let live = current.unwrap_or(&nothing);
@@ -174,21 +180,26 @@ pub fn apply(
         subresource: writer.subresource.to_owned(),
     };
     let versions = &of_kind;
+
+    // An existing object without records first gets one owner for all its fields.
     if managers.records.is_empty() && current.is_some() {
         let owner = if controllers::is_controlled(live) { controllers::CONTROLLERS } else { BEFORE_FIRST_APPLY };
         let before = manager(owner, Operation::Update);
         Change { versions, writer: &before, reset: &reset }.update(&nothing, live, &mut managers, writer.now);
     }
+
     let me = manager(writer.manager, Operation::Apply);
     let change = Change { versions, writer: &me, reset: &reset };
     if force == Force::Supersede && current.is_some() {
         supersede::prepare(kind, live, applied, &me, &mut managers);
     }
     allowance::charge()?;
+
     let mut next = managers.clone();
     let merged = match change.apply(live, applied, &mut next, writer.now, force) {
         Ok(merged) => merged,
         Err(mut conflicts) => {
+            // kubectl may take over the fields that its client-side apply has set, so those are no conflicts.
             if writer.manager == last_applied::KUBECTL {
                 let allowed = last_applied::unchanged_fields(kind, live);
                 conflicts.retain_mut(|(_, fields)| {
@@ -197,13 +208,15 @@ pub fn apply(
                 });
             }
             if !conflicts.is_empty() {
-                return Err(ApplyError::Conflicts(named(conflicts, writer.subresource)));
+                return Err(ApplyError::Conflicts(list_conflicts(conflicts, writer.subresource)));
             }
+
             next = managers;
             change.apply(live, applied, &mut next, writer.now, Force::Take).unwrap_or_else(|_| live.clone())
         }
     };
     allowance::charge()?;
+
     let mut merged = if kind.origin == Origin::BuiltIn {
         // Drops nulls and zero values, as for any other body.
         decode::value(kind, merged, FieldValidation::Ignore)
@@ -212,6 +225,7 @@ pub fn apply(
     } else {
         merged
     };
+
     next.write(&mut merged);
     if writer.manager == last_applied::KUBECTL {
         last_applied::refresh(&mut merged, applied);
@@ -220,7 +234,8 @@ pub fn apply(
     Ok(merged)
 }
 
-fn named(conflicts: Vec<(Manager, FieldSet)>, subresource: &str) -> Vec<Conflict> {
+/// Flattens the conflicting fields of each manager into one [`Conflict`] per field.
+fn list_conflicts(conflicts: Vec<(Manager, FieldSet)>, subresource: &str) -> Vec<Conflict> {
     let each = conflicts.into_iter().flat_map(|(mut manager, fields)| {
         let mut paths = fields.paths();
         if subresource == "scale" {
@@ -237,12 +252,13 @@ fn named(conflicts: Vec<(Manager, FieldSet)>, subresource: &str) -> Vec<Conflict
 ///
 /// If the client sends `managedFields`, they replace those of `old`. An empty list, or one with an empty entry, removes them.
 ///
-/// Events have no records: there are many of them, and nobody applies them.
+/// Events get no records: there are many of them, and they are never applied.
 pub fn track(kind: &Kind, old: Option<&Value>, new: &mut Value, writer: Writer<'_>) {
     if kind.kind == "Event" && kind.origin == Origin::BuiltIn {
         field::remove(new, &["metadata", "managedFields"]);
         return;
     }
+
     let live = old.and_then(|old| Managers::read(old).ok()).unwrap_or_default();
     let sent = field::get(new, &["metadata", "managedFields"]).and_then(Value::as_array);
     let mut managers = match sent {
@@ -253,6 +269,7 @@ pub fn track(kind: &Kind, old: Option<&Value>, new: &mut Value, writer: Writer<'
         // A client that omits the field, or sends an invalid one, does not remove the records.
         _ => Managers::read(new).ok().filter(|sent| !sent.records.is_empty()).unwrap_or_else(|| live.clone()),
     };
+
     if old.is_none() || !managers.records.is_empty() {
         let me = Manager {
             name: if writer.manager.is_empty() { "unknown" } else { writer.manager }.to_owned(),
@@ -267,6 +284,7 @@ pub fn track(kind: &Kind, old: Option<&Value>, new: &mut Value, writer: Writer<'
         change.update(old.unwrap_or(&nothing), new, &mut managers, writer.now);
         managers.merge_oldest();
     }
+
     match old {
         Some(old) if managers == live => field::keep(new, old, &["metadata", "managedFields"]),
         _ => managers.write(new),
@@ -290,7 +308,7 @@ fn same_content(old: &Value, new: &Value) -> bool {
         && field::equal_except(metadata(old), metadata(new), &["managedFields", "resourceVersion"])
 }
 
-/// The fields that a write through this subresource cannot change.
+/// Returns the fields that a write through this subresource cannot change.
 fn reset_fields(kind: &Kind, subresource: &str) -> FieldSet {
     let mut reset = FieldSet::default();
     if kind.origin == Origin::BuiltIn && kind.kind == "CertificateSigningRequest" {
@@ -308,10 +326,12 @@ fn reset_fields(kind: &Kind, subresource: &str) -> FieldSet {
     } else if kind.subresource("status").is_some() {
         reset.insert(&["status"]);
     }
+
     reset
 }
 
-/// Removes what nobody owns: the identity of the object, and what the control plane writes.
+/// Removes the fields that no manager owns from `set`: the identity of the object, and the metadata that the control
+/// plane writes.
 fn drop_identity(set: &mut FieldSet) {
     static IDENTITY: LazyLock<FieldSet> = LazyLock::new(|| {
         let mut set = FieldSet::default();
@@ -333,6 +353,7 @@ fn drop_identity(set: &mut FieldSet) {
         }
         set
     });
+
     set.subtract(&IDENTITY);
 }
 

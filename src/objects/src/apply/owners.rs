@@ -1,4 +1,5 @@
-//! How a change of an object changes who owns its fields.
+//! Updates the ownership of fields (`metadata.managedFields`) for one write, which is a server-side apply or any other
+//! update. A *record* is one field manager's entry there.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -13,7 +14,7 @@ use super::topology::Type;
 use super::versions::Versions;
 use super::{Force, Operation, drop_identity};
 
-/// A write: by whom, and which fields it cannot change.
+/// One write: its field manager, and the fields that it cannot change.
 pub(super) struct Change<'a> {
     pub(super) versions: &'a dyn Versions,
     pub(super) writer: &'a Manager,
@@ -49,16 +50,18 @@ impl<'a> Change<'a> {
         let mut by_version: BTreeMap<String, Option<Changes>> = BTreeMap::new();
         let own = self.ty(own_version).map(|ty| self.compare(ty, old, new)).unwrap_or_default();
         by_version.insert(own_version.clone(), Some(own));
+
         let mut conflicts = Vec::new();
         for Record { manager, fields, .. } in &managers.records {
             let version = &manager.api_version;
             let changes = by_version.entry(version.clone()).or_insert_with(|| {
                 let ty = self.ty(version)?;
-                // Both are always asked for, so that one call of a webhook converts them. If it cannot, the records of
-                // this version stay as they are.
+                // Both conversions are always requested, so that one call of a webhook serves them. If the webhook
+                // cannot convert them, the records of this version stay as they are.
                 let [old, new] = [old, new].map(|object| self.convert(object, own_version, version));
                 Some(old.zip(new).map(|(old, new)| self.compare(ty, &old, &new)).unwrap_or_default())
             });
+
             if self.is_writer(manager) {
                 continue;
             }
@@ -67,10 +70,12 @@ impl<'a> Change<'a> {
                 conflicts.push((manager.clone(), taken));
             }
         }
+
         if force == Force::Refuse && !conflicts.is_empty() {
             conflicts.sort_by(|(a, _), (b, _)| a.cmp(b));
             return Err(conflicts);
         }
+
         managers.records.retain_mut(|record| {
             if self.is_writer(&record.manager) {
                 return true;
@@ -80,11 +85,12 @@ impl<'a> Change<'a> {
             record.fields.subtract(&changes.removed);
             !record.fields.is_empty()
         });
+
         Ok(by_version.remove(own_version).flatten().unwrap_or_default())
     }
 
-    /// Never for an update: it also takes the changed and removed fields from its manager's earlier record, and then
-    /// adds the changed ones.
+    /// Whether `manager` is the applying writer, whose record loses nothing. Always false for an update, which first
+    /// takes the changed and removed fields from its own earlier record too, and then adds the changed ones.
     fn is_writer(&self, manager: &Manager) -> bool {
         self.writer.operation == Operation::Apply && self.writer.is(manager)
     }
@@ -97,6 +103,7 @@ impl<'a> Change<'a> {
         if changes.set.is_empty() {
             return;
         }
+
         if let Some(before) = managers.get(self.writer) {
             changes.set.add(&before.fields);
         }
@@ -115,25 +122,30 @@ impl<'a> Change<'a> {
     ) -> Result<Value, Vec<(Manager, FieldSet)>> {
         self.reconcile(managers);
         let Some(ty) = self.ty(&self.writer.api_version) else { return Ok(live.clone()) };
+
         let mut fields = ty.owned(applied);
         fields.subtract_trees(self.reset);
         let last = managers.take(self.writer);
         managers.set(Record { manager: self.writer.clone(), fields, time: now.to_owned() });
+
         let mut merged = ty.merged(live, applied);
         if let Some(last) = last.filter(|last| self.omits_fields_of(last, managers)) {
             // An applied empty list stays, although it contains nothing that could be owned.
             merged = ty.merged(&self.prune(merged, managers, &last), applied);
         }
+
         self.take_from_others(live, &merged, managers, force)?;
         if let Some(mut own) = managers.take(self.writer) {
             drop_identity(&mut own.fields);
             managers.set(own);
         }
+
         managers.drop_empty();
         Ok(merged)
     }
 
-    /// Lists and maps that are owned as a whole now may have been owned in parts when a record was written.
+    /// Adapts each record to the current schema: a list or map that is atomic now may have been owned in parts when the
+    /// record was written.
     fn reconcile(&self, managers: &mut Managers) {
         for record in &mut managers.records {
             if let Some(ty) = self.ty(&record.manager.api_version) {
@@ -142,23 +154,26 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// Removes the fields in `last` that nobody owns any more.
+    /// Removes the fields in `last` that no manager owns any more.
     ///
-    /// The fields below a removed field are removed with it, except those that somebody owns and those that nobody ever
-    /// owned.
+    /// The fields below a removed field are removed with it, except fields that a manager owns and fields that no
+    /// manager ever owned.
     fn prune(&self, merged: Value, managers: &Managers, last: &Record) -> Value {
         let own_version = &self.writer.api_version;
         let last_version = &last.manager.api_version;
         let Some(ty) = self.ty(last_version) else { return merged };
         let Some(whole) = self.convert(&merged, own_version, last_version) else { return merged };
+
         let last_fields = ty.with_parents(&last.fields);
         let mut pruned = whole.clone().into_owned();
         ty.remove(&mut pruned, &last_fields, Emptied::Null);
         let pruned = self.restore_owned(&whole, pruned, last_version, managers);
+
         let mut gone = ty.with_parents(&ty.owned(&whole));
         gone.subtract(&ty.with_parents(&ty.owned(&pruned)));
         let mut result = whole.into_owned();
         ty.remove(&mut result, &gone.intersection(&last_fields), Emptied::Empty);
+
         match self.convert(&result, last_version, own_version) {
             Some(result) => result.into_owned(),
             None => merged,
@@ -171,13 +186,14 @@ impl<'a> Change<'a> {
         !(last.fields.is_empty() || (self.writer.api_version == last.manager.api_version && still_applied))
     }
 
-    /// `pruned` with all fields of `whole` that somebody owns. Both are in the version `at`.
+    /// Returns `pruned` with all fields of `whole` that some manager owns. Both objects are in the API version `at`.
     fn restore_owned(&self, whole: &Value, pruned: Value, at: &str, managers: &Managers) -> Value {
         let mut owned: BTreeMap<&str, FieldSet> = BTreeMap::new();
         for Record { manager, fields, .. } in &managers.records {
             owned.entry(manager.api_version.as_str()).or_default().add(fields);
         }
-        // Their own version comes first: without the fields that are owned in it, a conversion could fail.
+
+        // The version `at` comes first: without the fields that are owned in it, a conversion could fail.
         let first = owned.remove_entry(at);
         let mut pruned = pruned;
         for (version, owned) in first.into_iter().chain(owned) {
@@ -185,6 +201,7 @@ impl<'a> Change<'a> {
                 let ty = self.ty(version)?;
                 let whole = self.convert(whole, at, version)?;
                 let pruned = self.convert(&pruned, at, version)?;
+
                 let mut gone = ty.with_parents(&ty.owned(&whole));
                 gone.subtract(&ty.with_parents(&ty.owned(&pruned)));
                 gone.subtract(&ty.with_parents(&owned));
@@ -196,6 +213,7 @@ impl<'a> Change<'a> {
                 pruned = restored;
             }
         }
+
         pruned
     }
 }

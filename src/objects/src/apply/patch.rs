@@ -74,11 +74,13 @@ pub fn apply<'a>(
         patch.remove("apiVersion");
         patch.remove("kind");
     }
+
     let value = match patch_type {
         PatchType::Json => json::apply(current, patch)?,
         PatchType::Merge => merge::apply(current, &patch)?,
         PatchType::Strategic => strategic::apply(target.node, current, patch)?,
     };
+
     allowance::charge().map_err(DecodeError::from)?;
     Ok(decode::parsed(target, Parsed { value, duplicates, lines }, validation)?)
 }

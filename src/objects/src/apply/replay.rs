@@ -1,11 +1,12 @@
-//! Repeats what a write has done to the owners of fields, on another version of the object.
+//! Replays the changes that a write made to `metadata.managedFields` on another revision of the same object.
 
 use serde_json::Value;
 
 use super::fields::FieldSet;
 use super::managers::{Managers, Operation, Record};
 
-/// Changes the records in `own` as they have changed from `old` to `new`. Returns the fields that managers have begun to apply.
+/// Changes the `managedFields` of `own` as they have changed from `old` to `new`. Returns the fields that managers have
+/// begun to apply.
 /// Malformed records count as none.
 pub fn replay_owners(own: &mut Value, old: &Value, new: &Value) -> FieldSet {
     let [mut managers, before, after] = [&*own, old, new].map(|object| Managers::read(object).unwrap_or_default());

@@ -1,4 +1,5 @@
-//! One step of a path to a field: `f:spec`, `k:{"name":"a"}`, `v:"x"` or `i:0`.
+//! One step of a path to a field, as `managedFields` stores it (`FieldsV1`): `f:spec`, `k:{"name":"a"}`, `v:"x"` or
+//! `i:0`.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -7,7 +8,7 @@ use serde_json::{Map, Number, Value};
 
 use super::fields::Malformed;
 
-/// In the order in which messages list fields.
+/// One step of a path. The variants are declared in the order in which messages list fields.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Step {
     /// A field of an object or a key of a map.
@@ -34,6 +35,7 @@ impl Step {
     pub(super) fn parse(text: &str) -> Result<Option<Self>, Malformed> {
         let (kind, content) = text.split_once(':').ok_or(Malformed)?;
         let json = || serde_json::from_str::<Value>(content).map_err(|_| Malformed);
+
         Ok(Some(match kind {
             "f" => Self::Field(content.to_owned()),
             "v" => Self::Value(Scalar::from(&json()?)),
@@ -53,7 +55,7 @@ impl Step {
         Self::Item(keys)
     }
 
-    /// The stored form.
+    /// Returns the stored form.
     pub(super) fn text(&self) -> String {
         match self {
             Self::Field(name) => format!("f:{name}"),
@@ -67,7 +69,7 @@ impl Step {
     }
 }
 
-/// As messages show it: `.spec`, `[name="a"]`, `[="x"]`.
+/// Formats the step as messages show it: `.spec`, `[name="a"]`, `[="x"]`.
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -1,7 +1,8 @@
-//! [`Force::Supersede`](super::Force::Supersede): a field that leaves a manifest leaves the object.
+//! Implements [`Force::Supersede`](super::Force::Supersede): a field that is removed from a manifest is also removed
+//! from the object.
 //!
-//! An ordinary apply keeps it while anybody else owns it, such as the tool that has created the object. So the records
-//! are changed before the apply.
+//! An ordinary server-side apply keeps such a field while another manager owns it, such as the tool that created the
+//! object. So the records in `metadata.managedFields` are changed before the apply.
 
 use quilt_values::field;
 use quilt_values::well_known::LAST_APPLIED;
@@ -16,7 +17,8 @@ use crate::kinds::schema::Shape;
 use crate::kinds::{Kind, pod_spec};
 use crate::rules::hooks;
 
-/// Makes `writer` the only owner of what its last manifest had and `applied` lacks, so that the apply removes it.
+/// Makes `writer` the only owner of the fields that its last manifest had and `applied` lacks, so that the apply
+/// removes them.
 pub(super) fn prepare(kind: &Kind, live: &Value, applied: &Value, writer: &Manager, managers: &mut Managers) {
     let mut last = managers.take(writer).unwrap_or_else(|| Record {
         manager: writer.clone(),
@@ -25,6 +27,7 @@ pub(super) fn prepare(kind: &Kind, live: &Value, applied: &Value, writer: &Manag
     });
     last.fields = as_stored(kind, last.fields);
     add_leftovers(kind, applied, &mut last.fields);
+
     let ty = Type::root(kind.node());
     let kept = ty.owned(applied);
     for Record { manager, fields, .. } in &mut managers.records {
@@ -33,6 +36,7 @@ pub(super) fn prepare(kind: &Kind, live: &Value, applied: &Value, writer: &Manag
             release(ty, fields, &last.fields, Some(&kept));
         }
     }
+
     managers.set(last);
 }
 
@@ -40,24 +44,28 @@ fn is_kubectl(manager: &Manager) -> bool {
     manager.name == last_applied::KUBECTL && manager.operation == Operation::Apply && manager.subresource.is_empty()
 }
 
-/// The manifest before the first one: what `kubectl apply` has set, on the client's side or on the server's.
+/// Returns the fields that `kubectl apply` has set, client-side or server-side. They stand in for the last manifest at
+/// the writer's first apply.
 fn applied_by_kubectl(kind: &Kind, live: &Value, managers: &Managers) -> FieldSet {
     let mut fields = FieldSet::default();
     if let Some(mut configuration) = last_applied::configuration(kind, live) {
         hooks::merge_string_data(kind, &mut configuration);
         field::remove(&mut configuration, &["status"]);
         fields = last_applied::unchanged_in(kind, &configuration, live);
-        // It would keep the values that are removed, also those of a Secret.
+        // The annotation is removed too, since it would keep the removed values, even those of a Secret.
         fields.insert(&["metadata", "annotations", LAST_APPLIED]);
     }
+
     for record in managers.records.iter().filter(|record| is_kubectl(&record.manager)) {
         fields.add(&record.fields);
     }
+
     drop_identity(&mut fields);
     fields
 }
 
-/// Who has applied a Secret's `stringData` is recorded as the owner of that, although it is stored as `data`.
+/// Renames `stringData` to `data` in the fields of a Secret. A manager that applies `stringData` is recorded as its
+/// owner, although the values are stored in `data`.
 pub(super) fn as_stored(kind: &Kind, mut fields: FieldSet) -> FieldSet {
     if (&*kind.group, &*kind.kind) == ("", "Secret")
         && let Some(keys) = fields.children.remove(&Step::Field("stringData".into()))
@@ -67,7 +75,8 @@ pub(super) fn as_stored(kind: &Kind, mut fields: FieldSet) -> FieldSet {
     fields
 }
 
-/// Adds defaults that have to go with a field: they would bring it back, or contradict its new value.
+/// Adds to `last` the defaulted fields that must be removed together with another field, because they would bring it
+/// back or contradict its new value.
 fn add_leftovers(kind: &Kind, applied: &Value, last: &mut FieldSet) {
     if let Some(spec) = pod_spec::path(kind) {
         let [name, alias] = ["serviceAccountName", "serviceAccount"].map(|field| {
@@ -80,6 +89,7 @@ fn add_leftovers(kind: &Kind, applied: &Value, last: &mut FieldSet) {
             last.add(&alias);
         }
     }
+
     for strategy in ["strategy", "updateStrategy"] {
         if kind.group == "apps"
             && matches!(field::text(applied, &["spec", strategy, "type"]), Some("Recreate" | "OnDelete"))
@@ -95,13 +105,16 @@ fn release(ty: Type<'_>, others: &mut FieldSet, last: &FieldSet, kept: Option<&F
         let Some(last) = last.children.get(step) else { return true };
         let ty = ty.at(step);
         let kept = kept.and_then(|kept| kept.children.get(step));
-        // A probe or a container goes with its defaults. Of a map or a list, the entries of others stay.
+
+        // A struct, such as a probe or a container, is removed with its defaults. In a map or a list, the entries of
+        // other managers stay.
         let is_struct = matches!(ty, Type::Declared { node, .. } if matches!(node.shape(), Shape::Object(_)));
         if kept.is_none() && is_struct && !ty.is_implied() {
             return false;
         }
+
         release(ty, theirs, last, kept);
-        // Controllers write annotations without owning them, and an unowned map would go as a whole.
+        // Controllers write annotations without owning them, and a map without an owner would be removed as a whole.
         let stays = kept.is_some() || matches!(step, Step::Field(name) if name == "annotations");
         !theirs.children.is_empty() || (theirs.here && stays)
     });

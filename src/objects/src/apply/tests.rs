@@ -1,4 +1,5 @@
-//! Apply for every topology, conflicts, ownership after other writes, and properties that hold for any object.
+//! Tests of server-side apply: merging of atomic lists, sets and maps, conflicts, and the ownership of fields after
+//! other writes.
 
 mod custom;
 mod kubernetes;
@@ -34,13 +35,14 @@ fn owned_by(object: &Value, manager: &str) -> Value {
     entries.into_iter().find(|entry| entry["manager"] == manager).map_or(Value::Null, |entry| entry["fieldsV1"].clone())
 }
 
-/// An apply that creates records exactly what it set, including keys with defaults.
+/// An apply that creates an object owns exactly the fields that it set. Item keys include defaulted key fields.
 #[test]
 fn ownership_is_exact() {
     let spec = json!({
         "containers": [{"name": "a", "image": "1", "args": ["x"], "ports": [{"containerPort": 80}]}],
         "nodeSelector": {"a": "b"}, "tolerations": [{"operator": "Exists"}], "securityContext": {}
     });
+
     let created = apply(pods(), None, &pod(&spec), by("me"), Force::Refuse).expect("created");
     assert_eq!(
         owned_by(&created, "me"),
@@ -52,14 +54,17 @@ fn ownership_is_exact() {
             "f:nodeSelector": {}, "f:tolerations": {}, "f:securityContext": {}
         }})
     );
+
     let entry = &created["metadata"]["managedFields"][0];
-    assert_eq!((&entry["operation"], &entry["time"]), (&json!("Apply"), &json!("2026-01-02T03:04:05Z")));
+    assert_eq!(entry["operation"], "Apply");
+    assert_eq!(entry["time"], "2026-01-02T03:04:05Z");
+
     let again =
         apply(pods(), Some(&created), &pod(&spec), Writer { now: "2027-01-01T00:00:00Z", ..by("me") }, Force::Refuse);
     assert_eq!(again, Ok(created), "applying again changes nothing, times included");
 }
 
-/// A field that a manager stops applying is removed, unless another manager owns it or nobody ever did.
+/// A field that a manager stops applying is removed, unless another manager owns it or it never had an owner.
 #[test]
 fn fields_no_longer_applied_are_removed() {
     let first = json!({
@@ -68,10 +73,13 @@ fn fields_no_longer_applied_are_removed() {
     });
     let mut live = apply(pods(), None, &pod(&first), by("me"), Force::Refuse).expect("created");
     live["spec"]["containers"][0]["imagePullPolicy"] = json!("Always");
+
     let other = json!({"containers": [{"name": "b", "workingDir": "/"}], "securityContext": {"runAsGroup": 2}});
     let live = apply(pods(), Some(&live), &pod(&other), by("other"), Force::Refuse).expect("no conflict");
+
     let second = json!({"containers": [{"name": "a", "image": "1"}]});
     let live = apply(pods(), Some(&live), &pod(&second), by("me"), Force::Refuse).expect("no conflict");
+
     assert_eq!(
         live["spec"],
         json!({
@@ -88,15 +96,18 @@ fn conflicts_name_manager_and_field() {
     let live = apply(pods(), None, &mine("1"), by("one"), Force::Refuse).expect("created");
     let shared =
         apply(pods(), Some(&live), &mine("1"), by("two"), Force::Refuse).expect("the same value is no conflict");
+
     let error = apply(pods(), Some(&shared), &mine("2"), by("two"), Force::Refuse).expect_err("a conflict");
     assert_eq!(
         error.to_string(),
         "Apply failed with 1 conflict: conflict with \"one\": .spec.containers[name=\"a\"].image"
     );
+
     let status = error.status().to_value();
     assert_eq!(status["code"], 409);
     assert_eq!(status["details"]["causes"][0]["reason"], "FieldManagerConflict");
     assert_eq!(status["details"]["causes"][0]["field"], ".spec.containers[name=\"a\"].image");
+
     let taken = apply(pods(), Some(&shared), &mine("2"), by("two"), Force::Take).expect("forced");
     assert_eq!(taken["spec"]["containers"][0]["image"], "2");
     let left = owned_by(&taken, "one");
@@ -115,54 +126,66 @@ fn each_topology_merges_differently() {
         json!({"name": "p", "finalizers": ["d.e/f"], "labels": {"y": "2"}}),
         json!({"containers": [{"name": "c"}]}),
     );
+
     let live = apply(pods(), None, &one, by("one"), Force::Refuse).expect("created");
     let live = apply(pods(), Some(&live), &two, by("two"), Force::Refuse).expect("no conflict");
     assert_eq!(live["metadata"]["finalizers"], json!(["a.b/c", "d.e/f"]));
     assert_eq!(live["metadata"]["labels"], json!({"x": "1", "y": "2"}));
+
     let error =
         apply(pods(), Some(&live), &object(json!({"name": "p"}), json!({"tolerations": []})), by("two"), Force::Refuse);
     assert!(matches!(error, Err(ApplyError::Conflicts(all)) if all.len() == 1 && all[0].field == ".spec.tolerations"));
+
     let less = object(json!({"name": "p", "labels": {"y": "2"}}), json!({"containers": [{"name": "c"}]}));
     let live = apply(pods(), Some(&live), &less, by("two"), Force::Refuse).expect("no conflict");
     assert_eq!(live["metadata"]["finalizers"], json!(["a.b/c"]));
 }
 
-/// An update makes its manager the owner of what it changes, and nobody the owner of what it removes.
+/// An update makes its manager the owner of the fields that it changes. Fields that it removes lose their owners.
 #[test]
 fn updates_move_ownership() {
     let applied = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "d"}, "spec": {"replicas": 1, "paused": true}});
     let live = apply(deployments(), None, &applied, by("me"), Force::Refuse).expect("created");
+
     let mut scaled = live.clone();
     scaled["spec"]["replicas"] = json!(3);
     scaled["spec"].as_object_mut().expect("an object").remove("paused");
     track(deployments(), Some(&live), &mut scaled, by("scaler"));
+
     assert_eq!(owned_by(&scaled, "me"), Value::Null);
     assert_eq!(owned_by(&scaled, "scaler"), json!({"f:spec": {"f:replicas": {}}}));
+
     let error = apply(deployments(), Some(&scaled), &applied, by("me"), Force::Refuse).expect_err("a conflict");
     assert!(error.to_string().contains("conflict with \"scaler\" using apps/v1: .spec.replicas"), "{error}");
+
     let mut same = scaled.clone();
     track(deployments(), Some(&scaled), &mut same, Writer { now: "2027-01-01T00:00:00Z", ..by("scaler") });
     assert_eq!(same, scaled, "a write that changes nothing changes no record");
+
     let mut reset = scaled.clone();
     reset["metadata"]["managedFields"] = json!([{}]);
     track(deployments(), Some(&scaled), &mut reset, by("me"));
     assert_eq!(reset["metadata"].get("managedFields"), None);
 }
 
-/// Fields from before ownership was recorded have one owner. A write of the status owns no spec, an apply no status.
+/// Fields from before ownership was recorded get one owner. A write to the main resource owns no status, and a write to
+/// the status owns only that.
 #[test]
 fn old_fields_and_subresources_have_owners() {
     let live = json!({"metadata": {"name": "d", "uid": "u"}, "spec": {"replicas": 1}, "status": {"replicas": 1}});
     let applied = json!({"metadata": {"name": "d"}, "spec": {"replicas": 2}});
     let error = apply(deployments(), Some(&live), &applied, by("me"), Force::Refuse).expect_err("a conflict");
     assert!(error.to_string().contains("\"before-first-apply\""), "{error}");
+
     let mut next = live.clone();
     next["status"]["replicas"] = json!(2);
     track(deployments(), Some(&live), &mut next, by("controller"));
     assert_eq!(next["metadata"].get("managedFields"), None, "records begin with the object or with an apply");
+
     let mut live = live;
     track(deployments(), None, &mut live, by("creator"));
     assert_eq!(owned_by(&live, "creator"), json!({"f:spec": {"f:replicas": {}}}));
+
     let mut next = live.clone();
     next["status"]["replicas"] = json!(2);
     track(deployments(), Some(&live), &mut next, Writer { subresource: "status", ..by("controller") });
@@ -193,6 +216,7 @@ fn malformed_applies_are_refused() {
 fn records_are_bounded() {
     let mut live = json!({"metadata": {"name": "p", "labels": {"a": "b"}}, "spec": {}});
     track(pods(), None, &mut live, Writer { now: "2026-01-02T03:04:00Z", ..by("creator") });
+
     for n in 0..40 {
         let mut next = live.clone();
         next["metadata"]["labels"][format!("l{n}")] = json!("x");
@@ -201,6 +225,7 @@ fn records_are_bounded() {
         track(pods(), Some(&live), &mut next, Writer { now: &now, ..by(&manager) });
         live = next;
     }
+
     let entries = live["metadata"]["managedFields"].as_array().expect("records");
     assert_eq!(entries.len(), 10);
     assert!(entries.iter().any(|entry| entry["manager"] == "ancient-changes"));

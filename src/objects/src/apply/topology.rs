@@ -1,4 +1,5 @@
-//! How values are owned according to their type: as a whole, key by key, or item by item.
+//! The *topology* of a value says how field managers own it in a server-side apply: as a whole, key by key, or item by
+//! item. It follows from the value's type.
 
 use serde_json::{Map, Value};
 
@@ -38,6 +39,7 @@ impl<'a> Type<'a> {
         let Self::Declared { node, field } = self else {
             return if matches!(value, Value::Object(_) | Value::Null) { Topology::Members } else { Topology::Whole };
         };
+
         match node.shape() {
             Shape::Object(_) if field.is_some_and(Field::is_granular) => Topology::Members,
             Shape::Object(_) | Shape::Map(_) if node.ty().atomic || field.is_some_and(|field| field.atomic) => {
@@ -91,7 +93,7 @@ impl<'a> Type<'a> {
         from_go && !field.pointer && (!field.omitempty || matches!(node.shape(), Shape::Object(_)))
     }
 
-    /// The times that upstream's Go type writes as null if they are not set.
+    /// Returns the names of the time fields that upstream's Go type writes as null if they are not set.
     pub(super) fn implied_times(self) -> impl Iterator<Item = &'a str> {
         let object = match self {
             Self::Declared { node, .. } => node.object().map(|object| (node, object)),
@@ -108,7 +110,8 @@ impl<'a> Type<'a> {
         })
     }
 
-    /// The step to an item of a list. An item without any key, and a value that cannot be in a set, have none.
+    /// Returns the step that identifies an item of a list. Fails for an item without any key, and for a value that
+    /// cannot be in a set.
     pub(super) fn step(self, topology: Topology<'_>, item: &Value) -> Result<Step, String> {
         let keys = match topology {
             Topology::Items(keys) => keys,
@@ -121,22 +124,25 @@ impl<'a> Type<'a> {
                 };
             }
         };
+
         let Value::Object(map) = item else {
             let what = if item.is_null() { "a null element" } else { "non-map elements" };
             return Err(format!("associative list with keys may not have {what}"));
         };
+
         let element = self.item();
         let found = keys.iter().filter_map(|key| {
             let default = || match element.member(key) {
                 Type::Declared { field: Some(field), .. } => field.default.as_ref(),
                 _ => None,
             };
-            // Each item gets a copy, also one that the request has left empty.
+            // The step of each item that omits the key gets a copy of the default, so long defaults are ignored.
             let is_short = |default: &&Value| {
                 key.len() + quilt_values::field::size(default) <= quilt_values::document::PATH_BYTES_MAX
             };
             map.get(&**key).or_else(|| default().filter(is_short)).map(|value| (&**key, value))
         });
+
         match Step::item(found) {
             Step::Item(found) if found.is_empty() => Err(format!(
                 "associative list with keys has an element that omits all key fields {keys:?} (and doesn't have default \
@@ -146,7 +152,7 @@ impl<'a> Type<'a> {
         }
     }
 
-    /// The fields that a value sets. For items with the same key, the set has only the item, not its fields.
+    /// Returns the fields that a value sets. For items with the same key, the set has only the item, not its fields.
     pub(super) fn owned(self, value: &Value) -> FieldSet {
         let mut set = FieldSet::default();
         match (self.topology(value), value) {
@@ -175,6 +181,7 @@ impl<'a> Type<'a> {
             }
             _ => {}
         }
+
         set
     }
 
@@ -208,6 +215,7 @@ impl<'a> Type<'a> {
             *set = FieldSet::leaf();
             return;
         }
+
         for (step, inner) in &mut set.children {
             self.at(step).reconcile(inner);
         }

@@ -1,4 +1,5 @@
-//! Versions of one kind. A manager's fields have their names in the version that it used.
+//! The API versions of one kind, as server-side apply needs them. A field manager's record names its fields as they are
+//! called in the version that the manager used.
 
 use std::borrow::Cow;
 
@@ -15,7 +16,7 @@ pub(super) trait Versions {
     /// that they owned in it.
     fn root(&self, api_version: &str) -> Option<Node<'_>>;
 
-    /// `None` if the object cannot be converted.
+    /// Converts `object` between two versions. Returns `None` if that is impossible.
     fn convert<'o>(&self, object: &'o Value, from: &str, to: &str) -> Option<Cow<'o, Value>>;
 }
 
@@ -23,12 +24,13 @@ pub(super) trait Versions {
 pub(super) struct OfKind<'a>(pub(super) &'a Kind);
 
 impl OfKind<'_> {
-    /// The built-in kind of this version.
+    /// Returns the built-in kind in this version, if it shares its stored objects with the wrapped kind.
     fn kind(&self, api_version: &str) -> Option<&Kind> {
         let own = self.0;
         if own.api_version() == api_version {
             return Some(own);
         }
+
         let (group, version) = split_api_version(api_version);
         let other = registry().kind(group, version, &own.kind)?;
         let stored = |kind: &Kind| (kind.storage_group.clone(), kind.storage_version.clone());
@@ -42,6 +44,7 @@ impl Versions for OfKind<'_> {
         if own.custom.is_none() {
             return self.kind(api_version).map(Kind::node);
         }
+
         match own.versions.get(api_version) {
             Some(version) => Some(version.node()),
             // Without a webhook, all versions have the same field names.
@@ -53,11 +56,13 @@ impl Versions for OfKind<'_> {
         if self.0.custom.is_some() {
             return convert::for_comparison(self.0, object, to).map(Cow::Owned);
         }
+
         let from = self.kind(from)?;
         let to = self.kind(to)?;
         if std::ptr::eq(from, to) || from.api_version() == to.api_version() {
             return Some(Cow::Borrowed(object));
         }
+
         let mut object = object.clone();
         convert::to_stored(from, &mut object).ok()?;
         convert::to_served(to, &mut object).ok()?;

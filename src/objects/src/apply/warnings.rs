@@ -13,7 +13,7 @@ const MAX_WARNINGS: usize = 20;
 /// Maximum number of definitions of one port that each further one is compared with.
 const MAX_COMPARED: usize = 4;
 
-/// Where the Pod spec is, by group and kind.
+/// Returns the path of the Pod spec in objects of `kind`.
 fn pod_spec(kind: &Kind) -> Option<&'static [&'static str]> {
     Some(match (&*kind.group, &*kind.kind) {
         ("", "Pod") => &["spec"],
@@ -26,17 +26,19 @@ fn pod_spec(kind: &Kind) -> Option<&'static [&'static str]> {
     })
 }
 
-/// One warning, in upstream's words, for each variable and port that is defined again.
+/// Returns one warning, worded as in Kubernetes, for each environment variable and port that is defined again.
 #[must_use]
 pub fn warnings(kind: &Kind, object: &Value) -> Vec<String> {
     let Some(at) = pod_spec(kind) else { return Vec::new() };
+
     let mut warnings = Vec::new();
     let mut ports: HashMap<(i64, &str), Vec<(String, &Value)>> = HashMap::new();
     for list in CONTAINER_LISTS {
         let containers = field::get(object, at).map(|spec| field::items(spec, &[list])).unwrap_or_default();
         for (index, container) in containers.iter().enumerate() {
             let path = format!("{}.{list}[{index}]", at.join("."));
-            variables(container, &path, &mut warnings);
+            warn_about_variables(container, &path, &mut warnings);
+
             for (index, port) in field::items(container, &["ports"]).iter().enumerate() {
                 let path = format!("{path}.ports[{index}]");
                 let protocol = field::text(port, &["protocol"]).unwrap_or("TCP");
@@ -52,11 +54,12 @@ pub fn warnings(kind: &Kind, object: &Value) -> Vec<String> {
             }
         }
     }
+
     warnings.truncate(MAX_WARNINGS);
     warnings
 }
 
-fn variables(container: &Value, path: &str, warnings: &mut Vec<String>) {
+fn warn_about_variables(container: &Value, path: &str, warnings: &mut Vec<String>) {
     let mut seen = HashSet::new();
     for (index, variable) in field::items(container, &["env"]).iter().enumerate() {
         let name = field::text_or_empty(variable, &["name"]);
@@ -64,7 +67,8 @@ fn variables(container: &Value, path: &str, warnings: &mut Vec<String>) {
         let reference = format!("$({name})");
         // `X=$(X)-more` builds on the earlier value.
         let extends = variable.get("valueFrom").is_none() && value != reference && value.contains(&reference);
-        if !seen.insert(name) && !extends {
+        let is_first = seen.insert(name);
+        if !is_first && !extends {
             warnings.push(format!(
                 "{path}.env[{index}]: hides previous definition of {name:?}, which may be dropped when using apply"
             ));
@@ -72,11 +76,12 @@ fn variables(container: &Value, path: &str, warnings: &mut Vec<String>) {
     }
 }
 
-/// How two definitions of the same container port conflict.
+/// Returns the word for how two definitions of the same container port conflict, or `None` if they do not.
 fn clash(one: &Value, other: &Value) -> Option<&'static str> {
     let host = |port| (field::text_or_empty(port, &["hostIP"]), field::int(port, &["hostPort"]).unwrap_or(0));
     let (ip, port) = host(one);
     let (other_ip, other_port) = host(other);
+
     if (ip, port) == (other_ip, other_port) {
         Some("duplicate")
     } else if port == 0 || other_port == 0 {

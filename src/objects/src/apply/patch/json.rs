@@ -12,9 +12,9 @@ use serde_json::Value;
 
 use super::PatchError;
 
-/// Most operations in one patch, as upstream.
+/// Maximum number of operations in one patch, as in Kubernetes.
 pub const MAX_OPERATIONS: usize = 10_000;
-/// Most values that copies and moves of one patch may touch: eight full-size bodies.
+/// Maximum number of values that the copies and moves of one patch may touch: eight full-size bodies.
 const MAX_TOUCHED: usize = 8 * MAX_VALUES;
 
 /// Applies a JSON patch: all operations or none.
@@ -26,6 +26,7 @@ pub fn apply(current: &Value, patch: Value) -> Result<Value, PatchError> {
         let count = operations.len();
         return Err(PatchError::TooLarge(format!("{count} operations, the limit is {MAX_OPERATIONS}")));
     }
+
     let mut patched = current.clone();
     let mut budget = Budget { touched: 0, copied: 0, copied_bytes: 0 };
     for (index, mut operation) in operations.into_iter().enumerate() {
@@ -33,6 +34,7 @@ pub fn apply(current: &Value, patch: Value) -> Result<Value, PatchError> {
         standardize(&patched, &mut operation);
         let operation: PatchOperation = serde_json::from_value(operation)
             .map_err(|error| PatchError::Unprocessable(format!("operation {index}: {error}")))?;
+
         budget.charge(&patched, &operation, index)?;
         if tests_absence(&patched, &operation) {
             continue;
@@ -40,10 +42,11 @@ pub fn apply(current: &Value, patch: Value) -> Result<Value, PatchError> {
         json_patch::patch_unsafe(&mut patched, std::slice::from_ref(&operation))
             .map_err(|error| refused(&operation, index, &error.kind))?;
     }
+
     Ok(patched)
 }
 
-/// Rewrites what Kubernetes allows beyond the RFC.
+/// Rewrites the operations that Kubernetes allows beyond the RFC into standard ones.
 fn standardize(document: &Value, operation: &mut Value) {
     let is_insertion = matches!(field::text(operation, &["op"]), Some("add" | "move" | "copy"));
     for field in ["path", "from"] {
@@ -54,6 +57,7 @@ fn standardize(document: &Value, operation: &mut Value) {
         if path.split('/').count() > MAX_DEPTH {
             continue;
         }
+
         let mut resolved = String::new();
         let mut parts = path.split('/').skip(1).peekable();
         while let Some(part) = parts.next() {
@@ -68,9 +72,13 @@ fn standardize(document: &Value, operation: &mut Value) {
         }
         field::set(operation, &[field], resolved);
     }
-    if field::text(operation, &["op"]) == Some("add") {
-        operation.as_object_mut().map(|operation| operation.entry("value").or_insert(Value::Null));
+
+    if field::text(operation, &["op"]) == Some("add")
+        && let Some(operation) = operation.as_object_mut()
+    {
+        operation.entry("value").or_insert(Value::Null);
     }
+
     let parent = field::text(operation, &["path"]).and_then(|path| document.pointer(path.rsplit_once('/')?.0));
     if field::text(operation, &["op"]) == Some("replace") && parent.is_some_and(Value::is_object) {
         field::set(operation, &["op"], "add");
@@ -85,6 +93,7 @@ fn tests_absence(document: &Value, operation: &PatchOperation) -> bool {
     test.value.is_null() && parent.is_some_and(Value::is_object) && document.pointer(test.path.as_str()).is_none()
 }
 
+/// How much the operations of one patch have moved and copied so far.
 struct Budget {
     touched: usize,
     copied: usize,
@@ -101,10 +110,12 @@ impl Budget {
             PatchOperation::Move(moved) => self.source(document, moved.from.as_str()),
             PatchOperation::Remove(_) | PatchOperation::Test(_) => return Ok(()),
         };
+
         if let PatchOperation::Copy(copy) = operation {
             self.copied += size.values;
             self.copied_bytes += document.pointer(copy.from.as_str()).map_or(0, field::size);
         }
+
         if self.touched > MAX_TOUCHED || self.copied > MAX_VALUES || self.copied_bytes > MAX_BODY_BYTES {
             return Err(PatchError::TooLarge(format!("operation {index} copies or moves too many values")));
         }
@@ -126,17 +137,17 @@ struct Size {
     depth: usize,
 }
 
-/// The number of values and levels of a tree. Its depth is already limited, and so is the recursion.
+/// Counts the values and levels of a tree. Its depth is already limited, and so is the recursion.
 fn measure(value: &Value) -> Size {
-    let of = |inner: &mut dyn Iterator<Item = &Value>| {
+    let measure_children = |inner: &mut dyn Iterator<Item = &Value>| {
         inner.map(measure).fold(Size { values: 1, depth: 1 }, |sum, size| Size {
             values: sum.values + size.values,
             depth: sum.depth.max(size.depth + 1),
         })
     };
     match value {
-        Value::Array(items) => of(&mut items.iter()),
-        Value::Object(map) => of(&mut map.values()),
+        Value::Array(items) => measure_children(&mut items.iter()),
+        Value::Object(map) => measure_children(&mut map.values()),
         _ => Size { values: 1, depth: 0 },
     }
 }

@@ -36,7 +36,7 @@ struct Member<'a> {
 }
 
 impl<'a> Member<'a> {
-    fn of(node: Option<Node<'a>>, key: &str) -> Self {
+    fn new(node: Option<Node<'a>>, key: &str) -> Self {
         let Some(node) = node else { return Self { field: None, node: None } };
         match node.shape() {
             Shape::Object(object) => {
@@ -73,13 +73,15 @@ fn merge_object(
     mut original: Map<String, Value>,
     mut patch: Map<String, Value>,
 ) -> Result<Map<String, Value>, PatchError> {
-    match directive(&mut patch)? {
+    match take_directive(&mut patch)? {
         Some(Directive::Replace) => return Ok(cleaned_object(patch)),
         Some(Directive::Delete) => return Ok(Map::new()),
         Some(Directive::Merge) | None => {}
     }
+
     retain_keys(&mut original, &mut patch)?;
     order_lists(node, &mut original, &mut patch)?;
+
     for (key, value) in patch {
         if let Some(key) = key.strip_prefix(DELETE_FROM) {
             delete_from(&mut original, key, &value)?;
@@ -89,7 +91,8 @@ fn merge_object(
             original.remove(&key);
             continue;
         }
-        let member = Member::of(node, &key);
+
+        let member = Member::new(node, &key);
         let merged = match (original.remove(&key), value) {
             (Some(Value::Object(old)), Value::Object(new)) => {
                 if member.strategy().is_some_and(|strategy| strategy.replace) {
@@ -105,6 +108,7 @@ fn merge_object(
         };
         original.insert(key, merged);
     }
+
     Ok(original)
 }
 
@@ -114,7 +118,7 @@ enum Directive {
     Merge,
 }
 
-fn directive(patch: &mut Map<String, Value>) -> Result<Option<Directive>, PatchError> {
+fn take_directive(patch: &mut Map<String, Value>) -> Result<Option<Directive>, PatchError> {
     match patch.remove(PATCH) {
         None => Ok(None),
         Some(Value::String(text)) => match text.as_str() {
@@ -139,12 +143,14 @@ fn retain_keys(original: &mut Map<String, Value>, patch: &mut Map<String, Value>
             .collect::<Result<_, _>>()?,
         Some(other) => return Err(PatchError::Malformed(format!("{RETAIN_KEYS} must be a list, got {other}"))),
     };
+
     let stray = patch.iter().find(|(key, value)| {
         !value.is_null() && !key.starts_with(DELETE_FROM) && !key.starts_with(SET_ORDER) && !keys.contains(*key)
     });
     if let Some((key, _)) = stray {
         return Err(PatchError::Malformed(format!("{RETAIN_KEYS} does not name {key:?}, which the patch sets")));
     }
+
     original.retain(|key, _| keys.contains(key));
     Ok(())
 }
@@ -161,14 +167,16 @@ fn order_lists(
         let Some(Value::Array(order)) = patch.remove(&order_key) else {
             return Err(PatchError::Malformed(format!("{order_key} must be a list")));
         };
-        let member = Member::of(node, key);
+        let member = Member::new(node, key);
         if !member.merges() {
             return Err(PatchError::Malformed(format!("{order_key}: the list {key} does not merge")));
         }
         let list = member.list();
+
         if let Some(deleted) = patch.remove(&format!("{DELETE_FROM}{key}")) {
             delete_from(original, key, &deleted)?;
         }
+
         let new = match patch.get(key) {
             Some(Value::Array(_)) => match patch.remove(key) {
                 Some(Value::Array(new)) => new,
@@ -187,6 +195,7 @@ fn order_lists(
             None if new.is_empty() => continue,
             _ => Vec::new(),
         };
+
         let merged = list.merge(key, old, new, Some(&order))?;
         original.insert(key.to_owned(), Value::Array(merged));
     }
@@ -239,7 +248,7 @@ impl List<'_> {
         }
     }
 
-    /// First position of each item.
+    /// Returns the first position of each item, by its identity.
     fn positions(&self, items: &[Value]) -> HashMap<String, usize> {
         let mut positions = HashMap::with_capacity(items.len());
         for (at, item) in items.iter().enumerate() {
@@ -262,7 +271,7 @@ impl List<'_> {
             let Value::Object(map) = &mut item else {
                 return Err(PatchError::Unprocessable(format!("the list {name} holds objects, the patch has {item}")));
             };
-            match directive(map)? {
+            match take_directive(map)? {
                 None | Some(Directive::Merge) => rest.push(item),
                 Some(Directive::Replace) => replace = true,
                 Some(Directive::Delete) => {
@@ -271,6 +280,7 @@ impl List<'_> {
                 }
             }
         }
+
         if replace {
             return Ok((Vec::new(), rest));
         }
@@ -290,10 +300,11 @@ impl List<'_> {
         for (at, item) in merged.iter().enumerate() {
             by_key.entry(self.identity(item)).or_default().push(at);
         }
+
         for item in new {
             self.require_key(name, &item)?;
             let key = self.identity(&item);
-            let place = by_key.get(&key).and_then(|places| self.best(&merged, places, &item));
+            let place = by_key.get(&key).and_then(|places| self.best_match(&merged, places, &item));
             match (place.and_then(|at| merged.get_mut(at)), item) {
                 (Some(slot), Value::Object(patch)) => {
                     let old = match std::mem::take(slot) {
@@ -311,8 +322,9 @@ impl List<'_> {
         Ok(merged)
     }
 
-    /// Of several items with the same merge key, the one that matches all other keys in the patch, or else the first.
-    fn best(&self, items: &[Value], places: &[usize], patch: &Value) -> Option<usize> {
+    /// Chooses among the items with the same merge key: the one that matches all other keys in the patch, or else the
+    /// first.
+    fn best_match(&self, items: &[Value], places: &[usize], patch: &Value) -> Option<usize> {
         let agrees = |at: &&usize| {
             let item = items.get(**at);
             self.keys
@@ -339,8 +351,10 @@ impl List<'_> {
                 None => others.push((server_place, item)),
             }
         }
+
         ordered.sort_by_key(|(place, ..)| *place);
         others.sort_by_key(|(place, _)| *place);
+
         let mut arranged = Vec::with_capacity(ordered.len() + others.len());
         let mut others = others.into_iter().peekable();
         for (_, server_place, item) in ordered {
@@ -352,12 +366,13 @@ impl List<'_> {
             }
             arranged.push(item);
         }
+
         arranged.extend(others.map(|(_, item)| item));
         arranged
     }
 }
 
-/// The union of both lists.
+/// Returns the union of both lists, in the order of first occurrence.
 fn merge_scalars(mut old: Vec<Value>, new: Vec<Value>) -> Vec<Value> {
     old.extend(new);
     let mut seen = HashSet::new();
@@ -365,7 +380,7 @@ fn merge_scalars(mut old: Vec<Value>, new: Vec<Value>) -> Vec<Value> {
     old
 }
 
-/// A value of the patch without nulls and directives: what it adds where there was nothing.
+/// Removes nulls and directives from a value of the patch, for a place where there is nothing to merge it with.
 fn cleaned(value: Value) -> Value {
     match value {
         Value::Object(map) => Value::Object(cleaned_object(map)),

@@ -1,4 +1,4 @@
-//! Patches of built-in kinds: the known cases of each type, and errors.
+//! Tests of JSON, merge and strategic merge patches on built-in kinds: known cases of each type, and errors.
 
 use quilt_values::document::MAX_VALUES;
 use serde_json::{Value, json};
@@ -35,6 +35,7 @@ fn strategic_merge_of_pod_specs() {
         let result = patched(PatchType::Strategic, &pod(spec), &json!({"spec": patch}));
         assert_eq!(result.map(|object| object["spec"].clone()), Ok(expected), "{name}");
     };
+
     check(
         "containers merge by name, what is only in the live object keeps its position",
         json!({"containers": [{"name": "a", "image": "1"}, {"name": "b", "image": "1"}]}),
@@ -134,6 +135,7 @@ fn strategic_merge_of_finalizers() {
         let result = patched(PatchType::Strategic, &object, &json!({"metadata": patch})).expect("applies");
         assert_eq!(result["metadata"]["finalizers"], expected);
     };
+
     check(json!({"finalizers": ["c", "a"]}), json!(["c", "a", "b"]));
     check(json!({"$deleteFromPrimitiveList/finalizers": ["a"]}), json!(["b"]));
     check(
@@ -150,6 +152,7 @@ fn strategic_merge_of_other_kinds() {
     let patch = json!({"spec": {"strategy": {"$retainKeys": ["type"], "type": "Recreate"}, "replicas": 0}});
     let result = patched(PatchType::Strategic, &deployment, &patch).expect("applies");
     assert_eq!(result["spec"], json!({"strategy": {"type": "Recreate"}, "replicas": 0}));
+
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "s"}, "spec": {
         "ports": [{"port": 80, "name": "a"}, {"port": 81, "name": "b"}], "selector": {"app": "x"}}});
     let patch = json!({"spec": {"ports": [{"port": 80, "nodePort": 30000}], "selector": {"tier": "y"}}});
@@ -167,8 +170,10 @@ fn strategic_refusals() {
     let object = pod(json!({"containers": [{"name": "a"}], "tolerations": []}));
     let check = |patch: Value, code: u16, expected: &str| {
         let error = patched(PatchType::Strategic, &object, &patch).expect_err("refused");
-        assert_eq!((error.status().code(), error.to_string().contains(expected)), (code, true), "{error}");
+        assert_eq!(error.status().code(), code, "{error}");
+        assert!(error.to_string().contains(expected), "{error}");
     };
+
     check(json!([]), 400, "is a JSON object");
     check(json!({"spec": {"$patch": "turn"}}), 400, "unknown $patch directive \"turn\"");
     check(json!({"spec": {"$retainKeys": ["containers"], "volumes": []}}), 400, "does not name \"volumes\"");
@@ -215,12 +220,16 @@ fn json_patches() {
         {"op": "test", "path": "/spec/containers/1/image", "value": "absent before"},
         {"op": "remove", "path": "/spec/containers/-1"}
     ]);
+
     let result = patched(PatchType::Json, &object, &patch).expect("applies");
     assert_eq!(result["spec"], json!({"containers": [{"name": "c"}], "subdomain": "p"}));
+
     let check = |patch: Value, code: u16, expected: &str| {
         let error = patched(PatchType::Json, &object, &patch).expect_err("refused");
-        assert_eq!((error.status().code(), error.to_string().contains(expected)), (code, true), "{error}");
+        assert_eq!(error.status().code(), code, "{error}");
+        assert!(error.to_string().contains(expected), "{error}");
     };
+
     check(json!([{"op": "test", "path": "/metadata/name", "value": "q"}]), 422, "testing value /metadata/name failed");
     check(json!([{"op": "test", "path": "/spec/x", "value": 1}]), 422, "/spec/x does not exist");
     check(json!([{"op": "test", "path": "/spec/x/y", "value": null}]), 422, "/spec/x/y does not exist");
@@ -239,8 +248,10 @@ fn json_patch_budgets() {
     let many =
         Value::Array(vec![json!({"op": "test", "path": "/kind", "value": "Pod"}); super::json::MAX_OPERATIONS + 1]);
     assert!(matches!(patched(PatchType::Json, &object, &many), Err(PatchError::TooLarge(_))));
+
     let doubling = Value::Array(vec![json!({"op": "copy", "from": "", "path": "/metadata"}); 100]);
     assert!(matches!(patched(PatchType::Json, &object, &doubling), Err(PatchError::TooLarge(_))));
+
     let wide = json!(vec![0; 1000]);
     let mut operations = vec![json!({"op": "add", "path": "/a", "value": wide})];
     operations.extend((0..=MAX_VALUES / 1000).map(|n| json!({"op": "copy", "from": "/a", "path": format!("/b{n}")})));

@@ -1,4 +1,4 @@
-//! Who owns the fields of a custom resource that is written in several versions.
+//! Tests of field ownership in a custom resource that is written in several versions, which a webhook converts.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::kinds::Kind;
 use crate::kinds::crd::{Converter, Purpose};
 use crate::rules::custom::kind;
 
-/// The field `size` of version `v1` is `volume` in `v2`.
+/// A conversion webhook that renames the field `size` of version `v1` to `volume` in `v2`.
 #[derive(Debug)]
 struct Rename;
 
@@ -39,7 +39,7 @@ impl Converter for Broken {
     }
 }
 
-/// The kind in `v1` and in `v2`.
+/// Returns the custom kind `Database` in `v1` and in `v2`, converted by `converter`.
 fn kinds(converter: &Arc<dyn Converter>) -> [Kind; 2] {
     let version = |name: &str, field: &str| {
         let spec = json!({"type": "object", "properties": {field: {"type": "integer"}, "engine": {"type": "string"}}});
@@ -51,6 +51,7 @@ fn kinds(converter: &Arc<dyn Converter>) -> [Kind; 2] {
         "names": {"plural": "databases", "kind": "Database", "listKind": "DatabaseList"},
         "versions": [version("v1", "size"), version("v2", "volume")],
     }});
+
     let kinds = kind::kinds(&definition);
     [0, 1].map(|at| Kind { versions: kinds[at].versions.converted_by(Arc::clone(converter)), ..(*kinds[at]).clone() })
 }
@@ -72,7 +73,8 @@ fn ownership_is_converted_by_the_webhook() {
     let refused = apply(&v2, Some(&live), &wanted, by("new"), Force::Refuse).expect_err("a conflict");
     assert_eq!(refused.to_string(), "Apply failed with 1 conflict: conflict with \"old\": .spec.size");
     let taken = apply(&v2, Some(&live), &wanted, by("new"), Force::Take).expect("forced");
-    assert_eq!((owned_by(&taken, "old"), owned_by(&taken, "new")), (Value::Null, json!({"f:spec": {"f:volume": {}}})));
+    assert_eq!(owned_by(&taken, "old"), Value::Null);
+    assert_eq!(owned_by(&taken, "new"), json!({"f:spec": {"f:volume": {}}}));
 
     let next = config(&v2, &json!({"engine": "x"}));
     let next = apply(&v2, Some(&live), &next, by("old"), Force::Refuse).expect("no conflict");
@@ -81,10 +83,8 @@ fn ownership_is_converted_by_the_webhook() {
     let mut updated = live.clone();
     updated["spec"]["volume"] = json!(3);
     track(&v2, Some(&live), &mut updated, by("user"));
-    assert_eq!(
-        (owned_by(&updated, "old"), owned_by(&updated, "user")),
-        (Value::Null, json!({"f:spec": {"f:volume": {}}}))
-    );
+    assert_eq!(owned_by(&updated, "old"), Value::Null);
+    assert_eq!(owned_by(&updated, "user"), json!({"f:spec": {"f:volume": {}}}));
 }
 
 /// Where the webhook does not answer, an update in the stored version is possible, and other managers keep their fields.
@@ -93,10 +93,12 @@ fn broken_webhooks_leave_other_owners_alone() {
     let [v1, v2] = kinds(&(Arc::new(Rename) as Arc<dyn Converter>));
     let mut live = apply(&v2, None, &config(&v2, &json!({"volume": 1})), by("new"), Force::Refuse).expect("created");
     convert::to_served(&v1, &mut live).expect("converts");
+
     let [v1, _] = kinds(&(Arc::new(Broken) as Arc<dyn Converter>));
     let mut updated = live.clone();
     updated["spec"]["engine"] = json!("x");
     track(&v1, Some(&live), &mut updated, by("user"));
+
     assert_eq!(owned_by(&updated, "new"), json!({"f:spec": {"f:volume": {}}}));
     assert_eq!(owned_by(&updated, "user"), json!({"f:spec": {"f:engine": {}}}));
     assert_eq!(convert::to_served(&v1, &mut config(&v2, &json!({}))), Err(convert::Unconverted));

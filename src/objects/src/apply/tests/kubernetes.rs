@@ -1,4 +1,5 @@
-//! What clients see: owners of new objects, the switch from client-side to server-side apply, duplicate keys, zero
+//! Tests that server-side apply behaves as clients know it from Kubernetes: owners of new objects, the switch from
+//! client-side to server-side apply, duplicate keys, zero
 //! values, versions and subresources.
 
 use quilt_values::well_known::LAST_APPLIED;
@@ -11,7 +12,7 @@ use crate::kinds::Kind;
 use crate::kinds::registry::registry;
 use crate::rules::hooks;
 
-/// A decoded configuration.
+/// Decodes `document` as the configuration of an apply.
 fn config(kind: &Kind, document: Value) -> Value {
     decode(kind, document, FieldValidation::Strict).expect("valid").object
 }
@@ -76,6 +77,7 @@ fn kubectl_switches_from_client_side_to_server_side_apply() {
         "Apply failed with 1 conflict: conflict with \"kubectl-client-side-apply\" using apps/v1: \
          .spec.template.spec.containers[name=\"main\"].image"
     );
+
     let applied = apply(deployments(), Some(&scaled), &next, by("kubectl"), Force::Refuse).expect("no conflict");
     assert_eq!(applied["spec"]["template"]["spec"]["containers"][0]["image"], "b");
     let annotation = applied["metadata"]["annotations"][LAST_APPLIED].as_str().expect("refreshed");
@@ -110,6 +112,7 @@ fn apply_works_on_objects_with_duplicate_keys() {
             "spec.containers[0].ports[1]: duplicate port definition with spec.containers[0].ports[0]",
         ]
     );
+
     let image = config(pods(), pod(&json!([{"name": "c", "image": "a", "env": [{"name": "Z"}]}])));
     let applied = apply(pods(), Some(&live), &image, by("me"), Force::Refuse).expect("no duplicates in it");
     let names = |object: &Value| -> Vec<String> {
@@ -117,9 +120,11 @@ fn apply_works_on_objects_with_duplicate_keys() {
         variables.iter().map(|variable| format!("{}={}", variable["name"], variable["value"])).collect()
     };
     assert_eq!(names(&applied), ["\"X\"=\"1\"", "\"Y\"=null", "\"X\"=\"2\"", "\"Z\"=null"]);
+
     let one = config(pods(), pod(&json!([{"name": "c", "env": [{"name": "X", "value": "3"}]}])));
     let applied = apply(pods(), Some(&live), &one, by("me"), Force::Take).expect("forced");
     assert_eq!(names(&applied), ["\"X\"=\"3\"", "\"Y\"=null"]);
+
     let refused = apply(pods(), Some(&live), &config(pods(), stored), by("me"), Force::Take).expect_err("duplicates");
     assert_eq!(
         refused.to_string(),
@@ -136,17 +141,21 @@ fn zero_values_and_nulls_are_applied() {
     paused["spec"]["paused"] = json!(true);
     paused["spec"]["minReadySeconds"] = json!(5);
     let live = created(deployments(), paused, "creator");
+
     let mut zero =
         json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web", "creationTimestamp": null}});
     zero["spec"] = json!({"paused": false, "minReadySeconds": null, "strategy": {}});
     let zero = config(deployments(), zero);
+
     let refused = apply(deployments(), Some(&live), &zero, by("me"), Force::Refuse).expect_err("conflicts");
     assert_eq!(
         refused.to_string(),
         "Apply failed with 2 conflicts: conflicts with \"creator\" using apps/v1:\n- .spec.minReadySeconds\n- .spec.paused"
     );
+
     let applied = apply(deployments(), Some(&live), &zero, by("me"), Force::Take).expect("forced");
-    assert_eq!((applied["spec"].get("paused"), applied["spec"].get("minReadySeconds")), (None, None));
+    assert_eq!(applied["spec"].get("paused"), None);
+    assert_eq!(applied["spec"].get("minReadySeconds"), None);
     assert_eq!(applied["spec"]["strategy"], live["spec"]["strategy"], "an empty object changes nothing");
     assert_eq!(
         owned_by(&applied, "me"),
@@ -168,6 +177,7 @@ fn ownership_is_converted_between_versions() {
         apply(autoscalers("v1"), None, &config(autoscalers("v1"), old), by("old"), Force::Refuse).expect("created");
     crate::codec::convert::to_stored(autoscalers("v1"), &mut live).expect("converts");
     crate::codec::convert::to_served(autoscalers("v2"), &mut live).expect("converts");
+
     let metric = |percent: i32| {
         json!([{
             "type": "Resource",
@@ -183,10 +193,12 @@ fn ownership_is_converted_between_versions() {
             }),
         )
     };
+
     let refused = apply(autoscalers("v2"), Some(&live), &new(60, 4), by("new"), Force::Refuse).expect_err("conflicts");
     let text = refused.to_string();
     assert!(text.contains("- .spec.maxReplicas"), "{text}");
     assert!(text.contains("- .spec.targetCPUUtilizationPercentage"), "{text}");
+
     let both = apply(autoscalers("v2"), Some(&live), &new(50, 3), by("new"), Force::Refuse).expect("the same values");
     // The old manager now applies in the new version, without the metrics. They stay, because the other manager owns
     // them.
@@ -201,6 +213,7 @@ fn ownership_is_converted_between_versions() {
     assert_eq!(next["spec"]["metrics"], metric(50));
     let records = next["metadata"]["managedFields"].as_array().expect("records");
     assert_eq!(records.len(), 2, "the old record is replaced: {records:?}");
+
     let alone = apply(autoscalers("v2"), Some(&live), &less, by("old"), Force::Refuse).expect("no conflict");
     assert_eq!(alone["spec"].get("metrics"), None, "nobody applies them any more");
 }
@@ -215,10 +228,13 @@ fn records_sent_by_clients() {
         track(deployments(), Some(&live), &mut new, by("client"));
         new["metadata"].get("managedFields").cloned()
     };
+
     assert_eq!(sent(json!([{}])), None);
     assert_eq!(sent(Value::Null), Some(live["metadata"]["managedFields"].clone()));
+
     let entry = json!({"manager": "m", "operation": "Update", "apiVersion": "apps/v1", "fieldsType": "FieldsV1", "fieldsV1": {"f:spec": {"f:replicas": {}}}});
     assert_eq!(sent(json!([entry])), Some(json!([entry])));
+
     for (field, value) in [("operation", "Delete"), ("apiVersion", ""), ("fieldsType", "FieldsV2")] {
         let mut broken = entry.clone();
         broken[field] = json!(value);
@@ -238,6 +254,7 @@ fn controllers_own_status_and_dependents() {
             "f:replicas": {}, "f:conditions": {"k:{\"type\":\"Available\"}": {".": {}, "f:type": {}, "f:status": {}}},
         }})
     );
+
     let mut next = live.clone();
     next["status"]["replicas"] = json!(2);
     own_status(deployments(), &mut next);
@@ -250,6 +267,7 @@ fn controllers_own_status_and_dependents() {
     let before = dependent.clone();
     own_status(pods(), &mut dependent);
     assert_eq!(dependent, before);
+
     let other = config(pods(), pod(&json!([{"name": "c", "image": "b"}])));
     let refused = apply(pods(), Some(&dependent), &other, by("me"), Force::Refuse).expect_err("a conflict");
     assert_eq!(
@@ -258,8 +276,8 @@ fn controllers_own_status_and_dependents() {
     );
 }
 
-/// The slots of the largest Workload fit into one object only if its records do not name each of them. Stored records
-/// that do are replaced.
+/// `managedFields` names the list of a Workload's slots but not each slot, since the largest Workload would otherwise
+/// not fit into one object. Stored records that name each slot are replaced.
 #[test]
 fn records_do_not_grow_with_the_slots_of_a_workload() {
     let workloads = registry().stored("quilt.sh", "workloads").expect("a kind");
@@ -268,13 +286,16 @@ fn records_do_not_grow_with_the_slots_of_a_workload() {
         "spec": {"name": "w", "replicas": 2, "command": ["x"]},
     });
     let mut live = created(workloads, document, "creator");
+
     let by_slot = json!({
         "manager": "kube-controller-manager", "operation": "Update", "apiVersion": "quilt.sh/v1", "subresource": "status",
         "fieldsType": "FieldsV1", "fieldsV1": {"f:status": {"f:slots": {"k:{\"index\":0}": {".": {}, "f:index": {}}}}},
     });
     live["metadata"]["managedFields"].as_array_mut().expect("records").push(by_slot);
+
     let slot = |index: u32| json!({"index": index, "placementId": "id", "podName": "pod"});
     live["status"] = json!({"slots": [slot(0), slot(1)]});
+
     own_status(workloads, &mut live);
     assert_eq!(owned_by(&live, "kube-controller-manager"), json!({"f:status": {"f:slots": {}}}));
 }

@@ -1,4 +1,5 @@
-//! Compares random applies and updates with Kubernetes' own library.
+//! A differential test: compares random applies and updates with structured-merge-diff, the Go library that Kubernetes
+//! uses. A Go program, the oracle, runs that library.
 //!
 //! ```sh
 //! apt-get install golang-go golang-k8s-sigs-structured-merge-diff-dev
@@ -32,6 +33,7 @@ fn kubernetes_own_library_agrees() {
     let mut oracle = start(&directory);
     let mut input = oracle.stdin.take().expect("piped");
     let mut output = BufReader::new(oracle.stdout.take().expect("piped")).lines();
+
     let types = every_topology();
     let root = types.root("v1").expect("the only version");
     let mut schema = Some(json!({"types": [
@@ -41,6 +43,7 @@ fn kubernetes_own_library_agrees() {
         {"name": "whole", "scalar": "untyped", "list": {"elementType": {"namedType": "whole"}, "elementRelationship": "atomic"},
             "map": {"elementType": {"namedType": "whole"}, "elementRelationship": "atomic"}},
     ]}));
+
     let mut different = 0;
     for seed in 0..CASES {
         let mut random = Random::new(seed);
@@ -53,6 +56,7 @@ fn kubernetes_own_library_agrees() {
             let me = manager(name, operation);
             let object = random.value(root, None);
             let force = if random.below(2) == 0 { Force::Refuse } else { Force::Take };
+
             let mut case = json!({
                 "live": live, "object": object, "manager": name, "apply": operation == Operation::Apply,
                 "force": force == Force::Take, "managers": owners(&managers),
@@ -60,8 +64,10 @@ fn kubernetes_own_library_agrees() {
             if let Some(schema) = schema.take() {
                 case["schema"] = schema;
             }
+
             writeln!(input, "{case}").expect("the oracle reads");
             let theirs: Value = serde_json::from_str(&output.next().expect("an answer").expect("text")).expect("JSON");
+
             let reset = FieldSet::default();
             let change = Change { versions: &types, writer: &me, reset: &reset };
             let mut next = managers.clone();
@@ -71,6 +77,7 @@ fn kubernetes_own_library_agrees() {
                 change.update(&live, &object, &mut next, "");
                 Ok(object.clone())
             };
+
             let ours = match &result {
                 Ok(object) => json!({"object": bare(object), "managers": owners(&next), "conflicts": [], "error": ""}),
                 Err(conflicts) => {
@@ -82,6 +89,7 @@ fn kubernetes_own_library_agrees() {
                     json!({"object": null, "managers": {}, "conflicts": all, "error": ""})
                 }
             };
+
             let mut named = theirs["conflicts"].as_array().cloned().unwrap_or_default();
             named.dedup();
             if theirs["conflicts"].as_array().is_some_and(|all| all.len() != named.len()) {
@@ -92,6 +100,7 @@ fn kubernetes_own_library_agrees() {
                 "object": bare(&theirs["object"]), "managers": theirs["managers"].as_object().cloned().unwrap_or_default(),
                 "conflicts": named, "error": theirs["error"],
             });
+
             if ours != theirs {
                 different += 1;
                 if different <= 5 {
@@ -100,10 +109,12 @@ fn kubernetes_own_library_agrees() {
                 break;
             }
             if let Ok(object) = result {
-                (live, managers) = (object, next);
+                live = object;
+                managers = next;
             }
         }
     }
+
     drop(input);
     oracle.wait().expect("ends with its input");
     std::fs::remove_dir_all(directory).expect("removed");
@@ -116,6 +127,7 @@ fn start(directory: &Path) -> Child {
     std::fs::write(package.join("main.go"), PROGRAM).expect("written");
     // Without a module, Go does not find packages whose path ends with a version.
     std::fs::write(package.join("go.mod"), "module oracle\n").expect("written");
+
     let built = Command::new("go")
         .args(["build", "-o", "oracle", "."])
         .current_dir(&package)
@@ -124,6 +136,7 @@ fn start(directory: &Path) -> Child {
         .env("GOCACHE", directory.join("cache"))
         .status();
     assert!(built.expect("go is installed").success(), "the oracle does not build");
+
     let program = Command::new(package.join("oracle")).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
     program.expect("the oracle starts")
 }
@@ -155,11 +168,12 @@ fn bare(value: &Value) -> Value {
         }
         scalar => scalar.clone(),
     };
+
     let is_empty = bare.as_object().is_some_and(Map::is_empty) || bare.as_array().is_some_and(Vec::is_empty);
     if is_empty { Value::Null } else { bare }
 }
 
-/// The type in the library's schema language.
+/// Describes a type in the library's schema language.
 fn atom(node: Node<'_>, field: Option<&Field>) -> Value {
     let is_atomic = node.ty().atomic || field.is_some_and(|field| field.atomic);
     let relationship = if is_atomic { "atomic" } else { "separable" };

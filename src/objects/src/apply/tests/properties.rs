@@ -1,4 +1,5 @@
-//! Properties that hold for every object and every topology.
+//! Property tests of server-side apply on random objects with every topology: atomic values, maps, sets and keyed
+//! lists.
 
 use proptest::prelude::{Just, Strategy, any, proptest};
 use proptest::{collection, prop_oneof};
@@ -12,6 +13,7 @@ use crate::apply::topology::Type;
 use crate::apply::versions::Versions;
 use crate::apply::{Force, Operation};
 
+/// One object with its field managers.
 struct World {
     types: OneVersion,
     live: Value,
@@ -31,7 +33,7 @@ impl World {
         Random::new(seed).value(self.types.root("v1").expect("the only version"), None)
     }
 
-    /// An object without empty lists, which nobody can own.
+    /// Returns a random object without empty lists, which no manager can own.
     fn object_without_empty_lists(&self, seed: u64) -> Value {
         let mut object = self.object(seed);
         remove_empty_lists(&mut object);
@@ -82,7 +84,7 @@ fn remove_empty_lists(value: &mut Value) {
     }
 }
 
-/// Any sequence of applies and updates.
+/// Generates the state after any sequence of applies and updates.
 fn history() -> impl Strategy<Value = World> {
     collection::vec((0..4_u8, any::<u64>()), 0..6).prop_map(|turns| {
         let mut world = World::new();
@@ -123,12 +125,13 @@ fn an_owned_empty_map_stays() {
 }
 
 proptest! {
-    /// Applying again changes nothing and conflicts with nobody, and a manager owns exactly what it applied.
+    /// Applying again changes nothing and causes no conflict, and a manager owns exactly what it applied.
     #[test]
     fn apply_is_idempotent_and_ownership_exact(mut world in history(), seed: u64) {
         let object = world.object(seed);
         assert!(world.apply("one", &object, Force::Take));
         assert_eq!(world.fields("one"), world.owned(&object));
+
         let live = world.live.clone();
         let managers = world.managers.clone();
         assert!(world.apply("one", &object, Force::Refuse), "own fields never conflict");
@@ -144,6 +147,7 @@ proptest! {
         let mut world = World::new();
         let [first, second] = seeds.map(|seed| world.object_without_empty_lists(seed));
         assert!(world.apply("one", &first, Force::Refuse));
+
         if world.apply("two", &second, Force::Refuse) {
             assert!(world.apply("one", &json!({}), Force::Refuse));
             assert_eq!(world.owned(&world.live), world.owned(&second));
@@ -151,6 +155,7 @@ proptest! {
         } else {
             assert!(world.apply("one", &json!({}), Force::Refuse));
         }
+
         assert!(world.owned(&world.live).is_empty(), "{}", world.live);
         assert!(world.managers.records.is_empty());
     }
@@ -166,12 +171,14 @@ proptest! {
         };
         let first = side(world.object(seeds[0]), true);
         let second = side(world.object(seeds[1]), false);
+
         let mut one = World::new();
         let mut other = World::new();
         assert!(one.apply("one", &first, Force::Refuse));
         assert!(one.apply("two", &second, Force::Refuse));
         assert!(other.apply("two", &second, Force::Refuse));
         assert!(other.apply("one", &first, Force::Refuse));
+
         assert_eq!(one.live, other.live);
         for name in ["one", "two"] {
             assert_eq!(one.fields(name), other.fields(name));
@@ -188,7 +195,7 @@ proptest! {
     }
 }
 
-/// Documents that look like a set of fields, and some that do not.
+/// Generates documents that look like a `FieldsV1` set of fields, valid or not.
 fn fields() -> impl Strategy<Value = Value> {
     let step = prop_oneof![
         Just(".".to_owned()),

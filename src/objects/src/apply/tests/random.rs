@@ -1,4 +1,5 @@
-//! Random objects of a type with every topology.
+//! Generates random objects for the tests of server-side apply. Their type has every topology: atomic values, maps,
+//! sets and keyed lists.
 
 use std::borrow::Cow;
 
@@ -33,6 +34,7 @@ pub(super) fn every_topology() -> OneVersion {
     let texts = types.add_shape(Shape::List(text, ListWire::Repeated));
     let labels = types.add_shape(Shape::Map(text));
     let maps = types.add_shape(Shape::Map(labels));
+
     let field = |name: &'static str, ty| Field::new(name, 0, ty);
     let listed = |name, ty, list_type| Field { list_type: Some(list_type), ..field(name, ty) };
     let protocol = Field { default: Some(json!("TCP")), ..field("protocol", text) };
@@ -42,12 +44,15 @@ pub(super) fn every_topology() -> OneVersion {
     ));
     let port = types.add_shape(port);
     let ports = types.add_shape(Shape::List(port, ListWire::Repeated));
+
     let variable = vec![field("name", text), field("value", text), listed("sources", texts, ListType::Set)];
     let variable = types.add_shape(Shape::Object(Object::new(variable, UnknownFields::Prune)));
     let variables = types.add_shape(Shape::List(variable, ListWire::Repeated));
+
     let whole = Object::new(vec![field("a", text), field("b", labels)], UnknownFields::Prune);
     let whole = types.add(Type { name: "".into(), shape: Shape::Object(whole), gvks: Vec::new(), atomic: true });
     let free = types.add_shape(Shape::Object(Object::new(vec![field("a", text)], UnknownFields::Preserve)));
+
     let merge = PatchStrategy { merge: true, merge_key: "name".into(), ..PatchStrategy::default() };
     let part = vec![
         field("text", text),
@@ -63,6 +68,7 @@ pub(super) fn every_topology() -> OneVersion {
         field("any", any),
         field("free", free),
     ];
+
     let inner = types.add_shape(Shape::Object(Object::new(part.clone(), UnknownFields::Prune)));
     let mut fields = part;
     fields.push(field("inner", inner));
@@ -70,7 +76,8 @@ pub(super) fn every_topology() -> OneVersion {
     OneVersion { types, root }
 }
 
-/// Not the shared `Rng`: the recorded regressions of the property tests depend on this sequence.
+/// A xorshift generator. It is not the shared `Rng`, because the recorded regressions of the property tests depend on
+/// this sequence.
 pub(super) struct Random(u64);
 
 impl Random {
@@ -89,7 +96,7 @@ impl Random {
         ["a", "b", "c"].get(usize::try_from(self.below(3)).unwrap_or(0)).copied().into()
     }
 
-    /// A valid value. Fields are few, so that objects often differ in only some of them.
+    /// Generates a valid value. Values are drawn from small sets, so that objects often differ in only some fields.
     pub(super) fn value(&mut self, node: Node<'_>, field: Option<&Field>) -> Value {
         match node.shape() {
             Shape::String => self.text(),
@@ -143,6 +150,7 @@ fn unique(items: Vec<Value>) -> Vec<Value> {
         Value::Object(map) => json!(map.get("name")),
         scalar => scalar.clone(),
     };
+
     let mut seen = Vec::new();
     items
         .into_iter()
