@@ -1,5 +1,8 @@
 //! [`admit`]: the admission chain. Every object that a client of either API writes, or that a controller creates, passes
-//! these steps in this order.
+//! these steps in this order: default, mutate, validate, check, allocate and charge the quotas.
+//!
+//! The [`Host`] gives the chain access to the cluster's state. The *reviewer* runs the cluster's admission webhooks and
+//! policies.
 
 use std::borrow::Cow;
 
@@ -39,6 +42,7 @@ pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -
     {
         host.warn(Topic::Other, warning);
     }
+
     let is_sent = request.old.is_none() && request.author.is_unchecked(request.part);
     let unowned = if is_sent { Unowned::find(request.kind, object) } else { Unowned::default() };
     let old = set_defaults(request, object)?;
@@ -51,7 +55,7 @@ pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -
     let ranges = limit_ranges(host, request, object)?;
     let mut is_mutated = mutate(host, request, &ranges, object)?;
     if mutate_by_reviewer(host, request, object)? {
-        // A container that was added needs what the others have got.
+        // The reviewer may have added a container, which needs the same built-in mutations as the others.
         mutate(host, request, &ranges, object)?;
         is_mutated = true;
     }
@@ -127,9 +131,10 @@ pub enum Part {
     Main,
     /// The status, and the metadata that the kind updates with it.
     Status,
-    /// The same for the subresource `approval`, which is for the conditions that approve or deny a request.
+    /// Like `Status`, for the subresource `approval`, which holds the conditions that approve or deny a
+    /// CertificateSigningRequest.
     Approval,
-    /// The subresource of Pods for the containers that users add to a running one.
+    /// The subresource of Pods for the containers that users add to a running Pod.
     EphemeralContainers,
     /// The subresource of Pods for the CPU and memory of their containers.
     Resize,
@@ -145,18 +150,19 @@ pub enum Author<'a> {
         user: &'a str,
         groups: &'a [String],
     },
-    /// It makes whole objects, with their status, from templates that were validated when they were stored.
+    /// A controller, which makes whole objects, with their status, from templates that were validated when they were
+    /// stored.
     Controller,
 }
 
 impl Author<'_> {
-    /// Whether nothing has validated what it writes.
+    /// Whether what this author writes to `part` has not been validated before.
     fn is_unchecked(self, part: Part) -> bool {
         matches!(self, Self::Client { .. }) && part != Part::Subresource
     }
 }
 
-/// What the cluster's record says, and which steps every replica has.
+/// The settings of admission. They follow from the cluster's record, and from which steps every replica supports.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
     /// A new Pod needs its service account and its priority class.
@@ -175,29 +181,29 @@ pub struct Settings {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Stored,
-    /// It equals the stored one.
+    /// The object equals the stored one.
     Unchanged,
-    /// It was deleted, and the update took away the last thing that kept it.
+    /// The object was being deleted, and the update has removed the last obstacle to that, such as a finalizer.
     Removed,
 }
 
-/// Where the chain runs: the state that it reads, and the steps that need more than objects.
+/// The caller of the chain. It provides the cluster's state, and the steps that need more than objects.
 pub trait Host {
     type Error: From<Status> + From<Unanswered>;
 
-    /// An object of the cluster. `namespace` is empty for cluster-scoped kinds.
+    /// Returns an object of the cluster. `namespace` is empty for cluster-scoped kinds.
     ///
     /// # Errors
     /// The state could not be read.
     fn get(&self, resource: Resource<'_>, namespace: &str, name: &str) -> Result<Option<StoredObject>, Self::Error>;
 
-    /// The objects of a namespace, as the transaction has changed them so far.
+    /// Returns the objects of a namespace, as the transaction has changed them so far.
     ///
     /// # Errors
     /// The state could not be read.
     fn list(&self, resource: Resource<'_>, namespace: &str) -> Result<Vec<StoredObject>, Self::Error>;
 
-    /// At most `count` of these objects, and how many there are.
+    /// Returns at most `count` objects of a namespace, and their total number.
     ///
     /// # Errors
     /// The state could not be read.
@@ -213,7 +219,7 @@ pub trait Host {
         Ok((objects, total))
     }
 
-    /// What the labels of a namespace ask of its Pods.
+    /// Returns the Pod Security policy that the labels of a namespace set.
     ///
     /// # Errors
     /// The state could not be read.
@@ -228,13 +234,13 @@ pub trait Host {
     /// Records who owns the fields that the author has set.
     fn record_owners(&self, _object: &mut Value) {}
 
-    /// Tells the author something that does not stop the write.
+    /// Sends the author a warning, which does not stop the write.
     fn warn(&self, _topic: Topic, _warning: String) {}
 
     /// Adds an annotation to the request's event in the audit log.
     fn annotate(&self, _key: &'static str, _value: &str) {}
 
-    /// Checks what depends on who writes.
+    /// Runs the checks that depend on the author's identity.
     ///
     /// # Errors
     /// The author may not write this.
@@ -245,13 +251,13 @@ pub trait Host {
     /// Gives the object what it needs from the cluster's pools, such as addresses, and releases what it no longer needs.
     ///
     /// # Errors
-    /// A pool does not have it.
+    /// A pool cannot provide what the object needs.
     fn allocate(&mut self, _object: &mut Value) -> Result<Outcome, Self::Error> {
         Ok(Outcome::Stored)
     }
 }
 
-/// The steps for a new object that need no cluster: defaults and validation.
+/// Runs the steps for a new object that need no cluster: defaults and validation.
 ///
 /// # Errors
 /// The object is invalid.
@@ -266,6 +272,7 @@ fn complete(kind: &Kind, object: &mut Value, rules: Rules) {
     if rules < Rules::LEVEL_2 {
         return hooks::complete(kind, object);
     }
+
     // Defaults go only into structs that exist.
     go_form::fill(kind, object);
     hooks::complete(kind, object);
@@ -279,6 +286,7 @@ fn complete_new(kind: &Kind, object: &mut Value, rules: Rules) -> Result<(), Sta
         let why = "create not allowed while custom resource definition is terminating";
         return Err(Status::forbidden(kind.into(), name, why));
     }
+
     complete(kind, object, rules);
     if rules < Rules::LEVEL_2 {
         hooks::prepare_for_create(kind, object);
@@ -289,12 +297,13 @@ fn complete_new(kind: &Kind, object: &mut Value, rules: Rules) -> Result<(), Sta
     Ok(())
 }
 
-/// Also restores what the request may not change. Returns the stored object with the same defaults.
+/// Sets the defaults of `object`, and restores the fields that the request may not change. Returns the stored object,
+/// if any, with the same defaults.
 fn set_defaults(request: &Request<'_>, object: &mut Value) -> Result<Option<Value>, Status> {
     let Request { kind, part, settings: Settings { rules, .. }, .. } = *request;
-    let is_own = matches!(request.author, Author::Controller);
+    let is_controller = matches!(request.author, Author::Controller);
     let Some(stored) = request.old else {
-        if is_own {
+        if is_controller {
             // A template has to stay equal to that of the owner.
             complete(kind, object, if go_form::template_path(kind).is_some() { Rules::LEVEL_1 } else { rules });
             if rules >= Rules::LEVEL_2 {
@@ -305,29 +314,34 @@ fn set_defaults(request: &Request<'_>, object: &mut Value) -> Result<Option<Valu
         }
         return Ok(None);
     };
+
     let mut old = stored.clone();
     if request.author.is_unchecked(part) {
         if part == Part::Main && rules >= Rules::LEVEL_3 {
             refuse_deletion(kind, object, stored)?;
         }
-        // It may have been stored before a default was introduced. Without the default it would seem that the client
-        // sets the field now, and many fields are immutable.
+
+        // The old object may have been stored before a default was introduced. Without the default it would seem that
+        // the client sets the field now, and many fields are immutable.
         complete(kind, &mut old, rules);
         if object != stored {
             complete(kind, object, rules);
         } else if *object != old {
             object.clone_from(&old);
         }
+
         if rules >= Rules::LEVEL_2 {
             go_form::keep_template(kind, object, &mut old, stored);
         }
-        let status = (part == Part::Whole).then(|| field::get(object, &["status"]).cloned()).flatten();
+
+        let status = if part == Part::Whole { field::get(object, &["status"]).cloned() } else { None };
         let prepared = match part {
             Part::EphemeralContainers => hooks::UpdatedPart::EphemeralContainers,
             Part::Resize => hooks::UpdatedPart::Resize,
             Part::Status | Part::Approval => hooks::UpdatedPart::Status,
             Part::Main | Part::Whole | Part::Subresource => hooks::UpdatedPart::Main,
         };
+
         if rules >= Rules::LEVEL_2 {
             hooks::derived::complete_update(kind, object, &old, prepared);
         }
@@ -336,11 +350,12 @@ fn set_defaults(request: &Request<'_>, object: &mut Value) -> Result<Option<Valu
             field::set(object, &["status"], status);
         }
     }
+
     field::keep(object, &old, &["metadata", "resourceVersion"]);
     Ok(Some(old))
 }
 
-/// Only a deletion sets these fields.
+/// Refuses an update that sets `deletionTimestamp` or `deletionGracePeriodSeconds`, which only a deletion may set.
 fn refuse_deletion(kind: &Kind, new: &Value, old: &Value) -> Result<(), Status> {
     let fields = ["deletionTimestamp", "deletionGracePeriodSeconds"].into_iter();
     let set = fields.filter(|name| field::get(old, &["metadata", name]).is_none());
@@ -349,11 +364,12 @@ fn refuse_deletion(kind: &Kind, new: &Value, old: &Value) -> Result<(), Status> 
         Some(FieldError::invalid(&Path::new("metadata").child(name), value, validate::IMMUTABLE))
     };
     let errors: Vec<FieldError> = set.filter_map(refuse).collect();
+
     let name = field::text_or_empty(old, &["metadata", "name"]);
     if errors.is_empty() { Ok(()) } else { Err(Status::invalid(kind.into(), name, &errors)) }
 }
 
-/// The limit ranges that apply to this write.
+/// Returns the LimitRanges that apply to this write.
 fn limit_ranges<H: Host>(host: &H, request: &Request<'_>, object: &Value) -> Result<Vec<StoredObject>, H::Error> {
     let resource = Resource::from(request.kind);
     let is_affected = match request.old {
@@ -364,7 +380,8 @@ fn limit_ranges<H: Host>(host: &H, request: &Request<'_>, object: &Value) -> Res
     if is_affected { host.list(Resource::new("", "limitranges"), request.namespace) } else { Ok(Vec::new()) }
 }
 
-/// The built-in mutations. They run twice if a reviewer changes the object. Returns whether a limit range has changed it.
+/// Runs the built-in mutations, and returns whether a limit range has changed the object. They run again if a reviewer
+/// changes the object.
 fn mutate<H: Host>(
     host: &H,
     request: &Request<'_>,
@@ -377,7 +394,8 @@ fn mutate<H: Host>(
     Ok(is_limited)
 }
 
-/// The host signs an approved request at once, and differently in each plan. Upstream does that in a later write.
+/// Returns a CertificateSigningRequest as the reviewer should see it: with its earlier `certificate`. The host signs an
+/// approved request at once, and differently each time the write is planned, while Kubernetes signs in a later write.
 fn before_signing(object: &Value, certificate: Option<Value>) -> Cow<'_, Value> {
     if field::get(object, &CERTIFICATE) == certificate.as_ref() {
         return Cow::Borrowed(object);
@@ -397,6 +415,7 @@ fn ask_reviewer<H: Host>(
     if !reviews.are_on() {
         return Ok(None);
     }
+
     let namespace = || {
         let found = host.get(Resource::new("", "namespaces"), "", request.namespace);
         found.map(|found| found.map(|stored| stored.value))
@@ -404,15 +423,18 @@ fn ask_reviewer<H: Host>(
     reviews.ask(phase, &reviews.subject(request, object), object, namespace, |warning| host.warn(Topic::Other, warning))
 }
 
-/// Returns whether the reviewer has changed the object. It cannot make it another one, or change more than the author may.
+/// Applies the reviewer's mutations, and returns whether there were any. They cannot change the object's identity, or
+/// more than the author may change.
 fn mutate_by_reviewer<H: Host>(host: &H, request: &Request<'_>, object: &mut Value) -> Result<bool, H::Error> {
     let Some(mut changed) = ask_reviewer(host, Phase::Mutate, request, object)? else { return Ok(false) };
+
     for field in hooks::OWN_METADATA {
         field::keep(&mut changed, object, &["metadata", field]);
     }
     if matches!(request.author, Author::Controller) {
         keep_reserved_keys(&mut changed, object);
     }
+
     *object = changed;
     set_defaults(request, object)?;
 
@@ -425,7 +447,8 @@ fn mutate_by_reviewer<H: Host>(host: &H, request: &Request<'_>, object: &mut Val
     Ok(true)
 }
 
-/// A controller finds its Pods again by these labels and annotations. Without them it would replace each Pod at once.
+/// Restores the reserved labels and annotations by which a controller finds its Pods. Without them it would replace
+/// each Pod at once.
 fn keep_reserved_keys(changed: &mut Value, own: &Value) {
     for part in ["labels", "annotations"] {
         let entries = field::map(own, &["metadata", part]).into_iter().flatten();
@@ -435,7 +458,7 @@ fn keep_reserved_keys(changed: &mut Value, own: &Value) {
     }
 }
 
-/// Returns the warnings about a valid object.
+/// Validates `object` by the rules of its kind, and returns the warnings if it is valid.
 fn validate(
     kind: &Kind,
     part: Part,
@@ -449,6 +472,7 @@ fn validate(
             quilt_values::document::RESERVED_KEY
         )));
     }
+
     let strip = |object| {
         if kind.custom.is_some() {
             Cow::Borrowed(object)
@@ -460,6 +484,7 @@ fn validate(
     let old = old.map(|old| if old == object { Cow::Borrowed(&*stripped) } else { strip(old) });
     let object = &*stripped;
     let old = old.as_deref();
+
     let mut findings = match (old, part) {
         (Some(old), Part::Status | Part::Approval) => validate::check_status(kind, object, old, rules),
         (Some(old), Part::Resize) => validate::pod::resize::check(kind, object, old, rules),
@@ -468,9 +493,11 @@ fn validate(
     if old.is_none() {
         findings.errors.extend(pod::validate_new(kind, object));
     }
+
     if findings.errors.is_empty() {
         return Ok(findings);
     }
+
     // Events of both groups are one kind to Kubernetes.
     let resource = quilt_values::status::Resource { group: &kind.storage_group, ..kind.into() };
     Err(Status::invalid(resource, field::text_or_empty(object, &["metadata", "name"]), &findings.errors))
@@ -485,15 +512,18 @@ fn check_limits(request: &Request<'_>, ranges: &[StoredObject], object: &Value) 
 fn charge_quotas<H: Host>(host: &H, request: &Request<'_>, object: &Value) -> Result<Vec<StoredObject>, H::Error> {
     let resource = Resource::from(request.kind);
     let can_grow = request.old.is_none() || request.part == Part::Resize || usage::can_grow(resource);
+
     let mut charged = Vec::new();
     if request.kind.is_namespaced() && !resource.is_exempt() && can_grow {
         for mut quota in host.list(Resource::new("", "resourcequotas"), request.namespace)? {
             let effect = quota::charge(&mut quota.value, resource, request.old, object, request.now);
-            if effect.map_err(|why| request.forbid(object, &why))? == Effect::Write {
+            let effect = effect.map_err(|why| request.forbid(object, &why))?;
+            if effect == Effect::Write {
                 charged.push(quota);
             }
         }
     }
+
     Ok(charged)
 }
 

@@ -1,4 +1,5 @@
-//! Dynamic admission: the webhooks and policies of a cluster as a [`Configuration`], and what each makes of a request.
+//! Dynamic admission: the admission webhooks and CEL policies of a cluster, compiled into a [`Configuration`], and how
+//! each decides on a request.
 //! Calling webhooks and reading parameters is up to the [reviewer](super::review::Reviewer).
 
 mod conditions;
@@ -30,7 +31,7 @@ pub struct Remarks {
     /// The webhooks and policies that have changed the object.
     pub mutators: Vec<String>,
     pub warnings: Vec<String>,
-    /// For the audit log. A key may have several values.
+    /// Annotations for the audit log. A key may have several values.
     pub annotations: Vec<(String, String)>,
 }
 
@@ -38,7 +39,7 @@ impl Remarks {
     const COUNT_MAX: usize = 256;
     const WARNING_BYTES_MAX: usize = 8 << 10;
 
-    /// A policy says the same for each of its bindings and parameters, so further warnings are dropped.
+    /// Adds a warning, up to a limit: a policy repeats its warnings for each of its bindings and parameters.
     fn warn(&mut self, warning: std::fmt::Arguments<'_>) {
         if self.warnings.len() < Self::COUNT_MAX {
             self.warnings.push(quilt_values::shorten::shortened(&warning, Self::WARNING_BYTES_MAX));
@@ -59,7 +60,7 @@ pub struct Configuration {
     validating: Stage,
 }
 
-/// The objects of one phase, by name.
+/// The webhooks, policies and bindings of one phase, by the name of their object.
 #[derive(Clone, Debug, Default)]
 struct Stage {
     webhooks: BTreeMap<String, Arc<[Webhook]>>,
@@ -75,6 +76,7 @@ impl Configuration {
             (_, Some(resource)) => (Phase::Check, &mut self.validating, resource),
             _ => return,
         };
+
         let webhooks = |object: &Value| -> Arc<[Webhook]> {
             field::items(object, &["webhooks"]).iter().map(|webhook| Webhook::read(phase, name, webhook)).collect()
         };
@@ -102,14 +104,14 @@ impl Configuration {
         self.webhooks(phase, action).next().is_some() || self.bound(phase, action).next().is_some()
     }
 
-    /// The webhooks that may match, in the order of their calls, each with its position among all. None sees the objects
-    /// of [`GROUP`], so that a broken one can always be repaired.
+    /// Returns the webhooks that may match, in the order of their calls, each with its position among all webhooks. No
+    /// webhook sees the objects of [`GROUP`], so that a broken webhook can always be repaired.
     pub fn webhooks<'a>(&'a self, phase: Phase, action: Action<'a>) -> impl Iterator<Item = (usize, &'a Webhook)> {
         let all = self.stage(phase).webhooks.values().flat_map(|webhooks| webhooks.iter()).enumerate();
         all.filter(move |(_, webhook)| action.kind.group != GROUP && webhook.criteria.may_match(action))
     }
 
-    /// The policies that may match, once for each of their bindings, in the order of their names.
+    /// Returns the policies that may match, once for each of their bindings, in the order of their names.
     #[must_use]
     pub fn policies<'a>(&'a self, phase: Phase, action: Action<'a>) -> Vec<(&'a Policy, &'a Binding)> {
         let mut bound: Vec<_> = self.bound(phase, action).collect();
@@ -117,10 +119,11 @@ impl Configuration {
         bound
     }
 
-    /// No policy sees policies and bindings.
+    /// Iterates over the bound policies that may match. Policies and bindings themselves are exempt from all policies.
     fn bound<'a>(&'a self, phase: Phase, action: Action<'a>) -> impl Iterator<Item = (&'a Policy, &'a Binding)> {
         let is_exempt = action.kind.group == GROUP && action.kind.plural.contains("admissionpolic");
         let stage = self.stage(phase);
+
         let all = stage.bindings.values().filter_map(move |one| Some((&**stage.policies.get(&one.policy)?, &**one)));
         all.filter(move |(policy, binding)| {
             !is_exempt && policy.criteria.may_match(action) && binding.criteria.may_match(action)
@@ -142,7 +145,7 @@ fn replace<T>(map: &mut BTreeMap<String, T>, name: &str, value: Option<T>) {
     };
 }
 
-/// The texts in the list `field`.
+/// Returns the strings in the list `field`.
 fn texts(object: &Value, field: &str) -> Vec<String> {
     field::items(object, &[field]).iter().filter_map(Value::as_str).map(str::to_owned).collect()
 }

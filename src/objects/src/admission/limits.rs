@@ -1,4 +1,5 @@
-//! Limit ranges: default requests and limits of containers, and bounds for containers, Pods and claims.
+//! Applies LimitRanges, like Kubernetes' LimitRanger plugin: default requests and limits of containers, and bounds for
+//! containers, Pods and claims.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,7 @@ use serde_json::Value;
 use super::Resource;
 use crate::rules::hooks::initial_pod_status;
 
-/// Says in a Pod which amounts are defaults.
+/// The annotation of a Pod that lists which of its amounts are defaults.
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
 /// With this many errors, no further bounds are checked.
 const ERRORS_MAX: usize = 100;
@@ -22,7 +23,7 @@ pub fn apply_to(resource: Resource<'_>) -> bool {
     resource.is("pods") || resource.is("persistentvolumeclaims")
 }
 
-/// Whether they also apply to changed objects of this kind: the amounts of a Pod do not change.
+/// Whether limit ranges also apply to updates of this kind. An ordinary update cannot change the amounts of a Pod.
 #[must_use]
 pub fn apply_to_changes(resource: Resource<'_>) -> bool {
     resource.is("persistentvolumeclaims")
@@ -36,6 +37,7 @@ pub fn set_defaults<'a>(ranges: impl IntoIterator<Item = &'a Value>, pod: &mut V
     for range in ranges {
         completed |= complete(range, pod, &mut bytes);
     }
+
     if completed {
         let status = initial_pod_status(pod);
         field::set(pod, &["status"], status);
@@ -43,7 +45,8 @@ pub fn set_defaults<'a>(ranges: impl IntoIterator<Item = &'a Value>, pod: &mut V
     completed
 }
 
-/// Does that for one limit range, without the status. Stops once the added `bytes` make the Pod too large to be stored.
+/// Sets the defaults of one limit range, and returns whether any was missing. Stops once the added `bytes` make the Pod
+/// too large to be stored.
 fn complete(range: &Value, pod: &mut Value, bytes: &mut usize) -> bool {
     let mut limits = Amounts::default();
     let mut requests = Amounts::default();
@@ -51,12 +54,14 @@ fn complete(range: &Value, pod: &mut Value, bytes: &mut usize) -> bool {
         limits.add_missing(&Amounts::read(limit, &["default"]));
         requests.add_missing(&Amounts::read(limit, &["defaultRequest"]));
     }
+
     let mut notes = Vec::new();
     for (list, title) in [("containers", "container"), ("initContainers", "init container")] {
         for container in field::items_mut(pod, &["spec", list]) {
             if *bytes > MAX_BODY_BYTES / 2 {
                 break;
             }
+
             let name = field::text_or_empty(container, &["name"]).to_owned();
             for (field, defaults, what) in [("requests", &requests, "request"), ("limits", &limits, "limit")] {
                 let path = ["resources", field];
@@ -73,6 +78,7 @@ fn complete(range: &Value, pod: &mut Value, bytes: &mut usize) -> bool {
             }
         }
     }
+
     if !notes.is_empty() {
         let note = format!("LimitRanger plugin set: {}", notes.join("; "));
         field::set(pod, &["metadata", "annotations", ANNOTATION], note);
@@ -83,22 +89,24 @@ fn complete(range: &Value, pod: &mut Value, bytes: &mut usize) -> bool {
 /// Checks a Pod or a claim against a limit range.
 ///
 /// # Errors
-/// What is out of bounds, in the words of Kubernetes.
+/// The bounds that the object violates, worded as in Kubernetes.
 pub fn check(range: &Value, resource: Resource<'_>, object: &Value) -> Result<(), String> {
     let mut errors = BTreeSet::new();
     let Some(spec) = field::get(object, &["spec"]) else { return Ok(()) };
+
     if resource.is("pods") {
         let containers = ["containers", "initContainers"].into_iter().flat_map(|list| field::items(spec, &[list]));
         for limit in items(range, "Container") {
             for container in containers.clone() {
                 let requests = List::Requests.of(container);
                 let limits = List::Limits.of(container);
-                bounds(limit, "Container", &requests, &limits, &mut errors);
+                check_bounds(limit, "Container", &requests, &limits, &mut errors);
             }
         }
+
         let requests = List::Requests.of_pod(spec);
         let limits = List::Limits.of_pod(spec);
-        items(range, "Pod").for_each(|limit| bounds(limit, "Pod", &requests, &limits, &mut errors));
+        items(range, "Pod").for_each(|limit| check_bounds(limit, "Pod", &requests, &limits, &mut errors));
     } else {
         const KIND: &str = "PersistentVolumeClaim";
         let requests = List::Requests.of(spec);
@@ -116,6 +124,7 @@ pub fn check(range: &Value, resource: Resource<'_>, object: &Value) -> Result<()
             }
         }
     }
+
     let errors: Vec<String> = errors.into_iter().collect();
     match errors.as_slice() {
         [] => Ok(()),
@@ -128,10 +137,11 @@ fn items<'a>(range: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value>
     field::items(range, &["spec", "limits"]).iter().filter(move |limit| field::text(limit, &["type"]) == Some(kind))
 }
 
-fn bounds(limit: &Value, kind: &str, requests: &Amounts, limits: &Amounts, errors: &mut BTreeSet<String>) {
+fn check_bounds(limit: &Value, kind: &str, requests: &Amounts, limits: &Amounts, errors: &mut BTreeSet<String>) {
     if errors.len() >= ERRORS_MAX {
         return;
     }
+
     for (name, least) in Amounts::read(limit, &["min"]).iter() {
         errors.extend(minimum(kind, name, least, requests.get(name), limits.get(name)));
     }
@@ -184,6 +194,7 @@ fn over_ratio(
 ) -> Option<String> {
     const MILLIONTHS: i128 = 1_000_000;
     let start = format!("{name} max limit to request ratio per {kind} is {ratio}, but");
+
     let [request, limit] = [request, limit].map(|amount| amount.map_or(0, Quantity::nano));
     if request <= 0 {
         return Some(format!("{start} no request is specified or request is 0"));
@@ -191,11 +202,13 @@ fn over_ratio(
     if limit <= 0 {
         return Some(format!("{start} no limit is specified or limit is 0"));
     }
+
     // A product that is too large for the type is larger than every limit.
     let most = i128::from(ratio.milli_value()).checked_mul(request);
     if most.is_none_or(|most| limit.saturating_mul(1000) <= most) {
         return None;
     }
+
     let provided = (limit.saturating_mul(MILLIONTHS) + request / 2) / request;
     Some(format!("{start} provided ratio is {}.{:06}", provided / MILLIONTHS, provided % MILLIONTHS))
 }
@@ -218,12 +231,13 @@ mod tests {
         json!({"metadata": {}, "spec": {"containers": [{"name": "a", "resources": resources}]}})
     }
 
-    /// Containers get what they do not say, and the Pod says which amounts those are.
+    /// Containers get the default amounts that they omit, and an annotation of the Pod lists those amounts.
     #[test]
     fn defaults_of_containers() {
         let defaults = json!({"default": {"cpu": "1", "memory": "1Gi"}, "defaultRequest": {"cpu": "500m"}});
         let range = range("Container", &defaults);
         let mut pod = pod(&json!({"limits": {"cpu": "2"}}));
+
         assert!(set_defaults([&range], &mut pod));
         assert_eq!(pod["status"]["qosClass"], "Burstable");
         let resources = json!({"limits": {"cpu": "2", "memory": "1Gi"}, "requests": {"cpu": "500m"}});
@@ -232,6 +246,7 @@ mod tests {
             pod["metadata"]["annotations"][ANNOTATION],
             "LimitRanger plugin set: cpu request for container a; memory limit for container a"
         );
+
         let before = pod.clone();
         assert!(!set_defaults([&range], &mut pod));
         assert_eq!(pod, before);
@@ -263,11 +278,13 @@ mod tests {
                 "cpu max limit to request ratio per Pod is 2, but no request is specified or request is 0",
             ),
         ];
+
         for (limit, resources, expected) in table {
             assert_eq!(check(&range("Pod", &limit), PODS, &pod(&resources)), Err(expected.to_owned()));
             let expected = expected.replace("per Pod", "per Container");
             assert_eq!(check(&range("Container", &limit), PODS, &pod(&resources)), Err(expected));
         }
+
         let limit = json!({"min": {"cpu": "1"}, "max": {"cpu": "2"}, "maxLimitRequestRatio": {"cpu": "2"}});
         assert_eq!(check(&range("Pod", &limit), PODS, &pod(&amounts("1", "2"))), Ok(()));
     }
@@ -278,6 +295,7 @@ mod tests {
         let claims = Resource::new("", "persistentvolumeclaims");
         let range = range("PersistentVolumeClaim", &json!({"min": {"storage": "1Gi"}, "max": {"storage": "2Gi"}}));
         let claim = |size: &str| json!({"spec": {"resources": {"requests": {"storage": size}}}});
+
         assert_eq!(check(&range, claims, &claim("2Gi")), Ok(()));
         let refusal = "maximum storage usage per PersistentVolumeClaim is 2Gi, but request is 3Gi";
         assert_eq!(check(&range, claims, &claim("3Gi")), Err(refusal.to_owned()));
@@ -290,8 +308,10 @@ mod tests {
         let amounts: Value = (0..1_000).map(|at| (format!("example.com/{at:050}"), "1")).collect();
         let asking = |at: u32| json!({"name": "a", "resources": {"requests": {"cpu": at.to_string()}}});
         let mut pod = json!({"spec": {"containers": (0..200).map(asking).collect::<Value>()}});
+
         let errors = check(&range("Container", &json!({"min": {"cpu": "1k"}})), PODS, &pod).expect_err("too little");
         assert_eq!(errors.matches("minimum").count(), ERRORS_MAX);
+
         set_defaults([&range("Container", &json!({"default": amounts}))], &mut pod);
         assert!((MAX_BODY_BYTES / 2..2 * MAX_BODY_BYTES).contains(&pod.to_string().len()));
     }

@@ -39,7 +39,8 @@ impl<'a> Resource<'a> {
         self.group.is_empty() && self.plural == plural
     }
 
-    /// Whether quotas never count it. Events expire by themselves, and nobody should be unable to write them.
+    /// Whether quotas never count this resource. Events expire by themselves, and a full quota must not keep them from
+    /// being written.
     #[must_use]
     pub fn is_exempt(self) -> bool {
         self.plural == "events" && matches!(self.group, "" | "events.k8s.io")

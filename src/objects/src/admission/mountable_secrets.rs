@@ -1,4 +1,5 @@
-//! A service account can limit its Pods to the Secrets that it lists.
+//! Enforces `kubernetes.io/enforce-mountable-secrets`: a service account with that annotation limits its Pods to the
+//! Secrets that it lists.
 
 use std::collections::HashSet;
 
@@ -7,15 +8,18 @@ use serde_json::Value;
 
 const ANNOTATION: [&str; 3] = ["metadata", "annotations", "kubernetes.io/enforce-mountable-secrets"];
 
-/// Returns why the Pod is refused. Of one that exists, only the ephemeral containers are checked.
+/// Returns why the Pod with this `spec` is refused, if it is. For an existing Pod, only the ephemeral containers are
+/// checked.
 pub(super) fn check(account: &Value, spec: &Value, is_new: bool) -> Option<String> {
     if !["1", "t", "T", "true", "True", "TRUE"].contains(&field::text_or_empty(account, &ANNOTATION)) {
         return None;
     }
+
     let list = |name| field::items(account, &[name]).iter().map(name_of).collect::<HashSet<_>>();
     let secrets = list("secrets");
     let pull_secrets = list("imagePullSecrets");
     let owner = name_of(&account["metadata"]);
+
     let refuse = |user: String, what: &str| {
         format!("{user} is not allowed because service account {owner} does not reference that {what}")
     };
@@ -23,6 +27,7 @@ pub(super) fn check(account: &Value, spec: &Value, is_new: bool) -> Option<Strin
         let secret = field::text(holder, path).filter(|secret| !secrets.contains(secret))?;
         Some(format!("secret.secretName=\"{secret}\""))
     };
+
     let in_containers = |list: &str, noun: &str| {
         field::items(spec, &[list]).iter().find_map(|container| {
             let in_variable = field::items(container, &["env"]).iter().find_map(|variable| {
@@ -35,12 +40,15 @@ pub(super) fn check(account: &Value, spec: &Value, is_new: bool) -> Option<Strin
             Some(refuse(format!("{noun} {} with {reference}", name_of(container)), "secret"))
         })
     };
+
     if !is_new {
         return in_containers("ephemeralContainers", "ephemeral container");
     }
+
     let in_volume = field::items(spec, &["volumes"]).iter().find_map(|it| find_unlisted(it, &["secret", "secretName"]));
     let mut pulled = field::items(spec, &["imagePullSecrets"]).iter().map(name_of).enumerate();
     let pulled = pulled.find(|(_, name)| !pull_secrets.contains(name));
+
     in_volume
         .map(|secret| refuse(format!("volume with {secret}"), "secret"))
         .or_else(|| in_containers("initContainers", "init container"))
@@ -80,7 +88,9 @@ mod tests {
                 (json!({"imagePullSecrets": [{"name": name}]}), true, "imagePullSecrets[0].name=\"b\" is not allowed"),
             ]
         };
+
         assert!(specs("b").iter().all(|(spec, is_new, _)| check(&account, spec, *is_new).is_none()));
+
         field::set(&mut account, &ANNOTATION, "true");
         assert!(specs("a").iter().all(|(spec, is_new, _)| check(&account, spec, *is_new).is_none()));
         for (spec, is_new, start) in specs("b") {

@@ -31,29 +31,32 @@ impl Mutation {
         Ok(Self { is_json_patch, expression })
     }
 
-    /// The changed `inputs.object`, without new defaults.
+    /// Returns `inputs.object` with the mutation applied. Defaults are not set.
     ///
     /// # Errors
     /// The expression fails, or its result does not fit the object.
     pub fn apply(&self, environment: &Environment, kind: &Kind, inputs: Inputs<'_>) -> Result<Value, String> {
         let result = environment.evaluator(inputs, POLICY_BUDGET).evaluate(&self.expression);
         let result = result.map_err(|error| error.to_string())?;
+
         let changed = if self.is_json_patch {
             match patch::json::apply(inputs.object, result) {
-                // A test is how a patch says when it applies.
+                // A patch uses `test` as its condition, so a failed test means no change.
                 Err(PatchError::TestFailed(_)) => return Ok(inputs.object.clone()),
                 patched => patched.map_err(|error| format!("JSON Patch: {error}"))?,
             }
         } else {
             apply::merge_parts(kind, inputs.object, &result).map_err(|why| format!("error applying patch: {why}"))?
         };
+
         check_size(&changed)?;
         let decoded = decode::value(kind, changed, FieldValidation::Strict);
         decoded.map(|decoded| decoded.object).map_err(|error| format!("error applying patch: {error}"))
     }
 }
 
-/// Each of many mutations and webhooks could add to an object what a whole body has.
+/// Refuses a mutated object that is larger than a request body. Each of many mutations and webhooks could otherwise add
+/// that much.
 pub(super) fn check_size(object: &Value) -> Result<(), String> {
     if field::size(object) > document::MAX_BODY_BYTES {
         return Err(format!("the changed object exceeds {} bytes", document::MAX_BODY_BYTES));
@@ -75,6 +78,7 @@ mod tests {
         let mutation = json!({"patchType": patch_type, "jsonPatch": expression, "applyConfiguration": expression});
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a", "labels": {"a": "b"}},
             "spec": {"containers": [{"name": "app", "image": "app"}]}});
+
         let authorize = &|_: &AccessCheck| Decision { is_allowed: false, reason: String::new(), error: None };
         let none = &Value::Null;
         let inputs = Inputs { object: &pod, old_object: none, params: none, request: none, namespace: none, authorize };

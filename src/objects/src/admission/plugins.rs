@@ -1,4 +1,4 @@
-//! What the other default admission plugins of Kubernetes do: default classes, finalizers that protect storage, the
+//! The smaller default admission plugins of Kubernetes: default classes, finalizers that protect storage, the
 //! expansion of claims, runtime classes, and the taint of a new node.
 
 use std::collections::HashSet;
@@ -19,6 +19,7 @@ pub(super) fn mutate<H: Host>(host: &H, request: &Request<'_>, object: &mut Valu
     if request.settings.rules < Rules::LEVEL_2 {
         return Ok(());
     }
+
     let Resource { group, plural } = request.kind.into();
     match (group, plural, request.old) {
         ("", "pods", None) => join_runtime_class(host, object)?.map_err(|why| request.forbid(object, &why))?,
@@ -55,18 +56,25 @@ pub(super) fn check<H: Host>(host: &H, request: &Request<'_>, claim: &Value) -> 
     let is_checked =
         request.settings.rules >= Rules::LEVEL_2 && Resource::from(request.kind).is("persistentvolumeclaims");
     let size = |claim: &Value| volumes::bytes(claim, &["spec", "resources", "requests", "storage"]);
-    let Some(old) = request.old.filter(|old| is_checked && size(claim) > size(old)) else { return Ok(()) };
+    let Some(old) = request.old else { return Ok(()) };
+    let is_checked_growth = is_checked && size(claim) > size(old);
+    if !is_checked_growth {
+        return Ok(());
+    }
+
     let name = volumes::class_name(claim).filter(|name| !name.is_empty() && Some(*name) == volumes::class_name(old));
     let class = name.map(|name| host.get(STORAGE_CLASSES, "", name)).transpose()?.flatten();
     if class.is_some_and(|class| field::flag(&class.value, &["allowVolumeExpansion"])) {
         return Ok(());
     }
+
     let why = "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must \
                support resize";
     Err(request.forbid(claim, why).into())
 }
 
-/// This is no default, since nobody owns the field that it sets.
+/// Completes a claim's `dataSource` and `dataSourceRef`. This is a mutation and not a default, so that no field manager
+/// owns the added field.
 fn complete_data_sources(claim: &mut Value, had_source: bool) {
     if let Some(spec) = field::get_mut(claim, &["spec"]) {
         volumes::complete_data_sources(spec, had_source);
@@ -79,7 +87,8 @@ fn add_once(object: &mut Value, list: &[&str], item: Value) {
     }
 }
 
-/// No Pod goes to a node before its conditions were looked at. The registration of an agent sets its taints itself.
+/// Taints a new node as not ready, so that it gets no Pod before its conditions have been evaluated. An agent's node is
+/// skipped: its registration sets the taints.
 fn taint_new_node(node: &mut Value) {
     let is_not_ready = |taint: &Value| {
         field::text(taint, &["key"]) == Some(TAINT_NOT_READY) && field::text(taint, &["effect"]) == Some("NoSchedule")
@@ -90,7 +99,7 @@ fn taint_new_node(node: &mut Value) {
     }
 }
 
-/// A time that the client has changed stays.
+/// Sets a volume's `lastPhaseTransitionTime` if its phase changes. A time that the client has changed is kept.
 fn set_phase_time(request: &Request<'_>, volume: &mut Value) {
     const TIME: [&str; 2] = ["status", "lastPhaseTransitionTime"];
     const PHASE: [&str; 2] = ["status", "phase"];
@@ -99,6 +108,7 @@ fn set_phase_time(request: &Request<'_>, volume: &mut Value) {
     if time.is_some() && time != field::get(old, &TIME) {
         return;
     }
+
     if field::get(volume, &PHASE) == field::get(old, &PHASE) {
         field::keep(volume, old, &TIME);
     } else {
@@ -118,7 +128,8 @@ fn set_ingress_class<H: Host>(host: &H, ingress: &mut Value) -> Result<(), H::Er
     Ok(())
 }
 
-/// Gives a Pod the overhead, node selector and tolerations of its class. The inner error is why the Pod is refused.
+/// Gives a Pod the overhead, node selector and tolerations of its RuntimeClass. The inner error is why the Pod is
+/// refused.
 fn join_runtime_class<H: Host>(host: &H, pod: &mut Value) -> Result<Result<(), String>, H::Error> {
     const OVERHEAD: [&str; 2] = ["spec", "overhead"];
     const FIXED: [&str; 2] = ["overhead", "podFixed"];
@@ -129,6 +140,7 @@ fn join_runtime_class<H: Host>(host: &H, pod: &mut Value) -> Result<Result<(), S
             None => return Ok(Err(format!("pod rejected: RuntimeClass {name:?} not found"))),
         },
     };
+
     let sent = Amounts::read(pod, &OVERHEAD);
     if !sent.is_empty() && sent != Amounts::read(&class, &FIXED) {
         return Ok(Err(if class.get("overhead").is_some() {
@@ -140,6 +152,7 @@ fn join_runtime_class<H: Host>(host: &H, pod: &mut Value) -> Result<Result<(), S
     if let Some(fixed) = field::get(&class, &FIXED) {
         field::set(pod, &OVERHEAD, fixed.clone());
     }
+
     for (key, value) in field::map(&class, &["scheduling", "nodeSelector"]).into_iter().flatten() {
         let value = value.as_str().unwrap_or_default();
         if let Some(own) = field::text(pod, &["spec", "nodeSelector", key]).filter(|own| *own != value) {
@@ -148,11 +161,13 @@ fn join_runtime_class<H: Host>(host: &H, pod: &mut Value) -> Result<Result<(), S
         }
         field::set(pod, &["spec", "nodeSelector", key], value);
     }
+
     let mut known: HashSet<&Value> = field::items(pod, &["spec", "tolerations"]).iter().collect();
     let tolerations = field::items(&class, &["scheduling", "tolerations"]).iter();
     let missing: Vec<Value> = tolerations.filter(|toleration| known.insert(toleration)).cloned().collect();
     for toleration in missing {
         field::push(pod, &["spec", "tolerations"], toleration);
     }
+
     Ok(Ok(()))
 }

@@ -1,4 +1,5 @@
-//! What a new Pod gets from its cluster: its service account, its priority, and tolerations of unavailable nodes.
+//! Gives a new Pod what it gets from its cluster: its service account, its priority, and tolerations of unavailable
+//! nodes.
 
 use quilt_values::field_error::{FieldError, Path};
 use quilt_values::node_rules::copy_topology_labels;
@@ -15,18 +16,23 @@ use crate::rules::hooks::{default_tolerations, join_service_account};
 use crate::rules::system_objects::SERVICE_ACCOUNT;
 use crate::rules::validate::Rules;
 
-/// Does nothing to other objects. Of a Pod that exists it checks only new ephemeral containers.
+/// Completes a new Pod. For an existing Pod it only checks the Secrets of ephemeral containers, and for other kinds it
+/// does nothing.
 pub(super) fn complete<H: Host>(host: &H, request: &Request<'_>, pod: &mut Value) -> Result<(), H::Error> {
     if !Resource::from(request.kind).is("pods") {
         return Ok(());
     }
+
     let settings = request.settings;
     let check_secrets = |account: Option<&Value>, pod: &Value| {
-        let account = account.filter(|_| settings.rules >= Rules::LEVEL_3);
+        if settings.rules < Rules::LEVEL_3 {
+            return Ok(());
+        }
         let refusal =
             account.and_then(|account| mountable_secrets::check(account, &pod["spec"], request.old.is_none()));
         refusal.map_or(Ok(()), |why| Err(request.forbid(pod, &why)))
     };
+
     if request.old.is_some() {
         if request.part == Part::EphemeralContainers {
             let name = field::text_or_empty(pod, &["spec", "serviceAccountName"]);
@@ -35,8 +41,10 @@ pub(super) fn complete<H: Host>(host: &H, request: &Request<'_>, pod: &mut Value
         }
         return Ok(());
     }
+
     let account = service_account(host, request, pod)?;
     check_secrets(account.as_ref(), pod)?;
+
     let node = field::text_or_empty(pod, &["spec", "nodeName"]);
     if matches!(request.author, Author::Client { .. })
         && !node.is_empty()
@@ -44,6 +52,7 @@ pub(super) fn complete<H: Host>(host: &H, request: &Request<'_>, pod: &mut Value
     {
         copy_topology_labels(pod, |label| field::text(&node.value, &["metadata", "labels", label]));
     }
+
     if settings.pod_checks {
         let find = |name: &str| {
             let Some(class) = host.get(Resource::new("scheduling.k8s.io", "priorityclasses"), "", name)? else {
@@ -55,7 +64,9 @@ pub(super) fn complete<H: Host>(host: &H, request: &Request<'_>, pod: &mut Value
         let default = || Ok(priority::default_of(host.default_classes()?.into_iter()));
         priority::set(pod, find, default)?.map_err(|why| request.forbid(pod, &why))?;
     }
-    // A kubelet runs a static Pod from its own file, and may refer to nothing in the copy that it shows here.
+
+    // A kubelet runs a static Pod from its own file, and the mirror Pod in the API may not refer to other objects, such
+    // as a token.
     let is_mirror = field::get(pod, &["metadata", "annotations", MIRROR]).is_some();
     let suffix = names::suffix_of(field::text_or_empty(pod, &["metadata", "uid"]));
     if let Some(spec) = field::get_mut(pod, &["spec"]) {
@@ -66,10 +77,12 @@ pub(super) fn complete<H: Host>(host: &H, request: &Request<'_>, pod: &mut Value
             join_service_account(spec, account.as_ref(), &suffix);
         }
     }
+
     Ok(())
 }
 
-/// The default account is not required: a controller creates it, maybe later than the first Pod.
+/// Reads the Pod's service account, and refuses the Pod if that is missing. The default account is not required: a
+/// controller creates it, maybe later than the first Pod.
 fn service_account<H: Host>(host: &H, request: &Request<'_>, pod: &Value) -> Result<Option<Value>, H::Error> {
     let namespace = request.namespace;
     let name = field::text_or_empty(pod, &["spec", "serviceAccountName"]);
@@ -78,11 +91,12 @@ fn service_account<H: Host>(host: &H, request: &Request<'_>, pod: &Value) -> Res
     if account.is_some() || name.is_empty() || name == SERVICE_ACCOUNT || !is_checked {
         return Ok(account.map(|account| account.value));
     }
+
     let why = format!("error looking up service account {namespace}/{name}: serviceaccount \"{name}\" not found");
     Err(request.forbid(pod, &why).into())
 }
 
-/// Only a running Pod can get ephemeral containers.
+/// Returns an error if a new Pod has ephemeral containers, which only a running Pod can get.
 pub(super) fn validate_new(kind: &Kind, pod: &Value) -> Option<FieldError> {
     (Resource::from(kind).is("pods") && !field::items(pod, &["spec", "ephemeralContainers"]).is_empty())
         .then(|| FieldError::forbidden(&Path::new("spec").child("ephemeralContainers"), "cannot be set on create"))

@@ -1,4 +1,7 @@
-//! Pod Security admission: the labels of a namespace, and the floor that an operator has set, decide which Pods it takes.
+//! Pod Security admission: decides which Pods a namespace accepts, by the Pod Security Standards that its labels
+//! select.
+//!
+//! The *floor* is a level that the operator enforces in all clusters of a tenant. No label can go below it.
 
 mod checks;
 mod policy;
@@ -19,24 +22,25 @@ use super::chain::{Author, Host, Part, Request};
 use crate::kinds::pod_spec;
 use crate::rules::hooks::CONTAINER_LISTS;
 
-/// So many existing Pods are checked when a namespace begins to enforce more.
+/// Maximum number of existing Pods that are checked when a namespace begins to enforce a stricter standard.
 const EXISTING_PODS_MAX: usize = 3_000;
 
-/// Follows a message that is due to the floor.
+/// The explanation that is appended to a message if the floor is its cause.
 const BY_OPERATOR: &str = "the operator enforces this level in all clusters of the tenant, and no label lowers it";
 
-/// Refuses the write, or tells the host what to warn about and to record.
+/// Refuses the write, or passes warnings and audit annotations to the host.
 pub(super) fn check<H: Host>(host: &H, request: &Request<'_>, object: &Value) -> Result<(), H::Error> {
     let Some(level) = request.settings.pod_security_floor else { return Ok(()) };
     let floor = Standard { level, minor: None };
     let is_client = matches!(request.author, Author::Client { .. });
+
     match (&*request.kind.group, &*request.kind.kind) {
         ("", "Pod") if !is_client && is_volume_cleaner(object) => Ok(()),
         ("", "Pod") => check_pod(host, request, floor, object),
         ("", "Namespace") if is_client => check_namespace(host, request, floor, object),
         ("", "PersistentVolume") if is_client => Ok(check_volume(request, floor, object)?),
         _ if !is_client || request.part != Part::Main => Ok(()),
-        // It has no field for anything that the checks look at.
+        // A Workload has no field that the checks look at, so it is checked as a minimal Pod.
         ("quilt.sh", "Workload") => {
             check_template(host, request, floor, &json!({"spec": {"containers": [{"name": "main"}]}}))
         }
@@ -47,7 +51,7 @@ pub(super) fn check<H: Host>(host: &H, request: &Request<'_>, object: &Value) ->
     }
 }
 
-/// Whether a Pod of a controller is the one that removes a volume's directory. No user has a say in its spec.
+/// Whether a controller's Pod is the one that removes a volume's directory. No user can influence its spec.
 fn is_volume_cleaner(pod: &Value) -> bool {
     matches!(field::items(pod, &["metadata", "ownerReferences"]), [owner] if owner["kind"] == "PersistentVolume")
 }
@@ -57,21 +61,27 @@ fn check_pod<H: Host>(host: &H, request: &Request<'_>, floor: Standard, pod: &Va
     if request.old.is_some_and(|old| what_runs(old).eq(what_runs(pod))) {
         return Ok(());
     }
+
     let pod = &*with_app_armor_fields(pod);
     let policy = host.pod_security_policy(request.namespace)?;
     let enforced = if floor.level > policy.enforce.level { floor } else { policy.enforce };
+
     host.annotate("pod-security.kubernetes.io/enforce-policy", &enforced.to_string());
     audit(host, &policy, pod);
+
     if let Some(why) = describe_stricter(policy.enforce, floor, pod) {
         return Err(request.forbid(pod, &format!("violates {why}")).into());
     }
-    if let Some(why) = describe(policy.warn, pod).filter(|_| policy.warn != policy.enforce) {
+    if let Some(why) = describe(policy.warn, pod)
+        && policy.warn != policy.enforce
+    {
         host.warn(Topic::PodSecurity, format!("would violate {why}"));
     }
     Ok(())
 }
 
-/// What an update of a Pod can change about its processes: the images, one for each container, and AppArmor's annotations.
+/// Returns the parts of a Pod that an update can change about its processes: the image of each container, and the
+/// AppArmor annotations.
 fn what_runs(pod: &Value) -> impl Iterator<Item = (&str, &Value)> {
     let images = CONTAINER_LISTS.into_iter().flat_map(move |list| {
         field::items(pod, &["spec", list]).iter().map(move |container| (list, &container["image"]))
@@ -80,7 +90,7 @@ fn what_runs(pod: &Value) -> impl Iterator<Item = (&str, &Value)> {
     images.chain(annotations.map(|(key, value)| (key.as_str(), value)).filter(|(key, _)| key.starts_with(APP_ARMOR)))
 }
 
-/// A template is never refused: its Pods are.
+/// Warns about a Pod template that violates the policy. A template is never refused; its Pods are.
 fn check_template<H: Host>(host: &H, request: &Request<'_>, floor: Standard, pod: &Value) -> Result<(), H::Error> {
     let policy = host.pod_security_policy(request.namespace)?;
     audit(host, &policy, pod);
@@ -101,15 +111,16 @@ fn audit(host: &impl Host, policy: &Policy, pod: &Value) {
     }
 }
 
-/// Such as `PodSecurity "baseline:latest": hostPort (…)`. `None` if the Pod meets the standard.
+/// Describes the Pod's violations, such as `PodSecurity "baseline:latest": hostPort (…)`. Returns `None` if the Pod
+/// meets the standard.
 fn describe(standard: Standard, pod: &Value) -> Option<String> {
     let found = violations(standard, pod).into_iter().map(|found| format!("{} ({})", found.reason, found.detail));
     let found = found.reduce(|all, next| all + ", " + &next)?;
     Some(format!("PodSecurity \"{standard}\": {found}"))
 }
 
-/// Describes the stricter one of the standards that the Pod violates. Both count: a higher level of an old version may
-/// allow what the floor does not.
+/// Describes the violations of the stricter of `label` and `floor`, or else of the other. Both are checked, because a
+/// higher level of an old version may allow what the floor does not.
 fn describe_stricter(label: Standard, floor: Standard, pod: &Value) -> Option<String> {
     let of_floor = || describe(floor, pod).map(|why| format!("{why}; {BY_OPERATOR}"));
     if label.level > floor.level {
@@ -119,16 +130,18 @@ fn describe_stricter(label: Standard, floor: Standard, pod: &Value) -> Option<St
     }
 }
 
-/// A claim for a directory of the node would give a Pod what `hostPath` gives.
+/// Refuses a PersistentVolume with a new path of the node, unless the floor is `privileged`. A claim for it would give
+/// a Pod the same access as `hostPath`.
 fn check_volume(request: &Request<'_>, floor: Standard, volume: &Value) -> Result<(), Status> {
     let is_new = |source: &&str| {
         let path = field::get(volume, &["spec", source, "path"]);
         path.is_some() && request.old.is_none_or(|old| field::get(old, &["spec", source, "path"]) != path)
     };
-    let Some(source) = ["hostPath", "local"].into_iter().find(is_new).filter(|_| floor.level != Level::Privileged)
-    else {
+    let Some(source) = ["hostPath", "local"].into_iter().find(is_new) else { return Ok(()) };
+    if floor.level == Level::Privileged {
         return Ok(());
-    };
+    }
+
     let why = format!("violates PodSecurity \"{floor}\": spec.{source} is a path of the node; {BY_OPERATOR}");
     Err(request.forbid(volume, &why))
 }
@@ -138,10 +151,12 @@ fn check_namespace<H: Host>(host: &H, request: &Request<'_>, floor: Standard, ne
     let policy = read(new);
     let before = request.old.map(read).unwrap_or_default();
     let name = field::text_or_empty(new, &["metadata", "name"]);
-    // Earlier releases have stored any value.
+
+    // Only new invalid labels are refused, since earlier releases stored any value.
     if policy.errors.iter().any(|error| !before.errors.contains(error)) {
         return Err(Status::invalid(request.kind.into(), name, &policy.errors).into());
     }
+
     let label = |namespace| field::get(namespace, &["metadata", "labels", "pod-security.kubernetes.io/enforce"]);
     if policy.enforce.level < floor.level && label(new).is_some() && label(new) != request.old.and_then(label) {
         host.warn(
@@ -149,6 +164,7 @@ fn check_namespace<H: Host>(host: &H, request: &Request<'_>, floor: Standard, ne
             format!("namespace {name:?} still enforces PodSecurity \"{floor}\": {BY_OPERATOR}"),
         );
     }
+
     let enforce = policy.enforce;
     let before = before.enforce;
     let is_relaxed =
@@ -168,6 +184,7 @@ fn warn_about_existing_pods<H: Host>(host: &H, namespace: &str, enforce: Standar
             format!("new PodSecurity enforce level only checked against the first {checked} of {total} existing pods"),
         );
     }
+
     let mut by_reasons: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for pod in &pods {
         let reasons: Vec<&str> =
@@ -176,12 +193,14 @@ fn warn_about_existing_pods<H: Host>(host: &H, namespace: &str, enforce: Standar
             by_reasons.entry(reasons.join(", ")).or_default().push(pod.name());
         }
     }
+
     if !by_reasons.is_empty() {
         host.warn(
             Topic::PodSecurity,
             format!("existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \"{enforce}\""),
         );
     }
+
     let line = |(reasons, names): (&String, &Vec<&str>)| {
         let first = names.iter().min().unwrap_or(&"");
         match names.len() - 1 {

@@ -1,4 +1,4 @@
-//! Priority classes: what a new Pod gets from its class.
+//! Sets the priority and the preemption policy of a new Pod from its PriorityClass.
 
 use quilt_values::field;
 use serde::Deserialize;
@@ -23,17 +23,17 @@ impl Class {
     /// Reads a stored class.
     ///
     /// # Errors
-    /// It is corrupt.
+    /// The stored class is corrupt.
     pub fn read(name: &str, class: &Value) -> Result<Self, serde_json::Error> {
         Ok(Self { name: name.to_owned(), ..Self::deserialize(class)? })
     }
 }
 
-/// Sets the class of a new Pod that names none, its priority and its preemption policy. `find` returns the class with a
-/// name, `default` the one for Pods without a class.
+/// Sets the priority and the preemption policy of a new Pod, and its class if it names none. `find` looks up a class by
+/// name, and `default` returns the class for Pods that name none.
 ///
 /// # Errors
-/// Why the Pod is refused, in the words of Kubernetes; or an error of `find` or `default`.
+/// The outer error is that of `find` or `default`. The inner error is why the Pod is refused, worded as in Kubernetes.
 pub fn set<E>(
     pod: &mut Value,
     find: impl FnOnce(&str) -> Result<Option<Class>, E>,
@@ -43,7 +43,7 @@ pub fn set<E>(
     let class = if name.is_empty() {
         default()?.unwrap_or_default()
     } else if let Some((_, value)) = PRIORITY_CLASSES.iter().find(|(system, _)| *system == name) {
-        // They exist even if somebody has just deleted them.
+        // The system classes count as existing even if they have just been deleted.
         Class { name, value: *value, ..Class::default() }
     } else {
         match find(&name)? {
@@ -51,6 +51,7 @@ pub fn set<E>(
             None => return Ok(Err(format!("no PriorityClass with name {name} was found"))),
         }
     };
+
     let policy = class.preemption_policy.as_deref().unwrap_or(PREEMPTS);
     if let Some(sent) = field::int(pod, &["spec", "priority"]).filter(|sent| *sent != class.value) {
         return Ok(Err(format!(
@@ -65,6 +66,7 @@ pub fn set<E>(
              controller computed {policy} from the given PriorityClass name"
         )));
     }
+
     if let Some(spec) = field::get_mut(pod, &["spec"]) {
         field::fill(spec, "priority", class.value);
         field::fill(spec, "preemptionPolicy", policy);
@@ -72,10 +74,11 @@ pub fn set<E>(
             field::fill_text(spec, "priorityClassName", &class.name);
         }
     }
+
     Ok(Ok(()))
 }
 
-/// The class for Pods without one: of several the lowest, as in Kubernetes.
+/// Returns the class for Pods that name none. Among several default classes the lowest wins, as in Kubernetes.
 #[must_use]
 pub fn default_of(classes: impl Iterator<Item = Class>) -> Option<Class> {
     classes.filter(|class| class.global_default).min_by_key(|class| class.value)
@@ -104,6 +107,7 @@ mod tests {
         let critical = "system-node-critical";
         assert_eq!(admit(&json!({"priorityClassName": critical}), None), Ok(spec(critical, 2_000_001_000, PREEMPTS)));
         assert_eq!(admit(&json!({}), None), Ok(json!({"priority": 0, "preemptionPolicy": PREEMPTS})));
+
         let class = |name: &str, value| Class { name: name.into(), value, global_default: true, ..Class::default() };
         let default = default_of([class("b", 7), class("a", 5), Class::default()].into_iter());
         assert_eq!(admit(&json!({}), default), Ok(spec("a", 5, PREEMPTS)));

@@ -1,7 +1,8 @@
-//! Quotas: charged by whoever writes an object, in the same transaction, and counted again by a controller after
+//! ResourceQuotas. A quota is charged in the transaction that writes an object, and a controller recounts its usage
+//! after
 //! deletions.
 //!
-//! What a quota limits is in `status.hard`, from the moment at which the controller has counted it.
+//! The limits that are enforced are those in `status.hard`, which the controller sets once it has counted the usage.
 
 use std::collections::BTreeSet;
 
@@ -41,6 +42,7 @@ pub fn charge(
     if !scopes::select(spec, resource, new) {
         return Ok(Effect::Nothing);
     }
+
     let name = field::text_or_empty(quota, &["metadata", "name"]);
     let is_own = |name: &str| user_of(name) == resource;
     let hard = Amounts::read(quota, &HARD).filtered(|name, _| is_own(name));
@@ -49,16 +51,19 @@ pub fn charge(
     if hard.is_empty() {
         return Ok(unchanged);
     }
+
     if resource == Resource::new("", "pods")
         && let Some(missing) = missing_amounts(&hard, new)
     {
         return Err(format!("failed quota: {name}: must specify {missing}"));
     }
+
     let used = Amounts::read(quota, &USED);
     if hard.iter().any(|(name, _)| !used.has(name)) {
         let names: Vec<&str> = hard.iter().map(|(name, _)| name).collect();
         return Err(format!("status unknown for quota: {name}, resources: {}", names.join(",")));
     }
+
     let before = old.map(|old| usage::of(resource, old, now)).unwrap_or_default();
     let mut requested = Amounts::default();
     for (name, amount) in usage::of(resource, new, now).iter().filter(|(name, _)| hard.has(name)) {
@@ -70,6 +75,7 @@ pub fn charge(
     if requested.is_empty() {
         return Ok(unchanged);
     }
+
     let mut sum = used.filtered(|name, _| requested.has(name));
     sum.add(&requested);
     let exceeded = sum.filtered(|name, amount| hard.get(name).is_some_and(|hard| amount > hard));
@@ -78,18 +84,21 @@ pub fn charge(
             [&requested, &used, &hard].map(|amounts| amounts.filtered(|name, _| exceeded.has(name)));
         return Err(format!("exceeded quota: {name}, requested: {requested}, used: {used}, limited: {limited}"));
     }
+
     for (name, amount) in sum.iter() {
         field::set(quota, &["status", "used", name], amount.to_string());
     }
     Ok(Effect::Write)
 }
 
-/// If a quota limits CPU or memory, every container has to say how much it needs. Returns what is missing, and where.
+/// Describes the amounts that the Pod's containers must specify but do not. If a quota limits CPU or memory, every
+/// container has to say how much it needs.
 fn missing_amounts(hard: &Amounts, pod: &Value) -> Option<String> {
     const REQUIRED: [&str; 6] = ["cpu", "limits.cpu", "limits.memory", "memory", "requests.cpu", "requests.memory"];
     if field::get(pod, &["spec", "resources"]).is_some_and(|resources| *resources != json!({})) {
         return None;
     }
+
     let containers: Vec<(&str, Amounts)> = ["containers", "initContainers"]
         .into_iter()
         .flat_map(|list| field::items(pod, &["spec", list]))
@@ -98,6 +107,7 @@ fn missing_amounts(hard: &Amounts, pod: &Value) -> Option<String> {
             (field::text_or_empty(container, &["name"]), amounts)
         })
         .collect();
+
     let missing = REQUIRED.into_iter().filter(|name| hard.has(name)).filter_map(|name| {
         let without = containers.iter().filter(|(_, amounts)| !amounts.has(name)).map(|(container, _)| *container);
         let without: BTreeSet<&str> = without.collect();
@@ -153,7 +163,7 @@ impl<'a> Count<'a> {
     }
 }
 
-/// The kinds whose objects a quota with this spec limits.
+/// Returns the group and plural of each kind whose objects a quota with this spec limits.
 #[must_use]
 pub fn users(spec: &Value) -> BTreeSet<(String, String)> {
     let names = field::map(spec, &["hard"]).into_iter().flatten().map(|(name, _)| user_of(name));
@@ -166,7 +176,8 @@ pub fn is_counted(spec: &Value, status: &Value) -> bool {
     Amounts::read(spec, &["hard"]) == Amounts::read(status, &["hard"])
 }
 
-/// Whether `after` may permit what `before` refused: a limit is higher or gone, or something is free again.
+/// Whether the quota status `after` may permit what `before` refused: a limit is higher or gone, or the usage has
+/// fallen.
 #[must_use]
 pub fn frees(before: &Value, after: &Value) -> bool {
     let [(hard_before, used_before), (hard, used)] =
@@ -198,6 +209,7 @@ mod tests {
     fn what_does_not_fit_is_refused() {
         let mut quota = quota(&json!({"pods": "2", "requests.cpu": "1", "limits.memory": "1Gi"}));
         let mut charge = |pod: &Value| charge(&mut quota, PODS, None, pod, NOW);
+
         assert_eq!(
             charge(&pod("a", &json!({"requests": {"cpu": "1"}}))),
             Err("failed quota: q: must specify limits.memory for: a".to_owned())
@@ -206,6 +218,7 @@ mod tests {
             charge(&pod("a", &json!({}))),
             Err("failed quota: q: must specify limits.memory for: a; requests.cpu for: a".to_owned())
         );
+
         let small = pod("a", &json!({"requests": {"cpu": "600m"}, "limits": {"memory": "512Mi"}}));
         assert_eq!(charge(&small), Ok(Effect::Write));
         assert_eq!(
@@ -213,6 +226,7 @@ mod tests {
             Err("exceeded quota: q, requested: requests.cpu=600m, used: requests.cpu=600m, limited: requests.cpu=1"
                 .to_owned())
         );
+
         let tiny = pod("a", &json!({"requests": {"cpu": "1m"}, "limits": {"memory": "1Mi"}}));
         assert_eq!(charge(&tiny), Ok(Effect::Write));
         assert_eq!(
@@ -222,13 +236,16 @@ mod tests {
         assert_eq!(quota["status"]["used"], json!({"pods": "2", "requests.cpu": "601m", "limits.memory": "513Mi"}));
     }
 
-    /// Before the controller has counted a quota it refuses nothing, but takes note of every write.
+    /// A quota that the controller has not counted yet refuses nothing, but is written with every object that it will
+    /// limit.
     #[test]
     fn a_new_quota_limits_nothing_yet() {
         let mut quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"pods": "0"}}});
         assert_eq!(charge(&mut quota, PODS, None, &pod("a", &json!({})), NOW), Ok(Effect::Write));
+
         let services = Resource::new("", "services");
         assert_eq!(charge(&mut quota, services, None, &json!({}), NOW), Ok(Effect::Nothing));
+
         quota["status"] = json!({"hard": {"pods": "0"}});
         let refusal = "status unknown for quota: q, resources: pods";
         assert_eq!(charge(&mut quota, PODS, None, &pod("a", &json!({})), NOW), Err(refusal.to_owned()));
@@ -241,10 +258,12 @@ mod tests {
         let service = |kind: &str| json!({"spec": {"type": kind, "ports": [{"port": 1}]}});
         let mut quota = quota(&json!({"services": "1", "services.nodeports": "1", "services.loadbalancers": "0"}));
         assert_eq!(charge(&mut quota, services, None, &service("ClusterIP"), NOW), Ok(Effect::Write));
+
         let mut change = |old: &str, new: &str| charge(&mut quota, services, Some(&service(old)), &service(new), NOW);
         assert_eq!(change("ClusterIP", "ClusterIP"), Ok(Effect::Nothing));
         assert_eq!(change("ClusterIP", "NodePort"), Ok(Effect::Write));
         assert_eq!(change("NodePort", "ClusterIP"), Ok(Effect::Nothing));
+
         let refusal = "exceeded quota: q, requested: services.loadbalancers=1, used: services.loadbalancers=0, \
                        limited: services.loadbalancers=0";
         assert_eq!(change("NodePort", "LoadBalancer"), Err(refusal.to_owned()));
@@ -258,10 +277,12 @@ mod tests {
         let pods: Vec<Value> =
             (1..4).map(|size| pod("a", &json!({"requests": {"memory": format!("{size}Gi")}}))).collect();
         let jobs = Resource::new("batch", "jobs");
+
         for pod in &pods {
             assert_eq!(charge(&mut quota, PODS, None, pod, NOW), Ok(Effect::Write));
         }
         assert_eq!(charge(&mut quota, jobs, None, &json!({}), NOW), Ok(Effect::Write));
+
         let mut count = Count::new(&quota);
         assert!(count.needs_objects(PODS));
         assert!(!count.needs_objects(jobs));
@@ -269,6 +290,7 @@ mod tests {
         count.add_count(jobs, 1);
         assert_eq!(count.status(), quota["status"]);
         assert_eq!(quota["status"]["used"], json!({"count/pods": "3", "memory": "6Gi", "count/jobs.batch": "1"}));
+
         let before = quota["status"].clone();
         assert!(!frees(&before, &before));
         quota["status"]["used"]["memory"] = json!("5Gi");

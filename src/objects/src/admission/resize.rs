@@ -1,4 +1,4 @@
-//! Not every agent can resize the containers of its Pods.
+//! Refuses the in-place resize of a Pod whose node has an agent that does not support it.
 
 use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};
@@ -9,12 +9,14 @@ use serde_json::Value;
 use super::Resource;
 use super::chain::{Host, Part, Request};
 
-/// Refuses to resize a Pod of such an agent, also before its containers run: the agent would keep the first amounts.
+/// Refuses a resize if the node's agent does not declare the feature. That holds even before the containers run, since
+/// the agent would keep the first amounts.
 pub(super) fn check_node<H: Host>(host: &H, request: &Request<'_>, pod: &Value) -> Result<(), H::Error> {
     let name = field::text_or_empty(pod, &["spec", "nodeName"]);
     if request.part != Part::Resize || name.is_empty() || request.old.is_some_and(|old| old["spec"] == pod["spec"]) {
         return Ok(());
     }
+
     let node = host.get(Resource::new("", "nodes"), "", name)?;
     let resizes = |node: &Value| {
         let mut features = field::items(node, &["status", "declaredFeatures"]).iter();
@@ -23,6 +25,7 @@ pub(super) fn check_node<H: Host>(host: &H, request: &Request<'_>, pod: &Value) 
     if node.is_none_or(|node| resizes(&node.value)) {
         return Ok(());
     }
+
     let error = FieldError::forbidden(&Path::new("spec"), "Pod running on node without support for resize");
     Err(Status::invalid(request.kind.into(), field::text_or_empty(pod, &["metadata", "name"]), &[error]).into())
 }

@@ -1,8 +1,9 @@
-//! [`Reviews`]: answers from outside the process, for a chain that cannot wait.
+//! [`Reviews`]: how the synchronous admission chain gets answers from a [`Reviewer`], which runs admission webhooks and
+//! policies asynchronously.
 //!
-//! The chain only notes what it wants to know, and fails with [`Unanswered`]. Its caller [fetches](Reviews::fetch) the
-//! answers and plans again, with the same names, uids and time. An answer counts only for the very object that was
-//! reviewed, so no transaction writes anything else.
+//! The chain only records its question, and fails with [`Unanswered`]. Its caller [fetches](Reviews::fetch) the answers
+//! and plans the write again, with the same names, uids and time. An answer counts only for the exact object that was
+//! reviewed, so no transaction writes an object that was not reviewed.
 
 use std::fmt;
 use std::pin::Pin;
@@ -16,21 +17,22 @@ use super::Resource;
 use super::chain::{Part, Request};
 use crate::kinds::Kind;
 
-/// Rounds of questions for one request. More are needed only while others keep changing what it writes.
+/// Maximum number of rounds of questions for one request. More are needed only while other writers keep changing its
+/// objects.
 const ROUNDS_MAX: usize = 16;
 
 /// Decides about the writes of one author in one cluster, and may take its time.
 pub trait Reviewer: fmt::Debug + Send + Sync {
-    /// Whether it may want to see such requests. Called for every write, so it must not wait.
+    /// Whether the reviewer may want to see such requests. Called for every write, so it must not wait.
     fn wants(&self, phase: Phase, action: Action<'_>) -> bool;
 
-    /// Answers each question, in their order. It has its own timeout.
+    /// Answers each question, in their order. The reviewer applies its own timeout.
     fn review<'a>(&'a self, questions: &'a [Question]) -> Pin<Box<dyn Future<Output = Vec<Answer>> + Send + 'a>>;
 
     /// Returns the served versions of a custom resource, for authors who know only the built-in kinds.
     ///
     /// # Errors
-    /// Its definition could not be read.
+    /// The resource's definition could not be read.
     fn find_custom_kinds(&self, _resource: Resource<'_>) -> Result<Vec<Arc<Kind>>, Status> {
         Ok(Vec::new())
     }
@@ -40,7 +42,7 @@ pub trait Reviewer: fmt::Debug + Send + Sync {
 pub enum Phase {
     /// Before validation: the answer may change the object.
     Mutate,
-    /// After it: the answer only allows or refuses.
+    /// After validation: the answer only allows or refuses.
     Check,
 }
 
@@ -88,7 +90,7 @@ pub struct Subject<'a> {
     pub is_dry_run: bool,
 }
 
-/// A [`Subject`] with its object. What a request does not have is null.
+/// A [`Subject`] with its new object, in owned form. Values that the request does not have are null.
 #[derive(Clone, Debug)]
 pub struct Question {
     pub phase: Phase,
@@ -101,7 +103,8 @@ pub struct Question {
     pub object: Value,
     pub old: Value,
     pub options: Value,
-    /// As the plan sees it: a manifest may create the Namespace together with the object.
+    /// The object's Namespace as the planned transaction sees it: a manifest may create the Namespace together with the
+    /// object.
     pub namespace_object: Value,
 }
 
@@ -140,7 +143,7 @@ pub struct Unanswered;
 #[derive(Debug, Default)]
 pub struct Reviews {
     reviewer: Option<Arc<dyn Reviewer>>,
-    /// Through which objects are updated, if their kind has it.
+    /// The subresource through which objects are updated, if their kind has it.
     subresource: String,
     questions: Mutex<Questions>,
 }
@@ -158,7 +161,7 @@ impl Reviews {
         Self { reviewer, ..Self::default() }
     }
 
-    /// The reviews of an author who updates objects through this subresource.
+    /// Sets the subresource through which the author updates objects.
     #[must_use]
     pub fn through(self, subresource: &str) -> Self {
         Self { subresource: subresource.to_owned(), ..self }
@@ -213,13 +216,19 @@ impl Reviews {
             questions.rounds += 1;
             (std::mem::take(&mut questions.open), questions.rounds)
         };
-        let reviewer = self.reviewer.as_ref().filter(|_| rounds <= ROUNDS_MAX).ok_or(Unanswered)?;
+
+        if rounds > ROUNDS_MAX {
+            return Err(Unanswered);
+        }
+        let reviewer = self.reviewer.as_ref().ok_or(Unanswered)?;
+
         let answers = reviewer.review(&open).await;
         self.lock().answered.extend(open.into_iter().zip(answers));
         Ok(())
     }
 
-    /// The update from `old` to `new` as a client would send it. The control plane writes all parts of an object at once.
+    /// Returns the action by which a client would update `old` to `new`. The control plane writes all parts of an
+    /// object at once, so a change of only the status is shown as an update of `status`.
     #[must_use]
     pub fn update<'a>(&'a self, kind: &'a Kind, part: Part, old: &Value, new: &Value) -> Action<'a> {
         let is_status = part == Part::Status || (part == Part::Whole && changes_only_status(kind, old, new));
@@ -228,7 +237,7 @@ impl Reviews {
         Action { operation: Operation::Update, kind, subresource }
     }
 
-    /// A write of the chain as the reviewer sees it.
+    /// Describes a write of the chain as the reviewer sees it.
     pub(super) fn subject<'a>(&'a self, request: &Request<'a>, object: &'a Value) -> Subject<'a> {
         let Request { kind, namespace, part, old, is_dry_run, .. } = *request;
         let creation = Action { operation: Operation::Create, kind, subresource: "" };
@@ -237,7 +246,8 @@ impl Reviews {
         Subject { action, namespace, name, old, options: None, is_dry_run }
     }
 
-    /// The reviewer's version of the object, if it has one. `namespace` reads the Namespace of the subject.
+    /// Looks up the answer about `object`, or records the question if there is none yet. Returns the changed object if
+    /// the reviewer has changed it. `namespace` reads the Namespace of the subject.
     ///
     /// # Errors
     /// The reviewer refuses, or has not answered yet.
@@ -252,13 +262,15 @@ impl Reviews {
         if !self.wants(phase, subject.action) {
             return Ok(None);
         }
-        let is_it = |question: &Question| question.is_about(phase, subject, object);
+
+        let is_same_question = |question: &Question| question.is_about(phase, subject, object);
         let mut questions = self.lock();
-        if let Some((_, answer)) = questions.answered.iter().find(|(question, _)| is_it(question)) {
+        if let Some((_, answer)) = questions.answered.iter().find(|(question, _)| is_same_question(question)) {
             answer.warnings.iter().cloned().for_each(warn);
             return Ok(answer.verdict.clone()?);
         }
-        if !questions.open.iter().any(is_it) {
+
+        if !questions.open.iter().any(is_same_question) {
             let namespace_object = if subject.namespace.is_empty() { None } else { namespace()? };
             questions.open.push(Question {
                 phase,
@@ -274,11 +286,12 @@ impl Reviews {
                 namespace_object: namespace_object.unwrap_or_default(),
             });
         }
+
         Err(Unanswered.into())
     }
 
-    /// [Asks](Self::ask) in both phases about a request that stores no object, and returns its body. That of a deletion
-    /// is null.
+    /// [Asks](Self::ask) in both phases about a request that stores no object, and returns its body after any mutation.
+    /// The body of a deletion is null.
     ///
     /// # Errors
     /// The reviewer refuses, or has not answered yet.
@@ -303,7 +316,8 @@ impl Reviews {
     }
 }
 
-/// Annotations may go with a status. Upstream's controller of Deployments writes their revision in this way.
+/// Whether an update counts as one of the status alone. Annotations may change with a status: Kubernetes' Deployment
+/// controller writes the revision in this way.
 fn changes_only_status(kind: &Kind, old: &Value, new: &Value) -> bool {
     let is_same = |path: &[&str]| field::get(old, path) == field::get(new, path);
     let mut fields = [old, new].into_iter().filter_map(Value::as_object).flat_map(|object| object.keys());

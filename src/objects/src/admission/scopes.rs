@@ -1,4 +1,5 @@
-//! Which objects a quota is for: those that are in all of its scopes.
+//! The scopes of a ResourceQuota, such as `BestEffort` or a priority class. A quota applies only to objects that are in
+//! all of its scopes.
 
 use quilt_values::amounts::quality_of_service;
 use quilt_values::field;
@@ -27,7 +28,7 @@ pub(crate) fn of_quota(spec: &Value) -> impl Iterator<Item = Scope<'_>> {
     }))
 }
 
-/// Whether a quota with this spec is for `object`.
+/// Whether a quota with this spec applies to `object`.
 #[must_use]
 pub fn select(spec: &Value, resource: Resource<'_>, object: &Value) -> bool {
     of_quota(spec).all(|scope| scope.has(resource, object))
@@ -41,6 +42,7 @@ impl Scope<'_> {
         if !resource.is("pods") {
             return false;
         }
+
         let has_deadline = field::int(object, &["spec", "activeDeadlineSeconds"]).is_some_and(|seconds| seconds >= 0);
         match self.name {
             "Terminating" => has_deadline,
@@ -56,7 +58,7 @@ impl Scope<'_> {
         }
     }
 
-    /// Whether one of the values that an object has fulfils the condition, or their absence.
+    /// Whether the values `found` in an object, or their absence, satisfy the scope's operator.
     fn any_value(&self, found: &[&str]) -> bool {
         let is_listed = |value: &&str| self.values.iter().any(|listed| listed.as_str() == Some(value));
         match self.operator {
@@ -68,7 +70,7 @@ impl Scope<'_> {
     }
 }
 
-/// The classes that a claim has, and that it is about to get.
+/// Returns the VolumeAttributesClasses that a claim has or is about to get.
 fn volume_attributes_classes(claim: &Value) -> Vec<&str> {
     const PLACES: [&[&str]; 3] = [
         &["spec", "volumeAttributesClassName"],
@@ -109,6 +111,7 @@ mod tests {
         let term = json!({"topologyKey": "a", "namespaces": ["b"]});
         let special = json!({"spec": {"activeDeadlineSeconds": 5, "containers": [{"resources": {"requests": {"cpu": "1"}}}],
             "affinity": {"podAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [{"podAffinityTerm": term}]}}}});
+
         for (scope, of_plain) in [
             ("Terminating", false),
             ("NotTerminating", true),
@@ -121,6 +124,7 @@ mod tests {
             assert_eq!(select(&spec, PODS, &special), !of_plain, "{scope}");
             assert!(!select(&spec, Resource::new("", "services"), &plain), "{scope}");
         }
+
         assert!(select(&json!({}), PODS, &plain));
         assert!(!select(&json!({"scopes": ["BestEffort", "Terminating"]}), PODS, &plain), "it needs both");
     }
@@ -133,12 +137,14 @@ mod tests {
             json!({"scopeSelector": {"matchExpressions": [{"scopeName": scope, "operator": operator, "values": values}]}})
         };
         let pod = |class: &str| json!({"spec": {"priorityClassName": class}});
+
         for (operator, expected) in [("In", "high"), ("NotIn", "low,"), ("Exists", "high,low"), ("DoesNotExist", "")] {
             for class in ["high", "low", ""] {
                 let found = select(&spec(PRIORITY_CLASS, operator), PODS, &pod(class));
                 assert_eq!(found, expected.split(',').any(|name| name == class), "{operator} {class:?}");
             }
         }
+
         let claim = json!({"spec": {"volumeAttributesClassName": "high"}});
         let claims = Resource::new("", "persistentvolumeclaims");
         assert!(select(&spec(VOLUME_ATTRIBUTES_CLASS, "In"), claims, &claim));

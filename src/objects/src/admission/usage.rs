@@ -1,4 +1,4 @@
-//! What one object uses of the resources that a quota can limit.
+//! Computes how much one object uses of the resources that a ResourceQuota can limit.
 
 use quilt_values::amounts::{Amounts, List};
 use quilt_values::quantity::{Format, Quantity};
@@ -9,18 +9,19 @@ use serde_json::Value;
 
 use super::Resource;
 
-/// Between the name of a storage class and what is limited for it.
+/// The infix between the name of a storage class and the resource that a quota limits for that class.
 const OF_STORAGE_CLASS: &str = ".storageclass.storage.k8s.io/";
 const STORAGE: &str = "requests.storage";
 const CLAIMS: &str = "persistentvolumeclaims";
 
-/// The kind of object that uses the resource `name` of a quota.
+/// Returns the kind of object that uses the resource `name` of a quota.
 #[must_use]
 pub fn user_of(name: &str) -> Resource<'_> {
     if let Some(counted) = name.strip_prefix("count/") {
         let (plural, group) = counted.split_once('.').unwrap_or((counted, ""));
         return Resource::new(group, plural);
     }
+
     match name {
         "services" | "services.nodeports" | "services.loadbalancers" => Resource::new("", "services"),
         "replicationcontrollers" | "secrets" | "configmaps" | "resourcequotas" => Resource::new("", name),
@@ -36,31 +37,33 @@ pub fn can_grow(resource: Resource<'_>) -> bool {
     resource.is("services") || resource.is(CLAIMS)
 }
 
-/// Whether the number of objects says all about their usage, so that they need not be read.
+/// Whether the usage follows from the number of objects alone, so that they need not be read.
 #[must_use]
 pub fn is_only_counted(resource: Resource<'_>) -> bool {
     !(resource.is("pods") || can_grow(resource))
 }
 
-/// What `count` objects use, however they are specified.
+/// Returns the usage of `count` objects that does not depend on their content.
 #[must_use]
 pub fn of_count(resource: Resource<'_>, count: i64) -> Amounts {
     let mut usage = Amounts::default();
     let count = Quantity::whole(count, Format::DecimalSi);
     let group = if resource.group.is_empty() { String::new() } else { format!(".{}", resource.group) };
     usage.set(format!("count/{}{group}", resource.plural), count);
+
     if user_of(resource.plural) == resource && is_only_counted(resource) {
         usage.set(resource.plural, count);
     }
     usage
 }
 
-/// What one object uses.
+/// Returns the usage of one object.
 #[must_use]
 pub fn of(resource: Resource<'_>, object: &Value, now: Timestamp) -> Amounts {
     if resource.is("pods") && is_waiting_replacement(object) {
         return Amounts::default();
     }
+
     let mut usage = of_count(resource, 1);
     if resource.is("pods") {
         if holds_resources(object, now) {
@@ -71,24 +74,25 @@ pub fn of(resource: Resource<'_>, object: &Value, now: Timestamp) -> Amounts {
     } else if resource.is(CLAIMS) {
         usage.add(&of_claim(object));
     }
+
     usage
 }
 
-/// A Pod that is to take the place of another one of its Workload. It is charged once it has a node, when the other one is
-/// deleted. Otherwise a Workload that uses all of its quota could not leave a broken node.
+/// Whether the Pod is to replace another Pod of its Workload and has no node yet. It is charged only once it has a
+/// node, when the other Pod is deleted. Otherwise a Workload that uses all of its quota could not leave a broken node.
 fn is_waiting_replacement(pod: &Value) -> bool {
     field::get(pod, &["metadata", "annotations", REPLACES]).is_some()
         && field::text_or_empty(pod, &["spec", "nodeName"]).is_empty()
 }
 
-/// Whether a Pod still holds what it has requested. One whose node does not report its end loses it some time after it
-/// should have ended.
+/// Whether a Pod still holds what it has requested. A deleted Pod whose node does not report its end stops counting at
+/// [`released_at`].
 fn holds_resources(pod: &Value, now: Timestamp) -> bool {
     let has_ended = phase::terminal(field::text_or_empty(pod, &["status", "phase"])).is_some();
     !has_ended && released_at(pod).is_none_or(|released| now <= released)
 }
 
-/// When a Pod that is being deleted stops to count, whatever its node reports.
+/// Returns when a Pod that is being deleted stops counting against quotas, whatever its node reports.
 #[must_use]
 pub fn released_at(pod: &Value) -> Option<Timestamp> {
     let deletion = field::text(pod, &["metadata", "deletionTimestamp"]).and_then(Timestamp::parse)?;
@@ -101,10 +105,11 @@ fn of_pod(pod: &Value) -> Amounts {
     of_lists(&List::Requests.with_overhead(spec), &List::Limits.with_overhead(spec))
 }
 
-/// What requests and limits are in the terms of quotas.
+/// Translates a Pod's requests and limits into the resource names of quotas.
 pub(super) fn of_lists(requests: &Amounts, limits: &Amounts) -> Amounts {
     let mut usage = Amounts::default();
     usage.set("pods", Quantity::whole(1, Format::DecimalSi));
+
     for (name, amount) in requests.iter() {
         if is_compute(name) || name.starts_with("hugepages-") {
             usage.set(name, amount);
@@ -114,6 +119,7 @@ pub(super) fn of_lists(requests: &Amounts, limits: &Amounts) -> Amounts {
     for (name, amount) in limits.iter().filter(|(name, _)| is_compute(name)) {
         usage.set(format!("limits.{name}"), amount);
     }
+
     usage
 }
 
@@ -132,6 +138,7 @@ fn of_service(service: &Value) -> Amounts {
         Some("NodePort" | "LoadBalancer") => ports.len(),
         _ => 0,
     };
+
     let mut usage = Amounts::default();
     let whole = |count: usize| Quantity::whole(i64::try_from(count).unwrap_or(i64::MAX), Format::DecimalSi);
     usage.set("services", whole(1));
@@ -144,14 +151,16 @@ fn of_claim(claim: &Value) -> Amounts {
     let one = Quantity::whole(1, Format::DecimalSi);
     let mut usage = Amounts::default();
     usage.set(CLAIMS, one);
+
     let requested = List::Requests.of(field::get(claim, &["spec"]).unwrap_or(&Value::Null)).get("storage");
     let allocated = Amounts::read(claim, &["status", "allocatedResources"]).get("storage");
-    // Whole bytes only.
+    // The larger of both counts, rounded up to whole bytes.
     let size = requested.map(|requested| allocated.map_or(requested, |allocated| requested.max(allocated)));
     let size = size.map(|size| if size.is_whole() { size } else { Quantity::whole(size.value(), Format::BinarySi) });
     if let Some(size) = size {
         usage.set(STORAGE, size);
     }
+
     if let Some(class) = storage_class(claim) {
         usage.set(format!("{class}{OF_STORAGE_CLASS}{CLAIMS}"), one);
         if let Some(size) = size {
@@ -199,15 +208,18 @@ mod tests {
         let pod = json!({"spec": {"containers": [{"resources": resources}]}});
         let all = "count/pods=1,cpu=1,limits.cpu=2,limits.memory=1Gi,pods=1,requests.cpu=1,requests.example.com/gpu=2";
         check(pods, &pod, all);
+
         let with = |path: &[&str], value: Value| {
             let mut pod = pod.clone();
             field::set(&mut pod, path, value);
             pod
         };
         check(pods, &with(&["status"], json!({"phase": "Succeeded"})), "count/pods=1");
+
         let deleted = |at: &str| json!({"deletionTimestamp": at, "deletionGracePeriodSeconds": 30});
         check(pods, &with(&["metadata"], deleted("2026-01-08T09:59:31Z")), all);
         check(pods, &with(&["metadata"], deleted("2026-01-08T09:59:29Z")), "count/pods=1");
+
         let mut replacement = with(&["metadata", "annotations"], json!({REPLACES: "u"}));
         check(pods, &replacement, "");
         field::set(&mut replacement, &["spec", "nodeName"], "n");
@@ -223,9 +235,11 @@ mod tests {
         let usage = |balancers, ports| {
             format!("count/services=1,services=1,services.loadbalancers={balancers},services.nodeports={ports}")
         };
+
         check(services, &service("ClusterIP"), &usage(0, 0));
         check(services, &service("NodePort"), &usage(0, 2));
         check(services, &service("LoadBalancer"), &usage(1, 2));
+
         let mut own = service("LoadBalancer");
         own["spec"]["allocateLoadBalancerNodePorts"] = json!(false);
         check(services, &own, &usage(1, 1));
@@ -237,6 +251,7 @@ mod tests {
         let claims = Resource::new("", CLAIMS);
         let mut claim = json!({"spec": {"resources": {"requests": {"storage": "1Gi"}}}});
         check(claims, &claim, "count/persistentvolumeclaims=1,persistentvolumeclaims=1,requests.storage=1Gi");
+
         claim["spec"]["storageClassName"] = json!("gold");
         let usage = of(claims, &claim, Timestamp(0));
         assert_eq!(usage.get("gold.storageclass.storage.k8s.io/requests.storage"), "1Gi".parse().ok());

@@ -1,4 +1,4 @@
-//! [`Warning`]: what a client is told about a write that is admitted.
+//! [`Warning`]: a message for the client about a write that is admitted nevertheless.
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Warning {
@@ -6,10 +6,10 @@ pub struct Warning {
     pub text: String,
 }
 
-/// The Quilt API shows it as a code.
+/// What a warning is about. The Quilt API shows the topic as the warning's code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Topic {
-    /// Something is stored, but ignored.
+    /// A field is stored, but has no effect.
     NoEffect,
     PodSecurity,
     Other,

@@ -1,4 +1,5 @@
-//! The order of the steps, and how the chain waits for a reviewer.
+//! Tests of the admission chain: the order of its steps, and how it waits for a reviewer, which stands for webhooks and
+//! policies.
 
 mod default_plugins;
 
@@ -127,7 +128,7 @@ fn admit_reviewed(
     }
 }
 
-/// Adds a container in the first phase.
+/// Returns the Pod with an added container and another name, but only in the mutating phase.
 fn with_container(question: &Question, container: Value) -> Option<Value> {
     let mut pod = question.object.clone();
     field::push(&mut pod, &["spec", "containers"], container);
@@ -142,6 +143,7 @@ fn later_steps_see_what_a_reviewer_adds() {
     let hard = json!({"requests.cpu": "1"});
     let quota = json!({"spec": {"hard": hard}, "status": {"hard": hard, "used": {"requests.cpu": "0"}}});
     let mut objects = Objects(vec![("limitranges", range), ("resourcequotas", quota)]);
+
     for author in [CLIENT, Author::Controller] {
         let (pod, charged) = admit_reviewed(&mut objects, author, |question| {
             assert_eq!(question.object["spec"]["containers"][0]["resources"]["requests"]["cpu"], "100m");
@@ -149,6 +151,7 @@ fn later_steps_see_what_a_reviewer_adds() {
             Ok(with_container(question, sidecar))
         })
         .expect("admitted");
+
         assert_eq!(pod["metadata"]["name"], "a", "a reviewer cannot rename it");
         assert_eq!(pod["spec"]["containers"][1]["terminationMessagePolicy"], "File");
         assert_eq!(pod["spec"]["containers"][1]["volumeMounts"], pod["spec"]["containers"][0]["volumeMounts"]);
@@ -156,13 +159,14 @@ fn later_steps_see_what_a_reviewer_adds() {
     }
 }
 
-/// What a reviewer makes is validated, also for a controller, and its refusal is that of the write.
+/// An object that a reviewer has changed is validated, even for a controller. A reviewer's refusal refuses the write.
 #[test]
 fn reviewed_objects_can_be_refused() {
     for author in [CLIENT, Author::Controller] {
         let twice = |question: &Question| Ok(with_container(question, json!({"name": "c", "image": "i"})));
         let refused = admit_reviewed(&mut Objects::default(), author, twice).expect_err("invalid");
         assert!(matches!(&refused, Stop::Refused(422, why) if why.contains("Duplicate value")), "{refused:?}");
+
         let deny = |question: &Question| match question.phase {
             Phase::Mutate => Ok(None),
             Phase::Check => Err(Status::internal("no")),
@@ -180,9 +184,11 @@ fn a_reviewer_cannot_take_the_reserved_keys_from_the_pod_of_a_controller() {
         }
         pod
     }
+
     let reviews = Reviews::new(Some(Arc::new(Answers(|question| {
         Ok((question.phase == Phase::Mutate).then(|| with_keys(question.object.clone(), &json!({"new": "3"}))))
     }))));
+
     let admitted = loop {
         let mut object = with_keys(pod(), &json!({"quilt.sh/placement-id": "1", "old": "2"}));
         if admit(&mut Objects::default(), &request(Author::Controller, None, &reviews), &mut object).is_ok() {
@@ -190,12 +196,13 @@ fn a_reviewer_cannot_take_the_reserved_keys_from_the_pod_of_a_controller() {
         }
         fetch(&reviews).expect("an answer");
     };
+
     for part in PARTS {
         assert_eq!(admitted["metadata"][part], json!({"quilt.sh/placement-id": "1", "new": "3"}));
     }
 }
 
-/// An answer is for one object only, and a request whose object keeps changing ends.
+/// An answer holds for one exact object only, and a request whose object keeps changing gives up after 16 rounds.
 #[test]
 fn a_changed_object_is_reviewed_again() {
     let reviews = Reviews::new(Some(Arc::new(Answers(|_| Ok(None)))));
@@ -210,7 +217,7 @@ fn a_changed_object_is_reviewed_again() {
     assert_eq!(rounds.count(), 16);
 }
 
-/// Clients and controllers get the same Pod. One that mirrors a static Pod gets no token.
+/// Clients and controllers get the same Pod. The mirror of a static Pod gets no token.
 #[test]
 fn every_author_gets_the_same_pod() {
     let account = json!({"metadata": {"name": "default"}, "imagePullSecrets": [{"name": "registry"}]});
@@ -219,13 +226,14 @@ fn every_author_gets_the_same_pod() {
         admit(&mut objects, &request(author, None, &Reviews::default()), &mut pod).expect("admitted");
         pod["spec"].take()
     };
+
     let of_client = spec(CLIENT, pod());
     assert_eq!(of_client, spec(Author::Controller, pod()));
-    assert_eq!((&of_client["priority"], &of_client["imagePullSecrets"][0]["name"]), (&json!(0), &json!("registry")));
-    assert_eq!(
-        (field::items(&of_client, &["tolerations"]).len(), field::items(&of_client, &["volumes"]).len()),
-        (2, 1)
-    );
+    assert_eq!(of_client["priority"], 0);
+    assert_eq!(of_client["imagePullSecrets"][0]["name"], "registry");
+    assert_eq!(field::items(&of_client, &["tolerations"]).len(), 2);
+    assert_eq!(field::items(&of_client, &["volumes"]).len(), 1);
+
     let mut mirror = pod();
     field::set(&mut mirror, &["metadata", "annotations", quilt_values::well_known::MIRROR], "x");
     field::set(&mut mirror, &["spec", "nodeName"], "n");
@@ -243,11 +251,13 @@ fn a_new_default_does_not_count_as_a_change() {
     field::set(&mut old, &["status", "phase"], "Running");
     let update =
         |new: &mut Value| admit(&mut Objects::default(), &request(CLIENT, Some(&old), &Reviews::default()), new);
+
     let mut new = old.clone();
     field::set(&mut new, &["metadata", "labels"], json!({"tier": "x"}));
     update(&mut new).expect("only a label changes");
     assert_eq!(new["metadata"]["labels"], json!({"tier": "x"}));
     assert_eq!(new["spec"]["enableServiceLinks"], json!(true));
+
     field::set(&mut new, &["spec", "nodeName"], json!("other"));
     assert!(update(&mut new).is_err(), "nodeName is still immutable");
 }

@@ -1,4 +1,5 @@
-//! [`Conditions`]: the `matchConditions` of a webhook or a policy, and what all their expressions are evaluated on.
+//! [`Conditions`]: the CEL `matchConditions` of a webhook or a policy. [`Context`] holds the inputs of these and all
+//! other CEL expressions in admission.
 
 use quilt_values::field;
 use serde_json::Value;
@@ -8,17 +9,18 @@ use crate::rules::cel::policy::{
     AccessCheck, CONDITIONS_BUDGET, Compiled, Decision, Environment, EvaluationError, Inputs, Output,
 };
 
-/// Answers what expressions ask of `authorizer`.
+/// Answers the access checks that expressions make through the CEL variable `authorizer`.
 pub type Authorize<'a> = &'a dyn Fn(&AccessCheck) -> Decision;
 
-/// An expression, or why it cannot be compiled: an earlier release has stored it unchecked.
+/// A compiled expression, or its compilation error. An earlier release may have stored the expression without checking
+/// it.
 pub(super) type Program = Result<Compiled, String>;
 
 pub(super) fn compile(environment: &Environment, text: &str, output: Output) -> Program {
     environment.compile(text, output).map_err(|why| format!("compilation error: {why}"))
 }
 
-/// The values of the variables for one request.
+/// The values of the CEL variables for one request.
 pub(super) struct Context<'a> {
     request: &'a AdmissionRequest,
     described: Value,
@@ -56,11 +58,12 @@ impl Conditions {
         self.0.is_empty()
     }
 
-    /// Whether all are true. One that is false outweighs the errors of others.
+    /// Whether all conditions are true. A false condition takes precedence over errors in other conditions.
     pub(super) fn hold(&self, environment: &Environment, context: &Context<'_>) -> Result<bool, String> {
         if self.is_empty() {
             return Ok(true);
         }
+
         let mut evaluator = environment.evaluator(context.inputs(), CONDITIONS_BUDGET);
         let mut errors = Vec::new();
         for condition in &self.0 {
@@ -72,6 +75,7 @@ impl Conditions {
                 Err(why) => errors.push(why.clone()),
             }
         }
+
         match errors.as_slice() {
             [] => Ok(true),
             [only] => Err(only.clone()),

@@ -11,10 +11,10 @@ use crate::kinds::Kind;
 
 #[derive(Debug)]
 pub struct Criteria {
-    /// `None` matches every request.
+    /// The rules, of which one must match. `None` matches every request.
     rules: Option<Vec<Rule>>,
     excluded: Vec<Rule>,
-    /// A rule for another version of the same objects matches too.
+    /// `matchPolicy: Equivalent`: a rule for another version of the same objects matches too.
     is_equivalent: bool,
     namespaces: LabelSelector,
     objects: LabelSelector,
@@ -25,9 +25,9 @@ struct Rule {
     operations: Vec<String>,
     groups: Vec<String>,
     versions: Vec<String>,
-    /// Such as `pods`, `pods/exec` and `*/scale`.
+    /// Patterns of resources, such as `pods`, `pods/exec` and `*/scale`.
     resources: Vec<String>,
-    /// Empty for all.
+    /// `resourceNames`; an empty list matches all names.
     names: Vec<String>,
     scope: String,
 }
@@ -45,12 +45,13 @@ impl Rule {
         field::items(spec, &[field]).iter().map(read).collect()
     }
 
-    /// Whether it matches, if the group, the version and the name do.
+    /// Whether the resource, the operation and the scope match. Group, version and name are not compared.
     fn matches_action(&self, Action { operation, kind, subresource }: Action<'_>) -> bool {
         let is_resource = |pattern: &String| {
             let (resource, sub) = pattern.split_once('/').unwrap_or((pattern, ""));
             (resource == "*" || resource == &*kind.plural) && (sub == "*" || sub == subresource)
         };
+
         let other_scope = if kind.is_namespaced() { "Cluster" } else { "Namespaced" };
         self.resources.iter().any(is_resource) && lists(&self.operations, operation.word()) && self.scope != other_scope
     }
@@ -70,11 +71,13 @@ fn lists(patterns: &[String], word: &str) -> bool {
 impl Criteria {
     /// Reads `spec`, whose rules are in `field`.
     pub(super) fn read(spec: &Value, field: &str) -> Self {
-        // An earlier release may have stored an invalid selector. It exempts nothing.
+        // An earlier release may have stored an invalid selector. Such a selector matches everything, so that it
+        // exempts no object.
         let selector = |field| {
             let read = field::get(spec, &[field]).and_then(|selector| LabelSelector::from_object(Some(selector)).ok());
             read.unwrap_or_else(LabelSelector::everything)
         };
+
         Self {
             rules: Some(Rule::read_all(spec, field)),
             excluded: Rule::read_all(spec, "excludeResourceRules"),
@@ -84,7 +87,7 @@ impl Criteria {
         }
     }
 
-    /// The criteria of a binding: without rules they match all that its policy does.
+    /// Adapts the criteria for a binding, which without rules matches everything that its policy matches.
     pub(super) fn or_everything(self) -> Self {
         Self { rules: self.rules.filter(|rules| !rules.is_empty()), ..self }
     }
@@ -112,7 +115,7 @@ impl Criteria {
         self.is_equivalent && (!self.excluded.is_empty() || self.version(request, &[]).is_none())
     }
 
-    /// The version in which the rules match the request: its own, or else one of `others`.
+    /// Returns the version in which the rules match the request: the request's own, or else one of `others`.
     #[must_use]
     pub fn version<'a>(&self, request: &'a AdmissionRequest, others: &[&'a Kind]) -> Option<&'a Kind> {
         let own = request.action().kind;
@@ -122,6 +125,7 @@ impl Criteria {
             let is_exact = rules.iter().any(|rule| rule.matches(request, own));
             if is_exact { Some(own) } else { rules.iter().find_map(equivalent) }
         };
+
         if find(&self.excluded).is_some() {
             return None;
         }

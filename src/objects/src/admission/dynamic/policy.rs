@@ -1,4 +1,5 @@
-//! [`Policy`] and [`Binding`]: admission policies of both phases.
+//! [`Policy`] and [`Binding`]: ValidatingAdmissionPolicies and MutatingAdmissionPolicies, whose CEL expressions check
+//! or change objects. A binding activates a policy, and chooses its parameters and the action on a failure.
 
 use quilt_values::field;
 use quilt_values::label_selector::LabelSelector;
@@ -14,7 +15,7 @@ use crate::admission::review::Phase;
 use crate::kinds::Kind;
 use crate::rules::cel::policy::{Environment, EvaluationError, Output, POLICY_BUDGET};
 
-/// As upstream.
+/// The longest result of a `messageExpression`, as in Kubernetes.
 const MESSAGE_BYTES_MAX: usize = 5 << 10;
 const ANNOTATION_CHARS_MAX: usize = 10 << 10;
 
@@ -26,14 +27,14 @@ pub struct Policy {
     pub name: String,
     phase: Phase,
     pub criteria: Criteria,
-    /// `apiVersion` and `kind` of its parameters.
+    /// `apiVersion` and `kind` of the policy's parameters.
     pub param_kind: Option<(String, String)>,
     pub is_reinvoked: bool,
     fails_closed: bool,
     environment: Environment,
     conditions: Conditions,
-    /// Why a variable cannot be compiled.
-    flaw: Option<String>,
+    /// The compilation error of the first invalid variable, if there is one.
+    variable_error: Option<String>,
     validations: Vec<Validation>,
     annotations: Vec<(String, Program)>,
     mutations: Vec<Result<Mutation, String>>,
@@ -61,7 +62,7 @@ pub struct Binding {
     pub(super) policy: String,
     pub criteria: Criteria,
     param_ref: Option<Value>,
-    /// `Deny`, `Warn` and `Audit`.
+    /// `validationActions`: any of `Deny`, `Warn` and `Audit`.
     actions: Vec<String>,
 }
 
@@ -88,7 +89,8 @@ impl Binding {
         }
     }
 
-    /// Where the parameters of `kind` are for a request in `namespace`. `None` if the binding names none.
+    /// Returns where to find the parameters of `kind` for a request in `namespace`, or `None` if the binding names
+    /// none.
     ///
     /// # Errors
     /// The reference does not fit the kind or the request.
@@ -106,11 +108,14 @@ impl Binding {
             }
             (true, "", namespace) | (true, namespace, _) => namespace,
         };
+
         let selector = LabelSelector::from_object(field::get(reference, &["selector"]));
         let selector = selector.map_err(|error| error.to_string())?;
         Ok(Some(Parameters { namespace, name: field::text_or_empty(reference, &["name"]), selector }))
     }
 
+    /// Applies the binding's `parameterNotFoundAction` to the parameters that were `found`.
+    ///
     /// # Errors
     /// There are no parameters, and the binding does not allow that.
     pub fn require_parameters(&self, found: Vec<Value>) -> Result<Vec<Value>, String> {
@@ -121,7 +126,7 @@ impl Binding {
         Ok(found)
     }
 
-    fn does(&self, action: &str) -> bool {
+    fn has_action(&self, action: &str) -> bool {
         self.actions.iter().any(|own| own == action)
     }
 }
@@ -149,14 +154,17 @@ impl Policy {
         let text = |object: &Value, field: &str| field::text_or_empty(object, &[field]).to_owned();
         let items = |field: &str| field::items(spec, &[field]).iter();
         let param_kind = field::get(spec, &["paramKind"]).map(|kind| (text(kind, "apiVersion"), text(kind, "kind")));
+
         let mut environment = Environment::new(param_kind.is_some(), phase == Phase::Mutate);
-        let flaw = items("variables").find_map(|variable| {
+        let variable_error = items("variables").find_map(|variable| {
             let name = text(variable, "name");
             let why = environment.add_variable(&name, &text(variable, "expression")).err()?;
             Some(format!("composited variable {name:?} fails to compile: {why}"))
         });
+
         let annotation =
             |one: &Value| (text(one, "key"), compile(&environment, &text(one, "valueExpression"), Output::TextOrNull));
+
         Self {
             name: field::text_or_empty(object, &["metadata", "name"]).to_owned(),
             phase,
@@ -165,7 +173,7 @@ impl Policy {
             is_reinvoked: is_reinvoked(spec),
             fails_closed: fails_closed(spec),
             conditions: Conditions::read(&environment, spec),
-            flaw,
+            variable_error,
             validations: items("validations").map(|one| Validation::read(&environment, one)).collect(),
             annotations: items("auditAnnotations").map(annotation).collect(),
             mutations: items("mutations").map(|one| Mutation::compile(&environment, one)).collect(),
@@ -173,7 +181,8 @@ impl Policy {
         }
     }
 
-    /// Applies the failure policy to a mistake in `binding`, or else in the policy itself.
+    /// Applies the failure policy to a configuration error in `binding`, or in the policy itself if `binding` is
+    /// `None`.
     ///
     /// # Errors
     /// The request is refused, whatever the actions of the binding are.
@@ -192,6 +201,7 @@ impl Policy {
         let bound = binding.map(|binding| format!(" with binding '{}'", binding.name)).unwrap_or_default();
         let noun = if self.phase == Phase::Mutate { "policy" } else { "ValidatingAdmissionPolicy" };
         let message = format!("{noun} '{}'{bound} denied request: {why}", self.name);
+
         let status = request.forbid(&message).with_cause("", message.as_str(), "");
         match self.phase {
             Phase::Mutate => Status { message, ..status }.decided(403, reason.word()),
@@ -201,13 +211,16 @@ impl Policy {
 
     fn applies(&self, context: &Context<'_>) -> Result<bool, String> {
         let applies = self.conditions.hold(&self.environment, context)?;
-        self.flaw.clone().filter(|_| applies).map_or(Ok(applies), Err)
+        match &self.variable_error {
+            Some(why) if applies => Err(why.clone()),
+            _ => Ok(applies),
+        }
     }
 
     /// Runs the mutations on the object of `request`.
     ///
     /// # Errors
-    /// One fails, and so does the request by the failure policy.
+    /// A mutation fails, and the failure policy is `Fail`.
     pub fn mutate(
         &self,
         binding: &Binding,
@@ -218,6 +231,7 @@ impl Policy {
         let fail = |request: &AdmissionRequest, why: &str| {
             if self.fails_closed { Err(self.denial(request, Some(binding), why, Reason::Invalid)) } else { Ok(()) }
         };
+
         let applies = self.applies(&Context::new(request, params, authorize));
         match applies {
             Ok(true) if request.has_own_kind() && !request.object.is_null() => {}
@@ -225,6 +239,7 @@ impl Policy {
             Ok(_) => return Ok(()),
             Err(why) => return fail(request, &why),
         }
+
         for mutation in &self.mutations {
             let mutated = mutation.as_ref().map_err(Clone::clone).and_then(|mutation| {
                 mutation.apply(&self.environment, &request.version, Context::new(request, params, authorize).inputs())
@@ -237,10 +252,11 @@ impl Policy {
                 Err(why) => fail(request, &why)?,
             }
         }
+
         Ok(())
     }
 
-    /// Runs the validations, and does what the binding says about those that fail.
+    /// Runs the validations, and takes the binding's actions for those that fail.
     ///
     /// # Errors
     /// The request is denied.
@@ -259,13 +275,14 @@ impl Policy {
             Ok(true) => self.find_violations(&context),
             Err(why) => self.violation_by_error(0, why.clone()).into_iter().collect(),
         };
+
         for Violation { index, message, .. } in &violations {
-            if binding.does("Warn") {
+            if binding.has_action("Warn") {
                 let source = format!("ValidatingAdmissionPolicy '{}' with binding '{}'", self.name, binding.name);
                 remarks.warn(format_args!("Validation failed for {source}: {message}"));
             }
             // As upstream, the audit log has the first failure.
-            if binding.does("Audit") && remarks.annotations.iter().all(|(key, _)| key != FAILURES) {
+            if binding.has_action("Audit") && remarks.annotations.iter().all(|(key, _)| key != FAILURES) {
                 let failure = json!([{
                     "message": message, "policy": self.name, "binding": binding.name,
                     "expressionIndex": index, "validationActions": binding.actions,
@@ -273,8 +290,11 @@ impl Policy {
                 remarks.annotations.push((FAILURES.to_owned(), failure.to_string()));
             }
         }
-        let error = if applies.is_ok() { self.annotate(&context, remarks).filter(|_| self.fails_closed) } else { None };
-        match (violations.first().filter(|_| binding.does("Deny")), error) {
+
+        let annotation_error = if applies.is_ok() { self.annotate(&context, remarks) } else { None };
+        let error = if self.fails_closed { annotation_error } else { None };
+        let denied_by = if binding.has_action("Deny") { violations.first() } else { None };
+        match (denied_by, error) {
             (Some(first), _) => Err(self.denial(request, Some(binding), &first.message, first.reason)),
             (None, Some(why)) => Err(self.denial(request, Some(binding), &why, Reason::Invalid)),
             (None, None) => Ok(()),
@@ -308,6 +328,7 @@ impl Policy {
                 Err(why) => violations.extend(self.violation_by_error(index, why.clone())),
             }
         }
+
         violations
     }
 
@@ -316,6 +337,7 @@ impl Policy {
         if self.annotations.is_empty() {
             return None;
         }
+
         let mut evaluator = self.environment.evaluator(context.inputs(), POLICY_BUDGET);
         let mut error = None;
         for (key, program) in &self.annotations {
@@ -329,6 +351,7 @@ impl Policy {
                 Err(why) => error = error.or(Some(why)),
             }
         }
+
         error
     }
 }

@@ -1,4 +1,5 @@
-//! [`AdmissionRequest`]: a question as webhooks and policies see it.
+//! [`AdmissionRequest`]: a request as admission webhooks and policies see it. It is built from the [`Question`] that
+//! the admission chain asks.
 
 use std::sync::Arc;
 
@@ -28,33 +29,39 @@ pub struct AdmissionRequest {
     author: Arc<Author>,
     /// The resource in the version that has matched.
     pub version: Arc<Kind>,
-    /// Null for a deletion.
+    /// The new object; null for a deletion.
     pub object: Value,
-    /// Null unless it is an update or a deletion.
+    /// The stored object; null unless the request is an update or a deletion.
     pub old: Value,
-    /// The name is yet to be generated, as far as those who change the object know.
+    /// Whether the generated name is hidden: in Kubernetes, mutating webhooks and policies run before a name is
+    /// generated.
     is_nameless: bool,
 }
 
 impl AdmissionRequest {
     /// # Errors
-    /// The request is for the Scale of a custom object whose replicas are no number.
+    /// The request is for the Scale of a custom object whose replicas are not a number.
     pub fn new(question: Question, author: Arc<Author>) -> Result<Self, Status> {
         let (mut object, old) = if question.subresource == "scale" {
             (scale_of(&question.kind, &question.object)?, scale_of(&question.kind, &question.old)?)
         } else {
             (question.object.clone(), question.old.clone())
         };
-        // Upstream sets these after the mutations, and webhooks rely on that.
-        let is_unborn = question.phase == Phase::Mutate
+
+        // Kubernetes sets these fields only after the mutations of a new object, and webhooks rely on their absence.
+        let is_before_creation = question.phase == Phase::Mutate
             && question.operation == Operation::Create
             && question.subresource.is_empty();
-        let is_nameless = is_unborn && has_generated_name(&object);
-        if is_unborn {
-            for field in ["uid", "creationTimestamp", "generation"].into_iter().chain(is_nameless.then_some("name")) {
+        let is_nameless = is_before_creation && has_generated_name(&object);
+        if is_before_creation {
+            for field in ["uid", "creationTimestamp", "generation"] {
                 field::remove(&mut object, &["metadata", field]);
             }
         }
+        if is_nameless {
+            field::remove(&mut object, &["metadata", "name"]);
+        }
+
         Ok(Self { version: Arc::clone(&question.kind), question: Arc::new(question), author, object, old, is_nameless })
     }
 
@@ -63,7 +70,7 @@ impl AdmissionRequest {
         &self.question
     }
 
-    /// What the client has asked for.
+    /// Returns the operation, kind and subresource that the client has requested.
     #[must_use]
     pub fn action(&self) -> Action<'_> {
         let Question { operation, kind, subresource, .. } = &*self.question;
@@ -82,13 +89,14 @@ impl AdmissionRequest {
 
     /// Group, version and kind of the objects of a request for `resource`.
     fn body_kind<'a>(&self, resource: &'a Kind) -> (&'a str, &'a str, &'a str) {
-        match resource.subresource(&self.question.subresource).filter(|_| !self.has_own_kind()) {
-            Some(body) => (&body.kind.group, &body.kind.version, &body.kind.kind),
-            None => (&resource.group, &resource.version, &resource.kind),
+        let subresource = resource.subresource(&self.question.subresource);
+        match subresource {
+            Some(body) if !self.has_own_kind() => (&body.kind.group, &body.kind.version, &body.kind.kind),
+            _ => (&resource.group, &resource.version, &resource.kind),
         }
     }
 
-    /// The type of the object, if that can be changed.
+    /// Returns the type of the object, or `None` if the operation allows no change to it.
     pub(super) fn target(&self) -> Option<Target<'_>> {
         let (group, version, kind) = self.body_kind(&self.version);
         match self.question.operation {
@@ -102,7 +110,8 @@ impl AdmissionRequest {
     pub(super) fn complete(&self, object: &mut Value) {
         if self.has_own_kind() {
             hooks::complete(&self.version, object);
-            // Reviewers exist since this level. The chain adds later defaults after the last of them.
+            // Webhooks and policies exist from this level of rules on. The chain adds the defaults of later levels
+            // after the last of them has run.
             validate::set_defaults(&self.version, object, validate::Rules::LEVEL_2);
         }
     }
@@ -111,7 +120,8 @@ impl AdmissionRequest {
         Resource::from(&*self.question.kind).is("namespaces")
     }
 
-    /// The Namespace whose labels count. `None` for other cluster-scoped kinds.
+    /// Returns the Namespace whose labels a `namespaceSelector` tests, or `None` for cluster-scoped kinds other than
+    /// Namespace.
     pub(super) fn labelled_namespace(&self) -> Option<&Value> {
         if self.is_for_namespace() {
             let is_changed = !self.object.is_null() && self.question.subresource.is_empty();
@@ -120,7 +130,7 @@ impl AdmissionRequest {
         (!self.question.namespace.is_empty()).then_some(&self.question.namespace_object)
     }
 
-    /// The `AdmissionRequest` of the protocol, without its uid and the objects.
+    /// Builds the `AdmissionRequest` of Kubernetes' protocol, without its uid and the objects.
     pub(super) fn describe(&self) -> Value {
         let question = &*self.question;
         let kind = |resource: &Kind| {
@@ -134,6 +144,7 @@ impl AdmissionRequest {
             "operation": question.operation.word(), "userInfo": self.author.user,
             "dryRun": question.is_dry_run, "options": self.options(),
         });
+
         let namespace = if self.is_for_namespace() { self.name() } else { question.namespace.as_str() };
         let sub = question.subresource.as_str();
         let texts =
@@ -141,6 +152,7 @@ impl AdmissionRequest {
         for (field, text) in texts.into_iter().filter(|(_, text)| !text.is_empty()) {
             field::set(&mut request, &[field], text);
         }
+
         request
     }
 
@@ -151,6 +163,7 @@ impl AdmissionRequest {
             Operation::Delete => ("DeleteOptions", &self.question.options),
             Operation::Connect => return Value::Null,
         };
+
         let mut options = json!({"kind": kind, "apiVersion": "meta.k8s.io/v1"});
         for (field, value) in given.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null()) {
             field::set(&mut options, &[field], value.clone());
@@ -158,35 +171,38 @@ impl AdmissionRequest {
         if self.question.is_dry_run {
             field::set(&mut options, &["dryRun"], json!(["All"]));
         }
+
         options
     }
 
-    /// A refusal of the request with the code 403.
+    /// Builds a refusal of the request with the code 403.
     pub(super) fn forbid(&self, why: &str) -> Status {
         let prefix = field::text_or_empty(&self.object, &["metadata", "generateName"]);
         let name = if self.is_nameless { prefix } else { self.name() };
         Status::forbidden((&*self.question.kind).into(), name, why).decided(403, "Forbidden")
     }
 
-    /// The object of the question after the mutations, with a warning if one of them has no effect.
+    /// Returns the object after the mutations. Adds a warning if they have tried to rename it, which has no effect.
     ///
     /// # Errors
-    /// They have made a Scale invalid.
+    /// The mutations have made a Scale invalid.
     pub fn into_object(self, warnings: &mut Vec<String>) -> Result<Value, Status> {
         let name = field::text_or_empty(&self.object, &["metadata", "name"]);
         if self.has_own_kind() && name != self.name() {
             warnings.push(format!("admission cannot rename an object here: the name {name:?} is not used"));
         }
+
         if self.question.subresource != "scale" {
             return Ok(self.object);
         }
+
         let mut scaled = self.question.object.clone();
         scale::write(&self.question.kind, &mut scaled, &self.object)?;
         Ok(scaled)
     }
 }
 
-/// With only the fields that upstream's Scale has.
+/// Returns the Scale of `object`, with only the fields that Kubernetes' Scale has.
 fn scale_of(kind: &Kind, object: &Value) -> Result<Value, Status> {
     let mut scale = scale::before_patch(kind, object)?;
     field::remove(&mut scale, &["status", "readyReplicas"]);
@@ -198,6 +214,7 @@ fn has_generated_name(object: &Value) -> bool {
     let text = |field| field::text_or_empty(object, &["metadata", field]);
     let name = text("name");
     let prefix = text("generateName");
+
     let example = names::generate(prefix, Default::default());
     let start = example.get(..example.len().saturating_sub(names::suffix(Default::default()).len()));
     !prefix.is_empty() && name.len() == example.len() && start.is_some_and(|start| name.starts_with(start))

@@ -1,4 +1,5 @@
-//! What rules, selectors and conditions match, how answers of webhooks are read, and what policies decide.
+//! Tests of dynamic admission: what rules, selectors and conditions match, how answers of webhooks are read, and what
+//! policies decide.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -22,6 +23,7 @@ fn question(line: &str) -> Question {
     let operations = [Operation::Create, Operation::Update, Operation::Delete, Operation::Connect];
     let operation = operations.into_iter().find(|one| one.word() == operation).expect("an operation");
     let (plural, subresource) = resource.split_once('/').unwrap_or((resource, ""));
+
     let kind = Arc::clone(kind(api_version, plural));
     let metadata = json!({"name": "a", "uid": "u", "labels": {"app": "web"}});
     let object = json!({"apiVersion": api_version, "kind": kind.kind, "metadata": metadata});
@@ -49,7 +51,7 @@ fn request(line: &str) -> AdmissionRequest {
     request_of(question(line))
 }
 
-/// Allows only to list.
+/// An authorizer that allows only the verb `list`.
 fn authorize(check: &AccessCheck) -> Decision {
     Decision { is_allowed: check.verb == "list", reason: String::new(), error: None }
 }
@@ -71,6 +73,7 @@ fn rules_and_selectors_match() {
     let all = |more: Value| with(rules(json!({})), &more);
     let prod = json!({"matchLabels": {"env": "prod"}});
     let web = json!({"matchLabels": {"app": "web"}});
+
     for (spec, line, matches) in [
         (json!({}), "CREATE v1 pods", false),
         (all(json!({})), "CREATE v1 pods", true),
@@ -124,6 +127,7 @@ fn webhooks_are_ordered_and_never_see_configurations() {
         configuration.put("mutatingwebhookconfigurations", name, Some(&object));
     }
     configuration.put("mutatingwebhookconfigurations", "c", None);
+
     let names = |phase, line| {
         let request = request(line);
         configuration.webhooks(phase, request.action()).map(|(_, webhook)| webhook.name.clone()).collect::<String>()
@@ -151,7 +155,7 @@ fn a_false_condition_outweighs_an_error() {
     }
 }
 
-/// Only a name that was generated is hidden, and only from those who change the object.
+/// Only a generated name is hidden, and only in the mutating phase.
 #[test]
 fn mutations_see_no_generated_name() {
     for (phase, name, seen) in [
@@ -168,7 +172,7 @@ fn mutations_see_no_generated_name() {
     }
 }
 
-/// Code, reason and message.
+/// Formats the code, reason and message of a status.
 fn summary(status: &Status) -> String {
     format!("{} {} {}", status.code(), field::text_or_empty(&status.to_value(), &["reason"]), status.message)
 }
@@ -180,6 +184,7 @@ fn answers_are_checked() {
     let denied = "admission webhook \"w.example.com\" denied the request";
     let invalid = "500 InternalError Internal error occurred: failed calling webhook \"w.example.com\": \
         received invalid webhook response:";
+
     for (phase, line, response, expected) in [
         (Phase::Mutate, "CREATE", label.clone(), "yes".to_owned()),
         (Phase::Mutate, "CREATE", patch("[]"), "unchanged".to_owned()),
@@ -202,6 +207,7 @@ fn answers_are_checked() {
         let response = with(json!({"uid": "1"}), &response);
         let body = json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response});
         let request = request(&format!("{line} v1 configmaps"));
+
         let outcome = webhook.read_answer(&request, "1", body.to_string().as_bytes(), &mut remarks);
         let outcome = match webhook.conclude(outcome, (0, 0), &mut remarks) {
             Ok(Some(object)) => field::text_or_empty(&object, &["metadata", "labels", "seen"]).to_owned(),
@@ -217,7 +223,9 @@ fn a_dry_run_needs_a_webhook_without_side_effects() {
     let request = request_of(Question { is_dry_run: true, ..question("CREATE v1 pods") });
     let body = webhook(Phase::Check, &json!({})).review(&request, "1").expect("a body");
     let sent: Value = serde_json::from_slice(&body).expect("JSON");
-    assert_eq!((&sent["request"]["dryRun"], &sent["request"]["options"]["dryRun"]), (&json!(true), &json!(["All"])));
+    assert_eq!(sent["request"]["dryRun"], true);
+    assert_eq!(sent["request"]["options"]["dryRun"], json!(["All"]));
+
     let refused = webhook(Phase::Check, &json!({"sideEffects": "Some"})).review(&request, "1");
     assert!(matches!(refused, Err(Failure::Refusal(status)) if status.message.ends_with("does not support dry run")));
 }
@@ -237,6 +245,7 @@ fn policies_validate() {
     let uses_everything = "variables.app == params.data.app && namespaceObject.metadata.labels.env == 'prod' && \
         oldObject == null && request.operation == 'CREATE' && authorizer.requestResource.check('list').allowed()";
     let variables = json!({"variables": [{"name": "app", "expression": "object.metadata.labels.app"}]});
+
     for (spec, expected) in [
         (with(one(json!({"expression": uses_everything})), &variables), None),
         (one(json!({"expression": " 1 > 2 "})), invalid("failed expression: 1 > 2")),
@@ -263,8 +272,10 @@ fn policies_warn_and_annotate() {
     let spec = json!({"validations": [{"expression": "true"}, {"expression": "false", "message": "no"}],
         "auditAnnotations": [{"key": "who", "valueExpression": "request.userInfo.username"}]});
     let (policy, binding) = bound(Phase::Check, &spec, &["Warn", "Audit"]);
+
     let mut remarks = Remarks::default();
     policy.validate(&binding, &request("CREATE v1 pods"), &Value::Null, &authorize, &mut remarks).expect("allowed");
+
     assert_eq!(remarks.warnings, ["Validation failed for ValidatingAdmissionPolicy 'p' with binding 'b': no"]);
     let [(_, failures), own] = &remarks.annotations[..] else { panic!("{remarks:?}") };
     assert!(failures.contains(r#""expressionIndex":1"#), "{failures}");
@@ -281,8 +292,10 @@ fn each_mutation_sees_the_one_before() {
     ]});
     let (policy, binding) = bound(Phase::Mutate, &spec, &[]);
     let mut request = request("UPDATE v1 configmaps");
+
     let refused = policy.mutate(&binding, &mut request, &Value::Null, &authorize).expect_err("no parameters");
     assert!(refused.message.starts_with("policy 'p' with binding 'b' denied request: "), "{refused}");
+
     policy.mutate(&binding, &mut request, &json!({"data": {"team": "x"}}), &authorize).expect("mutated");
     assert_eq!(request.object["metadata"]["labels"], json!({"app": "web", "team": "x", "copy": "x"}));
 }
@@ -294,10 +307,13 @@ fn a_policy_with_many_bindings_says_little() {
     let policy = Policy::read(Phase::Check, &json!({"spec": spec}));
     let binding = Binding::read(&json!({"spec": {"validationActions": ["Warn"]}}));
     let request = request("CREATE v1 pods");
+
     let mut remarks = Remarks::default();
     for _ in 0..300 {
         policy.validate(&binding, &request, &Value::Null, &authorize, &mut remarks).expect("it only warns");
     }
-    assert_eq!((remarks.warnings.len(), remarks.annotations.len()), (Remarks::COUNT_MAX, Remarks::COUNT_MAX));
+
+    assert_eq!(remarks.warnings.len(), Remarks::COUNT_MAX);
+    assert_eq!(remarks.annotations.len(), Remarks::COUNT_MAX);
     assert!(remarks.warnings[0].len() < 10_000);
 }

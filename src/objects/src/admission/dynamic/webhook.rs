@@ -1,4 +1,5 @@
-//! [`Webhook`]: one item of a webhook configuration, and the `AdmissionReview` that it is sent and answers with.
+//! [`Webhook`]: one admission webhook of a webhook configuration. Builds the `AdmissionReview` for a call and
+//! interprets the answer, but does not make the call.
 
 use std::time::Duration;
 
@@ -20,14 +21,14 @@ use crate::rules::cel::policy::Environment;
 const TIMEOUT_SECS: u64 = 10;
 const TIMEOUT_SECS_MAX: u64 = 30;
 
-/// Most warnings, and most audit annotations, that are taken from one response.
+/// Maximum number of warnings, and separately of audit annotations, that are taken from one response.
 const REMARKS_MAX: usize = 64;
 const ANNOTATION_KEY_BYTES_MAX: usize = 63;
 
 #[derive(Debug)]
 pub struct Webhook {
     pub name: String,
-    /// The name of the object that it is in.
+    /// The name of the webhook configuration that contains the webhook.
     configuration: String,
     phase: Phase,
     pub criteria: Criteria,
@@ -38,14 +39,14 @@ pub struct Webhook {
     pub is_reinvoked: bool,
     fails_closed: bool,
     allows_dry_run: bool,
-    /// The first of its `admissionReviewVersions` that is known.
+    /// The first supported version in the webhook's `admissionReviewVersions`.
     review_version: Option<String>,
 }
 
 /// Why a webhook has not allowed a request.
 #[derive(Debug)]
 pub enum Failure {
-    /// It gave no valid answer. Its failure policy decides.
+    /// The webhook gave no valid answer. Its failure policy decides on the request.
     Call(String),
     Refusal(Status),
 }
@@ -74,7 +75,7 @@ impl Webhook {
     /// Whether its match conditions select the request.
     ///
     /// # Errors
-    /// One of them fails, and so does the request by the failure policy.
+    /// A condition fails, and the failure policy is `Fail`.
     pub fn is_called(&self, request: &AdmissionRequest, authorize: Authorize<'_>) -> Result<bool, Status> {
         if self.conditions.is_empty() {
             return Ok(true);
@@ -85,10 +86,10 @@ impl Webhook {
         }
     }
 
-    /// The body of a call.
+    /// Builds the body of a call.
     ///
     /// # Errors
-    /// It cannot be called with this request.
+    /// The webhook does not support a dry run, or any known version of `AdmissionReview`.
     pub fn review(&self, request: &AdmissionRequest, uid: &str) -> Result<Vec<u8>, Failure> {
         if request.question().is_dry_run && !self.allows_dry_run {
             let message = format!("admission webhook {:?} does not support dry run", self.name);
@@ -98,10 +99,12 @@ impl Webhook {
             let why = "webhook does not accept known AdmissionReview versions (v1, v1beta1)";
             return Err(Failure::Call(format!("could not create admission objects: {why}")));
         };
+
         let mut described = request.describe();
         field::set(&mut described, &["uid"], uid);
         field::set(&mut described, &["object"], request.object.clone());
         field::set(&mut described, &["oldObject"], request.old.clone());
+
         let mut review = json!({"kind": "AdmissionReview", "apiVersion": format!("admission.k8s.io/{version}")});
         field::set(&mut review, &["request"], described);
         Ok(review.to_string().into_bytes())
@@ -124,15 +127,20 @@ impl Webhook {
         let response = response.map_err(|why| Failure::Call(format!("received invalid webhook response: {why}")))?;
         let patch = STANDARD.decode(field::text_or_empty(response, &["patch"]));
         let patch = patch.map_err(|error| unreadable(format!("response.patch is not base64: {error}")))?;
+
         remarks.warnings.extend(texts(response, "warnings").into_iter().take(REMARKS_MAX));
         for (key, value) in field::map(response, &["auditAnnotations"]).into_iter().flatten().take(REMARKS_MAX) {
-            if let Some(value) = value.as_str().filter(|_| key.len() <= ANNOTATION_KEY_BYTES_MAX) {
+            if key.len() <= ANNOTATION_KEY_BYTES_MAX
+                && let Some(value) = value.as_str()
+            {
                 remarks.annotations.push((format!("{}/{key}", self.name), value.to_owned()));
             }
         }
+
         if !field::flag(response, &["allowed"]) {
             return Err(Failure::Refusal(self.denial(response.get("status").unwrap_or(&Value::Null))));
         }
+
         if patch.is_empty() || self.phase == Phase::Check {
             return Ok(None);
         }
@@ -144,7 +152,7 @@ impl Webhook {
         }
     }
 
-    /// Webhooks of `v1beta1` never had to repeat the type and the uid.
+    /// Whether the response is checked as `v1` demands. Webhooks of `v1beta1` need not repeat the type and the uid.
     fn is_strict(&self) -> bool {
         self.review_version.as_deref() == Some("v1")
     }
@@ -157,14 +165,17 @@ impl Webhook {
             let expected = "admission.k8s.io/v1, Kind=AdmissionReview";
             return Err(format!("expected webhook response of {expected}, got {version}, Kind={kind}"));
         }
+
         let response = review.get("response").filter(|one| one.is_object()).ok_or("webhook response was absent")?;
         if !self.is_strict() {
             return Ok(response);
         }
+
         let answered = field::text_or_empty(response, &["uid"]);
         if answered != uid {
             return Err(format!("expected response.uid={uid:?}, got {answered:?}"));
         }
+
         let has = |field| !field::text_or_empty(response, &[field]).is_empty();
         let wrong = match (self.phase, has("patch"), has("patchType")) {
             (Phase::Mutate, true, false) => "webhook returned response.patch but not response.patchType",
@@ -185,20 +196,23 @@ impl Webhook {
             Value::Array(_) => {}
             _ => return Err(undecodable("it is not a list of operations")),
         }
+
         let internal = |why: String| Failure::Refusal(Status::of_webhook(&why));
         let target = request.target().ok_or_else(|| {
             let why = "attempted to modify the object, which is not supported for this operation";
             internal(format!("admission webhook {:?} {why}", self.name))
         })?;
+
         let patched = patch::json::apply(&request.object, operations).map_err(|error| internal(error.to_string()))?;
         crate::admission::mutation::check_size(&patched).map_err(internal)?;
         let decoded = decode::value(target, patched, FieldValidation::Ignore);
         let mut object = decoded.map_err(|error| internal(error.to_string()))?.object;
+
         request.complete(&mut object);
         Ok((object != request.object).then_some(object))
     }
 
-    /// The client gets the code, the reason and the details that the webhook has chosen.
+    /// Builds the refusal for the client, with the code, the reason and the details that the webhook has chosen.
     fn denial(&self, status: &Value) -> Status {
         let text = |object: &Value, field: &str| field::text_or_empty(object, &[field]).to_owned();
         let denied = format!("admission webhook {:?} denied the request", self.name);
@@ -207,8 +221,10 @@ impl Webhook {
             Some(why) => format!("{denied}: {why}"),
             None => format!("{denied} without explanation"),
         };
+
         let code = field::int(status, &["code"]).and_then(|code| u16::try_from(code).ok());
         let code = code.filter(|code| (400..1000).contains(code)).unwrap_or(400);
+
         let cause = |one: &Value| Cause {
             reason: text(one, "reason"),
             message: text(one, "message"),
@@ -224,12 +240,13 @@ impl Webhook {
                 .and_then(|n| n.try_into().ok())
                 .unwrap_or(0),
         });
+
         let nearest = if code == 422 { Reason::Invalid } else { Reason::Forbidden };
         Status { details, ..Status::new(nearest, message) }.decided(code, &reason)
     }
 
-    /// Applies the failure policy to the outcome of a call, and notes the call for the audit log. `place` is the round and
-    /// the position of the webhook.
+    /// Applies the failure policy to the outcome of a call, and records the call for the audit log under its `round` of
+    /// invocation and the webhook's `index`.
     ///
     /// # Errors
     /// The request is refused.
@@ -246,6 +263,7 @@ impl Webhook {
             let call = json!({"configuration": self.configuration, "webhook": self.name, "mutated": is_mutated});
             remarks.annotations.push((key.clone(), call.to_string()));
         }
+
         match outcome {
             Ok(changed) => Ok(changed),
             Err(Failure::Refusal(status)) => Err(status),

@@ -1,4 +1,5 @@
-//! The checks of the Pod Security Standards, with the messages that Kubernetes gives.
+//! The checks of the Pod Security Standards (`baseline` and `restricted`), with the messages that Kubernetes gives.
+//! Each check is a function that returns a Pod's violation, if any, and [`CHECKS`] says when it applies.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -11,20 +12,22 @@ use super::policy::Level::{self, Baseline, Restricted};
 use super::policy::Standard;
 use crate::rules::hooks::CONTAINER_LISTS;
 
-/// What a Pod does wrong in one check.
+/// How a Pod fails one check.
 pub(super) struct Violation {
     pub(super) reason: &'static str,
     pub(super) detail: String,
 }
 
-/// The violations of a Pod, or of a template: both have `metadata` and `spec`.
+/// Returns the violations of a Pod or of a Pod template. Both have `metadata` and `spec`.
 pub(super) fn violations(standard: Standard, pod: &Value) -> Vec<Violation> {
     if standard.level == Level::Privileged {
         return Vec::new();
     }
+
     let containers = CONTAINER_LISTS.iter().flat_map(|list| field::items(pod, &["spec", list])).collect();
     let pod =
         Pod { metadata: &pod["metadata"], spec: &pod["spec"], containers, minor: standard.minor.unwrap_or(NEVER) };
+
     let applies = |(level, since, replaced, exemption, _): &&Check| {
         let is_replaced = standard.level == Restricted && *replaced != NEVER && pod.minor >= *replaced;
         *level <= standard.level && *since <= pod.minor && !is_replaced && !exemption.covers(&pod)
@@ -32,9 +35,11 @@ pub(super) fn violations(standard: Standard, pod: &Value) -> Vec<Violation> {
     CHECKS.iter().filter(applies).filter_map(|(.., check)| check(&pod)).collect()
 }
 
-/// A Pod as Kubernetes checks it: there a container gets the AppArmor profile that an annotation names. A template does not.
+/// Returns the Pod as Kubernetes checks it: a container that an annotation makes AppArmor-unconfined also has that
+/// profile in its security context. Templates are checked without this step.
 pub(super) fn with_app_armor_fields(pod: &Value) -> Cow<'_, Value> {
     const PROFILE: [&str; 2] = ["securityContext", "appArmorProfile"];
+
     let mut completed = Cow::Borrowed(pod);
     let annotations = field::map(pod, &["metadata", "annotations"]).into_iter().flatten();
     let unconfined = annotations.filter(|(_, value)| *value == "unconfined");
@@ -43,6 +48,7 @@ pub(super) fn with_app_armor_fields(pod: &Value) -> Cow<'_, Value> {
     if unconfined.is_empty() || is_inherited || field::text(pod, &["spec", "os", "name"]) == Some("windows") {
         return completed;
     }
+
     for list in CONTAINER_LISTS {
         for container in field::items_mut(completed.to_mut(), &["spec", list]) {
             if unconfined.contains(name(container)) && field::get(container, &PROFILE).is_none() {
@@ -53,14 +59,14 @@ pub(super) fn with_app_armor_fields(pod: &Value) -> Cow<'_, Value> {
     completed
 }
 
-/// Its level; the minor version that has introduced it; the one from which `restricted` has a stricter check in its place;
-/// who is exempt; and the check.
+/// A row of [`CHECKS`]: the level, the minor version of Kubernetes that introduced the check, the minor version from
+/// which `restricted` replaces it by a stricter check, the exempt Pods, and the check's function.
 type Check = (Level, u64, u64, Exemption, fn(&Pod<'_>) -> Option<Violation>);
 
-/// Later than every version.
+/// A minor version that is later than every real one.
 const NEVER: u64 = u64::MAX;
 
-/// In the order of the messages.
+/// All checks, in the order in which messages list their violations.
 const CHECKS: [Check; 20] = [
     (Baseline, 0, NEVER, Exemption::None, app_armor),
     (Baseline, 0, 22, Exemption::None, default_capabilities),
@@ -102,7 +108,7 @@ impl Exemption {
     }
 }
 
-/// What `baseline` lets containers add.
+/// The capabilities that `baseline` lets containers add.
 const CAPABILITIES: [&str; 13] = [
     "AUDIT_WRITE",
     "CHOWN",
@@ -160,7 +166,7 @@ struct Pod<'a> {
     metadata: &'a Value,
     spec: &'a Value,
     containers: Vec<&'a Value>,
-    /// The version of the checks.
+    /// The minor version of Kubernetes whose checks apply.
     minor: u64,
 }
 
@@ -174,20 +180,22 @@ impl<'a> Pod<'a> {
         self.containers.iter().copied().filter(|container| is_wrong(&container["securityContext"])).map(name).collect()
     }
 
-    /// Who has a wrong value in this field of the security context, such as `pod and container "a"`.
+    /// Names the Pod and the containers that have a wrong value in this field of their security context, such as `pod
+    /// and container "a"`.
     fn setters(&self, field: &str, mut is_wrong: impl FnMut(&'a Value) -> bool) -> Option<String> {
         let mut sets = |context: &'a Value| field::get(context, &[field]).is_some_and(&mut is_wrong);
         let pod = sets(&self.spec["securityContext"]).then(|| "pod".to_owned());
         join([pod, list("container", &self.containers_with(sets))], " and ")
     }
 
-    /// The containers that get this field of the security context neither from the Pod nor from themselves.
+    /// Names the containers that neither set this field of the security context nor inherit it from the Pod.
     fn lacking(&self, field: &str) -> Option<String> {
         let is_inherited = field::get(self.spec, &["securityContext", field]).is_some();
         list("container", &self.containers_with(|context| !is_inherited && context[field].is_null()))
     }
 
-    /// Who sets a profile other than the runtime's or one of the node, and the types of these profiles.
+    /// Names the Pod and the containers whose profile in `field` is neither `RuntimeDefault` nor `Localhost`, and
+    /// returns the types of those profiles.
     fn unconfined(&self, field: &str) -> (Option<String>, BTreeSet<&'a str>) {
         let mut types = BTreeSet::new();
         let setters = self.setters(field, |profile| {
@@ -197,7 +205,7 @@ impl<'a> Pod<'a> {
         (setters, types)
     }
 
-    /// The complaint about capabilities that containers add although they are not allowed.
+    /// Describes the capabilities that containers add although they are not `allowed`.
     fn added_capabilities(&self, allowed: &[&str]) -> Option<String> {
         let mut added = BTreeSet::new();
         let containers = self.containers_with(|context| {
@@ -238,17 +246,17 @@ fn plural(noun: &str, count: usize) -> String {
     if count == 1 { noun.to_owned() } else { format!("{noun}s") }
 }
 
-/// Such as `containers "a", "b"`; `None` without names.
+/// Formats names after their noun, such as `containers "a", "b"`. Returns `None` without names.
 fn list(noun: &str, names: &[&str]) -> Option<String> {
     (!names.is_empty()).then(|| format!("{} {}", plural(noun, names.len()), quote(names)))
 }
 
-/// Such as `container "a" uses`.
+/// Formats names as the subject of a sentence, such as `container "a" uses`.
 fn users(noun: &str, names: &[&str]) -> Option<String> {
     Some(format!("{} {}", list(noun, names)?, if names.len() == 1 { "uses" } else { "use" }))
 }
 
-/// `None` if all parts are.
+/// Joins the parts that are present. Returns `None` if no part is.
 fn join<const N: usize>(parts: [Option<String>; N], separator: &str) -> Option<String> {
     parts.into_iter().flatten().reduce(|all, part| all + separator + &part)
 }
@@ -258,6 +266,7 @@ fn app_armor(pod: &Pod<'_>) -> Option<Violation> {
     let is_confined = |value: &str| matches!(value, "" | "runtime/default") || value.starts_with("localhost/");
     let annotations = pod.annotations().filter(|(key, value)| key.starts_with(APP_ARMOR) && !is_confined(value));
     let annotations: BTreeSet<String> = annotations.map(|(key, value)| format!("{key}={value:?}")).collect();
+
     let setters = join([setters, (!annotations.is_empty()).then(|| plural("annotation", annotations.len()))], " and ")?;
     let values: Vec<&str> = types.into_iter().chain(annotations.iter().map(String::as_str)).collect();
     let reason = if values.len() == 1 { "forbidden AppArmor profile" } else { "forbidden AppArmor profiles" };
@@ -285,6 +294,7 @@ fn host_ports(pod: &Pod<'_>) -> Option<Violation> {
         let own = field::items(container, &["ports"]).iter().filter_map(|port| field::int(port, &["hostPort"]));
         note(&mut ports, own.filter(|port| *port != 0).map(|port| port.to_string()))
     });
+
     let users = users("container", &containers.map(name).collect::<Vec<_>>())?;
     let detail = format!("{users} {} {}", plural("hostPort", ports.len()), Vec::from_iter(ports).join(", "));
     Some(Violation { reason: "hostPort", detail })
@@ -298,6 +308,7 @@ fn probe_hosts(pod: &Pod<'_>) -> Option<Violation> {
         &["lifecycle", "postStart"],
         &["lifecycle", "preStop"],
     ];
+
     let mut hosts = BTreeSet::new();
     let containers = pod.containers.iter().copied().filter(|container| {
         let handlers = HANDLERS.iter().filter_map(|path| field::get(container, path));
@@ -306,6 +317,7 @@ fn probe_hosts(pod: &Pod<'_>) -> Option<Violation> {
     });
     let mut containers: Vec<&str> = containers.map(name).collect();
     containers.sort_unstable();
+
     let reason = "probe or lifecycle host";
     let detail = format!("{} {}", users("container", &containers)?, list(reason, &Vec::from_iter(hosts))?);
     Some(Violation { reason, detail })
@@ -335,6 +347,7 @@ fn se_linux(pod: &Pod<'_>) -> Option<Violation> {
         let has_type = note(&mut types, Some(text("type")).filter(|of_type| !pod.allows(SE_LINUX_TYPES, of_type)));
         note(&mut fields, ["user", "role"].into_iter().filter(|field| !text(field).is_empty())) || has_type
     })?;
+
     let [user, role] = ["user", "role"].map(|field| fields.contains(field).then(|| format!("{field} may not be set")));
     let wrong = join([list("type", &Vec::from_iter(types)), user, role], "; ")?;
     let detail = format!("{setters} set forbidden securityContext.seLinuxOptions: {wrong}");
@@ -351,7 +364,7 @@ fn no_unconfined_seccomp(pod: &Pod<'_>) -> Option<Violation> {
     Some(Violation { reason: "seccompProfile", detail })
 }
 
-/// Profiles were annotations before they became a field.
+/// Checks the annotations that held seccomp profiles before Kubernetes 1.19.
 fn seccomp_annotations(pod: &Pod<'_>) -> Option<String> {
     let containers: BTreeSet<&str> = pod.containers.iter().copied().map(name).collect();
     let is_profile = |key: &str| {
@@ -360,6 +373,7 @@ fn seccomp_annotations(pod: &Pod<'_>) -> Option<String> {
     };
     let is_confined =
         |value: &str| matches!(value, "runtime/default" | "docker/default") || value.starts_with("localhost/");
+
     let wrong = pod.annotations().filter(|(key, value)| is_profile(key) && !is_confined(value));
     let mut wrong: Vec<String> = wrong.map(|(key, value)| format!("{key}={value:?}")).collect();
     wrong.sort_unstable();
@@ -378,7 +392,8 @@ fn host_process(pod: &Pod<'_>) -> Option<Violation> {
     Some(Violation { reason: "hostProcess", detail })
 }
 
-/// Kubernetes has no such check. An inline volume of our own driver can be the directory of any claim on the node.
+/// Refuses inline volumes of Quilt's own CSI driver, which could name the directory of any claim on the node.
+/// Kubernetes has no such check.
 fn unclaimed_volumes(pod: &Pod<'_>) -> Option<Violation> {
     let volumes = pod.volumes_with(|volume| field::text(volume, &["csi", "driver"]) == Some(LOCAL_VOLUMES));
     let detail = format!("{} must use a claim, not the driver {LOCAL_VOLUMES}", list("volume", &volumes)?);
@@ -407,6 +422,7 @@ fn volume_types(pod: &Pod<'_>) -> Option<Violation> {
         let sources = fields.map(|(field, _)| field.as_str()).filter(|field| *field != "name");
         note(&mut types, sources.filter(|source| !VOLUME_TYPES.contains(source)))
     });
+
     let detail = format!("{} {}", users("volume", &volumes)?, list("restricted volume type", &Vec::from_iter(types))?);
     Some(Violation { reason: "restricted volume types", detail })
 }

@@ -1,4 +1,5 @@
-//! [`Policy`]: what the Pod Security labels of a namespace ask for.
+//! [`Policy`]: the Pod Security Standards that the labels of a namespace select, for the modes `enforce`, `audit` and
+//! `warn`.
 
 use std::fmt;
 
@@ -56,13 +57,13 @@ impl fmt::Display for Standard {
     }
 }
 
-/// The default is that of a namespace without labels: it allows every Pod.
+/// The standard of each mode. The default is the policy of a namespace without labels, which allows every Pod.
 #[derive(Clone, Debug, Default)]
 pub struct Policy {
     pub(super) enforce: Standard,
     pub(super) audit: Standard,
     pub(super) warn: Standard,
-    /// One for each invalid label.
+    /// One error for each invalid label.
     pub(super) errors: Vec<FieldError>,
 }
 
@@ -75,29 +76,36 @@ impl Policy {
         };
         let [(level, minor), audit, warn] = LABELS.map(|[level_label, version_label]| {
             let level = label(level_label).and_then(Level::parse);
-            if let Some(text) = label(level_label).filter(|_| level.is_none()) {
+            if let Some(text) = label(level_label)
+                && level.is_none()
+            {
                 refuse(level_label, text, "must be one of privileged, baseline, restricted");
             }
+
             let minor = label(version_label).and_then(parse_minor);
             if let Some(text) = label(version_label).filter(|text| minor.is_none() && *text != "latest") {
                 refuse(version_label, text, r#"must be "latest" or "v1.x""#);
             }
             (level, minor)
         });
+
         let [[has_enforce, _], _, [has_warn, has_warn_version]] =
             LABELS.map(|names| names.map(|name| label(name).is_some()));
         let fallback = if has_enforce { Level::Restricted } else { Level::Privileged };
         let enforce = Standard { level: level.unwrap_or(fallback), minor };
         let [audit, mut warn] =
             [audit, warn].map(|(level, minor)| Standard { level: level.unwrap_or_default(), minor });
-        // So that whoever writes a Deployment learns that its Pods will be refused.
+
+        // Without its own label, `warn` follows `enforce`, so that the author of a Deployment learns that its Pods will
+        // be refused.
         if !has_warn && level > Some(Level::Privileged) {
             warn = Standard { level: enforce.level, minor: if has_warn_version { warn.minor } else { minor } };
         }
+
         Self { enforce, audit, warn, errors }
     }
 
-    /// Whether it can refuse, record or warn about anything.
+    /// Whether the policy can refuse, record or warn about any Pod.
     #[must_use]
     pub fn has_effect(&self) -> bool {
         [self.enforce, self.audit, self.warn].iter().any(|mode| mode.level != Level::Privileged)

@@ -1,4 +1,5 @@
-//! The checks against upstream's verdicts, and what each kind of write gets.
+//! Tests of Pod Security admission: the checks against verdicts recorded from Kubernetes, and the refusals and warnings
+//! for each kind of write.
 
 use std::cell::RefCell;
 
@@ -31,6 +32,7 @@ fn pods_get_the_verdicts_of_upstream() {
         let parts: Vec<&str> = case[0].splitn(3, ' ').collect();
         let mut pod: Value = serde_json::from_str(parts[2]).expect("JSON");
         hooks::complete(registry().kind("", "v1", "Pod").expect("a kind"), &mut pod);
+
         let expected = Some(case[1].trim()).filter(|verdict| *verdict != "-");
         let expected = expected.map(|verdict| format!("PodSecurity \"{}:{}\": {verdict}", parts[0], parts[1]));
         assert_eq!(describe(standard(parts[0], parts[1]), &with_app_armor_fields(&pod)), expected, "{}", case[0]);
@@ -58,7 +60,7 @@ fn later_versions_relax_the_checks_for_user_namespaces() {
     }
 }
 
-/// A namespace `n`, and what admission has said.
+/// A host with one namespace `n`, which collects the warnings and audit annotations of admission.
 #[derive(Default)]
 struct Namespace {
     labels: Value,
@@ -163,10 +165,12 @@ fn each_mode_has_its_own_effect() {
     {
         let host = Namespace::labelled(&[(mode, "baseline")]);
         assert_eq!(host.write("Pod", None, &wrong), expected);
+
         let annotations = host.annotations.take();
         assert_eq!(annotations.get("audit-violations"), is_recorded.then_some(&would));
         let enforced = if mode == "enforce" { "baseline:latest" } else { "privileged:latest" };
         assert_eq!(annotations["enforce-policy"], enforced);
+
         assert_eq!(host.write("Pod", None, &pod("p", false)), Ok(vec![]));
     }
 }
@@ -182,6 +186,7 @@ fn templates_are_warned_about() {
         assert_eq!(host.write(kind, None, &object), Ok(vec![format!("would violate {HOST_PID}")]), "{kind}");
         assert_eq!(silent.write(kind, None, &object), Ok(vec![]), "{kind}");
     }
+
     assert_eq!(host.write("Workload", None, &json!({})), Ok(vec![]));
     let warnings = Namespace::labelled(&[("enforce", "restricted")]).write("Workload", None, &json!({}));
     assert!(warnings.expect("stored")[0].contains("container \"main\" must set"));
@@ -206,7 +211,8 @@ fn an_update_is_checked_if_it_changes_what_runs() {
     }
 }
 
-/// One that is stored already enforces the most, and can stay while others are changed or fixed.
+/// An invalid `enforce` label that is already stored means `restricted`. It can stay while other labels are changed or
+/// fixed.
 #[test]
 fn invalid_labels_are_refused_when_they_are_set() {
     let host = Namespace::default();
@@ -215,13 +221,16 @@ fn invalid_labels_are_refused_when_they_are_set() {
         assert!(refusal.starts_with("422"), "{refusal}");
         assert!(refusal.ends_with(r#"must be "latest" or "v1.x""#), "{refusal}");
     }
+
     let invalid = [("enforce", "nonsense"), ("audit", "")];
     let stored = namespace(&invalid);
     assert!(host.write("Namespace", None, &stored).is_err());
     assert!(host.write("Namespace", Some(&stored), &namespace(&[("enforce", "other")])).is_err());
+
     for kept in [&invalid[..], &invalid[..1], &invalid[1..]] {
         assert_eq!(host.write("Namespace", Some(&stored), &namespace(kept)), Ok(vec![]));
     }
+
     let host = Namespace::labelled(&invalid);
     assert!(host.write("Pod", None, &pod("p", false)).expect_err("refused").contains("restricted:latest"));
     assert!(host.annotations.take()["error"].starts_with("Failed to parse policy: [metadata.labels["));
@@ -234,6 +243,7 @@ fn a_stricter_label_names_the_existing_pods() {
     let mut host = Namespace { pods, ..Namespace::default() };
     let [open, baseline, restricted] =
         ["privileged", "baseline", "restricted"].map(|level| namespace(&[("enforce", level)]));
+
     assert_eq!(
         host.write("Namespace", Some(&open), &baseline).expect("stored"),
         [
@@ -242,9 +252,11 @@ fn a_stricter_label_names_the_existing_pods() {
             "c: hostPath volumes",
         ]
     );
+
     for (old, new) in [(&baseline, &baseline), (&restricted, &baseline), (&baseline, &open)] {
         assert_eq!(host.write("Namespace", Some(old), new), Ok(vec![]));
     }
+
     host.pods = vec![pod("a", true); EXISTING_PODS_MAX + 1];
     let warnings = host.write("Namespace", Some(&open), &baseline).expect("stored");
     assert!(warnings[0].ends_with("the first 3000 of 3001 existing pods"), "{warnings:?}");
@@ -256,20 +268,23 @@ fn no_label_lowers_the_floor() {
     let mut probing = pod("p", false);
     probing["spec"]["securityContext"] = json!({"runAsNonRoot": true});
     probing["spec"]["containers"][0]["livenessProbe"] = json!({"tcpSocket": {"host": "h", "port": 1}});
+
     for level in ["privileged", "baseline", "restricted"] {
         let host = Namespace {
             floor: Level::Baseline,
             ..Namespace::labelled(&[("enforce", level), ("enforce-version", "v1.0")])
         };
         assert!(host.write("Pod", None, &probing).expect_err(level).ends_with(BY_OPERATOR));
+
         let deployment = json!({"spec": {"template": probing}});
         assert!(host.write("Deployment", None, &deployment).expect("stored")[0].ends_with(BY_OPERATOR));
+
         let warnings = host.write("Namespace", None, &namespace(&[("enforce", level)])).expect("stored");
         assert_eq!(warnings.len(), usize::from(level == "privileged"));
     }
 }
 
-/// Those from before the floor can still be changed otherwise, and so be deleted.
+/// Volumes that predate the floor can still be updated if their path stays the same, and so can be deleted.
 #[test]
 fn a_floor_refuses_volumes_with_paths_of_the_node() {
     let host = Namespace { floor: Level::Baseline, ..Namespace::default() };
@@ -280,6 +295,7 @@ fn a_floor_refuses_volumes_with_paths_of_the_node() {
         assert!(host.write("PersistentVolume", Some(&one), &one).is_ok());
         assert!(Namespace::default().write("PersistentVolume", None, &one).is_ok());
     }
+
     assert!(host.write("PersistentVolume", None, &json!({"spec": {"nfs": {"path": "/"}}})).is_ok());
 }
 
@@ -291,6 +307,7 @@ fn only_the_cleaner_gets_a_local_volume_without_its_claim() {
         let mut pod = pod("p", false);
         pod["metadata"]["ownerReferences"] = json!([{"kind": owner}]);
         pod["spec"]["volumes"] = json!([{"name": "v", "csi": {"driver": LOCAL_VOLUMES}}]);
+
         let host = Namespace { is_controller, floor: Level::Baseline, ..Namespace::default() };
         assert_eq!(host.write("Pod", None, &pod).is_ok(), is_admitted, "{is_controller} {owner}");
     }

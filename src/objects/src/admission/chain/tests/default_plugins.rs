@@ -1,8 +1,10 @@
-//! What objects get from the classes of their cluster, and what these refuse.
+//! Tests of Kubernetes' default admission plugins: what objects get from the storage, ingress and runtime classes of
+//! their cluster, and what those classes refuse. The plugins apply from `Rules::LEVEL_2` on.
 
 use super::*;
 
-/// Admits an object of `group/Kind` beside some classes. Returns it, or why it is refused.
+/// Admits an object of `group/Kind` in a cluster with some classes and a quota. Returns the object, or why it is
+/// refused.
 fn admit_beside_classes(kind: &str, old: Option<&Value>, mut object: Value, rules: Rules) -> Result<Value, String> {
     let default = |name: &str, group: &str, created: &str| {
         let annotations = json!({(format!("{group}.kubernetes.io/is-default-class")): "true"});
@@ -20,6 +22,7 @@ fn admit_beside_classes(kind: &str, old: Option<&Value>, mut object: Value, rule
         ("runtimeclasses", runtime),
         ("resourcequotas", json!({"spec": {"hard": hard}, "status": {"hard": hard, "used": used}})),
     ]);
+
     let (group, name) = kind.split_once('/').expect("a group");
     let reviews = Reviews::default();
     let mut request =
@@ -27,6 +30,7 @@ fn admit_beside_classes(kind: &str, old: Option<&Value>, mut object: Value, rule
     request.settings.rules = rules;
     field::set(&mut object, &["metadata", "name"], "a");
     field::set_or_remove(&mut object, &["metadata", "namespace"], request.kind.is_namespaced().then(|| "n".into()));
+
     match admit(&mut objects, &request, &mut object) {
         Ok(_) => Ok(object),
         Err(stop) => Err(format!("{stop:?}")),
@@ -84,6 +88,7 @@ fn refusals_at_level_2() {
         assert!(refusal.contains("403"), "{refusal}");
         assert!(refusal.contains(expected), "{refusal}");
     }
+
     let growing = |size| claim(Some("growing"), size);
     admit_beside_classes(CLAIM, Some(&growing("1Gi")), growing("2Gi"), Rules::LATEST).expect("its class allows it");
 }
