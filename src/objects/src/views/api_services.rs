@@ -1,4 +1,5 @@
-//! [`Extension`]: a version of a group that another server serves, as a part of the documents of [`crate::views::discovery`].
+//! Adds aggregated APIs to the documents of [`crate::views::discovery`]. An [`Extension`] is a version of a group that
+//! another server serves, registered by an APIService.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -25,7 +26,7 @@ pub struct Extension {
 }
 
 impl Extension {
-    /// From the `spec` of an APIService.
+    /// Reads the `spec` of an APIService.
     #[must_use]
     pub fn of(spec: &Value) -> Self {
         Self {
@@ -42,13 +43,15 @@ pub fn add_to_groups(list: &mut Value, extensions: &[Extension]) {
     let entry =
         |own: &Extension| json!({"groupVersion": format!("{}/{}", own.group, own.version), "version": own.version});
     add(list, "groups", &["name"], extensions, extensions.iter().map(entry));
+
     for group in field::items_mut(list, &["groups"]) {
         let preferred = field::items(group, &["versions"]).first().cloned();
         field::set_or_remove(group, &["preferredVersion"], preferred);
     }
 }
 
-/// Adds extensions to an `APIGroupDiscoveryList`, each with its [`resources`]. One without them is stale.
+/// Adds extensions to an `APIGroupDiscoveryList`, each with its [`resources`]. An extension without resources is marked
+/// as stale.
 pub fn add_to_aggregated(list: &mut Value, extensions: &[Extension], resources: Vec<Option<Value>>) {
     let entries = extensions.iter().zip(resources).map(|(own, resources)| match resources {
         Some(resources) => json!({"version": own.version, "resources": resources, "freshness": "Current"}),
@@ -57,13 +60,16 @@ pub fn add_to_aggregated(list: &mut Value, extensions: &[Extension], resources: 
     add(list, "items", &["metadata", "name"], extensions, entries);
 }
 
-/// `field` has the groups, and a group has its name at `name`. Each extension has one of `entries`.
+/// Adds the extensions to the groups in `list`, and sorts the groups by priority. `field` names the list of groups,
+/// `name` is the path of a group's name, and `entries` has one version entry for each extension.
 fn add(list: &mut Value, field: &str, name: &[&str], extensions: &[Extension], entries: impl Iterator<Item = Value>) {
     let Some(groups) = field::ensure_items(list, &[field]) else { return };
+
     let mut added: BTreeMap<&str, Vec<(&Extension, Value)>> = BTreeMap::new();
     for (extension, entry) in extensions.iter().zip(entries) {
         added.entry(&extension.group).or_default().push((extension, entry));
     }
+
     let mut ranked: Vec<(i64, Value)> = Vec::new();
     for mut group in std::mem::take(groups) {
         let own = field::text_or_empty(&group, name).to_owned();
@@ -75,35 +81,41 @@ fn add(list: &mut Value, field: &str, name: &[&str], extensions: &[Extension], e
         };
         ranked.push((priority, group));
     }
+
     for (own, versions) in added {
         let mut group = json!({});
         field::set(&mut group, name, own);
         ranked.push((add_versions(&mut group, versions), group));
     }
+
     ranked.sort_by_key(|(priority, _)| Reverse(*priority));
     groups.extend(ranked.into_iter().map(|(_, group)| group));
 }
 
-/// Returns the priority that the versions ask for their group.
+/// Adds versions to a group and sorts them by priority. Returns the highest group priority that the added versions ask
+/// for.
 fn add_versions(group: &mut Value, added: Vec<(&Extension, Value)>) -> i64 {
     let priority = added.iter().map(|(own, _)| own.group_priority).max().unwrap_or_default();
+
     let version = |entry: &Value| field::text_or_empty(entry, &["version"]).to_owned();
     let mut all: BTreeMap<String, (i64, Value)> = BTreeMap::new();
     let known = field::items(group, &["versions"]).iter().map(|entry| (CUSTOM_VERSION_PRIORITY, entry.clone()));
     for (priority, entry) in known.chain(added.into_iter().map(|(own, entry)| (own.version_priority, entry))) {
         all.insert(version(&entry), (priority, entry));
     }
+
     let mut all: Vec<(i64, Value)> = all.into_values().collect();
     all.sort_by_key(|(priority, entry)| Reverse((*priority, rank_version(&version(entry)))));
     field::set(group, &["versions"], all.into_iter().map(|(_, entry)| entry).collect::<Vec<_>>());
     priority
 }
 
-/// The resources of an `APIResourceList` in the aggregated form, ordered by name.
+/// Converts the resources of an `APIResourceList` to the aggregated form, ordered by name.
 #[must_use]
 pub fn resources(list: &Value) -> Value {
     let mut listed: Vec<&Value> = field::items(list, &["resources"]).iter().collect();
     listed.sort_by_key(|entry| field::text_or_empty(entry, &["name"]));
+
     let mut all: BTreeMap<&str, Value> = BTreeMap::new();
     for entry in listed {
         let text = |field| field::text_or_empty(entry, &[field]);
@@ -111,6 +123,7 @@ pub fn resources(list: &Value) -> Value {
         let words = |field| field::items(entry, &[field]).iter().filter_map(Value::as_str).collect::<Vec<_>>();
         let kind = json!({"group": text("group"), "version": text("version"), "kind": text("kind")});
         let scope = if field::flag(entry, &["namespaced"]) { "Namespaced" } else { "Cluster" };
+
         if let Some((parent, name)) = text("name").split_once('/') {
             // Adapters of metrics list subresources without their resource.
             let parent = all.entry(parent).or_insert_with(|| {
@@ -121,6 +134,7 @@ pub fn resources(list: &Value) -> Value {
             field::push(parent, &["subresources"], subresource);
             continue;
         }
+
         let mut resource = json!({"resource": text("name"), "responseKind": kind, "scope": scope,
             "singularResource": text("singularName"), "verbs": words("verbs")});
         for field in ["shortNames", "categories"] {
@@ -129,6 +143,7 @@ pub fn resources(list: &Value) -> Value {
         }
         all.insert(text("name"), resource);
     }
+
     all.into_values().collect()
 }
 
@@ -153,7 +168,9 @@ mod tests {
             group_priority,
             version_priority,
         });
+
         add_to_groups(&mut list, &extensions);
+
         let preferred = |group: &Value| {
             let text = |path| field::text_or_empty(group, path);
             format!("{}/{}", text(&["name"]), text(&["preferredVersion", "version"]))

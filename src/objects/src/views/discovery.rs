@@ -1,4 +1,5 @@
-//! Discovery documents, in the plain and in the aggregated format.
+//! Builds the discovery documents (`/api`, `/apis`), from which clients learn the served groups, versions and
+//! resources. The plain format has one document for each version of a group, and the aggregated format has all in one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -50,7 +51,7 @@ impl<'a> Catalogue<'a> {
         kind.subresources.iter().filter(move |sub| serves(kind, sub))
     }
 
-    /// Every group and version once: the core group first, the others in the order of discovery.
+    /// Returns every group and version once: the core group first, then the other groups in the order of discovery.
     #[must_use]
     pub fn group_versions(&self) -> Vec<(&'a str, &'a str)> {
         let groups = std::iter::once("").chain(self.groups());
@@ -66,11 +67,12 @@ impl<'a> Catalogue<'a> {
         kinds
     }
 
-    /// All groups except the core one, in the order in which clients resolve a short name.
+    /// Returns all groups except the core group, in the order in which clients resolve a short name.
     fn groups(&self) -> Vec<&'a str> {
         let groups: BTreeSet<&'a str> =
             self.kinds.iter().map(|kind| &*kind.group).filter(|group| !group.is_empty()).collect();
         let mut groups: Vec<&'a str> = groups.into_iter().collect();
+
         let place = |group: &str| BUILT_IN.iter().position(|known| *known == group).unwrap_or(BUILT_IN.len());
         groups.sort_by_key(|group| (*group == LAST, place(group), *group));
         groups
@@ -109,27 +111,28 @@ const BUILT_IN: [&str; 20] = [
     "resource.k8s.io",
     "flowcontrol.apiserver.k8s.io",
 ];
-/// Its resources have names of core resources, so it has to come last.
+/// The group that has to come last, because its resources have the names of core resources.
 const LAST: &str = "metrics.k8s.io";
 
-/// `/api`.
+/// Builds the document of `/api`.
 #[must_use]
 pub fn core_versions() -> Value {
     json!({"kind": "APIVersions", "versions": ["v1"],
         "serverAddressByClientCIDRs": [{"clientCIDR": "0.0.0.0/0", "serverAddress": ""}]})
 }
 
-/// `/apis`.
+/// Builds the document of `/apis`.
 pub fn groups(catalogue: &Catalogue<'_>) -> Value {
     let groups: Vec<Value> = catalogue.groups().into_iter().map(|group| group_value(catalogue, group)).collect();
     json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups})
 }
 
-/// `/apis/{group}`; `None` for a group that is not served.
+/// Builds the document of `/apis/{group}`. Returns `None` for a group that is not served.
 pub fn group(catalogue: &Catalogue<'_>, group: &str) -> Option<Value> {
     if group.is_empty() || catalogue.versions(group).is_empty() {
         return None;
     }
+
     let mut value = group_value(catalogue, group);
     let map = value.as_object_mut()?;
     map.insert("kind".to_owned(), "APIGroup".into());
@@ -148,17 +151,19 @@ fn verb_names(verbs: &[Verb]) -> Vec<&'static str> {
     verbs.iter().map(|verb| verb.name()).collect()
 }
 
-/// `/api/v1`, `/apis/{group}/{version}`; `None` for a version that is not served.
+/// Builds the document of `/api/v1` or `/apis/{group}/{version}`. Returns `None` for a version that is not served.
 pub fn resources(catalogue: &Catalogue<'_>, group: &str, version: &str) -> Option<Value> {
     let kinds = catalogue.of(group, version);
     if kinds.is_empty() {
         return None;
     }
+
     let mut resources = Vec::new();
     for kind in kinds {
         resources.push(resource(kind));
         resources.extend(catalogue.subresources(kind).map(|sub| plain_subresource(kind, sub)));
     }
+
     Some(
         json!({"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": api_version(group, version), "resources": resources}),
     )
@@ -180,6 +185,7 @@ fn storage_version_hash(kind: &Kind) -> Option<String> {
     if !kind.allows(Verb::Watch) {
         return None;
     }
+
     let stored = format!("{}/{}/{}", kind.storage_group, kind.storage_version, kind.kind);
     digest(&SHA256, stored.as_bytes()).as_ref().get(..BYTES).map(|hash| STANDARD.encode(hash))
 }
@@ -202,12 +208,12 @@ fn plain_subresource(kind: &Kind, sub: &Subresource) -> Value {
     out
 }
 
-/// `/api` in the aggregated form.
+/// Builds the document of `/api` in the aggregated format.
 pub fn aggregated_core(catalogue: &Catalogue<'_>) -> Value {
     aggregated(vec![aggregated_group(catalogue, "")])
 }
 
-/// `/apis` in the aggregated form.
+/// Builds the document of `/apis` in the aggregated format.
 pub fn aggregated_groups(catalogue: &Catalogue<'_>) -> Value {
     aggregated(catalogue.groups().into_iter().map(|group| aggregated_group(catalogue, group)).collect())
 }
@@ -231,6 +237,7 @@ fn aggregated_group(catalogue: &Catalogue<'_>, group: &str) -> Value {
             json!({"version": version, "resources": resources, "freshness": "Current"})
         })
         .collect();
+
     let metadata = if group.is_empty() {
         json!({"creationTimestamp": null})
     } else {
@@ -248,9 +255,11 @@ fn aggregated_resource(catalogue: &Catalogue<'_>, kind: &Kind) -> Value {
         Scope::Cluster => "Cluster",
         Scope::Namespaced => "Namespaced",
     };
+
     let mut out = json!({"resource": kind.plural, "responseKind": response_kind(&kind.group, &kind.version, &kind.kind),
         "scope": scope, "singularResource": kind.singular, "verbs": verb_names(&kind.verbs)});
     short_names_and_categories(kind, &mut out);
+
     let subresources: Vec<Value> = catalogue
         .subresources(kind)
         .map(|sub| {
@@ -289,6 +298,7 @@ mod tests {
             assert_eq!(plain.len(), 1, "{}", kind.plural);
             assert_eq!(plain[0]["kind"], json!(kind.kind));
             assert_eq!(plain[0]["verbs"].as_array().map(Vec::len), Some(kind.verbs.len()));
+
             let document = if kind.group.is_empty() { &core } else { &all };
             let found = document["items"].as_array().expect("items").iter().any(|group| {
                 group["metadata"].get("name").and_then(Value::as_str).unwrap_or_default() == kind.group
@@ -310,22 +320,27 @@ mod tests {
         let apps = resources(&built_in(), "apps", "v1").expect("served");
         let list = apps["resources"].as_array().expect("list");
         let scale = list.iter().find(|resource| resource["name"] == json!("deployments/scale")).expect("scale");
-        assert_eq!(
-            (&scale["group"], &scale["version"], &scale["kind"]),
-            (&json!("autoscaling"), &json!("v1"), &json!("Scale"))
-        );
+        assert_eq!(scale["group"], "autoscaling");
+        assert_eq!(scale["version"], "v1");
+        assert_eq!(scale["kind"], "Scale");
+
         let deployments = list.iter().find(|resource| resource["name"] == json!("deployments")).expect("deployments");
         assert_eq!(deployments["shortNames"], json!(["deploy"]));
-        assert_eq!((&deployments["singularName"], &deployments["namespaced"]), (&json!("deployment"), &json!(true)));
+        assert_eq!(deployments["singularName"], "deployment");
+        assert_eq!(deployments["namespaced"], true);
+
         let listed = groups(&built_in());
         let names: Vec<&str> =
             listed["groups"].as_array().expect("groups").iter().filter_map(|group| group["name"].as_str()).collect();
         assert_eq!(names.last(), Some(&"metrics.k8s.io"));
+
         let autoscaling = group(&built_in(), "autoscaling").expect("served");
         assert_eq!(autoscaling["preferredVersion"]["version"], json!("v2"));
+
         assert!(group(&built_in(), "").is_none());
         assert!(group(&built_in(), "no.such").is_none());
         assert!(resources(&built_in(), "apps", "v1beta1").is_none());
+
         let served =
             Catalogue::from(registry()).only(|kind| kind.group != "metrics.k8s.io", |_, sub| sub.name != "exec");
         assert!(group(&served, "metrics.k8s.io").is_none());

@@ -37,20 +37,20 @@ pub enum Format {
     V3,
 }
 
-/// Where a part of a document is written to.
+/// The writers for one part of a document, which adds to its paths and to its definitions.
 pub struct PartWriters<'o> {
     pub paths: &'o mut dyn Write,
     pub definitions: &'o mut dyn Write,
 }
 
-/// The text around the parts.
+/// The bytes of a document around its parts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// Before the paths.
+    /// The bytes before the paths.
     pub head: Vec<u8>,
-    /// Between paths and definitions.
+    /// The bytes between the paths and the definitions.
     pub middle: Vec<u8>,
-    /// After the definitions.
+    /// The bytes after the definitions.
     pub tail: Vec<u8>,
 }
 
@@ -79,7 +79,7 @@ impl Dialect {
         }
     }
 
-    /// A reference to which a description can be added. In v3 that needs an `allOf` around the reference.
+    /// Returns a reference to which a description can be added. In v3 that needs an `allOf` around the reference.
     fn used(self, name: &str) -> Value {
         match self {
             Self::V2 => self.reference(name),
@@ -110,7 +110,7 @@ impl Format {
         }
     }
 
-    /// The frame for parts with this many bytes of paths and definitions.
+    /// Builds the frame for parts that have this many bytes of paths and of definitions in total.
     #[must_use]
     pub fn frame(self, paths: usize, definitions: usize) -> Frame {
         match self {
@@ -148,18 +148,22 @@ pub fn write_built_in(
 ) -> io::Result<()> {
     let mut paths = format.paths(&mut *part.paths, false);
     let mut names: Vec<String> = SHARED.iter().chain(&OF_CUSTOM).map(|name| (*name).to_owned()).collect();
+
     for kind in kinds {
         let subresources: Vec<_> = catalogue.subresources(kind).collect();
         paths::add(kind, &subresources, format.dialect(), &mut paths)?;
         for sub in subresources {
             let target = registry().target(&sub.kind.group, &sub.kind.version, &sub.kind.kind);
-            names.extend(target.map(|target| target.node.ty().name.clone().into_owned()));
+            if let Some(target) = target {
+                names.push(target.node.ty().name.clone().into_owned());
+            }
         }
         if !kind.list_kind.is_empty() {
             names.push(definition_of(kind, &kind.list_kind));
         }
         names.push(definition_of(kind, &kind.kind));
     }
+
     write_definitions(&names, format, describe, &mut *part.definitions)
 }
 
@@ -171,6 +175,7 @@ pub fn write_built_in(
 pub fn write_base(group: &str, version: &str, describe: &Describe<'_>, part: &mut PartWriters<'_>) -> io::Result<()> {
     let (path, item) = paths::resources(group, version);
     Format::V3.paths(&mut *part.paths, false).put(&path, &item)?;
+
     let names: Vec<String> = SHARED.iter().chain(&OF_CUSTOM).map(|name| (*name).to_owned()).collect();
     write_definitions(&names, Format::V3, describe, &mut *part.definitions)
 }
@@ -188,6 +193,7 @@ pub fn write_custom(
     let Some(version) = &kind.custom else { return Ok(()) };
     let subresources: Vec<_> = kind.subresources.iter().collect();
     paths::add(kind, &subresources, format.dialect(), &mut format.paths(&mut *part.paths, true))?;
+
     let mut definitions = format.definitions(&mut *part.definitions, true);
     custom::add(kind, &version.schema, format.dialect(), describe, &mut definitions)
 }
@@ -196,13 +202,15 @@ fn write_definitions(names: &[String], format: Format, describe: &Describe<'_>, 
     let describe = |definition: &str, field: Option<&str>| {
         describe(definition, field).or_else(|| descriptions::own(definition, field))
     };
+
     let mut entries = format.definitions(out, false);
     let mut definitions = Definitions::new(format.dialect(), &describe);
     let nodes = names.iter().filter_map(|name| registry().types().named(name));
     nodes.into_iter().try_for_each(|node| definitions.add(node, &mut entries))
 }
 
-/// The index with the URL of each document. URLs contain the hash of the document, so that clients can cache documents
+/// Builds the index with the URL of each v3 document. URLs contain the hash of the document, so that clients can cache
+/// documents
 /// forever. `prefix` is the path of the cluster, empty for the root.
 #[must_use]
 pub fn index<'a>(prefix: &str, documents: impl IntoIterator<Item = (&'a str, &'a str, &'a str)>) -> Value {
@@ -229,6 +237,7 @@ fn definition_of(kind: &Kind, name: &str) -> String {
         let package = own.rsplit_once('.').map_or("", |(package, _)| package);
         return format!("{package}.{name}");
     }
+
     let parts: Vec<&str> = kind.group.rsplit('.').chain([&*kind.version, name]).collect();
     let definition = parts.join(".");
     // A custom kind must not replace a type of Kubernetes.

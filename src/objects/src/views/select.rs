@@ -1,4 +1,5 @@
-//! Chooses the objects of a list or a watch by their fields, and reads what selectors ask for from stored JSON.
+//! Selects the objects of a list or a watch: [`field_selector`] parses and matches field selectors, and [`stored`]
+//! reads labels and fields from stored JSON without parsing it.
 
 pub mod field_selector;
 pub mod stored;

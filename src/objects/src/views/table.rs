@@ -46,9 +46,10 @@ pub enum Shown {
     Wide,
 }
 
+/// The columns of a built-in kind, and the function that computes an object's cells.
 pub struct Printer {
     /// The fields that `cells` reads besides the name and the times of creation and deletion: dotted paths, which pass
-    /// through lists. It is not given any others of a stored object.
+    /// through lists. `cells` gets no other fields of a stored object.
     pub reads: &'static str,
     pub columns: &'static [Column],
     /// The cells of an object at unix second `now`, one for each column. Accepts objects of any shape.
@@ -101,13 +102,14 @@ pub(crate) const CREATED_AT: Column = column("Created At", Cell::Time, "When the
 pub(crate) static PLAIN: Printer =
     Printer { reads: "", columns: &[NAME, AGE], cells: |object, now| vec![name(object), age(object, now)] };
 
-/// `columnDefinitions` of a kind.
+/// Returns the `columnDefinitions` of a kind.
 #[must_use]
 pub fn columns(kind: &Kind) -> Value {
     if let Some(version) = &kind.custom {
         let own = version.columns.iter().map(crate::kinds::crd::columns::Column::definition);
         return std::iter::once(definition(&NAME)).chain(own).collect();
     }
+
     let columns = printers::of(kind).columns;
     columns.iter().map(definition).collect()
 }
@@ -124,6 +126,7 @@ fn definition(column: &Column) -> Value {
         Shown::Always => 0,
         Shown::Wide => 1,
     };
+
     json!({"name": column.name, "type": cell_type, "format": format, "priority": priority, "description": column.description})
 }
 
@@ -137,7 +140,7 @@ pub fn cells(kind: &Kind, object: &Value, now_ms: u64) -> Vec<Value> {
     }
 }
 
-/// `object` must have its type and revision.
+/// Builds the row of an object, which must already have its `apiVersion`, `kind` and `resourceVersion`.
 #[must_use]
 pub fn row(kind: &Kind, object: &Value, now_ms: u64, include: IncludeObject, version: MetaVersion) -> Value {
     row_of(cells(kind, object, now_ms), object, include, version)
@@ -190,11 +193,11 @@ impl MetaVersion {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Definitions {
     Shown,
-    /// The list is empty.
+    /// The list of column definitions is empty.
     Omitted,
 }
 
-/// `list_metadata` has the list's resourceVersion, continue and remainingItemCount.
+/// Builds a Table. `list_metadata` has the list's `resourceVersion`, `continue` and `remainingItemCount`.
 #[must_use]
 pub fn table(
     kind: &Kind,
@@ -218,7 +221,7 @@ fn table_of(columns: Value, list_metadata: Value, rows: Vec<Value>, version: Met
     table
 }
 
-/// An `autoscaling/v1` Scale as a table. The columns do not depend on the scaled kind.
+/// Builds the Table of an `autoscaling/v1` Scale. The columns do not depend on the scaled kind.
 #[must_use]
 pub fn scale(scale: &Value, now_ms: u64, include: IncludeObject, version: MetaVersion) -> Value {
     let printer = &apps::SCALE;

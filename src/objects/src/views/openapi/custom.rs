@@ -1,4 +1,4 @@
-//! Definitions of custom kinds, from the schemas of their `CustomResourceDefinitions`.
+//! Writes the OpenAPI definitions of custom kinds, from the schemas of their `CustomResourceDefinitions`.
 //!
 //! OpenAPI v3 has the whole schema. v2 has only the part that it can express, and omits what would make kubectl refuse
 //! valid objects.
@@ -27,11 +27,12 @@ pub(super) fn add(
     describe: &Describe<'_>,
     entries: &mut Entries<'_>,
 ) -> io::Result<()> {
-    let writer = Writer { dialect, describe };
+    let writer = SchemaWriter { dialect, describe };
     let name = definition_of(kind, &kind.kind);
     let mut own = writer.root(schema);
     put(&mut own, "x-kubernetes-group-version-kind", json!([gvk(kind, &kind.kind)]));
     entries.put(&name, &own)?;
+
     if kind.list_kind.is_empty() || kind.list_kind == kind.kind {
         return Ok(());
     }
@@ -42,18 +43,19 @@ fn gvk(kind: &Kind, name: &str) -> Value {
     json!({"group": kind.group, "version": kind.version, "kind": name})
 }
 
-struct Writer<'d> {
+struct SchemaWriter<'d> {
     dialect: Dialect,
     describe: &'d Describe<'d>,
 }
 
-impl Writer<'_> {
+impl SchemaWriter<'_> {
     fn root(&self, schema: &Structural) -> Value {
         // In v2, kubectl refuses fields that are not among the properties.
         let is_open = schema.preserves_unknown_fields && self.dialect == Dialect::V2;
         if is_open || (schema.ty.is_none() && schema.properties.is_empty()) {
             return json!({"type": "object"});
         }
+
         let mut out = self.schema(schema);
         self.envelope(ANY_KIND, "ObjectMeta", &mut out);
         out
@@ -62,6 +64,7 @@ impl Writer<'_> {
     fn list(&self, kind: &Kind, item: &str) -> Value {
         let mut items = json!({"type": "array", "items": self.dialect.used(item)});
         put(&mut items, "description", format!("List of {}. More info: {CONVENTIONS}", kind.plural));
+
         let mut out = json!({"type": "object", "required": ["items"], "properties": {"items": items}});
         put(&mut out, "description", format!("{} is a list of {}", kind.list_kind, kind.kind));
         put(&mut out, "x-kubernetes-group-version-kind", json!([gvk(kind, &kind.list_kind)]));
@@ -75,6 +78,7 @@ impl Writer<'_> {
             Some(Value::Object(properties)) => properties,
             _ => Map::new(),
         };
+
         let metadata = self.dialect.used(&format!("{META}.{metadata}"));
         for (field, mut schema) in
             [("apiVersion", json!({"type": "string"})), ("kind", json!({"type": "string"})), ("metadata", metadata)]
@@ -84,6 +88,7 @@ impl Writer<'_> {
             }
             properties.insert(field.to_owned(), schema);
         }
+
         put(out, "properties", properties);
     }
 
@@ -93,12 +98,13 @@ impl Writer<'_> {
         // v2 cannot declare that null is valid, so the type is omitted: kubectl then accepts any value.
         let is_untyped = is_v2 && schema.nullable;
         let is_open = is_untyped || is_v2 && schema.preserves_unknown_fields;
+
         for (key, text) in [("title", &schema.title), ("description", &schema.description)] {
             if !text.is_empty() {
                 put(&mut out, key, &**text);
             }
         }
-        if let Some(ty) = schema.ty.filter(|_| !is_untyped) {
+        if !is_untyped && let Some(ty) = schema.ty {
             put(&mut out, "type", ty.name());
         }
         if schema.nullable && !is_v2 {
@@ -107,14 +113,16 @@ impl Writer<'_> {
         if let Some(default) = &schema.default {
             put(&mut out, "default", default.clone());
         }
+
         if !is_open {
             self.members(schema, &mut out);
         }
         self.limits(&schema.limits, &mut out);
         if schema.int_or_string && !is_v2 {
-            either_form(&schema.limits, &mut out);
+            declare_int_or_string(&schema.limits, &mut out);
         }
         extensions(schema, &mut out);
+
         if schema.embedded_resource && !is_open {
             self.envelope(ANY_KIND, "ObjectMeta", &mut out);
             let mut required = schema.limits.required.clone();
@@ -125,6 +133,7 @@ impl Writer<'_> {
             }
             put(&mut out, "required", required);
         }
+
         out
     }
 
@@ -149,6 +158,7 @@ impl Writer<'_> {
                 put(out, key, &**text);
             }
         }
+
         for (key, exclusive, bound) in
             [("minimum", "exclusiveMinimum", &limits.minimum), ("maximum", "exclusiveMaximum", &limits.maximum)]
         {
@@ -161,6 +171,7 @@ impl Writer<'_> {
         if let Some(factor) = &limits.multiple_of {
             put(out, "multipleOf", factor.clone());
         }
+
         for (key, number) in [
             ("minLength", limits.min_length),
             ("maxLength", limits.max_length),
@@ -173,6 +184,7 @@ impl Writer<'_> {
                 put(out, key, number);
             }
         }
+
         if limits.unique_items {
             put(out, "uniqueItems", true);
         }
@@ -182,6 +194,7 @@ impl Writer<'_> {
         if !limits.required.is_empty() {
             put(out, "required", limits.required.clone());
         }
+
         if self.dialect == Dialect::V2 {
             return;
         }
@@ -197,7 +210,7 @@ impl Writer<'_> {
 }
 
 /// Declares that a value is an integer or a string, unless the schema already does.
-fn either_form(limits: &Limits, out: &mut Value) {
+fn declare_int_or_string(limits: &Limits, out: &mut Value) {
     let is_either = |schemas: &[Structural]| {
         let types: Vec<_> = schemas.iter().map(|schema| schema.ty).collect();
         types == [Some(JsonType::Integer), Some(JsonType::String)]
@@ -205,6 +218,7 @@ fn either_form(limits: &Limits, out: &mut Value) {
     if is_either(&limits.any_of) || limits.all_of.iter().any(|schema| is_either(&schema.limits.any_of)) {
         return;
     }
+
     let either = json!([{"type": "integer"}, {"type": "string"}]);
     if limits.any_of.is_empty() {
         put(out, "anyOf", either);
@@ -223,6 +237,7 @@ fn extensions(schema: &Structural, out: &mut Value) {
             put(out, key, true);
         }
     }
+
     match &schema.list_type {
         None => {}
         Some(ListType::Atomic) => put(out, "x-kubernetes-list-type", "atomic"),
@@ -232,6 +247,7 @@ fn extensions(schema: &Structural, out: &mut Value) {
             put(out, "x-kubernetes-list-map-keys", keys.iter().map(|key| Value::from(&**key)).collect::<Vec<_>>());
         }
     }
+
     if schema.atomic {
         put(out, "x-kubernetes-map-type", "atomic");
     }

@@ -1,4 +1,4 @@
-//! Definitions of built-in types, generated from the kinds table.
+//! Writes the OpenAPI definitions of built-in types, generated from the table of built-in kinds.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -27,9 +27,14 @@ impl<'d> Definitions<'d> {
         while let Some(id) = open.pop() {
             let node = node.at(id);
             let ty = node.ty();
-            if ty.name.is_empty() || !self.written.insert(ty.name.clone().into_owned()) {
+            if ty.name.is_empty() {
                 continue;
             }
+            let is_new = self.written.insert(ty.name.clone().into_owned());
+            if !is_new {
+                continue;
+            }
+
             let mut schema = self.shape(node, &mut open);
             if let Some(text) = (self.describe)(&ty.name, None) {
                 put(&mut schema, "description", text);
@@ -46,7 +51,7 @@ impl<'d> Definitions<'d> {
         Ok(())
     }
 
-    /// The schema of `node`. Named types in it are references.
+    /// Returns the schema of `node`. Named types in it become references, and are added to `refers_to`.
     fn shape(&self, node: Node<'_>, refers_to: &mut Vec<TypeId>) -> Value {
         match node.shape() {
             Shape::Bool => json!({"type": "boolean"}),
@@ -77,7 +82,7 @@ impl<'d> Definitions<'d> {
         out
     }
 
-    /// The schema of a value: a reference if its type has a name.
+    /// Returns the schema for a use of `node`: a reference if its type has a name.
     fn used(&self, node: Node<'_>, refers_to: &mut Vec<TypeId>) -> Value {
         let name = &node.ty().name;
         if name.is_empty() {
@@ -89,6 +94,7 @@ impl<'d> Definitions<'d> {
 
     fn object(&self, node: Node<'_>, object: &Object, refers_to: &mut Vec<TypeId>) -> Value {
         let mut out = json!({"type": "object"});
+
         let mut properties = Map::new();
         for field in object.fields() {
             let schema = self.field(node, field, refers_to);
@@ -97,11 +103,13 @@ impl<'d> Definitions<'d> {
         if !properties.is_empty() {
             put(&mut out, "properties", properties);
         }
+
         let required: Vec<Value> =
             object.fields().iter().filter(|field| field.required).map(|field| Value::from(&*field.name)).collect();
         if !required.is_empty() {
             put(&mut out, "required", required);
         }
+
         if object.unknown() == UnknownFields::Preserve {
             put(&mut out, "x-kubernetes-preserve-unknown-fields", true);
         }
@@ -116,10 +124,12 @@ impl<'d> Definitions<'d> {
         if !field.format.is_empty() && out.get("type").is_some() {
             put(&mut out, "format", &*field.format);
         }
+
         // Upstream has defaults and allowed values only in v3.
         if self.dialect == Dialect::V3 {
             default_and_enumeration(field, &mut out);
         }
+
         match &field.list_type {
             Some(ListType::Atomic) => put(&mut out, "x-kubernetes-list-type", "atomic"),
             Some(ListType::Set) => put(&mut out, "x-kubernetes-list-type", "set"),
@@ -133,6 +143,7 @@ impl<'d> Definitions<'d> {
         if field.atomic || field.is_granular() {
             put(&mut out, "x-kubernetes-map-type", if field.atomic { "atomic" } else { "granular" });
         }
+
         let strategy = match (field.patch.merge, field.patch.retain_keys) {
             (true, true) => "merge,retainKeys",
             (true, false) => "merge",

@@ -1,6 +1,7 @@
-//! Descriptions of our own definitions.
+//! The OpenAPI descriptions of Quilt's own types, such as Workload, and of the metrics types.
 
-/// The description of one of our definitions, or of its `field`. Lists of any kind are described by their items.
+/// Returns the description of one of these definitions, or of its `field`. The list type of any kind gets a generic
+/// description that names its items.
 pub(super) fn own(definition: &str, field: Option<&str>) -> Option<String> {
     let name = definition.rsplit('.').next().unwrap_or_default();
     let field = field.unwrap_or_default();
@@ -8,6 +9,7 @@ pub(super) fn own(definition: &str, field: Option<&str>) -> Option<String> {
     if let Some((_, _, text)) = known {
         return Some((*text).to_owned());
     }
+
     let item = name.strip_suffix("List").filter(|item| !item.is_empty())?;
     match field {
         "" => Some(format!("{name} is a list of {item} objects.")),
@@ -94,12 +96,14 @@ mod tests {
             let node = registry().types().named(definition).unwrap_or_else(|| panic!("{definition} is in the table"));
             assert!(field.is_empty() || node.field(field).is_some(), "{definition} has {field}");
         }
+
         for definition in [WORKLOAD, SPEC, STATUS, SLOT] {
             let node = registry().types().named(definition).expect("checked above");
             for field in node.object().expect("an object").fields() {
                 assert!(own(definition, Some(&field.name)).is_some(), "{definition} {}", field.name);
             }
         }
+
         assert_eq!(own("io.k8s.api.core.v1.PodList", None).as_deref(), Some("PodList is a list of Pod objects."));
         assert_eq!(own("io.k8s.api.core.v1.Pod", None), None);
     }

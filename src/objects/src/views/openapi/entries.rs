@@ -21,7 +21,7 @@ enum Form {
 }
 
 impl<'o> Entries<'o> {
-    /// Writes fields of a JSON object. `continues` is true if it already has others.
+    /// Returns a writer for the fields of a JSON object. `continues` is true if the object already has fields.
     pub(super) fn json(out: &'o mut dyn Write, continues: bool) -> Self {
         Self { out, form: Form::Json { comma: continues } }
     }
@@ -33,9 +33,11 @@ impl<'o> Entries<'o> {
     pub(super) fn put(&mut self, name: &str, value: &Value) -> io::Result<()> {
         match &mut self.form {
             Form::Json { comma } => {
-                if std::mem::replace(comma, true) {
+                if *comma {
                     self.out.write_all(b",")?;
                 }
+                *comma = true;
+
                 serde_json::to_writer(&mut *self.out, name)?;
                 self.out.write_all(b":")?;
                 serde_json::to_writer(&mut *self.out, value)?;

@@ -1,4 +1,4 @@
-//! Paths of a document: the requests for collections, objects and subresources of a kind.
+//! Writes the `paths` of an OpenAPI document: the requests for the collections, objects and subresources of a kind.
 
 use std::io;
 
@@ -34,10 +34,11 @@ struct Operation<'a> {
 enum Body {
     None,
     Object(String),
-    /// Its media types.
+    /// A patch, with the supported media types.
     Patch(&'static [&'static str]),
 }
 
+// The query parameters of each operation, with their types.
 const WRITE: [(&str, &str); 4] =
     [("dryRun", "string"), ("fieldManager", "string"), ("fieldValidation", "string"), ("pretty", "string")];
 const PATCH: [(&str, &str); 5] = [
@@ -69,9 +70,9 @@ const LIST: [(&str, &str); 11] = [
 ];
 const GET: [(&str, &str); 1] = [("pretty", "string")];
 
-/// The path with the resources of a group and version.
+/// Returns the path that lists the resources of a group and version, and its description.
 pub(super) fn resources(group: &str, version: &str) -> (String, Value) {
-    let id = format!("get{}{}APIResources", group_words(group), capital(version));
+    let id = format!("get{}{}APIResources", group_words(group), capitalize(version));
     let answer = json!({"application/json": {"schema": {"type": "object"}}});
     let get = json!({"operationId": id, "responses": {"200": {"description": "OK", "content": answer}}});
     (format!("{}/", root(group, version)), json!({"get": get}))
@@ -92,12 +93,14 @@ pub(super) fn add(
     let own = Gvk { group: kind.group.clone(), version: kind.version.clone(), kind: kind.kind.clone() };
     let name = definition_of(kind, &kind.kind);
     let list = if kind.list_kind.is_empty() { String::new() } else { definition_of(kind, &kind.list_kind) };
+
     let mut write = |path: &str, parameters: &[&str], operations: Vec<Operation<'_>>| -> io::Result<()> {
         if operations.is_empty() {
             return Ok(());
         }
         entries.put(path, &item(dialect, parameters, &tag(kind), operations))
     };
+
     let collection = if kind.is_namespaced() {
         if kind.allows(Verb::List) {
             let id = format!("{}ForAllNamespaces", id("list", kind, ""));
@@ -107,6 +110,7 @@ pub(super) fn add(
     } else {
         format!("{root}/{}", kind.plural)
     };
+
     let namespace: &[&str] = if kind.is_namespaced() { &["namespace"] } else { &[] };
     let mut on_collection = Vec::new();
     if kind.allows(Verb::List) {
@@ -123,22 +127,26 @@ pub(super) fn add(
             ..operation(kind, Verb::DeleteCollection, "", &own, &name)
         });
     }
+
     write(&collection, namespace, on_collection)?;
+
     let object = format!("{collection}/{{name}}");
     let with_name: Vec<&str> = namespace.iter().copied().chain(["name"]).collect();
     let verbs = [Verb::Get, Verb::Update, Verb::Patch, Verb::Delete];
     let on_object =
         verbs.into_iter().filter(|verb| kind.allows(*verb)).map(|verb| operation(kind, verb, "", &own, &name));
     write(&object, &with_name, on_object.collect())?;
+
     for sub in subresources {
         let body = subresource_type(kind, sub);
         let on_sub = sub.verbs.iter().map(|verb| operation(kind, *verb, &sub.name, &sub.kind, &body));
         write(&format!("{object}/{}", sub.name), &with_name, on_sub.collect())?;
     }
+
     Ok(())
 }
 
-/// The definition of the body of a subresource, or nothing if it has none.
+/// Returns the name of the definition of a subresource's body, or an empty string if it has none.
 fn subresource_type(kind: &Kind, sub: &Subresource) -> String {
     if sub.kind.kind == kind.kind && sub.kind.group == kind.group {
         return definition_of(kind, &kind.kind);
@@ -147,16 +155,16 @@ fn subresource_type(kind: &Kind, sub: &Subresource) -> String {
     found.map(|target| target.node.ty().name.clone().into_owned()).unwrap_or_default()
 }
 
-/// The group in tags and operation ids, in one word.
+/// Returns the group as one CamelCase word, for tags and operation ids.
 fn group_words(group: &str) -> String {
     if group.is_empty() {
         return "Core".to_owned();
     }
     let group = group.strip_suffix(".k8s.io").unwrap_or(group);
-    group.split(['.', '-']).map(capital).collect()
+    group.split(['.', '-']).map(capitalize).collect()
 }
 
-fn capital(word: &str) -> String {
+fn capitalize(word: &str) -> String {
     let mut letters = word.chars();
     letters.next().map(|first| first.to_uppercase().collect::<String>() + letters.as_str()).unwrap_or_default()
 }
@@ -172,8 +180,8 @@ fn tag(kind: &Kind) -> String {
 fn id(action: &str, kind: &Kind, sub: &str) -> String {
     let namespaced = if kind.is_namespaced() { "Namespaced" } else { "" };
     let group = group_words(&kind.group);
-    let version = capital(&kind.version);
-    format!("{action}{group}{version}{namespaced}{}{}", kind.kind, capital(sub))
+    let version = capitalize(&kind.version);
+    format!("{action}{group}{version}{namespaced}{}{}", kind.kind, capitalize(sub))
 }
 
 fn listing(own: &Gvk, list: &str) -> Operation<'static> {
@@ -200,6 +208,7 @@ fn operation(kind: &Kind, verb: Verb, sub: &str, gvk: &Gvk, name: &str) -> Opera
         }
         Verb::Get | Verb::List | Verb::Watch => ("get", "get", "read", Body::None, &GET),
     };
+
     let answer = if verb == Verb::Delete { STATUS.to_owned() } else { name.to_owned() };
     Operation { method, action, gvk: gvk.clone(), answer, body, query, id: id(word, kind, sub) }
 }
@@ -218,6 +227,7 @@ fn item(dialect: Dialect, parameters: &[&str], tag: &str, operations: Vec<Operat
         let method = operation.method;
         put(&mut out, method, described(dialect, tag, operation));
     }
+
     if !parameters.is_empty() {
         let parameters = parameters.iter().map(|name| parameter(dialect, "path", name, "string")).collect::<Vec<_>>();
         put(&mut out, "parameters", parameters);
@@ -232,12 +242,14 @@ fn described(dialect: Dialect, tag: &str, operation: Operation<'_>) -> Value {
     let mut parameters: Vec<Value> = query.iter().map(|(name, word)| parameter(dialect, "query", name, word)).collect();
     let mut out = json!({"operationId": id, "x-kubernetes-action": action, "tags": [tag],
         "x-kubernetes-group-version-kind": gvk_value(&gvk)});
+
     let (media, schema): (&[&str], _) = match body {
         Body::Object(name) if !name.is_empty() => (&["*/*"], Some(dialect.reference(&name))),
         Body::Patch(media) => (media, Some(json!({"type": "object"}))),
         Body::Object(_) | Body::None => (&["*/*"], None),
     };
     let is_required = method != "delete";
+
     match dialect {
         Dialect::V2 => {
             put(&mut out, "responses", json!({status: {"description": "OK", "schema": answer}}));
@@ -262,6 +274,7 @@ fn described(dialect: Dialect, tag: &str, operation: Operation<'_>) -> Value {
             }
         }
     }
+
     put(&mut out, "parameters", parameters);
     out
 }

@@ -2,15 +2,15 @@
 
 use serde_json::Value;
 
-/// The fields of a message by their JSON names.
+/// A protobuf message type. Each field has its JSON name, its path and its form. A path is the field numbers of any
+/// wrapping messages, followed by the field's own number.
 pub(super) struct Message {
     fields: &'static [(&'static str, &'static [u32], Form)],
-    /// Number of the field for names that begin with `x-`. 0 if the message has none.
+    /// The number of the field for vendor extensions, whose names begin with `x-`; 0 if the message has none.
     extensions: u32,
 }
 
-/// How a JSON value is encoded. The path next to it ends with the number of its field, after those of the messages
-/// around it.
+/// How a JSON value is encoded in protobuf.
 enum Form {
     Text,
     Flag,
@@ -132,7 +132,7 @@ pub(super) static DOCUMENT: Message =
 
 static INFO: Message = Message { extensions: 7, fields: &[("title", &[1], Form::Text), ("version", &[2], Form::Text)] };
 
-/// One entry of a map: a field with a message of name and value.
+/// Encodes one entry of a map: a field whose message has the name and the value.
 pub(super) fn entry(number: u32, name: &str, message: &Message, value: &Value) -> Vec<u8> {
     pair(number, name, &self::message(message, value))
 }
@@ -148,12 +148,14 @@ pub(super) fn message(message: &Message, value: &Value) -> Vec<u8> {
             out.extend(wrap(around, field));
         }
     }
+
     if message.extensions != 0 {
         let extensions = value.as_object().into_iter().flatten().filter(|(name, _)| name.starts_with("x-"));
         for (name, value) in extensions {
             out.extend(pair(message.extensions, name, &any(value)));
         }
     }
+
     out
 }
 
@@ -200,7 +202,7 @@ impl Form {
     }
 }
 
-/// An `Any` message, whose second field is YAML. JSON is valid YAML.
+/// Encodes gnostic's `Any` message, whose second field is YAML. JSON is valid YAML.
 fn any(value: &Value) -> Vec<u8> {
     let mut out = Vec::new();
     bytes(2, value.to_string().as_bytes(), &mut out);
@@ -211,6 +213,7 @@ fn pair(number: u32, name: &str, value: &[u8]) -> Vec<u8> {
     let mut inner = Vec::with_capacity(value.len() + name.len() + 16);
     bytes(1, name.as_bytes(), &mut inner);
     bytes(2, value, &mut inner);
+
     let mut out = Vec::with_capacity(inner.len() + 8);
     bytes(number, &inner, &mut out);
     out
@@ -230,7 +233,7 @@ fn bytes(number: u32, content: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(content);
 }
 
-/// Tag and length of a field with `length` bytes.
+/// Appends the tag and the length of a field with `length` bytes.
 pub(super) fn header(number: u32, length: usize, out: &mut Vec<u8>) {
     tag(number, 2, out);
     varint(length as u64, out);

@@ -21,7 +21,7 @@ pub enum FieldSelectorError {
     Escape { value: String },
     #[error("field label not supported: {0}")]
     NotSupported(String),
-    /// The same for a kind without fields of its own.
+    /// An unsupported field of a kind that has no selectable fields of its own.
     #[error("{0:?} is not a known field selector: only \"metadata.name\", \"metadata.namespace\"")]
     OnlyMetadata(String),
 }
@@ -42,7 +42,7 @@ pub enum Operator {
     NotEqual,
 }
 
-/// All terms must hold. Without any, every object matches.
+/// A list of terms that must all hold. A selector without terms matches every object.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct FieldSelector {
     terms: Vec<Term>,
@@ -61,7 +61,7 @@ impl FieldSelector {
         self.terms.is_empty()
     }
 
-    /// In the order of the text.
+    /// Returns the terms in the order of the text.
     #[must_use]
     pub fn terms(&self) -> &[Term] {
         &self.terms
@@ -81,6 +81,7 @@ impl FieldSelector {
     pub fn parse(text: &str, kind: &Kind) -> Result<Self, FieldSelectorError> {
         let mut selector = Self::parse_any(text)?;
         selector.is_custom = kind.custom.is_some();
+
         let known = |field: &str| {
             field == "metadata.name"
                 || (field == "metadata.namespace" && kind.is_namespaced())
@@ -120,7 +121,7 @@ impl FieldSelector {
     }
 }
 
-/// Splits at commas without a backslash.
+/// Splits at commas that are not escaped by a backslash.
 fn split_terms(text: &str) -> Vec<&str> {
     let mut parts = Vec::new();
     let mut start = 0;
@@ -136,6 +137,7 @@ fn split_terms(text: &str) -> Vec<&str> {
             _ => {}
         }
     }
+
     parts.push(text.get(start..).unwrap_or_default());
     parts
 }
@@ -166,7 +168,8 @@ fn unescape(value: &str) -> Result<String, FieldSelectorError> {
     Ok(out)
 }
 
-/// The value of `field` in `object` as text. Absent text is empty, absent booleans are `false`, absent counts are `0`.
+/// Returns the value of `field` in `object` as text. Absent text is empty, absent booleans are `false`, absent counts
+/// are `0`.
 #[must_use]
 pub fn value_of<'a>(object: &'a Value, field: &str) -> Cow<'a, str> {
     let path = match field {
@@ -219,16 +222,18 @@ mod tests {
             (r"spec.x=a\,b\=c\\", true),
             (",,metadata.name=a,", true),
         ];
+
         for (text, expected) in table {
             let selector = FieldSelector::parse_any(text).unwrap_or_else(|error| panic!("{text}: {error}"));
             assert_eq!(selector.matches(&pod), expected, "{text}");
         }
+
         let selector = FieldSelector::parse_any("metadata.name=a,spec.nodeName!=n").expect("valid");
         assert_eq!(selector.required("metadata.name"), Some("a"));
         assert_eq!(selector.required("spec.nodeName"), None);
     }
 
-    /// Fields whose name is not their path.
+    /// Some fields have a name that differs from their path.
     #[test]
     fn named_fields() {
         let event = json!({"source": {"component": "kubelet"}, "reportingComponent": "scheduler"});
@@ -256,6 +261,7 @@ mod tests {
             ("apps", "deployments", "metadata.name=x", None),
             ("apps", "deployments", "spec.replicas=3", Some("spec.replicas")),
         ];
+
         for (group, plural, text, refused) in table {
             let error = FieldSelector::parse(text, kind(group, plural)).err().map(|error| error.to_string());
             let expected = refused.map(|field| match plural {
@@ -266,6 +272,7 @@ mod tests {
             });
             assert_eq!(error, expected, "{plural} by {text}");
         }
+
         for kind in crate::kinds::registry::registry().kinds() {
             for field in &kind.selectable_fields {
                 let empty = json!({});
@@ -292,12 +299,15 @@ mod tests {
         let version = json!({"name": "v1", "served": true, "storage": true, "selectableFields": fields, "schema": {"openAPIV3Schema": {"type": "object"}}});
         let spec = json!({"group": "example.com", "scope": "Namespaced", "versions": [version]});
         let kinds = crate::rules::custom::kind::kinds(&json!({"metadata": {}, "spec": spec}));
+
         let absent = FieldSelector::parse("status.replicas=0", &kinds[0]).expect("declared");
         assert!(!absent.matches(&json!({"status": {}})));
         assert!(absent.matches(&json!({"status": {"replicas": 0}})));
+
         let selector = FieldSelector::parse("spec.engine=postgres,metadata.namespace!=x", &kinds[0]).expect("declared");
         assert!(selector.matches(&json!({"spec": {"engine": "postgres"}})));
         assert!(!selector.matches(&json!({"spec": {}})));
+
         let error = FieldSelector::parse("spec.port=1", &kinds[0]).expect_err("not declared");
         assert_eq!(error.to_string(), "field label not supported: spec.port");
     }

@@ -11,24 +11,26 @@ use crate::kinds::Kind;
 use crate::kinds::crd::structural::Structural;
 use crate::kinds::selectable_path;
 
-/// Where objects store a label or a field. Equal attributes read the same from any record.
+/// The place where objects store a label or a field. Equal attributes read the same value from any record.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Attribute {
     path: Vec<String>,
     /// The top-level field that is read instead if the value is empty.
     fallback: Option<&'static str>,
     absent: Absent,
-    /// Objects that are stored in another version than this one are converted by a webhook, which may change anything.
+    /// The served API version, if the kind has a conversion webhook. An object that is stored in another version cannot
+    /// be read here, since the webhook may change anything.
     version: Option<String>,
 }
 
-/// What an object has that stores no value.
+/// What the attribute's value is in an object that stores none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Absent {
-    /// No such label.
+    /// The attribute is a label, and the object does not have it.
     Nothing,
+    /// The field has this zero value.
     Zero(&'static str),
-    /// What the defaults of its schema give it.
+    /// The field gets a default from the schema.
     Defaulted,
     /// The schema does not name the field, so even a stored value may be pruned.
     Unspecified,
@@ -40,11 +42,11 @@ pub enum Found<'a> {
     Text(Cow<'a, str>),
     /// Only labels can be absent.
     Absent,
-    /// It can be anything: the object has to be parsed and converted.
+    /// The stored bytes do not determine the value: the object has to be parsed and converted.
     Unknown,
 }
 
-/// A condition that every object of a selector fulfils, and that an index can look up.
+/// A condition that every object matching a selector fulfils, and that an index can look up.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Term {
     pub attribute: Attribute,
@@ -53,7 +55,7 @@ pub struct Term {
 }
 
 impl Term {
-    /// `None` for requirements that objects without the label fulfil.
+    /// Converts a label requirement. Returns `None` for a requirement that objects without the label fulfil.
     #[must_use]
     pub fn of_label(kind: &Kind, requirement: &Requirement) -> Option<Self> {
         let values = match &requirement.test {
@@ -71,7 +73,7 @@ impl Attribute {
         Self::at(kind, ["metadata", "labels", key], Absent::Nothing)
     }
 
-    /// A field by its name in selectors.
+    /// Returns the attribute for a field, by its name in field selectors.
     #[must_use]
     pub fn field(kind: &Kind, field: &str) -> Self {
         if let Some(custom) = &kind.custom {
@@ -79,6 +81,7 @@ impl Attribute {
             let absent = if is_key { Absent::Zero("") } else { absent_by_schema(&custom.schema, field) };
             return Self::at(kind, field.split('.'), absent);
         }
+
         let mut steps = selectable_path(field).split('.');
         let first = steps.next().map(|first| convert::stored_name(kind, first));
         let attribute = Self::at(kind, first.into_iter().chain(steps), Absent::Zero(absent_value(field)));
@@ -96,6 +99,7 @@ impl Attribute {
         if !is_object(stored) || self.version.as_ref().is_some_and(is_converted) {
             return Found::Unknown;
         }
+
         let mut raw = match self.path.as_slice() {
             [first, second] => scan::find(stored, &[first.as_str(), second.as_str()]),
             path => scan::find(stored, &path.iter().map(String::as_str).collect::<Vec<_>>()),
@@ -103,6 +107,7 @@ impl Attribute {
         if let (Some(fallback), None | Some(b"\"\"" | b"null")) = (self.fallback, raw) {
             raw = scan::member(stored, fallback);
         }
+
         match (raw, self.absent) {
             (_, Absent::Unspecified) | (None | Some(b"null"), Absent::Defaulted) => Found::Unknown,
             (Some(raw @ [b'"', ..]), _) => scan::text(raw).map_or(Found::Unknown, Found::Text),
@@ -120,6 +125,7 @@ pub fn has_labels(selector: &LabelSelector, stored: &[u8]) -> Option<bool> {
     if !is_object(stored) {
         return None;
     }
+
     let labels = scan::find(stored, &["metadata", "labels"]);
     // A selector has no values with escapes, so the text need not be unescaped to be compared.
     let label = |key: &str| {
@@ -133,7 +139,8 @@ fn is_object(stored: &[u8]) -> bool {
     matches!(stored, [b'{', .., b'}'])
 }
 
-/// The field at `path` can get its value from its own default, or from that of a field that contains it.
+/// Determines what an absent field at `path` of a custom object means. It can get a value from its own default, or from
+/// the default of a field that contains it.
 fn absent_by_schema(schema: &Structural, path: &str) -> Absent {
     let mut place = schema;
     let mut absent = Absent::Zero("");
@@ -173,6 +180,7 @@ mod tests {
                     if field == "source" && !value.is_null() && !value.is_string() {
                         continue;
                     }
+
                     let mut stored = served.clone();
                     convert::to_stored(kind, &mut stored).expect("no webhook");
                     let bytes = canonical::encode(&stored).splice(1);
@@ -191,11 +199,13 @@ mod tests {
         let metadata = json!({"annotations": {"labels": "{\"a\":\"no\"}"}, "labels": {"a": "b", "e": "", "n": "7"}});
         let object = json!({"metadata": metadata, "spec": {"template": template}});
         let stored = canonical::encode(&object).splice(1);
+
         for text in ["a=b", "a=no", "a!=b", "e=", "e", "!e", "inner", "!inner", "n>6", "n<7", "a in (x,b),n"] {
             let selector = LabelSelector::parse(text).expect("valid");
             assert_eq!(has_labels(&selector, &stored), Some(selector.matches_object(&object)), "{text}");
             assert_eq!(has_labels(&selector, b"{\"metadata\":"), None);
         }
+
         assert_eq!(Attribute::label(pods, "a").read(&stored), Found::Text("b".into()));
         assert_eq!(Attribute::label(pods, "inner").read(&stored), Found::Absent);
         assert_eq!(Attribute::label(pods, "a").read(b"no object"), Found::Unknown);

@@ -8,13 +8,14 @@ pub fn unix_seconds(timestamp: &str) -> Option<i64> {
     i64::try_from(Timestamp::parse(timestamp)?.unix_secs()).ok()
 }
 
-/// `seconds` as text: `45s`, `5m10s`, `3h`, `2d4h`, `1y30d`.
+/// Formats `seconds` as text: `45s`, `5m10s`, `3h`, `2d4h`, `1y30d`.
 #[must_use]
 pub fn duration_text(seconds: i64) -> String {
     // The clocks of two hosts may differ by a second; a larger difference is an error to show.
     if seconds < -1 {
         return "<invalid>".to_owned();
     }
+
     let seconds = seconds.max(0);
     let two = |whole: i64, unit: char, rest: i64, rest_unit: char| {
         if rest == 0 { format!("{whole}{unit}") } else { format!("{whole}{unit}{rest}{rest_unit}") }
@@ -22,6 +23,7 @@ pub fn duration_text(seconds: i64) -> String {
     let minutes = seconds / 60;
     let hours = seconds / 3600;
     let days = hours / 24;
+
     match () {
         () if seconds < 120 => format!("{seconds}s"),
         () if minutes < 10 => two(minutes, 'm', seconds % 60, 's'),
@@ -39,7 +41,7 @@ pub fn duration_text(seconds: i64) -> String {
 mod tests {
     use super::*;
 
-    /// Both sides of every boundary between units.
+    /// Checks both sides of every boundary between units.
     #[test]
     fn durations() {
         const MINUTE: i64 = 60;
@@ -67,9 +69,11 @@ mod tests {
             (760 * DAY, "2y30d"),
             (9 * 365 * DAY, "9y"),
         ];
+
         for (seconds, text) in table {
             assert_eq!(duration_text(seconds), text, "{seconds}");
         }
+
         assert_eq!(unix_seconds("1970-01-01T00:01:00Z"), Some(60));
         assert_eq!(unix_seconds("1970-01-01T00:01:00.123456Z"), Some(60));
         assert_eq!(unix_seconds("soon"), None);

@@ -1,4 +1,5 @@
-//! Columns of workloads.
+//! The columns that `kubectl get` shows for workloads: Deployments, ReplicaSets, StatefulSets, DaemonSets, Jobs,
+//! CronJobs, Quilt's Workloads and related kinds.
 
 use quilt_values::label_selector::LabelSelector;
 use quilt_values::{condition, field};
@@ -36,7 +37,7 @@ fn with_selector(cells: Vec<Value>, object: &Value) -> Vec<Value> {
     cells
 }
 
-fn of_replicas(object: &Value, ready: &str) -> Value {
+fn ready_of_desired(object: &Value, ready: &str) -> Value {
     let ready = field::int(object, &["status", ready]).unwrap_or(0);
     format!("{ready}/{}", field::int(object, &["spec", "replicas"]).unwrap_or(0)).into()
 }
@@ -58,7 +59,7 @@ pub(crate) static DEPLOYMENTS: Printer = Printer {
         let updated = count(object, &["status", "updatedReplicas"]);
         let available = count(object, &["status", "availableReplicas"]);
         with_selector(
-            vec![name(object), of_replicas(object, "readyReplicas"), updated, available, age(object, now)],
+            vec![name(object), ready_of_desired(object, "readyReplicas"), updated, available, age(object, now)],
             object,
         )
     },
@@ -124,7 +125,7 @@ pub(crate) static STATEFUL_SETS: Printer = Printer {
         status.readyReplicas",
     columns: &[NAME, text("Ready", "Ready pods of desired pods."), AGE, CONTAINERS, IMAGES],
     cells: |object, now| {
-        with_template(vec![name(object), of_replicas(object, "readyReplicas"), age(object, now)], object)
+        with_template(vec![name(object), ready_of_desired(object, "readyReplicas"), age(object, now)], object)
     },
 };
 
@@ -182,9 +183,11 @@ pub(crate) static JOBS: Printer = Printer {
             None if parallelism > 1 => format!("{succeeded}/1 of {parallelism}"),
             None => format!("{succeeded}/1"),
         };
+
         let start = field::text(object, &["status", "startTime"]).and_then(unix_seconds);
         let end = field::text(object, &["status", "completionTime"]).and_then(unix_seconds).unwrap_or(now);
         let duration = start.map_or_else(String::new, |start| duration_text(end.saturating_sub(start)));
+
         let cells =
             vec![name(object), job_status(object).into(), completions.into(), duration.into(), age(object, now)];
         with_selector(cells, object)
@@ -217,6 +220,7 @@ pub(crate) static CRON_JOBS: Printer = Printer {
     cells: |object, now| {
         let last = field::text(object, &["status", "lastScheduleTime"]);
         let last = last.map_or_else(|| "<none>".to_owned(), |last| super::since(Some(last), now));
+
         let mut cells = vec![
             name(object),
             cell(object, &["spec", "schedule"]),
@@ -226,6 +230,7 @@ pub(crate) static CRON_JOBS: Printer = Printer {
             last.into(),
             age(object, now),
         ];
+
         cells.extend(container_texts(object, &["spec", "jobTemplate", "spec", "template"]));
         let selector = LabelSelector::from_object(field::get(object, &["spec", "jobTemplate", "spec", "selector"]));
         let text = selector.map(|selector| selector.to_string()).unwrap_or_default();
@@ -265,6 +270,7 @@ pub(crate) static CONTROLLER_REVISIONS: Printer = Printer {
                 format!("{kind}{dot}{group}/{}", field::text_or_empty(owner, &["name"]))
             },
         );
+
         vec![name(object), owner.into(), count(object, &["revision"]), age(object, now)]
     },
 };
@@ -285,7 +291,7 @@ pub(crate) static WORKLOADS: Printer = Printer {
         let command: Vec<&str> = field::items(object, &["spec", "command"]).iter().filter_map(Value::as_str).collect();
         vec![
             name(object),
-            of_replicas(object, "running"),
+            ready_of_desired(object, "running"),
             count(object, &["status", "pending"]),
             count(object, &["status", "failed"]),
             age(object, now),

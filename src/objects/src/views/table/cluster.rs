@@ -1,4 +1,5 @@
-//! Columns of policies, roles, leases, autoscalers, webhooks, resource definitions, metrics.
+//! The columns that `kubectl get` shows for quotas, disruption budgets, roles, leases, autoscalers, webhooks, resource
+//! definitions, signing requests and metrics.
 
 use quilt_values::{condition, field};
 use serde_json::Value;
@@ -8,7 +9,7 @@ use super::{
     text, wide,
 };
 
-/// Of the kinds for which Kubernetes has no columns.
+/// The name and the creation time, for kinds that have no columns of their own in Kubernetes.
 pub(crate) static CREATED: Printer =
     Printer { reads: "", columns: &[NAME, CREATED_AT], cells: |object, _| vec![name(object), created_at(object)] };
 
@@ -29,6 +30,7 @@ pub(crate) static RESOURCE_QUOTAS: Printer = Printer {
             let line = format!("{resource}: {used}/{}", allowed.as_str().unwrap_or_default());
             if resource.starts_with("limits") { limits.push(line) } else { requests.push(line) }
         }
+
         vec![name(object), requests.join(", ").into(), limits.join(", ").into(), age(object, now)]
     },
 };
@@ -49,6 +51,7 @@ pub(crate) static ROLE_BINDINGS: Printer = Printer {
             field::text_or_empty(object, &["roleRef", "kind"]),
             field::text_or_empty(object, &["roleRef", "name"])
         );
+
         let subjects = |kind: &str| -> Value {
             let subjects = field::items(object, &["subjects"]).iter();
             let texts: Vec<String> = subjects
@@ -61,6 +64,7 @@ pub(crate) static ROLE_BINDINGS: Printer = Printer {
                 .collect();
             texts.join(", ").into()
         };
+
         vec![
             name(object),
             role.into(),
@@ -72,8 +76,8 @@ pub(crate) static ROLE_BINDINGS: Printer = Printer {
     },
 };
 
-/// A count or percentage.
-fn either(object: &Value, path: &[&str]) -> Value {
+/// Returns the cell of a value that is a count or a percentage.
+fn count_or_percentage(object: &Value, path: &[&str]) -> Value {
     match field::get(object, path) {
         Some(Value::String(text)) => text.as_str().into(),
         Some(number) => number.to_string().into(),
@@ -93,8 +97,8 @@ pub(crate) static POD_DISRUPTION_BUDGETS: Printer = Printer {
     cells: |object, now| {
         vec![
             name(object),
-            either(object, &["spec", "minAvailable"]),
-            either(object, &["spec", "maxUnavailable"]),
+            count_or_percentage(object, &["spec", "minAvailable"]),
+            count_or_percentage(object, &["spec", "maxUnavailable"]),
             count(object, &["status", "disruptionsAllowed"]),
             age(object, now),
         ]
@@ -120,6 +124,7 @@ pub(crate) static HORIZONTAL_POD_AUTOSCALERS: Printer = Printer {
         );
         let min =
             field::int(object, &["spec", "minReplicas"]).map_or_else(|| "<unset>".to_owned(), |min| min.to_string());
+
         vec![
             name(object),
             reference.into(),
@@ -132,12 +137,13 @@ pub(crate) static HORIZONTAL_POD_AUTOSCALERS: Printer = Printer {
     },
 };
 
-/// The first two metrics.
+/// Describes the current and target values of an autoscaler's first two metrics.
 fn autoscaler_targets(object: &Value) -> String {
     if let Some(target) = field::int(object, &["spec", "targetCPUUtilizationPercentage"]) {
         let now = field::int(object, &["status", "currentCPUUtilizationPercentage"]);
         return format!("cpu: {}/{target}%", now.map_or_else(|| "<unknown>".to_owned(), |now| format!("{now}%")));
     }
+
     let metrics = field::items(object, &["spec", "metrics"]);
     let current = field::items(object, &["status", "currentMetrics"]);
     let shown = metrics.iter().take(2).enumerate().map(|(index, metric)| describe_metric(metric, current.get(index)));
@@ -154,9 +160,11 @@ fn describe_metric(metric: &Value, current: Option<&Value>) -> String {
     let Some(source) = sources.into_iter().find(|source| metric.get(source).is_some()) else {
         return "<unknown type>".to_owned();
     };
+
     let fields = ["averageValue", "averageUtilization", "value"];
     let field =
         fields.into_iter().find(|field| field::get(metric, &[source, "target", field]).is_some()).unwrap_or("value");
+
     let show = |value: Option<&Value>| match value {
         Some(Value::String(quantity)) => quantity.clone(),
         Some(percent) => format!("{percent}%"),
@@ -228,6 +236,7 @@ pub(crate) static API_SERVICES: Printer = Printer {
                 )
             },
         );
+
         let available = condition::get(object, "Available");
         let status = available.and_then(|condition| field::text(condition, &["status"])).unwrap_or("Unknown");
         let reason = available.and_then(|condition| field::text(condition, &["reason"])).unwrap_or_default();
@@ -252,10 +261,13 @@ pub(crate) static SIGNING_REQUESTS: Printer = Printer {
         let conditions = field::items(object, &["status", "conditions"]);
         let has = |word: &&str| conditions.iter().any(|condition| condition["type"] == *word);
         let mut words = vec![["Denied", "Approved"].into_iter().find(has).unwrap_or("Pending")];
-        words.extend(Some("Failed").filter(has));
+        if has(&"Failed") {
+            words.push("Failed");
+        }
         if !field::text_or_empty(object, &["status", "certificate"]).is_empty() {
             words.push("Issued");
         }
+
         vec![
             name(object),
             age(object, now),

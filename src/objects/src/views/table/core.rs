@@ -1,4 +1,5 @@
-//! Columns of Services, Endpoints, Ingresses, Nodes, Namespaces, ConfigMaps, Secrets, Events.
+//! The columns that `kubectl get` shows for Services, Endpoints, Ingresses, Nodes, Namespaces, ConfigMaps, Secrets and
+//! Events.
 
 use quilt_values::{condition, field};
 use serde_json::Value;
@@ -6,7 +7,7 @@ use serde_json::Value;
 use super::apps::entries;
 use super::{AGE, Column, NAME, Printer, Shown, age, cell, cell_or, joined, labels_text, name, since, text, wide};
 
-/// Most addresses in one cell.
+/// Maximum number of addresses, ports or hosts in one cell.
 const SHOWN_MAX: usize = 3;
 
 pub(crate) static SERVICES: Printer = Printer {
@@ -61,8 +62,8 @@ fn service_port(port: &Value) -> String {
     }
 }
 
-/// The first of `texts`, and the number of the others.
-fn some_of(texts: &[String]) -> String {
+/// Joins the first few of `texts`, followed by the number of the rest.
+fn join_first_few(texts: &[String]) -> String {
     match texts.get(..SHOWN_MAX) {
         Some(shown) if texts.len() > SHOWN_MAX => format!("{} + {} more...", shown.join(","), texts.len() - SHOWN_MAX),
         _ => joined(texts),
@@ -85,7 +86,8 @@ pub(crate) static ENDPOINTS: Printer = Printer {
                     .extend(ports.iter().map(|port| format!("{address}:{}", field::int(port, &["port"]).unwrap_or(0))));
             }
         }
-        vec![name(object), some_of(&texts).into(), age(object, now)]
+
+        vec![name(object), join_first_few(&texts).into(), age(object, now)]
     },
 };
 
@@ -109,8 +111,9 @@ pub(crate) static ENDPOINT_SLICES: Printer = Printer {
             .filter_map(Value::as_str)
             .map(str::to_owned)
             .collect();
-        let ports = if ports.is_empty() { "<unset>".to_owned() } else { some_of(&ports) };
-        let addresses = if addresses.is_empty() { "<unset>".to_owned() } else { some_of(&addresses) };
+
+        let ports = if ports.is_empty() { "<unset>".to_owned() } else { join_first_few(&ports) };
+        let addresses = if addresses.is_empty() { "<unset>".to_owned() } else { join_first_few(&addresses) };
         vec![name(object), cell(object, &["addressType"]), ports.into(), addresses.into(), age(object, now)]
     },
 };
@@ -132,9 +135,10 @@ pub(crate) static INGRESSES: Printer = Printer {
             .filter(|host| !host.is_empty())
             .map(str::to_owned)
             .collect();
-        let hosts = if hosts.is_empty() { "*".to_owned() } else { some_of(&hosts) };
+        let hosts = if hosts.is_empty() { "*".to_owned() } else { join_first_few(&hosts) };
         let ports = if field::items(object, &["spec", "tls"]).is_empty() { "80" } else { "80, 443" };
         let addresses: Vec<String> = load_balancer(object).collect();
+
         vec![
             name(object),
             cell_or(object, &["spec", "ingressClassName"], "<none>"),
@@ -287,26 +291,31 @@ pub(crate) static EVENTS: Printer = Printer {
     cells: event_cells,
 };
 
-/// Both versions of Event: the newer calls the object `regarding` and the message `note`.
+/// Returns the cells of an Event of either group. `events.k8s.io` calls the object `regarding` and the message `note`.
 fn event_cells(event: &Value, now: i64) -> Vec<Value> {
     let either = |paths: &[&[&str]]| {
         paths.iter().find_map(|path| field::text(event, path)).filter(|text| !text.is_empty()).map(str::to_owned)
     };
+
     let involved = ["involvedObject", "regarding"].iter().find_map(|key| field::get(event, &[key]));
     let involved = involved.unwrap_or(&Value::Null);
     let object = match ["kind", "name"].map(|part| field::text_or_empty(involved, &[part])) {
         [kind, ""] => kind.to_lowercase(),
         [kind, name] => format!("{}/{name}", kind.to_lowercase()),
     };
+
     let first = either(&[&["firstTimestamp"], &["deprecatedFirstTimestamp"], &["eventTime"]]);
     let last = either(&[&["series", "lastObservedTime"], &["lastTimestamp"], &["deprecatedLastTimestamp"]]);
     let last = last.or_else(|| first.clone());
+
     let source =
         either(&[&["source", "component"], &["reportingComponent"], &["reportingController"]]).unwrap_or_default();
     let host = either(&[&["source", "host"], &["deprecatedSource", "host"], &["reportingInstance"]]);
     let source = host.map_or_else(|| source.clone(), |host| format!("{source}, {host}"));
+
     let times = [&["series", "count"][..], &["count"], &["deprecatedCount"]];
     let times = times.iter().find_map(|path| field::int(event, path)).unwrap_or(1);
+
     vec![
         since(last.as_deref(), now).into(),
         cell(event, &["type"]),

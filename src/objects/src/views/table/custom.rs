@@ -1,4 +1,4 @@
-//! The cells of custom kinds.
+//! Computes the table cells of custom resources, from the `additionalPrinterColumns` of their definition.
 
 use quilt_values::field;
 use quilt_values::shorten::shortened;
@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 use super::{name, since, unix_seconds};
 use crate::kinds::crd::columns::Column;
 
-/// The texts of a row may have twice the size of its object, and this much. Each of many columns can show the whole object.
+/// The texts of a row may have twice the size of its object, plus this many bytes. The limit is needed because each of
+/// many columns can show the whole object.
 const EXTRA_BYTES: usize = 16 << 10;
 
 impl Column {
@@ -16,7 +17,7 @@ impl Column {
             "description": self.description})
     }
 
-    /// Null where the value is absent or of another type.
+    /// Returns the column's cell for `object`, or null if the value is absent or of another type.
     fn cell(&self, object: &Value, now: i64, bytes_max: usize) -> Value {
         let Some(value) = self.path.first(object).filter(|value| !value.is_null()) else { return Value::Null };
         match (self.ty.as_str(), value) {
@@ -77,6 +78,7 @@ mod tests {
             ("date", ".metadata.creationTimestamp", json!("5m")),
             ("date", ".spec.since", json!("<invalid>")),
         ];
+
         for (ty, path, cell) in table {
             let columns = parse(&json!({"additionalPrinterColumns": [{"name": "X", "type": ty, "jsonPath": path}]}));
             assert_eq!(cells(&columns, &object, 1_000_000), [json!("a"), cell], "{ty} {path}");
@@ -87,6 +89,7 @@ mod tests {
     fn kinds_without_columns_show_their_age() {
         let definitions = |version: Value| parse(&version).iter().map(Column::definition).collect::<Vec<_>>();
         assert_eq!(definitions(json!({}))[0]["name"], json!("Age"));
+
         let declared = json!([{"name": "Size", "type": "integer", "jsonPath": ".spec.size", "priority": 1},
             {"name": "Bad", "type": "string", "jsonPath": ".spec["}, {"name": "Late", "type": "string", "jsonPath": ".x"}]);
         let size = json!({"name": "Size", "type": "integer", "format": "", "priority": 1,

@@ -1,4 +1,5 @@
-//! Columns of Pods.
+//! The columns that `kubectl get pods` shows, including the status text that Kubernetes derives from the states of the
+//! containers.
 
 use quilt_values::{condition, field, phase};
 use serde_json::Value;
@@ -30,19 +31,21 @@ pub(crate) static PODS: Printer = Printer {
 };
 
 fn cells(pod: &Value, now: i64) -> Vec<Value> {
-    let summary = Summary::of(pod);
+    let summary = Summary::from_pod(pod);
     let restarts = match summary.last_restart {
         Some(then) if summary.restarts > 0 => {
             format!("{} ({} ago)", summary.restarts, super::duration_text(now.saturating_sub(then)))
         }
         _ => summary.restarts.to_string(),
     };
+
     let ip = field::items(pod, &["status", "podIPs"])
         .first()
         .and_then(|ip| field::text(ip, &["ip"]))
         .or_else(|| field::text(pod, &["status", "podIP"]))
         .filter(|ip| !ip.is_empty())
         .unwrap_or("<none>");
+
     vec![
         name(pod),
         format!("{}/{}", summary.ready, summary.total).into(),
@@ -65,6 +68,7 @@ fn readiness_gates(pod: &Value) -> String {
     format!("{}/{}", passed.count(), gates.len())
 }
 
+/// The values of the columns Ready, Status and Restarts.
 #[derive(Debug, Default)]
 struct Summary {
     reason: String,
@@ -75,7 +79,7 @@ struct Summary {
 }
 
 impl Summary {
-    fn of(pod: &Value) -> Self {
+    fn from_pod(pod: &Value) -> Self {
         let phase = field::text(pod, &["status", "phase"]).unwrap_or("Unknown");
         let pod_reason = field::text_or_empty(pod, &["status", "reason"]);
         let mut summary = Self {
@@ -83,14 +87,17 @@ impl Summary {
             total: field::items(pod, &["spec", "containers"]).len(),
             ..Self::default()
         };
+
         let scheduled = condition::get(pod, "PodScheduled");
         if scheduled.and_then(|scheduled| field::text(scheduled, &["reason"])) == Some("SchedulingGated") {
             "SchedulingGated".clone_into(&mut summary.reason);
         }
+
         let initializing = summary.add_init_containers(pod);
         if !initializing || condition::is_true(pod, "Initialized") {
             summary.add_containers(pod);
         }
+
         if field::get(pod, &["metadata", "deletionTimestamp"]).is_some() {
             if pod_reason == "NodeLost" {
                 "Unknown".clone_into(&mut summary.reason);
@@ -98,9 +105,11 @@ impl Summary {
                 "Terminating".clone_into(&mut summary.reason);
             }
         }
+
         summary
     }
 
+    /// Records the time of a container's last restart, and returns its restart count.
     fn add_restarts(&mut self, status: &Value) -> i64 {
         let finished = field::text(status, &["lastState", "terminated", "finishedAt"]).and_then(unix_seconds);
         self.last_restart = self.last_restart.max(finished);
@@ -115,6 +124,7 @@ impl Summary {
             container.is_some_and(|container| field::text(container, &["restartPolicy"]) == Some("Always"))
         };
         self.total += containers.iter().filter(|one| field::text(one, &["restartPolicy"]) == Some("Always")).count();
+
         let mut sidecar_restarts = 0;
         let mut initializing = false;
         for (index, status) in field::items(pod, &["status", "initContainerStatuses"]).iter().enumerate() {
@@ -124,6 +134,7 @@ impl Summary {
             if sidecar {
                 sidecar_restarts += restarts;
             }
+
             let terminated = field::get(status, &["state", "terminated"]);
             if terminated.is_some_and(|state| field::int(state, &["exitCode"]).unwrap_or(0) == 0) {
                 continue;
@@ -132,6 +143,7 @@ impl Summary {
                 self.ready += usize::from(field::flag(status, &["ready"]));
                 continue;
             }
+
             let waiting = field::text_or_empty(status, &["state", "waiting", "reason"]);
             self.reason = match terminated {
                 Some(state) => format!("Init:{}", terminated_reason(state)),
@@ -141,6 +153,7 @@ impl Summary {
             initializing = true;
             break;
         }
+
         if !initializing || condition::is_true(pod, "Initialized") {
             // After initialization, only sidecars count.
             self.restarts = sidecar_restarts;
@@ -163,6 +176,7 @@ impl Summary {
                 self.ready += 1;
             }
         }
+
         if self.reason == "Completed" && running {
             if condition::is_true(pod, "Ready") { "Running" } else { "NotReady" }.clone_into(&mut self.reason);
         }

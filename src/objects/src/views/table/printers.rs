@@ -1,9 +1,9 @@
-//! Which columns each built-in kind has.
+//! Maps each built-in kind to its [`Printer`], which has the columns that `kubectl get` shows for the kind.
 
 use super::{PLAIN, Printer, apps, cluster, core, pods, settings, storage};
 use crate::kinds::Kind;
 
-/// Group, kind, columns. Kinds that are not listed have [`PLAIN`].
+/// The group, the kind and its printer. Kinds that are not listed have [`PLAIN`].
 pub(super) static PRINTERS: &[(&str, &str, &Printer)] = &[
     ("", "Pod", &pods::PODS),
     ("", "PodTemplate", &apps::POD_TEMPLATES),

@@ -1,4 +1,5 @@
-//! Rows written straight from stored JSON. Only the fields that the columns read are parsed; the rest is copied or skipped.
+//! Writes the rows of a Table straight from stored JSON. Only the fields that the columns read are parsed; the rest is
+//! copied or skipped.
 
 use std::borrow::Cow;
 
@@ -9,13 +10,13 @@ use serde_json::{Map, Value};
 use super::{IncludeObject, MetaVersion, cells, printers};
 use crate::kinds::Kind;
 
-/// What all printers may read.
+/// The fields that all printers may read.
 const METADATA: &str = "metadata.name metadata.creationTimestamp metadata.deletionTimestamp";
 
-/// Documents are not deeper, and the parser refuses them.
+/// The limit on nesting. The JSON parser refuses deeper documents too.
 const DEPTH_MAX: usize = 128;
 
-/// The parts of a value that are parsed. Those of a list apply to each of its items.
+/// A tree of the parts of a value that are parsed. The parts of a list apply to each of its items.
 #[derive(Clone, Debug)]
 enum Parts {
     All,
@@ -29,6 +30,7 @@ impl Parts {
             *self = Self::All;
             return;
         };
+
         if !fields.iter().any(|(known, _)| known == name) {
             fields.push((name.to_owned(), Self::Fields(Vec::new())));
         }
@@ -37,7 +39,7 @@ impl Parts {
         }
     }
 
-    /// `metadata` is set to the member of that name, if `depth` is 0.
+    /// Parses these parts of the next JSON value. At `depth` 0, it also sets `metadata` to the raw JSON of that member.
     fn parse<'a>(&self, json: &mut Reader<'a>, depth: usize, metadata: &mut &'a [u8]) -> Option<Value> {
         match (self, json.peek()?) {
             _ if depth > DEPTH_MAX => None,
@@ -51,6 +53,7 @@ impl Parts {
                         json.value()?;
                         continue;
                     };
+
                     let start = *json;
                     map.insert(name.clone(), parts.parse(json, depth + 1, metadata)?);
                     if depth == 0 && name == "metadata" {
@@ -81,24 +84,28 @@ pub struct Projection {
 }
 
 impl Projection {
-    /// `None` if a column of a custom kind may read what is not stored: the type of the object.
+    /// Returns `None` if a column of a custom kind may read the object's `kind`, which is not stored.
     #[must_use]
     pub fn new(kind: &Kind, include: IncludeObject, version: MetaVersion) -> Option<Self> {
         let mut parts = Parts::Fields(Vec::new());
         let reads = if kind.custom.is_some() { "" } else { printers::of(kind).reads };
         METADATA.split_whitespace().chain(reads.split_whitespace()).for_each(|path| parts.add(path.split('.')));
+
         for column in kind.custom.iter().flat_map(|version| version.columns.iter()) {
             column.path.leading_fields().next().filter(|first| *first != "kind")?;
             parts.add(column.path.leading_fields());
         }
+
         Some(Self { parts, include, version })
     }
 
-    /// The JSON of [`super::row`] for an object that is served as it is `stored`. `None` if that is corrupt.
+    /// Returns the JSON of [`super::row`] for an object that is served as it is `stored`, or `None` if the stored bytes
+    /// are corrupt.
     #[must_use]
     pub fn row(&self, kind: &Kind, stored: &[u8], now_ms: u64) -> Option<Vec<u8>> {
         let mut metadata: &[u8] = b"{}";
         let object = self.parts.parse(&mut Reader::new(stored), 0, &mut metadata)?;
+
         let mut out = Vec::with_capacity(metadata.len() + 256);
         out.extend_from_slice(br#"{"cells":"#);
         write_value(&mut out, &cells(kind, &object, now_ms).into());
@@ -123,10 +130,12 @@ impl Projection {
 fn write_typed(out: &mut Vec<u8>, kind: &Kind, stored: &[u8]) {
     let own = [("apiVersion", kind.api_version()), ("kind", kind.kind.to_string())];
     let own = own.map(|(name, text)| (name.as_bytes(), Cow::<[u8]>::Owned(Value::from(text).to_string().into_bytes())));
+
     let others = scan::members(stored).filter(|(name, _)| *name != b"apiVersion");
     let mut members: Vec<(&[u8], Cow<'_, [u8]>)> = others.map(|(name, value)| (name, Cow::Borrowed(value))).collect();
     members.extend(own);
     members.sort_by_key(|(name, _)| *name);
+
     for (at, (name, value)) in members.into_iter().enumerate() {
         out.extend_from_slice(if at == 0 { b"{\"" } else { b",\"" });
         out.extend_from_slice(name);

@@ -1,4 +1,4 @@
-//! Columns of address ranges, admission policies, flow control and devices.
+//! The columns that `kubectl get` shows for address ranges, admission policies, flow control and devices.
 
 use quilt_values::{condition, field};
 use serde_json::Value;

@@ -1,4 +1,4 @@
-//! Columns of volumes, claims, storage classes, CSI drivers.
+//! The columns that `kubectl get` shows for volumes, claims, storage classes and CSI drivers.
 
 use quilt_values::field;
 use serde_json::Value;
@@ -18,7 +18,7 @@ fn access_modes(object: &Value, path: &[&str]) -> Value {
     words.join(",").into()
 }
 
-/// Annotation that older objects have instead of a field.
+/// The annotation that older objects have instead of `spec.storageClassName`.
 const OLD_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 
 fn storage_class(object: &Value) -> Value {
@@ -49,6 +49,7 @@ pub(crate) static PERSISTENT_VOLUMES: Printer = Printer {
         let claim = field::get(object, &["spec", "claimRef"]).map_or_else(String::new, |claim| {
             format!("{}/{}", field::text_or_empty(claim, &["namespace"]), field::text_or_empty(claim, &["name"]))
         });
+
         vec![
             name(object),
             cell(object, &["spec", "capacity", "storage"]),
@@ -85,6 +86,7 @@ pub(crate) static PERSISTENT_VOLUME_CLAIMS: Printer = Printer {
         } else {
             ("".into(), "".into())
         };
+
         vec![
             name(object),
             terminating_or(object, field::text_or_empty(object, &["status", "phase"])).into(),
@@ -115,6 +117,7 @@ pub(crate) static STORAGE_CLASSES: Printer = Printer {
         let is_default =
             annotations.iter().any(|key| field::text(object, &["metadata", "annotations", key]) == Some("true"));
         let plain = field::text_or_empty(object, &["metadata", "name"]);
+
         vec![
             if is_default { format!("{plain} (default)").into() } else { plain.into() },
             cell(object, &["provisioner"]),
@@ -144,6 +147,7 @@ pub(crate) static CSI_DRIVERS: Printer = Printer {
         let tokens: Vec<&str> = tokens.iter().filter_map(|token| field::text(token, &["audience"])).collect();
         let tokens = if tokens.is_empty() { "<unset>".to_owned() } else { tokens.join(",") };
         let modes = field::items(object, &["spec", "volumeLifecycleModes"]).iter().filter_map(Value::as_str);
+
         vec![
             name(object),
             flag("attachRequired"),

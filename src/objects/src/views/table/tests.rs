@@ -1,4 +1,4 @@
-//! Rows as `kubectl get` shows them.
+//! Tests of the table columns and rows that `kubectl get` shows.
 
 use quilt_test_support::Rng;
 use quilt_values::canonical;
@@ -16,7 +16,7 @@ fn kind(group: &str, version: &str, name: &str) -> &'static Kind {
     registry().kind(group, version, name).expect("a built-in kind")
 }
 
-/// The row that is written from the stored bytes is that of the whole document.
+/// Checks that the row written from the stored bytes equals the row built from the fully parsed object.
 fn check_projection(kind: &Kind, object: &Value, include: IncludeObject) {
     let stored = canonical::encode(object).splice(7);
     let whole = row(kind, &kind.parse_stored(&stored).expect("an object"), NOW_MS, include, MetaVersion::V1);
@@ -25,7 +25,7 @@ fn check_projection(kind: &Kind, object: &Value, include: IncludeObject) {
     assert_eq!(String::from_utf8_lossy(&projected), whole.to_string(), "{} {object}", kind.kind);
 }
 
-/// A value with most of its fields, and with the words that printers look for.
+/// Generates a value with most of its fields, and with the words that printers look for.
 fn generate(node: Node<'_>, name: &str, depth: u64, rng: &mut Rng) -> Value {
     match node.shape() {
         Shape::Object(object) if name != "openAPIV3Schema" => {
@@ -72,6 +72,7 @@ fn printers_read_only_the_fields_that_they_name() {
 /// The cells that are always shown, as one line.
 fn line(kind: &Kind, object: &Value) -> String {
     check_projection(kind, object, IncludeObject::Metadata);
+
     let columns = printers::of(kind).columns;
     let row = row(kind, object, NOW_MS, IncludeObject::None, MetaVersion::V1);
     let cells = row["cells"].as_array().expect("cells");
@@ -145,10 +146,12 @@ fn pods() {
             "a | 0/1 | SchedulingGated | 0 | 5m",
         ),
     ];
+
     let pods = kind("", "v1", "Pod");
     for (spec, status, expected) in table {
         assert_eq!(line(pods, &pod(spec, &status)), expected, "{status}");
     }
+
     let mut going = pod(&one, &json!({"phase": "Running", "containerStatuses": [running]}));
     going["metadata"]["deletionTimestamp"] = json!("1970-01-12T13:41:40Z");
     assert_eq!(line(pods, &going), "a | 1/1 | Terminating | 0 | 5m");
@@ -156,7 +159,7 @@ fn pods() {
     assert_eq!(line(pods, &going), "a | 1/1 | Unknown | 0 | 5m");
 }
 
-/// One row of other frequently used kinds.
+/// Checks a row of each frequently used kind besides Pod.
 #[test]
 fn lines() {
     let meta = json!({"name": "a", "creationTimestamp": "1970-01-12T13:41:40Z"});
@@ -212,6 +215,7 @@ fn lines() {
             "a | 2/3 | 1 | 0 | 5m",
         ),
     ];
+
     for (kind, mut object, expected) in table {
         if object.get("metadata").is_none() {
             object["metadata"] = meta.clone();
@@ -234,6 +238,7 @@ fn headings() {
         (kind("apps", "v1", "ReplicaSet"), "Name Desired Current Ready Age | Containers, Images, Selector"),
         (kind("policy", "v1", "PodDisruptionBudget"), "Name Min Available Max Unavailable Allowed Disruptions Age | "),
     ];
+
     for (kind, expected) in table {
         let columns = printers::of(kind).columns;
         let names = |shown: Shown| columns.iter().filter(move |column| column.shown == shown).map(|column| column.name);
@@ -255,6 +260,7 @@ fn every_kind_has_a_table() {
             assert_eq!(row["object"]["kind"], json!("PartialObjectMetadata"));
         }
     }
+
     let pods = kind("", "v1", "Pod");
     let shown = table(pods, Definitions::Shown, json!({"resourceVersion": "5"}), vec![], MetaVersion::V1);
     assert_eq!(

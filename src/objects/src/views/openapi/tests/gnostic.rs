@@ -1,4 +1,5 @@
-//! The messages of gnostic's `openapi.v2`, as clients decode them, and their JSON form.
+//! The protobuf messages of gnostic's `openapi.v2`, declared as clients decode them. Tests decode our protobuf document
+//! with them, and convert it back to JSON for comparison.
 
 use prost::Message;
 use serde_json::{Map, Value, json};
@@ -167,7 +168,7 @@ pub(super) struct SchemaItem {
     pub(super) schema: Option<Schema>,
 }
 
-/// `Definitions` and `Properties`.
+/// Stands for both of gnostic's messages `Definitions` and `Properties`, which have the same layout.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Schemas {
     #[prost(message, repeated, tag = "1")]
@@ -270,10 +271,11 @@ impl Schemas {
 }
 
 impl Schema {
-    /// The schema as it is in the JSON document.
+    /// Converts the schema to its form in the JSON document.
     pub(super) fn json(&self) -> Value {
         let mut out = Map::new();
         let mut put = |key: &str, value: Value| out.insert(key.to_owned(), value);
+
         for (key, text) in [
             ("$ref", &self.reference),
             ("format", &self.format),
@@ -285,6 +287,7 @@ impl Schema {
                 put(key, json!(text));
             }
         }
+
         if let Some(default) = &self.default {
             put("default", any(default));
         }
@@ -305,6 +308,7 @@ impl Schema {
         if !self.enumeration.is_empty() {
             put("enum", self.enumeration.iter().map(any).collect());
         }
+
         if let Some(additional) = &self.additional {
             let schema = additional.schema.as_ref().map(|schema| schema.json());
             put("additionalProperties", schema.unwrap_or_else(|| json!(additional.boolean)));
@@ -320,6 +324,7 @@ impl Schema {
         if let Some(properties) = &self.properties {
             put("properties", properties.json());
         }
+
         for extension in &self.vendor_extension {
             put(&extension.name, any(extension.value.as_ref().expect("a value")));
         }

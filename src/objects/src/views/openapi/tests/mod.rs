@@ -1,4 +1,4 @@
-//! Compares the documents of both OpenAPI versions with each other and with the catalogue.
+//! Tests that compare the documents of both OpenAPI versions with each other and with the discovery documents.
 
 mod gnostic;
 
@@ -44,6 +44,7 @@ fn database() -> Arc<Kind> {
             },
         },
     });
+
     let definition = json!({
         "metadata": {"name": "databases.example.com"},
         "spec": {
@@ -68,9 +69,11 @@ fn document(format: Format, kinds: &[&Kind], describe: &Describe<'_>) -> Vec<u8>
         _ => write_built_in(&all(), &built_in, format, describe, &mut part),
     }
     .expect("written");
+
     for kind in custom {
         write_custom(kind, format, describe, &mut part).expect("written");
     }
+
     let Frame { head, middle, tail } = format.frame(paths.len(), definitions.len());
     [head, paths, middle, definitions, tail].concat()
 }
@@ -83,9 +86,9 @@ fn references(value: &Value, found: &mut Vec<String>) {
     match value {
         Value::Object(map) => {
             for (key, value) in map {
-                match value.as_str().filter(|_| key == "$ref") {
-                    Some(text) => found.push(text.rsplit('/').next().unwrap_or_default().to_owned()),
-                    None => references(value, found),
+                match value.as_str() {
+                    Some(text) if key == "$ref" => found.push(text.rsplit('/').next().unwrap_or_default().to_owned()),
+                    _ => references(value, found),
                 }
             }
         }
@@ -108,6 +111,7 @@ fn verbs(document: &Value, kind: &Kind) -> Vec<&'static str> {
     let namespace = if kind.is_namespaced() { "namespaces/{namespace}/" } else { "" };
     let collection = format!("{group}/{}/{namespace}{}", kind.version, kind.plural);
     let object = format!("{collection}/{{name}}");
+
     let has = |path: &str, method: &str| document["paths"][path].get(method).is_some();
     let served = |verb: &Verb| match verb {
         Verb::Create => has(&collection, "post"),
@@ -128,6 +132,7 @@ fn every_kind_is_described() {
     let catalogue = all().with([&*custom]);
     let v2 = json(Format::V2, catalogue.kinds());
     assert_references_resolve(&v2, &v2["definitions"]);
+
     for (group, version) in catalogue.group_versions() {
         let v3 = json(Format::V3, &catalogue.of(group, version));
         assert_references_resolve(&v3, &v3["components"]["schemas"]);
@@ -143,9 +148,11 @@ fn every_kind_is_described() {
                 let mut found = verbs(document, kind);
                 found.retain(|verb| *verb != "watch" || kind.allows(Verb::Watch));
                 assert_eq!(found, expected, "{gvk}");
+
                 let definition = &definitions[definition_of(kind, &kind.kind)];
                 let gvks = definition["x-kubernetes-group-version-kind"].as_array().expect("a kind");
                 assert!(gvks.contains(&gvk), "{gvk}");
+
                 let paths = document["paths"].as_object().expect("paths").values();
                 let patch =
                     paths.map(|item| &item["patch"]).find(|patch| patch["x-kubernetes-group-version-kind"] == gvk);
@@ -164,8 +171,11 @@ fn both_formats_of_v2_are_equal() {
     let catalogue = all().with([&*custom]);
     let json = json(Format::V2, catalogue.kinds());
     let protobuf = document(Format::V2Protobuf, catalogue.kinds(), &no_descriptions);
+
     let decoded = gnostic::Document::decode(&*protobuf).expect("protobuf");
-    assert_eq!((decoded.swagger.as_str(), decoded.info.expect("info").title.as_str()), ("2.0", "Kubernetes"));
+    assert_eq!(decoded.swagger, "2.0");
+    assert_eq!(decoded.info.expect("info").title, "Kubernetes");
+
     let definitions = decoded.definitions.expect("definitions").json();
     for (name, definition) in json["definitions"].as_object().expect("definitions") {
         assert_eq!(definitions[name], *definition, "{name}");
@@ -182,6 +192,7 @@ fn both_formats_of_v2_are_equal() {
         .filter_map(|one| Some(one.parameter.as_ref()?.other.as_ref()?.path.as_ref()?.name.as_str()))
         .collect();
     assert_eq!(names, ["namespace", "name"]);
+
     let patch = item.patch.as_ref().expect("PATCH");
     let query = |name: &str| {
         patch.parameters.iter().any(|one| {
@@ -191,8 +202,10 @@ fn both_formats_of_v2_are_equal() {
     };
     assert!(query("fieldValidation"));
     assert!(query("dryRun"));
+
     let gvk = patch.vendor_extension.iter().find(|one| one.name == "x-kubernetes-group-version-kind").expect("a kind");
     assert_eq!(gvk.value.as_ref().expect("a value").yaml, r#"{"group":"","kind":"Pod","version":"v1"}"#);
+
     let answer = &patch.responses.as_ref().expect("responses").response_code[0];
     let schema = answer.value.as_ref().and_then(|value| value.response.as_ref()?.schema.as_ref()?.schema.as_ref());
     assert_eq!(schema.expect("a schema").reference, "#/definitions/io.k8s.api.core.v1.Pod");
@@ -204,6 +217,7 @@ fn fields_carry_topology_and_descriptions() {
     let describe = |name: &str, field: Option<&str>| Some(format!("{name} {}", field.unwrap_or("itself")));
     let document = document(Format::V3, &all().of("apps", "v1"), &describe);
     let document: Value = serde_json::from_slice(&document).expect("JSON");
+
     let schemas = &document["components"]["schemas"];
     let containers = &schemas["io.k8s.api.core.v1.PodSpec"]["properties"]["containers"];
     assert_eq!(
@@ -212,6 +226,7 @@ fn fields_carry_topology_and_descriptions() {
             "description": "io.k8s.api.core.v1.PodSpec containers", "x-kubernetes-list-type": "map",
             "x-kubernetes-list-map-keys": ["name"], "x-kubernetes-patch-strategy": "merge", "x-kubernetes-patch-merge-key": "name"})
     );
+
     let deployment = &schemas["io.k8s.api.apps.v1.Deployment"];
     assert_eq!(deployment["description"], json!("io.k8s.api.apps.v1.Deployment itself"));
     let spec = &schemas["io.k8s.api.apps.v1.DeploymentSpec"];
@@ -246,6 +261,7 @@ fn v2_definitions() {
 fn v3_of_a_custom_kind() {
     let custom = database();
     let document = json(Format::V3, &[&*custom]);
+
     let schemas = &document["components"]["schemas"];
     let database = &schemas["com.example.v1.Database"];
     assert_eq!(database["description"], json!("A database."));
@@ -253,6 +269,7 @@ fn v3_of_a_custom_kind() {
         database["properties"]["metadata"]["allOf"][0]["$ref"],
         json!("#/components/schemas/io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta")
     );
+
     let spec = &database["properties"]["spec"];
     assert_eq!(spec["x-kubernetes-validations"], json!([{"rule": "self.size < 9", "message": "too large"}]));
     let fields = &spec["properties"];
@@ -265,8 +282,10 @@ fn v3_of_a_custom_kind() {
     assert_eq!(fields["options"]["properties"]["known"], json!({"type": "string"}));
     assert_eq!(fields["template"]["required"], json!(["kind", "apiVersion"]));
     assert_eq!(fields["mode"]["oneOf"], json!([{"pattern": "a"}, {"pattern": "b"}]));
+
     let items = &schemas["com.example.v1.DatabaseList"]["properties"]["items"];
     assert_eq!(items["items"]["allOf"][0]["$ref"], json!("#/components/schemas/com.example.v1.Database"));
+
     let patch = &document["paths"]["/apis/example.com/v1/namespaces/{namespace}/databases/{name}"]["patch"];
     let media = patch["requestBody"]["content"].as_object().expect("media types");
     assert!(!media.contains_key("application/strategic-merge-patch+json"), "{media:?}");
@@ -278,6 +297,7 @@ fn v3_of_a_custom_kind() {
 fn v2_of_a_custom_kind() {
     let custom = database();
     let document = json(Format::V2, all().with([&*custom]).kinds());
+
     let fields = &document["definitions"]["com.example.v1.Database"]["properties"]["spec"]["properties"];
     assert_eq!(fields["port"], json!({"x-kubernetes-int-or-string": true}));
     assert_eq!(fields["owner"], json!({}));
