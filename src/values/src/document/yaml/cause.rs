@@ -10,15 +10,16 @@ pub(super) fn error(text: &str, error: &ScanError) -> DecodeError {
         return DecodeError::TooDeep;
     }
 
-    let problem = cause(error.kind());
+    let cause = find_cause(error.kind());
+    let problem = cause.to_string();
     let found = super::error(*error.marker(), problem.as_str());
     let line = error.marker().line();
-    if problem == TAB {
+    if cause == Cause::Tab {
         return at_tab(text, line, &problem).unwrap_or(found);
     }
 
     // A `//` comment on an earlier line shows up as a missing or stray colon.
-    if [NO_COLON, STRAY_COLON].contains(&problem.as_str())
+    if matches!(cause, Cause::NoColon | Cause::StrayColon)
         && let Some((line, column)) = comment::before(text, line)
     {
         return DecodeError::Yaml { line, column, problem: comment::PROBLEM.into() };
@@ -27,9 +28,18 @@ pub(super) fn error(text: &str, error: &ScanError) -> DecodeError {
     found
 }
 
-const TAB: &str = "a tab where YAML allows only spaces: indent with spaces";
-const NO_COLON: &str = "a key without \":\" after it";
-const STRAY_COLON: &str = "a \":\" that does not belong here: quote text that contains one";
+/// The cause of a syntax error. The first three causes can be located more exactly than the parser does.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum Cause {
+    #[error("a tab where YAML allows only spaces: indent with spaces")]
+    Tab,
+    #[error("a key without \":\" after it")]
+    NoColon,
+    #[error("a \":\" that does not belong here: quote text that contains one")]
+    StrayColon,
+    #[error("{0}")]
+    Other(String),
+}
 
 /// Returns an error at the first line, from line `from` on, that is indented with a tab. The parser reports an earlier
 /// position.
@@ -42,7 +52,7 @@ fn at_tab(text: &str, from: usize, problem: &str) -> Option<DecodeError> {
     })
 }
 
-fn cause(kind: &ErrorKind) -> String {
+fn find_cause(kind: &ErrorKind) -> Cause {
     use ErrorKind as Kind;
 
     let text = match kind {
@@ -50,14 +60,16 @@ fn cause(kind: &ErrorKind) -> String {
         | Kind::TabInBlockIndentation
         | Kind::TabInIndentation
         | Kind::TabAtBlockScalarStart
-        | Kind::TabInPlainScalar => TAB,
+        | Kind::TabInPlainScalar => return Cause::Tab,
         Kind::InvalidIndentation
         | Kind::InvalidBlockScalarIndent
         | Kind::InvalidFlowScalarIndent
         | Kind::ExpectedBlockMappingKey
         | Kind::ExpectedBlockSequenceEntry => "the indentation does not match that of the lines before",
-        Kind::UnclosedFlowCollection { open } => return format!("{open:?} is not closed"),
-        Kind::MismatchedFlowCollectionEnd { open, close } => return format!("{open:?} is closed by {close:?}"),
+        Kind::UnclosedFlowCollection { open } => return Cause::Other(format!("{open:?} is not closed")),
+        Kind::MismatchedFlowCollectionEnd { open, close } => {
+            return Cause::Other(format!("{open:?} is closed by {close:?}"));
+        }
         Kind::UnexpectedEofFlowSequence | Kind::ExpectedFlowSequenceSeparator => "a list lacks its \",\" or \"]\"",
         Kind::UnexpectedEofFlowMapping
         | Kind::UnexpectedEofImplicitFlowMapping
@@ -75,11 +87,11 @@ fn cause(kind: &ErrorKind) -> String {
         | Kind::MissingLowSurrogate
         | Kind::UnpairedLowSurrogate
         | Kind::InvalidUnicodeEscape => "an unknown escape in quoted text: write a backslash twice",
-        Kind::SimpleKeyExpected | Kind::InvalidSimpleKey => NO_COLON,
+        Kind::SimpleKeyExpected | Kind::InvalidSimpleKey => return Cause::NoColon,
         Kind::MappingValueNotAllowed
         | Kind::InvalidColonPlacement
         | Kind::FlowMappingValueAdjacentCollection
-        | Kind::InvalidMappingValueWhitespace => STRAY_COLON,
+        | Kind::InvalidMappingValueWhitespace => return Cause::StrayColon,
         Kind::MappingKeyNotAllowed => "a key that does not belong here",
         Kind::BlockEntryInFlowCollection
         | Kind::BlockSequenceEntryNotAllowed
@@ -90,7 +102,7 @@ fn cause(kind: &ErrorKind) -> String {
         }
         Kind::MissingAnchorOrAliasName => "\"&\" or \"*\" without a name: quote text that begins with one",
         Kind::UnexpectedCharacter { character } => {
-            return format!("{character:?} cannot begin a value: quote text that begins with it");
+            return Cause::Other(format!("{character:?} cannot begin a value: quote text that begins with it"));
         }
         Kind::ZeroBlockScalarIndent | Kind::InvalidBlockScalarHeader => "text after \"|\" or \">\"",
         Kind::CommentNotSeparated | Kind::CommentInterceptedScalar => "a comment that does not belong here",
@@ -103,5 +115,6 @@ fn cause(kind: &ErrorKind) -> String {
         }
         _ => "this is not YAML",
     };
-    text.into()
+
+    Cause::Other(text.into())
 }
