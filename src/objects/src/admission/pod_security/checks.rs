@@ -28,11 +28,12 @@ pub(super) fn violations(standard: Standard, pod: &Value) -> Vec<Violation> {
     let pod =
         Pod { metadata: &pod["metadata"], spec: &pod["spec"], containers, minor: standard.minor.unwrap_or(NEVER) };
 
-    let applies = |(level, since, replaced, exemption, _): &&Check| {
-        let is_replaced = standard.level == Restricted && *replaced != NEVER && pod.minor >= *replaced;
-        *level <= standard.level && *since <= pod.minor && !is_replaced && !exemption.covers(&pod)
+    let applies = |check: &&Check| {
+        let is_replaced =
+            standard.level == Restricted && check.replaced_since != NEVER && pod.minor >= check.replaced_since;
+        check.level <= standard.level && check.since <= pod.minor && !is_replaced && !check.exemption.covers(&pod)
     };
-    CHECKS.iter().filter(applies).filter_map(|(.., check)| check(&pod)).collect()
+    CHECKS.iter().filter(applies).filter_map(|check| (check.run)(&pod)).collect()
 }
 
 /// Returns the Pod as Kubernetes checks it: a container that an annotation makes AppArmor-unconfined also has that
@@ -59,35 +60,60 @@ pub(super) fn with_app_armor_fields(pod: &Value) -> Cow<'_, Value> {
     completed
 }
 
-/// A row of [`CHECKS`]: the level, the minor version of Kubernetes that introduced the check, the minor version from
-/// which `restricted` replaces it by a stricter check, the exempt Pods, and the check's function.
-type Check = (Level, u64, u64, Exemption, fn(&Pod<'_>) -> Option<Violation>);
+/// One check, and the Pods and standards to which it applies.
+struct Check {
+    level: Level,
+    /// The minor version of Kubernetes that introduced the check.
+    since: u64,
+    /// The minor version from which `restricted` has a stricter check in this one's place, or [`NEVER`].
+    replaced_since: u64,
+    exemption: Exemption,
+    run: fn(&Pod<'_>) -> Option<Violation>,
+}
 
 /// A minor version that is later than every real one.
 const NEVER: u64 = u64::MAX;
 
 /// All checks, in the order in which messages list their violations.
 const CHECKS: [Check; 20] = [
-    (Baseline, 0, NEVER, Exemption::None, app_armor),
-    (Baseline, 0, 22, Exemption::None, default_capabilities),
-    (Baseline, 0, NEVER, Exemption::None, host_namespaces),
-    (Baseline, 0, 0, Exemption::None, host_paths),
-    (Baseline, 0, NEVER, Exemption::None, host_ports),
-    (Baseline, 34, NEVER, Exemption::None, probe_hosts),
-    (Baseline, 0, NEVER, Exemption::None, privileged),
-    (Baseline, 0, 35, Exemption::UserNamespace, proc_mount),
-    (Baseline, 0, NEVER, Exemption::None, se_linux),
-    (Baseline, 0, 19, Exemption::None, no_unconfined_seccomp),
-    (Baseline, 0, NEVER, Exemption::None, sysctls),
-    (Baseline, 0, NEVER, Exemption::None, host_process),
-    (Baseline, 0, NEVER, Exemption::None, unclaimed_volumes),
-    (Restricted, 8, NEVER, Exemption::Windows, privilege_escalation),
-    (Restricted, 22, NEVER, Exemption::Windows, no_capabilities),
-    (Restricted, 35, NEVER, Exemption::None, proc_mount),
-    (Restricted, 0, NEVER, Exemption::None, volume_types),
-    (Restricted, 0, NEVER, Exemption::UserNamespace, run_as_non_root),
-    (Restricted, 23, NEVER, Exemption::UserNamespace, run_as_user),
-    (Restricted, 19, NEVER, Exemption::Windows, required_seccomp),
+    Check { level: Baseline, since: 0, replaced_since: NEVER, exemption: Exemption::None, run: app_armor },
+    Check { level: Baseline, since: 0, replaced_since: 22, exemption: Exemption::None, run: default_capabilities },
+    Check { level: Baseline, since: 0, replaced_since: NEVER, exemption: Exemption::None, run: host_namespaces },
+    Check { level: Baseline, since: 0, replaced_since: 0, exemption: Exemption::None, run: host_paths },
+    Check { level: Baseline, since: 0, replaced_since: NEVER, exemption: Exemption::None, run: host_ports },
+    Check { level: Baseline, since: 34, replaced_since: NEVER, exemption: Exemption::None, run: probe_hosts },
+    Check { level: Baseline, since: 0, replaced_since: NEVER, exemption: Exemption::None, run: privileged },
+    Check { level: Baseline, since: 0, replaced_since: 35, exemption: Exemption::UserNamespace, run: proc_mount },
+    Check { level: Baseline, since: 0, replaced_since: NEVER, exemption: Exemption::None, run: se_linux },
+    Check { level: Baseline, since: 0, replaced_since: 19, exemption: Exemption::None, run: no_unconfined_seccomp },
+    Check { level: Baseline, since: 0, replaced_since: NEVER, exemption: Exemption::None, run: sysctls },
+    Check { level: Baseline, since: 0, replaced_since: NEVER, exemption: Exemption::None, run: host_process },
+    Check { level: Baseline, since: 0, replaced_since: NEVER, exemption: Exemption::None, run: unclaimed_volumes },
+    Check {
+        level: Restricted,
+        since: 8,
+        replaced_since: NEVER,
+        exemption: Exemption::Windows,
+        run: privilege_escalation,
+    },
+    Check { level: Restricted, since: 22, replaced_since: NEVER, exemption: Exemption::Windows, run: no_capabilities },
+    Check { level: Restricted, since: 35, replaced_since: NEVER, exemption: Exemption::None, run: proc_mount },
+    Check { level: Restricted, since: 0, replaced_since: NEVER, exemption: Exemption::None, run: volume_types },
+    Check {
+        level: Restricted,
+        since: 0,
+        replaced_since: NEVER,
+        exemption: Exemption::UserNamespace,
+        run: run_as_non_root,
+    },
+    Check {
+        level: Restricted,
+        since: 23,
+        replaced_since: NEVER,
+        exemption: Exemption::UserNamespace,
+        run: run_as_user,
+    },
+    Check { level: Restricted, since: 19, replaced_since: NEVER, exemption: Exemption::Windows, run: required_seccomp },
 ];
 
 #[derive(Clone, Copy)]
