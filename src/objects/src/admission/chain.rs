@@ -169,7 +169,7 @@ pub struct Settings {
     pub pod_checks: bool,
     /// A new Pod gets a token of its service account.
     pub service_account_tokens: bool,
-    /// For how long a new Pod tolerates an unavailable node.
+    /// The seconds for which a new Pod tolerates an unavailable node.
     pub toleration_secs: Option<u64>,
     /// The Pod Security level that no namespace goes below; `None` if not even their labels apply.
     pub pod_security_floor: Option<Level>,
@@ -490,8 +490,10 @@ fn validate(
         (Some(old), Part::Resize) => validate::pod::resize::check(kind, object, old, rules),
         _ => validate::check(kind, object, old, rules),
     };
-    if old.is_none() {
-        findings.errors.extend(pod::validate_new(kind, object));
+    if old.is_none()
+        && let Some(error) = pod::validate_new(kind, object)
+    {
+        findings.errors.push(error);
     }
 
     if findings.errors.is_empty() {

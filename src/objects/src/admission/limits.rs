@@ -14,7 +14,7 @@ use crate::rules::hooks::initial_pod_status;
 
 /// The annotation of a Pod that lists which of its amounts are defaults.
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
-/// With this many errors, no further bounds are checked.
+/// The number of errors after which no further bounds are checked.
 const ERRORS_MAX: usize = 100;
 
 /// Whether limit ranges apply to this kind.

@@ -171,7 +171,7 @@ pub fn apply(
     let nothing = json!({"apiVersion": api_version, "kind": kind.kind, "metadata": {}});
     let live = current.unwrap_or(&nothing);
     let mut managers = current.and_then(|current| Managers::read(current).ok()).unwrap_or_default();
-    let of_kind = versions::OfKind(kind);
+    let kind_versions = versions::KindVersions(kind);
     let reset = reset_fields(kind, writer.subresource);
     let manager = |name: &str, operation| Manager {
         name: name.to_owned(),
@@ -179,7 +179,7 @@ pub fn apply(
         api_version: api_version.clone(),
         subresource: writer.subresource.to_owned(),
     };
-    let versions = &of_kind;
+    let versions = &kind_versions;
 
     // An existing object without records first gets one owner for all its fields.
     if managers.records.is_empty() && current.is_some() {
@@ -277,10 +277,10 @@ pub fn track(kind: &Kind, old: Option<&Value>, new: &mut Value, writer: Writer<'
             api_version: kind.api_version(),
             subresource: writer.subresource.to_owned(),
         };
-        let of_kind = versions::OfKind(kind);
+        let kind_versions = versions::KindVersions(kind);
         let reset = reset_fields(kind, writer.subresource);
         let nothing = json!({"metadata": {}});
-        let change = Change { versions: &of_kind, writer: &me, reset: &reset };
+        let change = Change { versions: &kind_versions, writer: &me, reset: &reset };
         change.update(old.unwrap_or(&nothing), new, &mut managers, writer.now);
         managers.merge_oldest();
     }

@@ -134,7 +134,9 @@ fn each_topology_merges_differently() {
 
     let error =
         apply(pods(), Some(&live), &object(json!({"name": "p"}), json!({"tolerations": []})), by("two"), Force::Refuse);
-    assert!(matches!(error, Err(ApplyError::Conflicts(all)) if all.len() == 1 && all[0].field == ".spec.tolerations"));
+    let Err(ApplyError::Conflicts(conflicts)) = error else { panic!("no conflict: {error:?}") };
+    assert_eq!(conflicts.len(), 1);
+    assert_eq!(conflicts[0].field, ".spec.tolerations");
 
     let less = object(json!({"name": "p", "labels": {"y": "2"}}), json!({"containers": [{"name": "c"}]}));
     let live = apply(pods(), Some(&live), &less, by("two"), Force::Refuse).expect("no conflict");

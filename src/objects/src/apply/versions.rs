@@ -21,9 +21,9 @@ pub(super) trait Versions {
 }
 
 /// The versions of a kind.
-pub(super) struct OfKind<'a>(pub(super) &'a Kind);
+pub(super) struct KindVersions<'a>(pub(super) &'a Kind);
 
-impl OfKind<'_> {
+impl KindVersions<'_> {
     /// Returns the built-in kind in this version, if it shares its stored objects with the wrapped kind.
     fn kind(&self, api_version: &str) -> Option<&Kind> {
         let own = self.0;
@@ -38,7 +38,7 @@ impl OfKind<'_> {
     }
 }
 
-impl Versions for OfKind<'_> {
+impl Versions for KindVersions<'_> {
     fn root(&self, api_version: &str) -> Option<Node<'_>> {
         let own = self.0;
         if own.custom.is_none() {

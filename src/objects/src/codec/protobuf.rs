@@ -42,7 +42,7 @@ pub fn encode(json: &[u8]) -> Option<Vec<u8>> {
     let kind = text("kind")?;
     let node = target(&api_version, &kind)?.node;
 
-    let mut writer = Writer::new(json);
+    let mut writer = Transcoder::new(json);
     writer.begin_envelope(&api_version, &kind);
     writer.value(node, ENVELOPE_RAW)?;
     Some(writer.out)
@@ -51,7 +51,7 @@ pub fn encode(json: &[u8]) -> Option<Vec<u8>> {
 /// Encodes an object of the type `node` as an item of a list.
 #[must_use]
 pub fn encode_item(node: Node<'_>, json: &[u8]) -> Option<Vec<u8>> {
-    let mut writer = Writer::new(json);
+    let mut writer = Transcoder::new(json);
     writer.value(node, LIST_ITEMS)?;
     Some(writer.out)
 }
@@ -60,10 +60,10 @@ pub fn encode_item(node: Node<'_>, json: &[u8]) -> Option<Vec<u8>> {
 /// response.
 #[must_use]
 pub fn encode_list_head(api_version: &str, kind: &str, metadata: &[u8], items_bytes: u64) -> Option<Vec<u8>> {
-    let mut fields = Writer::new(metadata);
+    let mut fields = Transcoder::new(metadata);
     fields.value(target(api_version, kind)?.node.field("metadata")?.1, LIST_METADATA)?;
 
-    let mut head = Writer::new(metadata);
+    let mut head = Transcoder::new(metadata);
     head.begin_envelope(api_version, kind);
     head.header(ENVELOPE_RAW, fields.out.len() as u64 + items_bytes);
     head.out.extend(fields.out);
@@ -74,8 +74,8 @@ pub fn encode_list_head(api_version: &str, kind: &str, metadata: &[u8], items_by
 /// envelope.
 #[must_use]
 pub fn encode_event_head(event_type: &str, object_bytes: usize) -> Vec<u8> {
-    let mut raw = Writer::new(&[]);
-    let mut event = Writer::new(&[]);
+    let mut raw = Transcoder::new(&[]);
+    let mut event = Transcoder::new(&[]);
     raw.header(1, object_bytes as u64);
     event.bytes(1, event_type.as_bytes());
     event.header(2, (raw.out.len() + object_bytes) as u64);
@@ -100,13 +100,13 @@ fn parse_number<T: std::str::FromStr + Default>(json: &[u8]) -> T {
 }
 
 /// Reads JSON and appends its protobuf form to `out`. Its methods return `None` if the JSON is malformed.
-struct Writer<'a> {
+struct Transcoder<'a> {
     json: Reader<'a>,
     out: Vec<u8>,
     depth: usize,
 }
 
-impl<'a> Writer<'a> {
+impl<'a> Transcoder<'a> {
     fn new(json: &'a [u8]) -> Self {
         Self { json: Reader::new(json), out: Vec::with_capacity(json.len()), depth: 0 }
     }

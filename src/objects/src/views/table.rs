@@ -42,7 +42,7 @@ pub enum Cell {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shown {
     Always,
-    /// With `-o wide`.
+    /// Shown only with `kubectl get -o wide`.
     Wide,
 }
 

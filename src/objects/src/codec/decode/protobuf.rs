@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 use super::check::{Mismatch, is_redundant, zero};
 use super::json::{complete, expect_type, field_error};
 use super::scalar::{self, Precision};
-use super::wire::{Content, Reader};
+use super::wire::{Content, WireReader};
 use super::{Decoded, FieldValidation};
 use crate::kinds::registry::Registry;
 use crate::kinds::schema::{Field, ListWire, Node, Object, Shape, TypeId};
@@ -64,12 +64,12 @@ fn envelope(body: &[u8]) -> Result<Envelope<'_>, DecodeError> {
     let rest = body.strip_prefix(MAGIC).ok_or_else(|| broken("it does not start with \"k8s\\0\""))?;
 
     let mut found = Envelope::default();
-    let mut reader = Reader::new(rest);
+    let mut reader = WireReader::new(rest);
     while let Some((number, content)) = reader.field().map_err(broken)? {
         let Content::Bytes(bytes) = content else { continue };
         match number {
             1 => {
-                let mut inner = Reader::new(bytes);
+                let mut inner = WireReader::new(bytes);
                 while let Some((number, content)) = inner.field().map_err(broken)? {
                     match (number, content) {
                         (1, Content::Bytes(bytes)) => found.api_version = text(bytes)?,
@@ -187,7 +187,7 @@ impl MessageDecoder<'_> {
         place: &Place<'_>,
         depth: usize,
     ) -> Result<(), Fault> {
-        let mut reader = Reader::new(bytes);
+        let mut reader = WireReader::new(bytes);
         while let Some((number, content)) = reader.field().map_err(|what| fault(place, what))? {
             if let Some(field) = object.wire_field(path, number) {
                 self.count()?;
@@ -255,7 +255,7 @@ impl MessageDecoder<'_> {
         };
 
         if let (Shape::Bool | Shape::Int32 | Shape::Int64, Content::Bytes(packed)) = (element.shape(), content) {
-            let mut reader = Reader::new(packed);
+            let mut reader = WireReader::new(packed);
             while let Some(number) = reader.packed().map_err(|what| fault(place, what))? {
                 self.count()?;
                 items.push(self.value(element, Content::Varint(number), place, depth)?);
@@ -285,7 +285,7 @@ impl MessageDecoder<'_> {
 
         let mut key = "";
         let mut value = None;
-        let mut reader = Reader::new(bytes_of(content, place)?);
+        let mut reader = WireReader::new(bytes_of(content, place)?);
         while let Some((number, content)) = reader.field().map_err(|what| fault(place, what))? {
             match number {
                 1 => key = text_of(content, place)?,
@@ -369,7 +369,7 @@ impl MessageDecoder<'_> {
                 }
             }
             Shape::List(element, ListWire::Wrapped) => {
-                let mut reader = Reader::new(bytes_of(content, place)?);
+                let mut reader = WireReader::new(bytes_of(content, place)?);
                 let mut items = Vec::new();
                 while let Some((number, content)) = reader.field().map_err(|what| fault(place, what))? {
                     if number == 1 {
@@ -403,7 +403,7 @@ impl MessageDecoder<'_> {
     ) -> Result<(Option<Value>, Vec<Value>), Fault> {
         let mut schema = None;
         let mut list = Vec::new();
-        let mut reader = Reader::new(bytes_of(content, place)?);
+        let mut reader = WireReader::new(bytes_of(content, place)?);
         while let Some((number, content)) = reader.field().map_err(|what| fault(place, what))? {
             match number {
                 1 => schema = Some(self.object(node.at(inner), bytes_of(content, place)?, place, depth)?),
@@ -458,7 +458,7 @@ struct Parts<'a> {
 
 impl<'a> Parts<'a> {
     fn read(content: Content<'a>, place: &Place<'_>) -> Result<Self, Fault> {
-        let mut reader = Reader::new(bytes_of(content, place)?);
+        let mut reader = WireReader::new(bytes_of(content, place)?);
         let mut fields = Vec::new();
         while let Some(field) = reader.field().map_err(|what| fault(place, what))? {
             if fields.len() >= MAX_VALUES {

@@ -27,7 +27,7 @@ pub struct TableError {
 }
 
 #[derive(Default)]
-struct Builder {
+struct RegistryBuilder {
     schema: Schema,
     interned: HashMap<&'static str, TypeId>,
     kinds: Vec<(Kind, &'static str)>,
@@ -43,7 +43,7 @@ struct OpenType {
 }
 
 pub(super) fn parse(tables: &[&'static str]) -> Result<Registry, TableError> {
-    let mut builder = Builder::default();
+    let mut builder = RegistryBuilder::default();
     for (table, text) in tables.iter().enumerate() {
         for (line, content) in text.lines().enumerate() {
             builder.declare(content).map_err(|problem| TableError { table, line: line + 1, problem })?;
@@ -60,7 +60,7 @@ pub(super) fn parse(tables: &[&'static str]) -> Result<Registry, TableError> {
     builder.finish().map_err(|problem| TableError { table: tables.len(), line: 0, problem })
 }
 
-impl Builder {
+impl RegistryBuilder {
     /// Gives the type that `line` declares its id. This is the first pass, so that types can refer to later ones.
     fn declare(&mut self, line: &'static str) -> Result<(), String> {
         let Some(rest) = line.strip_prefix("type ") else { return Ok(()) };
