@@ -19,10 +19,11 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     })
 }
 
-/// An old copy of the database would miss the advisories that matter most, so none is used.
+/// Fetches the RustSec database and checks against it. An old copy is never used, since it lacks the newest advisories.
 fn check(deny: impl Fn() -> Command) -> Result<()> {
     command::run(deny().args(["fetch", "db"]))
         .context("NOT CHECKED: the database of advisories cannot be reached; run this again with a network")?;
+
     let status = deny().args(["--locked", "check", "--disable-fetch", "advisories"]).status();
     ensure!(
         status.context("cannot run cargo-deny")?.success(),

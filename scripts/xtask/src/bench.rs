@@ -34,7 +34,7 @@ pub(crate) enum Bench {
 }
 
 impl Bench {
-    /// The subcommand of the program that measures, and its arguments.
+    /// Returns the subcommand of the benchmark program, and its arguments.
     const fn subcommand(&self) -> (&'static str, &Args) {
         match self {
             Self::Upstream(args) => ("upstream", args),
@@ -62,26 +62,30 @@ const PROFILE: &str = "release";
 pub(crate) fn run(workspace: &Workspace, bench: &Bench) -> Result<()> {
     let (subcommand, Args { arguments }) = bench.subcommand();
     let library = rocksdb::ensure_compiled(workspace, Target::NATIVE)?;
+
     let dir = workspace.target_directory.join(PROFILE);
     if !dir.join("quiltd").exists() {
         eprintln!("Building quiltd and the benchmark with profile {PROFILE}: about 20 minutes the first time");
     }
     let targets = ["--package=quiltd", "--package=cluster-tests", "--bin=quiltd", "--example=bench"];
     check(workspace.cargo().args(["build", "--locked", "--profile", PROFILE]).args(targets).envs(library))?;
+
     let program = dir.join("examples/bench");
     let mut benchmark = Command::new(&program);
     benchmark.env("QUILTD_BIN", dir.join("quiltd")).args([subcommand, "--built", &profile()]);
     if matches!(bench, Bench::Node(_)) {
         benchmark.env(nodes::VARIABLE, nodes::ensure()?);
     }
-    let has = |flag: &str| arguments.iter().any(|argument| argument.to_string_lossy().starts_with(flag));
+
+    let has_flag = |flag: &str| arguments.iter().any(|argument| argument.to_string_lossy().starts_with(flag));
     if matches!(bench, Bench::Upstream(_))
-        && !["--upstream", "--against", "--alone", "--instructions", "--help"].into_iter().any(has)
+        && !["--upstream", "--against", "--alone", "--instructions", "--help"].into_iter().any(has_flag)
     {
         benchmark.arg("--upstream").arg(compare::install_upstream()?);
     }
+
     // Without one of these flags, compare with any etcd that can be found.
-    if matches!(bench, Bench::Store(_) | Bench::Api(_)) && !has("--etcd") && !has("--against") {
+    if matches!(bench, Bench::Store(_) | Bench::Api(_)) && !has_flag("--etcd") && !has_flag("--against") {
         match etcd() {
             Ok(etcd) => {
                 benchmark.arg("--etcd").arg(etcd);
@@ -89,10 +93,11 @@ pub(crate) fn run(workspace: &Workspace, bench: &Bench) -> Result<()> {
             Err(error) => eprintln!("WARNING: measuring without etcd: {error:#}"),
         }
     }
+
     Err(benchmark.args(arguments).exec()).with_context(|| format!("cannot start {}", program.display()))
 }
 
-/// The profile, with settings that the environment overrides.
+/// Describes the build profile, with the settings that the environment overrides.
 fn profile() -> String {
     let changed = std::env::vars_os().filter_map(|(name, value)| {
         let setting = name.to_str()?.strip_prefix("CARGO_PROFILE_RELEASE_")?.to_lowercase();
@@ -101,7 +106,7 @@ fn profile() -> String {
     format!("profile {PROFILE}{}", changed.collect::<String>())
 }
 
-/// An etcd on the `PATH` or in the cache, or else Debian's, which is downloaded.
+/// Returns an etcd from the `PATH` or the cache, or else downloads Debian's.
 fn etcd() -> Result<PathBuf> {
     let on_path = var_os("PATH").map(|path| std::env::split_paths(&path).map(|dir| dir.join("etcd")).collect());
     let mut candidates: Vec<PathBuf> = on_path.unwrap_or_default();
@@ -109,6 +114,7 @@ fn etcd() -> Result<PathBuf> {
     if let Some(found) = candidates.into_iter().find(|path| runs(path)) {
         return Ok(found);
     }
+
     let fetched = debian::fetch("etcd-server")?.join("usr/bin/etcd");
     if runs(&fetched) { Ok(fetched) } else { bail!("the etcd of Debian {} does not run here", debian::RELEASE) }
 }

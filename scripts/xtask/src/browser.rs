@@ -37,28 +37,33 @@ const FONTS: &str = r#"<fontconfig>
 </fontconfig>
 "#;
 
-/// Runs a command in a network of its own, if the user may make one. Chromium aborts its requests whenever a link or an
-/// address of its host changes, and as root other tests do that.
+/// A script that runs a command in a new network namespace, if the user may create one. Chromium aborts its requests
+/// whenever a network link or an address of its host changes, and other tests change them when they run as root.
 const ISOLATED: &str = r#"#!/bin/sh
 busybox=${0%/*}/root/usr/bin/busybox
 "$busybox" unshare -n true 2> /dev/null || exec "$@"
 exec "$busybox" unshare -n /bin/sh -c '"$0" ip link set lo up && exec "$@"' "$busybox" "$@"
 "#;
 
-/// Also installs the npm packages that drive it. Returns the directory of the programs.
+/// Installs Chromium and the npm packages that drive it, unless they are installed. Returns the directory of the
+/// programs.
 pub(crate) fn ensure(workspace: &Workspace) -> Result<PathBuf> {
     javascript::ensure(workspace)?;
+
     let dir = cache::dir()?.join("browser");
     let installed = dir.join("installed");
     let wanted = format!("{} {PACKAGES:?} {} {FONTS} {ISOLATED}", debian::RELEASE, dir.display());
+
     let _lock = cache::lock("browser")?;
     if std::fs::read_to_string(&installed).is_ok_and(|installed| installed == wanted) {
         return Ok(dir);
     }
+
     eprintln!("   Installing Chromium into {}: about a minute, only once", dir.display());
     debian::fetch_system(debian::RELEASE, &PACKAGES, &dir)?;
     write_launchers(&dir).with_context(|| format!("cannot set up Chromium in {}", dir.display()))?;
     run(Command::new(dir.join("chromium")).arg("--version"))?;
+
     std::fs::write(&installed, wanted).with_context(|| format!("cannot write {}", installed.display()))?;
     Ok(dir)
 }
@@ -69,11 +74,13 @@ fn write_launchers(dir: &Path) -> Result<()> {
     let loader = root.join("usr/bin/ld.so");
     let libraries = format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH);
     std::fs::write(dir.join("fonts.conf"), FONTS)?;
+
     for (name, program) in PROGRAMS {
-        // Chromium starts itself again, so it is not enough to start it through the loader.
+        // Chromium executes itself again, so it is not enough to start it through the dynamic loader.
         let mut patchelf = Command::new(&loader);
         patchelf.arg("--library-path").arg(root.join(&libraries)).arg(root.join("usr/bin/patchelf"));
         run(patchelf.arg("--set-interpreter").arg(&loader).arg(root.join(program)))?;
+
         let script = format!(
             r#"#!/bin/sh
 dir=${{0%/*}}
@@ -84,6 +91,7 @@ exec "$dir/root/{program}" "$@"
         );
         write_script(&dir.join(name), &script)?;
     }
+
     write_script(&dir.join("isolated"), ISOLATED)
 }
 

@@ -16,10 +16,11 @@ pub(crate) struct Test {
     pub(crate) program: String,
     pub(crate) name: String,
     pub(crate) executable: PathBuf,
-    /// The directory of its package.
+    /// The directory of the test's package.
     pub(crate) directory: PathBuf,
     pub(crate) needs: Vec<Need>,
-    /// Whether it is ignored for another reason than its needs. Such a test is not part of the gate.
+    /// Whether the test is a long form: it is ignored for a reason other than its needs, and `./scripts/test --all`
+    /// leaves it out.
     pub(crate) is_long: bool,
 }
 
@@ -87,7 +88,7 @@ fn list_tests(workspace: &Workspace, artifact: &Artifact) -> Result<Vec<Test>> {
     };
 
     let mut tests = Vec::new();
-    for name in parse_list(&ask(&artifact.executable, &["--list"])?) {
+    for name in parse_list(&ask_test_program(&artifact.executable, &["--list"])?) {
         tests.push(Test {
             program: program.clone(),
             name: name.to_owned(),
@@ -97,14 +98,15 @@ fn list_tests(workspace: &Workspace, artifact: &Artifact) -> Result<Vec<Test>> {
         });
     }
 
-    let ignored = ask(&artifact.executable, &["--list", "--ignored"])?;
+    let ignored = ask_test_program(&artifact.executable, &["--list", "--ignored"])?;
     let ignored = parse_list(&ignored);
     if ignored.is_empty() {
         return Ok(tests);
     }
 
-    // The list lacks the reasons. A run of only the ignored tests prints them, and runs nothing.
-    let report = ask(&artifact.executable, &[&["--exact"], &ignored[..]].concat())?;
+    // `--list` does not print why a test is ignored. A run that selects only ignored tests prints the reasons, and runs
+    // nothing.
+    let report = ask_test_program(&artifact.executable, &[&["--exact"], &ignored[..]].concat())?;
     for test in tests.iter_mut().filter(|test| ignored.contains(&test.name.as_str())) {
         let start = format!("test {} ... ignored, ", test.name);
         let reason = report.lines().find_map(|line| line.strip_prefix(&start));
@@ -114,7 +116,7 @@ fn list_tests(workspace: &Workspace, artifact: &Artifact) -> Result<Vec<Test>> {
     Ok(tests)
 }
 
-fn ask(executable: &Path, arguments: &[&str]) -> Result<String> {
+fn ask_test_program(executable: &Path, arguments: &[&str]) -> Result<String> {
     capture_output(Command::new(executable).args(arguments))
 }
 

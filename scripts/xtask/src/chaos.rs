@@ -16,7 +16,8 @@ pub(crate) struct Args {
     arguments: Vec<OsString>,
 }
 
-pub(crate) fn run(workspace: &Workspace, Args { arguments }: &Args) -> Result<()> {
+pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
+    let arguments = &args.arguments;
     let program = workspace.locate_built("chaos");
     if !program.exists() {
         eprintln!("Building the chaos tests: about 2 minutes the first time, if quiltd is built");

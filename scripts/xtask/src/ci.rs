@@ -1,4 +1,7 @@
 //! `cargo xtask ci`, which `./scripts/test` runs: selects tests and lints, gets what they need, and runs them.
+//!
+//! The *gate* (`--all`) runs every check and test. The *quick form* (no arguments) runs the cheap tests, and those that
+//! the changed files call for. A *long form* is a variant of a test that takes too long for the gate.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -74,7 +77,7 @@ struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    /// The gate. Whatever can fail within a minute comes before the build.
+    /// Runs the gate. The checks that can fail within a minute come before the build.
     fn check_all(&mut self) -> Result<()> {
         self.inspect_machine()?;
         self.check_conventions()?;
@@ -96,7 +99,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// The quick form. Clippy analyses all dependencies once more, so the tests do not wait for it.
+    /// Runs the quick form. Clippy comes after the tests, because it analyses all dependencies once more.
     fn check_change(&mut self) -> Result<()> {
         let changed = self.workspace.changed_files(self.args.since.as_deref())?;
         for (suite, file) in suites::list_added(&changed) {
@@ -113,6 +116,7 @@ impl<'a> Run<'a> {
         linted
     }
 
+    /// Runs only the tests that the arguments name, and no lints.
     fn check_named(&mut self) -> Result<()> {
         let runner = self.prepare_runner()?;
         let tests = self.steps.run("test build", "the compiler's message is above", || runner.build_tests())?;
@@ -139,7 +143,7 @@ impl<'a> Run<'a> {
     fn run_tests(&mut self, runner: &Runner<'_>, tests: Vec<Test>, selection: &Selection<'_>) -> Result<Verdict> {
         let mut selected: Vec<_> =
             tests.into_iter().filter_map(|test| Some((selection.demand(&test)?, test))).collect();
-        // What is downloaded for the requested tests is then at hand for the others.
+        // Requested tests come first, so that their downloads are also at hand for the remaining tests.
         selected.sort_by_key(|(demand, _)| Reverse(*demand));
         ensure!(!selected.is_empty(), "no test has such a name; --long selects among the long forms");
 
@@ -167,10 +171,10 @@ impl<'a> Run<'a> {
         })
     }
 
-    /// Prints the last output, and fails if a test has. Returns the times of the tests.
+    /// Prints the times and the summary, and fails if a test has failed. Returns the times of the tests.
     fn report(&mut self, runner: &Runner<'_>, verdict: &Verdict) -> Result<Vec<Timing>> {
         let times = timing::read_record(&runner.record());
-        // The step has measured only the processes that were waited for.
+        // The step's own measurement covers only processes that were waited for, so the sum of the tests can be higher.
         if let Some(step) = self.steps.0.iter_mut().find(|step| step.name == TESTS_STEP) {
             step.cpu_seconds = step.cpu_seconds.max(times.iter().map(|test| test.cpu_seconds).sum());
         }
@@ -224,11 +228,13 @@ impl<'a> Run<'a> {
         self.run_linter("JavaScript", &[Need::Download(Download::Clients)], javascript::check)
     }
 
+    /// Runs a lint, or records it as not run if the machine lacks one of its needs.
     fn run_linter(&mut self, name: &'static str, needs: &[Need], lint: fn(&Workspace) -> Result<()>) -> Result<()> {
         if let Some(lack) = self.machine.provide(needs, Demand::Requested)? {
             self.not_run.lints.push((name, lack));
             return Ok(());
         }
+
         self.steps.run(name, FIX, || lint(self.workspace))
     }
 }
@@ -257,6 +263,7 @@ fn find_changed_crates<'a>(workspace: &'a Workspace, changed: &[String]) -> BTre
 
 const TESTS_STEP: &str = "tests";
 
+/// The times of the steps that have run so far.
 struct Steps(Vec<Timing>);
 
 impl Steps {
@@ -267,10 +274,12 @@ impl Steps {
         result
     }
 
+    /// Runs and measures a step. If it fails, `remedy` is added to the error.
     fn run<T>(&mut self, name: &str, remedy: &str, run: impl FnOnce() -> Result<T>) -> Result<T> {
         let result = self.measure(name, run);
         let seconds = self.0.last().map_or(0.0, |timing| timing.wall_seconds);
         let value = result.with_context(|| format!("{name} failed after {seconds:.1} s; {remedy}"))?;
+
         eprintln!("   {name}: ok, {seconds:.1} s");
         Ok(value)
     }

@@ -1,4 +1,4 @@
-//! What documents and comments cite has to be in the repository: links, paths, pages and decisions.
+//! Checks that the links, paths, pages and decision records that documents and comments cite exist in the repository.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -15,18 +15,22 @@ pub(crate) struct Citations<'a> {
 }
 
 impl Citations<'_> {
-    /// Finds what is wrong with the citations in one line of the file `name`, be it of a document or a comment.
+    /// Returns the broken citations in one line of a document or comment in the file `name`.
     pub(crate) fn check(&self, name: &str, line: &str) -> Vec<String> {
         let dir = Path::new(name).parent().unwrap_or_else(|| Path::new(""));
         let broken = links(line).filter(|target| !self.root.join(resolve(dir, target)).exists());
         let mut errors: Vec<String> = broken.map(|target| format!("the link to {target} is broken")).collect();
+
         errors.extend(paths(line).filter(|path| !self.exists(path)).map(|path| format!("{path} does not exist")));
+
         let unknown = decisions(line).filter(|number| !self.has_decision(*number));
         errors.extend(unknown.map(|number| format!("there is no decision {number}")));
+
         errors
     }
 
-    /// A page may be cited by its file name alone, and a decision as `docs/decisions/0007`.
+    /// Whether a cited path exists. A page may be cited by its file name alone, and a decision as
+    /// `docs/decisions/0007`.
     fn exists(&self, path: &str) -> bool {
         let number = path.strip_prefix("docs/decisions/").and_then(|number| number.parse().ok());
         number.is_some_and(|number| self.has_decision(number))
@@ -40,7 +44,8 @@ impl Citations<'_> {
     }
 }
 
-/// Finds references in a comment that a reader cannot follow, such as a number of a section without a document.
+/// Finds a reference in a comment that a reader cannot follow, such as a section number without a document. Returns the
+/// remedy.
 pub(crate) fn dangling_reference(comment: &str) -> Option<&'static str> {
     let followed_by_digit = |word: &str| {
         let mut rest = comment.split(word).skip(1);
@@ -49,12 +54,13 @@ pub(crate) fn dangling_reference(comment: &str) -> Option<&'static str> {
     if followed_by_digit("§") || followed_by_digit("architecture D") {
         return Some("state the fact itself, or cite a page under docs/");
     }
+
     let is_external = EXTERNAL.iter().any(|work| comment.contains(work));
     let cites_section = ["section ", "sections ", "Section "].into_iter().any(followed_by_digit);
     (cites_section && !is_external).then_some("name the work that has this section, or state the fact itself")
 }
 
-/// The comment in a line of source code, if there is one.
+/// Returns the comment in a line of the source file `name`, if there is one.
 pub(crate) fn comment<'a>(name: &str, line: &'a str) -> Option<&'a str> {
     let line = line.trim_start();
     if [".rs", ".js", ".proto"].iter().any(|ending| name.ends_with(ending)) {
@@ -63,7 +69,8 @@ pub(crate) fn comment<'a>(name: &str, line: &'a str) -> Option<&'a str> {
     line.strip_prefix('#')
 }
 
-/// Targets of Markdown links to files. The module `manual` checks anchors, and rustdoc checks links to items.
+/// Returns the targets of Markdown links to files. The module `manual` checks anchors, and rustdoc checks links to
+/// items.
 fn links(line: &str) -> impl Iterator<Item = &str> {
     let targets = line.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next()).map(str::trim);
     let is_external = |target: &str| ["://", "mailto:", "::"].iter().any(|mark| target.contains(mark));
@@ -85,16 +92,18 @@ pub(crate) fn resolve(dir: &Path, target: &str) -> PathBuf {
     path
 }
 
-/// Paths from the root, and names of pages. Words with patterns or placeholders are skipped, and so are links.
+/// Returns the paths from the root and the names of pages in a line. Words with patterns or placeholders are skipped,
+/// and so are links.
 fn paths(line: &str) -> impl Iterator<Item = &str> {
     let words = line.split(|c: char| c.is_whitespace() || "`'\"()[]{},;".contains(c));
     let words = words.map(|word| word.trim_end_matches(['.', ':', '/']).trim_start_matches("./"));
+
     let is_plain = |word: &&str| word.chars().all(|c| c.is_ascii_alphanumeric() || "/.-_".contains(c));
     let is_page = |word: &str| word.strip_suffix(".md").is_some_and(|name| !name.is_empty() && !name.contains('/'));
     words.filter(is_plain).filter(move |word| is_page(word) || TOP.iter().any(|top| word.starts_with(top)))
 }
 
-/// Numbers of cited decisions, as in "decision 22".
+/// Returns the numbers of the decision records that a line cites, as in "decision 22".
 fn decisions(line: &str) -> impl Iterator<Item = u32> {
     let cited = line.split("decision ").skip(1);
     cited.filter_map(|rest| rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok())
@@ -112,8 +121,10 @@ mod tests {
         for file in &files {
             std::fs::write(dir.path().join(file), "").unwrap();
         }
+
         let citations = Citations { root: dir.path(), files: &files };
         let errors = |line: &str| citations.check("docs/start/b.md", line);
+
         for valid in [
             "see [a](../a.md#top), [web](https://example.org/x), [here](#there) and [`Item`](crate::Item)",
             "in `docs/a.md`, `docs/*.md`, src/<kind>.rs, docs/ and a.md",
@@ -122,6 +133,7 @@ mod tests {
         ] {
             assert_eq!(errors(valid), Vec::<String>::new(), "{valid}");
         }
+
         for (wrong, error) in [
             ("see [a](a.md)", "the link to a.md is broken"),
             ("in `docs/missing.md`", "docs/missing.md does not exist"),
@@ -137,6 +149,7 @@ mod tests {
         for dangling in ["sealed (architecture D5)", "as §3 says", "house style, section 5"] {
             assert!(dangling_reference(dangling).is_some(), "{dangling}");
         }
+
         for valid in
             ["Raft dissertation, section 6.3", "RFC 9110, section 13", "the architecture Does", "a section of it"]
         {

@@ -15,7 +15,7 @@ pub(crate) const VARIABLE: &str = "QUILTD_CLIENTS";
 /// The lists of packages to install, relative to `cluster-tests/clients/`.
 const LISTS: [&str; 3] = ["requirements.txt", "package.json", "package-lock.json"];
 
-/// From conda-forge, since that of Debian and Ubuntu is too old.
+/// Node.js comes from conda-forge, since the packages of Debian and Ubuntu are too old.
 const NODE: &str = "nodejs==24.16.0";
 
 /// Returns a directory with `python/bin/python`, `python/bin/node` and `javascript/node_modules`.
@@ -26,13 +26,15 @@ pub(crate) fn ensure(workspace: &Workspace) -> Result<PathBuf> {
         let path = source.join(name);
         lists.extend(std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?);
     }
-    // The copy of the lists that were installed last shows whether they are those of this clone.
+
+    // The file `installed` has a copy of the lists that were installed last, which may come from another clone.
     let dir = cache::dir()?.join("clients");
     let installed = dir.join("installed");
     let _lock = cache::lock("clients")?;
     if std::fs::read(&installed).is_ok_and(|installed| installed == lists) {
         return Ok(dir);
     }
+
     eprintln!("   Installing clients in Python and JavaScript into {}: about a minute, only once", dir.display());
     install(&source, &dir)?;
     std::fs::write(&installed, lists).with_context(|| format!("cannot write {}", installed.display()))?;
@@ -44,6 +46,7 @@ fn install(source: &Path, dir: &Path) -> Result<()> {
     let python = dir.join("python");
     let javascript = dir.join("javascript");
     std::fs::create_dir_all(&javascript).with_context(|| format!("cannot create {}", javascript.display()))?;
+
     run(Command::new("python3").args(["-m", "venv"]).arg(&python))
         .context("the tests need Python 3 with its module venv: install the package python3-venv")?;
     let programs = python.join("bin");
@@ -59,23 +62,25 @@ fn install(source: &Path, dir: &Path) -> Result<()> {
         "--requirement",
     ]);
     run(pip.arg(source.join("requirements.txt")))?;
+
     conda::install(&dir.join("node"), &[NODE])?;
     for name in ["node", "npm"] {
         std::os::unix::fs::symlink(dir.join("node/prefix/bin").join(name), programs.join(name))
             .with_context(|| format!("cannot link {name}"))?;
     }
+
     for name in ["package.json", "package-lock.json"] {
         std::fs::copy(source.join(name), javascript.join(name)).with_context(|| format!("cannot copy {name}"))?;
     }
     install_npm_packages(dir, &javascript)
 }
 
-/// Installs what the lock file in `project` names. `clients` is the result of [`ensure`].
+/// Installs the packages that the lock file in `project` names. `clients` is the result of [`ensure`].
 pub(crate) fn install_npm_packages(clients: &Path, project: &Path) -> Result<()> {
     run(npm(clients, project)?.args(["ci", "--loglevel=error", "--include=dev", "--ignore-scripts", "--no-audit"]))
 }
 
-/// The npm of the clients, with their Node.js first on the path.
+/// Returns a command for the npm in the directory `clients`, with its Node.js first on the `PATH`.
 pub(crate) fn npm(clients: &Path, project: &Path) -> Result<Command> {
     let programs = clients.join("python/bin");
     let mut npm = Command::new(programs.join("npm"));
@@ -85,6 +90,7 @@ pub(crate) fn npm(clients: &Path, project: &Path) -> Result<Command> {
     Ok(npm)
 }
 
+/// Runs a command. If it fails, the error includes both its standard output and its standard error.
 fn run(command: &mut Command) -> Result<()> {
     let name = command.get_program().to_string_lossy().into_owned();
     let output = command.output().with_context(|| format!("cannot run {name}"))?;

@@ -1,4 +1,5 @@
-//! `cargo xtask compare`: builds quiltd and the comparison, installs upstream's programs, and runs the comparison.
+//! `cargo xtask compare`: builds and runs the program that sends the same requests to quiltd and to upstream
+//! Kubernetes.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -20,21 +21,25 @@ pub(crate) struct Args {
     arguments: Vec<OsString>,
 }
 
-pub(crate) fn run(workspace: &Workspace, Args { arguments }: &Args) -> Result<()> {
+pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
+    let arguments = &args.arguments;
     workspace.build(&["--bin=quiltd", "--example=compare"])?;
+
     let program = workspace.locate_built("examples/compare");
     let mut comparison = Command::new(&program);
     comparison.env("QUILTD_BIN", workspace.locate_built("quiltd"));
-    let has = |flag: &str| arguments.iter().any(|argument| argument.to_string_lossy().starts_with(flag));
-    if has("--node") {
+
+    let has_flag = |flag: &str| arguments.iter().any(|argument| argument.to_string_lossy().starts_with(flag));
+    if has_flag("--node") {
         comparison.env(nodes::VARIABLE, nodes::ensure()?);
-    } else if !has("--upstream") && !has("--help") {
+    } else if !has_flag("--upstream") && !has_flag("--help") {
         comparison.arg("--upstream").arg(install_upstream()?);
     }
+
     Err(comparison.args(arguments).exec()).with_context(|| format!("cannot start {}", program.display()))
 }
 
-/// Returns the directory with the programs.
+/// Installs the control plane of Kubernetes and etcd. Returns the directory with the programs.
 pub(crate) fn install_upstream() -> Result<PathBuf> {
     conda::ensure("upstream", &PACKAGES)
 }

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use quilt_build::cache;
 use quilt_build::command::run;
 
-/// The conda project's library, for machines without micromamba.
+/// The Python library that installs conda packages on machines without micromamba.
 const RATTLER: &str = "py-rattler==0.28.0";
 
 const RATTLER_SCRIPT: &str = r#"
@@ -21,20 +21,24 @@ async def install(work, packages):
 asyncio.run(install(pathlib.Path(sys.argv[1]), sys.argv[2:]))
 "#;
 
-/// Keeps the packages in the entry `name` of the cache. Returns the directory of their programs.
+/// Installs the packages into the cache entry `name`, unless it has them already. Returns the directory of their
+/// programs.
 pub(crate) fn ensure(name: &str, packages: &[&str]) -> Result<PathBuf> {
     let dir = cache::dir()?.join(name);
     let programs = dir.join("prefix/bin");
     let installed = dir.join("installed");
     let wanted = packages.join(" ");
+
     let _lock = cache::lock(name)?;
     if programs.is_dir() && std::fs::read_to_string(&installed).is_ok_and(|installed| installed == wanted) {
         return Ok(programs);
     }
+
     eprintln!("   Installing {wanted} into {}: about a minute, only once", dir.display());
     if dir.exists() {
         std::fs::remove_dir_all(&dir).with_context(|| format!("cannot remove {}", dir.display()))?;
     }
+
     install(&dir, packages)?;
     std::fs::write(&installed, wanted).with_context(|| format!("cannot write {}", installed.display()))?;
     Ok(programs)
@@ -49,6 +53,7 @@ pub(crate) fn install(dir: &Path, packages: &[&str]) -> Result<()> {
 
 fn download(work: &Path, packages: &[&str]) -> Result<()> {
     std::fs::create_dir_all(work).with_context(|| format!("cannot create {}", work.display()))?;
+
     if run(Command::new("micromamba").arg("--version")).is_ok() {
         let mut micromamba = Command::new("micromamba");
         // With --quiet it would not say why it fails.
@@ -56,6 +61,7 @@ fn download(work: &Path, packages: &[&str]) -> Result<()> {
         micromamba.arg("--root-prefix").arg(work.join("mamba")).arg("--prefix").arg(work.with_file_name("prefix"));
         return run(micromamba.args(packages));
     }
+
     run(Command::new("python3").args(["-m", "venv"]).arg(work.join("python")))
         .context("install micromamba, or the package python3-venv")?;
     let python = work.join("python/bin/python");

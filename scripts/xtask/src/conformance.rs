@@ -1,4 +1,5 @@
-//! `cargo xtask conformance`: runs Kubernetes' end-to-end suite against `quiltd dev`, and counts the results by SIG.
+//! `cargo xtask conformance`: runs Kubernetes' end-to-end suite against `quiltd dev`, and counts the results by SIG,
+//! the special interest group of Kubernetes that owns a test.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -50,16 +51,19 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         let filter = "test(/^cri::conformance::/)";
         return runner::run_serially(&workspace, "only", filter, &[(nodes::VARIABLE, nodes::ensure()?)]);
     };
+
     let suite = std::path::absolute(if suite.is_dir() { suite.join("e2e.test") } else { suite.clone() })?;
     for program in [&suite, &suite.with_file_name("ginkgo")] {
         let remedy = "unpack the archive kubernetes-test of a release, and name its directory bin";
         ensure!(program.is_file(), "{} is missing: {remedy}", program.display());
     }
+
     let quiltd = args.quiltd.clone().map_or_else(build_quiltd, Ok)?;
     let temporary = || std::env::temp_dir().join(format!("quiltd-conformance-{}", std::process::id()));
     let out = std::path::absolute(args.out.clone().unwrap_or_else(temporary))?;
     std::fs::create_dir(&out).with_context(|| format!("cannot create {}", out.display()))?;
     eprintln!("The logs are in {}", out.display());
+
     let cluster = Cluster::start(quiltd, &out, args.registries_file.as_deref())?;
     let (running, ended) = mpsc::channel::<()>();
     let results = std::thread::scope(|scope| {
@@ -67,22 +71,26 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         if let Some(interval) = args.kill_leader.map(Duration::from_secs) {
             scope.spawn(move || {
                 while ended.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
-                    eprintln!(
-                        "{}",
-                        cluster.kill_leader().unwrap_or_else(|error| format!("No leader was killed: {error:#}"))
-                    );
+                    match cluster.kill_leader() {
+                        Ok(report) => eprintln!("{report}"),
+                        Err(error) => eprintln!("No leader was killed: {error:#}"),
+                    }
                 }
             });
         }
+        // Dropping the sender, also on an early return, stops the thread that kills leaders.
         let _until_the_end = running;
+
         let focus = &args.focus;
         let serial = r"\[Serial\]|\[Disruptive\]";
         let parallel = [format!("-nodes={}", args.parallel), format!("-focus={focus}"), format!("-skip={serial}")];
         let mut results = run_phase(&suite, &out.join("parallel"), &parallel, cluster, args)?;
+
         let both = format!("-focus=({serial}).*({focus})|({focus}).*({serial})");
         results.extend(run_phase(&suite, &out.join("serial"), &[both], cluster, args)?);
         anyhow::Ok(results)
     })?;
+
     ensure!(!results.is_empty(), "no test ran: see the logs in {}", out.display());
     print!("{}", summarize(&results));
     ensure!(results.values().all(|has_passed| *has_passed), "tests failed: see the logs in {}", out.display());
@@ -95,7 +103,7 @@ fn build_quiltd() -> Result<PathBuf> {
     Ok(workspace.locate_built("quiltd"))
 }
 
-/// Returns whether each test has passed.
+/// Runs the tests that the ginkgo flags in `selection` choose. Returns whether each test has passed.
 fn run_phase(
     suite: &Path,
     reports: &Path,
@@ -106,10 +114,12 @@ fn run_phase(
     eprintln!("Running the {} tests", reports.file_name().unwrap_or_default().display());
     std::fs::create_dir(reports)?;
     let log = File::create(reports.with_extension("log"))?;
-    // The suite runs kubectl, which its archive may have too.
+
+    // The suite runs kubectl, which may be in the same directory as the suite.
     let path = std::env::var_os("PATH").unwrap_or_default();
     let path =
         std::env::join_paths(suite.parent().map(Path::to_owned).into_iter().chain(std::env::split_paths(&path)))?;
+
     let mut ginkgo = Command::new(suite.with_file_name("ginkgo"));
     ginkgo.env("PATH", path).args(["-noColor", "-timeout=24h"]).args(selection).arg(suite).arg("--");
     ginkgo.args([
@@ -121,6 +131,7 @@ fn run_phase(
     ]);
     ginkgo.arg("--report-dir").arg(reports).arg("--e2e-output-dir").arg(reports).args(&args.flags);
     let status = ginkgo.stdout(log.try_clone()?).stderr(log).status().context("cannot run ginkgo")?;
+
     let mut results = BTreeMap::new();
     for entry in std::fs::read_dir(reports)? {
         let file = entry?.path();
@@ -128,13 +139,15 @@ fn run_phase(
             read_report(&String::from_utf8_lossy(&std::fs::read(file)?), &mut results);
         }
     }
+
     if !status.success() && results.values().all(|has_passed| *has_passed) {
         results.insert(format!("the suite itself, with {status}"), false);
     }
+
     Ok(results)
 }
 
-/// Reads `JUnit`'s XML. The steps before and after the suite count only if they have failed.
+/// Adds the results of a report in `JUnit`'s XML. The steps before and after the suite count only if they have failed.
 fn read_report(xml: &str, results: &mut BTreeMap<String, bool>) {
     for case in xml.split("<testcase name=\"").skip(1).filter(|case| !case.contains("<skipped")) {
         let name = case.split('"').next().unwrap_or_default().replace("&#39;", "'").replace("&#34;", "\"");
@@ -145,7 +158,7 @@ fn read_report(xml: &str, results: &mut BTreeMap<String, bool>) {
     }
 }
 
-/// Older suites name no SIG for the tests of nodes.
+/// Returns the SIG in the name of a test. Older suites name no SIG for the tests of nodes.
 fn find_sig(test: &str) -> Option<&str> {
     let named = test.split_once("[sig-").and_then(|(_, rest)| rest.split(']').next());
     named.or_else(|| test.starts_with("[k8s.io]").then_some("node"))
@@ -154,6 +167,7 @@ fn find_sig(test: &str) -> Option<&str> {
 fn summarize(results: &BTreeMap<String, bool>) -> String {
     let failed = results.iter().filter(|(_, has_passed)| !**has_passed);
     let mut lines: Vec<String> = failed.map(|(name, _)| format!("FAILED {name}\n")).collect();
+
     let mut by_sig = BTreeMap::<&str, (u32, u32)>::new();
     let mut all = (0, 0);
     for (name, has_passed) in results {
@@ -161,6 +175,7 @@ fn summarize(results: &BTreeMap<String, bool>) -> String {
             *counts = (counts.0 + u32::from(*has_passed), counts.1 + 1);
         }
     }
+
     let counts = by_sig.into_iter().chain([("all", all)]);
     lines.extend(counts.map(|(sig, (passed, ran))| format!("{sig}: {passed} of {ran} passed\n")));
     lines.concat()
@@ -171,7 +186,7 @@ struct Cluster {
     quiltd: PathBuf,
     dir: PathBuf,
     dev: Child,
-    /// The file `dev.json`.
+    /// The content of `dev.json`, in which `quiltd dev` describes the cluster.
     manifest: Value,
 }
 
@@ -185,12 +200,15 @@ impl Cluster {
         if let Some(file) = registries {
             dev.arg("--registries-file").arg(std::path::absolute(file)?);
         }
+
         let mut dev = dev.stdout(Stdio::piped()).stderr(File::create(&log)?).spawn().context("cannot run quiltd")?;
         let mut lines =
             BufReader::new(dev.stdout.take().context("standard output is piped")?).lines().map_while(Result::ok);
+
         let mut cluster = Self { quiltd, dir, dev, manifest: Value::Null };
         let is_ready = lines.any(|line| line == "ready");
         ensure!(is_ready, "the cluster has not started:\n{}", std::fs::read_to_string(log)?);
+
         std::thread::spawn(move || lines.for_each(drop));
         cluster.manifest = serde_json::from_slice(&std::fs::read(cluster.dir.join("dev.json"))?)?;
         Ok(cluster)
@@ -200,18 +218,21 @@ impl Cluster {
         self.manifest[field].as_str().unwrap_or_default()
     }
 
-    /// Returns what it has done.
+    /// Kills the process of the Raft leader. Returns a message that names the replica.
     fn kill_leader(&self) -> Result<String> {
         let replicas = self.manifest["replicas"].as_array().into_iter().flatten();
         let addresses: Vec<&str> = replicas.filter_map(|replica| replica["api"].as_str()).collect();
+
         let mut status = Command::new(&self.quiltd);
         status
             .args(["status", "--output=json"])
             .env("QUILTD_ADDRESS", addresses.join(","))
             .env("QUILTD_CA", self.find("ca"));
         let status = status.env("QUILTD_TOKEN_FILE", self.dir.join("admin.key")).output()?;
+
         let leader = serde_json::from_slice::<Value>(&status.stdout).ok().and_then(|status| status["leader"].as_u64());
         let leader = leader.with_context(|| String::from_utf8_lossy(&status.stderr).into_owned())?;
+
         let pid = std::fs::read_to_string(self.dir.join(format!("run/replica-{leader}.pid")))?;
         runner::check(Command::new("kill").args(["-KILL", pid.trim()]))?;
         Ok(format!("Killed the leader, replica {leader}"))
@@ -236,7 +257,9 @@ mod tests {
             <testcase name="[It] [sig-apps] a"><system-err>&lt;failure</system-err></testcase>
             <testcase name="[It] [sig-apps] b&#39;s"><failure type="failed">x</failure></testcase>
             <testcase name="[sig-apps] c"><skipped></skipped></testcase><testcase name="[k8s.io] Pods d"/></testsuite>"#;
+
         read_report(xml, &mut results);
+
         let expected = "FAILED [It] [sig-apps] b's\napps: 1 of 2 passed\nnode: 1 of 1 passed\nall: 2 of 3 passed\n";
         assert_eq!(summarize(&results), expected);
     }

@@ -13,7 +13,7 @@ pub(crate) const RELEASE: &str = "trixie";
 
 const DOWNLOAD: [&str; 3] = ["install", "--download-only", "--no-install-recommends"];
 
-/// The directory of an unpacked package, which may not exist yet.
+/// Returns the directory of an unpacked package, which may not exist yet.
 pub(crate) fn directory(package: &str) -> Result<PathBuf> {
     Ok(cache::dir()?.join(format!("{package}-{RELEASE}/root")))
 }
@@ -32,18 +32,20 @@ pub(crate) fn fetch_system(release: &str, packages: &[&str], dir: &Path) -> Resu
     unpack(release, &[], &[&DOWNLOAD, packages].concat(), dir)
 }
 
-/// The same with the packages for arm64.
+/// Works like [`fetch_system`], but with the packages of [`RELEASE`] for arm64.
 pub(crate) fn fetch_arm64_system(packages: &[&str], dir: &Path) -> Result<()> {
     let settings = ["-oAPT::Architecture=arm64", "-oAPT::Architectures=arm64"];
     unpack(RELEASE, &settings, &[&DOWNLOAD, packages].concat(), dir)
 }
 
-/// Unpacks what a command of apt downloads. Uses apt with its own package lists.
+/// Runs apt-get with the arguments `download`, and unpacks the packages that it gets into `dir/root`. apt keeps
+/// separate package lists in `dir`.
 fn unpack(release: &str, settings: &[&str], download: &[&str], dir: &Path) -> Result<()> {
     const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
     if !Path::new(KEYRING).exists() {
         bail!("cannot verify Debian's packages without its keys, {KEYRING}: install debian-archive-keyring");
     }
+
     let _ = std::fs::remove_dir_all(dir);
     for name in ["lists/partial", "archives/partial", "root"] {
         std::fs::create_dir_all(dir.join(name)).with_context(|| format!("cannot create {}", dir.display()))?;
@@ -51,6 +53,7 @@ fn unpack(release: &str, settings: &[&str], download: &[&str], dir: &Path) -> Re
     let source = format!("deb [signed-by={KEYRING}] http://deb.debian.org/debian {release} main\n");
     std::fs::write(dir.join("sources.list"), source).context("cannot write sources.list")?;
     std::fs::write(dir.join("status"), "").context("cannot write the list of installed packages")?;
+
     let set = |name: &str, path: &str| format!("{name}={}", dir.join(path).display());
     let options = [
         set("Dir::Etc::sourcelist", "sources.list"),
@@ -69,6 +72,7 @@ fn unpack(release: &str, settings: &[&str], download: &[&str], dir: &Path) -> Re
         // The directories belong to the current user, and apt's own user cannot write to them.
         "APT::Sandbox::User=".to_owned() + &user(),
     ];
+
     let apt = |arguments: &[&str]| -> Result<()> {
         let mut command = Command::new("apt-get");
         command.current_dir(dir.join("archives")).arg("-qq").args(settings);
@@ -77,8 +81,10 @@ fn unpack(release: &str, settings: &[&str], download: &[&str], dir: &Path) -> Re
         }
         run(command.args(arguments))
     };
+
     apt(&["update"])?;
     apt(download)?;
+
     let archives: Vec<PathBuf> = std::fs::read_dir(dir.join("archives"))
         .with_context(|| format!("cannot read {}", dir.display()))?
         .filter_map(|entry| Some(entry.ok()?.path()))
@@ -88,6 +94,7 @@ fn unpack(release: &str, settings: &[&str], download: &[&str], dir: &Path) -> Re
     for archive in archives {
         run(Command::new("dpkg").arg("-x").arg(archive).arg(dir.join("root")))?;
     }
+
     for name in ["lists", "archives"] {
         let _ = std::fs::remove_dir_all(dir.join(name));
     }

@@ -21,25 +21,32 @@ pub(crate) struct Args {
 /// Replaces this process by `quiltd dev`, so that it receives signals.
 pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
     let binary = workspace.locate_built("quiltd");
-    // Step 1 was the build of this program.
-    let first = !binary.exists();
+
+    // The steps are announced only on the first, slow build. Step 1 was the build of xtask itself.
+    let is_first_build = !binary.exists();
     let step = |number: u32, name: &str| {
-        if first {
+        if is_first_build {
             eprintln!("Step {number} of 4: {name}");
         }
     };
+
     step(2, "RocksDB");
     rocksdb::prepare(workspace)?;
+
     step(3, "quiltd");
     workspace.build(&["--bin=quiltd"])?;
     link(workspace, &binary)?;
+
     step(4, "kubectl");
     let mut dev = Command::new(&binary);
     // `quiltd dev` works without kubectl, but the commands that it suggests do not.
     match kubectl::ensure() {
-        Ok(kubectl) => drop(dev.env(kubectl::VARIABLE, kubectl)),
+        Ok(kubectl) => {
+            dev.env(kubectl::VARIABLE, kubectl);
+        }
         Err(error) => eprintln!("WARNING: {error:#}"),
     }
+
     let error = dev.arg("dev").args(&args.arguments).exec();
     Err(error).with_context(|| format!("cannot start {}", binary.display()))
 }
@@ -50,6 +57,7 @@ fn link(workspace: &Workspace, binary: &Path) -> Result<()> {
     if std::fs::read_link(&link).is_ok_and(|target| target == binary) {
         return Ok(());
     }
+
     if let Some(dir) = link.parent() {
         std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
@@ -59,5 +67,6 @@ fn link(workspace: &Workspace, binary: &Path) -> Result<()> {
         }
         _ => {}
     }
+
     symlink(binary, &link).with_context(|| format!("cannot create {}", link.display()))
 }

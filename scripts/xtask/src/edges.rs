@@ -1,4 +1,5 @@
-//! Which crates may depend on each other and on which external crates, and which modules of a crate may import each other.
+//! Checks which crates may depend on each other and on which external crates, and which modules of a crate may import
+//! each other.
 //! `docs/architecture.md` shows the same graph.
 
 use anyhow::Result;
@@ -6,10 +7,10 @@ use anyhow::Result;
 use crate::features;
 use crate::workspace::{Package, Workspace, fail_on, matches};
 
-/// The tests of every crate may use it.
+/// The crate that the tests of every crate may use.
 const TEST_SUPPORT: &str = "quilt-test-support";
 
-/// The crates of this workspace, and those that each may depend on.
+/// The crates of this workspace, each with the crates that it may depend on.
 const INTERNAL: &[(&str, &[&str])] = &[
     ("quilt-proto", &[]),
     // Replaces a dependency of openraft.
@@ -111,7 +112,7 @@ const INTERNAL: &[(&str, &[&str])] = &[
         ],
     ),
     ("quiltd", &["quilt-host", "quilt-server", "quilt-cli"]),
-    // These run the binary as a separate process. Only a benchmark calls the scheduler itself.
+    // The cluster tests run quiltd as a separate process. Only a benchmark calls the scheduler directly.
     ("cluster-tests", &["quilt-proto", "quilt-state", "quilt-storage", "quilt-raft", "quilt-scheduler", TEST_SUPPORT]),
     // The sources of quilt-raft with a simulated host, and the simulation (decision 22).
     ("quilt-raft-simulated", &["quilt-proto", "quilt-shares", "quilt-state", "quilt-storage", TEST_SUPPORT]),
@@ -144,12 +145,15 @@ const EXTERNAL: &[(&str, &[&str], &str)] = &[
     ("kube", &["cluster-tests"], "it is a client for tests"),
 ];
 
-/// Crates without side effects, and external crates that have some.
+/// Crates without side effects, which must not depend on [`IMPURE`].
 const PURE: &[&str] = &["quilt-proto", "quilt-state", "quilt-values", "quilt-objects", "quilt-api-types"];
+
+/// External crates for I/O, time or randomness.
 const IMPURE: &[&str] =
     &["tokio*", "futures*", "hyper*", "axum*", "tonic*", "reqwest", "rand*", "getrandom", "uuid", "rustix", "libc"];
 
-/// Directories whose modules are layers, from the top down. A module imports only those after it.
+/// Directories whose modules are layers, listed from the top down. A module imports only modules that are listed after
+/// it.
 const LAYERS: &[(&str, &str)] = &[
     ("src/objects/src/", "views admission apply rules codec kinds"),
     ("src/kube-api/src/", "server history leader kubernetes write outbound control_plane access store gate http"),
@@ -182,49 +186,61 @@ const LAYERS: &[(&str, &str)] = &[
 
 pub(crate) fn check(workspace: &Workspace) -> Result<()> {
     let mut errors = features::check(workspace)?;
-    // That crate names all external ones, and uses none.
+    // `quilt-features` names every external crate only to unify their features, so it is exempt.
     errors.extend(workspace.members().filter(|package| package.name != features::CRATE).flat_map(check_package));
+
     for name in workspace.files()? {
         if name.ends_with(".rs") && LAYERS.iter().any(|(dir, _)| name.starts_with(dir)) {
             errors.extend(check_imports(&name, &std::fs::read_to_string(workspace.workspace_root.join(&name))?));
         }
     }
+
     fail_on(errors)
 }
 
-/// Checks the paths that begin at the root of the crate. What the root re-exports is for other crates only.
+/// Checks that a source file imports no higher layer, by the paths in it that begin at the root of the crate. The
+/// root's re-exports are for other crates only.
 fn check_imports(name: &str, text: &str) -> Vec<String> {
     let Some((path, layers)) = LAYERS.iter().find_map(|(dir, layers)| Some((name.strip_prefix(dir)?, layers))) else {
         return Vec::new();
     };
+
     let layers: Vec<&str> = layers.split_whitespace().collect();
     let module = path.trim_end_matches(".rs").trim_end_matches("/mod");
     let own = module.split('/').next().unwrap_or_default();
     let Some(allowed) = layers.iter().position(|layer| *layer == own).map(|at| &layers[at..]) else {
-        let is_root = matches!(own, "lib" | "main" | "bin");
-        return Vec::from_iter((!is_root).then(|| format!("{name} is in no layer: add {own} to the table LAYERS")));
+        if matches!(own, "lib" | "main" | "bin") {
+            return Vec::new();
+        }
+        return vec![format!("{name} is in no layer: add {own} to the table LAYERS")];
     };
+
     let root = "super::".repeat(module.split('/').count());
     let mut errors = Vec::new();
     for (number, line) in text.lines().enumerate().filter(|(_, line)| !line.trim_start().starts_with("//")) {
-        for (prefix, rest) in
-            ["crate::", &root].into_iter().flat_map(|at| line.split(at).skip(1).map(move |rest| (at, rest)))
-        {
-            let group = rest.strip_prefix('{').and_then(|group| group.split('}').next());
-            for path in group.map_or_else(|| vec![rest], |group| group.split(", ").collect()) {
-                let other = path.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
-                // In a module within the file, such as its tests, `super` is one step short of the root.
-                if !allowed.contains(&other) && !is_root_item(other) && (prefix == "crate::" || layers.contains(&other))
-                {
+        for prefix in ["crate::", &root] {
+            for other in line.split(prefix).skip(1).flat_map(list_first_segments) {
+                // In an inline module, such as the file's tests, the same `super`s end one step short of the root.
+                let starts_at_root = prefix == "crate::" || layers.contains(&other);
+                if starts_at_root && !allowed.contains(&other) && !is_root_item(other) {
                     errors.push(format!("{name}:{}: {own} must not import {other}, which is not below it", number + 1));
                 }
             }
         }
     }
+
     errors
 }
 
-/// Constants, and the definition of the whole command line, which commands parse their settings with.
+/// Returns the first segment of the path at the start of `text`, or of each path in a group such as `{a, b::c}`.
+fn list_first_segments(text: &str) -> impl Iterator<Item = &str> {
+    let group = text.strip_prefix('{').and_then(|group| group.split('}').next());
+    let paths = group.map_or_else(|| vec![text], |group| group.split(", ").collect());
+    paths.into_iter().map(|path| path.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default())
+}
+
+/// Whether every layer may import this item from the root of its crate. That holds for constants, and for the
+/// definition of the command line, with which commands parse their settings.
 fn is_root_item(name: &str) -> bool {
     ["Cli", "Command"].contains(&name)
         || name.len() > 1 && name.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_')
@@ -235,23 +251,26 @@ fn check_package(package: &Package) -> Vec<String> {
     let Some((_, allowed)) = INTERNAL.iter().find(|(internal, _)| *internal == name) else {
         return vec![format!("{name} is not in the table INTERNAL: add the crates that it may depend on")];
     };
+
     let mut errors = Vec::new();
     for dependency in &package.dependencies {
         let other = dependency.name.as_str();
         let is_for_tests = dependency.kind.as_deref() == Some("dev");
+
         if INTERNAL.iter().any(|(internal, _)| *internal == other) {
-            if !(allowed.contains(&other)
-                || other == name
-                || (is_for_tests && [TEST_SUPPORT, features::CRATE].contains(&other)))
-            {
+            let is_test_support = is_for_tests && [TEST_SUPPORT, features::CRATE].contains(&other);
+            let is_allowed = allowed.contains(&other) || other == name || is_test_support;
+            if !is_allowed {
                 errors.push(format!("{name} must not depend on {other}"));
             }
             continue;
         }
+
         // Tests may use any external crate.
         if is_for_tests {
             continue;
         }
+
         for (pattern, users, reason) in EXTERNAL {
             if matches(pattern, other) && !users.contains(&name) {
                 errors.push(format!("{name} must not depend on {other}: {reason}"));
@@ -261,6 +280,7 @@ fn check_package(package: &Package) -> Vec<String> {
             errors.push(format!("{name} must not depend on {other}: it has no side effects"));
         }
     }
+
     errors
 }
 
@@ -305,11 +325,14 @@ mod tests {
             ["quilt-kube-api must not depend on quilt-storage"]
         );
         assert_eq!(check("quilt-kube-api", &[("quilt-scheduler", Some("dev"))]).len(), 1);
+
         assert_eq!(check("quilt-controllers", &[("openraft-rt", None)]).len(), 1);
         assert_eq!(check("quilt-state", &[("tokio", None)]).len(), 1);
+
         assert!(check("quilt-agent", &[("axum", Some("dev"))]).is_empty());
         assert!(check("quilt-agent", &[(TEST_SUPPORT, Some("dev"))]).is_empty());
         assert_eq!(check("quilt-agent", &[(TEST_SUPPORT, None)]).len(), 1);
+
         assert_eq!(check("quilt-new", &[]).len(), 1);
     }
 }

@@ -13,10 +13,12 @@ pub(crate) fn ensure(workspace: &Workspace) -> Result<PathBuf> {
     let lock = dir.join("package-lock.json");
     let installed = dir.join("node_modules/.installed");
     let wanted = std::fs::read(&lock).with_context(|| format!("cannot read {}", lock.display()))?;
+
     if !std::fs::read(&installed).is_ok_and(|installed| installed == wanted) {
         clients::install_npm_packages(&clients::ensure(workspace)?, &dir)?;
         std::fs::write(&installed, wanted).with_context(|| format!("cannot write {}", installed.display()))?;
     }
+
     Ok(dir)
 }
 

@@ -24,36 +24,39 @@ const PINNED: PinnedFile = PinnedFile {
     file: "bin/kubectl",
 };
 
+/// Returns a recent kubectl: the one in [`VARIABLE`], one on the `PATH` or in the cache, or else a new download.
 pub(crate) fn ensure() -> Result<PathBuf> {
     if let Some(given) = var_os(VARIABLE).map(PathBuf::from) {
-        return match minor(&given) {
+        return match read_minor_version(&given) {
             Some(found) if found >= MINOR_MIN => Ok(given),
             Some(found) => bail!("{VARIABLE} is kubectl 1.{found}, but the tests need 1.{MINOR_MIN} or later"),
             None => bail!("{VARIABLE} is {}, which is not a working kubectl", given.display()),
         };
     }
 
-    // A second download would remove the kubectl that the first has returned.
+    // Without the lock, a concurrent download could remove the kubectl that this call returns.
     let _lock = cache::lock("kubectl-search")?;
     let on_path = var_os("PATH").map(|path| std::env::split_paths(&path).map(|dir| dir.join("kubectl")).collect());
     let mut candidates: Vec<PathBuf> = on_path.unwrap_or_default();
     candidates.push(debian::directory("kubectl")?.join("usr/bin/kubectl"));
     let pinned = cache::dir()?.join("kubectl-conda");
     candidates.push(pinned.join(PINNED.file));
-    if let Some(found) = candidates.into_iter().find(|path| minor(path).is_some_and(|found| found >= MINOR_MIN)) {
+    if let Some(found) =
+        candidates.into_iter().find(|path| read_minor_version(path).is_some_and(|found| found >= MINOR_MIN))
+    {
         return Ok(found);
     }
 
     let downloaded = download(&pinned).with_context(|| {
         format!("no kubectl 1.{MINOR_MIN} or later found: install one, or set {VARIABLE} to its path")
     })?;
-    match minor(&downloaded) {
+    match read_minor_version(&downloaded) {
         Some(found) if found >= MINOR_MIN => Ok(downloaded),
         found => bail!("{} is not kubectl 1.{MINOR_MIN} or later: {found:?}", downloaded.display()),
     }
 }
 
-/// Takes Debian's kubectl, or else downloads [`PINNED`] into `pinned`.
+/// Downloads Debian's kubectl, or else downloads [`PINNED`] into `pinned`.
 fn download(pinned: &Path) -> Result<PathBuf> {
     match debian::fetch("kubectl") {
         Ok(root) => Ok(root.join("usr/bin/kubectl")),
@@ -64,24 +67,30 @@ fn download(pinned: &Path) -> Result<PathBuf> {
     }
 }
 
-/// The minor version of a kubectl; `None` if it does not run or has another major version than 1.
-fn minor(kubectl: &Path) -> Option<u64> {
+/// Returns the minor version of a kubectl, or `None` if it does not run or its major version is not 1.
+fn read_minor_version(kubectl: &Path) -> Option<u64> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
     struct Output {
         client_version: Version,
     }
+
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
     struct Version {
         git_version: String,
     }
+
     if !kubectl.is_file() {
         return None;
     }
+
     let output = Command::new(kubectl).args(["version", "--client", "--output", "json"]).output().ok()?;
     let output: Output = serde_json::from_slice(&output.stdout).ok()?;
+
     let mut numbers = output.client_version.git_version.strip_prefix('v')?.split('.');
-    (numbers.next()? == "1").then_some(())?;
+    if numbers.next()? != "1" {
+        return None;
+    }
     numbers.next()?.parse().ok()
 }

@@ -1,7 +1,11 @@
 //! `cargo xtask`: development tasks, with a module for each.
 //!
-//! `ci` runs the checks, both on a developer's machine and in CI, and changes no files. `fix` does. Some checks are
-//! also tasks of their own.
+//! `ci` runs the checks, both on a developer's machine and in CI, and changes no files. `fix` changes files to satisfy
+//! the formatters and lints. Some checks are also tasks of their own.
+//!
+//! Read `workspace` first, which all tasks use. Then read `ci`, and follow a test through `catalogue` (which tests
+//! exist), `suites` (which are selected), `needs` (which can run here), `runner` and `supervisor`. The other modules
+//! are independent tasks, or install programs for them.
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "this is a command-line program")]
 
@@ -177,5 +181,6 @@ fn run(command: Command) -> Result<ExitCode> {
         }
         Command::Gen(Gen::Kinds(args)) => kinds::run(&Workspace::load()?, &args),
     };
+
     done.map(|()| ExitCode::SUCCESS)
 }

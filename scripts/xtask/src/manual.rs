@@ -9,11 +9,11 @@ use crate::citations::resolve;
 /// A page with more words has more than one topic. Code blocks and generated tables do not count.
 const WORDS_MAX: usize = 2_500;
 
-/// This page is generated as a whole, and lists every flag.
+/// The page that lists every flag. It is generated as a whole, and has no limit of words.
 const COMMANDS: &str = "docs/reference/commands.md";
 
 const INDEX: &str = "docs/README.md";
-/// The site has only the pages that this file lists.
+/// mdBook's table of contents. The site has only the pages that this file lists.
 const SUMMARY: &str = "docs/SUMMARY.md";
 
 /// Checks the texts of all Markdown files, which are given by their paths.
@@ -33,7 +33,7 @@ pub(crate) fn check(documents: &BTreeMap<&str, String>) -> Vec<String> {
     errors
 }
 
-/// Checks that each link of the document `name` stays on the site, and that its anchor is that of a heading.
+/// Checks that each link of the document `name` stays on the site, and that its anchor belongs to a heading.
 fn check_links(name: &str, text: &str, documents: &BTreeMap<&str, String>) -> Vec<String> {
     let mut errors = Vec::new();
     for link in find_links(name, text) {
@@ -85,12 +85,12 @@ fn count_words(text: &str) -> usize {
 
 struct Link<'a> {
     line: usize,
-    /// From the root of the repository.
+    /// The target of the link, relative to the root of the repository.
     file: PathBuf,
     anchor: Option<&'a str>,
 }
 
-/// The links of a document to files of the repository.
+/// Returns the links of a document to files of the repository.
 fn find_links<'a>(name: &str, text: &'a str) -> Vec<Link<'a>> {
     let dir = Path::new(name).parent().unwrap_or_else(|| Path::new(""));
     let mut links = Vec::new();
@@ -105,7 +105,7 @@ fn find_links<'a>(name: &str, text: &'a str) -> Vec<Link<'a>> {
     links
 }
 
-/// The lines outside of fenced blocks, with their numbers.
+/// Returns the lines outside of fenced code blocks, with their numbers.
 fn read_prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let mut is_fenced = false;
     (1..).zip(text.lines()).filter(move |(_, line)| {
@@ -114,7 +114,7 @@ fn read_prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
     })
 }
 
-/// The anchor of a line that is a heading.
+/// Returns the anchor of a heading, or `None` if the line is no heading.
 fn make_anchor(line: &str) -> Option<String> {
     let title = line.strip_prefix('#')?.trim_start_matches('#').strip_prefix(' ')?;
     Some(title.to_lowercase().replace(' ', "-").replace(|c: char| !c.is_alphanumeric() && !"-_".contains(c), ""))
@@ -134,9 +134,11 @@ mod tests {
         let errors = |link: &str| {
             check_with(&[("docs/a.md", &format!("[x]({link})\n## The `local-path` class?\n```sh\n# comment\n```\n"))])
         };
+
         for valid in ["#the-local-path-class", "README.md#index", "https://example.org/#x"] {
             assert_eq!(errors(valid), [""; 0], "{valid}");
         }
+
         assert_eq!(errors("#comment"), ["docs/a.md:1: docs/a.md has no heading for #comment"]);
         assert_eq!(errors("README.md#x"), ["docs/a.md:1: docs/README.md has no heading for #x"]);
         assert_eq!(errors("../LICENSE"), ["docs/a.md:1: the site does not have LICENSE: name it without a link"]);

@@ -14,10 +14,11 @@ use crate::runner::{self, Variable};
 use crate::workspace::Workspace;
 use crate::{browser, clients, kubectl, nodes};
 
-/// Downloads sort last, so that nothing is downloaded for a test that cannot run anyway.
+/// Something that a test or a lint needs. Downloads sort last, so that nothing is downloaded for a test that cannot run
+/// anyway.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Need {
-    /// A root that may create namespaces, links and cgroups.
+    /// The user is root, with the right to create namespaces, network links and cgroups.
     Root,
     /// A git repository, which a source archive lacks.
     Clone,
@@ -40,6 +41,7 @@ impl Need {
     }
 }
 
+/// A set of programs that is downloaded into the cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Download {
     Browser,
@@ -52,7 +54,7 @@ pub(crate) enum Download {
 impl Download {
     pub(crate) const ALL: [Self; 5] = [Self::Tools, Self::Kubectl, Self::Clients, Self::Nodes, Self::Browser];
 
-    /// Its name in `#[ignore]`, and in the cache.
+    /// Returns the name of the download in `#[ignore]` and in the cache.
     fn name(self) -> String {
         format!("{self:?}").to_lowercase()
     }
@@ -67,7 +69,7 @@ impl Download {
         }
     }
 
-    /// The environment variable by which tests find it.
+    /// Returns the environment variable by which tests find the download.
     pub(crate) fn variable(self) -> Option<&'static str> {
         match self {
             Self::Browser => Some(browser::VARIABLE),
@@ -78,7 +80,7 @@ impl Download {
         }
     }
 
-    /// Whether it is at hand or small. `./scripts/dev` gets kubectl too.
+    /// Whether the download is already in the cache, or is kubectl, which is small and which `./scripts/dev` gets too.
     fn is_cheap(self) -> bool {
         self == Self::Kubectl || cache::dir().is_ok_and(|cache| cache.join(self.name()).join("installed").exists())
     }
@@ -97,9 +99,9 @@ impl Download {
 /// How much a test or a lint is wanted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Demand {
-    /// It runs if that takes no large download.
+    /// The test or lint runs only if that takes no large download.
     IfAtHand,
-    /// What it needs is downloaded.
+    /// The test or lint runs, and everything that it needs is downloaded.
     Requested,
 }
 
@@ -139,12 +141,12 @@ impl Lack {
     }
 }
 
-/// Inspects each need once.
+/// The machine that runs the tests. It inspects or downloads each need once, and remembers the result.
 pub(crate) struct Machine<'a> {
     workspace: &'a Workspace,
     on_lack: OnLack,
     is_met: BTreeMap<Need, bool>,
-    /// Where the downloads are.
+    /// The environment variables with the paths of the downloads.
     pub(crate) variables: Vec<Variable>,
 }
 
@@ -165,9 +167,11 @@ impl<'a> Machine<'a> {
                 {
                     return Ok(Some(Lack::NotDownloaded(*download)));
                 }
+
                 let is_met = self.meet(need);
                 self.is_met.insert(need.clone(), is_met);
             }
+
             if self.is_met[need] {
                 continue;
             }
@@ -189,7 +193,9 @@ impl<'a> Machine<'a> {
             Need::Program(name) => find_program(name).is_some(),
             Need::Download(download) => match download.install(self.workspace) {
                 Ok(path) => {
-                    self.variables.extend(download.variable().map(|variable| (variable, path)));
+                    if let Some(variable) = download.variable() {
+                        self.variables.push((variable, path));
+                    }
                     true
                 }
                 Err(error) => {
@@ -206,7 +212,8 @@ pub(crate) fn find_program(name: &str) -> Option<PathBuf> {
     std::env::split_paths(&path).map(|directory| directory.join(name)).find(|file| file.is_file())
 }
 
-/// The root of a container usually lacks the capabilities, or cannot write the cgroups.
+/// Whether this process can start test hosts, which have namespaces and cgroups of their own. The root of a container
+/// usually lacks the capabilities, or cannot write the cgroups.
 fn can_boot_hosts() -> bool {
     const CAP_NET_ADMIN: u64 = 1 << 12;
 

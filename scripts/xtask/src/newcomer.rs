@@ -15,11 +15,12 @@ use crate::runner::check;
 use crate::workspace::Workspace;
 use crate::{kubectl, upgrade};
 
-/// Lists the files of the packages that every Debian has, and of those that `./scripts/dev` installs.
+/// A shell command that lists the files of Debian's essential packages, and of the packages that `./scripts/dev`
+/// installs.
 const LIST_FILES: &str = r#"dpkg-query --show --showformat '${Essential} ${binary:Package}\n' | sed -n 's/^yes //p' |
     xargs dpkg-query --listfiles apt binutils curl g++ gcc make"#;
 
-/// Programs that belong to no package, since they are alternatives.
+/// Programs that belong to no package, since they are links of Debian's alternatives system.
 const ALTERNATIVES: [&str; 3] = ["awk", "c++", "cc"];
 
 const AS_NOBODY: [&str; 4] = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"];
@@ -50,13 +51,14 @@ enum User {
     Offline,
 }
 
-pub(crate) fn run(workspace: &Workspace, Args { users, keep }: &Args) -> Result<()> {
+pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
+    let Args { users, keep } = args;
     let needs = [Need::Root, Need::Clone, Need::parse("ip"), Need::parse("curl"), Need::parse("dpkg-query")];
     Machine::new(workspace, OnLack::Fail).provide(&needs, Demand::Requested)?;
 
     let users = if users.is_empty() { User::value_variants() } else { users };
     for user in users {
-        // /tmp may be in memory.
+        // The home is in /var/tmp, because /tmp may be in memory.
         let home = capture_output(Command::new("mktemp").args(["--directory", "/var/tmp/quiltd-newcomer-XXXXXX"]))?;
         let home = PathBuf::from(home.trim());
         eprintln!("══ newcomer: {user:?}, in {}", home.display());
@@ -122,7 +124,8 @@ fn run_commands(user: User, home: &Path) -> Result<()> {
     check(prepare_command(&switch, home).arg("scripts/first-hour"))
 }
 
-/// Returns a command that runs its further arguments in the user's environment. `switch` gives up the privileges.
+/// Returns a command that runs its further arguments in the user's environment. `switch` is the command line that drops
+/// the privileges.
 fn prepare_command(switch: &[&str], home: &Path) -> Command {
     let mut command = Command::new(switch[0]);
     command.args(&switch[1..]).current_dir(home.join("quiltd")).stdin(Stdio::null());
@@ -130,7 +133,9 @@ fn prepare_command(switch: &[&str], home: &Path) -> Command {
     let home = home.display();
     command.args(["env", "-i", &format!("HOME={home}"), &format!("PATH={home}/rust/bin:{home}/bin")]);
     for name in INHERITED {
-        command.args(std::env::var_os(name).map(|value| format!("{name}={}", value.display())));
+        if let Some(value) = std::env::var_os(name) {
+            command.arg(format!("{name}={}", value.display()));
+        }
     }
     command
 }

@@ -8,7 +8,7 @@ use clap::ValueEnum;
 use crate::workspace::Workspace;
 use crate::{advisories, runner, upgrade};
 
-/// `.github/workflows/night.yml` has a job for each.
+/// A part of the nightly checks. `.github/workflows/night.yml` has a job for each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Part {
     /// Known vulnerabilities of dependencies.
@@ -41,9 +41,10 @@ pub(crate) enum Part {
 
 const SIMULATED_WORLDS: u64 = 300;
 
-/// Runs all parts even if one fails.
+/// Runs the given parts, or all parts if none is given. A failure does not stop the later parts.
 pub(crate) fn run(workspace: &Workspace, parts: &[Part]) -> Result<()> {
     let parts = if parts.is_empty() { Part::value_variants() } else { parts };
+
     let mut lines = String::new();
     let mut failed = 0;
     for part in parts {
@@ -53,6 +54,7 @@ pub(crate) fn run(workspace: &Workspace, parts: &[Part]) -> Result<()> {
         let result = result.map_or_else(|error| format!("FAILED: {error:#}"), |()| "ok".to_owned());
         lines += &format!("{:12}{result}\n", part.name());
     }
+
     eprintln!("\n{lines}{} passed, {failed} failed", parts.len() - failed);
     ensure!(failed == 0, "to repeat a part, run ./scripts/test --nightly PART");
     Ok(())
@@ -64,9 +66,11 @@ impl Part {
     }
 
     fn run(self, workspace: &Workspace) -> Result<()> {
-        // Some tasks replace their process, and the builds replace this program's file.
+        // Each task is a new `cargo xtask`, since some tasks replace their process, and builds replace this program's
+        // file.
         let run_task = |arguments: &[&str]| runner::check(workspace.cargo().arg("xtask").args(arguments));
         let seed = RandomState::new().hash_one(()) % 1_000_000_000;
+
         match self {
             Self::Advisories => advisories::run(workspace),
             Self::Gate => run_task(&["ci", "--strict", "--all"]),

@@ -1,5 +1,6 @@
-//! Makes the file system of the test hosts in the cache: a small Debian with containerd and nginx, and the node programs
-//! of Kubernetes from conda-forge. It needs no root, and nothing is installed on the system.
+//! Builds the root file system of the test hosts, on which tests run agents and kubelets: a small Debian with
+//! containerd and nginx, and the node programs of Kubernetes from conda-forge. It is kept in the cache, needs no root,
+//! and installs nothing on the system.
 
 use std::path::PathBuf;
 
@@ -11,7 +12,8 @@ use crate::{conda, debian};
 /// The environment variable with the root of that file system.
 pub(crate) const VARIABLE: &str = "QUILTD_NODE_PROGRAMS";
 
-/// Their versions are those of [`debian::RELEASE`], whose archive keeps only the latest fix of each.
+/// The Debian packages of the hosts. Their versions are not pinned, since Debian's archive keeps only the latest fix of
+/// each.
 const DEBIAN: &str = "base-files bash busybox-static containerd containernetworking-plugins coreutils curl dash \
     diffutils findutils grep gzip iproute2 jq libc-bin libstdc++6 mount nftables nginx openssl procps prometheus \
     promtool restic rsyslog rsyslog-kubernetes runc sed tar util-linux";
@@ -25,26 +27,31 @@ const CONDA: [&str; 6] = [
     "traefik==3.7.1",
 ];
 
-/// What the hosts get of the packages in [`CONDA`].
+/// The programs that the hosts get from the packages in [`CONDA`].
 const CONDA_PROGRAMS: [&str; 8] = ["kubelet", "kube-proxy", "kubeadm", "kubectl", "coredns", "weed", "helm", "traefik"];
 
-/// Returns the root of the file system.
+/// Builds the file system unless the cache has it, and returns its root.
 pub(crate) fn ensure() -> Result<PathBuf> {
     ensure_system("nodes", debian::RELEASE, "postgresql-17")
 }
 
-/// The same in another entry of the cache, of any release and with more packages.
+/// Builds the file system from a Debian `release` with `more` packages, unless the cache's `entry` has it. Returns its
+/// root.
 pub(crate) fn ensure_system(entry: &str, release: &str, more: &str) -> Result<PathBuf> {
     let dir = cache::dir()?.join(entry);
     let root = dir.join("root");
     let installed = dir.join("installed");
     let wanted = format!("{release} {DEBIAN} {more}{CONDA:?} {CONDA_PROGRAMS:?}");
+
     let _lock = cache::lock(entry)?;
     if std::fs::read_to_string(&installed).is_ok_and(|installed| installed == wanted) {
         return Ok(root);
     }
+
     eprintln!("   Installing the programs of test hosts into {}: about a minute, only once", dir.display());
-    debian::fetch_system(release, &DEBIAN.split_whitespace().chain(more.split_whitespace()).collect::<Vec<_>>(), &dir)?;
+    let packages: Vec<&str> = DEBIAN.split_whitespace().chain(more.split_whitespace()).collect();
+    debian::fetch_system(release, &packages, &dir)?;
+
     let work = dir.join("conda");
     conda::install(&work, &CONDA)?;
     for name in ["mnt", "usr/local/bin"] {
@@ -55,6 +62,7 @@ pub(crate) fn ensure_system(entry: &str, release: &str, more: &str) -> Result<Pa
             .with_context(|| format!("cannot copy {name} from its package"))?;
     }
     std::fs::remove_dir_all(&work).with_context(|| format!("cannot remove {}", work.display()))?;
+
     std::fs::write(&installed, wanted).with_context(|| format!("cannot write {}", installed.display()))?;
     Ok(root)
 }

@@ -13,7 +13,7 @@ use crate::catalogue::Test;
 use crate::runner::Verdict;
 use crate::suites;
 
-/// The progress is printed after each so many tests without a cluster.
+/// Among the tests without a cluster, a line of progress is printed once for this many tests.
 const PROGRESS_INTERVAL: usize = 200;
 
 pub(crate) struct PlainRunner<'a> {
@@ -30,7 +30,7 @@ impl PlainRunner<'_> {
         let (with_cluster, others): (Vec<&Test>, _) = tests.iter().partition(|test| test.program == suites::CLUSTER);
 
         let mut failed = self.run_group(&others, self.threads)?;
-        // Some of these judge time, so each gets twice the share of the machine.
+        // Some cluster tests depend on timing, so only half as many run at once.
         failed.extend(self.run_group(&with_cluster, self.threads.div_ceil(2))?);
 
         let seconds = started.elapsed().as_secs_f64();
@@ -47,7 +47,7 @@ impl PlainRunner<'_> {
         Ok(Verdict { has_passed: failed.is_empty(), summary })
     }
 
-    /// Returns the names of the tests that have failed.
+    /// Runs the tests on `threads` threads. Returns the names of the tests that have failed.
     fn run_group(&self, tests: &[&Test], threads: usize) -> Result<Vec<String>> {
         let next = AtomicUsize::new(0);
 
@@ -62,6 +62,7 @@ impl PlainRunner<'_> {
         })
     }
 
+    /// Takes tests by the shared index `next` and runs them, until none is left. Returns the names of the failed tests.
     fn work(&self, tests: &[&Test], next: &AtomicUsize) -> Result<Vec<String>> {
         let mut failed = Vec::new();
         loop {

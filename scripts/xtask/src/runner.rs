@@ -13,16 +13,17 @@ use crate::plain_runner::PlainRunner;
 use crate::workspace::Workspace;
 use crate::{conda, features, javascript, rocksdb, supervisor, timing};
 
-/// The memory that two threads of a runner may need: a cluster and a browser.
+/// The memory that two tests at once may need: one with a cluster and one with a browser.
 const BYTES_PER_TWO_THREADS: u64 = 1 << 30;
 
 /// The number of threads that the groups of `.config/nextest.toml` are made for.
 const THREADS_MAX: usize = 4;
 
-/// One argument of a program may have 128 KiB.
+/// How many names of tests go into one filter of nextest. Linux limits one argument of a program to 128 KiB.
 const NAMES_PER_FILTER: usize = 200;
 
-/// The test runner, and the linter of workflows with the one that it uses for their scripts.
+/// The conda packages of nextest, of the linter for GitHub workflows, and of the linter that it calls for shell
+/// scripts.
 const TOOLS: [&str; 3] = ["cargo-nextest==0.9.132", "actionlint==1.7.12", "shellcheck"];
 
 /// How much of each error is repeated before the summary, for logs of which only the end is kept.
@@ -31,9 +32,10 @@ const ERROR_LINES: usize = 12;
 /// A variable of the tests' environment.
 pub(crate) type Variable = (&'static str, PathBuf);
 
+/// The result of a run of tests.
 pub(crate) struct Verdict {
     pub(crate) has_passed: bool,
-    /// What should be the last output: the notes of passed tests, the errors of failed ones, and the runner's summary.
+    /// The text to print last: the notes of passed tests, the errors of failed tests, and the runner's summary.
     pub(crate) summary: String,
 }
 
@@ -58,9 +60,11 @@ pub(crate) fn run_ignored_tests(workspace: &Workspace, module: &str, variables: 
 pub(crate) fn run_serially(workspace: &Workspace, ignored: &str, filter: &str, variables: &[Variable]) -> Result<()> {
     let runner = Runner::new(workspace)?;
     runner.build_tests()?;
+
     let filter = format!("binary_id(cluster-tests::cluster) and ({filter})");
     let arguments = ["--run-ignored", ignored, "--test-threads=1", "--filterset", &filter].map(str::to_owned);
     let verdict = runner.run_nextest(&arguments, variables)?;
+
     eprint!("{}", verdict.summary);
     ensure!(verdict.has_passed, "tests failed; each failing test and its output is above");
     Ok(())
@@ -76,10 +80,12 @@ pub(crate) fn fix(workspace: &Workspace) -> Result<()> {
         "--all-targets",
         features::OPTIONAL,
     ]))?;
+
     check(workspace.cargo().args(["fmt", "--all"]))?;
     javascript::fix(workspace)
 }
 
+/// Runs a command with its output visible, and fails if the command does.
 pub(crate) fn check(command: &mut Command) -> Result<()> {
     let program = Path::new(command.get_program()).file_name().unwrap_or_default().display().to_string();
     let status = command.status().with_context(|| format!("cannot run {program}"))?;
@@ -103,7 +109,7 @@ impl<'a> Runner<'a> {
     }
 
     /// Makes the build fail on a warning of clippy or rustdoc. This is the cheapest way to check everything once. Cargo
-    /// keeps its results apart from those of other builds.
+    /// keeps the results of this build apart from the results of other builds.
     pub(crate) fn with_checks(self) -> Self {
         Self { checks_while_building: true, ..self }
     }
@@ -116,7 +122,7 @@ impl<'a> Runner<'a> {
         command
     }
 
-    /// The arguments of cargo and nextest that select what is built.
+    /// Returns the arguments of cargo and nextest that select what is built.
     fn select_packages(&self) -> Vec<&'static str> {
         let mut arguments = vec!["--workspace", "--locked"];
         if self.checks_while_building {
@@ -125,7 +131,7 @@ impl<'a> Runner<'a> {
         arguments
     }
 
-    /// A subcommand of cargo for the whole workspace.
+    /// Returns a subcommand of cargo for the whole workspace.
     fn cargo(&self, subcommand: &str) -> Command {
         let mut cargo = self.configure(self.workspace.cargo());
         cargo.arg(subcommand).args(self.select_packages());
@@ -143,7 +149,7 @@ impl<'a> Runner<'a> {
         check(clippy.args(["--", "-Dwarnings"]))
     }
 
-    /// Builds the tests, and the programs and the shim that they start.
+    /// Builds the tests, the programs that they start, and the library that injects faults. Returns all tests.
     pub(crate) fn build_tests(&self) -> Result<Vec<Test>> {
         catalogue::build(self.workspace, self.cargo("build").args(["--lib", "--bins", "--tests", "--examples"]))
     }
@@ -152,12 +158,12 @@ impl<'a> Runner<'a> {
         check(self.cargo("test").args(["--doc", "--quiet"]))
     }
 
-    /// The file with the times of the last tests.
+    /// Returns the file with the times of the last run of tests.
     pub(crate) fn record(&self) -> PathBuf {
         self.workspace.target_directory.join("test-times.jsonl")
     }
 
-    /// The file with what passing tests have to say: void chaos runs that were repeated.
+    /// Returns the file for notes of passing tests, such as that a chaos run was inconclusive and had to be repeated.
     fn notes(&self) -> PathBuf {
         self.workspace.target_directory.join("test-notes.txt")
     }
@@ -171,7 +177,7 @@ impl<'a> Runner<'a> {
 
         let verdict = self.run_nextest(&arguments, &self.declare(tests, downloads)?)?;
 
-        // A mistake in the filters would leave tests out in silence.
+        // A mistake in the filters would silently leave tests out.
         let count = timing::read_record(&self.record()).len();
         let is_complete = !verdict.has_passed || !more.is_empty() || count >= tests.len();
         ensure!(is_complete, "nextest has run only {count} of the {} selected tests", tests.len());
@@ -194,14 +200,15 @@ impl<'a> Runner<'a> {
         Ok(verdict)
     }
 
-    /// Adds the variable by which each test gets only those downloads that it has declared.
+    /// Writes the file that says which downloads each test has declared. Returns `downloads` and the variable with that
+    /// file.
     fn declare(&self, tests: &[Test], downloads: &[Variable]) -> Result<Vec<Variable>> {
         let file = self.workspace.target_directory.join("test-declarations.json");
         supervisor::write_declarations(&file, tests)?;
         Ok([downloads, &[(supervisor::DECLARATIONS, file)]].concat())
     }
 
-    /// The command line that precedes that of each test.
+    /// Returns the command line of `xtask run-test`, which precedes the command line of each test.
     fn supervisor(&self) -> [PathBuf; 3] {
         [self.workspace.locate_built("xtask"), "run-test".into(), self.record()]
     }
@@ -217,7 +224,8 @@ impl<'a> Runner<'a> {
             ("QUILTD_FAULT_SHIM", self.workspace.locate_built("libquilt_fault_shim.so")),
             ("QUILTD_EXAMPLES", self.workspace.locate_built("examples")),
             ("QUILTD_TEST_NOTES", self.notes()),
-            // The backtrace of an error shows only the async runtime. Panics keep theirs.
+            // The backtrace of an error shows only the async runtime, so it is turned off. Panics still have
+            // backtraces.
             ("RUST_LIB_BACKTRACE", "0".into()),
             // A short run of kubectl spends a quarter of its time collecting garbage.
             ("GOGC", "400".into()),
@@ -245,12 +253,13 @@ impl<'a> Runner<'a> {
     }
 }
 
-/// Whether arguments for nextest say themselves what happens to ignored tests.
+/// Whether the arguments for nextest already say what happens to ignored tests.
 pub(crate) fn selects_ignored(arguments: &[String]) -> bool {
     arguments.iter().any(|argument| argument.starts_with("--run-ignored"))
 }
 
-/// Most tests with processes wait more than they compute, so there are two threads for each CPU.
+/// Returns how many tests run at once. Most tests with processes wait more than they compute, so there are two for each
+/// CPU.
 fn count_threads() -> usize {
     THREADS_MAX.min(2 * memory::count_jobs(BYTES_PER_TWO_THREADS))
 }
@@ -302,6 +311,7 @@ mod tests {
         let directory = tempfile::tempdir()?;
         let source = directory.path().join("main.rs");
         let results = directory.path().join("debug/deps");
+
         for (kind, text, warning) in [
             ("--crate-type lib", "/// See [`Vec`].\npub fn run() {}", None),
             ("--crate-type lib", "fn run() {}", Some("dead_code")),
@@ -311,9 +321,11 @@ mod tests {
             ("--test", "#[test]\nfn run() { return; }", Some("needless_return")),
         ] {
             std::fs::write(&source, text)?;
+
             let mut compiler = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../rustc-checked"));
             compiler.arg("rustc").arg(&source).args(kind.split(' ')).args(["--emit=link", "--out-dir"]).arg(&results);
             let output = compiler.output()?;
+
             let said = String::from_utf8_lossy(&output.stderr);
             assert_eq!(output.status.success(), warning.is_none(), "{text}: {said}");
             assert!(said.contains(warning.unwrap_or_default()), "{text}: {said}");

@@ -1,4 +1,8 @@
-//! [`SUITES`]: the tests in groups, each with the paths that it is run for and its budget of CPU time.
+//! Groups the tests into suites, selects the suites that a change calls for, and checks their budgets of CPU time.
+//!
+//! The *gate* (`./scripts/test --all`) runs all suites. The *quick form* (`./scripts/test`) runs the cheap suites, a
+//! few samples, and the suites whose paths have changed. A *long form* is a variant of a test that takes too long for
+//! the gate.
 
 use std::fmt::Write as _;
 
@@ -14,11 +18,11 @@ type Tests = (&'static str, &'static str);
 
 struct Suite {
     name: &'static str,
-    /// CPU-seconds on an AMD EPYC of the third generation.
+    /// The CPU-seconds that the suite may take on an AMD EPYC of the third generation.
     budget: u32,
     phase: Phase,
     tests: &'static [Tests],
-    /// `./scripts/test` runs it if a file has changed that one of these patterns matches.
+    /// Patterns of files, separated by spaces. The quick form runs the suite if a matching file has changed.
     paths: &'static str,
 }
 
@@ -157,7 +161,7 @@ const SUITES: &[Suite] = &[
     Suite { name: "crates", budget: 260, phase: Phase::Late, tests: &[("*", "*")], paths: ALWAYS },
 ];
 
-/// One real case of each kind, which `./scripts/test` runs if its needs are at hand.
+/// One test of each costly kind, which the quick form runs if that takes no large download.
 const SAMPLES: &[Tests] = &[
     (
         CLUSTER,
@@ -169,7 +173,7 @@ const SAMPLES: &[Tests] = &[
     ("simulation::simulation", "busy_worlds_hold the_page_has_every_rule"),
 ];
 
-/// The tests of pages, if they do not have the name of the page.
+/// Pages of the manual with the tests that run their commands, where a test is not named after its page.
 const PAGES: &[(&str, &str)] = &[
     ("README.md", "documentation::*the_readme_*"),
     ("docs/extend/releasing.md", "packages::*"),
@@ -201,7 +205,7 @@ const PAGES: &[(&str, &str)] = &[
 /// A suite fails the gate when it takes this many times its budget.
 const EXCESS_MAX: f64 = 1.5;
 
-/// Ignored tests that are no long forms: tools, and those that other tasks run.
+/// Ignored tests that `--long` runs only if they are named: tools, and tests that other tasks of xtask run.
 const ONLY_BY_NAME: &str =
     "upgrade::* packages::* cri::systemd::* *::one_page *measure_the_move* *own_library_agrees* *record_a_golden_log*";
 
@@ -213,7 +217,7 @@ fn contains(tests: &[Tests], program: &str, name: &str) -> bool {
     tests.iter().any(|(programs, names)| matches(programs, program) && matches_any(names, name))
 }
 
-/// The index of a test's suite.
+/// Returns the index of a test's suite in [`SUITES`].
 fn find_suite(full_name: &str) -> Option<usize> {
     let (program, name) = full_name.split_once(' ')?;
     SUITES.iter().position(|suite| contains(suite.tests, program, name))
@@ -251,7 +255,7 @@ impl Selection<'_> {
         Self::Change { suites, patterns }
     }
 
-    /// Returns `None` for a test that is not selected.
+    /// Returns how much the test is wanted, or `None` if it is not selected.
     pub(crate) fn demand(&self, test: &Test) -> Option<Demand> {
         if test.is_long != matches!(self, Self::Long(_)) {
             return None;
@@ -272,33 +276,51 @@ impl Selection<'_> {
         }
 
         let is_quick = suite.paths == ALWAYS || contains(SAMPLES, &test.program, &test.name);
-        (is_quick && matches!(self, Self::Change { .. })).then_some(Demand::IfAtHand)
+        let is_quick_form = matches!(self, Self::Change { .. });
+        if is_quick && is_quick_form { Some(Demand::IfAtHand) } else { None }
     }
 }
 
-/// The tests with processes that follow a page, or that a file defines.
+/// Returns patterns for the cluster tests that belong to a file: those that run a page's commands, or that a source
+/// file defines.
 fn find_own_tests(file: &str) -> Vec<String> {
-    let page = file.strip_prefix("docs/").and_then(|page| page.strip_suffix(".md"));
-    let page = page.map(|page| format!("documentation::page::{}*", page.replace(['/', '-'], "_")));
-    let module = file.strip_prefix("cluster-tests/tests/cluster/").and_then(|path| path.split(['/', '.']).next());
-    let named = PAGES.iter().filter(|(pages, _)| matches(pages, file)).map(|(_, names)| (*names).to_owned());
-    named.chain(page).chain(module.map(|module| format!("{module}::*"))).collect()
+    let mut patterns = Vec::new();
+    for (pages, names) in PAGES {
+        if matches(pages, file) {
+            patterns.push((*names).to_owned());
+        }
+    }
+
+    if let Some(page) = file.strip_prefix("docs/").and_then(|page| page.strip_suffix(".md")) {
+        patterns.push(format!("documentation::page::{}*", page.replace(['/', '-'], "_")));
+    }
+
+    let test_source = file.strip_prefix("cluster-tests/tests/cluster/");
+    if let Some(module) = test_source.and_then(|path| path.split(['/', '.']).next()) {
+        patterns.push(format!("{module}::*"));
+    }
+
+    patterns
 }
 
-/// For each suite, the number of its tests that have run and their CPU-seconds.
+/// Returns for each suite the number of its tests that have run, and their CPU-seconds.
 fn add_up(tests: &[Timing]) -> Vec<(usize, f64)> {
     let mut sums = vec![(0, 0.0); SUITES.len()];
-    for (test, index) in tests.iter().filter_map(|test| Some((test, find_suite(&test.name)?))) {
-        sums[index] = (sums[index].0 + 1, sums[index].1 + test.cpu_seconds);
+    for test in tests {
+        let Some(index) = find_suite(&test.name) else { continue };
+        let (count, seconds) = &mut sums[index];
+        *count += 1;
+        *seconds += test.cpu_seconds;
     }
     sums
 }
 
 pub(crate) fn report(tests: &[Timing]) -> String {
     let mut text = "\n   tests    CPU s   budget  suite\n".to_owned();
-    for (Suite { name, budget, .. }, (count, seconds)) in SUITES.iter().zip(add_up(tests)).filter(|(_, sum)| sum.0 > 0)
-    {
-        let _infallible = writeln!(text, "{count:8} {seconds:8.1} {budget:8}  {name}");
+    for (suite, (count, seconds)) in SUITES.iter().zip(add_up(tests)) {
+        if count > 0 {
+            let _infallible = writeln!(text, "{count:8} {seconds:8.1} {:8}  {}", suite.budget, suite.name);
+        }
     }
     text
 }
@@ -314,11 +336,12 @@ pub(crate) fn check_names(tests: &[Test]) -> Result<()> {
         let unknown = names.split_whitespace().filter(|name| !is_found(name));
         errors.extend(unknown.map(|name| format!("scripts/xtask/src/suites.rs names {name}, which is no test")));
     }
+
     fail_on(errors)
 }
 
-/// Checks the budgets after a run of all tests. A slower machine is no failure, so a budget grows by the factor of the
-/// median suite of its phase.
+/// Checks the budgets after a run of all tests. A slower machine is no failure: each budget is scaled by the median
+/// ratio of time to budget among the suites of the same phase.
 pub(crate) fn check_times(tests: &[Timing]) -> Result<()> {
     fail_on(check_budgets(&add_up(tests)))
 }
@@ -367,6 +390,7 @@ mod tests {
             let names: Vec<_> = list_added(&[file.to_owned()]).into_iter().map(|(suite, _)| suite).collect();
             assert_eq!(names, suites, "{file}");
         }
+
         assert_eq!(find_own_tests("docs/operate/pod-security.md"), ["documentation::page::operate_pod_security*"]);
         assert_eq!(find_own_tests("docs/operate/undo.md")[0], "undo::the_page_*");
         assert_eq!(find_own_tests("cluster-tests/tests/cluster/cri/life.rs"), ["cri::*"]);
@@ -400,7 +424,7 @@ mod tests {
         assert_eq!(Selection::Long(&[]).demand(&test("documentation::one_page")), None);
     }
 
-    /// After a move, a pattern would silently add nothing.
+    /// A pattern whose files have moved would silently select no tests.
     #[test]
     fn every_path_exists() {
         let files = Workspace::load_from(Path::new(env!("CARGO_MANIFEST_DIR"))).unwrap().files().unwrap();
@@ -417,6 +441,7 @@ mod tests {
             sums[0].1 *= first;
             check_budgets(&sums).len()
         };
+
         let cases = [(1.0, 1.4), (1.0, 1.6), (3.0, 1.4), (3.0, 1.6), (0.5, 2.9)];
         assert_eq!(cases.map(|(machine, first)| count_errors(machine, first)), [0, 1, 0, 1, 0]);
     }

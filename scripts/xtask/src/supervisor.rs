@@ -1,5 +1,6 @@
-//! `xtask run-test`, through which both runners start each test. It hides the downloads that the test has not declared,
-//! records its time, and fails it if any of its threads or tasks has panicked.
+//! `xtask run-test`, through which nextest and the plain runner start each test. It hides the downloads that the test
+//! has not declared in its `#[ignore]`, records the test's time, and fails the test if any of its threads or tasks has
+//! panicked.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -21,18 +22,20 @@ pub(crate) const WRAPPER: &str = "QUILTD_TEST_WRAPPER";
 /// The environment variable with the file of [`write_declarations`].
 pub(crate) const DECLARATIONS: &str = "QUILTD_TEST_DECLARATIONS";
 
-/// The path at which a test looks for a download that it has not declared. Its error then shows the remedy.
+/// The path that a test gets for a download that it has not declared. The test's error prints the path, and so the
+/// remedy.
 const UNDECLARED: &str = "/name-this-need-in-the-ignore-attribute-of-the-test";
 
 /// The tests that provoke a panic.
 const EXPECT_PANICS: [&str; 2] = [
     // The simulation reports a panic as a broken rule, which is how it catches some of its planted bugs.
     "simulation::simulation *",
-    // An assertion of openraft is what stops the replica there.
+    // In this test, an assertion of openraft stops the replica.
     "quilt-raft *::a_snapshot_of_another_history_is_not_installed",
 ];
 
-/// Follows the output of a test. The end of the pipe would not do, since a process of the test may outlive it.
+/// The marker that is written to the pipe after a test has ended. The end of the pipe may never come, since a child
+/// process of the test can keep it open.
 const END_OF_OUTPUT: &[u8] = b"\0end of the test\n";
 
 #[derive(Debug, clap::Args)]
@@ -50,7 +53,10 @@ pub(crate) fn write_declarations(file: &Path, tests: &[Test]) -> Result<()> {
     for test in tests {
         for need in &test.needs {
             if let Need::Download(download) = need {
-                declared.entry(test.full_name()).or_default().extend(download.variable());
+                let variables = declared.entry(test.full_name()).or_default();
+                if let Some(variable) = download.variable() {
+                    variables.push(variable);
+                }
             }
         }
     }
@@ -58,12 +64,14 @@ pub(crate) fn write_declarations(file: &Path, tests: &[Test]) -> Result<()> {
     std::fs::write(file, serde_json::to_vec(&declared)?).with_context(|| format!("cannot write {}", file.display()))
 }
 
-pub(crate) fn run_test(Args { record, program, arguments }: &Args) -> Result<ExitCode> {
+pub(crate) fn run_test(args: &Args) -> Result<ExitCode> {
+    let Args { record, program, arguments } = args;
     let Some(test) = std::env::var_os("NEXTEST_TEST_NAME") else {
-        // nextest asks the program for its tests.
+        // Without the name of a test, nextest only wants the program to list its tests.
         let status = Command::new(program).args(arguments).status()?;
         return Ok(ExitCode::from(u8::from(!status.success())));
     };
+
     let program_id = std::env::var_os("NEXTEST_BINARY_ID").unwrap_or_default();
     let name = format!("{} {}", program_id.display(), test.display());
 
@@ -75,7 +83,7 @@ pub(crate) fn run_test(Args { record, program, arguments }: &Args) -> Result<Exi
     command.args(arguments);
     hide_undeclared_downloads(&mut command, &name)?;
 
-    let (outcome, timing) = watch(&mut command, &name, std::io::stderr())?;
+    let (outcome, timing) = run_and_watch(&mut command, &name, std::io::stderr())?;
     timing::append_to_record(record, &timing)?;
 
     match outcome {
@@ -108,7 +116,7 @@ enum Outcome {
 }
 
 /// Runs a test, and copies its standard error to `errors`.
-fn watch(command: &mut Command, name: &str, errors: impl Write + Send + 'static) -> Result<(Outcome, Timing)> {
+fn run_and_watch(command: &mut Command, name: &str, errors: impl Write + Send + 'static) -> Result<(Outcome, Timing)> {
     let (reader, mut writer) = std::io::pipe()?;
     command.stderr(writer.try_clone()?);
     let copier = std::thread::spawn(move || copy_output(reader, errors));
@@ -129,7 +137,7 @@ fn watch(command: &mut Command, name: &str, errors: impl Write + Send + 'static)
     Ok((outcome, timing))
 }
 
-/// Returns whether the output reports a panic.
+/// Copies a test's output up to [`END_OF_OUTPUT`]. Returns whether the output reports a panic.
 fn copy_output(from: PipeReader, mut to: impl Write) -> std::io::Result<bool> {
     let mut from = BufReader::new(from);
     let mut has_panicked = false;
@@ -160,7 +168,8 @@ mod tests {
             ("exit 101", Outcome::Failed),
             ("kill -KILL $$", Outcome::Failed),
         ] {
-            let (outcome, _) = watch(Command::new("sh").args(["-c", script]), "a test", std::io::sink()).unwrap();
+            let (outcome, _) =
+                run_and_watch(Command::new("sh").args(["-c", script]), "a test", std::io::sink()).unwrap();
             assert_eq!(outcome, expected, "{script}");
         }
     }

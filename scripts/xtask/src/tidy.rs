@@ -1,4 +1,5 @@
-//! Conventions that no compiler checks: module docs, file sizes, banned words, lint settings, and citations.
+//! `cargo xtask tidy`: checks the conventions that no compiler checks: module docs, file sizes, banned words, lint
+//! settings, and citations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -9,14 +10,14 @@ use crate::citations::{Citations, comment, dangling_reference};
 use crate::manual;
 use crate::workspace::{Workspace, fail_on, shown};
 
-/// Longer files do more than one job. Generated files are exempt.
+/// The most lines that a source file may have. Generated files are exempt.
 const LINES_MAX: usize = 800;
 
 /// Marks a generated file within its first lines.
 const GENERATED: &str = "@generated";
 
-/// Text that must not be in code, comments, documents or file names, in lower case, and what to do instead. It is found
-/// at the start of a word, also in camel case.
+/// Text that must not be in code, comments, documents or file names, in lower case, and what to do instead. A text is
+/// found at the start of a word, also in camel case.
 const BANNED: &[(&str, &str)] = &[
     ("todo!(", "finish it or leave it out"),
     ("unimplemented!(", "finish it or leave it out"),
@@ -39,27 +40,32 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
     let root = &workspace.workspace_root;
     let files = workspace.files()?;
     let citations = Citations { root, files: &files };
+
     let mut errors = Vec::new();
     let mut documents = BTreeMap::new();
     for name in files.iter().filter(|name| is_checked(name)) {
         let text = read(&root.join(name))?;
-        errors.extend(banned(name, &text));
+        errors.extend(check_banned_words(name, &text));
+
         if name.ends_with(".md") {
-            errors.extend(document(&citations, name, &text));
+            errors.extend(check_document(&citations, name, &text));
             documents.insert(name.as_str(), text);
             continue;
         }
+
         if name.ends_with(".rs") || name.ends_with(".js") {
-            errors.extend(source(name, &text));
+            errors.extend(check_source(name, &text));
         }
-        errors.extend(comments(&citations, name, &text));
+        errors.extend(check_comments(&citations, name, &text));
     }
+
     for package in workspace.members() {
-        errors.extend(manifest(root, &package.name, &package.manifest_path)?);
+        errors.extend(check_manifest(root, &package.name, &package.manifest_path)?);
     }
-    errors.extend(crate_lints(root, &files)?);
+    errors.extend(check_crate_lints(root, &files)?);
     errors.extend(manual::check(&documents));
-    errors.extend(architecture(workspace)?);
+    errors.extend(check_architecture_page(workspace)?);
+
     fail_on(errors)
 }
 
@@ -78,20 +84,24 @@ fn is_generated(text: &str) -> bool {
     text.lines().take(5).any(|line| line.contains(GENERATED))
 }
 
-fn source(name: &str, text: &str) -> Vec<String> {
+/// Checks the header comment, the length and the name of a source file.
+fn check_source(name: &str, text: &str) -> Vec<String> {
     let mut errors = Vec::new();
     let first = text.lines().find(|line| !line.trim().is_empty());
     let mark = if name.ends_with(".js") { "//" } else { "//!" };
     if !first.is_some_and(|line| line.starts_with(mark)) {
         errors.push(format!("{name}: does not begin with {mark}: describe what the module is for"));
     }
+
     if is_generated(text) {
         return errors;
     }
+
     let lines = text.lines().count();
     if lines > LINES_MAX {
         errors.push(format!("{name}: has {lines} lines, but the limit is {LINES_MAX}: split it"));
     }
+
     let file = name.rsplit('/').next().unwrap_or(name);
     if VAGUE_NAMES.contains(&file) {
         errors.push(format!("{name}: the name does not describe the content"));
@@ -99,11 +109,12 @@ fn source(name: &str, text: &str) -> Vec<String> {
     errors
 }
 
-fn banned(name: &str, text: &str) -> Vec<String> {
+fn check_banned_words(name: &str, text: &str) -> Vec<String> {
     // This file has to contain the words.
     if name.ends_with("xtask/src/tidy.rs") {
         return Vec::new();
     }
+
     let lines = text.lines().enumerate().map(|(number, line)| (format!("{name}:{}", number + 1), line));
     let mut errors = Vec::new();
     for (place, line) in std::iter::once((name.to_owned(), name)).chain(lines) {
@@ -122,28 +133,33 @@ fn has_word(line: &str, start: &str) -> bool {
     })
 }
 
-fn comments(citations: &Citations<'_>, name: &str, text: &str) -> Vec<String> {
+fn check_comments(citations: &Citations<'_>, name: &str, text: &str) -> Vec<String> {
     let mut errors = Vec::new();
     for (number, line) in text.lines().enumerate() {
         let Some(comment) = comment(name, line) else { continue };
-        let found = citations.check(name, comment).into_iter();
-        let found = found.chain(dangling_reference(comment).map(|remedy| format!("dangling reference: {remedy}")));
-        errors.extend(found.map(|error| format!("{name}:{}: {error}", number + 1)));
+        let mut found = citations.check(name, comment);
+        if let Some(remedy) = dangling_reference(comment) {
+            found.push(format!("dangling reference: {remedy}"));
+        }
+        errors.extend(found.into_iter().map(|error| format!("{name}:{}: {error}", number + 1)));
     }
     errors
 }
 
-fn manifest(root: &Path, package: &str, path: &Path) -> Result<Vec<String>> {
+/// Checks that a crate uses the lints of the workspace, and forbids unsafe code.
+fn check_manifest(root: &Path, package: &str, path: &Path) -> Result<Vec<String>> {
     let text = read(path)?;
     let name = shown(root, path);
     let mut errors = Vec::new();
     if !text.split("[lints]").nth(1).is_some_and(|rest| rest.trim_start().starts_with("workspace = true")) {
         errors.push(format!("{name}: has no [lints] workspace = true"));
     }
+
     // The shims that inject faults need unsafe code. No other crate does.
     if package.starts_with("cluster-tests") {
         return Ok(errors);
     }
+
     let dir = path.parent().context("a manifest has a directory")?;
     for root_file in ["src/lib.rs", "src/main.rs"] {
         let source = dir.join(root_file);
@@ -154,13 +170,14 @@ fn manifest(root: &Path, package: &str, path: &Path) -> Result<Vec<String>> {
     Ok(errors)
 }
 
-/// The `clippy.toml` of a crate replaces the one at the root, so it has to repeat its bans.
-fn crate_lints(root: &Path, files: &[String]) -> Result<Vec<String>> {
+/// Checks that the `clippy.toml` of each crate repeats the bans of the file at the root, which it replaces.
+fn check_crate_lints(root: &Path, files: &[String]) -> Result<Vec<String>> {
     let bans = |text: &str| -> BTreeSet<String> {
         let paths = text.split("path = \"").skip(1).filter_map(|rest| rest.split('"').next());
         paths.map(str::to_owned).collect()
     };
     let required = bans(&read(&root.join("clippy.toml"))?);
+
     let mut errors = Vec::new();
     for name in files.iter().filter(|name| name.ends_with("/clippy.toml")) {
         let repeated = bans(&read(&root.join(name))?);
@@ -171,14 +188,15 @@ fn crate_lints(root: &Path, files: &[String]) -> Result<Vec<String>> {
     Ok(errors)
 }
 
-/// The overview of the code has to name every crate.
-fn architecture(workspace: &Workspace) -> Result<Vec<String>> {
+/// Checks that the overview of the code names every crate.
+fn check_architecture_page(workspace: &Workspace) -> Result<Vec<String>> {
     let text = read(&workspace.workspace_root.join("docs/architecture.md"))?;
     let missing = workspace.members().filter(|package| package.name != "xtask" && !text.contains(&package.name));
     Ok(missing.map(|package| format!("docs/architecture.md does not mention {}", package.name)).collect())
 }
 
-fn document(citations: &Citations<'_>, name: &str, text: &str) -> Vec<String> {
+/// Checks the citations in the prose of a Markdown file, and that the scripts in its code blocks exist.
+fn check_document(citations: &Citations<'_>, name: &str, text: &str) -> Vec<String> {
     let mut errors = Vec::new();
     let mut in_code_block = false;
     for (number, line) in text.lines().enumerate() {
@@ -203,19 +221,21 @@ mod tests {
 
     #[test]
     fn source_conventions_are_checked() {
-        assert!(source("a/b.rs", "//! What it is.\nfn f() {}\n").is_empty());
-        assert_eq!(source("a/b.rs", "fn f() {}\n").len(), 1);
-        assert!(source("a/b.js", "// What it is.\nf();\n").is_empty());
-        assert_eq!(source("a/b.js", "f();\n").len(), 1);
-        assert_eq!(source("a/utils.rs", "//! x\n").len(), 1);
+        assert!(check_source("a/b.rs", "//! What it is.\nfn f() {}\n").is_empty());
+        assert_eq!(check_source("a/b.rs", "fn f() {}\n").len(), 1);
+        assert!(check_source("a/b.js", "// What it is.\nf();\n").is_empty());
+        assert_eq!(check_source("a/b.js", "f();\n").len(), 1);
+        assert_eq!(check_source("a/utils.rs", "//! x\n").len(), 1);
+
         let long = format!("//! x\n{}", "// y\n".repeat(LINES_MAX));
-        assert_eq!(source("a/b.rs", &long).len(), 1);
-        assert!(source("a/b.rs", &long.replacen("// y", "// @generated", 1)).is_empty());
+        assert_eq!(check_source("a/b.rs", &long).len(), 1);
+        assert!(check_source("a/b.rs", &long.replacen("// y", "// @generated", 1)).is_empty());
     }
 
     #[test]
     fn banned_words_are_found_at_the_start_of_a_word() {
-        assert_eq!(banned("a/b.rs", "fn f() { todo!() }\n// FIXME").len(), 2);
+        assert_eq!(check_banned_words("a/b.rs", "fn f() { todo!() }\n// FIXME").len(), 2);
+
         for line in ["EndOfReign", "end_of_reign", "its Reign"] {
             assert!(has_word(line, "reign"), "{line}");
         }
@@ -228,11 +248,12 @@ mod tests {
     fn citations_are_checked_outside_of_code_blocks() {
         let dir = tempfile::tempdir().unwrap();
         let citations = Citations { root: dir.path(), files: &[] };
-        assert_eq!(document(&citations, "docs/a.md", "in `docs/missing.md`").len(), 1);
-        assert_eq!(document(&citations, "docs/a.md", "```sh\ncat docs/missing.md\n```").len(), 0);
-        assert_eq!(document(&citations, "docs/a.md", "```sh\n./scripts/missing\n```").len(), 1);
+
+        assert_eq!(check_document(&citations, "docs/a.md", "in `docs/missing.md`").len(), 1);
+        assert_eq!(check_document(&citations, "docs/a.md", "```sh\ncat docs/missing.md\n```").len(), 0);
+        assert_eq!(check_document(&citations, "docs/a.md", "```sh\n./scripts/missing\n```").len(), 1);
         assert_eq!(
-            comments(&citations, "a.rs", "//! see docs/missing.md, §3\nlet path = \"docs/missing.md\";").len(),
+            check_comments(&citations, "a.rs", "//! see docs/missing.md, §3\nlet path = \"docs/missing.md\";").len(),
             2
         );
     }

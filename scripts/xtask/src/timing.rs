@@ -1,4 +1,4 @@
-//! Where the time of the gate goes: wall and CPU time of each step and of each test.
+//! Measures and reports the wall-clock time and the CPU time of each step and each test of `./scripts/test`.
 
 use std::fmt::Write as _;
 use std::fs::OpenOptions;
@@ -21,23 +21,25 @@ const SLOWEST: usize = 20;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Timing {
-    /// Of a test: the ID of its program, a space, and its own name.
+    /// The name of the step. The name of a test is the ID of its program, a space, and its own name.
     pub(crate) name: String,
     pub(crate) wall_seconds: f64,
-    /// With all processes that it has started.
+    /// The CPU time, including all processes that the step or test has started.
     pub(crate) cpu_seconds: f64,
 }
 
 pub(crate) fn measure<T>(name: &str, run: impl FnOnce() -> T) -> (T, Timing) {
     let started = Instant::now();
     let cpu_before = cpu_seconds();
+
     let result = run();
+
     let wall_seconds = started.elapsed().as_secs_f64();
     let cpu_seconds = cpu_seconds() - cpu_before;
     (result, Timing { name: name.to_owned(), wall_seconds, cpu_seconds })
 }
 
-/// The CPU time of this process, and of those that it has waited for.
+/// Returns the CPU time of this process, and of the children that it has waited for.
 fn cpu_seconds() -> f64 {
     read_process(std::process::id()).map_or(0.0, |process| process.cpu_seconds)
 }
@@ -71,20 +73,22 @@ fn list_processes() -> Vec<Process> {
 
 /// Returns the CPU time of a process and all its descendants in `processes`.
 ///
-/// The time of a child moves to its parent when it ends. So `read` gets the time of each parent before those of its children.
-/// In the order of `/proc`, a child can come first, and would then be counted twice.
+/// The time of a child is added to its parent when the child ends. So `read` is called for each parent before its
+/// children. In the order of `/proc`, a child could come first, and would then be counted twice.
 fn add_up_tree(processes: &[Process], id: u32, read: &mut impl FnMut(u32) -> Option<Process>) -> f64 {
     let own = read(id).map_or(0.0, |process| process.cpu_seconds);
     let children = processes.iter().filter(|process| process.parent == id);
     own + children.map(|child| add_up_tree(processes, child.id, read)).sum::<f64>()
 }
 
-/// Runs a program, and samples the CPU time of its descendants: nobody waits for those that end with a test host or a shell.
-/// Returns the highest sample.
+/// Runs a program, and samples the CPU time of its descendants. Returns its status and the highest sample. Sampling is
+/// needed because no process waits for the descendants that end with a test host or a shell, so their time reaches no
+/// parent.
 fn run_sampled(command: &mut Command) -> std::io::Result<(ExitStatus, f64)> {
     let mut child = command.spawn()?;
     let id = child.id();
     let (running, ended) = mpsc::channel::<()>();
+
     let sampler = std::thread::spawn(move || {
         let mut most = 0.0;
         while ended.recv_timeout(SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
@@ -92,6 +96,7 @@ fn run_sampled(command: &mut Command) -> std::io::Result<(ExitStatus, f64)> {
         }
         most
     });
+
     let status = child.wait()?;
     drop(running);
     Ok((status, sampler.join().unwrap_or_default()))
@@ -113,7 +118,7 @@ pub(crate) fn append_to_record(record: &Path, timing: &Timing) -> Result<()> {
     written.with_context(|| format!("cannot write {}", record.display()))
 }
 
-/// The times of the tests, those with the most CPU time first.
+/// Returns the recorded times of the tests, sorted by falling CPU time.
 pub(crate) fn read_record(record: &Path) -> Vec<Timing> {
     let lines = std::fs::read_to_string(record).unwrap_or_default();
     let mut tests: Vec<Timing> = lines.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
@@ -121,7 +126,7 @@ pub(crate) fn read_record(record: &Path) -> Vec<Timing> {
     tests
 }
 
-/// Tables of the steps, and of the first tests.
+/// Formats a table of the steps, and a table of the first [`SLOWEST`] tests.
 pub(crate) fn report(steps: &[Timing], tests: &[Timing]) -> String {
     let sum = |part: fn(&Timing) -> f64| steps.iter().map(part).sum();
     let all = Timing {
@@ -129,6 +134,7 @@ pub(crate) fn report(steps: &[Timing], tests: &[Timing]) -> String {
         wall_seconds: sum(|step| step.wall_seconds),
         cpu_seconds: sum(|step| step.cpu_seconds),
     };
+
     let mut text = table("step", steps.iter().chain([&all]));
     if !tests.is_empty() {
         text += &table("slowest tests", tests.iter().take(SLOWEST));
@@ -152,6 +158,7 @@ mod tests {
     fn cpu_time_includes_children() {
         let stat = "7 (a) 1 (b) S 1 7 7 0 -1 4194304 90 0 0 0 100 20 3000 30 20 0 1 0 5";
         assert_eq!(parse_stat(stat), Some(Process { id: 7, parent: 1, cpu_seconds: 31.5 }));
+
         let tree = [(1, 0), (2, 1), (3, 2), (4, 3), (5, 2), (6, 1)];
         let tree = tree.map(|(id, parent)| Process { id, parent, cpu_seconds: f64::from(id) });
         let mut read = |id| tree.into_iter().find(|process| process.id == id);
@@ -186,9 +193,13 @@ mod tests {
             let test = timing(format!("test-{seconds}"), f64::from(seconds));
             writeln!(&record, "{}", serde_json::to_string(&test).unwrap()).unwrap();
         }
+
         let text = report(&[timing("lints".into(), 2.0), timing("tests".into(), 5.0)], &read_record(record.path()));
         assert!(text.contains("     7.0      3.5  all steps\n"), "{text}");
+
         let tests: Vec<&str> = text.split_whitespace().filter(|word| word.starts_with("test-")).collect();
-        assert_eq!((tests.len(), tests[0], tests[SLOWEST - 1]), (SLOWEST, "test-30", "test-11"));
+        assert_eq!(tests.len(), SLOWEST);
+        assert_eq!(tests[0], "test-30");
+        assert_eq!(tests[SLOWEST - 1], "test-11");
     }
 }

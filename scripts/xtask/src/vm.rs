@@ -1,4 +1,5 @@
-//! `cargo xtask vm`: runs the tests of nodes on what most users have, each in a virtual machine of its own. `scripts/vm` boots it.
+//! `cargo xtask vm`: runs the tests of nodes with cgroup v2, systemd and containerd 2, which most users have. Each test
+//! gets a virtual machine of its own, which `scripts/vm` boots.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -16,7 +17,8 @@ const PACKAGES: &str =
     "dbus kmod libfaketime liblzma5 linux-image-amd64 nfs-kernel-server qemu-system-x86 systemd-sysv util-linux-extra";
 
 const ARM64_EMULATOR: &str = "base-files busybox-static coreutils findutils kmod libfaketime liblzma5 qemu-system-arm";
-/// The kernel has pages of 16 KiB, like that of a Raspberry Pi 5. A program that assumes 4 KiB fails there.
+/// The packages of the arm64 guest. Its kernel has pages of 16 KiB, like a Raspberry Pi 5, so a program that assumes 4
+/// KiB fails there.
 const ARM64_GUEST: &str = "base-files bash busybox-static containerd containernetworking-plugins coreutils curl dash \
     diffutils dpkg grep gzip iproute2 kmod kubectl libc-bin liblzma5 linux-image-arm64-16k mount nftables procps runc sed \
     tar util-linux";
@@ -28,8 +30,10 @@ pub(crate) struct Args {
     name: String,
 }
 
-pub(crate) fn run(workspace: &Workspace, Args { name }: &Args) -> Result<()> {
+pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
+    let name = &args.name;
     ensure!(cfg!(target_arch = "x86_64"), "the virtual machine needs an x86-64 processor");
+
     let variables = [
         (nodes::VARIABLE, nodes::ensure_system("vm", RELEASE, PACKAGES)?),
         ("NEXTEST_PROFILE", "vm".into()),
@@ -47,10 +51,12 @@ pub(crate) fn run(workspace: &Workspace, Args { name }: &Args) -> Result<()> {
 pub(crate) fn ensure_arm64() -> Result<PathBuf> {
     ensure!(cfg!(target_arch = "x86_64"), "the virtual machine needs an x86-64 processor");
     command::run(Command::new("unshare").args(["--mount", "true"])).context("the virtual machine needs root")?;
+
     let dir = cache::dir()?.join("vm-arm64");
     let root = dir.join("root");
     let installed = dir.join("installed");
     let wanted = format!("{} {ARM64_EMULATOR} {ARM64_GUEST}", debian::RELEASE);
+
     let _lock = cache::lock("vm-arm64")?;
     if std::fs::read_to_string(&installed).ok().as_ref() != Some(&wanted) {
         eprintln!("Installing QEMU and Debian for arm64 into {}: a few minutes, only once", dir.display());
@@ -58,5 +64,6 @@ pub(crate) fn ensure_arm64() -> Result<PathBuf> {
         debian::fetch_arm64_system(&Vec::from_iter(ARM64_GUEST.split_whitespace()), &root.join("arm64"))?;
         std::fs::write(&installed, wanted).with_context(|| format!("cannot write {}", installed.display()))?;
     }
+
     Ok(root)
 }

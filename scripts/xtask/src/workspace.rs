@@ -1,4 +1,5 @@
-//! [`Workspace`]: the output of `cargo metadata`.
+//! [`Workspace`]: the crates of this repository as `cargo metadata` describes them, its files, and commands that run in
+//! it.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -12,7 +13,7 @@ use serde::Deserialize;
 use crate::rocksdb;
 use crate::runner::check;
 
-/// Dependencies of other targets are ignored.
+/// The targets that quiltd is built for. Dependencies of other targets are ignored.
 const TARGETS: [&str; 2] = ["x86_64-unknown-linux-gnu", "aarch64-unknown-linux-gnu"];
 
 /// The memory that the compiler takes for one of our large crates.
@@ -65,7 +66,7 @@ struct Node {
 }
 
 impl Workspace {
-    /// Fails if `Cargo.lock` is out of date.
+    /// Loads the workspace around the current directory. Fails if `Cargo.lock` is out of date.
     pub(crate) fn load() -> Result<Self> {
         Self::load_from(Path::new("."))
     }
@@ -81,6 +82,7 @@ impl Workspace {
         if !output.status.success() {
             bail!("cargo metadata failed; if Cargo.lock is out of date, run cargo check and commit it");
         }
+
         serde_json::from_slice(&output.stdout).context("cannot parse the output of cargo metadata")
     }
 
@@ -110,7 +112,7 @@ impl Workspace {
         self.workspace_root.join(".git").exists() && self.ask_git(&["rev-parse", "--verify", "HEAD"]).is_ok()
     }
 
-    /// Tracked and untracked files without ignored ones, relative to the root.
+    /// Returns the tracked and untracked files that git does not ignore, relative to the root.
     pub(crate) fn files(&self) -> Result<Vec<String>> {
         if !self.is_clone() {
             return self.list_directory(&self.workspace_root);
@@ -131,10 +133,11 @@ impl Workspace {
                 files.extend(self.list_directory(&entry.path())?);
             }
         }
+
         Ok(files)
     }
 
-    /// Files that were changed, added or removed since this branch left `since`, also those that are not committed.
+    /// Returns the files that were changed, added or removed since this branch left `since`, committed or not.
     pub(crate) fn changed_files(&self, since: Option<&str>) -> Result<Vec<String>> {
         if !self.is_clone() {
             ensure!(since.is_none(), "--since needs git, and a clone that this user may read with it");
@@ -147,21 +150,23 @@ impl Workspace {
             Some(commit) => diff(commit).with_context(|| format!("--since: cannot compare with {commit}"))?,
             None => diff("@{upstream}").or_else(|_| diff("origin/HEAD")).or_else(|_| diff("HEAD"))?,
         };
+
         files.extend(self.ask_git(&["ls-files", "-z", "--others", "--exclude-standard"])?);
         Ok(files)
     }
 
-    /// The names that a command of git with `-z` prints.
+    /// Runs a git command that has `-z`, and returns the names that it prints.
     fn ask_git(&self, arguments: &[&str]) -> Result<Vec<String>> {
         let output = self.command("git").args(arguments).output().context("cannot run git")?;
         if !output.status.success() {
             bail!("git {} failed: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr).trim());
         }
+
         let text = String::from_utf8(output.stdout).context("a file name is not valid UTF-8")?;
         Ok(text.split_terminator('\0').map(str::to_owned).collect())
     }
 
-    /// Returns the path of a result of the default profile.
+    /// Returns the path of a file that cargo builds with the default profile.
     pub(crate) fn locate_built(&self, name: &str) -> PathBuf {
         self.target_directory.join("debug").join(name)
     }
@@ -175,7 +180,7 @@ impl Workspace {
     pub(crate) fn cargo(&self) -> Command {
         let mut cargo = self.command(cargo_program());
 
-        // Cargo itself knows only the limit of the CPUs.
+        // Cargo limits its jobs by the number of CPUs, but not by the memory.
         let jobs = memory::count_jobs(BYTES_PER_COMPILER);
         if jobs < memory::count_cpus() && std::env::var_os("CARGO_BUILD_JOBS").is_none() {
             cargo.env("CARGO_BUILD_JOBS", jobs.to_string());
@@ -183,17 +188,19 @@ impl Workspace {
         cargo
     }
 
-    /// A program in the directory of the workspace.
+    /// Returns a command that runs `program` in the root of the workspace.
     pub(crate) fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new(program);
         command.current_dir(&self.workspace_root);
-        // `cargo run` describes this program to it. The build script of ring asks for that, so ring and all that depends on it
-        // would be built again whenever somebody runs cargo without `xtask` in between.
+
+        // `cargo run` sets these variables for xtask. The build script of ring depends on them, so passing them on
+        // would rebuild ring and its dependents whenever a build by xtask follows a build by plain cargo.
         for (name, _) in std::env::vars_os() {
             if name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
                 command.env_remove(name);
             }
         }
+
         command
     }
 }
@@ -202,7 +209,7 @@ fn cargo_program() -> PathBuf {
     std::env::var_os("CARGO").map_or_else(|| "cargo".into(), PathBuf::from)
 }
 
-/// A path for messages, relative to the root if possible.
+/// Formats a path for messages, relative to the root if possible.
 pub(crate) fn shown<'a>(root: &Path, path: &'a Path) -> std::path::Display<'a> {
     path.strip_prefix(root).unwrap_or(path).display()
 }
@@ -219,6 +226,7 @@ pub(crate) fn fail_on(mut errors: Vec<String>) -> Result<()> {
     if errors.is_empty() {
         return Ok(());
     }
+
     errors.sort();
     bail!("{}\n{} errors", errors.join("\n"), errors.len())
 }

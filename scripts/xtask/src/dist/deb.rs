@@ -1,4 +1,4 @@
-//! The Debian package. Its scripts are in `scripts/xtask/src/dist/debian/`.
+//! Writes the Debian package of a release. Its maintainer scripts are in `scripts/xtask/src/dist/debian/`.
 
 use std::process::Command;
 
@@ -14,10 +14,10 @@ const FILES: [(&str, &str); 3] = [
     ("usr/share/lintian/overrides/quiltd", include_str!("debian/lintian-overrides")),
 ];
 
-/// Returns the name of the file.
+/// Writes the package into `out`, with `work` as scratch space. Returns the name of the file.
 pub(super) fn write_package(release: &Release, work: &Tree, out: &Tree) -> Result<String> {
     let Release { architecture, commit, .. } = release;
-    // A tilde sorts before the release.
+    // Debian sorts a version with a tilde before the release, as a pre-release should be.
     let version = release.version.replace('-', "~");
     let maintainer = describe_commit(&release.sources, "%cn <%ce>")?;
     let date = describe_commit(&release.sources, "%cD")?;
@@ -31,6 +31,7 @@ pub(super) fn write_package(release: &Release, work: &Tree, out: &Tree) -> Resul
     for (name, text) in FILES {
         tree.write(name, text)?;
     }
+
     let changelog = format!(
         "quiltd ({version}) unstable; urgency=medium\n\n  * Built from {commit}.\n\n -- {maintainer}  {date}\n"
     );
@@ -41,6 +42,7 @@ pub(super) fn write_package(release: &Release, work: &Tree, out: &Tree) -> Resul
     let mut files: Vec<&str> = files.lines().collect();
     files.sort_unstable();
     tree.write("DEBIAN/md5sums", &capture_output(Command::new("md5sum").current_dir(&tree.0).args(&files))?)?;
+
     let kib = files.iter().map(|name| Ok(tree.path(name).metadata()?.len().div_ceil(1024))).sum::<Result<u64>>()?;
     let control = format!(
         include_str!("debian/control"),
@@ -51,6 +53,7 @@ pub(super) fn write_package(release: &Release, work: &Tree, out: &Tree) -> Resul
         summary = SUMMARY
     );
     tree.write("DEBIAN/control", &control)?;
+
     for script in ["postinst", "prerm", "postrm"] {
         let source = release.sources.join("scripts/xtask/src/dist/debian").join(script);
         tree.copy_program(&format!("DEBIAN/{script}"), &source)?;

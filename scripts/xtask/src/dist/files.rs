@@ -1,4 +1,4 @@
-//! Directories that become archives, and the programs that pack them.
+//! [`Tree`]: a directory that is filled with files, and then packed into a reproducible archive.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use quilt_build::command::run;
 
-/// 755 for programs and directories and 644 for the rest, whatever the umask.
+/// The argument of `chmod` that gives 755 to programs and directories and 644 to other files, whatever the umask.
 pub(super) const MODES: &str = "u=rwX,go=rX,a-s";
 
 pub(super) struct Tree(pub(super) PathBuf);
@@ -25,7 +25,7 @@ impl Tree {
         self.0.join(name)
     }
 
-    /// Returns the path of the file.
+    /// Creates the directory that will contain the file `name`. Returns the path of the file.
     pub(super) fn create_parent(&self, name: &str) -> Result<PathBuf> {
         let path = self.path(name);
         let parent = path.parent().unwrap_or(&self.0);
@@ -50,7 +50,7 @@ impl Tree {
         run(Command::new("gzip").args(["--best", "--no-name", "--recursive"]).arg(self.path(name)))
     }
 
-    /// `tar` in this directory. It records nothing of this machine.
+    /// Returns a `tar` command for this directory. The archive records no owner, time or umask of this machine.
     pub(super) fn prepare_tar(&self, archive: &Path, time: &str) -> Command {
         let mut tar = Command::new("tar");
         tar.current_dir(&self.0).arg("--file").arg(archive);
@@ -65,7 +65,7 @@ pub(super) fn read_text(path: &Path) -> Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The entries of a directory, in order.
+/// Returns the entries of a directory, sorted by name.
 pub(super) fn list_directory(path: &Path) -> Result<Vec<PathBuf>> {
     let entries = fs::read_dir(path).with_context(|| format!("cannot read {}", path.display()))?;
     let mut paths = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;

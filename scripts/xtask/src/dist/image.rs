@@ -1,4 +1,5 @@
-//! The container image: an OCI archive with one layer, which also has the manifest that `docker load` reads.
+//! Writes the container image of a release: an OCI archive with one layer, which also has the manifest that `docker
+//! load` reads.
 
 use std::path::Path;
 use std::process::Command;
@@ -17,19 +18,21 @@ const VOLUME: &str = "var/lib/quiltd";
 
 const MEDIA_TYPE: &str = "application/vnd.oci.image";
 
-/// For S3 stores and issuers of tokens. The machine's own bundle may also have private CAs.
+/// Returns Mozilla's CA certificates, with which quiltd verifies S3 stores and issuers of tokens. The machine's own
+/// bundle is not used, since it may also have private CAs.
 pub(super) fn read_public_certificates() -> Result<String> {
     let files = list_directory(Path::new("/usr/share/ca-certificates/mozilla"));
     files.context("the image needs public CAs: install ca-certificates")?.iter().map(|path| read_text(path)).collect()
 }
 
-/// Returns the name of the file.
+/// Writes the image into `out`, with `work` as scratch space. Returns the name of the file.
 pub(super) fn write_image(release: &Release, certificates: &str, work: &Tree, out: &Tree) -> Result<String> {
     let layout = Tree::create(work.path("image"))?;
     write_layer(release, certificates, work)?;
     let config = describe_image(release, &compute_digest(&work.path("layer.tar"))?)?;
     run(Command::new("gzip").arg("--no-name").arg(work.path("layer.tar")))?;
     let (layer_path, layer) = store_blob(&layout, &work.path("layer.tar.gz"), "layer.v1.tar+gzip")?;
+
     let store_json = |value: Value, kind: &str| {
         work.write("blob", &value.to_string())?;
         store_blob(&layout, &work.path("blob"), kind)
@@ -38,10 +41,12 @@ pub(super) fn write_image(release: &Release, certificates: &str, work: &Tree, ou
     let media_type = format!("{MEDIA_TYPE}.manifest.v1+json");
     let manifest = json!({ "schemaVersion": 2, "mediaType": media_type, "config": config, "layers": [layer] });
     let (_, mut manifest) = store_json(manifest, "manifest.v1+json")?;
-    // Without a host in its name, a runtime that lacks the image would ask a public registry for it.
+
+    // Without a host in the image's name, a runtime that lacks the image would ask a public registry for it.
     let reference = format!("localhost/quiltd:{}", release.version);
     manifest["annotations"] =
         json!({ "io.containerd.image.name": reference, "org.opencontainers.image.ref.name": release.version });
+
     let name = format!("{}.oci.tar", release.stem());
     let mut tar = layout.prepare_tar(&out.path(&name), &release.time);
     tar.args(["--create", "blobs"]);
@@ -54,6 +59,7 @@ pub(super) fn write_image(release: &Release, certificates: &str, work: &Tree, ou
         tar.arg(file);
     }
     run(&mut tar)?;
+
     Ok(name)
 }
 
@@ -63,12 +69,14 @@ fn write_layer(release: &Release, certificates: &str, work: &Tree) -> Result<()>
     root.copy_program("usr/bin/quiltd", &release.program)?;
     root.write("usr/share/doc/quiltd/LICENSE", &release.read_source("LICENSE")?)?;
     root.write("usr/share/doc/quiltd/THIRD-PARTY", &release.notices)?;
+
     let copyright = "usr/share/doc/ca-certificates/copyright";
     root.write(copyright, &read_text(&Path::new("/").join(copyright))?)?;
     root.write("etc/ssl/certs/ca-certificates.crt", certificates)?;
     root.write("etc/passwd", &format!("quiltd:x:{USER}:{USER}::/{VOLUME}:/sbin/nologin\n"))?;
     root.write("etc/group", &format!("quiltd:x:{USER}:\n"))?;
     root.create_parent(VOLUME)?;
+
     let tar = || root.prepare_tar(&work.path("layer.tar"), &release.time);
     run(tar().args(["--create", "etc", "usr", "var"]))?;
     for (directory, owner, mode) in [("tmp", "0", "1777"), (VOLUME, USER, "755")] {

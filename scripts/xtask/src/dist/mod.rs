@@ -27,7 +27,7 @@ const SIGNATURE: &str = "SHA256SUMS.sig";
 
 const UNITS: [&str; 2] = ["quiltd.service", "quiltd-agent.service"];
 
-/// Files of the repository, and their places below the prefix.
+/// Files of the repository, and their paths below the installation prefix, such as `/usr`.
 const COPIED: [(&str, &str); 2] = [
     ("src/quiltd/monitoring/alerts.yaml", "share/quiltd/alerts.yaml"),
     ("src/quiltd/monitoring/dashboard.json", "share/quiltd/dashboard.json"),
@@ -56,17 +56,18 @@ pub(crate) struct Args {
     test: bool,
 }
 
-/// What all packages are made of.
+/// The programs and facts for one architecture, from which all its packages are made.
 struct Release {
     sources: PathBuf,
     program: PathBuf,
     version: String,
     commit: String,
     target: Target,
-    /// As Debian and OCI name it.
+    /// The name of the architecture in Debian and OCI.
     architecture: &'static str,
-    /// Of the last commit, in seconds since 1970. All files have it.
+    /// The time of the last commit, in seconds since 1970. It is the modification time of all packaged files.
     time: String,
+    /// The licences of the third-party software in the program.
     notices: String,
     chaos: Option<PathBuf>,
 }
@@ -75,13 +76,15 @@ pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
     let targets: BTreeSet<Target> =
         if args.arch.is_empty() { [Target::NATIVE].into() } else { args.arch.iter().copied().collect() };
     ensure!(targets.len() == 1 || !(args.test || args.binary.is_some()), "--test and --binary take only one --arch");
-    // What the machine may lack comes before the long build.
+
+    // Check the tools and the key before the long build.
     command::run(Command::new("dpkg-deb").arg("--version")).context("packages are made on Debian or Ubuntu")?;
     targets.iter().try_for_each(|target| target.check_tools())?;
     if let Some(key) = &args.signing_key {
         sign(key, Path::new("/dev/null"), Path::new("/dev/null"))?;
     }
     let certificates = image::read_public_certificates()?;
+
     let tests = match args.test {
         true if targets.contains(&Target::NATIVE) => {
             Some(("packages::on_hosts", ("QUILTD_DEBIAN", test_hosts::ensure()?)))
@@ -89,6 +92,7 @@ pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
         true => Some(("packages::emulated", ("QUILTD_EMULATOR", vm::ensure_arm64()?))),
         false => None,
     };
+
     let releases = targets.iter().map(|target| Release::prepare(workspace, *target, args));
     let releases = releases.collect::<Result<Vec<_>>>()?;
 
@@ -97,6 +101,7 @@ pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
         None => Tree::create(workspace.workspace_root.join("target/dist"))?,
     };
     let work = Tree::create(out.path(".quiltd-dist"))?;
+
     out.copy_program("install.sh", &workspace.workspace_root.join("scripts/install.sh"))?;
     let mut names = vec!["install.sh".to_owned()];
     for release in &releases {
@@ -108,23 +113,26 @@ pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
         }
     }
     std::fs::remove_dir_all(&work.0).with_context(|| format!("cannot remove {}", work.0.display()))?;
+
     out.write("SHA256SUMS", &capture_output(Command::new("sha256sum").current_dir(&out.0).args(&names))?)?;
-    // A signature of earlier packages would not fit these.
+    // A signature from an earlier run would not match the new packages.
     let _ = std::fs::remove_file(out.path(SIGNATURE));
     if let Some(key) = &args.signing_key {
         sign(key, &out.path("SHA256SUMS"), &out.path(SIGNATURE))?;
     }
+
     let signature = args.signing_key.as_ref().map(|_| SIGNATURE);
     for name in names.iter().map(String::as_str).chain(["SHA256SUMS"]).chain(signature) {
         println!("{}", out.path(name).display());
     }
+
     match tests {
         Some((module, hosts)) => runner::run_ignored_tests(workspace, module, &[("QUILTD_DIST", out.0), hosts]),
         None => Ok(()),
     }
 }
 
-/// openssl asks for the passphrase of an encrypted key on the terminal.
+/// Signs a file with openssl, which asks for the passphrase of an encrypted key on the terminal.
 fn sign(key: &Path, file: &Path, signature: &Path) -> Result<()> {
     let mut openssl = Command::new("openssl");
     command::run(openssl.args(["dgst", "-sha256", "-sign"]).arg(key).arg("-out").arg(signature).arg(file)).with_context(
@@ -132,7 +140,7 @@ fn sign(key: &Path, file: &Path, signature: &Path) -> Result<()> {
     )
 }
 
-/// Returns the name of the file.
+/// Writes the tarball of quiltd into `out`, with `work` as scratch space. Returns the name of the file.
 fn write_tarball(release: &Release, work: &Tree, out: &Tree) -> Result<String> {
     let tree = Tree::create(work.path("tarball"))?;
     let prefix = Tree(tree.path(&release.stem()));
@@ -141,12 +149,14 @@ fn write_tarball(release: &Release, work: &Tree, out: &Tree) -> Result<String> {
     for unit in UNITS {
         prefix.write(&format!("share/quiltd/{unit}"), &release.read_unit(unit)?)?;
     }
+
     let name = format!("{}.tar.gz", release.stem());
     command::run(tree.prepare_tar(&out.path(&name), &release.time).args(["--create", "--gzip", &release.stem()]))?;
     Ok(name)
 }
 
-/// Returns the name of the file. It must not begin with `quiltd-`, by which `install.sh` finds its tarball.
+/// Writes the tarball of the chaos tests, and returns its name. The name must not begin with `quiltd-`, by which
+/// `install.sh` finds the tarball of quiltd.
 fn write_chaos_tarball(
     workspace: &Workspace,
     release: &Release,
@@ -170,6 +180,7 @@ impl Release {
         let sources = workspace.workspace_root.clone();
         let time = describe_commit(&sources, "%ct")?;
         let notices = notices::collect_notices(workspace, target, Program::Quiltd)?;
+
         let program = match &args.binary {
             Some(given) => program::check_given(given)?,
             None => program::build_static(workspace, target, Program::Quiltd)?,
@@ -178,12 +189,14 @@ impl Release {
             Some(_) => args.chaos_binary.clone(),
             None => Some(program::build_static(workspace, target, Program::Chaos)?),
         };
+
         let ask = |field: &str| {
             capture_output(target.prepare_command(&program).args(["version", "-o", &format!("jsonpath={{.{field}}}")]))
                 .map(|value| value.trim().to_owned())
         };
         let version = ask("quiltd").with_context(|| format!("expected quiltd for {architecture}; see --arch"))?;
         let commit = ask("commit")?;
+
         Ok(Self { sources, program, version, commit, target, architecture, time, notices, chaos })
     }
 
@@ -199,13 +212,15 @@ impl Release {
         self.read_source(&format!("src/quiltd/systemd/{name}"))
     }
 
-    /// Writes what both `/usr` and `/usr/local` get. zsh looks into another directory in each.
+    /// Writes the files that both the Debian package (in `/usr`) and the tarball (in `/usr/local`) have. zsh looks for
+    /// completions in a different directory below each prefix.
     fn fill_prefix(&self, prefix: &Tree, zsh_directory: &str) -> Result<()> {
         prefix.copy_program("bin/quiltd", &self.program)?;
         for (source, place) in COPIED {
             prefix.write(place, &self.read_source(source)?)?;
         }
         prefix.write("share/doc/quiltd/THIRD-PARTY", &self.notices)?;
+
         let quiltd = || self.target.prepare_command(&self.program);
         for (shell, place) in [
             ("bash", "share/bash-completion/completions/quiltd"),
@@ -214,12 +229,13 @@ impl Release {
         ] {
             prefix.write(place, &capture_output(quiltd().args(["completions", shell]))?)?;
         }
+
         command::run(quiltd().arg("man-pages").arg(prefix.path("share/man/man1")))?;
         prefix.compress("share/man")
     }
 }
 
-/// The last commit in a format of `git log`.
+/// Describes the last commit in a format of `git log`.
 fn describe_commit(sources: &Path, format: &str) -> Result<String> {
     capture_output(Command::new("git").current_dir(sources).args(["log", "-1", &format!("--pretty=format:{format}")]))
 }

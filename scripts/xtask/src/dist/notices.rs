@@ -1,4 +1,5 @@
-//! The licences of all that is linked into a program, each text once.
+//! Collects the licences of all software that is linked into a program, for the file `THIRD-PARTY`. Each text appears
+//! once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -16,7 +17,7 @@ use crate::workspace::{Workspace, shown};
 /// How the names of files with licences begin.
 const NAMES: [&str; 5] = ["LICENSE", "LICENCE", "COPYING", "COPYRIGHT", "NOTICE"];
 
-/// Deep enough for the C libraries inside of crates.
+/// How many levels of subdirectories are searched for licences. Two reach the C libraries inside of crates.
 const DEPTH: usize = 2;
 
 const GLIBC_LICENCES: [&str; 2] = ["/usr/share/doc/libc6/copyright", "/usr/share/common-licenses/LGPL-2.1"];
@@ -27,6 +28,7 @@ pub(super) fn collect_notices(workspace: &Workspace, target: Target, program: Pr
     let glibc = capture_output(Command::new("dpkg-query").args(["--show", "--showformat=${Version}", package]))?;
     // A package for cross builds has a suffix after the version of its source package.
     let glibc = glibc.split("cross").next().unwrap_or_default();
+
     let mut notices = format!(
         "{} contains the following software. To link it with another GNU C Library, build it from its sources.\n\n\
          GNU C Library, from the source package glibc {glibc}: LGPL-2.1-or-later\n\
@@ -34,10 +36,12 @@ pub(super) fn collect_notices(workspace: &Workspace, target: Target, program: Pr
          Rust's standard library: MIT OR Apache-2.0\n",
         program.name()
     );
+
     let mut texts = BTreeMap::<String, Vec<String>>::new();
     for path in GLIBC_LICENCES {
         texts.insert(read_text(Path::new(path))?, vec!["GNU C Library".to_owned()]);
     }
+
     if program == Program::Quiltd {
         notices += "The descriptions of the Kubernetes API, by the Kubernetes Authors: Apache-2.0\n";
         notices += "RocksDB, of its two licences: Apache-2.0\n";
@@ -47,22 +51,25 @@ pub(super) fn collect_notices(workspace: &Workspace, target: Target, program: Pr
             texts.entry(read_text(&path)?).or_default().push(format!("web console, {}", shown(&vendor, &path)));
         }
     }
+
     let arguments =
         ["tree", "--locked", "--package", program.package(), "--edges=normal,no-proc-macro", "--prefix=none"];
     let tree = capture_output(workspace.cargo().args(arguments).args(["--target", &target.triple()]))?;
-    // The lines of our own crates end with a path, so that none is found.
+    // The lines of our own crates end with a path, so they match no name below and are left out.
     let linked: BTreeSet<&str> = tree.lines().collect();
     for package in &workspace.packages {
         let name = format!("{} v{}", package.name, package.version);
         if !linked.contains(name.as_str()) {
             continue;
         }
+
         writeln!(notices, "{name}: {}", package.license.as_ref().with_context(|| format!("{name} has no licence"))?)?;
         let directory = package.manifest_path.parent().context("a manifest has a directory")?;
         for path in find_licences(directory, DEPTH)? {
             texts.entry(read_text(&path)?).or_default().push(format!("{name}, {}", shown(directory, &path)));
         }
     }
+
     for (text, users) in texts {
         writeln!(notices, "\n{}\n{}\n\n{}", "=".repeat(80), users.join("\n"), text.trim_end())?;
     }

@@ -1,4 +1,5 @@
-//! Links quiltd and the chaos tests statically. Only the last crate gets other flags, so all others are those of a plain release build.
+//! Links quiltd and the chaos tests statically. Only the final crate gets special flags, so all other crates are shared
+//! with a plain release build.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,7 +12,8 @@ use super::files::Tree;
 use crate::rocksdb;
 use crate::workspace::Workspace;
 
-/// Dependencies ask for these as shared libraries. The linker takes an archive if it finds that in an earlier directory.
+/// The static forms of libraries that dependencies ask for as shared libraries. The linker takes the static form if it
+/// finds that in an earlier directory.
 const ARCHIVES: [&str; 7] = ["libstdc++.a", "libc.a", "libm.a", "libdl.a", "librt.a", "libpthread.a", "libutil.a"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,28 +46,34 @@ pub(super) fn build_static(workspace: &Workspace, target: Target, program: Progr
         ensure!(found.starts_with('/'), "{name} is missing: install g++ and libc6-dev");
         std::os::unix::fs::symlink(found.trim(), archives.path(name)).with_context(|| format!("cannot link {name}"))?;
     }
+
     let mut cargo = workspace.cargo();
     cargo.envs(rocksdb::ensure_compiled(workspace, target)?);
     target.configure_cargo(cargo.arg("rustc"));
     cargo.args(["--locked", "--release", "--package", program.package(), "--bin", program.name(), "--"]);
     cargo.arg("-Ctarget-feature=+crt-static").arg(format!("-Lnative={}", archives.0.display()));
+
     // The chaos tests resolve no names, and use the allocator of the C library.
     if program == Program::Quiltd {
         cargo.args(["-Clink-arg=scripts/xtask/src/dist/static_glibc.c", "-Clink-arg=-Wl,--wrap=__libc_init_first"]);
     }
     if target == Target::ARM64 {
-        // jemalloc refuses a kernel whose pages are larger than its own. Those of arm64 have 4, 16 or 64 KiB.
+        // jemalloc refuses a kernel whose pages are larger than it was built for. Pages on arm64 have 4, 16 or 64 KiB.
         cargo.env("JEMALLOC_SYS_WITH_LG_PAGE", "16");
-        // Here rustc links with GNU ld, which does not go back to earlier archives for what libstdc++ needs.
+        // For arm64, rustc links with GNU ld, which does not go back to earlier archives for the symbols that libstdc++
+        // needs.
         cargo.arg("-Clink-arg=-Wl,--start-group,-lm,-lc,-lgcc_eh,-lgcc,--end-group");
     }
+
     let status = cargo.status().context("cannot run cargo")?;
     ensure!(status.success(), "the build failed; the compiler's message is above");
+
     let program = results.join("release").join(program.name());
     ensure!(is_static(&program), "{} needs a shared library, which readelf -d names", program.display());
     Ok(program)
 }
 
+/// Returns the absolute path of the program from `--binary`, and warns if it is not static.
 pub(super) fn check_given(program: &Path) -> Result<PathBuf> {
     let program = program.canonicalize().with_context(|| format!("--binary: cannot find {}", program.display()))?;
     if !is_static(&program) {

@@ -8,11 +8,12 @@ use super::join::{Field, Joined, Type};
 use super::overrides::Overrides;
 use super::swagger::{Document, Resource, group_version, gvks};
 
-/// `v<version>.types`.
+/// Returns the text of `v<version>.types`, which has every type with its fields.
 pub(super) fn types(version: &str, joined: &Joined) -> String {
     let mut out = format!(
         "# Types of the Kubernetes {version} API. Written by `cargo xtask gen kinds`; the form is described in src/kinds/registry/text.rs.\n"
     );
+
     for (name, ty) in &joined.types {
         match ty {
             Type::Special(shape) => {
@@ -33,6 +34,7 @@ pub(super) fn types(version: &str, joined: &Joined) -> String {
             }
         }
     }
+
     out
 }
 
@@ -42,6 +44,7 @@ fn field_line(name: &str, field: &Field) -> String {
         let path: Vec<String> = field.embedded_in.iter().map(u32::to_string).collect();
         let _ = write!(line, " in={}", path.join("."));
     }
+
     for (set, word) in [
         (field.pointer, "ptr"),
         (field.omitempty, "omitempty"),
@@ -55,6 +58,7 @@ fn field_line(name: &str, field: &Field) -> String {
             line.push_str(word);
         }
     }
+
     for (key, value) in [("list", &field.list), ("patch", &field.patch), ("format", &field.format)] {
         if let Some(value) = value {
             let _ = write!(line, " {key}={value}");
@@ -70,22 +74,25 @@ fn field_line(name: &str, field: &Field) -> String {
     if let Some(default) = &field.default {
         let _ = write!(line, " default={default}");
     }
+
     line.push('\n');
     line
 }
 
-/// `v<version>.kinds`.
+/// Returns the text of `v<version>.kinds`, which has every resource with its subresources.
 pub(super) fn kinds(version: &str, document: &Document, joined: &Joined, overrides: &Overrides) -> Result<String> {
     let mut out = format!(
         "# Kinds of the Kubernetes {version} API. Written by `cargo xtask gen kinds`; the form is described in src/kinds/registry/text.rs.\n"
     );
+
     let mut known = Vec::new();
     for ((group, version, plural), resource) in &document.resources {
         let group_version = group_version(group, version);
         let id = format!("{group_version}/{plural}");
-        let type_name =
-            type_of(document, group, version, &resource.kind).with_context(|| format!("{id} has no definition"))?;
+        let type_name = find_definition(document, group, version, &resource.kind)
+            .with_context(|| format!("{id} has no definition"))?;
         ensure!(joined.types.contains_key(&type_name), "{type_name} is missing in the types");
+
         let verbs: Vec<&str> = resource.verbs.iter().copied().collect();
         let singular = overrides.resource(&id, "singular").map_or_else(|| resource.kind.to_lowercase(), str::to_owned);
         let _ = write!(out, "kind {group_version} {} type={type_name}", resource.kind);
@@ -102,16 +109,19 @@ pub(super) fn kinds(version: &str, document: &Document, joined: &Joined, overrid
         if resource.returns_deleted {
             out.push_str(" deleted=object");
         }
+
         out.push('\n');
         subresources(&id, &group_version, resource, overrides, &mut out)?;
         known.push(id);
     }
+
     for named in overrides.named_resources() {
         ensure!(known.iter().any(|id| id == named), "unknown resource {named} in the overrides");
     }
     Ok(out)
 }
 
+/// Appends a line for each subresource of the resource `id`.
 fn subresources(
     id: &str,
     group_version: &str,
@@ -127,6 +137,7 @@ fn subresources(
                 .as_ref()
                 .map_or_else(|| format!("{group_version}/{}", resource.kind), super::swagger::Gvk::text),
         };
+
         let verbs: Vec<&str> = sub.verbs.iter().copied().collect();
         ensure!(!verbs.is_empty(), "{id}/{name} has no verbs");
         let _ = writeln!(out, "\tsub {name} {kind} verbs={}", verbs.join(","));
@@ -134,7 +145,8 @@ fn subresources(
     Ok(())
 }
 
-fn type_of(document: &Document, group: &str, version: &str, kind: &str) -> Option<String> {
+/// Returns the name of the OpenAPI definition of a kind.
+fn find_definition(document: &Document, group: &str, version: &str, kind: &str) -> Option<String> {
     let found = document.definitions.iter().find(|(_, definition)| {
         gvks(definition).iter().any(|gvk| gvk.group == group && gvk.version == version && gvk.kind == kind)
     });

@@ -1,5 +1,5 @@
 //! Reads type declarations from the Go packages of the Kubernetes API: structs with tags and markers, named types,
-//! constants and imports.
+//! constants and imports. A *marker* is a comment for code generators, such as `// +enum`.
 //!
 //! This is not a complete parser: it relies on the layout of gofmt.
 
@@ -35,14 +35,14 @@ pub(super) enum Body {
 
 #[derive(Clone, Debug)]
 pub(super) struct Field {
-    /// JSON name; empty for inlined structs.
+    /// The name in JSON, which is empty for an inlined struct.
     pub(super) json: String,
     pub(super) omitempty: bool,
     pub(super) inline: bool,
     pub(super) ty: String,
-    /// Protobuf field number; 0 without a tag.
+    /// The protobuf field number, or 0 if the field has no protobuf tag.
     pub(super) number: u32,
-    /// Name in the proto file, if the tag has one.
+    /// The name in the proto file, if the tag has one.
     pub(super) proto_name: String,
     pub(super) markers: Vec<String>,
 }
@@ -112,10 +112,12 @@ impl Packages {
             let (_, value) = rest.split_once(']').context("a map without a key")?;
             return Ok(Resolved::Map(Box::new(self.resolve(package, from, value)?)));
         }
+
         if matches!(expression, "string" | "bool" | "int32" | "int64" | "float64" | "int" | "byte") {
             return Ok(Resolved::Basic(expression.to_owned()));
         }
-        let (home, name) = home_of(package, from, expression)?;
+
+        let (home, name) = split_type_name(package, from, expression)?;
         let Some(declaration) = self.declaration(&home, &name) else { return Ok(Resolved::Named(home, name)) };
         match &declaration.body {
             Body::Struct(_) => Ok(Resolved::Named(home, name)),
@@ -130,14 +132,15 @@ impl Packages {
         }
     }
 
-    /// The sorted values of an enum type, if the expression is one or a list of one.
+    /// Returns the sorted values of an enum type, if the expression is an enum or a list of enums.
     pub(super) fn enumeration(&self, package: &str, from: &Declaration, expression: &str) -> Vec<String> {
         let expression = expression.trim_start_matches('*').trim_start_matches("[]");
-        let Ok((home, name)) = home_of(package, from, expression) else { return Vec::new() };
+        let Ok((home, name)) = split_type_name(package, from, expression) else { return Vec::new() };
         let Some(declaration) = self.declaration(&home, &name) else { return Vec::new() };
         if !declaration.markers.iter().any(|marker| marker == "enum" || marker.ends_with("k8s:enum")) {
             return Vec::new();
         }
+
         let Some(package) = self.packages.get(&home) else { return Vec::new() };
         let mut values: Vec<String> = package
             .constants
@@ -150,7 +153,7 @@ impl Packages {
         values
     }
 
-    /// The value of a string constant of a package.
+    /// Returns the value of a string constant of a package.
     pub(super) fn constant(&self, package: &str, name: &str) -> Option<&str> {
         self.packages
             .get(package)?
@@ -161,7 +164,8 @@ impl Packages {
     }
 }
 
-fn home_of(package: &str, from: &Declaration, expression: &str) -> Result<(String, String)> {
+/// Splits a type name such as `metav1.Time` into the dotted path of the package that declares it, and its own name.
+fn split_type_name(package: &str, from: &Declaration, expression: &str) -> Result<(String, String)> {
     match expression.split_once('.') {
         Some((alias, name)) => {
             let home = from.imports.get(alias).with_context(|| format!("unknown import {alias} in {package}"))?;
@@ -171,12 +175,14 @@ fn home_of(package: &str, from: &Declaration, expression: &str) -> Result<(Strin
     }
 }
 
+/// Adds the types and constants of a Go source file to `package`.
 fn read_file(text: &str, package: &mut Package) {
     let mut lines = text.lines();
     let mut imports = HashMap::new();
     let mut comments: Vec<String> = Vec::new();
     // The markers of a declaration may be in a separate comment above its own.
     let mut earlier: Vec<String> = Vec::new();
+
     while let Some(line) = lines.next() {
         if let Some(comment) = line.strip_prefix("//") {
             comments.push(comment.trim().to_owned());
@@ -207,6 +213,7 @@ fn read_file(text: &str, package: &mut Package) {
                 let rest = rest.trim_start_matches("= ");
                 Body::Other(rest.split(" //").next().unwrap_or(rest).trim().to_owned())
             };
+
             package.types.insert(name.to_owned(), Declaration { markers, body, imports: imports.clone() });
             comments.clear();
         } else {
@@ -218,22 +225,25 @@ fn read_file(text: &str, package: &mut Package) {
 
 fn read_import(line: &str, imports: &mut HashMap<String, String>) {
     let mut words = line.split_whitespace();
-    let (Some(first), second) = (words.next(), words.next()) else { return };
+    let Some(first) = words.next() else { return };
+    let second = words.next();
     let (alias, path) = match second {
         Some(path) if path.starts_with('"') => (Some(first), path),
         _ => (None, first),
     };
+
     let path = path.trim_matches('"');
     let Some(path) = path.strip_prefix("k8s.io/") else { return };
     let alias = alias.map_or_else(|| path.rsplit('/').next().unwrap_or(path).to_owned(), str::to_owned);
     imports.insert(alias, format!("io.k8s.{}", path.replace('/', ".")));
 }
 
-/// `Name Type = "value"` and `Name = "value"`.
+/// Reads a string constant of the form `Name Type = "value"` or `Name = "value"`. Other lines are ignored.
 fn read_constant(line: &str, package: &mut Package) {
     let Some((left, right)) = line.split_once('=') else { return };
     let mut names = left.split_whitespace();
-    let (Some(name), ty) = (names.next(), names.next().unwrap_or_default()) else { return };
+    let Some(name) = names.next() else { return };
+    let ty = names.next().unwrap_or_default();
     let Some(value) = right.trim().strip_prefix('"').and_then(|rest| rest.split('"').next()) else { return };
     package.constants.push(Constant { name: name.to_owned(), ty: ty.to_owned(), value: value.to_owned() });
 }
@@ -258,12 +268,14 @@ fn read_fields(lines: &[&str]) -> Vec<Field> {
     fields
 }
 
+/// Reads one line of a struct. Returns `None` if it is no field, or the field is not in JSON.
 fn read_field(line: &str, markers: Vec<String>) -> Option<Field> {
     let (head, rest) = line.split_once('`')?;
     let (tags, _) = rest.split_once('`')?;
     let mut words = head.split_whitespace();
     let first = words.next()?;
     let ty = words.next().unwrap_or(first).to_owned();
+
     let json = tag(tags, "json")?;
     let mut parts = json.split(',');
     let name = parts.next().unwrap_or_default().to_owned();
@@ -271,6 +283,7 @@ fn read_field(line: &str, markers: Vec<String>) -> Option<Field> {
         return None;
     }
     let options: Vec<&str> = parts.collect();
+
     let mut number = 0;
     let mut proto_name = String::new();
     if let Some(proto) = tag(tags, "protobuf").filter(|proto| *proto != "-") {
@@ -282,6 +295,7 @@ fn read_field(line: &str, markers: Vec<String>) -> Option<Field> {
             }
         }
     }
+
     let inline = options.contains(&"inline") || (name.is_empty() && head.split_whitespace().count() == 1);
     Some(Field {
         json: name,
@@ -294,6 +308,7 @@ fn read_field(line: &str, markers: Vec<String>) -> Option<Field> {
     })
 }
 
+/// Returns the value of one struct tag, such as `json`.
 fn tag<'a>(tags: &'a str, name: &str) -> Option<&'a str> {
     let start = tags.find(&format!("{name}:\""))? + name.len() + 2;
     tags.get(start..)?.split('"').next()

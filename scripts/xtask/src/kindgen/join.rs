@@ -1,4 +1,5 @@
-//! Combines the definitions of OpenAPI, Go and protobuf, for all types that stable kinds use.
+//! Combines the OpenAPI, Go and protobuf definitions of all types that stable kinds use, and reports where they
+//! contradict each other. "The table" is the generated table of kinds, which `quilt-objects` reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +20,7 @@ pub(super) struct Joined {
 
 #[derive(Debug)]
 pub(super) enum Type {
-    /// The notation in the table for a type from [`SPECIAL`].
+    /// A type from [`SPECIAL`], with its notation in the table.
     Special(String),
     Struct {
         atomic: bool,
@@ -91,6 +92,7 @@ const RULES: &[&str] = &[
     "update",
 ];
 
+/// Combines the definitions of the stable kinds, and of all types that they reference directly or indirectly.
 pub(super) fn join(
     document: &Document,
     packages: &Packages,
@@ -104,44 +106,54 @@ pub(super) fn join(
         .filter(|(_, definition)| gvks(definition).iter().any(|gvk| is_stable(&gvk.version)))
         .map(|(name, _)| name.clone())
         .collect();
+
     while let Some(name) = queue.pop() {
         if joined.types.contains_key(&name) {
             continue;
         }
+
         let definition =
             document.definitions.get(&name).with_context(|| format!("{name} is referenced but not defined"))?;
         queue.extend(references(definition));
+
         let mut problems = Vec::new();
         let ty = match SPECIAL.iter().find(|(special, _)| *special == name) {
             Some((_, shape)) => {
-                queue.extend(shape.split_once(' ').map(|(_, inner)| inner.to_owned()));
+                if let Some((_, inner)) = shape.split_once(' ') {
+                    queue.push(inner.to_owned());
+                }
                 Type::Special((*shape).to_owned())
             }
             None => {
-                Joiner { packages, messages, overrides, name: &name, problems: &mut problems }.structure(definition)?
+                let mut joiner = Joiner { packages, messages, overrides, name: &name, problems: &mut problems };
+                joiner.join_struct(definition)?
             }
         };
+
         joined.types.insert(name, ty);
         joined.problems.append(&mut problems);
     }
+
     joined.problems.sort();
     Ok(joined)
 }
 
-/// Names of the definitions that the properties of a definition reference.
+/// Returns the names of the definitions that the properties of a definition reference.
 fn references(definition: &Value) -> Vec<String> {
     let mut found = Vec::new();
     let mut queue: Vec<&Value> =
         definition.get("properties").and_then(Value::as_object).into_iter().flat_map(|map| map.values()).collect();
     while let Some(property) = queue.pop() {
-        if let Some(reference) = property.get("$ref").and_then(Value::as_str) {
-            found.extend(reference.strip_prefix("#/definitions/").map(str::to_owned));
+        let reference = property.get("$ref").and_then(Value::as_str);
+        if let Some(name) = reference.and_then(|reference| reference.strip_prefix("#/definitions/")) {
+            found.push(name.to_owned());
         }
         queue.extend(["items", "additionalProperties"].iter().filter_map(|key| property.get(*key)));
     }
     found
 }
 
+/// Combines the three sources for the one definition `name`.
 struct Joiner<'a> {
     packages: &'a Packages,
     messages: &'a Messages,
@@ -151,18 +163,20 @@ struct Joiner<'a> {
 }
 
 impl Joiner<'_> {
-    fn structure(&mut self, definition: &Value) -> Result<Type> {
+    fn join_struct(&mut self, definition: &Value) -> Result<Type> {
         let (package, short) = self.name.rsplit_once('.').context("a definition without a package")?;
         let mut gvks: Vec<String> =
             gvks(definition).into_iter().filter(|gvk| is_stable(&gvk.version)).map(|gvk| gvk.text()).collect();
         if SHARED.contains(&self.name) {
             gvks = vec![format!("v1/{short}")];
         }
+
         let mut fields = BTreeMap::new();
         match self.packages.declaration(package, short) {
             Some(declaration) => self.fields(package, declaration, Some(self.name), &[], &mut fields)?,
-            None => self.problem("", "no Go type"),
+            None => self.report_problem("", "no Go type"),
         }
+
         let empty = serde_json::Map::new();
         let properties = definition.get("properties").and_then(Value::as_object).unwrap_or(&empty);
         let required: BTreeSet<&str> = definition
@@ -172,24 +186,28 @@ impl Joiner<'_> {
             .flatten()
             .filter_map(Value::as_str)
             .collect();
+
         for (name, property) in properties {
             match fields.get_mut(name) {
                 Some(field) => {
                     field.required = required.contains(name.as_str());
-                    self.attributes(name, property, field);
+                    self.apply_openapi_attributes(name, property, field);
                 }
-                None => self.problem(name, "in OpenAPI and not in Go"),
+                None => self.report_problem(name, "in OpenAPI and not in Go"),
             }
         }
+
         let unknown: Vec<String> = fields.keys().filter(|name| !properties.contains_key(*name)).cloned().collect();
         for name in unknown {
-            self.problem(&name, "in Go and not in OpenAPI");
+            self.report_problem(&name, "in Go and not in OpenAPI");
         }
+
         let atomic = definition.get("x-kubernetes-map-type").and_then(Value::as_str) == Some("atomic");
         Ok(Type::Struct { atomic, gvks, fields })
     }
 
-    fn problem(&mut self, field: &str, what: &str) {
+    /// Records a contradiction in a field, or in the whole type if `field` is empty, unless the overrides allow it.
+    fn report_problem(&mut self, field: &str, what: &str) {
         let place = if field.is_empty() { self.name.to_owned() } else { format!("{}.{field}", self.name) };
         if !self.overrides.is_exception(&place) {
             self.problems.push(format!("{place}: {what}"));
@@ -207,31 +225,34 @@ impl Joiner<'_> {
         into: &mut BTreeMap<String, Field>,
     ) -> Result<()> {
         let Body::Struct(fields) = &declaration.body else {
-            self.problem("", "no Go struct");
+            self.report_problem("", "no Go struct");
             return Ok(());
         };
+
         let mut wire = BTreeMap::new();
         for source in fields {
             let resolved = self.packages.resolve(package, declaration, &source.ty)?;
-            if message.is_some() && source.number != 0 {
+            let on_wire = message.is_some() && source.number != 0;
+            if on_wire {
                 wire.insert(source.number, (source, expression(&resolved)));
             }
+
             if source.inline {
                 let Resolved::Named(home, name) = &resolved else {
-                    self.problem(&source.ty, "inlined and no struct");
+                    self.report_problem(&source.ty, "inlined and no struct");
                     continue;
                 };
                 let inner =
                     self.packages.declaration(home, name).with_context(|| format!("{home}.{name} is not declared"))?;
                 // An inlined struct without a number, such as TypeMeta, is not part of the protobuf message.
                 let inner_name = format!("{home}.{name}");
-                let inner_message = Some(inner_name.as_str()).filter(|_| message.is_some() && source.number != 0);
+                let inner_message = if on_wire { Some(inner_name.as_str()) } else { None };
                 let mut path = embedded_in.to_vec();
                 path.push(source.number);
                 self.fields(home, inner, inner_message, &path, into)?;
                 continue;
             }
-            let on_wire = message.is_some() && source.number != 0;
+
             let mut field = Field {
                 number: if on_wire { source.number } else { 0 },
                 embedded_in: if on_wire { embedded_in.to_vec() } else { Vec::new() },
@@ -245,23 +266,26 @@ impl Joiner<'_> {
                 },
                 ..Field::default()
             };
-            self.markers(package, source, &mut field);
+            self.apply_markers(package, source, &mut field);
             into.insert(source.json.clone(), field);
         }
+
         if let Some(message) = message {
             self.check_wire(message, &wire);
         }
         Ok(())
     }
 
-    fn markers(&mut self, package: &str, source: &super::go::Field, field: &mut Field) {
+    /// Sets the default, the immutability and the validation rules of a field from its Go markers, such as
+    /// `+default=1`.
+    fn apply_markers(&mut self, package: &str, source: &super::go::Field, field: &mut Field) {
         for marker in &source.markers {
             if let Some(default) = marker.strip_prefix("default=") {
                 let json = match default.strip_prefix("ref(").and_then(|rest| rest.strip_suffix(')')) {
                     Some(constant) => match self.packages.constant(package, constant) {
                         Some(value) => Value::from(value).to_string(),
                         None => {
-                            self.problem(&source.json, "default refers to an unknown constant");
+                            self.report_problem(&source.json, "default refers to an unknown constant");
                             continue;
                         }
                     },
@@ -273,6 +297,7 @@ impl Joiner<'_> {
                 }
                 continue;
             }
+
             let rule = match marker.strip_prefix("k8s:alpha(").and_then(|rest| rest.split_once(")=+k8s:")) {
                 Some((_, rule)) => rule,
                 None => match marker.strip_prefix("k8s:") {
@@ -280,6 +305,7 @@ impl Joiner<'_> {
                     None => continue,
                 },
             };
+
             let (name, value) = rule.split_once('=').unwrap_or((rule, ""));
             if name == "immutable" {
                 field.immutable = true;
@@ -289,12 +315,15 @@ impl Joiner<'_> {
         }
     }
 
-    fn attributes(&mut self, name: &str, property: &Value, field: &mut Field) {
+    /// Checks the type of a field against its OpenAPI property, and copies the property's format and its ways of
+    /// merging.
+    fn apply_openapi_attributes(&mut self, name: &str, property: &Value, field: &mut Field) {
         let text = |key: &str| property.get(key).and_then(Value::as_str);
         let seen = openapi_expression(property);
-        if seen != without_wire(&field.expression) {
-            self.problem(name, &format!("is {seen} in OpenAPI and {} in Go", field.expression));
+        if seen != to_openapi_type(&field.expression) {
+            self.report_problem(name, &format!("is {seen} in OpenAPI and {} in Go", field.expression));
         }
+
         field.atomic = text("x-kubernetes-map-type") == Some("atomic");
         field.list = match text("x-kubernetes-list-type") {
             Some("map") => {
@@ -320,40 +349,42 @@ impl Joiner<'_> {
 
     /// Checks that the Go tags and the protobuf message have the same fields, with the same numbers, names and types.
     fn check_wire(&mut self, message: &str, wire: &BTreeMap<u32, (&super::go::Field, String)>) {
-        let Some(known) = self.messages.of_definition(message) else {
+        let Some(known) = self.messages.find_for_definition(message) else {
             if !wire.is_empty() {
-                self.problem("", &format!("no proto message {message}"));
+                self.report_problem("", &format!("no proto message {message}"));
             }
             return;
         };
+
         for (number, (source, expression)) in wire {
             let name = if source.json.is_empty() { &source.ty } else { &source.json };
             let Some(proto) = known.get(number) else {
-                self.problem(name, "has a field number that is not in the proto file");
+                self.report_problem(name, "has a field number that is not in the proto file");
                 continue;
             };
             if !source.proto_name.is_empty() && proto.name != source.proto_name {
-                self.problem(
+                self.report_problem(
                     name,
                     &format!("wire field {number} is {} in Go and {} in proto", source.proto_name, proto.name),
                 );
             }
-            if wire_of(expression) != (proto.repeated, proto.ty) {
-                self.problem(
+            if to_protobuf_type(expression) != (proto.repeated, proto.ty) {
+                self.report_problem(
                     name,
                     &format!("is {expression} in Go and {} (repeated: {}) in proto", proto.ty, proto.repeated),
                 );
             }
         }
+
         for (number, proto) in known {
             if !wire.contains_key(number) {
-                self.problem(&proto.name, "in proto and not in Go");
+                self.report_problem(&proto.name, "in proto and not in Go");
             }
         }
     }
 }
 
-/// The notation of a type in the table.
+/// Returns the notation of a type in the table.
 fn expression(resolved: &Resolved) -> String {
     match resolved {
         Resolved::Basic(name) if name == "float64" => "double".to_owned(),
@@ -369,8 +400,8 @@ fn expression(resolved: &Resolved) -> String {
     }
 }
 
-/// The type in OpenAPI, which has no protobuf details.
-fn without_wire(expression: &str) -> String {
+/// Converts a notation of the table to the type that OpenAPI has for it, without the details of protobuf.
+fn to_openapi_type(expression: &str) -> String {
     let expression = expression.replace("<>", "[]");
     match expression.strip_suffix("duration") {
         Some(prefix) if prefix.is_empty() || prefix.ends_with(']') || prefix.ends_with('}') => {
@@ -380,10 +411,12 @@ fn without_wire(expression: &str) -> String {
     }
 }
 
+/// Returns the type of an OpenAPI property in the notation of the table.
 fn openapi_expression(property: &Value) -> String {
     if let Some(reference) = property.get("$ref").and_then(Value::as_str) {
         return reference.trim_start_matches("#/definitions/").to_owned();
     }
+
     let text = |key: &str| property.get(key).and_then(Value::as_str).unwrap_or_default();
     let inner = |key: &str| property.get(key).map_or_else(|| "?".to_owned(), openapi_expression);
     match (text("type"), text("format")) {
@@ -397,14 +430,15 @@ fn openapi_expression(property: &Value) -> String {
     }
 }
 
-/// Whether a type is repeated in protobuf, and its protobuf type.
-fn wire_of(expression: &str) -> (bool, &'static str) {
+/// Returns whether a type is repeated in protobuf, and its protobuf type.
+fn to_protobuf_type(expression: &str) -> (bool, &'static str) {
     if let Some(inner) = expression.strip_prefix("[]") {
-        return (true, wire_of(inner).1);
+        return (true, to_protobuf_type(inner).1);
     }
     if expression.starts_with("{}") {
         return (true, "message");
     }
+
     let ty = match expression {
         "bool" => "bool",
         "int32" => "int32",

@@ -22,6 +22,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         packages.read(folder).with_context(|| format!("Go types in {}", folder.display()))?;
     }
     let messages = proto::Messages::read(&args.protos)?;
+
     let joined = join::join(&document, &packages, &messages, &overrides)?;
     if !joined.problems.is_empty() {
         bail!(
@@ -29,6 +30,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             joined.problems.join("\n")
         );
     }
+
     let types = emit::types(&args.version, &joined);
     let kinds = emit::kinds(&args.version, &document, &joined, &overrides)?;
     for (ending, text) in [("types", types), ("kinds", kinds)] {

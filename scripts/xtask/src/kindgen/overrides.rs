@@ -1,16 +1,18 @@
-//! Reads the overrides file: facts about kinds that are in none of the sources, one on each line.
+//! Reads the overrides file, which has one fact on each line: facts about kinds that are neither in Kubernetes' OpenAPI
+//! document nor in its Go types or proto files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 
-/// Resources are written as `group/version/plural`, or `v1/pods` for the core group.
+/// The facts of the overrides file. Resources are written as `group/version/plural`, or `v1/pods` for the core group.
 #[derive(Debug, Default)]
 pub(super) struct Overrides {
-    /// Attributes of resources: `short`, `categories`, `select`, `store`, `generation`, `singular`. Of fields: `enum`.
+    /// The values of attributes, keyed by resource or field and by attribute. A resource can have `short`,
+    /// `categories`, `select`, `store`, `generation` and `singular`, and a field can have `enum`.
     resources: BTreeMap<(String, String), String>,
-    /// Kinds of connect subresources.
+    /// The kinds of subresources that clients connect to, such as `exec`.
     subresource_kinds: BTreeMap<String, String>,
     /// Fields whose values are encrypted.
     sensitive: BTreeSet<String>,
@@ -21,6 +23,7 @@ pub(super) struct Overrides {
 impl Overrides {
     pub(super) fn read(path: &Path) -> Result<Self> {
         let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+
         let mut all = Self::default();
         for (line, content) in text.lines().enumerate() {
             let words: Vec<&str> = content.split_whitespace().collect();
@@ -46,6 +49,7 @@ impl Overrides {
                 _ => bail!("{}:{}: unknown statement {content:?}", path.display(), line + 1),
             }
         }
+
         Ok(all)
     }
 
@@ -65,7 +69,7 @@ impl Overrides {
         self.exceptions.contains(field)
     }
 
-    /// All resources in the file. Each must exist in the OpenAPI document.
+    /// Returns all resources that the file names. Each must exist in the OpenAPI document.
     pub(super) fn named_resources(&self) -> BTreeSet<&str> {
         self.resources.keys().map(|(resource, _)| resource.as_str()).collect()
     }

@@ -1,4 +1,4 @@
-//! Field numbers, names and types of the protobuf messages, which are used to check the Go tags.
+//! Reads the field numbers, names and types of Kubernetes' protobuf messages, against which the Go tags are checked.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
@@ -25,46 +25,44 @@ impl Messages {
         let mut files = Vec::new();
         collect(folder, &mut files)?;
         let set = protox::compile(&files, [folder]).context("cannot compile the proto files")?;
+
         let mut all = Self::default();
         for file in &set.file {
             for message in &file.message_type {
-                let fields = message
-                    .field
-                    .iter()
-                    .map(|field| {
-                        let number = u32::try_from(field.number()).context("a negative field number")?;
-                        let ty = match field.r#type() {
-                            Type::Bool => "bool",
-                            Type::Int32 => "int32",
-                            Type::Int64 => "int64",
-                            Type::Double => "double",
-                            Type::String => "string",
-                            Type::Bytes => "bytes",
-                            Type::Message => "message",
-                            _ => "other",
-                        };
-                        Ok((
-                            number,
-                            ProtoField {
-                                name: field.name().to_owned(),
-                                repeated: field.label() == Label::Repeated,
-                                ty,
-                            },
-                        ))
-                    })
-                    .collect::<Result<_>>()?;
+                let mut fields = BTreeMap::new();
+                for field in &message.field {
+                    let number = u32::try_from(field.number()).context("a negative field number")?;
+                    let name = field.name().to_owned();
+                    let repeated = field.label() == Label::Repeated;
+                    fields.insert(number, ProtoField { name, repeated, ty: name_type(field.r#type()) });
+                }
                 all.messages.insert(format!("{}.{}", file.package(), message.name()), fields);
             }
         }
+
         Ok(all)
     }
 
-    /// The fields of the message that belongs to an OpenAPI definition.
-    pub(super) fn of_definition(&self, definition: &str) -> Option<&BTreeMap<u32, ProtoField>> {
+    /// Returns the fields of the message that belongs to an OpenAPI definition.
+    pub(super) fn find_for_definition(&self, definition: &str) -> Option<&BTreeMap<u32, ProtoField>> {
         self.messages.get(&definition.strip_prefix("io.k8s.")?.replace('-', "_"))
     }
 }
 
+fn name_type(ty: Type) -> &'static str {
+    match ty {
+        Type::Bool => "bool",
+        Type::Int32 => "int32",
+        Type::Int64 => "int64",
+        Type::Double => "double",
+        Type::String => "string",
+        Type::Bytes => "bytes",
+        Type::Message => "message",
+        _ => "other",
+    }
+}
+
+/// Adds the proto files below `folder` to `files`, and sorts them.
 fn collect(folder: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
     for entry in std::fs::read_dir(folder).with_context(|| format!("cannot list {}", folder.display()))? {
         let path = entry?.path();
@@ -74,6 +72,7 @@ fn collect(folder: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
             files.push(path);
         }
     }
+
     files.sort();
     Ok(())
 }

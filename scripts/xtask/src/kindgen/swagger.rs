@@ -6,6 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
+/// The API group, version and kind of a Kubernetes type.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Gvk {
     pub(super) group: String,
@@ -16,6 +17,7 @@ pub(super) struct Gvk {
 #[derive(Debug)]
 pub(super) struct Document {
     pub(super) definitions: BTreeMap<String, Value>,
+    /// The resources, keyed by group, version and plural name.
     pub(super) resources: BTreeMap<(String, String, String), Resource>,
 }
 
@@ -51,13 +53,14 @@ pub(super) fn is_stable(version: &str) -> bool {
     version.strip_prefix('v').is_some_and(|rest| !rest.is_empty() && rest.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
-/// The group, version and kind entries of a definition or operation.
+/// Returns the groups, versions and kinds that a definition or an operation is annotated with.
 pub(super) fn gvks(value: &Value) -> Vec<Gvk> {
     let key = "x-kubernetes-group-version-kind";
     let one = |value: &Value| {
         let text = |name: &str| value.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
         Gvk { group: text("group"), version: text("version"), kind: text("kind") }
     };
+
     match value.get(key) {
         Some(Value::Array(all)) => all.iter().map(one).collect(),
         Some(single) => vec![one(single)],
@@ -70,6 +73,7 @@ impl Document {
         let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
         let document: Value =
             serde_json::from_str(&text).with_context(|| format!("{} is not valid JSON", path.display()))?;
+
         let definitions = document
             .get("definitions")
             .and_then(Value::as_object)
@@ -77,6 +81,7 @@ impl Document {
             .iter()
             .map(|(name, value)| (name.clone(), value.clone()))
             .collect();
+
         let mut found = Self { definitions, resources: BTreeMap::new() };
         for (path, operations) in
             document.get("paths").and_then(Value::as_object).context("the document has no paths")?
@@ -84,9 +89,11 @@ impl Document {
             found.read_path(path, operations)?;
         }
         found.resources.retain(|_, resource| !resource.kind.is_empty());
+
         Ok(found)
     }
 
+    /// Adds the verbs of one URL path to its resource. Paths of alpha and beta versions are ignored.
     fn read_path(&mut self, path: &str, operations: &Value) -> Result<()> {
         let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
         let (group, version, rest) = match parts.as_slice() {
@@ -97,6 +104,7 @@ impl Document {
         if !is_stable(version) {
             return Ok(());
         }
+
         let (watched, rest) = match rest {
             ["watch", rest @ ..] => (true, rest),
             _ => (false, rest),
@@ -112,6 +120,7 @@ impl Document {
             [] | [_, "{name}", _, "{path}"] => return Ok(()),
             _ => bail!("unknown path {path}"),
         };
+
         let key = (group.to_owned(), version.to_owned(), plural.to_owned());
         let resource = self.resources.entry(key).or_default();
         resource.namespaced |= namespaced;
@@ -119,6 +128,7 @@ impl Document {
             resource.verbs.insert("watch");
             return Ok(());
         }
+
         for (method, operation) in operations.as_object().context("a path without operations")? {
             let Some(action) = operation.get("x-kubernetes-action").and_then(Value::as_str) else { continue };
             let kind = gvks(operation).into_iter().next();
@@ -133,6 +143,7 @@ impl Document {
                 ("connect", "head" | "options") => continue,
                 _ => bail!("unknown action {action} of {method} {path}"),
             };
+
             match sub {
                 Some(sub) => {
                     let sub = resource.subresources.entry(sub.to_owned()).or_default();
@@ -146,17 +157,21 @@ impl Document {
                     if verb == "list" {
                         resource.list_kind = response_kind(operation).unwrap_or_default();
                     }
-                    if let Some(kind) = kind.filter(|_| named || resource.kind.is_empty()) {
+                    if let Some(kind) = kind
+                        && (named || resource.kind.is_empty())
+                    {
                         resource.kind = kind.kind;
                     }
                     resource.verbs.insert(verb);
                 }
             }
         }
+
         Ok(())
     }
 }
 
+/// Returns the kind of an operation's successful response.
 fn response_kind(operation: &Value) -> Option<String> {
     let reference = operation.pointer("/responses/200/schema/$ref")?.as_str()?;
     reference.rsplit('.').next().map(str::to_owned)
