@@ -6,13 +6,14 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 
-/// `$QUILTD_CACHE`, or else `quiltd` in the user's cache directory.
+/// Creates and returns the directory of the cache: `$QUILTD_CACHE`, or else `quiltd` in the user's cache directory.
 pub fn dir() -> Result<PathBuf> {
     let path = |name: &str| var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let dir = path("QUILTD_CACHE")
         .or_else(|| path("XDG_CACHE_HOME").map(|dir| dir.join("quiltd")))
         .or_else(|| path("HOME").map(|dir| dir.join(".cache/quiltd")))
         .context("no cache directory: set HOME or QUILTD_CACHE")?;
+
     std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     Ok(std::path::absolute(dir)?)
 }

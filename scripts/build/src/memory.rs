@@ -1,4 +1,5 @@
-//! How many jobs fit into this machine. In a container, `/proc/meminfo` describes the host, so the cgroup's limit counts too.
+//! Computes how many parallel jobs fit into the CPUs and the memory of this machine. In a container, `/proc/meminfo`
+//! describes the host, so the cgroup's limit counts too.
 
 use std::fs::read_to_string;
 use std::path::Path;

@@ -50,7 +50,8 @@ impl PinnedFile {
     }
 }
 
-/// A package is an uncompressed ZIP archive, whose member `pkg-*.tar.zst` has the files.
+/// Writes the tar archive with the files of a conda package. A package is an uncompressed ZIP archive, whose member
+/// `pkg-*.tar.zst` has the files.
 fn decompress_files(package: &[u8], tar: &mut File) -> Result<()> {
     let archive = rawzip::ZipArchive::from_slice(package)?;
     for header in archive.entries() {

@@ -36,7 +36,7 @@ impl Target {
         format!("{}-unknown-linux-gnu", self.0)
     }
 
-    /// The command for a tool of GCC or binutils.
+    /// Returns the name of a tool of GCC or binutils for this architecture, such as `aarch64-linux-gnu-gcc`.
     pub fn name_tool(self, tool: &str) -> String {
         if self.is_native() { tool.to_owned() } else { format!("{}-linux-gnu-{tool}", self.0) }
     }
@@ -50,21 +50,23 @@ impl Target {
         cargo
     }
 
-    /// The command that runs a static program of this architecture, in an emulator if necessary.
+    /// Returns the command that runs a static program of this architecture, in an emulator if necessary.
     pub fn prepare_command(self, program: &Path) -> Command {
         if self.is_native() {
             return Command::new(program);
         }
+
         let mut emulator = Command::new(format!("qemu-{}", self.0));
         emulator.arg(program);
         emulator
     }
 
-    /// Fails with the command that installs what a cross build lacks.
+    /// Checks the tools for a cross build. The error has the command that installs a missing tool.
     pub fn check_tools(self) -> Result<()> {
         if self.is_native() {
             return Ok(());
         }
+
         let name = self.debian_name()?;
         let triple = self.triple();
         let packages = format!("g++-{}-linux-gnu qemu-user", self.0.replace('_', "-"));
@@ -73,6 +75,7 @@ impl Target {
                 format!("--arch {name} needs {tool}; run: apt-get install --no-install-recommends {packages}")
             })?;
         }
+
         let library = Command::new("rustc").args(["--print=target-libdir", "--target", &triple]).output();
         let library = String::from_utf8(library.context("cannot run rustc")?.stdout)?;
         ensure!(

@@ -1,7 +1,8 @@
-//! Compiles RocksDB as a few large translation units. Its files include the same headers, which are then parsed once a
-//! unit, not once a file; upstream keeps the sources fit for that (`make unity_test`).
+//! Compiles RocksDB as a unity build: a few large translation units, each of which includes many source files. Their
+//! common headers are then parsed once for each unit instead of once for each file. RocksDB supports this (`make
+//! unity_test`).
 //!
-//! Flags are those of the build script of `librocksdb-sys` for Linux with the feature `lz4`.
+//! The flags are the same that the build script of `librocksdb-sys` uses for Linux with the feature `lz4`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -18,8 +19,9 @@ use crate::target::Target;
 /// all, but more memory each: two compilers at once fit into 5 GB with the first, and into 3 GB with the second.
 const SPLITS: [(usize, u64); 2] = [(6, 2_200 << 20), (12, 1_400 << 20)];
 
-/// Parts of RocksDB that nothing in quiltd can reach, by the beginning of their paths. The linker drops what is not reached,
-/// with its references, so they need not be compiled either. It names what it misses should that change.
+/// Parts of RocksDB that quiltd never calls, by the beginning of their paths. The linker drops unused code together
+/// with its references, so these parts need not be compiled. If one becomes necessary, the linker names the missing
+/// symbols.
 const UNREACHABLE: [&str; 11] = [
     "db/db_impl/db_impl_follower",
     "test_util/",
@@ -34,7 +36,7 @@ const UNREACHABLE: [&str; 11] = [
     "utilities/sorted_run_builder/",
 ];
 
-/// Its checksum, for CPUs with and without instructions for it; in place of [`CHECKSUM_FILES`].
+/// The source of RocksDB's CRC32C, for CPUs with and without instructions for it. It replaces [`CHECKSUM_FILES`].
 const CHECKSUM: &str = include_str!("checksum.cc");
 const CHECKSUM_FILES: [&str; 2] = ["util/crc32c.cc", "util/crc32c_arm64.cc"];
 
@@ -42,13 +44,14 @@ const CHECKSUM_FILES: [&str; 2] = ["util/crc32c.cc", "util/crc32c_arm64.cc"];
 pub(super) fn compile(sources: &Sources, target: Target, scratch: &Path) -> Result<()> {
     let (count, jobs) = split(memory::count_cpus(), memory::read_available());
     let units = units(sources, count, scratch)?;
+
     let next = AtomicUsize::new(0);
     let done = AtomicUsize::new(0);
     let work = || -> Result<()> {
         while let Some(unit) = units.get(next.fetch_add(1, Ordering::Relaxed)) {
             let compiled = compile_unit(sources, target, unit);
             if compiled.is_err() {
-                // Nobody begins another one.
+                // Stop all workers from beginning another unit.
                 next.store(units.len(), Ordering::Relaxed);
             }
             compiled?;
@@ -56,31 +59,35 @@ pub(super) fn compile(sources: &Sources, target: Target, scratch: &Path) -> Resu
         }
         Ok(())
     };
+
     thread::scope(|scope| {
         let workers: Vec<_> = (0..jobs).map(|_| scope.spawn(work)).collect();
         workers
             .into_iter()
             .try_for_each(|worker| worker.join().map_err(|_panic| anyhow::anyhow!("a worker panicked"))?)
     })?;
+
     archive(target, scratch, &units)
 }
 
-/// How many units to make, and how many to compile at once: a compiler for each processor, or as many as the free memory holds.
+/// Returns how many units to make, and how many to compile at once: one for each processor, or as many as the free
+/// memory holds.
 fn split(processors: usize, free: Option<u64>) -> (usize, usize) {
     let [fewer, more] = SPLITS;
-    // With less than two units for each, some processors would soon have nothing to do.
+    // With fewer than two units for each processor, some processors would soon be idle.
     let suits = fewer.0 >= processors * 2 && free.is_none_or(|free| free >= fewer.1 * processors as u64);
     let (units, unit_bytes) = if suits { fewer } else { more };
     (units, memory::fit_jobs(processors, free, unit_bytes))
 }
 
-/// Writes the units, the longest to compile first.
+/// Writes the source files of the units into `scratch`. Returns their paths, with the slowest to compile first.
 fn units(sources: &Sources, count: usize, scratch: &Path) -> Result<Vec<PathBuf>> {
     let list = sources.sys.join("rocksdb_lib_sources.txt");
     let list = std::fs::read_to_string(&list).with_context(|| format!("reading {}", list.display()))?;
+
     let mut files = Vec::new();
     for file in list.split_whitespace() {
-        // The crate has a build_version.cc of its own.
+        // `librocksdb-sys` has a build_version.cc of its own.
         let is_replaced = CHECKSUM_FILES.contains(&file) || file == "util/build_version.cc";
         if !is_replaced && !UNREACHABLE.iter().any(|start| file.starts_with(start)) {
             let path = sources.sys.join("rocksdb").join(file);
@@ -88,6 +95,7 @@ fn units(sources: &Sources, count: usize, scratch: &Path) -> Result<Vec<PathBuf>
             files.push((file, size));
         }
     }
+
     let mut units: Vec<(u64, String)> = groups(&files, count)
         .into_iter()
         .map(|group| {
@@ -96,6 +104,7 @@ fn units(sources: &Sources, count: usize, scratch: &Path) -> Result<Vec<PathBuf>
         })
         .collect();
     units.sort_by_key(|(size, _)| std::cmp::Reverse(*size));
+
     let texts = units.into_iter().map(|(_, text)| text);
     let texts = texts.chain([CHECKSUM.to_owned(), "#include \"build_version.cc\"\n".to_owned()]);
     let write = |(number, text): (usize, String)| {
@@ -106,11 +115,12 @@ fn units(sources: &Sources, count: usize, scratch: &Path) -> Result<Vec<PathBuf>
     texts.enumerate().map(write).collect()
 }
 
-/// Neighbours stay together, since they share headers; each group gets about the same share of the bytes. The headers of
-/// a file count like so many bytes of its own.
+/// Splits the files into at most `count` groups of about the same size. Adjacent files stay together, since they share
+/// headers. The headers of each file are counted as a fixed number of bytes.
 fn groups<'a>(files: &[(&'a str, u64)], count: usize) -> Vec<Vec<(&'a str, u64)>> {
     const HEADERS: u64 = 30_000;
     let total: u64 = files.iter().map(|(_, size)| size + HEADERS).sum();
+
     let mut groups = vec![Vec::new(); count];
     let mut before = 0;
     for file in files {
@@ -118,11 +128,12 @@ fn groups<'a>(files: &[(&'a str, u64)], count: usize) -> Vec<Vec<(&'a str, u64)>
         groups[at].push(*file);
         before += file.1 + HEADERS;
     }
+
     groups.retain(|group| !group.is_empty());
     groups
 }
 
-/// What the build script of `librocksdb-sys` gives to the compiler, without its warnings, which are upstream's concern.
+/// Returns the compiler flags of `librocksdb-sys`, but with warnings turned off.
 fn flags() -> impl Iterator<Item = &'static str> {
     const FLAGS: &str = "-O3 -std=c++20 -fPIC -ffunction-sections -fdata-sections -w -include cstdint \
         -DNDEBUG=1 -DLZ4=1 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX -DROCKSDB_PLATFORM_POSIX \
@@ -138,6 +149,7 @@ fn compile_unit(sources: &Sources, target: Target, unit: &Path) -> Result<()> {
     for directory in [&rocksdb.join("include"), &rocksdb, &sources.lz4, &sources.sys] {
         compiler.arg("-I").arg(directory);
     }
+
     run(compiler.arg("-c").arg(unit).arg("-o").arg(unit.with_extension("o")))
 }
 
@@ -147,7 +159,7 @@ fn archive(target: Target, scratch: &Path, units: &[PathBuf]) -> Result<()> {
     run(Command::new(target.name_tool("ar")).arg("crs").arg(&archive).args(objects))
 }
 
-/// Runs a compiler. What it says comes with the error: of several at once it could not be read.
+/// Runs a compiler. Its messages go into the error, since the output of parallel compilers would be interleaved.
 fn run(command: &mut Command) -> Result<()> {
     let program = command.get_program().to_owned();
     let output = command.stdin(Stdio::null()).output().with_context(|| format!("running {}", program.display()))?;
@@ -169,7 +181,9 @@ mod tests {
         let names: Vec<String> = (0..300).map(|number| format!("{number:03}.cc")).collect();
         let files: Vec<(&str, u64)> =
             names.iter().zip(0..).map(|(name, at)| (name.as_str(), at % 7 * 20_000)).collect();
+
         let groups = groups(&files, 12);
+
         assert_eq!(groups.len(), 12);
         assert!(groups.iter().all(|group| (22..=28).contains(&group.len())), "{groups:?}");
         assert_eq!(groups.concat(), files);

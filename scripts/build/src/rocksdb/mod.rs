@@ -37,7 +37,8 @@ pub fn is_wanted() -> bool {
     !compiles_its_own && var_os("ROCKSDB_LIB_DIR").is_some_and(|directory| directory == PLACEHOLDER)
 }
 
-/// Returns the directory of a library for development and tests: one that is in the cache, a download, or a new build.
+/// Returns the directory of a library for development and tests. It takes a compiled library from the cache, or else
+/// downloads one, or else compiles one.
 pub fn ensure_any(sources: &Sources, target: Target) -> Result<PathBuf> {
     let compiled = locate_compiled(target)?;
     if compiled.join(ARCHIVE).exists() || !prebuilt::exists_for(target) {
@@ -68,7 +69,8 @@ fn locate_compiled(target: Target) -> Result<PathBuf> {
     Ok(cache::dir()?.join(format!("rocksdb-{VERSION}-{}-gcc{}-lz4-3", target.0, version.trim())))
 }
 
-/// Unless `entry` has a library, lets `make` write one into a scratch directory, and moves it there whole.
+/// Unless the cache `entry` has a library, lets `make` write one into a scratch directory, and then renames it into the
+/// entry.
 fn ensure_entry(entry: PathBuf, make: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
     let _lock = cache::lock("rocksdb")?;
     if entry.join(ARCHIVE).exists() {

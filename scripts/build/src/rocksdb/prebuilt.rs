@@ -12,14 +12,15 @@ use crate::command::run;
 use crate::package::PinnedFile;
 use crate::target::Target;
 
-/// After a change, raise the number in the name of the cache's entry. LZ4 comes from the crate `lz4-sys`.
+/// The static libraries to merge. After a change, raise the number after `prebuilt` in the name of the cache entry. LZ4
+/// is missing here because the crate `lz4-sys` provides it.
 const LIBRARIES: [PinnedFile; 4] = [
     PinnedFile {
         package: "linux-64/rocksdb-11.8.1-h5280e37_1_default.conda",
         sha256: "00c1c04f682a110b5be390e407f855a08104dc24645c69c52114fdcd6ee58489",
         file: "lib/librocksdb.a",
     },
-    // The C++ libraries of Debian 12 and Ubuntu 22.04 are too old for it.
+    // The C++ standard libraries of Debian 12 and Ubuntu 22.04 are too old for this build of RocksDB.
     PinnedFile {
         package: "noarch/libstdcxx-devel_linux-64-14.4.0-ha5b54cb_107.conda",
         sha256: "a518b2878cecd324082d334d36907156b68074b18736c111b15ff34efcb22aaf",
@@ -37,7 +38,8 @@ const LIBRARIES: [PinnedFile; 4] = [
     },
 ];
 
-/// The library also refers to Snappy. quiltd never calls that, so it is compiled without optimisation.
+/// The source of Snappy, which the prebuilt RocksDB also refers to. quiltd never calls Snappy, so it is compiled
+/// without optimisation.
 const SNAPPY: &str = include_str!("snappy.cc");
 
 pub(super) fn exists_for(target: Target) -> bool {
