@@ -5,13 +5,11 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use quilt_build::command;
 
-use crate::conda;
+use crate::licences;
 use crate::workspace::Workspace;
 
-const CARGO_DENY: &str = "cargo-deny==0.19.0";
-
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
-    let program = conda::ensure("cargo-deny", &[CARGO_DENY])?.join("cargo-deny");
+    let program = licences::ensure_cargo_deny()?;
     check(|| {
         let mut deny = Command::new(&program);
         deny.current_dir(&workspace.workspace_root);

@@ -24,6 +24,9 @@ const LINT_SETTINGS: [&str; 4] = ["Cargo.toml", "Cargo.lock", "clippy.toml", "ru
 /// The files that the lints of JavaScript read.
 const JAVASCRIPT_PATHS: &str = "*.js *.mjs biome.json src/server/console/* cluster-tests/browser/*";
 
+/// The files that decide on the external crates, and on the rules for their licences and versions.
+const LICENCE_PATHS: &str = "Cargo.toml */Cargo.toml Cargo.lock deny.toml";
+
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct Args {
     /// Run every check and test.
@@ -81,6 +84,7 @@ impl<'a> Run<'a> {
     fn check_all(&mut self) -> Result<()> {
         self.inspect_machine()?;
         self.check_conventions()?;
+        self.check_licences()?;
         self.check_workflows()?;
         self.check_javascript()?;
 
@@ -197,6 +201,9 @@ impl<'a> Run<'a> {
         }
 
         self.check_conventions()?;
+        if changed.iter().any(|file| suites::matches_any(LICENCE_PATHS, file)) {
+            self.check_licences()?;
+        }
         if changed.iter().any(|file| file.starts_with(".github/")) {
             self.check_workflows()?;
         }
@@ -215,27 +222,37 @@ impl<'a> Run<'a> {
         let workspace = self.workspace;
         self.steps.run("formatting", FIX, || check(workspace.cargo().args(["fmt", "--all", "--check"])))?;
         self.steps.run("crates and layers", "fix the dependencies above", || edges::check(workspace))?;
-        self.steps.run("conventions", "fix the lines above", || tidy::check(workspace))?;
-        self.steps.run("licences", "see deny.toml: an exception needs a reason", || licences::check(workspace))
+        self.steps.run("conventions", "fix the lines above", || tidy::check(workspace))
+    }
+
+    fn check_licences(&mut self) -> Result<()> {
+        let needs = [Need::Download(Download::CargoDeny)];
+        self.run_linter("licences", "see deny.toml: an exception needs a reason", &needs, licences::check)
     }
 
     fn check_workflows(&mut self) -> Result<()> {
         let needs = [Need::Clone, Need::Download(Download::Tools)];
-        self.run_linter("workflows", &needs, runner::check_workflows)
+        self.run_linter("workflows", FIX, &needs, runner::check_workflows)
     }
 
     fn check_javascript(&mut self) -> Result<()> {
-        self.run_linter("JavaScript", &[Need::Download(Download::Clients)], javascript::check)
+        self.run_linter("JavaScript", FIX, &[Need::Download(Download::Clients)], javascript::check)
     }
 
     /// Runs a lint, or records it as not run if the machine lacks one of its needs.
-    fn run_linter(&mut self, name: &'static str, needs: &[Need], lint: fn(&Workspace) -> Result<()>) -> Result<()> {
+    fn run_linter(
+        &mut self,
+        name: &'static str,
+        remedy: &str,
+        needs: &[Need],
+        lint: fn(&Workspace) -> Result<()>,
+    ) -> Result<()> {
         if let Some(lack) = self.machine.provide(needs, Demand::Requested)? {
             self.not_run.lints.push((name, lack));
             return Ok(());
         }
 
-        self.steps.run(name, FIX, || lint(self.workspace))
+        self.steps.run(name, remedy, || lint(self.workspace))
     }
 }
 

@@ -12,7 +12,7 @@ use quilt_build::{cache, command};
 
 use crate::runner::{self, Variable};
 use crate::workspace::Workspace;
-use crate::{browser, clients, kubectl, nodes};
+use crate::{browser, clients, kubectl, licences, nodes};
 
 /// Something that a test or a lint needs. Downloads sort last, so that nothing is downloaded for a test that cannot run
 /// anyway.
@@ -49,14 +49,19 @@ pub(crate) enum Download {
     Clients,
     Kubectl,
     Tools,
+    CargoDeny,
 }
 
 impl Download {
-    pub(crate) const ALL: [Self; 5] = [Self::Tools, Self::Kubectl, Self::Clients, Self::Nodes, Self::Browser];
+    pub(crate) const ALL: [Self; 6] =
+        [Self::CargoDeny, Self::Tools, Self::Kubectl, Self::Clients, Self::Nodes, Self::Browser];
 
     /// Returns the name of the download in `#[ignore]` and in the cache.
     fn name(self) -> String {
-        format!("{self:?}").to_lowercase()
+        match self {
+            Self::CargoDeny => "cargo-deny".to_owned(),
+            _ => format!("{self:?}").to_lowercase(),
+        }
     }
 
     fn describe(self) -> &'static str {
@@ -66,6 +71,7 @@ impl Download {
             Self::Clients => "the clients in Python and JavaScript",
             Self::Kubectl => "kubectl",
             Self::Tools => "nextest and actionlint",
+            Self::CargoDeny => "cargo-deny and the crates of all platforms",
         }
     }
 
@@ -76,7 +82,7 @@ impl Download {
             Self::Nodes => Some(nodes::VARIABLE),
             Self::Clients => Some(clients::VARIABLE),
             Self::Kubectl => Some(kubectl::VARIABLE),
-            Self::Tools => None,
+            Self::Tools | Self::CargoDeny => None,
         }
     }
 
@@ -92,6 +98,7 @@ impl Download {
             Self::Clients => clients::ensure(workspace),
             Self::Kubectl => kubectl::ensure(),
             Self::Tools => runner::ensure_tools(),
+            Self::CargoDeny => licences::ensure(workspace),
         }
     }
 }

@@ -1,7 +1,6 @@
 //! [`Workspace`]: the crates of this repository as `cargo metadata` describes them, its files, and commands that run in
 //! it.
 
-use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -28,7 +27,6 @@ pub(crate) struct Workspace {
     workspace_members: Vec<String>,
     pub(crate) workspace_root: PathBuf,
     pub(crate) target_directory: PathBuf,
-    resolve: Resolve,
 }
 
 #[derive(Debug, Deserialize)]
@@ -54,17 +52,6 @@ pub(crate) struct Dependency {
     pub(crate) kind: Option<String>,
 }
 
-#[derive(Debug, Default, Deserialize)]
-struct Resolve {
-    nodes: Vec<Node>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Node {
-    id: String,
-    dependencies: Vec<String>,
-}
-
 impl Workspace {
     /// Loads the workspace around the current directory. Fails if `Cargo.lock` is out of date.
     pub(crate) fn load() -> Result<Self> {
@@ -88,23 +75,6 @@ impl Workspace {
 
     pub(crate) fn members(&self) -> impl Iterator<Item = &Package> {
         self.packages.iter().filter(|package| self.workspace_members.contains(&package.id))
-    }
-
-    /// All packages that are part of a build for one of the targets, by ID.
-    pub(crate) fn built_packages(&self) -> BTreeMap<&str, &Package> {
-        let nodes: BTreeMap<&str, &Node> = self.resolve.nodes.iter().map(|node| (node.id.as_str(), node)).collect();
-        let packages: BTreeMap<&str, &Package> = self.packages.iter().map(|p| (p.id.as_str(), p)).collect();
-        let mut built = BTreeMap::new();
-        let mut queue: Vec<&str> = self.workspace_members.iter().map(String::as_str).collect();
-        while let Some(id) = queue.pop() {
-            if let Some(package) = packages.get(id)
-                && built.insert(id, *package).is_none()
-                && let Some(node) = nodes.get(id)
-            {
-                queue.extend(node.dependencies.iter().map(String::as_str));
-            }
-        }
-        built
     }
 
     /// Whether git knows the history of this tree. It does not for a source archive, even inside another repository.
