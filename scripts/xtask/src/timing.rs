@@ -9,6 +9,8 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use procfs::FromRead;
+use procfs::process::Stat;
 use serde::{Deserialize, Serialize};
 
 /// The unit of times in `/proc`, on every architecture that Rust supports.
@@ -51,24 +53,26 @@ struct Process {
     cpu_seconds: f64,
 }
 
+impl Process {
+    /// Adds up the user and system time of a process, and of the children that it has waited for.
+    fn from_stat(stat: &Stat) -> Option<Self> {
+        let children_ticks = u64::try_from(stat.cutime + stat.cstime).ok()?;
+        let ticks = u32::try_from(stat.utime + stat.stime + children_ticks).ok()?;
+
+        let id = u32::try_from(stat.pid).ok()?;
+        let parent = u32::try_from(stat.ppid).ok()?;
+        Some(Self { id, parent, cpu_seconds: f64::from(ticks) / TICKS_PER_SECOND })
+    }
+}
+
 fn read_process(id: u32) -> Option<Process> {
-    parse_stat(&std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?)
+    Process::from_stat(&Stat::from_file(format!("/proc/{id}/stat")).ok()?)
 }
 
-/// Field 2 is the name of the program in parentheses, and may contain anything. Fields 14 to 17 are the user and system time
-/// of the process and of the children that it has waited for.
-fn parse_stat(stat: &str) -> Option<Process> {
-    let fields: Vec<&str> = stat.rsplit(')').next()?.split_whitespace().collect();
-    let ticks: f64 = fields.get(11..15)?.iter().filter_map(|ticks| ticks.parse::<f64>().ok()).sum();
-    let id = stat.split(' ').next()?.parse().ok()?;
-    let parent = fields[1].parse().ok()?;
-    Some(Process { id, parent, cpu_seconds: ticks / TICKS_PER_SECOND })
-}
-
+/// Returns all processes of the machine, except any that end while they are being listed.
 fn list_processes() -> Vec<Process> {
-    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-    ids.filter_map(read_process).collect()
+    let processes = procfs::process::all_processes().into_iter().flatten().flatten();
+    processes.filter_map(|process| Process::from_stat(&process.stat().ok()?)).collect()
 }
 
 /// Returns the CPU time of a process and all its descendants in `processes`.
@@ -157,7 +161,9 @@ mod tests {
     #[test]
     fn cpu_time_includes_children() {
         let stat = "7 (a) 1 (b) S 1 7 7 0 -1 4194304 90 0 0 0 100 20 3000 30 20 0 1 0 5";
-        assert_eq!(parse_stat(stat), Some(Process { id: 7, parent: 1, cpu_seconds: 31.5 }));
+        let line = format!("{stat}{}", " 0".repeat(30));
+        let stat = Stat::from_read(line.as_bytes()).unwrap();
+        assert_eq!(Process::from_stat(&stat), Some(Process { id: 7, parent: 1, cpu_seconds: 31.5 }));
 
         let tree = [(1, 0), (2, 1), (3, 2), (4, 3), (5, 2), (6, 1)];
         let tree = tree.map(|(id, parent)| Process { id, parent, cpu_seconds: f64::from(id) });

@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail, ensure};
 use quilt_build::memory;
 use serde::Deserialize;
+use wildmatch::WildMatchPattern;
 
 use crate::rocksdb;
 use crate::runner::check;
@@ -186,9 +187,8 @@ pub(crate) fn shown<'a>(root: &Path, path: &'a Path) -> std::path::Display<'a> {
 
 /// Whether a text matches a pattern in which `*` stands for any text.
 pub(crate) fn matches(pattern: &str, text: &str) -> bool {
-    let Some((start, rest)) = pattern.split_once('*') else { return pattern == text };
-    let Some(text) = text.strip_prefix(start) else { return false };
-    (0..=text.len()).any(|at| text.get(at..).is_some_and(|tail| matches(rest, tail)))
+    // NUL takes the place of `?`, so that no character stands for a single one.
+    WildMatchPattern::<'*', '\0'>::new(pattern).matches(text)
 }
 
 /// Fails if there are errors, and lists them.
