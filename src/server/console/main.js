@@ -1,4 +1,5 @@
-// The list of pages, and the start. All modules load now: the replica that serves them may be gone later.
+// The entry point of the web console, with the list of its pages. All modules are loaded at the start, because the
+// replica that serves them may be gone later.
 
 import { closeDialog, dialogRegion } from './lib/dialog.js';
 import { enter, loginPage } from './lib/login.js';
@@ -35,5 +36,6 @@ mount(() => {
   if (!session.user) queueMicrotask(closeDialog);
   return html`${session.user ? frame(PAGES) : loginPage()}${dialogRegion()}`;
 });
+
 // An action belongs to the cluster and the page on which it was opened.
 addEventListener('hashchange', closeDialog);

@@ -1,4 +1,4 @@
-// Reads the versions of an object, and draws them and their differences.
+// Reads the versions of a Kubernetes object, and draws them as YAML or as differences.
 
 import { hasStatus, request, withQuery } from './client.js';
 import { isAllowed, resourcePath } from './data.js';
@@ -23,7 +23,7 @@ const OPEN_FIELDS = 5;
 const COLOURED_LINES_MAX = 5000;
 
 /**
- * An object now or at a revision, which only a list can read. Null if it does not exist.
+ * Reads an object as it is now, or at a revision, which only a list request can do. Returns null if it does not exist.
  * @param {Kind} kind @param {Named} object @param {AbortSignal} signal @returns {Promise<Manifest | null>}
  */
 export async function readManifest(kind, { name, namespace }, signal, revision = '') {
@@ -38,6 +38,7 @@ export async function readManifest(kind, { name, namespace }, signal, revision =
       throw error;
     }
   }
+
   const at = { resourceVersion: revision, resourceVersionMatch: revision && 'Exact' };
   const path = withQuery(resourcePath(kind, namespace), { fieldSelector: selectName(name), ...at });
   /** @type {{items: Manifest[]}} */
@@ -49,7 +50,10 @@ export async function readManifest(kind, { name, namespace }, signal, revision =
 /** @param {Manifest} object */
 const unmasked = (object) => object;
 
-/** Hides a Secret's values until they are asked for. No URL shows them. @param {Kind} kind @param {Named} object */
+/**
+ * Hides a Secret's values until the user asks for them. That choice is not part of the URL.
+ * @param {Kind} kind @param {Named} object
+ */
 export function useMask(kind, { name, namespace }) {
   const state = use(`mask ${route.page} ${resourcePath(kind, namespace, name)}`, () => ({ on: true }));
   const isSecret = qualify(kind) === 'secrets';
@@ -57,6 +61,7 @@ export function useMask(kind, { name, namespace }) {
     state.on = !state.on;
     redraw();
   };
+
   return {
     isLifted: !state.on,
     apply: isSecret && state.on ? maskSecret : unmasked,
@@ -77,11 +82,12 @@ export function yamlView(text) {
 
 /**
  * @param {string[]} texts Before and after.
- * @param {string[]} shown What is drawn in their place, with the same numbers of lines.
+ * @param {string[]} shown The texts to draw instead, such as masked ones, with the same numbers of lines.
  */
 export function diffView(texts, shown = texts, label = 'Difference') {
   const hunks = findHunks(splitLines(texts[0]), splitLines(texts[1]));
   if (hunks.length === 0) return html`<p class="muted">There is no difference.</p>`;
+
   const [old, fresh] = shown.map(splitLines);
   /** @param {import('./diff.js').Row} row */
   const drawRow = ({ sign, before, after }) => {
@@ -89,6 +95,7 @@ export function diffView(texts, shown = texts, label = 'Difference') {
     if (sign === '+') return html`<ins data-line=${after + 1}>+ ${fresh[after]}</ins>`;
     return html`<span data-line=${after + 1}>  ${fresh[after]}</span>`;
   };
+
   const drawn = hunks.map((rows) => html`<pre>${rows.map(drawRow)}</pre>`);
   return html`<div class="diff" role="region" aria-label=${label} tabindex="0">${drawn}</div>`;
 }
@@ -100,6 +107,7 @@ export function fieldList(fields) {
       ${from === null ? '(none)' : html`<del>${JSON.stringify(from)}</del>`} →
       ${to === null ? '(none)' : html`<ins>${JSON.stringify(to)}</ins>`}</p>`,
   );
+
   const rest = lines.splice(OPEN_FIELDS);
   const more = html`<details><summary>${plural(rest.length, 'more field')}</summary>${rest}</details>`;
   return lines.length > 0

@@ -7,10 +7,10 @@ import { html, nothing, redraw, style, use } from './view.js';
 
 /** @typedef {{at: number, value: number}} Point */
 
-/** Points that are further apart are not joined: nothing is known in between. */
+/** Points that are more seconds apart than this are not joined by a line, since nothing is known in between. */
 const GAP_SECONDS = 10;
 
-/** The next of 1, 2, 5, 10, 20 and so on. @param {number} value */
+/** Rounds up to the next of 1, 2, 5, 10, 20 and so on. @param {number} value */
 function roundUp(value) {
   const power = 10 ** Math.floor(Math.log10(value));
   return power * ([1, 2, 5].find((factor) => factor * power >= value) ?? 10);
@@ -26,6 +26,7 @@ export function chart(samples, { figure, title, unit, color }) {
   const end = samples.at(-1)?.at ?? 0;
   const span = Math.max(1, end - (samples[1]?.at ?? end));
   const top = roundUp(Math.max(1, ...points.map(({ value }) => value)));
+
   let [line, area] = ['', ''];
   points.forEach(({ at, value }, index) => {
     const [x, y] = [100 - (100 * (end - at)) / span, 100 - (100 * value) / top];
@@ -33,6 +34,7 @@ export function chart(samples, { figure, title, unit, color }) {
     line += isJoined ? `L${x} ${y}` : `M${x} ${y}h0`;
     area += isJoined ? `L${x} ${y}` : `V100M${x} 100V${y}`;
   });
+
   const latest = points.findLast(({ at }) => end - at <= GAP_SECONDS);
   const details = use(`chart ${title}`, () => ({ isOpen: false }));
   /** @param {Event & {target: HTMLDetailsElement}} event */
@@ -40,6 +42,7 @@ export function chart(samples, { figure, title, unit, color }) {
     details.isOpen = target.open;
     redraw();
   };
+
   const body = html`<div class="chart" ${style({ '--color': `var(${color})` })}>
     <p class="caption">${count(top)}</p>
     <svg class="plot" viewBox="0 0 100 100" preserveAspectRatio="none" role="img" aria-label="${title} over time">

@@ -1,4 +1,4 @@
-// The health of the backups of one claim, from its annotations and those of its volume and its class.
+// Judges the backups of a PersistentVolumeClaim, from the annotations of the claim, its volume and its StorageClass.
 
 import { duration } from './format.js';
 
@@ -8,21 +8,24 @@ import { duration } from './format.js';
  */
 
 export const BACKUP_EVERY = 'volumes.quilt.sh/backup-every';
-/** The control plane raises its alarm after two periods and this time. */
+/** The control plane reports a backup as overdue after two periods plus this time. */
 const SLACK_SECONDS = 30;
-/** It takes this period in the place of an invalid one. */
+/** The period that the control plane uses instead of an invalid one. */
 const RETRY_SECONDS = 300;
 /** @type {Record<string, number>} */
 const UNITS = { h: 3600, m: 60, s: 1, ms: 1e-3 };
 
-/** The seconds of a time such as `1h30m`. @param {string} text */
+/** Returns the seconds of a period such as `1h30m`. @param {string} text */
 function parsePeriod(text) {
   const parts = [...text.matchAll(/([\d.]{1,20})(ms|h|m|s)/gy)];
   const seconds = parts.reduce((sum, [, number, unit]) => sum + Number(number) * UNITS[unit], 0);
   return parts.map(([part]) => part).join('') === text && seconds >= 10 ? seconds : RETRY_SECONDS;
 }
 
-/** One that cannot be read counts as none. @param {import('./data.js').KubeObject} volume @returns {VolumeStatus} */
+/**
+ * Reads the backup status from a volume's annotation. An unreadable status counts as empty.
+ * @param {import('./data.js').KubeObject} volume @returns {VolumeStatus}
+ */
 export function readVolumeStatus(volume) {
   try {
     const status = JSON.parse(volume.metadata.annotations?.['volumes.quilt.sh/status'] ?? '{}');
@@ -45,6 +48,7 @@ export function judgeBackups(every, { backed_up_at, backup, maintenance, is_dama
 
   const message = failure?.message;
   if (!backed_up_at) return { tone: failure ? 'bad' : 'warn', text: 'No good backup yet', message };
+
   const age = now - backed_up_at;
   if (age > 2 * parsePeriod(every) + SLACK_SECONDS) {
     return { tone: 'bad', text: `No good backup for ${duration(age)}`, message };

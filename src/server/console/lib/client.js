@@ -1,4 +1,4 @@
-// Requests and WebSockets to the current replica, with the credential of the session.
+// Sends requests and opens WebSockets to the current replica, with the credential of the session.
 
 import { checkConnection, connection, sleep } from './connection.js';
 
@@ -11,11 +11,11 @@ export { sleep };
  * @property {unknown} [body] Sent as JSON, unless it is a string.
  * @property {string} [contentType]
  * @property {string} [accept]
- * @property {string} [tenant] For whom an operator uses a route of tenants.
- * @property {string} [bearer] Instead of the session's credential.
- * @property {{id: string, name: string}} [command] Writes with the same one are undone together.
- * @property {boolean} [once] For a write that must not be repeated on another replica.
- * @property {boolean} [leaderless] For a route that works without a leader. Others wait for one.
+ * @property {string} [tenant] The tenant on whose behalf an operator sends the request.
+ * @property {string} [bearer] A credential to use instead of the session's.
+ * @property {{id: string, name: string}} [command] Writes with the same command are undone together.
+ * @property {boolean} [once] Whether the write must not be repeated on another replica.
+ * @property {boolean} [leaderless] Whether the route works without a leader. Other requests wait for a leader.
  * @property {boolean} [asText] Leaves JSON unparsed, which keeps large integers exact.
  * @property {(text: string) => void} [onWarning]
  * @property {AbortSignal} [signal]
@@ -55,7 +55,10 @@ export function base64url(bytes) {
 
 export const randomText = () => base64url(crypto.getRandomValues(new Uint8Array(32)));
 
-/** One attempt. @param {string} path @param {Options & {signal: AbortSignal}} options */
+/**
+ * Sends a request once, without retries. Throws an `ApiError` unless it succeeds.
+ * @param {string} path @param {Options & {signal: AbortSignal}} options
+ */
 export async function send(path, options, idempotencyKey = '') {
   const { method, body, contentType = 'application/json', bearer = credential.bearer } = options;
   const headers = Object.entries({
@@ -67,6 +70,7 @@ export async function send(path, options, idempotencyKey = '') {
     'Kubectl-Session': options.command?.id ?? '',
     'X-Quilt-Tenant': options.tenant ?? '',
   });
+
   const response = await fetch(connection.origin + path, {
     method,
     headers: headers.filter(([, value]) => value),
@@ -74,9 +78,11 @@ export async function send(path, options, idempotencyKey = '') {
     signal: AbortSignal.any([options.signal, connection.link.signal]),
     credentials: 'omit',
   });
+
   const warnings = response.headers.get('Warning')?.matchAll(/299 - "((?:[^"\\]|\\.)*)"/g) ?? [];
   for (const [, quoted] of warnings) options.onWarning?.(quoted.replace(/\\(.)/g, '$1'));
   if (response.ok) return response;
+
   const answer = /** @type {{message?: string, error?: string, hint?: string}} */ (await readBody(response));
   const message = answer.message ?? answer.error ?? `The replica answered with status ${response.status}.`;
   throw new ApiError(response.status, message, answer.hint ?? '', answer);
@@ -94,8 +100,8 @@ export async function waitForReplica(signal, leaderless = false) {
 }
 
 /**
- * The body of the answer. If the replica is lost the request goes to the next one, so a write needs a precondition, a
- * route that knows `Idempotency-Key`, or `once`.
+ * Sends a request, and returns the body of the answer. If the replica is lost, the request is repeated on the next
+ * replica, so a write needs a precondition, a route that knows `Idempotency-Key`, or `once`.
  * @template T @param {string} path @param {Options} options @returns {Promise<T>}
  */
 export async function request(path, options = {}) {
@@ -103,10 +109,12 @@ export async function request(path, options = {}) {
   const signal = AbortSignal.any([deadline, options.signal ?? deadline]);
   const isWrite = (options.method ?? 'GET') !== 'GET';
   const idempotencyKey = isWrite ? randomText() : '';
+
   let doubt = '';
   for (let attempt = 0; attempt < (options.once ? 1 : ATTEMPTS_MAX); attempt += 1) {
     await waitForReplica(signal, options.leaderless);
     if (signal.aborted) break;
+
     const { link } = connection;
     try {
       const response = await send(path, { ...options, signal }, idempotencyKey);
@@ -121,12 +129,13 @@ export async function request(path, options = {}) {
       await sleep(attempt * RETRY_MS, signal);
     }
   }
+
   options.signal?.throwIfAborted();
   throw new ApiError(0, connection.state === 'leaderless' ? 'There is no leader.' : 'No replica has answered.', doubt);
 }
 
 /**
- * For a step of a job with many requests: it waits while the user's rate limit is used up.
+ * Runs one step of a job with many requests, and repeats it after a pause while the user's rate limit is used up.
  * @template T @param {() => Promise<T>} step @param {AbortSignal} signal @returns {Promise<T>}
  */
 export async function patiently(step, signal) {
@@ -142,13 +151,15 @@ export async function patiently(step, signal) {
 }
 
 /**
- * Fires `close` at once if `signal` aborts or the replica is given up: one that hangs would not confirm it.
+ * Opens a WebSocket to the current replica. The socket fires `close` at once if `signal` aborts or the replica is given
+ * up, because a replica that hangs would never confirm the close.
  * @param {string} path @param {string[]} protocols @param {AbortSignal} signal
  */
 export function openSocket(path, protocols, signal) {
   const token = `base64url.bearer.authorization.k8s.io.${base64url(new TextEncoder().encode(credential.bearer))}`;
   const socket = new WebSocket(connection.origin.replace('http', 'ws') + path, [...protocols, token]);
   socket.binaryType = 'arraybuffer';
+
   const closed = new AbortController();
   for (const type of ['open', 'message', 'close']) {
     socket.addEventListener(type, (event) => {
@@ -158,6 +169,7 @@ export function openSocket(path, protocols, signal) {
       } else if (type === 'close') closed.abort();
     });
   }
+
   const close = () => {
     // Browsers log it as a failure if a socket is closed before it is open.
     if (socket.readyState === WebSocket.OPEN || !signal.aborted) socket.close();
@@ -165,5 +177,6 @@ export function openSocket(path, protocols, signal) {
   };
   for (const end of [signal, connection.link.signal]) end.addEventListener('abort', close, { signal: closed.signal });
   if (signal.aborted) queueMicrotask(close);
+
   return socket;
 }

@@ -23,12 +23,12 @@ export function useClusters() {
 
 export const findCluster = (id = route.cluster) => known?.find((cluster) => cluster.id === id);
 
-/** What an operator adds to a command for the clusters of a tenant. */
+/** Returns the flag that an operator has to add to a shell command for the clusters of a tenant. */
 export function tenantOption(tenant = BUILT_IN) {
   return session.isOperator && tenant !== BUILT_IN ? ' --token-file tenant.key' : '';
 }
 
-/** With its tenant, if the user may see several. @param {KnownCluster} cluster */
+/** Returns the name of a cluster, with its tenant if the user may see several tenants. @param {KnownCluster} cluster */
 export function clusterLabel({ name, tenant_id, tenant_name }) {
   return session.tenant || tenant_id === BUILT_IN ? name : `${tenant_name} / ${name}`;
 }

@@ -1,4 +1,5 @@
-// Which replica the page talks to. It goes on with another if that one ends, hangs or loses its leader.
+// Chooses the replica of the control plane that the page talks to, and fails over to another replica if the current one
+// stops, hangs or loses its leader.
 
 import { redraw } from './view.js';
 
@@ -9,7 +10,7 @@ import { redraw } from './view.js';
  */
 
 const CHECK_EVERY_MS = 1000;
-/** A replica that takes longer has to compete with the others. */
+/** If the current replica takes longer than this to answer a probe, the other replicas are probed too. */
 const HEAD_START_MS = 2000;
 const PROBE_TIMEOUT_MS = 8000;
 
@@ -19,18 +20,24 @@ export const connection = {
   state: 'searching',
   /** @type {Info | undefined} */
   info: undefined,
-  /** From when the page was loaded: its content policy allows only these replicas. @type {Info | undefined} */
+  /**
+   * The information at the time the page was loaded. The page's Content Security Policy allows only these replicas.
+   * @type {Info | undefined}
+   */
   firstInfo: undefined,
   /** When the state was last `live`. */
   liveAt: Date.now(),
-  /** Aborts when the replica is given up, and with it all that waits for the replica. */
+  /** Aborts when the current replica is given up, which cancels all requests and sockets to it. */
   link: new AbortController(),
 };
 
 /** @type {Promise<void> | undefined} */
 let checking;
 
-/** Ends early, without an error, if `signal` aborts. @param {number} ms @param {AbortSignal} [signal] */
+/**
+ * Waits for `ms`. Ends early, without an error, if `signal` aborts.
+ * @param {number} ms @param {AbortSignal} [signal]
+ */
 export function sleep(ms, signal) {
   return /** @type {Promise<void>} */ (
     new Promise((resolve) => {
@@ -45,7 +52,7 @@ export function sleep(ms, signal) {
   );
 }
 
-/** Resolves after the first check. */
+/** Starts to check the connection periodically. Resolves after the first check. */
 export function connect() {
   setInterval(checkConnection, CHECK_EVERY_MS);
   return checkConnection();
@@ -56,7 +63,10 @@ export function checkConnection() {
   return checking;
 }
 
-/** The current page on other replicas than its own. They refuse a page whose own replica was removed. */
+/**
+ * Returns the URLs of the current page on the other replicas. Replicas refuse requests from a page whose own replica
+ * was removed.
+ */
 export function listOtherPages() {
   const others = connection.info?.replicas.filter(({ id }) => id !== connection.firstInfo?.replica) ?? [];
   return others.map(({ id, origin }) => ({ id, url: `${origin}/ui/${location.hash}` }));
@@ -77,13 +87,15 @@ async function findReplica() {
   else connection.state = 'searching';
   redraw();
   if (early?.info.ready) return;
-  // The page's own origin is always asked: it may be a proxy that has gone on to another replica.
+
+  // The page's own origin is always probed: it may be a proxy that has failed over to another replica.
   const origins = new Set([location.origin, ...(connection.firstInfo?.replicas ?? []).map(({ origin }) => origin)]);
   const probes = [own, ...Array.from(origins, probe)];
   const ready = probes.map(async (answer) => ((await answer).info.ready ? answer : Promise.reject(new Error())));
   const found = await Promise.any(ready)
     .catch(() => Promise.any(probes))
     .catch(() => undefined);
+
   if (found) adoptReplica(found);
   else cutLink();
   redraw();
@@ -93,6 +105,7 @@ async function findReplica() {
 function adoptReplica({ origin, info }) {
   const hasProxyMoved = info.replicas.length === 0 && info.replica !== connection.info?.replica;
   const hasMoved = origin !== connection.origin || hasProxyMoved;
+
   Object.assign(connection, { origin, info, state: info.ready ? 'live' : 'leaderless' });
   connection.firstInfo ??= info;
   if (info.ready) connection.liveAt = Date.now();

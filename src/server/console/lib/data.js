@@ -1,4 +1,5 @@
-// What a page asks for while it draws: answers, live lists, and what the user may do.
+// The hooks by which a page gets data while it draws: answers to requests, live lists, and the user's permissions. A
+// hook starts to load on its first call, and redraws the page when the data arrives.
 
 import { credential, hasStatus, request, sleep, toError, withQuery } from './client.js';
 import { route } from './router.js';
@@ -39,7 +40,7 @@ export function reloadAll() {
 }
 
 /**
- * The latest result of `load`. It stays through failures that may pass, after which `load` is tried again.
+ * Returns the latest result of `load`. After a temporary failure the result is kept, and `load` is tried again.
  * @template T @param {string} key @param {(signal: AbortSignal) => Promise<T>} load
  */
 export function useLoad(key, load, everyMs = 0) {
@@ -58,12 +59,14 @@ export function useLoad(key, load, everyMs = 0) {
           if (hasStatus(error, 0, 429, 500, 502, 503, 504)) pauseMs ||= RETRY_MS;
           else state.value = undefined;
         }
+
         redraw();
-        // Without a period only `reload` ends the pause: this is the longest time of a timer.
+        // Without a period, only `reload` ends the pause: this is the longest delay that a timer accepts.
         await sleep(pauseMs || 2 ** 31 - 1, wake.signal);
       }
       loads.delete(state);
     };
+
     loads.add(state);
     signal.addEventListener('abort', state.reload);
     void repeat();
@@ -80,7 +83,7 @@ export function useGet(path, options = {}) {
 }
 
 /**
- * The objects of a resource, unsorted. With `table` they are `{metadata, cells}`, as kubectl prints them.
+ * Returns the objects of a resource, unsorted. With `table` they are `{metadata, cells}`, as kubectl prints them.
  * @template T @param {Resource} resource
  * @param {{namespace?: string, labelSelector?: string, fieldSelector?: string, table?: boolean}} options
  * @returns {LiveList<T>}
@@ -98,7 +101,10 @@ export function useList(resource, { namespace = '', table = false, ...selectors 
   });
 }
 
-/** Asks the current cluster. @param {string} verb @param {Subject} subject */
+/**
+ * Asks the current cluster whether the user may do something. The answer is cached for a while.
+ * @param {string} verb @param {Subject} subject
+ */
 export function isAllowed(verb, { group, resource: whole, namespaced = true }, namespace = '', name = '') {
   const [resource, subresource] = whole.split('/');
   const scope = namespaced ? { namespace, name } : { name };
@@ -106,17 +112,22 @@ export function isAllowed(verb, { group, resource: whole, namespaced = true }, n
   const key = JSON.stringify([credential.bearer, route.cluster, spec]);
   const known = reviews.get(key);
   if (known) return known;
+
   const body = { apiVersion: 'authorization.k8s.io/v1', kind: 'SelfSubjectAccessReview', spec };
   /** @type {Promise<{status: {allowed: boolean}}>} */
   const review = request(clusterPath(`/apis/${body.apiVersion}/selfsubjectaccessreviews`), { method: 'POST', body });
   const answer = review.then(({ status }) => status.allowed);
+
   const forget = () => reviews.delete(key);
   reviews.set(key, answer);
   answer.then(() => setTimeout(forget, REVIEW_VALID_MS), forget);
   return answer;
 }
 
-/** `isAllowed` for a draw: undefined until the answer is there. @param {Parameters<typeof isAllowed>} question */
+/**
+ * The form of `isAllowed` for use while drawing. Returns undefined until the answer has arrived.
+ * @param {Parameters<typeof isAllowed>} question
+ */
 export function can(...question) {
   return useLoad(JSON.stringify([route.cluster, question]), () => isAllowed(...question)).value;
 }

@@ -1,4 +1,5 @@
-// The dialog of an action: its fields, its plan, its command, and one confirmation.
+// The dialog with which a user carries out an action. It has input fields, a preview of the effect (the plan), the
+// equivalent shell command, and a button to confirm.
 
 import { hasStatus, sleep, toError } from './client.js';
 import { reloadAll } from './data.js';
@@ -9,7 +10,7 @@ import { drawNow, html, keyed, nothing } from './view.js';
 export { toast };
 
 /** @import { View } from './view.js' */
-/** @typedef {Record<string, string>} Values By the name of the field. A checkbox is `on` or empty. */
+/** @typedef {Record<string, string>} Values The inputs by the name of their field. A checkbox is `on` or empty. */
 /**
  * @typedef {{name: string, label: string, type?: 'text' | 'number' | 'checkbox', options?: string[][], value?: string,
  *   hint?: string, placeholder?: string, required?: boolean, pattern?: string}} Field An option is `[value, label]`.
@@ -23,7 +24,7 @@ export { toast };
  * @property {(values: Values, signal: AbortSignal) => Promise<P>} [plan] Called again when the fields change.
  * @property {(plan: P, values: Values) => View} [show]
  * @property {(plan: P) => boolean} [ready] Whether the plan can be confirmed.
- * @property {(values: Values) => string} command Does the same in a shell.
+ * @property {(values: Values) => string} command Returns the equivalent shell command.
  * @property {string} confirm
  * @property {boolean} [danger]
  * @property {(plan: P) => string | undefined} [warn] Replaces `confirm`, in red, if the plan is dangerous.
@@ -37,7 +38,7 @@ const TYPING_PAUSE_MS = 300;
 /** @type {{draw(): View, close(): void} | undefined} */
 let current;
 
-/** A modal dialog covers all else, so it has the toasts while it is open. */
+/** Draws the open dialog and the toasts. A modal dialog covers everything else, so it shows the toasts itself. */
 export const dialogRegion = () => html`${keyed(current, current?.draw())}${toastList(!current)}`;
 
 export const closeDialog = () => current?.close();
@@ -46,6 +47,7 @@ export const closeDialog = () => current?.close();
 export function openDialog(action) {
   closeDialog();
   clearToasts();
+
   const dialog = new Dialog(action);
   current = dialog;
   drawNow();
@@ -84,6 +86,7 @@ class Dialog {
   close() {
     this.work.abort();
     if (current !== this) return;
+
     current = undefined;
     document.querySelector('dialog')?.close();
     drawNow();
@@ -96,10 +99,12 @@ class Dialog {
     this.work = new AbortController();
     const { signal } = this.work;
     if (!this.action.plan) return this.update({ phase: 'planned', error });
+
     const isValid = document.querySelector('dialog form:valid') !== null;
     this.update({ phase: isValid ? 'planning' : 'incomplete', error });
     await sleep(delayMs, signal);
     if (!isValid || signal.aborted) return;
+
     try {
       const plan = await this.action.plan(this.values, signal);
       if (!signal.aborted) this.update({ phase: 'planned', plan });
@@ -120,6 +125,7 @@ class Dialog {
     event.preventDefault();
     const { signal } = this.work;
     this.update({ phase: 'running', error: undefined });
+
     try {
       const plan = /** @type {P} */ (this.plan);
       const output = await this.action.run(this.values, plan, (output) => this.update({ output }), signal);
@@ -130,7 +136,8 @@ class Dialog {
       this.update({ phase: 'planned', error: toError(error), output: undefined });
       if (signal.aborted && error !== signal.reason) toast(toError(error).message, 'bad');
     }
-    // The button that had the focus was disabled meanwhile.
+
+    // Restore the focus, which was lost when its button was disabled during the action.
     if (!signal.aborted) document.querySelector('dialog footer')?.querySelector('button')?.focus();
     if (!signal.aborted && hasStatus(this.error, 409)) void this.makePlan(0, this.error);
     reloadAll();
@@ -146,12 +153,14 @@ class Dialog {
     const { action, phase } = this;
     const isReady = phase === 'planned' && (action.ready?.(/** @type {P} */ (this.plan)) ?? true);
     const warning = this.plan && action.warn?.(this.plan);
+
     const question = html`${action.intro ? html`<div class="stack">${action.intro}</div>` : nothing}
       <fieldset class="stack" ?hidden=${!action.fields?.length} ?disabled=${phase === 'running'} @input=${this.onInput}>
         ${action.fields?.map(drawField)}
       </fieldset>
       ${this.output ?? this.drawPlan()}
       <div><p class="caption">As a command</p>${command(action.command(this.values))}</div>`;
+
     return html`<dialog class=${action.wide ? 'large' : ''} aria-labelledby="dialog-title" @close=${() => this.close()}>
       <form @submit=${this.onSubmit}>
         <h2 id="dialog-title">${action.title}</h2>
@@ -170,7 +179,10 @@ class Dialog {
   }
 }
 
-/** The field `ttl`, for `parseDuration`. @param {string} label @returns {Field} */
+/**
+ * Returns the field `ttl` for a time to live, whose value `parseDuration` reads.
+ * @param {string} label @returns {Field}
+ */
 export function ttlField(label, value = '') {
   return { name: 'ttl', label, value, pattern: DURATION_PATTERN, hint: 'Such as 30m or 48h. Empty means never.' };
 }

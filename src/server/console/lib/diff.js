@@ -1,9 +1,12 @@
-// Differences between texts, line by line, and the merge of two edits of one text.
+// Computes the differences between two texts line by line, and the three-way merge of two edits of one text.
 
 /** @typedef {{start: number, end: number, lines: string[]}} Edit Replaces the lines from `start` up to `end`. */
 /** @typedef {{sign: ' ' | '-' | '+', before: number, after: number}} Row A line, by its index in both texts. */
 
-/** The search takes the square of this in memory. Texts that differ in more lines count as replaced. */
+/**
+ * The most changed lines that are searched for, since the memory grows with their square. A text with more changes
+ * counts as replaced.
+ */
 const DISTANCE_MAX = 3000;
 const MARKERS = ['<<<<<<< yours', '=======', '>>>>>>> on the server'];
 
@@ -14,11 +17,15 @@ export const splitLines = (text) => (text ? text.replace(/\r?\n$/, '').split(/\r
 export const joinLines = (lines) => lines.map((line) => `${line}\n`).join('');
 
 /**
- * The shortest edits from `a` to `b`, by Myers' algorithm.
+ * Returns the shortest edits from `a` to `b`, by Myers' algorithm.
  * @param {string[]} a @param {string[]} b @returns {Edit[]}
  */
 export function findEdits(a, b) {
-  /** How far into `a` one gets, by the number of changed lines and of deleted ones among them. @type {Int32Array[]} */
+  /**
+   * The furthest index in `a` that can be reached, by the number of changed lines and the number of deletions among
+   * them.
+   * @type {Int32Array[]}
+   */
   const reach = [];
   /** @param {number} changed @param {number} deleted */
   const endsWithDeletion = (changed, deleted) =>
@@ -50,10 +57,11 @@ export function findEdits(a, b) {
       if (at >= a.length && at + shift >= b.length) return traceBack(changed, deleted);
     }
   }
+
   return [{ start: 0, end: a.length, lines: b }];
 }
 
-/** The changed lines, in groups with `context` lines around them. @param {string[]} a @param {string[]} b */
+/** Returns the changed lines, in groups with `context` lines around them. @param {string[]} a @param {string[]} b */
 export function findHunks(a, b, context = 3) {
   /** @type {Row[][]} */
   const hunks = [];
@@ -66,6 +74,7 @@ export function findHunks(a, b, context = 3) {
       after += Number(sign !== '-');
     }
   };
+
   findEdits(a, b).forEach(({ start, end, lines }, index, edits) => {
     const skipped = Math.max(0, start - context - before);
     if (skipped > 0 || index === 0) hunks.push([]);
@@ -75,22 +84,24 @@ export function findHunks(a, b, context = 3) {
     add('+', lines.length);
     add(' ', Math.min(context, (edits[index + 1]?.start ?? a.length) - end));
   });
+
   return hunks;
 }
 
-/** The lines from `start` up to `end`, edited. @param {string[]} lines @param {Edit[]} edits */
+/** Returns the lines from `start` up to `end`, with the edits applied. @param {string[]} lines @param {Edit[]} edits */
 export function applyEdits(lines, edits, start = 0, end = lines.length) {
   const edited = edits.flatMap((edit, at) => lines.slice(edits[at - 1]?.end ?? start, edit.start).concat(edit.lines));
   return edited.concat(lines.slice(edits.at(-1)?.end ?? start, end));
 }
 
 /**
- * Both changes of `base`. Where they overlap and differ, both versions are kept between markers.
+ * Merges two changes of `base`. Where they overlap and differ, both versions are kept between markers.
  * @param {string} base @param {string} yours @param {string} theirs
  */
 export function merge(base, yours, theirs) {
   const lines = splitLines(base);
   const sides = [yours, theirs].map((text) => new Set(findEdits(lines, splitLines(text))));
+
   /** @type {{start: number, end: number, edits: Edit[]}[]} */
   const groups = [];
   for (const edit of sides.flatMap((side) => [...side]).sort((a, b) => a.start - b.start)) {
@@ -102,6 +113,7 @@ export function merge(base, yours, theirs) {
       groups.push({ start: edit.start, end: edit.end, edits: [edit] });
     }
   }
+
   const merged = groups.map(({ start, end, edits }) => {
     if (edits.length === 1) return edits[0];
     const [a, b] = sides.map((side) =>
@@ -114,8 +126,9 @@ export function merge(base, yours, theirs) {
     );
     return { start, end, lines: joinLines(a) === joinLines(b) ? a : [MARKERS[0], ...a, MARKERS[1], ...b, MARKERS[2]] };
   });
+
   return joinLines(applyEdits(lines, merged));
 }
 
-/** The number of the first line with a marker of `merge`, or 0. @param {string} text */
+/** Returns the number of the first line with a conflict marker of `merge`, or 0. @param {string} text */
 export const findMarker = (text) => splitLines(text).findIndex((line) => MARKERS.includes(line)) + 1;

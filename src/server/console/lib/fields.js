@@ -14,13 +14,16 @@ const omit = (fields, keys) => Object.fromEntries(Object.entries(fields).filter(
 /** @param {Manifest} object @returns {Manifest} */
 export const removeManagedFields = (object) => ({ ...object, metadata: omit(object.metadata, ['managedFields']) });
 
-/** Removes what changes with every write. @param {Manifest} object @param {boolean} keepsStatus @returns {Manifest} */
+/**
+ * Removes the fields that change with every write.
+ * @param {Manifest} object @param {boolean} keepsStatus @returns {Manifest}
+ */
 export function removeBookkeeping(object, keepsStatus) {
   const metadata = omit(object.metadata, ['managedFields', 'resourceVersion', 'generation']);
   return { ...omit(object, keepsStatus ? [] : ['status']), metadata };
 }
 
-/** A mask that takes as many lines of YAML as the value. @param {unknown} value */
+/** Returns a mask that takes as many lines of YAML as the value. @param {unknown} value */
 function hide(value) {
   const lines = splitLines(toYaml({ value })).length;
   return lines === 1 ? MASK : `${MASK}\n`.repeat(lines - 1);
@@ -33,9 +36,11 @@ export function maskSecret(secret) {
   for (const field of ['data', 'stringData'].filter((field) => secret[field])) {
     masked[field] = Object.fromEntries(Object.entries(secret[field] ?? {}).map(([key, value]) => [key, hide(value)]));
   }
+
   const { annotations } = secret.metadata;
   if (annotations && LAST_APPLIED in annotations) {
     masked.metadata.annotations = { ...annotations, [LAST_APPLIED]: hide(annotations[LAST_APPLIED]) };
   }
+
   return masked;
 }

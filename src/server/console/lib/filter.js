@@ -1,8 +1,8 @@
-// What the text in a filter selects.
+// Parses the text that a user types into the filter of a list.
 
 /**
- * All words have to match, in any case. `key=value` and `key!=value` compare a label, for rows that can have labels.
- * Any other word is a part of the row's text.
+ * Returns the test for a row. All words of the query have to match, in any case. `key=value` and `key!=value` compare a
+ * label, for rows that can have labels. Any other word has to be a part of the row's text.
  * @param {string} query @returns {(text: string, labels?: Record<string, string>) => boolean}
  */
 export function parseFilter(query) {
@@ -16,7 +16,7 @@ export function parseFilter(query) {
     });
 }
 
-/** As the parameter `labelSelector`. @param {Record<string, string>} labels */
+/** Formats labels as the query parameter `labelSelector`. @param {Record<string, string>} labels */
 export const selectLabels = (labels = {}) =>
   Object.entries(labels)
     .map((label) => label.join('='))

@@ -1,4 +1,4 @@
-// Numbers, times and commands as text.
+// Formats numbers, times and shell commands as text.
 
 /** @typedef {string | number} Time RFC 3339, or seconds since the Unix epoch. */
 
@@ -8,7 +8,7 @@ const DATE = new Intl.DateTimeFormat('en', { dateStyle: 'medium', timeStyle: 'me
 /** @type {Record<string, number>} */
 const SECONDS = { d: 86_400, h: 3600, m: 60, s: 1 };
 
-/** For the `pattern` of a field that `parseDuration` reads. */
+/** The `pattern` of an input field whose value `parseDuration` reads. */
 export const DURATION_PATTERN = ' *[1-9][0-9]*[smh] *';
 
 /** @param {number} number */
@@ -26,19 +26,19 @@ export function bytes(number) {
   return `${count(number / 1024 ** power)} ${['B', 'KiB', 'MiB', 'GiB', 'TiB'][power]}`;
 }
 
-/** In the largest unit that is exact or fits twice, rounded down. @param {number} seconds */
+/** Formats a duration in the largest unit that is exact or fits twice, rounded down. @param {number} seconds */
 export function duration(seconds) {
   const [unit, size] = Object.entries(SECONDS).find(([, size]) => seconds >= 2 * size || seconds === size) ?? ['s', 1];
   return `${Math.max(0, Math.floor(seconds / size))}${unit}`;
 }
 
-/** As commands take it. @param {number} seconds */
+/** Formats a duration without rounding, as the command line accepts it. @param {number} seconds */
 export function exactDuration(seconds) {
   const unit = ['h', 'm'].find((unit) => seconds % SECONDS[unit] === 0) ?? 's';
   return `${seconds / SECONDS[unit]}${unit}`;
 }
 
-/** The seconds of `90m`; undefined for an empty text. @param {string} text */
+/** Returns the seconds of a duration such as `90m`, or undefined for an empty text. @param {string} text */
 export const parseDuration = (text) => (text ? parseInt(text, 10) * SECONDS[text.slice(-1)] : undefined);
 
 /** @param {Time} time */
@@ -56,13 +56,19 @@ export const clock = (time) => formatTime(CLOCK, time);
 /** @param {Time} time */
 export const dateAndClock = (time) => formatTime(DATE, time);
 
-/** A command that is safe to paste into a shell. @param {...(string | number | false | null | undefined)} words */
+/**
+ * Joins and quotes words into a command that is safe to paste into a shell.
+ * @param {...(string | number | false | null | undefined)} words
+ */
 export function shell(...words) {
   const given = words.filter((word) => word || word === 0).map(String);
   return given.map((word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`)).join(' ');
 }
 
-/** The words of the options that have a value. @param {Record<string, string | boolean | undefined>} options */
+/**
+ * Returns the command-line flags for the options that have a value.
+ * @param {Record<string, string | boolean | undefined>} options
+ */
 export function flags(options) {
   const given = Object.entries(options).filter(([, value]) => value);
   return given.flatMap(([name, value]) => (value === true ? [`--${name}`] : [`--${name}`, String(value)]));

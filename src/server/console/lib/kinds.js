@@ -1,11 +1,12 @@
-// The kinds that pages know by name, and all kinds of a cluster from its discovery.
+// The kinds of Kubernetes objects that pages know by name, and all kinds of a cluster from its discovery API.
 
 import { request } from './client.js';
 import { clusterPath, useLoad } from './data.js';
 import { route } from './router.js';
 
 /**
- * @typedef {import('./data.js').Resource & {kind: string, hasStatus?: boolean}} Kind `hasStatus`: as a subresource.
+ * @typedef {import('./data.js').Resource & {kind: string, hasStatus?: boolean}} Kind `hasStatus` says whether the kind
+ * has the subresource `status`.
  * @typedef {{resource: string, responseKind?: {kind: string}, scope: string, verbs?: string[],
  *   subresources?: {subresource: string}[]}} Discovered
  * @typedef {{metadata: {name?: string}, versions?: {version: string, resources?: Discovered[]}[]}} Group
@@ -38,7 +39,7 @@ export const WORKLOAD_KINDS = [
   PODS,
 ];
 
-/** As in URLs and commands: `deployments.apps`. @param {Kind} kind */
+/** Returns the name of a kind as in URLs and commands, such as `deployments.apps`. @param {Kind} kind */
 export const qualify = ({ group, resource }) => (group ? `${resource}.${group}` : resource);
 
 /** @param {Kind} kind */
@@ -47,7 +48,7 @@ export const typeFields = ({ group, version, kind }) => ({ apiVersion: group ? `
 /** @param {Kind[] | undefined} kinds @param {string | undefined} resource */
 export const findKind = (kinds, resource) => kinds?.find((kind) => qualify(kind) === resource);
 
-/** Those that can be listed, with the preferred version first. @param {Group} group */
+/** Returns the kinds of an API group that can be listed, with the preferred version first. @param {Group} group */
 function readKinds({ metadata: { name: group = '' }, versions = [] }) {
   /** @type {Kind[]} */
   const kinds = [];
@@ -62,14 +63,14 @@ function readKinds({ metadata: { name: group = '' }, versions = [] }) {
   return kinds;
 }
 
-/** Each kind in each of its versions. @param {AbortSignal} signal */
+/** Loads each kind in each of its versions. @param {AbortSignal} signal */
 export async function loadKinds(signal) {
   /** @type {Promise<{items: Group[]}>[]} */
   const lists = ['/api', '/apis'].map((path) => request(clusterPath(path), { accept: DISCOVERY, signal }));
   return (await Promise.all(lists)).flatMap(({ items }) => items.flatMap(readKinds));
 }
 
-/** Each kind in its preferred version. */
+/** Returns each kind in its preferred version. */
 export function useKinds() {
   const load = async (/** @type {AbortSignal} */ signal) => {
     const kinds = [...Map.groupBy(await loadKinds(signal), qualify).values()].map(([preferred]) => preferred);
@@ -78,7 +79,10 @@ export function useKinds() {
   return useLoad(`kinds ${route.cluster}`, load, DISCOVERY_EVERY_MS);
 }
 
-/** For a picker. A group is named where it tells two kinds apart. @param {Kind[]} kinds */
+/**
+ * Returns the choices for a picker of kinds. The group is added where two kinds have the same name.
+ * @param {Kind[]} kinds
+ */
 export function listChoices(kinds) {
   return kinds.map((kind) => {
     const needsGroup = kind.group && kinds.some((other) => other !== kind && other.kind === kind.kind);

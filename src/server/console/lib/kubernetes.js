@@ -1,4 +1,5 @@
-// What the pages of a cluster share: the fields that they read, and the links, commands and writes of any object.
+// Code that all pages of a cluster share: the types of the Kubernetes objects that they read, and the links, commands
+// and writes for an object of any kind.
 
 import { request } from './client.js';
 import { can, clusterPath, resourcePath } from './data.js';
@@ -42,8 +43,12 @@ import { html, live, nothing } from './view.js';
 /** @type {Record<string, string | undefined>} */
 const DELETED_WITH = { Namespace: 'all objects in it', CustomResourceDefinition: 'all objects of its kind' };
 
-/** `ns` is the object's namespace, while `namespace` filters lists. @param {string} page @param {Kind | string} kind
- * @param {Named} object */
+/**
+ * Returns the URL of an object on a page. The parameter `ns` is the object's namespace, while `namespace` filters
+ * lists.
+ * @param {string} page @param {Kind | string} kind
+ * @param {Named} object
+ */
 export function objectHref(page, kind, { name, namespace }) {
   return href(page, { resource: typeof kind === 'string' ? kind : qualify(kind), ns: namespace, name });
 }
@@ -51,14 +56,17 @@ export function objectHref(page, kind, { name, namespace }) {
 /** @param {Parameters<typeof objectHref>} target */
 export const objectLink = (...target) => html`<a href=${objectHref(...target)}>${target[2].name}</a>`;
 
-/** Leads to the same object on another page. @param {'objects' | 'history' | 'workloads'} page
- * @param {Kind | string} kind @param {Named} object */
+/**
+ * Draws a button that leads to the same object on another page.
+ * @param {'objects' | 'history' | 'workloads'} page
+ * @param {Kind | string} kind @param {Named} object
+ */
 export function pageButton(page, kind, object) {
   const text = { objects: 'YAML', history: 'History', workloads: 'Workload' }[page];
   return html`<a class="button" href=${objectHref(page, kind, object)}>${icon(page)}${text}</a>`;
 }
 
-/** The way back from an object. @param {string} title @param {string} url @param {...View} steps */
+/** Draws the breadcrumb navigation above an object. @param {string} title @param {string} url @param {...View} steps */
 export function breadcrumbs(title, url, ...steps) {
   return html`<nav class="breadcrumbs" aria-label="Breadcrumbs">
     <a href=${url}>${title}</a>${steps.filter(Boolean).map((step) => html`${icon('chevron')}<span>${step}</span>`)}
@@ -83,7 +91,7 @@ export function labelList({ metadata }) {
   return labels.length > 0 ? html`<ul class="labels">${labels}</ul>` : '–';
 }
 
-/** Switches a parameter of the URL. @param {string} label @param {string} parameter */
+/** Draws a checkbox that switches a parameter of the URL. @param {string} label @param {string} parameter */
 export function checkbox(label, parameter) {
   const isOn = Boolean(route.params[parameter]);
   return html`<label class="switch row">
@@ -91,7 +99,10 @@ export function checkbox(label, parameter) {
   </label>`;
 }
 
-/** A field selector. Names of roles can have its special characters. @param {string} name */
+/**
+ * Returns the field selector for a name. It is escaped, since names of roles can have a selector's special characters.
+ * @param {string} name
+ */
 export const selectName = (name) => `metadata.name=${name.replace(/[\\,=]/g, '\\$&')}`;
 
 /** @param {string} verb @param {Kind} kind @param {Named} object @param {...(string | false)} more */
@@ -105,7 +116,7 @@ export function may(verb, kind, { name, namespace }, subresource = '') {
   return kind.verbs?.includes(verb) !== false && can(verb, { ...kind, resource }, namespace, name);
 }
 
-/** A merge patch, which is safe to repeat. @param {Kind} kind @param {Named} object @param {object} body */
+/** Sends a merge patch, which is safe to repeat. @param {Kind} kind @param {Named} object @param {object} body */
 export function patch(kind, { name, namespace }, body, suffix = '') {
   const path = `${resourcePath(kind, namespace, name)}${suffix}?fieldManager=quilt-console`;
   return request(path, { method: 'PATCH', contentType: 'application/merge-patch+json', body });
@@ -131,14 +142,19 @@ export function deleteButton(kind, { metadata }) {
         return `Deleted ${kind.kind} ${name}`;
       },
     });
+
   return may('delete', kind, metadata) ? button('Delete', ask, { kind: 'danger', icon: 'trash' }) : nothing;
 }
 
-/** Warns of the data in a namespace. @param {string} namespace @param {AbortSignal} signal @returns {Promise<View>} */
+/**
+ * Draws a warning about the volume claims that are deleted with a namespace.
+ * @param {string} namespace @param {AbortSignal} signal @returns {Promise<View>}
+ */
 async function drawClaims(namespace, signal) {
   const path = clusterPath(`/api/v1/namespaces/${namespace}/persistentvolumeclaims`);
   /** @type {{items: KubeObject[]} | undefined} */
   const list = await request(path, { signal }).catch(() => undefined);
+
   if (!list) return notice('warn', 'Its claims cannot be listed. If it has any, they are deleted too.');
   if (list.items.length === 0) return nothing;
   const names = list.items.map(({ metadata }) => metadata.name).join(', ');

@@ -1,4 +1,4 @@
-// The lines of logs that were read with their timestamps.
+// Splits container logs with timestamps into lines, and merges several logs by time.
 
 /** @typedef {{source: string, at: number, stamp: string, text: string}} Line `stamp` ends with its space. */
 
@@ -6,7 +6,7 @@ const LINE_LENGTH_MAX = 16_384;
 const STAMP = /^\d{4}-\d\d-\d\dT\S+ /;
 
 /**
- * A chunk can end anywhere, so the last line is incomplete or empty.
+ * Returns the lines of a log after a further chunk. A chunk can end anywhere, so the last line is incomplete or empty.
  * @param {Line[]} lines @param {string} chunk @param {string} source @returns {Line[]}
  */
 export function appendChunk(lines, chunk, source) {
@@ -19,10 +19,11 @@ export function appendChunk(lines, chunk, source) {
     at = Math.max(at, Date.parse(stamp.trim()) || 0);
     return { source, at, stamp, text: text.length > LINE_LENGTH_MAX ? `${text.slice(0, LINE_LENGTH_MAX)}…` : text };
   });
+
   return lines.slice(0, -1).concat(added);
 }
 
-/** The last `tail` lines of each log, in the order of time. @param {Line[][]} logs @param {number} tail */
+/** Returns the last `tail` lines of each log, in the order of time. @param {Line[][]} logs @param {number} tail */
 export function mergeLines(logs, tail) {
   const ends = logs.flatMap((lines) => (lines.at(-1)?.text ? lines.slice(-tail) : lines.slice(-tail - 1, -1)));
   return ends.sort((a, b) => a.at - b.at);

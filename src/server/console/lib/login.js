@@ -1,4 +1,4 @@
-// The ways in: the code of `quiltd ui`, a pasted key, or single sign-on.
+// The login page, and the three ways to log in: a one-time code from `quiltd ui`, a pasted key, or single sign-on.
 
 import { toError } from './client.js';
 import { connect, connection } from './connection.js';
@@ -22,17 +22,19 @@ async function attempt(step) {
   redraw();
 }
 
-/** Logs in with what the URL or this tab has. */
+/** Logs in with a code from the URL, or with the token that this tab has stored. */
 export function enter() {
   const code = new URLSearchParams(location.hash.slice(1)).get('code');
   const query = new URLSearchParams(location.search);
   if (code) replaceUrl('#/overview');
+
   // A link of `quiltd ui` that is pasted into this tab does not load the page by itself.
   addEventListener('hashchange', ({ newURL }) => {
     if (!new URL(newURL).hash.startsWith('#code=')) return;
     history.replaceState(null, '', newURL);
     location.reload();
   });
+
   return attempt(async () => {
     await connect();
     if (code) return logIn({ code });
@@ -50,7 +52,10 @@ function submitKey(event) {
   });
 }
 
-/** `autofocus` works only once in the life of a page. @param {Element} [element] */
+/**
+ * Focuses an element once it is drawn. `autofocus` would work only once in the life of a page.
+ * @param {Element} [element]
+ */
 const focusSoon = (element) => queueMicrotask(() => element instanceof HTMLElement && element.focus());
 
 export function loginPage() {
@@ -60,11 +65,13 @@ export function loginPage() {
     const name = providers.length > 1 ? provider.issuer.replace('https://', '') : 'single sign-on';
     return button(`Log in with ${name}`, () => attempt(() => startSignOn(provider)));
   });
+
   const outage = {
     live: '',
     leaderless: 'There is no leader. An admin key still opens the Overview.',
     searching: 'No replica answers.',
   }[connection.state];
+
   const form = html`<form class="card" @submit=${submitKey}>
       <h1>Log in</h1>
       ${session.farewell && html`<div role="alert">${notice('info', session.farewell)}</div>`}

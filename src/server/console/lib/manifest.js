@@ -1,4 +1,5 @@
-// The objects of a manifest. Each keeps its text as it was typed, so the server alone decides what its values mean.
+// Splits a manifest into its objects. Each keeps its text as it was typed, so the server alone decides what its values
+// mean.
 
 import { COLLECTION_STYLE, EVENT_ID } from '../vendor/js-yaml/js-yaml.esm.min.mjs';
 import { findField, parseTree, readScalar, UnreadableYaml } from './typed-yaml.js';
@@ -13,17 +14,21 @@ import { findField, parseTree, readScalar, UnreadableYaml } from './typed-yaml.j
  * @property {string} name Empty with `generateName`.
  * @property {string} namespace
  * @property {string} [defines] `GROUP/KIND`, for a CustomResourceDefinition.
- * @property {string} [fault] Why it cannot be sent.
+ * @property {string} [fault] Why the document cannot be sent.
  */
 
-/** Such a line ends a document wherever it is, also within a string. */
+/** A line with `---` or `...`, which ends a YAML document wherever it is, even within a string. */
 const SEPARATOR = /(?<=^|\n)(?:---|\.\.\.)(?=[ \t\r\n]|$)/;
 const UNKNOWN = { apiVersion: '', kind: '', name: '', namespace: '' };
 
 /** @param {string} text */
 const countBreaks = (text) => text.split('\n').length - 1;
 
-/** Has a syntax error name the line of the manifest. @param {string} message @param {number} first */
+/**
+ * Changes the line number in a syntax error from that in a document, which begins at line `first`, to that in the
+ * manifest.
+ * @param {string} message @param {number} first
+ */
 export const renumber = (message, first) =>
   message.replace(/(?<=YAML: line )\d+/, (line) => `${Number(line) + first - 1}`);
 
@@ -38,7 +43,7 @@ export function splitManifest(manifest) {
 }
 
 /**
- * None if it is empty, and the items if it is a list.
+ * Reads one YAML document. Returns nothing if it is empty, and its items if it is a list.
  * @param {string} text @param {number} line @returns {Document[]}
  */
 function readDocument(text, line) {
@@ -48,11 +53,14 @@ function readDocument(text, line) {
       const isEmpty = /^(null|~)?$/.test(text.replace(/#.*/g, '').trim());
       return isEmpty ? [] : [{ ...UNKNOWN, line, text, fault: 'This document is not an object.' }];
     }
+
     const read = (/** @type {string} */ path) => readScalar(source, root, path.split('.'));
     const [apiVersion, kind, name, namespace] = ['apiVersion', 'kind', 'metadata.name', 'metadata.namespace'].map(read);
+
     const items = findField(source, root, 'items')?.value;
     if (kind.endsWith('List') && !name && items?.event.type === EVENT_ID.SEQUENCE)
       return readItems(source, items, line);
+
     const required = { apiVersion, kind, 'metadata.name': name || read('metadata.generateName') };
     const missing = Object.entries(required).flatMap(([field, value]) => (value ? [] : [field]));
     const fault = missing.length > 0 ? `This document has no ${missing.join(' and no ')}.` : undefined;
@@ -71,6 +79,7 @@ function readItems(source, items, firstLine) {
   return items.children.flatMap((item) => {
     if (item.event.type !== EVENT_ID.MAPPING)
       return [{ ...UNKNOWN, line, text: '', fault: 'An item of this list is not an object.' }];
+
     const { start, style } = item.event;
     line += countBreaks(source.slice(counted, start));
     counted = start;
@@ -81,19 +90,22 @@ function readItems(source, items, firstLine) {
   });
 }
 
-/** The mapping at `start`, up to the first line that is indented less. @param {string} source @param {number} start */
+/**
+ * Returns the text of the block mapping at `start`, up to the first line that is indented less.
+ * @param {string} source @param {number} start
+ */
 function cutBlock(source, start) {
   const [column, rest] = [start - source.lastIndexOf('\n', start) - 1, source.slice(start)];
   const end = new RegExp(`(?<=\\n) {0,${column - 1}}[^\\s#]`).exec(rest)?.index;
   return ' '.repeat(column) + rest.slice(0, end);
 }
 
-/** Where each scalar begins and ends. @param {Node} node @returns {[number, number][]} */
+/** Returns where each scalar below a node begins and ends. @param {Node} node @returns {[number, number][]} */
 const listScalars = ({ event, children }) =>
   event.type === EVENT_ID.SCALAR ? [[event.valueStart, event.valueEnd]] : children.flatMap(listScalars);
 
 /**
- * The mapping at `start`, up to its closing brace.
+ * Returns the text of the flow mapping at `start`, up to its closing brace.
  * @param {string} source @param {number} start @param {Node} mapping
  */
 function cutBraces(source, start, mapping) {

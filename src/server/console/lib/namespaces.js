@@ -1,4 +1,4 @@
-// The choice of a namespace. A user who has rights in only some namespaces starts in one of them.
+// The picker of the namespace. A user who has rights in only some namespaces starts in one of them.
 
 import { hasStatus, request, withQuery } from './client.js';
 import { clusterPath, isAllowed, resourcePath, useList, useLoad } from './data.js';
@@ -10,7 +10,7 @@ import { html, use } from './view.js';
 
 /** @import { KubeObject, Loaded } from './data.js' */
 
-/** Each costs one review of access. */
+/** The most namespaces that are tested for the user's rights. Each costs one access review. */
 const CANDIDATES_MAX = 30;
 const CHANGES_MAX = 100;
 
@@ -18,13 +18,15 @@ const storageKey = () => `quilt-namespace ${route.cluster} ${session.user}`;
 
 /** @param {AbortSignal} signal */
 async function listCandidates(signal) {
-  // The history has only changes of what the user may list.
+  // The history has only changes of objects that the user may list, so its namespaces are good candidates.
   const path = withQuery(clusterPath('/quilt/history'), { limit: CHANGES_MAX, system: true, status: true });
   /** @type {{changes: {namespace: string}[]}} */
   const { changes } = await request(path, { signal });
+
   const firstPage = withQuery(resourcePath(NAMESPACES), { limit: CANDIDATES_MAX });
   /** @type {{items: KubeObject[]}} */
   const { items } = (await isAllowed('list', NAMESPACES)) ? await request(firstPage, { signal }) : { items: [] };
+
   return [
     localStorage.getItem(storageKey()) ?? '',
     /^system:serviceaccount:([^:]+):/.exec(session.user)?.[1] ?? '',
@@ -35,7 +37,8 @@ async function listCandidates(signal) {
 }
 
 /**
- * Namespaces in which the user may list Pods, or null if that is all. No route tells them, so some can be missing.
+ * Returns the namespaces in which the user may list Pods, or null if that is all of them. No API lists these
+ * namespaces, so they are guessed and some can be missing.
  */
 function useOwnNamespaces() {
   return useLoad(storageKey(), async (signal) => {
@@ -52,15 +55,17 @@ export function namespacePicker() {
   const own = useOwnNamespaces().value;
   const state = use(`picker ${storageKey()}`, () => ({ hasChosen: false }));
   if (own?.[0] && !route.namespace && !state.hasChosen) setParams({ namespace: own[0] });
+
   /** @param {string} namespace */
   const choose = (namespace) => {
     state.hasChosen = true;
     if (own !== null && namespace) localStorage.setItem(storageKey(), namespace);
     go(href(route.page, { namespace, resource: route.params.resource, q: route.params.q }));
   };
+
   const names = value.map(({ metadata }) => metadata.name).sort();
   if (!error) return picker('Namespace', route.namespace, [['', 'All'], ...names.map((name) => [name, name])], choose);
-  // Who may not list namespaces types the name.
+  // A user who may not list namespaces types the name.
   return html`<div>
     <input aria-label="Namespace" placeholder="Namespace" list="namespaces" .value=${route.namespace}
       @change=${(/** @type {{target: HTMLInputElement}} */ event) => choose(event.target.value.trim())}>
@@ -68,7 +73,10 @@ export function namespacePicker() {
   </div>`;
 }
 
-/** What to draw instead of the refusal of a list in all namespaces. @param {Error | undefined} error */
+/**
+ * Draws a request to choose a namespace, if `error` is the refusal of a list across all namespaces.
+ * @param {Error | undefined} error
+ */
 export function askForNamespace(error) {
   if (route.namespace || !hasStatus(error, 403)) return undefined;
   const own = useOwnNamespaces();

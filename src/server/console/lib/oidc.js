@@ -9,10 +9,14 @@ import { logIn } from './session.js';
 const STORED_ATTEMPT = 'quilt-sign-on';
 const REDIRECT_URI = `${location.origin}/ui/`;
 
-/** Leaves the page for that of the issuer. @param {import('./connection.js').Provider} provider */
+/**
+ * Starts the sign-on by navigating to the login page of the issuer.
+ * @param {import('./connection.js').Provider} provider
+ */
 export async function startSignOn({ issuer, authorization_endpoint, client_id, scope }) {
   const [state, nonce, code_verifier] = [randomText(), randomText(), randomText()];
   sessionStorage.setItem(STORED_ATTEMPT, JSON.stringify({ issuer, state, nonce, code_verifier, page: location.hash }));
+
   const digest = await crypto.subtle.digest('SHA-256', new TextEncoder().encode(code_verifier));
   const challenge = { code_challenge: base64url(new Uint8Array(digest)), code_challenge_method: 'S256' };
   const query = { response_type: 'code', client_id, scope, redirect_uri: REDIRECT_URI, state, nonce, ...challenge };
@@ -25,9 +29,11 @@ export async function finishSignOn(answer) {
   const { state, page = '', ...proof } = attempt;
   sessionStorage.removeItem(STORED_ATTEMPT);
   replaceUrl(REDIRECT_URI + page);
+
   if (answer.get('state') !== state || (answer.has('iss') && answer.get('iss') !== proof.issuer)) {
     throw new Error('This sign-on was not started in this tab. Try again.');
   }
+
   const code = answer.get('code');
   if (!code) throw new Error(`The sign-on was refused: ${answer.get('error_description') ?? answer.get('error')}`);
   await logIn({ oidc: { ...proof, code, redirect_uri: REDIRECT_URI } });

@@ -1,4 +1,4 @@
-// The owner tree: which workload has made which, down to the Pods.
+// Builds the tree of owner references from workloads down to their Pods. A branch is one object in that tree.
 
 /** @import { KubeEvent, Pod, Template, Workload } from './kubernetes.js' */
 /**
@@ -7,15 +7,15 @@
  * @property {Workload | Pod} object
  * @property {Branch} [owner] Absent for a root, whose owner may be gone, of another kind, or not to be listed.
  * @property {Branch[]} children
- * @property {Pod[]} pods All at and below this branch.
- * @property {KubeEvent} [warning] The newest about the object.
+ * @property {Pod[]} pods All Pods at and below this branch.
+ * @property {KubeEvent} [warning] The newest warning Event about the object.
  */
 
-/** A workload owns only kinds of a higher rank. @param {Branch} branch */
+/** Ranks kinds from owner to owned. A workload can own only kinds of a higher rank. @param {Branch} branch */
 const rank = ({ kind }) => ['Job', 'ReplicaSet', 'Pod'].indexOf(kind);
 
 /**
- * One branch for each object.
+ * Returns one branch for each object, linked to its owner and its children.
  * @param {[kind: string, objects: (Workload | Pod)[]][]} lists @param {Map<unknown, KubeEvent>} [warnings] By UID.
  */
 export function linkOwners(lists, warnings) {
@@ -23,6 +23,7 @@ export function linkOwners(lists, warnings) {
   const branches = lists.flatMap(([kind, list]) =>
     list.map((object) => ({ kind, object, children: [], pods: [], warning: warnings?.get(object.metadata.uid) })),
   );
+
   const byUid = new Map(branches.map((branch) => [branch.object.metadata.uid, branch]));
   for (const branch of branches) {
     const { ownerReferences = [], namespace } = branch.object.metadata;
@@ -32,21 +33,23 @@ export function linkOwners(lists, warnings) {
     branch.owner = owner;
     owner.children.push(branch);
   }
+
   for (const branch of branches) {
     const pod = asPod(branch);
     if (pod) for (const { pods } of listLineage(branch)) pods.push(pod);
   }
+
   return branches;
 }
 
-/** From the root down to `branch`. @param {Branch} branch */
+/** Returns the branches from the root down to `branch`. @param {Branch} branch */
 export function listLineage(branch) {
   const lineage = [branch];
   for (let above = branch.owner; above; above = above.owner) lineage.push(above);
   return lineage.reverse();
 }
 
-/** `branch` and all below it. @param {Branch} branch @returns {Branch[]} */
+/** Returns `branch` and all its descendants. @param {Branch} branch @returns {Branch[]} */
 export const listFamily = (branch) => [branch, ...branch.children.flatMap(listFamily)];
 
 /** @param {Branch} branch */
@@ -55,7 +58,7 @@ export const asPod = ({ kind, object }) => (kind === 'Pod' ? /** @type {Pod} */ 
 /** @param {Branch} branch */
 export const asWorkload = ({ kind, object }) => (kind === 'Pod' ? undefined : /** @type {Workload} */ (object));
 
-/** What the Pods of a branch are made from. A Pod is its own template. @param {Branch} branch @returns {Template} */
+/** Returns the Pod template of a branch. A Pod is its own template. @param {Branch} branch @returns {Template} */
 export function templateOf(branch) {
   const spec = asWorkload(branch)?.spec;
   return asPod(branch) ?? (spec?.jobTemplate?.spec ?? spec)?.template ?? {};
@@ -67,6 +70,6 @@ export function listImages(branch) {
   return [...new Set([...containers, ...initContainers].map(({ image }) => image))];
 }
 
-/** Of a Deployment or ReplicaSet, and else 0. @param {Branch} branch */
+/** Returns the revision of a Deployment or ReplicaSet, and 0 for other kinds. @param {Branch} branch */
 export const revisionOf = ({ object }) =>
   Number(object.metadata.annotations?.['deployment.kubernetes.io/revision'] ?? 0);

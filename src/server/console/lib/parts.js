@@ -1,4 +1,4 @@
-// The small parts that all pages are made of.
+// The small components that all pages are made of: cards, buttons, notices, pickers and toasts.
 
 import { ApiError } from './client.js';
 import { connection } from './connection.js';
@@ -11,7 +11,7 @@ import { html, live, nothing, redraw, repeat, style } from './view.js';
 /** @typedef {'ok' | 'warn' | 'bad' | 'info' | 'idle'} Tone Each has a colour and a shape. */
 
 const TOAST_MS = 6000;
-/** A time that is ahead by less is taken for a difference between clocks. */
+/** A time that is less than this far in the future is treated as clock skew. */
 const CLOCK_SKEW_SECONDS = 5;
 /** @type {Set<{text: string, tone: Tone}>} */
 const toasts = new Set();
@@ -66,7 +66,7 @@ export function errorState(error) {
  */
 export function loaded({ value, error }, draw) {
   if (value === undefined) return error ? errorState(error) : loadingState();
-  // The frame reports a lost connection.
+  // The frame around the page reports a lost connection, so only other errors are reported here.
   const isOutdated = error && connection.state === 'live';
   return html`${isOutdated ? notice('warn', `This may be out of date: ${error.message}`) : nothing}${draw(value)}`;
 }
@@ -87,7 +87,7 @@ export function iconButton(picture, label, onClick, disabled = false) {
   return button('', onClick, { kind: 'quiet', icon: picture, label, disabled });
 }
 
-/** A command, or another text to copy. @param {string} text */
+/** Draws a command or another text, with a button to copy it. @param {string} text */
 export function command(text, label = 'Copy command') {
   const copy = async () => {
     try {
@@ -100,7 +100,7 @@ export function command(text, label = 'Copy command') {
   return html`<div class="command"><code>${text}</code>${iconButton('copy', label, copy)}</div>`;
 }
 
-/** A new key or token. @param {string} kind @param {string} text */
+/** Draws a new key or token, with a warning that it is shown only once. @param {string} kind @param {string} text */
 export function secret(kind, text) {
   return html`${notice('warn', `Copy this ${kind} now. It is shown only once.`)}${command(text, `Copy ${kind}`)}`;
 }
@@ -145,7 +145,10 @@ export function stat(label, value, note) {
   return html`<dl class="card stat"><dt>${label}</dt><dd>${value}</dd><dd>${note}</dd></dl>`;
 }
 
-/** As `5m ago` or `in 2h`. @param {import('./format.js').Time | null | undefined} at */
+/**
+ * Draws a time relative to now, such as `5m ago` or `in 2h`.
+ * @param {import('./format.js').Time | null | undefined} at
+ */
 export function time(at) {
   if (!at) return '–';
   const ahead = (toDate(at).getTime() - Date.now()) / 1000;

@@ -1,11 +1,11 @@
-// Quantities of Kubernetes, and what a Pod takes of a node.
+// Parses Kubernetes' resource quantities, and adds up what a Pod requests and uses.
 
 /** @import { Container, Pod, PodSpec, Quantities } from './kubernetes.js' */
 /** @typedef {{usage?: Quantities, containers?: {name: string, usage?: Quantities}[]}} Metrics */
 
 const QUANTITY = /^([+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?)(?:([KMGTPE])i|([numkMGTPE]))?$/;
 
-/** The number of `250m`, `1.5Gi` or `1e3`. What is absent or not a quantity counts as 0. */
+/** Parses a quantity such as `250m`, `1.5Gi` or `1e3`. An absent or invalid quantity counts as 0. */
 export function parseQuantity(text = '') {
   const [, digits = '0', binary, decimal = ' '] = QUANTITY.exec(text) ?? [];
   if (binary) return Number(digits) * 1024 ** ' KMGTPE'.indexOf(binary);
@@ -14,25 +14,27 @@ export function parseQuantity(text = '') {
 }
 
 /**
- * What the containers request at the same time, at most. Undefined if none has a request.
+ * Returns the most that a Pod's containers request at the same time, or undefined if none has a request.
  * @param {PodSpec} spec @param {string} resource
  */
 function sumContainers({ containers, initContainers = [] }, resource) {
   const requestOf = (/** @type {Container} */ container) => container.resources?.requests?.[resource];
   if (![...initContainers, ...containers].some(requestOf)) return undefined;
+
   let [running, peak] = [0, 0];
   for (const container of initContainers) {
     const amount = parseQuantity(requestOf(container));
     peak = Math.max(peak, running + amount);
     if (container.restartPolicy === 'Always') running += amount;
   }
+
   for (const container of containers) running += parseQuantity(requestOf(container));
   return Math.max(peak, running);
 }
 
 /**
- * What the scheduler reserves for a Pod. `cluster-tests/browser/unit/requests.json` has the cases of this rule, which
- * the server has as `List::with_overhead`.
+ * Returns the amount of a resource that the scheduler reserves for a Pod. The server has the same rule in
+ * `List::with_overhead`, and `cluster-tests/browser/unit/requests.json` has its test cases.
  * @param {Pod} pod @param {string} resource
  */
 export function sumRequests({ spec }, resource) {
@@ -43,8 +45,11 @@ export function sumRequests({ spec }, resource) {
   return amount + parseQuantity(spec.overhead?.[resource]);
 }
 
-/** Of nodes, Pods or containers. Undefined if none was measured. @param {(Metrics | undefined)[]} metrics
- * @param {string} resource */
+/**
+ * Adds up the usage of nodes, Pods or containers. Returns undefined if none was measured.
+ * @param {(Metrics | undefined)[]} metrics
+ * @param {string} resource
+ */
 export function sumUsage(metrics, resource) {
   const amounts = metrics.flatMap((one) => (one?.containers ?? [one]).flatMap((part) => part?.usage?.[resource] ?? []));
   return amounts.length > 0 ? amounts.reduce((total, amount) => total + parseQuantity(amount), 0) : undefined;

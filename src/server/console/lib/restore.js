@@ -1,4 +1,4 @@
-// The dialog of a restore, with its plan: an undo, a cluster or namespace from a backup, or a clone.
+// The dialog that previews and runs a restore: an undo, a cluster or namespace from a backup, or a clone of a cluster.
 
 import { fieldList } from './changes.js';
 import { request, sleep, toError, withQuery } from './client.js';
@@ -19,15 +19,16 @@ import { html, nothing } from './view.js';
  *   errors: string[], conflicts?: string[], missed?: number, incomplete?: string[], waiting?: string[],
  *   source_revision?: number, command?: {user?: string, program: string}}} Restore
  * @typedef {{cluster: Record<string, unknown> & {tenant_id: string}, notes: string[], items: {kind: string}[]}} Export
- * @typedef {{body: {force?: boolean, at?: string}, restore: Restore} | {source: Export}} Plan In an existing cluster, or for a new one.
+ * @typedef {{body: {force?: boolean, at?: string}, restore: Restore} | {source: Export}} Plan A restore in an existing
+ * cluster, or the source of a new cluster.
  */
 /**
- * @typedef {object} Options It has `undo`, `at`, `from` or `clone`.
+ * @typedef {object} Options The options have one of `undo`, `at`, `from` or `clone`.
  * @property {string} title
  * @property {View} [intro]
  * @property {string} cluster The ID of the source.
- * @property {number} [undo] The revision of a change, whose command is taken back.
- * @property {string} [at] Empty, to ask for a point in its history.
+ * @property {number} [undo] The revision of a change, whose whole command is undone.
+ * @property {string} [at] Empty, to ask the user for a point in the cluster's history.
  * @property {string} [from] The name of a backup.
  * @property {boolean} [clone]
  * @property {{namespace?: string}} [selection]
@@ -83,12 +84,14 @@ export function openRestore(options) {
     run: async (values, plan, progress, signal) => {
       progress(notice('info', 'Writing the objects…'));
       if ('source' in plan) return createCopy(plan.source, values);
+
       const done = await execute(cluster, { ...plan.body, plan: plan.restore.id });
       if (done.waiting?.length) {
         progress(notice('info', `Waiting for the webhooks of ${plural(done.waiting.length, 'object')}…`));
         const rest = await writeWaiting(cluster, plan, signal);
         done.incomplete = [...new Set([...(done.incomplete ?? []), ...(rest.incomplete ?? [])])];
       }
+
       return describeResult(done);
     },
   };
@@ -101,6 +104,7 @@ function describeResult(done) {
   const restored = countWrites(done) - deleted + (done.waiting?.length ?? 0);
   const parts = Object.entries({ deleted, restored }).filter(([, number]) => number > 0);
   const result = capitalize(parts.map(([verb, number]) => `${verb} ${plural(number, 'object')}`).join(' and '));
+
   if (done.incomplete?.length) {
     return html`${notice('warn', `${result}, but not everything came back.`)}${drawIncomplete(done)}`;
   }
@@ -121,13 +125,17 @@ function listFields({ cluster, undo, from, clone }) {
   const point = { name: 'at', label: 'Point in time', required: true, placeholder: '10m' };
   /** @type {Field} */
   const pruning = { name: 'prune', type: 'checkbox', label: 'Delete objects created since' };
+
   if (clone) return [into, ttl];
   if (from && !findCluster(cluster)) return [namespace, { ...into, hint: 'The original no longer exists.' }];
   if (from) return [namespace, { ...into, required: false, hint: 'Empty to restore in the original.' }, pruning];
   return [{ ...point, hint: 'A duration ago, a time in RFC 3339, or a revision.' }, pruning];
 }
 
-/** Keeps the digits of integers that a number cannot hold. @param {string} text @returns {Export} */
+/**
+ * Parses an exported cluster, and keeps the digits of integers that a JavaScript number cannot hold.
+ * @param {string} text @returns {Export}
+ */
 function parseExport(text) {
   const { rawJSON } = /** @type {{rawJSON?: (text: string) => object}} */ (JSON);
   /** @param {string} key @param {unknown} value @param {{source: string}} [context] */
@@ -146,11 +154,13 @@ async function makePlan({ cluster, undo, from, clone, selection }, values, signa
   const path = clone ? clusterPath('/quilt/export', cluster) : backup;
   const source = path ? parseExport(await request(path, { signal, timeoutMs: TIMEOUT_MS, asText: true })) : undefined;
   if (source && (clone || values.into)) return { source };
+
   const { at, force, prune } = values;
   const body = undo
     ? { undo, force: Boolean(force) }
     : { namespace, at, objects: source?.items, prune: Boolean(prune) };
   const restore = await execute(cluster, { ...body, dry_run: true }, signal);
+
   if (!restore.waiting?.length) return { body, restore };
   const deferring = { ...body, defer: true };
   return { body: deferring, restore: await execute(cluster, { ...deferring, dry_run: true }, signal) };
@@ -163,12 +173,14 @@ async function makePlan({ cluster, undo, from, clone, selection }, values, signa
 async function writeWaiting(cluster, first, signal) {
   const { waiting: only = [], source_revision: revision } = first.restore;
   const body = { ...first.body, at: first.body.at && String(revision), only, defer: false, force: false };
+
   const deadline = Date.now() + TIMEOUT_MS;
   let restore;
   do {
     await sleep(POLL_MS, signal);
     restore = await execute(cluster, { ...body, dry_run: true }, signal);
   } while (restore.waiting?.length && Date.now() < deadline);
+
   const refusals = listRefusals({ body, restore });
   if (refusals.length > 0) throw new Error(`All is restored but ${only.join(', ')}. ${refusals[0]}`);
   return execute(cluster, { ...body, plan: restore.id });
@@ -179,11 +191,13 @@ async function execute(cluster, body, signal = new AbortController().signal) {
   const path = clusterPath('/quilt/restore', cluster);
   /** @type {Restore} */
   const first = await request(path, { method: 'POST', body, signal, timeoutMs: TIMEOUT_MS });
+
   let latest = first;
   while (latest.state === 'running') {
     await sleep(POLL_MS, signal);
     latest = await request(withQuery(path, { plan: first.id }));
   }
+
   return { ...first, counts: latest.counts, incomplete: latest.incomplete };
 }
 
@@ -194,6 +208,7 @@ async function createCopy({ cluster, items }, { into, ttl, namespace }) {
   const body = { ...settings, name: into, ttl_secs: parseDuration(ttl) };
   /** @type {{id: string}} */
   const { id } = await request('/api/clusters', { method: 'POST', body, tenant });
+
   try {
     const { changes } = await execute(id, { objects: items, namespace: namespace || undefined });
     const noted = changes.filter(({ notes }) => notes.length > 0);
@@ -234,7 +249,7 @@ function drawPlan(restore) {
 
 /** @param {Change[]} changes */
 function drawChanges(changes) {
-  // Deletions must not be among what a long plan leaves out.
+  // Deletions come first, so that they are shown even if a long plan is cut off.
   const sorted = changes.toSorted((a, b) => Number(b.action === 'delete') - Number(a.action === 'delete'));
   const rest = sorted.splice(SHOWN_CHANGES_MAX).length;
   /** @param {Change} change */

@@ -1,4 +1,4 @@
-// The URL is the state: #/PAGE?cluster=ID&namespace=NAME&…
+// Keeps the state of the console in the URL, which has the form #/PAGE?cluster=ID&namespace=NAME&…
 
 import { drawNow, redraw } from './view.js';
 
@@ -9,7 +9,7 @@ let routedHash = '';
 export const route = {
   page: '',
   cluster: '',
-  /** Empty for all. */
+  /** The chosen namespace, or empty for all namespaces. */
   namespace: '',
   /** @type {Record<string, string | undefined>} */
   params: {},
@@ -22,12 +22,12 @@ export function withQuery(path, params) {
   return query ? `${path}${path.includes('?') ? '&' : '?'}${query}` : path;
 }
 
-/** The URL of a page, in the current cluster and namespace. @param {string} page @param {Params} params */
+/** Returns the URL of a page, in the current cluster and namespace. @param {string} page @param {Params} params */
 export function href(page, params = {}) {
   return withQuery(`#/${page}`, { cluster: route.cluster, namespace: route.namespace, ...params });
 }
 
-/** The current URL with other parameters. @param {Params} params */
+/** Returns the current URL with some parameters changed. @param {Params} params */
 export function hrefWith(params) {
   return withQuery(`#/${route.page}`, { ...route.params, ...params });
 }
@@ -63,7 +63,7 @@ addEventListener('hashchange', () => {
   const former = route.page;
   readUrl();
   drawNow();
-  // As after loading a page, the keyboard and screen readers go on at the top of the new content.
+  // Move the focus to the top of the new content for keyboards and screen readers, as loading a page would.
   if (route.page !== former || document.activeElement === document.body) {
     document.querySelector('main')?.focus({ preventScroll: true });
     scrollTo(0, 0);

@@ -1,4 +1,5 @@
-// Who has logged in. Only a token of the console is stored, and only for this tab; a key stays in memory.
+// The session of the user who has logged in. Only a console token is stored, and only for this tab; a key stays in
+// memory.
 
 import { credential, hasStatus, request } from './client.js';
 import { connection } from './connection.js';
@@ -17,7 +18,7 @@ const ROLES = ['view', 'edit', 'admin', 'owner'];
 const ENDED = 'Your session has ended: it has expired, or its key was revoked.';
 const NOBODY = { user: '', keyName: '', isOperator: false, role: '', tenant: '' };
 
-/** `user` is empty without a session, and `farewell` then says why the last one has ended. */
+/** The current session. Without one, `user` is empty and `farewell` says why the last session has ended. */
 export const session = { ...NOBODY, farewell: '' };
 
 /** Whether the login got no token for lack of a leader. */
@@ -45,17 +46,22 @@ function end(farewell) {
   drawNow();
 }
 
-/** With a code of `quiltd ui` or of an issuer in `body`, or with a key. @param {object} body */
+/**
+ * Logs in with a key, or with a code in `body` that comes from `quiltd ui` or from an OpenID Connect issuer.
+ * @param {object} body
+ */
 export async function logIn(body, key = '') {
   /** @type {Answer} */
   const answer = await request(PATH, { method: 'POST', body, bearer: key, leaderless: true });
+
   awaitsToken = !answer.token && connection.state !== 'live';
   if (answer.token) sessionStorage.setItem(STORED_TOKEN, answer.token);
   else sessionStorage.removeItem(STORED_TOKEN);
+
   begin(answer, answer.token ?? answer.key ?? key);
 }
 
-/** Goes on with the session from before a reload, if there was one. */
+/** Resumes the session from before a reload, if there was one. */
 export async function resumeSession() {
   const bearer = sessionStorage.getItem(STORED_TOKEN);
   if (bearer) await checkSession(bearer);
@@ -86,6 +92,7 @@ export function useSessionCheck() {
 export async function logOut() {
   const bearer = sessionStorage.getItem(STORED_TOKEN);
   end('');
+
   if (!bearer) return;
   await request(PATH, { method: 'DELETE', bearer }).catch((/** @type {unknown} */ error) => {
     if (!hasStatus(error, 401)) session.farewell = 'This tab has forgotten its token, but no replica could revoke it.';

@@ -1,4 +1,4 @@
-// The frame around a page: navigation, the choice of cluster and namespace, and the state of the connection.
+// The frame around a page: navigation, the pickers of cluster and namespace, and the state of the connection.
 
 import { toError } from './client.js';
 import { BUILT_IN, clusterLabel, findCluster, useClusters } from './clusters.js';
@@ -27,9 +27,10 @@ import { html, keyed, nothing } from './view.js';
 /** @import { View } from './view.js' */
 /**
  * @typedef {object} Page
- * @property {import('./icons.js').IconName} name In the URL, the navigation and the title.
+ * @property {import('./icons.js').IconName} name The name in the URL, the navigation and the title.
  * @property {() => View} render
- * @property {'cluster' | 'namespace'} [scope] What the user chooses for it. It is drawn only with a cluster.
+ * @property {'cluster' | 'namespace'} [scope] What the user chooses for the page. A page with a scope is drawn only
+ * when a cluster is chosen.
  * @property {boolean} [forOperators]
  */
 
@@ -57,14 +58,17 @@ export function frame(pages) {
   useSessionCheck();
   // The charts go on recording while another page is shown.
   if (session.isOperator) useStatus();
+
   const clusters = useClusters().value ?? [];
   const page = pages.find(({ name }) => name === route.page);
   const needsCluster = page?.scope ? !route.cluster : !findCluster();
   if (needsCluster && clusters.length > 0) setParams({ cluster: (findCluster(BUILT_IN) ?? clusters[0]).id });
   document.title = `${capitalize(page?.name ?? 'not found')} · Quilt`;
-  // This can choose a namespace, which the links then have.
+
+  // The picker may choose a namespace, so it comes before the links, which include the namespace.
   const namespaces =
     (page?.scope === 'namespace' || page?.name === 'overview') && findCluster() ? namespacePicker() : nothing;
+
   /** @param {boolean} isScoped */
   const links = (isScoped) =>
     pages
@@ -73,6 +77,7 @@ export function frame(pages) {
   const choices = clusters.map((cluster) => [cluster.id, clusterLabel(cluster)]);
   /** @param {string} cluster */
   const chooseCluster = (cluster) => go(href(route.page, { cluster, namespace: '' }));
+
   return html`<div class="frame">
     <header class="top">
       <a class="button skip" href="#content" @click=${skipToContent}>Skip to content</a>
@@ -97,7 +102,7 @@ export function frame(pages) {
   </div>`;
 }
 
-/** The next user of this tab may have other clusters. */
+/** Logs out and resets the URL, since the next user of this tab may have other clusters. */
 function leave() {
   void logOut();
   go('#/overview');
@@ -106,6 +111,7 @@ function leave() {
 /** @param {Page | undefined} page */
 function content(page) {
   if (!page) return pageHeader('Not found', html`There is no such page. <a href=${href('overview')}>Overview</a>`);
+
   const titled = (/** @type {View} */ body) => html`${pageHeader(capitalize(page.name))}${body}`;
   if (connection.info?.removed) return titled(emptyState('This replica was removed', otherReplicas(), 'replicas'));
   if (page.forOperators && !session.isOperator) return titled(forbiddenState('This page needs an admin key.'));
@@ -113,10 +119,11 @@ function content(page) {
     const link = html`<a href=${href('clusters', { cluster: '', namespace: '' })}>See your clusters</a>`;
     return titled(loaded(useClusters(), () => emptyState(route.cluster ? 'No such cluster' : 'No cluster yet', link)));
   }
+
   try {
     return page.render();
   } catch (error) {
-    // The navigation has to outlive a page that cannot draw an object.
+    // The navigation has to keep working when a page fails to draw an object.
     reportError(error);
     return titled(errorNotice(toError(error)));
   }
@@ -144,6 +151,7 @@ function banner() {
     const text = `No replica answers. This page is as of ${clock(liveAt / 1000)}, and keeps trying.`;
     return notice('warn', [text, otherReplicas()]);
   }
+
   if (state === 'leaderless' && route.page !== 'overview') {
     return notice(
       'warn',
@@ -151,12 +159,14 @@ function banner() {
       date. The <a href=${href('overview')}>Overview</a> says what to do.`,
     );
   }
+
   const isOtherBuild = info?.build !== firstInfo?.build || info?.version !== firstInfo?.version;
   const added = info?.replicas.find(({ id }) => !firstInfo?.replicas.some((known) => known.id === id));
   if (!isOtherBuild && !added) return nothing;
   const reason = isOtherBuild
     ? `Replica ${info?.replica} has another version of the console (${info?.version}).`
     : `After a reload this page can also go on with replica ${added?.id}.`;
+
   // The replica that the page came from is preferred, since only its origin has the token.
   const reload = async () => {
     const answer = await fetch('/ui/', { signal: AbortSignal.timeout(STALE_AFTER_MS) }).catch(() => undefined);

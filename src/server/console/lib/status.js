@@ -1,4 +1,4 @@
-// The status of the control plane, and the figures that follow from two of them.
+// Polls the status of the control plane, and computes rates from successive samples of it.
 
 import { request } from './client.js';
 import { useLoad } from './data.js';
@@ -28,13 +28,13 @@ import { use } from './view.js';
 
 const EVERY_MS = 1000;
 const SAMPLES_SECONDS = 120;
-/** A member that has not answered for longer counts as down. */
+/** A replica that has not answered for longer than this counts as down. */
 const SILENCE_MS_MAX = 2000;
 
 /** @param {AbortSignal} signal @returns {Promise<Status>} */
 export const readStatus = (signal) => request('/api/admin/status?from=leader', { signal, leaderless: true });
 
-/** Only for operators. */
+/** Returns the latest status and the recent samples. Only operators may read the status. */
 export function useStatus() {
   const recorder = use('recorder', () => new Recorder());
   const { value, error } = useLoad('status', async (signal) => recorder.add(await readStatus(signal)), EVERY_MS);
@@ -44,7 +44,7 @@ export function useStatus() {
 class Recorder {
   /** @type {Sample[]} */
   samples = [];
-  /** The last two different counts of each replica. @type {Map<number, Traffic[]>} */
+  /** The last two different request counters of each replica. @type {Map<number, Traffic[]>} */
   counts = new Map();
 
   /** @param {Status} status */
@@ -55,21 +55,27 @@ class Recorder {
     for (const { id, about, lag_entries } of status.members) {
       if (typeof lag_entries === 'number') sample.lag = Math.max(sample.lag ?? 0, lag_entries);
       if (!about?.traffic || !answers(status, id)) continue;
+
       const now = about.traffic;
       const before = this.counts.get(id)?.find(({ uptime_ms }) => uptime_ms !== now.uptime_ms) ?? now;
       this.counts.set(id, [now, before]);
+
       const ms = now.uptime_ms - before.uptime_ms;
       if (ms <= 0 || now.requests < before.requests) continue;
       sample.requests = (sample.requests ?? 0) + (1000 * (now.requests - before.requests)) / ms;
       busyMs += (now.total_us - before.total_us) / ms;
     }
+
     if (sample.requests) sample.latency = busyMs / sample.requests;
     this.samples = [...this.samples.filter(({ at }) => sample.at - at <= SAMPLES_SECONDS), sample];
     return status;
   }
 }
 
-/** Only the status of a leader tells how far the others are. @param {Status} status */
+/**
+ * Whether the status comes from a working leader. Only a leader knows how far the other replicas have replicated.
+ * @param {Status} status
+ */
 export const isLed = (status) => status.leader === status.id && !status.alarms.some((text) => /^no leader/.test(text));
 
 /** @param {Status} status @param {number} id */
@@ -79,7 +85,10 @@ export function answers(status, id) {
   return id === status.id || (!isLed(status) && !status.silent_voters?.includes(id));
 }
 
-/** A replica may answer heartbeats, and still serve no client. @param {Status} status @param {number} id */
+/**
+ * Whether a replica serves clients. It may answer heartbeats without doing so.
+ * @param {Status} status @param {number} id
+ */
 export const serves = (status, id) => answers(status, id) && !status.unready_voters?.includes(id);
 
 /** @param {Status} status @param {Member} member */
@@ -98,8 +107,11 @@ export function healthOf(status, member) {
   return member.disk_is_slow ? ['warn', 'Slow disk'] : ['ok', 'Ready'];
 }
 
-/** When the newest backup that passed this step was taken, or 0. @param {Status} status
- * @param {'local' | 'upload' | 'read_back'} step */
+/**
+ * Returns when the newest backup that passed this step was taken, or 0.
+ * @param {Status} status
+ * @param {'local' | 'upload' | 'read_back'} step
+ */
 export function newestBackup(status, step) {
   return Math.max(0, ...status.members.map(({ about }) => about?.backups?.[step].taken_at ?? 0));
 }

@@ -15,19 +15,19 @@ import { createRef, html, live, memo, nothing, redraw, ref, repeat, style, use }
  * @property {(row: T) => string | number} [sort]
  * @property {string} [width]
  * @property {boolean} [numeric]
- * @property {boolean} [wide] Left out on a narrow screen.
+ * @property {boolean} [wide] Whether the column is hidden on a narrow screen.
  */
 
-/** A table with more rows scrolls by itself. */
+/** A table with more rows than this gets its own scroll bar, and draws only the visible rows. */
 const PLAIN_ROWS_MAX = 100;
-/** As in parts.css. */
+/** The height of a row, which has to match parts.css. */
 const ROW_PIXELS = 40;
-/** Drawn above and below the visible rows, for fast scrolling and for the Tab key. */
+/** The number of rows drawn above and below the visible rows, for fast scrolling and for the Tab key. */
 const SPARE_ROWS = 10;
 const COLLATOR = new Intl.Collator('en', { numeric: true });
 
 /**
- * `sortBy` is the title of a column, after a minus for descending order.
+ * Draws a table. `sortBy` is the title of the column to sort by, with a leading minus for descending order.
  * @template T
  * @param {{label: string, rows: T[], key: (row: T) => string, columns: Column<T>[], empty?: View, sortBy?: string}} _
  */
@@ -35,14 +35,17 @@ export function table({ label, rows, key, columns, empty, sortBy = '' }) {
   if (rows.length === 0) {
     return route.params.q ? emptyState('No match', 'Try another filter.', 'search') : (empty ?? emptyState('None'));
   }
+
   const parameter = `sort-${label.toLowerCase()}`;
   const order = route.params[parameter] ?? sortBy;
   const sorted = memo(`rows ${label}`, [rows, order], () => sortRows(rows, columns, order));
+
   const scroller = use(`scroller ${label}`, () => createRef());
   const top = scroller.value?.isConnected ? scroller.value.scrollTop : 0;
   const isLong = rows.length > PLAIN_ROWS_MAX;
   const length = isLong ? Math.ceil(innerHeight / ROW_PIXELS) + 2 * SPARE_ROWS : rows.length;
   const first = Math.max(0, Math.min(Math.floor(top / ROW_PIXELS) - SPARE_ROWS, rows.length - length));
+
   /** @param {T} row @param {number} index */
   const drawRow = (row, index) => html`<tr aria-rowindex=${first + index + 2}>
     ${columns.map((column) => html`<td class=${classOf(column)}>${column.cell(row)}</td>`)}
@@ -62,6 +65,7 @@ export function table({ label, rows, key, columns, empty, sortBy = '' }) {
 function sortRows(rows, columns, order) {
   const sort = columns.find(({ title }) => order === title || order === `-${title}`)?.sort;
   if (!sort) return rows;
+
   const sign = order.startsWith('-') ? -1 : 1;
   const entries = rows.map((row) => ({ row, by: sort(row) }));
   entries.sort(({ by: a }, { by: b }) => sign * (typeof a === 'number' ? a - Number(b) : COLLATOR.compare(a, `${b}`)));
@@ -89,7 +93,7 @@ function spacer(rows) {
   return rows > 0 ? html`<tr aria-hidden="true" ${style({ height: `${rows * ROW_PIXELS}px` })}></tr>` : nothing;
 }
 
-/** Edits the parameter `q`. @param {string} label */
+/** Draws the input that edits the URL parameter `q`. @param {string} label */
 export function filterBox(label, placeholder = label) {
   /** @param {Event & {target: HTMLInputElement}} event */
   const onInput = ({ target }) => setParams({ q: target.value });
@@ -101,7 +105,7 @@ export function filterBox(label, placeholder = label) {
 }
 
 /**
- * The rows that `q` selects.
+ * Returns the rows that the filter in the URL parameter `q` selects.
  * @template T @param {T[]} rows @param {(row: T) => string} textOf
  * @param {(row: T) => Record<string, string> | undefined} [labelsOf]
  */

@@ -24,8 +24,9 @@ const PADDING = ' '.repeat(64);
 export class UnreadableYaml extends Error {}
 
 /**
- * Kubernetes allows too little indentation within brackets and quotes, and a comment without a space before it. YAML
- * does not, so `source` has spaces there, which change neither a value nor the number of a line.
+ * Parses YAML as leniently as Kubernetes, which allows too little indentation within brackets and quotes, and a comment
+ * without a space before it. Spaces are inserted into `source` at such places, which changes neither a value nor the
+ * number of a line.
  * @param {string} source @returns {{source: string, events: Event[]}}
  */
 function parse(source, repairs = 0) {
@@ -36,11 +37,12 @@ function parse(source, repairs = 0) {
     const { position, line } = error.mark;
     const lacksSpace = error.reason === 'deficient indentation' || source[position] === '#';
     if (!lacksSpace || repairs === REPAIRS_MAX) throw new UnreadableYaml(`YAML: line ${line + 1}: ${error.reason}`);
+
     return parse(source.slice(0, position) + PADDING + source.slice(position), repairs + 1);
   }
 }
 
-/** The documents. @param {Event[]} events */
+/** Builds a tree for each document from the parser's events. @param {Event[]} events */
 function toTrees(events) {
   /** @type {Node[][]} */
   const open = [[]];
@@ -49,11 +51,13 @@ function toTrees(events) {
       open.pop();
       continue;
     }
+
     /** @type {Node} */
     const node = { event, children: [] };
     open[open.length - 1].push(node);
     if (event.type !== EVENT_ID.SCALAR && event.type !== EVENT_ID.ALIAS) open.push(node.children);
   }
+
   return open[0];
 }
 
@@ -66,13 +70,19 @@ export function findField(source, mapping, name) {
   }
 }
 
-/** Empty if there is none. @param {string} source @param {Node | undefined} root @param {string[]} path */
+/**
+ * Returns the scalar at a path, or an empty string if there is none.
+ * @param {string} source @param {Node | undefined} root @param {string[]} path
+ */
 export function readScalar(source, root, path) {
   const value = path.reduce((node, name) => findField(source, node, name)?.value, root)?.event;
   return value?.type === EVENT_ID.SCALAR ? getScalarValue(source, value) : '';
 }
 
-/** `root` is the first document that is a mapping. Its positions are those in `source`. @param {string} text */
+/**
+ * Parses a text. `root` is the first document that is a mapping, and its positions refer to the returned `source`.
+ * @param {string} text
+ */
 export function parseTree(text) {
   const { source, events } = parse(text);
   const root = toTrees(events).find(({ children }) => children[0]?.event.type === EVENT_ID.MAPPING)?.children[0];
@@ -85,7 +95,10 @@ function findMetadata(text) {
   return { source, metadata: findField(source, root, 'metadata')?.value };
 }
 
-/** Empty if the field is absent or the text is unreadable. @param {string} text @param {string} name */
+/**
+ * Returns a field of `metadata`, or an empty string if the field is absent or the text is unreadable.
+ * @param {string} text @param {string} name
+ */
 export function readMetadata(text, name) {
   try {
     const { source, metadata } = findMetadata(text);
@@ -96,22 +109,27 @@ export function readMetadata(text, name) {
   }
 }
 
-/** The position after a scalar and its closing quote. @param {ScalarEvent} scalar */
+/** Returns the position after a scalar and its closing quote. @param {ScalarEvent} scalar */
 const endOf = ({ valueEnd, style }) =>
   valueEnd + Number(style === SCALAR_STYLE.SINGLE_QUOTED || style === SCALAR_STYLE.DOUBLE_QUOTED);
 
-/** Makes a write of `text`, in any layout, conditional. @param {string} text @param {string} version */
+/**
+ * Sets `metadata.resourceVersion` in a text of any layout, which makes its write conditional.
+ * @param {string} text @param {string} version
+ */
 export function setResourceVersion(text, version) {
   const { source, metadata } = findMetadata(joinLines(splitLines(text)));
-  // The aliases of an anchor would get the version too.
+  // If the metadata has a YAML anchor, its aliases would get the version too.
   if (metadata?.event.type !== EVENT_ID.MAPPING || metadata.event.anchorStart >= 0) {
     throw new Error('The text needs a line that begins with "metadata:", followed by the name of the object.');
   }
+
   /** @param {number} start @param {number} end @param {string} part */
   const replace = (start, end, part) => source.slice(0, start) + part + source.slice(end);
   const { start, style } = metadata.event;
   const { key, value } = findField(source, metadata, 'resourceVersion') ?? {};
   const quoted = JSON.stringify(version);
+
   let body = source;
   if (key && value?.event.type === EVENT_ID.SCALAR) {
     const isEmpty = value.event.valueEnd < 0;
@@ -122,6 +140,7 @@ export function setResourceVersion(text, version) {
     const column = start - source.lastIndexOf('\n', start) - 1;
     body = replace(start, start, `"resourceVersion": ${quoted}\n${' '.repeat(column)}`);
   }
+
   if (readMetadata(body, 'resourceVersion') !== version) {
     throw new Error('Remove metadata.resourceVersion from the text. The console sets it.');
   }

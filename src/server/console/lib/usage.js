@@ -1,4 +1,4 @@
-// What Pods and nodes use of CPU and memory, as `kubectl top` shows it.
+// The CPU and memory that Pods and nodes use, as `kubectl top` shows them.
 
 import { request, withQuery } from './client.js';
 import { isAllowed, resourcePath, useLoad } from './data.js';
@@ -22,7 +22,7 @@ export const RESOURCES = [
 const keyOf = ({ metadata }) => `${metadata.namespace}/${metadata.name}`;
 
 /**
- * Undefined while it loads, and if the user may not read metrics.
+ * Returns a function that finds an object's metrics. Undefined while they load, and if the user may not read them.
  * @param {import('./kinds.js').Kind} kind Pods or nodes. @returns {Usage | undefined}
  */
 export function useUsage(kind, namespace = '', labelSelector = '') {
@@ -35,6 +35,7 @@ export function useUsage(kind, namespace = '', labelSelector = '') {
     const byName = new Map(items.map((item) => [keyOf(item), item]));
     return (/** @type {KubeObject} */ object) => byName.get(keyOf(object));
   };
+
   const { value, error } = useLoad(path, load, EVERY_MS);
   return error ? undefined : value;
 }
@@ -49,7 +50,7 @@ export function usageColumns(metricsOf) {
 }
 
 /**
- * The same for a list of facts.
+ * Returns the used CPU and memory as entries for a list of facts.
  * @param {(Metrics | undefined)[]} metrics @returns {[string, import('./view.js').View][]}
  */
 export const usageFacts = (metrics) => usageColumns(() => metrics).map(({ title, cell }) => [title, cell(metrics)]);

@@ -1,4 +1,5 @@
-// Drawing. The whole console is one function of the URL and of resources, which live while a draw asks for them.
+// Draws the console with lit-html. The whole console is one function of the URL and of resources. A resource, such as a
+// watch or a timer, is created by `use` and lives for as long as each draw asks for it.
 
 import { Directive, directive } from '../vendor/lit-html/directive.js';
 import { noChange, render } from '../vendor/lit-html/lit-html.js';
@@ -18,7 +19,7 @@ let root = () => undefined;
 let draws = 0;
 let isScheduled = false;
 
-/** Draws `view` now, on request, and each second for the sake of ages. @param {() => View} view */
+/** Draws `view` now, on request, and each second so that ages stay current. @param {() => View} view */
 export function mount(view) {
   root = view;
   drawNow();
@@ -36,6 +37,7 @@ export function drawNow() {
   isScheduled = false;
   draws += 1;
   render(root(), document.body);
+
   for (const [key, resource] of resources) {
     if (resource.usedIn === draws) continue;
     resources.delete(key);
@@ -44,7 +46,8 @@ export function drawNow() {
 }
 
 /**
- * The resource with this key. `start` makes it; its signal aborts after the first draw that does not ask for it.
+ * Returns the resource with this key, which `start` creates. Its signal aborts after the first draw that does not ask
+ * for it.
  * @template T @param {string} key @param {(signal: AbortSignal) => T} start @returns {T}
  */
 export function use(key, start) {
@@ -54,12 +57,13 @@ export function use(key, start) {
     resource = { value: start(owner.signal), owner, usedIn: draws };
     resources.set(key, resource);
   }
+
   resource.usedIn = draws;
   return /** @type {T} */ (resource.value);
 }
 
 /**
- * The result of `compute`, which runs again when one of `inputs` is another value.
+ * Returns the cached result of `compute`, which runs again when one of `inputs` has changed.
  * @template T @param {string} key @param {unknown[]} inputs @param {() => T} compute @returns {T}
  */
 export function memo(key, inputs, compute) {
@@ -84,5 +88,5 @@ class Style extends Directive {
   }
 }
 
-/** Sets CSS properties, as in `<i ${style({ width })}>`. The content policy forbids the attribute. */
+/** Sets CSS properties, as in `<i ${style({ width })}>`. The Content Security Policy forbids the attribute `style`. */
 export const style = directive(Style);

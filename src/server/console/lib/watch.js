@@ -30,7 +30,7 @@ export class LiveList {
   #objects;
   /** @type {KubeObject[] | undefined} */
   #array;
-  /** Where the watch goes on. Empty if a list is needed first. */
+  /** The resource version from which the watch resumes. Empty if a list is needed first. */
   #version = '';
 
   /** @param {string} path @param {boolean} isTable @param {AbortSignal} signal */
@@ -39,7 +39,7 @@ export class LiveList {
     this.options = { accept: isTable ? TABLE : undefined, signal };
   }
 
-  /** Another array after each change. */
+  /** The objects. The array is a new one after each change, so callers can compare it by identity. */
   get value() {
     this.#array ??= this.#objects && [...this.#objects.values()];
     return /** @type {T[] | undefined} */ (this.#array);
@@ -51,6 +51,7 @@ export class LiveList {
     for (let failures = 0; !signal.aborted; failures += 1) {
       await waitForReplica(signal);
       const [startedAt, { link }] = [Date.now(), connection];
+
       try {
         const [mayList, mayWatch] = await Promise.all(['list', 'watch'].map(isAllowed));
         if (!mayList) throw new ApiError(403, refusal);
@@ -62,6 +63,7 @@ export class LiveList {
         if (!this.#objects || error instanceof ApiError) this.error = toError(error);
         redraw();
       }
+
       if (!signal.aborted) await checkConnection();
       if (link.signal.aborted || Date.now() - startedAt > RETRY_MS_MAX) failures = 0;
       await sleep(Math.min(RETRY_MS * (2 ** failures - 1), RETRY_MS_MAX), signal);
@@ -85,6 +87,7 @@ export class LiveList {
       page = /** @type {Answer} */ (await request(path, this.options));
       for (const object of this.#readTable(page) ?? page.items ?? []) objects.set(keyOf(object), object);
     } while (page.metadata.continue);
+
     this.#objects = objects;
     this.#version = page.metadata.resourceVersion;
     this.#array = this.error = undefined;
@@ -103,8 +106,9 @@ export class LiveList {
     let wasOpen = false;
     socket.addEventListener('open', () => (wasOpen = true));
     socket.addEventListener('message', (event) => this.#apply(String(event.data)));
+
     await new Promise((resolve) => socket.addEventListener('close', resolve));
-    // A browser does not tell why a socket was refused. A list does.
+    // A browser does not report why a socket was refused, so list again to get the error.
     if (!wasOpen) this.#version = '';
   }
 
@@ -122,15 +126,19 @@ export class LiveList {
   /** @param {string} line */
   #apply(line) {
     const { type, object } = /** @type {WatchEvent} */ (JSON.parse(line));
+
     // The replica ends the watch after an error.
     if (type === 'ERROR' && object.code === 410) this.#version = '';
     if (type === 'ERROR') return;
+
     this.#version = object.metadata.resourceVersion;
     if (type === 'BOOKMARK') return;
+
     for (const changed of this.#readTable(object) ?? [object]) {
       if (type === 'DELETED') this.#objects?.delete(keyOf(changed));
       else this.#objects?.set(keyOf(changed), changed);
     }
+
     this.#array = undefined;
     redraw();
   }

@@ -1,4 +1,5 @@
-// Objects as YAML. They arrive as JSON, and become YAML only to be shown. No value is rounded or changes its type.
+// Formats objects as YAML. They arrive as JSON, and become YAML only to be shown. No value is rounded or changes its
+// type.
 
 import {
   defineScalarTag,
@@ -17,7 +18,7 @@ import {
  *   annotations?: Fields}}} Manifest An object whose numbers are `ExactNumber`s.
  */
 
-/** What a reader of YAML 1.1 or 1.2 may take for a number or a date, once it is without underscores. */
+/** Matches text that a YAML 1.1 or 1.2 parser may take for a number or a date, once its underscores are removed. */
 const NUMERIC = /^[+-]?(0[box]|\.inf|\.nan|\d{4}-|(?=[\d.])([\d:,]*(\.[\d:,]*)?|\d*(\.\d*)?e[+-]?\d+)$)/i;
 
 /** The other strings that the server quotes in its own YAML, and js-yaml would not. */
@@ -26,13 +27,15 @@ const QUOTED = [
   /^(y|n|yes|no|on|off|true|false|null)$/i,
   // A single line that begins like syntax, such as the merge key.
   /^([?:~=<]|---|\.\.\.|\/[/*]).*$/,
-  // Readers disagree about white space at the ends of a block, and editors remove it.
+  // YAML parsers disagree about white space at the ends of a block, and editors remove it.
   /^\s|[^\S\n]$|\s\n$/,
   // Some of these spaces are line breaks in YAML 1.1, and a text area changes carriage returns.
   /[^\S\n\t ]|\x85/,
 ];
 
-/** A number as the server has written it. One of JavaScript would round 64-bit integers, and drop the `.0` of `1.0`. */
+/**
+ * A number as the server has written it. A JavaScript number would round 64-bit integers, and drop the `.0` of `1.0`.
+ */
 class ExactNumber {
   /** @param {string} source */
   constructor(source) {
@@ -54,7 +57,7 @@ function quoteAsServer(layout) {
   if (tag === strTag.tagName && QUOTED.some((rule) => rule.test(value))) layout.style = SCALAR_STYLE.DOUBLE_QUOTED;
 }
 
-/** The layout of kubectl. @type {DumpOptions} */
+/** The options that make the YAML look like kubectl's. @type {DumpOptions} */
 const LAYOUT = {
   schema: JSON_SCHEMA.withTags(numberTag),
   // The rule for blocks comes early, so that lines with tabs are a block too.
@@ -66,7 +69,7 @@ const LAYOUT = {
   noRefs: true,
 };
 
-/** As `JSON.parse`, but numbers keep their digits. @template T @param {string} json @returns {T} */
+/** Works like `JSON.parse`, but numbers keep their digits. @template T @param {string} json @returns {T} */
 export function parseExactly(json) {
   /** @param {string} _key @param {unknown} value @param {{source: string}} [context] */
   const keepDigits = (_key, value, context) => {
@@ -77,7 +80,10 @@ export function parseExactly(json) {
   return JSON.parse(json, keepDigits);
 }
 
-/** The type comes first, and all other keys are sorted. No object is an empty text. @param {Fields | null} object */
+/**
+ * Formats an object with `apiVersion` and `kind` first, and all other keys sorted. Null gives an empty text.
+ * @param {Fields | null} object
+ */
 export function toYaml(object) {
   if (!object) return '';
   const { apiVersion, kind, ...rest } = object;

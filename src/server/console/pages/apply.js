@@ -1,4 +1,5 @@
-// Apply: a manifest with any objects. The server checks each in a dry run, whose result is shown first.
+// The page Apply, which applies a manifest with any objects. The server first checks each object in a dry run, whose
+// result is shown before anything changes.
 
 import { diffView } from '../lib/changes.js';
 import { openDialog } from '../lib/dialog.js';
@@ -26,14 +27,17 @@ const STATES = {
   refused: ['bad', 'Refused', 'Failed'],
 };
 
-/** Only in memory, since it can have the values of Secrets. Nothing is lost with a text that is equal to `base`. */
+/**
+ * The text in the editor. It stays in memory, since it can have the values of Secrets. If `text` equals `base`, the
+ * user has no unapplied changes.
+ */
 const draft = { author: '', text: '', base: '' };
 
 addEventListener('beforeunload', (event) => {
   if (draft.text && draft.text !== draft.base) event.preventDefault();
 });
 
-/** The next user of this tab does not get the text. */
+/** Clears the draft if another user has logged in to this tab. */
 function claimDraft() {
   const author = JSON.stringify([session.user, session.keyName]);
   if (draft.author !== author) Object.assign(draft, { author, text: '', base: '' });
@@ -42,7 +46,7 @@ function claimDraft() {
 /** @param {string[]} texts */
 const joinDocuments = (texts) => texts.map((text) => (text.endsWith('\n') ? text : `${text}\n`)).join('---\n');
 
-/** Keeps what the user has typed and not applied. @param {string} text */
+/** Puts a text into the editor, after any text that the user has typed and not applied. @param {string} text */
 function addText(text) {
   claimDraft();
   if (draft.text.trim() && draft.text !== draft.base) draft.text = joinDocuments([draft.text, text]);
@@ -51,7 +55,7 @@ function addText(text) {
 }
 
 /**
- * Opens this page with the start of an object.
+ * Opens this page with the skeleton of a new object.
  * @param {import('../lib/kinds.js').Kind} kind @param {string} [namespace]
  */
 export function startObject(kind, namespace) {
@@ -69,6 +73,7 @@ async function readFiles({ target }) {
 
 export function render() {
   claimDraft();
+
   const namespace = route.namespace || 'default';
   const open = html`<input id="files" type="file" accept=".yaml,.yml,.json" multiple hidden @change=${readFiles}>
     ${button('Open files', () => document.getElementById('files')?.click(), { icon: 'objects' })}`;
@@ -82,9 +87,10 @@ const isRefused = ({ state }) => state === 'refused';
 /** @param {string} namespace */
 function review(namespace) {
   const documents = splitManifest(draft.text);
-  // kubectl refuses a namespace that differs from that of a document.
+  // kubectl refuses a --namespace that differs from the namespace of a document.
   const option = documents.every((one) => [namespace, ''].includes(one.namespace)) && namespace;
   const hint = 'Without this, the server refuses to change a field that kubectl, Helm or a controller has set.';
+
   openDialog({
     title: `Apply ${plural(documents.length, 'object')}`,
     wide: true,
@@ -120,6 +126,7 @@ function drawResults(results, isDone) {
   const summary = isDone
     ? `Applied ${count(accepted.length)} of ${all}.`
     : `The dry run has refused ${refused.length || 'none'} of ${all}. Nothing has been changed yet.`;
+
   /** @param {Result} result @param {number} index */
   const drawResult = ({ document, state, notes, kind, named = document, difference }, index) => {
     const [tone, planned, done] = STATES[state];
@@ -134,6 +141,7 @@ function drawResults(results, isDone) {
       ${difference && !isDone ? diffView(...difference, `Difference of object ${index + 1}`) : nothing}
     </li>`;
   };
+
   return html`${notice(refused.length > 0 ? 'warn' : 'ok', summary)}
     <ul class="entries" aria-label="Objects">${[...refused, ...accepted].map(drawResult)}</ul>`;
 }

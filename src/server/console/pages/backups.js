@@ -1,5 +1,5 @@
-// Backups: those of the replica that answers and of the bucket, their schedule, and restores from them.
-// Also the claims that lack a good backup.
+// The page Backups: the backups on the current replica and in the bucket, their schedule, and restores from them.
+// It also lists the volume claims that lack a good backup.
 
 import { request, withQuery } from '../lib/client.js';
 import { clusterLabel, findCluster } from '../lib/clusters.js';
@@ -35,9 +35,9 @@ import { html, nothing, redraw } from '../lib/view.js';
  */
 
 const PATH = '/api/admin/backups';
-/** For requests that read or write a whole backup. */
+/** The options for requests that read or write a whole backup. */
 const SLOW = { timeoutMs: 600_000 };
-/** Each list is a request to the bucket too. */
+/** The interval of polling, which is long because each list also causes a request to the bucket. */
 const LIST_EVERY_MS = 15_000;
 
 export function render() {
@@ -49,12 +49,14 @@ export function render() {
   );
   /** @type {Loaded<Schedule>} */
   const schedule = useGet(`${PATH}/schedule`, { everyMs: LIST_EVERY_MS });
+
   const { value } = schedule;
   const actions = [
     value && button('Change schedule', () => openSchedule(value)),
     button('Back up now', openBackup, { kind: 'primary', icon: 'plus' }),
   ];
   const subtitle = 'Each has all clusters. One cluster or namespace can be restored while the others run.';
+
   return html`${pageHeader('Backups', subtitle, isAdmin() ? actions : nothing)}
     <div class="split">
       ${card('Schedule', loaded(schedule, drawSchedule))}${card('Verification', loaded(useStatus(), drawVerification))}
@@ -106,6 +108,7 @@ function drawVerification({ id: own, members }) {
     if (!outcome?.taken_at) return badge('idle', outcome ? 'None yet' : 'Unknown');
     return html`${badge('ok', success)} <span class="muted">taken ${time(outcome.taken_at)}</span>`;
   };
+
   /** @type {Parameters<typeof facts>[0]} */
   const rows = members.map(({ id, about }) => [`Replica ${id}`, describe('Verified', about?.backups?.local)]);
   const { target, upload, read_back } = members.find(({ id }) => id === own)?.about?.backups ?? {};
@@ -123,6 +126,7 @@ function drawList({ replica, backups, errors }) {
       button('Restore', () => openChoice(backup, title), { label: `Restore from ${title}` }),
     ];
   };
+
   /** @type {import('../lib/table.js').Column<Backup>[]} */
   const columns = [
     { title: 'Taken', cell: ({ taken_at }) => dateAndClock(taken_at), sort: ({ taken_at }) => taken_at },
@@ -132,6 +136,7 @@ function drawList({ replica, backups, errors }) {
     { title: 'Size', cell: (backup) => bytes(backup.bytes), numeric: true, wide: true },
     { title: '', cell: (backup) => (isAdmin() ? actions(backup) : nothing) },
   ];
+
   const empty = card('', emptyState('No backups yet', `Replica ${replica} has none on its disk.`, 'backups'));
   return html`${errors.map((error) => notice('bad', error))}
     ${table({ label: 'Backups', rows: backups, key: ({ name }) => name, columns, empty, sortBy: '-Taken' })}

@@ -1,4 +1,4 @@
-// Clusters: those of one tenant, with tabs for its keys and for all tenants.
+// The page Clusters: the clusters of one tenant, with tabs for its keys and for all tenants.
 
 import { request } from '../lib/client.js';
 import { BUILT_IN, findCluster, POLL_MS, tenantOption, useClusters } from '../lib/clusters.js';
@@ -40,12 +40,14 @@ const kindOf = (tenant) => ({ noun: 'cluster', base: '/api', tenant });
 export function render() {
   const header = pageHeader('Clusters', 'Each is a Kubernetes API of its own, and belongs to a tenant.');
   if (!hasRole('view')) return [header, loaded(useClusters(), (rows) => clusterTable(rows, [NAME, ID]))];
+
   const names = ['Clusters', ...(hasRole('owner') ? ['Keys'] : []), ...(session.isOperator ? ['Tenants'] : [])];
   const tab = names.find((name) => name.toLowerCase() === route.params.tab) ?? 'Clusters';
   /** @type {[string, string, boolean][]} */
   const links = names.map((name) => {
     return [name, href('clusters', { tab: name.toLowerCase(), tenant: route.params.tenant }), name === tab];
   });
+
   const body = tab === 'Tenants' ? tenantsTab() : withTenant(tab === 'Keys' ? keysTab : clustersTab);
   return html`${header}${names.length > 1 ? tabs('Lists', links) : nothing}${body}`;
 }
@@ -76,6 +78,7 @@ function clustersTab(tenant, choice) {
     { title: 'Expires', cell: ({ expires_at }) => time(expires_at) },
     { title: '', cell: actions, width: 'min(24rem, 44vw)' },
   ];
+
   const create = button('New cluster', () => openCreation(tenant), { kind: 'primary', icon: 'plus' });
   return html`<div class="spread">
       <div class="row">${choice}${filterBox('Filter clusters')}</div>${hasRole('owner') ? create : nothing}
@@ -84,11 +87,12 @@ function clustersTab(tenant, choice) {
     ${otherClusters(tenant)}`;
 }
 
-/** Only operators see any. @param {string} tenant */
+/** Draws the clusters of other tenants, which only operators can see. @param {string} tenant */
 function otherClusters(tenant) {
   const others = useClusters().value?.filter(({ tenant_id }) => tenant_id !== tenant) ?? [];
   const rows = filtered(others, ({ id, name, tenant_name }) => `${name} ${id} ${tenant_name}`);
   if (rows.length === 0) return nothing;
+
   /** @param {typeof rows[number]} row */
   const cell = (row) => html`<a href=${href('clusters', { tenant: row.tenant_id })}>${row.tenant_name}</a>`;
   const label = 'Of other tenants';
@@ -112,11 +116,13 @@ function actions(cluster) {
   const { id, name, tenant_id: tenant } = cluster;
   const join = action('plus', 'Join token', `Join token for ${name}`, () => openJoinToken(cluster));
   if (!hasRole('owner')) return hasRole('admin') ? join : nothing;
+
   const remove = () => {
     // The page stays with this tenant when its current cluster is gone.
     if (route.cluster === id) setParams({ tenant });
     openDeletion(kindOf(tenant), cluster, (signal) => countContents(id, signal));
   };
+
   return [
     action('download', 'Kubeconfig', `Kubeconfig of ${name}`, () => openKubeconfig(cluster)),
     join,

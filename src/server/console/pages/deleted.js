@@ -1,4 +1,4 @@
-// Deleting and undeleting, which are the same for clusters and tenants.
+// The dialogs and the table for deleting and undeleting, which clusters and tenants share.
 
 import { request, withQuery } from '../lib/client.js';
 import { POLL_MS, tenantOption } from '../lib/clusters.js';
@@ -74,12 +74,16 @@ function openUndelete({ noun, base, tenant }, { id, name: former }, isTaken) {
   });
 }
 
-/** Nothing, if none is kept. @param {Kind} kind @param {{name: string}[]} existing */
+/**
+ * Draws the deleted clusters or tenants that can still be undeleted, or nothing if there are none.
+ * @param {Kind} kind @param {{name: string}[]} existing
+ */
 export function deletedCard(kind, existing) {
   /** @type {import('../lib/data.js').Loaded<DeletedList>} */
   const { value } = useGet(`${kind.base}/deleted-${kind.noun}s`, { tenant: kind.tenant, everyMs: POLL_MS });
   const rows = value?.[`${kind.noun}s`]?.map((row) => ({ ...row, id: row.id ?? row.tenant_id }));
   if (!rows?.length) return nothing;
+
   /** @param {Deleted} row */
   const actions = (row) => {
     const isTaken = existing.some(({ name }) => name === row.name);
@@ -88,6 +92,7 @@ export function deletedCard(kind, existing) {
       iconButton('trash', `Purge ${row.name}`, () => openPurge(kind, row)),
     ];
   };
+
   /** @type {import('../lib/table.js').Column<Deleted>[]} */
   const columns = [
     { title: 'Name', cell: ({ name }) => name },
@@ -96,6 +101,7 @@ export function deletedCard(kind, existing) {
     { title: 'Gone for good', cell: ({ kept_until }) => time(kept_until) },
     { title: '', cell: (row) => (hasRole('owner') ? actions(row) : nothing) },
   ];
+
   const label = `Deleted ${kind.noun}s`;
   return card(label, table({ label, rows, key: ({ id }) => id, columns }));
 }

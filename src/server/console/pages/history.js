@@ -1,4 +1,4 @@
-// History: who changed what in a cluster, a namespace or an object, and the way back.
+// The page History: who changed what in a cluster, a namespace or an object, with buttons to undo or restore.
 
 import { fieldList } from '../lib/changes.js';
 import { request, withQuery } from '../lib/client.js';
@@ -29,7 +29,7 @@ const ACTIONS = /** @type {const} */ ({
   finalize: { word: 'finished deleting', tone: 'idle', picture: 'trash', undoneBy: '' },
 });
 const PAGE_LENGTH = 50;
-/** The history spans all kinds, for which there is no watch. */
+/** The history is polled, since it spans all kinds and no watch does. */
 const POLL_MS = 1000;
 
 /** @param {string} qualified Such as `deployments.apps`. */
@@ -45,20 +45,24 @@ export function render() {
   const name = resource && route.params.name;
   const namespace = kind?.namespaced === false ? '' : (route.params.ns ?? route.namespace);
   const query = { resource, namespace, name, status: Boolean(status), system: Boolean(system) };
+
   const isAllowed = !resource || (kinds.value && can('list', toSubject(resource), namespace, name));
   const refusal = isAllowed === false && parts.forbiddenState(`This history needs the right to list ${resource}.`);
   const body = isAllowed ? drawHistory(query, kind) : refusal || parts.loaded(kinds, parts.loadingState);
+
   if (name) {
     const subtitle = `History of this ${kind?.kind ?? 'object'}${namespace && ` in ${namespace}`}`;
     const actions = [checkbox('Changes of status', 'status'), kind && pageButton('objects', kind, { name, namespace })];
     return [breadcrumbs('History', href('history'), kind?.kind, name), parts.pageHeader(name, subtitle, actions), body];
   }
+
   const place = route.namespace ? `the namespace ${route.namespace}` : 'this cluster';
   const selection = { namespace: route.namespace };
   const restore = () => openRestore({ title: `Restore ${place}`, cluster: route.cluster, at: '', selection });
-  // There is no right to restore as such. This one tells those who edit from those who only look.
+  // There is no permission for restoring as such. The right to update ConfigMaps distinguishes editors from viewers.
   const mayEdit = can('update', toSubject('configmaps'), route.namespace);
   const action = mayEdit ? parts.button('Restore to a time', restore, { icon: 'history' }) : nothing;
+
   const choices = [['', 'All'], ...listChoices(kinds.value?.filter(({ verbs }) => verbs?.includes('watch')) ?? [])];
   return html`${parts.pageHeader('History', `Who changed what in ${place}`, action)}
     <div class="row">
@@ -70,19 +74,22 @@ export function render() {
 }
 
 /**
- * Adds the changes since `known`, and older ones until there are `length`.
+ * Reads the changes that are newer than `known`, and then older ones until there are `length` changes.
  * @param {string} path @param {History | undefined} known @param {number} length @param {AbortSignal} signal
  */
 async function readHistory(path, known, length, signal) {
   /** @param {{since?: number, before?: number}} range @returns {Promise<History>} */
   const readPage = (range) => request(withQuery(path, { ...range, limit: PAGE_LENGTH }), { signal });
+
   const newest = await readPage({ since: known?.revision });
   let { changes, next } = newest;
   if (known && !next) [changes, next] = [changes.concat(known.changes), known.next];
+
   while (next && changes.length < length) {
     const older = await readPage({ before: next });
     [changes, next] = [changes.concat(older.changes), older.next];
   }
+
   changes = changes.filter(({ revision }) => revision > newest.oldest_revision);
   if (changes.length > length) next = changes[length - 1].revision;
   return { ...newest, changes: changes.slice(0, length), next };
@@ -92,6 +99,7 @@ async function readHistory(path, known, length, signal) {
 function drawHistory(query, kind) {
   const { resource, name, namespace, status, system } = query;
   const path = withQuery(clusterPath('/quilt/history'), query);
+
   /** @type {{length: number, known?: History}} */
   const state = use(path, () => ({ length: PAGE_LENGTH }));
   const load = async (/** @type {AbortSignal} */ signal) => {
@@ -99,10 +107,12 @@ function drawHistory(query, kind) {
     return state.known;
   };
   const history = useLoad(path, load, POLL_MS);
+
   const showOlder = () => {
     state.length += 2 * PAGE_LENGTH;
     history.reload();
   };
+
   const options = flags({ namespace, cluster: route.cluster, status, system });
   return parts.loaded(history, (value) => {
     const changes = filtered(value.changes, (change) => `${change.user} ${describe(change)} ${change.namespace}`);
@@ -128,11 +138,13 @@ const describe = ({ action, kind, name }) => `${ACTIONS[action].word} ${kind} ${
 function drawChange(change, oldestRevision) {
   const { revision, time, user, kind, resource, namespace, fields } = change;
   const { word, tone, picture, undoneBy } = ACTIONS[change.action];
+
   const isOfStatus = fields.length > 0 && fields.every(({ path }) => /^status\b/.test(path));
-  // A controller would write the same again.
+  // Undoing a controller's write is pointless, since the controller would repeat it.
   const isDerived = change.action !== 'delete' && user?.startsWith('system:controller:');
   const isRestored = undoneBy && !isOfStatus && !isDerived && change.restorable;
   const mayUndo = isRestored && change.undo_revision >= oldestRevision && can(undoneBy, toSubject(resource), namespace);
+
   const label = `Undo: ${describe(change)}`;
   return html`<li>
     <span class="timeline-mark wide tone-${tone}">${icon(picture)}</span>

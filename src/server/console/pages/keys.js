@@ -33,6 +33,7 @@ export function keysTab(tenant, choice) {
   /** @type {import('../lib/data.js').Loaded<{keys: Key[]}>} */
   const list = useGet(keysPath(tenant), { everyMs: POLL_MS });
   const clusters = useClusters().value?.filter(({ tenant_id }) => tenant_id === tenant) ?? [];
+
   /** @type {import('../lib/table.js').Column<Key>[]} */
   const columns = [
     { title: 'Name', cell: ({ name }) => name || html`<span class="muted">No name</span>` },
@@ -46,6 +47,7 @@ export function keysTab(tenant, choice) {
       cell: (key) => iconButton('trash', `Revoke ${key.name || key.key_id}`, () => openRevoke(tenant, key)),
     },
   ];
+
   const create = button('New key', () => openCreation(tenant, clusters), { kind: 'primary', icon: 'plus' });
   return html`<div class="spread"><div>${choice}</div>${create}</div>
     ${loaded(list, ({ keys }) => table({ label: 'Keys', rows: keys, key: ({ key_id }) => key_id, columns }))}`;
@@ -62,7 +64,10 @@ function createKey(tenant, { name, role, cluster, ttl }) {
   return request(keysPath(tenant), { method: 'POST', body });
 }
 
-/** The replica may have shortened it, to that of the user's own key. @param {number | undefined} at */
+/**
+ * Draws when a new key expires. The replica may have shortened its life to that of the user's own key.
+ * @param {number | undefined} at
+ */
 const expiry = (at) => html`<p>It ${at ? html`expires ${time(at)}` : 'does not expire'}.</p>`;
 
 /** @param {string} tenant @param {Cluster[]} clusters */
@@ -93,7 +98,10 @@ function openRevoke(tenant, { key_id, name }) {
   });
 }
 
-/** Where other programs reach the API: the page's own origin may be a proxy. @param {AbortSignal} signal */
+/**
+ * Finds the address and the CA with which other programs reach the API. The page's own origin may be a proxy.
+ * @param {AbortSignal} signal
+ */
 async function findServer(signal) {
   /** @type {[{url?: string}, string]} */
   const [{ url }, ca] = await Promise.all([request('/api/admin/endpoint'), request('/api/admin/ca')]);
@@ -116,6 +124,7 @@ export function openKubeconfig({ id, name, tenant_id }) {
     name: 'kubeconfig',
     cluster: values.role === 'owner' ? '' : id,
   });
+
   openDialog({
     title: `Kubeconfig of ${name}`,
     intro: 'The file gets a new key, which you can revoke under Keys.',
@@ -127,6 +136,7 @@ export function openKubeconfig({ id, name, tenant_id }) {
     run: async (values, _plan, _progress, signal) => {
       const { server, ca } = await findServer(signal);
       const { api_key, expires_at } = await createKey(tenant_id, keyOf(values));
+
       const config = {
         apiVersion: 'v1',
         kind: 'Config',
@@ -135,6 +145,7 @@ export function openKubeconfig({ id, name, tenant_id }) {
         contexts: [{ name, context: { cluster: name, user: name } }],
         'current-context': name,
       };
+
       download(file, `${JSON.stringify(config, null, 2)}\n`);
       return [expiry(expires_at), command(`kubectl --kubeconfig ${file} get pods`)];
     },
@@ -157,6 +168,7 @@ export function openJoinToken({ id, name, tenant_id: tenant }) {
       const body = { max_uses: Number(uses), ttl_secs: parseDuration(ttl) };
       /** @type {{join_token: string}} */
       const { join_token } = await request(`/api/clusters/${id}/join-tokens`, { method: 'POST', body, tenant });
+
       const options = flags({ server, cluster: id, 'join-token-file': 'join.token', ca: 'ca.crt' });
       return html`${secret('token', join_token)}
         <p>Save it on the host as <code>join.token</code>, beside <code>ca.crt</code>, and run:</p>

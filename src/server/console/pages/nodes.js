@@ -1,4 +1,4 @@
-// Nodes: their capacity with the Pods drawn into it, and how to empty one.
+// The page Nodes: each node's capacity with the requests of its Pods drawn into it, and actions to cordon and drain it.
 
 import { request } from '../lib/client.js';
 import { can, resourcePath, useList } from '../lib/data.js';
@@ -23,7 +23,8 @@ import { healthBadge, nodeLink, podMarks } from './workloads/parts.js';
  * @typedef {KubeObject & {spec?: {unschedulable?: boolean, podCIDR?: string, taints?: {key: string, effect: string}[]},
  *   status?: {allocatable?: Quantities, conditions?: Condition[], addresses?: {address: string}[],
  *   nodeInfo?: {kubeletVersion?: string}}}} Node
- * @typedef {{requested: number, capacity: number}} Load A capacity of 0 is not reported, and no limit.
+ * @typedef {{requested: number, capacity: number}} Load A capacity of 0 means that the node reports none, and so has no
+ * limit.
  * @typedef {{name: string, node: Node, pods: Pod[], loads: Load[], metrics?: import('../lib/quantity.js').Metrics}} Row
  *   `loads` are in the order of `RESOURCES`.
  */
@@ -31,7 +32,7 @@ import { healthBadge, nodeLink, podMarks } from './workloads/parts.js';
 const DRAINING = { key: 'quilt.sh/draining', effect: 'NoSchedule' };
 const PICTURES_MAX = 24;
 const SEGMENTS_MAX = 110;
-/** Further namespaces share the next colour. */
+/** The number of namespaces with a colour of their own. All further namespaces share one more colour. */
 const COLOURS = 4;
 
 /** @param {number[]} numbers */
@@ -40,10 +41,10 @@ const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
 /** @param {Node} node */
 const isDraining = ({ spec }) => spec?.unschedulable && spec.taints?.some(({ key }) => key === DRAINING.key);
 
-/** Pods of DaemonSets and static Pods stay on a drained node. @param {Pod} pod */
+/** Whether a drain evicts a Pod. Pods of DaemonSets and static Pods stay on a drained node. @param {Pod} pod */
 const mustLeave = ({ metadata }) => !metadata.ownerReferences?.some(({ kind }) => ['DaemonSet', 'Node'].includes(kind));
 
-/** Without this right, a node would seem to be empty. */
+/** Whether the user may list all Pods. Without this right, a node would seem to be empty. */
 const seesPods = () => can('list', PODS) !== false;
 
 export function render() {
@@ -58,10 +59,12 @@ export function render() {
     () => nodes.value && known && joinPods(nodes.value, known, usage),
   );
   const state = { value: rows, error: nodes.error ?? pods.error };
+
   if (!name) {
     return html`${pageHeader('Nodes', 'What each node offers, and what its Pods take', filterBox('Filter nodes'))}
       ${loaded(state, (rows) => drawAll(rows, known ?? []))}`;
   }
+
   const row = rows?.find((row) => row.name === name);
   const links = [objects.pageButton('objects', NODES, { name }), objects.pageButton('history', NODES, { name })];
   return html`${objects.breadcrumbs('Nodes', href('nodes'), name)}
@@ -105,11 +108,13 @@ function drawAll(all, pods) {
     const hint = html`A host joins with a token from <a href=${href('clusters')}>Clusters</a>. Until then Pods wait.`;
     return card('', emptyState('No nodes yet', hint, 'nodes'));
   }
+
   const rows = filtered(
     all,
     ({ name, node }) => `${name} ${Object.values(node.metadata.labels ?? {}).join(' ')}`,
     ({ node }) => node.metadata.labels,
   );
+
   /** @type {Column<Row>[]} */
   const columns = [
     { title: 'Name', cell: ({ name }) => nodeLink(name), sort: ({ name }) => name },
@@ -125,6 +130,7 @@ function drawAll(all, pods) {
     { title: '', cell: drawActions, width: '11rem', wide: true },
   ];
   const list = table({ label: 'Nodes', rows, key: ({ name }) => name, columns, sortBy: 'Name' });
+
   if (!seesPods()) return [notice('info', 'You may not list the Pods of all namespaces, so none are shown.'), list];
   const shown = rows.slice(0, PICTURES_MAX);
   const namespaces = listNamespaces(shown);
@@ -143,12 +149,14 @@ function drawTotals(rows, pods) {
   const open = ready.filter(({ node }) => !node.spec?.unschedulable).length;
   const waiting = pods.filter((pod) => !pod.spec.nodeName && !hasEnded(pod)).length;
   const pending = html`<a href=${href('workloads', { namespace: '', q: 'pending' })}>${count(waiting)} pending</a>`;
+
   const totals = RESOURCES.map(({ title, format }, index) => {
     const loads = rows.map(({ loads }) => loads[index]);
     const requested = sum(loads.map((load) => load.requested));
     const capacity = sum(loads.map((load) => load.capacity || Infinity));
     return stat(`${title} requested`, format(requested), capacity < Infinity ? `of ${format(capacity)}` : 'no limit');
   });
+
   return html`<div class="stats">
     ${stat('Nodes ready', `${count(ready.length)} of ${count(rows.length)}`, `${count(open)} open for new Pods`)}
     ${stat('Pods on nodes', count(sum(rows.map(({ pods }) => pods.length))), waiting > 0 ? pending : 'none pending')}
@@ -180,6 +188,7 @@ function drawCapacity({ pods, loads }, namespaces) {
     const drawn = pods.filter((pod) => sumRequests(pod, key) > 0).slice(0, SEGMENTS_MAX);
     drawn.sort((a, b) => namespaceOf(a).localeCompare(namespaceOf(b)));
     const rest = requested - sum(drawn.map((pod) => sumRequests(pod, key)));
+
     /** @param {Pod} pod */
     const drawSegment = (pod) => html`<i title="${pod.metadata.name}: ${format(sumRequests(pod, key))}"
       ${style({ width: width(sumRequests(pod, key)), background: colour(namespaces.indexOf(namespaceOf(pod))) })}
@@ -192,17 +201,20 @@ function drawCapacity({ pods, loads }, namespaces) {
       </div>
     </div>`;
   });
+
   return html`${bars}
     <p class="spread small"><span class="muted">${plural(pods.length, 'Pod')}</span>${podMarks(pods)}</p>`;
 }
 
-/** The progress of a drain, whoever has started it. @param {Row} row */
+/** Draws the progress of a drain, whoever has started it. @param {Row} row */
 function drawDrain({ name, node, pods }) {
   if (!isDraining(node)) return nothing;
+
   const left = pods.filter(mustLeave);
   const seen = use(`drain ${node.metadata.uid}`, () => ({ most: 0 }));
   seen.most = Math.max(seen.most, left.length);
   const waiting = left.filter(({ metadata }) => !metadata.deletionTimestamp).length;
+
   const progress = html`<p><strong>Draining ${name}:</strong> ${plural(left.length, 'Pod')} left.
       ${waiting > 0 ? `${count(waiting)} must wait for a disruption budget or a replacement.` : nothing}</p>
     ${meter(1 - left.length / seen.most, `Drain of ${name}`)}`;
@@ -224,6 +236,7 @@ function drawNode(row) {
     ['Taints', spec?.taints?.map(({ key, effect }) => `${key}:${effect}`).join(', ') || '–'],
     ['Labels', objects.labelList(row.node)],
   ]);
+
   /** @type {Column<Pod>[]} */
   const columns = [
     {
@@ -238,6 +251,7 @@ function drawNode(row) {
       return { title, sort, cell: (/** @type {Pod} */ pod) => format(sort(pod)), numeric: true };
     }),
   ];
+
   const [namespaces, empty] = [listNamespaces([row]), emptyState('No Pods on this node')];
   const pods = table({ label: 'Pods', rows: row.pods, key: (pod) => pod.metadata.uid, columns, empty, sortBy: 'Name' });
   const capacity = card('Capacity', [drawCapacity(row, namespaces), drawLegend(namespaces)]);
@@ -277,6 +291,7 @@ function askToDrain({ name, pods }) {
   const unowned = leaving.filter(({ metadata }) => !metadata.ownerReferences?.length).map((pod) => pod.metadata.name);
   const warning = notice('warn', `Nothing replaces Pods without an owner: ${unowned.join(', ')}.`);
   const evicted = leaving.length > 0 ? plural(leaving.length, 'Pod') : 'any Pods';
+
   openDialog({
     title: `Drain ${name}`,
     intro: html`<p>This cordons the node and evicts ${evicted}, as fast as disruption budgets allow.

@@ -1,4 +1,4 @@
-// Objects of any kind, in the columns that kubectl prints.
+// The page Objects: lists objects of any kind, in the columns that kubectl prints.
 
 import { useList } from '../lib/data.js';
 import { flags, plural, shell } from '../lib/format.js';
@@ -41,6 +41,7 @@ export function render() {
   /** @type {Parameters<typeof tabs>[1]} */
   const links = SHORTCUTS.map(([title, key]) => [title, href('objects', { resource: key }), key === resource]);
   const unknown = emptyState('No such kind', `This cluster does not serve ${resource}.`, 'search');
+
   return html`${pageHeader('Objects', 'Every kind that this cluster serves', actions)}
     <div class="wide">${tabs('Common kinds', links)}</div>
     ${loaded(kinds, () => (kind ? keyed(resource, drawList(kind)) : unknown))}`;
@@ -55,10 +56,12 @@ function drawList(kind) {
   const isAcross = kind.namespaced && !namespace;
   /** @type {import('../lib/watch.js').LiveList<Row>} */
   const list = useList(kind, { namespace, table: true });
-  // The server's age would stand still, so it is computed here.
+
+  // The age in the server's table would not advance, so that column is replaced by one that is computed here.
   const served = list.columns.filter(
     ({ name, priority }) => !priority && !['Name', 'Age', 'Created At'].includes(name),
   );
+
   const namespaceOf = (/** @type {Row} */ row) => row.metadata.namespace ?? '';
   /** @type {Column<Row>[]} */
   const columns = [
@@ -76,9 +79,11 @@ function drawList(kind) {
     }),
     createdColumn((row) => row),
   ];
+
   const key = (/** @type {Row} */ row) => `${namespaceOf(row)}/${row.metadata.name}`;
   const where = namespace ? `The namespace ${namespace}` : 'This cluster';
   const empty = card('', emptyState(`No ${kind.kind} yet`, `${where} has none. New ones appear here at once.`));
+
   return loaded(list, (all) => {
     const rows = filtered(
       all,

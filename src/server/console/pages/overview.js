@@ -1,4 +1,5 @@
-// Overview: is all well, and if not, what to do. Its part about the control plane needs no leader.
+// The page Overview: whether all is well, and what to do if not. Its part about the control plane works without a
+// leader.
 
 import { chart } from '../lib/chart.js';
 import { request, withQuery } from '../lib/client.js';
@@ -20,7 +21,10 @@ import { replicaColumns } from './replicas.js';
 /** @typedef {{revision: number, time?: string, user?: string, action: string, kind: string, name: string}} Change */
 
 const READ_LOG = 'journalctl -u quiltd -n 20';
-/** The first that matches an alarm is its remedy. @type {[RegExp, string, string][]} */
+/**
+ * Patterns of alarms, each with advice and a command. The first pattern that matches applies.
+ * @type {[RegExp, string, string][]}
+ */
 const REMEDIES = [
   [
     /^no leader/,
@@ -59,7 +63,7 @@ function health(tone, sentence, note) {
 /** @param {string} text */
 function alarm(text) {
   const [, advice, remedy = ''] = REMEDIES.find(([pattern]) => pattern.test(text)) ?? [];
-  // Some alarms name their command themselves. Those about single claims follow one that does.
+  // Some alarms already name their command. Alarms about single claims come after an alarm that names it.
   const help = /^claim |quiltd /.test(text) ? nothing : html`<p class="muted">${advice}</p>${command(remedy)}`;
   return notice(text.startsWith('no leader') ? 'bad' : 'warn', html`<p>${capitalize(text)}</p>${help}`);
 }
@@ -71,11 +75,13 @@ function forOperator(status) {
   const clusters = useClusters().value;
   const tenants = clusters && `of ${plural(new Set(clusters.map(({ tenant_id }) => tenant_id)).size, 'tenant')}`;
   const [backup, upload] = [newestBackup(status, 'local'), newestBackup(status, 'upload')];
+
   const tone = summary.startsWith('healthy') ? 'ok' : 'warn';
   const note = `The control plane has ${plural(alarms.length, 'alarm')} · revision ${count(status.revision)}`;
   const answering = `${members.filter(({ id }) => answers(status, id)).length} of ${members.length}`;
   const columns = replicaColumns(status);
   const replicas = table({ label: 'Replicas', rows: members, key: ({ id }) => `${id}`, columns });
+
   return html`${card('', [health(isLed(status) ? tone : 'bad', summary, note), alarms.map(alarm)])}${chosenCluster()}
     <div class="stats">
       ${stat('Failures tolerated', isLed(status) ? status.failures_tolerated : 0, 'without an outage')}
@@ -107,7 +113,10 @@ function chosenCluster() {
   return cluster && connection.state !== 'leaderless' ? drawCluster(clusterLabel(cluster)) : nothing;
 }
 
-/** Each poll reads only what is new. @param {number} limit */
+/**
+ * Returns the newest changes of the cluster. Each poll reads only the changes since the last poll.
+ * @param {number} limit
+ */
 function useChanges(limit) {
   const path = withQuery(clusterPath('/quilt/history'), { namespace: route.namespace });
   /** @type {{changes: Change[], revision?: number}} */
@@ -122,7 +131,7 @@ function useChanges(limit) {
   return useLoad(`recent ${path}`, poll, POLL_MS);
 }
 
-/** The name of the key, if the user has one in parentheses. */
+/** Draws a user's name. For a user who has a key, only the key's name, which is in parentheses, is shown. */
 const shortUser = (user = '') => html`<span title=${user}>${/^quilt:\S+ \((.+)\)$/.exec(user)?.[1] ?? user}</span>`;
 
 /** @param {number} limit */
@@ -130,6 +139,7 @@ function recentChanges(limit) {
   const cluster = findCluster();
   if (!cluster) return nothing;
   const history = useChanges(limit);
+
   /** @type {import('../lib/table.js').Column<Change>[]} */
   const columns = [
     { title: 'Change', cell: ({ action }) => badge(...(ACTIONS[action] ?? ['bad', 'Deleted'])), width: '6.5rem' },
@@ -137,6 +147,7 @@ function recentChanges(limit) {
     { title: 'By', cell: ({ user }) => shortUser(user), wide: true },
     { title: 'When', cell: (change) => time(change.time), numeric: true },
   ];
+
   const key = (/** @type {Change} */ { revision, kind, name }) => `${revision} ${kind} ${name}`;
   const empty = html`<p class="muted">No recent changes by users.</p>`;
   const body = loaded(history, ({ changes }) => table({ label: 'Recent changes', rows: changes, key, columns, empty }));

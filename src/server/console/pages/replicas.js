@@ -1,4 +1,4 @@
-// Replicas: the members of the control plane, their certificates, and changes of leader and membership.
+// The page Replicas: the members of the control plane, their certificates, and changes of leader and membership.
 
 import { request } from '../lib/client.js';
 import { connection, listOtherPages } from '../lib/connection.js';
@@ -28,7 +28,10 @@ export function render() {
     ${loaded(useStatus(), (status) => [restartProgress(status), members(status), certificates(status)])}`;
 }
 
-/** Those that the Overview has too. @param {Status} status @returns {Columns} */
+/**
+ * Returns the columns of the table of replicas that the Overview shows too.
+ * @param {Status} status @returns {Columns}
+ */
 export function replicaColumns(status) {
   /** @param {string} role */
   const drawRole = (role) =>
@@ -51,6 +54,7 @@ function members(status) {
       iconButton('trash', `Remove replica ${id}`, () => openRemoval(id), !isLed(status)),
     ];
   };
+
   /** @type {Columns} */
   const columns = [
     ...replicaColumns(status),
@@ -76,6 +80,7 @@ function certificates(status) {
     const [first] = group.toSorted((a, b) => a.expires_at - b.expires_at);
     return { ...first, key, replicas: group.map(({ id }) => id).join(', ') };
   });
+
   /** @type {import('../lib/table.js').Column<typeof rows[number]>[]} */
   const columns = [
     { title: 'Name', cell: ({ name }) => name },
@@ -108,6 +113,7 @@ function openTransfer(id) {
 function openRemoval(id) {
   const homes = id === connection.firstInfo?.replica ? listOtherPages() : [];
   const move = homes.length > 0 ? ' This page comes from it, so you log in again on another replica.' : '';
+
   openDialog({
     title: `Remove replica ${id}`,
     intro: `This cannot be undone, and its ID cannot be used again.${move}`,

@@ -12,13 +12,19 @@ import { html, nothing } from '../lib/view.js';
 
 const ORDER = ['learner', 'follower', 'leader'];
 
-/** The copy of the replica whose status this is. @param {Status} status */
+/**
+ * Returns the state of the last rolling restart, as the replica that sent this status knows it.
+ * @param {Status} status
+ */
 const lastRoll = (status) => status.members.find(({ id }) => id === status.id)?.about?.restart?.state.roll;
 
 /** @param {Roll} roll */
 const isComplete = ({ replicas, agents }) => replicas.every(({ is_done }) => is_done) && (agents?.is_done ?? true);
 
-/** Replicas merge it with their copy, so it can be sent twice. @param {object} roll */
+/**
+ * Sends the state of a rolling restart. Replicas merge it with their own copy, so it is safe to send twice.
+ * @param {object} roll
+ */
 const submitRoll = (roll) => request('/api/admin/restart', { method: 'POST', body: { roll } });
 
 /** @param {Status} status */
@@ -26,6 +32,7 @@ function findObstacle(status) {
   const roll = lastRoll(status);
   if (!isLed(status)) return 'There is no leader.';
   if (roll && !roll.stopped && !isComplete(roll)) return 'A restart is running.';
+
   for (const { id, about } of status.members) {
     if (about && !about.restart) return `The release of replica ${id} cannot restart on request. Use the command.`;
     if (!answers(status, id) || !about?.restart?.is_ready)
@@ -89,11 +96,13 @@ export function restartProgress(status) {
     const resume = command('quiltd operator restart --resume');
     return notice('bad', html`The last restart has failed: ${roll.stopped.failed}${resume}`);
   }
+
   const next = roll.replicas.find(({ is_done }) => !is_done);
   const steps = roll.replicas.map(({ id, is_done }) => {
     if (is_done) return badge('ok', `Replica ${id} has restarted`);
     return id === next?.id ? badge('info', `Replica ${id} has its turn`) : badge('idle', `Replica ${id} waits`);
   });
+
   const agents = roll.agents && badge(next ? 'idle' : 'info', `Agents restarted: ${roll.agents.restarted}`);
   const stop = isAdmin() ? button('Stop', () => openCancel(roll)) : nothing;
   return card('A restart is running', html`<div class="row" aria-live="polite">${steps}${agents}</div>`, stop);

@@ -1,4 +1,4 @@
-// Search: objects of all kinds by name and label. Their names are read once, and typing only filters them.
+// The page Search: finds objects of all kinds by name and label. The names are read once, and typing only filters them.
 
 import { patiently, request, toError, withQuery } from '../lib/client.js';
 import { isAllowed, resourcePath } from '../lib/data.js';
@@ -18,7 +18,7 @@ import { html, nothing, redraw, use } from '../lib/view.js';
 const ONLY_METADATA = 'application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io,application/json';
 const READERS = 4;
 const PAGE_LENGTH = 2000;
-/** Beyond so many objects, only the first page of each kind is read. */
+/** Once this many objects are read, only the first page of each further kind is read. */
 const OBJECTS_MAX = 50_000;
 const SHORT_PAGE_LENGTH = 100;
 
@@ -35,7 +35,7 @@ const COLUMNS = [
 class Index {
   /** @type {Row[]} */
   rows = [];
-  /** Why kinds are incomplete. @type {string[]} */
+  /** A message for each kind that could not be read completely. @type {string[]} */
   gaps = [];
   refused = 0;
 
@@ -46,6 +46,7 @@ class Index {
       ({ kind, verbs, namespaced }) => kind !== 'Event' && verbs?.includes('watch') && (namespaced || !namespace),
     );
     this.left = queue.length;
+
     const work = async () => {
       for (let kind = queue.pop(); kind && !signal.aborted; kind = queue.pop()) {
         try {
@@ -58,6 +59,7 @@ class Index {
       }
       redraw();
     };
+
     for (let reader = 0; reader < READERS; reader += 1) void work();
   }
 
@@ -75,9 +77,11 @@ class Index {
         namespace,
         labels,
       }));
+
       if (rows?.length) this.rows = this.rows.concat(rows);
       next = page.metadata.continue ?? '';
     } while (next && this.rows.length < OBJECTS_MAX);
+
     if (next) this.gaps.push(`${kind.kind}: there are too many objects. The page Objects lists all of one kind.`);
   }
 }
@@ -95,18 +99,21 @@ function drawResults(kinds) {
   if (route.params.q) state.reads ||= 1;
   if (state.reads === 0)
     return card('', emptyState('Type to search', 'For example: web, secret tls, or app=web', 'search'));
+
   const index = use(`${key} ${state.reads}`, (signal) => new Index(kinds, route.namespace, signal));
   const rows = filtered(
     index.rows,
     ({ kind, name, namespace }) => `${name} ${kind.kind} ${namespace}`,
     ({ labels }) => labels,
   );
+
   const keyOf = (/** @type {Row} */ { kind, name, namespace }) => `${qualify(kind)}/${namespace}/${name}`;
   const list = table({ label: 'Results', rows, key: keyOf, columns: COLUMNS, sortBy: 'Name' });
   const refresh = () => {
     state.reads += 1;
     redraw();
   };
+
   const gaps = html`<p>The search is incomplete.</p><p class="reasons small">${index.gaps.join('\n')}</p>`;
   return html`${index.left > 0 && rows.length === 0 ? loadingState() : list}
     ${index.gaps.length > 0 ? notice('warn', gaps) : nothing}

@@ -13,7 +13,7 @@ import { html, nothing } from '../lib/view.js';
 import { deletedCard, openDeletion } from './deleted.js';
 
 /**
- * @typedef {Record<string, number>} Amounts In a budget, a negative one is no limit.
+ * @typedef {Record<string, number>} Amounts In a budget, a negative amount means no limit.
  * @typedef {{tenant_id: string, name: string, disabled: boolean, budget: Amounts, usage?: Amounts}} Tenant
  */
 
@@ -51,6 +51,7 @@ export function tenantsTab() {
       deletedCard(KIND, tenants),
     ];
   });
+
   const create = isAdmin() ? button('New tenant', openCreation, { kind: 'primary', icon: 'plus' }) : nothing;
   return html`<div class="spread">${filterBox('Filter tenants')}${create}</div>${body}`;
 }

@@ -1,4 +1,4 @@
-// Workloads: all that runs Pods, with its health.
+// The page Workloads: all objects that run Pods, with their health.
 
 import { count } from '../lib/format.js';
 import { judgeBranch, needsAttention } from '../lib/health.js';
@@ -45,6 +45,7 @@ export function render() {
   const { resource, name, ns: namespace = route.namespace || 'default' } = route.params;
   const kind = findKind(WORKLOAD_KINDS, resource);
   if (kind && name) return drawWorkload(kind, { name, namespace }, useBranches(namespace, kind));
+
   const branches = useBranches(route.namespace);
   const filter = filterBox('Filter workloads', 'Name, image, label=value');
   return html`${pageHeader('Workloads', 'What runs in this cluster, and how well', filter)}
@@ -57,12 +58,14 @@ function drawList(branches) {
     const hint = html`They appear here as soon as they are created.${command('kubectl apply -f FILE')}`;
     return card('', emptyState('No workloads yet', hint, 'workloads'));
   }
+
   const usage = useUsage(PODS, route.namespace);
-  // New rows are sorted again, which new figures need too.
+  // New usage figures also create new rows, because a table sorts again only when its rows are new.
   const views = memo('views', [branches, usage], () => {
     const rows = branches.map((branch) => ({ ...branch, health: judgeBranch(branch) }));
     return VIEWS.map(([title, show, selects]) => ({ title, show, rows: rows.filter(selects) }));
   });
+
   const current = views.find(({ show }) => show === route.params.show) ?? views[0];
   /** @type {Parameters<typeof tabs>[1]} */
   const links = views.map(({ title, show, rows }) => [
@@ -70,6 +73,7 @@ function drawList(branches) {
     hrefWith({ show }),
     show === current.show,
   ]);
+
   const list = table({
     label: 'Workloads',
     rows: filtered(
@@ -84,5 +88,6 @@ function drawList(branches) {
     empty: current.show === 'pods' ? emptyState('No Pods') : emptyState('Nothing needs attention', nothing, 'check'),
     sortBy: 'Name',
   });
+
   return [tabs('Selection', links), list];
 }

@@ -27,7 +27,7 @@ export const FIELD_MANAGER = 'quilt-console';
 const DISCOVERY_PAUSE_MS = 500;
 const DISCOVERY_ATTEMPTS = 20;
 
-/** Whether other documents can need this one. @param {Document} document */
+/** Whether other documents can depend on this one, so that it has to be applied first. @param {Document} document */
 const comesFirst = ({ kind, defines }) => kind === 'Namespace' || Boolean(defines);
 
 export class Run {
@@ -36,7 +36,7 @@ export class Run {
   #kinds = [];
   /** @type {Set<string | undefined>} */
   #newNamespaces = new Set();
-  /** As `GROUP/KIND`. @type {Set<string | undefined>} */
+  /** The kinds that this manifest defines, as `GROUP/KIND`. @type {Set<string | undefined>} */
   #newKinds = new Set();
 
   /** @param {{namespace: string, force: boolean, isDry: boolean, signal: AbortSignal}} options */
@@ -45,12 +45,13 @@ export class Run {
   }
 
   /**
-   * A refused document does not stop the others.
+   * Applies all documents, and returns their results. A refused document does not stop the run.
    * @param {Document[]} documents @param {(done: number) => void} [report]
    */
   async applyAll(documents, report) {
     const { signal } = this.options;
     this.#kinds = await loadKinds(signal);
+
     /** @type {Result[]} */
     const results = [];
     for (const document of documents.toSorted((a, b) => Number(comesFirst(b)) - Number(comesFirst(a)))) {
@@ -70,10 +71,14 @@ export class Run {
         });
       }
     }
+
     return results;
   }
 
-  /** Undefined if a dry run has not stored its definition. @param {Document} document */
+  /**
+   * Finds the kind of a document. Returns undefined in a dry run if the kind's definition is in the same manifest.
+   * @param {Document} document
+   */
   async #findKind({ apiVersion, kind }) {
     const { isDry, signal } = this.options;
     const key = `${apiVersion.split('/')[0]}/${kind}`;
@@ -85,6 +90,7 @@ export class Run {
       await sleep(attempt && DISCOVERY_PAUSE_MS, signal);
       this.#kinds = await loadKinds(signal);
     }
+
     this.#newKinds.delete(key);
     const others = this.#kinds.filter((known) => known.kind === kind).map((known) => typeFields(known).apiVersion);
     throw new Error(
@@ -98,16 +104,19 @@ export class Run {
     const { isDry, force, signal } = this.options;
     const kind = await this.#findKind(document);
     if (!kind) return { state: 'deferred', notes: ['The server can check it only when its kind is defined.'] };
+
     const { name, text: body } = document;
     const namespace = kind.namespaced ? document.namespace || this.options.namespace : undefined;
     const named = { name, namespace };
     if (isDry && this.#newNamespaces.has(namespace)) {
       return { state: 'deferred', named, notes: ['The server can check it only when its namespace exists.'] };
     }
+
     const may = async (/** @type {string} */ verb) =>
       (await isAllowed(verb, kind, namespace)) || isAllowed(verb, kind, namespace, name);
     const isReadable = name && (await may('get'));
     const before = isReadable ? await readManifest(kind, named, signal) : undefined;
+
     // An apply needs a name, and the right to patch even for a new object.
     const isApply = Boolean(name) && (await may('patch'));
     if (!isApply && (before || !(await may('create')))) {
@@ -115,6 +124,7 @@ export class Run {
         `You may not ${before ? 'patch' : 'create'} ${kind.resource}${namespace ? ` in ${namespace}` : ''}.`,
       );
     }
+
     const query = {
       dryRun: isDry && 'All',
       fieldValidation: 'Strict',
@@ -134,11 +144,14 @@ export class Run {
       once: !isApply && !isDry,
       onWarning: notes.push.bind(notes),
     };
+
     signal.throwIfAborted();
     /** @type {Manifest & {metadata: Named}} */
     const after = parseExactly(await request(path, options));
+
     const outcome = { kind, named: after.metadata, notes };
     if (!before) return { ...outcome, state: isReadable || !isApply ? 'created' : 'written' };
+
     const versions = [before, after].map((version) => removeBookkeeping(version, !kind.hasStatus));
     const texts = versions.map(toYaml);
     if (texts[0] === texts[1]) return { ...outcome, state: 'unchanged' };

@@ -13,7 +13,7 @@ import { toYaml } from '../../lib/yaml.js';
 
 /**
  * @param {import('../../lib/kinds.js').Kind} kind @param {import('../../lib/kubernetes.js').Named} object
- * @param {import('../history.js').History} history Of the object, with at least one change.
+ * @param {import('../history.js').History} history The object's history, with at least one change.
  */
 export function drawComparison(kind, object, { changes, oldest_revision }) {
   const versions = changes.map(({ revision, time }) => [
@@ -22,6 +22,7 @@ export function drawComparison(kind, object, { changes, oldest_revision }) {
   ]);
   const first = changes[changes.length - 1];
   versions.push([String(first.revision - 1), `before ${first.action === 'create' ? 'its creation' : first.revision}`]);
+
   const { from = versions[1][0], to = versions[0][0], status } = route.params;
   const mask = useMask(kind, object);
   const controls = [
@@ -29,9 +30,11 @@ export function drawComparison(kind, object, { changes, oldest_revision }) {
     picker('To', to, versions, (to) => setParams({ from, to })),
     mask.button,
   ];
+
   if (![from, to].every((revision) => Number(revision) >= oldest_revision)) {
     return card('Compare versions', notice('info', 'That version has left the history. Choose a later one.'), controls);
   }
+
   const key = JSON.stringify([route.cluster, kind, object, from, to]);
   const pair = useLoad(key, (signal) => Promise.all([from, to].map((at) => readManifest(kind, object, signal, at))));
   const draw = (/** @type {(Manifest | null)[]} */ both) => {

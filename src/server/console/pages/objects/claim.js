@@ -1,4 +1,4 @@
-// Whether a claim has a good backup.
+// The card that shows whether a PersistentVolumeClaim has a good backup.
 
 import { BACKUP_EVERY, judgeBackups, readVolumeStatus } from '../../lib/claim-backups.js';
 import { POLL_MS } from '../../lib/clusters.js';
@@ -28,6 +28,7 @@ export function drawClaim({ metadata, spec: { volumeName, storageClassName } = {
   const hasClass = storageClassName && may('get', STORAGE_CLASSES, { name: storageClassName });
   const ofClass = hasClass ? useNamed(STORAGE_CLASSES, storageClassName).value?.metadata.annotations : undefined;
   const every = metadata.annotations?.[BACKUP_EVERY] ?? ofClass?.[BACKUP_EVERY] ?? 'off';
+
   /** @param {KubeObject} volume */
   const drawFacts = (volume) => {
     const status = readVolumeStatus(volume);
@@ -38,5 +39,6 @@ export function drawClaim({ metadata, spec: { volumeName, storageClassName } = {
       ['Last good backup', status.backed_up_at ? time(status.backed_up_at) : 'None'],
     ]);
   };
+
   return card('Backups', loaded(useNamed(PERSISTENT_VOLUMES, volumeName), drawFacts));
 }

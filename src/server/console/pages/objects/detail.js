@@ -1,4 +1,4 @@
-// One object as YAML, with its Events.
+// The view of one object on the page Objects: its YAML, its Events, and the actions on it.
 
 import { readManifest, useMask, yamlView } from '../../lib/changes.js';
 import { hasStatus } from '../../lib/client.js';
@@ -25,7 +25,7 @@ import { drawService } from './service.js';
 const drawWay = (kind, name) => breadcrumbs('Objects', href('objects', { resource: qualify(kind) }), kind.kind, name);
 
 /**
- * A list with the object, or an empty one. For a user who may only get the object, it is polled.
+ * Returns a list that has the object, or is empty. If the user may get the object but not list its kind, it is polled.
  * @param {Kind} kind @param {import('../../lib/kubernetes.js').Named} named @returns {Loaded<KubeObject[]>}
  */
 function useObject(kind, named) {
@@ -33,6 +33,7 @@ function useObject(kind, named) {
   const isPolled = can('list', kind, namespace) === false && may('get', kind, named);
   if (isPolled === undefined) return { value: undefined, error: undefined };
   if (!isPolled) return useList(kind, { namespace, fieldSelector: selectName(name) });
+
   const path = resourcePath(kind, namespace, name);
   /** @type {Loaded<KubeObject>} */
   const { value, error } = useGet(path, { everyMs: POLL_MS });
@@ -46,13 +47,16 @@ export function drawObject(kind, named) {
   /** @type {Loaded<(KubeObject & {data?: Record<string, string>})[]>} */
   const list = useObject(kind, named);
   const object = list.value?.[0];
+
   const key = `yaml ${resourcePath(kind, namespace, name)}`;
   const manifest = list.value && useLoad(key, (signal) => readManifest(kind, named, signal));
   memo(key, [list.value], () => manifest?.reload());
+
   const created = object && html`, created ${time(object.metadata.creationTimestamp)}`;
   const subtitle = html`${kind.kind}${namespace && ` in ${namespace}`}${created}`;
   /** @param {import('../../lib/view.js').View} body @param {import('../../lib/view.js').View} [actions] */
   const drawPage = (body, actions) => [drawWay(kind, name), pageHeader(name, subtitle, actions), body];
+
   const draft = findDraft(kind, named);
   if (draft) return drawPage(draft.draw(manifest?.value));
   if (!object || !manifest) return drawPage(loaded(list, () => missingState(kind, named)));
@@ -70,6 +74,7 @@ export function drawObject(kind, named) {
       : nothing,
     deleteButton(kind, object),
   ];
+
   const { deletionTimestamp, finalizers } = object.metadata;
   const waits = finalizers ? ` It waits for the finalizers ${finalizers.join(', ')}.` : '';
   const body = [
@@ -84,7 +89,7 @@ export function drawObject(kind, named) {
   return drawPage(body, actions);
 }
 
-/** @param {string[]} entry Of a Secret's data. @returns {[string, import('../../lib/view.js').View]} */
+/** @param {string[]} entry A key and value of a Secret. @returns {[string, import('../../lib/view.js').View]} */
 function drawValue([key, base64]) {
   const value = Uint8Array.from(atob(base64), (letter) => letter.charCodeAt(0));
   try {

@@ -22,7 +22,7 @@ import { parseExactly, toYaml } from '../../lib/yaml.js';
 
 const YAML = 'application/yaml';
 
-/** Only in memory, since they can have the values of Secrets. @type {Map<string, Draft>} */
+/** The open drafts. They stay in memory, since they can have the values of Secrets. @type {Map<string, Draft>} */
 const drafts = new Map();
 
 addEventListener('beforeunload', (event) => {
@@ -42,13 +42,16 @@ export class Draft {
     this.kind = kind;
     this.object = object;
     this.key = keyOf(kind, object);
-    /** The version that the text is a change of. */
+    /** The version of the object that the user started to edit. */
     this.base = this.toEditable(manifest);
     this.text = this.base;
     drafts.set(this.key, this);
   }
 
-  /** Without what controllers keep changing, which is therefore no conflict. @param {Manifest | null} manifest */
+  /**
+   * Returns an object's YAML without the fields that controllers keep changing, so that those cause no conflict.
+   * @param {Manifest | null} manifest
+   */
   toEditable(manifest) {
     return toYaml(manifest && removeBookkeeping(manifest, !this.kind.hasStatus));
   }
@@ -78,7 +81,10 @@ export class Draft {
     return withQuery(resourcePath(this.kind, this.object.namespace, this.object.name), query);
   }
 
-  /** The text, as a change of this version only. @param {string} version @param {AbortSignal} signal */
+  /**
+   * Returns the text with a precondition, so that it can replace only this version of the object.
+   * @param {string} version @param {AbortSignal} signal
+   */
   async toConditional(version, signal) {
     const { text } = this;
     try {
@@ -102,10 +108,12 @@ export class Draft {
     if (!latest?.metadata.resourceVersion || this.toEditable(latest) !== this.base) {
       throw new Error('The server has a newer version. Your text is kept: close this dialog to merge the two.');
     }
+
     const body = await this.toConditional(latest.metadata.resourceVersion, signal);
     /** @type {string[]} */
     const warnings = [];
     const onWarning = warnings.push.bind(warnings);
+
     try {
       const options = { method: 'PUT', body, contentType: YAML, asText: true, onWarning };
       /** @type {Manifest} */
@@ -118,7 +126,10 @@ export class Draft {
     }
   }
 
-  /** Has a syntax error name the editor's line: `body` can have one more. @param {Error} error @param {string} body */
+  /**
+   * Corrects the line number in a syntax error to the editor's, since the sent `body` can have one more line.
+   * @param {Error} error @param {string} body
+   */
   renumber(error, body) {
     const [sent, shown] = [body, this.text].map(splitLines);
     const same = sent.findIndex((line, index) => line !== shown[index]);
@@ -157,6 +168,7 @@ export class Draft {
       <p>This ${kind.kind} was changed while you edited. Merge these changes into your text to go on.</p>
       ${button('Merge', () => this.mergeWith(latest))}
     </div>`;
+
     return html`<div role="alert">${notice('warn', latest ? changed : deleted)}</div>
       ${latest && diffView([this.base, latest], undefined, 'Changes on the server')}`;
   }
@@ -167,6 +179,7 @@ export class Draft {
     const disabled = marker > 0 || current === null || this.text === this.base;
     const both = `Both have changed the same lines. At line ${marker}, keep what you want and remove the markers.`;
     const drawConflict = () => (current === undefined ? nothing : this.drawConflict(this.toEditable(current)));
+
     return html`${memo('conflict', [this, current, this.base], drawConflict)}
       ${marker > 0 ? html`<div role="alert">${notice('warn', both)}</div>` : nothing}
       ${yamlEditor(
@@ -179,8 +192,8 @@ export class Draft {
 }
 
 /**
- * A text area with line numbers, and the buttons below it.
- * @param {{text: string}} draft @param {() => void} review @param {boolean} disabled Of the review.
+ * Draws a text area with line numbers, and the buttons below it.
+ * @param {{text: string}} draft @param {() => void} review @param {boolean} disabled Disables the review.
  * @param {import('../../lib/view.js').View} [buttons]
  */
 export function yamlEditor(draft, review, disabled, buttons) {
@@ -195,6 +208,7 @@ export function yamlEditor(draft, review, disabled, buttons) {
     event.preventDefault();
     review();
   };
+
   const numbers = draft.text.split('\n').map((_, index) => index + 1);
   return html`<div class="editor">
       <pre aria-hidden="true">${numbers.join('\n')}</pre>

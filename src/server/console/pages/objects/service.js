@@ -1,4 +1,4 @@
-// Where a Service leads: its endpoints, and the Pods that it selects.
+// The details of a Service: its endpoints, and the Pods that it selects.
 
 import { useList } from '../../lib/data.js';
 import { selectLabels } from '../../lib/filter.js';
@@ -63,18 +63,21 @@ export function drawService({ metadata: { name, namespace }, spec = {}, status }
     ['Selector', labelSelector || '–'],
   ]);
   if (spec.type === 'ExternalName') return card('Details', details);
+
   /** @type {Loaded<Slice[]>} */
   const slices = useList(ENDPOINT_SLICES, { namespace, labelSelector: `kubernetes.io/service-name=${name}` });
   /** @type {Loaded<Pod[]> | undefined} */
   const pods = labelSelector ? useList(PODS, { namespace, labelSelector }) : undefined;
   const endpoints = memo('endpoints', [slices.value], () => slices.value?.flatMap(listEndpoints));
-  /** The first that holds is shown. @type {[unknown, string][]} */
+
+  /** The reasons why connections can fail. The first reason that holds is shown. @type {[unknown, string][]} */
   const faults = [
     [pods?.value?.length === 0, `The selector ${labelSelector} matches no Pod in the namespace ${namespace}.`],
     [endpoints?.every(({ isReady }) => !isReady), 'No endpoint is ready.'],
     [spec.ports?.length && endpoints?.every(({ ports }) => !ports), 'No endpoint has the target port.'],
   ];
   const fault = faults.find(([holds]) => holds)?.[1];
+
   const empty = html`<p class="muted">There are none.</p>`;
   const drawEndpoints = () =>
     table({ label: 'Endpoints', rows: endpoints ?? [], key: ({ key }) => key, columns: ENDPOINT_COLUMNS, empty });

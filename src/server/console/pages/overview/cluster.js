@@ -1,4 +1,5 @@
-// The nodes and workloads of the chosen cluster: how many are well, and why the others are not.
+// The part of the Overview about the chosen cluster: how many nodes and workloads are healthy, and why the rest are
+// not.
 
 import { can, useList } from '../../lib/data.js';
 import { count, plural } from '../../lib/format.js';
@@ -18,7 +19,7 @@ import { branchLink, healthBadge, nodeLink } from '../workloads/parts.js';
  * @typedef {{link: View, what: string, health: import('../../lib/health.js').Health}} Problem
  */
 
-/** Of nodes, and of workloads. */
+/** The most problems that are listed for nodes, and the most for workloads. */
 const PROBLEMS_MAX = 8;
 
 /** @param {string} clusterName */
@@ -27,6 +28,7 @@ export function drawCluster(clusterName) {
   const nodes = can('list', NODES) ? useList(NODES) : undefined;
   const branches = useBranches(route.namespace);
   const place = route.namespace ? `the namespace ${route.namespace}` : `the cluster ${clusterName}`;
+
   /** @param {Branch[]} all */
   const draw = (all) => [
     memo('cluster', [all, nodes?.value, place], () => drawHealth(place, all, nodes?.value)),
@@ -46,8 +48,10 @@ function drawHealth(place, branches, nodes) {
   const ofNodes = (nodes ?? [])
     .map((node) => ({ link: nodeLink(node.metadata.name), what: 'Node', health: judgeNode(node) }))
     .filter(({ health }) => needsAttention(health));
+
   const pods = roots.flatMap(({ pods }) => pods).filter((pod) => !hasEnded(pod));
   const problems = ofNodes.length + ofWorkloads.length;
+
   const list = html`<ul class="entries" aria-label="Problems">
     ${drawProblems(ofNodes, 'node', href('nodes', { 'sort-nodes': 'State' }))}
     ${drawProblems(ofWorkloads, 'workload', href('workloads', { show: 'problems' }))}
@@ -56,6 +60,7 @@ function drawHealth(place, branches, nodes) {
     problems > 0
       ? card(`${plural(problems, 'problem')} in ${place}`, list)
       : notice('ok', `Nothing needs attention in ${place}.`);
+
   return html`${verdict}
     <div class="stats">
       ${nodes && tally('Nodes', 'ready', countReady(nodes), nodes.length, href('nodes'))}
@@ -72,7 +77,10 @@ function tally(what, state, part, all, url) {
   return stat(`${what} ${state}`, `${count(part)} of ${count(all)}`, html`<a href=${url}>Show ${what}</a>`);
 }
 
-/** The worst come first. @param {Problem[]} problems @param {string} noun @param {string} urlOfAll */
+/**
+ * Draws a list of problems, the worst first.
+ * @param {Problem[]} problems @param {string} noun @param {string} urlOfAll
+ */
 function drawProblems(problems, noun, urlOfAll) {
   const shown = problems.toSorted((a, b) => Number(b.health.tone === 'bad') - Number(a.health.tone === 'bad'));
   const rest = shown.splice(PROBLEMS_MAX).length;

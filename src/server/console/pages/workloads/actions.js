@@ -13,9 +13,10 @@ import { nothing } from '../../lib/view.js';
 
 /** @param {Kind} kind @param {Workload} workload */
 export function scaleButton(kind, { metadata, spec }) {
-  // An owner would set the number back.
+  // A controller that owns the workload would reset the number of replicas.
   const isOwned = metadata.ownerReferences?.some(({ controller }) => controller);
   if (spec?.replicas === undefined || isOwned || !may('patch', kind, metadata, 'scale')) return nothing;
+
   const ask = () =>
     openDialog({
       title: `Scale ${kind.kind} ${metadata.name}`,
@@ -32,12 +33,14 @@ export function scaleButton(kind, { metadata, spec }) {
         return `Scaled ${metadata.name} to ${replicas}`;
       },
     });
+
   return button('Scale', ask, { icon: 'replicas' });
 }
 
 /** @param {Kind} kind @param {Workload} workload */
 export function restartButton(kind, { metadata, spec }) {
   if (!hasRollouts(kind.kind) || spec?.paused || !may('patch', kind, metadata)) return nothing;
+
   const ask = () =>
     openDialog({
       title: `Restart ${kind.kind} ${metadata.name}`,
@@ -50,5 +53,6 @@ export function restartButton(kind, { metadata, spec }) {
         return `Restarting ${metadata.name}`;
       },
     });
+
   return button('Restart', ask, { icon: 'restart' });
 }

@@ -30,7 +30,7 @@ export function cronButtons(kind, workload) {
 
 /** @param {Kind} kind @param {Workload} cronJob */
 function askToRun(kind, { metadata: { name, namespace, uid }, spec }) {
-  // The name of a CronJob leaves room for 11 characters.
+  // The name of a CronJob is short enough to leave room for a suffix of 11 characters.
   // A repeated request has this name too, so it starts no second Job.
   const job = `${name}-${Date.now().toString(36)}`;
   const template = spec?.jobTemplate;
@@ -40,6 +40,7 @@ function askToRun(kind, { metadata: { name, namespace, uid }, spec }) {
     annotations: { 'cronjob.kubernetes.io/instantiate': 'manual', ...template?.metadata?.annotations },
     ownerReferences: [{ ...typeFields(kind), name, uid, controller: true }],
   };
+
   openDialog({
     title: `Run CronJob ${name} now`,
     intro: 'This starts a Job, even if the CronJob is suspended or another of its Jobs is running.',

@@ -46,11 +46,13 @@ export function drawWorkload(kind, named, branches) {
     const yaml = branches.error && may('get', kind, named) ? pageButton('objects', kind, named) : nothing;
     return [way, pageHeader(name, nothing, yaml), loaded(branches, () => missingState(kind, named))];
   }
+
   const workload = asWorkload(branch);
   const actions = html`${workload && [scaleButton(kind, workload), restartButton(kind, workload)]}
     ${workload && [rollBackButton(kind, branch), cronButtons(kind, workload)]}
     ${pageButton('objects', kind, named)}${pageButton('history', kind, named)}${deleteButton(kind, branch.object)}`;
   const subtitle = html`<p class="row">${healthBadge(judgeBranch(branch))} ${kind.kind} in ${namespace}</p>`;
+
   const [current, draw] = TABS.find(([tab]) => tab === route.params.tab) ?? TABS[0];
   /** @type {Parameters<typeof tabs>[1]} */
   const links = TABS.map(([tab]) => [capitalize(tab), hrefWith({ tab }), tab === current]);
@@ -71,6 +73,7 @@ function drawSummary(branch) {
   const lineage = listLineage(branch);
   const labels = pod ? pod.metadata.labels : spec?.selector?.matchLabels;
   const usage = useUsage(PODS, branch.object.metadata.namespace, selectLabels(labels));
+
   /** @type {[string, View][]} */
   const details = [
     ['Node', pod?.spec.nodeName && nodeLink(pod.spec.nodeName)],
@@ -81,6 +84,7 @@ function drawSummary(branch) {
     ['Created', time(branch.object.metadata.creationTimestamp)],
     ['Labels', labelList(branch.object)],
   ];
+
   return html`${message && notice(tone, html`<p class="reasons">${message}</p>`)}${pending && drawRejections(pending)}
     ${hasRollouts(branch.kind) ? drawRollout(branch) : nothing}${pod && drawContainers(pod, usage?.(pod))}
     ${card('Owner tree', html`<ul class="tree" aria-label="Owner tree">${drawBranch(lineage[0], lineage)}</ul>`)}
@@ -104,18 +108,20 @@ function drawRollout(branch) {
   </div>`;
 }
 
-/** @param {Branch} branch @param {Branch[]} lineage Leads to the object of the page. @returns {View} */
+/** @param {Branch} branch @param {Branch[]} lineage The branches from the root to the page's object. @returns {View} */
 function drawBranch(branch, lineage) {
   const [pod, revision, restarts] = [asPod(branch), revisionOf(branch), countRestarts(branch)];
   const notes = pod
     ? [pod.spec.nodeName, restarts > 0 && plural(restarts, 'restart')]
     : [revision > 0 && `revision ${revision}`, branch.pods.length > 0 && `${describeReady(branch)} ready`];
+
   const children = branch.children.toSorted((a, b) => revisionOf(b) - revisionOf(a));
   if (children.length > CHILDREN_MAX) {
     const matters = (/** @type {Branch} */ child) => ['bad', 'warn', 'info'].includes(judgeBranch(child).tone);
     const ranks = new Map(children.map((child) => [child, lineage.includes(child) ? 2 : Number(matters(child))]));
     children.sort((a, b) => Number(ranks.get(b)) - Number(ranks.get(a)));
   }
+
   const rest = children.splice(CHILDREN_MAX).length;
   const all = href('workloads', { show: 'pods', q: branch.object.metadata.name });
   const drawChild = (/** @type {Branch} */ child) => drawBranch(child, lineage);
@@ -123,6 +129,7 @@ function drawBranch(branch, lineage) {
     ${repeat(children, ({ object }) => object.metadata.uid, drawChild)}
     ${rest > 0 ? html`<li><div><a href=${all}>${count(rest)} more</a></div></li>` : nothing}
   </ul>`;
+
   return html`<li>
     <div aria-current=${branch === lineage.at(-1)}>
       <p><span class="muted small">${branch.kind}</span> ${branchLink(branch)}</p>

@@ -1,4 +1,4 @@
-// The Events of some objects, the newest first.
+// The table of the Kubernetes Events about some objects, the newest first.
 
 import { can, useList } from '../../lib/data.js';
 import { EVENTS } from '../../lib/kinds.js';
@@ -8,7 +8,9 @@ import { html, nothing } from '../../lib/view.js';
 
 /** @import { KubeEvent } from '../../lib/kubernetes.js' */
 
-/** A longer table would cut the messages to one line. */
+/**
+ * The most Events that are shown. A longer table would have rows of a fixed height, and cut the messages to one line.
+ */
 const SHOWN_MAX = 100;
 
 /** @type {import('../../lib/table.js').Column<KubeEvent>[]} */
@@ -29,18 +31,23 @@ export function eventTable(selection, uids) {
     const rows = events.filter(({ involvedObject }) => uids?.has(involvedObject.uid) ?? true);
     rows.sort((a, b) => Number(b.metadata.resourceVersion) - Number(a.metadata.resourceVersion));
     const isCut = rows.splice(SHOWN_MAX).length > 0;
+
     const empty = html`<p class="muted">There are no recent events.</p>`;
     return html`${table({ label: 'Events', rows, key: ({ metadata }) => metadata.uid, columns: COLUMNS, empty })}
       ${isCut ? html`<p class="muted small">These are the newest ${SHOWN_MAX}.</p>` : nothing}`;
   });
 }
 
-/** The Events of one object. @param {import('../../lib/kinds.js').Kind} kind
- * @param {import('../../lib/data.js').KubeObject} object */
+/**
+ * Draws the Events of one object.
+ * @param {import('../../lib/kinds.js').Kind} kind
+ * @param {import('../../lib/data.js').KubeObject} object
+ */
 export function eventCard({ kind, group }, { metadata: { name, namespace, uid } }) {
   if (!uid) return nothing;
   if (can('list', EVENTS, namespace) === false) return html`<p class="muted small">You may not list its Events.</p>`;
-  // Kubelets do not give the UID of their node.
+
+  // Kubelets do not put the UID of their node into Events, so a node's Events are selected by name.
   const isNode = kind === 'Node' && !group;
   const fieldSelector = isNode ? `involvedObject.kind=Node,involvedObject.name=${name}` : `involvedObject.uid=${uid}`;
   return card('Events', eventTable({ namespace, fieldSelector }));

@@ -5,7 +5,7 @@ import { openDialog } from '../../lib/dialog.js';
 import { bytes, count, plural, shell } from '../../lib/format.js';
 import { meter, notice } from '../../lib/parts.js';
 
-/** The browser holds the file until it is saved. */
+/** The size limit of the file, which the browser holds in memory until it is saved. */
 const BYTES_MAX = 256 * 1024 ** 2;
 const READ_TIMEOUT_MS = 120_000;
 const SAVE_TIMEOUT_MS = 60_000;
@@ -24,6 +24,7 @@ export function askToDownload(file, sources, timestamps, command) {
       /** @type {Blob[]} */
       const parts = [];
       let [limitBytes, failures] = [BYTES_MAX, 0];
+
       for (const { name, path } of sources) {
         if (limitBytes <= 0) break;
         progress(meter(parts.length / sources.length, 'Logs read'));
@@ -32,10 +33,12 @@ export function askToDownload(file, sources, timestamps, command) {
         const log = await patiently(read, signal).catch(toError);
         signal.throwIfAborted();
         if (log instanceof Error) failures += 1;
+
         const part = new Blob([sources.length > 1 ? `==> ${name} <==\n${log}\n` : `${log}`]);
         parts.push(part);
         limitBytes -= part.size;
       }
+
       save(file, new Blob(parts));
       if (limitBytes <= 0) return notice('warn', `The file is full. It ends within log ${count(parts.length)}.`);
       return failures > 0

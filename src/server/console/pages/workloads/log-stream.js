@@ -27,17 +27,23 @@ class Log {
     redraw();
   }
 
-  /** Each connection reads the tail anew, so no line is repeated. @param {string} path @param {AbortSignal} signal */
+  /**
+   * Follows the log over a WebSocket until it closes, and returns whether it had opened. Each connection replaces the
+   * lines with the log's tail, so no line is repeated.
+   * @param {string} path @param {AbortSignal} signal
+   */
   async follow(path, signal) {
     const socket = openSocket(withQuery(path, { follow: true }), ['binary.k8s.io'], signal);
     const decoder = new TextDecoder();
     let wasOpen = false;
+
     socket.addEventListener('open', () => {
       wasOpen = true;
       this.value = this.error = undefined;
       this.append('');
     });
     socket.addEventListener('message', ({ data }) => this.append(decoder.decode(data, { stream: true })));
+
     await new Promise((resolve) => socket.addEventListener('close', resolve));
     return wasOpen;
   }
@@ -47,7 +53,7 @@ class Log {
     do {
       await waitForReplica(signal);
       try {
-        // A browser does not tell why a socket was refused. A plain request does.
+        // A browser does not report why a socket was refused, so a plain request follows to get the error.
         if (!grows || signal.aborted || !(await this.follow(path, signal))) {
           const text = String(await request(path, { signal }));
           this.value = this.error = undefined;
@@ -57,6 +63,7 @@ class Log {
         this.error = toError(error);
         redraw();
       }
+
       await sleep(RECONNECT_MS, signal);
     } while ((grows || this.error) && !signal.aborted);
   }

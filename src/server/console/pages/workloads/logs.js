@@ -33,39 +33,45 @@ import { DEFAULT_CONTAINER } from './pod.js';
  */
 
 const ALL = '*';
-/** Each is a connection through a replica to a node. */
+/** The most logs that are followed at once. Each is a connection through a replica to a node. */
 const STREAMS_MAX = 10;
-/** The sequences with which programs colour their output. */
+/** The ANSI escape sequences with which programs colour their output. */
 const ESCAPES = /\p{Cc}(?<![\t\r])\[[\d;?]*[A-Za-z]/gu;
 
 /** @param {Branch} branch */
 export function drawLogs(branch) {
   const { kind, object, pods } = branch;
   if (pods.length === 0) return card('', emptyState('No Pods', `This ${kind} has none at the moment.`));
+
   const pod = pods.find(({ metadata }) => kind === 'Pod' || metadata.name === route.params.pod);
   const chosen = pod ? [pod] : pods;
   const statuses = chosen.flatMap(listStatuses);
   const names = [...new Set(statuses.map(({ name }) => name))];
   const wanted = route.params.container ?? chosen[0].metadata.annotations?.[DEFAULT_CONTAINER];
   const container = names.find((name) => name === wanted);
+
   const hasRunBefore = statuses.some(({ name, lastState }) => name === (container ?? name) && lastState?.terminated);
   const [previous, timestamps] = [hasRunBefore && Boolean(route.params.previous), Boolean(route.params.timestamps)];
   const sources = memo('sources', [pods, pod, container, previous], () => listSources(chosen, container, previous));
+
   const { name, namespace } = object.metadata;
   const options = flags({ namespace, container, 'all-containers': !container, previous, timestamps });
   const asCommand = shell('kubectl', 'logs', ...(pod ? [pod.metadata.name] : selectPods(branch)), ...options);
   const isAllowed = can('get', { ...PODS, resource: 'pods/log' }, namespace, pod?.metadata.name);
+
   const download = () => askToDownload(`${pod?.metadata.name ?? name}.log`, sources, timestamps, asCommand);
   const controls = html`${checkbox('Timestamps', 'timestamps')}
     ${hasRunBefore ? checkbox('Previous run', 'previous') : nothing}
     <input type="search" aria-label="Filter lines" placeholder="Filter lines" .value=${live(route.params.find ?? '')}
       @input=${(/** @type {{target: HTMLInputElement}} */ event) => setParams({ find: event.target.value })}>
     ${button('Download', download, { icon: 'download' })}`;
+
   const drawBody = () => {
     if (!isAllowed) return isAllowed === false ? forbiddenState('You may not read these logs.') : loadingState();
     if (sources.length > 0) return [drawStreams(sources, timestamps), command(asCommand)];
     return card('', emptyState('No log yet', judgeBranch(branch).message ?? 'No container has started.'));
   };
+
   const podNames = pods.map(({ metadata }) => metadata.name);
   return html`<div class="spread">
       <div class="row">
@@ -83,7 +89,7 @@ function choose(parameter, names, value = ALL) {
   return picker(capitalize(parameter), value, choices, (name) => setParams({ [parameter]: name }));
 }
 
-/** The options with which kubectl reads the logs of a workload's Pods. @param {Branch} branch */
+/** Returns the flags with which kubectl reads the logs of a workload's Pods. @param {Branch} branch */
 function selectPods(branch) {
   const jobs =
     branch.kind === 'CronJob' && `job-name in (${branch.children.map(({ object }) => object.metadata.name)})`;
@@ -93,7 +99,8 @@ function selectPods(branch) {
 }
 
 /**
- * The containers that have a log: first those that should run, and of these first those of the newest Pods.
+ * Returns the containers that have a log. Containers that have completed come last; otherwise the newest Pods come
+ * first.
  * @param {Pod[]} pods @param {string | undefined} container @param {boolean} previous @returns {Source[]}
  */
 function listSources(pods, container, previous) {
@@ -123,6 +130,7 @@ function drawStreams(sources, timestamps) {
   const shown = sources.slice(0, STREAMS_MAX);
   const [logs, tail] = [shown.map(useLog), Math.floor(LINES_MAX / shown.length)];
   const [values, find] = [logs.map(({ value }) => value), route.params.find?.toLowerCase() ?? ''];
+
   const drawLine = (/** @type {Line} */ { source, stamp, text }) => {
     const prefix = shown.length > 1 ? html`<b>${source} </b>` : nothing;
     return html`<span>${prefix}${`${timestamps ? stamp : ''}${text.replace(ESCAPES, '')}\n`}</span>`;
@@ -138,10 +146,12 @@ function drawStreams(sources, timestamps) {
       <pre>${lines.length > 0 ? repeat(lines, (line) => line, drawLine) : none}</pre>
     </div>`;
   };
+
   const errors = logs.flatMap(({ error, name }) =>
     error ? [errorNotice(new Error(`${name}: ${error.message}`))] : [],
   );
   if (!values.some(Boolean)) return errors.length > 0 ? errors : loadingState();
+
   const cut = `These are ${shown.length} of ${count(sources.length)} containers: choose a Pod, or download all.`;
   return html`${errors}${memo('log', [...values, find, timestamps], drawScreen)}
     <p class="muted small">${shown.some(({ grows }) => grows) ? 'Following' : 'This run has ended'}.

@@ -1,4 +1,4 @@
-// How Pods and workloads appear in lists.
+// The badges, links and marks with which Pods and workloads appear in lists.
 
 import { count } from '../../lib/format.js';
 import { countReplicas, judgePod } from '../../lib/health.js';
@@ -24,16 +24,20 @@ export function branchLink(branch) {
   return objectLink('workloads', kind, branch.object.metadata);
 }
 
-/** Of a Pod's containers, or of a workload's Pods. @param {Branch} branch */
+/** Formats how many of a Pod's containers, or of a workload's Pods, are ready, such as `2/3`. @param {Branch} branch */
 export function describeReady(branch) {
   const pod = asPod(branch);
   const containers = pod?.status?.containerStatuses ?? [];
   if (pod) return `${containers.filter(({ ready }) => ready).length}/${pod.spec.containers.length}`;
+
   const { ready, desired } = countReplicas(branch);
   return `${count(ready)}/${count(desired)}`;
 }
 
-/** A mark for each Pod, or for each state if there are many. @param {import('../../lib/kubernetes.js').Pod[]} pods */
+/**
+ * Draws a mark for each Pod, or for each state if there are more than `most` Pods.
+ * @param {import('../../lib/kubernetes.js').Pod[]} pods
+ */
 export function podMarks(pods, most = 10) {
   const states = [...Map.groupBy(pods.map(judgePod), ({ text }) => text).values()];
   const label = states.map((same) => `${count(same.length)} ${same[0].text}`).join(', ') || 'No Pods';

@@ -1,4 +1,4 @@
-// A Pod's containers, and why it has no node.
+// The details of a Pod: its containers, and why the scheduler has found no node for it.
 
 import { can, clusterPath, useGet } from '../../lib/data.js';
 import { capitalize } from '../../lib/format.js';
@@ -47,15 +47,17 @@ export function drawContainers(pod, metrics) {
     },
     { title: 'Restarts', cell: ({ status }) => status?.restartCount ?? 0, numeric: true },
   ];
+
   return card(
     'Containers',
     table({ label: 'Containers', rows: listContainers(pod), key: ({ name }) => name, columns }),
   );
 }
 
-/** The scheduler's reason for each node. @param {Pod} pod */
+/** Draws the scheduler's reason for rejecting each node. @param {Pod} pod */
 export function drawRejections({ metadata }) {
   if (!can('list', NODES) || !may('get', PODS, metadata)) return nothing;
+
   const path = withQuery(clusterPath('/quilt/scheduling'), { namespace: metadata.namespace, pod: metadata.name });
   /** @type {Column<string[]>[]} */
   const columns = [
@@ -66,6 +68,7 @@ export function drawRejections({ metadata }) {
       sort: (row) => row[1],
     },
   ];
+
   const empty = emptyState('No node to ask', 'The Pod starts when a node that fits has joined.', 'nodes');
   /** @param {{nodes: Record<string, string>}} answer */
   const draw = ({ nodes }) =>
@@ -78,21 +81,24 @@ export function drawRejections({ metadata }) {
  * @param {import('../../lib/owners.js').Branch} branch @param {(target: Target) => Panel} draw
  */
 export function withContainer({ kind, object, pods }, draw) {
-  // The choice stays while other Pods come and go.
+  // Remember the chosen Pod, so that the choice stays while other Pods come and go.
   const last = use(`chosen Pod ${object.metadata.uid}`, () => ({ name: '' }));
   const find = (name = '') => pods.find(({ metadata }) => metadata.name === name);
   const running = pods.find(({ metadata, status }) => status?.phase === 'Running' && !metadata.deletionTimestamp);
   const pod = find(route.params.pod) ?? find(last.name) ?? running ?? pods.at(-1);
   if (!pod) return card('', emptyState('No Pods', `This ${kind} has none at the moment.`));
   last.name = pod.metadata.name;
+
   const containers = listContainers(pod);
   const wanted = route.params.container ?? pod.metadata.annotations?.[DEFAULT_CONTAINER];
   const { name: container, status } = containers.find(({ name }) => name === wanted) ?? containers[0];
+
   /** @param {string} parameter @param {string} value @param {{name: string}[]} all */
   const choose = (parameter, value, all) => {
     const choices = all.map(({ name }) => [name, name]);
     return picker(capitalize(parameter), value, choices, (name) => setParams({ [parameter]: name }));
   };
+
   const { controls, body } = draw({ pod, container, status });
   const named = pods.map(({ metadata }) => metadata);
   return html`<div class="spread">

@@ -22,6 +22,7 @@ const CHANGE_CAUSE = 'kubernetes.io/change-cause';
 /** @param {Kind} kind @param {Branch} branch */
 export function rollBackButton(kind, branch) {
   if (kind.kind !== 'Deployment' || asWorkload(branch)?.spec?.paused) return nothing;
+
   const earlier = branch.children
     .filter(revisionOf)
     .sort((a, b) => revisionOf(b) - revisionOf(a))
@@ -42,14 +43,16 @@ function planRollBack({ metadata, spec }, set) {
   const template = structuredClone(templateOf(set));
   delete template.metadata?.labels?.['pod-template-hash'];
   const annotations = { ...metadata.annotations, [CHANGE_CAUSE]: set.object.metadata.annotations?.[CHANGE_CAUSE] };
+
   const operations = [
-    // Not the resource version: the status of a failing Deployment keeps changing it.
+    // The precondition is not the resource version, which the status of a failing Deployment keeps changing.
     { op: 'test', path: '/metadata/uid', value: set.owner?.object.metadata.uid },
     { op: 'test', path: '/metadata/annotations', value: metadata.annotations },
     { op: 'test', path: '/spec/template', value: spec?.template },
     { op: 'add', path: '/metadata/annotations', value: annotations },
     { op: 'replace', path: '/spec/template', value: template },
   ];
+
   return { operations, texts: [spec?.template, template].map((one) => toYaml(parseExactly(JSON.stringify(one)))) };
 }
 

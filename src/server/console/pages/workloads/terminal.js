@@ -9,7 +9,7 @@ import { route } from '../../lib/router.js';
 import { drawNow, html, redraw, use } from '../../lib/view.js';
 import { Terminal } from '../../vendor/xterm/xterm.mjs';
 
-/** The first byte of a message. */
+/** The channels of Kubernetes' exec protocol. The first byte of each message is its channel. */
 const CHANNEL = { input: 0, status: 3, size: 4 };
 const ENVIRONMENT = 'export TERM=xterm-256color; [ -n "$LANG" ] || export LANG=C.UTF-8';
 const SHELL = ['sh', '-c', `${ENVIRONMENT}; command -v bash >/dev/null && exec bash; exec sh`];
@@ -21,8 +21,10 @@ HTMLSpanElement.prototype.setAttribute = function (name, value) {
   else Element.prototype.setAttribute.call(this, name, value);
 };
 
-/** Runs `open`, whose style elements become sheets until `signal` aborts.
- * @param {AbortSignal} signal @param {() => void} open */
+/**
+ * Runs `open`, and turns the style elements that it creates into adopted style sheets, until `signal` aborts.
+ * @param {AbortSignal} signal @param {() => void} open
+ */
 function adoptStyles(signal, open) {
   const create = document.createElement.bind(document);
   document.createElement = (/** @type {string} */ tag) => {
@@ -34,6 +36,7 @@ function adoptStyles(signal, open) {
     });
     return Object.defineProperty(create('template'), 'textContent', { set: sheet.replaceSync.bind(sheet) });
   };
+
   try {
     open();
   } finally {
@@ -61,6 +64,7 @@ class Shell {
     Object.assign(this, { socket, farewell: '' });
     drawNow();
     const terminal = this.terminal ?? this.openTerminal();
+
     let farewell = 'The node of this Pod cannot be reached, or has refused the session.';
     socket.addEventListener('open', () => {
       farewell = 'The connection has ended.';
@@ -87,8 +91,10 @@ class Shell {
     const terminal = new Terminal({ fontFamily, fontSize: 13, theme, minimumContrastRatio: 4.5 });
     this.terminal = terminal;
     adoptStyles(this.signal, () => terminal.open(this.element));
+
     terminal.onData((text) => this.send(CHANNEL.input, text));
     terminal.attachCustomKeyEventHandler(({ key, shiftKey }) => key !== 'Tab' || (!shiftKey && Boolean(this.socket)));
+
     const observer = new ResizeObserver(() => this.fit());
     observer.observe(this.element);
     this.signal.addEventListener('abort', () => {
@@ -102,6 +108,7 @@ class Shell {
     const { terminal, element } = this;
     const screen = element.querySelector('.xterm-screen');
     if (!terminal || !screen?.clientWidth) return;
+
     const columns = Math.floor((terminal.cols * element.clientWidth) / screen.clientWidth);
     terminal.resize(columns, Math.floor((terminal.rows * element.clientHeight) / screen.clientHeight));
     this.send(CHANNEL.size, JSON.stringify({ Width: terminal.cols, Height: terminal.rows }));
@@ -119,20 +126,24 @@ export function drawTerminal({ pod: { metadata }, container, status }) {
   const rights = ['get', 'create'].map((verb) => may(verb, PODS, metadata, 'exec'));
   if (rights.includes(false)) return { body: forbiddenState('You may not run commands in this Pod.') };
   if (rights.includes(undefined)) return { body: loadingState() };
+
   const words = new URLSearchParams(SHELL.map((word) => ['command', word]));
   const exec = `${resourcePath(PODS, metadata.namespace, metadata.name)}/exec?${words}`;
   const path = withQuery(exec, { container, stdin: true, stdout: true, tty: true });
   const shell = use(`shell ${path}`, (signal) => new Shell(path, signal));
   if (shell.terminal) shell.terminal.options.screenReaderMode = Boolean(route.params.reader);
+
   const disabled = !status?.state?.running;
   const action = shell.socket
     ? button('Disconnect', () => shell.socket?.close())
     : button('Connect', () => shell.connect(), { kind: 'primary', icon: 'terminal', disabled });
   const same = command(kubectl('exec -it', PODS, metadata, '--container', container, '--', 'sh'));
+
   if (!shell.socket && !shell.terminal) {
     const hint = disabled ? 'The container is not running.' : 'The session ends when you leave this tab.';
     return { body: [card('', emptyState(`A shell in ${container}`, html`<p>${hint}</p>${action}`, 'terminal')), same] };
   }
+
   const body = html`${shell.farewell && html`<div role="alert">${notice('idle', shell.farewell)}</div>`}
     <div class="screen shell">${shell.element}</div>
     <p class="muted small">Shift+Tab leaves the terminal.</p>${same}`;
