@@ -1,4 +1,4 @@
-// Measures how fast the console is, and prints the figures. It judges nothing, and needs an idle machine.
+// Measures how fast the console is, and prints the figures. It asserts nothing, and needs an idle machine.
 
 import { createIdlePods, idlePod } from './lib/objects.js';
 import { openConsole, plane, setUp, test } from './lib/suite.js';
@@ -35,18 +35,24 @@ async function measureLoads(what, route, selector, isCold, count = 15) {
   const tab = await openConsole(route);
   const debug = await tab.page.context().newCDPSession(tab.page);
   await tab.page.addInitScript(markPaint, selector);
+
   const samples = [];
   while (samples.length < count) {
     if (isCold) await debug.send('Network.clearBrowserCache');
     samples.push((await Promise.all([waitForPaint(tab), tab.page.reload()]))[0].sinceNavigation);
     await tab.settle();
   }
+
   report(what, samples);
 }
 
-/** From sending a write to one replica until it is drawn in a page of another. @param {string} what @param {string} route */
+/**
+ * Measures the time from sending a write to one replica until a page on another replica has drawn it.
+ * @param {string} what @param {string} route
+ */
 async function measureWrites(what, route) {
   const tab = await openConsole(route);
+
   const samples = [];
   while (samples.length < 40) {
     const name = `new-${crypto.randomUUID()}`;
@@ -56,6 +62,7 @@ async function measureWrites(what, route) {
     await plane.call('DELETE', `/api/v1/namespaces/default/pods/${name}`);
     await tab.find('link', name).waitFor({ state: 'detached' });
   }
+
   report(what, samples);
 }
 
@@ -70,6 +77,7 @@ async function measureFrames(what, route) {
     }
     return times;
   });
+
   const frames = times.slice(1).map((time, index) => time - times[index]);
   report(what, frames);
 }

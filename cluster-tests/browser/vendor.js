@@ -8,7 +8,10 @@ import { dirname, join, relative } from 'node:path';
 const VENDOR = join(import.meta.dirname, '../../src/server/console/vendor');
 const DIRECTIVES = ['keyed', 'live', 'ref', 'repeat'].map((name) => `directives/${name}.js`);
 
-/** The console imports `modules`. Each gets a file that tells tsc where its types are. */
+/**
+ * The npm packages with their files. The console imports `modules`, so each of those gets a file with its types for
+ * tsc.
+ */
 const PACKAGES = [
   {
     name: 'lit-html',
@@ -27,6 +30,7 @@ for (const { name, modules, others } of PACKAGES) {
   const read = (file) => readFileSync(join(import.meta.dirname, 'node_modules', name, file), 'utf8');
   const { version, license } = JSON.parse(read('package.json'));
   versions += `${name} v${version}: ${license}\n`;
+
   for (const file of ['LICENSE', ...modules, ...others]) {
     const path = join(name.replace('@xterm/', ''), file.replace(/^(lib|css|dist\/browser)\//, ''));
     expected.set(path, read(file));
@@ -49,12 +53,14 @@ for (const [name, text] of expected) {
     errors.push(`${path} does not match its npm package: run UPDATE=1 cargo xtask javascript`);
   }
 }
+
 for (const entry of readdirSync(VENDOR, { recursive: true, withFileTypes: true })) {
   const path = join(entry.parentPath, entry.name);
   if (entry.isFile() && !expected.has(relative(VENDOR, path))) {
     errors.push(`${path} belongs to no package: remove it, or add it to ${import.meta.filename}`);
   }
 }
+
 if (errors.length > 0) {
   console.error(errors.join('\n'));
   process.exitCode = 1;

@@ -1,11 +1,11 @@
-// axe on every view, in light and dark, on a phone and on a desktop.
+// Runs the accessibility checker axe on every view, in the light and the dark theme, on a phone and on a desktop.
 
 import assert from 'node:assert/strict';
 import { createShop } from '../lib/objects.js';
 import { openTab, plane, setUp, test } from '../lib/suite.js';
 import { SETTINGS_PAGE, VIEWS, WEB_PAGE } from '../lib/views.js';
 
-/** The themes differ only in colours. */
+/** The rules of axe that are repeated for the dark theme, which differs from the light theme only in colours. */
 const COLOUR_RULES = ['color-contrast', 'link-in-text-block'];
 
 /** @type {{route: string, text: string | RegExp, button?: string}[]} */
@@ -28,6 +28,7 @@ for (const width of [360, 1280]) {
   test(`axe finds nothing at ${width} px`, async () => {
     const tab = await openTab();
     await tab.page.setViewportSize({ width, height: 800 });
+
     /** @type {string[]} */
     const findings = [];
     /** @param {string} name */
@@ -39,15 +40,18 @@ for (const width of [360, 1280]) {
         findings.push(...found.map((finding) => `${name}, ${colorScheme}: ${finding}`));
       }
     };
+
     await tab.see('Log in');
     await audit('login');
     await tab.submitKey(plane.adminKey);
+
     for (const { route, text, button } of STATES) {
       await tab.go(route);
       if (button) await tab.press(button);
       await tab.see(text, tab.main.or(tab.dialog));
       await audit(button ?? route);
     }
+
     assert.equal(findings.length, 0, findings.join('\n'));
   });
 }

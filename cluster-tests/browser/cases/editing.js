@@ -1,4 +1,4 @@
-// Objects as YAML: nothing is saved before its difference was shown, and no text is lost.
+// Tests the editing of objects as YAML: nothing is saved before its difference was shown, and no text is lost.
 
 import assert from 'node:assert/strict';
 import { configMap, object } from '../lib/objects.js';
@@ -21,7 +21,7 @@ async function startEdit(from, to) {
 }
 
 /**
- * Saves the edit, and holds its request back until others have made these changes.
+ * Saves the edit, and holds its request back until another client has made these changes.
  * @param {import('../lib/tab.js').Tab} tab @param {object[]} changes
  */
 async function saveAfter(tab, changes) {
@@ -31,6 +31,7 @@ async function saveAfter(tab, changes) {
     for (const data of isWrite ? changes.splice(0) : []) await plane.call('PATCH', PATH, { data });
     await route.continue();
   });
+
   await tab.press('Review changes');
   await Promise.all([tab.page.waitForResponse((response) => response.status() === 409), tab.confirm('Save')]);
 }
@@ -52,6 +53,7 @@ test('a change by somebody else during the review is not overwritten, and is mer
   await tab.see('Your text is kept', tab.dialog);
   await tab.closeDialog();
   await tab.see('was changed while you edited');
+
   await tab.press('Merge');
   await tab.press('Review changes');
   await tab.confirm('Save');
@@ -64,6 +66,7 @@ test('a change of the same line that overtakes the write wins, and both versions
   await saveAfter(tab, [{ currency: 'CHF' }]);
   await tab.dialog.getByRole('alert').waitFor();
   await tab.closeDialog();
+
   await tab.press('Merge');
   assert.match(await tab.field('YAML').inputValue(), /<<<<<<<.*USD.*CHF.*>>>>>>>/s);
   assert(await tab.find('button', 'Review changes').isDisabled());
@@ -73,6 +76,7 @@ test('a change of the same line that overtakes the write wins, and both versions
 test('a mistyped field is named, and the text stays', async () => {
   const tab = await startEdit('\ndata:', '\ndate:');
   tab.expectFailures(/status of 400/);
+
   await tab.press('Review changes');
   await tab.see('unknown field "date"', tab.dialog);
   assert(await tab.find('button', 'Save').isDisabled());
@@ -84,7 +88,8 @@ test('a syntax error is explained by the server, with the line of the editor', a
   const tab = await startEdit('EUR', 'USD');
   tab.expectFailures(/status of 400/);
   const text = await tab.field('YAML').inputValue();
-  // The first is refused by the console's parser too, the second only by the server.
+
+  // The first error is found by the console's parser too, the second only by the server.
   for (const wrong of ['a: b: c\n', 'a: .inf\n']) {
     await tab.field('YAML').fill(text + wrong);
     await tab.press('Review changes');
@@ -98,10 +103,12 @@ test('a save in a layout of the user changes no other value', async () => {
   const versions = [{ name: 'v1', served: true, storage: true, schema }];
   const spec = { group: 'shop.example', scope: 'Namespaced', names: { kind: 'Sample', plural: 'samples' }, versions };
   await plane.apply(object('CustomResourceDefinition', 'samples.shop.example', { spec }, 'apiextensions.k8s.io/v1'));
+
   const samples = '/apis/shop.example/v1/namespaces/shop/samples';
   const texts = ['yes', 'on', '0123', '1e3', '1_e3', 'null', '<<', 'a\n\tb\n', ' a\r\n\n', 'é 😀\u2028\x85\xa0\x1b\0'];
   const large = /** @type {JSON & {rawJSON(text: string): unknown}} */ (JSON).rawJSON('9007199254740993');
   const values = { large, small: 1.5e-9, texts, keys: Object.fromEntries(texts.map((text) => [text, text])) };
+
   await until('the new kind', async () => (await plane.send('GET', samples)).status === 200);
   await plane.call('POST', samples, object('Sample', 'shop/all', { values }, 'shop.example/v1'));
 
@@ -112,6 +119,7 @@ test('a save in a layout of the user changes no other value', async () => {
   await tab.press('Review changes');
   await tab.confirm('Save');
   await tab.see('large: 9007199254740993', tab.find('region', 'YAML'));
+
   const stored = (await plane.send('GET', `${samples}/all`)).text;
   assert.match(stored, /"large":9007199254740993\b/);
   assert.deepEqual(JSON.parse(stored).values, JSON.parse(JSON.stringify(values)));
@@ -135,6 +143,7 @@ test('an object of a custom kind is created and deleted', async () => {
   const versions = [{ name: 'v1', served: true, storage: true, schema, additionalPrinterColumns }];
   const spec = { group: 'shop.example', scope: 'Namespaced', names: { kind: 'Coupon', plural: 'coupons' }, versions };
   await plane.apply(object('CustomResourceDefinition', 'coupons.shop.example', { spec }, 'apiextensions.k8s.io/v1'));
+
   const list = 'objects?resource=coupons.shop.example&namespace=shop';
   const tab = await openConsole(list, plane.tenantKey);
   await tab.press('Create');
@@ -143,6 +152,7 @@ test('an object of a custom kind is created and deleted', async () => {
   await tab.confirm('Apply');
   await tab.find('link', 'example', tab.dialog).click();
   await tab.see('percent: 125', tab.find('region', 'YAML'));
+
   await tab.go(list);
   await tab.row('Objects', '125').getByRole('link').click();
   await tab.press('Delete');

@@ -1,4 +1,4 @@
-// Everyday jobs: find what fails and why, apply a manifest, roll back, run a CronJob, read logs, and search.
+// Tests everyday jobs: find what fails and why, apply a manifest, roll back, run a CronJob, read logs, and search.
 
 import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
@@ -83,6 +83,7 @@ test('the Overview names what fails and why, also the run of a CronJob', async (
   const failing = template('report', { command: ['sh', '-c', 'exit 7'] }, { restartPolicy: 'Never' });
   const spec = { schedule: '0 0 29 2 *', jobTemplate: { spec: { backoffLimit: 0, template: failing } } };
   await plane.apply(object('CronJob', 'shop/report', { spec }, 'batch/v1'));
+
   const conditions = [{ type: 'Ready', status: 'Unknown', message: 'The node is silent.' }];
   await plane.call(
     'POST',
@@ -94,6 +95,7 @@ test('the Overview names what fails and why, also the run of a CronJob', async (
   await tab.press('Run now');
   await tab.confirm('Run');
   await tab.see('Last run failed');
+
   await tab.go('overview');
   for (const [name, reason] of Object.entries({
     'mail Deployment': /secret .*tls" not found/,
@@ -106,6 +108,7 @@ test('the Overview names what fails and why, also the run of a CronJob', async (
     await tab.see(reason, entry(tab, 'Problems', name));
   }
   await tab.see(/Workloads without problems\s*2 of 7/);
+
   await plane.call('DELETE', '/apis/apps/v1/namespaces/shop/deployments/cache');
   await entry(tab, 'Problems', 'cache').waitFor({ state: 'detached' });
 
@@ -123,11 +126,13 @@ test('a manifest is applied in the order that it needs, and each refusal names i
   tab.expectFailures(/status of 409.*settings/, /status of (400|500).*mistyped/);
   const [chooser] = await Promise.all([tab.page.waitForEvent('filechooser'), tab.press('Open files')]);
   await chooser.setFiles({ name: 'sale.yaml', mimeType: 'application/yaml', buffer: Buffer.from(MANIFEST) });
+
   await tab.press('Review changes');
   await tab.see(/line 26.*conflict with "kubectl"/s, entry(tab, 'Objects', 'settings'));
   await tab.see(/line 33.*date/s, entry(tab, 'Objects', 'mistyped'));
   await tab.see('only in apps/v1', entry(tab, 'Objects', 'outdated'));
   await tab.see('YAML: line 37', entry(tab, 'Objects', 'Document'));
+
   await tab.field('Take over conflicting fields').check();
   await tab.see(/EUR.*USD/s, entry(tab, 'Objects', 'settings'));
   await tab.see(/\+ +user: •/, entry(tab, 'Objects', 'database'));
@@ -138,10 +143,12 @@ test('a manifest is applied in the order that it needs, and each refusal names i
   await tab.see('Applied 6 of 9 objects', tab.dialog);
   const { data } = await plane.get(`${SHOP}/configmaps/settings`);
   assert.deepEqual([data.currency, data.locale], ['USD', 'en']);
+
   await tab.find('link', 'spring').click();
   await tab.see('serial: 9007199254740993', tab.find('region', 'YAML'));
   await tab.go('search?q=coupon+sale');
   await seeNames(tab, 'Results', ['spring']);
+
   await tab.go('history');
   await tab.press('Undo: changed ConfigMap settings');
   await tab.see(/console apply by.*Namespace sale/s, tab.dialog);
@@ -153,10 +160,12 @@ test('a Deployment is rolled back, and the logs of all its Pods are shown and do
   const before = await plane.get(path);
   const breakWeb = (version = '') => plane.apply(deployment('shop/web', 2, { ...WEB, version, cpu: '4096' }));
   await breakWeb('2.0.0');
+
   const tab = await openConsole(`${WEB_PAGE}&tab=logs`, plane.tenantKey);
   tab.expectFailures(/status of 422/);
   await tab.press('Roll back');
   await tab.see(/web:2\.0\.0.*web:1\.4\.2/s, tab.find('region', 'Difference'));
+
   await breakWeb('2.0.1');
   await until(
     'revision 3',
@@ -164,6 +173,7 @@ test('a Deployment is rolled back, and the logs of all its Pods are shown and do
   );
   await tab.confirm('Roll back');
   await tab.see(/web:2\.0\.1.*was changed meanwhile/s, tab.dialog);
+
   await tab.confirm('Roll back');
   await tab.dialog.waitFor({ state: 'detached' });
   assert.deepEqual((await plane.get(path)).spec, before.spec);
@@ -182,11 +192,13 @@ test('a Service shows where it leads, and lists have usage and filters', async (
   const tab = await openConsole(SERVICE_PAGE, plane.tenantKey);
   for (const { metadata } of pods) await tab.see('Running', tab.row('Pods', metadata.name));
   await tab.see(/80\s*web-.*Ready/s, tab.row('Endpoints', pods[0].status.podIP));
+
   const { uid } = (await plane.get(`${SHOP}/services/web`)).metadata;
   const involvedObject = { kind: 'Service', namespace: 'shop', name: 'web', uid };
   await plane.apply(object('Event', 'shop/note', { involvedObject, reason: 'Checked', message: 'by the balancer' }));
   await tab.row('Events', 'by the balancer').waitFor();
   assert.equal(await tab.row('Events', '').count(), 1);
+
   await plane.call('PATCH', `${SHOP}/services/web`, { spec: { selector: { app: 'wbe' } } });
   await tab.see('The selector app=wbe matches no Pod');
 
@@ -196,8 +208,10 @@ test('a Service shows where it leads, and lists have usage and filters', async (
     await tab.field('Filter workloads').fill(filter);
     await seeNames(tab, 'Workloads', [name]);
   }
+
   await tab.go('nodes?name=node-1');
   await tab.see(/Memory used\s*\d/);
+
   await tab.go('search?namespace=shop');
   await tab.field('Search objects').fill('web');
   for (const kind of ['Service', 'Deployment', 'EndpointSlice']) await tab.see('web', tab.row('Results', kind));
@@ -210,13 +224,15 @@ test('a user of one namespace starts there, and opens a Secret with only the rig
   const subjects = [{ kind: 'ServiceAccount', namespace: 'default', name: 'ann' }];
   const { token } = (await plane.call('POST', '/api/v1/namespaces/default/serviceaccounts/ann/token', { spec: {} }))
     .status;
+
   /** @param {string} kind @param {string} name */
   const bind = (kind, name) =>
     plane.apply(
       object('RoleBinding', `shop/${name}`, { roleRef: { apiGroup: RBAC, kind, name }, subjects }, `${RBAC}/v1`),
     );
   await bind('Role', 'database');
-  // The last replica has taken the writes, so it knows the rights.
+
+  // The last replica has taken the writes, so it already knows the new permissions.
   const tab = await openConsole('overview', token, 3);
   await tab.see('Choose your namespace');
   await tab.go(SECRET_PAGE);
@@ -232,10 +248,12 @@ test('a user of one namespace starts there, and opens a Secret with only the rig
   assert.doesNotMatch(await tab.main.innerText(), /may not|Not allowed/);
   await tab.find('link', 'Workloads').click();
   await tab.row('Workloads', 'checkout').waitFor();
+
   for (const route of [CRON_JOB_PAGE, WEB_PAGE]) {
     await tab.go(route);
     assert.deepEqual(await tab.main.getByRole('button').allInnerTexts(), []);
   }
+
   await tab.go('apply');
   await tab.field('YAML').fill(JSON.stringify(configMap('mine')));
   await tab.press('Review changes');

@@ -1,4 +1,4 @@
-// The page outlives the replica that it came from, and misses no change.
+// Tests that the page fails over when the replica that it came from is lost, and that it misses no change.
 
 import assert from 'node:assert/strict';
 import { configMap, object } from '../lib/objects.js';
@@ -11,10 +11,12 @@ setUp(['--agents=0']);
 /** Kills the replica of a tab in the middle of 40 writes. @param {import('../lib/tab.js').Tab} tab @param {(index: number) => Promise<unknown>} write */
 async function writeThroughKill(tab, write) {
   for (let index = 0; index < 20; index += 1) await write(index);
+
   const replica = await tab.findReplica();
   tab.expectFailures(...OUTAGE);
   tab.page.on('load', () => tab.errors.push('the page was loaded again'));
   await plane.kill(replica);
+
   for (let index = 20; index < 40; index += 1) await write(index);
   await tab.findReplica(replica);
 }
@@ -26,6 +28,7 @@ test('the leader serves the page and is killed in 40 writes', async () => {
     await plane.apply(object('Namespace', `team-${index}`));
     await plane.apply(configMap(`default/write-${index}`));
   });
+
   const options = tab.field('Namespace').locator('option', { hasText: 'team-' });
   for (const rows of [tab.row('Objects', 'write-'), options]) {
     await rows.nth(39).waitFor({ state: 'attached' });
@@ -55,6 +58,7 @@ test('the replica hangs and keeps its connections open', async () => {
   const replica = await tab.findReplica();
   tab.expectFailures(...OUTAGE);
   plane.pause(replica);
+
   try {
     await plane.apply(configMap('default/meanwhile'));
     await tab.row('Objects', 'meanwhile').waitFor();
@@ -66,12 +70,17 @@ test('the replica hangs and keeps its connections open', async () => {
 
 test('a watch that has fallen out of the history lists again', async () => {
   const tab = await openTab('about:blank');
-  /** They deliver no changes. @type {import('playwright-core').WebSocketRoute[]} */
+  /**
+   * The intercepted watches of namespaces, which deliver no changes.
+   * @type {import('playwright-core').WebSocketRoute[]}
+   */
   const watches = [];
   await tab.page.routeWebSocket(/\/namespaces\?/, (watch) => watches.push(watch));
+
   await tab.page.goto(`${plane.replicas[0].api}/ui/#/objects`);
   await tab.submitKey(plane.adminKey);
   await until('a watch', () => watches[0]);
+
   await plane.apply(object('Namespace', 'unnoticed'));
   await until('the new namespace', async () => {
     for (const watch of watches.splice(0)) {

@@ -1,4 +1,4 @@
-// The console without a mouse.
+// Tests that the console can be used without a mouse.
 
 import assert from 'node:assert/strict';
 import { createShop, waitForPods } from '../lib/objects.js';
@@ -33,6 +33,7 @@ test('log in, scale a Deployment, use its terminal, and undo', async () => {
   const tab = await openTab();
   const { keyboard } = tab.page;
   await waitForPods(plane, 'web', 2);
+
   await reach(tab.field('Key'));
   await keyboard.type(`${plane.tenantKey}\n`);
   await activate(tab.find('link', 'Skip to content'));
@@ -45,6 +46,7 @@ test('log in, scale a Deployment, use its terminal, and undo', async () => {
   await tab.dialog.waitFor();
   await tab.closeDialog();
   assert(await hasFocus(scale), 'a dialog gives the focus back');
+
   await keyboard.press('Enter');
   await reach(tab.field('Replicas'));
   await keyboard.press('ArrowUp');
@@ -57,11 +59,13 @@ test('log in, scale a Deployment, use its terminal, and undo', async () => {
   await activate(tab.find('link', 'Terminal'));
   await activate(tab.find('button', 'Connect'));
   await until('the focus in the terminal', () => hasFocus(tab.field('Terminal input')));
+
   await activate(tab.find('link', 'History', tab.main), 'Shift+Tab');
   await activate(tab.find('button', 'Undo: changed Deployment web').first());
   await tab.see('1 to update', tab.dialog);
   await activate(tab.find('button', 'Restore'));
   await tab.dialog.waitFor({ state: 'detached' });
   await waitForPods(plane, 'web', 2);
+
   await reach(tab.find('button', 'Log out'), 'Shift+Tab');
 });

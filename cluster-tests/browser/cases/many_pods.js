@@ -1,4 +1,4 @@
-// Tables of 10,000 Pods have all of them, and draw only those in sight.
+// Tests that tables of 10,000 Pods have all of them, and draw only the visible rows.
 
 import assert from 'node:assert/strict';
 import { createIdlePods, idlePod, podName } from '../lib/objects.js';
@@ -14,6 +14,7 @@ for (const name of ['Workloads', 'Objects']) {
     const table = tab.find('table', name);
     const [scroller, rows] = [table.locator('..'), tab.row(name, 'pod-')];
     assert.equal(await table.getAttribute('aria-rowcount'), `${PODS + 1}`);
+
     for (const index of [0, PODS / 2, PODS - 1]) {
       await scroller.evaluate((element, share) => element.scrollTo(0, share * element.scrollHeight), index / PODS);
       await tab.row(name, podName(index)).waitFor();
@@ -28,6 +29,7 @@ for (const name of ['Workloads', 'Objects']) {
     await scroller.evaluate((element) => element.scrollTo(0, 0));
     await tab.press('Name');
     await tab.see(podName(PODS - 1), rows.first());
+
     await tab.main.getByRole('searchbox').fill(podName(4321));
     await tab.see(podName(4321), rows.first());
     assert.equal(await rows.count(), 1);

@@ -1,4 +1,5 @@
-// Names, labels, logs and messages stay text, and the content policy holds if they do not.
+// Tests that HTML in names, labels, logs and messages is shown as text, and that the Content Security Policy would
+// block it otherwise.
 
 import assert from 'node:assert/strict';
 import { configMap, createKey, createTenant, deployment, object, waitForPods } from '../lib/objects.js';
@@ -45,6 +46,7 @@ test('markup is shown as it was written', async () => {
     await tab.see(TAG);
     assert.equal(await tab.page.locator('[data-planted]').count(), 0, route);
   }
+
   await tab.press(`Delete ${MARKUP}`);
   await tab.see(TAG, tab.dialog);
   await tab.confirm('Delete');
@@ -56,15 +58,19 @@ test('the content policy refuses markup, foreign scripts and frames, and a tab r
   const tab = await openTab();
   /** @param {string} rule */
   const waitForViolation = (rule) => until(rule, () => tab.errors.some((error) => error.includes(rule)));
+
   await assert.rejects(tab.main.evaluate((main, tag) => main.insertAdjacentHTML('beforeend', tag), TAG));
   await waitForViolation('TrustedHTML');
+
   await assert.rejects(tab.page.evaluate((url) => import(url), `${plane.replicas[1].api}/ui/main.js`));
   await waitForViolation('script-src');
+
   await tab.page.goto(`${plane.replicas[1].api}/readyz`);
   await tab.page.evaluate((src) => {
     document.body.append(Object.assign(document.createElement('iframe'), { src }));
   }, `${plane.replicas[1].api}/ui/`);
   await waitForViolation('frame-ancestors');
+
   await tab.page.goto('about:blank');
   tab.errors = [];
 });

@@ -1,4 +1,4 @@
-// What the console shows while the control plane is down, and that it comes back by itself.
+// Tests what the console shows while the control plane is down, and that it recovers without a reload.
 
 import assert from 'node:assert/strict';
 import { configMap } from '../lib/objects.js';
@@ -18,7 +18,7 @@ test('two replicas are lost, then the third, and all come back', async () => {
   await plane.kill(3);
   await open.see('no leader, replica 1', open.connection);
 
-  // No token can be issued. The key opens the Overview, and is not stored.
+  // Without a leader no token can be issued. The key still opens the Overview, and is not stored.
   const late = await openTab('about:blank');
   late.expectFailures(...OUTAGE, PROBE_AFTER_GOAWAY);
   await late.page.goto(`${plane.replicas[0].api}/ui/`);

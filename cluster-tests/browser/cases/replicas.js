@@ -1,4 +1,4 @@
-// The actions of the page Replicas.
+// Tests the actions of the page Replicas.
 
 import assert from 'node:assert/strict';
 import { openConsole, plane, setUp, test } from '../lib/suite.js';
@@ -26,6 +26,7 @@ test('the leadership is transferred', async () => {
   const tab = await openConsole('replicas');
   tab.expectFailures(...OUTAGE);
   const follower = ((await plane.findLeader()) % 3) + 1;
+
   await tab.press(`Make replica ${follower} the leader`);
   assert.equal(await tab.confirm('Transfer'), `quiltd operator raft transfer-leadership ${follower}`);
   await tab.row('Replicas', new RegExp(`^\\s*${follower}\\s*Leader`)).waitFor();
@@ -34,6 +35,7 @@ test('the leadership is transferred', async () => {
 test('all replicas restart under the page, and then one is removed', async () => {
   const tab = await openConsole('replicas');
   tab.expectFailures(...OUTAGE);
+
   /** @param {unknown[]} former */
   const waitForInstances = (former) =>
     until('ready replicas', async () => {
@@ -42,6 +44,7 @@ test('all replicas restart under the page, and then one is removed', async () =>
       return all.map(({ instance }) => instance);
     });
   const former = await waitForInstances([]);
+
   await tab.press('Restart all');
   await tab.see('Restart replica 3', tab.dialog);
   await tab.confirm('Restart');
@@ -50,7 +53,7 @@ test('all replicas restart under the page, and then one is removed', async () =>
 
   await tab.press('Remove replica 1');
   await tab.see('3 → 2', tab.dialog);
-  // The page came from this replica, whose origin the others then refuse.
+  // The page came from this replica, whose origin the other replicas refuse after its removal.
   tab.expectFailures(/blocked by CORS policy/, /net::ERR_FAILED/);
   await tab.confirm('Remove');
   await tab.page.waitForURL(({ origin }) => origin !== plane.replicas[0].api);

@@ -1,4 +1,4 @@
-// Undo, clones, and restores from a backup.
+// Tests undo, clones, and restores from a backup.
 
 import assert from 'node:assert/strict';
 import { configMap, createKey, createShop, createTenant, idlePod, PASSWORD, waitForPods } from '../lib/objects.js';
@@ -14,6 +14,7 @@ test('the history shows who deleted a namespace, and after the undo its Pods run
   await waitForPods(plane, 'web', 2);
   const before = await plane.get(`${SHOP}/secrets/database`);
   const tab = await openConsole('history', plane.tenantKey);
+
   await plane.call('DELETE', SHOP, undefined, (await createKey(plane, 'cleanup', 'owner')).api_key);
   await tab.see(/cleanup.* deleted Namespace shop/);
   await until('the end of the namespace', () => plane.isGone(SHOP));
@@ -22,6 +23,7 @@ test('the history shows who deleted a namespace, and after the undo its Pods run
   await tab.see('Deployment web', tab.find('list', 'Plan'));
   assert.match(await plane.run(`${await tab.readCommand()} --dry-run`), /checkout/);
   assert(await plane.isGone(SHOP), 'a plan changes nothing');
+
   await tab.confirm('Restore');
   await waitForPods(plane, 'web', 2);
   const after = await plane.get(`${SHOP}/secrets/database`);
@@ -36,6 +38,7 @@ test('the undo of a creation is a deletion, and deletions name the claims that g
   await plane.call('POST', '/api/v1/namespaces', { metadata: { name: 'files' } }, key);
   const spec = { accessModes: ['ReadWriteOnce'], resources: { requests: { storage: '1Mi' } } };
   await plane.call('POST', `${path}/persistentvolumeclaims`, { metadata: { name: 'photos' }, spec });
+
   const tab = await openConsole('objects?resource=namespaces&name=files', plane.tenantKey);
   await tab.press('Delete');
   await tab.see(/claims are deleted too.*photos/s, tab.dialog);
@@ -47,6 +50,7 @@ test('the undo of a creation is a deletion, and deletions name the claims that g
   const button = tab.find('button', 'Delete', tab.dialog);
   assert(await button.isDisabled(), 'the claim is a conflict');
   assert.match((await button.getAttribute('class')) ?? '', /danger/);
+
   await tab.field('Go on in spite of conflicts with later changes').check();
   await tab.confirm('Delete');
   await until('the end of the namespace', () => plane.isGone(path));
@@ -57,6 +61,7 @@ test('any two versions of an object are compared', async () => {
   for (const greeting of ['Hello', 'Howdy', 'Ahoy']) {
     versions.push((await plane.call('PATCH', SETTINGS, { data: { greeting } })).metadata.resourceVersion);
   }
+
   const tab = await openConsole('history?resource=configmaps&ns=shop&name=settings', plane.tenantKey);
   await tab.see(/Howdy.*Ahoy/s, tab.find('region', 'Difference'));
   await tab.find('combobox', 'From').selectOption(versions[0]);
@@ -70,6 +75,7 @@ test('a clone has the objects of its original', async () => {
   await tab.field('Name of the new cluster').fill('rehearsal');
   await tab.see('2 Deployment', tab.dialog);
   await tab.confirm('Clone');
+
   await tab.find('button', 'Clone', tab.dialog).waitFor({ state: 'hidden' });
   await tab.closeDialog();
   await tab.find('link', 'rehearsal').click();
@@ -80,12 +86,13 @@ test('a clone has the objects of its original', async () => {
 });
 
 test('a backup is taken and verified, and a namespace is restored from it', async () => {
-  // A backup is on one replica. On plain HTTP the page stays with that one, however slowly it answers.
+  // A backup is stored on one replica. Over plain HTTP the page never fails over, however slowly that replica answers.
   const tab = await openTab(`${plane.replicas[0].http}/ui/#/backups`);
   await tab.submitKey(plane.adminKey);
   await tab.press('Back up now');
   await tab.confirm('Back up');
   const backup = tab.row('Backups', 'Manual');
+
   await tab.find('button', /^Verify/, backup).click();
   await tab.confirm('Verify');
   await tab.see('can be read', tab.dialog);
@@ -112,6 +119,7 @@ test('a clone that admission refuses leaves no cluster behind', async () => {
   const { id, key, cluster } = await createTenant(plane, 'strict', 'original');
   await until('a Pod', () => plane.apply(idlePod('as-root'), { cluster }));
   await plane.call('PATCH', `/api/admin/tenants/${id}/pod-security`, { floor: 'restricted' });
+
   const tab = await openConsole('clusters', key);
   tab.expectFailures(/status of (403|422).*restore/);
   await cloneOriginal(tab);
@@ -128,9 +136,11 @@ test('a clone that is too large for one transaction is complete when the dialog 
     );
     return list.items.length;
   };
+
   const objects = Array.from({ length: 2100 }, (_, index) => configMap(`default/part-${index}`));
   await until('a restore', () => plane.call('POST', `/clusters/${cluster}/quilt/restore`, { objects }));
   await until('all objects', async () => (await countObjects(cluster)) === objects.length);
+
   const tab = await openConsole('clusters', key);
   await Promise.all([tab.page.waitForResponse((response) => response.status() === 202), cloneOriginal(tab)]);
   await tab.dialog.waitFor({ state: 'detached' });

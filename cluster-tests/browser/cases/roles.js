@@ -1,4 +1,4 @@
-// Each page as an admin, as viewers and as another tenant. The console has no rights of its own.
+// Tests each page as an admin, as viewers and as another tenant. The console has no rights of its own.
 
 import assert from 'node:assert/strict';
 import { createKey, createShop, createTenant, PASSWORD } from '../lib/objects.js';
@@ -47,6 +47,7 @@ test('another tenant sees only its own cluster, whatever the link says', async (
   const { key, cluster } = await createTenant(plane, 'acme', 'production');
   const tab = await openConsole('clusters', key);
   assert.deepEqual(await tab.find('table', 'Clusters').getByRole('link').allInnerTexts(), ['production']);
+
   for (const [page, own, foreign] of [
     ['overview', 'Changes in production', 'Changes in production'],
     ['replicas', 'Not allowed', 'Not allowed'],
@@ -62,6 +63,7 @@ test('another tenant sees only its own cluster, whatever the link says', async (
       assert.doesNotMatch(await tab.page.content(), /checkout|node-1/, page);
     }
   }
+
   const { status } = await plane.send('GET', '/clusters/default/api/v1/pods', undefined, await tab.readStorage());
   assert([401, 403, 404].includes(status), `its token got ${status} in another tenant's cluster`);
 });

@@ -1,4 +1,4 @@
-// The ways in with a key or with `quiltd ui`, and the ends of a session.
+// Tests the logins with a key and with `quiltd ui`, and the ways in which a session ends.
 
 import assert from 'node:assert/strict';
 import { createKey } from '../lib/objects.js';
@@ -13,6 +13,7 @@ test('a key is exchanged for a token, which outlives a reload and ends with the 
   const token = await tab.readStorage();
   assert.match(token, /^qc_\S+$/);
   assert.equal(await tab.page.evaluate(() => localStorage.length), 0);
+
   await tab.page.reload();
   await tab.row('Clusters', 'default').waitFor();
   await plane.get('/api/clusters', token);
@@ -30,6 +31,7 @@ test('a wrong key is refused, and a revoked one ends the session', async () => {
   tab.expectFailures(UNAUTHORIZED);
   await tab.submitKey(`${key}x`);
   await tab.main.getByRole('alert').waitFor();
+
   await tab.submitKey(key);
   await tab.findReplica();
   await tab.go('objects?resource=namespaces');
@@ -59,6 +61,7 @@ test('another version on the replica offers a reload', async () => {
   const json = { ...(await plane.get('/api/console/info')), version: '99.0.0' };
   await tab.page.route('**/api/console/info', (route) => route.fulfill({ json }));
   await tab.see('99.0.0');
+
   await Promise.all([tab.page.waitForEvent('load'), tab.press('Reload')]);
   await tab.findReplica();
   assert.equal(await tab.find('button', 'Reload').count(), 0);

@@ -1,4 +1,4 @@
-// The login with OpenID Connect.
+// Tests the login with OpenID Connect.
 
 import assert from 'node:assert/strict';
 import { readFileSync, writeFileSync } from 'node:fs';
@@ -29,10 +29,12 @@ setUp(['--agents=0', `--authentication-config=${CONFIGURATION}`], async () => {
     claimMappings: { username: { claim: 'sub', prefix: 'company:' } },
     quilt: { console: { clientID: CLIENT } },
   });
+
   await createShop(plane);
   const roleRef = { apiGroup: RBAC, kind: 'ClusterRole', name: 'view' };
   const subjects = [{ apiGroup: RBAC, kind: 'User', name: 'company:on-call' }];
   await plane.apply(object('RoleBinding', 'shop/on-call', { roleRef, subjects }, `${RBAC}/v1`));
+
   for (const { api } of plane.replicas) {
     await until('the issuer', async () => (await (await fetch(`${api}/api/console/info`)).json()).oidc[0]);
   }
@@ -51,9 +53,11 @@ test('the user comes back to the page of the link, with the rights of one namesp
   await tab.see('company:on-call', tab.find('navigation', 'Pages'));
   assert.equal(new URL(tab.page.url()).search, '');
   assert.match(await tab.readStorage(), /^qc_\S+$/);
+
   await tab.go('history?namespace=shop');
   await tab.see('checkout');
   await tab.go('overview');
+
   for (const route of ['nodes', 'workloads?namespace=default']) {
     await tab.go(route);
     await tab.see('Not allowed');
@@ -64,6 +68,7 @@ test('an answer for another tab and a refusal log nobody in', async () => {
   const tab = await startSignOn();
   const other = await openTab(String(await tab.find('link', 'Allow').getAttribute('href')));
   await other.see('was not started in this tab');
+
   await tab.find('link', 'Deny').click();
   await tab.see('access_denied');
   assert.deepEqual([await tab.readStorage(), await other.readStorage()], ['', '']);

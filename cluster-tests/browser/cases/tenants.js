@@ -1,4 +1,4 @@
-// The actions of the page Clusters.
+// Tests the actions of the page Clusters.
 
 import assert from 'node:assert/strict';
 import { join } from 'node:path';
@@ -20,10 +20,12 @@ test('an operator creates a tenant, which creates a cluster and gets credentials
   await tab.field('Name').fill('preview');
   await tab.field('Delete after').fill('2h');
   await tab.confirm('Create');
+
   await tab.press('Join token for preview');
   await tab.confirm('Create');
   await tab.see('qj_', tab.dialog);
   await tab.closeDialog();
+
   const [cluster] = (await plane.get('/api/clusters', key)).clusters;
   assert.equal(Math.round((cluster.expires_at - cluster.created_at) / 3600), 2);
 
@@ -45,9 +47,11 @@ test('a deleted cluster comes back with its objects', async () => {
   const { id, cluster } = await createTenant(plane, 'labs', 'trial');
   await plane.apply(configMap('default/results'), { cluster });
   const tab = await openConsole(`clusters?tenant=${id}`);
+
   await tab.press('Delete trial');
   await tab.confirm('Delete');
   await tab.row('Clusters', 'trial').waitFor({ state: 'detached' });
+
   await tab.press('Undelete trial');
   await tab.confirm('Undelete');
   await tab.row('Clusters', 'trial').waitFor();
@@ -57,6 +61,7 @@ test('a deleted cluster comes back with its objects', async () => {
 test('a tenant is disabled, deleted, brought back, and deleted for good', async () => {
   const { id } = await createTenant(plane, 'trainees', 'course');
   const tab = await openConsole('clusters?tab=tenants');
+
   for (const [verb, table, text] of [
     ['Disable', 'Tenants', 'Disabled'],
     ['Delete', 'Deleted tenants', 'Undelete'],
@@ -68,6 +73,7 @@ test('a tenant is disabled, deleted, brought back, and deleted for good', async 
     await tab.dialog.waitFor({ state: 'detached' });
     await tab.see(text, tab.row(table, 'trainees'));
   }
+
   await tab.press('Purge trainees');
   await tab.confirm('Delete');
   await tab.dialog.waitFor({ state: 'detached' });
@@ -79,6 +85,7 @@ test('the command of a dialog does the same in a shell', async () => {
   const name = `team's "$HOME" cluster`;
   await tab.press('New cluster');
   await tab.field('Name').fill(name);
+
   await plane.run(await tab.readCommand());
   await tab.closeDialog();
   await tab.row('Clusters', name).waitFor();

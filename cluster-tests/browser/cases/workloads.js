@@ -1,4 +1,4 @@
-// Rollouts, logs, the terminal and a drain, with Pods that are real processes.
+// Tests rollouts, logs, the terminal and a drain, with Pods that are real processes.
 
 import assert from 'node:assert/strict';
 import { appendFileSync } from 'node:fs';
@@ -15,6 +15,7 @@ test('the owner tree follows a rollout', async () => {
   const tab = await openConsole(WEB_PAGE, plane.tenantKey);
   const tree = tab.find('list', 'Owner tree');
   await tab.see(former[0].metadata.name, tree);
+
   await tab.press('Restart');
   await tab.confirm('Restart');
   for (const { metadata } of former) await tree.getByText(metadata.name).waitFor({ state: 'detached' });
@@ -26,9 +27,11 @@ test('a log is followed as it grows', async () => {
   appendFileSync(file, 'first order\n');
   spec.containers[0].command = ['tail', '-f', file];
   await plane.apply(object('Pod', 'shop/orders', { spec }));
+
   const tab = await openConsole('workloads?resource=pods&ns=shop&name=orders&tab=logs', plane.tenantKey);
   const log = tab.find('log', 'Log');
   await tab.see('first order', log);
+
   appendFileSync(file, 'second order: 5 €\n');
   await tab.see(/^\s*first order\s+second order: 5 €\s*$/, log);
 });
@@ -55,10 +58,12 @@ test('a drain waits for a disruption budget, and then moves the Pods', async () 
     return plane.apply(object('PodDisruptionBudget', 'shop/checkout', { spec }, 'policy/v1'));
   };
   await setBudget(1);
+
   const tab = await openConsole('nodes', plane.tenantKey);
   await tab.press(`Drain ${node}`);
   await tab.confirm('Drain');
   await tab.see('1 Pod left. 1 must wait');
+
   await setBudget(0);
   await tab.see(`${node} is empty`);
   assert.notEqual((await waitForPods(plane, 'checkout', 1))[0].spec.nodeName, node);

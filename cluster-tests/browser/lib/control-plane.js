@@ -1,4 +1,4 @@
-// Three replicas of `quiltd dev`, with their API, their command line and their processes.
+// Starts and controls a `quiltd dev` with three replicas for the tests: its API, its command line and its processes.
 
 import assert from 'node:assert/strict';
 import { execFile, spawn } from 'node:child_process';
@@ -20,7 +20,7 @@ export class ControlPlane {
   /** @type {Replica[]} */
   replicas = [];
   adminKey = '';
-  /** Of the tenant `default`. */
+  /** The API key of the tenant `default`. */
   tenantKey = '';
 
   /** @param {string} directory */
@@ -30,11 +30,12 @@ export class ControlPlane {
     this.program = process.env.QUILTD_BIN ?? assert.fail('set QUILTD_BIN to the quiltd under test');
   }
 
-  /** @param {string[]} flags Of `quiltd dev`. */
+  /** @param {string[]} flags The flags of `quiltd dev`. */
   async start(flags) {
     const log = join(this.directory, 'dev.log');
     const ports = ['--api-port=0', '--http-port=0', '--peer-port=0'];
     const dev = this.#spawn(['dev', `--dir=${this.directory}/dev`, ...ports, ...flags], log);
+
     await until('quiltd dev', () => dev.exitCode !== null || /^ready$/m.test(readFileSync(log, 'utf8')));
     assert.equal(dev.exitCode, null, readFileSync(log, 'utf8'));
     this.readManifest();
@@ -114,6 +115,7 @@ export class ControlPlane {
       'content-type': `application/${isApply ? 'apply-patch+yaml' : isMerge ? 'merge-patch+json' : 'json'}`,
       'idempotency-key': crypto.randomUUID(),
     };
+
     return until(`${method} ${path}`, async () => {
       const replica = this.replicas.findLast(({ id }) => !this.#down.has(id));
       const response = await fetch(`${replica?.api}${path}`, { method, headers, body: JSON.stringify(body) });
@@ -123,7 +125,10 @@ export class ControlPlane {
     });
   }
 
-  /** The same for a request that must succeed. @param {string} method @param {string} path @param {unknown} [body] */
+  /**
+   * Sends a request that must succeed, and returns the parsed answer.
+   * @param {string} method @param {string} path @param {unknown} [body]
+   */
   async call(method, path, body, key = this.adminKey) {
     const { status, text } = await this.send(method, path, body, key);
     assert(status < 300, `${method} ${path}: ${status} ${text}`);

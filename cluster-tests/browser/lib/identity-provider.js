@@ -1,4 +1,4 @@
-// An OpenID Connect provider that knows one user and one public client, and insists on PKCE.
+// An OpenID Connect provider for the tests. It knows one user and one public client, and requires PKCE.
 
 import { createHash, generateKeyPairSync, randomUUID, sign } from 'node:crypto';
 import { once } from 'node:events';
@@ -7,12 +7,13 @@ import { text } from 'node:stream/consumers';
 
 export const CLIENT = 'console';
 
-/** Returns the URL of the issuer. @param {import('node:https').ServerOptions} tls */
+/** Starts the provider, and returns the URL of the issuer. @param {import('node:https').ServerOptions} tls */
 export async function startProvider(tls) {
   const server = createServer(tls).listen(0, '127.0.0.1').unref();
   server.on('secureConnection', (socket) => socket.unref());
   await once(server, 'listening');
   const issuer = `https://127.0.0.1:${/** @type {import('node:net').AddressInfo} */ (server.address()).port}`;
+
   const { publicKey, privateKey } = generateKeyPairSync('rsa', { modulusLength: 2048 });
   /** The authorization request of each unused code. @type {Map<string, Record<string, string>>} */
   const codes = new Map();
@@ -26,7 +27,10 @@ export async function startProvider(tls) {
     return `${signed}.${sign('sha256', Buffer.from(signed), privateKey).toString('base64url')}`;
   }
 
-  /** Each returns a page, JSON, or nothing to refuse. @type {Record<string, (query: Record<string, string>) => unknown>} */
+  /**
+   * The handlers by path. Each returns an HTML page, a JSON value, or undefined to refuse the request.
+   * @type {Record<string, (query: Record<string, string>) => unknown>}
+   */
   const routes = {
     '/.well-known/openid-configuration': () => ({
       issuer,
@@ -38,6 +42,7 @@ export async function startProvider(tls) {
     '/authorize': (query) => {
       const isValid = query.client_id === CLIENT && query.response_type === 'code' && /\bopenid\b/.test(query.scope);
       if (!isValid || query.code_challenge_method !== 'S256') return undefined;
+
       const code = randomUUID();
       codes.set(code, query);
       const back = `${query.redirect_uri}?state=${query.state}`;
@@ -51,6 +56,7 @@ export async function startProvider(tls) {
       return { token_type: 'Bearer', access_token: randomUUID(), id_token: signToken(asked.nonce) };
     },
   };
+
   server.on('request', async (request, response) => {
     const { pathname, search } = new URL(request.url ?? '', issuer);
     const answer = routes[pathname]?.(Object.fromEntries(new URLSearchParams(search || (await text(request)))));
@@ -58,5 +64,6 @@ export async function startProvider(tls) {
     response.writeHead(answer ? 200 : 400, { 'content-type': isPage ? 'text/html' : 'application/json' });
     response.end(isPage ? answer : JSON.stringify(answer ?? { error: 'invalid_request' }));
   });
+
   return issuer;
 }

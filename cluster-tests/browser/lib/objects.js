@@ -1,4 +1,4 @@
-// Kubernetes objects for the tests, and a small shop that is made of them.
+// Kubernetes objects for the tests, and a small example application, the shop, that is made of them.
 
 import { until } from './wait.js';
 
@@ -17,7 +17,7 @@ export function object(kind, path, fields = {}, apiVersion = 'v1') {
 /** @param {string} path @param {Record<string, string>} data */
 export const configMap = (path, data = {}) => object('ConfigMap', path, { data });
 
-/** One container that prints `log` and waits. @param {string} name */
+/** Returns the spec of a Pod with one container, which prints `log` and waits. @param {string} name */
 export function podSpec(name, { log = 'started', cpu = '10m', memory = '16Mi', version = '1.4.2' } = {}) {
   const command = ['sh', '-c', 'printf "%s\\n" "$0"; exec sleep 86400', log];
   const image = `registry.example/${name}:${version}`;
@@ -41,7 +41,7 @@ export const WEB = {
   log: 'listening on :8080\nGET /products 200 12ms\nGET /cart 200 4ms\nPOST /checkout 201 48ms',
 };
 
-/** The namespace `shop`, with a Pod `reindex` that fits on no node. @param {ControlPlane} plane */
+/** Creates the namespace `shop` with its objects. Its Pod `reindex` fits on no node. @param {ControlPlane} plane */
 export async function createShop(plane, key = plane.adminKey) {
   for (const manifest of [
     object('Namespace', 'shop'),
@@ -69,24 +69,27 @@ export function waitForPods(plane, app, count) {
   });
 }
 
-/** A tenant with one cluster. @param {ControlPlane} plane @param {string} name @param {string} clusterName */
+/** Creates a tenant with one cluster. @param {ControlPlane} plane @param {string} name @param {string} clusterName */
 export async function createTenant(plane, name, clusterName) {
   const { tenant_id: id, api_key: key } = await plane.call('POST', '/api/admin/tenants', { name });
   const cluster = await plane.call('POST', '/api/clusters', { name: clusterName, pod_cidr: '10.70.0.0/16' }, key);
   return { id, key, cluster: cluster.id };
 }
 
-/** A key of the tenant `default`. @param {ControlPlane} plane @param {string} name @param {string} role */
+/** Creates an API key of the tenant `default`. @param {ControlPlane} plane @param {string} name @param {string} role */
 export const createKey = (plane, name, role) => plane.call('POST', '/api/admin/tenants/default/keys', { name, role });
 
 /** @param {number} index */
 export const podName = (index) => `pod-${String(index).padStart(5, '0')}`;
 
-/** A Pod that no scheduler takes. @param {string} name */
+/** Returns a Pod that no scheduler takes, so it stays pending. @param {string} name */
 export const idlePod = (name, namespace = 'default') =>
   object('Pod', `${namespace}/${name}`, { spec: { ...podSpec('job'), schedulerName: 'none' } });
 
-/** A restore writes a batch in one transaction. @param {ControlPlane} plane @param {number} count */
+/**
+ * Creates many pending Pods. It uses restores, which write a whole batch in one transaction.
+ * @param {ControlPlane} plane @param {number} count
+ */
 export async function createIdlePods(plane, count) {
   for (let first = 0; first < count; first += BATCH) {
     const [namespace, length] = [`batch-${first / BATCH}`, Math.min(BATCH, count - first)];

@@ -1,4 +1,4 @@
-// The frame of a file of cases: its own control plane, and a Chromium that trusts the CA of that control plane.
+// Sets up each file of browser tests with its own control plane, and a Chromium that trusts that control plane's CA.
 
 import assert from 'node:assert/strict';
 import { execFileSync, spawnSync } from 'node:child_process';
@@ -19,11 +19,14 @@ export const plane = new ControlPlane(directory);
 
 /** @type {import('playwright-core').Browser} */
 let browser;
-/** Of the running case. @type {Tab[]} */
+/** The tabs of the running test. @type {Tab[]} */
 const tabs = [];
 let keepsDirectory = true;
 
-/** @param {string[]} flags Of `quiltd dev`. @param {() => Promise<unknown>} [fill] Creates what all cases need. */
+/**
+ * @param {string[]} flags The flags of `quiltd dev`.
+ * @param {() => Promise<unknown>} [fill] Creates what all cases need.
+ */
 export function setUp(flags, fill) {
   before(async () => {
     await plane.start(flags);
@@ -32,6 +35,7 @@ export function setUp(flags, fill) {
     await fill?.();
     keepsDirectory = false;
   });
+
   after(async () => {
     await Promise.all([browser?.close(), plane.stop()]);
     const panics = spawnSync('grep', ['-ra', '-A1', '--include=*.log', ' panicked at ', directory]);
@@ -45,11 +49,15 @@ function launchBrowser() {
   const database = join(directory, '.pki/nssdb');
   mkdirSync(database, { recursive: true });
   execFileSync(join(PROGRAMS, 'certutil'), ['-d', `sql:${database}`, '-A', '-t', 'C,,', '-n', 'ca', '-i', plane.ca]);
+
   const args = ['--disable-gpu', '--disable-software-rasterizer', '--font-render-hinting=none'];
   return chromium.launch({ executablePath: join(PROGRAMS, 'chromium'), args, env: { HOME: directory } });
 }
 
-/** A case. It also fails if one of its tabs has logged an error or has a cookie. @param {string} name @param {() => Promise<void>} body */
+/**
+ * Defines a test. It also fails if one of its tabs has logged an error or has a cookie.
+ * @param {string} name @param {() => Promise<void>} body
+ */
 export function test(name, body) {
   nodeTest(name, async (context) => {
     try {
@@ -74,18 +82,20 @@ export function test(name, body) {
   });
 }
 
-/** A tab that shares nothing with the others. */
+/** Opens a tab that shares no storage or connections with other tabs. */
 export async function openTab(url = `${plane.replicas[0].api}/ui/`) {
   const page = await browser.newPage({ viewport: { width: 1280, height: 800 }, reducedMotion: 'reduce' });
   page.setDefaultTimeout(TIMEOUT_MS);
   const tab = new Tab(page);
   tabs.push(tab);
+
   if (process.env.CONSOLE_FROM_TREE) {
     await page.route('**/ui/**/*.{js,mjs,css}', (route) => {
       const file = new URL(route.request().url()).pathname.replace('/ui/', '');
       return route.fulfill({ path: join(REPOSITORY, 'src/server/console', file) });
     });
   }
+
   await page.goto(url);
   return tab;
 }

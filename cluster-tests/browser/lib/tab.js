@@ -1,4 +1,4 @@
-// A browser tab with the console. It finds things by role and name, as a screen reader does, and records every error.
+// A browser tab with the console. It finds elements by role and name, as a screen reader does, and records every error.
 
 import assert from 'node:assert/strict';
 import axe from 'axe-core';
@@ -7,10 +7,10 @@ import { until } from './wait.js';
 /** @import { Locator, Page } from 'playwright-core' */
 /** @typedef {string | RegExp} Name */
 
-/** What Chromium itself logs about a request. Only these can be expected. */
+/** The messages that Chromium itself logs about a request. A test can declare only these as expected. */
 const NETWORK_MESSAGE = /^(Failed to load resource|WebSocket connection to|Access to fetch at)/;
 
-/** What it logs when a replica dies, and while there is no leader. */
+/** The messages that Chromium logs when a replica dies, and while there is no leader. */
 export const OUTAGE = [
   /net::ERR_(CONNECTION_(REFUSED|RESET|CLOSED|ABORTED)|SOCKET_NOT_CONNECTED|EMPTY_RESPONSE)/,
   /net::ERR_(INCOMPLETE_CHUNKED_ENCODING|HTTP2_PROTOCOL_ERROR)/,
@@ -18,7 +18,7 @@ export const OUTAGE = [
   /(status of|response code:) 50[234]/,
 ];
 
-/** What it logs when a credential is refused. */
+/** The messages that Chromium logs when a credential is refused. */
 export const UNAUTHORIZED = /status of 401|HTTP Authentication failed/;
 
 export class Tab {
@@ -33,9 +33,10 @@ export class Tab {
     this.main = page.getByRole('main');
     this.dialog = page.getByRole('dialog');
     this.connection = this.find('status', 'Connection');
+
     page.on('pageerror', (error) => this.errors.push(`uncaught: ${error.stack}`));
     page.on('crash', () => this.errors.push('the tab has crashed'));
-    // Violations of the content policy are among these.
+    // Violations of the Content Security Policy are logged to the console too.
     page.on('console', (message) => {
       const text = `${message.text()} ${message.location().url}`;
       const isExpected = NETWORK_MESSAGE.test(text) && this.#expected.some((pattern) => pattern.test(text));
@@ -68,7 +69,7 @@ export class Tab {
     return within.filter({ hasText: text, visible: true }).first().waitFor();
   }
 
-  /** @param {Name} name Of a button. */
+  /** @param {Name} name The name of the button to click. */
   press(name) {
     return this.find('button', name).click();
   }
@@ -108,7 +109,7 @@ export class Tab {
     await this.settle();
   }
 
-  /** All values that the page has stored. */
+  /** Returns all values that the page has stored. */
   readStorage() {
     return this.page.evaluate(() => [sessionStorage, localStorage].flatMap(Object.values).join(' '));
   }
@@ -123,7 +124,10 @@ export class Tab {
     );
   }
 
-  /** The ID of the replica that serves the page, once that is none of `others`. @param {...number} others */
+  /**
+   * Waits until the page is connected to a replica that is not among `others`, and returns that replica's ID.
+   * @param {...number} others
+   */
   findReplica(...others) {
     return until('a live connection', async () => {
       const id = Number((await this.connection.innerText()).match(/live, replica (\d)/)?.[1]);
@@ -132,12 +136,14 @@ export class Tab {
   }
 
   /**
-   * What axe finds with all its rules or with only these, and whether the page is wider than the screen.
+   * Returns the violations that axe finds, with all its rules or only with `rules`. A page that is wider than the
+   * screen counts too.
    * @param {string[]} [rules] @returns {Promise<string[]>}
    */
   async audit(rules) {
-    // What the debugger evaluates is not subject to the content policy, which so stays on.
+    // Code that the debugger evaluates is exempt from the Content Security Policy, so the policy can stay on.
     if (await this.page.evaluate(() => !('axe' in window))) await this.page.evaluate(axe.source);
+
     return this.page.evaluate(async (runOnly) => {
       const { violations } = await axe.run({ preload: false, resultTypes: ['violations'], runOnly });
       const found = violations.map(({ id, nodes: [node] }) => `${id}: ${node.target}: ${node.failureSummary}`);

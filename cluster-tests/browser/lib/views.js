@@ -1,11 +1,11 @@
-// Every view of the console, for a cluster that has the shop.
+// The routes of every view of the console, for a cluster that has the example application of `createShop`.
 
 export const WEB_PAGE = 'workloads?resource=deployments.apps&ns=shop&name=web';
 export const SETTINGS_PAGE = 'objects?resource=configmaps&ns=shop&name=settings';
 export const SERVICE_PAGE = 'objects?resource=services&ns=shop&name=web';
 export const SECRET_PAGE = 'objects?resource=secrets&ns=shop&name=database';
 
-/** `text` shows that it has loaded. `needs` is what a tenant's viewer lacks. */
+/** The views. `text` appears once a view has loaded, and `needs` names a right that a tenant's viewer lacks for it. */
 export const VIEWS = [
   { route: 'overview', text: /Healthy|is available/ },
   { route: 'replicas', text: 'Follower', needs: 'operator' },

@@ -1,4 +1,4 @@
-// Waiting for a condition. No test judges time, so the limit is generous.
+// Waits for a condition by polling. No test depends on speed, so the time limit is generous.
 
 import { setTimeout as sleep } from 'node:timers/promises';
 
@@ -20,5 +20,6 @@ export async function until(what, check) {
     }
     await sleep(100);
   }
+
   throw new Error(`timed out waiting for ${what}`, { cause });
 }

@@ -1,4 +1,4 @@
-// What the console says about the backups of a claim.
+// Tests how the console judges the backups of a volume claim.
 
 import assert from 'node:assert/strict';
 import test from 'node:test';

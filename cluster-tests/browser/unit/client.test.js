@@ -1,4 +1,5 @@
-// The console's client against scripted replicas, for moments that real ones cannot be brought to on request.
+// Tests the console's client against scripted replicas, for failures at moments that real replicas cannot be made to
+// hit.
 
 import assert from 'node:assert/strict';
 import { EventEmitter, once } from 'node:events';
@@ -26,7 +27,7 @@ class Socket extends EventTarget {
     this.dispatchEvent(new MessageEvent('message', { data: JSON.stringify({ type, object }) }));
   }
 
-  /** As with a replica that hangs, nothing confirms it. */
+  /** Never fires `close`, like a socket to a replica that hangs. */
   close() {}
 }
 
@@ -45,6 +46,7 @@ Object.assign(globalThis, {
     return isProbe ? Response.json({ ready: true, replicas }) : serve(url, new Headers(headers));
   },
 });
+
 const { request } = await import('../../../src/server/console/lib/client.js');
 const { checkConnection, connection } = await import('../../../src/server/console/lib/connection.js');
 const { LiveList } = await import('../../../src/server/console/lib/watch.js');
@@ -54,7 +56,7 @@ beforeEach(() => {
   return checkConnection();
 });
 
-/** The replica dies after it has received the next request. Returns the idempotency keys of all requests. */
+/** Makes the replica die after it has received the next request. Returns the idempotency keys of all requests. */
 function loseFirstAnswer() {
   /** @type {(string | null)[]} */
   const keys = [];
@@ -87,6 +89,7 @@ test('a list is read in pages, resumed on the next replica, and read again after
       : Response.json({ metadata: { resourceVersion: '5', continue: 'next' }, items: [pod('a')] });
   /** @type {InstanceType<typeof LiveList<ReturnType<typeof pod>>>} */
   const list = new LiveList('/pods', false, signal);
+
   /** @param {string} version @param {string} names @returns {Promise<Socket>} */
   const expectWatch = async (version, names) => {
     const [socket] = await once(sockets, 'open');
@@ -106,6 +109,7 @@ test('a list is read in pages, resumed on the next replica, and read again after
 
   const second = await expectWatch('9', 'b,c');
   assert.notEqual(second.url.host, first.url.host);
+
   serve = () => Response.json({ metadata: { resourceVersion: '20' }, items: [pod('d')] });
   second.receive('ERROR', { code: 410 });
   second.dispatchEvent(new Event('close'));

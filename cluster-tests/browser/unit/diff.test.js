@@ -1,4 +1,4 @@
-// The console's line differences and merges.
+// Tests the console's line differences and merges.
 
 import assert from 'node:assert/strict';
 import test from 'node:test';
@@ -11,21 +11,27 @@ import {
   merge,
 } from '../../../src/server/console/lib/diff.js';
 
-/** All texts of up to `length` lines of `a`, `b` and `c`. @param {number} length @returns {string[][]} */
+/**
+ * Returns all texts of up to `length` lines, where each line is `a`, `b` or `c`.
+ * @param {number} length @returns {string[][]}
+ */
 function listTexts(length) {
   return length === 0
     ? [[]]
     : [[], ...listTexts(length - 1).flatMap((text) => [...'abc'].map((line) => [line, ...text]))];
 }
 
-/** By its definition. @param {string[]} a @param {string[]} b @returns {number} */
+/**
+ * Computes the edit distance directly from its recursive definition.
+ * @param {string[]} a @param {string[]} b @returns {number}
+ */
 function distance(a, b) {
   if (a.length === 0 || b.length === 0) return a.length + b.length;
   if (a[0] === b[0]) return distance(a.slice(1), b.slice(1));
   return 1 + Math.min(distance(a.slice(1), b), distance(a, b.slice(1)));
 }
 
-/** One line for each letter. @param {string} letters */
+/** Returns a text with one line for each letter. @param {string} letters */
 const spell = (letters) => joinLines([...letters]);
 
 test('edits lead from any text to any other, by the shortest way', () => {
@@ -51,6 +57,7 @@ test('hunks have their context once', () => {
   const drawn = hunks.map((rows) =>
     rows.map((row) => row.sign + (row.sign === '-' ? a[row.before] : b[row.after])).join(''),
   );
+
   assert.deepEqual(drawn, [' a-b+X c-d e', ' j+Y']);
   assert.deepEqual(findHunks([...a], [...a]), []);
 });

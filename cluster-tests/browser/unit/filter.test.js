@@ -1,4 +1,4 @@
-// The words of a filter.
+// Tests how the words of a filter match text and labels.
 
 import assert from 'node:assert/strict';
 import test from 'node:test';

@@ -1,4 +1,4 @@
-// How the console reads and merges logs.
+// Tests how the console reads and merges logs.
 
 import assert from 'node:assert/strict';
 import test from 'node:test';

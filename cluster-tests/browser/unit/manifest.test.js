@@ -1,4 +1,4 @@
-// How the console finds the objects of a manifest.
+// Tests how the console finds the objects of a manifest.
 
 import assert from 'node:assert/strict';
 import test from 'node:test';
@@ -11,6 +11,7 @@ const outline = (text = '') => splitManifest(text).map(({ line, name, fault }) =
 test('documents keep their text and their line, and empty ones are left out', () => {
   const first = `${head('a')}data:\n  x: |+\n    ---\n\n---y: 0123\n`;
   const manifest = `%YAML 1.1\n---\n# note\n${first}--- # next\nnull\n---\n${head('b')}...\n# end`;
+
   assert.deepEqual(outline(manifest), ['4 a', '15 b']);
   assert.deepEqual(outline(manifest.replaceAll('\n', '\r\n')), ['4 a', '15 b']);
   assert.equal(splitManifest(manifest)[0].text, first);

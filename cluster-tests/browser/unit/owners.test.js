@@ -1,11 +1,11 @@
-// The console's owner tree, and the health in it.
+// Tests the console's tree of owner references, and how it judges the health of workloads.
 
 import assert from 'node:assert/strict';
 import test from 'node:test';
 import { indexWarnings, judgeBranch, judgeNode } from '../../../src/server/console/lib/health.js';
 import { linkOwners, listFamily } from '../../../src/server/console/lib/owners.js';
 
-/** @param {string} name Also its UID. */
+/** @param {string} name The name of the object, which is also its UID. */
 function make(name, owner = '', fields = {}, namespace = 'shop') {
   const ownerReferences = owner ? [{ apiVersion: '', kind: '', name: owner, uid: owner, controller: true }] : [];
   return {
@@ -21,6 +21,7 @@ test('every object is in one tree, also with a missing owner or in a cycle', () 
     ['ReplicaSet', [make('set', 'web')]],
   ]).filter(({ owner }) => !owner);
   const families = roots.map((root) => listFamily(root).map(({ object }) => object.metadata.name));
+
   assert.deepEqual(families.map(String), ['web,set,a,b', 'hen', 'egg', 'self', 'orphan', 'far']);
   assert.equal(roots[0].pods.length, 2);
 });
@@ -35,10 +36,12 @@ test('a workload is as healthy as its counts and its worst Pod', () => {
       ])[0],
     ).text;
   };
+
   const [two, all] = [{ replicas: 2 }, { replicas: 2, readyReplicas: 2, updatedReplicas: 2 }];
   const failing = (type = '') => ({ conditions: [{ type, status: 'False' }] });
   const crashing = { containerStatuses: [{ state: { waiting: { reason: 'CrashLoopBackOff' } } }] };
   const partitioned = { ...two, updateStrategy: { rollingUpdate: { partition: 1 } } };
+
   assert.equal(judge('Deployment', two, all), 'Healthy');
   assert.equal(judge('Deployment', two, all, { phase: 'Failed', reason: 'Evicted' }), 'Healthy');
   assert.equal(judge('Deployment', two, { ...all, readyReplicas: 1 }), 'Progressing');
@@ -52,7 +55,7 @@ test('a workload is as healthy as its counts and its worst Pod', () => {
   assert.equal(judge('CronJob', {}, {}, { phase: 'Succeeded' }), 'Scheduled');
 });
 
-/** A workload with one Pod. @param {string[]} warnings As `UID REASON MESSAGE`, the oldest first. */
+/** Judges a Deployment with one Pod. @param {string[]} warnings As `UID REASON MESSAGE`, the oldest first. */
 function judgeWith(podStatus = {}, warnings = [], status = {}) {
   const events = warnings.map((text, index) => {
     const [uid, reason, message] = text.split(' ');
@@ -63,6 +66,7 @@ function judgeWith(podStatus = {}, warnings = [], status = {}) {
       message,
     };
   });
+
   const pod = make('pod', 'web', { spec: { nodeName: 'a' }, status: podStatus });
   const web = make('web', '', { spec: { replicas: 2 }, status });
   return judgeBranch(
@@ -79,6 +83,7 @@ function judgeWith(podStatus = {}, warnings = [], status = {}) {
 test('a warning counts only while it explains a wait', () => {
   const [pending, running] = [{ phase: 'Pending' }, { phase: 'Running' }];
   const ready = { ...running, conditions: [{ type: 'Ready', status: 'True' }] };
+
   assert.equal(judgeWith(pending, ['pod FailedMount secret']).text, 'FailedMount');
   assert.equal(judgeWith(running, ['pod Unhealthy 500']).text, 'Probe fails');
   assert.equal(judgeWith(ready, ['web FailedCreate quota']).text, 'FailedCreate');
@@ -98,7 +103,7 @@ test('a stalled workload keeps the last exit and the newest warning of its Pod',
 });
 
 test('a CronJob is as healthy as its last run, even if that Job is gone', () => {
-  /** @param {string[]} ends Of the Jobs that began at the times 0, 1 and so on. */
+  /** @param {string[]} ends The final conditions of the Jobs that began at the times 0, 1 and so on. */
   const fails = (ends, status = {}) => {
     const jobs = ends.map((type, index) => ({
       metadata: { ...make(`${index}`, 'cron').metadata, creationTimestamp: `${index}` },
@@ -113,6 +118,7 @@ test('a CronJob is as healthy as its last run, even if that Job is gone', () => 
       ).tone === 'bad'
     );
   };
+
   assert(fails(['Complete', 'Failed', 'none yet']));
   assert(fails(['Complete'], { lastSuccessfulTime: '1', lastScheduleTime: '2' }));
   assert(!fails(['Failed', 'Complete']));

@@ -1,4 +1,4 @@
-// The console's quantities and requests.
+// Tests how the console parses quantities, and adds up a Pod's requests.
 
 import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
@@ -23,11 +23,13 @@ test('every number goes with every suffix', () => {
     'e-2': 0.01,
   };
   const binary = { Ki: 2 ** 10, Mi: 2 ** 20, Gi: 2 ** 30, Ti: 2 ** 40, Pi: 2 ** 50, Ei: 2 ** 60 };
+
   for (const [suffix, factor] of Object.entries({ ...decimal, ...binary })) {
     for (const digits of ['0', '250', '1.5', '.5', '2.', '+3', '-4']) {
       assert.equal(parseQuantity(digits + suffix).toPrecision(12), (Number(digits) * factor).toPrecision(12));
     }
   }
+
   for (const text of [undefined, '', 'Mi', '1K', '1 Gi', '1.2.3']) assert.equal(parseQuantity(text), 0, text);
 });
 
@@ -35,6 +37,7 @@ test('a Pod requests what the server reserves for it', () => {
   /** @type {{name: string, spec: PodSpec, resource: string, expected: string}[]} */
   const cases = JSON.parse(readFileSync(new URL('requests.json', import.meta.url), 'utf8'));
   const metadata = { name: '', uid: '', resourceVersion: '', creationTimestamp: '' };
+
   assert(cases.length > 0);
   for (const { name, spec, resource, expected } of cases) {
     assert.equal(sumRequests({ metadata, spec }, resource), parseQuantity(expected), name);

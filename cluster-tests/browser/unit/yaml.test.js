@@ -1,4 +1,4 @@
-// How the console turns objects into YAML, and finds the metadata in what a user has typed.
+// Tests how the console turns objects into YAML, and finds the metadata in what a user has typed.
 
 import assert from 'node:assert/strict';
 import test from 'node:test';
@@ -41,9 +41,11 @@ test('a string stays a string', () => {
   for (const quoted of [...words, ...numbers].map((text) => JSON.stringify(text))) {
     assert.equal(show(`{${quoted}: ${quoted}}`), `${quoted}: ${quoted}\n`);
   }
+
   for (const text of ['1Gi', '10.0.0.1', '--a=b', 'a:1', 'é 日本 😀', 'long '.repeat(99).trim()]) {
     assert.equal(toYaml({ a: text }), `a: ${text}\n`);
   }
+
   assert.equal(toYaml({ a: 'b\n\n\tc\n', d: 'e\nf' }), 'a: |\n  b\n\n  \tc\nd: |-\n  e\n  f\n');
   assert.equal(toYaml({ a: '-----BEGIN\nb\n' }), 'a: |\n  -----BEGIN\n  b\n');
   for (const text of [' a\nb', 'a\n\n', 'a\nb ', 'a\r\nb']) {
@@ -75,6 +77,7 @@ test('the values of a Secret are hidden, also in what kubectl has applied', () =
     const metadata = { annotations: { [LAST_APPLIED]: applied, note: 'kept' }, name: '123' };
     const secret = { data: { 1: 'hunter2', password: 'hunter2' }, metadata };
     const masked = toYaml(maskSecret(secret));
+
     assert.doesNotMatch(masked, /hunter2/);
     assert.match(masked, /password: •/);
     assert.match(masked, /note: kept/);
@@ -106,6 +109,7 @@ test('no text is sent without a precondition', () => {
   for (const typed of ['"1"', "'1'", '1', '""', '', '!!str 1']) {
     assert.equal(set(`metadata:\n  name: a\n  resourceVersion: ${typed}`.trim()), 'metadata:\n  name: a\n  V\n');
   }
+
   assert.equal(set('metadata: # mine \r\n\r\n    name: a'), 'metadata: # mine \n\n    V\n    name: a\n');
   assert.equal(set('metadata: {name: a}'), 'metadata: {V, name: a}\n');
   assert.equal(set('metadata: {"resourceVersion":"1"} # mine'), 'metadata: {V} # mine\n');
@@ -114,6 +118,7 @@ test('no text is sent without a precondition', () => {
     set("\uFEFF---\n  'metadata':\n   # a\n   name: a"),
     "\uFEFF---\n  'metadata':\n   # a\n   V\n   name: a\n",
   );
+
   for (const text of ['', 'spec:\n  metadata:\n    name: a', 'a: &a {}\nmetadata: *a', 'metadata: &a {}\na: *a']) {
     assert.throws(() => set(text), /begins with "metadata:"/);
   }
