@@ -11,7 +11,7 @@ use clap::builder::BoolishValueParser;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
 
-pub use running::{describe_running, has_files, reload, remember};
+pub use running::{describe_running, reload, remember};
 
 /// With this variable, `quiltd server` and `quiltd agent` only check whether they could restart.
 pub const CHECK_ONLY: &str = "QUILTD_CHECK_CONFIG";

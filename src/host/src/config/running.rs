@@ -24,11 +24,6 @@ pub fn describe_running() -> String {
     running.iter().flat_map(|it| &it.in_force.all).filter(|setting| !setting.values.is_empty()).map(line).collect()
 }
 
-/// Whether a file has set anything for this process.
-pub fn has_files() -> bool {
-    RUNNING.lock().iter().flat_map(|running| &running.in_force.all).any(Setting::is_from_file)
-}
-
 /// Reads the files again, applies the log level, and logs what needs a restart.
 pub fn reload() {
     let Some(running) = &mut *RUNNING.lock() else {

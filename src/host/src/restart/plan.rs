@@ -7,8 +7,10 @@ use quilt_api_types::status::{Member, Status};
 
 /// A member that has not answered the leader for longer counts as down.
 const SILENCE_MS_MAX: u64 = 2_000;
+/// The feature level of 0.4.0, the oldest release that can run beside this one.
+pub(super) const OLDEST_RELEASE_LEVEL: u32 = 3;
 
-/// `None` for a release that cannot restart on request, and for a replica that has not reported yet.
+/// Returns the member's report on restarts: `None` if the member has not reported yet, or if its release is too old.
 pub fn report_of(member: &Member) -> Option<&RestartReport> {
     member.about.as_ref()?.restart.as_ref()
 }
@@ -76,7 +78,7 @@ pub fn mark_restarted(roll: &mut Roll, status: &Status) {
         step.is_done |= find_member(status, step.id).is_none_or(|member| {
             answers_leader(member)
                 && instance_of(member) != step.instance
-                && report_of(member).is_none_or(|report| report.is_ready)
+                && report_of(member).is_some_and(|report| report.is_ready)
         });
     }
 }
@@ -97,11 +99,32 @@ pub fn needs_backup(roll: &Roll) -> bool {
     !roll.skips_backup && roll.backup.is_none()
 }
 
+/// Returns an error message if a member runs a release that is too old to run beside this one.
+pub fn find_outdated_member(status: &Status) -> Option<String> {
+    status.members.iter().find_map(|member| {
+        let about = member.about.as_ref()?;
+        let is_outdated =
+            about.restart.is_none() || member.feature_level.is_some_and(|level| level < OLDEST_RELEASE_LEVEL);
+        if !is_outdated {
+            return None;
+        }
+
+        Some(format!(
+            "replica {} runs quiltd {}, which is too old to run beside this release",
+            member.id, about.version
+        ))
+    })
+}
+
 /// Why the control plane tolerates fewer failures than it could.
 pub fn find_weakness(status: &Status) -> Option<String> {
     if status.leader != Some(status.id) {
         return Some("no leader answers".to_owned());
     }
+    if let Some(outdated) = find_outdated_member(status) {
+        return Some(outdated);
+    }
+
     for member in &status.members {
         if !answers_leader(member) {
             return Some(format!("replica {} does not answer", member.id));

@@ -15,13 +15,13 @@ use serde::Deserialize;
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::plan::OLDEST_RELEASE_LEVEL;
+
 /// An agent sends no heartbeat meanwhile, and its node has to stay ready.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 /// How much of the output of a failed check is reported.
 const REASON_CHARS_MAX: usize = 600;
 const REAP_INTERVAL: Duration = Duration::from_secs(1);
-/// The level of 0.2.0, the last release that neither prints its level nor checks a configuration.
-const UNREPORTED_LEVEL: u32 = 1;
 
 static PATH: OnceLock<PathBuf> = OnceLock::new();
 static IS_REQUESTED: AtomicBool = AtomicBool::new(false);
@@ -37,6 +37,7 @@ pub enum Role {
 #[derive(Deserialize)]
 struct Version {
     quiltd: String,
+    /// The highest feature level that the program supports. Releases before 0.3.0 do not print it.
     feature_level: Option<u32>,
 }
 
@@ -69,23 +70,21 @@ async fn check_file(path: &Path, role: Role) -> anyhow::Result<()> {
     let printed = printed.with_context(|| format!("'{file}' does not run"))?;
     let Version { quiltd, feature_level } =
         serde_json::from_slice(&printed).ok().with_context(|| format!("'{file}' is not quiltd"))?;
+
+    let supported = feature_level.unwrap_or(0);
+    ensure!(
+        supported >= OLDEST_RELEASE_LEVEL,
+        "'{file}' is quiltd {quiltd}, which is too old to run beside this release"
+    );
     if let Role::Replica(in_force) = role {
-        let supported = feature_level.unwrap_or(UNREPORTED_LEVEL);
         ensure!(
             supported >= in_force,
             "'{file}' is quiltd {quiltd}, which supports feature level {supported}, and the data is at level {in_force}"
         );
     }
+
     let mut check = Command::new(path);
-    check.args(arguments());
-    if feature_level.is_some() {
-        check.env(crate::config::CHECK_ONLY, "1");
-    } else {
-        ensure!(matches!(role, Role::Replica(_)), "'{file}' is quiltd {quiltd}: restart this agent by hand");
-        ensure!(!crate::config::has_files(), "'{file}' is quiltd {quiltd}, which reads no configuration files");
-        // It refuses unknown flags before it gets to this one.
-        check.arg("--help");
-    }
+    check.args(arguments()).env(crate::config::CHECK_ONLY, "1");
     run_check(&mut check).await.with_context(|| format!("'{file}' refuses the configuration")).map(drop)
 }
 

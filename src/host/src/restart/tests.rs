@@ -6,7 +6,9 @@ use quilt_test_support::Rng;
 use serde_json::{Value, json};
 
 use super::agents::advance_batch;
-use super::plan::{Gate, is_complete, mark_restarted, may_raise_level, merge_state, next_replica, order_replicas};
+use super::plan::{
+    Gate, find_outdated_member, is_complete, mark_restarted, may_raise_level, merge_state, next_replica, order_replicas,
+};
 
 /// Replica 1 leads, 4 is a learner, and all have `roll`. Then the values at the JSON pointers are replaced.
 fn status(roll: Option<&Roll>, changes: &[(&str, Value)]) -> Status {
@@ -40,7 +42,7 @@ fn a_replica_is_done_when_another_instance_serves() {
         (vec![second(), ("/members/3/last_contact_ms", json!(9_000))], 4),
         (vec![second(), ("/leader", json!(2))], 4),
         (vec![("/members/3/about", Value::Null)], 4),
-        (vec![("/members/3/about", json!({"version": "0.1.0"}))], 2),
+        (vec![("/members/3/about", json!({"version": "0.1.0"}))], 4),
         (vec![("/members/3/id", json!(5))], 2),
     ] {
         let mut roll = new_roll();
@@ -54,7 +56,11 @@ fn the_next_replica_waits_until_all_are_back() {
     let roll = new_roll();
     for (pointer, value, obstacle) in [
         ("/leader", json!(1), None),
-        ("/members/2/about", json!({"version": "0.1.0"}), None),
+        (
+            "/members/2/about",
+            json!({"version": "0.1.0"}),
+            Some("replica 3 runs quiltd 0.1.0, which is too old to run beside this release"),
+        ),
         ("/leader", Value::Null, Some("no leader answers")),
         ("/failures_tolerated", json!(0), Some("a voter does not answer")),
         ("/members/2/last_contact_ms", json!(9_000), Some("replica 3 does not answer")),
@@ -65,6 +71,24 @@ fn the_next_replica_waits_until_all_are_back() {
         let found = Gate::default().find_obstacle(&roll, &status(Some(&roll), &[(pointer, value)]));
         assert_eq!(found.as_deref(), obstacle, "{pointer}");
     }
+}
+
+#[test]
+fn a_member_with_too_low_a_feature_level_is_named() {
+    let mut status = status(
+        None,
+        &[(
+            "/members/2/about",
+            json!({"version": "0.3.0", "restart": {"instance": "first", "is_ready": true, "state": {"roll": null}}}),
+        )],
+    );
+
+    status.members[2].feature_level = Some(2);
+    let message = "replica 3 runs quiltd 0.3.0, which is too old to run beside this release";
+    assert_eq!(find_outdated_member(&status).as_deref(), Some(message));
+
+    status.members[2].feature_level = Some(3);
+    assert_eq!(find_outdated_member(&status), None);
 }
 
 #[test]

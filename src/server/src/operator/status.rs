@@ -60,7 +60,6 @@ pub(super) async fn status(
         From::Leader => leader_status(replica).await,
     };
     let mut document = document.unwrap_or_else(|| self::document(&replica.status()));
-    add_feature_levels(&mut document, &replica.status());
     document.answered_by = Some(AnsweredBy { id: replica.id().0, ready: operator.api.is_ready().await });
     let roster = Roster::entries(&replica.own_view()).unwrap_or_default();
     document.joining =
@@ -71,18 +70,6 @@ pub(super) async fn status(
         document.inactive = Some(counting.await.map_err(|error| Refusal::unavailable(&error))??);
     }
     Ok(Json(document))
-}
-
-/// Adds the feature levels that this replica knows, if the leader is of an earlier release that reports none.
-fn add_feature_levels(document: &mut status::Status, own: &Status) {
-    if document.feature_level.is_some() {
-        return;
-    }
-    document.feature_level = serde_json::from_value(json!(own.feature_level)).ok();
-    for member in &mut document.members {
-        let known = own.members.iter().find(|known| known.id.0 == member.id);
-        member.feature_level = known.and_then(|known| known.feature_level);
-    }
 }
 
 /// The leader's status, if the leader responds in time. An election in progress is waited for.
@@ -296,24 +283,6 @@ mod tests {
 
         // The leader may be of a release without this report.
         assert_eq!(document(&Status { leader: Some(ReplicaId(2)), ..status }).alarms, alarms);
-        replica.shutdown().await;
-    }
-
-    /// During a rolling upgrade the status has feature levels even if the leader is of a release without them.
-    #[tokio::test]
-    async fn feature_levels_are_added_to_an_older_leaders_status() {
-        let replica = Replica::memory(ReplicaId(1)).await;
-        let mut own = replica.status();
-        own.feature_level.held_back_by = vec![ReplicaId(2)];
-        let leaders = json!({"leader": 2, "members": [{"id": 1}, {"id": 2}]});
-        let mut leaders = serde_json::from_value(leaders).expect("a status");
-        add_feature_levels(&mut leaders, &own);
-        assert_eq!(json!(leaders.feature_level)["held_back_by"], json!([2]));
-        let levels: Vec<_> = leaders.members.iter().map(|member| (member.id, member.feature_level)).collect();
-        assert_eq!(levels, [(1, Some(quilt_raft::FEATURE_LEVEL_SUPPORTED)), (2, None)]);
-        let newer = leaders.clone();
-        add_feature_levels(&mut leaders, &replica.status());
-        assert_eq!(leaders, newer, "levels from the leader are kept");
         replica.shutdown().await;
     }
 }

@@ -130,6 +130,12 @@ impl Restarts {
 
     async fn advance_roll(&self, gate: &mut Gate) -> anyhow::Result<()> {
         let Some((mut roll, status)) = self.observe_roll().await? else { return Ok(()) };
+        if let Some(outdated) = plan::find_outdated_member(&status) {
+            tracing::warn!("the rolling restart stops: {outdated}");
+            roll.stopped = Some(Stop::Failed(outdated));
+            return self.merge_roll(roll).await;
+        }
+
         let id = self.api.replica.id().0;
         match plan::next_replica(&roll) {
             Some(step) if step.instance.as_ref() == Some(&*INSTANCE) => {
