@@ -1,4 +1,5 @@
-//! The statistics and the arenas of the allocator. Only the binary knows the allocator, so it provides the functions.
+//! Gives library code access to the statistics and arenas of the memory allocator. Only the binary knows the allocator,
+//! so it installs the functions at its start.
 
 use std::sync::OnceLock;
 
@@ -6,9 +7,9 @@ static INSTALLED: OnceLock<AllocatorControl> = OnceLock::new();
 
 #[derive(Clone, Copy, Debug)]
 pub struct AllocatorUsage {
-    /// What the program has allocated and not freed.
+    /// The memory that the program has allocated and not freed.
     pub allocated_bytes: usize,
-    /// The pages that the allocator holds, also for its own records and for memory that was freed.
+    /// The pages that the allocator holds, including its metadata and freed memory.
     pub resident_bytes: usize,
 }
 
@@ -22,10 +23,10 @@ pub struct AllocatorControl {
 }
 
 impl AllocatorControl {
-    /// For a program with another allocator, such as a test.
+    /// Functions that do nothing, for a program with another allocator, such as a test.
     const NONE: Self = Self { read_usage: || None, read_thread_bytes: || 0, use_shared_arena: || () };
 
-    /// Only the first call counts.
+    /// Makes these functions those of the process. Only the first call has an effect.
     pub fn install(self) {
         INSTALLED.get_or_init(|| self);
     }

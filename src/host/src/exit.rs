@@ -1,4 +1,5 @@
-//! Exit codes, and how the error that ends a command is printed.
+//! Maps the error that ends a command to an exit code, and prints it with its causes and its *hint*, a line that says
+//! what the user can do.
 
 use std::process::ExitCode;
 
@@ -16,7 +17,7 @@ pub enum Failure {
     /// No replica answers, or there is no leader. Exit code 4.
     #[error("{0}")]
     Unavailable(String),
-    /// Refused because it would be unsafe. Exit code 5.
+    /// The operation was refused because it would be unsafe. Exit code 5.
     #[error("{0}")]
     Refused(String),
     /// Exit code 6.
@@ -36,7 +37,7 @@ impl Failure {
     }
 }
 
-/// The message and the hint of an error as they are printed. The causes below it are part of the text already.
+/// The final text of an error with its hint, attached as context. The text already includes the error's causes.
 #[derive(Debug)]
 struct Rendered(String);
 
@@ -46,7 +47,7 @@ impl std::fmt::Display for Rendered {
     }
 }
 
-/// An error with its causes. A cause that the error above it already quotes is left out.
+/// Joins the messages of an error and its causes. A cause that the previous message already quotes is left out.
 fn with_causes(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error.chain().map(ToString::to_string) {
@@ -61,12 +62,12 @@ fn with_causes(error: &anyhow::Error) -> String {
     text
 }
 
-/// The text of an error as it is printed.
+/// Returns the text of an error as it is printed, with its hint.
 pub fn text(error: &anyhow::Error) -> String {
     error.downcast_ref::<Rendered>().map_or_else(|| with_causes(error), ToString::to_string)
 }
 
-/// The text of an error without its hint.
+/// Returns the first line of an error's text, which leaves out the hint.
 pub fn first_line(error: &anyhow::Error) -> String {
     text(error).lines().next().unwrap_or_default().to_owned()
 }
@@ -83,16 +84,17 @@ pub fn is_temporary(error: &anyhow::Error) -> bool {
     matches!(failure, Some(Failure::Unavailable(_) | Failure::TimedOut(_)))
 }
 
-/// Exit code 1 of `quiltd diff`, as of diff(1). There is nothing to report.
+/// The result of `quiltd diff` if it has found differences: exit code 1 without a message, as with diff(1).
 #[derive(Debug, thiserror::Error)]
 #[error("there are differences")]
 pub struct Differences;
 
-/// Gives an error of `quiltd diff` an exit code above 1.
+/// Gives an error of `quiltd diff` an exit code above 1, because 1 means that there are differences.
 pub fn above_one(error: anyhow::Error) -> anyhow::Error {
     if code(&error) > 1 || error.is::<Differences>() {
         return error;
     }
+
     let text = text(&error);
     anyhow::Error::new(Failure::Usage(String::new())).context(Rendered(text))
 }
@@ -104,7 +106,7 @@ pub fn hinted(error: impl Into<anyhow::Error>, hint: impl Into<String>) -> anyho
     error.context(Rendered(text))
 }
 
-/// An error of the agent, with its hint.
+/// Converts an error of the agent, and keeps its hint.
 pub fn agent_error(error: quilt_agent::AgentError) -> anyhow::Error {
     match error.hint().map(str::to_owned) {
         Some(hint) => hinted(error, hint),
@@ -112,7 +114,7 @@ pub fn agent_error(error: quilt_agent::AgentError) -> anyhow::Error {
     }
 }
 
-/// [`hinted`] for results.
+/// Adds a hint to the error of a `Result`; see [`hinted`].
 pub trait Hinted<T> {
     fn hint(self, hint: impl Into<String>) -> anyhow::Result<T>;
 }
@@ -160,7 +162,8 @@ mod tests {
     #[test]
     fn errors_of_diff_are_above_one() {
         let invalid = above_one(hinted(anyhow::anyhow!("invalid"), "correct it"));
-        assert_eq!((code(&invalid), text(&invalid).as_str()), (2, "invalid\nhint: correct it"));
+        assert_eq!(code(&invalid), 2);
+        assert_eq!(text(&invalid), "invalid\nhint: correct it");
         assert_eq!(code(&above_one(Failure::Unavailable("no leader".into()).into())), 4);
         assert_eq!(code(&above_one(Differences.into())), 1);
     }
@@ -169,7 +172,8 @@ mod tests {
     fn a_reworded_error_keeps_the_exit_code() {
         let error =
             reworded(hinted(Failure::NotFound("line 3".into()), "x"), |text| text.replace("line 3", "a.yaml:1"));
-        assert_eq!((code(&error), text(&error).as_str()), (3, "a.yaml:1\nhint: x"));
+        assert_eq!(code(&error), 3);
+        assert_eq!(text(&error), "a.yaml:1\nhint: x");
     }
 
     #[test]

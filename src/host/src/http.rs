@@ -1,5 +1,5 @@
-//! HTTP clients for the commands of this binary. They trust only the given CA, and explain why a replica is
-//! unreachable.
+//! Builds the HTTP clients with which commands call replicas, and turns their failures into errors with hints. The
+//! clients trust only the given CA.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::exit::{Failure, hinted};
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What `--timeout` limits.
+/// The part of a request that `--timeout` limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Limit {
     /// The whole request.
@@ -29,12 +29,13 @@ pub enum Limit {
     Begin,
 }
 
-/// A client that trusts only `ca_pem`, or no certificate at all without it.
+/// Builds a client that trusts only `ca_pem`. Without it, the client trusts no certificate.
 pub fn client(ca_pem: Option<&str>, timeout: Duration) -> anyhow::Result<reqwest::Client> {
     Ok(reqwest::Client::builder().use_preconfigured_tls(tls_config(ca_pem)?).timeout(timeout).build()?)
 }
 
-/// A client for the replicas at `given` and those that are learned from them, with the trust of [`client`].
+/// Builds a client for the replicas at the `given` URLs and for further replicas that they name. It trusts only
+/// `ca_pem`.
 pub fn replicas_client(
     ca_pem: Option<&str>,
     given: &[String],
@@ -46,6 +47,7 @@ pub fn replicas_client(
         // Watches share one HTTP/2 connection, and pings notice when the replica stops responding.
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     }
+
     let client = reqwest::Client::builder().use_preconfigured_tls(config).connect_timeout(timeout);
     let client = match limit {
         Limit::Total => client.timeout(timeout),
@@ -55,7 +57,8 @@ pub fn replicas_client(
     Ok(client.build()?)
 }
 
-/// As [`replicas_client`], for requests that are passed on as they are: over HTTP/1.1, and with a limit only for connecting.
+/// Builds a client like [`replicas_client`] for relaying requests unchanged: over HTTP/1.1, without following
+/// redirects, and with a timeout only for connecting.
 pub fn relay_client(ca_pem: Option<&str>, given: &[String], timeout: Duration) -> anyhow::Result<reqwest::Client> {
     let client = reqwest::Client::builder().use_preconfigured_tls(replicas_tls(ca_pem, given)?);
     Ok(client.connect_timeout(timeout).redirect(reqwest::redirect::Policy::none()).build()?)
@@ -68,7 +71,7 @@ fn replicas_tls(ca_pem: Option<&str>, given: &[String]) -> anyhow::Result<rustls
     }
 }
 
-/// A client that does not verify certificates. What it receives must be verified by other means.
+/// Builds a client that does not verify certificates. The caller must verify the responses by other means.
 pub fn unverified_client(timeout: Duration) -> anyhow::Result<reqwest::Client> {
     let config = quilt_tls::tls_client_with(Arc::new(AcceptedLeaf::Any))?.with_no_client_auth();
     Ok(reqwest::Client::builder().use_preconfigured_tls(config).timeout(timeout).build()?)
@@ -91,7 +94,8 @@ pub fn certificates(pem: &str) -> anyhow::Result<Vec<CertificateDer<'static>>> {
     Ok(all)
 }
 
-/// Whether two files of CAs are of one control plane. A CA stays in the file for years after it was replaced.
+/// Whether two CA bundles belong to the same control plane. A replaced CA stays in the bundle for years, so one shared
+/// certificate is enough.
 pub fn share_certificate(one_pem: &str, other_pem: &str) -> bool {
     let [one, other] = [one_pem, other_pem].map(|pem| certificates(pem).unwrap_or_default());
     one.iter().any(|certificate| other.contains(certificate))
@@ -104,23 +108,26 @@ pub(crate) fn private_key(pem: &str) -> anyhow::Result<rustls_pki_types::Private
 
 /// Explains why the replica at `address` did not respond, with a hint. `ca_pem` is what the client trusted.
 pub fn unreachable(address: &str, ca_pem: Option<&str>, error: &reqwest::Error) -> anyhow::Error {
+    if error.is_timeout() {
+        return too_slow(address);
+    }
+
+    // Find the innermost cause.
     let mut cause = String::new();
     let mut next = error.source();
     while let Some(error) = next {
         cause = error.to_string();
         next = error.source();
     }
-    if error.is_timeout() {
-        return too_slow(address);
-    }
     if cause.is_empty() {
         cause = error.to_string();
     }
+
     let (reason, hint) = reason(&cause, ca_pem.is_some());
     hinted(Failure::Unavailable(format!("cannot reach the replica at '{address}': {reason}")), hint)
 }
 
-/// The error that a response with an error status stands for.
+/// Converts a response with an error status into an error with the matching exit code and the server's hint.
 pub async fn response_error(response: reqwest::Response) -> anyhow::Error {
     let status = response.status();
     let text = response.text().await.unwrap_or_default();
@@ -128,6 +135,7 @@ pub async fn response_error(response: reqwest::Response) -> anyhow::Error {
     let ErrorBody { error, error_code, hint, .. } = ErrorBody::deserialize(&value).unwrap_or_default();
     // The Kubernetes API sends a Status instead.
     let message = if error.is_empty() { value["message"].as_str().unwrap_or(&text).to_owned() } else { error };
+
     let error: anyhow::Error = match status {
         StatusCode::NOT_FOUND => Failure::NotFound(message).into(),
         StatusCode::UNAUTHORIZED => {
@@ -147,13 +155,14 @@ pub async fn response_error(response: reqwest::Response) -> anyhow::Error {
         }
         _ => anyhow::anyhow!("{message} (HTTP {status})"),
     };
+
     match hint {
         Some(hint) => hinted(error, hint),
         None => error,
     }
 }
 
-/// The replica at `address` did not respond in time.
+/// Returns the error for a replica that did not respond in time.
 pub fn too_slow(address: &str) -> anyhow::Error {
     let text = format!("replica at '{address}' did not respond in time");
     hinted(Failure::TimedOut(text), "use another replica with --address URL, or increase --timeout")
@@ -162,10 +171,11 @@ pub fn too_slow(address: &str) -> anyhow::Error {
 pub const CLOCK_HINT: &str =
     "the clock of this host or of the replica is wrong: compare them, and run timedatectl set-ntp true";
 
-/// Reason and hint for an operator, from the error text of hyper or rustls.
+/// Returns a reason and a hint for the operator, from the error text of hyper or rustls.
 fn reason(cause: &str, ca_given: bool) -> (&str, &'static str) {
     const OTHER: &str = "check the URL: it starts with https://, and the default port of the API is 6443";
     let has = |words: &[&str]| words.iter().any(|word| cause.contains(word));
+
     if has(&["refused"]) {
         (
             "connection refused",

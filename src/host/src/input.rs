@@ -10,25 +10,27 @@ use quilt_values::manifest::BYTES_MAX;
 
 use crate::exit::{Failure, hinted};
 
-/// Whether it stands for standard input.
+/// Whether the path is `-`, which stands for standard input.
 pub fn is_stdin(path: &Path) -> bool {
     path.as_os_str() == "-"
 }
 
-/// The name of a file in messages.
+/// Returns the name of a file for messages.
 pub fn name(path: &Path) -> String {
     if is_stdin(path) { "standard input".to_owned() } else { path.display().to_string() }
 }
 
-/// The text of a file in any encoding that editors write, without a byte-order mark. Its lines end with LF or CR LF.
+/// Reads a file in any encoding that editors write. The text has no byte-order mark, and its lines end with LF or CR
+/// LF.
 pub fn read(path: &Path) -> anyhow::Result<String> {
     read_up_to(path, BYTES_MAX)
 }
 
-/// As [`read`], with another limit.
+/// Reads a file like [`read`], with another size limit.
 pub fn read_up_to(path: &Path, bytes_max: usize) -> anyhow::Result<String> {
     let name = name(path);
     let cannot_read = || format!("cannot read {name}");
+
     let mut bytes = Vec::new();
     let mut take = |from: &mut dyn Read| from.take(bytes_max as u64 + 1).read_to_end(&mut bytes);
     if is_stdin(path) {
@@ -41,26 +43,27 @@ pub fn read_up_to(path: &Path, bytes_max: usize) -> anyhow::Result<String> {
         take(&mut file).with_context(cannot_read)?;
     }
     anyhow::ensure!(bytes.len() <= bytes_max, "{name} has more than {bytes_max} bytes");
-    let text = document::utf8(&bytes).map_err(|error| located(&name, &error))?.into_owned();
+
+    let text = document::utf8(&bytes).map_err(|error| locate_error(&name, &error))?.into_owned();
     let text = String::from_utf8(text).map_err(|error| match document::yaml_documents(error.as_bytes()) {
-        Err(error) => located(&name, &error),
+        Err(error) => locate_error(&name, &error),
         Ok(_) => error.into(),
     })?;
     Ok(document::replace_bare_returns(&text).into_owned())
 }
 
-/// The documents of a text.
+/// Parses the YAML documents of a text. `name` is the file's name for errors.
 pub fn documents(name: &str, text: &str) -> anyhow::Result<Vec<YamlDocument>> {
     document::yaml_documents(text.as_bytes()).map_err(|error| {
-        // Text that was copied from a web page has them.
+        // Text that was copied from a web page often has no-break spaces.
         match text.lines().zip(1..).find(|(line, _)| line.contains(":\u{a0}")) {
-            Some((_, line)) => hinted(located(name, &error), format!("replace the no-break space in line {line}")),
-            None => located(name, &error),
+            Some((_, line)) => hinted(locate_error(name, &error), format!("replace the no-break space in line {line}")),
+            None => locate_error(name, &error),
         }
     })
 }
 
-fn located(name: &str, error: &DecodeError) -> anyhow::Error {
+fn locate_error(name: &str, error: &DecodeError) -> anyhow::Error {
     match error {
         DecodeError::Yaml { line, column, problem } => anyhow::anyhow!("{name}:{line}:{column}: {problem}"),
         other => anyhow::anyhow!("{name}: {}", other.to_string().replacen("the body", "the text", 1)),
@@ -79,13 +82,17 @@ mod tests {
             std::fs::write(&path, bytes).expect("a file");
             read(&path).map_err(|error| error.to_string())
         };
+
         assert_eq!(read_as(b"\xEF\xBB\xBFa: 1\n"), Ok("a: 1\n".to_owned()));
         assert_eq!(read_as(b"\xFF\xFEa\0:\0 \x001\0"), Ok("a: 1".to_owned()));
         assert_eq!(read_as(b"# a\rb=1\r"), Ok("# a\nb=1\n".to_owned()));
+
         let latin = read_as(b"a: 1\nb: \xE4\n").expect_err("not UTF-8");
         assert!(latin.starts_with(&format!("{name}:2:4: invalid UTF-8")), "{latin}");
+
         let wrong = documents("a.yaml", "a: 1\nb: [1\nc: 2\n").expect_err("invalid").to_string();
         assert!(wrong.starts_with("a.yaml:"), "{wrong}");
+
         std::fs::remove_file(&path).expect("removes");
         assert_eq!(read(&path).expect_err("missing").to_string(), format!("file '{name}' not found"));
     }

@@ -1,5 +1,6 @@
-//! How a new replica joins a control plane. It authenticates the control plane by the hash of its CA certificate, which
-//! is part of the token. It creates its own private keys, and receives an ID, certificates and the root key.
+//! The new replica's side of joining a control plane. The replica authenticates the control plane by the hash of its CA
+//! certificate, which is part of the replica token. It creates its own private keys, and receives an ID, certificates
+//! and the root key.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -15,8 +16,8 @@ use crate::identity::{Membership, names};
 use crate::tls::files::{self, ReplicaFiles};
 use crate::{http, identity, output};
 
-/// Header with the feature level that a new replica supports. It is no field of the body, because earlier releases
-/// refuse unknown fields.
+/// The header with the feature level that a new replica supports. It is not a field of the body, because earlier
+/// releases refuse unknown fields.
 pub const FEATURE_LEVEL: &str = "quilt-feature-level";
 
 #[derive(Debug)]
@@ -42,16 +43,18 @@ impl Joining {
         let token = ReplicaToken::parse(&text).map_err(|why| {
             Failure::Usage(format!("no valid replica token in '{}': {why}", self.token_file.display()))
         })?;
+
         files::private_dir(&self.data_dir)?;
-        let serving_key = key(&paths.serving().1)?;
-        let peer_key = key(&paths.peer().1)?;
+        let serving_key = read_or_create_key(&paths.serving().1)?;
+        let peer_key = read_or_create_key(&paths.peer().1)?;
         let request = JoinRequest {
             serving_csr: CertificateParams::default().serialize_request(&serving_key)?.pem()?,
             peer_csr: CertificateParams::default().serialize_request(&peer_key)?.pem()?,
             address: self.address.clone(),
             names: self.names.clone(),
         };
-        let ca = self.authority(&token).await?;
+
+        let ca = self.fetch_authority(&token).await?;
         let joined = self.join(&token, &ca, &request).await?;
         write_data_dir(&paths, &self.data_dir, &joined, &self.address)?;
         output::note(&format!("joined control plane {} as replica {}", joined.control_plane, joined.id));
@@ -59,13 +62,14 @@ impl Joining {
     }
 
     /// Fetches the CA certificate over a connection that is not verified yet, and verifies it by the hash in the token.
-    async fn authority(&self, token: &ReplicaToken) -> anyhow::Result<String> {
+    async fn fetch_authority(&self, token: &ReplicaToken) -> anyhow::Result<String> {
         let client = http::unverified_client(REQUEST_TIMEOUT)?;
         let url = format!("{}/api/admin/ca", self.url.trim_end_matches('/'));
         let pem = self.send_with_retries(None, || client.get(&url)).await?.text().await?;
+
         let found = ca_hash(&pem).context("the control plane sent no valid CA certificate")?;
-        // There are several while the CA is being replaced. Whoever answers could add one, so only that of the token is
-        // trusted.
+        // The response has several certificates while the CA is being replaced. An attacker could add one, so only the
+        // certificate that the token names is trusted.
         token.authority(&pem)?.ok_or_else(|| {
             let error = format!(
                 "the CA certificate of '{}' does not match the replica token: its SHA-256 is {found}",
@@ -88,7 +92,7 @@ impl Joining {
         response.json().await.context("the control plane sent a response that this release does not understand")
     }
 
-    /// Retries while the control plane cannot be reached or is unavailable.
+    /// Sends a request, and retries it while the control plane is unreachable or unavailable.
     async fn send_with_retries(
         &self,
         ca: Option<&str>,
@@ -114,6 +118,7 @@ impl Joining {
                 }
                 Err(error) => http::unreachable(&self.url, ca, &error),
             };
+
             if started.elapsed() > RETRY_TIMEOUT {
                 return Err(error);
             }
@@ -126,12 +131,14 @@ impl Joining {
     }
 }
 
-/// Reads the private key in `file`, or creates it. By the keys the control plane recognises a replica that asks again.
-fn key(file: &Path) -> anyhow::Result<KeyPair> {
+/// Reads the private key in `file`, or creates it. The key is kept because the control plane recognises a repeated
+/// request by it.
+fn read_or_create_key(file: &Path) -> anyhow::Result<KeyPair> {
     if file.exists() {
         let text = files::read_private(file)?;
         return KeyPair::from_pem(&text).with_context(|| format!("no valid private key in '{}'", file.display()));
     }
+
     let key = KeyPair::generate()?;
     files::write_private(file, key.serialize_pem().as_bytes())?;
     Ok(key)
@@ -143,9 +150,11 @@ fn write_data_dir(paths: &ReplicaFiles, data_dir: &Path, joined: &Joined, addres
     files::write_public(&paths.serving_ca(), joined.serving_ca.as_bytes())?;
     files::write_public(&paths.peer_ca(), joined.peer_ca.as_bytes())?;
     files::write_private(&paths.root_key(), joined.root_key.as_bytes())?;
+
     let identity = quilt_storage::Identity { cluster: joined.control_plane.clone(), replica: joined.id };
     quilt_storage::Home::prepare(data_dir, identity, joined.epoch)?;
     names::note_shared(paths, &joined.shared_names)?;
+
     let membership = Membership { replica: joined.id, address: address.to_owned(), is_provisional: false };
     identity::write_joined(paths, &joined.control_plane, &joined.admin_key_sha256, membership)
 }

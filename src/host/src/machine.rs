@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 /// A documentation address (RFC 5737), which the default route leads to. Nothing is ever sent there.
 const OUTSIDE: &str = "192.0.2.1:9";
 
-/// The address of the interface that has the default route.
+/// Returns the address of the interface that has the default route.
 pub fn outgoing() -> Option<IpAddr> {
     let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
     // Connecting a datagram socket chooses a route and sends nothing.
@@ -18,12 +18,13 @@ pub fn is_foreign(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrNotAvailable)
 }
 
-/// The address, unless it is the wildcard `0.0.0.0` or `::`.
+/// Returns the address, unless it is the wildcard `0.0.0.0` or `::`.
 pub fn specified(ip: IpAddr) -> Option<IpAddr> {
     (!ip.is_unspecified()).then_some(ip)
 }
 
-/// The address at which others reach a listener. For a wildcard it is the one of the default route's interface.
+/// Returns the address at which other hosts reach a listener. A wildcard is replaced by the address of the default
+/// route's interface.
 pub fn reachable_address(listen: SocketAddr) -> Option<SocketAddr> {
     let ip = specified(listen.ip()).or_else(outgoing)?;
     Some(SocketAddr::new(ip, listen.port()))
@@ -34,7 +35,8 @@ pub fn hostname() -> Option<String> {
     name.filter(|name| !name.is_empty())
 }
 
-/// The same as `HOST:PORT`. The hostname will do if no address is found.
+/// Returns the `HOST:PORT` at which other replicas reach a listener. The host is the hostname if no IP address is
+/// found.
 pub fn peer_address(listen: SocketAddr) -> String {
     let named = || format!("{}:{}", hostname().as_deref().unwrap_or("localhost"), listen.port());
     reachable_address(listen).map_or_else(named, |address| address.to_string())
@@ -47,10 +49,11 @@ pub fn parse_peer_address(text: &str) -> Result<String, String> {
         let named = !host.is_empty() && !host.contains(|c: char| c.is_whitespace() || c.is_control() || c == '/');
         named && port.parse::<u16>().is_ok_and(|port| port != 0)
     });
+
     if complete { Ok(text.to_owned()) } else { Err("expected HOST:PORT, such as 10.0.0.4:7443".into()) }
 }
 
-/// The names and addresses by which clients may reach this host: those found here, and the `configured` ones.
+/// Returns the names and addresses by which clients may reach this host: the detected ones, then the `configured` ones.
 pub fn names(listen: SocketAddr, advertise: Option<SocketAddr>, configured: &[String]) -> Vec<String> {
     let addresses = specified(listen.ip()).into_iter().chain(outgoing()).chain(advertise.map(|address| address.ip()));
     let found = hostname().into_iter().chain(addresses.map(|ip| ip.to_string()));
@@ -68,7 +71,7 @@ pub fn raise_open_files() -> usize {
     current.map_or(usize::MAX, |files| usize::try_from(files).unwrap_or(usize::MAX))
 }
 
-/// Parses an address that a host can have in a network.
+/// Parses the floating address (virtual IP) of the control plane, which must be an ordinary unicast IPv4 address.
 pub fn parse_floating_address(text: &str) -> Result<Ipv4Addr, String> {
     let kind = match text.trim().parse() {
         Err(_) => return Err("expected an IPv4 address such as 10.0.0.100, without a port or a prefix length".into()),
@@ -90,6 +93,7 @@ mod tests {
     fn a_wildcard_is_never_advertised() {
         let specific = "10.0.0.2:7443".parse().expect("an address");
         assert_eq!(reachable_address(specific), Some(specific));
+
         let wildcard = reachable_address("0.0.0.0:7443".parse().expect("an address"));
         assert!(wildcard.is_none_or(|found| !found.ip().is_unspecified() && found.port() == 7443));
         assert!(names(specific, None, &[]).contains(&"10.0.0.2".to_owned()));

@@ -1,4 +1,5 @@
-//! What the command line gives to the server.
+//! The options with which the command line starts a server: [`Options`] for a replica, and [`ApiOnlyOptions`] for the
+//! Kubernetes API alone.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -40,8 +41,9 @@ pub struct Options {
     pub members: Vec<(ReplicaId, String)>,
     pub start: Start,
     pub ranges: Ranges,
-    /// What is applied to the built-in cluster: manifests in this program, and a directory of further ones.
+    /// The built-in add-ons to apply to the built-in cluster.
     pub add_ons: Vec<BuiltIn>,
+    /// A directory of further manifests to apply to the built-in cluster.
     pub add_on_dir: Option<PathBuf>,
     /// Additional names for the serving certificate.
     pub names: Vec<String>,
@@ -49,16 +51,16 @@ pub struct Options {
     /// Bytes of the Raft log to retain for replicas that were offline.
     pub log_keep_bytes: u64,
     pub history_window: Duration,
-    /// The memory that this process may use; `None` takes that of its cgroup or host.
+    /// The memory that this process may use. `None` means the limit of its cgroup or host.
     pub memory_limit_bytes: Option<u64>,
-    /// Where webhooks may be.
+    /// The destinations that webhooks may have.
     pub webhook_allow: Vec<WebhookAllow>,
-    /// The networks in which nodes are connected to. Without any, a new control plane on several hosts reaches only the
-    /// nodes of the built-in cluster.
+    /// The networks in which a replica may connect to nodes. If there are none, a new control plane on several hosts
+    /// reaches only the nodes of the built-in cluster.
     pub node_allow: Vec<ipnet::IpNet>,
-    /// Services that issue or review tokens.
+    /// The external services that issue or review tokens.
     pub external: Option<Arc<ExternalLogins>>,
-    /// `None` records no requests.
+    /// The settings of the audit log. `None` records no requests.
     pub audit: Option<audit::Options>,
 }
 
@@ -68,7 +70,7 @@ impl Options {
         self.members.iter().find(|(id, _)| *id == self.id).map_or("", |(_, address)| address)
     }
 
-    /// The names that the flags ask for in the serving certificate.
+    /// The names that the flags require in the serving certificate.
     pub fn own_names(&self) -> Vec<String> {
         names::configured(self.listen, self.advertise, self.peer_address(), &self.names)
     }
@@ -87,11 +89,12 @@ pub enum Start {
 pub struct PeerAddress {
     pub listen: SocketAddr,
     pub advertise: Option<String>,
-    /// The known address was not chosen by an operator, but detected by a restore.
+    /// Whether the address in the membership was detected by a restore, rather than chosen by an operator.
     pub is_provisional: bool,
 }
 
-/// The cause and the cure, if the IP address at which the others dial a replica is not one of this host.
+/// Returns an error message with advice if `known`, the address at which peers dial this replica, is an IP address that
+/// this host does not have.
 pub fn describe_lost_address(id: ReplicaId, known: &str) -> Option<String> {
     let ip = host_of(known).parse().ok().filter(|ip| is_foreign(*ip))?;
     Some(format!(

@@ -1,4 +1,5 @@
-//! Results go to stdout, everything else to stderr. A closed pipe is not an error: `quiltd tenant list | head` is fine.
+//! Prints the output of commands: results to stdout, everything else to stderr. A closed pipe is not an error, so that
+//! `quiltd tenant list | head` works.
 
 use std::borrow::Cow;
 use std::io::{ErrorKind, Write};
@@ -28,12 +29,13 @@ pub fn write(bytes: &[u8]) {
     }
 }
 
-/// Whether more output is useless: nobody reads it, or it cannot be written.
+/// Whether further output is useless, because stdout is closed or cannot be written.
 pub fn is_useless() -> bool {
     IS_CLOSED.load(Ordering::Relaxed) || WRITE_ERROR.get().is_some()
 }
 
-/// Why output is incomplete, if it is. A key that is shown once must not be lost silently to a full disk.
+/// Returns the error that has made the output incomplete, if any. A key that is shown only once must not be lost
+/// silently to a full disk.
 pub fn write_error() -> Option<&'static std::io::Error> {
     WRITE_ERROR.get()
 }
@@ -44,7 +46,7 @@ pub fn note(text: &str) {
     let _ = writeln!(std::io::stderr().lock(), "{}", lines.join("\n"));
 }
 
-/// A number with its noun.
+/// Formats a number with the singular or plural of its noun.
 pub fn counted(count: u64, one: &str, many: &str) -> String {
     format!("{count} {}", if count == 1 { one } else { many })
 }
@@ -57,7 +59,7 @@ pub fn table(header: &[&str], rows: &[Vec<String>]) {
 /// A table in kubectl's style: three spaces between columns, no lines. Rows that are added later keep the width of the
 /// earlier ones.
 pub struct Table {
-    /// Until it is printed, with the first rows.
+    /// The header, until it is printed with the first rows.
     header: Option<Vec<String>>,
     widths: Vec<usize>,
 }
@@ -82,6 +84,7 @@ impl Table {
                 *width = (*width).max(cell.chars().count());
             }
         }
+
         let header: Option<Vec<Cow<'_, str>>> =
             self.header.take().map(|header| header.into_iter().map(Cow::Owned).collect());
         let text = |row: Vec<Cow<'_, str>>| {
@@ -92,19 +95,20 @@ impl Table {
     }
 }
 
-/// Replaces the characters by which a text could control the terminal, or change the order in which it is shown, by
-/// their escapes. Names and messages are written by everybody with access to the control plane.
+/// Escapes the characters with which a text could control the terminal or change the direction of writing. Any user of
+/// the control plane can write names and messages.
 pub fn printable(text: &str) -> Cow<'_, str> {
-    if !text.contains(controls) {
+    if !text.contains(is_terminal_control) {
         return Cow::Borrowed(text);
     }
+
     let escaped = |letter: char| {
-        if controls(letter) { letter.escape_default().to_string() } else { letter.to_string() }
+        if is_terminal_control(letter) { letter.escape_default().to_string() } else { letter.to_string() }
     };
     Cow::Owned(text.chars().map(escaped).collect())
 }
 
-fn controls(letter: char) -> bool {
+fn is_terminal_control(letter: char) -> bool {
     letter.is_control() || matches!(letter, '\u{200E}' | '\u{200F}' | '\u{202A}'..='\u{202E}' | '\u{2066}'..='\u{2069}')
 }
 
@@ -130,7 +134,7 @@ mod tests {
         }
     }
 
-    /// A name cannot add lines to a table, or write over others.
+    /// A name cannot add lines to a table, or overwrite other lines.
     #[test]
     fn control_characters_are_escaped() {
         let mut table = Table::new(&["NAME", "STATE"]);

@@ -13,12 +13,12 @@ pub fn random() -> anyhow::Result<[u8; 32]> {
     Ok(bytes)
 }
 
-/// A new credential, such as `qa_…`.
+/// Generates a credential, such as `qa_…`.
 pub fn credential(prefix: &str) -> anyhow::Result<String> {
     Ok(format!("{prefix}{}", URL_SAFE_NO_PAD.encode(random()?)))
 }
 
-/// The form in which a credential is stored.
+/// Returns the SHA-256 of a credential, which is the form in which it is stored.
 pub fn sha256_hex(credential: &str) -> String {
     hex::encode(digest(&SHA256, credential.as_bytes()))
 }

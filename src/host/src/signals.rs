@@ -1,4 +1,5 @@
-//! Signals of the long-running commands: `quiltd server`, `agent` and `dev`.
+//! Handles the signals of the long-running commands (`quiltd server`, `agent` and `dev`), and sends notifications to
+//! systemd.
 
 use std::io::IsTerminal;
 use std::os::linux::net::SocketAddrExt;
@@ -7,8 +8,9 @@ use std::sync::OnceLock;
 
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Set for children of `quiltd dev` only: their standard input is a pipe that closes when dev exits, even if it is
-/// killed. A replica started by hand from `dev.json` does not have it.
+/// The variable that makes a process stop when its standard input closes. `quiltd dev` sets it for its children, whose
+/// standard input is a pipe that closes when dev exits, even if dev is killed. A replica started by hand from
+/// `dev.json` does not have it.
 pub const STOP_WITH_STDIN: &str = "QUILTD_STOP_WITH_STDIN";
 
 static FROM_TERMINAL: OnceLock<bool> = OnceLock::new();
@@ -25,7 +27,7 @@ pub fn handle_sighup() -> std::io::Result<()> {
     runtime.block_on(async { signal(SignalKind::hangup()).map(drop) })
 }
 
-/// Tells systemd that this service has started (sd_notify(3)).
+/// Notifies systemd that this service has started (sd_notify(3)).
 pub fn notify_ready() {
     notify_systemd("READY=1");
 }
@@ -33,10 +35,11 @@ pub fn notify_ready() {
 /// Sends a message of sd_notify(3), if systemd has started this process.
 pub fn notify_systemd(message: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
+
     let name = socket.as_encoded_bytes().strip_prefix(b"@");
     let address = name.map_or_else(|| SocketAddr::from_pathname(&socket), SocketAddr::from_abstract_name);
-    if let Err(error) = address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address))
-    {
+    let sent = address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address));
+    if let Err(error) = sent {
         tracing::warn!(%error, "cannot notify systemd");
     }
 }
@@ -58,8 +61,8 @@ pub async fn termination() {
     }
 }
 
-/// SIGHUP has two meanings. Sent by hand, it asks a service to reload its configuration. Sent
-/// because the terminal closed, it has to stop the process: nobody can press Ctrl-C any more.
+/// Completes when the terminal has closed, and reloads the configuration on any other SIGHUP. A closed terminal has to
+/// stop the process, because the user can no longer press Ctrl-C.
 async fn terminal_closed() {
     let Ok(mut hangups) = signal(SignalKind::hangup()) else { return std::future::pending().await };
     loop {
@@ -67,9 +70,9 @@ async fn terminal_closed() {
             tracing::info!("terminal closed: stopping");
             return;
         }
-        if hangups.recv().await.is_none() {
+        let Some(()) = hangups.recv().await else {
             return std::future::pending().await;
-        }
+        };
         if FROM_TERMINAL.get() != Some(&true) || has_terminal() {
             crate::config::reload();
         }
@@ -80,7 +83,8 @@ async fn parent_exited() {
     if std::env::var_os(STOP_WITH_STDIN).is_none() {
         return std::future::pending().await;
     }
-    // In its own thread: a blocked read of standard input would delay the shutdown of the runtime.
+
+    // Read on a separate thread: a blocked read of standard input would delay the shutdown of the runtime.
     let (sender, receiver) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || {
         let _ = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());

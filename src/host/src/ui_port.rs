@@ -1,4 +1,5 @@
-//! [`UiPort`]: a port for browsers, with a certificate that they trust. It asks for no client certificate.
+//! [`UiPort`] is an optional port for browsers, which serves the web console with a certificate that they trust. It
+//! asks for no client certificate.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -38,7 +39,7 @@ pub struct UiPort {
     pub listen: SocketAddr,
     pub origins: Vec<String>,
     pub acceptor: TlsAcceptor,
-    /// Of the certificate and its key.
+    /// The paths of the certificate and of its key.
     paths: [PathBuf; 2],
     certificate: Arc<LiveCertificate>,
 }
@@ -48,14 +49,17 @@ impl UiFlags {
         let (Some(listen), Some(chain), Some(key)) = (self.ui_listen, self.ui_cert, self.ui_key) else {
             return Ok(None);
         };
+
         let paths = [chain, key];
         let pair = read(&paths)?;
         let certificate = LiveCertificate::new(&pair).context("--ui-cert and --ui-key")?;
+
         let mut origins = self.ui_url;
         if origins.is_empty() {
             origins = list_origins(&validity::names(&pair.certificate).context("--ui-cert")?, listen.port());
         }
         anyhow::ensure!(!origins.is_empty(), "--ui-cert names no single host: set --ui-url https://HOST:PORT");
+
         let config = rustls::ServerConfig::builder_with_provider(Arc::new(quilt_tls::crypto_provider()));
         let config = config.with_safe_default_protocol_versions()?.with_no_client_auth();
         let mut config = config.with_cert_resolver(Arc::<LiveCertificate>::clone(&certificate));
@@ -64,35 +68,37 @@ impl UiFlags {
     }
 }
 
-fn read([chain, key]: &[PathBuf; 2]) -> anyhow::Result<PemPair> {
+fn read(paths: &[PathBuf; 2]) -> anyhow::Result<PemPair> {
+    let [chain, key] = paths;
     Ok(PemPair { certificate: files::read(chain).context("--ui-cert")?, key: files::read(key).context("--ui-key")? })
 }
 
 impl UiPort {
-    /// Never completes.
+    /// Keeps reloading the certificate when its files change. It never completes.
     pub async fn follow_certificate(self) {
         let mut seen = None;
         loop {
             tokio::time::sleep(READ_INTERVAL).await;
             let pair = read(&self.paths);
             let texts = pair.as_ref().ok().map(|pair| (pair.certificate.clone(), pair.key.clone()));
-            if seen.as_ref() != Some(&texts)
-                && let Err(error) = pair.and_then(|pair| self.certificate.replace(&pair))
-            {
-                tracing::warn!("--ui-listen keeps its certificate: {error:#}");
+            if seen.as_ref() != Some(&texts) {
+                let replaced = pair.and_then(|pair| self.certificate.replace(&pair));
+                if let Err(error) = replaced {
+                    tracing::warn!("--ui-listen keeps its certificate: {error:#}");
+                }
             }
             seen = Some(texts);
         }
     }
 }
 
-/// The origins of the names in a certificate. Wildcards are left out.
+/// Returns the web origins for the names in a certificate. Wildcards are left out.
 pub fn list_origins(names: &[String], port: u16) -> Vec<String> {
     let hosts = names.iter().map(|name| if name.contains(':') { format!("[{name}]") } else { name.clone() });
     hosts.filter_map(|host| parse_origin(&format!("https://{host}:{port}")).ok()).collect()
 }
 
-/// An origin as browsers write it.
+/// Parses a URL, and returns its origin in the form that browsers send.
 fn parse_origin(text: &str) -> Result<String, &'static str> {
     let is_host = |host: &str| !host.contains('*') && names::parse(host).is_ok();
     let url = Url::parse(text).ok().filter(|url| {

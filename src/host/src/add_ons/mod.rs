@@ -1,4 +1,5 @@
-//! [`BuiltIn`]: the add-ons whose manifests are in this program.
+//! The add-ons whose manifests are compiled into this program ([`BuiltIn`]). Their CustomResourceDefinitions (CRDs) are
+//! generated from a compact description, in which a *shape* is a shorthand for an OpenAPI schema.
 
 use quilt_values::document;
 use quilt_values::manifest::yaml;
@@ -11,18 +12,18 @@ pub enum BuiltIn {
     Traefik,
 }
 
-/// Custom kinds with the same versions, of which the first is stored.
+/// Custom kinds of one API group that share their versions. The first version is the storage version.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Group {
+struct CrdGroup {
     group: String,
     versions: Vec<String>,
-    kinds: Vec<Kind>,
+    kinds: Vec<CrdKind>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Kind {
+struct CrdKind {
     kind: String,
     plural: Option<String>,
     scope: Option<String>,
@@ -37,19 +38,24 @@ impl BuiltIn {
         }
     }
 
+    /// The name of the application under which the add-on's objects are applied.
     pub fn application(self) -> String {
         format!("addon-{}", self.name())
     }
 
-    /// The manifest without the CRDs that the cluster has, which may be the complete ones of their projects.
+    /// Returns the add-on's manifest. It leaves out CRDs that the cluster already has, which may be the complete
+    /// upstream definitions.
     pub fn render(self, has_crd: impl Fn(&str) -> bool) -> anyhow::Result<String> {
         let (objects, crds) = match self {
             Self::Traefik => (include_str!("traefik.yaml"), include_bytes!("traefik-crds.yaml")),
         };
-        let groups = Vec::<Group>::deserialize(document::yaml(crds)?.value)?;
+
+        let groups = Vec::<CrdGroup>::deserialize(document::yaml(crds)?.value)?;
         let crds = groups.iter().flat_map(|group| group.kinds.iter().map(|kind| build_crd(group, kind)));
         let missing = crds.filter(|crd| !crd["metadata"]["name"].as_str().is_some_and(&has_crd));
-        Ok(missing.map(|crd| yaml::document(&crd)).chain([objects.to_owned()]).collect::<Vec<_>>().join("---\n"))
+
+        let documents: Vec<_> = missing.map(|crd| yaml::document(&crd)).chain([objects.to_owned()]).collect();
+        Ok(documents.join("---\n"))
     }
 }
 
@@ -59,7 +65,9 @@ fn build_schema(shape: &Value) -> Value {
         Value::Array(items) => json!({"type": "array", "items": items.first().map(build_schema)}),
         Value::Object(fields) if fields.contains_key("$is") => {
             let mut schema = build_schema(&shape["$is"]);
-            fields.iter().filter(|(key, _)| *key != "$is").for_each(|(key, value)| schema[key] = value.clone());
+            for (key, value) in fields.iter().filter(|(key, _)| *key != "$is") {
+                schema[key] = value.clone();
+            }
             schema
         }
         Value::Object(fields) => {
@@ -70,17 +78,22 @@ fn build_schema(shape: &Value) -> Value {
     }
 }
 
-fn build_crd(Group { group, versions, .. }: &Group, Kind { kind, plural, scope, spec }: &Kind) -> Value {
+fn build_crd(group: &CrdGroup, kind: &CrdKind) -> Value {
+    let CrdGroup { group, versions, .. } = group;
+    let CrdKind { kind, plural, scope, spec } = kind;
+
     let schema = build_schema(&json!({"spec": spec.clone().unwrap_or_else(|| json!({}))}));
     let versions = versions.iter().enumerate().map(|(index, name)| {
         json!({"name": name, "served": true, "storage": index == 0, "schema": {"openAPIV3Schema": schema}, "subresources": {"status": {}}})
     });
+
     let plural = plural.clone().unwrap_or_else(|| format!("{}s", kind.to_lowercase()));
     let mut metadata = json!({"name": format!("{plural}.{group}")});
     if group.ends_with(".k8s.io") {
         metadata["annotations"] =
             json!({"api-approved.kubernetes.io": "unapproved: it has the defaults, but little validation"});
     }
+
     json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": metadata,
         "spec": {"group": group, "scope": scope.as_deref().unwrap_or("Namespaced"), "names": {"kind": kind, "plural": plural},

@@ -1,5 +1,8 @@
-//! [`LogFile`]: the audit log on disk. A full file is renamed with the time, and old ones are deleted. Other programs,
-//! such as logrotate, may move, delete or truncate the file at any time.
+//! [`LogFile`] appends to the audit log on disk and rotates it: a full file gets the time in its name, and old files
+//! are deleted. Other programs, such as logrotate, may move, delete or truncate the file at any time.
+//!
+//! Each line contains the hash of the previous line (the *chain*), and an *end file* beside the log holds the hash of
+//! the last line.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Write};
@@ -13,13 +16,13 @@ use super::chain::Chain;
 
 const DAY_MS: u64 = 86_400_000;
 
-/// When files are renamed and deleted.
+/// The limits at which the log is rotated and old files are deleted.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     pub file_bytes: u64,
     /// How many old files are kept; 0 keeps all.
     pub files: usize,
-    /// How many days they are kept; 0 keeps them for ever.
+    /// How many days old files are kept; 0 keeps them for ever.
     pub days: u32,
 }
 
@@ -27,15 +30,15 @@ pub(super) struct LogFile {
     path: PathBuf,
     limits: Limits,
     /// `None` before the first event and after an error.
-    open: Option<Open>,
-    /// `None` until the file was opened for the first time. It continues in whichever file comes next.
+    open: Option<OpenLog>,
+    /// `None` until the log is opened for the first time. The chain then continues across rotations.
     chain: Option<Chain>,
 }
 
-struct Open {
+struct OpenLog {
     file: File,
     bytes: u64,
-    /// Has the hash of the last line. `None` if it cannot be created, as beside a device.
+    /// The end file. `None` if it cannot be created, for example because the log is a device.
     end: Option<File>,
 }
 
@@ -50,21 +53,24 @@ impl LogFile {
         Ok(())
     }
 
-    /// The file that is at the path now, with its present length.
-    fn take_current(&mut self) -> io::Result<Open> {
+    /// Returns the file that is at the log's path now, with its current length. It reopens the log if another program
+    /// has replaced it or has deleted the end file.
+    fn take_current(&mut self) -> io::Result<OpenLog> {
         if let Some(open) = self.open.take()
             && let (Ok(own), Ok(named)) = (open.file.metadata(), fs::metadata(&self.path))
             && (own.dev(), own.ino()) == (named.dev(), named.ino())
             && open.end.as_ref().is_none_or(|end| end.metadata().is_ok_and(|end| end.nlink() > 0))
         {
-            return Ok(Open { bytes: own.len(), ..open });
+            return Ok(OpenLog { bytes: own.len(), ..open });
         }
-        let (open, chain) = open(&self.path)?;
+
+        let (open, chain) = open_log(&self.path)?;
         self.chain.get_or_insert(chain);
         Ok(open)
     }
 
-    /// Appends a line with `event`, after `lost` others were not written. After an error, no part of it is in the file.
+    /// Appends a line for `event`, which follows `lost` dropped events. After an error, no part of the line is in the
+    /// file.
     pub(super) fn append(&mut self, event: Map<String, Value>, lost: u64, now_ms: u64) -> io::Result<()> {
         let mut open = self.take_current()?;
         let (line, next) = self.chain.get_or_insert_default().line(event, lost);
@@ -72,16 +78,25 @@ impl LogFile {
             self.rotate(now_ms)?;
             open = self.take_current()?;
         }
+
         if let Err(error) = open.file.write_all(&line) {
-            // A full disk takes a part of a line.
-            self.open = open.file.set_len(open.bytes).is_ok().then_some(open);
+            // A full disk may have accepted a part of the line, which is cut off again.
+            if open.file.set_len(open.bytes).is_ok() {
+                self.open = Some(open);
+            }
             return Err(error);
         }
-        // An older hash still names a line of the log, so the event is not lost with this write.
-        if let Some(Err(error)) = open.end.as_ref().map(|end| end.write_all_at(next.hash().as_bytes(), 0)) {
+
+        // If this write fails, the end file keeps the hash of an earlier line, which is still valid. The event is not
+        // lost.
+        if let Some(end) = &open.end
+            && let Err(error) = end.write_all_at(next.hash().as_bytes(), 0)
+        {
             tracing::debug!(%error, "cannot note the end of the audit log");
         }
-        (self.open, self.chain) = (Some(open), Some(next));
+
+        self.open = Some(open);
+        self.chain = Some(next);
         Ok(())
     }
 
@@ -91,6 +106,7 @@ impl LogFile {
         // Two files can be filled within a millisecond.
         let old = (now_ms..).map(name).find(|old| !old.exists());
         fs::rename(&self.path, old.ok_or(io::ErrorKind::AlreadyExists)?)?;
+
         if let Err(error) = self.delete_old(now_ms) {
             tracing::warn!(%error, "cannot delete old audit logs");
         }
@@ -108,18 +124,20 @@ impl LogFile {
                 old.push((ms, dir.join(name)));
             }
         }
+
         old.sort_unstable();
         let too_many = if self.limits.files == 0 { 0 } else { old.len().saturating_sub(self.limits.files) };
         let oldest_ms = now_ms.saturating_sub(u64::from(self.limits.days) * DAY_MS);
         for (index, (ms, path)) in old.into_iter().enumerate() {
-            if index < too_many || self.limits.days > 0 && ms < oldest_ms {
+            let is_too_old = self.limits.days > 0 && ms < oldest_ms;
+            if index < too_many || is_too_old {
                 fs::remove_file(path)?;
             }
         }
         Ok(())
     }
 
-    /// Directory, name and extension with its dot.
+    /// Splits the log's path into its directory, its file stem, and its extension with the dot.
     fn parts(&self) -> (&Path, String, String) {
         let text = |part: Option<&std::ffi::OsStr>| part.map(|part| part.to_string_lossy().into_owned());
         let dir = self.path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
@@ -128,7 +146,7 @@ impl LogFile {
     }
 }
 
-/// The time in the name of an old file, such as `2026-01-08T10-00-00.000`. The alphabetical order is that of the age.
+/// Formats the time for the name of a rotated file, such as `2026-01-08T10-00-00.000`. The names sort by age.
 fn time_in_name(ms: u64) -> String {
     let time = i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok()).unwrap_or_default();
     format!("{time:.3}").replace(':', "-").trim_end_matches('Z').to_owned()
@@ -141,30 +159,39 @@ fn parse_time(text: &str) -> Option<u64> {
 }
 
 /// Opens the log, and finds where its chain continues.
-fn open(path: &Path) -> io::Result<(Open, Chain)> {
+fn open_log(path: &Path) -> io::Result<(OpenLog, Chain)> {
     if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     }
     let mut file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path)?;
+
     let mut noted = Chain::read_end(path).unwrap_or_default();
     let mut reader = BufReader::new(&file);
     let mut line = Vec::new();
     let mut last = Vec::new();
     while reader.read_until(b'\n', &mut line)? > 0 {
-        // A line follows the noted one: the process has ended before it could note that.
+        // If a line refers to the hash in the end file, that hash is outdated: the process ended before it updated the
+        // end file.
         noted.take_if(|noted| String::from_utf8_lossy(&line).contains(noted.hash()));
         std::mem::swap(&mut line, &mut last);
         line.clear();
     }
+
     // The process may have ended while it wrote a line.
     if last.last().is_some_and(|byte| *byte != b'\n') {
         file.write_all(b"\n")?;
     }
-    // If the end was cut meanwhile, the next line shows it.
-    let chain = noted.or_else(|| (!last.is_empty()).then(|| Chain::after(last.strip_suffix(b"\n").unwrap_or(&last))));
+
+    // The hash in the end file takes precedence, so that the next line reveals if the log was truncated meanwhile.
+    let chain = match noted {
+        Some(noted) => noted,
+        None if last.is_empty() => Chain::default(),
+        None => Chain::after(last.strip_suffix(b"\n").unwrap_or(&last)),
+    };
     let end = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(Chain::end_path(path));
     let end = end.inspect_err(|error| tracing::warn!(%error, "a cut end of the audit log will not be noticed")).ok();
-    Ok((Open { bytes: file.metadata()?.len(), file, end }, chain.unwrap_or_default()))
+
+    Ok((OpenLog { bytes: file.metadata()?.len(), file, end }, chain))
 }
 
 #[cfg(test)]
@@ -203,23 +230,28 @@ mod tests {
         let path = dir.join("log/audit.log");
         let limits = Limits { file_bytes: 600, files: 3, days: 30 };
         let start = 1_767_866_400_000;
+
         let mut log = LogFile::new(path.clone(), limits);
         for number in 0..4 {
             log.append(event(number), 0, start).expect("written");
         }
         log = LogFile::new(path, limits);
         log.append(event(4), 0, start).expect("written");
+
         let written = files(&dir.join("log"));
         assert!(written.len() > 1, "{written:?}");
         assert!(written.len() <= 4, "{written:?}");
         assert!(written.iter().any(|path| path.ends_with("audit-2026-01-08T10-00-00.000.log")), "{written:?}");
         let intact = check(&written);
-        assert_eq!((intact.lines, intact.faults.len()), (5, 0), "{intact:?}");
+        assert_eq!(intact.lines, 5, "{intact:?}");
+        assert_eq!(intact.faults.len(), 0, "{intact:?}");
+
         for number in 5..30 {
             log.append(event(number), 0, start + number).expect("written");
         }
         assert_eq!(files(&dir.join("log")).len(), 4);
         assert_eq!(check(&files(&dir.join("log"))).faults, Vec::<String>::new());
+
         for number in 0..3 {
             log.append(event(number), 0, start + 40 * DAY_MS).expect("written");
         }
@@ -245,19 +277,24 @@ mod tests {
             let old = dir.join("old.log");
             let mut log = LogFile::new(path.clone(), UNLIMITED);
             log.append(event(0), 0, 0).expect("written");
+
             rotate(&path, &old).expect("rotated");
             if restarts && Chain::end_path(&path).exists() {
                 log = LogFile::new(path.clone(), UNLIMITED);
             }
+
             log.append(event(1), 0, 0).expect("written");
             assert_eq!(check(std::slice::from_ref(&path)).lines, 1);
             let both = check(&[old, path]);
-            assert_eq!((both.lines, both.faults.len(), both.is_cut()), (2, 0, false), "{both:?}");
+            assert_eq!(both.lines, 2, "{both:?}");
+            assert_eq!(both.faults.len(), 0, "{both:?}");
+            assert!(!both.is_cut(), "{both:?}");
             fs::remove_dir_all(dir).expect("removed");
         }
     }
 
-    /// A cut end is noticed at once, and still after a restart. An end that a crash has left unnoted is no fault.
+    /// Truncation is detected at once, and still after a restart. An end file that a crash has left outdated is no
+    /// fault.
     #[test]
     fn a_cut_end_is_noticed() {
         let dir = std::env::temp_dir().join(format!("quiltd-audit-{}", uuid::Uuid::new_v4()));
@@ -265,16 +302,21 @@ mod tests {
         let path = &files[0];
         let end = Chain::end_path(&files[0]);
         let append = |number| LogFile::new(path.clone(), UNLIMITED).append(event(number), 0, 0).expect("written");
+
         append(0);
         let first_line = fs::read(path).expect("read");
         let first_end = fs::read(&end).expect("read");
         append(1);
         fs::write(&end, first_end).expect("written");
         assert!(!check(&files).is_cut());
+
         append(2);
-        assert_eq!((check(&files).faults.len(), check(&files).is_cut()), (0, false));
+        assert_eq!(check(&files).faults.len(), 0);
+        assert!(!check(&files).is_cut());
+
         fs::write(path, first_line).expect("cut");
         assert!(check(&files).is_cut());
+
         append(3);
         assert_eq!(check(&files).faults, ["log: lines before line 2 were changed or removed"]);
         fs::remove_dir_all(dir).expect("removed");
@@ -286,8 +328,10 @@ mod tests {
         let path = std::env::temp_dir().join(format!("quiltd-audit-{}.log", uuid::Uuid::new_v4()));
         fs::write(&path, "{\"auditID\":").expect("written");
         LogFile::new(path.clone(), UNLIMITED).append(event(1), 2, 0).expect("written");
+
         let found = check(std::slice::from_ref(&path));
-        assert_eq!((found.lines, found.lost), (2, 2));
+        assert_eq!(found.lines, 2);
+        assert_eq!(found.lost, 2);
         assert_eq!(found.faults, ["log: line 1 is incomplete or damaged"]);
         fs::remove_file(Chain::end_path(&path)).and_then(|()| fs::remove_file(path)).expect("removed");
     }

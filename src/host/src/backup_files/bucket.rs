@@ -1,4 +1,5 @@
-//! [`Bucket`]: the backups under a prefix in an S3-compatible store.
+//! [`Bucket`] lists, uploads, downloads and deletes the control plane's backups under a prefix in an S3-compatible
+//! store.
 
 mod files;
 
@@ -21,19 +22,19 @@ use super::transport::Transport;
 use crate::exit::Failure;
 
 pub const SCHEME: &str = "s3://";
-/// One part is in memory at a time.
+/// The size of a part of a multipart upload. One part is in memory at a time.
 const PART_BYTES: u64 = 8 << 20;
-/// The limit of S3.
+/// The most parts that S3 allows in one upload.
 const PARTS_MAX: u64 = 10_000;
 const RETRIES: usize = 3;
 const TIMEOUT: Duration = Duration::from_secs(30);
 const PART_TIMEOUT: Duration = Duration::from_secs(300);
-/// Errors become part of the status.
+/// The length limit for error messages of the store, which become part of the status.
 const MESSAGE_CHARS_MAX: usize = 300;
 
-/// Its functions block, and do all their work on the calling thread.
+/// A client for one bucket and prefix. Its methods block, and do all their work on the calling thread.
 pub struct Bucket {
-    /// Without a slash at its end.
+    /// `s3://BUCKET/PREFIX`, without a trailing slash.
     url: String,
     store: AmazonS3,
     runtime: Runtime,
@@ -41,14 +42,14 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// Sends no request.
+    /// Configures the client without sending a request.
     pub fn open(target: &Target, keys: &Credentials, cancelled: CancellationToken) -> anyhow::Result<Self> {
         let store = configure_store(target, keys)?.build()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         Ok(Self { url: target.url.trim_end_matches('/').to_owned(), store, runtime, cancelled })
     }
 
-    /// The oldest first.
+    /// Lists the backups, the oldest first.
     pub fn list(&self) -> anyhow::Result<Vec<StoredBackup>> {
         let (bucket, prefix) = parse_url(&self.url)?;
         let listed = self.wait(TIMEOUT, self.store.list_with_delimiter(Some(&prefix)));
@@ -62,7 +63,7 @@ impl Bucket {
         Ok(join_chunks(std::iter::from_fn(next)))
     }
 
-    /// Returns the URL. The object appears whole or not at all.
+    /// Uploads a backup and returns its URL. The object appears whole or not at all.
     pub fn upload(&self, name: &str, length: u64, from: impl Read) -> anyhow::Result<String> {
         let url = format!("{}/{name}", self.url);
         self.put(&parse_url(&url)?.1, length, from).with_context(|| format!("cannot write to '{}'", self.url))?;
@@ -73,37 +74,42 @@ impl Bucket {
         if length <= PART_BYTES {
             return self.wait(PART_TIMEOUT, self.store.put(path, read_up_to(&mut from, length)?.into())).map(drop);
         }
+
         let part_bytes = PART_BYTES.max(length.div_ceil(PARTS_MAX));
         let mut upload = self.wait(TIMEOUT, self.store.put_multipart(path))?;
         let sent = (0..length.div_ceil(part_bytes))
             .try_for_each(|_| self.wait(PART_TIMEOUT, upload.put_part(read_up_to(&mut from, part_bytes)?.into())))
             .and_then(|()| self.wait(PART_TIMEOUT, upload.complete()).map(drop));
+
         if sent.is_err() {
-            // Also when cancelled: the store would keep the parts.
+            // Abort the upload even if the work was cancelled, or the store would keep the parts.
             let _ = self.runtime.block_on(async { tokio::time::timeout(TIMEOUT, upload.abort()).await });
         }
         sent
     }
 
-    /// Returns false if the store forbids it.
+    /// Deletes an object. Returns false if the store forbids deletion.
     pub fn delete(&self, url: &str) -> anyhow::Result<bool> {
         let path = parse_url(url)?.1;
         let deleted = self.wait(TIMEOUT, delete_object(&self.store, &path));
         deleted.with_context(|| format!("cannot delete '{url}'"))
     }
 
-    /// Lists, writes, reads and deletes. Returns whether the store allows the last.
+    /// Checks the credentials by listing, writing, reading and deleting. Returns whether the store allows deletion.
     pub fn check_access(&self) -> anyhow::Result<bool> {
         self.list()?;
         let name = format!("access-check-{}", uuid::Uuid::new_v4());
         let url = self.upload(&name, name.len() as u64, name.as_bytes())?;
+
         let read = self.download(&url).and_then(|mut object| Ok(read_up_to(&mut object, PART_BYTES)?));
         let deleted = self.delete(&url);
+        // A failed read is reported only now, so that the test object is deleted in any case.
         let read = read.with_context(|| format!("cannot read from '{}'", self.url))?;
         ensure!(read == name.as_bytes(), "'{}' does not return what was written", self.url);
         deleted
     }
 
+    /// Blocks until the request completes, times out or is cancelled.
     fn wait<T>(&self, limit: Duration, request: impl Future<Output = object_store::Result<T>>) -> anyhow::Result<T> {
         let request = self.cancelled.run_until_cancelled(request);
         let outcome = self.runtime.block_on(async { tokio::time::timeout(limit, request).await });
@@ -112,7 +118,8 @@ impl Bucket {
     }
 }
 
-/// With explicit credentials, the library asks no metadata service for any.
+/// Validates the settings and configures the S3 client. The credentials are explicit, so the library never asks a cloud
+/// metadata service for any.
 fn configure_store(target: &Target, keys: &Credentials) -> anyhow::Result<AmazonS3Builder> {
     let region = target.region.as_deref().unwrap_or("us-east-1");
     ensure!(is_word(region), "invalid region '{region}': expected a name such as eu-west-1");
@@ -120,6 +127,7 @@ fn configure_store(target: &Target, keys: &Credentials) -> anyhow::Result<Amazon
         let is_valid = !key.is_empty() && key.bytes().all(|byte| byte.is_ascii_graphic());
         ensure!(is_valid, "invalid credentials: expected values of ASCII characters without spaces");
     }
+
     let mut store = AmazonS3Builder::new()
         .with_bucket_name(parse_url(&target.url)?.0)
         .with_region(region)
@@ -137,7 +145,7 @@ fn configure_store(target: &Target, keys: &Credentials) -> anyhow::Result<Amazon
     Ok(store.with_http_connector(Transport::new(target, keys, region)?))
 }
 
-/// Returns false if the store forbids it.
+/// Deletes an object, which need not exist. Returns false if the store forbids deletion.
 async fn delete_object(store: &AmazonS3, path: &Path) -> object_store::Result<bool> {
     match store.delete(path).await {
         Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(true),
@@ -146,7 +154,8 @@ async fn delete_object(store: &AmazonS3, path: &Path) -> object_store::Result<bo
     }
 }
 
-/// Keeps only code and message of a response. The rest may repeat the request with its session token.
+/// Reduces an error to the code and message of the store's XML response. The rest of the response may repeat the
+/// request with its session token.
 fn explain_error(error: object_store::Error) -> anyhow::Error {
     let is_missing = matches!(error, object_store::Error::NotFound { .. });
     let cause = anyhow::Error::from(error).root_cause().to_string();
@@ -155,6 +164,7 @@ fn explain_error(error: object_store::Error) -> anyhow::Error {
         Some(code) => format!("{code}: {}", element("Message").unwrap_or_default()),
         None => cause.lines().next().unwrap_or_default().to_owned(),
     };
+
     let text: String = text.trim_end_matches([':', ' ']).chars().take(MESSAGE_CHARS_MAX).collect();
     let text = crate::output::printable(&text).into_owned();
     if is_missing { Failure::NotFound(text).into() } else { anyhow!(text) }
@@ -166,16 +176,19 @@ fn is_word(text: &str) -> bool {
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
 }
 
-/// The bucket, and the prefix or key.
+/// Splits an `s3://` URL into the bucket and the prefix or key.
 pub fn parse_url(url: &str) -> anyhow::Result<(&str, Path)> {
     let parsed = url.strip_prefix(SCHEME).filter(|rest| rest.len() <= 1_024).and_then(|rest| {
         let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
-        (is_word(bucket) && !rest.contains("//")).then_some(bucket).zip(Path::parse(key).ok())
+        if !is_word(bucket) || rest.contains("//") {
+            return None;
+        }
+        Some((bucket, Path::parse(key).ok()?))
     });
     parsed.ok_or_else(|| Failure::Usage(format!("expected s3://BUCKET/PREFIX instead of '{url}'")).into())
 }
 
-/// Without a scheme, `https` is assumed.
+/// Validates and normalizes the URL of an S3 endpoint. The scheme defaults to `https`.
 pub fn parse_endpoint(text: &str) -> anyhow::Result<String> {
     let with_scheme = if text.contains("://") { text.to_owned() } else { format!("https://{text}") };
     let url = reqwest::Url::parse(&with_scheme).ok().filter(|url| {
@@ -196,10 +209,12 @@ mod tests {
         for (url, key) in [("s3://b", ""), ("s3://b/", ""), ("s3://b/x/y z/", "x/y z")] {
             assert_eq!(parse_url(url).expect("valid"), ("b", Path::parse(key).expect("a key")));
         }
+
         for wrong in ["", "b/x", "s3://", "s3:///x", "s3://b//x", "s3://b/../x", "s3://../x", "s3://b:1/x", "s3://b/\n"]
         {
             assert!(parse_url(wrong).is_err(), "{wrong}");
         }
+
         assert_eq!(parse_endpoint("s3.example:9000/").expect("valid"), "https://s3.example:9000");
         for wrong in ["", "s3://b", "https://me:word@a", "http://a?b", "a b", "http://a{b"] {
             assert!(parse_endpoint(wrong).is_err(), "{wrong}");

@@ -1,4 +1,5 @@
-//! The names of backups, and which of them are kept. Files with other names are never listed or deleted.
+//! The file names of backups, and the retention policy that decides which backups are kept. Files with other names are
+//! never listed or deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,17 +12,17 @@ pub const EXTENSION: &str = ".quilt";
 pub const SCHEDULED: &str = "scheduled";
 pub const DAY_SECONDS: u64 = 86_400;
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
-/// Backups that are kept for each reason other than the schedule.
+/// How many backups are kept for each reason other than the schedule, such as `manual`.
 const KEEP_OTHERS: u16 = 3;
 
-/// `TIME_CONTROLPLANE_EPOCH_REASON.quilt`
+/// Returns the file name of a backup: `TIME_CONTROLPLANE_EPOCH_REASON.quilt`.
 pub fn format_name(taken_at: u64, manifest: &Manifest, reason: &str) -> String {
     let time = Timestamp::from_second(taken_at.cast_signed()).unwrap_or_default().strftime(TIME_FORMAT);
     let reason = reason.replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
     format!("{time}_{}_{}_{reason}{EXTENSION}", manifest.cluster, manifest.epoch)
 }
 
-/// `name` is a path or a URL.
+/// Describes a backup from its path or URL. Returns `None` if the file name is not that of a backup.
 pub fn parse_name(name: &str, bytes: u64) -> Option<StoredBackup> {
     let parts: Vec<&str> = name.rsplit('/').next()?.strip_suffix(EXTENSION)?.split('_').collect();
     let [time, control_plane, epoch, reason] = parts[..] else { return None };
@@ -35,17 +36,20 @@ pub fn parse_name(name: &str, bytes: u64) -> Option<StoredBackup> {
     })
 }
 
-/// The backups among files with these names and sizes, the oldest first.
+/// Returns the backups among files with these names and sizes, the oldest first.
 pub(crate) fn parse_names(files: impl IntoIterator<Item = (String, u64)>) -> Vec<StoredBackup> {
     let mut all: Vec<_> = files.into_iter().filter_map(|(name, bytes)| parse_name(&name, bytes)).collect();
     all.sort_by_key(|backup| (backup.taken_at, backup.epoch));
     all
 }
 
-/// The backups to delete; as in `all`, the oldest first. Only days and weeks that have a backup count, so nothing expires
-/// while none is taken. The newest one up to `now` always stays, and those of a clock that was ahead do not displace it.
+/// Returns the backups to delete. Both `all` and the result are sorted with the oldest first.
+///
+/// Only days and weeks that have a backup count, so nothing expires while no backups are taken. The newest backup up to
+/// `now` always stays. Backups dated after `now`, by a clock that was ahead, do not displace it.
 pub fn select_expired(all: &[StoredBackup], schedule: &Schedule, bytes_max: u64, now: u64) -> Vec<StoredBackup> {
     let (past, future) = all.split_at(all.partition_point(|backup| backup.taken_at <= now));
+
     let mut counts = BTreeMap::<&str, usize>::new();
     let mut days = BTreeSet::new();
     let mut weeks = BTreeSet::new();
@@ -55,10 +59,14 @@ pub fn select_expired(all: &[StoredBackup], schedule: &Schedule, bytes_max: u64,
         let count = counts.entry(&backup.reason).or_default();
         *count += 1;
         let is_recent = *count <= usize::from(if backup.reason == SCHEDULED { schedule.keep } else { KEEP_OTHERS });
+
         let day = backup.taken_at / DAY_SECONDS;
-        let is_daily = days.insert(day) && days.len() <= usize::from(schedule.keep_daily);
-        // Day 0 was a Thursday.
-        let is_weekly = weeks.insert((day + 3) / 7) && weeks.len() <= usize::from(schedule.keep_weekly);
+        let is_newest_of_day = days.insert(day);
+        let is_daily = is_newest_of_day && days.len() <= usize::from(schedule.keep_daily);
+        // Weeks begin on Monday, and day 0 of Unix time was a Thursday.
+        let is_newest_of_week = weeks.insert((day + 3) / 7);
+        let is_weekly = is_newest_of_week && weeks.len() <= usize::from(schedule.keep_weekly);
+
         let fits = bytes.saturating_add(backup.bytes) <= bytes_max;
         if place == 0 || (fits && (is_recent || is_daily || is_weekly)) {
             bytes = bytes.saturating_add(backup.bytes);
@@ -66,12 +74,14 @@ pub fn select_expired(all: &[StoredBackup], schedule: &Schedule, bytes_max: u64,
             expired.push(backup.clone());
         }
     }
+
     expired.sort_by_key(|backup| backup.taken_at);
     expired
 }
 
+/// Lists the clusters in the state of a backup.
 pub fn list_clusters(view: &View) -> anyhow::Result<BackupClusters> {
-    // A stored cluster has all fields of a listed one.
+    // The stored record of a cluster has all fields of the listed type, so JSON converts one into the other.
     let stored = serde_json::to_value(quilt_kube_api::directory::all(view)?)?;
     Ok(BackupClusters { clusters: serde_json::from_value(stored)? })
 }
@@ -91,7 +101,10 @@ mod tests {
     fn only_our_names_are_backups() {
         let ours = backup(90_061, "before level_2", 1);
         assert_eq!(ours.name, "s3://b/x_y/19700102T010101Z_a-b_7_before-level-2.quilt");
-        assert_eq!((ours.taken_at, ours.control_plane.as_str(), ours.epoch), (90_061, "a-b", 7));
+        assert_eq!(ours.taken_at, 90_061);
+        assert_eq!(ours.control_plane, "a-b");
+        assert_eq!(ours.epoch, 7);
+
         for other in ["", "cp.quilt", "a_b_1_c.quilt", "19700102T010101Z_a_x_c.quilt", &format!("{}.new", ours.name)] {
             assert_eq!(parse_name(other, 1), None, "{other}");
         }
@@ -107,6 +120,7 @@ mod tests {
             let expired = select_expired(&all, &Schedule::default(), u64::MAX, hour * 3_600);
             all.retain(|backup| !expired.contains(backup));
         }
+
         let ages: Vec<u64> = all.iter().rev().map(|backup| end - backup.taken_at / 3_600).collect();
         let expected = (0..24).chain([1, 2, 3, 4, 5, 6, 7, 14, 21].map(|days| days * 24)).chain([end]);
         assert_eq!(ages, expected.collect::<Vec<_>>());
@@ -125,6 +139,7 @@ mod tests {
             let newest = rng.one(&all).clone();
             let bytes_max = rng.below(600);
             let schedule = Schedule { keep: rng.between(1, 4) as u16, ..Schedule::default() };
+
             let expired = select_expired(&all, &schedule, bytes_max, newest.taken_at);
             all.retain(|backup| !expired.contains(backup));
             assert!(all.contains(&newest));

@@ -1,4 +1,5 @@
-//! [`Content`]: the bytes of a backup, and how a running replica verifies them without unpacking a copy.
+//! [`Content`] produces the bytes of a backup from a snapshot of the state, and lets a running replica verify a backup
+//! without unpacking a copy.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -17,7 +18,7 @@ const CHUNK_BYTES: u64 = 64 << 10;
 
 pub struct Content {
     pub snapshot: Arc<Snapshot>,
-    /// The fingerprint for the manifest.
+    /// The fingerprint of the root key, which goes into the backup's manifest.
     pub root_key: Option<String>,
 }
 
@@ -26,13 +27,13 @@ impl Content {
         self.snapshot.manifest()
     }
 
-    /// The length of the plain backup, and its bytes.
+    /// Returns the length and the bytes of the unencrypted backup.
     pub fn read(&self) -> (u64, Box<dyn Read + Send>) {
         let (length, chunks) = quilt_storage::backup(Arc::clone(&self.snapshot), self.root_key.clone());
         (length, Box::new(join_chunks(chunks.map(|chunk| chunk.map_err(io::Error::other)))))
     }
 
-    /// The same of the encrypted backup.
+    /// Returns the length and the bytes of the encrypted backup.
     pub fn encrypt(&self, root: &RootKey) -> anyhow::Result<(u64, Box<dyn Read + Send>)> {
         let (length, plain) = self.read();
         let (length, encrypted) = encryption::encrypt(root, self.manifest(), length, plain)?;
@@ -45,11 +46,12 @@ impl Content {
         problems.first().map_or(Ok(()), |first| Err(anyhow::anyhow!("the state is inconsistent: {first}")))
     }
 
-    /// Checks that a plain `copy` has the header, and the files that the header describes.
+    /// Checks that an unencrypted `copy` has the right header, and that its files match the checksums in the manifest.
     pub fn verify_copy(&self, mut copy: impl Read) -> anyhow::Result<()> {
         let (length, mut original) = self.read();
         let header = length - self.manifest().size();
         ensure!(read_up_to(&mut copy, header)? == read_up_to(&mut original, header)?, "its header is damaged");
+
         for file in &self.manifest().files {
             let mut sum = Context::new(&SHA256);
             for chunk in split_chunks(copy.by_ref().take(file.size)) {
@@ -61,7 +63,7 @@ impl Content {
     }
 }
 
-/// Returns fewer bytes only at the end.
+/// Reads `length` bytes, or fewer if the input ends first.
 pub fn read_up_to(from: &mut impl Read, length: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(length.min(2 * CHUNK_BYTES) as usize);
     from.take(length).read_to_end(&mut bytes).map(|_| bytes)
@@ -73,19 +75,25 @@ pub fn split_chunks(mut from: impl Read) -> impl Iterator<Item = io::Result<Byte
 }
 
 pub(crate) fn join_chunks(chunks: impl Iterator<Item = io::Result<Bytes>>) -> impl Read {
-    Joined(Bytes::new(), chunks.fuse())
+    ChunkReader { current: Bytes::new(), later: chunks.fuse() }
 }
 
-/// The rest of the current chunk, and the later ones.
-struct Joined<I>(Bytes, I);
+/// Reads a sequence of chunks as one stream of bytes.
+struct ChunkReader<I> {
+    /// The unread rest of the current chunk.
+    current: Bytes,
+    later: I,
+}
 
-impl<I: Iterator<Item = io::Result<Bytes>>> Read for Joined<I> {
+impl<I: Iterator<Item = io::Result<Bytes>>> Read for ChunkReader<I> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.0.is_empty() {
-            let Some(chunk) = self.1.next() else { return Ok(0) };
-            self.0 = chunk?;
+        while self.current.is_empty() {
+            let Some(chunk) = self.later.next() else { return Ok(0) };
+            self.current = chunk?;
         }
-        (&*self.0.split_to(buffer.len().min(self.0.len()))).read(buffer)
+
+        let part = self.current.split_to(buffer.len().min(self.current.len()));
+        (&*part).read(buffer)
     }
 }
 
@@ -111,6 +119,7 @@ impl<S: Store> Store for Paced<S> {
         self.0.scan_uncached(family, from, to, &mut |key, value| {
             if self.count(key.len() + value.len()).is_ok() { visit(key, value) } else { Step::Stop }
         })?;
+        // A cancellation stops the scan without an error, so report it here.
         self.count(0)
     }
 
@@ -148,9 +157,11 @@ mod tests {
             machine.apply(&[Input { position, payload: Payload::Blank }]).expect("applies");
             Content { snapshot: home.snapshots.build().expect("a snapshot"), root_key: None }
         };
+
         let good = content_at(1);
         let copy = read_up_to(&mut good.read().1, u64::MAX).expect("reads");
         good.verify_copy(&*copy).expect("intact");
+
         for at in (0..copy.len()).step_by(7) {
             let mut changed = copy.clone();
             changed[at] ^= 1;
@@ -165,6 +176,7 @@ mod tests {
         let bad = content_at(2);
         let error = Pace::run(move |pace| bad.verify_rows(pace)).await.expect_err("inconsistent");
         assert!(error.to_string().contains("1 expiry rows for 0 keys"), "{error}");
+
         drop((machine, home));
         std::fs::remove_dir_all(dir).expect("removed");
     }

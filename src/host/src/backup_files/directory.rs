@@ -1,4 +1,5 @@
-//! The backups on a replica's own disk. They are not encrypted: the state and the root key are beside them.
+//! Writes, lists and deletes the backups on a replica's own disk. They are not encrypted, because the state and the
+//! root key are on the same disk anyway.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -15,17 +16,19 @@ use super::content::{Content, read_up_to};
 use super::pace::Pace;
 use crate::tls::files;
 
-/// A sync of the log may have to wait for all that was written since the last one here.
+/// A backup is synced after this many bytes, because a sync of the Raft log may have to wait for all unsynced data on
+/// the disk.
 const SYNC_BYTES: u64 = 1 << 20;
-/// The name of a backup until it is verified.
+/// The file name of a backup until it is verified.
 const UNVERIFIED: &str = "unverified";
 
-/// The oldest first.
+/// Lists the backups in a directory, the oldest first.
 pub fn list(dir: &Path) -> anyhow::Result<Vec<StoredBackup>> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.with_context(|| format!("cannot list '{}'", dir.display()))?,
     };
+
     let describe = |entry: fs::DirEntry| Some((entry.path().display().to_string(), entry.metadata().ok()?.len()));
     Ok(catalog::parse_names(entries.flatten().filter_map(describe)))
 }
@@ -34,20 +37,24 @@ pub fn delete(name: &str) -> anyhow::Result<()> {
     quilt_durable::remove_optional(Path::new(name)).with_context(|| format!("cannot delete '{name}'"))
 }
 
-/// What all backups together may take: a tenth of the disk.
+/// Returns the space that all backups together may take: a tenth of the disk.
 pub fn measure_limit(dir: &Path) -> u64 {
     measure_disk(dir).map_or(u64::MAX, |(_, total)| total / 10)
 }
 
-/// Free and total bytes.
+/// Returns the free and the total bytes of the file system.
 pub fn measure_disk(dir: &Path) -> io::Result<(u64, u64)> {
     let disk = rustix::fs::statvfs(dir)?;
     Ok((disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize)))
 }
 
-/// Refuses what would bring a disk near its reserve, at which the control plane refuses writes.
-pub fn require_room((free, total): (u64, u64), bytes: u64) -> anyhow::Result<()> {
+/// Fails if writing `bytes` would bring the disk near its reserve, at which the control plane refuses writes. `disk` is
+/// the result of [`measure_disk`].
+pub fn require_room(disk: (u64, u64), bytes: u64) -> anyhow::Result<()> {
+    let (free, total) = disk;
+    // The reserve is at most two thirds of a small disk. A backup leaves it free with a margin of a quarter.
     let needed = bytes.saturating_add(DISK_RESERVE_BYTES.min(total / 3 * 2) / 4 * 5);
+
     let free_mib = free >> 20;
     let needed_mib = needed.div_ceil(1 << 20);
     ensure!(free >= needed, "the disk has {free_mib} MiB free, but a backup and the reserve need {needed_mib} MiB");
@@ -60,18 +67,24 @@ pub fn write(dir: &Path, name: &str, content: &Content, pace: &Pace) -> anyhow::
     let unverified = dir.join(UNVERIFIED);
     let path = dir.join(name);
     let (length, source) = content.read();
+
     let attempt = || {
-        // Replaces what a crash has left.
+        // Remove a file that a crash has left.
         quilt_durable::remove_optional(&unverified)?;
         quilt_durable::replace_with(&unverified, PRIVATE, Survives::HostCrash, |file| {
             copy(dir, length, pace.limit(source), file)
         })?;
+
         let file = File::open(&unverified)?;
         content.verify_copy(pace.limit(&file))?;
         drop_cached_pages(&file);
         anyhow::Ok(files::rename(&unverified, &path)?)
     };
-    let written = attempt().inspect_err(|_| drop(fs::remove_file(&unverified)));
+
+    let written = attempt();
+    if written.is_err() {
+        let _ = fs::remove_file(&unverified);
+    }
     written.with_context(|| format!("cannot write a backup in '{}'", dir.display()))?;
     catalog::parse_name(&path.display().to_string(), length).context("the backup has an invalid name")
 }
@@ -86,7 +99,8 @@ fn copy(dir: &Path, length: u64, mut from: impl Read, to: &mut File) -> anyhow::
     Ok(())
 }
 
-/// They would displace those of the state. This is only advice, which a file system may refuse.
+/// Evicts the file from the page cache, where it would displace the pages of the state. This is only advice, which a
+/// file system may refuse.
 fn drop_cached_pages(file: &File) {
     let _ = fadvise(file, 0, None, Advice::DontNeed);
 }

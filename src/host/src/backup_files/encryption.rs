@@ -1,12 +1,12 @@
-//! Encrypted backups.
+//! Encrypts and decrypts backups. An encrypted backup has this format:
 //!
 //! ```text
 //! "QLTCRYP1" | plain length | length, manifest | length, sealed file key | chunks | SHA-256 of all before it
 //! ```
 //!
 //! Lengths have 8 bytes, big-endian. A chunk is 64 KiB of the plain backup under AES-256-GCM, with its offset as the
-//! nonce. The file key is random, and sealed with the root key for the header before it, so no part can be changed, moved
-//! or left out. The checksum shows damage without the root key.
+//! nonce. The file key is random. It is *sealed* (encrypted) with the root key, with the preceding header as associated
+//! data, so no part can be changed, moved or left out. The checksum reveals damage without the root key.
 
 use std::io::{self, Cursor, Read, Write};
 
@@ -22,7 +22,7 @@ use super::content::{join_chunks, read_up_to};
 const MAGIC: &[u8; 8] = b"QLTCRYP1";
 const CHUNK_BYTES: u64 = 64 << 10;
 const TAG_BYTES: u64 = 16;
-/// That of a manifest.
+/// The size limit of a field in the header, which is that of a manifest.
 const FIELD_BYTES_MAX: u64 = 16 << 20;
 
 /// Returns the length of the encrypted backup, and its bytes. `plain` has `length` bytes.
@@ -34,13 +34,17 @@ pub fn encrypt<R: Read>(
 ) -> anyhow::Result<(u64, impl Read + use<R>)> {
     let mut file_key = [0; 32];
     SystemRandom::new().fill(&mut file_key).map_err(|_| anyhow!("the system provides no random numbers"))?;
+
     let manifest = Manifest { root_key: Some(seal::fingerprint(root)), ..manifest.clone() };
     let mut header = encode_description(length, &manifest.encode());
     header.extend(encode_field(&seal::seal(root, &header, &file_key)?));
     let total = (header.len() + SHA256_OUTPUT_LEN) as u64 + length + length.div_ceil(CHUNK_BYTES) * TAG_BYTES;
+
     let key = import_key(&file_key)?;
     let mut sum = Context::new(&SHA256);
     sum.update(&header);
+
+    // The final `None` stands for the checksum.
     let chunks = list_chunks(length).map(Some).chain([None]).map(move |next| {
         let Some((nonce, size)) = next else { return Ok(sum.clone().finish().as_ref().to_vec().into()) };
         let mut chunk = read_exactly(&mut plain, size)?;
@@ -49,6 +53,7 @@ pub fn encrypt<R: Read>(
         sum.update(&chunk);
         Ok(chunk.into())
     });
+
     Ok((total, Cursor::new(header).chain(join_chunks(chunks))))
 }
 
@@ -56,18 +61,19 @@ pub fn encrypt<R: Read>(
 pub struct Encrypted<R> {
     pub manifest: Manifest,
     length: u64,
-    /// The header before the key.
+    /// The part of the header that precedes the sealed key.
     description: Vec<u8>,
     sealed_key: Vec<u8>,
     rest: R,
 }
 
 impl<R: Read> Encrypted<R> {
-    /// `None` if it does not begin like an encrypted backup.
+    /// Reads the header. Returns `None` if the input does not begin like an encrypted backup.
     pub fn open(mut rest: R) -> anyhow::Result<Option<Self>> {
         if read_up_to(&mut rest, MAGIC.len() as u64)? != MAGIC {
             return Ok(None);
         }
+
         let length = read_length(&mut rest)?;
         let manifest = read_field(&mut rest)?;
         let sealed_key = read_field(&mut rest)?;
@@ -75,7 +81,7 @@ impl<R: Read> Encrypted<R> {
         Ok(Some(Self { manifest: Manifest::decode(&manifest)?, length, description, sealed_key, rest }))
     }
 
-    /// Writes the plain backup, which is incomplete after an error.
+    /// Writes the plain backup to `to`. After an error, the output is incomplete.
     pub fn decrypt(self, root: &RootKey, mut to: impl Write) -> anyhow::Result<()> {
         let key = seal::open(root, &self.description, &self.sealed_key).ok();
         let key = import_key(&key.context("its header is damaged, or it was encrypted with another root key")?)?;
@@ -89,22 +95,25 @@ impl<R: Read> Encrypted<R> {
         self.visit_chunks(|_, _| Ok(()))
     }
 
+    /// Calls `visit` with each encrypted chunk, and then verifies the checksum.
     fn visit_chunks(mut self, mut visit: impl FnMut(Nonce, &mut [u8]) -> anyhow::Result<()>) -> anyhow::Result<()> {
         let mut sum = Context::new(&SHA256);
         sum.update(&self.description);
         sum.update(&encode_field(&self.sealed_key));
+
         for (nonce, size) in list_chunks(self.length) {
             let mut chunk = read_exactly(&mut self.rest, size + TAG_BYTES)?;
             sum.update(&chunk);
             visit(nonce, &mut chunk)?;
         }
+
         let end = read_up_to(&mut self.rest, SHA256_OUTPUT_LEN as u64 + 1)?;
         ensure!(end == sum.finish().as_ref(), "it is damaged: its checksum does not match");
         Ok(())
     }
 }
 
-/// The nonce and the plain size of each chunk.
+/// Returns the nonce and the plain size of each chunk.
 fn list_chunks(length: u64) -> impl Iterator<Item = (Nonce, u64)> {
     (0..length).step_by(CHUNK_BYTES as usize).map(move |offset| {
         let mut nonce = [0; NONCE_LEN];
@@ -170,14 +179,16 @@ mod tests {
         for length in [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 3 * CHUNK] {
             let plain = vec![b'x'; length];
             let file = encrypted(&plain);
+
             assert!(has_checksum(&file));
             assert!(!file.windows(8).any(|part| part == b"xxxxxxxx"));
             assert_ne!(file, encrypted(&plain));
-            assert_eq!((decrypted(&file, 7), decrypted(&file, 8)), (Some(plain), None));
+            assert_eq!(decrypted(&file, 7), Some(plain));
+            assert_eq!(decrypted(&file, 8), None);
         }
     }
 
-    /// Also with a checksum that was computed again.
+    /// A changed file does not decrypt even if its checksum was recomputed.
     #[test]
     fn every_change_is_refused() {
         let mut rng = Rng::new(1);
@@ -185,16 +196,19 @@ mod tests {
         let (body, sum) = file.split_at(file.len() - SHA256_OUTPUT_LEN);
         let chunk = CHUNK + TAG_BYTES as usize;
         let header = body.len() - 2 * chunk;
+
         let refuse = |changed: &[u8]| {
             assert!(!has_checksum(&[changed, sum].concat()));
             assert_eq!(decrypted(&[changed, ring::digest::digest(&SHA256, changed).as_ref()].concat(), 7), None);
         };
+
         for at in (0..=header).chain([header + chunk]).chain((0..50).map(|_| rng.index(body.len()))) {
             let mut changed = body.to_vec();
             changed[at] ^= 1 << (at % 8);
             refuse(&changed);
             refuse(&body[..at]);
         }
+
         refuse(&[&body[..header], &body[header + chunk..], &body[header..header + chunk]].concat());
         refuse(&file);
     }

@@ -8,5 +8,6 @@ pub mod encryption;
 pub mod pace;
 mod transport;
 
-/// A file in the data directory of a replica that was restored for a rehearsal. It goes once the bucket is read-only.
+/// The marker file in the data directory of a replica that was restored for a rehearsal (a trial restore). It is
+/// deleted once the backup bucket is set to read-only.
 pub const REHEARSAL_FILE: &str = "rehearsal";

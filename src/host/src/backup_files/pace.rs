@@ -1,4 +1,5 @@
-//! [`Pace`]: keeps the work of a backup from delaying requests, and ends it when nobody waits for it any more.
+//! [`Pace`] throttles the work of a backup so that it does not delay requests, and cancels the work when its caller no
+//! longer waits for it.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -7,49 +8,54 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// Small backups cost too little to wait for.
+/// The first bytes of a backup are not throttled, because a small backup costs too little to matter.
 const UNPACED_BYTES: usize = 32 << 20;
-/// Work between two pauses: less than a write takes.
+/// The working time between two pauses, which is shorter than a client's write takes.
 const SLICE: Duration = Duration::from_micros(500);
 /// A pause is this many times as long as the work before it.
 const PAUSE_FACTOR: u32 = 3;
-/// A longer step has waited for the network or for a CPU.
+/// The longest pause. A step that would earn a longer pause has waited for the network or for a CPU.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
-/// A tenth of the weight of other threads, so that a backup also ends on a host that is always busy.
+/// The nice value of a throttled thread. It gives a tenth of the weight of other threads, so that a backup finishes
+/// even on a host that is always busy.
 const NICE: i32 = 10;
 
 #[derive(Clone)]
 pub struct Pace {
     pub cancelled: CancellationToken,
-    /// Bytes so far, and the end of the last pause.
+    /// The bytes processed so far, and the time at which the last pause ended.
     progress: Arc<Mutex<(usize, Instant)>>,
 }
 
 impl Pace {
-    /// Runs `work` on a new thread, because a thread cannot raise its priority again. Dropping the future cancels it.
+    /// Runs `work` on a new thread, because a thread cannot undo the lowering of its priority. Dropping the future
+    /// cancels the work.
     pub async fn run<T: Send + 'static>(
         work: impl FnOnce(&Self) -> anyhow::Result<T> + Send + 'static,
     ) -> anyhow::Result<T> {
         let pace = Self { cancelled: CancellationToken::new(), progress: Arc::new(Mutex::new((0, Instant::now()))) };
         let _cancels = pace.cancelled.clone().drop_guard();
+
         let thread = std::thread::Builder::new().name("backup".into()).spawn(move || work(&pace))?;
-        // A runtime that stops waits for its blocking tasks.
+        // Joining in a blocking task makes a runtime that shuts down wait for the thread.
         let joined = tokio::task::spawn_blocking(|| thread.join()).await?;
         joined.map_err(|_| anyhow::anyhow!("the thread of the backup has panicked"))?
     }
 
-    /// Counts work, and pauses if it is time.
+    /// Counts processed bytes, and pauses if a pause is due. Fails if the work was cancelled.
     pub fn count(&self, bytes: usize) -> io::Result<()> {
         let (total, since) = &mut *self.progress.lock();
         if *total < UNPACED_BYTES && *total + bytes >= UNPACED_BYTES {
-            // If this is not allowed, the pauses remain.
+            // If the priority cannot be lowered, the pauses still throttle the work.
             let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), NICE);
         }
+
         *total += bytes;
         if *total >= UNPACED_BYTES && since.elapsed() >= SLICE {
             std::thread::sleep((since.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
             *since = Instant::now();
         }
+
         if self.cancelled.is_cancelled() { Err(io::Error::other("cancelled")) } else { Ok(()) }
     }
 
@@ -58,7 +64,7 @@ impl Pace {
     }
 }
 
-/// A reader or a store that counts what is read.
+/// A reader or a store whose reads are throttled by a [`Pace`].
 pub struct Paced<T>(pub T, pub Pace);
 
 impl<R: Read> Read for Paced<R> {

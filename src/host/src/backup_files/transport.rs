@@ -1,4 +1,5 @@
-//! [`Transport`]: sends the requests of `object_store` with the HTTP client that the rest of the program uses.
+//! [`Transport`] sends the S3 requests of the `object_store` library with the HTTP client that the rest of the program
+//! uses, and adds checksums to them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,8 @@ use quilt_api_types::backups::{Credentials, Target};
 use quilt_kube_api::authn::external::service_tls;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Stores close an idle connection after 5 s or more, and a request that meets that fails.
+/// Stores close an idle connection after 5 s or more, and a request that races with the close fails. So we close it
+/// first.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 const SHA256_HEADER: &str = "x-amz-content-sha256";
 
@@ -37,12 +39,14 @@ impl Transport {
         } else {
             service_tls(target.ca.as_deref()).map_err(|why| anyhow::anyhow!("no CA to verify the store with: {why}"))?
         };
-        // With HTTP/2, downloads that nobody reads would fill the window that all requests share.
+        // Use HTTP/1.1. With HTTP/2, downloads that are not being read would fill the flow-control window that all
+        // requests share.
         tls.alpn_protocols.clear();
 
         let client = reqwest::Client::builder().use_preconfigured_tls(tls).connect_timeout(CONNECT_TIMEOUT);
         let client = client.http1_only().pool_idle_timeout(IDLE_TIMEOUT);
         let client = client.no_proxy().redirect(reqwest::redirect::Policy::none()).build()?;
+
         let credential = AwsCredential {
             key_id: keys.access_key_id.clone(),
             secret_key: keys.secret_access_key.clone(),
@@ -51,8 +55,8 @@ impl Transport {
         Ok(Self { client, credential: Arc::new(credential), region: region.to_owned() })
     }
 
-    /// A bucket with Object Lock needs a checksum of each upload. Unlike the newer ones, every store knows this one. Amazon
-    /// refuses it unless it is signed, so the request is signed again.
+    /// Adds `Content-MD5` to uploads, because a bucket with Object Lock requires a checksum, and MD5 is the only one
+    /// that every store supports. Amazon refuses the header unless it is signed, so the request is signed again.
     ///
     /// A payload that the library has left unsigned is hashed on another thread, and signed too.
     async fn add_checksums(&self, request: &mut HttpRequest) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -72,13 +76,17 @@ impl Transport {
 
 fn compute_md5(chunks: &[Bytes]) -> String {
     let mut md5 = Md5::new();
-    chunks.iter().for_each(|chunk| md5.update(chunk));
+    for chunk in chunks {
+        md5.update(chunk);
+    }
     STANDARD.encode(md5.finalize())
 }
 
 fn compute_sha256(chunks: &[Bytes]) -> Vec<u8> {
     let mut sha256 = ring::digest::Context::new(&ring::digest::SHA256);
-    chunks.iter().for_each(|chunk| sha256.update(chunk));
+    for chunk in chunks {
+        sha256.update(chunk);
+    }
     sha256.finish().as_ref().to_vec()
 }
 
@@ -100,7 +108,7 @@ impl HttpService for Transport {
     }
 }
 
-/// The kind decides whether the request is repeated.
+/// Converts an error for `object_store`, which decides by the error's kind whether to retry the request.
 fn classify_error(error: reqwest::Error) -> HttpError {
     HttpError::new(if error.is_connect() { HttpErrorKind::Connect } else { HttpErrorKind::Interrupted }, error)
 }

@@ -1,5 +1,6 @@
-//! The configuration of `quiltd server` and `quiltd agent`: defaults, files, variables and flags, of which each overrides
-//! the one before. Keys and their types come from the definition of the flags, so there is no second schema.
+//! The configuration of `quiltd server` and `quiltd agent`. It comes from defaults, files, environment variables and
+//! flags, each of which overrides the one before. Keys and their types come from the definition of the flags, so there
+//! is no second schema.
 
 pub mod file;
 mod running;
@@ -13,13 +14,14 @@ use clap::{Arg, ArgMatches, Command};
 
 pub use running::{describe_running, reload, remember};
 
-/// With this variable, `quiltd server` and `quiltd agent` only check whether they could restart.
+/// If this variable is set, `quiltd server` and `quiltd agent` only check their configuration and exit.
 pub const CHECK_ONLY: &str = "QUILTD_CHECK_CONFIG";
-/// A directory that stands for `/`.
+/// The variable that names a directory to use in place of `/`.
 const ROOT: &str = "QUILTD_ROOT";
-/// The flag that names the file.
+/// The flag that names the configuration file.
 pub const FILE_FLAG: &str = "config";
-/// After `QUILTD_`, the variables that belong to no flag: our own, and those of the scripts that build and test.
+/// The known variables that belong to no flag, without their prefix `QUILTD_`: the program's own, and those of the
+/// build and test scripts.
 const OTHER_VARIABLES: &str = "BIN CACHE CHECK_CONFIG CLIENTS COMMIT EXAMPLES FAULT_SHIM KUBECTL NODE_PROGRAMS PREVIOUS ROOT \
     STOP_WITH_STDIN TEST_NOTES";
 
@@ -30,7 +32,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// The name of its command.
+    /// The name of the role's subcommand.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Server => "server",
@@ -42,7 +44,8 @@ impl Role {
         host_path(if self == Self::Server { "/etc/quiltd/config.yaml" } else { "/etc/quiltd/agent.yaml" })
     }
 
-    /// Agents have a prefix of their own: `QUILTD_ADDRESS` and `QUILTD_NAME` mean something else.
+    /// Returns the environment variable for a key. Agents have their own prefix, because `QUILTD_ADDRESS` and
+    /// `QUILTD_NAME` mean something else.
     pub fn variable(self, key: &str) -> String {
         let prefix = if self == Self::Server { "QUILTD" } else { "QUILTD_AGENT" };
         format!("{prefix}_{}", key.to_uppercase().replace('-', "_"))
@@ -56,12 +59,12 @@ impl Role {
     }
 }
 
-/// The directory in `QUILTD_ROOT`.
+/// Returns the directory in `QUILTD_ROOT`, which stands for `/`.
 pub fn other_root() -> Option<PathBuf> {
     std::env::var_os(ROOT).filter(|root| !root.is_empty()).map(PathBuf::from)
 }
 
-/// An absolute path of this host, below [`other_root`] if there is one.
+/// Returns an absolute path of this host, moved below [`other_root`] if that is set.
 pub fn host_path(path: &str) -> PathBuf {
     other_root().map_or_else(|| path.into(), |root| root.join(path.trim_start_matches('/')))
 }
@@ -70,7 +73,8 @@ fn is_switch(flag: &Arg) -> bool {
     !flag.get_action().takes_values()
 }
 
-/// Where a value comes from. A later one overrides an earlier one, also among the files of a directory.
+/// The origin of a value. A later variant overrides an earlier one, and drop-in files override each other in the order
+/// of their paths.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Source {
     Default,
@@ -90,6 +94,20 @@ pub struct Setting {
 }
 
 impl Setting {
+    /// Reads the values of a flag from the command line or its variable, or else takes its default.
+    fn from_matches(flag: &Arg, matches: &ArgMatches) -> Self {
+        let id = flag.get_id().as_str();
+        let given = matches.try_get_raw(id).ok().flatten().and_then(|values| match matches.value_source(id)? {
+            ValueSource::CommandLine => Some((values.collect(), Source::Flag)),
+            ValueSource::EnvVariable => Some((values.collect(), Source::Variable)),
+            _ => None,
+        });
+
+        let default = || flag.get_default_values().iter().map(|value| value.as_os_str()).collect::<Vec<_>>();
+        let (values, source) = given.unwrap_or_else(|| (default(), Source::Default));
+        Self { flag: flag.clone(), values: values.iter().map(|it| it.display().to_string()).collect(), source }
+    }
+
     pub fn key(&self) -> &str {
         self.flag.get_long().unwrap_or_default()
     }
@@ -98,6 +116,7 @@ impl Setting {
         self.flag.get_value_names().unwrap_or_default().iter().any(|name| name == "FILE" || name == "DIR")
     }
 
+    /// Whether a variable or a flag has set the value.
     pub fn is_given(&self) -> bool {
         self.source >= Source::Variable
     }
@@ -115,14 +134,15 @@ impl Setting {
         }
     }
 
-    /// Takes the values, unless the present ones override them.
+    /// Takes the values, unless the current values come from a source that overrides `source`.
     pub fn offer(&mut self, values: Vec<String>, source: Source) {
         if source >= self.source {
-            (self.values, self.source) = (values, source);
+            self.values = values;
+            self.source = source;
         }
     }
 
-    /// The same on a command line.
+    /// Returns the command-line arguments that give this setting its values.
     pub fn arguments(&self) -> Vec<String> {
         let key = self.key();
         let argument = |value: &String| match is_switch(&self.flag) {
@@ -138,30 +158,22 @@ impl Setting {
 pub struct Settings {
     pub role: Role,
     pub all: Vec<Setting>,
-    /// The file that the user has named.
+    /// The configuration file that `--config` names.
     pub file: Option<PathBuf>,
 }
 
 impl Settings {
-    /// The defaults, and what `matches` has of flags and variables. `program` is the definition of the command line.
+    /// Collects the defaults, variables and flags from `matches`, without reading files. `program` is the definition of
+    /// the command line.
     pub fn new(role: Role, program: &Command, matches: &ArgMatches) -> Self {
         let own = program.find_subcommand(role.name()).into_iter().flat_map(Command::get_arguments);
         let flags = own.chain(program.get_arguments()).filter(|flag| flag.get_id() != FILE_FLAG);
-        let setting = |flag: &Arg| {
-            let id = flag.get_id().as_str();
-            let given = matches.try_get_raw(id).ok().flatten().and_then(|values| match matches.value_source(id)? {
-                ValueSource::CommandLine => Some((values.collect(), Source::Flag)),
-                ValueSource::EnvVariable => Some((values.collect(), Source::Variable)),
-                _ => None,
-            });
-            let default = || flag.get_default_values().iter().map(|value| value.as_os_str()).collect::<Vec<_>>();
-            let (values, source) = given.unwrap_or_else(|| (default(), Source::Default));
-            Setting { flag: flag.clone(), values: values.iter().map(|it| it.display().to_string()).collect(), source }
-        };
-        Self { role, all: flags.map(setting).collect(), file: matches.try_get_one(FILE_FLAG).ok().flatten().cloned() }
+        let all = flags.map(|flag| Setting::from_matches(flag, matches)).collect();
+
+        Self { role, all, file: matches.try_get_one(FILE_FLAG).ok().flatten().cloned() }
     }
 
-    /// The same with what the files say.
+    /// Returns these settings with the values of the configuration file and its drop-in files added.
     pub fn read_files(&self) -> anyhow::Result<Self> {
         let mut settings = self.clone();
         let main = self.file.clone().unwrap_or_else(|| self.role.default_file());
@@ -170,13 +182,15 @@ impl Settings {
         } else {
             file::refuse_misnamed(&main)?;
         }
+
         for path in file::list_drop_ins(&main.with_extension("d"))? {
             file::read(&mut settings, &path, &Source::DropIn(path.clone()))?;
         }
+
         Ok(settings)
     }
 
-    /// Adds the variables that the unit of a replica takes from `server.env`.
+    /// Adds the variables that the systemd unit of a replica takes from `server.env`.
     pub fn read_environment_file(&mut self) -> anyhow::Result<()> {
         let path = self.data_dir().join("server.env");
         if self.role == Role::Server && path.exists() { file::read_environment(self, &path) } else { Ok(()) }
@@ -194,21 +208,21 @@ impl Settings {
         Path::new(self.value("data-dir").unwrap_or_default())
     }
 
-    /// The keys whose values differ in `other`.
+    /// Returns the keys whose values differ in `other`.
     pub(crate) fn changed_keys<'a>(&'a self, other: &Self) -> Vec<&'a str> {
         let changed = self.all.iter().zip(&other.all).filter(|(one, two)| one.arguments() != two.arguments());
-        // It is for the first start, after which `quiltd setup` removes it.
+        // `join-token-file` matters only at the first start, after which `quiltd setup` removes it.
         changed.map(|(setting, _)| setting.key()).filter(|key| *key != "join-token-file").collect()
     }
 }
 
-/// The one of `names` that `wrong` is most likely a misspelling of.
+/// Returns the name of which `wrong` is most likely a misspelling, by Jaro-Winkler similarity.
 fn find_nearest<'a>(wrong: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let rated = names.map(|name| (strsim::jaro_winkler(&file::simplify(wrong), &file::simplify(name)), name));
     rated.filter(|(likeness, _)| *likeness > 0.7).max_by(|one, two| one.0.total_cmp(&two.0)).map(|(_, name)| name)
 }
 
-/// A warning for each of the variables that begins with `QUILTD_` and means nothing.
+/// Returns a warning for each unknown variable that begins with `QUILTD_`.
 pub fn check_variables(program: &Command, variables: impl Iterator<Item = String>) -> Vec<String> {
     let mut known = BTreeSet::new();
     let mut commands = vec![program];
@@ -216,6 +230,7 @@ pub fn check_variables(program: &Command, variables: impl Iterator<Item = String
         known.extend(command.get_arguments().filter_map(|flag| flag.get_env()?.to_str()?.strip_prefix("QUILTD_")));
         commands.extend(command.get_subcommands());
     }
+
     let warning = |variable: String| {
         let name = variable.strip_prefix("QUILTD_")?;
         if known.contains(name) || OTHER_VARIABLES.split(' ').any(|other| other == name) {

@@ -1,6 +1,8 @@
-//! The addresses of the Service `kubernetes` in clusters with their own range for Services. Programs in
-//! Pods expect theirs in the certificate of every replica. Tenants choose them, so a file keeps them apart from the names at
-//! which clients may look for a replica.
+//! Tracks the cluster IPs of the Service `kubernetes` in clusters that have their own Service range. Programs in Pods
+//! expect their cluster's address in the serving certificate of every replica.
+//!
+//! Tenants choose these addresses. So they are noted in a file, which tells them apart from the names at which clients
+//! may look for a replica.
 
 use std::collections::BTreeSet;
 
@@ -12,35 +14,40 @@ use quilt_raft::{ReadError, View};
 use crate::tls::files::{self, ReplicaFiles};
 use crate::tls::validity;
 
-/// Beside the serving certificate.
+/// The file that lists the addresses, beside the serving certificate.
 const FILE: &str = "api-addresses";
 
 #[derive(Default)]
 pub(super) struct ApiAddresses {
     pub(super) all: BTreeSet<String>,
-    /// It is false until a new control plane has stored its first cluster.
+    /// False until a new control plane has stored its first cluster.
     pub(super) has_clusters: bool,
     read_at: Option<Revision>,
 }
 
 impl ApiAddresses {
-    /// Reads the clusters only if one has changed.
+    /// Updates the addresses from the state. The clusters are read only if one of them has changed.
     pub(super) fn update(&mut self, view: &View) -> Result<(), ReadError> {
-        if directory::prefix().zip(self.read_at).is_none_or(|(prefix, at)| !view.is_unchanged(&prefix, at)) {
+        let is_current =
+            directory::prefix().zip(self.read_at).is_some_and(|(prefix, at)| view.is_unchanged(&prefix, at));
+        if !is_current {
             let mut clusters = directory::all(view)?;
             self.has_clusters = !clusters.is_empty();
-            // Concurrent requests and undeletes can pass the limits. The older clusters keep their addresses then.
+
+            // Concurrent requests and undeleted clusters can exceed the limits on Service ranges. The older clusters
+            // then keep their addresses.
             clusters.sort_by_key(|cluster| cluster.created_at);
             let ranges = clusters.iter().map(|cluster| (cluster.tenant_id.as_str(), cluster.service_cidr.as_str()));
             let addresses = directory::limit_service_ranges(ranges).into_iter().filter_map(api_address);
             self.all = addresses.map(|address| address.to_string()).collect();
         }
+
         self.read_at = Some(view.revision());
         Ok(())
     }
 }
 
-/// The names that the serving certificate has only for Pods.
+/// Reads the noted addresses, which the serving certificate has only for Pods.
 pub(super) fn read_noted(paths: &ReplicaFiles) -> anyhow::Result<BTreeSet<String>> {
     let bytes = quilt_durable::read_optional(&paths.serving().0.with_file_name(FILE))?.unwrap_or_default();
     Ok(String::from_utf8_lossy(&bytes).lines().map(str::to_owned).collect())
@@ -50,12 +57,14 @@ pub(super) fn note(paths: &ReplicaFiles, addresses: &BTreeSet<String>) -> anyhow
     if read_noted(paths)? == *addresses {
         return Ok(());
     }
+
     let text: String = addresses.iter().flat_map(|address| [address.as_str(), "\n"]).collect();
     files::write_public(&paths.serving().0.with_file_name(FILE), text.as_bytes())
 }
 
-/// The names of the serving certificate without these addresses, also while it is being renewed.
+/// Returns the names of the serving certificate without the noted addresses.
 pub fn read_other_names(paths: &ReplicaFiles) -> anyhow::Result<Vec<String>> {
+    // The file is read before and after the certificate, because a renewal may be changing both.
     let before = read_noted(paths)?;
     let mut names = validity::names(&files::read(&paths.serving().0)?)?;
     let after = read_noted(paths)?;

@@ -1,5 +1,5 @@
-//! The first objects, which the first leader creates: the tenant and the cluster `default`, and the hashes of the first
-//! keys.
+//! Creates the first objects of a new control plane, on its first leader: the tenant and the cluster `default`, and the
+//! hashes of the first keys.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub struct FirstObjects {
     pub ranges: Ranges,
 }
 
-/// The ranges that the flags of a replica give the built-in cluster.
+/// The address ranges of the built-in cluster, from `--pod-cidr` and `--service-cidr`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ranges {
     pub pods: Option<Ipv4Block>,
@@ -33,7 +33,7 @@ pub struct Ranges {
 }
 
 impl Ranges {
-    /// The ranges of Pods and of Services, each with its flag.
+    /// Returns the ranges of Pods and of Services with their defaults filled in, each with the name of its flag.
     pub fn or_defaults(self) -> [(&'static str, Ipv4Block); 2] {
         [("--pod-cidr", self.pods, directory::POD_CIDR), ("--service-cidr", self.services, directory::SERVICE_CIDR)]
             .map(|(flag, given, default)| {
@@ -41,13 +41,13 @@ impl Ranges {
             })
     }
 
-    /// Logs the flags that have come too late, once the replica knows the cluster.
+    /// Waits until the replica is ready, and warns of each flag that differs from the range that the built-in cluster
+    /// already has.
     pub async fn warn_of_ignored(self, replica: Replica) {
-        if replica.ready().wait_for(|ready| *ready).await.is_err() {
-            return;
-        }
+        let Ok(()) = replica.ready().wait_for(|ready| *ready).await.map(drop) else { return };
         let Ok(Some(entry)) = directory::find(&replica.own_view(), ClusterId::built_in().as_str()) else { return };
         let directory::Cluster { pod_cidr, service_cidr, .. } = entry.cluster;
+
         for (flag, given, stored) in
             [("--pod-cidr", self.pods, pod_cidr), ("--service-cidr", self.services, service_cidr)]
         {
@@ -58,24 +58,31 @@ impl Ranges {
     }
 }
 
-/// Runs on every replica, and creates the objects once this one leads. Creating them again changes nothing.
+/// Creates the first objects as soon as this replica leads. It runs on every replica, because creating them again
+/// changes nothing.
 pub async fn bootstrap(replica: Replica, first: FirstObjects, root: RootKey, deadline: Duration, data_dir: PathBuf) {
     let mut leadership = replica.leadership();
     loop {
         let leads = matches!(*leadership.borrow_and_update(), Leadership::Leader(_));
         if leads {
-            match create(&replica, &first, &root, deadline).await {
+            match create_first_objects(&replica, &first, &root, deadline).await {
                 Ok(()) => return identity::show_key_files(&data_dir),
                 Err(error) => tracing::warn!(%error, "cannot create the first objects yet"),
             }
         }
+
         if leadership.changed().await.is_err() {
             return;
         }
     }
 }
 
-async fn create(replica: &Replica, first: &FirstObjects, root: &RootKey, deadline: Duration) -> anyhow::Result<()> {
+async fn create_first_objects(
+    replica: &Replica,
+    first: &FirstObjects,
+    root: &RootKey,
+    deadline: Duration,
+) -> anyhow::Result<()> {
     let [pod_cidr, service_cidr] = first.ranges.or_defaults().map(|(_, range)| range.to_string());
     let control_plane = quilt_kube_api::bootstrap::ControlPlane {
         admin_key: digest(&first.admin_key_sha256)?,
@@ -86,6 +93,7 @@ async fn create(replica: &Replica, first: &FirstObjects, root: &RootKey, deadlin
         limits: Settings::for_new_control_plane(),
     };
     quilt_kube_api::bootstrap::control_plane(replica, &control_plane, deadline).await?;
+
     if let Some(authorities) = &first.authorities {
         Roster::new(replica.clone(), deadline).store_authorities(root, authorities).await?;
     }

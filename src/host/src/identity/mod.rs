@@ -1,4 +1,7 @@
-//! [`ReplicaIdentity`]: the certificates and keys in a replica's data directory, from their creation to their renewal.
+//! Creates and loads the certificates and keys in a replica's data directory ([`ReplicaIdentity`]).
+//!
+//! A replica has two certificates, each from its own certificate authority (CA): the *serving* certificate for clients
+//! of the API, and the *peer* certificate for other replicas. The *root key* encrypts sensitive data.
 
 pub mod api_addresses;
 pub mod first_start;
@@ -53,7 +56,7 @@ pub struct Bootstrap {
     /// The first replicas and their peer addresses, if the file was written by `quiltd init`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     initial_cluster: BTreeMap<u64, String>,
-    /// The replica has created the root key itself, so the operator has no copy.
+    /// Whether the replica has created the root key itself, in which case the operator has no copy of it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_created_root_key: bool,
 }
@@ -63,11 +66,13 @@ pub struct Bootstrap {
 pub struct Membership {
     pub replica: u64,
     pub address: String,
-    /// A restore has detected the address. While the replica is alone, it follows `--peer-listen`.
+    /// Whether a restore has guessed the address. While such a replica is the only one, its address follows
+    /// `--peer-listen`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_provisional: bool,
 }
 
+/// Reads `bootstrap.json`.
 pub fn bootstrap(file: &Path) -> anyhow::Result<Bootstrap> {
     serde_json::from_str(&files::read_private(file)?).with_context(|| format!("'{}' is invalid", file.display()))
 }
@@ -77,16 +82,20 @@ pub fn load(data_dir: &Path, id: ReplicaId, own_names: Vec<String>) -> anyhow::R
     let paths = ReplicaFiles::new(data_dir);
     root_key::check_identity(data_dir)?;
     let wanted = Wanted { own: own_names, ..Wanted::default() };
-    // The present certificates may be valid for long: a directory that cannot be written must not prevent the start.
-    if let Some(authorities) = authorities(&paths)?
-        && let Err(error) =
-            renewal::renew(&paths, id, (0, &wanted), validity::now(), Some((&authorities, Source::Local)))
-    {
-        tracing::error!("cannot renew the certificates of this replica: {error:#}");
+
+    // A failed renewal, as in a read-only directory, must not prevent the start: the current certificates may still be
+    // valid for long.
+    if let Some(authorities) = authorities(&paths)? {
+        let renewed = renewal::renew(&paths, id, (0, &wanted), validity::now(), Some((&authorities, Source::Local)));
+        if let Err(error) = renewed {
+            tracing::error!("cannot renew the certificates of this replica: {error:#}");
+        }
     }
+
     read(data_dir)
 }
 
+/// Reads the identity without changing any file.
 pub fn read(data_dir: &Path) -> anyhow::Result<ReplicaIdentity> {
     let paths = ReplicaFiles::new(data_dir);
     let bootstrap = bootstrap(&paths.bootstrap())?;
@@ -106,23 +115,28 @@ pub fn read(data_dir: &Path) -> anyhow::Result<ReplicaIdentity> {
     })
 }
 
-/// The certificate authorities, if their keys are in this directory.
+/// Reads the certificate authorities, if their keys are in this directory.
 pub fn authorities(paths: &ReplicaFiles) -> anyhow::Result<Option<Authorities>> {
-    let pair = |files: (PathBuf, PathBuf)| files.1.exists().then(|| files::read_pair(&files)).transpose();
+    let pair = |files: (PathBuf, PathBuf)| {
+        let (_, key) = &files;
+        if key.exists() { files::read_pair(&files).map(Some) } else { Ok(None) }
+    };
     let serving = pair((paths.serving_ca(), paths.serving_ca_key()))?;
     let peer = pair((paths.peer_ca(), paths.peer_ca_key()))?;
     Ok(serving.zip(peer).map(|(serving, peer)| Authorities { serving, peer }))
 }
 
-/// First start of a single replica.
+/// Creates the CAs, certificates and keys of a new control plane, at the first start of its single replica.
 pub fn create(paths: &ReplicaFiles, id: ReplicaId, names: &[String]) -> anyhow::Result<()> {
     let serving_ca = Authority::create("quiltd serving CA")?;
     let peer_ca = Authority::create("quiltd peer CA")?;
     write_authorities(paths, &serving_ca, &peer_ca)?;
+
     let admin_key = secret::credential("qa_")?;
     issue(paths, id, &serving_ca, &peer_ca, names)?;
     files::write_private(&paths.root_key(), hex::encode(secret::random()?).as_bytes())?;
     files::write_private(&paths.new_admin_key(), admin_key.as_bytes())?;
+
     let bootstrap = Bootstrap {
         control_plane: uuid::Uuid::new_v4().to_string(),
         admin_key_sha256: secret::sha256_hex(&admin_key),
@@ -132,7 +146,8 @@ pub fn create(paths: &ReplicaFiles, id: ReplicaId, names: &[String]) -> anyhow::
     files::write_private(&paths.bootstrap(), &serde_json::to_vec_pretty(&bootstrap)?)
 }
 
-/// Prints where the admin key is that this replica has created. The key itself would end up in a log.
+/// Prints the path of the admin key that this replica has created. The key itself is not printed, because it would end
+/// up in a log.
 fn show_key_files(data_dir: &Path) {
     let paths = ReplicaFiles::new(data_dir);
     if paths.new_admin_key().exists() {
@@ -158,6 +173,7 @@ pub fn issue(
     let common_name = common_name(id);
     let serving = serving_ca.issue(serving_subject(&common_name, names::complete(addresses)))?;
     files::write_pair(&paths.serving(), &serving)?;
+
     let peer = peer_ca.issue(peer_subject(&common_name, id))?;
     files::write_pair(&paths.peer(), &peer)
 }
@@ -209,7 +225,7 @@ pub fn write_bootstrap(
 }
 
 impl ReplicaIdentity {
-    /// The certificate with which this replica authenticates to others.
+    /// Returns the certificate, key and CA with which this replica and its peers authenticate each other.
     pub fn peer_identity(&self) -> anyhow::Result<quilt_raft::PeerIdentity> {
         peer_identity(&self.peer, &self.peer_ca)
     }
@@ -223,7 +239,7 @@ fn peer_identity(pair: &PemPair, authority: &str) -> anyhow::Result<quilt_raft::
     })
 }
 
-/// TLS for the API listener. Clients may show a certificate.
+/// Builds the TLS acceptor of the API listener. Client certificates are optional.
 pub fn acceptor(certificate: Arc<LiveCertificate>) -> TlsAcceptor {
     let config = rustls::ServerConfig::builder_with_provider(Arc::new(quilt_tls::crypto_provider()));
     let config = config.with_safe_default_protocol_versions().expect("ring supports TLS 1.2 and 1.3");

@@ -1,5 +1,8 @@
-//! The names in a replica's serving certificate: those that every certificate has, the replica's own, and the shared
-//! ones from the state. Own names stay for good. Shared ones are noted in a file, so that they can be taken out again.
+//! Decides which DNS names and IP addresses a replica's serving certificate has.
+//!
+//! Besides the names that every certificate has, there are the replica's *own* names, from its flags, and the *shared*
+//! names of all replicas, from the replicated state. Own names are never removed. Shared names are *noted* in a file,
+//! so that they can be removed again.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -12,7 +15,8 @@ use crate::machine::specified;
 use crate::tls::files::{self, ReplicaFiles};
 use crate::tls::validity;
 
-/// The last four are those of the Service `kubernetes`, as in certificates of kube-apiserver.
+/// The names in every serving certificate. The last four belong to the Service `kubernetes`, as in certificates of
+/// kube-apiserver.
 const ALWAYS: [&str; 7] = [
     "localhost",
     "127.0.0.1",
@@ -31,12 +35,13 @@ pub fn parse(text: &str) -> Result<String, String> {
     if let Ok(ip) = unbracketed(text).parse::<IpAddr>() {
         return if ip.is_unspecified() { Err(expected()) } else { Ok(ip.to_string()) };
     }
+
     let name = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
     let is_label = |label: &str| {
         (1..=63).contains(&label.len()) && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
     };
     let is_name = name.len() <= 253 && name.strip_prefix("*.").unwrap_or(&name).split('.').all(is_label);
-    // Such as 10.0.0.256.
+    // A name such as 10.0.0.256 is a mistyped address.
     let is_mistyped_address = name.contains('.') && name.bytes().all(|b| b.is_ascii_digit() || b == b'.');
     if is_name && !is_mistyped_address { Ok(name) } else { Err(expected()) }
 }
@@ -45,27 +50,28 @@ fn unbracketed(host: &str) -> &str {
     host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
 }
 
-/// The host of `HOST:PORT`, an IPv6 address without its brackets.
+/// Returns the host of `HOST:PORT`. An IPv6 address loses its brackets.
 pub fn host_of(address: &str) -> &str {
     unbracketed(address.rsplit_once(':').map_or(address, |(host, _)| host))
 }
 
-/// The names and addresses of this host that the flags of a replica mention. `peer` is its peer address.
+/// Returns the names and addresses of this host that the flags of a replica mention. `peer` is its peer address.
 pub fn configured(listen: SocketAddr, advertise: Option<SocketAddr>, peer: &str, names: &[String]) -> Vec<String> {
     let addresses = specified(listen.ip()).into_iter().chain(advertise.map(|address| address.ip()));
     addresses.map(|ip| ip.to_string()).chain(parse(host_of(peer)).ok()).chain(names.iter().cloned()).collect()
 }
 
-/// `names`, and those that every serving certificate has.
+/// Returns `names` together with the names that every serving certificate has.
 pub fn complete<'a>(names: impl IntoIterator<Item = &'a String>) -> BTreeSet<String> {
     let mut names: BTreeSet<String> = names.into_iter().cloned().chain(ALWAYS.map(str::to_owned)).collect();
-    // Programs in Pods connect to the address of the Service `kubernetes`, which is this one by default.
+    // Programs in Pods connect to the cluster IP of the Service `kubernetes`. This is its address in the default
+    // Service range.
     names.extend(api_address(SERVICE_CIDR).map(|address| address.to_string()));
     names.retain(|name| name != "0.0.0.0" && name != "::");
     names
 }
 
-/// The names that the certificate in a data directory has only because they are shared.
+/// Returns the names that the certificate in a data directory has only because they are shared.
 pub fn shared_in(paths: &ReplicaFiles) -> anyhow::Result<BTreeSet<String>> {
     if paths.shared_names().exists() {
         return Ok(files::read(&paths.shared_names())?.lines().filter_map(|name| parse(name).ok()).collect());
@@ -73,12 +79,14 @@ pub fn shared_in(paths: &ReplicaFiles) -> anyhow::Result<BTreeSet<String>> {
     if !paths.bootstrap().exists() {
         return Ok(BTreeSet::new());
     }
+
     // `quiltd init` of earlier releases wrote no such file. Its certificates have the replica's host and each `--name`.
     let first_replicas = identity::bootstrap(&paths.bootstrap())?.initial_cluster;
     let certificate = files::read(&paths.serving().0)?;
     if first_replicas.is_empty() || !validity::is_issued_by(&certificate, &files::read(&paths.serving_ca())?)? {
         return Ok(BTreeSet::new());
     }
+
     let hosts: Vec<String> = first_replicas.values().filter_map(|address| parse(host_of(address)).ok()).collect();
     let own = complete(&hosts);
     let names = validity::names(&certificate)?.into_iter().filter_map(|name| parse(&name).ok());
@@ -93,23 +101,24 @@ pub fn note_shared(paths: &ReplicaFiles, shared: &BTreeSet<String>) -> anyhow::R
 /// The names that a serving certificate should have.
 #[derive(Clone, Debug, Default)]
 pub struct Wanted {
-    /// From the flags of this replica.
+    /// The replica's own names, from its flags.
     pub own: Vec<String>,
-    /// From the state; `None` leaves the shared names as they are.
+    /// The shared names, from the replicated state. `None` keeps the current shared names.
     pub shared: Option<BTreeSet<String>>,
-    /// The same for [the addresses that only Pods use](super::api_addresses).
+    /// [The addresses that only Pods use](super::api_addresses). `None` keeps the current addresses.
     pub api_addresses: Option<BTreeSet<String>>,
 }
 
 impl Wanted {
-    /// All names of the next certificate, and the shared ones among them. The `present` one has the `noted` shared names.
+    /// Returns all names of the next certificate, and the shared names among them. `present` are the names of the
+    /// current certificate, and `noted` is its shared subset.
     pub fn after(&self, present: &[String], noted: &BTreeSet<String>) -> (BTreeSet<String>, BTreeSet<String>) {
         let own = complete(present.iter().filter(|name| !noted.contains(*name)).chain(&self.own));
         let shared = self.shared.as_ref().map_or_else(|| noted.clone(), |shared| shared - &own);
         (&own | &shared, shared)
     }
 
-    /// The names that the certificate in a data directory lacks.
+    /// Returns the wanted names that the certificate in a data directory lacks.
     pub fn missing(&self, paths: &ReplicaFiles) -> anyhow::Result<Vec<String>> {
         let present = validity::names(&files::read(&paths.serving().0)?)?;
         let wanted: BTreeSet<&String> =
@@ -128,6 +137,7 @@ mod tests {
         for (text, name) in valid {
             assert_eq!(parse(text).as_deref(), Ok(name));
         }
+
         let long = "a".repeat(64);
         for wrong in ["", ".", "a..b", "a b", "https://a", "a:6443", "0.0.0.0", "10.0.0.256", "ä.org", "a.*", &long] {
             assert!(parse(wrong).is_err(), "{wrong}");
@@ -140,7 +150,9 @@ mod tests {
         let set = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
         let wanted = |shared| Wanted { api_addresses: None, own: Vec::new(), shared };
         let (names, noted) = wanted(Some(set(&["api", "cp-1"]))).after(&["cp-1".into()], &set(&[]));
-        assert_eq!((&names, &noted), (&complete(&set(&["api", "cp-1"])), &set(&["api"])));
+        assert_eq!(names, complete(&set(&["api", "cp-1"])));
+        assert_eq!(noted, set(&["api"]));
+
         let present: Vec<String> = names.iter().cloned().collect();
         assert_eq!(wanted(None).after(&present, &noted), (names, noted.clone()));
         assert_eq!(wanted(Some(set(&[]))).after(&present, &noted), (complete(&set(&["cp-1"])), set(&[])));

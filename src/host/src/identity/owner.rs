@@ -18,7 +18,7 @@ pub struct Owner {
     data_dir: PathBuf,
     pub control_plane: String,
     pub replica: ReplicaId,
-    /// `None` for a first replica.
+    /// The ID and address with which the replica joined. `None` for one of the control plane's first replicas.
     pub joined: Option<Membership>,
     /// The first replicas, if `quiltd init` wrote the directory.
     pub initial_cluster: Vec<(ReplicaId, String)>,
@@ -26,8 +26,8 @@ pub struct Owner {
 }
 
 impl Owner {
-    /// The owner of `data_dir`; `None` if it is free for a new replica. `joining` allows a directory whose join was
-    /// interrupted.
+    /// Finds the owner of `data_dir`, or `None` if the directory is free for a new replica. With `joining`, a directory
+    /// whose join was interrupted counts as free.
     pub fn of(data_dir: &Path, joining: bool) -> anyhow::Result<Option<Self>> {
         let paths = ReplicaFiles::new(data_dir);
         let stored = Home::identity_of(data_dir)?;
@@ -36,9 +36,10 @@ impl Owner {
             return match stored {
                 None => refuse_parent_of_replicas(data_dir).map(|()| None),
                 Some(_) if joining && !has_data => Ok(None),
-                Some(stored) => Err(incomplete(data_dir, &stored, has_data)),
+                Some(stored) => Err(explain_missing_keys(data_dir, &stored, has_data)),
             };
         }
+
         let bootstrap = identity::bootstrap(&paths.bootstrap())?;
         let certificate = certificates(&files::read(&paths.peer().0)?)?;
         let replica = certificate.first().and_then(quilt_raft::replica_of);
@@ -55,6 +56,7 @@ impl Owner {
             )))
             .hint("restore the files that belong to the data: bootstrap.json, root.key and tls/");
         }
+
         Ok(Some(Self {
             data_dir: data_dir.to_owned(),
             control_plane: bootstrap.control_plane,
@@ -84,14 +86,16 @@ impl Owner {
         }
     }
 
-    /// Refuses a token of another control plane. A replica that has joined may keep its `--join` flags, and its token
-    /// file may be missing since.
+    /// Refuses a replica token of another control plane. A replica that has joined may keep its `--join` flags, even if
+    /// its token file has since been deleted.
     pub fn check_token(&self, token_file: &Path) -> anyhow::Result<()> {
         let paths = ReplicaFiles::new(&self.data_dir);
         let own = ca_hash(&files::read(&paths.serving_ca())?)?;
         let former = files::read(&paths.former_authorities()).unwrap_or_default();
         let token = files::read(token_file).ok().and_then(|text| ReplicaToken::parse(&text).ok());
+        // `None` if there is no readable token. A token may name a CA that has been replaced since.
         let is_own = token.map(|token| token.ca_hash == own || former.contains(&token.ca_hash));
+
         let has_joined = self.joined.is_some();
         if is_own.unwrap_or(has_joined) {
             if has_joined || self.has_data {
@@ -100,6 +104,7 @@ impl Owner {
             return Err(Failure::Refused(format!("{}: it is a first replica and cannot join", self.describe())))
                 .hint("leave out --join and --token-file");
         }
+
         Err(Failure::Refused(self.describe())).hint(format!(
             "to join another control plane, run quiltd setup server --remove, move {} away, and repeat this command; \
              or use an empty directory with --data-dir",
@@ -108,9 +113,9 @@ impl Owner {
     }
 }
 
-/// The directory has data without keys, or a join that was not finished. Bootstrapping a new control plane there would
-/// hide that.
-fn incomplete(data_dir: &Path, stored: &quilt_storage::Identity, has_data: bool) -> anyhow::Error {
+/// Returns the error for a directory that has data without keys, or an unfinished join. Bootstrapping a new control
+/// plane there would hide the problem.
+fn explain_missing_keys(data_dir: &Path, stored: &quilt_storage::Identity, has_data: bool) -> anyhow::Error {
     let text = format!(
         "directory '{}' belongs to control plane {} (replica {}), but its keys are missing",
         data_dir.display(),
@@ -125,7 +130,8 @@ fn incomplete(data_dir: &Path, stored: &quilt_storage::Identity, has_data: bool)
     hinted(Failure::Refused(text), hint)
 }
 
-/// `quiltd init` and `quiltd dev` write a directory for each replica: their parent is not a data directory.
+/// Refuses a directory that contains data directories. `quiltd init` and `quiltd dev` write one for each replica, and
+/// their parent is easily passed by mistake.
 fn refuse_parent_of_replicas(data_dir: &Path) -> anyhow::Result<()> {
     let Ok(entries) = std::fs::read_dir(data_dir) else { return Ok(()) };
     let mut paths = entries.filter_map(Result::ok).map(|entry| entry.path());
@@ -168,7 +174,7 @@ mod tests {
             Self { dir, serving: authority("serving"), peer: authority("peer") }
         }
 
-        /// The data directory of a replica that has joined, or of a first one.
+        /// Creates the data directory of a replica that has joined, or of one of the first replicas.
         fn replica(&self, name: &str, id: u64, joined: bool) -> PathBuf {
             let dir = self.dir.join(name);
             let paths = ReplicaFiles::new(&dir);
@@ -217,6 +223,7 @@ mod tests {
         assert_eq!(joined.replica, ReplicaId(4));
         joined.check_token(&fixture.token(&fixture.serving)).expect("its own");
         joined.check_token(&fixture.dir.join("missing.token")).expect("no longer needed");
+
         let other = Authority::create("another").expect("creates");
         let error = refusal(joined.check_token(&fixture.token(&other)));
         assert!(error.contains("belongs to control plane plane (replica 4)\nhint: to join another"), "{error}");
@@ -227,27 +234,32 @@ mod tests {
         let fixture = Fixture::new();
         let dir = fixture.replica("first", 1, false);
         let other = fixture.token(&Authority::create("another").expect("creates"));
+
         for file in [other, fixture.dir.join("missing.token")] {
             let error = refusal(owner(&dir).check_token(&file));
             assert!(error.contains("belongs to control plane plane (replica 1)\nhint: to join another"), "{error}");
         }
+
         // Before its first start, it would ignore --join and bootstrap a second control plane by itself.
         let own = fixture.token(&fixture.serving);
         assert!(refusal(owner(&dir).check_token(&own)).contains("leave out --join"));
+
         store(&dir, "plane", 1);
         std::fs::create_dir(dir.join("log")).expect("creates");
         owner(&dir).check_token(&own).expect("it is a member");
     }
 
-    /// The ID must be that of the keys and of the data, and both must be of the same replica.
+    /// `--id` must match the keys and the data, and keys and data must belong to the same replica.
     #[test]
     fn another_id_is_refused() {
         let fixture = Fixture::new();
         let dir = fixture.replica("second", 2, false);
+
         owner(&dir).check_id(Some(2)).expect("its own");
         owner(&dir).check_id(None).expect("none given");
         assert!(refusal(owner(&dir).check_id(Some(3))).contains("(replica 2), not to replica 3"));
         assert_eq!(owner(&dir).initial_cluster.len(), 2);
+
         store(&dir, "elsewhere", 2);
         assert!(refusal(Owner::of(&dir, false)).contains("but keys of replica 2 of control plane plane"));
     }
@@ -258,11 +270,14 @@ mod tests {
         let fixture = Fixture::new();
         let free = fixture.dir.join("free");
         assert!(Owner::of(&free, false).expect("readable").is_none());
+
         store(&free, "plane", 4);
         assert!(Owner::of(&free, true).expect("readable").is_none(), "an interrupted join is resumed");
         assert!(refusal(Owner::of(&free, false)).contains("joining was interrupted"));
+
         std::fs::create_dir(free.join("log")).expect("creates");
         assert!(refusal(Owner::of(&free, true)).contains("its keys are missing"));
+
         fixture.replica("replica-1", 1, false);
         assert!(refusal(Owner::of(&fixture.dir, false)).contains("--data-dir"));
     }

@@ -1,9 +1,9 @@
 //! Renews the certificates of a replica, long before they expire. The keys stay the same, so each certificate is replaced
 //! in one step. New connections use the new certificates, and open ones continue.
 //!
-//! Each replica renews its own: the keys of both CAs are in the replicated state, encrypted with the root key. So a
-//! replica whose certificates expired while it was stopped needs no help from the others. When the CAs are replaced, each
-//! replica changes over in the same way, and so it does when the names change that its certificate should have.
+//! Each replica renews its own certificates: the keys of both CAs are in the replicated state, encrypted with the root
+//! key. So a replica whose certificates expired while it was stopped needs no help from its peers. A replica also
+//! renews its certificates when the CAs are replaced, when an operator requests it, and when the wanted names change.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -30,16 +30,17 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The background task that keeps the certificates of a running replica current.
 pub struct Renewal {
     replica: Replica,
     data_dir: PathBuf,
     pub root_key: RootKey,
     pub serving: Arc<LiveCertificate>,
     pub serving_ca: ServingCa,
-    /// When the last request that was handled was made. If this host's clock is late, the new certificates look older
-    /// than the request.
+    /// The time of the last renewal request that was handled. Without it, a host whose clock is behind would renew
+    /// again and again, because its new certificates look older than the request.
     handled: u64,
-    /// From the flags of this replica.
+    /// The names for the serving certificate from this replica's flags.
     own_names: Vec<String>,
     /// The names that could not be put into the certificate, as last logged.
     missing: Vec<String>,
@@ -47,14 +48,14 @@ pub struct Renewal {
 }
 
 impl Renewal {
-    /// Whether the serving certificate is of the control plane's own CA.
+    /// Whether the control plane's own CA has issued the serving certificate.
     pub fn has_own_certificate(&self) -> bool {
         let serving = files::read(&ReplicaFiles::new(&self.data_dir).serving().0);
         serving.and_then(|pem| validity::is_issued_by(&pem, &self.serving_ca.get())).unwrap_or(false)
     }
 
-    /// Renews what is due before the replica serves: the certificates may have expired while it was stopped, and it needs
-    /// them to reach the others.
+    /// Renews the certificates that are due, before the replica serves. They may have expired while it was stopped, and
+    /// it needs them to reach its peers.
     pub fn start(
         replica: &Replica,
         identity: &ReplicaIdentity,
@@ -72,13 +73,14 @@ impl Renewal {
             missing: Vec::new(),
             api_addresses: ApiAddresses::default(),
         };
+
         if let Err(error) = renewal.check() {
             tracing::error!("cannot renew the certificates of this replica: {error:#}");
         }
         Ok(renewal)
     }
 
-    /// Renews the certificates whenever they are due. On the leader also the CAs. It never returns.
+    /// Renews the certificates whenever they are due, and on the leader also the CAs. It never returns.
     pub async fn keep_current(mut self) {
         let mut rotation = Rotation {
             replica: self.replica.clone(),
@@ -89,35 +91,43 @@ impl Renewal {
         let mut last_error = String::new();
         let mut names_read_at = None;
         loop {
-            // The timeout is the regular check.
+            // Wake up when the shared names change, and otherwise for the regular check.
             let interval = if self.api_addresses.has_clusters { CHECK_INTERVAL } else { RETRY_INTERVAL };
-            let _ = tokio::time::timeout(interval, self.names_change(names_read_at)).await;
+            let _ = tokio::time::timeout(interval, self.wait_for_name_change(names_read_at)).await;
+
             let has_shared_names = self.replica.is_active(Feature::SharedNames);
             let latest = self.replica.read(Consistency::Linearizable, READ_TIMEOUT).await;
-            names_read_at = latest.as_ref().ok().filter(|_| has_shared_names).map(View::revision);
+            names_read_at = if has_shared_names { latest.as_ref().ok().map(View::revision) } else { None };
+
             let mut result = match &latest {
                 Ok(view) => self.renew(view, Source::Latest),
                 Err(_) => self.check(),
             };
-            if let (Ok(()), Ok(view), true) = (&result, &latest, has_shared_names) {
+            if result.is_ok()
+                && has_shared_names
+                && let Ok(view) = &latest
+            {
                 result = self.store_first_names(view).await;
             }
             if result.is_ok() {
                 result = rotation.check().await;
             }
+
             let error = result.err().map(|error| format!("{error:#}")).unwrap_or_default();
             if !error.is_empty() && error != last_error {
                 tracing::error!(error, "cannot renew the certificates of this replica: retrying");
             }
             last_error = error;
+
             if latest.is_err() {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
     }
 
-    /// Completes when the shared names may differ from those at a revision; without one, as soon as they can be read.
-    async fn names_change(&self, since: Option<Revision>) {
+    /// Completes when the shared names may have changed after the revision `since`. Without a revision, it completes as
+    /// soon as they can be read.
+    async fn wait_for_name_change(&self, since: Option<Revision>) {
         self.replica.activation(Feature::SharedNames).await;
         let has_changed = match since.zip(Roster::shared_names_prefix()) {
             Some((revision, prefix)) => self.replica.watch(prefix, revision).next().await.is_ok(),
@@ -137,7 +147,7 @@ impl Renewal {
         Ok(())
     }
 
-    /// Renews the certificates if they are due, as far as this replica knows without the others.
+    /// Renews the certificates that are due according to this replica's own state, without asking the leader.
     fn check(&mut self) -> anyhow::Result<()> {
         self.renew(&self.replica.own_view(), Source::Local)
     }
@@ -146,24 +156,32 @@ impl Renewal {
         let paths = ReplicaFiles::new(&self.data_dir);
         let requested_at = Roster::renewal_requested_at(view)?;
         let new_request = if requested_at == self.handled { 0 } else { requested_at };
+
         let authorities = match Roster::authorities(view, &self.root_key)? {
             Some(authorities) => Some(authorities),
             None => identity::authorities(&paths)?,
         };
         let authorities = authorities.as_ref().map(|authorities| (authorities, source));
-        // An old state could take out names that the certificate has got since.
-        let shared = Roster::shared_names(view)?.filter(|_| source == Source::Latest).map(|shared| shared.names);
+
+        // A stale state could remove names that were added to the certificate since, so only the latest state decides
+        // the names.
+        let is_latest = source == Source::Latest;
+        let stored = Roster::shared_names(view)?;
+        let shared = if is_latest { stored.map(|shared| shared.names) } else { None };
         self.api_addresses.update(view)?;
-        let api_addresses = (source == Source::Latest).then(|| self.api_addresses.all.clone());
+        let api_addresses = if is_latest { Some(self.api_addresses.all.clone()) } else { None };
         let wanted = Wanted { own: self.own_names.clone(), shared, api_addresses };
-        if renew(&paths, self.replica.id(), (new_request, &wanted), validity::now(), authorities)? {
+
+        let has_changed = renew(&paths, self.replica.id(), (new_request, &wanted), validity::now(), authorities)?;
+        if has_changed {
             self.serving.replace(&files::read_pair(&paths.serving())?)?;
             self.serving_ca.replace(&files::read(&paths.serving_ca())?);
             let peer = identity::peer_identity(&files::read_pair(&paths.peer())?, &files::read(&paths.peer_ca())?)?;
             self.replica.renew_identity(peer)?;
         }
         self.handled = requested_at;
-        if source == Source::Latest {
+
+        if is_latest {
             let missing = wanted.missing(&paths)?;
             if !missing.is_empty() && missing != self.missing {
                 let names = missing.join(", ");
@@ -180,40 +198,48 @@ impl Renewal {
     }
 }
 
-/// Where the CAs were read.
+/// The state from which the CAs were read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// In the latest state of the control plane.
+    /// The latest state of the control plane, from a linearizable read.
     Latest,
-    /// On this replica, which may have been stopped for long. It may know newer CAs from joining.
+    /// This replica's own state, which is stale if the replica was stopped for long. Its files may have newer CAs,
+    /// which it got when it joined.
     Local,
 }
 
 /// Renews the certificates in a data directory that are old, have other names than `wanted`, were issued before
-/// `requested_at`, or by a CA that has been replaced. Returns whether there were any. `now` is in seconds since the Unix epoch.
+/// `requested_at`, or were issued by a replaced CA. Returns whether any file has changed. Times are in seconds since
+/// the Unix epoch.
 ///
-/// Certificates of another CA are left alone: an operator has installed them.
+/// `request` is `(requested_at, wanted)`. Certificates of another CA are left alone: an operator has installed them.
 pub fn renew(
     paths: &ReplicaFiles,
     id: ReplicaId,
-    (requested_at, wanted): (u64, &Wanted),
+    request: (u64, &Wanted),
     now: u64,
     authorities: Option<(&Authorities, Source)>,
 ) -> anyhow::Result<bool> {
+    let (requested_at, wanted) = request;
     let common_name = identity::common_name(id);
-    let renewed = |leaf, authority: (PathBuf, PathBuf), signer: fn(&Authorities) -> &PemPair| {
+
+    let describe = |leaf, authority: (PathBuf, PathBuf), signer: fn(&Authorities) -> &PemPair| {
         let mut signer = authorities.map(|(both, source)| (signer(both), source));
+        // A CA from a stale state must not replace a newer CA in the directory.
         if let Some((pair, Source::Local)) = signer
             && generation(&pair.certificate)? < generation(&files::read(&authority.0)?)?
         {
             signer = None;
         }
-        anyhow::Ok(Renewed { leaf, authority, signer: signer.map(|(pair, _)| pair) })
+        anyhow::Ok(CertificateFiles { leaf, authority, signer: signer.map(|(pair, _)| pair) })
     };
-    let serving = renewed(paths.serving(), (paths.serving_ca(), paths.serving_ca_key()), |both| &both.serving)?;
-    let peer = renewed(paths.peer(), (paths.peer_ca(), paths.peer_ca_key()), |both| &both.peer)?;
-    let follows = serving.follow(Some(&paths.former_authorities()))? | peer.follow(None)?;
-    let mut is_renewed = false;
+
+    let serving = describe(paths.serving(), (paths.serving_ca(), paths.serving_ca_key()), |both| &both.serving)?;
+    let peer = describe(paths.peer(), (paths.peer_ca(), paths.peer_ca_key()), |both| &both.peer)?;
+    let has_new_serving_ca = serving.adopt_current_ca(Some(&paths.former_authorities()))?;
+    let has_new_peer_ca = peer.adopt_current_ca(None)?;
+
+    // Work out the names of the next serving certificate.
     let present = validity::names(&files::read(&serving.leaf.0)?)?;
     let noted = names::shared_in(paths)?;
     let noted_addresses = api_addresses::read_noted(paths)?;
@@ -221,9 +247,15 @@ pub fn renew(
     let (all, shared) = wanted.after(&of_operator, &noted);
     let addresses = wanted.api_addresses.as_ref().unwrap_or(&noted_addresses) - &all;
     let all = &all | &addresses;
+
     let has_other_names = serving.signer.is_some() && all != BTreeSet::from_iter(present);
-    if let Some(old) = serving.due(if has_other_names { u64::MAX } else { requested_at }, now)? {
-        // After a crash between these steps, no shared name counts as one of the replica's own.
+
+    let mut is_renewed = false;
+    // Changed names count as a request that is newer than any certificate.
+    let serving_requested_at = if has_other_names { u64::MAX } else { requested_at };
+    if let Some(old) = serving.read_if_due(serving_requested_at, now)? {
+        // Note both the old and the new names first. After a crash between these steps, no shared name then counts as
+        // one of the replica's own.
         names::note_shared(paths, &(&noted | &shared))?;
         api_addresses::note(paths, &(&noted_addresses | &addresses))?;
         serving.replace(&old, identity::serving_subject(&common_name, all), now)?;
@@ -233,36 +265,40 @@ pub fn renew(
         }
         is_renewed = true;
     }
-    if let Some(old) = peer.due(requested_at, now)? {
+
+    if let Some(old) = peer.read_if_due(requested_at, now)? {
         peer.replace(&old, identity::peer_subject(&common_name, id), now)?;
         is_renewed = true;
     }
-    Ok(follows || is_renewed)
+
+    Ok(has_new_serving_ca || has_new_peer_ca || is_renewed)
 }
 
-/// How often a CA was replaced, from its name.
+/// Returns the generation of a CA, which is the number in its common name and grows with each replacement.
 fn generation(pem: &str) -> anyhow::Result<u64> {
     Ok(validity::numbered(&validity::common_name(pem)?).1)
 }
 
-/// A certificate of a replica, and the CA that issues it.
-struct Renewed<'a> {
+/// The files of one certificate of a replica and of the CA that issues it. Each pair is the certificate's path and the
+/// key's path.
+struct CertificateFiles<'a> {
     leaf: (PathBuf, PathBuf),
     authority: (PathBuf, PathBuf),
-    /// The CA as it is now.
+    /// The current CA with its key, if it is known.
     signer: Option<&'a PemPair>,
 }
 
-impl Renewed<'_> {
-    /// Trusts the current CA if it has replaced the one in the directory. Returns whether it had. `former` is a file with
-    /// the hashes of all CAs that the directory has had.
-    fn follow(&self, former: Option<&Path>) -> anyhow::Result<bool> {
+impl CertificateFiles<'_> {
+    /// Stores the current CA if it has replaced the CA in the directory, and returns whether it has. `former` is the
+    /// file that collects the hashes of all CAs that the directory has had.
+    fn adopt_current_ca(&self, former: Option<&Path>) -> anyhow::Result<bool> {
         let (file, key) = &self.authority;
         let trusted = files::read(file)?;
         let Some(signer) = self.signer.filter(|signer| signer.certificate != trusted) else { return Ok(false) };
         if !validity::is_issued_by(&signer.certificate, &trusted)? {
             return Ok(false);
         }
+
         if let Some(former) = former {
             let known = if former.exists() { files::read(former)? } else { String::new() };
             let hash = ca_hash(&trusted)?;
@@ -270,21 +306,25 @@ impl Renewed<'_> {
                 files::write_public(former, format!("{known}{hash}\n").as_bytes())?;
             }
         }
-        // It belongs to the earlier CA. The state has both keys.
+
+        // The key file belongs to the replaced CA. The keys of the current CAs are in the replicated state.
         if key.exists() {
             std::fs::remove_file(key).with_context(|| format!("cannot delete '{}'", key.display()))?;
         }
+
         files::write_public(file, signer.certificate.as_bytes())?;
         let name = validity::common_name(&signer.certificate)?;
         tracing::info!(file = %file.display(), name, "follows a change of the CA");
         Ok(true)
     }
 
-    /// The certificate, if it has to be replaced.
-    fn due(&self, requested_at: u64, now: u64) -> anyhow::Result<Option<PemPair>> {
+    /// Returns the certificate with its key, if it is due for renewal and the control plane's CA can renew it.
+    fn read_if_due(&self, requested_at: u64, now: u64) -> anyhow::Result<Option<PemPair>> {
         let trusted = files::read(&self.authority.0)?;
         let pair = files::read_pair(&self.leaf)?;
-        // The certificates after the first one lead to earlier CAs, as long as these are trusted.
+
+        // The leaf is followed by intermediate certificates that lead to earlier CAs, for as long as those CAs are
+        // trusted.
         let count = |pem: &str| pem.matches("BEGIN CERTIFICATE").count();
         let is_current = validity::issuer(&pair.certificate)? == validity::common_name(&trusted)?
             && count(&pair.certificate) == 1 + count(&validity::intermediates(&trusted)?);
@@ -299,8 +339,10 @@ impl Renewed<'_> {
         let signer = self.signer.context("neither the state nor the directory tls/ has the keys of the CAs")?;
         let key = rcgen::KeyPair::from_pem(&old.key).context("invalid private key of the certificate")?;
         let certificate = Authority::from_pair(signer.clone()).sign(subject, &key, now)?;
+
         let file = &self.leaf.0;
         files::write_public(file, certificate.as_bytes())?;
+
         let before = Validity::of(&old.certificate)?;
         let after = Validity::of(&certificate)?;
         tracing::info!(
@@ -328,18 +370,21 @@ mod tests {
         let peer_ca = create("peer");
         identity::issue(&paths, id, &serving_ca, &peer_ca, &[]).expect("issues");
         identity::write_authorities(&paths, &serving_ca, &peer_ca).expect("writes");
+
         let names = || validity::names(&files::read(&paths.serving().0).expect("reads")).expect("names");
         assert!(names().contains(&"10.96.0.1".to_owned()), "{:?}", names());
 
         let old = serving_ca.issue(identity::serving_subject("replica-1", ["cp-1".into()].into())).expect("issues");
         files::write_pair(&paths.serving(), &old).expect("writes");
         let both = identity::authorities(&paths).expect("readable").expect("present");
+
         let renewed =
             |authorities| renew(&paths, id, (0, &Wanted::default()), validity::now(), authorities).expect("renews");
         assert!(!renewed(None), "a replica that has just joined waits for the keys of the CAs");
         assert!(renewed(Some((&both, Source::Local))));
         assert!(!renewed(Some((&both, Source::Local))));
-        assert!(["10.96.0.1", "cp-1"].iter().all(|name| names().contains(&(*name).to_owned())), "{:?}", names());
+        assert!(names().contains(&"10.96.0.1".to_owned()), "{:?}", names());
+        assert!(names().contains(&"cp-1".to_owned()), "{:?}", names());
         std::fs::remove_dir_all(dir).expect("removed");
     }
 
@@ -351,6 +396,7 @@ mod tests {
         identity::create(&paths, id, &["10.0.0.1".to_owned()])?;
         let both = identity::authorities(&paths)?.context("no CAs")?;
         let own = api_addresses::read_other_names(&paths)?;
+
         let addresses = ["10.0.0.1", "10.43.0.1"].map(str::to_owned);
         for (api_addresses, added) in [(Some(addresses.into()), 1), (None, 1), (Some(BTreeSet::new()), 0)] {
             renew(
@@ -380,6 +426,7 @@ mod tests {
         let addresses = ["10.0.0.2".to_owned(), "cp-2.example".to_owned()];
         identity::issue(&paths, id, &serving_ca, &peer_ca, &addresses).expect("issues");
         identity::write_authorities(&paths, &serving_ca, &peer_ca).expect("writes");
+
         let now = validity::now();
         let renewed = |requested_at| {
             let authorities = identity::authorities(&paths).expect("readable");
@@ -396,15 +443,18 @@ mod tests {
             let pair = files::read_pair(&paths.serving()).expect("reads");
             (pair.certificate, pair.key, files::read(&paths.peer().0).expect("reads"))
         };
+
         let before = read();
         assert!(!renewed(0), "they are new");
         assert!(read() == before, "they are new");
+
         assert!(renewed(now + 60));
         let after = read();
         assert!(after.0 != before.0);
         assert!(after.1 == before.1);
         assert!(after.2 != before.2);
         assert_eq!(validity::names(&after.0).expect("names"), validity::names(&before.0).expect("names"));
+
         let serial =
             |pem: &str| validity::parsed(pem, |certificate| Ok(certificate.raw_serial().to_vec())).expect("valid");
         assert_ne!(serial(&after.0), serial(&before.0));

@@ -1,5 +1,7 @@
-//! Makes sure that a replica has the root key of its data. With another one it could read no Secret, and would encrypt
-//! new ones so that no key opens all.
+//! Makes sure that a replica has the *root key* that encrypts its data. With another key it could read no Secret, and
+//! would encrypt new Secrets so that no single key opens all of them.
+//!
+//! The key's fingerprint is recorded in the replicated state and in the file `identity` of the data directory.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,12 +15,12 @@ use quilt_storage::Home;
 use crate::exit::{Failure, hinted};
 use crate::tls::files::{self, ReplicaFiles};
 
-/// How often a new replica looks whether its state has arrived.
+/// How often a new replica checks whether its state has arrived from the leader.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const WRITE_DEADLINE: Duration = Duration::from_secs(5);
 
-/// A ring of root keys, and the file that it was read from.
+/// A key ring, which has several root keys during a rotation, and the file that it was read from.
 #[derive(Clone, Debug)]
 pub struct KeyFile {
     pub key: RootKey,
@@ -35,13 +37,13 @@ impl KeyFile {
         Ok(Self { key, path: path.to_owned() })
     }
 
-    /// The key in a data directory.
+    /// Reads `root.key` in a data directory.
     pub fn of(data_dir: &Path) -> anyhow::Result<Self> {
         let path = ReplicaFiles::new(data_dir).root_key();
         Self::parse(&path, &files::read_private(&path)?)
     }
 
-    /// What to write to `root.key`.
+    /// Returns the content for the file `root.key`.
     pub fn text(&self) -> String {
         self.key.text()
     }
@@ -50,7 +52,8 @@ impl KeyFile {
         fingerprint(&self.key)
     }
 
-    /// Refuses the ring unless a key has the `expected` fingerprint, which is that of the directory or backup `data`.
+    /// Fails unless the ring has a key with the `expected` fingerprint. `data` is the directory or backup that expects
+    /// it, for the message.
     pub fn expect(&self, expected: Option<&str>, data: &Path) -> anyhow::Result<()> {
         match expected {
             Some(expected) if self.key.only(expected).is_none() => Err(self.refusal(Some(expected), data)),
@@ -58,7 +61,8 @@ impl KeyFile {
         }
     }
 
-    /// Refuses this key if it is not that of a state, which is in `data`. Returns false if the state does not tell.
+    /// Fails if this is not the root key of the state in `view`. Returns false if the state does not reveal its key.
+    /// `data` is the state's location, for the message.
     pub fn check(&self, view: &View, data: &Path) -> anyhow::Result<bool> {
         match Roster::match_root_key(view, &self.key) {
             Ok(KeyMatch::Same) => Ok(true),
@@ -87,7 +91,7 @@ pub fn check_identity(data_dir: &Path) -> anyhow::Result<()> {
     KeyFile::of(data_dir)?.expect(Some(&expected), data_dir)
 }
 
-/// Tries the key on the state of a directory whose `identity` names none, before the replica starts.
+/// Checks the key against the stored state before the replica starts, if the directory's `identity` has no fingerprint.
 pub fn check_state(key: &KeyFile, home: &Home) -> anyhow::Result<()> {
     if Home::root_key_of(home.dir())?.is_none()
         && let Ok(view) = View::offline(home.state.clone())
@@ -108,15 +112,18 @@ pub async fn guard(key: &KeyFile, replica: &Replica, data_dir: &Path) -> anyhow:
             Err(error) => return error,
         }
     }
+
     if let Err(error) = Home::name_root_key(data_dir, &key.fingerprint()) {
         tracing::warn!(%error, "cannot record the fingerprint of the root key before the next start");
     }
+
     replica.activation(Feature::RootKeyFingerprint).await;
     let roster = Roster::new(replica.clone(), WRITE_DEADLINE);
     while let Err(error) = roster.store_fingerprint(&key.key).await {
         tracing::debug!(%error, "cannot store the fingerprint of the root key yet");
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
+
     std::future::pending().await
 }
 
@@ -128,6 +135,7 @@ mod tests {
     fn a_key_is_read_as_editors_save_it() {
         let parsed = |text: &str| KeyFile::parse(Path::new("k"), text).map(|file| file.text());
         assert_eq!(parsed(&format!("\u{feff}{}\r\n", "AB".repeat(32))).expect("a key"), "ab".repeat(32));
+
         for wrong in ["", "qa_secret", &"ab".repeat(31), &"ab".repeat(33)] {
             let error = parsed(wrong).expect_err("no key").to_string();
             assert!(error.starts_with("'k' is not a root key: expected 64"), "{error}");

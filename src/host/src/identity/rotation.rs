@@ -1,7 +1,7 @@
 //! Replaces the CAs of a control plane: on schedule, or when an operator asks for it.
 //!
-//! The leader stores the next CAs, and every replica then changes over by itself, in any order: what the next CAs issue is
-//! also accepted by those who only know the earlier ones.
+//! The leader stores the next CAs in the replicated state. Each replica then switches to them by itself, in any order,
+//! because clients that know only the earlier CAs also accept the certificates of the next CAs.
 
 use std::time::Duration;
 
@@ -14,25 +14,26 @@ use quilt_raft::{Leadership, Replica};
 use crate::tls::authority::Authority;
 use crate::tls::validity;
 
-/// For each write to the state.
+/// The time limit for each write to the state.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// What the CAs have to be replaced by at this time, if by anything.
+/// Returns the CAs that the schedule calls for at `now`, or `None` if no change is due.
 fn scheduled(current: &Authorities, now: u64) -> anyhow::Result<Option<Authorities>> {
-    replaced(current, |authority| authority.scheduled(now))
+    map_authorities(current, |authority| authority.scheduled(now))
 }
 
-/// New CAs. The earlier ones remain trusted until they expire.
+/// Creates the next CAs. The earlier CAs remain trusted until they expire.
 pub fn successors(current: &Authorities, now: u64) -> anyhow::Result<Option<Authorities>> {
-    replaced(current, |authority| authority.successor(now).map(Some))
+    map_authorities(current, |authority| authority.successor(now).map(Some))
 }
 
-/// The same CAs, without the earlier ones.
+/// Returns the current CAs without their predecessors, which ends the trust in those.
 pub fn alone(current: &Authorities) -> anyhow::Result<Option<Authorities>> {
-    replaced(current, |authority| authority.alone().map(Some))
+    map_authorities(current, |authority| authority.alone().map(Some))
 }
 
-fn replaced(
+/// Applies `next` to both CAs. Returns `None` if it changes neither.
+fn map_authorities(
     current: &Authorities,
     next: impl Fn(&Authority) -> anyhow::Result<Option<Authority>>,
 ) -> anyhow::Result<Option<Authorities>> {
@@ -42,11 +43,12 @@ fn replaced(
     if serving.is_none() && peer.is_none() {
         return Ok(None);
     }
+
     let or = |next: Option<Authority>, pair: &PemPair| next.map_or_else(|| pair.clone(), |next| next.pair().clone());
     Ok(Some(Authorities { serving: or(serving, &current.serving), peer: or(peer, &current.peer) }))
 }
 
-/// Stores what `next` makes of the CAs, if anything.
+/// Stores the CAs that `next` derives from the current CAs, if it returns any. Returns whether they were replaced.
 ///
 /// # Errors
 /// See [`RosterError`].
@@ -59,12 +61,12 @@ pub async fn replace(
     roster.replace_authorities(root, next).await
 }
 
-/// What the leader does about the CAs.
+/// The leader's periodic work on the CAs: replacing them on schedule, and publishing the serving CA to Pods.
 pub(super) struct Rotation {
     pub(super) replica: Replica,
     pub(super) root_key: RootKey,
     pub(super) serving_ca: ServingCa,
-    /// What every namespace has in its ConfigMap already.
+    /// The CA bundle that was last published to the ConfigMap of every namespace.
     pub(super) published: String,
 }
 
@@ -74,6 +76,7 @@ impl Rotation {
         if !leads {
             return Ok(());
         }
+
         let Some(current) = Roster::authorities(&self.replica.own_view(), &self.root_key)? else { return Ok(()) };
         if scheduled(&current, validity::now())?.is_some() {
             let roster = Roster::new(self.replica.clone(), DEADLINE);
@@ -83,11 +86,13 @@ impl Rotation {
             }
             return Ok(());
         }
+
         let pem = self.serving_ca.get();
-        // The first CA is in each ConfigMap since its creation.
+        // The first CA needs no publishing: each ConfigMap has had it since its creation.
         if *pem == *self.published || validity::numbered(&validity::common_name(&pem)?).1 == 1 {
             return Ok(());
         }
+
         publish_ca(&self.replica, &pem, DEADLINE).await.context("cannot update the ConfigMaps with the CA")?;
         self.published = pem.to_string();
         Ok(())

@@ -1,13 +1,14 @@
-//! [`ReplicaToken`]: with it a replica joins, and authenticates the control plane.
+//! [`ReplicaToken`] authenticates both sides when a replica joins: its secret admits the replica, and its CA hash lets
+//! the replica verify the control plane.
 
 use ring::digest::{SHA256, digest};
 
 use crate::http;
 
-/// Its text is `qr_….<SHA-256 of the CA certificate>`.
+/// A token whose text is `qr_….<SHA-256 of the CA certificate>`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaToken {
-    /// The control plane stores only its digest.
+    /// The part that admits the replica. The control plane stores only its digest.
     pub secret: String,
     /// SHA-256 of the serving CA's certificate (DER), hexadecimal.
     pub ca_hash: String,
@@ -25,10 +26,11 @@ impl ReplicaToken {
         if !secret.starts_with("qr_") || !hexadecimal {
             return Err(expected.into());
         }
+
         Ok(Self { secret: secret.to_owned(), ca_hash: ca_hash.to_ascii_lowercase() })
     }
 
-    /// The certificate in `pem` that the token names, also in PEM format.
+    /// Finds the certificate in `pem` that has the token's hash, and returns it as PEM.
     pub fn authority(&self, pem: &str) -> anyhow::Result<Option<String>> {
         let named = http::certificates(pem)?.into_iter().find(|certificate| hash(certificate) == self.ca_hash);
         Ok(named.map(|certificate| quilt_kube_api::pem("CERTIFICATE", &certificate)))
@@ -39,7 +41,7 @@ fn hash(certificate: &[u8]) -> String {
     hex::encode(digest(&SHA256, certificate))
 }
 
-/// SHA-256 of the first certificate in `pem`.
+/// Returns the SHA-256 of the first certificate in `pem`.
 pub fn ca_hash(pem: &str) -> anyhow::Result<String> {
     let first = http::certificates(pem)?.into_iter().next();
     Ok(hash(&first.unwrap_or_else(|| Vec::new().into())))

@@ -1,4 +1,7 @@
-//! Logging to stderr: text on a terminal, JSON otherwise. The levels can change while the process runs.
+//! Sets up logging to stderr: text on a terminal, JSON otherwise.
+//!
+//! Levels are given as *directives* in the syntax of `RUST_LOG`, such as `info,quilt_raft=debug`. The *configured*
+//! directives come from `--log`. An operator can override them for a while with *temporary* directives.
 
 pub mod recent;
 mod span_fields;
@@ -20,15 +23,16 @@ use tracing_subscriber::{EnvFilter, Layer, Registry, fmt, reload};
 use self::span_fields::SpanFields;
 use crate::exit::Failure;
 
-/// While a replica stops, these targets of openraft log an error for every message of a peer, because its core has
-/// stopped already. Why it has stopped is logged elsewhere.
+/// While a replica stops, these targets of openraft log an error for every message from a peer, because the Raft core
+/// has already stopped. The reason for the stop is logged elsewhere.
 const NOISY_AT_SHUTDOWN: [&str; 2] = ["openraft::raft::raft_inner", "openraft::core::heartbeat::worker"];
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 /// The crates whose level can be set at run time.
 const PARTS: &str = "quiltd quilt_agent quilt_api quilt_cli quilt_controllers quilt_host quilt_kube_api quilt_native_api \
                      quilt_network quilt_raft quilt_scheduler quilt_server quilt_storage quilt_streams openraft";
-/// The names that crates had in release 0.3.0, which directives may still use, and where their code is now.
+/// The names that crates had in release 0.3.0, which directives may still use, each with a crate that has their code
+/// now.
 const EARLIER_NAMES: &[(&str, &str)] = &[
     ("quilt_api", "quilt_kube_api"),
     ("quilt_native_api", "quilt_api"),
@@ -36,7 +40,7 @@ const EARLIER_NAMES: &[(&str, &str)] = &[
     ("quiltd", "quilt_host"),
     ("quiltd", "quilt_server"),
 ];
-/// Other crates that log.
+/// The third-party crates that log.
 const LIBRARIES: &str = "axum h2 hickory_proto hickory_server hyper_util netlink_proto object_store reqwest rustls \
                          tokio_util tonic tower tungstenite";
 
@@ -46,29 +50,30 @@ static NAMED: RwLock<Vec<String>> = RwLock::new(Vec::new());
 
 struct Log {
     filter: reload::Handle<EnvFilter, Registry>,
+    /// The targets that log only if a directive names them.
     silent: &'static [&'static str],
     levels: Levels,
-    /// Dropping it ends the thread that waits for the end of the temporary levels.
+    /// Dropping this sender ends the thread that waits for the temporary directives to expire.
     timer: Option<mpsc::Sender<()>>,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct Levels {
     pub configured: String,
-    /// Directives that take precedence until this time.
+    /// The temporary directives, and the time at which they expire.
     pub temporary: Option<(String, Instant)>,
 }
 
 impl Levels {
     fn build_filter(&self, silent: &[&str]) -> EnvFilter {
-        // Of two directives for one target, the later counts.
+        // If two directives name the same target, the later one wins.
         let all = format!("{},{}", self.configured, self.temporary.as_ref().map_or("", |(directives, _)| directives));
         let silent = silent.iter().filter(|target| !all.contains(**target)).map(|target| format!("{target}=off"));
         EnvFilter::new(silent.chain(all.split(',').flat_map(add_present_names)).collect::<Vec<_>>().join(","))
     }
 }
 
-/// A directive, and the same for the crates that now have the code which it names.
+/// Returns a directive, followed by a copy for each crate that now has the code of the crate that it names.
 fn add_present_names(directive: &str) -> impl Iterator<Item = String> {
     let (name, rest) = directive.split_at(directive.find([':', '=', '[']).unwrap_or(directive.len()));
     let present = EARLIER_NAMES.iter().filter(move |(earlier, _)| *earlier == name);
@@ -80,9 +85,10 @@ pub fn start(directives: &str) -> anyhow::Result<()> {
     start_without(directives, &NOISY_AT_SHUTDOWN)
 }
 
-/// The `silent` targets log only if the directives name them.
+/// Starts logging like [`start`]. The `silent` targets log only if the directives name them.
 pub fn start_without(directives: &str, silent: &'static [&'static str]) -> anyhow::Result<()> {
     check(directives)?;
+
     let (layer, filter) = reload::Layer::new(EnvFilter::default());
     let subscriber = Registry::default().with(layer).with(filter_fn(is_allowed)).with(build_json_layer(recent::Writer));
     if std::io::stderr().is_terminal() {
@@ -90,6 +96,7 @@ pub fn start_without(directives: &str, silent: &'static [&'static str]) -> anyho
     } else {
         subscriber.with(build_json_layer(std::io::stderr)).init();
     }
+
     LOG.get_or_init(|| Mutex::new(Log { filter, silent, levels: Levels::default(), timer: None }));
     set_configured(directives)
 }
@@ -111,7 +118,8 @@ where
     build_text_layer(writer).json().flatten_event(true).with_span_list(false).fmt_fields(SpanFields)
 }
 
-/// Below `info`, libraries log headers and bodies, and so keys. They do that only if the configuration names them.
+/// Whether an event may be logged. Below `info`, libraries log headers and bodies, which contain keys. So they may do
+/// that only if the configured directives name them.
 fn is_allowed(metadata: &Metadata<'_>) -> bool {
     let target = metadata.target();
     *metadata.level() <= Level::INFO
@@ -120,7 +128,7 @@ fn is_allowed(metadata: &Metadata<'_>) -> bool {
         || NAMED.read().iter().any(|named| target.starts_with(named))
 }
 
-/// Whether `directives` are valid for `--log`.
+/// Fails unless `directives` are valid for `--log`.
 pub fn check(directives: &str) -> anyhow::Result<()> {
     parse_configured(directives).map(drop)
 }
@@ -134,16 +142,18 @@ pub(crate) fn set_configured(directives: &str) -> anyhow::Result<()> {
     })
 }
 
-/// Puts `directives`, a result of [`parse_temporary`], before the configured ones for a while.
+/// Overrides the configured directives for `duration`. `directives` must be a result of [`parse_temporary`].
 pub fn set_temporary(directives: String, duration: Duration) -> anyhow::Result<()> {
     let until = Instant::now() + duration;
     let (timer, cancelled) = mpsc::channel();
     std::thread::Builder::new().name("log-level".into()).spawn(move || {
-        // The first message says that the levels are set.
-        if cancelled.recv().is_ok() && cancelled.recv_timeout(duration) == Err(mpsc::RecvTimeoutError::Timeout) {
+        // The timer starts with the first message, which is sent once the directives are set.
+        let Ok(()) = cancelled.recv() else { return };
+        if cancelled.recv_timeout(duration) == Err(mpsc::RecvTimeoutError::Timeout) {
             let _ = end_temporary_if(|end| end == until);
         }
     })?;
+
     tracing::info!(levels = directives, seconds = duration.as_secs(), "setting a temporary log level");
     change(|log| {
         let _ = log.timer.insert(timer).send(());
@@ -156,7 +166,8 @@ pub fn end_temporary() -> anyhow::Result<()> {
 }
 
 fn end_temporary_if(is_due: impl FnOnce(Instant) -> bool) -> anyhow::Result<()> {
-    if change(|log| log.levels.temporary.take_if(|(_, until)| is_due(*until)))?.is_some() {
+    let ended = change(|log| log.levels.temporary.take_if(|(_, until)| is_due(*until)))?;
+    if ended.is_some() {
         tracing::info!("the temporary log level has ended");
     }
     Ok(())
@@ -166,6 +177,7 @@ pub fn levels() -> Levels {
     LOG.get().map(|log| log.lock().levels.clone()).unwrap_or_default()
 }
 
+/// Edits the levels, and reloads the filter with the result.
 fn change<T>(edit: impl FnOnce(&mut Log) -> T) -> anyhow::Result<T> {
     let mut log = LOG.get().ok_or_else(|| anyhow::anyhow!("this process has no log"))?.lock();
     let result = edit(&mut log);
@@ -184,27 +196,30 @@ pub fn parse_temporary(directives: &str) -> Result<String, String> {
     if parsed.is_empty() || parsed.contains('[') {
         return Err("expected a level such as debug, or levels of modules such as quilt_raft=debug".into());
     }
+
     if let Some(other) = targets(&parsed).find(|target| !is_among(PARTS, target)) {
         return Err(format!("unknown module '{other}'; expected one of {}", PARTS.replace(' ', ", ")));
     }
     Ok(parsed)
 }
 
-/// Returns the directives in the spelling that [`EnvFilter`] expects.
+/// Validates directives, and returns them in the spelling that [`EnvFilter`] expects.
 fn parse(directives: &str) -> Result<String, String> {
     let respell = |directive: &str| {
         let words = directive.split('=').map(str::trim);
         words.map(|word| if word.eq_ignore_ascii_case("warning") { "warn" } else { word }).collect::<Vec<_>>().join("=")
     };
+
     let all: Vec<String> = directives.split(',').map(respell).filter(|directive| !directive.is_empty()).collect();
     for directive in all.iter().filter(|directive| !directive.contains(['[', ']'])) {
-        // `EnvFilter` takes any single word for a module, and then logs nothing else.
+        // `EnvFilter` would take a misspelled level for a module, and then log nothing else.
         let is_module = directive.contains("::") || is_among(PARTS, directive) || is_among(LIBRARIES, directive);
         let level = directive.split_once('=').map(|(_, level)| level).or_else(|| (!is_module).then_some(directive));
         if let Some(level) = level.filter(|level| !is_level(level)) {
             return Err(format!("unknown level '{level}'; expected one of {}", LEVELS.join(", ")));
         }
     }
+
     let all = all.join(",");
     EnvFilter::try_new(&all).map_err(|error| format!("{error}; expected, for example, info,quilt_raft=debug"))?;
     Ok(all)
@@ -214,7 +229,8 @@ fn is_level(word: &str) -> bool {
     word.parse::<LevelFilter>().is_ok()
 }
 
-/// Whether `target` is one of `crates`, a module of one, or their common first word.
+/// Whether `target` is one of the space-separated `crates`, a module in one, or the first word of a crate's name, such
+/// as `quilt`.
 fn is_among(crates: &str, target: &str) -> bool {
     let first = target.split("::").next();
     crates.split(' ').any(|name| first == Some(name) || name.split('_').next() == Some(target))
@@ -304,7 +320,7 @@ mod tests {
         }
     }
 
-    /// Also for any mix of the syntax's parts: what is accepted is accepted again, unchanged.
+    /// For any mix of the syntax's tokens, parsing an accepted result again leaves it unchanged.
     #[test]
     fn parsing_is_idempotent() {
         let parts = ["debug", "warning", "quilt_raft", "::", "=", ",", " ", "[", "]", "{", "ä"];

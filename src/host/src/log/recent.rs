@@ -1,4 +1,4 @@
-//! The last lines of the log, in memory, for `quiltd operator debug`.
+//! Keeps the last lines of the log in two ring buffers in memory, for `quiltd operator debug`.
 
 use std::collections::VecDeque;
 
@@ -7,25 +7,25 @@ use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::fmt::writer::OptionalWriter;
 
-/// Of each ring.
+/// The size of each ring buffer.
 const BYTES_MAX: usize = 1 << 20;
 const LINE_BYTES_MAX: usize = 16 << 10;
 
 static RECENT: Mutex<Recent> = Mutex::new(Recent::new());
 
-/// The lines as JSON, oldest first.
+/// Returns the kept lines, which are JSON, the oldest first.
 pub fn text() -> String {
     RECENT.lock().text()
 }
 
 struct Recent {
     written: u64,
-    /// Lines below `info` have the second one, so that they displace no warning.
+    /// The second ring has the lines below `info`, so that they cannot displace a warning.
     rings: [Ring; 2],
 }
 
 struct Ring {
-    /// Each with its number.
+    /// The lines, each with its sequence number.
     lines: VecDeque<(u64, String)>,
     bytes: usize,
 }
@@ -40,10 +40,12 @@ impl Recent {
             Some(start) => format!("{}\n", serde_json::json!({"truncated": String::from_utf8_lossy(start)})),
             None => String::from_utf8_lossy(line).into_owned(),
         };
+
         let ring = &mut self.rings[usize::from(is_verbose)];
         self.written += 1;
         ring.bytes += line.len();
         ring.lines.push_back((self.written, line));
+
         while ring.bytes > BYTES_MAX
             && let Some((_, oldest)) = ring.lines.pop_front()
         {
@@ -60,7 +62,7 @@ impl Recent {
 
 pub(super) struct Writer;
 
-/// Each write is one line.
+/// The writer for one event. Each write is one line.
 pub(super) struct Line {
     is_verbose: bool,
 }
@@ -72,7 +74,7 @@ impl MakeWriter<'_> for Writer {
         OptionalWriter::none()
     }
 
-    /// Leaves out what libraries log below `info`: it may have keys and objects.
+    /// Leaves out the lines of libraries below `info`, which may contain keys and objects.
     fn make_writer_for(&self, metadata: &Metadata<'_>) -> Self::Writer {
         let is_verbose = *metadata.level() > Level::INFO;
         (!is_verbose || metadata.target().starts_with("quilt")).then_some(Line { is_verbose }).into()
@@ -102,9 +104,11 @@ mod tests {
             recent.add(format!("{number:01023}\n").as_bytes(), true);
         }
         recent.add(&vec![b'x'; 2 * BYTES_MAX], false);
+
         let text = recent.text();
         let lines: Vec<&str> = text.lines().map(|line| line.trim_start_matches('0')).collect();
-        assert_eq!((lines.len(), lines[0], lines[1], lines[1_024]), (1_026, "warning", "976", "1999"));
+        assert_eq!(lines.len(), 1_026);
+        assert_eq!([lines[0], lines[1], lines[1_024]], ["warning", "976", "1999"]);
         assert!(lines[1_025].starts_with(r#"{"truncated":"xx"#));
     }
 }

@@ -1,7 +1,7 @@
 //! [`SpanFields`]: keeps the fields of a span as a JSON object, for the lines that may be logged in it.
 //!
-//! Every request has a span, and few log anything. The formatter of `tracing-subscriber` builds a map for each span, and
-//! parses its own output again to add a field. This one only appends to a string.
+//! Every request has a span, and few requests log anything. The formatter of `tracing-subscriber` builds a map for each
+//! span, and parses its own output again to add a field. This formatter only appends to a string.
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FormatFields, FormattedFields};
 
-/// Enough for the fields of most spans.
+/// The initial capacity, which is enough for the fields of most spans.
 const USUAL_BYTES: usize = 256;
 
 pub(super) struct SpanFields;
@@ -34,7 +34,7 @@ impl<'writer> FormatFields<'writer> for SpanFields {
 struct JsonObject<'a>(&'a mut String);
 
 impl JsonObject<'_> {
-    /// `value` is JSON, in pieces. Names of fields are identifiers, and need no escapes.
+    /// Appends a field. `value` is its JSON, in pieces. Field names are identifiers, and need no escaping.
     fn append_field(&mut self, field: &Field, value: &[&str]) {
         let separator = if self.0 == "{}" { "" } else { "," };
         self.0.pop();

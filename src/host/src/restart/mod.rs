@@ -1,5 +1,8 @@
-//! Rolling restarts (decision 53): their rules, which replicas and the command line share, and how a process replaces
-//! itself.
+//! The rules of rolling restarts (decision 53), which replicas and the command line share, and the code by which a
+//! process executes its installed program again.
+//!
+//! A *roll* is one rolling restart: first of the replicas, then optionally of the agents. A *hold* keeps the feature
+//! level from rising, so that the previous release can still read the data.
 
 pub mod agents;
 pub mod plan;

@@ -1,11 +1,15 @@
-//! The rules of a rolling restart, as functions of the leader's status: the order, what is done, and whose turn it is.
+//! The rules of a *roll* (a rolling restart) for replicas, as functions of the leader's status: in which order they
+//! restart, which are done, and when the next one may stop.
+//!
+//! Every replica keeps a copy of the restart state, which is the roll and the *hold* that keeps the feature level from
+//! rising. A replica has restarted when it reports another *instance*, the random ID of its process.
 
 use std::cmp::Ordering;
 
 use quilt_api_types::restart::{ReplicaStep, RestartReport, RestartState, Roll};
 use quilt_api_types::status::{Member, Status};
 
-/// A member that has not answered the leader for longer counts as down.
+/// A member that has not answered the leader for longer than this counts as down.
 const SILENCE_MS_MAX: u64 = 2_000;
 /// The feature level of 0.4.0, the oldest release that can run beside this one.
 pub(super) const OLDEST_RELEASE_LEVEL: u32 = 3;
@@ -27,27 +31,29 @@ fn instance_of(member: &Member) -> Option<String> {
     report_of(member).map(|report| report.instance.clone())
 }
 
-/// An ID for a roll or a hold that replaces the one with the ID `last`.
+/// Returns an ID for a new roll or hold, which supersedes the one with the ID `last`.
 pub fn next_id(status: &Status, last: u64) -> u64 {
     status.cluster_time_ms.max(last.saturating_add(1))
 }
 
-/// Learners, then followers, then the leader.
+/// Returns the steps of a new roll: learners, then followers, then the leader.
 pub fn order_replicas(status: &Status) -> Vec<ReplicaStep> {
     let mut members: Vec<&Member> = status.members.iter().collect();
     members.sort_by_key(|member| (Some(member.id) == status.leader, member.voter, member.id));
     members.iter().map(|member| ReplicaStep { id: member.id, instance: instance_of(member), is_done: false }).collect()
 }
 
-/// Of two rolls the greater counts. Equal ones are copies, which differ only in their progress.
+/// Orders two rolls, of which the greater supersedes the other. Equal rolls are copies that differ only in their
+/// progress.
 pub(crate) fn compare_rolls(one: &Roll, other: &Roll) -> Ordering {
     let key = |roll: &Roll| (roll.id, roll.attempt, roll.replicas.iter().map(|step| step.id).collect::<Vec<_>>());
     key(one).cmp(&key(other))
 }
 
-/// Copies that are merged in any order, and any number of times, become equal.
+/// Merges `other` into `own`. The merge is commutative, associative and idempotent, so all copies converge.
 pub fn merge_state(own: &mut RestartState, other: &RestartState) {
     own.hold = own.hold.max(other.hold);
+
     let Some(other) = &other.roll else { return };
     let own = own.roll.get_or_insert_with(|| other.clone());
     match compare_rolls(own, other) {
@@ -57,23 +63,30 @@ pub fn merge_state(own: &mut RestartState, other: &RestartState) {
             own.backup = own.backup.take().max(other.backup.clone());
             own.agents = own.agents.take().max(other.agents.clone());
             own.stopped = own.stopped.take().max(other.stopped.clone());
-            own.replicas.iter_mut().zip(&other.replicas).for_each(|(own, other)| own.is_done |= other.is_done);
+            for (own, other) in own.replicas.iter_mut().zip(&other.replicas) {
+                own.is_done |= other.is_done;
+            }
         }
     }
 }
 
-/// What the members know together.
+/// Merges the restart states that all members report.
 pub fn collect_state(status: &Status) -> RestartState {
     let mut state = RestartState::default();
-    status.members.iter().filter_map(report_of).for_each(|report| merge_state(&mut state, &report.state));
+    for report in status.members.iter().filter_map(report_of) {
+        merge_state(&mut state, &report.state);
+    }
+
     state
 }
 
-/// Marks the replicas that serve again after a restart of any kind, and those that were removed.
+/// Marks as done the replicas that serve again after a restart of any kind, and those that were removed. Only the
+/// leader's own status counts.
 pub fn mark_restarted(roll: &mut Roll, status: &Status) {
     if status.leader != Some(status.id) {
         return;
     }
+
     for step in &mut roll.replicas {
         step.is_done |= find_member(status, step.id).is_none_or(|member| {
             answers_leader(member)
@@ -116,7 +129,8 @@ pub fn find_outdated_member(status: &Status) -> Option<String> {
     })
 }
 
-/// Why the control plane tolerates fewer failures than it could.
+/// Returns a reason why no replica should stop now, such as a member that is down. `None` if the control plane is fully
+/// healthy.
 pub fn find_weakness(status: &Status) -> Option<String> {
     if status.leader != Some(status.id) {
         return Some("no leader answers".to_owned());
@@ -133,28 +147,46 @@ pub fn find_weakness(status: &Status) -> Option<String> {
             return Some(format!("replica {} is not ready", member.id));
         }
     }
+
     let voters: u64 = status.members.iter().map(|member| u64::from(member.voter)).sum();
-    (status.failures_tolerated < voters.saturating_sub(1) / 2).then(|| "a voter does not answer".to_owned())
+    if status.failures_tolerated < voters.saturating_sub(1) / 2 {
+        return Some("a voter does not answer".to_owned());
+    }
+
+    None
 }
 
 /// Decides when the next replica may stop.
 #[derive(Default)]
 pub struct Gate {
-    /// The turn, and what was committed when all members were back. Under load they never have the whole log.
-    target: Option<((String, Option<u64>), u64)>,
+    target: Option<CatchUpTarget>,
+}
+
+/// The log index that all members must have applied before the next replica stops. It is fixed once for each turn,
+/// because under load the members never have the whole log.
+struct CatchUpTarget {
+    /// The roll's attempt, and the replica that is next.
+    turn: (String, Option<u64>),
+    /// The leader's commit index at the moment when all members were back.
+    committed_index: u64,
 }
 
 impl Gate {
-    /// What the next replica has to wait for.
+    /// Returns what the next replica has to wait for, or `None` if it may stop.
     pub fn find_obstacle(&mut self, roll: &Roll, status: &Status) -> Option<String> {
         if let Some(weakness) = find_weakness(status) {
             self.target = None;
             return Some(weakness);
         }
+
         let turn = (roll.request(), next_replica(roll).map(|step| step.id));
-        self.target.take_if(|(former, _)| *former != turn);
-        let committed = self.target.get_or_insert((turn, status.committed_index)).1;
-        // A replica that is about to stop for another roll does not take this one, so two never stop together.
+        self.target.take_if(|target| target.turn != turn);
+        let target = self.target.get_or_insert(CatchUpTarget { turn, committed_index: status.committed_index });
+        let committed = target.committed_index;
+
+        // All members must have this roll. A replica that is about to stop for another roll does not adopt it, so two
+        // replicas never stop together.
+
         let is_shared = |other: &Roll| compare_rolls(roll, other).is_eq();
         status.members.iter().find_map(|member| {
             if report_of(member).is_some_and(|report| !report.state.roll.as_ref().is_some_and(is_shared)) {

@@ -1,4 +1,5 @@
-//! Checks the file from which this process was started, and executes it again with the same arguments.
+//! Restarts this process in place: it checks the program that is now installed at the path from which the process was
+//! started, and executes that program with the same arguments.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -17,7 +18,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::plan::OLDEST_RELEASE_LEVEL;
 
-/// An agent sends no heartbeat meanwhile, and its node has to stay ready.
+/// The time limit for checking the installed program. An agent sends no heartbeat meanwhile, and its node has to stay
+/// ready.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 /// How much of the output of a failed check is reported.
 const REASON_CHARS_MAX: usize = 600;
@@ -28,7 +30,7 @@ static IS_REQUESTED: AtomicBool = AtomicBool::new(false);
 
 #[derive(Clone, Copy)]
 pub enum Role {
-    /// With the feature level in force.
+    /// A replica, with the feature level that is in force.
     Replica(u32),
     Agent,
 }
@@ -41,11 +43,12 @@ struct Version {
     feature_level: Option<u32>,
 }
 
-/// The path by which this process was started. Links stay unresolved, since an upgrade may change them. The first call
-/// has to come before the file is replaced.
+/// Returns the path by which this process was started. Symbolic links stay unresolved, since an upgrade may change
+/// them. The first call has to come before the file is replaced.
 pub fn locate() -> &'static Path {
     PATH.get_or_init(|| {
         let called = PathBuf::from(std::env::args_os().next().unwrap_or_default());
+
         let Ok(running) = std::env::current_exe() else { return called };
         let search_path = std::env::var_os("PATH").unwrap_or_default();
         let searched = std::env::split_paths(&search_path).map(|directory| directory.join(&called));
@@ -88,20 +91,23 @@ async fn check_file(path: &Path, role: Role) -> anyhow::Result<()> {
     run_check(&mut check).await.with_context(|| format!("'{file}' refuses the configuration")).map(drop)
 }
 
-/// Returns the standard output, or the standard error in one line.
+/// Runs a command and returns its standard output. If it fails, the error is its standard error in one line.
 async fn run_check(command: &mut Command) -> anyhow::Result<Vec<u8>> {
     let output = command.env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).kill_on_drop(true).output().await?;
     let printed = String::from_utf8_lossy(&output.stderr);
+
     let error = printed.split_once("error: ").map_or(&*printed, |(_, error)| error);
     let lines: Vec<&str> = error.lines().map(str::trim).take_while(|line| !line.is_empty()).collect();
     let reason: String = lines.join("; ").chars().take(REASON_CHARS_MAX).collect();
+
     ensure!(output.status.success(), if reason.is_empty() { output.status.to_string() } else { reason });
     Ok(output.stdout)
 }
 
-/// Has [`execute_if_requested`] replace this process, unless a signal asks it to stop before.
+/// Makes [`execute_if_requested`] replace this process. SIGTERM or SIGINT before that withdraws the request, so that
+/// the process stops instead.
 pub fn request_restart() -> anyhow::Result<()> {
-    // The caller's runtime ends before the process does.
+    // The signals are awaited on a separate runtime, because the caller's runtime ends before the process does.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (listening, started) = std::sync::mpsc::channel();
     std::thread::Builder::new().spawn(move || {
@@ -118,16 +124,18 @@ pub fn request_restart() -> anyhow::Result<()> {
             std::io::Result::Ok(())
         })
     })?;
+
     started.recv().context("cannot wait for signals")?;
     tracing::info!(program = %locate().display(), "restarting on request");
     Ok(())
 }
 
-/// Call it after a clean shutdown.
+/// Executes the installed program, if a restart was requested. Call it after a clean shutdown.
 pub fn execute_if_requested() -> anyhow::Result<()> {
     if !IS_REQUESTED.load(Ordering::SeqCst) {
         return Ok(());
     }
+
     let error = std::process::Command::new(locate()).args(arguments()).exec();
     Err(error).with_context(|| format!("cannot execute '{}'", locate().display()))
 }
@@ -143,13 +151,14 @@ pub fn offer_to_agent(options: &mut AgentOptions) {
     });
 }
 
-/// After a restart, the keepers of containers and containerd are still children of this process. They would stay as
-/// zombies when they end.
+/// Reaps the children that this process has kept across `exec`: containerd and the processes that supervise containers.
+/// They would otherwise stay as zombies when they end.
 fn reap_inherited_children() {
     let is_running_child = |pid: &Pid| matches!(waitpid(Some(*pid), WaitOptions::NOHANG), Ok(None));
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = processes.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
     let mut children: Vec<Pid> = pids.filter(is_running_child).collect();
+
     std::thread::spawn(move || {
         while !children.is_empty() {
             std::thread::sleep(REAP_INTERVAL);

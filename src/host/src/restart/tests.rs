@@ -1,4 +1,4 @@
-//! The rules for replicas and agents, on made-up statuses.
+//! Tests the rules of a rolling restart for replicas and agents, on made-up statuses.
 
 use quilt_api_types::restart::{Agent, AgentSteps, Hold, RestartState, Roll, Stop};
 use quilt_api_types::status::Status;
@@ -10,13 +10,15 @@ use super::plan::{
     Gate, find_outdated_member, is_complete, mark_restarted, may_raise_level, merge_state, next_replica, order_replicas,
 };
 
-/// Replica 1 leads, 4 is a learner, and all have `roll`. Then the values at the JSON pointers are replaced.
+/// Builds a status in which replica 1 leads, replica 4 is a learner, and all have `roll`. `changes` then replaces the
+/// values at JSON pointers.
 fn status(roll: Option<&Roll>, changes: &[(&str, Value)]) -> Status {
     let about = json!({"restart": {"instance": "first", "is_ready": true, "state": {"roll": roll}}});
     let members = [1, 2, 3, 4]
         .map(|id| json!({"id": id, "voter": id != 4, "last_contact_ms": 5, "applied_index": 10, "about": about}));
     let mut status = json!({"id": 1, "leader": 1, "committed_index": 10, "failures_tolerated": 1, "members": members});
     status["feature_level"] = json!({"in_force": 1, "highest_supported": 2, "held_back_by": []});
+
     for (pointer, value) in changes {
         status.pointer_mut(pointer).expect(pointer).clone_from(value);
     }
@@ -96,8 +98,10 @@ fn each_turn_has_one_index_to_catch_up_with() {
     let mut roll = new_roll();
     let mut gate = Gate::default();
     let later = status(Some(&roll), &[("/committed_index", json!(20))]);
+
     assert_eq!(gate.find_obstacle(&roll, &status(Some(&roll), &[])), None);
     assert_eq!(gate.find_obstacle(&roll, &later), None);
+
     roll.replicas[0].is_done = true;
     assert!(gate.find_obstacle(&roll, &later).is_some());
 }
@@ -106,6 +110,7 @@ fn each_turn_has_one_index_to_catch_up_with() {
 fn the_level_rises_only_if_nothing_holds_it() {
     let free = RestartState::default();
     let healthy = status(None, &[]);
+
     assert!(may_raise_level(&free, &healthy));
     assert!(!may_raise_level(&RestartState { roll: None, hold: Hold { id: 1, is_held: true } }, &healthy));
     assert!(!may_raise_level(&RestartState { roll: Some(new_roll()), hold: Hold::default() }, &healthy));
@@ -121,7 +126,9 @@ fn random_state(rng: &mut Rng) -> RestartState {
     if rng.percent(20) {
         roll.replicas.reverse();
     }
-    roll.replicas.iter_mut().for_each(|step| step.is_done = rng.percent(30));
+    for step in &mut roll.replicas {
+        step.is_done = rng.percent(30);
+    }
     roll.backup = rng.percent(50).then(|| rng.percent(50).to_string());
     roll.stopped = rng.percent(30).then(|| if rng.percent(50) { Stop::Cancelled } else { Stop::Failed("x".into()) });
     roll.agents = Some(AgentSteps { round: rng.percent(50).into(), ..AgentSteps::default() });
@@ -136,6 +143,7 @@ fn copies_become_equal_in_any_order() {
         merge_state(&mut merged, other);
         merged
     };
+
     let mut rng = Rng::new(1);
     for _ in 0..1_000 {
         let [a, b, c] = [(); 3].map(|()| random_state(&mut rng));
@@ -145,7 +153,7 @@ fn copies_become_equal_in_any_order() {
     }
 }
 
-/// A roll whose first agent has been asked.
+/// Returns `count` agents, and a roll that has asked the first of them to restart.
 fn start_agents(count: usize) -> (Roll, Vec<Agent>) {
     let agent = |n| Agent {
         id: format!("id-{n}"),
@@ -165,7 +173,10 @@ fn start_agents(count: usize) -> (Roll, Vec<Agent>) {
 #[test]
 fn batches_double_and_leave_out_agents_that_cannot_restart() {
     let (mut roll, mut agents) = start_agents(203);
-    (agents[1].is_ready, agents[2].report, agents[3].cluster) = (false, None, "other".into());
+    agents[1].is_ready = false;
+    agents[2].report = None;
+    agents[3].cluster = "other".into();
+
     let mut sizes = Vec::new();
     while !is_complete(&roll) {
         let batch = roll.agents.clone().expect("steps").batch;
@@ -175,6 +186,7 @@ fn batches_double_and_leave_out_agents_that_cannot_restart() {
         }
         advance_batch(&mut roll, &agents, 0);
     }
+
     assert_eq!(sizes, [1, 2, 4, 8, 16, 32, 64, 64, 9]);
     assert_eq!(roll.agents.expect("steps").restarted, 200);
 }
@@ -188,10 +200,13 @@ fn no_agent_is_asked_before_the_batch_is_back() {
         ("none", false, Some("node shop/node-0 is not ready after its agent was asked to restart")),
     ] {
         let (mut roll, mut agents) = start_agents(3);
-        (agents[0].report, agents[0].is_ready) = (Some(report.into()), is_ready);
+        agents[0].report = Some(report.into());
+        agents[0].is_ready = is_ready;
         advance_batch(&mut roll, &agents, 0);
+
         assert_eq!(roll.stopped, failure.map(|reason| Stop::Failed(reason.into())));
-        assert_eq!(list_batch(&roll), Vec::from_iter(failure.is_none().then_some("id-0")));
+        let expected = if failure.is_none() { vec!["id-0"] } else { Vec::new() };
+        assert_eq!(list_batch(&roll), expected);
     }
 }
 
@@ -199,7 +214,7 @@ fn list_batch(roll: &Roll) -> Vec<&str> {
     roll.agents.iter().flat_map(|steps| steps.batch.keys()).map(String::as_str).collect()
 }
 
-/// The first nodes are those of a tenant whose agents do not restart, and the last 20 are another's.
+/// The first nodes belong to a tenant whose agents do not restart, and the last 20 to another tenant.
 #[test]
 fn one_tenant_holds_up_no_other() {
     for (count, report, skipped, failure) in [
@@ -208,7 +223,10 @@ fn one_tenant_holds_up_no_other() {
         (500, "7.1 no", 0, Some("agent shop/node-0 keeps running as before: no")),
     ] {
         let (mut roll, mut agents) = start_agents(count + 20);
-        agents[count..].iter_mut().for_each(|agent| agent.tenant = "other".into());
+        for agent in &mut agents[count..] {
+            agent.tenant = "other".into();
+        }
+
         let mut seconds = 0;
         while !is_complete(&roll) && roll.stopped.is_none() {
             for agent in agents.iter_mut().filter(|agent| list_batch(&roll).contains(&&*agent.id)) {
@@ -218,7 +236,10 @@ fn one_tenant_holds_up_no_other() {
             advance_batch(&mut roll, &agents, seconds * 1_000);
             assert!(seconds < 60 || roll.agents.as_ref().is_some_and(|steps| steps.restarted == 20), "{roll:?}");
         }
+
         assert_eq!(roll.stopped, failure.map(|reason| Stop::Failed(reason.into())));
-        assert_eq!(roll.agents.map(|steps| (steps.restarted, steps.skipped.len())), Some((20, skipped)));
+        let steps = roll.agents.expect("steps");
+        assert_eq!(steps.restarted, 20);
+        assert_eq!(steps.skipped.len(), skipped);
     }
 }

@@ -1,8 +1,8 @@
 //! [`AnyClient`]: asks clients for a certificate, and accepts any or none.
 //!
-//! Only the private key is verified here. The authorities of clients are in the replicated state, so the API decides on
-//! each request whether a certificate is valid. rustls gets only the public key, because it reads no certificate of X.509
-//! version 1.
+//! The handshake only proves that the client has the certificate's private key. The client CAs are in the replicated
+//! state, so the API decides on each request whether the certificate is valid. rustls gets only the public key, because
+//! it cannot parse certificates of X.509 version 1.
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
@@ -28,7 +28,7 @@ impl ClientCertVerifier for AnyClient {
         false
     }
 
-    /// None: each cluster has authorities of its own, and their names are nobody else's business.
+    /// Sends no hints: each cluster has its own CAs, whose names must not leak to other clients.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -49,7 +49,7 @@ impl ClientCertVerifier for AnyClient {
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let key = public_key(cert)?.subject_public_key.data;
-        // In TLS 1.2 a scheme does not name the curve.
+        // In TLS 1.2 a signature scheme does not name the curve, so try every algorithm of the scheme.
         let of_scheme = algorithms().mapping.iter().filter(|(scheme, _)| *scheme == dss.scheme);
         let mut candidates = of_scheme.flat_map(|(_, candidates)| candidates.iter());
         if candidates.any(|algorithm| algorithm.verify_signature(&key, message, dss.signature()).is_ok()) {

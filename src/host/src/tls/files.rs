@@ -29,12 +29,13 @@ impl ReplicaFiles {
         self.root.join("tls/ca.crt")
     }
 
-    /// Only on the first replicas. The first leader stores it in the replicated state, encrypted.
+    /// The key of the serving CA, which only the first replicas have. The first leader stores it in the replicated
+    /// state, encrypted.
     pub(crate) fn serving_ca_key(&self) -> PathBuf {
         self.root.join("tls/ca.key")
     }
 
-    /// Like [`Self::serving_ca_key`].
+    /// The key of the peer CA, which is handled like [`Self::serving_ca_key`].
     pub(crate) fn peer_ca_key(&self) -> PathBuf {
         self.root.join("tls/peer-ca.key")
     }
@@ -44,13 +45,13 @@ impl ReplicaFiles {
         self.root.join("tls/peer-ca.crt")
     }
 
-    /// Hashes of the serving CAs that were replaced, one a line. By them a replica recognises the token that it has joined
-    /// with.
+    /// The hashes of the serving CAs that were replaced, one per line. They let a replica recognise the token with
+    /// which it joined.
     pub(crate) fn former_authorities(&self) -> PathBuf {
         self.root.join("tls/former-ca.sha256")
     }
 
-    /// The names that the serving certificate has only because all replicas share them, one a line.
+    /// The names that the serving certificate has only because all replicas share them, one per line.
     pub fn shared_names(&self) -> PathBuf {
         self.root.join("tls/shared-names")
     }
@@ -121,12 +122,16 @@ fn replace(
         .with_context(|| format!("cannot write '{}'", path.display()))
 }
 
-pub fn write_pair((certificate, key): &(PathBuf, PathBuf), pair: &PemPair) -> anyhow::Result<()> {
+/// Writes a certificate and its key. `paths` has the certificate's path first.
+pub fn write_pair(paths: &(PathBuf, PathBuf), pair: &PemPair) -> anyhow::Result<()> {
+    let (certificate, key) = paths;
     write_private(key, pair.key.as_bytes())?;
     write_public(certificate, pair.certificate.as_bytes())
 }
 
-pub fn read_pair((certificate, key): &(PathBuf, PathBuf)) -> anyhow::Result<PemPair> {
+/// Reads a certificate and its key. `paths` has the certificate's path first.
+pub fn read_pair(paths: &(PathBuf, PathBuf)) -> anyhow::Result<PemPair> {
+    let (certificate, key) = paths;
     Ok(PemPair { certificate: read(certificate)?, key: read_private(key)? })
 }
 
@@ -144,5 +149,6 @@ pub fn read_private(path: &Path) -> anyhow::Result<String> {
             path = path.display()
         );
     }
+
     read(path)
 }

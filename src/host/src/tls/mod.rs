@@ -1,4 +1,5 @@
-//! Certificates of the control plane, and their files.
+//! The X.509 certificates of the control plane: issuing them ([`authority`]), inspecting them ([`validity`]), their
+//! [`files`], and their use in TLS ([`live`]).
 
 pub(crate) mod any_client;
 pub mod authority;

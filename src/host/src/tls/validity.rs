@@ -1,4 +1,5 @@
-//! [`Validity`]: until when a certificate is valid, and when it is renewed.
+//! Reads the fields of PEM certificates, such as their names and issuer. [`Validity`] says when a certificate expires
+//! and when it is renewed.
 
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -21,25 +22,26 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// Of the first certificate in `pem`.
+    /// Reads the validity of the first certificate in `pem`.
     pub fn of(pem: &str) -> anyhow::Result<Self> {
         parsed(pem, |certificate| {
             Ok(Self { expires_at: u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0) })
         })
     }
 
-    /// Only for certificates that an [`Authority`](super::authority::Authority) has issued: all are valid equally long.
+    /// Derives the time of issue from the expiry. This holds only for certificates of an
+    /// [`Authority`](super::authority::Authority), which are all valid equally long.
     fn issued_at(self) -> u64 {
         self.expires_at.saturating_sub(LEAF_SECS)
     }
 
-    /// The time from which on it is renewed: when a third of its validity has passed. That leaves two thirds to notice
-    /// that renewing fails.
+    /// The time from which the certificate is due for renewal: when a third of its validity has passed. That leaves two
+    /// thirds to notice that renewing fails.
     pub fn renewed_from(self) -> u64 {
         self.issued_at() + LEAF_SECS / 3
     }
 
-    /// Whether it must be renewed, because it is old or was not issued after `requested_at`.
+    /// Whether the certificate must be renewed, because it is old or was not issued after `requested_at`.
     pub fn is_due(self, now: u64, requested_at: u64) -> bool {
         now >= self.renewed_from() || self.issued_at() <= requested_at
     }
@@ -73,13 +75,13 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
     v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
-/// Whether `authority` has issued the certificate, or one of those that it has replaced or was replaced by. They have the
-/// same name, except for a number.
+/// Whether the certificate was issued by `authority`, or by one of its predecessors or successors. These CAs have the
+/// same name, except for a trailing number.
 pub fn is_issued_by(pem: &str, authority: &str) -> anyhow::Result<bool> {
     Ok(numbered(&issuer(pem)?).0 == numbered(&common_name(authority)?).0)
 }
 
-/// A name without the number at its end, and that number: 1 if there is none.
+/// Splits the name of a CA into its base and its trailing number, which is 1 if there is none.
 pub fn numbered(name: &str) -> (&str, u64) {
     let numbered = name.rsplit_once(' ').and_then(|(base, number)| Some((base, number.parse().ok()?)));
     numbered.unwrap_or((name, 1))
@@ -102,20 +104,22 @@ fn text(name: &X509Name<'_>) -> anyhow::Result<String> {
 /// The first certificate in `pem`.
 pub fn first(pem: &str) -> anyhow::Result<String> {
     let mut is_first = true;
-    filtered(pem, |_| std::mem::replace(&mut is_first, false))
+    filter_certificates(pem, |_| std::mem::replace(&mut is_first, false))
 }
 
 /// The certificates in `pem` that have not expired.
 pub(crate) fn unexpired(pem: &str, now: u64) -> anyhow::Result<String> {
-    filtered(pem, |certificate| u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0) > now)
+    filter_certificates(pem, |certificate| {
+        u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0) > now
+    })
 }
 
-/// The certificates in `pem` that another authority has signed.
+/// Returns the certificates in `pem` that are not self-signed.
 pub(crate) fn intermediates(pem: &str) -> anyhow::Result<String> {
-    filtered(pem, |certificate| certificate.issuer().as_raw() != certificate.subject().as_raw())
+    filter_certificates(pem, |certificate| certificate.issuer().as_raw() != certificate.subject().as_raw())
 }
 
-fn filtered(pem: &str, mut is_kept: impl FnMut(&X509Certificate<'_>) -> bool) -> anyhow::Result<String> {
+fn filter_certificates(pem: &str, mut is_kept: impl FnMut(&X509Certificate<'_>) -> bool) -> anyhow::Result<String> {
     let mut kept = String::new();
     for block in Pem::iter_from_buffer(pem.as_bytes()) {
         let block = block.context("not a certificate in PEM format")?;
@@ -146,6 +150,7 @@ mod tests {
         assert!(validity.is_due(after(400), 0), "it has expired");
         assert!(!validity.is_due(after(1), issued_at - 1), "it was issued after the request");
         assert!(validity.is_due(after(1), issued_at), "it may have been issued before the request");
-        assert_eq!((validity.days_left(after(1)), validity.days_left(after(400))), (364, 0));
+        assert_eq!(validity.days_left(after(1)), 364);
+        assert_eq!(validity.days_left(after(400)), 0);
     }
 }

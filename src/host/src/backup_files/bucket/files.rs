@@ -1,4 +1,5 @@
-//! [`Files`]: files of any name below the prefix of a bucket, for many requests at once.
+//! [`Files`] is an asynchronous client for arbitrary files below the prefix of an S3 bucket. The backups of volumes use
+//! it.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -17,9 +18,10 @@ use crate::exit::Failure;
 
 type Items<T> = BoxStream<'static, anyhow::Result<T>>;
 
-/// It has no thread and no queue, and each running request has a connection of its own. The caller limits their number.
+/// A directory in a bucket. It has no thread and no queue, and each running request has its own connection, so the
+/// caller must limit the number of concurrent requests.
 pub struct Files {
-    /// Without a slash at its end.
+    /// The `s3://` URL of the directory, without a trailing slash.
     url: String,
     root: Path,
     store: AmazonS3,
@@ -32,7 +34,8 @@ impl Files {
     /// Opens a directory below the prefix of `target`. Sends no request.
     pub fn open(target: &Target, keys: &Credentials, directory: &str) -> anyhow::Result<Self> {
         let url = format!("{}/{directory}", target.url.trim_end_matches('/'));
-        // The library would hash on the calling thread. The transport signs the payload instead.
+        // The library would hash the payload on the calling thread. Our HTTP transport hashes and signs it on another
+        // thread instead.
         let store = configure_store(target, keys)?.with_unsigned_payload(true).build()?;
         Ok(Self { root: parse_url(&url)?.1, url, store })
     }
@@ -41,17 +44,17 @@ impl Files {
         Ok(parse_url(&format!("{}/{path}", self.url))?.1)
     }
 
-    /// Returns the length of the content, and its chunks.
+    /// Returns the length of the requested content and its chunks, or `None` if the file does not exist.
     pub async fn read(&self, path: &str, range: Option<Range<u64>>) -> anyhow::Result<Option<(u64, Items<Bytes>)>> {
         let options = GetOptions { range: range.map(Into::into), ..GetOptions::default() };
         let found = if_found(wait(PART_TIMEOUT, self.store.get_opts(&self.locate(path)?, options)).await)?;
         Ok(found.map(|file| (file.range.end - file.range.start, limit_pauses(file.into_stream()))))
     }
 
-    /// Returns the size and the Unix time of a file.
+    /// Returns the size and the modification time (Unix seconds) of a file, or `None` if it does not exist.
     pub async fn measure(&self, path: &str) -> anyhow::Result<Option<(u64, u64)>> {
-        Ok(if_found(wait(TIMEOUT, self.store.head(&self.locate(path)?)).await)?
-            .map(|file| (file.size, read_time(&file))))
+        let found = if_found(wait(TIMEOUT, self.store.head(&self.locate(path)?)).await)?;
+        Ok(found.map(|file| (file.size, read_time(&file))))
     }
 
     pub async fn write(&self, path: &str, content: Vec<Bytes>) -> anyhow::Result<()> {
@@ -62,17 +65,18 @@ impl Files {
         Ok(PartialFile(Some(wait(TIMEOUT, self.store.put_multipart(&self.locate(path)?)).await?)))
     }
 
-    /// Copies within the store.
+    /// Copies a file within the store, without downloading it.
     pub async fn copy(&self, from: &str, to: &str) -> anyhow::Result<()> {
         wait(PART_TIMEOUT, self.store.copy(&self.locate(from)?, &self.locate(to)?)).await
     }
 
-    /// Returns false if the store forbids it.
+    /// Deletes a file. Returns false if the store forbids deletion.
     pub async fn delete(&self, path: &str) -> anyhow::Result<bool> {
         wait(TIMEOUT, delete_object(&self.store, &self.locate(path)?)).await
     }
 
-    /// Returns path, size and Unix time of all files below a directory. One page of them is in memory at a time.
+    /// Returns the path, size and modification time (Unix seconds) of all files below a directory. One page of the
+    /// listing is in memory at a time.
     pub fn list(&self, directory: &str) -> anyhow::Result<Items<(String, u64, u64)>> {
         let root = format!("{}/", self.root);
         let describe = move |file: ObjectMeta| {
@@ -126,6 +130,7 @@ async fn wait<T>(limit: Duration, request: impl Future<Output = object_store::Re
     outcome.map_err(explain_error)
 }
 
+/// Makes a stream fail if the store sends no item for [`PART_TIMEOUT`].
 fn limit_pauses<T: Send + 'static>(items: BoxStream<'static, object_store::Result<T>>) -> Items<T> {
     let limited = stream::try_unfold(items, |mut items| async move {
         let item = wait(PART_TIMEOUT, items.try_next()).await?;

@@ -1,4 +1,4 @@
-//! Decades of renewed certificates and replaced CAs, without a refused connection.
+//! Simulates decades of certificate renewals and CA rotations, and checks that no TLS connection would be refused.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -28,10 +28,12 @@ fn accepts(roots: &str, chain: &str, name: &str, now: u64) -> Result<(), rustls:
     }
     let store = Arc::new(store);
     let provider = Arc::new(quilt_tls::crypto_provider());
+
     let chain = certificates(chain).expect("certificates");
     let (leaf, rest) = chain.split_first().expect("a leaf");
     let now = UnixTime::since_unix_epoch(Duration::from_secs(now));
     let name = ServerName::try_from(name.to_owned()).expect("a name");
+
     let client = WebPkiServerVerifier::builder_with_provider(Arc::clone(&store), Arc::clone(&provider)).build();
     client.expect("roots").verify_server_cert(leaf, rest, &name, &[], now)?;
     let server = WebPkiClientVerifier::builder_with_provider(store, provider).build();
@@ -41,7 +43,7 @@ fn accepts(roots: &str, chain: &str, name: &str, now: u64) -> Result<(), rustls:
 struct Host {
     paths: ReplicaFiles,
     id: ReplicaId,
-    /// How many days it is late with every change.
+    /// How many days after each change of the CAs this replica learns of it.
     late: u64,
 }
 
@@ -51,8 +53,8 @@ impl Host {
     }
 }
 
-/// For twenty-five years, every replica accepts every other, whichever changes over first, and every client is accepted
-/// that has learned of the CA within the last three years. One replica was stopped for a year.
+/// For twenty-five years, every replica accepts every other, whichever switches to a new CA first. Every client that
+/// has learned the CA within the last three years can connect. One replica is stopped for a year.
 #[test]
 fn no_connection_is_refused_for_decades() {
     let dir = std::env::temp_dir().join(format!("quiltd-rotation-{}", uuid::Uuid::new_v4()));
@@ -69,16 +71,18 @@ fn no_connection_is_refused_for_decades() {
             Host { paths, id, late }
         })
         .into();
+
     let first = Authorities { serving: serving.pair().clone(), peer: peer.pair().clone() };
-    // What was in the state at which time.
+    // The CAs in the replicated state, each with the time from which they were there.
     let mut states = vec![(start, first)];
-    // What clients trust, and when they could last learn it.
+    // The CA bundles that clients trust, each with the last time at which a client could learn it.
     let mut known: BTreeMap<String, u64> = BTreeMap::new();
     // Trusted CAs, presented certificates and the expected name, with the first and the last time of such a connection.
     let mut connections: BTreeMap<[String; 3], (u64, u64)> = BTreeMap::new();
     let mut connect = |roots: &str, chain: &str, name: &str, now: u64| {
         connections.entry([roots, chain, name].map(str::to_owned)).or_insert((now, now)).1 = now;
     };
+
     let mut changes = 0;
     for day in (0..25 * 365).step_by(15) {
         let now = start + day * DAY;
@@ -87,10 +91,11 @@ fn no_connection_is_refused_for_decades() {
             states.push((now, next));
             changes += 1;
         }
+
         for host in &hosts {
             let is_stopped = host.id == ReplicaId(3) && (2_400..2_765).contains(&day);
             let seen = states.iter().rev().find(|(since, _)| since + host.late * DAY <= now);
-            if let Some((_, seen)) = seen.filter(|_| !is_stopped) {
+            if !is_stopped && let Some((_, seen)) = seen {
                 renewal::renew(&host.paths, host.id, (0, &Wanted::default()), now, Some((seen, Source::Latest)))
                     .expect("renews");
                 // An old state on this replica changes nothing.
@@ -99,6 +104,7 @@ fn no_connection_is_refused_for_decades() {
                     .expect("renews");
             }
         }
+
         known.insert(hosts[0].read(&hosts[0].paths.serving_ca()), now);
         known.retain(|_, learned| *learned + 3 * 365 * DAY > now);
         for host in &hosts {
@@ -110,15 +116,19 @@ fn no_connection_is_refused_for_decades() {
                 connect(&other.read(&other.paths.peer_ca()), &chain, &quilt_raft::peer_name(host.id), now);
             }
             let chain = host.read(&host.paths.serving().0);
-            known.keys().for_each(|roots| connect(roots, &chain, "localhost", now));
+            for roots in known.keys() {
+                connect(roots, &chain, "localhost", now);
+            }
         }
     }
+
     // Certificates are valid from before their first use, so one that is accepted at the end was never refused.
     for ([roots, chain, name], (first, last)) in &connections {
         for now in [first, last] {
             assert_eq!(accepts(roots, chain, name, *now), Ok(()), "{name} on day {}", (now - start) / DAY);
         }
     }
+
     assert!(changes >= 5, "three new CAs, and expired ones dropped: {changes}");
     assert!(!hosts[0].paths.serving_ca_key().exists(), "the key of an earlier CA is deleted");
     let former = hosts[0].read(&hosts[0].paths.former_authorities());
@@ -127,7 +137,7 @@ fn no_connection_is_refused_for_decades() {
     std::fs::remove_dir_all(dir).expect("removed");
 }
 
-/// Once the earlier CAs are retired, nobody is accepted by them or with them any more.
+/// Once the earlier CAs are retired, a client that trusts only them no longer accepts the replica.
 #[test]
 fn a_retired_authority_is_not_trusted() {
     let dir = std::env::temp_dir().join(format!("quiltd-retired-{}", uuid::Uuid::new_v4()));
@@ -137,9 +147,11 @@ fn a_retired_authority_is_not_trusted() {
     let peer = Authority::create("peer").expect("creates");
     identity::issue(&paths, ReplicaId(1), &serving, &peer, &[]).expect("issues");
     identity::write_authorities(&paths, &serving, &peer).expect("writes");
+
     let first = Authorities { serving: serving.pair().clone(), peer: peer.pair().clone() };
     let second = successors(&first, now).expect("valid").expect("replaced");
     let retired = alone(&second).expect("valid").expect("replaced");
+
     // Whether a client of the first, the second, or only the second CA accepts the replica.
     let accepted = || {
         let chain = files::read(&paths.serving().0).expect("readable");
@@ -155,6 +167,7 @@ fn a_retired_authority_is_not_trusted() {
                 .expect("is current")
         );
     };
+
     assert_eq!(accepted(), [true, true, false]);
     follow(&second);
     assert_eq!(accepted(), [true, true, true]);
