@@ -1,4 +1,5 @@
-//! Records the commit, links the options of the allocator, and keeps the names of functions of release builds.
+//! The build script: records the git commit, links the allocator's options, and writes a map of function names for
+//! release builds.
 
 use std::env;
 use std::path::Path;
@@ -6,23 +7,27 @@ use std::process::Command;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     keep_function_names();
+
     // rustc links with the C compiler, which compiles this file on the way.
     println!("cargo:rerun-if-changed=src/allocator.c");
     println!("cargo:rustc-link-arg-bins={}", env::current_dir()?.join("src/allocator.c").display());
+
     println!("cargo:rustc-env=QUILTD_COMMIT={}", commit().as_deref().unwrap_or("unknown"));
     Ok(())
 }
 
-/// The commit that is checked out. Sources without a repository can name theirs in `QUILTD_COMMIT`.
+/// Returns the commit that is checked out. Sources without a repository can name theirs in `QUILTD_COMMIT`.
 fn commit() -> Option<String> {
     println!("cargo:rerun-if-env-changed=QUILTD_COMMIT");
     if let Some(given) = env::var_os("QUILTD_COMMIT") {
         return given.into_string().ok();
     }
-    // It grows with every commit and checkout.
+
+    // The reflog grows with every commit and checkout, so it shows when to run again.
     if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"]).filter(|log| Path::new(log).exists()) {
         println!("cargo:rerun-if-changed={log}");
     }
+
     // Sources that were unpacked inside another repository do not have its commit.
     git(&["ls-files", "--error-unmatch", "build.rs"])?;
     git(&["rev-parse", "--short=7", "HEAD"])
@@ -33,7 +38,8 @@ fn git(arguments: &[&str]) -> Option<String> {
     Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-/// Release builds have no symbols. Their addresses in profiles and backtraces can be looked up in this map.
+/// Has the linker write a map file for release builds. They have no symbols, so addresses in profiles and backtraces
+/// are looked up in the map.
 fn keep_function_names() {
     if env::var_os("PROFILE").is_some_and(|profile| profile == "release")
         && let Some(directory) = env::var_os("OUT_DIR")

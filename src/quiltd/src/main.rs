@@ -1,5 +1,5 @@
-//! `quiltd`: the highly available control plane for container hosts, in one binary. It only joins the command line and the
-//! server.
+//! `quiltd`: the highly available control plane for container hosts, in one binary. This crate only sets up the
+//! allocator and connects the command line (`quilt-cli`) to the server (`quilt-server`).
 #![forbid(unsafe_code)]
 
 use std::process::ExitCode;
@@ -10,7 +10,7 @@ use quilt_host::options::Servers;
 use tikv_jemalloc_ctl::thread::{ThreadLocal, allocatedp, deallocatedp};
 use tikv_jemalloc_ctl::{Access, AsName, epoch, stats};
 
-/// All memory, also that of C and C++ libraries (decision 33). Its options are in `allocator.c`.
+/// jemalloc serves all memory, including that of C and C++ libraries (decision 33). Its options are in `allocator.c`.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
@@ -18,6 +18,7 @@ fn main() -> ExitCode {
     abort_on_panic();
     quilt_host::version::set_commit(env!("QUILTD_COMMIT"));
     AllocatorControl { read_usage, read_thread_bytes, use_shared_arena }.install();
+
     quilt_cli::run(Servers { replica: quilt_server::run_replica, api_only: quilt_server::run_api_only })
 }
 
@@ -45,8 +46,8 @@ fn use_shared_arena() {
     }
 }
 
-/// Makes every build end as a release does. With unwinding, a panic would end only its thread or task, and a replica would go
-/// on without it.
+/// Makes a panic abort the process in every build, as it does in a release build. With unwinding, a panic would end
+/// only its thread or task, and a replica would go on without it.
 fn abort_on_panic() {
     let print_message = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

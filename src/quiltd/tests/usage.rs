@@ -1,4 +1,4 @@
-//! Output streams and exit codes of the program.
+//! Runs the built program, and checks its output streams, its exit codes and the options of its allocator.
 
 use std::process::{Command, Output};
 
@@ -32,6 +32,7 @@ fn flags_for_containers_need_their_runtime() {
     let agent = "agent --server https://cp-1 --cluster default --ca ca.crt --data-dir /dev/null/agent";
     let flags = "--cri-socket=s --registries-file=f --bridge-name=quilt0 --dns-port=1053 --egress-limit-mbit=0 \
         --force-vxlan --eviction-hard= --image-gc-threshold=85";
+
     for flag in flags.split(' ') {
         let output = quiltd(&agent.split(' ').chain([flag]).collect::<Vec<_>>());
         let message = format!("{} has no effect without --runtime cri", flag.split('=').next().expect("a name"));
@@ -46,6 +47,7 @@ fn the_allocator_is_silent_on_one_cpu() {
     let status = std::fs::read_to_string("/proc/self/status").expect("readable");
     let allowed = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).expect("a list");
     let cpu = allowed.trim().rsplit([',', '-']).next().expect("a CPU");
+
     let stderr = |options: &str| {
         let mut command = Command::new("taskset");
         command.args(["-c", cpu, env!("CARGO_BIN_EXE_quiltd"), "version"]).env("MALLOC_CONF", options);
@@ -53,6 +55,7 @@ fn the_allocator_is_silent_on_one_cpu() {
         assert!(output.status.success(), "{output:?}");
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
+
     assert_eq!(stderr(""), "");
     let confirmed = stderr("confirm_conf:true");
     assert!(confirmed.contains("percpu_arena:percpu"), "{confirmed}");
@@ -64,6 +67,7 @@ fn the_keeper_of_a_container_has_no_huge_pages() {
     let exit_file = format!("{}/keeper-{}.json", env!("CARGO_TARGET_TMPDIR"), std::process::id());
     let of_the_keeper = "grep AnonHugePages /proc/$PPID/smaps_rollup >&2";
     let output = quiltd(&["container-keeper", &exit_file, "/bin/sh", "sh", "-c", of_the_keeper]);
+
     let printed = String::from_utf8_lossy(&output.stderr);
     assert_eq!(printed.split_whitespace().collect::<Vec<_>>(), ["AnonHugePages:", "0", "kB"], "{output:?}");
     std::fs::remove_file(exit_file).expect("the keeper has written it");

@@ -1,4 +1,5 @@
-//! Applies the add-ons of this replica to the built-in cluster, when they are new and whenever their files change.
+//! Applies add-ons to the built-in cluster: the manifests that are compiled into the program, and the files in
+//! `--addon-dir`, which are applied again whenever they change.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,20 +18,23 @@ use quilt_raft::{Consistency, Feature};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-/// A file is applied once two scans have read the same, since it may still be written.
+/// The time between scans of the directory. A file is applied only once two scans have read the same content, since it
+/// may still be being written.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
-/// What has failed may need another add-on first, or a webhook that does not run yet.
+/// The time until a failed add-on is retried. It may need another add-on first, or a webhook that does not run yet.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Of the objects of all files, so that an object can move to another file.
+/// The application that owns the objects of all files. Sharing one lets an object move to another file.
 const APPLICATION: &str = "addon-files";
 
-/// What is known of a file.
+/// The progress of applying one file.
 #[derive(Default)]
-struct Seen {
+struct AddOnFile {
+    /// The SHA-256 of the content that was last read.
     version: String,
+    /// Whether this version appeared while the replica ran, rather than being found by the first scan.
     is_edited: bool,
-    /// `None` once that version is applied.
+    /// The time of the next attempt. `None` once this version is applied.
     due: Option<Instant>,
     error: LastError,
 }
@@ -53,8 +57,10 @@ pub(crate) async fn run(api: Arc<Api>, built_in: Vec<BuiltIn>, directory: Option
     if built_in.is_empty() && directory.is_none() {
         return;
     }
+
     info!("add-ons are applied once all replicas have a release that supports them");
     api.replica.activation(Feature::AddOns).await;
+
     let files = OptionFuture::from(directory.map(|directory| follow_directory(&api, directory)));
     tokio::join!(join_all(built_in.into_iter().map(|add_on| keep_applying(&api, add_on))), files);
 }
@@ -64,7 +70,9 @@ async fn apply(api: &Arc<Api>, add_on: AddOn) -> anyhow::Result<()> {
     match add_on.apply(api).await.map_err(|problem| anyhow::anyhow!("{problem}"))? {
         Some(warnings) => {
             info!(name, "applied an add-on");
-            warnings.iter().for_each(|warning| warn!(name, "add-on: {warning}"));
+            for warning in &warnings {
+                warn!(name, "add-on: {warning}");
+            }
         }
         None => info!(name, "skipped an add-on: this version was applied before"),
     }
@@ -87,6 +95,7 @@ async fn apply_built_in(api: &Arc<Api>, add_on: BuiltIn) -> anyhow::Result<()> {
         let key = Key::new(ClusterId::built_in().as_str(), cluster_kinds::GROUP, cluster_kinds::RESOURCE, "", name);
         key.is_ok_and(|key| matches!(view.revision_of(&key), Ok(Some(_))))
     })?;
+
     let name = add_on.name().to_owned();
     let version = secret::sha256_hex(&add_on.render(|_| false)?);
     apply(api, AddOn { name, application: add_on.application(), manifest, version, is_edited: false, adopts: false })
@@ -94,18 +103,22 @@ async fn apply_built_in(api: &Arc<Api>, add_on: BuiltIn) -> anyhow::Result<()> {
 }
 
 async fn follow_directory(api: &Arc<Api>, directory: PathBuf) {
-    let mut known = BTreeMap::<String, Seen>::new();
+    let mut known = BTreeMap::<String, AddOnFile>::new();
     let mut has_scanned = false;
     let mut last = LastError::default();
     loop {
         let path = directory.clone();
-        match tokio::task::spawn_blocking(move || read_directory(&path)).await.unwrap_or_else(|error| Err(error.into()))
-        {
+        let scanned = tokio::task::spawn_blocking(move || read_directory(&path)).await;
+        match scanned.unwrap_or_else(|error| Err(error.into())) {
             Ok(files) => {
                 known.retain(|name, _| files.contains_key(name));
                 for (name, text) in files {
                     let seen = known.entry(name.clone()).or_default();
-                    if let Err(error) = async { seen.follow(api, &name, text?, has_scanned).await }.await {
+                    let followed = match text {
+                        Ok(text) => seen.follow(api, &name, text, has_scanned).await,
+                        Err(error) => Err(error),
+                    };
+                    if let Err(error) = followed {
                         seen.error.log(&name, &error);
                     }
                 }
@@ -113,11 +126,12 @@ async fn follow_directory(api: &Arc<Api>, directory: PathBuf) {
             }
             Err(error) => last.log(&directory.to_string_lossy(), &error.context("cannot read --addon-dir")),
         }
+
         tokio::time::sleep(SCAN_INTERVAL).await;
     }
 }
 
-impl Seen {
+impl AddOnFile {
     /// Notes a new version of the file, or applies the known one if that is due.
     async fn follow(&mut self, api: &Arc<Api>, name: &str, manifest: String, has_scanned: bool) -> anyhow::Result<()> {
         let version = secret::sha256_hex(&manifest);
@@ -135,13 +149,13 @@ impl Seen {
     }
 }
 
-/// The text of each file, by its name.
+/// Returns the text of each file, keyed by its name.
 fn read_directory(directory: &Path) -> anyhow::Result<BTreeMap<String, anyhow::Result<String>>> {
     let mut files = BTreeMap::new();
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        // Editors leave such files.
+        // Skip the swap and backup files of editors.
         if !name.starts_with('.') && !name.ends_with('~') {
             files.insert(name, read_file(&entry.path()));
         }

@@ -5,8 +5,9 @@
 //! with keep-alive connections. This costs its client at most a new handshake, and clients that open connections
 //! without using them cannot lock out others.
 //!
-//! A connection is safe from that only while it counts against a holder in [`CONNECTIONS`]. So one that carries only
-//! anonymous or refused requests counts as idle, and tenants cannot fill the limit.
+//! A connection is safe from being closed only while it counts against a *holder*, such as a tenant, in the pool
+//! [`CONNECTIONS`], where each holder has a limited share. So a connection that carries only anonymous or refused
+//! requests counts as idle, and no tenant can fill the limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,7 +28,7 @@ pub(crate) const CONNECTIONS: PoolSpec = PoolSpec {
     beyond: "429",
 };
 
-/// Each may take a few megabytes.
+/// The pool for large headers that are being received, each of which may take a few megabytes.
 pub(crate) const LARGE_HEADERS: PoolSpec = PoolSpec {
     name: "large_headers",
     holds: "headers above 4 KiB that are being received; their tenant is not known yet, so each address has a share",
@@ -40,11 +41,11 @@ pub(crate) const LARGE_HEADERS: PoolSpec = PoolSpec {
 const OTHER_FILES: usize = 512;
 /// Limits the memory for connections if the limit of open files is high.
 const CONNECTIONS_MAX: usize = 20_480;
-/// A replica with much memory serves more: one connection for each this many bytes.
+/// A replica with much memory may exceed [`CONNECTIONS_MAX`], with one connection for every this many bytes.
 const MEMORY_BYTES_EACH: u64 = 200 << 10;
-/// Connections that have not sent a request yet. Each takes up to 40 KiB.
+/// The limit of connections that have not sent a request yet. Each takes up to 40 KiB.
 const UNUSED_MAX: usize = 4_096;
-/// Served even if the limit of open files is very low.
+/// This many connections are served even if the limit of open files is very low.
 const CONNECTIONS_MIN: usize = 64;
 /// How long a new connection waits for an idle one to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -52,7 +53,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ConnectionLimits {
     pub(crate) connections: usize,
-    /// Those of them that have not sent a request yet.
+    /// The limit of connections that have not sent a request yet.
     pub(crate) unused: usize,
     /// Time for a TLS handshake.
     pub(crate) handshake: Duration,
@@ -82,22 +83,23 @@ pub(crate) struct Connections {
     permits: Arc<Semaphore>,
     busy: Arc<Pool>,
     large_headers: Arc<Pool>,
-    idle: Mutex<Idle>,
+    idle: Mutex<IdleConnections>,
 }
 
 #[derive(Default)]
-struct Idle {
-    /// Increases, so that the first connection is the one that has been idle the longest.
+struct IdleConnections {
+    /// The last key that was given out. Keys increase, so the smallest belongs to the connection that has been idle the
+    /// longest.
     next: u64,
-    /// Closes an idle connection.
+    /// The signal that closes each idle connection, by its key.
     closers: BTreeMap<u64, Arc<Notify>>,
-    /// The keys of those that have not sent a request yet.
+    /// The keys of the connections that have not sent a request yet.
     unused: BTreeSet<u64>,
     /// Whether it was logged that the limit is reached.
     limit_logged: bool,
 }
 
-impl Idle {
+impl IdleConnections {
     fn remove(&mut self, key: u64) -> Option<Arc<Notify>> {
         self.unused.remove(&key);
         self.closers.remove(&key)
@@ -156,6 +158,7 @@ impl Connections {
                 tokio::time::timeout(CLOSE_TIMEOUT, closed).await.ok()?.ok()?
             }
         };
+
         let connection = Connection {
             all: Arc::clone(self),
             closer: Arc::default(),
@@ -190,7 +193,7 @@ impl Connections {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CloseReason {
     IdleTimeout,
-    /// Others need its place, or the memory of its responses.
+    /// Other connections need its slot, or the memory of its responses.
     Replaced,
     Shutdown,
 }
@@ -209,9 +212,9 @@ struct Activity {
     served: u64,
     /// When the connection last began to count as idle.
     since: Instant,
-    /// Key in [`Idle::closers`].
+    /// The connection's key in [`IdleConnections::closers`], while it counts as idle.
     idle: Option<u64>,
-    /// One for each tenant that has sent a request since the connection was last without any.
+    /// One claim on the pool for each holder that has sent a request since the connection last had no requests.
     claims: Vec<Claim>,
 }
 
@@ -222,9 +225,10 @@ impl Connection {
         activity.requests += 1;
         activity.served += 1;
         if activity.claims.is_empty() {
-            // Other connections are closed first, so that the gate has time to authenticate the request.
+            // Move to the end of the idle queue, so that the request gate has time to authenticate the request.
             self.set_idle(&mut activity);
         }
+
         InRequest(Arc::clone(self))
     }
 
@@ -234,12 +238,13 @@ impl Connection {
         ClientConnection(Arc::new(move |holder| connection.upgrade().map_or(Ok(()), |open| open.count_against(holder))))
     }
 
-    /// Lets the gate close the connection when its client has stopped reading.
+    /// Creates the handle with which the request gate closes the connection when its client has stopped reading.
     pub(crate) fn create_closer(&self) -> Disconnect {
         let closer = Arc::clone(&self.closer);
         Disconnect(Arc::new(move || closer.notify_one()))
     }
 
+    /// Counts the connection against `holder`, which protects it from being closed as idle.
     fn count_against(&self, holder: &Holder) -> Result<(), Full> {
         let mut activity = self.activity.lock();
         let is_anonymous = !holder.is_tenant() && !holder.has_reserve();

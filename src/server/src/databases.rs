@@ -1,6 +1,7 @@
-//! [`DatabaseMonitor`]: the metrics of both RocksDB databases, and the alarm about a write stall.
+//! [`DatabaseMonitor`] exports the metrics of both RocksDB databases (the Raft log and the state), and raises an alarm
+//! when their writes stall.
 //!
-//! A call of RocksDB may hang with the disk. So one blocking thread takes samples, and scrapes read the last of them.
+//! A call into RocksDB may hang with the disk. So one blocking thread takes samples, and scrapes read the last sample.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -13,9 +14,9 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 use quilt_storage::{DatabaseStatistics, RocksLog, RocksStore, WriteStall};
 
-/// A sample with a stall counts as one second of it.
+/// The time between samples. A sample that shows a stall counts as one second of stalling.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// A burst of writes can cause a shorter stall.
+/// The length of a stall that raises the alarm. An ordinary burst of writes can cause a shorter stall.
 const ALARM_AFTER_SECS: u64 = 3;
 
 type ReadValue = fn(&DatabaseStatistics) -> u64;

@@ -1,7 +1,8 @@
 //! [`HeaderLimit`]: limits the memory for headers, independently of the protocol.
 //!
 //! Headers may be large, and a client is authenticated only after its header was received. So only a few connections at
-//! a time may send more than a small header; others wait until one of them is done. Each client address has a share.
+//! a time may send more than a small header, each with a *claim* on a shared pool. The others wait for a claim. Each
+//! client address has a share of the pool.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
@@ -16,18 +17,19 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf, Take};
 
 use crate::connections::Connection;
 
-/// Nearly all headers are smaller. HTTP/2 may decompress them to a hundred times as much.
+/// The bytes of a header that are read without a claim. Nearly all headers are smaller, but HTTP/2 may decompress them
+/// to a hundred times as much.
 const SMALL_HEADER_BYTES: usize = 4 << 10;
 
 /// The size of a TLS record. The buffer of an HTTP/1 connection grows with the size of reads.
 const READ_BYTES_MAX: usize = 16 << 10;
 
 pub(crate) struct HeaderLimit<S> {
-    /// Its limit is the length of the next read.
+    /// The stream, whose limit is set to the length of each read.
     stream: Take<S>,
     connection: Arc<Connection>,
     peer: IpAddr,
-    /// Awaited, and then held, while a large header is being received.
+    /// The claim on the pool, which is awaited and then held while a large header is being received.
     claim: Option<MaybeDone<BoxFuture<'static, Claim>>>,
     /// Requests completed before the current header.
     served: u64,
@@ -50,7 +52,8 @@ impl<S: AsyncRead> HeaderLimit<S> {
     }
 }
 
-/// An IPv6 host can choose the second half of its address. The parentheses say that the holder is no tenant.
+/// Returns the pool's holder for a client address. IPv6 clients are grouped by /64, because a host can choose the
+/// second half of its address. The parentheses keep the name apart from those of tenants.
 fn choose_holder(peer: IpAddr) -> Holder {
     Holder::tenant(match peer.to_canonical() {
         IpAddr::V4(address) => format!("({address})"),
@@ -69,6 +72,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for HeaderLimit<S> {
             self.claim = None;
             self.bytes = 0;
         }
+
         let mut length = READ_BYTES_MAX;
         // `None` means that a request is being served: these bytes are its body, which the handler limits.
         if let Some(served) = served {
@@ -79,6 +83,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for HeaderLimit<S> {
                 length = SMALL_HEADER_BYTES.saturating_sub(self.bytes);
             }
         }
+
         self.stream.set_limit(length as u64);
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;

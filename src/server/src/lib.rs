@@ -1,5 +1,12 @@
-//! A running replica: it starts the components in order and stops them in reverse order, listens for clients, and has the
-//! services that need the host: operator routes, scheduled backups, the floating address and the web console.
+//! A running replica: its start and stop, its listeners, and the services that need the host.
+//!
+//! Read it in this order:
+//!
+//! 1. `assemble` starts the components in order, and stops them in reverse order.
+//! 2. `listener` accepts connections, within the limits of `connections` and `header_limit`.
+//! 3. `operator` has the routes below `/api/admin`, `console` serves browsers, and `kv` is the optional key-value API.
+//! 4. The background workers are independent of each other: `backup`, `floating` (the virtual IP), `root_rotation`,
+//! `add_ons` and `databases`.
 #![forbid(unsafe_code)]
 
 mod add_ons;
@@ -23,5 +30,5 @@ mod root_rotation;
 pub use self::assemble::api_only::run as run_api_only;
 pub use self::assemble::run as run_replica;
 
-/// The pools that this crate opens.
+/// The resource pools that this crate opens.
 pub const POOLS: &[quilt_shares::PoolSpec] = &[connections::CONNECTIONS, connections::LARGE_HEADERS];

@@ -1,4 +1,4 @@
-//! The metrics that say where the memory of a replica is.
+//! Registers the metrics that break down a replica's memory by cache and index, and the totals of the allocator.
 
 use std::sync::atomic::AtomicU64;
 

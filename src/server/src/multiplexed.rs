@@ -1,8 +1,8 @@
-//! [`Multiplexed`]: writes the responses of one HTTP/2 connection together.
+//! [`Multiplexed`] delays the poll of an HTTP/2 connection, so that the responses of its streams are written together.
 //!
-//! tokio runs the task that was woken last first. So a connection would be polled after each of its streams that has
-//! data, and would send each response with a system call and a TLS record of its own. Here it waits until the tasks that
-//! were ready before it have run, and then sends what all of them wrote.
+//! tokio runs the most recently woken task first. So a connection would be polled after each of its streams that has
+//! data, and would send each response with its own system call and TLS record. Instead, the connection yields until the
+//! tasks that were ready before it have run, and then sends what all of them wrote.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -35,6 +35,7 @@ impl<F: Future> Future for Multiplexed<F> {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         self.yielded = !self.http2;
         self.connection.as_mut().poll(context)
     }
@@ -63,10 +64,11 @@ mod tests {
         polls: AtomicU32,
     }
 
-    /// How often a connection is polled when all of its streams write at the same time.
+    /// Counts how often a connection is polled when all of its streams write at the same time.
     fn polls(http2: bool) -> u32 {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().expect("a runtime");
         let shared = Arc::new(Shared::default());
+
         for _ in 0..STREAMS {
             let shared = Arc::clone(&shared);
             runtime.spawn(async move {
@@ -78,6 +80,7 @@ mod tests {
                 shared.connection.wake();
             });
         }
+
         let polled = Arc::clone(&shared);
         let connection = std::future::poll_fn(move |context| {
             polled.connection.register(context.waker());
@@ -87,6 +90,7 @@ mod tests {
             if polled.written.load(Ordering::Relaxed) == STREAMS { Poll::Ready(()) } else { Poll::Pending }
         });
         let connection = runtime.spawn(Multiplexed::new(connection, http2));
+
         let started = Arc::clone(&shared);
         runtime.spawn(async move {
             while started.waiting.load(Ordering::Relaxed) <= STREAMS {
@@ -94,6 +98,7 @@ mod tests {
             }
             started.begin.notify_waiters();
         });
+
         runtime.block_on(connection).expect("completes");
         shared.polls.load(Ordering::Relaxed)
     }

@@ -1,5 +1,5 @@
-//! [`ResponseBody`]: passes a large response to the connection in chunks, and keeps the connection busy until the last
-//! one.
+//! [`ResponseBody`] passes a large response to the connection in chunks, and marks the connection as busy until the
+//! last chunk.
 //!
 //! hyper buffers everything that it is given. Chunks limit the memory for a slow client, and its connection counts as
 //! busy until it has received nearly everything.
@@ -17,9 +17,9 @@ const CHUNK_BYTES: usize = 64 << 10;
 
 pub(crate) struct ResponseBody {
     body: Body,
-    /// The rest of a frame of `body`.
+    /// The part of the current frame of `body` that has not been passed on yet.
     rest: Bytes,
-    /// `None` for a short body, which ends the request at once.
+    /// The guard that marks the connection as busy. `None` for a short body, which ends the request at once.
     _request: Option<InRequest>,
 }
 
@@ -48,6 +48,7 @@ impl http_body::Body for ResponseBody {
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             }
         }
+
         let length = self.rest.len().min(CHUNK_BYTES);
         Poll::Ready(Some(Ok(Frame::data(self.rest.split_to(length)))))
     }

@@ -1,8 +1,9 @@
-//! Replaces the root key (decision 52). The state names the key in use, and whether a rotation is under way. The leader
+//! Rotates the *root key*, with which replicas *seal* (encrypt) sensitive data (decision 52). A record in the
+//! replicated state has the fingerprint of the key in use, and says whether a rotation is under way. The leader
 //!
 //! 1. creates a key, which the other replicas fetch over the peer connection and write to their `root.key`;
-//! 2. names it in the state once all have it, upon which each replica seals with it;
-//! 3. seals everything again once all use it.
+//! 2. puts its fingerprint into the record once all replicas have the key, upon which each replica seals with it;
+//! 3. seals all data again once all replicas use the key.
 //!
 //! The next leader repeats the step that was interrupted. No key is ever removed from a file.
 
@@ -25,18 +26,18 @@ use quilt_raft::{Consistency, EventStream, Replica};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-/// The service of the leader that takes a [`Report`], and answers with the text of its `root.key`.
+/// The leader's peer service that takes a [`Report`], and answers with the text of the leader's `root.key`.
 const SERVICE: &str = "operator/root-key";
 const DEADLINE: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// A rotation that takes longer is an alarm.
+/// A rotation that takes longer than this raises an alarm.
 const EXPECTED_SECS_MAX: u64 = 600;
 
 #[derive(Serialize, Deserialize)]
 struct Report {
     replica: u64,
-    /// Of the keys on its disk, first the one that it seals with.
+    /// The fingerprints of the keys on the replica's disk, beginning with the key that it seals with.
     fingerprints: Vec<String>,
 }
 
@@ -44,17 +45,18 @@ pub(crate) struct RootRotation {
     replica: Replica,
     roster: Roster,
     epoch: u64,
-    /// The keys with which this replica works.
+    /// The key ring with which this replica seals and opens data.
     ring: RootKey,
-    /// The same keys and their file, locked while they are changed.
+    /// The key ring with the path of its file. The lock is held while both are changed.
     file: Arc<Mutex<KeyFile>>,
     /// Whether this replica has created the first key, at its first start.
     has_created_key: bool,
     /// How long after its sealing a write can still be committed.
     write_deadline: Duration,
-    /// The latest fingerprints of each replica that has reported to this one.
+    /// The latest fingerprints that each replica has reported to this replica as its leader.
     reports: Mutex<BTreeMap<u64, Vec<String>>>,
-    /// The fingerprints of the keys that this process has created, by those of the keys that they are to replace.
+    /// The fingerprints of the keys that this process has created, keyed by the fingerprint of the key that each is to
+    /// replace.
     successors: Mutex<BTreeMap<String, String>>,
 }
 
@@ -76,16 +78,18 @@ impl RootRotation {
         })
     }
 
-    /// Is cancelled when the replica stops.
+    /// Runs until the future is dropped, when the replica stops.
     pub(crate) async fn run(self: Arc<Self>) {
         let served = Arc::clone(&self);
         self.replica.serve(SERVICE, Arc::new(move |report| Box::pin(std::future::ready(served.take_report(&report)))));
+
         let this = &*self;
         let lead = this.replica.while_leading(std::future::pending(), |_| repeat(|| this.lead_rotation()));
         tokio::join!(Box::pin(lead), Box::pin(repeat(|| this.follow_state())));
     }
 
-    /// Only the leader has one, since it is about the whole control plane.
+    /// Returns the alarm about an unsaved key or a stuck rotation. Only the leader raises it, since it concerns the
+    /// whole control plane.
     pub(crate) fn alarm(&self) -> Option<String> {
         self.replica.leadership().borrow().held()?;
         let record = Roster::root_key(&self.replica.own_view()).ok()??;
@@ -97,15 +101,17 @@ impl RootRotation {
         if !self.replica.status().members.iter().any(|member| member.id.0 == replica) {
             return Err(format!("replica {replica} is not a member"));
         }
+
         self.reports.lock().insert(replica, fingerprints);
         Ok(self.ring.text().into())
     }
 
-    /// Waits until the state has the record. Returns it, and the changes after it.
+    /// Waits until the state has the root key's record. Returns the record, and a watch of its later changes.
     async fn read_record(&self) -> anyhow::Result<(RootKeyRecord, EventStream)> {
         let prefix = Roster::root_key_prefix().context("the record of the root key has no prefix")?;
         // A replica that still replays the log must not go back to the keys of the past.
         self.replica.ready().wait_for(|is_ready| *is_ready).await?;
+
         loop {
             let view = self.replica.own_view();
             let mut changes = self.replica.watch(prefix.clone(), view.revision());
@@ -116,14 +122,18 @@ impl RootRotation {
         }
     }
 
-    /// On every replica: seals with the key that the state names, and during a rotation fetches the leader's keys.
+    /// Does one step on any replica: switches to the key that the record names, and during a rotation fetches the
+    /// leader's keys.
     async fn follow_state(&self) -> anyhow::Result<()> {
         let (record, mut changes) = self.read_record().await?;
         let named = self.ring.only(&record.fingerprint);
-        if let Some(named) = named.clone().filter(|_| fingerprint(&self.ring) != record.fingerprint) {
+        if let Some(named) = named.clone()
+            && fingerprint(&self.ring) != record.fingerprint
+        {
             self.store_ring(move |ring| named.followed_by(ring)).await?;
             tracing::info!(fingerprint = record.fingerprint, "this replica seals with another root key");
         }
+
         if record.rotation.is_some() || named.is_none() {
             let report = Report { replica: self.replica.id().0, fingerprints: self.ring.fingerprints() };
             let answer = self.replica.ask_leader(SERVICE, serde_json::to_vec(&report)?.into(), DEADLINE).await?;
@@ -136,10 +146,11 @@ impl RootRotation {
         } else {
             wait_for_change(&mut changes).await;
         }
+
         Ok(())
     }
 
-    /// Changes the keys in the file, and only then those in use.
+    /// Changes the key ring: first in the file, and only then in memory.
     async fn store_ring(&self, change: impl FnOnce(&RootKey) -> RootKey + Send + 'static) -> anyhow::Result<()> {
         let file = Arc::clone(&self.file);
         tokio::task::spawn_blocking(move || {
@@ -154,18 +165,20 @@ impl RootRotation {
         .await?
     }
 
-    /// On the leader: does the next step of a rotation.
+    /// Does the next step of a rotation on the leader.
     async fn lead_rotation(&self) -> anyhow::Result<()> {
         let (record, mut changes) = self.read_record().await?;
         let Some(Rotation { replaces: old, .. }) = &record.rotation else {
             wait_for_change(&mut changes).await;
             return Ok(());
         };
+
         let done = if *old == record.fingerprint {
             self.distribute_key(&record).await
         } else {
             self.reseal_state(&record).await
         };
+
         if let Err(error) = &done {
             self.note_progress(&record, &format!("trying again after an error: {error:#}")).await?;
         }
@@ -181,6 +194,7 @@ impl RootRotation {
             self.successors.lock().insert(step.fingerprint.clone(), new);
             return Ok(());
         };
+
         self.wait_for_replicas(step, "store", |fingerprints| fingerprints.contains(&new)).await?;
         self.change_record(step, |record| {
             record.fingerprint.clone_from(&new);
@@ -191,17 +205,19 @@ impl RootRotation {
 
     async fn reseal_state(&self, step: &RootKeyRecord) -> anyhow::Result<()> {
         self.wait_for_replicas(step, "use", |fingerprints| fingerprints.first() == Some(&step.fingerprint)).await?;
+
         self.note_progress(step, "encrypting Secrets and private keys again").await?;
         let mut records = self.roster.reseal_all(&self.ring).await?;
         // Writes that were sealed with the old key may still be on their way.
         sleep(self.write_deadline).await;
         records += self.roster.reseal_all(&self.ring).await?;
+
         self.change_record(step, |record| record.rotation = None).await?;
         tracing::info!(fingerprint = step.fingerprint, records, "the root key is replaced");
         Ok(())
     }
 
-    /// Waits until the reports of all replicas are as wanted, including those that are about to join.
+    /// Waits until the fingerprints of all replicas satisfy `is_wanted`, including the replicas that are about to join.
     async fn wait_for_replicas(
         &self,
         step: &RootKeyRecord,
@@ -209,7 +225,8 @@ impl RootRotation {
         is_wanted: impl Fn(&[String]) -> bool,
     ) -> anyhow::Result<()> {
         loop {
-            // The reports are read first: a replica that the roster lacks after them joins through one that has the key.
+            // The reports are read before the roster. A replica that is not in the roster yet will then join through a
+            // replica that has the key.
             let reports = self.reports.lock().clone();
             let entries = Roster::entries(&self.replica.read(Consistency::Linearizable, DEADLINE).await?)?;
             let mut missing: BTreeSet<u64> = self.replica.status().members.iter().map(|member| member.id.0).collect();
@@ -218,6 +235,7 @@ impl RootRotation {
             if missing.is_empty() {
                 return Ok(());
             }
+
             let ids = missing.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
             self.note_progress(step, &format!("waiting for replica {ids} to {verb} the new key")).await?;
             sleep(POLL_INTERVAL).await;
@@ -261,11 +279,9 @@ async fn repeat<F: Future<Output = anyhow::Result<()>>>(step: impl Fn() -> F) {
     }
 }
 
-/// A watch that has ended may have missed one.
+/// Waits for the next change. If the watch has ended, it may have missed a change, so this returns after a pause.
 async fn wait_for_change(changes: &mut EventStream) {
-    if changes.next().await.is_err() {
-        sleep(POLL_INTERVAL).await;
-    }
+    let Ok(_) = changes.next().await else { return sleep(POLL_INTERVAL).await };
 }
 
 fn describe_alarm(record: &RootKeyRecord, epoch: u64, now_secs: u64) -> Option<String> {

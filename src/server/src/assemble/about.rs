@@ -1,4 +1,5 @@
-//! Version, free disk space, certificates and alarms of a replica, reported to the others for `quiltd status`.
+//! Builds the report that a replica sends to its peers about itself, for `quiltd status`: its version, free disk space,
+//! certificates, alarms and restart state.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,9 +16,10 @@ use crate::databases::DatabaseMonitor;
 use crate::operator::{Workers, certificates};
 
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
-/// They are read from their files.
+/// How often the certificates are read again from their files.
 const CERTIFICATES_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Updates the report every second, and at once when the restart state changes.
 pub(super) async fn run(
     api: Arc<Api>,
     memory: Arc<ClusterMemory>,
@@ -26,24 +28,31 @@ pub(super) async fn run(
     data_dir: std::path::PathBuf,
     ui_origins: Vec<String>,
 ) {
-    let read_files =
-        || (Instant::now(), certificates::of(&data_dir), origins::of_api(api.options.advertise, &data_dir));
+    let read_files = || {
+        (
+            Instant::now(),
+            certificates::read_certificates(&data_dir),
+            origins::list_api_origins(api.options.advertise, &data_dir),
+        )
+    };
     let started = Instant::now();
-    let mut read = read_files();
+    let (mut read_at, mut certificates, mut api_origins) = read_files();
     let mut restart = workers.restarts.watch_report();
+
     loop {
-        // A disk that hangs must not take a thread of the API with it.
+        // A disk that hangs must not block a thread of the API.
         let dir = data_dir.clone();
         let free_percent = tokio::task::spawn_blocking(move || disk_free_percent(&dir)).await;
 
-        if read.0.elapsed() >= CERTIFICATES_INTERVAL {
-            read = read_files();
+        if read_at.elapsed() >= CERTIFICATES_INTERVAL {
+            (read_at, certificates, api_origins) = read_files();
         }
+
         let about = About {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             commit: Some(quilt_host::version::commit().to_owned()),
             disk_free_percent: free_percent.ok().flatten(),
-            certificates: read.1.clone(),
+            certificates: certificates.clone(),
             audit_alarm: api.options.audit.as_ref().and_then(|audit| audit.alarm()),
             login_alarm: api.options.external.as_ref().and_then(|external| external.alarm()),
             memory_alarms: memory.alarms(),
@@ -58,14 +67,15 @@ pub(super) async fn run(
                 uptime_ms: started.elapsed().as_millis().try_into().unwrap_or(u64::MAX),
                 ..api.traffic()
             }),
-            origins: Origins { api: read.2.clone(), ui: ui_origins.clone() },
+            origins: Origins { api: api_origins.clone(), ui: ui_origins.clone() },
         };
         api.replica.describe(json!(about).to_string());
+
         let _due = tokio::time::timeout(UPDATE_INTERVAL, restart.changed()).await;
     }
 }
 
-/// Free space of the file system, without the blocks that are reserved for root.
+/// Returns the free space of the file system, without the blocks that are reserved for root.
 fn disk_free_percent(dir: &Path) -> Option<u64> {
     let stat = rustix::fs::statvfs(dir).ok()?;
     (stat.f_bavail * 100).checked_div(stat.f_blocks)

@@ -1,17 +1,18 @@
-//! The address at which pods reach this replica's API: its endpoint in the Service `kubernetes`.
+//! Finds the address at which Pods reach this replica's API, which becomes its endpoint in the Service `kubernetes`.
 
 use std::net::{IpAddr, SocketAddr};
 
 use quilt_host::machine::{outgoing, specified};
 use quilt_host::options::Options;
 
-/// `--advertise`, or else the address of the API listener. If that is a wildcard: the peer address, if it is an IP
-/// address, or the address of the default route's interface.
+/// Returns `--advertise`, or else the address of the API listener. If the listener has a wildcard address, the IP is
+/// that of the peer address or, failing that, of the default route's interface.
 pub(super) fn address(options: &Options) -> Option<SocketAddr> {
     let found = options.advertise.or_else(|| {
         let ip = specified(options.listen.ip()).or_else(|| host_ip(options.peer_address())).or_else(outgoing);
         ip.map(|ip| SocketAddr::new(ip, options.listen.port()))
     });
+
     if found.is_none() {
         tracing::warn!(
             "cannot detect an address of this host: the Service kubernetes will not include this replica; \
@@ -21,7 +22,7 @@ pub(super) fn address(options: &Options) -> Option<SocketAddr> {
     found
 }
 
-/// The host of `HOST:PORT`, if it is an IP address.
+/// Returns the host of `HOST:PORT`, if it is an IP address other than a wildcard.
 fn host_ip(address: &str) -> Option<IpAddr> {
     address.parse::<SocketAddr>().ok().and_then(|address| specified(address.ip()))
 }
@@ -71,6 +72,7 @@ mod tests {
         assert_eq!(advertised(&flag).as_deref(), Some("198.51.100.7:443"));
         assert_eq!(advertised(&options("10.0.0.2:6443", None, "10.9.9.9:7443")).as_deref(), Some("10.0.0.2:6443"));
         assert_eq!(advertised(&options("0.0.0.0:6443", None, "10.9.9.9:7443")).as_deref(), Some("10.9.9.9:6443"));
+
         for own in ["cp-2:7443", "0.0.0.0:7443"] {
             let found = address(&options("0.0.0.0:6443", None, own));
             assert!(found.is_none_or(|found| !found.ip().is_unspecified() && found.port() == 6443), "{found:?}");

@@ -1,5 +1,5 @@
-//! A control plane that is only the Kubernetes API, as kube-apiserver is: one replica in memory, without a peer port, a
-//! scheduler, or controllers other than those that kube-apiserver has itself.
+//! Runs a control plane that serves only the Kubernetes API, like kube-apiserver. It is one replica in memory, without
+//! a peer port or a scheduler, and with only the controllers that are built into kube-apiserver.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,6 +38,7 @@ async fn serve(options: ApiOnlyOptions) -> anyhow::Result<()> {
     let acceptor = identity::acceptor(LiveCertificate::new(&options.serving)?);
     // Clients that connect now wait until the first objects exist.
     let port = TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?;
+
     let replica = Replica::memory(ReplicaId(1)).await;
     api_only::bootstrap(&replica, &options.service_cidr, BOOTSTRAP_DEADLINE).await?;
     let api_options = ApiOptions {
@@ -55,6 +56,7 @@ async fn serve(options: ApiOnlyOptions) -> anyhow::Result<()> {
     tasks.spawn(|stop| controllers.run(stop));
     tasks.spawn(|stop| quilt_kube_api::leader::endpoints::run(Arc::clone(&api.writer), stop));
     tasks.spawn(|stop| Arc::clone(&options.external).follow(stop));
+
     let services = Services {
         server: Server::new(Arc::clone(&api), Vec::new()),
         kv: None,
@@ -70,6 +72,7 @@ async fn serve(options: ApiOnlyOptions) -> anyhow::Result<()> {
         () = termination() => Ok(()),
         reason = replica.stopped() => Err(anyhow::anyhow!("the replica has failed: {reason}")),
     };
+
     api.drain();
     tasks.stop().await;
     replica.shutdown().await;

@@ -1,4 +1,4 @@
-//! Encryption at rest: no file in a replica's data directory ever contains the data of a Secret.
+//! Tests encryption at rest: no file in a replica's data directory ever contains the data of a Secret.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// Random text, which does not compress and occurs nowhere else.
+/// Returns random text, which does not compress and occurs nowhere else.
 fn marker() -> String {
     let random: Vec<u8> = (0..3).flat_map(|_| uuid::Uuid::new_v4().into_bytes()).collect();
     STANDARD.encode(random)
@@ -34,12 +34,14 @@ fn is_readable_in(dir: &Path, text: &str) -> bool {
             queue.extend(std::fs::read_dir(&path).expect("listed").map(|entry| entry.expect("an entry").path()));
             continue;
         }
+
         // The file may have been deleted since it was listed.
         let bytes = std::fs::read(&path).unwrap_or_default();
         if bytes.windows(12).any(|window| parts.contains(&window)) {
             return true;
         }
     }
+
     false
 }
 
@@ -60,6 +62,7 @@ impl Fixture {
             replica.admin().initialize(members).await.expect("initialized");
         }
         replica.ready().wait_for(|ready| *ready).await.expect("ready");
+
         let admin = Secret::generate(SecretKind::AdminKey);
         let first = ControlPlane {
             admin_key: admin.digest(),
@@ -70,6 +73,7 @@ impl Fixture {
             limits: Settings::default(),
         };
         control_plane(&replica, &first, DEADLINE).await.expect("the first objects are created");
+
         let api = Api::new(ApiOptions::new("test", RootKey::new([7; 32])), replica.clone());
         let server = Server::new(api, Vec::new());
         Self { home, replica, server, admin }
@@ -83,6 +87,7 @@ impl Fixture {
             .header("content-type", if method == "PATCH" { "application/merge-patch+json" } else { "application/json" })
             .body(Body::from(if body.is_null() { String::new() } else { body.to_string() }))
             .expect("a request");
+
         let (parts, body) = self.server.handle(request).await.expect("an answer").into_parts();
         let bytes = axum::body::to_bytes(body, 1 << 20).await.expect("a body");
         assert!(parts.status.is_success(), "{method} {path}: {}", String::from_utf8_lossy(&bytes));
@@ -104,8 +109,8 @@ impl Fixture {
     }
 }
 
-/// Secrets are created, patched, applied and replaced. Their values are in no file of the replica: not after the
-/// writes, not after compaction and a snapshot, and not after a restart. The data of a ConfigMap is, so the search
+/// Secrets are created, patched, applied and replaced. Their values are in no file of the replica after the writes,
+/// after compaction and a snapshot, or after a restart. The data of a ConfigMap is found, which proves that the search
 /// works.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_file_contains_a_secret() {
@@ -121,6 +126,7 @@ async fn no_file_contains_a_secret() {
         }
         assert!(is_readable_in(&dir, &open), "the search does not find the data of a ConfigMap {when}");
     };
+
     let [posted, patched, applied, put] = &secrets;
     plane.send("POST", "configmaps", &json!({"metadata": {"name": "open"}, "data": {"k": open}})).await;
     plane.send("POST", "secrets", &json!({"metadata": {"name": "s"}, "stringData": {"k": posted}})).await;
@@ -134,10 +140,13 @@ async fn no_file_contains_a_secret() {
     let stored = plane.send("PUT", "secrets/t", &stored).await;
     assert_eq!(stored["data"]["k"], STANDARD.encode(applied));
     check("after writes");
+
     plane.compact().await;
     check("after compaction and a snapshot");
+
     plane.close().await;
     check("after a stop");
+
     let plane = Fixture::open(&dir).await;
     plane.compact().await;
     check("after a restart");

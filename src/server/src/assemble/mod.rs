@@ -43,7 +43,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 pub fn run(options: &Options) -> anyhow::Result<()> {
     quilt_host::restart::program::locate();
     let connections = ConnectionLimits::with_resources(machine::raise_open_files(), memory::limit_bytes(options));
-    // The gate starts the blocking threads of this runtime for long requests. The objects that controllers read can be as large.
+    // The request gate parses long requests on the blocking threads of this runtime. Controllers use them too, because
+    // the objects that they read can be as large.
     let parsers = tokio::runtime::Builder::new_current_thread().thread_name("parse").build()?;
     let controllers = start_controller_threads()?;
 
@@ -68,6 +69,7 @@ fn serve_with_repairs(
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("api").build()?;
         let result = runtime.block_on(phases::serve(options, parsers, controllers, connections));
         runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+
         if started.elapsed() > REPAIR_HOLDS_AFTER {
             repairs = 0;
         }
@@ -93,13 +95,14 @@ fn is_refused(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| cause.downcast_ref().is_some_and(refusal) || cause.is::<HomeError>())
 }
 
-/// One tenant can use half of the CPUs, which leaves the others to connections. One more thread is always left for other tenants.
+/// Starts the runtime of the controllers. One tenant can use half of the CPUs, which leaves the other half to
+/// connections. One more thread is always left for other tenants.
 fn start_controller_threads() -> std::io::Result<Runtime> {
     let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
     let threads = cpus.div_ceil(2) + 1;
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)
-        // Without a limit, short steps start new threads faster than those begin to run on a busy host.
+        // Without a limit, a busy host would start threads for short tasks faster than the threads begin to run.
         .max_blocking_threads(threads + CONTROLLER_THREADS.size.total)
         .enable_all()
         .thread_name("controllers")

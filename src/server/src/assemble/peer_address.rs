@@ -1,5 +1,6 @@
-//! Compares the address that other replicas dial with the flags of this one. The only replica of a control plane moves to
-//! another address; any other says in its log what to do.
+//! Checks at the start that a replica's peer address in the Raft membership, which other replicas dial, matches its
+//! flags. If they differ, the only replica of a control plane adopts the new address. A replica with peers logs what
+//! the operator has to do.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,12 +10,12 @@ use quilt_host::machine::specified;
 use quilt_host::options::{PeerAddress, describe_lost_address};
 use quilt_raft::Replica;
 
-/// After this time without a leader, the comparison uses what the replica knows by itself.
+/// After this time without a leader, the check uses the membership that this replica has stored.
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The address according to the flags, if it is not the `known` one.
-fn find_other(peer: &PeerAddress, known: &str) -> Option<String> {
-    // A name may lead to any address of this host.
+/// Returns the peer address that the flags imply, if it differs from the `known` address in the membership.
+fn find_changed_address(peer: &PeerAddress, known: &str) -> Option<String> {
+    // A host name may resolve to any address of this host, so it cannot be compared with `--peer-listen`.
     let is_comparable = peer.is_provisional || host_of(known).parse::<IpAddr>().is_ok();
     let given = match (&peer.advertise, known.rsplit_once(':')) {
         (Some(advertise), _) => advertise.clone(),
@@ -22,13 +23,15 @@ fn find_other(peer: &PeerAddress, known: &str) -> Option<String> {
         _ if specified(peer.listen.ip()).is_some() && is_comparable => peer.listen.to_string(),
         (None, known) => format!("{}:{}", known?.0, peer.listen.port()),
     };
+
     (given != known).then_some(given)
 }
 
-/// `configured` is the address with which the replica has joined or was first started.
+/// Runs the check once. `configured` is the address with which the replica joined or was first started.
 pub(super) async fn check(peer: &PeerAddress, replica: &Replica, configured: &str) {
     let mut ready = replica.ready();
     let is_ready = matches!(tokio::time::timeout(READY_TIMEOUT, ready.wait_for(|ready| *ready)).await, Ok(Ok(_)));
+
     let id = replica.id();
     let members = replica.status().members;
     let known = members.iter().find(|member| member.id == id).map_or(configured, |member| &member.address);
@@ -36,12 +39,17 @@ pub(super) async fn check(peer: &PeerAddress, replica: &Replica, configured: &st
         "run quiltd operator raft remove {id}, and let this replica join again with an empty directory and the \
          right --peer-advertise"
     );
-    // Behind address translation no replica has the address that the others dial, but it becomes ready.
-    if let Some(lost) = describe_lost_address(id, known).filter(|_| !is_ready && peer.advertise.is_none()) {
+
+    // Behind NAT, no replica's host has the address that its peers dial, but the replica still becomes ready.
+    if let Some(lost) = describe_lost_address(id, known)
+        && !is_ready
+        && peer.advertise.is_none()
+    {
         tracing::error!("{lost}");
         return;
     }
-    let Some(given) = find_other(peer, known) else {
+
+    let Some(given) = find_changed_address(peer, known) else {
         if members.is_empty() {
             tracing::warn!(
                 "waiting for the leader to connect to {known}: open that port in the firewall; if the address is wrong, {remedy}"
@@ -49,6 +57,7 @@ pub(super) async fn check(peer: &PeerAddress, replica: &Replica, configured: &st
         }
         return;
     };
+
     let is_alone = is_ready && members.len() == 1;
     if is_alone && (peer.advertise.is_some() || peer.is_provisional) {
         match replica.admin().set_own_address(given.clone()).await {
@@ -88,7 +97,8 @@ mod tests {
             let listen = listen.parse().expect("an address");
             let advertise = advertise.map(str::to_owned);
             let flags = PeerAddress { listen, advertise, is_provisional };
-            assert_eq!(find_other(&flags, known).as_deref(), other, "{known} {flags:?}");
+
+            assert_eq!(find_changed_address(&flags, known).as_deref(), other, "{known} {flags:?}");
         }
     }
 }

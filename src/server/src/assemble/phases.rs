@@ -1,4 +1,5 @@
-//! The phases of one run of a replica, from binding its ports to closing its log.
+//! One run of a replica, from binding its ports to closing its log. [`serve`] lists the phases in order, and each phase
+//! is a function below it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,6 +44,8 @@ const BOOTSTRAP_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a stopping leader waits for another replica to take over.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Runs the replica until a signal or a rolling restart stops it, or until it fails. `parsers` and `reconcilers` are
+/// the runtimes for parsing large objects and for the controllers.
 pub(super) async fn serve(
     options: &Options,
     parsers: &Handle,
@@ -51,21 +54,25 @@ pub(super) async fn serve(
 ) -> anyhow::Result<()> {
     let identity = load_identity(options)?;
     let audit_log = options.audit.as_ref().map(AuditLog::new).transpose()?;
-    // Ports come first: a replica that cannot be reached is not started.
+
+    // The ports are bound first, so that a replica that cannot be reached does not start.
     let listeners = ApiListeners::bind(options).await?;
     let peer_listener = ports::bind(options.peer.listen, "--peer-listen").await?;
+
     let hold = LevelHold::default();
-    // With existing data, the level rises only when `Restarts` allows it.
+    // With existing data, the feature level rises only when `Restarts` allows it.
     hold.set(!matches!(Home::identity_of(&options.data_dir), Ok(None)));
     let home = open_data_dir(options, &identity)?;
 
-    // A repair may wait for peers for any time. Clients turn to another replica at once if the ports are closed meanwhile.
+    // A repair may wait for peers indefinitely. Close the ports meanwhile, so that clients turn to another replica at
+    // once.
     let mut listeners = Some(listeners);
     if home.snapshots.missing().is_some() || home.log.loss().is_some() {
         drop(listeners.take());
     }
 
-    // Both waits share one future, because a signal is lost while nothing listens for it.
+    // The wait for Raft to open and the wait for the end share this future, because a signal is lost while nothing
+    // listens for it.
     let mut terminated = std::pin::pin!(termination());
     let opened = open_replica(options, &identity, &home, &hold, peer_listener, terminated.as_mut()).await?;
     let Some(replica) = opened else { return Ok(()) };
@@ -86,16 +93,19 @@ pub(super) async fn serve(
     start_controllers(&mut tasks, &api, &memory, reconcilers, renewal.has_own_certificate(), options.history_window);
     let workers = start_workers(&mut tasks, options, &api, &home, hold);
     let databases = start_database_monitor(&mut tasks, &api, &home, Arc::clone(&memory));
+
     let ui_origins = options.ui.as_ref().map(|ui| ui.origins.clone()).unwrap_or_default();
     let data_dir = options.data_dir.clone();
     tasks.spawn_until_stop(about::run(Arc::clone(&api), memory, databases, workers.clone(), data_dir, ui_origins));
     start_housekeeping(&mut tasks, options, &identity, &api);
+
     let services = start_services(&mut tasks, options, &identity, &api, &home, workers.clone());
     if let Some(listener) = listeners.metrics.take() {
         tasks.spawn_until_stop(operator::metrics::serve(listener, Arc::clone(&api)));
     }
     start_listeners(&mut tasks, listeners, &renewal, services, limits, Arc::clone(&workers.floating));
     tasks.spawn_until_stop(renewal.keep_current());
+
     quilt_host::signals::notify_ready();
     let watchdog = SystemdWatchdog::start();
     tasks.spawn_until_stop(watchdog.send_keep_alives(replica.clone()));
@@ -122,6 +132,7 @@ fn load_identity(options: &Options) -> anyhow::Result<ReplicaIdentity> {
         }
         identity::create(&paths, options.id, &machine::names(options.listen, None, &options.own_names()))?;
     }
+
     identity::load(&options.data_dir, options.id, options.own_names())
 }
 
@@ -138,7 +149,8 @@ fn open_data_dir(options: &Options, identity: &ReplicaIdentity) -> anyhow::Resul
     Ok(home)
 }
 
-/// Starts Raft. This may wait for a peer, if the state has to be restored from one. `None` if a signal ends the wait.
+/// Starts Raft, which may wait for a peer if the state has to be restored from one. Returns `None` if a signal ends the
+/// wait.
 async fn open_replica(
     options: &Options,
     identity: &ReplicaIdentity,
@@ -163,7 +175,8 @@ async fn open_replica(
         }
         () = terminated => return Ok(None),
     };
-    // The log may have had more than the state.
+
+    // Check the root key again: the Raft log may have had entries that the stored state lacked.
     let checked = identity.root_key.check(&replica.own_view(), &options.data_dir);
     if let Err(error) = checked {
         replica.shutdown().await;
@@ -194,8 +207,9 @@ fn api_options(options: &Options, renewal: &Renewal, parsers: &Handle, audit: Op
     }
 }
 
-/// Starts the controllers and the scheduler, which work while this replica leads. With a serving certificate of another
-/// CA, the operator gives Pods that CA.
+/// Starts the controllers and the scheduler, which work while this replica leads. The controllers publish the control
+/// plane's CA to Pods only if `has_own_certificate`; otherwise the operator has installed a certificate of another CA,
+/// and gives Pods that CA.
 fn start_controllers(
     tasks: &mut Tasks,
     api: &Arc<Api>,
@@ -210,28 +224,39 @@ fn start_controllers(
     let controllers = Controllers::new(api.replica.clone(), Arc::clone(memory))
         .keeping_data_for(history_window)
         .limiting_finished_pods(move |cluster| budgets.finished_pods_share(cluster))
-        .publishing_ca(move || Some(ca.get()).filter(|pem| has_own_certificate && !pem.is_empty()))
+        .publishing_ca(move || {
+            let pem = ca.get();
+            if has_own_certificate && !pem.is_empty() { Some(pem) } else { None }
+        })
         .reviewed_by(move |cluster, account| reviewer_of_controller(&writer, cluster, account));
+
     let reader = Arc::clone(api);
     let runtime = Handle::current();
     let controllers = controllers.reading_metrics(Arc::new(move |cluster: &str, group, path| {
         let request = runtime.spawn(Arc::clone(&reader).read_metrics(cluster.to_owned(), group, path));
         Box::pin(async move { request.await.map_err(|error| error.to_string())? })
     }));
+
     let writer = Arc::clone(&api.writer);
     let scheduler = Scheduler::new(api.replica.clone(), Arc::clone(memory))
         .reviewed_by(move |cluster| reviewer_of_controller(&writer, cluster, "system:kube-scheduler"));
-    let metrics = (controllers.metrics(), scheduler.metrics(), Arc::clone(memory));
+
+    let controller_metrics = controllers.metrics();
+    let scheduler_metrics = scheduler.metrics();
+    let memory = Arc::clone(memory);
     api.add_metrics(move |registry| {
-        metrics.0.register(registry);
-        metrics.1.register(registry);
-        metrics.2.register_metrics(registry);
+        controller_metrics.register(registry);
+        scheduler_metrics.register(registry);
+        memory.register_metrics(registry);
     });
+
     let binder = scheduler.clone();
     controllers.serve_reconcile(move |cluster| {
         let binder = binder.clone();
         async move { binder.schedule_now(&cluster).await }
     });
+
+    // While this guard lives, tasks are spawned on the runtime of the controllers.
     let _on_their_threads = threads.enter();
     tasks.spawn(|stop| controllers.run(stop));
     tasks.spawn(|stop| scheduler.run(stop));
@@ -246,7 +271,7 @@ fn start_workers(tasks: &mut Tasks, options: &Options, api: &Arc<Api>, home: &Ho
     workers
 }
 
-/// Starts to sample RocksDB, and adds its metrics and those of the memory.
+/// Starts to sample RocksDB's statistics, and registers them and the memory metrics.
 fn start_database_monitor(
     tasks: &mut Tasks,
     api: &Arc<Api>,
@@ -269,13 +294,14 @@ fn start_database_monitor(
     monitor
 }
 
-/// Starts what the API needs done in the background.
+/// Starts the background tasks of the API, such as creating the first objects, admitting replicas and applying add-ons.
 fn start_housekeeping(tasks: &mut Tasks, options: &Options, identity: &ReplicaIdentity, api: &Arc<Api>) {
     let replica = &api.replica;
     let data_dir = &options.data_dir;
     replica.serve(operator::status::SERVICE, operator::status::service(replica));
     let observed = replica.clone();
     api.add_metrics(move |registry| operator::metrics::register(registry, &observed.status(), observed.wall_ms()));
+
     let mut first = identity.first_objects.clone();
     let root_key = identity.root_key.key.clone();
     first.ranges = options.ranges;
@@ -287,10 +313,12 @@ fn start_housekeeping(tasks: &mut Tasks, options: &Options, identity: &ReplicaId
         BOOTSTRAP_DEADLINE,
         data_dir.clone(),
     ));
+
     tasks.spawn(|stop| quilt_kube_api::leader::endpoints::run(Arc::clone(&api.writer), stop));
     tasks.spawn(|stop| quilt_kube_api::leader::joining::run(Arc::clone(&api.writer), stop));
     tasks.spawn(|stop| quilt_kube_api::history::restore::run(Arc::clone(&api.writer), stop));
     tasks.spawn(|stop| quilt_kube_api::leader::api_services::run(Arc::clone(&api.writer), stop));
+
     if let Some(external) = &options.external {
         tasks.spawn(|stop| Arc::clone(external).follow(stop));
     }
@@ -316,7 +344,8 @@ async fn log_leadership(replica: Replica) {
     }
 }
 
-/// The Kubernetes API, the Quilt API with the routes for operators, the console, and the key-value API if it is on.
+/// Builds the services of the API port: the Kubernetes API, the Quilt API with the operator routes, the console, and
+/// the key-value API if it is enabled.
 fn start_services(
     tasks: &mut Tasks,
     options: &Options,
@@ -327,18 +356,24 @@ fn start_services(
 ) -> Services {
     let volumes: Arc<dyn quilt_api::BackupStore> = VolumeStore::new(api, home.dir());
     tasks.spawn(|stop| quilt_api::sweep_backups(Arc::clone(api), Arc::clone(&volumes), stop));
+
     let mut quilt = quilt_api::mount(Arc::clone(api), Some(volumes));
     let ask_agent = axum::middleware::from_fn_with_state(Arc::clone(&workers.restarts), operator::restart::ask_agent);
     quilt.router = quilt.router.layer(ask_agent);
     quilt.router = quilt.router.merge(operator::router(api, home, &identity.first_objects.admin_key_sha256, workers));
-    let kv = matches!(options.kv_api, KvApi::On).then(|| {
+
+    let kv = if matches!(options.kv_api, KvApi::On) {
         let credentials = Credentials::new(api.replica.clone());
         tasks.spawn_until_stop(credentials.clone().invalidate_on_change());
-        Kv::new(api.replica.clone(), credentials)
-    });
+        Some(Kv::new(api.replica.clone(), credentials))
+    } else {
+        None
+    };
+
     let console = Console { origins: KnownOrigins::load(&options.data_dir), port: Port::Api };
     tasks.spawn_until_stop(Arc::clone(&console.origins).follow(api.replica.clone()));
     tasks.spawn_until_stop(Arc::clone(api).end_outdated_console_tokens());
+
     let server = Server::new(Arc::clone(api), vec![Arc::clone(api).console_mount(), quilt]);
     Services { server, kv, console: Some(console), replica: api.replica.clone() }
 }
@@ -352,23 +387,27 @@ fn start_listeners(
     floating: Arc<FloatingAddress>,
 ) {
     let connections = Connections::new(limits, services.replica.pools());
+
     if let Some(plain) = listeners.plain {
         let services = services.on(Port::Plain);
         tasks.spawn_watching(|stopping| listener::serve(plain, None, services, Arc::clone(&connections), stopping));
     }
+
     if let Some((socket, ui)) = listeners.ui {
         let tls = Some(ui.acceptor.clone());
         let services = services.on(Port::Ui);
         tasks.spawn_watching(|stopping| listener::serve(socket, tls, services, Arc::clone(&connections), stopping));
         tasks.spawn_until_stop(ui.follow_certificate());
     }
+
     let acceptor = identity::acceptor(Arc::clone(&renewal.serving));
     let serving = Serving { tls: acceptor.clone(), services: services.clone(), connections: Arc::clone(&connections) };
     tasks.spawn(|stop| floating.run(serving, stop));
     tasks.spawn_watching(|stopping| listener::serve(listeners.tls, Some(acceptor), services, connections, stopping));
 }
 
-/// Waits for a signal or a restart. An error means that data is at risk or an invariant is broken.
+/// Waits for a signal, for this replica's turn in a rolling restart, or for a failure. An error means that data is at
+/// risk or an invariant is broken.
 async fn wait_for_end(
     options: &Options,
     identity: &ReplicaIdentity,
@@ -380,6 +419,7 @@ async fn wait_for_end(
         super::peer_address::check(&options.peer, replica, options.peer_address()).await;
         std::future::pending().await
     };
+
     tokio::select! {
         () = terminated => Ok(()),
         () = workers.restarts.wait_for_turn() => Ok(()),
@@ -389,18 +429,24 @@ async fn wait_for_end(
     }
 }
 
-/// Stops in the reverse order of the start, and returns `result`, which says whether the replica has failed.
+/// Stops the components in the reverse order of their start. Returns `result`, which says whether the replica has
+/// failed.
 async fn shut_down(api: &Api, tasks: Tasks, home: Home, result: anyhow::Result<()>) -> anyhow::Result<()> {
-    let _watchdog = result.is_err().then(ShutdownWatchdog::start);
+    let _watchdog = if result.is_err() { Some(ShutdownWatchdog::start()) } else { None };
     if result.is_ok() {
         transfer_leadership(&api.replica).await;
     }
+
     api.drain();
     tasks.stop().await;
     api.gate.stop().await;
     api.replica.shutdown().await;
     drop(home);
-    result.inspect(|()| tracing::info!(replica = api.replica.id().0, "replica has stopped"))
+
+    if result.is_ok() {
+        tracing::info!(replica = api.replica.id().0, "replica has stopped");
+    }
+    result
 }
 
 /// Transfers leadership before a leader stops, so that clients need not wait for an election.
@@ -408,6 +454,7 @@ async fn transfer_leadership(replica: &Replica) {
     if !matches!(*replica.leadership().borrow(), Leadership::Leader(_)) {
         return;
     }
+
     let admin = replica.admin();
     match tokio::time::timeout(LEADERSHIP_TRANSFER_TIMEOUT, admin.transfer_leadership_anyway(None)).await {
         Ok(Ok(next)) => tracing::info!(next = next.0, "leadership transferred"),

@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 
 use crate::listener;
 
-/// The listeners for clients. Connections wait in them until the replica has started.
+/// The listening sockets for clients. Connections wait in their backlog until the replica has started.
 pub(super) struct ApiListeners {
     pub(super) tls: TcpListener,
     pub(super) plain: Option<TcpListener>,
@@ -33,10 +33,12 @@ impl ApiListeners {
             Some(ui) => Some((bind(ui.listen, "--ui-listen").await?, ui.clone())),
             None => None,
         };
+
         Ok(Self { tls, plain, metrics, ui })
     }
 }
 
+/// Listens on `address`. The hint of an error names `flag`, which sets that address.
 pub(super) async fn bind(address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> {
     let listener = TcpListener::bind(address)
         .await

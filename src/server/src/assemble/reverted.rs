@@ -1,7 +1,8 @@
 //! Saves the state of a reverted data directory before the repair replaces it.
 //!
-//! A directory counts as reverted if it lacks what its replica has acknowledged. So does the original one, if an operator puts it
-//! back after the replica has run from an old copy. It may then have writes that no other replica has.
+//! A directory counts as *reverted* if it lacks log entries that its replica has acknowledged, as an old copy does. The
+//! original directory also counts as reverted if an operator puts it back after the replica has run from an old copy.
+//! It may then have writes that no other replica has.
 
 use quilt_host::tls::files;
 use quilt_storage::{Home, SnapshotError};

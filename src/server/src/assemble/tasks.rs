@@ -12,7 +12,7 @@ use tokio::task::{JoinHandle, JoinSet};
 pub(super) struct Tasks {
     running: JoinSet<()>,
     stopping: watch::Sender<bool>,
-    /// It stops last, after the events of the last requests.
+    /// The writer of the audit log. It stops last, so that it records the events of the last requests.
     pub(super) audit_writer: Option<(Arc<Audit>, JoinHandle<()>)>,
 }
 
@@ -38,9 +38,11 @@ impl Tasks {
         self.spawn(|stop| futures::future::select(task.boxed(), stop).map(drop));
     }
 
+    /// Signals all tasks to stop, and waits until they have ended.
     pub(super) async fn stop(mut self) {
         self.stopping.send_replace(true);
         while self.running.join_next().await.is_some() {}
+
         if let Some((audit, writer)) = self.audit_writer {
             audit.close();
             let _ = writer.await;

@@ -1,4 +1,5 @@
-//! What ends a process that hangs: systemd's watchdog, and a time limit for the shutdown of a failed replica.
+//! Two watchdogs that end a process that hangs: systemd's watchdog while the replica runs, and a time limit for the
+//! shutdown of a failed replica.
 
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
@@ -32,8 +33,9 @@ impl ShutdownWatchdog {
     }
 }
 
-/// Keeps systemd's watchdog switched on. It is off before and after, because a repair may wait for peers for any time, and
-/// because the process may continue as an earlier release, which sends no keep-alives.
+/// Keeps systemd's watchdog enabled while this value lives. The watchdog is disabled before and after, because a repair
+/// may wait for peers indefinitely, and because the process may execute another release, which need not send
+/// keep-alives.
 pub(super) struct SystemdWatchdog {
     timeout: Duration,
 }

@@ -1,4 +1,5 @@
-//! [`ClaimAlarm`]: keeps this replica's report on the backups of claims current, and puts a report into words.
+//! [`ClaimAlarm`] periodically surveys which PersistentVolumeClaims lack a good backup. This file also turns the
+//! resulting report into the alarms of the status.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,8 @@ use quilt_objects::views::table::duration_text;
 use quilt_raft::Replica;
 
 const INTERVAL: Duration = Duration::from_secs(5);
-/// So a cluster takes about a hundredth of a core at most, however many claims it has.
+/// The time that one round may spend on a cluster, which limits it to about a hundredth of a core, however many claims
+/// it has.
 const TIME_PER_CLUSTER: Duration = Duration::from_millis(50);
 /// A longer time without a round means that the control plane was not available.
 const OUTAGE_SECONDS: u64 = 30;
@@ -27,7 +29,7 @@ impl ClaimAlarm {
         self.report.lock().clone()
     }
 
-    /// Is cancelled when the replica stops.
+    /// Runs rounds of the survey until the future is dropped, when the replica stops.
     pub(crate) async fn run(self: Arc<Self>, replica: Replica) {
         let read_clock = || replica.wall_ms() / 1_000;
         // An error means that the replica stops.
@@ -54,7 +56,7 @@ impl ClaimAlarm {
     }
 }
 
-/// Such as `2 claims lack a good backup`.
+/// Returns a summary such as `2 claims lack a good backup`, or `None` if no claim is at risk.
 pub(crate) fn summarize_risk(report: &ClaimBackups) -> Option<String> {
     (report.at_risk > 0).then(|| format!("{} a good backup", counted(report.at_risk, "claim lacks", "claims lack")))
 }

@@ -1,4 +1,5 @@
-//! [`Job`]: takes, lists and prunes the backups of one replica. It blocks, and runs on a thread of its own.
+//! [`Job`] takes, lists and prunes the backups of one replica, on its disk and in the *target*, an S3 bucket. Its
+//! methods block, so a job runs on its own thread.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use super::Backups;
 use super::progress::Step;
 use super::settings::Settings;
 
-/// How much longer a snapshot may take, to leave CPU and disk to requests.
+/// The total time for which building a snapshot may pause, to leave CPU and disk to requests.
 const SNAPSHOT_PAUSES: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -34,25 +35,26 @@ impl Place {
 }
 
 pub(super) struct Job<'a> {
-    pub(super) of: &'a Backups,
+    pub(super) backups: &'a Backups,
     pub(super) settings: Settings,
-    /// The fingerprint for a manifest.
+    /// The fingerprint of the root key, for the manifest of a new backup.
     pub(super) root_key: Option<String>,
     pub(super) pace: &'a Pace,
 }
 
 impl Job<'_> {
     pub(super) fn open_bucket(&self) -> anyhow::Result<Bucket> {
-        self.settings.open_bucket(&self.of.api.options.root_key, self.pace)
+        self.settings.open_bucket(&self.backups.api.options.root_key, self.pace)
     }
 
-    /// Does something at those of the places that are set up. A failure at one does not affect the other.
+    /// Calls `visit` for each of the places that is configured, and collects backups and errors. A failure at one place
+    /// does not affect the other.
     pub(super) fn visit(
         &self,
         places: &[Place],
         visit: impl Fn(Place) -> anyhow::Result<Vec<StoredBackup>>,
     ) -> BackupList {
-        let mut list = BackupList { replica: Some(self.of.api.replica.id().0), ..BackupList::default() };
+        let mut list = BackupList { replica: Some(self.backups.api.replica.id().0), ..BackupList::default() };
         for place in places.iter().filter(|place| **place == Place::Disk || self.settings.schedule.target.is_some()) {
             match visit(*place) {
                 Ok(backups) => list.backups.extend(backups),
@@ -64,16 +66,17 @@ impl Job<'_> {
 
     pub(super) fn list(&self, place: Place) -> anyhow::Result<Vec<StoredBackup>> {
         match place {
-            Place::Disk => directory::list(&self.of.dir),
+            Place::Disk => directory::list(&self.backups.dir),
             Place::Target => self.open_bucket()?.list(),
         }
     }
 
-    /// In the target, those of another epoch may belong to a copy of this control plane that still runs.
+    /// Lists the backups of this control plane. In the target, backups of another epoch are left out: a restore starts
+    /// a new epoch, and the original may still be running.
     pub(super) fn list_own(&self, place: Place) -> anyhow::Result<Vec<StoredBackup>> {
         let mut all = self.list(place)?;
         all.retain(|it| {
-            it.control_plane == self.of.control_plane && (place == Place::Disk || it.epoch == self.of.epoch)
+            it.control_plane == self.backups.control_plane && (place == Place::Disk || it.epoch == self.backups.epoch)
         });
         Ok(all)
     }
@@ -83,9 +86,11 @@ impl Job<'_> {
         self.visit(places, |place| {
             let prepared = prepared.as_ref().map_err(|error| anyhow::anyhow!("{error}"));
             let stored = prepared.and_then(|(name, content)| self.store(place, name, content));
+
             if !self.pace.cancelled.is_cancelled() {
-                self.of.record(place.step(), stored.as_ref());
+                self.backups.record(place.step(), stored.as_ref());
             }
+
             let stored = stored?;
             if let Err(error) = self.prune(place, &Prune::default()) {
                 tracing::warn!(error = exit::first_line(&error), "old backups stay");
@@ -95,58 +100,68 @@ impl Job<'_> {
     }
 
     fn prepare(&self, reason: &str) -> anyhow::Result<(String, Content)> {
-        // Names have to differ, and to sort by age.
-        if self.list(Place::Disk).is_ok_and(|all| all.iter().any(|backup| backup.taken_at == self.of.now().wall)) {
+        // Names have a resolution of one second, and must be unique and sort by age.
+        if self.list(Place::Disk).is_ok_and(|all| all.iter().any(|backup| backup.taken_at == self.backups.now().wall)) {
             std::thread::sleep(Duration::from_secs(1));
         }
-        let taken_at = self.of.now().wall;
-        self.of.snapshots.allow_pauses(SNAPSHOT_PAUSES);
-        let snapshot = self.of.snapshots.build();
-        self.of.snapshots.allow_pauses(Duration::ZERO);
+
+        let taken_at = self.backups.now().wall;
+        self.backups.snapshots.allow_pauses(SNAPSHOT_PAUSES);
+        let snapshot = self.backups.snapshots.build();
+        self.backups.snapshots.allow_pauses(Duration::ZERO);
+
         let content =
             Content { snapshot: snapshot.context("cannot make a snapshot")?, root_key: self.root_key.clone() };
         content.verify_rows(self.pace)?;
         Ok((catalog::format_name(taken_at, content.manifest(), reason), content))
     }
 
-    /// An upload comes from the snapshot, so it needs no room on the disk.
+    /// Writes or uploads a backup. An upload is streamed from the snapshot, so it needs no room on the disk.
     fn store(&self, place: Place, name: &str, content: &Content) -> anyhow::Result<StoredBackup> {
         if place == Place::Disk {
-            return directory::write(&self.of.dir, name, content, self.pace);
+            return directory::write(&self.backups.dir, name, content, self.pace);
         }
+
         content.verify_copy(self.pace.limit(content.read().1)).context("the snapshot is damaged")?;
-        let (length, encrypted) = content.encrypt(&self.of.api.options.root_key)?;
+        let (length, encrypted) = content.encrypt(&self.backups.api.options.root_key)?;
         let url = self.open_bucket()?.upload(name, length, self.pace.limit(encrypted))?;
         catalog::parse_name(&url, length).context("the backup has an invalid name")
     }
 
-    /// Returns what is deleted, which is nothing in a target that forbids it.
+    /// Deletes the expired backups and returns them. Nothing is deleted in a target that forbids deletion.
     pub(super) fn prune(&self, place: Place, request: &Prune) -> anyhow::Result<Vec<StoredBackup>> {
-        let bucket = (place == Place::Target).then(|| self.open_bucket()).transpose()?;
-        let bytes_max = if bucket.is_some() { u64::MAX } else { directory::measure_limit(&self.of.dir) };
+        let bucket = if place == Place::Target { Some(self.open_bucket()?) } else { None };
+        let bytes_max = if bucket.is_some() { u64::MAX } else { directory::measure_limit(&self.backups.dir) };
         let all = self.list_own(place)?;
-        let mut expired = catalog::select_expired(&all, &self.settings.schedule, bytes_max, self.of.now().wall);
+        let mut expired = catalog::select_expired(&all, &self.settings.schedule, bytes_max, self.backups.now().wall);
         expired.retain(|backup| request.only.as_ref().is_none_or(|only| only.contains(&backup.name)));
+
         let mut deleted = Vec::new();
         for backup in expired {
             match &bucket {
                 _ if request.dry_run => {}
                 None => directory::delete(&backup.name)?,
-                Some(bucket) if bucket.delete(&backup.name)? => {}
-                Some(_) => break,
+                Some(bucket) => {
+                    let is_deleted = bucket.delete(&backup.name)?;
+                    if !is_deleted {
+                        break;
+                    }
+                }
             }
             deleted.push(backup);
         }
         Ok(deleted)
     }
 
-    /// Downloads and decrypts the newest backup in the target, which shows that it has the bytes that were verified.
+    /// Downloads and decrypts the newest backup in the target, which proves that the target has the bytes that were
+    /// verified.
     pub(super) fn read_back(&self) -> anyhow::Result<StoredBackup> {
         let newest = self.list_own(Place::Target)?.pop().context("the target has none")?;
+
         let bucket = self.open_bucket()?;
         let read = bucket.download(&newest.name).and_then(|object| {
             let encrypted = Encrypted::open(self.pace.limit(object))?.context("it is not an encrypted backup")?;
-            encrypted.decrypt(&self.of.api.options.root_key, std::io::sink())
+            encrypted.decrypt(&self.backups.api.options.root_key, std::io::sink())
         });
         read.with_context(|| format!("'{}'", newest.name)).map(|()| newest)
     }

@@ -1,4 +1,4 @@
-//! The metrics of a replica's backups, and of the backups of claims.
+//! Registers the metrics of a replica's backups, and of the backups of PersistentVolumeClaims.
 
 use std::sync::atomic::AtomicU64;
 
@@ -9,9 +9,10 @@ use prometheus_client::registry::Registry;
 use quilt_api_types::backups::BackupStatus;
 use quilt_api_types::status::ClaimBackups;
 
-/// `now_ms` is wall time.
+/// Registers the age, size and failures of each step of a backup. `now_ms` is wall time.
 pub(crate) fn register_metrics(registry: &mut Registry, status: &BackupStatus, now_ms: u64) {
-    let [ages, sizes] = [(); 2].map(|()| Family::<_, Gauge<u64, AtomicU64>>::default());
+    let ages = Family::<_, Gauge<u64, AtomicU64>>::default();
+    let sizes = Family::<_, Gauge<u64, AtomicU64>>::default();
     let failures = Family::<_, Counter>::default();
     for (step, outcome) in [("local", &status.local), ("upload", &status.upload), ("read_back", &status.read_back)] {
         let labels = [("step", step)];
@@ -21,6 +22,7 @@ pub(crate) fn register_metrics(registry: &mut Registry, status: &BackupStatus, n
             sizes.get_or_create(&labels).set(outcome.bytes);
         }
     }
+
     let period = ConstGauge::new(status.every_seconds);
     registry.register("quiltd_backup_period_seconds", "Time between scheduled backups, 0 if they are off", period);
     registry.register("quiltd_backup_age_seconds", "Age of the newest backup that has passed a step", ages);
@@ -28,7 +30,7 @@ pub(crate) fn register_metrics(registry: &mut Registry, status: &BackupStatus, n
     registry.register("quiltd_backup_failures", "Failed attempts at a step of a backup", failures);
 }
 
-/// No label names a claim or a cluster, since tenants choose how many there are.
+/// Registers totals over all claims. No label names a claim or a cluster, since tenants choose how many there are.
 pub(crate) fn register_claim_metrics(registry: &mut Registry, report: &ClaimBackups) {
     for (name, about, value) in [
         ("quiltd_volume_backups_scheduled", "Claims with data that ask for scheduled backups", report.scheduled),

@@ -1,4 +1,5 @@
-//! Scheduled backups. Every replica keeps its own, and the leader also uploads one in each period.
+//! [`Backups`] takes, lists and prunes the backups of the control plane. In each period of the schedule, every replica
+//! writes a backup to its own disk, and the leader also uploads one to the *target*, an S3 bucket.
 
 pub(crate) mod claims;
 mod job;
@@ -44,19 +45,21 @@ pub(crate) struct Backups {
     epoch: u64,
     started: Instant,
     progress: Arc<Mutex<Progress>>,
-    /// Held while backups are written, unpacked or deleted.
+    /// The lock that lets one job at a time write, unpack or delete backups.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// The fingerprint of the root key, if the state shows that it is the right one.
+/// Returns the fingerprint of the root key, if the state confirms that it is the right key.
 pub(crate) fn confirm_root_key(view: &View, key: &RootKey) -> Result<Option<String>, RosterError> {
-    Ok((Roster::match_root_key(view, key)? == KeyMatch::Same).then(|| seal::fingerprint(key)))
+    let is_confirmed = Roster::match_root_key(view, key)? == KeyMatch::Same;
+    Ok(is_confirmed.then(|| seal::fingerprint(key)))
 }
 
 impl Backups {
     pub(crate) fn new(api: &Arc<Api>, home: &Home) -> Arc<Self> {
         let dir = home.dir().join("backups");
         unpacked::remove_scratch(&dir);
+
         Arc::new(Self {
             api: Arc::clone(api),
             snapshots: home.snapshots.clone(),
@@ -74,7 +77,7 @@ impl Backups {
         self.progress.lock().status(self.now())
     }
 
-    /// Takes a verified backup on this replica's disk, at any feature level. `reason` ends its name.
+    /// Takes a verified backup on this replica's disk, at any feature level. `reason` becomes the end of its name.
     pub(crate) async fn take_now(&self, reason: &str) -> anyhow::Result<StoredBackup> {
         let mut taken = self.take(reason, vec![Place::Disk]).await?;
         taken.backups.pop().with_context(|| taken.errors.concat())
@@ -107,21 +110,24 @@ impl Backups {
         self.run_in_turn(move |job| job.read_state(&name, read)).await?
     }
 
-    /// Follows the schedule. Is cancelled when the replica stops.
+    /// Follows the schedule until the future is dropped, when the replica stops.
     pub(crate) async fn run(self: Arc<Self>) {
         let replica = &self.api.replica;
         self.find_existing(Place::Disk).await;
+
         // An error means that the replica stops.
         let _ = replica.ready().wait_for(|ready| *ready).await;
         rehearsal::enter(&self.api, &self.data_dir).await;
+
         let mut settings = Settings::read(&replica.own_view()).unwrap_or_default();
         self.progress.lock().start(replica.id().0, &settings.schedule, self.now());
         loop {
-            // A record that cannot be read makes the next job fail.
+            // Unreadable settings are ignored here: the next job fails with their error.
             if let Some(changed) = Settings::read(&replica.own_view()).ok().filter(|read| *read != settings) {
                 settings = changed;
                 self.progress.lock().change_schedule(&settings.schedule, self.now());
             }
+
             let is_leader = matches!(*replica.leadership().borrow(), Leadership::Leader(_));
             let is_new_leader = self.progress.lock().note_leadership(is_leader, self.now());
             // Another replica may have uploaded the backup of this period.
@@ -129,6 +135,7 @@ impl Backups {
             if (is_new_leader && settings.schedule.target.is_some()) || self.is_due(Step::Upload, now) {
                 self.find_existing(Place::Target).await;
             }
+
             self.run_due_steps(now).await;
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
@@ -137,12 +144,16 @@ impl Backups {
     async fn run_due_steps(&self, now: Now) {
         let due: Vec<Place> = EVERYWHERE.into_iter().filter(|place| self.is_due(place.step(), now)).collect();
         // A backup that is being taken on request counts for this period.
-        if !due.is_empty()
-            && self.turn.try_lock().is_ok()
-            && let Err(error) = self.take(catalog::SCHEDULED, due.clone()).await
-        {
-            due.iter().for_each(|place| self.record(place.step(), Err(&error)));
+        let is_idle = || self.turn.try_lock().is_ok();
+        if !due.is_empty() && is_idle() {
+            let taken = self.take(catalog::SCHEDULED, due.clone()).await;
+            if let Err(error) = taken {
+                for place in &due {
+                    self.record(place.step(), Err(&error));
+                }
+            }
         }
+
         if self.is_due(Step::ReadBack, now) {
             let read = self.run_job(|job| job.read_back()).await;
             self.record(Step::ReadBack, read.as_ref());
@@ -156,7 +167,7 @@ impl Backups {
         }
     }
 
-    /// Runs a job after the others that change something, on a state that has every acknowledged write.
+    /// Runs a job while holding the `turn` lock, once this replica has applied every acknowledged write.
     async fn run_in_turn<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Job<'_>) -> T + Send + 'static,
@@ -179,7 +190,7 @@ impl Backups {
             (Settings::read(&view)?, confirm_root_key(&view, &self.api.options.root_key)?)
         };
         let backups = self.clone();
-        Pace::run(move |pace| work(&Job { of: &backups, settings, root_key, pace })).await
+        Pace::run(move |pace| work(&Job { backups: &backups, settings, root_key, pace })).await
     }
 
     fn record(&self, step: Step, result: Result<&StoredBackup, &anyhow::Error>) {

@@ -1,21 +1,25 @@
-//! [`Progress`]: which step of a backup is due, and when backups count as stopped. It reads no clock.
+//! [`Progress`] decides which step of the backup schedule is due, and raises an alarm when backups have stopped. It
+//! reads no clock: the caller passes the time.
 
 use quilt_api_types::backups::{BackupStatus, Outcome, Schedule, StoredBackup};
 use quilt_host::backup_files::catalog::DAY_SECONDS;
 use quilt_objects::views::table::duration_text;
 
-/// A replica that has just started, or keeps restarting, has other work to do.
+/// The time after a start without backups. A replica that has just started, or keeps restarting, has other work to do.
 const START_DELAY_SECONDS: u64 = 300;
 const RETRY_SECONDS: u64 = 300;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
+    /// Writing a backup to the replica's own disk.
     Local,
+    /// Uploading a backup to the target bucket, which only the leader does.
     Upload,
+    /// Downloading the newest upload to verify it, which the leader does once a day.
     ReadBack,
 }
 
-/// In seconds.
+/// The current time in seconds, by the wall clock and since the replica started.
 #[derive(Clone, Copy)]
 pub(super) struct Now {
     pub(super) wall: u64,
@@ -23,11 +27,11 @@ pub(super) struct Now {
 }
 
 #[derive(Default)]
-struct Track {
+struct StepProgress {
     outcome: Outcome,
     /// The uptime before which there is no further attempt.
     not_before: u64,
-    /// The uptime of the last success, or since which one is expected.
+    /// The uptime of the last success, or else the uptime since which a success is expected.
     since: u64,
 }
 
@@ -36,7 +40,7 @@ pub(super) struct Progress {
     replica: u64,
     schedule: Schedule,
     is_leader: bool,
-    tracks: [Track; 3],
+    tracks: [StepProgress; 3],
 }
 
 impl Progress {
@@ -48,43 +52,51 @@ impl Progress {
         }
     }
 
-    /// What is due is tried at once, so that the operator sees the result.
+    /// Adopts a new schedule. Steps that are due are tried at once, so that the operator sees the result.
     pub(super) fn change_schedule(&mut self, schedule: &Schedule, now: Now) {
         for (step, track) in self.tracks.iter_mut().enumerate() {
-            (track.not_before, track.since) = (0, now.uptime);
+            track.not_before = 0;
+            track.since = now.uptime;
             if step != Step::Local as usize && schedule.target != self.schedule.target {
                 track.outcome = Outcome { failures: track.outcome.failures, ..Outcome::default() };
             }
         }
+
         self.schedule = schedule.clone();
     }
 
-    /// Returns whether this replica has just become the leader.
+    /// Records whether this replica leads, and returns whether it has just become the leader.
     pub(super) fn note_leadership(&mut self, is_leader: bool, now: Now) -> bool {
         let is_new = is_leader && !self.is_leader;
         if is_leader != self.is_leader {
             for step in [Step::Upload, Step::ReadBack] {
                 let track = &mut self.tracks[step as usize];
-                (track.since, track.outcome.error) = (now.uptime, None);
+                track.since = now.uptime;
+                track.outcome.error = None;
             }
         }
+
         self.is_leader = is_leader;
         is_new
     }
 
-    /// Takes the newest of the backups that exist, unless a wrong clock has dated it.
+    /// Records the newest existing backup as the step's last success. Backups that a wrong clock has dated in the
+    /// future are ignored.
     pub(super) fn note_existing(&mut self, step: Step, all: &[StoredBackup], now: Now) {
         let newest = all.iter().rfind(|backup| backup.taken_at <= now.wall + self.schedule.every_seconds);
         let outcome = &mut self.tracks[step as usize].outcome;
         if outcome.taken_at < newest.map(|newest| newest.taken_at) {
             outcome.error = None;
         }
-        (outcome.taken_at, outcome.bytes) = newest.map_or((None, 0), |newest| (Some(newest.taken_at), newest.bytes));
+        outcome.taken_at = newest.map(|newest| newest.taken_at);
+        outcome.bytes = newest.map_or(0, |newest| newest.bytes);
     }
 
     pub(super) fn note_success(&mut self, step: Step, backup: &StoredBackup, now: Now) {
-        let Track { outcome, not_before, since } = &mut self.tracks[step as usize];
-        (outcome.taken_at, outcome.bytes, outcome.error) = (Some(backup.taken_at), backup.bytes, None);
+        let StepProgress { outcome, not_before, since } = &mut self.tracks[step as usize];
+        outcome.taken_at = Some(backup.taken_at);
+        outcome.bytes = backup.bytes;
+        outcome.error = None;
         *since = now.uptime;
         *not_before = if step == Step::ReadBack { now.uptime + DAY_SECONDS } else { 0 };
     }
@@ -100,7 +112,8 @@ impl Progress {
         self.schedule.every_seconds > 0 && (step == Step::Local || (self.is_leader && self.schedule.target.is_some()))
     }
 
-    /// Each period of wall time gets one backup. Followers take theirs one after the other, so that a majority stays fast.
+    /// Whether a step should run now. Each period of wall time gets one backup. Followers are staggered within the
+    /// period, so that a majority stays fast.
     pub(super) fn is_due(&self, step: Step, now: Now) -> bool {
         let track = &self.tracks[step as usize];
         let period = self.schedule.every_seconds;
@@ -110,22 +123,29 @@ impl Progress {
         if step == Step::ReadBack {
             return self.tracks[Step::Upload as usize].outcome.taken_at.is_some();
         }
+
         let offset = if self.is_leader { 0 } else { period / 12 * (1 + self.replica % 5) };
         let begin = now.wall.saturating_sub(offset) / period * period;
         track.outcome.taken_at.is_none_or(|newest| !(begin..=now.wall + period).contains(&newest))
     }
 
     fn find_alarm(&self, step: Step, now: Now) -> Option<String> {
-        let Track { outcome, since, .. } = self.is_expected(step).then_some(&self.tracks[step as usize])?;
+        if !self.is_expected(step) {
+            return None;
+        }
+
+        let StepProgress { outcome, since, .. } = &self.tracks[step as usize];
         let verb = match step {
             Step::Local => "taken",
             Step::Upload => "uploaded",
             Step::ReadBack => return Some(format!("a backup cannot be read back: {}", outcome.error.as_ref()?)),
         };
+
         let limit = 2 * self.schedule.every_seconds;
         let waited = now.uptime.saturating_sub(*since);
         let age = outcome.taken_at.map_or(waited, |newest| now.wall.saturating_sub(newest));
-        // After a start, an old backup is no alarm before the first attempt.
+
+        // After a start, an old backup raises no alarm before the first attempt.
         let why = outcome.error.as_deref().or_else(|| (waited > limit).then_some("the next one is not finished"))?;
         (age > limit)
             .then(|| format!("no backup was {verb} for more than {}: {why}", duration_text(limit.cast_signed())))
@@ -168,18 +188,20 @@ mod tests {
         StoredBackup { taken_at, ..StoredBackup::default() }
     }
 
-    /// The minutes in which a step runs.
+    /// Simulates the `minutes`, and returns those in which the step runs.
     fn run(progress: &mut Progress, step: Step, minutes: Range<u64>, works: bool) -> Vec<u64> {
-        let attempt = |minute: &u64| {
-            let now = at(*minute);
+        let mut attempts = Vec::new();
+        for minute in minutes {
+            let now = at(minute);
             match progress.is_due(step, now) {
                 true if works => progress.note_success(step, &taken_at(now.wall), now),
                 true => progress.note_failure(step, "broken".into(), now),
-                false => return false,
+                false => continue,
             }
-            true
-        };
-        minutes.filter(attempt).collect()
+            attempts.push(minute);
+        }
+
+        attempts
     }
 
     #[test]
@@ -189,10 +211,8 @@ mod tests {
             assert_eq!(run(&mut progress, Step::Local, 0..180, true), minutes);
             let uploads = run(&mut progress, Step::Upload, 0..180, true);
             let read = run(&mut progress, Step::ReadBack, 180..2_000, true);
-            assert_eq!(
-                (uploads, read),
-                if replica == 1 { (minutes.into(), vec![180, 1_620]) } else { (vec![], vec![]) }
-            );
+            assert_eq!(uploads, if replica == 1 { minutes.into() } else { vec![] });
+            assert_eq!(read, if replica == 1 { vec![180, 1_620] } else { vec![] });
         }
     }
 
@@ -201,11 +221,14 @@ mod tests {
         let mut progress = start(2);
         run(&mut progress, Step::Local, 0..60, true);
         assert!(progress.status(at(126)).alarm.is_some_and(|alarm| alarm.ends_with("is not finished")));
+
         assert_eq!(run(&mut progress, Step::Local, 60..90, false), [75, 80, 85]);
         assert_eq!(progress.status(at(125)).alarm, None);
         assert_eq!(progress.status(at(126)).alarm.as_deref(), Some("no backup was taken for more than 120m: broken"));
+
         run(&mut progress, Step::Local, 126..127, true);
         assert_eq!(progress.status(at(127)).alarm, None);
+
         progress.change_schedule(&Schedule { every_seconds: 0, ..Schedule::default() }, at(127));
         assert!(progress.status(at(999)).alarm.is_none());
         assert!(!progress.is_due(Step::Local, at(999)));
@@ -216,8 +239,10 @@ mod tests {
         let mut progress = start(2);
         progress.note_existing(Step::Local, &[taken_at(DAY_SECONDS), taken_at(900 * DAY_SECONDS)], at(0));
         assert_eq!(progress.status(at(4)).alarm, None);
+
         assert_eq!(run(&mut progress, Step::Local, 0..6, false), [5]);
         assert!(progress.status(at(6)).alarm.is_some());
+
         progress.note_success(Step::Local, &taken_at(900 * DAY_SECONDS), at(7));
         assert!(progress.is_due(Step::Local, at(8)));
     }

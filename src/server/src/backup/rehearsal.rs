@@ -1,4 +1,6 @@
-//! A control plane that was restored for a rehearsal has the bucket of its original, and must change nothing in it.
+//! Makes the backup bucket read-only after a *rehearsal*, a trial restore. The restored control plane has the bucket of
+//! its original, and must change nothing in it. The restore leaves a marker file, which is deleted once the replicated
+//! settings say read-only.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,12 +14,12 @@ use super::settings::{CheckedChange, RESOURCE, Settings};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Whether the restore has asked for a read-only bucket, and the state may not say so yet.
+/// Whether the marker file still exists, so that the settings may not say read-only yet.
 pub(super) fn is_pending(data_dir: &Path) -> bool {
     data_dir.join(REHEARSAL_FILE).try_exists().unwrap_or(true)
 }
 
-/// Completes when the state says what the restore has asked for.
+/// Sets the bucket to read-only if the marker file exists, and retries until that has succeeded.
 pub(super) async fn enter(api: &Api, data_dir: &Path) {
     while is_pending(data_dir) {
         let entered = async {

@@ -1,4 +1,5 @@
-//! [`Settings`]: the schedule and the sealed credentials of its target, as the state has them.
+//! [`Settings`] is the replicated record with the backup schedule and the credentials of its *target*, an S3 bucket.
+//! The credentials are *sealed*: encrypted with the root key.
 
 use anyhow::{Context, ensure};
 use base64::Engine;
@@ -12,22 +13,23 @@ use quilt_kube_api::{RootKey, seal};
 use quilt_raft::View;
 use serde::{Deserialize, Serialize};
 
-/// Of the record. The credentials are sealed for the same text.
+/// The resource name of the record, which is also the associated data for sealing the credentials.
 pub(crate) const RESOURCE: &str = "backupsettings";
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Settings {
     pub(crate) schedule: Schedule,
-    /// Sealed JSON in base64.
+    /// The credentials as JSON, sealed and in base64.
     credentials: Option<String>,
 }
 
-/// A change that is valid, and whose target has worked.
+/// A validated change of the settings. If it has a new target, access to that target was tested.
 pub(crate) struct CheckedChange {
     change: ScheduleChange,
-    /// With its sealed credentials.
+    /// The new target, with its sealed credentials.
     target: Option<(Target, String)>,
+    /// Whether the target allows deletion.
     pub(crate) may_delete: bool,
 }
 
@@ -54,6 +56,7 @@ impl Settings {
         Ok((target, credentials))
     }
 
+    /// Validates a change. If it has credentials, this tests them against the bucket.
     pub(crate) async fn check_change(
         self,
         mut change: ScheduleChange,
@@ -62,16 +65,19 @@ impl Settings {
         ensure!(change.every_seconds <= Some(7 * DAY_SECONDS), "the time between backups must be at most 168h");
         ensure!(change.keep != Some(0), "keep must be at least 1");
         ensure!(!(change.local_only && change.read_only), "local_only excludes read_only");
+
         let Some(credentials) = change.credentials.take() else {
             ensure!(change.target.is_none(), "a target needs credentials");
             ensure!(!change.read_only || self.find_target().is_some(), "read_only needs a target");
             return Ok(CheckedChange { change, target: None, may_delete: true });
         };
+
         ensure!(!change.local_only, "local_only excludes a target and credentials");
         change.read_only |= change.target.is_none() && self.schedule.read_only_target.is_some();
         let target = change.target.take().or_else(|| self.find_target().cloned());
         let mut target = target.context("the credentials need a target")?;
         target.endpoint = target.endpoint.as_deref().map(parse_endpoint).transpose()?;
+
         let plain = serde_json::to_vec(&credentials)?;
         let tried = target.clone();
         let is_read_only = change.read_only;
@@ -80,21 +86,25 @@ impl Settings {
             if is_read_only { bucket.list().map(|_| true) } else { bucket.check_access() }
         };
         let may_delete = Pace::run(check).await?;
+
         let sealed = STANDARD.encode(seal::seal(root, RESOURCE.as_bytes(), &plain)?);
         Ok(CheckedChange { change, target: Some((target, sealed)), may_delete })
     }
 }
 
 impl CheckedChange {
-    /// The change that makes the bucket read-only, if there is one.
+    /// Returns the change that makes the bucket read-only, if there is a bucket.
     pub(super) fn stop_writing() -> Self {
         Self { change: ScheduleChange { read_only: true, ..ScheduleChange::default() }, target: None, may_delete: true }
     }
 
-    pub(crate) fn apply(&self, Settings { schedule, credentials }: Settings) -> Settings {
+    pub(crate) fn apply(&self, current: Settings) -> Settings {
+        let Settings { schedule, credentials } = current;
         let change = &self.change;
+
         let is_read_only = change.read_only || (self.target.is_none() && schedule.read_only_target.is_some());
-        let kept = schedule.target.or(schedule.read_only_target).zip(credentials).filter(|_| !change.local_only);
+        let kept =
+            if change.local_only { None } else { schedule.target.or(schedule.read_only_target).zip(credentials) };
         let (bucket, credentials) = self.target.clone().or(kept).unzip();
         let (target, read_only_target) = if is_read_only { (None, bucket) } else { (bucket, None) };
 

@@ -1,4 +1,5 @@
-//! Reads the state in a backup while the replica serves. It is unpacked on the disk, so memory does not grow with it.
+//! Reads the state in a stored backup while the replica serves. The backup is unpacked on the disk, so memory does not
+//! grow with its size.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -14,10 +15,10 @@ use quilt_raft::View;
 
 use super::job::{Job, Place};
 
-/// Below the directory of backups. Only one backup is unpacked at a time.
+/// The scratch directory, below the directory of backups. Only one backup is unpacked at a time.
 const SCRATCH: &str = "unpacked";
 
-/// Also removes what a crash has left.
+/// Removes the scratch directory, which a crash may also have left behind.
 pub(super) fn remove_scratch(backups: &Path) {
     let _ = fs::remove_dir_all(backups.join(SCRATCH));
 }
@@ -25,12 +26,15 @@ pub(super) fn remove_scratch(backups: &Path) {
 impl Job<'_> {
     pub(super) fn read_state<T>(&self, name: &str, read: impl FnOnce(&View) -> anyhow::Result<T>) -> anyhow::Result<T> {
         let (place, backup) = self.find(name)?;
-        let scratch = self.of.dir.join(SCRATCH);
-        let key = KeyFile { key: self.of.api.options.root_key.clone(), path: "root.key".into() };
+        let scratch = self.backups.dir.join(SCRATCH);
+        let key = KeyFile { key: self.backups.api.options.root_key.clone(), path: "root.key".into() };
+
         let attempt = || {
             files::private_dir(&scratch)?;
+            // A backup from the bucket needs room for the download too.
             let copies = if place == Place::Disk { 1 } else { 2 };
             directory::require_room(directory::measure_disk(&scratch)?, backup.bytes.saturating_mul(copies))?;
+
             let file = match place {
                 Place::Disk => PathBuf::from(&backup.name),
                 Place::Target => self.download(&backup.name, &scratch)?,
@@ -41,12 +45,14 @@ impl Job<'_> {
                 read(&view)
             })?
         };
+
         let result = attempt();
-        remove_scratch(&self.of.dir);
+        remove_scratch(&self.backups.dir);
         result.with_context(|| format!("cannot read '{}'", backup.name))
     }
 
-    /// Only a listed backup can be named, and no other file of the host or object of the store.
+    /// Finds a backup by its full or file name. Only listed backups are found, so a request cannot name any other file
+    /// of the host or object of the store.
     fn find(&self, name: &str) -> anyhow::Result<(Place, StoredBackup)> {
         let has_target = self.settings.schedule.target.is_some();
         let places =
@@ -57,16 +63,17 @@ impl Job<'_> {
                 return Ok((place, found));
             }
         }
-        Err(Failure::NotFound(format!("replica {} has no backup '{name}'", self.of.api.replica.id())).into())
+
+        Err(Failure::NotFound(format!("replica {} has no backup '{name}'", self.backups.api.replica.id())).into())
     }
 
-    /// Returns the decrypted file.
+    /// Downloads and decrypts a backup into `dir`, and returns the path of the file.
     fn download(&self, url: &str, dir: &Path) -> anyhow::Result<PathBuf> {
         let bucket = self.open_bucket()?;
         let file = dir.join("downloaded");
         let object = self.pace.limit(bucket.download(url)?);
         let encrypted = Encrypted::open(object)?.context("it is not an encrypted backup")?;
-        encrypted.decrypt(&self.of.api.options.root_key, File::create(&file)?)?;
+        encrypted.decrypt(&self.backups.api.options.root_key, File::create(&file)?)?;
         Ok(file)
     }
 }

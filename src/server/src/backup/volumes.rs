@@ -1,4 +1,5 @@
-//! [`VolumeStore`]: keeps the repositories of claims below `volumes/` in the bucket, and the secret of their passwords.
+//! [`VolumeStore`] gives the backups of PersistentVolumeClaims their storage. It keeps their restic repositories below
+//! `volumes/` in the backup bucket, and provides the secret from which the repositories' passwords are derived.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -24,13 +25,13 @@ use serde::{Deserialize, Serialize};
 use super::settings::Settings;
 use super::{READ_TIMEOUT, rehearsal};
 
-/// Of the record. The secret is sealed for the same text.
+/// The resource name of the secret's record, which is also the associated data for encrypting the secret.
 const RESOURCE: &str = BACKUP_SECRET;
 const DIRECTORY: &str = "volumes";
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct Stored {
-    /// Sealed, in base64.
+    /// The secret, encrypted with the root key and in base64.
     secret: String,
 }
 
@@ -55,12 +56,14 @@ impl VolumeStore {
             files: Mutex::default(),
             tasks: Family::default(),
         });
-        // So that the first failure is an increase.
+
+        // Export the counters at zero, so that the first failure shows as an increase.
         for result in ["succeeded", "failed"] {
             for verb in ["take", "maintain"] {
                 store.tasks.get_or_create(&[("verb", verb), ("result", result)]).inc_by(0);
             }
         }
+
         let tasks = store.tasks.clone();
         api.add_metrics(move |registry| {
             let about = "Backups, verifications and restores of volumes whose end a node has reported to this replica";
@@ -69,8 +72,9 @@ impl VolumeStore {
         store
     }
 
-    /// The first one is derived from the root key. So a control plane that is restored from a backup without the record
-    /// comes to the same passwords. The record keeps it when the root key is replaced.
+    /// Returns the secret, and stores it at its first use. It is derived from the root key, so a control plane that is
+    /// restored from a backup without the record gets the same passwords. The record preserves it when the root key is
+    /// replaced.
     async fn read_secret(&self) -> anyhow::Result<Vec<u8>> {
         let replica = &self.api.replica;
         let root = &self.api.options.root_key;
@@ -84,6 +88,7 @@ impl VolumeStore {
             let keep = |stored: Option<Stored>| stored.unwrap_or_else(|| first.clone());
             Roster::new(replica.clone(), READ_TIMEOUT).change_setting(RESOURCE, keep).await?
         };
+
         Ok(seal::open(root, RESOURCE.as_bytes(), &STANDARD.decode(stored.secret)?)?)
     }
 
@@ -105,11 +110,12 @@ impl VolumeStore {
     }
 
     fn is_read_only(&self) -> Result<bool, Problem> {
-        // The file goes after the state has changed, so it is looked for first.
+        // The marker file of a rehearsal is deleted after the settings have changed, so the file is checked first.
         Ok(rehearsal::is_pending(&self.data_dir) || self.read_settings()?.schedule.read_only_target.is_some())
     }
 
-    /// Work that began before the bucket became read-only ends here.
+    /// Returns the client for a write. Every write checks again, so work that began before the bucket became read-only
+    /// fails here.
     fn open_for_writing(&self) -> Result<Arc<Files>, Problem> {
         if self.is_read_only()? {
             return Err(conflict("the bucket is read-only for this control plane"));
@@ -134,7 +140,7 @@ impl UnfinishedFile for FileInBucket {
     }
 }
 
-/// The prefix of the repositories, as restic's client for S3 takes it.
+/// Formats the prefix of the repositories as restic's S3 backend expects it, with the bucket in the path.
 fn format_location(target: &Target) -> String {
     let path = target.url.trim_start_matches(SCHEME);
     let amazon = "https://s3.amazonaws.com";
@@ -188,10 +194,14 @@ impl BackupStore for VolumeStore {
     }
 
     fn delete(&self, path: String) -> StoreAnswer<'_, ()> {
-        let forbidden = || conflict("the store forbids deletion, which restic needs for its locks");
-        Box::pin(
-            async move { explain(self.open_for_writing()?.delete(&path).await)?.then_some(()).ok_or_else(forbidden) },
-        )
+        Box::pin(async move {
+            let is_deleted = explain(self.open_for_writing()?.delete(&path).await)?;
+            if is_deleted {
+                Ok(())
+            } else {
+                Err(conflict("the store forbids deletion, which restic needs for its locks"))
+            }
+        })
     }
 
     fn list(&self, directory: String) -> StoreItems<StoredFile> {

@@ -1,4 +1,4 @@
-//! The files of the console, which are part of the program.
+//! Serves the files of the web console, which are embedded in the program, with ETags and gzip compression.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -28,7 +28,7 @@ struct Embedded;
 
 struct File {
     content: Bytes,
-    /// Weak, because it stands for both encodings.
+    /// A weak ETag, because it stands for both the plain and the compressed content.
     etag: String,
     compressed: OnceLock<Option<Bytes>>,
 }
@@ -46,19 +46,25 @@ static FILES: LazyLock<BTreeMap<String, File>> = LazyLock::new(|| {
 pub(super) static BUILD: LazyLock<String> =
     LazyLock::new(|| sha256_hex(&FILES.values().map(|file| file.etag.as_str()).collect::<String>())[..16].to_owned());
 
-/// `path` is what follows `/ui/`.
+/// Serves the file at `path`, which is the part of the URL after `/ui/`.
 pub(super) fn serve(path: &str, headers: &HeaderMap) -> Response {
+    // A path outside the console's directories is a route of the single-page application, and gets `index.html`.
     let directory = path.find('/').map(|end| &path[..=end]);
     let is_page = !directory.is_some_and(|directory| FILES.keys().any(|name| name.starts_with(directory)));
-    let found = FILES.get_key_value(path).or_else(|| FILES.get_key_value("index.html").filter(|_| is_page));
+    let found = match FILES.get_key_value(path) {
+        None if is_page => FILES.get_key_value("index.html"),
+        found => found,
+    };
     let Some((name, file)) = found else {
         return (StatusCode::NOT_FOUND, "The console has no such file.\n").into_response();
     };
+
     let cache = [(ETAG, file.etag.as_str()), (CACHE_CONTROL, "no-cache"), (VARY, "Accept-Encoding")];
     if headers.get(IF_NONE_MATCH).and_then(|known| known.to_str().ok()).is_some_and(|known| known.contains(&file.etag))
     {
         return (StatusCode::NOT_MODIFIED, cache).into_response();
     }
+
     let media_type = MEDIA_TYPES.iter().find(|(end, _)| name.ends_with(end)).map(|(_, media)| [(CONTENT_TYPE, *media)]);
     if quilt_kube_api::accepts_gzip(headers)
         && let Some(compressed) = file.compressed.get_or_init(|| compress(&file.content))

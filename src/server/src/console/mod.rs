@@ -1,5 +1,5 @@
-//! [`Console`]: what a replica does for browsers. It serves the web console's files, allows the origins of the other
-//! replicas, and keeps all else that it serves from running as a page of this origin.
+//! [`Console`] adapts a listener to browsers. It serves the web console's files, allows cross-origin requests (CORS)
+//! from the pages of other replicas, and sandboxes every other response so that it cannot run as a page of this origin.
 
 mod files;
 pub(crate) mod origins;
@@ -15,13 +15,13 @@ use quilt_kube_api::{Abandoned, Api, Server};
 
 use self::origins::KnownOrigins;
 
-/// The origins of the replicas follow.
+/// The console's Content-Security-Policy. The origins of the replicas are appended to its `connect-src`.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
     font-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
     trusted-types lit-html; connect-src 'self'";
 
-/// Headers by which a server behind `proxy` or an aggregated API would speak for the whole origin.
-const OF_ORIGIN: [&str; 9] = [
+/// The headers that affect the whole origin. A server behind `proxy` or an aggregated API must not set them.
+const ORIGIN_WIDE_HEADERS: [&str; 9] = [
     "access-control-allow-origin",
     "access-control-allow-credentials",
     "alt-svc",
@@ -33,10 +33,11 @@ const OF_ORIGIN: [&str; 9] = [
     "strict-transport-security",
 ];
 
-/// What the console serves itself, for GET and HEAD. None of it costs enough to need the gate, and so an operator can still
-/// load the console while anonymous clients have used up their share.
+/// The paths that the console serves itself, for GET and HEAD. They are cheap enough to bypass the request gate, so an
+/// operator can still load the console while anonymous clients have used up their share.
 ///
-/// `cluster-tests/neighbours/pages.txt` is generated from it, and the test of noisy neighbours needs a case for each.
+/// `cluster-tests/neighbours/pages.txt` is generated from this list, and the test of noisy neighbours needs a case for
+/// each entry.
 const PAGES: [(&str, Page); 4] =
     [("/", Page::Root), ("/ui", Page::Redirect), (FILES_PATH, Page::File), (INFO_PATH, Page::Info)];
 
@@ -44,15 +45,16 @@ const FILES_PATH: &str = "/ui/";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Page {
-    /// It belongs to the Kubernetes API, except in a browser's first visit.
+    /// `/`, which belongs to the Kubernetes API, except when a browser navigates to it.
     Root,
     Redirect,
-    /// Any path below this one.
+    /// A file of the console, at any path below the prefix.
     File,
     Info,
 }
 
-/// A page goes on with the same port of other replicas: a browser may trust the certificates of only one.
+/// The port on which a request has arrived. A page fails over to the same port of other replicas, because a browser may
+/// trust the certificates of only one kind of port.
 #[derive(Clone, Copy)]
 pub(crate) enum Port {
     Api,
@@ -86,7 +88,7 @@ impl Console {
             Some(Page::Info) => Box::pin(describe(api, self.list_replicas(headers))).await,
             Some(Page::Root) | None => {
                 let mut response = server.handle(request).await?;
-                confine(response.headers_mut(), is_browser);
+                sandbox_response(response.headers_mut(), is_browser);
                 response
             }
         };
@@ -115,10 +117,11 @@ impl Console {
     fn serve_file(&self, path: &str, headers: &HeaderMap) -> Response {
         let mut policy = POLICY.to_owned();
         for ReplicaOrigin { origin, .. } in self.list_replicas(headers) {
-            // A policy cannot name an IPv6 address, only its port.
+            // A Content-Security-Policy cannot name an IPv6 address, so allow any host on its port.
             let source = origin.split_once(']').map_or_else(|| origin.clone(), |(_, port)| format!("https://*{port}"));
             policy.extend([" ", &source, " ", &source.replacen("https", "wss", 1)]);
         }
+
         let protection = [
             ("content-security-policy", policy.as_str()),
             ("cross-origin-opener-policy", "same-origin"),
@@ -138,7 +141,7 @@ fn find_page(method: &Method, path: &str) -> Option<Page> {
     found.map(|(_, page)| *page)
 }
 
-/// Whether somebody has typed the replica's address into a browser.
+/// Whether a user has typed the replica's address into a browser.
 fn is_first_visit(headers: &HeaderMap) -> bool {
     headers.get("sec-fetch-mode").is_some_and(|mode| mode == "navigate") && !headers.contains_key(header::AUTHORIZATION)
 }
@@ -163,12 +166,12 @@ fn answer_preflight(asked: &HeaderMap) -> Response {
     (StatusCode::NO_CONTENT, names, [methods, (header::ACCESS_CONTROL_MAX_AGE, "600")]).into_response()
 }
 
-/// Tenants choose the content of logs, and also the headers of what Pods answer. Only objects for other clients than
-/// browsers stay as they are: that is nearly all traffic.
-fn confine(headers: &mut HeaderMap, is_browser: bool) {
+/// Keeps a response from running as a page or affecting the origin, because tenants choose the content of logs and the
+/// headers of Pods' responses. API objects for clients other than browsers stay unchanged, which is nearly all traffic.
+fn sandbox_response(headers: &mut HeaderMap, is_browser: bool) {
     let media_type = headers.get(header::CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
     if is_browser {
-        for name in OF_ORIGIN {
+        for name in ORIGIN_WIDE_HEADERS {
             headers.remove(name);
         }
         set(headers, header::CACHE_CONTROL, "no-store");
@@ -201,7 +204,9 @@ mod tests {
         set(&mut headers, header::CONTENT_SECURITY_POLICY, "sandbox allow-same-origin");
         set(&mut headers, header::ACCESS_CONTROL_ALLOW_ORIGIN, "*");
         set(&mut headers, header::SET_COOKIE, "a=b");
-        confine(&mut headers, true);
+
+        sandbox_response(&mut headers, true);
+
         assert!(headers.get_all(header::CONTENT_SECURITY_POLICY).iter().any(|policy| policy == "sandbox"));
         assert!(!headers.contains_key(header::SET_COOKIE));
         assert!(!headers.contains_key(header::ACCESS_CONTROL_ALLOW_ORIGIN));

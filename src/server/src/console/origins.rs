@@ -1,4 +1,5 @@
-//! [`KnownOrigins`]: where browsers reach the replicas. Each replica tells the others its own.
+//! [`KnownOrigins`] collects the web origins at which browsers reach the replicas. Each replica reports its own origins
+//! to its peers.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,10 +15,12 @@ use quilt_host::tls::files::ReplicaFiles;
 use quilt_host::ui_port::list_origins;
 use quilt_raft::Replica;
 
-/// Those of a replica that is down stay, also through a restart: its pages are the ones that need the others.
+/// The origins of all members. Those of a replica that is down are kept, even across a restart, because the pages
+/// loaded from that replica are the ones that need to reach the others.
 pub(crate) struct KnownOrigins {
     by_replica: RwLock<BTreeMap<u64, Origins>>,
-    /// Only a cache: what is missing or damaged is learned again.
+    /// The file that keeps the origins across restarts. It is only a cache: missing or damaged content is learned
+    /// again.
     file: PathBuf,
 }
 
@@ -28,7 +31,7 @@ impl KnownOrigins {
         Arc::new(Self { by_replica: RwLock::new(stored.unwrap_or_default()), file })
     }
 
-    /// Never completes.
+    /// Keeps the origins current from the members' reports. It never completes.
     pub(crate) async fn follow(self: Arc<Self>, replica: Replica) {
         loop {
             let known = self.learn(&replica);
@@ -58,7 +61,7 @@ impl KnownOrigins {
         self.by_replica.read().values().flat_map(|one| one.api.iter().chain(&one.ui)).any(|known| known == origin)
     }
 
-    /// One for each replica that has such a port.
+    /// Returns the first origin of each replica on the port that `of_port` selects.
     pub(super) fn list(&self, of_port: fn(&Origins) -> &[String]) -> Vec<ReplicaOrigin> {
         let known = self.by_replica.read();
         known
@@ -68,13 +71,16 @@ impl KnownOrigins {
     }
 }
 
-/// The advertised address, and then the names in the serving certificate, except those that only Pods use.
-pub(crate) fn of_api(advertise: Option<SocketAddr>, data_dir: &Path) -> Vec<String> {
+/// Returns the origins of this replica's API port: the advertised address, and then the names in the serving
+/// certificate, except those that only Pods use.
+pub(crate) fn list_api_origins(advertise: Option<SocketAddr>, data_dir: &Path) -> Vec<String> {
     let Some(advertise) = advertise else { return Vec::new() };
+
     let own = advertise.ip().to_string();
     let common = names::complete(&Vec::new());
     let mut names = api_addresses::read_other_names(&ReplicaFiles::new(data_dir)).unwrap_or_default();
     names.retain(|name| !common.contains(name) || [own.as_str(), "localhost", "127.0.0.1"].contains(&name.as_str()));
     names.sort_by_key(|name| (*name != own, common.contains(name)));
+
     list_origins(&names, advertise.port())
 }

@@ -15,7 +15,7 @@ const HEADER: [u8; 8] = [8, 6, 0, 1, 8, 0, 6, 4];
 const REQUEST: [u8; 2] = [0, 1];
 
 pub(super) struct Arp {
-    /// It has no protocol, and so receives nothing.
+    /// The socket for sending. It has no protocol, and so receives nothing.
     socket: OwnedFd,
     link: LinkAddr,
 }
@@ -25,17 +25,18 @@ impl Arp {
         Ok(Self { socket: open_socket(None)?, link })
     }
 
-    /// Tells the neighbours that `ip` is now on this interface.
+    /// Announces to the neighbours that `ip` is now on this interface (gratuitous ARP).
     pub(super) fn announce(&self, ip: Ipv4Addr) -> io::Result<()> {
         self.broadcast_request(ip, ip)
     }
 
-    /// The MAC address of another host that has `ip`. A probe changes no neighbour's cache.
+    /// Returns the MAC address of another host that has `ip`. A probe changes no neighbour's ARP cache.
     pub(super) async fn probe(&self, ip: Ipv4Addr) -> io::Result<Option<String>> {
         let socket = open_socket(Some(eth::ARP))?;
         bind(socket.as_raw_fd(), &self.link)?;
         self.broadcast_request(Ipv4Addr::UNSPECIFIED, ip)?;
         tokio::time::sleep(PROBE_TIMEOUT).await;
+
         let find_answer = move || {
             let mut frame = [0; 42];
             while rustix::io::read(&socket, &mut frame).is_ok() {
@@ -48,7 +49,9 @@ impl Arp {
             }
             None
         };
-        // Closing a packet socket takes the kernel many milliseconds.
+
+        // The closure drops the socket on a blocking thread, because closing a packet socket takes the kernel many
+        // milliseconds.
         Ok(tokio::task::spawn_blocking(find_answer).await?)
     }
 

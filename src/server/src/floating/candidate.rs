@@ -1,4 +1,5 @@
-//! [`Candidate`]: a replica offers to hold the floating address, and holds it while the leader names it.
+//! [`Candidate`] is one replica's part in holding the floating address (a virtual IP). It reports to the leader whether
+//! it can hold the address, and keeps the address on its interface while the leader names it as the holder.
 
 use std::net::SocketAddrV4;
 use std::time::{Duration, Instant};
@@ -15,11 +16,13 @@ use super::{FloatingAddress, PROBES, Serving};
 use crate::listener;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
-/// Announcements are repeated, because one may be lost, or be followed by an answer of the previous holder.
+/// The time between ARP announcements. They are repeated, because one may be lost, or be followed by an answer of the
+/// previous holder.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
-/// Between two checks of the interface, also after one has failed.
+/// The time between two checks of the interface, and before a retry after a failure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Ten seconds: the other host may belong to another control plane, whose address is just moving.
+/// The unanswered probes that are needed after a conflict, which take ten seconds. The other host may belong to another
+/// control plane, whose address is just moving.
 const PROBES_AFTER_CONFLICT: u32 = 40;
 
 pub(super) struct Candidate<'a> {
@@ -29,7 +32,7 @@ pub(super) struct Candidate<'a> {
     pub(super) end: &'a CancellationToken,
 }
 
-/// When the holder has last renewed and announced the address.
+/// The times at which the holder last renewed and announced the address.
 struct Held {
     renewed: Instant,
     announced: Option<Instant>,
@@ -44,9 +47,11 @@ impl Candidate<'_> {
                 Err(error) => Err(error),
             };
             let Err(error) = outcome else { return };
+
             probes = if error.is::<InUse>() { PROBES_AFTER_CONFLICT } else { PROBES };
             let alarm = format!("cannot hold the floating address {}: {error:#}", self.address.ip());
-            if self.floating.alarm.lock().replace(alarm.clone()).as_ref() != Some(&alarm) {
+            let previous = self.floating.alarm.lock().replace(alarm.clone());
+            if previous.as_ref() != Some(&alarm) {
                 tracing::warn!("{alarm}");
             }
             self.report(State::Unable(format!("{error:#}"))).await;
@@ -54,27 +59,31 @@ impl Candidate<'_> {
         }
     }
 
-    /// Whether the leader names this replica, if it answers.
+    /// Reports `state` to the leader. Returns whether the leader names this replica as the holder, or `None` without an
+    /// answer.
     async fn report(&self, state: State) -> Option<bool> {
         let choice = self.floating.ask_leader(self.address, Some(state)).await?;
         Some(choice.named == Some(self.floating.api.replica.id().0))
     }
 
-    /// Checks that this replica can hold the address, and that no host but a replica has it. Returns a listener, unless
-    /// that of the API gets the address's connections too.
+    /// Checks that this replica can hold the address, and that no host other than a replica has it. Also opens a
+    /// listener for the address, unless the API's wildcard listener gets those connections anyway.
     async fn prepare(&self, mut probes: u32) -> anyhow::Result<(Interface, Option<TcpListener>)> {
         let listen = self.floating.listen;
         ensure!(!listen.ip().is_loopback(), "it serves only its own host, at {listen}; change its --listen");
         let interface = Interface::open(*self.address.ip()).await?;
+
         while probes > 0 {
             let other = interface.probe().await?;
             match (self.floating.ask_leader(self.address, None).await, other) {
                 (None, _) => sleep(CHECK_INTERVAL).await,
+                // Once a replica is named, an answer to the probe may come from that replica.
                 (Some(choice), _) if choice.named.is_some() => break,
                 (Some(_), Some(in_use)) => return Err(in_use.into()),
                 (Some(_), None) => probes -= 1,
             }
         }
+
         if listen.ip().is_unspecified() && listen.port() == self.address.port() {
             return Ok((interface, None));
         }
@@ -86,22 +95,27 @@ impl Candidate<'_> {
         let Serving { tls, services, connections } = self.serving.clone();
         let listener =
             socket.map(|socket| tokio::spawn(listener::serve(socket, Some(tls), services, connections, stopping)));
+
         let mut held = None;
         let outcome = self.end.run_until_cancelled(self.follow_leader(interface, &mut held)).await;
+
         stop.send_replace(true);
         if held.is_some() {
-            // Clients learn that their connections end only while the address is here.
+            // Keep the address a little longer: clients can learn that their connections are closed only while it is
+            // here.
             sleep(REPORT_INTERVAL).await;
             self.release(interface).await;
             self.report(State::Unready).await;
         }
+
         if let Some(listener) = listener {
             listener.await?;
         }
         outcome.unwrap_or(Ok(()))
     }
 
-    /// Ends only with an error.
+    /// Keeps reporting to the leader, and takes or releases the address as the leader decides. It returns only with an
+    /// error.
     async fn follow_leader(&self, interface: &Interface, held: &mut Option<Held>) -> anyhow::Result<()> {
         let mut checked = Instant::now();
         loop {
@@ -110,19 +124,23 @@ impl Candidate<'_> {
                 interface.check().await?;
                 checked = began;
             }
+
             let is_ready = self.floating.api.is_ready().await;
-            // After a suspension of this process another replica may have the address.
+            // If this process was suspended for longer than the address's lifetime, another replica may have the
+            // address.
             let is_holding = || held.as_ref().is_some_and(|held| held.renewed.elapsed() < LIFETIME);
             let state = match is_ready {
                 true if is_holding() => State::Holding,
                 true => State::Able,
                 false => State::Unready,
             };
+
             let is_named = self.report(state).await;
-            // Without a leader the holder stays for as long as it is ready.
+            // Without a leader, the holder keeps the address for as long as it is ready.
             if is_ready && is_named.unwrap_or_else(is_holding) {
                 self.hold(interface, held, is_named.is_some()).await?;
-            } else if held.take().is_some() {
+            } else if held.is_some() {
+                *held = None;
                 self.release(interface).await;
             }
             *self.floating.alarm.lock() = None;
@@ -130,6 +148,8 @@ impl Candidate<'_> {
         }
     }
 
+    /// Adds or renews the address. It is announced only if `is_confirmed`, which means that the leader has just named
+    /// this replica.
     async fn hold(&self, interface: &Interface, held: &mut Option<Held>, is_confirmed: bool) -> anyhow::Result<()> {
         interface.add_address().await?;
         let now = Instant::now();
@@ -138,6 +158,7 @@ impl Candidate<'_> {
             Held { renewed: now, announced: None }
         });
         held.renewed = now;
+
         if is_confirmed && held.announced.is_none_or(|at| now - at >= ANNOUNCE_INTERVAL) {
             match interface.announce() {
                 Ok(()) => held.announced = Some(now),

@@ -1,13 +1,14 @@
-//! [`Choice`]: how the leader names the holder of the floating address.
+//! [`Choice`] is the leader's decision on which replica holds the floating address (a virtual IP), based on the reports
+//! that all replicas send four times a second.
 //!
 //! Time is counted in the reports of the other replicas, not read from a clock. So a leader that was suspended, or has
-//! just been elected, does not take the holder for silent.
+//! just been elected, does not mistake the holder for silent.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// A replica takes over when it has reported this often since the holder last did: after a second.
+/// A replica takes over when it has sent this many reports since the holder's last report, which takes a second.
 const REPORTS_TO_TAKE_OVER: u32 = 5;
 
 /// What a replica reports about itself.
@@ -15,23 +16,24 @@ const REPORTS_TO_TAKE_OVER: u32 = 5;
 pub(super) enum State {
     Holding,
     Able,
-    /// It is not ready, or stops.
+    /// The replica is not ready, or is stopping.
     Unready,
-    /// With the reason, which an operator has to remove.
+    /// The replica cannot hold the address, for a reason that an operator has to remove.
     Unable(String),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Choice {
+    /// The replica that should hold the address.
     pub(super) named: Option<u64>,
-    /// Whether that replica has taken the address.
+    /// Whether the named replica has taken the address.
     pub(super) is_held: bool,
     pub(super) problems: BTreeMap<u64, String>,
-    /// The holder has given the address up, so nobody needs to wait for it.
+    /// Whether the holder has given the address up, so that the next replica need not wait.
     #[serde(skip)]
     is_released: bool,
-    /// The reports of each replica since the last of the named one.
+    /// The number of reports of each replica since the named replica's last report.
     #[serde(skip)]
     reports: BTreeMap<u64, u32>,
 }
@@ -42,19 +44,26 @@ impl Choice {
             State::Unable(problem) => self.problems.insert(replica, problem.clone()),
             _ => self.problems.remove(&replica),
         };
+
         let is_named = self.named == Some(replica);
         if matches!(state, State::Unready | State::Unable(_)) {
             if is_named {
-                (self.named, self.is_held, self.is_released) = (None, false, true);
+                self.named = None;
+                self.is_held = false;
+                self.is_released = true;
             }
             return;
         }
+
         let reports = self.reports.entry(replica).or_default();
         *reports += 1;
         let is_holding = *state == State::Holding;
         let was_named_earlier = is_holding && self.named.is_none();
+
         if is_named || was_named_earlier || self.is_released || *reports >= REPORTS_TO_TAKE_OVER {
-            (self.named, self.is_held, self.is_released) = (Some(replica), is_holding, false);
+            self.named = Some(replica);
+            self.is_held = is_holding;
+            self.is_released = false;
             self.reports.clear();
         }
     }
@@ -66,6 +75,7 @@ mod tests {
 
     #[test]
     fn reports_name_a_holder() {
+        // A report is a replica's ID and its state: holding, able, unready, or `x` for unable.
         for (case, reports, named) in [
             ("a new leader waits for the holder", "1a 2a 1a 2a 1a 2a 1a 2a", None),
             ("and keeps it", "1a 2a 1a 2a 1a 2a 1a 2a 3h 1a 2a", Some(3)),

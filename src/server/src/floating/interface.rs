@@ -1,4 +1,5 @@
-//! [`Interface`]: the network interface of this host on which the floating address belongs.
+//! [`Interface`] finds the network interface of this host whose network contains the floating address (a virtual IP),
+//! and adds and removes the address through netlink.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -15,10 +16,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::arp::Arp;
 
-/// Unless the address is renewed, the kernel removes it after this time: also that of a process that is dead or hangs.
+/// The kernel removes the address after this time unless it is renewed, so a dead or hanging process loses it.
 pub(super) const LIFETIME: Duration = Duration::from_secs(LIFETIME_SECS as u64);
 const LIFETIME_SECS: u32 = 2;
-/// Alone in its network, the address adds no route, and is not the source of the host's own connections.
+/// As a /32, the address adds no route, and does not become the source of the host's own connections.
 const PREFIX_LENGTH: u8 = 32;
 
 /// The address has another use, so no replica may take it.
@@ -42,15 +43,17 @@ struct Link {
 }
 
 impl Interface {
-    /// The error says why this host cannot hold `ip`.
+    /// Opens the interface for `ip`. An error says why this host cannot hold the address.
     pub(super) async fn open(ip: Ipv4Addr) -> anyhow::Result<Self> {
         let (connection, netlink, _) = rtnetlink::new_connection().context("cannot open a netlink socket")?;
         let connection = AbortOnDropHandle::new(tokio::spawn(connection));
         let link = find_link(&netlink, ip).await?;
+
         ensure!(
             capabilities(None)?.effective.contains(CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW),
             "it needs CAP_NET_ADMIN and CAP_NET_RAW; on its host, run quiltd setup server --allow-vip"
         );
+
         let arp = Arp::open(link.address).context("cannot open a socket of the family AF_PACKET")?;
         Ok(Self { ip, link, netlink, _connection: connection, arp })
     }
@@ -78,7 +81,9 @@ impl Interface {
     /// Adds the address, or renews its [`LIFETIME`].
     pub(super) async fn add_address(&self) -> anyhow::Result<()> {
         let mut lifetime = CacheInfo::default();
-        (lifetime.ifa_valid, lifetime.ifa_preferred) = (LIFETIME_SECS, LIFETIME_SECS);
+        lifetime.ifa_valid = LIFETIME_SECS;
+        lifetime.ifa_preferred = LIFETIME_SECS;
+
         let mut request = self.netlink.address().add(self.link.index, self.ip.into(), PREFIX_LENGTH).replace();
         request.message_mut().attributes.push(AddressAttribute::CacheInfo(lifetime));
         request.execute().await.with_context(|| format!("cannot add it to {}", self.name()))
@@ -86,7 +91,7 @@ impl Interface {
 
     pub(super) async fn remove_address(&self) {
         let address = AddressMessageBuilder::<Ipv4Addr>::new().index(self.link.index).address(self.ip, PREFIX_LENGTH);
-        // It has expired, or soon will.
+        // A failure is harmless: the address has expired, or soon will.
         let _ = self.netlink.address().del(address.build()).execute().await;
     }
 }
@@ -95,12 +100,14 @@ async fn find_link(netlink: &Handle, ip: Ipv4Addr) -> anyhow::Result<Link> {
     let addresses: Vec<AddressMessage> =
         netlink.address().get().execute().try_collect().await.context("cannot list the addresses of its host")?;
     let index = choose_interface(&addresses.iter().filter_map(own_network).collect::<Vec<_>>(), ip)?;
+
     let find = move || {
         let found = nix::ifaddrs::getifaddrs().context("cannot list the interfaces of its host")?.find_map(|entry| {
             let address = *entry.address?.as_link_addr().filter(|link| link.ifindex().try_into() == Ok(index))?;
             Some((entry.interface_name, entry.flags, address))
         });
         let (name, flags, address) = found.context("its interface in that network is not one of Ethernet")?;
+
         let has_arp = address.hatype() == nix::libc::ARPHRD_ETHER && !flags.contains(InterfaceFlags::IFF_NOARP);
         ensure!(has_arp, "its interface {name} does not use ARP");
         ensure!(flags.contains(InterfaceFlags::IFF_RUNNING), "its interface {name} is down");
@@ -109,7 +116,8 @@ async fn find_link(netlink: &Handle, ip: Ipv4Addr) -> anyhow::Result<Link> {
     tokio::task::spawn_blocking(find).await?
 }
 
-/// An IPv4 address of the host with the index of its interface, unless it is a floating one.
+/// Returns an IPv4 address of the host with the index of its interface. Floating addresses, which are recognised by
+/// their short lifetime, are left out.
 fn own_network(message: &AddressMessage) -> Option<(Ipv4Net, u32)> {
     let length = message.header.prefix_len;
     let mut network = None;
@@ -122,19 +130,22 @@ fn own_network(message: &AddressMessage) -> Option<(Ipv4Net, u32)> {
             _ => {}
         }
     }
+
     Some((network?, message.header.index))
 }
 
-/// The index of the interface with the smallest network that contains `ip`.
+/// Returns the index of the interface with the smallest network that contains `ip`.
 fn choose_interface(networks: &[(Ipv4Net, u32)], ip: Ipv4Addr) -> anyhow::Result<u32> {
     if networks.iter().any(|(own, _)| own.addr() == ip) {
         bail!(InUse("it is an address of a replica's host".into()));
     }
+
     let smallest = networks.iter().filter(|(own, _)| own.contains(&ip)).min_by_key(|(own, _)| own.hostmask());
     let (network, index) = smallest.context("its host has no interface in that network")?;
     if [network.network(), network.broadcast()].contains(&ip) {
         bail!(InUse(format!("it is the first or the last address of the network {}", network.trunc())));
     }
+
     Ok(*index)
 }
 
@@ -146,7 +157,7 @@ mod tests {
     fn the_smallest_network_decides() {
         let networks = [("10.9.0.1/8", 1), ("10.0.0.1/24", 2), ("10.0.0.2/24", 3), ("10.0.0.7/32", 4)];
         let networks = networks.map(|(network, index)| (network.parse().expect("a network"), index));
-        // The error is whether the address is in use.
+        // `Err(true)` means that the address is in use.
         for (ip, expected) in [
             ("10.0.0.100", Ok(2)),
             ("10.0.1.255", Ok(1)),

@@ -1,7 +1,7 @@
-//! The floating address: an IP address that one ready replica holds at a time (decision 55).
+//! The floating address: a virtual IP that one ready replica, its *holder*, has at a time (decision 55).
 //!
-//! The address is in the state. Its holder is not: every replica reports to the leader four times a second, and the
-//! reply names the holder.
+//! The address is in the replicated state, but its holder is not. Every replica reports to the leader four times a
+//! second, and the leader's reply names the holder.
 
 mod arp;
 mod candidate;
@@ -28,12 +28,13 @@ use self::interface::{InUse, Interface};
 use crate::connections::Connections;
 use crate::listener::Services;
 
-/// Between two looks at the address in the state.
+/// The time between two reads of the address from the state.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Short, so that the holder renews the address during an election, and soon reports to the next leader.
+/// The time limit for a report. It is short, so that the holder keeps renewing the address during an election, and soon
+/// reports to the next leader.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Unanswered ARP probes after which an address counts as unused.
+/// The number of unanswered ARP probes after which an address counts as unused.
 const PROBES: u32 = 2;
 
 /// What a listener on the floating address serves.
@@ -48,7 +49,7 @@ pub(crate) struct Serving {
 struct Report {
     address: SocketAddrV4,
     replica: u64,
-    /// `None` only asks for the holder.
+    /// The state of the reporting replica. `None` only asks who the holder is.
     state: Option<State>,
 }
 
@@ -62,7 +63,7 @@ pub(crate) struct FloatingAddress {
     /// The address of the API.
     pub(crate) listen: SocketAddr,
     alarm: Mutex<Option<String>>,
-    /// With the term and the address that it was made for.
+    /// The leader's choice of the holder, with the Raft term and the address for which it was made.
     choice: Mutex<Option<((u64, SocketAddrV4), Choice)>>,
 }
 
@@ -71,10 +72,12 @@ impl FloatingAddress {
         Arc::new(Self { api: Arc::clone(api), listen, alarm: Mutex::default(), choice: Mutex::default() })
     }
 
-    /// Takes part in holding the address while there is one. It is handed over when `stop` completes.
+    /// Makes this replica a candidate for the floating address whenever one is configured. The address is handed over
+    /// when `stop` completes.
     pub(crate) async fn run(self: Arc<Self>, serving: Serving, stop: impl Future<Output = ()>) {
         let leader = Arc::clone(&self);
         self.api.replica.serve_requests(move |report| Arc::clone(&leader).answer(report));
+
         let mut stop = std::pin::pin!(stop);
         let mut is_stopping = false;
         while !is_stopping {
@@ -94,33 +97,38 @@ impl FloatingAddress {
                     Box::pin(Candidate { floating: &self, address, serving: &serving, end: &end }.run()).await;
                 }
             };
+
             tokio::join!(wait_for_end, take_part);
             *self.alarm.lock() = None;
         }
     }
 
-    /// Why this replica cannot hold the address.
+    /// Returns the reason why this replica cannot hold the address, if any.
     pub(crate) fn alarm(&self) -> Option<String> {
         self.alarm.lock().clone()
     }
 
-    /// What the leader knows about the address.
+    /// Asks the leader for the holder of the address, and for the problems of the members.
     pub(crate) async fn describe(&self, address: SocketAddrV4) -> Vip {
         let Choice { named, is_held, mut problems, .. } = self.ask_leader(address, None).await.unwrap_or_default();
         let members = self.api.replica.status().members;
         problems.retain(|id, _| members.iter().any(|member| member.id.0 == *id));
-        Vip { ip: address.ip().to_string(), holder: named.filter(|_| is_held), problems }
+        let holder = if is_held { named } else { None };
+        Vip { ip: address.ip().to_string(), holder, problems }
     }
 
-    /// What else `ip` is used for, as far as this replica can tell. Each replica checks again before it takes it.
+    /// Describes another use of `ip`, if this replica can detect one. Each replica checks again before it takes the
+    /// address.
     pub(crate) async fn find_other_use(&self, ip: Ipv4Addr) -> Option<String> {
         let members = self.api.replica.status().members;
         if let Some(member) = members.iter().find(|member| member.address.starts_with(&format!("{ip}:"))) {
             return Some(format!("it is the address of replica {}", member.id));
         }
+
         if self.listen.ip().is_loopback() {
             return None;
         }
+
         let interface = match Interface::open(ip).await {
             Ok(interface) => interface,
             Err(error) => return error.downcast().ok().map(|InUse(how)| how),
@@ -137,20 +145,23 @@ impl FloatingAddress {
         Roster::shared_names(&self.api.replica.own_view()).ok()??.floating
     }
 
-    /// `None` if no leader with a majority answers in time.
+    /// Sends a report to the leader and returns its choice. `None` if no leader with a majority answers in time.
     async fn ask_leader(&self, address: SocketAddrV4, state: Option<State>) -> Option<Choice> {
         let timeout = if state.is_some() { REPORT_TIMEOUT } else { QUERY_TIMEOUT };
         let replica = &self.api.replica;
         replica.request_leader(&Report { address, replica: replica.id().0, state }, timeout).await.ok()
     }
 
-    async fn answer(self: Arc<Self>, Report { address, replica, state }: Report) -> Result<Choice, String> {
+    /// Handles a replica's report on the leader.
+    async fn answer(self: Arc<Self>, report: Report) -> Result<Choice, String> {
+        let Report { address, replica, state } = report;
         let Leadership::Leader(leader) = *self.api.replica.leadership().borrow() else {
             return Err("this replica does not lead".into());
         };
         if self.stored_address() != Some(address) {
             return Err(format!("{address} is not the floating address"));
         }
+
         let choice = {
             let mut known = self.choice.lock();
             known.take_if(|(made_for, _)| *made_for != (leader.term, address));
@@ -160,7 +171,9 @@ impl FloatingAddress {
             }
             choice.clone()
         };
-        // A leader that is cut off must not go on announcing the address against its successor.
+
+        // Confirm the leadership: a leader that is cut off must not keep a holder announcing the address against its
+        // successor's choice.
         self.api.replica.read(Consistency::Linearizable, QUERY_TIMEOUT).await.map_err(|error| error.to_string())?;
         Ok(choice)
     }

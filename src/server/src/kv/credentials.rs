@@ -1,4 +1,4 @@
-//! [`Credentials`]: checks the admin key of a call against this replica's own state.
+//! [`Credentials`] checks the admin key of a call to the key-value API against this replica's own state.
 //!
 //! The digests of keys that do not expire are cached until any credential changes. A watch invalidates the cache, so it
 //! lags the applied state only by the delivery of events.
@@ -19,11 +19,11 @@ use tonic::Status;
 /// A local read only waits while a replica catches up after its start.
 const LOCAL_READ_TIMEOUT: Duration = Duration::from_millis(100);
 const LINEARIZABLE_READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// Operators have only a few keys.
+/// The size of the cache. Operators have only a few keys.
 const CACHED_KEYS_MAX: usize = 64;
 const WATCH_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Cheap to clone.
+/// The checker with its cache. Clones share the cache.
 #[derive(Clone)]
 pub(crate) struct Credentials {
     replica: Replica,
@@ -55,11 +55,14 @@ impl Credentials {
         let invalidations = self.cache.read().invalidations;
         let view = self.replica.read(Consistency::Stale, LOCAL_READ_TIMEOUT).await;
         let view = view.map_err(|_| Status::unavailable("this replica has not caught up yet"))?;
+
         match authorize(&PresentedKeys::from_text(key, self.replica.cluster_time_ms()), &view)? {
+            // Only a key that cannot expire goes on to the cache.
             Some(AdminKey { bound: None, .. }) if !quilt_kube_api::authn::console_token::is_one(key) => {}
             Some(_) => return Ok(()),
             None => return self.check_linearizable(headers).await,
         }
+
         let mut cache = self.cache.write();
         if cache.watching && cache.invalidations == invalidations && cache.valid.len() < CACHED_KEYS_MAX {
             cache.valid.insert(Digest::of(key));
@@ -105,7 +108,7 @@ impl Cache {
     }
 }
 
-/// The role `view` is refused: values may be secrets.
+/// Returns the admin key, or `None` if it is unknown. A read-only key is refused, because values may be secrets.
 fn authorize(presented: &PresentedKeys, view: &View) -> Result<Option<AdminKey>, Status> {
     match presented.authenticate_admin(view).map_err(|error| Status::unavailable(error.to_string()))? {
         Some((key, _)) if key.role == AdminRole::View => Err(Status::permission_denied(AdminKey::READ_ONLY.0)),

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quilt_proto::{Key, KeyPrefix};
 use tonic::Status;
 
-/// No cluster can have this ID: cluster IDs are UUIDs or `default`.
+/// The cluster ID of all keys. No real cluster can have it: their IDs are UUIDs or `default`.
 const CLUSTER: &str = "kv.internal.quilt.sh";
 const GROUP: &str = "kv.quilt.sh";
 const RESOURCE: &str = "keys";
@@ -20,12 +20,13 @@ pub(super) fn all() -> KeyPrefix {
     KeyPrefix::resource(CLUSTER, GROUP, RESOURCE).expect("the parts are constants without a zero byte")
 }
 
-/// The range of the keys with a prefix: the first key, and the end, which is excluded.
+/// Returns the range of the keys with a prefix: its inclusive start and its exclusive end.
 pub(super) fn prefix_range(prefix: &str) -> Result<(Bytes, Bytes), Status> {
     if prefix.is_empty() {
         return Ok((all().bytes().clone(), all().end()));
     }
-    // Without the zero byte that terminates the name. Incrementing the last byte cannot overflow: 0xff is never part of
+
+    // Cut off the zero byte that terminates the name. Incrementing the last byte cannot overflow: 0xff is never part of
     // UTF-8.
     let from = key(prefix)?.bytes().clone();
     let from = from.slice(..from.len() - 1);
@@ -36,7 +37,7 @@ pub(super) fn prefix_range(prefix: &str) -> Result<(Bytes, Bytes), Status> {
     Ok((from, to.into()))
 }
 
-/// The key as the client knows it.
+/// Returns the key as the client knows it.
 pub(super) fn name(key: &Key) -> &str {
     key.parts().name
 }

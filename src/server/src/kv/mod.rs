@@ -1,8 +1,8 @@
 //! The key-value API (`quilt.kv.v1`) of the replicated store, without objects. It is off unless `--kv-api` is given,
 //! and every call needs the admin key.
 //!
-//! Its keys have a key range of their own, which belongs to no cluster. So it cannot access any object, and the other
-//! APIs cannot access its keys.
+//! The API's keys have their own key range, which belongs to no cluster. So this API cannot access any object, and the
+//! other APIs cannot access its keys.
 
 mod codec;
 mod credentials;
@@ -38,7 +38,7 @@ use wire::kv_server::KvServer;
 
 const PATH_PREFIX: &str = "/quilt.kv.v1.Kv/";
 
-/// Cheap to clone.
+/// The gRPC service with its check of credentials. It is cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Kv {
     server: KvServer<Service>,
@@ -64,6 +64,7 @@ impl Kv {
         if self.credentials.is_cached(request.headers()) {
             return Either::Left(server.call(request).map(|Ok(response)| response.map(Body::new)));
         }
+
         let credentials = self.credentials.clone();
         let checked = async move {
             if let Err(status) = credentials.check(request.headers()).await {

@@ -1,5 +1,5 @@
-//! The methods of the gRPC service. Each translates to one call of the replica. [`super::Kv`] has checked the credentials
-//! before.
+//! The methods of the key-value API's gRPC service. Each translates to one call of the replica. [`super::Kv`] has
+//! already checked the credentials.
 
 use std::time::Duration;
 
@@ -17,9 +17,10 @@ use super::{keyspace, watch};
 /// How long a call waits for a leader and a quorum.
 const DEADLINE: Duration = Duration::from_secs(10);
 const PAGE_KEYS_MAX: u32 = 1_000;
-/// As many as a transaction may write.
+/// The most keys that one call deletes, which is as many as a transaction may write.
 const DELETED_KEYS_MAX: u32 = 5_000;
-/// A page may exceed this by one value, and must stay below the message size that gRPC clients accept by default.
+/// The size of a page. A page may exceed it by one value, and must stay below the message size that gRPC clients accept
+/// by default.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Clone)]
@@ -38,6 +39,7 @@ impl Service {
             Ok(wire::Consistency::Stale) => Consistency::Stale,
             Err(_) => return Err(Status::invalid_argument(format!("unknown consistency {consistency}"))),
         };
+
         let view = self.replica.read(consistency, DEADLINE).await.map_err(|error| read_error(&error))?;
         if revision == 0 { Ok(view) } else { view.at(Revision::new(revision)).map_err(|error| read_error(&error)) }
     }
@@ -101,6 +103,7 @@ impl Kv for Service {
             0 => Compare::absent(&key),
             revision => Compare::at(&key, Revision::new(revision)),
         });
+
         let revision = self.change(expected, Op::put(&key, value)).await?;
         Ok(Response::new(PutReply { revision }))
     }
@@ -111,6 +114,7 @@ impl Kv for Service {
         if expected_revision == Some(0) {
             return Err(Status::invalid_argument("expected_revision must not be 0: an absent key cannot be deleted"));
         }
+
         let expected = expected_revision.map(|revision| Compare::at(&key, Revision::new(revision)));
         let revision = self.change(expected, Op::delete(&key)).await?;
         Ok(Response::new(DeleteReply { revision }))
@@ -124,12 +128,14 @@ impl Kv for Service {
         if begin >= end {
             return Err(Status::invalid_argument("from is greater than all keys with this prefix"));
         }
+
         let txn = Txn::new(Vec::new(), vec![Op::delete_range(begin, end, limit)]);
         let (last, ranges) = match self.replica.propose(txn, DEADLINE).await {
             Ok(Decision::Applied { last, ranges, .. }) => (last, ranges),
             Ok(Decision::Rejected { .. }) => return Err(Status::internal("rejected without a compare")),
             Err(error) => return Err(write_error(error)),
         };
+
         let mut reply = DeleteRangeReply { revision: last.get(), ..DeleteRangeReply::default() };
         for range in ranges {
             reply.deleted = range.deleted;
@@ -138,12 +144,14 @@ impl Kv for Service {
                 keyspace::name(&next).clone_into(&mut reply.next);
             }
         }
+
         Ok(Response::new(reply))
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetReply>, Status> {
         let GetRequest { key, consistency, revision } = request.into_inner();
         let key = keyspace::key(&key)?;
+
         let view = self.view(consistency, revision).await?;
         let record = view.get(&key).map_err(|error| read_error(&error))?;
         let item = record.map(|record| item(&key, &record));
@@ -154,6 +162,7 @@ impl Kv for Service {
         let RangeRequest { prefix, after, limit, consistency, revision } = request.into_inner();
         let limit = if limit == 0 { PAGE_KEYS_MAX } else { limit.min(PAGE_KEYS_MAX) };
         let limit = Limit { records: usize::try_from(limit).unwrap_or(usize::MAX), bytes: PAGE_BYTES_MAX };
+
         let view = self.view(consistency, revision).await?;
         let (items, more) = page(&view, &prefix, &after, limit)?;
         Ok(Response::new(RangeReply { items, more, revision: view.revision().get() }))
@@ -169,21 +178,25 @@ impl Kv for Service {
     }
 }
 
-/// The keys with a prefix that follow `after`, and whether there may be more.
+/// Returns a page of the keys with a prefix that follow `after`, and whether there may be more.
 fn page(view: &View, prefix: &str, after: &str, limit: Limit) -> Result<(Vec<KeyValue>, bool), Status> {
     let mut items = Vec::new();
     let start = if after < prefix { prefix } else { after };
     let start = if start.is_empty() { None } else { Some(keyspace::key(start)?) };
+
     // A scan excludes its start, but a key that equals the prefix belongs to the first page.
-    if let Some(key) = start.as_ref().filter(|_| after < prefix)
+    if after < prefix
+        && let Some(key) = &start
         && let Some(record) = view.get(key).map_err(|error| read_error(&error))?
     {
         items.push(item(key, &record));
     }
+
     let left = Limit { records: limit.records - items.len(), ..limit };
     if left.records == 0 {
         return Ok((items, true));
     }
+
     let page = view.scan(&keyspace::all(), start.as_ref(), left).map_err(|error| read_error(&error))?;
     let scanned = page.records.len();
     let matching = page.records.iter().take_while(|(key, _)| keyspace::name(key).starts_with(prefix));

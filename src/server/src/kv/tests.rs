@@ -1,4 +1,4 @@
-//! The key-value API of a replica in memory.
+//! Tests the key-value API against a replica in memory.
 
 use std::time::Duration;
 
@@ -47,12 +47,13 @@ impl Fixture {
             limits: Settings::default(),
         };
         control_plane(&replica, &first, DEADLINE).await.expect("the first objects are created");
+
         let credentials = Credentials::new(replica.clone());
         tokio::spawn(credentials.clone().invalidate_on_change());
         Self { service: Service::new(replica.clone()), kv: Kv::new(replica.clone(), credentials), replica, admin }
     }
 
-    /// The status of a put that is sent as an HTTP request, with a bearer token if one is given.
+    /// Sends a put as an HTTP request, with a bearer token if one is given, and returns its status.
     async fn put_as(&self, secret: Option<&str>) -> Code {
         let put = PutRequest { key: "a".into(), value: "x".into(), expected_revision: None }.encode_to_vec();
         let length = u32::try_from(put.len()).expect("short").to_be_bytes();
@@ -61,6 +62,7 @@ impl Fixture {
         if let Some(secret) = secret {
             request = request.header("authorization", format!("Bearer {secret}"));
         }
+
         let response = self.kv.handle(request.body(Body::from(message)).expect("a request")).await;
         // The status of a successful call follows the reply.
         Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code())
@@ -87,14 +89,17 @@ impl Fixture {
 #[tokio::test]
 async fn keys_are_compared_and_read_at_old_revisions() {
     let kv = Fixture::new().await;
+
     let first = kv.put("a", Some(0)).await.expect("absent");
     assert_eq!(kv.put("a", Some(0)).await.expect_err("present").code(), Code::FailedPrecondition);
     let second = kv.put("a", Some(first)).await.expect("unchanged");
     assert_eq!(kv.get("a", 0).await, Some(second));
     assert_eq!(kv.get("a", first).await, Some(first));
+
     kv.delete("a").await;
     assert_eq!(kv.get("a", 0).await, None);
     assert_eq!(kv.get("a", second).await, Some(second));
+
     for bad in ["", "a\0b"] {
         assert_eq!(kv.put(bad, None).await.expect_err("no key").code(), Code::InvalidArgument);
     }
@@ -108,6 +113,7 @@ async fn ranges_are_paged() {
     for key in ["p", "p/1", "p/2", "p/3", "q", "o"] {
         kv.put(key, None).await.expect("put");
     }
+
     let mut keys = Vec::new();
     let mut after = String::new();
     let mut revision = 0;
@@ -122,7 +128,9 @@ async fn ranges_are_paged() {
             break;
         }
     }
+
     assert_eq!(keys, ["p", "p/1", "p/2", "p/3"]);
+
     let all = kv.service.range(Request::new(RangeRequest::default())).await.expect("read").into_inner();
     assert_eq!(all.items.len(), 7);
     assert!(!all.more);
@@ -135,6 +143,7 @@ async fn ranges_are_deleted_in_steps() {
     for key in ["a", "b", "b1", "b2", "b3", "c"] {
         fixture.put(key, None).await.expect("stored");
     }
+
     let mut from = String::new();
     let mut deleted = Vec::new();
     loop {
@@ -146,13 +155,16 @@ async fn ranges_are_deleted_in_steps() {
             break;
         }
     }
+
     assert_eq!(deleted, [2, 2]);
     for (key, there) in [("a", true), ("b", false), ("b3", false), ("c", true)] {
         assert_eq!(fixture.get(key, 0).await.is_some(), there, "{key}");
     }
+
     let after_prefix = DeleteRangeRequest { prefix: "b".into(), from: "c".into(), limit: 0 };
     let refused = fixture.service.delete_range(Request::new(after_prefix)).await.expect_err("an empty range");
     assert_eq!(refused.code(), Code::InvalidArgument);
+
     let rest = fixture.service.delete_range(Request::new(DeleteRangeRequest::default())).await.expect("deleted");
     assert_eq!(rest.into_inner().deleted, 2);
 }
@@ -166,13 +178,16 @@ async fn watches_are_limited_to_their_prefix() {
     let mut replies = kv.service.watch(Request::new(watch)).await.expect("watching").into_inner();
     let opened = replies.next().await.expect("open").expect("open");
     assert!(opened.events.is_empty());
+
     let mut expected = vec![(event::Kind::Put, kv.put("w/2", None).await.expect("put"))];
     kv.put("v", None).await.expect("put");
     expected.push((event::Kind::Delete, kv.delete("w/1").await));
+
     let mut seen: Vec<Event> = Vec::new();
     while seen.len() < expected.len() {
         seen.extend(replies.next().await.expect("open").expect("events").events);
     }
+
     let seen: Vec<_> =
         seen.iter().map(|event| (event.kind(), event.item.as_ref().map_or(0, |item| item.mod_revision))).collect();
     assert_eq!(seen, expected);
@@ -183,6 +198,7 @@ async fn an_admin_key_needs_all_rights() {
     let kv = Fixture::new().await;
     let roster = Roster::new(kv.replica.clone(), DEADLINE);
     let sender = PresentedKeys::from_text(kv.admin.plain(), 0);
+
     for (role, code) in [(AdminRole::View, Code::PermissionDenied), (AdminRole::Admin, Code::Ok)] {
         let new = NewAdminKey { name: "a".into(), role: Some(role), ttl_secs: Some(3600) };
         let created = roster.create_admin_key(&sender, &new).await.expect("created");
@@ -190,7 +206,7 @@ async fn an_admin_key_needs_all_rights() {
     }
 }
 
-/// It is not cached, as its key is.
+/// Unlike the admin key that it was created with, a console token is never cached.
 #[tokio::test]
 async fn a_console_token_expires_and_ends_at_the_logout() {
     let kv = Fixture::new().await;
@@ -203,12 +219,15 @@ async fn a_console_token_expires_and_ends_at_the_logout() {
         let response = server.handle(request.expect("a request")).await.expect("answered");
         axum::body::to_bytes(response.into_body(), usize::MAX).await.expect("a body")
     };
+
     let session: Session = serde_json::from_slice(&call("POST", kv.admin.plain()).await).expect("a session");
     let token = session.token.expect("a token");
+
     for (minutes, is_valid) in [(470, true), (481, false)] {
         let later = PresentedKeys::from_text(&token, kv.replica.cluster_time_ms() + minutes * 60_000);
         assert_eq!(later.authenticate_admin(&kv.replica.own_view()).expect("read").is_some(), is_valid);
     }
+
     assert_eq!(kv.put_as(Some(&token)).await, Code::Ok);
     call("DELETE", &token).await;
     assert_eq!(kv.put_as(Some(&token)).await, Code::Unauthenticated);
@@ -219,15 +238,19 @@ async fn a_console_token_expires_and_ends_at_the_logout() {
 async fn the_admin_key_is_required() {
     let kv = Fixture::new().await;
     assert_eq!(kv.put_as(None).await, Code::Unauthenticated);
+
     for secret in [Secret::generate(SecretKind::AdminKey), Secret::generate(SecretKind::ApiKey)] {
         assert_eq!(kv.put_as(Some(secret.plain())).await, Code::Unauthenticated);
     }
+
     for _ in 0..3 {
         assert_eq!(kv.put_as(Some(kv.admin.plain())).await, Code::Ok);
     }
+
     let credential = Key::new("", "quilt.sh", "credentials", "", kv.admin.digest().as_str()).expect("valid");
     let revoke = Txn::new(Vec::new(), vec![Op::delete(&credential)]);
     kv.replica.propose(revoke, DEADLINE).await.expect("revoked");
+
     let refused = async {
         while kv.put_as(Some(kv.admin.plain())).await == Code::Ok {
             tokio::task::yield_now().await;
@@ -240,11 +263,13 @@ async fn the_admin_key_is_required() {
 async fn keys_belong_to_no_cluster() {
     let kv = Fixture::new().await;
     kv.put("a", None).await.expect("put");
+
     let view = kv.replica.read(Consistency::Linearizable, DEADLINE).await.expect("read");
     let limit = Limit { records: 100, bytes: 1 << 20 };
     let clusters = KeyPrefix::resource("", "quilt.sh", "clusters").expect("valid");
     let clusters = view.scan(&clusters, None, limit).expect("scan").records;
     assert!(!clusters.is_empty());
+
     for (cluster, _) in clusters {
         let all = KeyPrefix::cluster(cluster.parts().name).expect("valid");
         let keys = view.scan(&all, None, limit).expect("scan").records;

@@ -17,7 +17,7 @@ pub(super) type Replies = Pin<Box<dyn Stream<Item = Result<WatchReply, Status>> 
 
 struct Watch {
     events: EventStream,
-    /// Filters the events by name. The event stream itself can only filter by complete parts of a key.
+    /// The prefix by which events are filtered. The event stream itself can only filter by complete parts of a key.
     prefix: Option<String>,
     state: WatchPhase,
     contact_lost: BoxFuture<'static, ()>,
@@ -37,6 +37,7 @@ pub(super) fn open(replica: &Replica, what: Option<What>, after: Revision) -> Re
         Some(What::Prefix(prefix)) => (keyspace::all(), Some(prefix).filter(|prefix| !prefix.is_empty())),
         None => return Err(Status::invalid_argument("key or prefix is required")),
     };
+
     let contact_lost = Box::pin(replica.contact_lost());
     let watch = Watch { events: replica.watch(range, after), prefix, state: WatchPhase::Opening, contact_lost };
     Ok(Box::pin(futures::stream::unfold(watch, |mut watch| async move {
@@ -55,6 +56,7 @@ impl Watch {
             }
             WatchPhase::Open => {}
         }
+
         loop {
             let next = tokio::select! {
                 next = self.events.next() => next.map_err(|error| watch_error(&error)),

@@ -1,8 +1,8 @@
-//! [`Cork`]: sends what an HTTP/2 connection writes in one poll together.
+//! [`Cork`] batches the writes that an HTTP/2 connection makes in one poll, much as `TCP_CORK` does.
 //!
-//! h2 flushes after every DATA frame of more than 256 bytes. An event for 100 watches of one connection would take 100 TLS
-//! records and system calls. Here the frames are collected until the connection has nothing more to do, so none of them
-//! waits for a later one.
+//! h2 flushes after every DATA frame of more than 256 bytes. An event for 100 watches of one connection would take 100
+//! TLS records and system calls. The frames are collected only until the poll returns, so no frame waits for a future
+//! one.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -13,9 +13,9 @@ use bytes::{Buf, BytesMut};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The most that is collected. With the overhead of its records it fits into the send buffer of rustls.
+/// The most bytes that are held back. With the overhead of TLS records, they fit into the send buffer of rustls.
 const HELD_BYTES_MAX: usize = 60 << 10;
-/// A write of this size fills a TLS record, and is not copied unless others are waiting before it.
+/// A write of this size fills a TLS record, and is not copied unless other writes are held before it.
 const LARGE_WRITE_BYTES: usize = 16 << 10;
 
 /// A stream that holds back writes during [`Cork::drive`]. Clones are the same stream.
@@ -37,7 +37,7 @@ impl<S> Clone for Cork<S> {
 }
 
 impl<S: AsyncWrite + Unpin> Cork<S> {
-    /// HTTP/1 has one response at a time, so its writes are passed on.
+    /// Wraps a stream. HTTP/1 has one response at a time, so its writes are never held back.
     pub(super) fn new(stream: S, http2: bool) -> Self {
         let shared = Shared { stream, is_enabled: http2, is_corked: false, owes_flush: false, held: BytesMut::new() };
         Self(Arc::new(Mutex::new(shared)))
@@ -51,6 +51,7 @@ impl<S: AsyncWrite + Unpin> Cork<S> {
                 shared.is_corked = shared.is_enabled;
             }
             let polled = Pin::new(&mut *connection).poll(context);
+
             let mut shared = self.0.lock();
             shared.is_corked = false;
             if shared.owes_flush || !shared.held.is_empty() {
@@ -63,6 +64,7 @@ impl<S: AsyncWrite + Unpin> Cork<S> {
 }
 
 impl<S: AsyncWrite + Unpin> Shared<S> {
+    /// Writes the held bytes to the stream.
     fn poll_release(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.held.is_empty() {
             match ready!(Pin::new(&mut self.stream).poll_write(context, &self.held))? {
@@ -76,6 +78,7 @@ impl<S: AsyncWrite + Unpin> Shared<S> {
     fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.owes_flush = true;
         ready!(self.poll_release(context))?;
+
         // An idle connection keeps no buffer.
         self.held = BytesMut::new();
         ready!(Pin::new(&mut self.stream).poll_flush(context))?;
@@ -105,9 +108,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Cork<S> {
         if !shared.is_corked || shared.held.len() + bytes > HELD_BYTES_MAX {
             ready!(shared.poll_release(context))?;
         }
+
         if shared.held.is_empty() && (!shared.is_corked || bytes >= LARGE_WRITE_BYTES) {
             return Pin::new(&mut shared.stream).poll_write_vectored(context, parts);
         }
+
         shared.held.reserve(bytes);
         for part in parts {
             shared.held.extend_from_slice(part);
@@ -142,7 +147,7 @@ mod tests {
 
     use super::*;
 
-    /// The size of each write.
+    /// A stream that records the size of each write.
     #[derive(Default)]
     struct Writes(Vec<usize>);
 
@@ -186,7 +191,7 @@ mod tests {
         }
     }
 
-    /// Also the last bytes, after which the connection does nothing more.
+    /// The reader also gets the last bytes, after which the connection writes nothing more.
     #[tokio::test]
     async fn a_slow_reader_gets_everything_in_order() {
         let (mut client, server) = tokio::io::duplex(1_000);
@@ -195,6 +200,7 @@ mod tests {
         let expected = frames.concat();
         let mut connection = Box::pin(send(cork.clone(), frames));
         let mut received = vec![0; expected.len()];
+
         tokio::select! {
             () = cork.drive(&mut connection) => {}
             read = client.read_exact(&mut received) => assert_eq!(read.expect("read"), expected.len()),

@@ -34,20 +34,20 @@ use crate::kv::Kv;
 use crate::multiplexed::Multiplexed;
 use crate::response_body::ResponseBody;
 
-/// Connections that may wait to be accepted: all nodes of a lost replica come at once. The kernel lowers it to
-/// `net.core.somaxconn`.
+/// The number of connections that may wait to be accepted. It is large because all nodes of a lost replica come at
+/// once. The kernel lowers it to `net.core.somaxconn`.
 pub(crate) const BACKLOG: u16 = u16::MAX;
-/// Fields of an HTTP/1 header. hyper allocates room for all of them for each request.
+/// The most fields in an HTTP/1 header. hyper allocates room for all of them for each request.
 const HEADER_FIELDS_MAX: usize = 2_000;
 /// How long a shutdown waits for requests in progress.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a shutdown checks that there is a leader. Without one no request can complete.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// Checks in a row without a leader that end the wait: longer than an election takes.
+/// This many checks in a row without a leader end the wait. They take longer than an election.
 const LEADER_CHECKS_MAX: u32 = 4;
 /// How long an idle client may take to close its connection after it was asked to.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a new connection stays open on a replica without contact: long enough to ask for its status.
+/// How long a new connection stays open on a replica without contact to a majority: long enough to ask for its status.
 const WITHOUT_CONTACT: Duration = Duration::from_secs(2);
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -59,26 +59,31 @@ pub(crate) struct Services {
     /// `None` unless `--kv-api` is given.
     pub(crate) kv: Option<Kv>,
     pub(crate) console: Option<Console>,
-    /// Tells a shutdown whether requests can still complete.
+    /// The replica, whose leader and contact decide whether requests can still complete.
     pub(crate) replica: Replica,
 }
 
 impl Services {
-    /// For another port than that of the API. It lacks the key-value API, whose admin key must not be sent in plain text.
+    /// Returns the services for a port other than that of the API. They lack the key-value API, whose admin key must
+    /// not be sent in plain text.
     pub(crate) fn on(&self, port: Port) -> Self {
         Self { kv: None, console: self.console.clone().map(|console| Console { port, ..console }), ..self.clone() }
     }
 
-    /// The future is boxed to be small: it is moved several times on its way into a task.
+    /// Routes a request to its API. The future is boxed to keep it small, because it is moved several times on its way
+    /// into a task.
     fn handle(
         &self,
         mut request: Request<Incoming>,
         peer: SocketAddr,
         certificate: &PeerCertificate,
     ) -> impl Future<Output = Result<Response<Body>, Abandoned>> + Send + use<> {
-        if let Some(kv) = self.kv.as_ref().filter(|_| Kv::serves(request.uri().path())) {
+        if let Some(kv) = &self.kv
+            && Kv::serves(request.uri().path())
+        {
             return Either::Left(kv.handle(request).map(Ok));
         }
+
         request.extensions_mut().insert(ConnectInfo(peer));
         request.extensions_mut().insert(certificate.clone());
         let server = self.server.clone();
@@ -101,6 +106,7 @@ pub(crate) async fn serve(
     let builder = Arc::new(builder(&connections.limits));
     let tasks = TaskTracker::new();
     let mut accepts = true;
+
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -109,16 +115,19 @@ pub(crate) async fn serve(
         let (stream, peer) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                if std::mem::replace(&mut accepts, false) {
+                if accepts {
+                    accepts = false;
                     tracing::warn!(%error, "cannot accept connections: retrying");
                 }
                 tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
                 continue;
             }
         };
-        if !std::mem::replace(&mut accepts, true) {
+        if !accepts {
+            accepts = true;
             tracing::info!("accepting connections again");
         }
+
         // If all other connections are busy, this one is closed: the client can try another replica.
         let Some(connection) = connections.admit().await else { continue };
         let _ = stream.set_nodelay(true);
@@ -131,7 +140,9 @@ pub(crate) async fn serve(
                 let client = Client { address: peer, certificate: PeerCertificate::default(), http2: false };
                 return serve_stream(&builder, stream, services, client, connection, stop).await;
             };
-            // Boxed, since this task exists as long as the connection, and would always have room for both.
+
+            // The handshake and its stream are boxed. This task lives as long as the connection, and would otherwise
+            // always have room for both.
             let accepted = Box::pin(async move { acceptor.accept(stream).await.map(Box::new) });
             let handshake = tokio::select! {
                 result = tokio::time::timeout(connection.limits().handshake, accepted) => result,
@@ -139,6 +150,7 @@ pub(crate) async fn serve(
                 () = stopped(&mut stop) => return,
             };
             let Ok(Ok(stream)) = handshake else { return };
+
             let session = stream.get_ref().1;
             let http2 = session.alpn_protocol() == Some(b"h2");
             let certificate = PeerCertificate::from_chain(
@@ -149,13 +161,15 @@ pub(crate) async fn serve(
             serve_stream(&builder, stream, services, client, connection, stop).await;
         });
     }
+
     // From now on connections are refused, so that clients try another replica at once.
     drop(listener);
     tasks.close();
+
     let drained = tokio::select! {
         () = tasks.wait() => true,
         () = tokio::time::sleep(DRAIN_TIMEOUT) => false,
-        () = leaderless(&services.replica) => false,
+        () = wait_until_leaderless(&services.replica) => false,
     };
     if !drained {
         tracing::info!("closing connections with requests in progress");
@@ -187,7 +201,7 @@ async fn stopped(stop: &mut watch::Receiver<bool>) {
 
 /// Completes when there has been no leader for a while. Requests would wait for one in vain if the whole control plane
 /// is being stopped.
-async fn leaderless(replica: &Replica) {
+async fn wait_until_leaderless(replica: &Replica) {
     let mut checks = 0;
     while checks < LEADER_CHECKS_MAX {
         tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
@@ -216,9 +230,12 @@ async fn serve_stream<S>(
     let connection = Arc::new(connection);
     let stream = Cork::new(HeaderLimit::new(stream, Arc::clone(&connection), peer.ip()), http2);
     let requests = Arc::clone(&connection);
-    // A client that connects again may get another replica from DNS or a load balancer.
+
+    // Without contact to a majority the connection is closed: a client that connects again may get another replica from
+    // DNS or a load balancer.
     let contact_lost = services.replica.contact_lost();
     let contact_lost = Box::pin(tokio::time::sleep(WITHOUT_CONTACT).then(|()| contact_lost));
+
     let extension = connection.create_extension();
     let closer = connection.create_closer();
     let service = service_fn(move |mut request: Request<Incoming>| {
@@ -235,6 +252,7 @@ async fn serve_stream<S>(
             })
         })
     });
+
     let served = builder.serve_connection_with_upgrades(TokioIo::new(stream.clone()), service).into_owned();
     let mut served = Multiplexed::new(served, http2);
     let reason = tokio::select! {
@@ -251,6 +269,7 @@ async fn serve_stream<S>(
     if reason == CloseReason::Replaced {
         return;
     }
+
     // Sends GOAWAY to an HTTP/2 client, and completes the requests that it has sent before.
     served.connection().graceful_shutdown();
     while tokio::time::timeout(CLOSE_TIMEOUT, stream.drive(&mut served)).await.is_err() {

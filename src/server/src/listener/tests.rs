@@ -1,4 +1,5 @@
-//! Slow and silent clients, too many connections and too large headers, over connections in memory.
+//! Tests the listener against slow and silent clients, too many connections and too large headers, over connections in
+//! memory.
 
 use axum::routing::any;
 use axum::{Extension, Router};
@@ -13,7 +14,8 @@ use tokio::task::JoinHandle;
 
 use super::*;
 
-/// `/api/hold` sends the first part of its response at once, and the second part when the test adds a permit.
+/// A listener whose route `/api/hold` sends the first part of its response at once, and the second part when the test
+/// adds a permit to `finish`.
 struct Fixture {
     services: Services,
     connections: Arc<Connections>,
@@ -30,6 +32,7 @@ impl Fixture {
     async fn start(limits: ConnectionLimits) -> Self {
         let replica = Replica::memory(ReplicaId(1)).await;
         let api = Api::new(ApiOptions::new("test", RootKey::new([7; 32])), replica.clone());
+
         let finish = Arc::new(Semaphore::new(0));
         let second = Arc::clone(&finish);
         let hold = any(move |Extension(connection): Extension<ClientConnection>| {
@@ -41,6 +44,7 @@ impl Fixture {
             }));
             std::future::ready(Body::from_stream(parts.map(Ok::<_, std::io::Error>)))
         });
+
         let server = Server::new(
             api,
             vec![quilt_kube_api::Mount {
@@ -48,6 +52,7 @@ impl Fixture {
                 router: Router::new().route("/api/hold", hold),
             }],
         );
+
         let connections = Connections::new(limits, replica.pools());
         let services = Services { server, kv: None, console: None, replica };
         Self { services, connections, finish, stop: watch::Sender::new(false) }
@@ -57,7 +62,7 @@ impl Fixture {
         Some(self.connect_with_task().await?.0)
     }
 
-    /// Also returns the task that serves the connection.
+    /// Connects, and also returns the task that serves the connection.
     async fn connect_with_task(&self) -> Option<(DuplexStream, JoinHandle<()>)> {
         let connection = self.connections.admit().await?;
         let (client, stream) = tokio::io::duplex(64 << 10);
@@ -78,7 +83,7 @@ impl Fixture {
         client
     }
 
-    /// A connection that has received the first part of a response.
+    /// Opens a connection that has received the first part of a response.
     async fn hold(&self) -> DuplexStream {
         let mut client = self.send("GET /api/hold HTTP/1.1\r\nhost: x\r\n\r\n").await;
         read_until(&mut client, "first").await;
@@ -115,6 +120,7 @@ async fn read_to_end(mut client: DuplexStream) -> String {
 async fn silent_clients_are_disconnected() {
     let fixture = Fixture::start(limits()).await;
     let mut held = fixture.hold().await;
+
     let preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     let settings = "\0\0\0\u{4}\0\0\0\0\0";
     for sent in [
@@ -128,6 +134,7 @@ async fn silent_clients_are_disconnected() {
     ] {
         read_to_end(fixture.send(sent).await).await;
     }
+
     fixture.finish.add_permits(1);
     read_until(&mut held, "second").await;
 }
@@ -140,9 +147,11 @@ async fn idle_http2_connections_are_closed() {
     let request =
         |path: &str| Request::builder().uri(format!("http://x{path}")).body(Body::empty()).expect("a request");
     let held = holding.send_request(request("/api/hold")).await.expect("an answer");
+
     let (mut idle, ended) = fixture.http2().await;
     assert_eq!(idle.send_request(request("/version")).await.expect("an answer").status(), StatusCode::OK);
     ended.await.expect("no panic").expect("a graceful shutdown");
+
     fixture.finish.add_permits(1);
     let body = axum::body::to_bytes(Body::new(held.into_body()), 100).await.expect("all of it");
     assert_eq!(body, "firstsecond");
@@ -156,14 +165,16 @@ async fn idle_connections_are_closed_for_new_ones() {
     let mut held = fixture.hold().await;
     let idle = fixture.send("G").await;
     let mut second = fixture.hold().await;
+
     assert_eq!(read_to_end(idle).await, "");
     assert!(fixture.connect().await.is_none(), "all are busy");
+
     fixture.finish.add_permits(2);
     read_until(&mut held, "second").await;
     read_until(&mut second, "second").await;
 }
 
-/// Connections that have never sent a request have a lower limit. It does not concern those that have.
+/// Connections that have never sent a request have a lower limit, which does not affect the other connections.
 #[tokio::test]
 async fn unused_connections_are_closed_for_new_ones() {
     let long = Duration::from_secs(3600);
@@ -171,20 +182,23 @@ async fn unused_connections_are_closed_for_new_ones() {
     let request = "GET /version HTTP/1.1\r\nhost: x\r\n\r\n";
     let mut used = fixture.send(request).await;
     read_until(&mut used, "gitVersion").await;
+
     let oldest = fixture.send("G").await;
     let newer = [fixture.send("").await, fixture.send("").await];
     assert_eq!(read_to_end(oldest).await, "");
+
     for mut client in newer.into_iter().chain([used]) {
         client.write_all(request.as_bytes()).await.expect("open");
         read_until(&mut client, "gitVersion").await;
     }
 }
 
-/// Hundreds of clients that send their requests slowly, or never read the response, keep nobody out.
+/// Hundreds of clients that send their requests slowly do not lock out other clients.
 #[tokio::test]
 async fn slow_clients_keep_nobody_out() {
     let long = Duration::from_secs(3600);
     let fixture = Fixture::start(ConnectionLimits { connections: 100, header: long, idle: long, ..limits() }).await;
+
     let mut slow = Vec::new();
     for number in 0..400 {
         let part = ["", "G", "GET /version HTTP/1.1\r\n", "POST /api/v1/namespaces HTTP/1.1\r\nhost:"][number % 4];
@@ -201,16 +215,17 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// How a client begins an HTTP/2 connection.
+/// Returns the bytes with which a client begins an HTTP/2 connection.
 fn start() -> Vec<u8> {
     [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(4, 0, 0, &[])].concat()
 }
 
-/// The error code of the GOAWAY frame with which a server has ended an HTTP/2 connection.
+/// Reads an HTTP/2 connection to its end, and returns the error code of the server's GOAWAY frame.
 async fn goaway(mut client: DuplexStream) -> Option<u32> {
     let mut received = Vec::new();
     let all = client.read_to_end(&mut received);
     tokio::time::timeout(Duration::from_secs(20), all).await.expect("an end in time").expect("an end");
+
     let mut rest = received.as_slice();
     let mut code = None;
     while rest.len() >= 9 {
@@ -231,16 +246,19 @@ async fn floods_of_frames_end_their_connection() {
     const HEADER: [u8; 6] = [0x82, 0x86, 0x84, 0x01, 0x01, b'x'];
     let long = Duration::from_secs(3600);
     let fixture = Fixture::start(ConnectionLimits { header: long, idle: long, ..limits() }).await;
+
     let resets = (0..1_000).flat_map(|number| {
         let stream = 2 * number + 1;
         [frame(1, 0x5, stream, &HEADER), frame(3, 0, stream, &8_u32.to_be_bytes())].concat()
     });
     let endless = frame(1, 0x1, 1, &HEADER).into_iter().chain((0..1_000).flat_map(|_| frame(9, 0, 1, &[])));
+
     for flood in [resets.collect::<Vec<u8>>(), endless.collect()] {
         let mut client = fixture.connect().await.expect("admitted");
         // The server may have closed the connection before it has read all.
         let _ = client.write_all(&[start(), flood].concat()).await;
         assert_eq!(goaway(client).await, Some(ENHANCE_YOUR_CALM));
+
         let (mut other, _) = fixture.http2().await;
         let request = Request::builder().uri("http://x/version").body(Body::empty()).expect("a request");
         assert_eq!(other.send_request(request).await.expect("an answer").status(), StatusCode::OK);
@@ -290,6 +308,7 @@ async fn large_headers_are_refused() {
         }
         request.body(Body::empty()).expect("a request")
     };
+
     for (count, length, status) in
         [(1, 900 << 10, 200), (2_000, 10, 200), (1, 1 << 20, 431), (1_500, 1 << 10, 431), (1, 10, 200)]
     {
@@ -299,6 +318,7 @@ async fn large_headers_are_refused() {
         let text = String::from_utf8_lossy(&body);
         assert_eq!(text.contains("limit of 1048576 bytes"), status == 431, "{text}");
     }
+
     for (count, length, status) in [(1, 900 << 10, "200 OK"), (1_900, 10, "200 OK"), (1, 1 << 20, "431 ")] {
         let mut head = "GET /version HTTP/1.1\r\nhost: x\r\nconnection: close\r\n".to_owned();
         for field in 0..count {

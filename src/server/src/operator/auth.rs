@@ -1,4 +1,4 @@
-//! Who may call the operator routes.
+//! Checks the admin key of a request to the operator routes. A key has either all rights or read-only rights.
 
 use std::time::Duration;
 
@@ -23,15 +23,18 @@ use super::{LINEARIZABLE_READ_TIMEOUT, Operator};
 /// needed most when there is no leader.
 const UNKNOWN_KEY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Gives a request with a known admin key the pools of operators. Any other stays anonymous to the gate. That decides nothing
-/// about its rights, which each route checks in the state that it needs.
+/// Middleware that charges a request with a known admin key to the resource pools of operators. Any other request is
+/// charged as anonymous. This grants no rights: each route checks the key itself, in a state that is recent enough for
+/// it.
 pub(super) async fn identify_operator(State(operator): State<Operator>, request: Request, next: Next) -> Response {
     let key = operator.presented_keys(request.headers()).authenticate_admin(&operator.api.replica.own_view());
-    if matches!(key, Ok(Some(_)))
-        && let Err(full) = gate::identify(&Holder::operators(), TenantState::Active).await
-    {
-        return Refusal::from(ReadError::Exceeded(full.into())).into_response();
+    if matches!(key, Ok(Some(_))) {
+        let identified = gate::identify(&Holder::operators(), TenantState::Active).await;
+        if let Err(full) = identified {
+            return Refusal::from(ReadError::Exceeded(full.into())).into_response();
+        }
     }
+
     next.run(request).await
 }
 
@@ -40,17 +43,18 @@ impl Operator {
         PresentedKeys::for_admin(headers, self.api.replica.cluster_time_ms())
     }
 
-    /// A linearizable view of the state, if the request has an admin key with all rights that is valid in it.
+    /// Requires an admin key with all rights. Returns the linearizable view of the state in which the key was checked.
     pub(super) async fn admin(&self, headers: &HeaderMap) -> Result<View, Refusal> {
         let (view, key) = self.viewer(headers).await?;
         if key.role == AdminRole::Admin { Ok(view) } else { Err(Refusal::read_only()) }
     }
 
-    /// As [`Operator::admin`], for a key of any role, which it returns too.
+    /// Requires an admin key of any role. Returns the key, and the linearizable view in which it was checked.
     pub(super) async fn viewer(&self, headers: &HeaderMap) -> Result<(View, AdminKey), Refusal> {
         if self.presented_keys(headers).is_empty() {
             return Err(Refusal::unauthorized());
         }
+
         let view = self.api.replica.read(Consistency::Linearizable, LINEARIZABLE_READ_TIMEOUT).await?;
         match self.presented_keys(headers).authenticate_admin(&view)? {
             Some((key, _)) => Ok((view, key)),
@@ -58,13 +62,15 @@ impl Operator {
         }
     }
 
-    /// 401, or 503 for the first admin key while a new control plane has not stored it yet: clients repeat that.
+    /// Builds the response to an unknown key: 401, or 503 for the first admin key while a new control plane has not
+    /// stored that key yet. Clients retry after a 503.
     fn refuse_key(&self, headers: &HeaderMap, view: &View) -> Refusal {
         let presented = [headers.get(ADMIN_KEY_HEADER).and_then(|key| key.to_str().ok()), bearer(headers)];
         let is_first = presented.into_iter().flatten().any(|key| secret::sha256_hex(key) == self.admin_key_sha256);
         if is_first && matches!(directory::find(view, ClusterId::built_in().as_str()), Ok(None)) {
             return Refusal::unavailable(&"the control plane is starting: its first keys are not stored yet");
         }
+
         Refusal::unauthorized()
     }
 
@@ -78,10 +84,12 @@ impl Operator {
         if presented.is_empty() {
             return Err(Refusal::unauthorized());
         }
+
         if presented.authenticate_admin(&self.api.replica.own_view())?.is_some() {
             return Ok(());
         }
-        // The key may be newer than this state.
+
+        // The key may be newer than this replica's state.
         match self.api.replica.read(Consistency::Linearizable, UNKNOWN_KEY_TIMEOUT).await {
             Ok(view) if presented.authenticate_admin(&view)?.is_some() => Ok(()),
             Ok(view) => Err(self.refuse_key(headers, &view)),

@@ -1,4 +1,5 @@
-//! `/api/admin/snapshot` streams a backup from disk; `/api/admin/backups` has the scheduled ones, and their clusters.
+//! The operator routes for backups. `/api/admin/snapshot` streams a new backup to the client. `/api/admin/backups`
+//! manages the stored backups and their schedule, and exports single clusters from them.
 
 use std::io::Read;
 use std::time::Duration;
@@ -22,14 +23,14 @@ use super::refusal::Refusal;
 use crate::backup::confirm_root_key;
 use crate::backup::settings::{self, Settings};
 
-/// Chunks read ahead of a slow client.
+/// How many chunks of a backup are read ahead of a slow client.
 const CHUNKS_BUFFERED: usize = 16;
-/// A new control plane raises its feature level in its first seconds.
+/// How long to wait for a feature to become active. A new control plane raises its feature level in its first seconds.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
 const NO_DELETION: &str = "299 - \"the store forbids deletion: let a lifecycle rule of the bucket delete old backups\"";
 
-/// The backup contains every write that was acknowledged before the request. `?encrypt=true` has no effect while an
-/// earlier release, which could not read the result, can still be gone back to.
+/// Streams a backup that contains every write acknowledged before the request. `?encrypt=true` has no effect while a
+/// downgrade to a release that cannot read encrypted backups is still possible.
 pub(super) async fn snapshot(
     State(operator): State<Operator>,
     RawQuery(query): RawQuery,
@@ -38,11 +39,13 @@ pub(super) async fn snapshot(
     let view = operator.admin(&headers).await?;
     let replica = &operator.api.replica;
     let key = &operator.api.options.root_key;
+
     let encrypts = match query.iter().flat_map(|query| query.split('&')).find(|pair| pair.starts_with("encrypt")) {
         None | Some("encrypt=false") => false,
         Some("encrypt=true") => replica.is_active(Feature::BackupSettings),
         Some(other) => return Err(Refusal::invalid(format!("invalid query {other:?}"), "use encrypt=true")),
     };
+
     let root_key = confirm_root_key(&view, key)?;
     replica.admin().snapshot().await.map_err(|error| Refusal::unavailable(&error))?;
     let snapshot = operator
@@ -50,16 +53,18 @@ pub(super) async fn snapshot(
         .newest()
         .ok_or_else(|| Refusal::unavailable(&"the state is empty: there is nothing to back up"))?;
     let revision = snapshot.manifest().revision;
+
     let content = Content { snapshot, root_key };
-    let body =
+    let (length, bytes) =
         if encrypts { content.encrypt(key).map_err(|error| Refusal::unavailable(&error))? } else { content.read() };
-    Ok(stream_backup(revision, body))
+    Ok(stream_backup(revision, length, bytes))
 }
 
-fn stream_backup(revision: u64, (length, bytes): (u64, Box<dyn Read + Send>)) -> Response {
+fn stream_backup(revision: u64, length: u64, bytes: Box<dyn Read + Send>) -> Response {
     let (sender, receiver) = tokio::sync::mpsc::channel(CHUNKS_BUFFERED);
     // Sending fails when the response has ended.
     tokio::task::spawn_blocking(move || split_chunks(bytes).try_for_each(|chunk| sender.blocking_send(chunk)));
+
     let mut response = Body::from_stream(tokio_stream::wrappers::ReceiverStream::new(receiver)).into_response();
     let fields = response.headers_mut();
     fields.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
@@ -68,7 +73,7 @@ fn stream_backup(revision: u64, (length, bytes): (u64, Box<dyn Read + Send>)) ->
     response
 }
 
-/// Needs no leader: backups are wanted most when there is none.
+/// Lists the stored backups. This needs no leader, because backups are needed most when there is none.
 pub(super) async fn list(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<BackupList>, Refusal> {
     operator.check_observer(&headers).await?;
     respond(operator.workers.backups.list().await)
@@ -90,6 +95,7 @@ fn respond(result: anyhow::Result<BackupList>) -> Result<Json<BackupList>, Refus
     result.map(Json).map_err(|error| Refusal::unavailable(&exit::first_line(&error)))
 }
 
+/// Lists the clusters in a stored backup.
 pub(super) async fn list_clusters(
     State(operator): State<Operator>,
     RawQuery(query): RawQuery,
@@ -99,10 +105,12 @@ pub(super) async fn list_clusters(
     let Some(BackupQuery { name, cluster: None, namespace: None }) = parse_query(query.as_deref()) else {
         return Err(Refusal::invalid("invalid query", "use name=BACKUP"));
     };
+
     let listed = operator.workers.backups.read(name, catalog::list_clusters).await;
     listed.map(Json).map_err(|error| explain_read_error(&error))
 }
 
+/// Exports the objects of one cluster, or of one of its namespaces, from a stored backup.
 pub(super) async fn export(
     State(operator): State<Operator>,
     RawQuery(query): RawQuery,
@@ -112,6 +120,7 @@ pub(super) async fn export(
     let Some(BackupQuery { name, cluster: Some(cluster), namespace }) = parse_query(query.as_deref()) else {
         return Err(Refusal::invalid("invalid query", "use name=BACKUP&cluster=ID, and optionally namespace=NAME"));
     };
+
     let key = operator.api.options.root_key.clone();
     let exported = operator.workers.backups.read(name, move |view| {
         let export = export_cluster(view, &key, &cluster, namespace.as_deref())?;
@@ -139,7 +148,8 @@ pub(super) async fn show_schedule(
     State(operator): State<Operator>,
     headers: HeaderMap,
 ) -> Result<Json<Schedule>, Refusal> {
-    Ok(Json(Settings::read(&operator.viewer(&headers).await?.0)?.schedule))
+    let (view, _) = operator.viewer(&headers).await?;
+    Ok(Json(Settings::read(&view)?.schedule))
 }
 
 pub(super) async fn change_schedule(
@@ -151,11 +161,15 @@ pub(super) async fn change_schedule(
         let hint = "finish the upgrade; quiltd status shows what holds the feature level back";
         return Err(Refusal::conflict("the schedule of backups cannot be changed below feature level 2", hint));
     }
+
     let current = Settings::read(&api.replica.own_view())?;
     let change = current.check_change(change, &api.options.root_key).await.map_err(|error| {
         Refusal::invalid(exit::first_line(&error), "nothing was changed; see quiltd backup schedule --help")
     })?;
+
     let apply = |stored: Option<Settings>| change.apply(stored.unwrap_or_default());
     let changed = operator.roster.change_setting(settings::RESOURCE, apply).await?;
-    Ok(((!change.may_delete).then_some([(header::WARNING, NO_DELETION)]), Json(changed.schedule)))
+
+    let warning = if change.may_delete { None } else { Some([(header::WARNING, NO_DELETION)]) };
+    Ok((warning, Json(changed.schedule)))
 }

@@ -32,7 +32,8 @@ impl<T: DeserializeOwned> FromRequest<Operator> for AdminBody<T> {
     }
 }
 
-/// The body of a join request with a known replica token. The token may be used up: a replica may ask again.
+/// The body of a join request with a known replica token. The token may be used up, because a replica may repeat its
+/// request.
 pub(super) struct JoinBody(pub(super) JoinRequest);
 
 impl FromRequest<Operator> for JoinBody {
@@ -51,7 +52,7 @@ async fn check_token(headers: &HeaderMap, operator: &Operator) -> Result<(), Ref
     if Roster::knows_token(&view, &Digest::of(token))? { Ok(()) } else { Err(RosterError::Token.into()) }
 }
 
-/// An empty body is the same as `{}`.
+/// Receives and decodes a JSON body. An empty body counts as `{}`.
 pub(super) async fn receive<T: DeserializeOwned>(body: Body, operator: &Operator) -> Result<T, Refusal> {
     let bytes = operator.api.read_body(body, BYTES_MAX).await?;
     let text: &[u8] = if bytes.is_empty() { b"{}" } else { &bytes };
@@ -59,7 +60,7 @@ pub(super) async fn receive<T: DeserializeOwned>(body: Body, operator: &Operator
     decode_json(document.to_string().as_bytes())
 }
 
-/// Unlike those of serde, its errors name the field.
+/// Decodes JSON with axum's extractor, whose errors name the field, unlike those of `serde_json`.
 pub(super) fn decode_json<T: DeserializeOwned>(text: &[u8]) -> Result<T, Refusal> {
     match axum::Json::from_bytes(text) {
         Ok(axum::Json(body)) => Ok(body),
@@ -90,6 +91,7 @@ mod tests {
         let listen = "127.0.0.1:0".parse().expect("an address");
         let workers = crate::operator::Workers::new(&api, &home, listen, quilt_raft::LevelHold::default());
         let router = crate::operator::router(&api, &home, &quilt_host::secret::sha256_hex("qa_first"), workers);
+
         for path in [
             "replicas",
             "replicas/1/promote",
@@ -106,12 +108,14 @@ mod tests {
             let answer = router.clone().oneshot(request.body(endless).expect("a request")).await;
             assert_eq!(answer.expect("an answer").status(), StatusCode::UNAUTHORIZED, "{path}");
         }
+
         // The control plane has not stored its first admin key yet.
         for path in ["status", "replica-tokens"] {
             let request = Request::get(format!("/api/admin/{path}")).header("authorization", "Bearer qa_first");
             let answer = router.clone().oneshot(request.body(Body::empty()).expect("a request")).await;
             assert_eq!(answer.expect("an answer").status(), StatusCode::SERVICE_UNAVAILABLE, "{path}");
         }
+
         drop(home);
         std::fs::remove_dir_all(&dir).expect("removed");
     }

@@ -1,4 +1,5 @@
-//! The certificates of all replicas: when they expire, alarms about that, and `POST /api/admin/certificates/renew`.
+//! Reads the certificates of a replica, raises alarms before they expire, and serves the operator routes that renew and
+//! revoke certificates and replace the certificate authorities (CAs).
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -16,32 +17,35 @@ use quilt_raft::ReadError;
 use super::refusal::Refusal;
 use super::{Operator, status};
 
-/// Below this many days an alarm is raised.
+/// A certificate with at most this many days left raises an alarm.
 const DAYS_LEFT_MIN: u64 = 30;
 
-/// The certificates in a data directory, without those that cannot be read.
-pub(crate) fn of(data_dir: &std::path::Path) -> Vec<Certificate> {
+/// Describes the certificates in a data directory. Files that cannot be read are left out.
+pub(crate) fn read_certificates(data_dir: &std::path::Path) -> Vec<Certificate> {
     let paths = ReplicaFiles::new(data_dir);
     let authorities = [("serving CA", paths.serving_ca()), ("peer CA", paths.peer_ca())];
     let leaves = [("serving", paths.serving().0, paths.serving_ca()), ("peer", paths.peer().0, paths.peer_ca())];
+
     let leaves = leaves.into_iter().filter_map(|(name, file, authority)| {
         let pem = files::read(&file).ok()?;
         let is_renewed = validity::is_issued_by(&pem, &files::read(&authority).ok()?).ok()?;
-        certificate(name, &pem, is_renewed)
+        describe_certificate(name, &pem, is_renewed)
     });
     let authorities =
-        authorities.into_iter().filter_map(|(name, file)| certificate(name, &files::read(&file).ok()?, false));
+        authorities.into_iter().filter_map(|(name, file)| describe_certificate(name, &files::read(&file).ok()?, false));
+
     leaves.chain(authorities).collect()
 }
 
-fn certificate(name: &str, pem: &str, is_renewed: bool) -> Option<Certificate> {
+/// `is_renewed` says whether the replica renews the certificate itself, which it does if its own CA has issued it.
+fn describe_certificate(name: &str, pem: &str, is_renewed: bool) -> Option<Certificate> {
     let validity = Validity::of(pem).ok()?;
     let renewed_from = is_renewed.then(|| validity.renewed_from());
     let authority = if name.ends_with("CA") { validity::common_name(pem) } else { validity::issuer(pem) }.ok()?;
     Some(Certificate { name: name.to_owned(), expires_at: validity.expires_at, renewed_from, authority })
 }
 
-/// One alarm for each certificate that expires soon.
+/// Returns one alarm for each certificate that expires soon.
 pub(super) fn alarms(status: &Status, now: u64) -> Vec<String> {
     let mut alarms = Vec::new();
     for (id, Certificate { name, expires_at, renewed_from, .. }) in reported(status) {
@@ -49,12 +53,13 @@ pub(super) fn alarms(status: &Status, now: u64) -> Vec<String> {
         if days > DAYS_LEFT_MIN {
             continue;
         }
+
         let when = if expires_at <= now { "has expired".to_owned() } else { format!("expires in {days} days") };
         let alarm = match renewed_from {
             Some(_) => {
                 format!("the {name} certificate of replica {id} {when} and is not renewed: see the log of that replica")
             }
-            // All replicas have the same one.
+            // All replicas have the same CA, so the alarm names no replica.
             None if name.ends_with("CA") => format!("the certificate of the {name} {when}"),
             None => format!("the {name} certificate of replica {id} {when}; you installed it, so replace it"),
         };
@@ -62,6 +67,7 @@ pub(super) fn alarms(status: &Status, now: u64) -> Vec<String> {
             alarms.push(alarm);
         }
     }
+
     alarms
 }
 
@@ -72,7 +78,8 @@ pub(super) async fn renew(State(operator): State<Operator>, headers: HeaderMap) 
     Ok(Json(SUCCESS))
 }
 
-/// Replaces both CAs. What the earlier ones have issued stays valid, and clients that only trust them are still served.
+/// Replaces the serving CA and the peer CA. Certificates of the earlier CAs stay valid, and clients that trust only an
+/// earlier CA are still served.
 pub(super) async fn replace_ca(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<Success>, Refusal> {
     operator.admin(&headers).await?;
     let next = |current: &Authorities| rotation::successors(current, validity::now());
@@ -91,13 +98,14 @@ pub(super) async fn revoke_clients(
     Ok(Json(Revoked { revoked }))
 }
 
-/// The agents that do not have the current CA yet.
+/// Lists the agents that do not have the current CA yet.
 pub(super) async fn agents(
     State(operator): State<Operator>,
     headers: HeaderMap,
 ) -> Result<Json<AgentsWithout>, Refusal> {
     let (view, _) = operator.viewer(&headers).await?;
     let ca = operator.api.options.serving_ca.sha256();
+
     // With thousands of nodes this takes a while.
     let read = tokio::task::spawn_blocking(move || agents_without(&view, &ca)).await;
     let read = read.map_err(|error| ReadError::Storage(error.to_string()))?;
@@ -107,6 +115,7 @@ pub(super) async fn agents(
 /// Ends the trust in earlier CAs, once no replica uses them any more.
 pub(super) async fn retire_ca(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<Success>, Refusal> {
     operator.admin(&headers).await?;
+
     let replica = &operator.api.replica;
     let status = status::leader_status(replica).await.unwrap_or_else(|| status::document(&replica.status()));
     let (outdated, total) = outdated(&status);
@@ -115,11 +124,13 @@ pub(super) async fn retire_ca(State(operator): State<Operator>, headers: HeaderM
         let error = format!("the {} certificate of replica {id} is still of an earlier CA", certificate.name);
         return Err(Refusal::conflict(error, "the replica changes over within 10 s while it runs"));
     }
+
     // Certificates that an operator has installed are not counted, but every replica has one for its peers.
     if total < members {
         let error = "some replicas do not report their certificates";
         return Err(Refusal::conflict(error, "start them, or remove those that will not return; see quiltd status"));
     }
+
     rotation::replace(&operator.roster, &operator.api.options.root_key, rotation::alone).await?;
     Ok(Json(SUCCESS))
 }
@@ -143,6 +154,7 @@ mod tests {
                 json!([{"id": 1, "about": own}, {"id": 2, "about": own}, {"id": 3, "about": {"version": "0.1.0"}}]);
             alarms(&status(members), now)
         };
+
         assert_eq!(alarms(31, 31), Vec::<String>::new());
         let expiring = alarms(9, 365);
         assert_eq!(expiring.len(), 2, "{expiring:?}");
@@ -153,7 +165,8 @@ mod tests {
         let member = |id: u64, leaf: &str, ca: &str| json!({"id": id, "about": {"certificates": [with("peer", leaf, Some(1)), with("peer CA", ca, None)]}});
         let members = status(json!([member(1, "CA 2", "CA 2"), member(2, "CA", "CA 2"), member(3, "CA", "CA")]));
         let (old, total) = outdated(&members);
-        assert_eq!((old.iter().map(|(id, _)| *id).collect::<Vec<_>>(), total), (vec![2, 3], 3));
+        assert_eq!(old.iter().map(|(id, _)| *id).collect::<Vec<_>>(), [2, 3]);
+        assert_eq!(total, 3);
 
         let own = json!({"certificates": [certificate("serving", 9, None)]});
         let installed = super::alarms(&status(json!([{"id": 2, "about": own}])), now);

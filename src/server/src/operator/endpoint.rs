@@ -1,4 +1,7 @@
-//! `/api/admin/endpoint`: the names that all replicas share, the one that kubeconfigs use, and the floating address.
+//! The operator routes below `/api/admin/endpoint`, which set how clients address the control plane as a whole.
+//!
+//! *Shared names* are DNS names and IP addresses in the serving certificate of every replica. The *endpoint* is the
+//! shared name that kubeconfigs use. The *floating address* is a virtual IP (VIP) that one replica holds at a time.
 
 use std::net::SocketAddrV4;
 use std::time::Duration;
@@ -16,36 +19,40 @@ use super::Operator;
 use super::body::AdminBody;
 use super::refusal::Refusal;
 
-/// Every TLS handshake carries all of them.
+/// The limit of shared names. Every TLS handshake carries all of them in the certificate.
 const NAMES_MAX: usize = 64;
-/// A new control plane raises its feature level in its first seconds.
+/// How long to wait for a feature to become active. A new control plane raises its feature level in its first seconds.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
-/// For a replica that does not know its own address.
+/// The port of the endpoint if this replica does not know its own address.
 const DEFAULT_PORT: u16 = 6443;
 
-/// Needs no credentials: tenants write kubeconfigs too, and every client sees the names in the certificate.
+/// Shows the shared names. This needs no credentials: tenants write kubeconfigs too, and every client sees the names in
+/// the certificate.
 pub(super) async fn show(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<Endpoint>, Refusal> {
     // An administrator sees a change at once, on any replica.
     let replica = &operator.api.replica;
     let is_admin = operator.presented_keys(&headers).authenticate_admin(&replica.own_view())?.is_some();
     let view = if is_admin && replica.is_led() { operator.viewer(&headers).await?.0 } else { replica.own_view() };
     let shared = operator.shared_names(&view)?;
+
     let mut document = document(&shared);
-    if let Some(address) = shared.floating.filter(|_| is_admin) {
+    if is_admin && let Some(address) = shared.floating {
         document.vip = Some(operator.workers.floating.describe(address).await);
     }
     Ok(document)
 }
 
+/// Adds a shared name, and makes it the endpoint if the request says so.
 pub(super) async fn add(
     State(operator): State<Operator>,
     AdminBody(NewName { name, is_endpoint, port }): AdminBody<NewName>,
 ) -> Result<Json<Endpoint>, Refusal> {
-    let name = parse(&name)?;
+    let name = parse_name(&name)?;
     if is_endpoint && name.starts_with('*') {
         let hint = format!("put it into the certificates only: quiltd operator endpoint add '{name}'");
         return Err(Refusal::invalid(format!("clients cannot connect to the wildcard {name}"), hint));
     }
+
     let own_port = operator.api.options.advertise.map_or(DEFAULT_PORT, |own| own.port());
     let add = |shared: &mut SharedNames| {
         if shared.names.len() < NAMES_MAX {
@@ -57,17 +64,19 @@ pub(super) async fn add(
             shared.endpoint = Some((name.clone(), port.map_or(default_port, u16::from)));
         }
     };
+
     let shared = operator.change_shared_names(Feature::SharedNames, add).await?;
     if shared.names.contains(&name) { Ok(document(&shared)) } else { Err(too_many_names()) }
 }
 
-/// Kubeconfigs are left alone: the address is of no use to them before a replica holds it.
+/// Sets the floating address. It does not become the endpoint, because clients cannot use it before a replica holds it.
 pub(super) async fn set_vip(
     State(operator): State<Operator>,
     AdminBody(NewVip { ip }): AdminBody<NewVip>,
 ) -> Result<Json<Endpoint>, Refusal> {
     let ip = quilt_host::machine::parse_floating_address(&ip)
         .map_err(|why| Refusal::invalid(format!("invalid ip {ip:?}"), why))?;
+
     let floating = &operator.workers.floating;
     if operator.shared_names(&operator.api.replica.own_view())?.floating.is_none()
         && let Some(how) = floating.find_other_use(ip).await
@@ -75,13 +84,16 @@ pub(super) async fn set_vip(
         let hint = "choose an unused address in the network of the replicas";
         return Err(Refusal::conflict(format!("{ip} cannot be the floating address: {how}"), hint));
     }
+
     let set = |shared: &mut SharedNames| {
-        if shared.floating.is_none() && (shared.names.len() < NAMES_MAX || shared.names.contains(&ip.to_string())) {
+        let has_room = shared.names.len() < NAMES_MAX || shared.names.contains(&ip.to_string());
+        if shared.floating.is_none() && has_room {
             shared.names.insert(ip.to_string());
             shared.floating = Some(SocketAddrV4::new(ip, floating.listen.port()));
         }
     };
     let shared = operator.change_shared_names(Feature::FloatingAddress, set).await?;
+
     let stored = *shared.floating.ok_or_else(too_many_names)?.ip();
     if stored != ip {
         let hint = format!("remove it first: quiltd operator endpoint remove {stored}");
@@ -95,13 +107,15 @@ fn too_many_names() -> Refusal {
     Refusal::conflict(format!("the limit of {NAMES_MAX} shared names is reached"), hint)
 }
 
+/// Removes a shared name, also as the endpoint and as the floating address.
 pub(super) async fn remove(
     State(operator): State<Operator>,
     Path(name): Path<String>,
     headers: HeaderMap,
 ) -> Result<Json<Endpoint>, Refusal> {
     operator.admin(&headers).await?;
-    let name = parse(&name)?;
+    let name = parse_name(&name)?;
+
     let remove = |shared: &mut SharedNames| {
         shared.names.remove(&name);
         shared.endpoint.take_if(|(endpoint, _)| *endpoint == name);
@@ -111,7 +125,8 @@ pub(super) async fn remove(
 }
 
 impl Operator {
-    /// The names in the state, or until they are there those that `quiltd init` gave this replica.
+    /// Returns the shared names in the replicated state or, until they are stored there, the names that `quiltd init`
+    /// gave this replica.
     pub(super) fn shared_names(&self, view: &quilt_raft::View) -> Result<SharedNames, Refusal> {
         Roster::shared_names(view)?.map_or_else(|| self.first_names(), Ok)
     }
@@ -130,11 +145,12 @@ impl Operator {
             let hint = "upgrade and start all replicas; quiltd status shows which one holds the feature level back";
             return Err(Refusal::conflict("a replica of an earlier release would not use shared names", hint));
         }
+
         Ok(self.roster.change_shared_names(&self.first_names()?.names, change).await?)
     }
 }
 
-fn parse(name: &str) -> Result<String, Refusal> {
+fn parse_name(name: &str) -> Result<String, Refusal> {
     names::parse(name).map_err(|why| Refusal::invalid(format!("invalid name {name:?}"), why))
 }
 

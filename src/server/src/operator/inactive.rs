@@ -10,7 +10,8 @@ use quilt_raft::{Feature, Limit, ReadError, Replica, View};
 use quilt_values::field;
 use serde_json::Value;
 
-/// Group and plural of a kind, and the feature that implements it; `None` if this release has none.
+/// The group and plural of each kind that may be without effect, and the feature that implements the kind; `None` if
+/// this release does not implement it.
 ///
 /// Only kinds on which Kubernetes' own control plane acts belong here. When one is implemented, add its feature. Remove
 /// it once all releases that can be members at the same time have the feature.
@@ -42,17 +43,19 @@ pub(super) fn count(replica: &Replica, view: &View) -> Result<Inactive, ReadErro
     let mut counts = vec![0; kinds.len()];
     let mut objects = 0;
     let mut ranges = 0;
+
     let clusters =
         KeyPrefix::resource("", "quilt.sh", "clusters").map_err(|error| ReadError::Storage(error.to_string()))?;
-    let complete = each(view, &clusters, |cluster, _| {
+    let complete = visit_records(view, &clusters, |cluster, _| {
         for (count, (group, resource, _)) in counts.iter_mut().zip(&kinds) {
             ranges += 1;
             let Ok(prefix) = KeyPrefix::resource(cluster.parts().name, group, resource) else { continue };
-            let counted = each(view, &prefix, |key, record| {
+            let counted = visit_records(view, &prefix, |key, record| {
                 objects += 1;
                 *count += usize::from(expects_effect(key, record));
                 Ok(objects < OBJECTS_MAX)
             });
+
             match counted {
                 Ok(true) if ranges < RANGES_MAX => {}
                 Ok(_) => return Ok(false),
@@ -63,6 +66,7 @@ pub(super) fn count(replica: &Replica, view: &View) -> Result<Inactive, ReadErro
         }
         Ok(true)
     })?;
+
     let counted = kinds.into_iter().zip(counts).filter(|(_, objects)| *objects > 0);
     let kinds = counted.map(|((group, resource, feature), objects)| InactiveKind {
         kind: registry().stored(group, resource).map_or(*resource, |kind| &*kind.kind).to_owned(),
@@ -73,18 +77,20 @@ pub(super) fn count(replica: &Replica, view: &View) -> Result<Inactive, ReadErro
     Ok(Inactive { kinds: kinds.collect(), complete })
 }
 
-/// Of Namespaces only the Pod Security labels wait for a feature.
+/// Whether a user would expect this object to have an effect. Built-in objects do not count, and a Namespace counts
+/// only if it has Pod Security labels.
 fn expects_effect(key: &Key, record: &Record) -> bool {
     let parts = key.parts();
     if parts.resource != "namespaces" {
         return !is_cluster_object(parts.group, parts.resource, parts.name);
     }
+
     let namespace: Value = serde_json::from_slice(&record.value).unwrap_or_default();
     Policy::read(|label| field::text(&namespace, &["metadata", "labels", label])).has_effect()
 }
 
 /// Visits records until `visit` returns false. Returns whether it has visited all.
-fn each(
+fn visit_records(
     view: &View,
     prefix: &KeyPrefix,
     mut visit: impl FnMut(&Key, &Record) -> Result<bool, ReadError>,
@@ -130,6 +136,7 @@ mod tests {
     async fn objects_are_counted_by_kind() {
         const FLOWS: &str = "flowcontrol.apiserver.k8s.io";
         let replica = Replica::memory(ReplicaId(1)).await;
+
         let key = |cluster: &str, group: &str, resource: &str, name: &str| {
             Key::new(cluster, group, resource, "ns", name).expect("valid")
         };
@@ -145,12 +152,15 @@ mod tests {
             ],
             vec![key("elsewhere", "", "limitranges", "l")],
         ];
+
         for keys in keys {
             let txn = Txn::new(vec![], keys.iter().map(|key| Op::put(key, "{}")).collect());
             replica.propose(txn, DEADLINE).await.expect("applied");
         }
+
         let view = replica.read(Consistency::Linearizable, DEADLINE).await.expect("readable");
         let inactive = count(&replica, &view).expect("counted");
+
         let flows = json!({"kind": "FlowSchema", "group": FLOWS, "objects": 601, "active_from_level": null});
         let levels =
             json!({"kind": "PriorityLevelConfiguration", "group": FLOWS, "objects": 1, "active_from_level": null});
@@ -173,6 +183,7 @@ mod tests {
             let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
             let members = [(ReplicaId(1), String::new())];
             replica.admin().initialize(members.into()).await.expect("it has no data");
+
             let service = Key::new("a", "apiregistration.k8s.io", "apiservices", "", "v1.a.b").expect("valid");
             let cluster = Key::new("", "quilt.sh", "clusters", "", "a").expect("valid");
             for key in [cluster, service] {
@@ -182,18 +193,20 @@ mod tests {
                 let active = replica.activation(Feature::Aggregation);
                 tokio::time::timeout(DEADLINE, active).await.expect("the only member supports it");
             }
+
             let view = replica.read(Consistency::Linearizable, DEADLINE).await.expect("readable");
             assert_eq!(json!(count(&replica, &view).expect("counted"))["kinds"], expected);
             replica.shutdown().await;
         }
     }
 
-    /// Only labels that will do something count, and an invalid level of `enforce` will.
+    /// Only labels that will have an effect count. An invalid level in `enforce` has one.
     #[tokio::test]
     async fn pod_security_labels_are_announced_before_their_feature_level() {
         let options = Options { feature_level: 1, ..Options::new(ReplicaId(1), "memory") };
         let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
         replica.admin().initialize([(ReplicaId(1), String::new())].into()).await.expect("it has no data");
+
         let cluster = Op::put(&Key::new("", "quilt.sh", "clusters", "", "a").expect("valid"), "{}");
         let namespaces = ["privileged", "baseline", "nonsense"].map(|level| {
             let namespace = json!({"metadata": {"labels": {"pod-security.kubernetes.io/enforce": level}}});
@@ -202,6 +215,7 @@ mod tests {
         for ops in [vec![cluster], namespaces.to_vec()] {
             replica.propose(Txn::new(vec![], ops), DEADLINE).await.expect("applied");
         }
+
         let view = replica.read(Consistency::Linearizable, DEADLINE).await.expect("readable");
         let expected = "stored without effect: 2 Namespace with Pod Security labels, active from feature level 2";
         assert_eq!(count(&replica, &view).expect("counted").describe(), [expected]);

@@ -1,4 +1,6 @@
-//! How replicas join: `/api/admin/ca`, `/api/admin/replicas/join` and `/api/admin/replica-tokens`.
+//! The operator routes by which a new replica joins the control plane. An administrator creates a *replica token* at
+//! `/api/admin/replica-tokens`. The new replica fetches the CA from `/api/admin/ca`, and presents the token at
+//! `/api/admin/replicas/join` to get its ID, its certificates and the root key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,13 +26,15 @@ use super::body::{AdminBody, JoinBody};
 use super::refusal::Refusal;
 use super::{LINEARIZABLE_READ_TIMEOUT, Operator};
 
+/// The allowed lifetimes of a replica token.
 const TTL_SECS: std::ops::RangeInclusive<u64> = 60..=86_400;
+/// The allowed numbers of replicas that may join with one token.
 const USES: std::ops::RangeInclusive<u64> = 1..=100;
-/// Names that a replica may request for its certificate.
+/// How many names a replica may request for its certificate.
 const NAMES_MAX: usize = 32;
 
-/// The CA certificate. This route needs no credentials: a new replica verifies the certificate by the hash in its
-/// token.
+/// Returns the CA certificate. This route needs no credentials: a new replica verifies the certificate by the hash in
+/// its token.
 pub(super) async fn ca(State(operator): State<Operator>) -> Response {
     let pem = operator.api.options.serving_ca.get().to_string();
     ([(header::CONTENT_TYPE, "application/x-pem-file")], pem).into_response()
@@ -41,19 +45,25 @@ pub(super) async fn create_token(
     headers: HeaderMap,
     AdminBody(NewReplicaToken { ttl_secs, max_uses }): AdminBody<NewReplicaToken>,
 ) -> Result<(StatusCode, Json<CreatedReplicaToken>), Refusal> {
-    let within = |name: &str, value: u64, range: std::ops::RangeInclusive<u64>| {
-        let hint = format!("use a value from {} to {}", range.start(), range.end());
-        if range.contains(&value) { Ok(value) } else { Err(Refusal::invalid(format!("invalid {name}: {value}"), hint)) }
-    };
-    let ttl_secs = within("ttl_secs", ttl_secs.unwrap_or(3600), TTL_SECS)?;
-    let max_uses = within("max_uses", max_uses.unwrap_or(1), USES)?;
+    let ttl_secs = check_range("ttl_secs", ttl_secs.unwrap_or(3600), TTL_SECS)?;
+    let max_uses = check_range("max_uses", max_uses.unwrap_or(1), USES)?;
     let ca_hash = ca_hash(&operator.api.options.serving_ca.get()).map_err(|error| {
         Refusal::conflict(format!("{error:#}"), "tls/ca.crt of this replica must contain the serving CA certificate")
     })?;
+
     let (_, sender) = operator.viewer(&headers).await?;
     let created = operator.roster.create_token(ttl_secs, max_uses, sender.bound.as_deref()).await?;
     let token = ReplicaToken { secret: created.secret.plain().to_owned(), ca_hash };
     Ok((StatusCode::CREATED, Json(CreatedReplicaToken { info: created.info, token: token.text() })))
+}
+
+fn check_range(field: &str, value: u64, range: std::ops::RangeInclusive<u64>) -> Result<u64, Refusal> {
+    if range.contains(&value) {
+        return Ok(value);
+    }
+
+    let hint = format!("use a value from {} to {}", range.start(), range.end());
+    Err(Refusal::invalid(format!("invalid {field}: {value}"), hint))
 }
 
 /// Lists replica tokens, the oldest first, without their secrets.
@@ -82,45 +92,51 @@ pub(super) async fn join(
     JoinBody(request): JoinBody,
 ) -> Result<(StatusCode, Json<Joined>), Refusal> {
     let token = bearer(&headers).ok_or_else(|| Refusal::from(quilt_kube_api::control_plane::RosterError::Token))?;
-    let serving = csr("serving_csr", &request.serving_csr)?;
-    let peer = csr("peer_csr", &request.peer_csr)?;
+    let serving = parse_csr("serving_csr", &request.serving_csr)?;
+    let peer = parse_csr("peer_csr", &request.peer_csr)?;
     let address = parse_peer_address(&request.address)
         .map_err(|why| Refusal::invalid(format!("invalid address {:?}", request.address), why))?;
     if request.names.len() > NAMES_MAX {
         let error = format!("too many names for the certificate: {}", request.names.len());
         return Err(Refusal::invalid(error, format!("use at most {NAMES_MAX}")));
     }
+
     let replica = &operator.api.replica;
     let root = &operator.api.options.root_key;
     let view = replica.read(Consistency::Linearizable, LINEARIZABLE_READ_TIMEOUT).await?;
     let authorities = Roster::authorities(&view, root)?.ok_or_else(Refusal::no_authorities)?;
+
     let status = replica.status();
-    // An earlier release does not send the header.
+    // A release that does not send the header supports only level 0.
     let supported = headers.get(FEATURE_LEVEL).and_then(|level| level.to_str().ok()?.parse().ok()).unwrap_or(0);
     let level = status.feature_level.in_force;
     if supported < level {
         let hint = "upgrade quiltd on the new host; the token can still be used, and quiltd status shows the versions";
         return Err(Refusal::conflict(feature_level_refusal(&request.address, supported, level), hint));
     }
+
     let members: BTreeMap<u64, String> = status.members.into_iter().map(|one| (one.id.0, one.address)).collect();
     let key = Digest::of(&hex::encode(rcgen::PublicKeyData::subject_public_key_info(&peer.public_key)));
     let wanted = Wanted { api_addresses: None, own: request.names, shared: Some(operator.shared_names(&view)?.names) };
     let (names, shared_names) = wanted.after(&[], &BTreeSet::new());
+
     let id = operator.roster.join(&Digest::of(token), &key, &address, &members).await?;
-    let certificates = sign(&authorities, id, names, &serving, &peer)
+    let (serving_certificate, peer_certificate) = sign_certificates(&authorities, id, names, &serving, &peer)
         .map_err(|error| Refusal::invalid(format!("invalid names: {error:#}"), "use DNS names and IP addresses"))?;
     tracing::info!(replica = id.0, address, "admitted a new replica");
+
     Ok((
         StatusCode::CREATED,
         Json(Joined {
             id: id.0,
             control_plane: status.cluster,
             epoch: status.epoch,
-            serving_certificate: certificates.0,
-            peer_certificate: certificates.1,
+            serving_certificate,
+            peer_certificate,
             serving_ca: authorities.serving.certificate,
             peer_ca: authorities.peer.certificate,
-            // Read after the roster has the replica: a rotation either waits for it, or has put its key here.
+            // The key is read after the replica was added to the roster. So a rotation of the root key either waits for
+            // the new replica, or has already added the new key to `root`.
             root_key: root.text(),
             admin_key_sha256: operator.admin_key_sha256.clone(),
             shared_names,
@@ -128,7 +144,7 @@ pub(super) async fn join(
     ))
 }
 
-/// The secret part of the replica token in the request.
+/// Returns the secret part of the replica token in the request.
 pub(super) fn bearer(headers: &HeaderMap) -> Option<&str> {
     let text = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
     let token = text.strip_prefix("Bearer ")?.trim();
@@ -136,12 +152,13 @@ pub(super) fn bearer(headers: &HeaderMap) -> Option<&str> {
 }
 
 /// Parses a certificate signing request, and verifies that its sender has the private key.
-fn csr(field: &str, text: &str) -> Result<CertificateSigningRequestParams, Refusal> {
+fn parse_csr(field: &str, text: &str) -> Result<CertificateSigningRequestParams, Refusal> {
     CertificateSigningRequestParams::from_pem(text)
         .map_err(|error| Refusal::invalid(format!("invalid {field}: {error}"), "use a signing request in PEM format"))
 }
 
-fn sign(
+/// Returns the serving certificate and the peer certificate of a new replica, as PEM.
+fn sign_certificates(
     authorities: &Authorities,
     id: quilt_proto::ReplicaId,
     names: BTreeSet<String>,
@@ -151,6 +168,7 @@ fn sign(
     let authority = |pair: &PemPair| Authority::from_pair(pair.clone());
     let common_name = identity::common_name(id);
     let now = validity::now();
+
     let serving = authority(&authorities.serving).sign(
         identity::serving_subject(&common_name, names),
         &serving.public_key,

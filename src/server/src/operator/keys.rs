@@ -1,4 +1,7 @@
-//! `/api/admin/keys`, `/api/admin/login-tokens`, `/api/admin/login` and `/api/admin/root-key`.
+//! The operator routes for admin keys, login tokens and the root key.
+//!
+//! An *admin key* authenticates an administrator. A *login token* is short-lived and is exchanged for a new admin key
+//! at `/api/admin/login`. The *root key* encrypts sensitive fields and backups.
 
 use axum::Json;
 use axum::body::Body;
@@ -42,6 +45,7 @@ pub(super) async fn create_key(
     check_name(&new.name)?;
     check_ttl("ttl_secs", new.ttl_secs, KEY_TTL_SECS_MAX.unsigned_abs())?;
     require_feature(&operator, Feature::AdminKeys).await?;
+
     let created = operator.roster.create_admin_key(&operator.presented_keys(&headers), &new).await?;
     tracing::info!(id = created.id, name = created.name, role = %created.role, "created an admin key");
     Ok((StatusCode::CREATED, Json(created)))
@@ -53,6 +57,7 @@ pub(super) async fn revoke_key(
     headers: HeaderMap,
 ) -> Result<Json<Success>, Refusal> {
     operator.admin(&headers).await?;
+
     require_feature(&operator, Feature::AdminKeys).await?;
     operator.roster.revoke_admin_key(&operator.presented_keys(&headers), &id).await?;
     tracing::info!(id, "revoked an admin key or a login token");
@@ -67,12 +72,14 @@ pub(super) async fn create_login_token(
     check_ttl("ttl_secs", ttl_secs, LOGIN_TTL_SECS_MAX)?;
     check_ttl("key_ttl_secs", key_ttl_secs, KEY_TTL_SECS_MAX.unsigned_abs())?;
     require_feature(&operator, Feature::AdminKeys).await?;
+
     let sender = operator.presented_keys(&headers);
     let ttl_secs = ttl_secs.unwrap_or(LOGIN_TTL_SECS);
     Ok((StatusCode::CREATED, Json(operator.roster.create_login_token(&sender, ttl_secs, role, key_ttl_secs).await?)))
 }
 
-/// The token is checked before the body is received, and used only by a valid request.
+/// Exchanges a login token for a new admin key. The token is checked before the body is received, and only a valid
+/// request uses it up.
 pub(super) async fn log_in(
     State(operator): State<Operator>,
     headers: HeaderMap,
@@ -81,8 +88,10 @@ pub(super) async fn log_in(
     let token = Digest::of(bearer(&headers).ok_or(RosterError::LoginToken)?);
     let view = operator.api.replica.read(Consistency::Linearizable, LINEARIZABLE_READ_TIMEOUT).await?;
     operator.roster.check_login_token(&view, &token)?;
+
     let Login { name } = receive(body, &operator).await?;
     check_name(&name)?;
+
     let created = operator.roster.log_in(&token, &name).await?;
     tracing::info!(id = created.id, name, role = %created.role, "created an admin key for a login");
     Ok((StatusCode::CREATED, Json(created)))
@@ -107,16 +116,21 @@ pub(super) async fn export_root_key(
     State(operator): State<Operator>,
     headers: HeaderMap,
 ) -> Result<Json<ExportedRootKey>, Refusal> {
-    let status = describe_root_key(&operator, Roster::root_key(&operator.admin(&headers).await?)?);
+    let view = operator.admin(&headers).await?;
+    let status = describe_root_key(&operator, Roster::root_key(&view)?);
+    drop(view);
+
     let ring = &operator.api.options.root_key;
     let current = ring.only(&status.fingerprint);
     let current =
         current.ok_or_else(|| Refusal::unavailable(&"this replica does not have the current root key yet"))?;
+
     tracing::info!(fingerprint = status.fingerprint, "exported the root key");
     Ok(Json(ExportedRootKey { root_key: current.followed_by(ring).text() }))
 }
 
-/// Ends the alarm. It is a request of its own, because the client may fail to write its file.
+/// Records that the administrator has saved the root key, which ends the alarm about an unsaved key. This is separate
+/// from the export, because the client may fail to write its file.
 pub(super) async fn confirm_export(
     State(operator): State<Operator>,
     AdminBody(SavedRootKey { fingerprint }): AdminBody<SavedRootKey>,
@@ -124,19 +138,21 @@ pub(super) async fn confirm_export(
     if operator.api.store.has_feature(Feature::RootKeyRotation).await {
         operator.roster.store_fingerprint(&operator.api.options.root_key).await?;
     }
+
     let confirm = |record: &mut RootKeyRecord| {
         if record.fingerprint == fingerprint {
             record.export = Some(Export::Done);
         }
     };
-    if describe_root_key(&operator, operator.roster.change_root_key(confirm).await?).fingerprint != fingerprint {
+    let record = operator.roster.change_root_key(confirm).await?;
+    if describe_root_key(&operator, record).fingerprint != fingerprint {
         let hint = "export it again: quiltd operator keys export FILE";
         return Err(Refusal::conflict("the saved key is not the current root key", hint));
     }
     Ok(Json(SUCCESS))
 }
 
-/// Begins a rotation, unless one is under way.
+/// Begins a rotation of the root key, unless one is under way.
 pub(super) async fn rotate_root_key(
     State(operator): State<Operator>,
     headers: HeaderMap,
@@ -144,6 +160,7 @@ pub(super) async fn rotate_root_key(
     operator.admin(&headers).await?;
     require_feature(&operator, Feature::RootKeyRotation).await?;
     operator.roster.store_fingerprint(&operator.api.options.root_key).await?;
+
     let requested_at = operator.api.replica.wall_ms() / 1000;
     let begin = |record: &mut RootKeyRecord| {
         let replaces = record.fingerprint.clone();
@@ -158,6 +175,7 @@ async fn require_feature(operator: &Operator, feature: Feature) -> Result<(), Re
     if operator.api.store.has_feature(feature).await {
         return Ok(());
     }
+
     let hint = "finish the upgrade; quiltd status shows which replica holds the level back";
     Err(Refusal::conflict(format!("keys cannot be changed below feature level {}", feature.level()), hint))
 }

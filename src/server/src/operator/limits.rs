@@ -1,4 +1,5 @@
-//! Limits of users: `/api/admin/limits` and its rules.
+//! The operator routes below `/api/admin/limits`, which show and change the request limits of users and the rules for
+//! particular users, groups and namespaces.
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -13,6 +14,7 @@ use super::{LINEARIZABLE_READ_TIMEOUT, Operator};
 
 fn apply_changes(changes: &LimitChanges, settings: &mut Settings) {
     settings.enabled = changes.enabled.unwrap_or(settings.enabled);
+
     let numbers = [
         (&mut settings.window_secs, changes.window_secs),
         (&mut settings.list, changes.list),
@@ -38,21 +40,21 @@ pub(super) async fn set(
     State(operator): State<Operator>,
     AdminBody(changes): AdminBody<LimitChanges>,
 ) -> Result<Json<Settings>, Refusal> {
-    edit(&operator, |settings| {
+    change_settings(&operator, |settings| {
         apply_changes(&changes, settings);
         Ok(())
     })
     .await
 }
 
-/// Adds a rule after the others, or replaces the one with this name.
+/// Appends a rule, or replaces the rule that has this name.
 pub(super) async fn put_rule(
     State(operator): State<Operator>,
     Path(name): Path<String>,
     AdminBody(NewRule { users, groups, namespaces, requests }): AdminBody<NewRule>,
 ) -> Result<Json<Settings>, Refusal> {
     let rule = Rule { name, users, groups, namespaces, requests };
-    edit(&operator, |settings| {
+    change_settings(&operator, |settings| {
         match settings.rules.iter_mut().find(|known| known.name == rule.name) {
             Some(known) => known.clone_from(&rule),
             None => settings.rules.push(rule.clone()),
@@ -68,7 +70,8 @@ pub(super) async fn remove_rule(
     headers: HeaderMap,
 ) -> Result<Json<Settings>, Refusal> {
     operator.admin(&headers).await?;
-    edit(&operator, |settings| {
+
+    change_settings(&operator, |settings| {
         let before = settings.rules.len();
         settings.rules.retain(|rule| rule.name != name);
         if settings.rules.len() == before { Err(format!("there is no rule '{name}'")) } else { Ok(()) }
@@ -76,7 +79,7 @@ pub(super) async fn remove_rule(
     .await
 }
 
-async fn edit(
+async fn change_settings(
     operator: &Operator,
     edit: impl Fn(&mut Settings) -> Result<(), String>,
 ) -> Result<Json<Settings>, Refusal> {

@@ -1,4 +1,6 @@
-//! Membership and leadership: `/api/admin/replicas` and `/api/admin/leader`.
+//! The operator routes that change the Raft membership (`/api/admin/replicas`) and transfer leadership
+//! (`/api/admin/leader`). The *roster* is the replicated list of all replicas that are joining, are members or were
+//! removed.
 
 use std::time::Duration;
 
@@ -20,6 +22,7 @@ use super::refusal::Refusal;
 const PROMOTION_TIMEOUT_SECS: u64 = 60;
 const PROMOTION_TIMEOUT_SECS_MAX: u64 = 3600;
 
+/// Adds a replica as a Raft learner.
 pub(super) async fn add(
     State(operator): State<Operator>,
     AdminBody(NewReplica { id, address }): AdminBody<NewReplica>,
@@ -28,6 +31,7 @@ pub(super) async fn add(
         return Err(Refusal::invalid("invalid id: 0", "use an id greater than 0"));
     }
     parse_peer_address(&address).map_err(|why| Refusal::invalid(format!("invalid address {address:?}"), why))?;
+
     let id = ReplicaId(id);
     operator.roster.add_member(id, &address).await?;
     operator.api.replica.admin().add_learner(id, address.clone()).await?;
@@ -44,6 +48,7 @@ pub(super) async fn promote(
         let hint = format!("use a value from 1 to {PROMOTION_TIMEOUT_SECS_MAX}");
         return Err(Refusal::invalid(format!("invalid timeout_secs: {timeout}"), hint));
     }
+
     operator.api.replica.admin().promote(ReplicaId(id), Duration::from_secs(timeout)).await?;
     Ok(Json(ChangedReplica { id, address: None, voter: true }))
 }
@@ -64,6 +69,7 @@ pub(super) async fn remove(
     headers: HeaderMap,
 ) -> Result<Json<Success>, Refusal> {
     let view = operator.admin(&headers).await?;
+
     let replica = &operator.api.replica;
     let members: Vec<ReplicaId> = replica.status().members.iter().map(|member| member.id).collect();
     let standing = Roster::entries(&view)?.into_iter().find(|entry| entry.id == id).map(|entry| entry.standing);
@@ -71,13 +77,16 @@ pub(super) async fn remove(
     if standing.is_none() && !members.contains(&id) {
         return Err(AdminError::UnknownMember { id, members }.into());
     }
+
     if standing == Some(Standing::Joining) {
-        // First remove it from the queue, which would otherwise add it again.
+        // Take the replica out of the queue of joining replicas first, or the leader would add it again.
         operator.roster.set_standing(id, Standing::Removed).await?;
     }
     replica.admin().remove(id).await?;
-    // Last, so that a refused removal has no effect. Up to here Raft itself kept the ID from being used again.
+    // The roster changes last, so that a removal that Raft refuses has no effect. Until now, Raft's membership has kept
+    // the ID from being used again.
     operator.roster.set_standing(id, Standing::Removed).await?;
+
     Ok(Json(SUCCESS))
 }
 

@@ -19,29 +19,31 @@ use tokio::net::TcpListener;
 use super::Operator;
 use super::refusal::Refusal;
 
-/// The same as `/metrics`, for the admin key. Answered from local state, like the status.
+/// Serves the metrics of `/metrics` to a client with an admin key. This needs no leader.
 pub(super) async fn metrics(State(operator): State<Operator>, headers: HeaderMap) -> Result<Response, Refusal> {
     operator.check_observer(&headers).await?;
     Ok(operator.api.scrape())
 }
 
-/// Serves `--metrics-listen`, until it is cancelled.
+/// Serves the metrics without TLS on the port of `--metrics-listen`, until the future is dropped.
 pub(crate) async fn serve(listener: TcpListener, api: Arc<Api>) {
     serve_plain(listener, move || api.collect_metrics()).await;
 }
 
-/// `now_ms` is wall time.
+/// Registers the metrics of the process, Raft, backups, alarms and certificates. `now_ms` is wall time.
 pub(crate) fn register(registry: &mut Registry, status: &Status, now_ms: u64) {
     let build = Info::new([("version", env!("CARGO_PKG_VERSION")), ("commit", quilt_host::version::commit())]);
     registry.register("quiltd_build", "The version of this replica", build);
     register_process(registry);
     status.register_metrics(registry, now_ms);
+
     let document = super::status::document(status);
     let own = document.members.iter().find(|member| member.id == status.id.0);
     let backups = own.and_then(|member| member.about.as_ref()?.backups.clone());
     crate::backup::register_metrics(registry, &backups.unwrap_or_default(), now_ms);
     let claims = super::status::find_claim_backups(&document).cloned().unwrap_or_default();
     crate::backup::register_claim_metrics(registry, &claims);
+
     let alarms = document.alarms.len();
     registry.register("quiltd_alarms", "Number of active alarms, see quiltd status", ConstGauge::new(alarms));
     let by_kind = Family::<_, Gauge>::default();
@@ -50,6 +52,7 @@ pub(crate) fn register(registry: &mut Registry, status: &Status, now_ms: u64) {
         by_kind.get_or_create(&[("kind", kind)]).set((count > 0).into());
     }
     registry.register("quiltd_alarm", "Whether an alarm of this kind is active", by_kind);
+
     let expiry = Family::<_, Gauge<u64, AtomicU64>>::default();
     for (_, certificate) in reported::reported(&document).into_iter().filter(|(id, _)| *id == status.id.0) {
         let left = certificate.expires_at.saturating_sub(now_ms / 1_000);
@@ -86,6 +89,7 @@ mod tests {
         status.members[0].about = Some(json!({ "certificates": [certificate] }).to_string());
         status.scanned =
             Some(Scanned { finished_ms: 0, took_ms: 2_000, applied_index: 4, rows: 5, log_entries: 6, fits: true });
+
         let external = Some(ExternalLogins::open(ExternalFiles::default()).expect("nothing to read"));
         let api = Api::new(ApiOptions { external, ..ApiOptions::new("test", RootKey::new([7; 32])) }, replica.clone());
         let tenant = Op::put(&tenant_range("tenants", "", "acme").expect("a key"), r#"{"name": "acme"}"#);
@@ -93,6 +97,7 @@ mod tests {
         while api.budgets.usage("acme").is_none() {
             api.budgets.wait_for_count().await;
         }
+
         let now_ms = replica.wall_ms();
         api.add_metrics(move |registry| {
             register(registry, &status, now_ms);
@@ -100,6 +105,7 @@ mod tests {
             quilt_scheduler::Metrics::default().register(registry);
             quilt_raft::ClusterMemory::unlimited().register_metrics(registry);
         });
+
         let body = axum::body::to_bytes(api.scrape().into_body(), usize::MAX).await.expect("a body");
         let text = String::from_utf8_lossy(&body);
         assert!(text.contains("\nquiltd_certificate_expiry_seconds{certificate=\"peer CA\"} "), "{text}");
@@ -121,6 +127,8 @@ mod tests {
         for line in lines {
             assert!(text.lines().any(|it| it == line), "{line} is missing:\n{text}");
         }
+
+        // Every sample has exactly one HELP line and one TYPE line.
         let declared: BTreeMap<&str, &str> =
             text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')).collect();
         for line in text.lines().filter(|line| !line.starts_with("# HELP ") && !line.starts_with("# TYPE ")) {
@@ -131,6 +139,7 @@ mod tests {
                 assert_eq!(text.matches(&format!("# {keyword} {name} ")).count(), 1, "{line}");
             }
         }
+
         let rows = include_str!("../../../../docs/reference/metrics.md").lines();
         let documented = rows.filter_map(|row| {
             let (name, rest) = row.strip_prefix("| `")?.split_once("` | ")?;

@@ -1,4 +1,5 @@
-//! The operator routes below `/api/admin`: status, metrics, backup and membership.
+//! The operator routes below `/api/admin`, with which an administrator runs the control plane: status, metrics,
+//! backups, membership, certificates, keys and restarts. `routes.rs` lists every route with its handler.
 
 mod auth;
 mod backup;
@@ -36,7 +37,7 @@ use crate::root_rotation::RootRotation;
 
 const LINEARIZABLE_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What works in the background of a replica, and is set up or shown by the operator routes.
+/// The background workers of a replica that the operator routes configure or report on.
 #[derive(Clone)]
 pub(crate) struct Workers {
     pub(crate) backups: Arc<Backups>,
@@ -60,6 +61,7 @@ impl Workers {
     }
 }
 
+/// The state that the handlers of all operator routes share.
 #[derive(Clone)]
 struct Operator {
     workers: Workers,
@@ -67,11 +69,11 @@ struct Operator {
     snapshots: Snapshots,
     data_dir: PathBuf,
     roster: Roster,
-    /// Sent to replicas that join.
+    /// The hash of the first admin key, which is sent to replicas that join.
     admin_key_sha256: String,
 }
 
-/// The routes below `/api/admin`, except those for tenants.
+/// Builds the router for `/api/admin`, without the routes that manage tenants.
 pub(crate) fn router(api: &Arc<Api>, home: &Home, admin_key_sha256: &str, workers: Workers) -> Router {
     let roster = Roster::new(api.replica.clone(), LINEARIZABLE_READ_TIMEOUT);
     let state = Operator {
@@ -82,6 +84,7 @@ pub(crate) fn router(api: &Arc<Api>, home: &Home, admin_key_sha256: &str, worker
         roster,
         admin_key_sha256: admin_key_sha256.to_owned(),
     };
+
     let identify = axum::middleware::from_fn_with_state(state.clone(), auth::identify_operator);
     routes::bind_all().router.route_layer(identify).with_state(state)
 }

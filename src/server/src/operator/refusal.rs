@@ -41,7 +41,7 @@ impl Refusal {
         Self::conflict("this control plane has no keys for its CA certificates", hint)
     }
 
-    /// The key may be valid, but this replica does not know it and there is no leader to ask.
+    /// The refusal for a key that may be valid: this replica does not know it, and there is no leader to ask.
     pub(super) fn unknown_key() -> Self {
         let error = "no leader: this replica does not know the admin key and cannot verify it";
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "UNAVAILABLE", error, RETRY)
@@ -51,7 +51,7 @@ impl Refusal {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "UNAVAILABLE", error.to_string(), RETRY)
     }
 
-    /// Not 503, by which clients know that nothing was applied.
+    /// The refusal for a change whose outcome is unknown. It is a 504, because a 503 promises that nothing was applied.
     fn may_be_applied(error: String) -> Self {
         Self::new(StatusCode::GATEWAY_TIMEOUT, "TIMEOUT", error, "retrying is safe")
     }
@@ -64,7 +64,7 @@ impl Refusal {
         Self::new(StatusCode::NOT_FOUND, "NOT_FOUND", error, hint)
     }
 
-    /// The state of the control plane does not allow the request.
+    /// The refusal for a request that the current state of the control plane does not allow.
     pub(super) fn conflict(error: impl Into<String>, hint: impl Into<String>) -> Self {
         Self::new(StatusCode::CONFLICT, "CONFLICT", error, hint)
     }
@@ -85,6 +85,7 @@ impl IntoResponse for Refusal {
             retry_after,
             hint: Some(self.hint),
         };
+
         let mut response = (self.status, Json(body)).into_response();
         if let Some(seconds) = retry_after {
             response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(seconds));

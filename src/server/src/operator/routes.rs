@@ -1,4 +1,5 @@
-//! Gives each operator route of the OpenAPI document its handler. Paths and methods are only in the table of `quilt-api`.
+//! Binds each operator route to its handler, by the route's ID in the OpenAPI document. The paths and methods come from
+//! the route table of `quilt-api`.
 
 use std::any::type_name;
 
@@ -73,13 +74,15 @@ impl Routes {
     fn bind<H: Handler<T, Operator> + Signature<T>, T: 'static>(mut self, id: &'static str, handler: H) -> Self {
         let route = quilt_api::operator_routes().find(|route| route.id == id).expect("a test finds every ID");
         let method = route.method.parse::<Method>().ok().and_then(|method| method.try_into().ok());
+
         self.router = self.router.route(route.template, on(method.expect("the table has methods of HTTP"), handler));
         self.signatures.push((id, H::describe()));
         self
     }
 }
 
-/// `T` is what axum makes of the arguments of a handler: a marker, and their types.
+/// Names the argument and result types of a handler, so that a test can compare them with the OpenAPI document. `T` is
+/// axum's tuple for the arguments: a marker, followed by their types.
 trait Signature<T> {
     fn describe() -> &'static str;
 }
@@ -100,7 +103,8 @@ signatures!((A)(A, B)(A, B, C));
 mod tests {
     use super::*;
 
-    /// These receive or write their JSON themselves: after a check of a token, with a smaller limit, or on another thread.
+    /// The handlers that decode or encode their JSON themselves: after checking a token, with a smaller size limit, or
+    /// on another thread.
     const READ_THEMSELVES: [&str; 3] = ["joinReplica", "logIn", "setLogLevel"];
     const WRITE_THEMSELVES: [&str; 1] = ["exportFromBackup"];
 
@@ -108,6 +112,7 @@ mod tests {
     fn handlers_have_the_types_of_the_document() {
         let Routes { signatures, .. } = bind_all();
         assert_eq!(signatures.len(), quilt_api::operator_routes().count());
+
         for route in quilt_api::operator_routes() {
             let (id, signature) = signatures.iter().find(|(id, _)| *id == route.id).expect(route.id);
             let inside = |wrapper: &str| Some(signature.split_once(wrapper)?.1.split_once('>')?.0);

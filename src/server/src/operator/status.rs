@@ -1,4 +1,5 @@
-//! `GET /api/admin/status`: the status of the control plane, read from Raft.
+//! Builds the status document of `GET /api/admin/status`: the status of Raft, with the reports of the members, the
+//! alarms and a one-line summary.
 
 use std::time::Duration;
 
@@ -18,67 +19,74 @@ use super::refusal::Refusal;
 use super::{Operator, certificates, inactive};
 use crate::backup::claims;
 
-/// Internal service by which the leader sends its status to other replicas.
+/// The name of the peer service by which other replicas ask the leader for its status.
 pub(crate) const SERVICE: &str = "operator/status";
 /// After this time without a response from the leader, a replica shows its own status.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the leader waits for current reports of the others.
+/// How long the leader waits for fresh reports from the other replicas.
 const REPORTS_TIMEOUT: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Parameters {
     #[serde(default)]
-    from: From,
-    /// Whether to count objects without effect.
+    from: StatusSource,
+    /// Whether to count the stored objects whose kind has no effect in this control plane.
     #[serde(default)]
     inactive: bool,
 }
 
+/// The replica whose status is returned.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum From {
+enum StatusSource {
     /// The replica that receives the request.
     #[default]
     Local,
-    /// The leader. Only it knows the progress of the others.
+    /// The leader, which alone knows the progress of the other replicas.
     Leader,
 }
 
-/// Needs no leader, not even to check the credentials: the status is needed most when there is none.
+/// Serves the status. This needs no leader, not even to check the credentials, because the status is needed most when
+/// there is none.
 pub(super) async fn status(
     State(operator): State<Operator>,
     Query(parameters): Query<Parameters>,
     headers: HeaderMap,
 ) -> Result<Json<status::Status>, Refusal> {
     operator.check_observer(&headers).await?;
+
     let replica = &operator.api.replica;
     let document = match parameters.from {
-        From::Local => None,
+        StatusSource::Local => None,
         // The leader's status does not mention a removed replica.
-        From::Leader if replica.status().removed => None,
-        From::Leader => leader_status(replica).await,
+        StatusSource::Leader if replica.status().removed => None,
+        StatusSource::Leader => leader_status(replica).await,
     };
     let mut document = document.unwrap_or_else(|| self::document(&replica.status()));
+
     document.answered_by = Some(AnsweredBy { id: replica.id().0, ready: operator.api.is_ready().await });
     let roster = Roster::entries(&replica.own_view()).unwrap_or_default();
     document.joining =
         roster.iter().filter(|entry| entry.standing == Standing::Joining).map(|entry| entry.id).collect();
+
     if parameters.inactive {
-        let (replica, view) = (replica.clone(), replica.own_view());
+        let replica = replica.clone();
+        let view = replica.own_view();
         let counting = tokio::task::spawn_blocking(move || inactive::count(&replica, &view));
         document.inactive = Some(counting.await.map_err(|error| Refusal::unavailable(&error))??);
     }
+
     Ok(Json(document))
 }
 
-/// The leader's status, if the leader responds in time. An election in progress is waited for.
+/// Returns the leader's status, if the leader responds in time. It waits for an election that is in progress.
 pub(super) async fn leader_status(replica: &Replica) -> Option<status::Status> {
     let response = replica.ask_leader(SERVICE, Bytes::new(), LEADER_TIMEOUT).await.ok()?;
     serde_json::from_slice(&response).ok()
 }
 
-/// Sends this replica's status to others, while it leads.
+/// Returns the handler of [`SERVICE`].
 pub(crate) fn service(replica: &Replica) -> Handler {
     let replica = replica.clone();
     std::sync::Arc::new(move |_| {
@@ -90,15 +98,16 @@ pub(crate) fn service(replica: &Replica) -> Handler {
     })
 }
 
-/// The status as it is sent, with a summary in one sentence.
+/// Converts the status of Raft into the document that clients get.
 pub(super) fn document(status: &Status) -> status::Status {
-    // Raft has what members say about themselves as JSON text.
+    // Raft keeps each member's report about itself as JSON text, so the reports are decoded separately.
     let mut plain = status.clone();
     let about: Vec<Option<String>> = plain.members.iter_mut().map(|member| member.about.take()).collect();
     let mut document: status::Status = serde_json::from_value(json!(plain)).unwrap_or_default();
     for (member, about) in document.members.iter_mut().zip(about) {
         member.about = about.and_then(|text| serde_json::from_str(&text).ok());
     }
+
     let alarms = alarms(status, &document);
     document.alarms.extend(alarms.into_iter().flat_map(|(_, texts)| texts));
     document.summary = summary(status, find_claim_backups(&document));
@@ -112,17 +121,19 @@ pub(super) fn find_claim_backups(document: &status::Status) -> Option<&ClaimBack
     document.leader.and_then(find_report).or_else(|| find_report(document.id))
 }
 
-/// The alarms that Raft does not raise itself, by their kind. An election is none: a replica keeps its contact through it.
+/// Returns the alarms that Raft does not raise itself, by kind. An election raises no alarm, because a replica counts
+/// as in contact during it.
 pub(super) fn alarms(status: &Status, document: &status::Status) -> Vec<(&'static str, Vec<String>)> {
     let id = status.id;
     let contact = status.contact;
-    let own = |is_raised: bool, text: String| Vec::from_iter((is_raised && !status.removed).then_some(text));
+    let own = |is_raised: bool, text: String| if is_raised && !status.removed { vec![text] } else { Vec::new() };
     let of_members = |reported: fn(&About) -> &[String]| {
         let members = document.members.iter().filter_map(|member| Some((member.id, member.about.as_deref()?)));
         members
             .flat_map(|(id, about)| reported(about).iter().map(move |alarm| format!("replica {id}: {alarm}")))
             .collect()
     };
+
     let silent: Vec<String> = status.silent_voters.iter().map(ToString::to_string).collect();
     let degraded = match silent.as_slice() {
         [one] => format!("degraded: replica {one} does not answer replica {id}"),
@@ -161,6 +172,7 @@ fn summary(status: &Status, claims: Option<&ClaimBackups>) -> String {
     let voters = counted(status.members.iter().map(|member| u64::from(member.voter)).sum(), "voter", "voters");
     let id = status.id;
     let term = status.term;
+
     match (status.leader, status.role) {
         _ if status.removed => format!("removed: replica {id} is no longer a member of the control plane"),
         (None, _) => format!("no leader: replica {id} knows of {voters} (term {term})"),
@@ -200,13 +212,15 @@ mod tests {
         status.history.floor = 12;
         status.history.floors = vec![Floor { cluster: "shop".into(), revision: 12 }];
         status.alarms = vec!["the clock of replica 1 is 12 s behind cluster time".into()];
+
         let document = json!(document(&status));
         let history = json!({"floor": 12, "floors": [{"cluster": "shop", "revision": 12}], "floors_left_out": 0});
-        assert_eq!((&document["history"], &document["alarms"][0]), (&history, &json!(status.alarms[0])));
+        assert_eq!(document["history"], history);
+        assert_eq!(document["alarms"][0], json!(status.alarms[0]));
         replica.shutdown().await;
     }
 
-    /// The two types are connected only by the names of their fields.
+    /// Raft's status type and the document type are connected only by the names of their fields.
     #[tokio::test]
     async fn the_document_has_the_fields_of_raft_and_no_others() {
         let replica = Replica::memory(ReplicaId(1)).await;
@@ -214,10 +228,12 @@ mod tests {
         let mut status = Status { scanned: Some(scanned), ..replica.status() };
         status.history.floor = 6;
         status.feature_level = FeatureLevels { in_force: 7, highest_supported: 8, held_back_by: vec![ReplicaId(9)] };
+
         let document = document(&status);
         let mut expected = json!(status);
         expected["summary"] = json!(summary(&status, None));
         assert_eq!(json!(document), expected);
+
         let nested = (document.history.as_deref(), document.feature_level.as_deref(), document.scanned.as_deref());
         let read = json!([
             {"floor": 6},
@@ -236,6 +252,7 @@ mod tests {
             |ids: &[u64]| Status { silent_voters: ids.iter().copied().map(ReplicaId).collect(), ..healthy.clone() };
         let lost = Status { leader: None, contact: Contact::Lost, ..silent(&[2, 3]) };
         let behind = Status { contact: Contact::Behind, ..healthy.clone() };
+
         for (status, summary, alarm) in [
             (healthy.clone(), "healthy: replica 1 leads 1 voter (term 1), 0 failures tolerated", None),
             (silent(&[3]), "degraded: ", Some("degraded: replica 3 does not answer replica 1")),
@@ -278,10 +295,10 @@ mod tests {
         let named = r"claim db/data of cluster shop (id) has had no good backup for 3h: no bucket\u{1b}[2J";
         assert_eq!(alarms[1..], [named]);
 
-        // Who waits for the replicas must still see their faults.
+        // A fault of the replicas takes precedence in the summary, because clients wait on it for healthy replicas.
         assert!(document(&Status { has_conflict: true, ..status.clone() }).summary.starts_with("degraded: "));
 
-        // The leader may be of a release without this report.
+        // A leader that has not sent this report does not hide the alarms.
         assert_eq!(document(&Status { leader: Some(ReplicaId(2)), ..status }).alarms, alarms);
         replica.shutdown().await;
     }

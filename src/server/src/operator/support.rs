@@ -1,5 +1,5 @@
-//! `/api/admin/debug` and `/api/admin/log-level`: the log and the configuration of the replica that is asked. They need
-//! no leader.
+//! The operator routes for troubleshooting one replica: `/api/admin/debug` shows its configuration and recent log, and
+//! `/api/admin/log-level` changes its log level for a limited time. They need no leader.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ use super::refusal::Refusal;
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 const BODY_BYTES_MAX: usize = 4 << 10;
 
-/// The request has a key with all rights, in the newest state that this replica can get.
+/// An extractor that requires an admin key with all rights, in the newest state that this replica can get.
 pub(super) struct LocalAdmin;
 
 impl FromRequestParts<Operator> for LocalAdmin {
@@ -27,6 +27,7 @@ impl FromRequestParts<Operator> for LocalAdmin {
 
     async fn from_request_parts(parts: &mut Parts, operator: &Operator) -> Result<Self, Refusal> {
         operator.check_observer(&parts.headers).await?;
+
         let replica = &operator.api.replica;
         let view = replica.read(Consistency::Linearizable, LEADER_TIMEOUT).await.unwrap_or_else(|_| replica.own_view());
         match operator.presented_keys(&parts.headers).authenticate_admin(&view)? {
@@ -47,7 +48,7 @@ pub(super) async fn show_log(_: LocalAdmin) -> String {
 
 pub(super) async fn show(State(operator): State<Operator>, parts: Parts) -> Result<Json<LogLevel>, Refusal> {
     operator.check_observer(&parts.headers).await?;
-    Ok(document(&operator))
+    Ok(describe_log_level(&operator))
 }
 
 pub(super) async fn set(
@@ -62,16 +63,17 @@ pub(super) async fn set(
     if !(1..=NewLogLevel::TTL_SECS_MAX).contains(&ttl_secs) {
         return Err(invalid(format!("ttl_secs must be from 1 to {}", NewLogLevel::TTL_SECS_MAX)));
     }
+
     log::set_temporary(directives, Duration::from_secs(ttl_secs)).map_err(|error| Refusal::unavailable(&error))?;
-    Ok(document(&operator))
+    Ok(describe_log_level(&operator))
 }
 
 pub(super) async fn reset(State(operator): State<Operator>, _: LocalAdmin) -> Result<Json<LogLevel>, Refusal> {
     log::end_temporary().map_err(|error| Refusal::unavailable(&error))?;
-    Ok(document(&operator))
+    Ok(describe_log_level(&operator))
 }
 
-fn document(operator: &Operator) -> Json<LogLevel> {
+fn describe_log_level(operator: &Operator) -> Json<LogLevel> {
     let log::Levels { configured, temporary } = log::levels();
     let (temporary, until) = temporary.unzip();
     let remaining_secs = until.map(|until| until.saturating_duration_since(Instant::now()).as_secs() + 1);

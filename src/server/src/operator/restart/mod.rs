@@ -1,4 +1,8 @@
-//! `/api/admin/restart`, and the requests to agents in the answers to their heartbeats.
+//! The operator routes for rolling restarts, and the middleware that asks an agent to restart in the response to its
+//! heartbeat.
+//!
+//! Every replica keeps its own copy of the restart state: the current *roll* (rolling restart) and the *hold* that
+//! keeps the feature level from rising. Replicas merge each other's copies, outside the Raft log.
 
 mod stored;
 mod worker;
@@ -22,10 +26,11 @@ use super::body::AdminBody;
 use super::refusal::Refusal;
 pub(crate) use worker::Restarts;
 
-/// The greatest integer that every reader of JSON keeps exactly.
+/// The greatest integer that every JSON parser represents exactly.
 const ID_MAX: u64 = 1 << 53;
 
-/// Merges the body into this replica's copy, and answers with the result. The others take it from there.
+/// Merges the body into this replica's restart state, and returns the result. The other replicas copy it from this
+/// replica's reports.
 pub(super) async fn submit(
     State(operator): State<Operator>,
     AdminBody(state): AdminBody<RestartState>,
@@ -33,6 +38,7 @@ pub(super) async fn submit(
     if state.hold.id >= ID_MAX || state.roll.as_ref().is_some_and(|roll| roll.id >= ID_MAX) {
         return Err(Refusal::invalid("id must be below 2^53", "use cluster_time_ms of the status"));
     }
+
     let merged = operator.workers.restarts.merge_state(&state).await;
     merged.map(Json).map_err(|error| Refusal::unavailable(&format!("{error:#}")))
 }
@@ -45,7 +51,7 @@ pub(super) async fn list_agents(
     Ok(Json(AgentList { agents: read_agents(view).await? }))
 }
 
-/// The agents of all clusters.
+/// Reads the agents of all clusters from their Node objects.
 async fn read_agents(view: View) -> Result<Vec<Agent>, ReadError> {
     let read = tokio::task::spawn_blocking(move || {
         let mut agents = Vec::new();
@@ -61,22 +67,29 @@ async fn read_agents(view: View) -> Result<Vec<Agent>, ReadError> {
                 });
             }
         })?;
+
         for agents in agents.chunk_by_mut(|one, other| one.cluster == other.cluster) {
             let tenant =
                 directory::find(&view, &agents[0].cluster)?.map(|entry| entry.cluster.tenant_id).unwrap_or_default();
-            agents.iter_mut().for_each(|agent| agent.tenant.clone_from(&tenant));
+            for agent in agents {
+                agent.tenant.clone_from(&tenant);
+            }
         }
         Ok(agents)
     });
     read.await.map_err(|error| ReadError::Storage(error.to_string()))?
 }
 
-/// A layer around the Quilt API.
+/// Middleware around the Quilt API that adds the restart header to the response to a heartbeat, if that node's agent is
+/// in the current batch.
 pub(crate) async fn ask_agent(State(restarts): State<Arc<Restarts>>, request: Request, next: Next) -> Response {
     let node = request.uri().path().strip_suffix("/heartbeat").and_then(|path| path.rsplit('/').next());
     let asked = node.and_then(|node| HeaderValue::try_from(restarts.request_for(node)?).ok());
+
     let mut response = next.run(request).await;
-    if let Some(asked) = asked.filter(|_| response.status().is_success()) {
+    if response.status().is_success()
+        && let Some(asked) = asked
+    {
         response.headers_mut().insert(HEADER, asked);
     }
     response

@@ -1,4 +1,7 @@
-//! [`Restarts`]: a replica's part in a rolling restart, and the leader's decision to let the feature level rise.
+//! [`Restarts`] is the background worker that takes a replica through a *roll* (a rolling restart). On the leader it
+//! also restarts the agents, and lets the feature level rise after an upgrade.
+//!
+//! Each replica restarts itself when its *turn* comes, which is when all replicas before it in the roll are done.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -23,7 +26,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const BUSY_INTERVAL: Duration = Duration::from_millis(200);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A repair opens the replica again within its process, and is no restart.
+/// A random ID of this process, by which peers notice a restart. It is static because a repair reopens the replica
+/// within the same process, which must not count as a restart.
 static INSTANCE: LazyLock<String> = LazyLock::new(|| uuid::Uuid::new_v4().to_string());
 
 pub(crate) struct Restarts {
@@ -31,23 +35,27 @@ pub(crate) struct Restarts {
     backups: Arc<Backups>,
     level_hold: LevelHold,
     file: StateFile,
-    /// Its state is on disk.
+    /// The report that this replica sends to its peers. The restart state in it has always been saved to disk.
     report: watch::Sender<RestartReport>,
-    /// Locked while the state changes. Once it is true, the state stays as it is.
+    /// Whether this replica is shutting down for its turn, after which the restart state no longer changes. The lock
+    /// also serializes changes of that state.
     is_leaving: Mutex<bool>,
+    /// Notifies [`Self::wait_for_turn`].
     leave: Notify,
 }
 
 impl Restarts {
     pub(crate) fn new(api: &Arc<Api>, home: &Home, backups: Arc<Backups>, level_hold: LevelHold) -> Arc<Self> {
-        let file = StateFile::of(home);
+        let file = StateFile::new(home);
         let report = watch::Sender::new(RestartReport {
             instance: INSTANCE.clone(),
             url: api.options.advertise.map(|address| format!("https://{address}")),
             state: file.load(),
             ..RestartReport::default()
         });
-        let (is_leaving, leave) = Default::default();
+
+        let is_leaving = Mutex::new(false);
+        let leave = Notify::new();
         Arc::new(Self { api: Arc::clone(api), backups, level_hold, file, report, is_leaving, leave })
     }
 
@@ -60,7 +68,7 @@ impl Restarts {
         self.leave.notified().await;
     }
 
-    /// What the agent of a node is asked to restart for.
+    /// Returns the restart request for the agent of a node, if that agent is in the current batch.
     pub(super) fn request_for(&self, node: &str) -> Option<String> {
         let report = self.report.borrow();
         let roll = report.state.roll.as_ref().filter(|roll| roll.stopped.is_none())?;
@@ -71,16 +79,19 @@ impl Restarts {
         self.report.borrow().state.clone()
     }
 
+    /// Merges `other` into this replica's restart state, saves the result and returns it.
     pub(super) async fn merge_state(&self, other: &RestartState) -> anyhow::Result<RestartState> {
         let is_leaving = self.is_leaving.lock().await;
         let mut state = self.state();
         plan::merge_state(&mut state, other);
+
         if state != self.state() {
             ensure!(!*is_leaving, "this replica is restarting");
-            // Not on another thread: a request that is cancelled must not leave a write behind.
+            // The write stays on this task, so that it cannot finish after its request was cancelled.
             tokio::task::block_in_place(|| self.file.save(&state))?;
             self.report.send_modify(|report| report.state.clone_from(&state));
         }
+
         Ok(state)
     }
 
@@ -92,27 +103,32 @@ impl Restarts {
         status::document(&self.api.replica.status())
     }
 
-    /// Is cancelled when the replica stops.
+    /// Runs until the future is dropped, when the replica stops.
     pub(crate) async fn run(self: Arc<Self>) {
         tokio::join!(self.follow_members(), Box::pin(self.follow_rolls()), Box::pin(self.guard_level()));
     }
 
-    /// Takes over what the other members know, and tells them whether this one is ready.
+    /// Keeps merging the restart states that the other members report, and reports whether this replica is ready.
     async fn follow_members(&self) {
         loop {
-            if let Err(error) = self.merge_state(&plan::collect_state(&self.own_status())).await
+            let reported = plan::collect_state(&self.own_status());
+            let merged = self.merge_state(&reported).await;
+            if let Err(error) = merged
                 && !*self.is_leaving.lock().await
             {
                 tracing::warn!("cannot store the state of restarts: {error:#}");
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
+
             let is_ready = self.api.is_ready().await;
             self.report.send_if_modified(|report| std::mem::replace(&mut report.is_ready, is_ready) != is_ready);
+
             let is_busy = !is_ready || self.state().roll.as_ref().is_some_and(plan::is_running);
             tokio::time::sleep(if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL }).await;
         }
     }
 
+    /// Advances each running roll, until this replica has to shut down for its turn.
     async fn follow_rolls(&self) {
         let mut reports = self.watch_report();
         let mut gate = Gate::default();
@@ -121,9 +137,11 @@ impl Restarts {
                 tracing::warn!("the rolling restart cannot go on yet: {error:#}");
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
+
             if *self.is_leaving.lock().await {
                 return self.leave.notify_one();
             }
+
             tokio::time::sleep(BUSY_INTERVAL).await;
         }
     }
@@ -152,23 +170,34 @@ impl Restarts {
             }
             _ => {}
         }
+
         self.merge_roll(roll).await
     }
 
-    /// The running roll with its progress, and the leader's status.
+    /// Returns the running roll with its latest progress, and the leader's status. `None` if there is no running roll
+    /// or no leader.
     async fn observe_roll(&self) -> anyhow::Result<Option<(Roll, Status)>> {
-        // A status from before the roll could show an earlier instance, which would count as a restart.
+        // Read the roll before the status. A status older than the roll could show an earlier instance of a replica,
+        // which would count as a restart.
         let mut known = self.state();
         let Some(status) = status::leader_status(&self.api.replica).await else { return Ok(None) };
-        known.roll.iter_mut().for_each(|roll| plan::mark_restarted(roll, &status));
+
+        if let Some(roll) = &mut known.roll {
+            plan::mark_restarted(roll, &status);
+        }
         plan::merge_state(&mut known, &plan::collect_state(&status));
-        Ok(self.merge_state(&known).await?.roll.filter(plan::is_running).map(|roll| (roll, status)))
+
+        let merged = self.merge_state(&known).await?;
+        Ok(merged.roll.filter(plan::is_running).map(|roll| (roll, status)))
     }
 
+    /// Takes the next step of this replica's turn, if all members are healthy: the roll's backup if it is still
+    /// missing, or else the restart.
     async fn take_turn(&self, roll: &mut Roll, status: &Status, gate: &mut Gate) -> anyhow::Result<()> {
         if gate.find_obstacle(roll, status).is_some() {
             return Ok(());
         }
+
         let replica = &self.api.replica;
         program::check_installed(Role::Replica(replica.status().feature_level.in_force)).await?;
         if plan::needs_backup(roll) {
@@ -180,7 +209,8 @@ impl Restarts {
             roll.backup = Some(format!("{} on replica {}", backup.name, replica.id()));
             return Ok(());
         }
-        // The check took time.
+
+        // Checking the installed program took time, so read the status again.
         let Some((_, status)) = self.observe_roll().await? else { return Ok(()) };
         let mut is_leaving = self.is_leaving.lock().await;
         if self.state().roll.as_ref() == Some(roll) && gate.find_obstacle(roll, &status).is_none() {
@@ -190,18 +220,21 @@ impl Restarts {
         Ok(())
     }
 
-    /// Lets the level rise only after a backup, and while nothing holds it.
+    /// Lets the feature level rise only after a backup, and only while no hold or roll prevents it.
     async fn guard_level(&self) {
         let in_force = || self.api.replica.status().feature_level.in_force;
-        // A new control plane has nothing to lose.
+        // A new control plane has no data to lose, so its level rises without a backup.
         while !self.level_hold.is_set() && in_force() == 0 {
             tokio::time::sleep(BUSY_INTERVAL).await;
         }
+
         let mut has_backup = false;
         while in_force() < FEATURE_LEVEL_SUPPORTED {
-            let (mut state, status) = (self.state(), self.own_status());
+            let mut state = self.state();
+            let status = self.own_status();
             plan::merge_state(&mut state, &plan::collect_state(&status));
             let may_rise = plan::may_raise_level(&state, &status);
+
             has_backup &= may_rise;
             self.level_hold.set(!has_backup);
             if may_rise && !has_backup {
@@ -212,10 +245,13 @@ impl Restarts {
         }
     }
 
+    /// Takes the backup that precedes a rise of the feature level, and returns whether that succeeded. It pauses after
+    /// a failure.
     async fn back_up_level(&self) -> bool {
         let taken = self.backups.take_now(&format!("before-level-{FEATURE_LEVEL_SUPPORTED}")).await;
         let error = taken.err().map(|error| format!("{error:#}"));
         self.report.send_modify(|report| report.backup_error.clone_from(&error));
+
         let Some(error) = error else { return true };
         tracing::warn!(%error, "cannot take a backup: the feature level does not rise yet");
         tokio::time::sleep(RETRY_INTERVAL).await;
