@@ -1,4 +1,5 @@
-//! [`HealthChecks`]: at the `healthCheckNodePort` of a Service, a load balancer learns whether this node has endpoints.
+//! [`HealthChecks`] serves the `healthCheckNodePort` of each Service, at which a load balancer asks whether this node
+//! has endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -16,18 +17,18 @@ use tokio::time::{sleep, timeout};
 const CONNECTIONS_MAX: usize = 64;
 const REQUEST_BYTES_MAX: u64 = 16 * 1024;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// After an error that affects all connections, such as too many open files.
+/// The pause after an error that affects all connections, such as too many open files.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 pub(crate) struct HealthChecks {
-    /// By the name of the Service: its port, and the task that listens there.
+    /// The port of each Service and the task that listens on it, keyed by the Service's name.
     servers: BTreeMap<String, (u16, Option<AbortHandle>)>,
     tasks: JoinSet<()>,
 }
 
 impl HealthChecks {
-    /// Takes note of the Services with these names.
+    /// Updates the ports of the Services with these names. [`Self::listen`] then opens the new ports.
     pub(crate) fn update<'a>(&mut self, names: impl Iterator<Item = &'a String>, cluster: &ClusterNetwork) {
         for name in names {
             let port = cluster.services.get(name).and_then(|service| service.as_ref()?.health_check_node_port);
@@ -35,7 +36,9 @@ impl HealthChecks {
                 if let Some((_, Some(task))) = self.servers.remove(name) {
                     task.abort();
                 }
-                self.servers.extend(port.map(|port| (name.clone(), (port, None))));
+                if let Some(port) = port {
+                    self.servers.insert(name.clone(), (port, None));
+                }
             }
         }
     }
@@ -47,6 +50,7 @@ impl HealthChecks {
         cluster: &watch::Sender<Arc<ClusterNetwork>>,
     ) -> Result<(), String> {
         while self.tasks.try_join_next().is_some() {}
+
         let mut result = Ok(());
         for (name, (port, task)) in self.servers.iter_mut().filter(|(_, (_, task))| task.is_none()) {
             match TcpListener::bind((Ipv4Addr::UNSPECIFIED, *port)).await {
@@ -56,6 +60,7 @@ impl HealthChecks {
                 Err(error) => result = Err(format!("port {port} of Service {name}: {error}")),
             }
         }
+
         result
     }
 }
@@ -76,7 +81,7 @@ async fn serve(listener: TcpListener, service: String, node: String, cluster: wa
     }
 }
 
-/// Every request gets the same response.
+/// Reads the header of a request and sends `response`, whatever was asked.
 async fn respond(mut client: TcpStream, response: String) -> std::io::Result<()> {
     let mut lines = BufReader::new((&mut client).take(REQUEST_BYTES_MAX)).lines();
     while lines.next_line().await?.is_some_and(|line| !line.is_empty()) {}
@@ -87,6 +92,7 @@ fn response(service: &str, node: &str, cluster: &ClusterNetwork) -> String {
     let endpoints = cluster.services.get(service).into_iter().flatten().flat_map(|service| &service.endpoints);
     let local = endpoints.filter(|endpoint| endpoint.ready && endpoint.node.as_deref() == Some(node));
     let count = local.map(|endpoint| endpoint.address).collect::<BTreeSet<_>>().len();
+
     let (namespace, name) = service.split_once('/').unwrap_or_default();
     let service = json!({ "namespace": namespace, "name": name });
     let body = format!("{:#}\n", json!({ "service": service, "localEndpoints": count, "serviceProxyHealthy": true }));
@@ -118,6 +124,7 @@ mod tests {
         let endpoints = vec![endpoint(2, true, "a"), endpoint(3, true, "a"), endpoint(4, false, "b")];
         let services = [("shop/web".to_owned(), Some(Service { endpoints, ..Service::default() }))].into();
         let cluster = ClusterNetwork { services, ..ClusterNetwork::default() };
+
         let [a, b] = ["a", "b"].map(|node| response("shop/web", node, &cluster));
         assert!(a.starts_with("HTTP/1.1 200 "), "{a}");
         assert!(a.contains("\"localEndpoints\": 2"), "{a}");

@@ -8,20 +8,20 @@ use quilt_api_types::network::{ClusterNetwork, Protocol};
 
 use crate::host::Missing;
 
-/// The host's end of the link of each Pod has such a name.
+/// The name of the host's end of each Pod's veth pair begins with this prefix.
 pub(crate) const POD_LINK_PREFIX: &str = "veth";
 pub(crate) const VXLAN_LINK: &str = "quiltvx";
-/// The link at which what Pods send waits for the egress limit.
+/// The link at which the outgoing packets of Pods queue for the egress limit.
 pub(crate) const EGRESS_LINK: &str = "quiltout";
 pub(crate) const VXLAN_PORT: u16 = 4789;
-/// `qu` in ASCII. Other programs may use the port with other IDs.
+/// The VXLAN network identifier: `qu` in ASCII. Other programs may use the port with other identifiers.
 pub(crate) const VXLAN_ID: u32 = 0x7175;
 const SSH_PORT: u16 = 22;
 pub(crate) const DEFAULT_API_PORT: u16 = 6443;
 /// Replicas talk to each other at this port by default.
 pub(crate) const DEFAULT_PEER_PORT: u16 = 7443;
 
-/// What the agent knows about its node.
+/// The network settings of a node, which its agent provides.
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub name: String,
@@ -30,10 +30,10 @@ pub struct Settings {
     pub kubelet_port: u16,
     pub bridge_name: String,
     pub dns_port: u16,
-    /// 0 means no limit.
+    /// The bandwidth limit for traffic that Pods send. 0 means no limit.
     pub egress_limit_mbit: u32,
     pub force_vxlan: bool,
-    /// Of the links of Pods, for a path that is narrower than the link of the node.
+    /// The MTU of the Pods' links, for a network path whose MTU is smaller than that of the node's link.
     pub mtu: Option<u32>,
     /// The file that replaces the host's `/etc/resolv.conf`.
     pub resolv_conf: Option<PathBuf>,
@@ -44,7 +44,7 @@ pub struct Layout {
     pub node: Settings,
     pub(crate) pod_cidr: Ipv4Net,
     pub(crate) service_cidr: Ipv4Net,
-    /// Where the agent accepts the connections of Pods to the API.
+    /// The port at which the agent accepts the connections of Pods to the API.
     pub(crate) gateway_port: u16,
 }
 
@@ -63,6 +63,7 @@ impl Layout {
                 ),
             ));
         }
+
         let parse = |field: &str, cidr: &str| {
             let what = || format!("the cluster's {field} is {cidr:?}, but the network of pods needs an IPv4 range");
             parse_cidr(cidr).ok_or_else(|| Missing::new(what(), "join a cluster that has IPv4 ranges"))
@@ -74,16 +75,16 @@ impl Layout {
 
     /// The node's own address in its subnet.
     pub(crate) fn bridge_address(&self) -> Ipv4Addr {
-        nth(self.node.subnet, 1)
+        nth_address(self.node.subnet, 1)
     }
 
-    /// Where Pods reach the API.
+    /// The cluster IP and port at which Pods reach the API.
     #[must_use]
     pub fn api_address(&self) -> SocketAddrV4 {
-        SocketAddrV4::new(nth(self.service_cidr, 1), 443)
+        SocketAddrV4::new(nth_address(self.service_cidr, 1), 443)
     }
 
-    /// Where Pods send DNS queries.
+    /// The cluster IP and port to which Pods send DNS queries.
     #[must_use]
     pub fn dns_address(&self) -> SocketAddrV4 {
         SocketAddrV4::new(Self::dns_ip(self.service_cidr), 53)
@@ -91,7 +92,7 @@ impl Layout {
 
     /// The address of the name server among the cluster IPs.
     pub(crate) fn dns_ip(service_cidr: Ipv4Net) -> Ipv4Addr {
-        nth(service_cidr, 10)
+        nth_address(service_cidr, 10)
     }
 
     /// The TCP ports of the host that no Service and no Pod can take.
@@ -99,7 +100,7 @@ impl Layout {
         [SSH_PORT, DEFAULT_API_PORT, DEFAULT_PEER_PORT, self.node.kubelet_port]
     }
 
-    /// Whether the table keeps this port of the host from Services and Pods.
+    /// Whether the node's nftables rules keep Services and Pods from using this port of the host.
     pub(crate) fn is_reserved(&self, protocol: Protocol, port: u16) -> bool {
         match protocol {
             Protocol::Tcp => self.reserved_ports().contains(&port),
@@ -113,7 +114,7 @@ pub(crate) fn parse_cidr(cidr: &str) -> Option<Ipv4Net> {
     Some(cidr.trim().parse::<Ipv4Net>().ok()?.trunc())
 }
 
-fn nth(range: Ipv4Net, n: u32) -> Ipv4Addr {
+fn nth_address(range: Ipv4Net, n: u32) -> Ipv4Addr {
     Ipv4Addr::from(u32::from(range.network()).saturating_add(n))
 }
 
@@ -150,7 +151,7 @@ mod tests {
         assert!(!layout.is_reserved(Protocol::Tcp, VXLAN_PORT));
     }
 
-    /// The name is part of the input of `nft`.
+    /// The name of the bridge becomes part of the input of `nft`, so it must not contain special characters.
     #[test]
     fn only_plain_names_are_accepted_for_the_bridge() {
         let pod_cidr = "10.42.0.0/16".to_owned();
@@ -159,6 +160,7 @@ mod tests {
         let accepts = |name: &str| {
             Layout::new(Settings { bridge_name: name.to_owned(), ..Layout::example().node }, &cluster).is_ok()
         };
+
         assert!(accepts("quilt0"));
         assert!(accepts("br-pods_1.a"));
         for name in ["", "a b", "a\"b", "a\nb", "a*", "-a", "veth0", "quiltvx", "sixteen-letters0"] {

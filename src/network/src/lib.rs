@@ -8,6 +8,9 @@
 //! ```
 //!
 //! [`Node`] is the one task that changes the host. The kernel carries all traffic, so it flows while no agent runs.
+//!
+//! Read `layout` (the node's fixed addresses) and `stored` (the input) first, then `node`, and then what it drives:
+//! `rules`, `host`, `dns` and `health`.
 #![forbid(unsafe_code)]
 
 pub mod dns;

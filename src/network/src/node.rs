@@ -1,4 +1,6 @@
-//! [`Node`]: the task that keeps the host's table and routes as the cluster and the node's Pods need them.
+//! [`Node`] is the agent's handle to the task that keeps the host's network up to date. The task writes the nftables
+//! *table* `ip quilt` and the routes whenever the cluster or the node's Pods change, and restores them if another
+//! program removes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -20,17 +22,18 @@ use crate::layout::{Layout, Settings};
 use crate::rules::Rules;
 use crate::stored::{HostPort, LocalPod, Stored};
 
-/// How often what has failed is tried again, and what others have removed is looked for.
+/// How often failed steps are retried, and the table and the routes are checked for changes by other programs.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the host is searched for a new firewall or replica.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
-/// While it has found a firewall.
+/// The shorter search interval while a firewall or a conflicting route keeps Pods from being reached.
 const SEARCH_AGAIN_INTERVAL: Duration = Duration::from_secs(10);
 /// For how long a new Pod waits for its policy.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Has those of other nodes that stand in for this one.
+/// The file that lists the DNS servers of other nodes that stand in while this agent is away.
 const NAME_SERVERS_FILE: &str = "name-servers";
-/// The steps without which no Pod of the node can be reached. A route may fail because of another node.
+/// The two steps whose failure makes all Pods of the node unreachable. Routes are not among them, because a route may
+/// fail on account of another node.
 const CONNECT: &str = "connect pods";
 const WRITE_RULES: &str = "write the rules of the node";
 
@@ -43,22 +46,22 @@ enum Request {
     RetainPods(Box<dyn Fn(&str) -> bool + Send>, Reply),
 }
 
-/// The task ends with the last clone, and leaves the host as it is.
+/// A handle to the node's network task. The task ends when the last clone is dropped, and leaves the host as it is.
 #[derive(Clone, Debug)]
 pub struct Node {
     pub layout: Arc<Layout>,
-    /// Of the links of Pods.
+    /// The MTU for the links of Pods.
     pub mtu: u32,
-    /// Whole, and without `None`.
+    /// The cluster's complete network, without the `None` entries of a delta.
     pub cluster: watch::Receiver<Arc<ClusterNetwork>>,
-    /// Why Pods cannot be reached, with the cure.
+    /// The reason why Pods cannot be reached, with advice. `None` while they can.
     pub problem: watch::Receiver<Option<String>>,
     requests: mpsc::UnboundedSender<Request>,
 }
 
 impl Node {
-    /// Sets the host up for what is `stored`, which must not be empty, and serves DNS. The connections of Pods to the API
-    /// arrive at the listener. `replicas` are as for [`Self::set_replicas`].
+    /// Sets the host up for the `stored` network, which must not be empty, and starts serving DNS. The connections of
+    /// Pods to the API arrive at the returned listener. See [`Self::set_replicas`] for `replicas`.
     ///
     /// # Errors
     /// The host lacks something, or would drop the packets of Pods.
@@ -72,13 +75,15 @@ impl Node {
             Missing::new(what, "stop it, or give each agent a network namespace of its own")
         })?;
         let mut layout = Layout::new(settings, &stored.cluster.borrow())?;
+
         let peers = routes::peers(&layout, &stored.cluster.borrow());
         let overlap = routes::check_overlaps(&layout, &peers).await;
         let connected = overlap.clone().and(firewall::check(layout.pod_cidr).await);
-        // Pods that run already are better off with an agent.
+        // A conflict prevents the start only if no Pods run yet. Running Pods are better off with an agent.
         if routes::pod_links().keys().all(|address| !layout.node.subnet.contains(address)) {
             connected.clone()?;
         }
+
         host::set_sysctl(FORWARDING, "1").map_err(|error| {
             Missing::new(error, "run the agent as root, or switch forwarding on: sysctl -w net.ipv4.ip_forward=1")
         })?;
@@ -102,10 +107,12 @@ impl Node {
         let (sender, requests) = mpsc::unbounded_channel();
         let layout = Arc::new(layout);
         let cluster = stored.cluster.subscribe();
-        let mut task = Task::new(Arc::clone(&layout), stored);
-        (task.replicas, task.has_overlap) = (replicas.to_vec(), overlap.is_err());
+        let mut task = NetworkTask::new(Arc::clone(&layout), stored);
+        task.replicas = replicas.to_vec();
+        task.has_overlap = overlap.is_err();
         task.log(CONNECT, &connected);
-        // An agent that ends at each start has no time to find them again.
+
+        // Start with the stored stand-in DNS servers: an agent that keeps crashing has no time to find them again.
         let last = std::fs::read_to_string(task.stored.directory.join(NAME_SERVERS_FILE)).unwrap_or_default();
         let last: Vec<SocketAddrV4> = last.lines().filter_map(|line| line.parse().ok()).collect();
         task.rules.set_name_servers(last.clone(), &cluster.borrow());
@@ -115,6 +122,7 @@ impl Node {
                         nft_ct, nft_fib_ipv4, nft_numgen and nft_reject_ipv4";
             Missing::new(format!("cannot write the rules of the node: {error}"), cure)
         })?;
+
         let mut servers = JoinSet::new();
         let problem = task.problem.subscribe();
         servers.spawn(dns.serve(cluster.clone()));
@@ -129,12 +137,12 @@ impl Node {
         Ok((Self { layout, mtu, cluster, problem, requests: sender }, listener))
     }
 
-    /// Takes what the control plane has sent.
+    /// Applies an update of the cluster's network from the control plane.
     pub fn update(&self, update: ClusterNetwork) {
         let _task_has_ended = self.requests.send(Request::Update(update));
     }
 
-    /// No Service takes the ports of the replicas that have their API at these addresses.
+    /// Sets the API addresses of the replicas, whose ports no Service may take.
     pub fn set_replicas(&self, addresses: Vec<SocketAddrV4>) {
         let _task_has_ended = self.requests.send(Request::SetReplicas(addresses));
     }
@@ -151,18 +159,20 @@ impl Node {
                  the container runtime uses another CNI configuration than the agent's"
             ));
         }
+
         if let Some(port) = host_ports.iter().find(|port| self.layout.is_reserved(port.protocol, port.host_port)) {
             return Err(format!(
                 "hostPort {} is reserved for SSH, replicas and agents: choose another",
                 port.host_port
             ));
         }
+
         let pod = LocalPod { address, host_ports: host_ports.to_vec(), last_policy: None };
         let added = timeout(POLICY_TIMEOUT, self.request(|reply| Request::AddPod(uid.to_owned(), pod, reply))).await;
         added.unwrap_or_else(|_| Err("the control plane has not sent the network policy of the pod".to_owned()))
     }
 
-    /// Removes the rules of the Pods whose uid `keep` refuses.
+    /// Removes the rules of the Pods for whose uid `keep` returns false.
     pub async fn retain_pods(&self, keep: impl Fn(&str) -> bool + Send + 'static) {
         let _is_retried = self.request(|reply| Request::RetainPods(Box::new(keep), reply)).await;
     }
@@ -174,17 +184,18 @@ impl Node {
     }
 }
 
-struct Task {
+struct NetworkTask {
     layout: Arc<Layout>,
     stored: Stored,
     rules: Rules,
     health_checks: HealthChecks,
-    /// Those that the agent knows, and the ports of one on this host.
+    /// The API addresses of the replicas that the agent knows.
     replicas: Vec<SocketAddrV4>,
+    /// The ports at which a replica on this host listens.
     local_ports: BTreeSet<u16>,
-    /// Of the table that was written last. `None` if it has to be written anew.
+    /// The kernel's handle of the table that was written last. `None` if the table has to be written anew.
     table_handle: Option<Vec<u8>>,
-    /// After the routes were written last. `None` if they have to be written anew.
+    /// The fingerprint of the routes after they were last written. `None` if they have to be written anew.
     routes: Option<String>,
     /// Pods whose policy has not arrived yet.
     waiting: Vec<(String, LocalPod, Reply)>,
@@ -197,7 +208,7 @@ struct Task {
     has_overlap: bool,
 }
 
-impl Task {
+impl NetworkTask {
     fn new(layout: Arc<Layout>, stored: Stored) -> Self {
         let mut health_checks = HealthChecks::default();
         let cluster = Arc::clone(&stored.cluster.borrow());
@@ -227,6 +238,7 @@ impl Task {
         let mut checks = interval(CHECK_INTERVAL);
         let mut searched = Instant::now();
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             tokio::select! {
                 request = requests.recv() => match request {
@@ -236,14 +248,16 @@ impl Task {
                 Ok(()) = name_servers.changed() => self.set_name_servers(name_servers.borrow().clone()),
                 _ = checks.tick() => self.find_losses(),
             }
+
             while let Ok(request) = requests.try_recv() {
                 self.handle(request);
             }
             self.admit_pods();
             self.apply().await;
-            if searched.elapsed()
-                > if self.errors.contains_key(CONNECT) { SEARCH_AGAIN_INTERVAL } else { SEARCH_INTERVAL }
-            {
+
+            let search_interval =
+                if self.errors.contains_key(CONNECT) { SEARCH_AGAIN_INTERVAL } else { SEARCH_INTERVAL };
+            if searched.elapsed() > search_interval {
                 let result = self.find_obstacle().await;
                 self.log(CONNECT, &result);
                 self.find_local_replica().await;
@@ -323,6 +337,7 @@ impl Task {
         }
     }
 
+    /// Marks the table and the routes for rewriting if another program has changed them.
     fn find_losses(&mut self) {
         if self.table_handle.is_some() && netfilter::table_handle().is_ok_and(|handle| handle != self.table_handle) {
             warn!("another program has removed or replaced the nftables table ip quilt: writing it again");
@@ -331,20 +346,24 @@ impl Task {
         self.routes.take_if(|routes| *routes != routes::fingerprint());
     }
 
-    /// Does all that is due, beginning with what traffic waits for.
+    /// Carries out all pending changes, beginning with those that traffic waits for.
     async fn apply(&mut self) {
         let table = self.apply_table().await;
         self.log(WRITE_RULES, &table);
+
         if self.routes.is_none() {
             let result = self.apply_routes().await;
             self.log("write the routes of the node", &result);
         }
+
         if table.is_ok() && self.rules.may_have_stale_flows() {
             let result = self.delete_stale_flows().await;
             self.log("delete the UDP flows of endpoints that are gone", &result);
         }
+
         let result = self.stored.save().await;
         self.log("store the network of the cluster", &result);
+
         for (address, reply) in std::mem::take(&mut self.replies) {
             let result = match address {
                 Some(address) if table.is_ok() => self.attach_pod(address).await,
@@ -352,6 +371,7 @@ impl Task {
             };
             let _has_given_up = reply.send(result);
         }
+
         let result = self.health_checks.listen(&self.layout.node.name, &self.stored.cluster).await;
         self.log("answer health checks", &result);
     }
@@ -362,6 +382,7 @@ impl Task {
             warn!(%error, "cannot change the nftables table ip quilt: writing it again");
             self.table_handle = None;
         }
+
         self.rules.rebuild(&self.stored.cluster.borrow(), &self.stored.pods);
         netfilter::replace(self.rules.take_transaction()).await?;
         self.table_handle = netfilter::table_handle().map_err(|error| format!("cannot read the table: {error}"))?;
@@ -373,9 +394,11 @@ impl Task {
             links::create(&self.layout, &self.stored.directory).await.map_err(|missing| missing.to_string())?;
         let peers = routes::peers(&self.layout, &self.stored.cluster.borrow());
         routes::apply(&self.layout, &uplink, &peers).await?;
+
         host::set_sysctl(FORWARDING, "1")?;
         host::route_localnet(&self.stored.directory)?;
         host::keep_half_closed_connections();
+
         self.routes = Some(routes::fingerprint());
         Ok(())
     }
@@ -393,14 +416,22 @@ impl Task {
         Ok(())
     }
 
+    /// Records the result of a step. Only changes are logged and published as the node's problem.
     fn log(&mut self, step: &'static str, result: &Result<(), impl Display>) {
         match result.as_ref().map_err(ToString::to_string) {
-            Ok(()) if self.errors.remove(step).is_some() => info!("the agent can {step} again"),
-            Err(error) if self.errors.insert(step, error.clone()).as_ref() != Some(&error) => {
+            Ok(()) => {
+                let Some(_) = self.errors.remove(step) else { return };
+                info!("the agent can {step} again");
+            }
+            Err(error) => {
+                let previous = self.errors.insert(step, error.clone());
+                if previous.as_ref() == Some(&error) {
+                    return;
+                }
                 warn!("cannot {step}: {error}");
             }
-            _ => return,
         }
+
         let describe = |step| Some(format!("the agent cannot {step}: {}", self.errors.get(step)?));
         self.problem.send_replace([CONNECT, WRITE_RULES].into_iter().find_map(describe));
     }

@@ -1,4 +1,5 @@
-//! [`Stored`]: the cluster's network and the node's Pods, in memory and on disk, for a start without the control plane.
+//! [`Stored`] keeps the cluster's network and the node's Pods in memory and on disk, so that the agent can start
+//! without the control plane.
 //!
 //! ```text
 //! cluster.jsonl   the node's ID, the cluster's network, and a line for each change since
@@ -19,7 +20,7 @@ use tokio::sync::watch;
 
 const CLUSTER_FILE: &str = "cluster.jsonl";
 const PODS_FILE: &str = "pods.json";
-/// The file is rewritten once its changes are larger than this, and than the rest of it.
+/// The cluster file is compacted once its appended changes are larger than both this and the rest of the file.
 const CHANGES_BYTES_MIN: usize = 256 * 1024;
 
 /// A port of the host that leads to a Pod.
@@ -37,29 +38,29 @@ pub struct HostPort {
 pub(crate) struct LocalPod {
     pub(crate) address: Ipv4Addr,
     pub(crate) host_ports: Vec<HostPort>,
-    /// Holds while a Pod stops that the control plane has deleted already.
+    /// The Pod's last network policy, which stays in force while a Pod that the control plane has deleted is stopping.
     pub(crate) last_policy: Option<PodPolicy>,
 }
 
-/// By uid.
+/// The node's Pods, keyed by uid.
 pub(crate) type LocalPods = BTreeMap<String, LocalPod>;
 
 #[derive(Debug)]
 pub struct Stored {
     pub(crate) directory: PathBuf,
     node_id: String,
-    /// Whole, and without `None`.
+    /// The cluster's complete network, without the `None` entries of a delta.
     pub(crate) cluster: watch::Sender<Arc<ClusterNetwork>>,
     pub(crate) pods: LocalPods,
     saved_pods: LocalPods,
     /// Lines that the file does not have yet.
     unsaved: Vec<u8>,
-    /// How many more bytes may be appended to the file.
+    /// How many more bytes may be appended before the file is compacted.
     room: usize,
 }
 
 impl Stored {
-    /// Reads what an earlier run as the same node has stored. What is damaged is left out.
+    /// Reads what an earlier run as the same node has stored. Damaged parts are left out.
     ///
     /// # Errors
     /// The directory cannot be created or read.
@@ -68,6 +69,7 @@ impl Stored {
         let read = |name| durable::read_optional(&directory.join(name)).map(Option::unwrap_or_default);
         let bytes = read(CLUSTER_FILE)?;
         let mut lines = bytes.split(|byte| *byte == b'\n');
+
         let mut cluster = ClusterNetwork::default();
         let mut pods = LocalPods::new();
         if lines.next() == Some(node_id.as_bytes()) {
@@ -78,6 +80,7 @@ impl Stored {
         } else {
             durable::remove_optional(&directory.join(PODS_FILE))?;
         }
+
         let node_id = node_id.to_owned();
         let cluster = watch::Sender::new(Arc::new(cluster));
         Ok(Self { directory, node_id, cluster, saved_pods: pods.clone(), pods, unsaved: Vec::new(), room: 0 })
@@ -89,7 +92,7 @@ impl Stored {
         self.cluster.borrow().service_cidr.is_empty()
     }
 
-    /// Takes what the control plane has sent. Returns the previous values of the entries that have changed.
+    /// Applies an update from the control plane. Returns the previous values of the entries that have changed.
     pub fn update(&mut self, mut update: ClusterNetwork) -> ClusterNetwork {
         let current = self.cluster.borrow();
         keep_changes(&mut update.nodes, &current.nodes, update.is_delta);
@@ -99,6 +102,7 @@ impl Stored {
         let has_same_ranges = (&update.pod_cidr, &update.service_cidr) == (&current.pod_cidr, &current.service_cidr);
         let has_same_zone = update.zone == current.zone;
         drop(current);
+
         let mut replaced = ClusterNetwork::default();
         if has_same_ranges
             && has_same_zone
@@ -109,11 +113,14 @@ impl Stored {
         {
             return replaced;
         }
+
+        // A Pod whose policy is deleted keeps that policy until it has stopped.
         for (uid, _) in update.pods.iter().filter(|(_, policy)| policy.is_none()) {
             if let Some(pod) = self.pods.get_mut(uid) {
                 pod.last_policy = self.cluster.borrow().pods.get(uid).cloned().flatten();
             }
         }
+
         push_line(&mut self.unsaved, &update);
         self.cluster.send_modify(|cluster| replaced = merge(Arc::make_mut(cluster), update));
         replaced
@@ -125,12 +132,16 @@ impl Stored {
             durable::replace_unsynced(&self.directory.join(PODS_FILE), &serde_json::to_vec(&self.pods)?)?;
             self.saved_pods.clone_from(&self.pods);
         }
+
         if self.unsaved.is_empty() {
             return Ok(());
         }
+
         let path = self.directory.join(CLUSTER_FILE);
-        // After an error the file may end within a line, so the next attempt rewrites it.
-        if let Some(room) = std::mem::take(&mut self.room).checked_sub(self.unsaved.len()) {
+        // `room` is zero until the write has succeeded. After an error the file may end within a line, so the next
+        // attempt rewrites it.
+        let room = std::mem::take(&mut self.room);
+        if let Some(room) = room.checked_sub(self.unsaved.len()) {
             File::options().append(true).open(path)?.write_all(&self.unsaved)?;
             self.room = room;
         } else {
@@ -141,6 +152,7 @@ impl Stored {
             tokio::task::spawn_blocking(move || durable::replace(&path, &bytes)).await??;
             self.room = room;
         }
+
         self.unsaved = Vec::new();
         Ok(())
     }
@@ -153,7 +165,7 @@ fn push_line(bytes: &mut Vec<u8>, cluster: &ClusterNetwork) {
 
 type Entries<T> = BTreeMap<String, Option<T>>;
 
-/// Makes `update` the smallest delta against `current`.
+/// Reduces `update` to the smallest delta against `current`, in which `None` deletes an entry.
 fn keep_changes<T: PartialEq>(update: &mut Entries<T>, current: &Entries<T>, is_delta: bool) {
     if !is_delta {
         for key in current.keys() {
@@ -167,11 +179,13 @@ fn keep_changes<T: PartialEq>(update: &mut Entries<T>, current: &Entries<T>, is_
 fn merge(cluster: &mut ClusterNetwork, delta: ClusterNetwork) -> ClusterNetwork {
     fn entries<T>(current: &mut Entries<T>, mut delta: Entries<T>) -> Entries<T> {
         for (key, value) in &mut delta {
-            *value =
-                if value.is_some() { current.insert(key.clone(), value.take()) } else { current.remove(key) }.flatten();
+            let previous =
+                if value.is_some() { current.insert(key.clone(), value.take()) } else { current.remove(key) };
+            *value = previous.flatten();
         }
         delta
     }
+
     ClusterNetwork {
         is_delta: true,
         pod_cidr: std::mem::replace(&mut cluster.pod_cidr, delta.pod_cidr),
@@ -203,6 +217,7 @@ mod tests {
         let file = directory.path().join(CLUSTER_FILE);
         let mut stored = open("one");
         assert!(stored.is_empty());
+
         for update in [
             services(false, &[("a", Some(1)), ("b", Some(1)), ("c", Some(1))]),
             services(true, &[("a", None), ("b", Some(2))]),
@@ -212,6 +227,7 @@ mod tests {
             stored.update(update);
             stored.save().await.expect("saves");
         }
+
         let expected = services(false, &[("b", Some(2)), ("d", Some(1))]);
         assert_eq!(**stored.cluster.borrow(), expected);
         let text = std::fs::read_to_string(&file).expect("reads");
@@ -220,6 +236,7 @@ mod tests {
         std::fs::write(&file, text + "{\"services\":{\"b\"").expect("writes");
         let mut stored = open("one");
         assert_eq!(**stored.cluster.borrow(), expected, "a torn line is left out");
+
         stored.update(services(true, &[("b", None)]));
         stored.save().await.expect("saves");
         assert_eq!(**open("one").cluster.borrow(), services(false, &[("d", Some(1))]));
@@ -235,6 +252,7 @@ mod tests {
         stored.update(ClusterNetwork { pods: [("uid".to_owned(), policy.clone())].into(), ..services(false, &[]) });
         let pod = LocalPod { address: Ipv4Addr::new(10, 42, 0, 2), host_ports: Vec::new(), last_policy: None };
         stored.pods.insert("uid".to_owned(), pod);
+
         stored.update(services(false, &[]));
         stored.save().await.expect("saves");
         assert_eq!(open().pods["uid"].last_policy, policy);

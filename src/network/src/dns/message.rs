@@ -1,4 +1,5 @@
-//! Turns a query into its response, as bytes. Pure.
+//! Parses a DNS query and builds its response from the cluster's records. It does no IO: a [`Step`] tells the caller to
+//! respond, or to ask the *upstream* name servers of the host.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -8,13 +9,13 @@ use simple_dns::{CLASS, Name, OPCODE, Packet, PacketFlag, QTYPE, Question, RCODE
 
 use super::zone::{DOMAIN, Lookup, Record, look_up, look_up_host};
 
-/// As in CoreDNS. Also for names that do not exist.
+/// The TTL of all records and of negative answers, as in CoreDNS.
 const TTL_SECS: u32 = 5;
 const HEADER_BYTES: usize = 12;
 /// The most that a client without EDNS takes in a datagram.
 const PLAIN_BYTES_MAX: u16 = 512;
 pub(super) const DATAGRAM_BYTES_MAX: u16 = 4096;
-/// Services may be aliases of each other in a circle.
+/// The most aliases that are followed, because `ExternalName` Services may form a cycle.
 const ALIASES_MAX: usize = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,9 +28,10 @@ pub(super) enum Transport {
 pub(super) enum Step {
     Ignore,
     Respond(Vec<u8>),
-    /// The host's name servers get the query as it is.
+    /// Send the query unchanged to the upstream servers.
     Forward,
-    /// The response has an alias for a foreign name. They get this query for it.
+    /// The response has an alias for a name outside the cluster. Send this query upstream, and add its answers to the
+    /// response.
     Complete(Response, Vec<u8>),
 }
 
@@ -43,10 +45,12 @@ pub(super) fn answer(network: &ClusterNetwork, query: &[u8], transport: Transpor
     if query.len() < HEADER_BYTES || is_response(query) {
         return Step::Ignore;
     }
-    let Some(Parsed { name, question, edns_bytes }) = parse(query) else {
+    let Some(ParsedQuery { name, question, edns_bytes }) = parse(query) else {
         return Step::Respond(refuse(query, RCODE::FormatError));
     };
-    // The other records of a host, such as MX, are those of its name servers.
+
+    // The cluster's settings and nodes only provide the addresses of a host. Its other records, such as MX, come from
+    // upstream.
     let wants_address = question.as_ref().is_some_and(|it| matches!(it.qtype, QTYPE::TYPE(TYPE::A | TYPE::AAAA)));
     let find = |name: &str| match look_up(network, name) {
         Lookup::Foreign if wants_address => look_up_host(network, name).map_or(Lookup::Foreign, Lookup::Found),
@@ -57,11 +61,13 @@ pub(super) fn answer(network: &ClusterNetwork, query: &[u8], transport: Transpor
     if lookup == Lookup::Foreign {
         return Step::Forward;
     }
-    // The library does not know the type, so the name has no such record.
+
+    // Without a question, the library does not know the query's type, so the name has no such record.
     let Some(question) = question else {
         let code = if lookup == Lookup::Missing { RCODE::NameError } else { RCODE::NoError };
         return Step::Respond(refuse(query, code));
     };
+
     let wanted = question.qtype;
     let mut owner = question.qname.clone();
     let mut response = Response::new(query, question, edns_bytes, transport);
@@ -70,7 +76,8 @@ pub(super) fn answer(network: &ClusterNetwork, query: &[u8], transport: Transpor
             Lookup::Missing => *response.packet.rcode_mut() = RCODE::NameError,
             Lookup::Found(records) => {
                 if let Some(target) = response.add(&owner, records, wanted) {
-                    (lookup, owner) = (find(&target), name_of(&target));
+                    lookup = find(&target);
+                    owner = name_of(&target);
                     continue;
                 }
             }
@@ -84,10 +91,11 @@ pub(super) fn answer(network: &ClusterNetwork, query: &[u8], transport: Transpor
         }
         return Step::Respond(response.encode());
     }
+
     Step::Respond(refuse(query, RCODE::ServerFailure))
 }
 
-/// The name servers of the stub domain that a query is for, if there is one.
+/// Returns the name servers of the stub domain that a query belongs to, if there is one.
 pub(super) fn find_stub_servers(network: &ClusterNetwork, query: &[u8]) -> Vec<SocketAddr> {
     let dns = network.dns.as_ref().filter(|dns| !dns.stub_domains.is_empty());
     dns.and_then(|dns| Some(dns.find_servers(&parse(query)?.name).to_vec())).unwrap_or_default()
@@ -97,42 +105,47 @@ pub(super) fn is_response(message: &[u8]) -> bool {
     message.get(2).is_some_and(|flags| flags & 0x80 != 0)
 }
 
-struct Parsed {
+struct ParsedQuery {
     name: String,
-    /// `None` if its type or class is unknown.
+    /// `None` if the question's type or class is unknown to the library.
     question: Option<Question<'static>>,
     edns_bytes: Option<u16>,
 }
 
-/// Where the only question of a query ends. Its name has no pointer, since there is no earlier one.
+/// Returns the offset at which the only question of a query ends. Its name cannot have a compression pointer, since no
+/// name precedes it.
 fn question_end(query: &[u8]) -> Option<usize> {
     let mut at = HEADER_BYTES;
     while let length @ 1..64 = *query.get(at)? {
         at += 1 + usize::from(length);
     }
+
     (query[4..6] == [0, 1] && query[at] == 0 && at + 5 <= query.len()).then_some(at + 5)
 }
 
-/// The library refuses types that it does not know, so the name is read with another type.
-fn parse(query: &[u8]) -> Option<Parsed> {
+/// Parses a query. The library refuses types that it does not know, so the name is read from a copy whose type is A.
+fn parse(query: &[u8]) -> Option<ParsedQuery> {
     let end = question_end(query)?;
     let mut head = query[..end].to_vec();
     head[6..HEADER_BYTES].fill(0);
     let question = Packet::parse(&head).ok().and_then(|mut packet| packet.questions.pop()).map(Question::into_owned);
+
     head[end - 4..].copy_from_slice(&[0, 1, 0, 1]);
     let packet = Packet::parse(&head).ok().filter(|packet| packet.opcode() == OPCODE::StandardQuery)?;
+
+    // An OPT record (type 41) after the question has the client's datagram size in its class field.
     let edns_bytes = match query[end..] {
         [0, 0, 41, high, low, ..] => Some(u16::from_be_bytes([high, low])),
         _ => None,
     };
-    Some(Parsed { name: packet.questions.first()?.qname.to_string().to_ascii_lowercase(), question, edns_bytes })
+    Some(ParsedQuery { name: packet.questions.first()?.qname.to_string().to_ascii_lowercase(), question, edns_bytes })
 }
 
-/// A response with only the question of a query, which has at least a header.
+/// Builds a response with `code` and no answers. `query` must have at least a header.
 pub(super) fn refuse(query: &[u8], code: RCODE) -> Vec<u8> {
     let end = question_end(query);
     let mut response = query[..end.unwrap_or(HEADER_BYTES)].to_vec();
-    // It keeps the operation and the wish for recursion, and offers recursion.
+    // Keep the opcode and the flag RD (recursion desired), and set QR (response) and RA (recursion available).
     response[2..4].copy_from_slice(&[query[2] & 0x79 | 0x80, 0x80 | code as u8]);
     response[4..HEADER_BYTES].copy_from_slice(&[0, end.is_some().into(), 0, 0, 0, 0, 0, 0]);
     response
@@ -147,6 +160,7 @@ impl Response {
         }
         packet.questions.push(question);
         *packet.opt_mut() = edns_bytes.map(|_| edns());
+
         let bytes_max = match transport {
             Transport::Udp => edns_bytes.unwrap_or(0).clamp(PLAIN_BYTES_MAX, DATAGRAM_BYTES_MAX),
             Transport::Tcp => u16::MAX,
@@ -159,7 +173,8 @@ impl Response {
         records.retain(|record| {
             wanted == type_of(record).into() || wanted == QTYPE::ANY || type_of(record) == TYPE::CNAME
         });
-        // Most clients take the first address.
+
+        // Rotate the records to spread the load, because most clients take the first address.
         let first = usize::from(self.packet.id()) % records.len().max(1);
         records.rotate_left(first);
         let mut alias = None;
@@ -176,23 +191,26 @@ impl Response {
             };
             self.packet.answers.push(record_of(owner.clone(), data));
         }
-        alias.filter(|_| wanted != TYPE::CNAME.into())
+
+        if wanted == TYPE::CNAME.into() { None } else { alias }
     }
 
-    /// Adds what a name server of the host has responded, if one has.
+    /// Adds the answers of an upstream server and encodes the response. Without an upstream response, the result is
+    /// SERVFAIL.
     pub(super) fn complete(mut self, upstream: Option<&[u8]>) -> Vec<u8> {
         let upstream = upstream.and_then(|bytes| Packet::parse(bytes).ok());
         *self.packet.rcode_mut() = upstream.as_ref().map_or(RCODE::ServerFailure, Packet::rcode);
         if upstream.as_ref().is_some_and(|packet| packet.has_flags(PacketFlag::TRUNCATION)) {
             self.packet.set_flags(PacketFlag::TRUNCATION);
         }
+
         self.packet
             .answers
             .extend(upstream.into_iter().flat_map(|packet| packet.answers).map(ResourceRecord::into_owned));
         self.encode()
     }
 
-    /// Leaves out what does not fit: first the addresses of targets, and then answers.
+    /// Encodes the response. If it is too large, the additional addresses are left out first, and then answers.
     fn encode(self) -> Vec<u8> {
         let Self { mut packet, bytes_max } = self;
         if packet.answers.is_empty() {
@@ -203,6 +221,7 @@ impl Response {
             let zone = ["in-addr.arpa", DOMAIN].into_iter().find(|zone| name.ends_with(zone)).unwrap_or(&name);
             packet.name_servers.push(record_of(name_of(zone), RData::SOA(soa)));
         }
+
         loop {
             let bytes = packet.build_bytes_vec_compressed().unwrap_or_default();
             if bytes.len() <= bytes_max || packet.answers.is_empty() {

@@ -28,20 +28,22 @@ use tracing::debug;
 use self::message::{DATAGRAM_BYTES_MAX, Step, Transport, answer, find_stub_servers, refuse};
 use self::upstream::{Upstream, read_message, write_message};
 
-/// Connections and forwarded queries, of all clients and of one. Each has a socket.
+/// The limit of TCP connections and forwarded queries that are served at once, each of which has a socket.
 const TASKS_MAX: usize = 512;
+/// The share of [`TASKS_MAX`] that one client may use.
 const TASKS_EACH_MAX: usize = 128;
-/// So many times as many datagrams may wait for their turn, for as long as their clients do.
+/// UDP queries may exceed the limits by this factor. They then wait for a socket, for as long as clients wait for a
+/// response.
 const BACKLOG: usize = 8;
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(5);
-/// For each query on a connection.
+/// The time limit for reading a query from a TCP connection, and for writing its response.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// After an error that affects all clients, such as too many open files.
+/// The pause after an error that affects all clients, such as too many open files.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// Of the datagrams by which the kernel's rules see that the server is alive.
+/// The time between the empty datagrams that the server sends to itself. They show the nftables rules that it is alive.
 const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_millis(400);
 
-/// The response to a datagram, unless it gets none or needs the host's name servers.
+/// Returns the response to a UDP query. `None` if the query is ignored or needs the host's name servers.
 #[must_use]
 pub fn answer_datagram(network: &ClusterNetwork, query: &[u8]) -> Option<Vec<u8>> {
     match answer(network, query, Transport::Udp) {
@@ -66,7 +68,7 @@ struct Resolver {
 struct Tasks {
     running: JoinSet<IpAddr>,
     sockets: Arc<Semaphore>,
-    /// The number of its tasks, and its share of the sockets.
+    /// For each client, the number of its tasks and its share of the sockets.
     by_client: HashMap<IpAddr, (usize, Arc<Semaphore>)>,
 }
 
@@ -77,7 +79,8 @@ impl Default for Tasks {
 }
 
 impl Tasks {
-    /// Returns whether there was room. A connection has its socket already, so it cannot wait.
+    /// Starts a task for a client if there is room, and returns whether there was. A TCP connection has its socket
+    /// already, so it gets no backlog.
     fn spawn(
         &mut self,
         client: IpAddr,
@@ -88,30 +91,32 @@ impl Tasks {
             self.by_client.entry(served).and_modify(|(count, _)| *count -= 1);
         }
         self.by_client.retain(|_, (count, _)| *count > 0);
+
         let (count, share) =
             self.by_client.entry(client).or_insert_with(|| (0, Arc::new(Semaphore::new(TASKS_EACH_MAX))));
         let factor = if transport == Transport::Udp { BACKLOG } else { 1 };
         let has_room = self.running.len() < TASKS_MAX * factor && *count < TASKS_EACH_MAX * factor;
+
         if has_room {
             *count += 1;
             let share = Arc::clone(share);
             let sockets = Arc::clone(&self.sockets);
             let task = Box::pin(task);
             self.running.spawn(async move {
-                if let Ok(_turn) =
-                    timeout(BACKLOG_TIMEOUT, async { (share.acquire().await, sockets.acquire().await) }).await
-                {
+                let acquire = async { (share.acquire().await, sockets.acquire().await) };
+                if let Ok(_permits) = timeout(BACKLOG_TIMEOUT, acquire).await {
                     task.await;
                 }
                 client
             });
         }
+
         has_room
     }
 }
 
 impl Server {
-    /// Listens with UDP and TCP. `resolv_conf` replaces the host's.
+    /// Listens with UDP and TCP. `resolv_conf` is a file to use in place of the host's `/etc/resolv.conf`.
     ///
     /// # Errors
     /// The port is in use, or the host does not have the address.
@@ -121,13 +126,14 @@ impl Server {
         Ok(Self { udp: Arc::new(udp), tcp, upstream: Upstream::new(address, resolv_conf) })
     }
 
-    /// Serves until the future is dropped. `cluster` is whole, not a delta.
+    /// Serves until the future is dropped. `cluster` holds the cluster's complete network, not a delta.
     pub async fn serve(self, cluster: watch::Receiver<Arc<ClusterNetwork>>) {
         let resolver = Arc::new(Resolver { cluster, upstream: self.upstream });
         let mut tasks = Tasks::default();
         let mut buffer = vec![0; DATAGRAM_BYTES_MAX.into()];
         let mut signs_of_life = interval(SIGN_OF_LIFE_INTERVAL);
         signs_of_life.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             let served = tokio::select! {
                 _ = signs_of_life.tick() => self.udp.local_addr().and_then(|own| self.udp.try_send_to(&[], own)).map(drop),
@@ -160,12 +166,14 @@ impl Resolver {
                     let response = resolver.finish(step, &owned, Transport::Udp).await?;
                     socket.send_to(&response, client).await.ok()
                 };
-                if tasks.spawn(client.ip(), Transport::Udp, forward) {
+                let is_forwarded = tasks.spawn(client.ip(), Transport::Udp, forward);
+                if is_forwarded {
                     return;
                 }
                 refuse(query, RCODE::Refused)
             }
         };
+
         let _client_asks_again = socket.try_send_to(&response, client);
     }
 
@@ -181,6 +189,7 @@ impl Resolver {
     async fn finish(&self, step: Step, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let own = zone::server_address(&self.cluster.borrow());
         let stub = |query: &[u8]| find_stub_servers(&self.cluster.borrow(), query);
+
         match step {
             Step::Ignore => None,
             Step::Respond(response) => Some(response),

@@ -1,4 +1,5 @@
-//! Finds name servers of other nodes that answer this one. A node may be down, a kubelet, or have another `--dns-port`.
+//! Finds DNS servers on other nodes that can stand in while this node's agent is away. Each candidate is probed,
+//! because a node may be down, run a kubelet, or have another `--dns-port`.
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -13,13 +14,13 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::layout::{Layout, parse_cidr};
 
 const SERVERS_MAX: usize = 2;
-/// Nodes that are tried in a round, besides those that have answered in the last one.
+/// How many new nodes are probed in a round, besides those that answered in the previous round.
 const NEW_CANDIDATES: usize = 4;
 const INTERVAL: Duration = Duration::from_secs(3);
-/// Asks for the text of `dns-version.cluster.local`, which a server knows itself.
+/// A query for the TXT record of `dns-version.cluster.local`, which a server answers without forwarding.
 const QUERY: &[u8] = b"qu\0\0\0\x01\0\0\0\0\0\0\x0bdns-version\x07cluster\x05local\0\0\x10\0\x01";
 
-/// Keeps `servers` up to date. Each node begins with those whose names follow its own, so that they share the work.
+/// Keeps `servers` up to date. Each node begins with the nodes whose names follow its own, which spreads the load.
 pub(crate) async fn follow(
     layout: Arc<Layout>,
     cluster: watch::Receiver<Arc<ClusterNetwork>>,
@@ -35,10 +36,13 @@ pub(crate) async fn follow(
                 let subnet = route.as_ref().and_then(|route| parse_cidr(&route.subnet));
                 let address =
                     subnet.filter(|subnet| *subnet != layout.node.subnet).and_then(|subnet| subnet.hosts().next());
-                candidates.extend(address.map(|address| SocketAddrV4::new(address, layout.node.dns_port)));
+                if let Some(address) = address {
+                    candidates.push(SocketAddrV4::new(address, layout.node.dns_port));
+                }
                 last_tried.clone_from(name);
             }
         }
+
         let deadline = Instant::now() + INTERVAL;
         let answered = ask(layout.bridge_address(), &candidates, deadline).await;
         servers.send_if_modified(|known| std::mem::replace(known, answered) != *known);
@@ -46,12 +50,13 @@ pub(crate) async fn follow(
     }
 }
 
-/// The first of the `candidates` that answer, in the order of their addresses.
+/// Probes the `candidates`, and returns the first [`SERVERS_MAX`] that answer, sorted by address.
 async fn ask(own: Ipv4Addr, candidates: &[SocketAddrV4], deadline: Instant) -> Vec<SocketAddrV4> {
     let Ok(socket) = UdpSocket::bind((own, 0)).await else { return Vec::new() };
     for candidate in candidates {
         let _has_no_route = socket.send_to(QUERY, candidate).await;
     }
+
     let mut answered = Vec::new();
     let mut buffer = [0; 512];
     while answered.len() < SERVERS_MAX.min(candidates.len())
@@ -61,6 +66,7 @@ async fn ask(own: Ipv4Addr, candidates: &[SocketAddrV4], deadline: Instant) -> V
             answered.push(from);
         }
     }
+
     answered.sort_unstable();
     answered
 }

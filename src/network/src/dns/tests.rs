@@ -1,4 +1,5 @@
-//! Answers for a sample cluster and for random ones, and a server with a name server of the test behind it.
+//! Tests the DNS answers for a sample cluster and for random clusters, and the server with upstream servers that the
+//! test runs.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -38,11 +39,13 @@ fn query(name: &str, wanted: TYPE) -> Vec<u8> {
     packet.build_bytes_vec().expect("a query")
 }
 
-/// The data of the answers, or the code if there are none. `~` stands for the domain of the namespace `shop`.
+/// Describes a response by the data of its answers, or by its code if it has none. `~` stands for the domain of the
+/// namespace `shop`.
 fn describe(response: &[u8]) -> String {
     if header_buffer::answers(response) == Ok(0) {
         return format!("{:?}", header_buffer::rcode(response).expect("a header"));
     }
+
     let packet = Packet::parse(response).expect("a response");
     let answers = packet.answers.iter().map(|record| match &record.rdata {
         RData::A(address) => Ipv4Addr::from(address.address).to_string(),
@@ -113,13 +116,18 @@ fn a_long_response_is_truncated_to_what_the_client_takes() {
     let plain = query("many.shop.svc.cluster.local", TYPE::A);
     let mut extended = [&plain[..], &[0, 0, 41, 16, 0, 0, 0, 0, 0, 0, 0]].concat();
     extended[11] = 1;
+
     for (query, transport, is_whole) in
         [(&plain, Transport::Udp, false), (&extended, Transport::Udp, true), (&plain, Transport::Tcp, true)]
     {
         let Step::Respond(response) = answer(&cluster(), query, transport) else { panic!("no response") };
         let packet = Packet::parse(&response).expect("a response");
-        assert_eq!((packet.answers.len() == 100, !packet.has_flags(PacketFlag::TRUNCATION)), (is_whole, is_whole));
-        assert!(is_whole || (response.len() <= 512 && packet.answers.len() > 20));
+        assert_eq!(packet.answers.len() == 100, is_whole);
+        assert_eq!(packet.has_flags(PacketFlag::TRUNCATION), !is_whole);
+        if !is_whole {
+            assert!(response.len() <= 512);
+            assert!(packet.answers.len() > 20);
+        }
     }
 }
 
@@ -152,6 +160,7 @@ async fn foreign_names_are_forwarded_to_a_server_that_responds() -> io::Result<(
     let udp = server.udp.local_addr()?;
     let tcp = server.tcp.local_addr()?;
     tokio::spawn(server.serve(watch::channel(Arc::new(network)).1));
+
     let client = UdpSocket::bind(any).await?;
     let mut buffer = [0; 512];
     for (name, expected) in
@@ -170,6 +179,7 @@ async fn foreign_names_are_forwarded_to_a_server_that_responds() -> io::Result<(
         assert_eq!(describe(&buffer[..length]), expected);
         assert!(Packet::parse(&buffer[..length]).expect("a response").has_flags(PacketFlag::TRUNCATION));
     }
+
     let mut stream = TcpStream::connect(tcp).await?;
     for _ in 0..2 {
         write_message(&mut stream, &query("web.shop.svc.cluster.local", TYPE::A)).await?;
@@ -193,6 +203,7 @@ async fn a_burst_of_datagrams_waits_for_its_turn() {
             finished.send_modify(|count| *count += usize::from(has_socket.is_ok()));
         })
     };
+
     assert_eq!((0..2 * burst).filter(spawn).count(), burst);
     while tasks.running.join_next().await.is_some() {}
     assert_eq!(*count.borrow_and_update(), burst);
@@ -207,7 +218,8 @@ async fn one_client_does_not_take_all_tasks() {
 }
 
 proptest! {
-    /// A Service has its cluster IP, or else exactly its ready endpoints. Each of those leads back to it by its name.
+    /// A Service's name resolves to its cluster IP, or else to exactly its ready endpoints. The reverse name of each
+    /// ready endpoint resolves back to its address.
     #[test]
     fn names_and_addresses_agree(is_headless: bool, hosts in prop::collection::btree_map(1_u8..20, any::<(bool, bool)>(), 0..6)) {
         let address = |last: &u8| Ipv4Addr::new(10, 42, 1, *last);

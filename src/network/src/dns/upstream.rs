@@ -1,4 +1,4 @@
-//! The name servers of the host, which get the queries for names outside the cluster.
+//! Forwards the queries for names outside the cluster to the host's name servers, which it reads from `resolv.conf`.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -13,7 +13,7 @@ use tracing::debug;
 
 use super::message::{DATAGRAM_BYTES_MAX, Transport, is_response};
 
-/// For each server. Clients wait 5 s.
+/// How long to wait for each server. Clients wait 5 s in all.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// For how long the servers of the host are used before its `resolv.conf` is read again.
 const REREAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,7 +27,7 @@ pub struct ResolvConf {
 }
 
 impl ResolvConf {
-    /// This file or else that of the host, as it is now. Empty if there is none.
+    /// Reads `file`, or else the host's `/etc/resolv.conf`. The result is empty if the file cannot be read.
     #[must_use]
     pub fn read(file: Option<&Path>) -> Self {
         let file = file.unwrap_or_else(|| Path::new("/etc/resolv.conf"));
@@ -49,16 +49,17 @@ impl ResolvConf {
                 _ => {}
             }
         }
+
         parsed
     }
 }
 
 #[derive(Debug)]
 pub(super) struct Upstream {
-    /// Where this server listens.
+    /// The address of this node's DNS server, which must not be asked.
     address: SocketAddr,
     resolv_conf: Option<PathBuf>,
-    /// Those of the host, and when they were read.
+    /// The host's name servers, with the time at which they were read.
     of_host: Mutex<Option<(Instant, Vec<IpAddr>)>>,
 }
 
@@ -73,8 +74,11 @@ impl Upstream {
         known.get_or_insert_with(|| (Instant::now(), ResolvConf::read(self.resolv_conf.as_deref()).servers)).1.clone()
     }
 
-    /// The first response of a server. As on the host, each query begins with the first: a later one may not know its names.
-    /// Without `servers`, those of the host are asked. `own` would send the query back.
+    /// Asks the servers in order, and returns the first response. As on the host, each query begins with the first
+    /// server, because a later one may not know the same names.
+    ///
+    /// If `servers` is empty, the host's are asked. `own` is the cluster's DNS address, which is skipped because it
+    /// would send the query back.
     pub(super) async fn ask(
         &self,
         query: &[u8],
@@ -91,6 +95,7 @@ impl Upstream {
             servers
                 .extend(self.servers_of_host().into_iter().map(|server| SocketAddr::new(server, 53)).filter(is_other));
         }
+
         for server in servers {
             match timeout(TIMEOUT, exchange(server, query, transport)).await.unwrap_or_else(|late| Err(late.into())) {
                 Ok(response) => return Some(response),
@@ -107,11 +112,13 @@ async fn exchange(server: SocketAddr, query: &[u8], transport: Transport) -> io:
         write_message(&mut stream, query).await?;
         return read_message(&mut stream).await;
     }
+
     // A new port for each query makes responses hard to forge.
     let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
     socket.send(query).await?;
+
     loop {
         let mut response = Vec::with_capacity(DATAGRAM_BYTES_MAX.into());
         socket.recv_buf(&mut response).await?;
@@ -124,9 +131,11 @@ async fn exchange(server: SocketAddr, query: &[u8], transport: Transport) -> io:
 pub(super) async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     let length = stream.read_u16().await?;
     let mut message = Vec::new();
-    if stream.take(length.into()).read_to_end(&mut message).await? < length.into() {
+    let received = stream.take(length.into()).read_to_end(&mut message).await?;
+    if received < length.into() {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
+
     Ok(message)
 }
 

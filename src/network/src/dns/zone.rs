@@ -24,11 +24,11 @@ pub(super) enum Lookup {
     /// All records of a name that exists. There may be none.
     Found(Vec<Record>),
     Missing,
-    /// The name is not the cluster's.
+    /// The name is outside the cluster's zones.
     Foreign,
 }
 
-/// `name` is in lower case, without a dot at its end.
+/// Finds the records of `name`, which is in lower case and has no trailing dot.
 pub(super) fn look_up(network: &ClusterNetwork, name: &str) -> Lookup {
     let labels: Vec<&str> = name.split('.').collect();
     let mut records = match labels[..] {
@@ -39,13 +39,14 @@ pub(super) fn look_up(network: &ClusterNetwork, name: &str) -> Lookup {
         },
         _ => return Lookup::Foreign,
     };
-    // An endpoint can be in several slices.
+
+    // An endpoint can be in several EndpointSlices.
     records.sort();
     records.dedup();
     Lookup::Found(records)
 }
 
-/// The addresses of a host in the cluster's settings, or of a node.
+/// Returns the addresses of a host in the cluster's DNS settings, or of the node with this name.
 pub(super) fn look_up_host(network: &ClusterNetwork, name: &str) -> Option<Vec<Record>> {
     match network.dns.as_ref().and_then(|dns| dns.hosts.get(name)) {
         Some(addresses) => Some(addresses.iter().copied().map(Record::Address).collect()),
@@ -65,7 +66,7 @@ fn look_up_in_domain(network: &ClusterNetwork, labels: &[&str]) -> Option<Vec<Re
         }
         [ref labels @ .., name, namespace, "svc"] => match network.services.get(&format!("{namespace}/{name}")) {
             Some(Some(service)) => look_up_in_service(service, &format!("{name}.{namespace}.svc.{DOMAIN}"), labels),
-            // Charts give this name to programs that want a name server, such as nginx.
+            // Helm charts give this name to programs that need a name server, such as nginx.
             _ if labels.is_empty() && (namespace, name) == ("kube-system", "kube-dns") => {
                 Some(vec![Record::Address(server_address(network)?)])
             }
@@ -80,7 +81,7 @@ pub(super) fn server_address(network: &ClusterNetwork) -> Option<Ipv4Addr> {
     parse_cidr(&network.service_cidr).map(Layout::dns_ip)
 }
 
-/// `domain` is the name of the Service, and `labels` stand before it.
+/// Finds the records at or below a Service. `domain` is the Service's full name, and `labels` precede it in the query.
 fn look_up_in_service(service: &Service, domain: &str, labels: &[&str]) -> Option<Vec<Record>> {
     let address_of = |endpoint: &Endpoint| Record::Address(endpoint.address);
     let records = match (labels, &service.external_name, service.cluster_ip) {
@@ -97,10 +98,11 @@ fn look_up_in_service(service: &Service, domain: &str, labels: &[&str]) -> Optio
         }),
         _ => Vec::new(),
     };
+
     (!records.is_empty()).then_some(records)
 }
 
-/// The SRV records of some ports. Those of a headless Service lead to its endpoints.
+/// Returns the SRV records of the wanted ports. For a headless Service, they point to its endpoints.
 fn list_ports(service: &Service, domain: &str, is_wanted: impl Fn(&ServicePort) -> bool) -> Vec<Record> {
     let mut records = Vec::new();
     for (index, port) in service.ports.iter().enumerate().filter(|(_, port)| is_wanted(port)) {
@@ -115,24 +117,27 @@ fn list_ports(service: &Service, domain: &str, is_wanted: impl Fn(&ServicePort) 
     records
 }
 
+/// Finds the PTR records of an address. Names of Services and hostnames of endpoints take precedence over names derived
+/// from the address.
 fn look_up_address(network: &ClusterNetwork, address: Option<Ipv4Addr>) -> Lookup {
     let Some(address) = address else { return Lookup::Foreign };
     let mut names = Vec::new();
-    let mut invented = Vec::new();
+    let mut derived = Vec::new();
     for (key, service) in &network.services {
         let (Some(service), Some((namespace, name))) = (service, key.split_once('/')) else { continue };
         if service.cluster_ip == Some(address) {
             names.push(Record::Pointer(format!("{name}.{namespace}.svc.{DOMAIN}")));
         }
         for endpoint in ready(service).filter(|endpoint| endpoint.address == address) {
-            let list = if endpoint.hostname.is_some() { &mut names } else { &mut invented };
+            let list = if endpoint.hostname.is_some() { &mut names } else { &mut derived };
             list.push(Record::Pointer(format!("{}.{name}.{namespace}.svc.{DOMAIN}", host_label(endpoint))));
         }
     }
+
     if !names.is_empty() {
         Lookup::Found(names)
-    } else if !invented.is_empty() {
-        Lookup::Found(invented)
+    } else if !derived.is_empty() {
+        Lookup::Found(derived)
     } else if parse_cidr(&network.pod_cidr).is_some_and(|pods| pods.contains(&address)) {
         Lookup::Missing
     } else {

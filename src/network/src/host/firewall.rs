@@ -1,6 +1,8 @@
-//! Finds a firewall of the host that drops the packets of Pods. No rule of the agent's table can overrule it.
+//! Detects a firewall of the host that drops the packets of Pods, which no rule in the agent's own nftables table can
+//! overrule.
 //!
-//! A firewall counts as one that drops if a base chain ends in a drop, and no rule below it names the addresses of Pods.
+//! This is a heuristic: a firewall counts as dropping if a base chain ends in a drop, and no rule reachable from that
+//! chain names the address range of Pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +14,7 @@ use crate::rules::TABLE_NAME;
 
 #[derive(Debug, Default)]
 struct Chain<'a> {
-    /// In lower case. Empty unless it is a base chain.
+    /// The netfilter hook in lower case. Empty unless this is a base chain.
     hook: String,
     drops_by_default: bool,
     /// The words of each rule.
@@ -21,6 +23,8 @@ struct Chain<'a> {
 
 type Chains<'a> = BTreeMap<&'a str, Chain<'a>>;
 
+/// Checks the tables of nftables and of legacy iptables.
+///
 /// # Errors
 /// A firewall of this host would drop the packets of Pods.
 pub async fn check(pod_cidr: Ipv4Net) -> Result<(), Missing> {
@@ -30,15 +34,17 @@ pub async fn check(pod_cidr: Ipv4Net) -> Result<(), Missing> {
             && name != TABLE_NAME
             && let Ok(listing) = run("nft", &["--terse", "--stateless", "list", "table", family, name], "").await
         {
-            judge(&parse_nft(&listing), Some(&format!("{family} {name}")), pod_cidr)?;
+            check_chains(&parse_nft(&listing), Some(&format!("{family} {name}")), pod_cidr)?;
         }
     }
+
     // Without this condition, the program would load the modules of legacy iptables.
     if std::fs::read_to_string("/proc/net/ip_tables_names").is_ok_and(|names| names.contains("filter"))
         && let Ok(listing) = run("iptables-legacy", &["--wait", "--list-rules"], "").await
     {
-        judge(&parse_iptables(&listing), None, pod_cidr)?;
+        check_chains(&parse_iptables(&listing), None, pod_cidr)?;
     }
+
     Ok(())
 }
 
@@ -86,21 +92,24 @@ fn is_one_of(word: &str, words: &[&str]) -> bool {
     words.iter().any(|one| one.eq_ignore_ascii_case(word))
 }
 
-/// Whether a rule has one of `verdicts` for every packet.
-fn always(rule: &[&str], verdicts: &[&str]) -> bool {
+/// Whether a rule gives every packet one of `verdicts`.
+fn is_unconditional(rule: &[&str], verdicts: &[&str]) -> bool {
     rule.iter().find(|word| !is_one_of(word, &["counter", "-j"])).is_some_and(|word| is_one_of(word, verdicts))
 }
 
 fn drops_pods(chains: &Chains<'_>, base: &Chain<'_>, pod_cidr: Ipv4Net) -> bool {
     const DROPS: &[&str] = &["drop", "reject"];
-    let end = base.rules.iter().position(|rule| always(rule, DROPS));
+    let end = base.rules.iter().position(|rule| is_unconditional(rule, DROPS));
     if end.is_none() && !base.drops_by_default {
         return false;
     }
+
     let mut rules: Vec<_> = base.rules.iter().take(end.unwrap_or(usize::MAX)).collect();
-    if rules.iter().any(|rule| always(rule, &["accept"])) {
+    if rules.iter().any(|rule| is_unconditional(rule, &["accept"])) {
         return false;
     }
+
+    // Search the rules and the chains that they jump to for a rule that lets the Pods through.
     let mut seen = BTreeSet::new();
     while let Some(rule) = rules.pop() {
         let names_pods = rule.iter().filter_map(|word| parse_cidr(word)).any(|range| range.contains(&pod_cidr));
@@ -110,11 +119,13 @@ fn drops_pods(chains: &Chains<'_>, base: &Chain<'_>, pod_cidr: Ipv4Net) -> bool 
         let below = rule.iter().filter_map(|word| chains.get_key_value(word)).filter(|(name, _)| seen.insert(**name));
         rules.extend(below.flat_map(|(_, chain)| &chain.rules));
     }
+
     true
 }
 
-/// `table` is the family and the name of a table of nftables, and `None` for legacy iptables.
-fn judge(chains: &Chains<'_>, table: Option<&str>, pod_cidr: Ipv4Net) -> Result<(), Missing> {
+/// Fails with advice if one of the chains drops the packets of Pods. `table` is the family and name of an nftables
+/// table, or `None` for legacy iptables.
+fn check_chains(chains: &Chains<'_>, table: Option<&str>, pod_cidr: Ipv4Net) -> Result<(), Missing> {
     let dropping: Vec<_> = chains
         .iter()
         .filter(|(_, chain)| is_one_of(&chain.hook, &["forward", "input"]) && drops_pods(chains, chain, pod_cidr))
@@ -122,6 +133,7 @@ fn judge(chains: &Chains<'_>, table: Option<&str>, pod_cidr: Ipv4Net) -> Result<
     if dropping.is_empty() {
         return Ok(());
     }
+
     let has = |prefix| chains.keys().any(|name| name.starts_with(prefix));
     let program = if table.is_some() { "iptables" } else { "iptables-legacy" };
     let allow = |(name, chain): &(&&str, &Chain<'_>)| {
@@ -134,6 +146,7 @@ fn judge(chains: &Chains<'_>, table: Option<&str>, pod_cidr: Ipv4Net) -> Result<
         };
         sides.map(command).collect::<Vec<_>>()
     };
+
     let (firewall, mut cure) = if has("ufw-") {
         (
             "ufw",
@@ -150,6 +163,7 @@ fn judge(chains: &Chains<'_>, table: Option<&str>, pod_cidr: Ipv4Net) -> Result<
     if dropping.iter().any(|(_, chain)| chain.hook == "input") {
         cure += &format!(" (other nodes also need UDP port {VXLAN_PORT}, and the replicas the --kubelet-port)");
     }
+
     let names = dropping.iter().map(|(name, _)| **name).collect::<Vec<_>>().join(" and ");
     let place = table.map_or_else(|| "legacy iptables".to_owned(), |table| format!("table {table}"));
     Err(Missing::new(format!("{firewall} drops the packets of pods, in {names} of {place}"), cure))
@@ -163,12 +177,12 @@ mod tests {
         parse_cidr("10.42.0.0/16").expect("a range")
     }
 
-    /// `chains` are names with their lines.
+    /// Checks an nftables table with these `chains`, each a name with its lines. Returns the error message, if any.
     fn nft(table: &str, chains: &[(&str, &[&str])]) -> Option<String> {
         let chain =
             |(name, lines): &(&str, &[&str])| format!("\tchain {name} {{\n\t\t{}\n\t}}\n", lines.join("\n\t\t"));
         let listing = format!("table {table} {{\n{}}}\n", chains.iter().map(chain).collect::<String>());
-        judge(&parse_nft(&listing), Some(table), pod_cidr()).err().map(|missing| missing.to_string())
+        check_chains(&parse_nft(&listing), Some(table), pod_cidr()).err().map(|missing| missing.to_string())
     }
 
     const FORWARD: &str = "type filter hook forward priority filter; policy drop;";
@@ -207,7 +221,7 @@ mod tests {
 
     #[test]
     fn legacy_iptables_is_read() {
-        let check = |listing| judge(&parse_iptables(listing), None, pod_cidr());
+        let check = |listing| check_chains(&parse_iptables(listing), None, pod_cidr());
         assert!(
             check("-P FORWARD DROP").expect_err("found").cure.contains("iptables-legacy -I FORWARD -d 10.42.0.0/16")
         );

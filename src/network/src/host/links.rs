@@ -1,4 +1,5 @@
-//! The links of a node: the bridge that has its address, the VXLAN link, and the queue of the egress limit.
+//! Creates and removes the network interfaces (*links*) of a node: the bridge that has its address in the Pod network,
+//! the VXLAN link to other nodes, and the link whose queue enforces the egress limit.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -14,9 +15,10 @@ use super::netlink::{Netlink, cannot};
 use super::{Missing, routes, run_tc, set_sysctl, sysctl};
 use crate::layout::{EGRESS_LINK, Layout, VXLAN_ID, VXLAN_LINK, VXLAN_PORT};
 
-/// The link group by which an agent knows its links.
+/// The link group by which an agent recognises its own links.
 const GROUP: u32 = 29_045;
-/// The headers of VXLAN. Pods always leave room for them, so that the way to a node can change while they run.
+/// The size of the VXLAN headers. The MTU of Pods always leaves room for them, so that the route to a node can change
+/// while they run.
 const VXLAN_BYTES: u32 = 50;
 const ETHERNET_MTU: u32 = 1500;
 
@@ -28,7 +30,7 @@ pub(super) struct Link {
     is_ours: bool,
     mtu: u32,
     mac: Vec<u8>,
-    /// Where a VXLAN link sends from.
+    /// The source address of a VXLAN link.
     local: Option<Ipv4Addr>,
     addresses: Vec<Ipv4Net>,
 }
@@ -67,7 +69,7 @@ fn find_address(message: &AddressMessage) -> Option<Ipv4Net> {
 #[derive(Debug)]
 pub(crate) struct Uplink {
     pub(super) name: String,
-    /// The addresses that it reaches without a router.
+    /// The network that the link reaches without a router.
     pub(super) network: Ipv4Net,
     pub(crate) pod_mtu: u32,
 }
@@ -75,11 +77,14 @@ pub(crate) struct Uplink {
 pub(super) async fn list(netlink: &Netlink) -> Result<Vec<Link>, String> {
     let links = netlink.link().get().execute().map_ok(|message| (message.header.index, Link::from(message)));
     let mut links: BTreeMap<u32, Link> = links.try_collect().await.map_err(cannot("list the links"))?;
+
     let addresses: Vec<_> =
         netlink.address().get().execute().try_collect().await.map_err(cannot("list the addresses"))?;
     for message in addresses {
         if let Some(link) = links.get_mut(&message.header.index) {
-            link.addresses.extend(find_address(&message));
+            if let Some(address) = find_address(&message) {
+                link.addresses.push(address);
+            }
         }
     }
     Ok(links.into_values().collect())
@@ -91,7 +96,7 @@ pub(super) async fn find_index(netlink: &Netlink, name: &str) -> Result<u32, Str
     found.map(|link| link.header.index).ok_or_else(|| format!("there is no link {name}"))
 }
 
-/// The bridge has this alias, which tells its agent from others.
+/// Returns the alias of the bridge, which is made from the agent's state directory and identifies that agent.
 pub(super) fn alias(directory: &Path) -> String {
     let path = directory.canonicalize().unwrap_or_else(|_| directory.to_owned());
     let plain = |letter: char| if letter.is_ascii_alphanumeric() || "/.-".contains(letter) { letter } else { '_' };
@@ -99,18 +104,19 @@ pub(super) fn alias(directory: &Path) -> String {
     alias[alias.len().saturating_sub(200)..].to_owned()
 }
 
-/// The alias of the agent that has made the links.
+/// Returns the alias of the agent that has created the links.
 pub(super) fn owner(links: &[Link]) -> Option<&str> {
     links.iter().filter(|link| link.is_ours).find_map(|link| link.alias.as_deref())
 }
 
-/// The address of a node's VXLAN link follows from its subnet, so nodes have nothing to exchange.
+/// Returns the MAC address of a node's VXLAN link. It is derived from the node's subnet, so nodes have nothing to
+/// exchange.
 pub(super) fn mac_address(subnet: Ipv4Net) -> [u8; 6] {
     let [a, b, c, d] = subnet.network().octets();
     [0x02, 0x71, a, b, c, d]
 }
 
-/// Creates the links that are missing, and replaces those of other settings.
+/// Creates the links that are missing, and replaces those whose settings have changed.
 pub(crate) async fn create(layout: &Layout, directory: &Path) -> Result<Uplink, Missing> {
     let failed = |error| {
         let cure = "run the agent as root, on a kernel with the modules bridge and vxlan, and for an egress limit ifb and \
@@ -119,14 +125,18 @@ pub(crate) async fn create(layout: &Layout, directory: &Path) -> Result<Uplink, 
     };
     let netlink = Netlink::open().map_err(failed)?;
     let links = list(&netlink).await.map_err(failed)?;
+
     let node = &layout.node;
     let bridge = node.bridge_name.as_str();
     if links.iter().any(|link| link.name == bridge && !link.is_ours) {
         let what = format!("the host has a link {bridge} that the agent has not made");
         return Err(Missing::new(what, "choose another --bridge-name"));
     }
+
     let mut uplink = find_uplink(&links, node.address)?;
     uplink.pod_mtu = uplink.pod_mtu.min(node.mtu.unwrap_or(u32::MAX));
+
+    // Find the existing links that no longer match the settings.
     let own = Ipv4Net::from(layout.bridge_address());
     let mac = mac_address(node.subnet);
     let (kept, outdated): (Vec<_>, Vec<_>) = links.iter().filter(|link| link.is_ours).partition(|link| {
@@ -138,12 +148,13 @@ pub(crate) async fn create(layout: &Layout, directory: &Path) -> Result<Uplink, 
         is_wanted && link.addresses.iter().copied().all(|address| address == own)
     });
     if outdated.iter().any(|link| link.name == EGRESS_LINK) {
-        // Packets for a link that is gone would be dropped.
+        // Stop redirecting the Pods' packets first: packets for a deleted link would be dropped.
         let commands: Vec<_> = routes::pod_links().values().flat_map(|link| remove_limit(link)).collect();
         run_tc(&commands).await.map_err(failed)?;
     }
 
     remove(&netlink, outdated.into_iter()).await.map_err(failed)?;
+
     let of_kind = |name: &str, kind| {
         LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind).name(name).link_group(GROUP).build()
     };
@@ -162,20 +173,22 @@ pub(crate) async fn create(layout: &Layout, directory: &Path) -> Result<Uplink, 
         }
         netlink.link().set(settings).execute().await.map_err(cannot(format!("set {name} up"))).map_err(failed)?;
     }
+
     // Masquerading takes the address of the link that a packet leaves by.
     for name in [bridge, VXLAN_LINK] {
         add_address(&netlink, name, own).await.map_err(failed)?;
     }
 
     if node.egress_limit_mbit > 0 {
-        // Room for the largest packet before segmentation, and for 10 ms.
+        // The token bucket has room for the largest packet before segmentation, and for 10 ms of traffic.
         let rate = node.egress_limit_mbit;
         let burst = (u64::from(node.egress_limit_mbit) * 1250).clamp(1 << 17, 1 << 26);
         let queue = format!("qdisc replace dev {EGRESS_LINK} root tbf rate {rate}mbit burst {burst} latency 50ms");
         run_tc(&[queue]).await.map_err(failed)?;
     }
 
-    // If only one of two nodes uses VXLAN, packets arrive on another link than the one that responses leave by.
+    // Loosen strict reverse-path filtering. If only one of two nodes uses VXLAN, packets arrive on another link than
+    // the one that responses leave by.
     let filter = |link: &str| format!("ipv4/conf/{link}/rp_filter");
     for link in [VXLAN_LINK].into_iter().chain(node.force_vxlan.then_some(uplink.name.as_str())) {
         if sysctl(&filter("all")).max(sysctl(&filter(link))).as_deref() == Some("1") {
@@ -198,12 +211,12 @@ fn find_uplink(links: &[Link], address: Ipv4Addr) -> Result<Uplink, Missing> {
 async fn add_address(netlink: &Netlink, link: &str, address: Ipv4Net) -> Result<(), String> {
     let index = find_index(netlink, link).await?;
     let mut request = netlink.address().add(index, address.addr().into(), address.prefix_len()).replace();
-    // It would be the address itself, which could then take no connections.
+    // Set no broadcast address: it would be the address itself, which could then take no connections.
     request.message_mut().attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
     request.execute().await.map_err(cannot(format!("give {link} the address {address}")))
 }
 
-/// Deletes those of the links that an agent has made, also after one that fails.
+/// Deletes the given links that an agent has created. It continues after a failure, and returns the first error.
 pub(super) async fn remove(netlink: &Netlink, links: impl Iterator<Item = &Link>) -> Result<(), String> {
     let mut result = Ok(());
     for link in links.filter(|link| link.is_ours) {
@@ -215,11 +228,13 @@ pub(super) async fn remove(netlink: &Netlink, links: impl Iterator<Item = &Link>
 
 /// Prepares the host's end of the link of a Pod.
 pub(crate) async fn attach(layout: &Layout, link: &str) -> Result<(), String> {
-    // With its link-local address, a Pod would reach the host without passing the table.
+    // With an IPv6 link-local address, a Pod would reach the host without passing the agent's IPv4 rules.
     set_sysctl(&format!("ipv6/conf/{link}/disable_ipv6"), "1")?;
     if layout.node.egress_limit_mbit == 0 {
         return Ok(());
     }
+
+    // Redirect everything but local traffic through the link that enforces the egress limit.
     let mut commands = Vec::from(remove_limit(link));
     commands.push(format!("qdisc add dev {link} ingress"));
     let filter = format!("filter add dev {link} ingress protocol ip");
@@ -230,7 +245,7 @@ pub(crate) async fn attach(layout: &Layout, link: &str) -> Result<(), String> {
     run_tc(&commands).await
 }
 
-/// Succeeds whether the link has a limit or not.
+/// Returns the `tc` commands that remove a link's egress limit. They succeed whether the link has a limit or not.
 fn remove_limit(link: &str) -> [String; 2] {
     ["replace", "delete"].map(|verb| format!("qdisc {verb} dev {link} ingress"))
 }

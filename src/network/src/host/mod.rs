@@ -1,4 +1,5 @@
-//! The host's programs and kernel: what they must offer, and how to remove all that a node has made.
+//! Access to the host's kernel and programs: checks that the needed programs exist, runs them, sets sysctls, and
+//! removes the node's network again. *The table* is the agent's nftables table `ip quilt`.
 
 pub(crate) mod firewall;
 pub(crate) mod links;
@@ -25,26 +26,26 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::rules::DELETE_TABLE;
 
-/// Searched after `PATH`, which often lacks them.
+/// The directories that are searched after `PATH`, which often lacks them.
 const PROGRAM_DIRECTORIES: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(120);
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// `nft` repeats the line with the error, which can have every Service in it.
+/// The length limit for error messages. `nft` repeats the line with the error, which can contain every Service.
 const ERROR_CHARS_MAX: usize = 400;
 
 pub(crate) const FORWARDING: &str = "ipv4/ip_forward";
 const ROUTE_LOCALNET: &str = "ipv4/conf/all/route_localnet";
-/// This file exists if the agent has switched that on.
+/// This file exists if the agent has switched `route_localnet` on, so that removing the network switches it off again.
 const ROUTE_LOCALNET_FILE: &str = "route_localnet";
 
-/// Something that a host lacks or refuses.
+/// A requirement that the host does not meet: `what` is wrong, and `cure` says how to fix it.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{what}: {cure}")]
 pub struct Missing {
     pub what: String,
     pub cure: String,
-    /// The packages of Debian and Ubuntu that cure it, if any do.
+    /// The Debian and Ubuntu packages that fix it, if any do.
     pub packages: &'static [&'static str],
 }
 
@@ -54,7 +55,7 @@ impl Missing {
     }
 }
 
-/// The programs that this host lacks. It changes nothing, and needs no privileges.
+/// Returns the programs that this host lacks. It changes nothing, and needs no privileges.
 #[must_use]
 pub fn check_host() -> Vec<Missing> {
     let packages: [(&'static [&'static str], &[&str]); 2] = [(&["nftables"], &["nft"]), (&["iproute2"], &["tc"])];
@@ -66,8 +67,8 @@ pub fn check_host() -> Vec<Missing> {
     missing.collect()
 }
 
-/// Removes the links, the routes and the table of the node that has its state in `directory`, and the directory. Those of
-/// another agent stay.
+/// Removes the links, the routes and the table of the node that has its state in `directory`, and the directory. The
+/// network of another agent is left alone.
 ///
 /// # Errors
 /// A program is missing, or fails.
@@ -75,6 +76,7 @@ pub async fn remove_all(directory: &Path) -> Result<(), Missing> {
     if !directory.exists() {
         return Ok(());
     }
+
     let remove = async {
         let netlink = netlink::Netlink::open()?;
         let links = links::list(&netlink).await?;
@@ -90,17 +92,20 @@ pub async fn remove_all(directory: &Path) -> Result<(), Missing> {
         }
         durable::remove_dir(directory).map_err(|error| format!("{}: {error}", directory.display()))
     };
+
     remove.await.map_err(|error| {
         Missing::new(format!("cannot remove the network of pods: {error}"), "stop the agent, and run this as root")
     })
 }
 
-/// Only its holder changes the table and the routes. It is an abstract socket, which exists once in a network namespace.
+/// Takes the lock that allows changing the table and the routes. It is an abstract socket, which can be bound only once
+/// in a network namespace.
 pub(crate) fn lock() -> io::Result<UnixDatagram> {
     UnixDatagram::bind_addr(&SocketAddr::from_abstract_name("quiltd-network")?)
 }
 
-/// The task of a node that has just been dropped may still be running, and would restore what is removed.
+/// Waits for the lock. The task of a node that has just been dropped may still be running, and would restore what is
+/// removed.
 async fn wait_for_lock() -> Result<UnixDatagram, String> {
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
@@ -111,7 +116,8 @@ async fn wait_for_lock() -> Result<UnixDatagram, String> {
     }
 }
 
-/// Lets node ports and host ports answer at 127.0.0.1. The table must be there, to keep other hosts from that address.
+/// Lets node ports and host ports answer at 127.0.0.1. The table must exist first, because it keeps other hosts from
+/// reaching that address.
 pub(crate) fn route_localnet(directory: &Path) -> Result<(), String> {
     if sysctl(ROUTE_LOCALNET).as_deref() == Some("0") {
         durable::replace(&directory.join(ROUTE_LOCALNET_FILE), b"").map_err(|error| error.to_string())?;
@@ -119,12 +125,12 @@ pub(crate) fn route_localnet(directory: &Path) -> Result<(), String> {
     set_sysctl(ROUTE_LOCALNET, "1")
 }
 
-/// `name` is a path below `/proc/sys/net`.
+/// Reads a kernel setting. `name` is a path below `/proc/sys/net`.
 pub(crate) fn sysctl(name: &str) -> Option<String> {
     Some(std::fs::read_to_string(format!("/proc/sys/net/{name}")).ok()?.trim().to_owned())
 }
 
-/// Does nothing if the kernel has no such setting.
+/// Changes a kernel setting. It does nothing if the kernel has no such setting.
 pub(crate) fn set_sysctl(name: &str, value: &str) -> Result<(), String> {
     if sysctl(name).is_none_or(|current| current == value) {
         return Ok(());
@@ -133,22 +139,27 @@ pub(crate) fn set_sysctl(name: &str, value: &str) -> Result<(), String> {
         .map_err(|error| format!("cannot set net.{} to {value}: {error}", name.replace('/', ".")))
 }
 
-/// A client may close its side, and then wait long for its answer. kube-proxy gives it an hour too.
+/// Raises the conntrack timeout of half-closed TCP connections to an hour, as kube-proxy does. A client may close its
+/// side, and then wait long for its answer.
 pub(crate) fn keep_half_closed_connections() {
     const TIMEOUT: &str = "netfilter/nf_conntrack_tcp_timeout_close_wait";
-    if sysctl(TIMEOUT).and_then(|secs| secs.parse::<u32>().ok()).is_some_and(|secs| secs < 3600)
-        && let Err(error) = set_sysctl(TIMEOUT, "3600")
-    {
+    let is_too_short = sysctl(TIMEOUT).and_then(|secs| secs.parse::<u32>().ok()).is_some_and(|secs| secs < 3600);
+    if !is_too_short {
+        return;
+    }
+
+    if let Err(error) = set_sysctl(TIMEOUT, "3600") {
         tracing::warn!(%error, "half-closed connections through Services end early");
     }
 }
 
-/// Whether the host has this address. Nothing is sent. With `ip_nonlocal_bind`, only connecting fails.
+/// Whether the host has this address. No packet is sent. The socket is also connected, because with `ip_nonlocal_bind`
+/// binding always succeeds.
 pub(crate) fn has_address(address: std::net::Ipv4Addr) -> bool {
     std::net::UdpSocket::bind((address, 0)).and_then(|socket| socket.connect(socket.local_addr()?)).is_ok()
 }
 
-/// The `PATH`, and the usual directories after it.
+/// Returns the directories of `PATH`, followed by the usual system directories.
 #[must_use]
 pub fn search_path() -> Vec<PathBuf> {
     let path = var_os("PATH").unwrap_or_default();
@@ -166,7 +177,7 @@ pub fn is_program(path: &Path) -> bool {
     path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
 }
 
-/// Returns the standard output of a program, or why it has failed.
+/// Runs a program with `input`, and returns its standard output or the reason why it has failed.
 pub(crate) async fn run(program: &str, arguments: &[&str], input: &str) -> Result<String, String> {
     let running = async {
         let mut child = Command::new(find_program(program).unwrap_or_else(|| program.into()))
@@ -184,11 +195,13 @@ pub(crate) async fn run(program: &str, arguments: &[&str], input: &str) -> Resul
         };
         tokio::join!(write, child.wait_with_output()).1
     };
+
     let output = timeout(PROGRAM_TIMEOUT, running).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
     let output = output.map_err(|error| format!("cannot run {program}: {error}"))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
+
     let errors = String::from_utf8_lossy(&output.stderr).split_whitespace().collect::<Vec<_>>().join(" ");
     Err(format!("{program} failed: {}", errors.chars().take(ERROR_CHARS_MAX).collect::<String>()))
 }
@@ -198,13 +211,16 @@ async fn run_json<T: DeserializeOwned>(program: &str, arguments: &[&str]) -> Res
         .map_err(|error| format!("{program} {} printed invalid JSON: {error}", arguments.join(" ")))
 }
 
-/// Runs commands of `tc`, also those after one that fails.
+/// Runs a batch of `tc` commands, and continues after one that fails.
 async fn run_tc(commands: &[String]) -> Result<(), String> {
     if commands.is_empty() {
         return Ok(());
     }
+
     let input = commands.join("\n") + "\n";
     let Err(error) = run("tc", &["-force", "-batch", "-"], &input).await else { return Ok(()) };
+
+    // `tc` names the failed command by its line number. Show the command instead.
     let failed = error.split_once("Command failed -:").and_then(|(reason, rest)| {
         let line: usize = rest.split(' ').next()?.parse().ok()?;
         Some(format!("{reason}({})", commands.get(line.checked_sub(1)?)?))

@@ -1,4 +1,5 @@
-//! The kernel's table and its tracked connections. What is asked often goes by netlink, without a program.
+//! Writes the agent's nftables table with the program `nft`, and reads and deletes conntrack entries. Frequent queries
+//! use a small netlink client, so that they start no program.
 
 use std::io;
 use std::net::SocketAddrV4;
@@ -38,7 +39,7 @@ const NFTA_RULE_TABLE: u16 = 1;
 const NFTA_RULE_CHAIN: u16 = 2;
 const IPPROTO_UDP: u8 = 17;
 const HEADER_BYTES: usize = 16;
-/// Follows the header: the family IPv4, and a version and an ID of 0.
+/// The `nfgenmsg` that follows the netlink header: the family IPv4, and a version and an ID of 0.
 const IPV4_HEADER: [u8; 4] = [2, 0, 0, 0];
 
 pub(crate) async fn apply(transaction: &str) -> Result<(), String> {
@@ -46,49 +47,68 @@ pub(crate) async fn apply(transaction: &str) -> Result<(), String> {
 }
 
 /// Applies a transaction that replaces the table. Clients of Services with session affinity keep their endpoints.
-pub(crate) async fn replace(mut transaction: String) -> Result<(), String> {
+pub(crate) async fn replace(transaction: String) -> Result<(), String> {
     if transaction.contains(CLIENTS_PREFIX)
         && let Ok(listing) = run_json::<Value>("nft", &["--json", "list", "sets", "ip"]).await
     {
-        let mut clients = String::new();
-        for set in listing["nftables"].as_array().into_iter().flatten().map(|object| &object["set"]) {
-            let is_kept = |name: &&str| name.starts_with(CLIENTS_PREFIX) && transaction.contains(&format!(" {name} "));
-            let Some(name) = set["name"].as_str().filter(|_| set["table"] == TABLE_NAME).filter(is_kept) else {
-                continue;
-            };
-            for client in set["elem"].as_array().into_iter().flatten().map(|element| &element["elem"]) {
-                if let (Some(address), Some(secs @ 1..)) = (client["val"].as_str(), client["expires"].as_u64()) {
-                    clients += &format!("add element ip {TABLE_NAME} {name} {{ {address} expires {secs}s }}\n");
-                }
+        let clients = restore_clients(&listing, &transaction);
+        if !clients.is_empty() {
+            // If this fails, the table is replaced without the clients.
+            let applied = apply(&format!("{transaction}{clients}")).await;
+            if applied.is_ok() {
+                return Ok(());
             }
         }
-        if !clients.is_empty() && apply(&format!("{transaction}{clients}")).await.is_ok() {
-            transaction.clear();
-        }
     }
+
     apply(&transaction).await
 }
 
-/// Changes when another program replaces the table, as a firewall does. `None` if it is gone, or was flushed.
+/// Returns the commands that copy the clients in `listing`, the current sets, into the affinity sets that `transaction`
+/// creates.
+fn restore_clients(listing: &Value, transaction: &str) -> String {
+    let mut commands = String::new();
+    for set in listing["nftables"].as_array().into_iter().flatten().map(|object| &object["set"]) {
+        let Some(name) = set["name"].as_str() else { continue };
+        let is_affinity_set = set["table"] == TABLE_NAME && name.starts_with(CLIENTS_PREFIX);
+        if !is_affinity_set || !transaction.contains(&format!(" {name} ")) {
+            continue;
+        }
+
+        for client in set["elem"].as_array().into_iter().flatten().map(|element| &element["elem"]) {
+            if let (Some(address), Some(secs @ 1..)) = (client["val"].as_str(), client["expires"].as_u64()) {
+                commands += &format!("add element ip {TABLE_NAME} {name} {{ {address} expires {secs}s }}\n");
+            }
+        }
+    }
+
+    commands
+}
+
+/// Returns the kernel's handle of the table, which changes when another program, such as a firewall, replaces the
+/// table. `None` if the table is gone or was flushed.
 pub(crate) fn table_handle() -> io::Result<Option<Vec<u8>>> {
     let name = |kind, name: &str| attribute(kind, format!("{name}\0").as_bytes());
     let mut socket = Socket::open()?;
+
     let mut handle = None;
-    let mut has_rules = false;
     socket.request(NFT_MSG_GETTABLE, NLM_F_ACK, &name(NFTA_TABLE_NAME, TABLE_NAME), |table| {
         handle = find(table, &[NFTA_TABLE_HANDLE]).map(<[u8]>::to_vec);
     })?;
+
+    let mut has_rules = false;
     let chain = [name(NFTA_RULE_TABLE, TABLE_NAME), name(NFTA_RULE_CHAIN, MAIN_CHAIN)].concat();
     socket.request(NFT_MSG_GETRULE, NLM_F_DUMP, &chain, |_| has_rules = true)?;
-    Ok(handle.filter(|_| has_rules))
+
+    Ok(if has_rules { handle } else { None })
 }
 
 /// A UDP flow that the kernel tracks.
 #[derive(Debug)]
 pub(crate) struct Flow {
-    /// Where its client sends to.
+    /// The address to which the client sends.
     pub(crate) frontend: SocketAddrV4,
-    /// Where that arrives.
+    /// The address at which the packets arrive after NAT.
     pub(crate) endpoint: SocketAddrV4,
     tuple: Vec<u8>,
 }
@@ -102,13 +122,18 @@ pub(crate) fn list_udp_flows() -> io::Result<Vec<Flow>> {
             let port = u16::from_be_bytes(find(tuple, &[CTA_TUPLE_PROTO, port])?.try_into().ok()?);
             Some(SocketAddrV4::new(address.into(), port))
         };
-        find(tuple, &[CTA_TUPLE_PROTO, CTA_PROTO_NUM]).filter(|protocol| *protocol == [IPPROTO_UDP])?;
+
+        if find(tuple, &[CTA_TUPLE_PROTO, CTA_PROTO_NUM])? != [IPPROTO_UDP] {
+            return None;
+        }
+
         Some(Flow {
             frontend: address(tuple, CTA_IP_V4_DST, CTA_PROTO_DST_PORT)?,
             endpoint: address(reply, CTA_IP_V4_SRC, CTA_PROTO_SRC_PORT)?,
             tuple: tuple.to_vec(),
         })
     };
+
     let mut flows = Vec::new();
     Socket::open()?.request(IPCTNL_MSG_CT_GET, NLM_F_DUMP, &[], |entry| flows.extend(parse(entry)))?;
     Ok(flows)
@@ -134,13 +159,15 @@ impl Socket {
         Ok(Self { fd, buffer: vec![0; 32 * 1024] })
     }
 
-    /// Calls `each` with the attributes of every object in the response. That there is none is no error.
+    /// Sends a request, and calls `each` with the attributes of every object in the response. A missing object is not
+    /// an error.
     fn request(&mut self, kind: u16, flags: u16, attributes: &[u8], mut each: impl FnMut(&[u8])) -> io::Result<()> {
         let length = (HEADER_BYTES + IPV4_HEADER.len() + attributes.len()) as u32;
         let kind = kind.to_ne_bytes();
         let flags = (NLM_F_REQUEST | flags).to_ne_bytes();
         let request = [&length.to_ne_bytes()[..], &kind, &flags, &[0; 8], &IPV4_HEADER, attributes].concat();
         rustix::net::send(&self.fd, &request, SendFlags::empty())?;
+
         loop {
             let receive = || rustix::net::recv(&self.fd, &mut self.buffer[..], RecvFlags::empty());
             let (received, _) = rustix::io::retry_on_intr(receive)?;
@@ -168,7 +195,7 @@ fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// The value at a path of nested attributes.
+/// Returns the value at a path of nested netlink attributes.
 fn find<'a>(mut attributes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
     let Some((wanted, path)) = path.split_first() else { return Some(attributes) };
     while let [a, b, c, d, ..] = *attributes {

@@ -13,7 +13,7 @@ pub(super) struct Netlink {
 
 impl Netlink {
     pub(super) fn open() -> Result<Self, String> {
-        // With the strict check, which Linux has since 4.20, a list has only the routing table that was asked for.
+        // With strict checking, which Linux has since 4.20, a dump has only the routing table that was asked for.
         let opened = rtnetlink::new_connection_with_strict_check().or_else(|_| rtnetlink::new_connection());
         let (connection, handle, _) = opened.map_err(|error| format!("cannot open a netlink socket: {error}"))?;
         Ok(Self { handle, _connection: AbortOnDropHandle::new(tokio::spawn(connection)) })
@@ -28,7 +28,7 @@ impl Deref for Netlink {
     }
 }
 
-/// The text of an error that has occurred during `action`, such as "list the links".
+/// Returns a function that formats an error of `action`, such as "list the links".
 pub(super) fn cannot(action: impl std::fmt::Display) -> impl FnOnce(Error) -> String {
     move |error| match error {
         Error::NetlinkError(refusal) => format!("cannot {action}: {}", io::Error::from(refusal)),

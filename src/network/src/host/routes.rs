@@ -1,4 +1,5 @@
-//! The routes of a node: to the subnets of the other nodes, and for its own subnet and the cluster IPs.
+//! Keeps the routes of a node: to the Pod subnets of the other nodes (its *peers*), directly or through VXLAN, and for
+//! its own subnet and the cluster IPs.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -18,17 +19,17 @@ use super::netlink::{Netlink, cannot};
 use super::{FORWARDING, Missing, sysctl};
 use crate::layout::{Layout, POD_LINK_PREFIX, VXLAN_LINK, parse_cidr};
 
-/// The routing protocol by which an agent knows its routes. No daemon has this number.
+/// The routing protocol number by which an agent recognises its own routes. No routing daemon uses it.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(113);
 
 /// A route of the main table.
 #[derive(Debug)]
 struct Route {
     to: Ipv4Net,
-    /// Empty unless it has exactly one.
+    /// The name of the outgoing link. Empty unless the route has exactly one.
     link: String,
     is_ours: bool,
-    /// Whether it leads somewhere, unlike a black hole.
+    /// Whether the route leads somewhere, unlike a blackhole route.
     is_unicast: bool,
     has_gateway: bool,
 }
@@ -39,33 +40,39 @@ async fn list(netlink: &Netlink) -> Result<Vec<Route>, String> {
     let all: Vec<RouteMessage> = all.try_collect().await.map_err(cannot("list the routes"))?;
     let names: BTreeMap<u32, String> =
         links::list(netlink).await?.into_iter().map(|link| (link.index, link.name)).collect();
-    let read = |RouteMessage { header, attributes, .. }: RouteMessage| {
-        let mut to = Ipv4Addr::UNSPECIFIED;
-        let mut link = String::new();
-        let has_gateway = attributes.iter().any(|attribute| matches!(attribute, RouteAttribute::Gateway(_)));
-        for attribute in attributes {
-            match attribute {
-                RouteAttribute::Destination(RouteAddress::Inet(address)) => to = address,
-                // A link that was deleted meanwhile has taken its routes along.
-                RouteAttribute::Oif(index) => link.clone_from(names.get(&index)?),
-                _ => {}
-            }
-        }
-        let to = Ipv4Net::new(to, header.destination_prefix_length).ok()?;
-        // The kernel keeps the path MTU of an address as a cloned route.
-        let is_wanted = header.table == RouteHeader::RT_TABLE_MAIN && !header.flags.contains(RouteFlags::Cloned);
-        is_wanted.then_some(Route {
-            to,
-            link,
-            is_ours: header.protocol == PROTOCOL,
-            is_unicast: header.kind == RouteType::Unicast,
-            has_gateway,
-        })
-    };
-    Ok(all.into_iter().filter_map(read).collect())
+
+    Ok(all.into_iter().filter_map(|message| read_route(message, &names)).collect())
 }
 
-/// The addresses of the other nodes, by their subnets.
+/// Converts a route of the main table, and returns `None` for any other. `names` has the links by their index.
+fn read_route(message: RouteMessage, names: &BTreeMap<u32, String>) -> Option<Route> {
+    let RouteMessage { header, attributes, .. } = message;
+    let has_gateway = attributes.iter().any(|attribute| matches!(attribute, RouteAttribute::Gateway(_)));
+
+    let mut to = Ipv4Addr::UNSPECIFIED;
+    let mut link = String::new();
+    for attribute in attributes {
+        match attribute {
+            RouteAttribute::Destination(RouteAddress::Inet(address)) => to = address,
+            // A link that was deleted meanwhile has taken its routes along.
+            RouteAttribute::Oif(index) => link.clone_from(names.get(&index)?),
+            _ => {}
+        }
+    }
+    let to = Ipv4Net::new(to, header.destination_prefix_length).ok()?;
+
+    // The kernel keeps the path MTU of an address as a cloned route.
+    let is_wanted = header.table == RouteHeader::RT_TABLE_MAIN && !header.flags.contains(RouteFlags::Cloned);
+    is_wanted.then_some(Route {
+        to,
+        link,
+        is_ours: header.protocol == PROTOCOL,
+        is_unicast: header.kind == RouteType::Unicast,
+        has_gateway,
+    })
+}
+
+/// Returns the addresses of the other nodes, keyed by their Pod subnets.
 pub(crate) fn peers(layout: &Layout, cluster: &ClusterNetwork) -> BTreeMap<Ipv4Net, Ipv4Addr> {
     let nodes = cluster.nodes.values().flatten().filter_map(|node| Some((parse_cidr(&node.subnet)?, node.address)));
     let is_peer = |(subnet, address): &(Ipv4Net, Ipv4Addr)| {
@@ -75,12 +82,14 @@ pub(crate) fn peers(layout: &Layout, cluster: &ClusterNetwork) -> BTreeMap<Ipv4N
     nodes.filter(is_peer).collect()
 }
 
-/// Makes the routes of the agent those that `peers` need. It goes on after a change that fails, and returns the first error.
+/// Changes the agent's routes to those that `peers` need. It continues after a change that fails, and returns the first
+/// error.
 pub(crate) async fn apply(layout: &Layout, uplink: &Uplink, peers: &BTreeMap<Ipv4Net, Ipv4Addr>) -> Result<(), String> {
     let netlink = Netlink::open()?;
     let bridge = links::find_index(&netlink, &layout.node.bridge_name).await?;
     let vxlan = links::find_index(&netlink, VXLAN_LINK).await?;
     let own = layout.bridge_address();
+
     let mut result = Ok(());
     for change in plan(layout, uplink, peers, &list(&netlink).await?) {
         let replace = |route: RouteMessageBuilder<Ipv4Addr>| netlink.route().add(route.build()).replace().execute();
@@ -103,7 +112,8 @@ pub(crate) async fn apply(layout: &Layout, uplink: &Uplink, peers: &BTreeMap<Ipv
         let done = done.map_err(cannot(format!("change the route to {}", change.destination())));
         result = result.and(done);
     }
-    // A change on a connection that has ended looks like a success, but a query does not.
+
+    // A change on a netlink connection that has ended looks like a success. A final query reveals that.
     result.and(links::find_index(&netlink, VXLAN_LINK).await.map(drop))
 }
 
@@ -111,7 +121,7 @@ pub(crate) async fn apply(layout: &Layout, uplink: &Uplink, peers: &BTreeMap<Ipv
 enum Change {
     Unreachable(Ipv4Net),
     ToBridge(Ipv4Net),
-    /// With the address of the node that has the subnet.
+    /// A direct route to a subnet, with the address of the node that has the subnet.
     ViaPeer(Ipv4Net, Ipv4Addr),
     ViaTunnel(Ipv4Net, Ipv4Addr),
     DeleteRoute(Ipv4Net),
@@ -133,16 +143,24 @@ impl Change {
 fn plan(layout: &Layout, uplink: &Uplink, peers: &BTreeMap<Ipv4Net, Ipv4Addr>, existing: &[Route]) -> Vec<Change> {
     let node = &layout.node;
     let uses_vxlan = |address: &Ipv4Addr| node.force_vxlan || !uplink.network.contains(address);
-    // A program of the host needs a route to a cluster IP before the rules see its packet. If the host has none, the range
-    // leads to the bridge. Otherwise its addresses that no Service has stay reachable.
+
+    // A program of the host needs a route to a cluster IP before the nftables rules see its packet. If the host has no
+    // such route, the Service range is routed to the bridge. An existing route is not overridden, so addresses in the
+    // range that no Service has stay reachable.
     let covering = existing.iter().filter(|route| !route.is_ours && route.to.contains(&layout.service_cidr));
     let is_routed = covering.max_by_key(|route| route.to.prefix_len()).is_some_and(|route| route.is_unicast);
     let services = (!is_routed).then_some(layout.service_cidr);
+
     let mut changes = vec![Change::Unreachable(node.subnet)];
-    changes.extend(services.map(Change::ToBridge));
-    for (subnet, address) in peers {
-        changes.push(if uses_vxlan(address) { Change::ViaTunnel } else { Change::ViaPeer }(*subnet, *address));
+    if let Some(services) = services {
+        changes.push(Change::ToBridge(services));
     }
+    for (subnet, address) in peers {
+        let change =
+            if uses_vxlan(address) { Change::ViaTunnel(*subnet, *address) } else { Change::ViaPeer(*subnet, *address) };
+        changes.push(change);
+    }
+
     for Route { to, link, .. } in existing.iter().filter(|route| route.is_ours) {
         if !peers.contains_key(to) && *to != node.subnet && Some(*to) != services {
             changes.push(Change::DeleteRoute(*to));
@@ -151,6 +169,7 @@ fn plan(layout: &Layout, uplink: &Uplink, peers: &BTreeMap<Ipv4Net, Ipv4Addr>, e
             changes.push(Change::DeleteTunnel(*to));
         }
     }
+
     changes
 }
 
@@ -159,11 +178,12 @@ fn route_to(to: Ipv4Net) -> RouteMessageBuilder<Ipv4Addr> {
 }
 
 async fn delete(netlink: &Netlink, to: Ipv4Net) -> Result<(), rtnetlink::Error> {
-    // These match every scope and type.
+    // `NoWhere` and `Unspec` match every scope and type.
     netlink.route().del(route_to(to).scope(RouteScope::NoWhere).kind(RouteType::Unspec).build()).execute().await
 }
 
-/// The first address of a subnet stands for its node's VXLAN link, whose frames are sent to `peer`.
+/// Adds the neighbour entries for a tunnel: the first address of `subnet` stands for its node's VXLAN link, whose
+/// frames are sent to `peer`.
 async fn add_tunnel(netlink: &Netlink, vxlan: u32, subnet: Ipv4Net, peer: Ipv4Addr) -> Result<(), rtnetlink::Error> {
     let neighbours = netlink.neighbours();
     let mac = mac_address(subnet);
@@ -187,14 +207,14 @@ pub(super) async fn remove(netlink: &Netlink) -> Result<(), String> {
     result
 }
 
-/// Fails if the host reaches addresses of the cluster in another way.
+/// Fails if a route of another program conflicts with the address ranges of the cluster.
 pub(crate) async fn check_overlaps(layout: &Layout, peers: &BTreeMap<Ipv4Net, Ipv4Addr>) -> Result<(), Missing> {
     let failed = |error| Missing::new(error, "allow the agent sockets of the family AF_NETLINK");
     find_overlap(layout, peers, &list(&Netlink::open().map_err(failed)?).await.map_err(failed)?)
 }
 
-/// The routes of other programs into `range`, each as `NETWORK on LINK`. With each comes whether it could lead to the subnet
-/// of another node.
+/// Lists the routes of other programs into `range`, each as `NETWORK on LINK` with a flag that says whether it could
+/// lead to the subnet of another node.
 pub async fn list_routes_into(range: Ipv4Net) -> Vec<(String, bool)> {
     let Ok(netlink) = Netlink::open() else { return Vec::new() };
     let is_foreign =
@@ -224,6 +244,7 @@ fn find_overlap(layout: &Layout, peers: &BTreeMap<Ipv4Net, Ipv4Addr>, routes: &[
             }
         }
     }
+
     Ok(())
 }
 
@@ -235,14 +256,15 @@ fn read_table() -> String {
     std::fs::read_to_string("/proc/net/route").unwrap_or_default()
 }
 
-/// Changes when a route is lost or forwarding is switched off, but not with the Pods. It starts no program.
+/// Returns a text that changes when a route is lost or forwarding is switched off, but not when Pods come and go. It
+/// starts no program.
 pub(crate) fn fingerprint() -> String {
     let table = read_table();
     let routes = table.lines().filter(|line| !line.starts_with(POD_LINK_PREFIX));
     routes.map(str::trim_end).chain(sysctl(FORWARDING).as_deref()).collect()
 }
 
-/// The names of the links of Pods, by their addresses.
+/// Returns the names of the Pods' veth links, keyed by the Pods' addresses.
 pub(crate) fn pod_links() -> BTreeMap<Ipv4Addr, String> {
     let parse = |line: &str| {
         let [link, destination, _, _, _, _, _, "FFFFFFFF", ..] = line.split('\t').collect::<Vec<_>>()[..] else {
@@ -279,8 +301,10 @@ mod tests {
             Change::DeleteRoute(cidr("10.42.3.0/24")),
             Change::DeleteTunnel(cidr("10.42.3.0/24")),
         ];
+
         assert_eq!(plan(&layout, &uplink, &peers, &existing)[2..], expected);
         assert_eq!(mac_address(cidr("10.42.2.0/24")), [0x02, 0x71, 0x0a, 0x2a, 0x02, 0x00]);
+
         layout.node.force_vxlan = true;
         assert!(matches!(plan(&layout, &uplink, &peers, &[])[2..], [Change::ViaTunnel(..), Change::ViaTunnel(..)]));
     }
@@ -317,7 +341,10 @@ mod tests {
         ] {
             let found = find_overlap(&Layout::example(), &peers, &[route(dst, dev, is_ours)]);
             assert_eq!(found.is_err(), is_refused, "{dst}");
-            assert!(found.err().is_none_or(|missing| missing.what.contains(dst) && missing.what.contains(dev)));
+            if let Err(missing) = found {
+                assert!(missing.what.contains(dst), "{missing}");
+                assert!(missing.what.contains(dev), "{missing}");
+            }
         }
     }
 }

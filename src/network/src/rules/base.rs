@@ -1,33 +1,36 @@
-//! The sets and chains that every node has. Services and Pods add elements to them, and chains below them.
+//! The nftables sets and chains that every node has. Services and Pods add elements to the sets, and chains that these
+//! elements jump to. A *frontend* is an address, protocol and port that clients connect to.
 
 use super::table::{Object, any_of};
 use crate::layout::{Layout, POD_LINK_PREFIX, VXLAN_ID, VXLAN_PORT};
 
-/// The chain by whose rules one can tell that the table was not flushed.
+/// The chain whose rules show that the table was not flushed.
 pub(crate) const MAIN_CHAIN: &str = "prerouting";
-/// The keys of a frontend with an address, and of one on every address of the host.
+/// The lookup key of a frontend that has an address.
 pub(super) const BY_ADDRESS: &str = "ip daddr . meta l4proto . th dport";
+/// The lookup key of a frontend on every address of the host.
 pub(super) const BY_PORT: &str = "meta l4proto . th dport";
-/// `nft` accepts a port only after this.
+/// `nft` accepts a port in a rule only after this match.
 pub(super) const HAS_PORTS: &str = "meta l4proto { tcp, udp, sctp }";
 
 const SETS: [(&str, &str); 16] = [
     ("cluster_ips", "type ipv4_addr"),
     ("services", "type ipv4_addr . inet_proto . inet_service : verdict"),
     ("ports", "type inet_proto . inet_service : verdict"),
-    // What differs for clients that are not on this node.
+    // The verdicts that differ for clients that are not on this node.
     ("outside_services", "type ipv4_addr . inet_proto . inet_service : verdict"),
     ("outside_ports", "type inet_proto . inet_service : verdict"),
-    // Whether the address of such a client is replaced.
+    // Whether the source address of such a client is masqueraded.
     ("snat_services", "type ipv4_addr . inet_proto . inet_service : verdict"),
     ("snat_ports", "type inet_proto . inet_service : verdict"),
-    // The address of each Pod, twice.
+    // The address of each Pod as source and destination, for a Pod that reaches itself through a Service.
     ("hairpin", "type ipv4_addr . ipv4_addr"),
     ("ingress", "type ipv4_addr : verdict"),
     ("egress", "type ipv4_addr : verdict"),
     ("peers", "type ipv4_addr"),
     ("replicas", "type ipv4_addr . inet_service"),
-    // See `standby`. New connections go there after a short silence of the agent, and its own end after a longer one.
+    // The agent keeps refreshing these two sets. Once `serving` expires, new connections go to the stand-ins in
+    // `standby`. Once `running` expires, the agent's open connections are reset.
     ("serving", "type ipv4_addr; flags dynamic,timeout; timeout 2s"),
     ("running", "type ipv4_addr; flags dynamic,timeout; timeout 6s"),
     ("standby", "type ipv4_addr . inet_proto . inet_service : verdict"),
@@ -63,12 +66,14 @@ pub(super) fn objects(layout: &Layout) -> Vec<Object> {
         "iifname \"{POD_LINK_PREFIX}*\" fib saddr . iif oif missing drop",
         "iifname != \"{POD_LINK_PREFIX}*\" ip saddr {subnet} drop",
     ];
+
     let reserved = rules![
         "ip daddr . tcp dport @replicas accept",
         "tcp dport {reserved_ports} fib daddr type local accept",
         "udp dport {VXLAN_PORT} fib daddr type local accept",
         "ip daddr {bridge_address} th dport {dns_port} accept",
     ];
+
     let prerouting = rules![
         "jump reserved",
         "ip saddr {subnet} ip daddr != @serving {BY_ADDRESS} vmap @standby",
@@ -78,24 +83,28 @@ pub(super) fn objects(layout: &Layout) -> Vec<Object> {
         "ip saddr != {subnet} {BY_PORT} vmap @outside_ports",
         "{BY_PORT} vmap @ports",
     ];
+
     let output = rules![
-        // Only that node knows which of its ports are reserved.
+        // Leave connections to another node alone: only that node knows which of its ports are reserved.
         "ip daddr @peers accept",
         "jump reserved",
         "ip daddr != @serving {BY_ADDRESS} vmap @standby",
         "{BY_ADDRESS} vmap @services",
-        // The host's resolver, such as systemd's at 127.0.0.53.
+        // Leave the host's resolver alone, such as systemd's at 127.0.0.53.
         "ip daddr 127.0.0.2-127.255.255.255 th dport 53 accept",
         "fib daddr type local {BY_PORT} vmap @ports",
-        // Without another route, the range of Services leads there.
+        // Without another route, the Service range leads to the bridge, so this address has no Service.
         "oifname \"{bridge}\" goto refuse",
     ];
+
     let postrouting = rules![
         "oifname \"lo\" accept",
         "ip saddr {subnet} ip daddr != {pod_cidr} goto replace_source",
         "ct status dnat goto translated",
     ];
-    // The response has to pass this node again. Other tables translate too, so each rule names its connections.
+
+    // Masquerade where the response has to pass this node again. Other tables use DNAT too, so each rule names its
+    // connections.
     let translated = rules![
         "ip saddr . ip daddr @hairpin goto replace_source",
         "ip saddr {subnet} accept",
@@ -105,8 +114,9 @@ pub(super) fn objects(layout: &Layout) -> Vec<Object> {
         "ct original ip daddr {service_cidr} goto replace_source",
         "{HAS_PORTS} meta l4proto . ct original proto-dst vmap @snat_ports",
     ];
+
     let forward = rules![
-        // Masqueraded, it would pass for a packet of this node.
+        // Once masqueraded, a Pod's VXLAN packet would pass for a packet of this node.
         "{vxlan} ip daddr @peers drop",
         "ct state established,related accept",
         "ip saddr {subnet} ct state invalid drop",
@@ -116,13 +126,15 @@ pub(super) fn objects(layout: &Layout) -> Vec<Object> {
         "ip saddr vmap @egress",
         "ip daddr vmap @ingress",
     ];
-    // The Service has no such port, or is newer than the connection. In a network that overlaps the range of Services, a
-    // node or a replica may have the same address.
+
+    // A packet for a cluster IP was not translated: the Service has no such port, or is newer than the connection. In a
+    // network that overlaps the Service range, a node or a replica may have the same address.
     let untranslated = rules![
         "ip daddr @peers return",
         "ip daddr . tcp dport @replicas return",
         "ct state new fib daddr type != local goto refuse",
     ];
+
     let input = rules![
         "{vxlan} ip saddr != @peers drop",
         "{vxlan} ip daddr != {address} drop",
@@ -132,12 +144,13 @@ pub(super) fn objects(layout: &Layout) -> Vec<Object> {
         "iifname \"lo\" accept",
         "ip saddr {subnet} ip saddr vmap @egress",
         "ip saddr {subnet} accept",
-        // From a node whose agent is away.
+        // Accept DNS queries from a node whose agent is away.
         "ip saddr {pod_cidr} ct original ip daddr {bridge_address} th dport {dns_port} accept",
         "ip daddr {bridge_address} tcp dport {{ {dns_port}, {gateway_port} }} drop",
         "ip daddr {bridge_address} udp dport {dns_port} drop",
     ];
-    // While the agent restarts, a resolver would give up at an error. Without one it asks again.
+
+    // Drop ICMP errors about DNS while the agent restarts. A resolver gives up at an error, but retries after silence.
     let errors = rules!["meta l4proto icmp ct original ip daddr {dns_address} ct reply ip saddr {bridge_address} drop"];
     let alive = rules![
         "ip daddr {bridge_address} udp dport {dns_port} udp sport {dns_port} update @running {{ ip daddr }} \

@@ -1,7 +1,11 @@
-//! [`Rules`]: the nftables table `ip quilt` as a function of the cluster's network and the node's Pods. No IO.
+//! [`Rules`] computes the nftables table `ip quilt` from the cluster's network and the node's Pods. It does no IO.
 //!
-//! A change costs as much as the Services and Pods that it touches. Only addresses, numbers and the checked name of the
-//! bridge become text for `nft`.
+//! A *frontend* is an address, protocol and port that clients connect to. Services, host ports and the agent make
+//! *claims* on frontends, each with a *target* that says where the connections go. If claims collide, the one with the
+//! first *rank* wins.
+//!
+//! The cost of a change grows only with the Services and Pods that it touches. Only addresses, numbers and the
+//! validated name of the bridge become text for `nft`.
 
 mod base;
 mod policies;
@@ -28,28 +32,30 @@ use crate::stored::{LocalPod, LocalPods};
 #[derive(Debug)]
 pub(crate) struct Rules {
     layout: Layout,
-    /// That of the node, when the claims of Services were made.
+    /// The node's topology zone at the time when the claims of Services were computed.
     zone: String,
     table: Table,
     /// Whether the next transaction replaces the table.
     is_new: bool,
-    /// By frontend, rank, and the name of the Service or the uid of the Pod. The first one of a frontend is in force.
+    /// All claims, keyed by frontend, rank, and the Service's name or the Pod's uid. The first claim on a frontend is
+    /// in force.
     claims: BTreeMap<(Frontend, Rank, String), Target>,
-    /// By uid.
+    /// The claims and the table objects of each Pod, keyed by its uid.
     pods: BTreeMap<String, (Vec<Claim>, Vec<Object>)>,
     peers: Vec<Object>,
     /// How many claims each cluster IP in the range of Services has.
     cluster_ips: BTreeMap<Ipv4Addr, isize>,
     replicas: Vec<Object>,
-    /// The name servers of other nodes that stand in for this one, and the objects for them and for the API.
+    /// The name servers of other nodes that stand in while this agent is away.
     name_servers: Vec<SocketAddrV4>,
+    /// The table objects that lead DNS and the API to their stand-ins.
     standby: Vec<Object>,
     /// The UDP frontends that have changed since their flows were last checked.
     changed_udp: BTreeSet<Frontend>,
 }
 
 impl Rules {
-    /// Rules without Services and Pods.
+    /// Creates the rules of a node without Services and Pods.
     pub(crate) fn new(layout: Layout) -> Self {
         let mut rules = Self {
             layout,
@@ -65,17 +71,20 @@ impl Rules {
             standby: Vec::new(),
             changed_udp: BTreeSet::new(),
         };
+
         rules.table.replace(Vec::new(), base::objects(&rules.layout));
         rules.replace_claims("", Vec::new(), services::claims_of_agent(&rules.layout));
         rules
     }
 
-    /// Starts again, so that the next transaction replaces whatever the kernel has.
+    /// Computes all rules from scratch, so that the next transaction replaces whatever the kernel has.
     pub(crate) fn rebuild(&mut self, cluster: &ClusterNetwork, pods: &LocalPods) {
         let old = std::mem::replace(self, Self::new(self.layout.clone()));
         self.changed_udp.extend(old.changed_udp);
-        (self.replicas, self.name_servers) = (old.replicas, old.name_servers);
+        self.replicas = old.replicas;
+        self.name_servers = old.name_servers;
         self.zone.clone_from(&cluster.zone);
+
         self.table.replace(Vec::new(), self.replicas.clone());
         self.set_peers(cluster);
         for (name, service) in &cluster.services {
@@ -89,29 +98,34 @@ impl Rules {
         }
     }
 
-    /// `replaced` has the previous values of the entries that have changed in `cluster`.
+    /// Updates the rules after a change of the cluster. `replaced` has the previous values of the entries that have
+    /// changed.
     pub(crate) fn update(&mut self, replaced: &ClusterNetwork, cluster: &ClusterNetwork, pods: &LocalPods) {
         if self.zone != cluster.zone {
             return self.rebuild(cluster, pods);
         }
+
         for (name, old) in &replaced.services {
             let [old, new] = [old.as_ref(), cluster.services.get(name).and_then(Option::as_ref)]
                 .map(|service| service.map(|service| services::claims_of_service(service, &self.layout, &self.zone)));
             self.replace_claims(name, old.unwrap_or_default(), new.unwrap_or_default());
         }
+
         if !replaced.nodes.is_empty() {
             self.set_peers(cluster);
         }
         if !replaced.services.is_empty() {
             self.update_standby(cluster);
         }
+
         let has_other_replicas = replaced.services.contains_key(standby::API_SERVICE);
         for (uid, pod) in pods.iter().filter(|(uid, _)| has_other_replicas || replaced.pods.contains_key(*uid)) {
             self.set_pod(uid, Some(pod), cluster);
         }
     }
 
-    /// No two Pods may have the same address. A Pod whose policy is unknown is cut off.
+    /// Adds, changes or removes the rules of a Pod. No two Pods may have the same address. A Pod whose policy is
+    /// unknown is cut off.
     pub(crate) fn set_pod(&mut self, uid: &str, pod: Option<&LocalPod>, cluster: &ClusterNetwork) {
         let (old_claims, old_objects) = self.pods.remove(uid).unwrap_or_default();
         let mut claims = Vec::new();
@@ -123,18 +137,19 @@ impl Rules {
             objects = policies::objects(pod.address, policy, &self.layout, cluster);
             self.pods.insert(uid.to_owned(), (claims.clone(), objects.clone()));
         }
+
         self.replace_claims(uid, old_claims, claims);
         self.table.replace(old_objects, objects);
     }
 
-    /// No Service takes these addresses of replicas, nor the default peer port of their hosts.
+    /// Keeps Services from taking these addresses of replicas, and the default peer port of their hosts.
     pub(crate) fn set_replicas(&mut self, addresses: &[SocketAddrV4]) {
         let keys =
             addresses.iter().flat_map(|at| [at.port(), DEFAULT_PEER_PORT].map(|port| format!("{} . {port}", at.ip())));
         replace_members(&mut self.table, &mut self.replicas, "replicas", keys);
     }
 
-    /// These name servers of other nodes get the queries of Pods while the agent is away.
+    /// Sets the name servers of other nodes that get the queries of Pods while the agent is away.
     pub(crate) fn set_name_servers(&mut self, servers: Vec<SocketAddrV4>, cluster: &ClusterNetwork) {
         self.name_servers = servers;
         self.update_standby(cluster);
@@ -146,16 +161,13 @@ impl Rules {
         let mut servers = vec![(standby::frontend(self.layout.api_address(), Protocol::Tcp), &*replicas)];
         for protocol in [Protocol::Udp, Protocol::Tcp] {
             let frontend = standby::frontend(self.layout.dns_address(), protocol);
-            // A Service that has the address of the name server needs no agent.
-            if self
-                .claims
-                .range((frontend, Rank::Api, String::new())..(frontend, Rank::Dns, String::new()))
-                .next()
-                .is_none()
-            {
+            // If a Service has claimed the address of the name server, DNS does not depend on the agent.
+            let stronger_claims = (frontend, Rank::Api, String::new())..(frontend, Rank::Dns, String::new());
+            if self.claims.range(stronger_claims).next().is_none() {
                 servers.push((frontend, &self.name_servers));
             }
         }
+
         let new = standby::objects(&servers);
         self.table.replace(std::mem::replace(&mut self.standby, new.clone()), new);
     }
@@ -166,35 +178,46 @@ impl Rules {
         replace_members(&mut self.table, &mut self.peers, "peers", others.map(|address| address.to_string()));
     }
 
+    /// Adds `change` to the reference count of each claimed cluster IP, and keeps the set `cluster_ips` in step.
     fn count_cluster_ips(&mut self, claims: &[Claim], change: isize) {
         let addresses = claims.iter().filter(|(_, rank, _)| *rank <= Rank::Dns).filter_map(|(at, ..)| at.address);
         for address in addresses.filter(|address| self.layout.service_cidr.contains(address)) {
             let before = self.cluster_ips.remove(&address).unwrap_or(0);
-            self.cluster_ips.extend((before + change > 0).then_some((address, before + change)));
-            let [old, new] =
-                [before, before + change].map(|count| (count > 0).then(|| Object::member("cluster_ips", address)));
-            self.table.replace(Vec::from_iter(old), Vec::from_iter(new));
+            let after = before + change;
+            if after > 0 {
+                self.cluster_ips.insert(address, after);
+            }
+
+            let members =
+                |count: isize| if count > 0 { vec![Object::member("cluster_ips", address)] } else { Vec::new() };
+            self.table.replace(members(before), members(after));
         }
     }
 
+    /// Replaces the claims of a Service or Pod, and updates the table for each frontend whose winning target changes.
     fn replace_claims(&mut self, owner: &str, old: Vec<Claim>, new: Vec<Claim>) {
         self.count_cluster_ips(&old, -1);
         self.count_cluster_ips(&new, 1);
+
         let frontends = old.iter().chain(&new).map(|(frontend, ..)| *frontend);
         let before: BTreeMap<_, _> = frontends.map(|frontend| (frontend, self.target(frontend).cloned())).collect();
+
         for (frontend, rank, _) in old {
             self.claims.remove(&(frontend, rank, owner.to_owned()));
         }
         for (frontend, rank, target) in new {
             self.claims.entry((frontend, rank, owner.to_owned())).or_insert(target);
         }
+
         for (frontend, before) in before {
             let after = self.target(frontend);
             if before.as_ref() != after {
                 let [old, new] = [before.as_ref(), after]
                     .map(|target| target.map(|target| target.objects(frontend, &self.layout)).unwrap_or_default());
                 self.table.replace(old, new);
-                self.changed_udp.extend(Some(frontend).filter(|frontend| frontend.protocol == Protocol::Udp));
+                if frontend.protocol == Protocol::Udp {
+                    self.changed_udp.insert(frontend);
+                }
             }
         }
     }
@@ -204,12 +227,14 @@ impl Rules {
         (*first == frontend).then_some(target)
     }
 
-    /// The input for `nft -f` that makes the changes since the last call. Empty if there are none.
+    /// Returns the input for `nft -f` that makes the changes since the last call. It is empty if there are none.
     pub(crate) fn take_transaction(&mut self) -> String {
         let changes = self.table.take_transaction();
-        if !std::mem::take(&mut self.is_new) {
+        let is_new = std::mem::take(&mut self.is_new);
+        if !is_new {
             return changes;
         }
+
         format!("{DELETE_TABLE}add table ip quilt\n{changes}{}", standby::first_elements(&self.layout))
     }
 
@@ -232,6 +257,7 @@ impl Rules {
         if !is_known && has_changed_everywhere && (is_translated || is_own(*frontend.ip())) {
             key.address = None;
         }
+
         self.changed_udp.contains(&key) && self.target(key).map_or(is_translated, |target| !target.leads_to(endpoint))
     }
 

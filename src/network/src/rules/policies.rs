@@ -1,4 +1,4 @@
-//! The policy of a Pod as chains, which return what it allows and drop the rest.
+//! Compiles the network policy of a Pod into nftables chains, which return for allowed packets and drop the rest.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
@@ -14,22 +14,25 @@ const PLAIN_RULES_MAX: usize = 32;
 
 pub(super) fn objects(address: Ipv4Addr, policy: &PodPolicy, layout: &Layout, cluster: &ClusterNetwork) -> Vec<Object> {
     let mut objects = vec![Object::member("hairpin", format!("{address} . {address}"))];
+
     let ingress = policy.ingress.as_ref().map(|allowed| compile(allowed, "saddr"));
     let egress = policy.egress.as_ref().map(|allowed| {
         let mut rules = rules_for_agent(allowed, layout, cluster);
         rules.extend(compile(allowed, "daddr"));
         rules
     });
+
     for (direction, rules) in [("ingress", ingress), ("egress", egress)] {
         if let Some(rules) = rules {
             let chain = push_chain(&mut objects, direction, rules);
             objects.push(Object::entry(direction, address, format!("jump {chain}")));
         }
     }
+
     objects
 }
 
-/// `peer` is the field that has the other side's address.
+/// Returns the rules of one direction. `peer` is the header field with the other side's address: `saddr` or `daddr`.
 fn compile(allowed: &[PolicyRule], peer: &str) -> Vec<String> {
     let mut rules = Vec::new();
     for rule in allowed {
@@ -48,24 +51,25 @@ fn compile(allowed: &[PolicyRule], peer: &str) -> Vec<String> {
             }
         }
     }
+
     rules.push("drop".to_owned());
     rules
 }
 
-/// Without those that are empty.
+/// Formats ranges for `nft`, and leaves out empty ranges.
 fn ranges<T: Ord + std::fmt::Display>(ranges: impl Iterator<Item = (T, T)>) -> Vec<String> {
     let ranges = ranges.filter(|(first, last)| first <= last);
     let text = |(first, last): (T, T)| if first == last { first.to_string() } else { format!("{first}-{last}") };
     ranges.map(text).collect()
 }
 
-/// The ranges one by one, or as one set if they are part of too many `pairs`.
+/// Returns the ranges one by one, or as a single set if they are part of too many `pairs`.
 fn patterns(ranges: &[String], pairs: usize) -> Vec<String> {
     if pairs <= PLAIN_RULES_MAX { ranges.to_vec() } else { vec![any_of(ranges)] }
 }
 
-/// No policy names the ports at which the agent, or what stands in for it, serves DNS and the API. They count as the addresses
-/// that they stand for.
+/// Returns the egress rules for the ports at which the agent, or its stand-in, serves DNS and the API. No policy names
+/// these ports, so each is allowed if the policy allows the address that it stands for.
 fn rules_for_agent(allowed: &[PolicyRule], layout: &Layout, cluster: &ClusterNetwork) -> Vec<String> {
     let api = layout.api_address();
     let dns = layout.dns_address();
@@ -73,6 +77,7 @@ fn rules_for_agent(allowed: &[PolicyRule], layout: &Layout, cluster: &ClusterNet
     // Replicas on loopback, as those of `quiltd dev`, are not listed.
     let local = replicas.is_empty().then(|| SocketAddrV4::new(Ipv4Addr::LOCALHOST, crate::layout::DEFAULT_API_PORT));
     let allows_api = replicas.into_iter().chain(local).chain([api]).any(|to| allows(allowed, Protocol::Tcp, to));
+
     let of_dns = |protocol| (protocol, dns, layout.node.dns_port, allows(allowed, protocol, dns));
     let mut rules = Vec::new();
     for (protocol, frontend, port, is_allowed) in
@@ -81,10 +86,14 @@ fn rules_for_agent(allowed: &[PolicyRule], layout: &Layout, cluster: &ClusterNet
         let protocol = protocol_name(protocol);
         let verdict = if is_allowed { "return" } else { "drop" };
         rules.push(format!("ip daddr {} {protocol} dport {port} {verdict}", layout.bridge_address()));
-        rules.extend(is_allowed.then(|| {
-            format!("ct original ip daddr {} ip daddr . {protocol} dport @standby_servers return", frontend.ip())
-        }));
+        if is_allowed {
+            rules.push(format!(
+                "ct original ip daddr {} ip daddr . {protocol} dport @standby_servers return",
+                frontend.ip()
+            ));
+        }
     }
+
     rules
 }
 

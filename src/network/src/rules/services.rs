@@ -1,4 +1,6 @@
-//! Where the connections to each [`Frontend`] go, as a [`Target`] and as objects of the table.
+//! Turns Services and host ports into *claims*. A claim names a [`Frontend`] that clients connect to, a [`Rank`] that
+//! decides between colliding claims, and a [`Target`] that says where the connections go. A target is then compiled
+//! into objects of the nftables table.
 
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -12,10 +14,10 @@ use super::table::{Object, any_of, push_chain};
 use crate::layout::{Layout, parse_cidr};
 use crate::stored::LocalPod;
 
-/// The names of the sets that remember which clients an endpoint has begin with this.
+/// The name prefix of the sets that remember an endpoint's clients, for session affinity.
 pub(crate) const CLIENTS_PREFIX: &str = "clients_";
 
-/// What a client connects to.
+/// The address, protocol and port that a client connects to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Frontend {
     /// `None` for every address of the host.
@@ -33,7 +35,7 @@ impl fmt::Display for Frontend {
     }
 }
 
-/// If several want the same frontend, the first of these gets it.
+/// The precedence of a claim. If several claims want the same frontend, the earliest variant wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Rank {
     Api,
@@ -51,24 +53,25 @@ pub(super) type Claim = (Frontend, Rank, Target);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Target {
-    /// Without any, connections are refused. `None` drops them: other nodes have endpoints.
+    /// The endpoints. An empty list refuses connections. `None` drops them, because only other nodes have endpoints.
     endpoints: Option<Vec<SocketAddrV4>>,
-    outside: Outside,
+    outside: OutsideClients,
     /// The only clients that may connect.
     sources: Option<Vec<Ipv4Net>>,
-    /// The port of the Service, whose frontends share their clients, and for how many seconds one is remembered.
+    /// For session affinity: the Service's cluster IP and port, whose frontends share their clients, and the seconds
+    /// for which a client is remembered.
     affinity: Option<(SocketAddrV4, u32)>,
-    /// Whether it holds only while the host has the address of the frontend.
+    /// Whether the target applies only while the host has the address of the frontend.
     needs_local_address: bool,
 }
 
-/// What happens to clients that are not on this node.
+/// The treatment of clients that are not on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-enum Outside {
+enum OutsideClients {
     #[default]
     Masquerade,
     KeepAddress,
-    /// They keep their address, and have these endpoints.
+    /// The clients keep their address, and go to these endpoints (`externalTrafficPolicy: Local`).
     Local(Option<Vec<SocketAddrV4>>),
 }
 
@@ -79,22 +82,24 @@ impl Target {
 
     pub(super) fn leads_to(&self, endpoint: SocketAddrV4) -> bool {
         let has = |endpoints: &Option<Vec<_>>| endpoints.as_ref().is_some_and(|all| all.contains(&endpoint));
-        has(&self.endpoints) || matches!(&self.outside, Outside::Local(local) if has(local))
+        has(&self.endpoints) || matches!(&self.outside, OutsideClients::Local(local) if has(local))
     }
 
     pub(super) fn objects(&self, frontend: Frontend, layout: &Layout) -> Vec<Object> {
         let mut objects = Vec::new();
         let map = if frontend.address.is_some() { "services" } else { "ports" };
         self.push_entry(&mut objects, map, frontend, self.endpoints.as_deref());
-        if let Outside::Local(local) = &self.outside {
+        if let OutsideClients::Local(local) = &self.outside {
             self.push_entry(&mut objects, &format!("outside_{map}"), frontend, local.as_deref());
         }
+
         let snat = format!("snat_{map}");
-        if self.outside != Outside::Masquerade {
+        if self.outside != OutsideClients::Masquerade {
             objects.push(Object::entry(snat, frontend, "accept"));
         } else if !frontend.address.is_some_and(|address| layout.service_cidr.contains(&address)) {
             objects.push(Object::entry(snat, frontend, "goto replace_source"));
         }
+
         objects
     }
 
@@ -107,6 +112,7 @@ impl Target {
                 format!("goto {}", push_affinity(objects, frontend.protocol, affinity, endpoints))
             }
         };
+
         if let Some(sources) = &self.sources {
             let allow = (!sources.is_empty()).then(|| format!("ip saddr {} {verdict}", any_of(sources)));
             let rules = allow.into_iter().chain(["drop".to_owned()]).collect();
@@ -116,12 +122,15 @@ impl Target {
             verdict =
                 format!("jump {}", push_chain(objects, "if_local", vec![format!("fib daddr type local {verdict}")]));
         }
+
         objects.push(Object::entry(map, frontend, verdict));
     }
 }
 
+/// Adds the objects that send a frontend's connections to a random endpoint, and returns the name of their chain.
+///
 /// All frontends with the same number of endpoints share a chain, because `nft` slows down with the number of chains.
-/// Each chain has a map of its own, because `nft` 1.0.6 cannot add a rule for such a map once that exists.
+/// Each chain has its own map, because `nft` 1.0.6 cannot add a rule for such a map once the map exists.
 pub(super) fn push_random(
     objects: &mut Vec<Object>,
     map: &str,
@@ -134,20 +143,24 @@ pub(super) fn push_random(
     let rule = format!("{HAS_PORTS} dnat ip to {key} . numgen random mod {count} map @{name}");
     objects.push(Object::set(&name, format!("typeof {key} . numgen random mod 1 : ip daddr . th dport")));
     objects.push(Object::chain(&name, vec![rule]));
+
     objects.extend(endpoints.iter().enumerate().map(|(index, endpoint)| {
         Object::entry(&name, format!("{frontend} . {index}"), format!("{} . {}", endpoint.ip(), endpoint.port()))
     }));
     name
 }
 
-/// Each endpoint has a set of its clients, which ends with it.
+/// Adds the objects for session affinity, and returns the name of their chain. Each endpoint has a set of its clients,
+/// which is deleted with the endpoint.
 fn push_affinity(
     objects: &mut Vec<Object>,
     protocol: Protocol,
-    (service, secs): (SocketAddrV4, u32),
+    affinity: (SocketAddrV4, u32),
     endpoints: &[SocketAddrV4],
 ) -> String {
+    let (service, secs) = affinity;
     let protocol = protocol_name(protocol);
+
     let mut known = Vec::new();
     let mut new = Vec::new();
     for (index, endpoint) in endpoints.iter().enumerate() {
@@ -157,12 +170,13 @@ fn push_affinity(
         new.push(format!("numgen random mod {} 0 {send}", endpoints.len() - index));
         objects.push(Object::set(set, format!("type ipv4_addr; flags dynamic,timeout; timeout {secs}s")));
     }
-    // A rule ends at `update` if its set is full.
+
+    // A rule stops at `update` if its set is full, so the chain ends with a rule that has no set.
     let last = endpoints.last().map(|endpoint| format!("meta l4proto {protocol} dnat to {endpoint}"));
     push_chain(objects, "affinity", known.into_iter().chain(new).chain(last).collect())
 }
 
-/// The API and DNS, which the agent serves.
+/// Returns the claims for the API and DNS, which the agent serves.
 pub(super) fn claims_of_agent(layout: &Layout) -> Vec<Claim> {
     let claim = |at: SocketAddrV4, protocol, rank, port| {
         let frontend = Frontend { address: Some(*at.ip()), protocol, port: at.port() };
@@ -182,7 +196,7 @@ pub(super) fn claims_of_pod(pod: &LocalPod, layout: &Layout) -> Vec<Claim> {
             address.is_some_and(|address| address != layout.node.address && !address.is_loopback());
         let rank = if needs_local_address { Rank::OtherHostIp } else { Rank::HostPort };
         let target = Target {
-            outside: Outside::KeepAddress,
+            outside: OutsideClients::KeepAddress,
             needs_local_address,
             ..Target::one(pod.address, port.container_port)
         };
@@ -195,6 +209,7 @@ pub(super) fn claims_of_service(service: &Service, layout: &Layout, zone: &str) 
     let Some(cluster_ip) = service.cluster_ip else { return Vec::new() };
     let ranges = &service.source_ranges;
     let sources = (!ranges.is_empty()).then(|| ranges.iter().filter_map(|range| parse_cidr(range)).collect::<Vec<_>>());
+
     let mut claims = Vec::new();
     for (index, port) in service.ports.iter().enumerate() {
         let all = select_hinted(service, index, &layout.node.name, zone)
@@ -202,12 +217,13 @@ pub(super) fn claims_of_service(service: &Service, layout: &Layout, zone: &str) 
         let is_here = |endpoint: &Endpoint| endpoint.node.as_ref() == Some(&layout.node.name);
         let local = Some(select_endpoints(service, index, is_here)).filter(|local| !local.is_empty() || all.is_empty());
         let affinity = service.affinity_secs.map(|secs| (SocketAddrV4::new(cluster_ip, port.port), secs.max(1)));
+
         let internal = Target {
             endpoints: if service.internal_local { local.clone() } else { Some(all.clone()) },
             affinity,
             ..Target::default()
         };
-        let outside = if service.external_local { Outside::Local(local) } else { Outside::Masquerade };
+        let outside = if service.external_local { OutsideClients::Local(local) } else { OutsideClients::Masquerade };
         let external = Target { endpoints: Some(all), outside, affinity, ..Target::default() };
         let at = |address| Frontend { address: Some(address), protocol: port.protocol, port: port.port };
 
@@ -224,10 +240,12 @@ pub(super) fn claims_of_service(service: &Service, layout: &Layout, zone: &str) 
             ));
         }
     }
+
     claims
 }
 
-/// The endpoints that are meant for this node, or else for its zone. Hints count only if all ready endpoints have some.
+/// Returns the endpoints whose topology hints name this node, or else its zone. Hints count only if all ready endpoints
+/// have some.
 fn select_hinted(service: &Service, index: usize, node: &str, zone: &str) -> Option<Vec<SocketAddrV4>> {
     let select = |hints: fn(&Endpoint) -> &[String], own: &str| {
         let has_port = |endpoint: &Endpoint| endpoint.ports.get(index).is_some_and(Option::is_some);
@@ -240,7 +258,7 @@ fn select_hinted(service: &Service, index: usize, node: &str, zone: &str) -> Opt
         .or_else(|| select(|endpoint| endpoint.for_zones.as_slice(), zone))
 }
 
-/// Of the accepted endpoints of the port at `index`, those that are ready, or else those that terminate.
+/// Returns the accepted endpoints of the port at `index` that are ready or, if none is, those that are terminating.
 fn select_endpoints(service: &Service, index: usize, accepts: impl Fn(&Endpoint) -> bool) -> Vec<SocketAddrV4> {
     let select = |ready: bool| -> Vec<_> {
         let endpoints = service.endpoints.iter().filter(|endpoint| endpoint.ready == ready);
@@ -249,7 +267,12 @@ fn select_endpoints(service: &Service, index: usize, accepts: impl Fn(&Endpoint)
             .filter_map(|endpoint| Some(SocketAddrV4::new(endpoint.address, (*endpoint.ports.get(index)?)?)))
             .collect()
     };
-    let mut endpoints = Some(select(true)).filter(|ready| !ready.is_empty()).unwrap_or_else(|| select(false));
+
+    let mut endpoints = select(true);
+    if endpoints.is_empty() {
+        endpoints = select(false);
+    }
+
     endpoints.sort_unstable();
     endpoints.dedup();
     endpoints
@@ -264,7 +287,8 @@ mod tests {
     #[test]
     fn hints_choose_the_endpoints() {
         let words = |text: &str| text.split_whitespace().map(str::to_owned).collect();
-        // The hints for zones and for nodes of two endpoints, and those that a node `here` in zone `a` uses.
+        // Each case has the zone and node hints of two endpoints, and the endpoints that the node `here` in zone `a`
+        // uses.
         for (hints, expected) in [
             ([("a", ""), ("b", "")], vec![1]),
             ([("b", ""), ("c", "")], vec![1, 2]),
@@ -288,6 +312,7 @@ mod tests {
                 endpoints: endpoints.collect(),
                 ..Service::default()
             };
+
             let claims = claims_of_service(&service, &Layout::example(), "a");
             let used: Vec<u8> = claims[0].2.endpoints.iter().flatten().map(|at| at.ip().octets()[3]).collect();
             assert_eq!(used, expected, "{hints:?}");

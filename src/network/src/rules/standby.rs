@@ -1,7 +1,8 @@
-//! Where the API's address and DNS lead while the agent is stopped or hangs: to the replicas, and to other nodes.
+//! The nftables objects that keep the API and DNS reachable for Pods while the agent, which normally serves both, is
+//! stopped or hangs. The API then leads to the replicas, and DNS to other nodes.
 //!
-//! The agent's name server sends itself a datagram a few times a second. A rule turns each into elements of two sets, which
-//! expire. So the kernel notices by itself when the agent is away.
+//! The agent's name server sends itself a datagram a few times a second. A rule turns each datagram into elements of
+//! two sets, which expire. So the kernel notices by itself when the agent is away.
 
 use std::net::SocketAddrV4;
 
@@ -11,7 +12,7 @@ use super::services::{Frontend, push_random};
 use super::table::Object;
 use crate::layout::Layout;
 
-/// Its endpoints are the replicas.
+/// The Service whose endpoints are the replicas.
 pub(super) const API_SERVICE: &str = "default/kubernetes";
 
 pub(super) fn list_replicas(cluster: &ClusterNetwork) -> Vec<SocketAddrV4> {
@@ -26,7 +27,7 @@ pub(super) fn frontend(at: SocketAddrV4, protocol: Protocol) -> Frontend {
     Frontend { address: Some(*at.ip()), protocol, port: at.port() }
 }
 
-/// `servers` has those that stand in for the agent at each of its frontends.
+/// Returns the objects for `servers`, which lists the stand-ins for each of the agent's frontends.
 pub(super) fn objects(servers: &[(Frontend, &[SocketAddrV4])]) -> Vec<Object> {
     let mut objects = Vec::new();
     for (frontend, servers) in servers.iter().filter(|(_, servers)| !servers.is_empty()) {
@@ -35,12 +36,13 @@ pub(super) fn objects(servers: &[(Frontend, &[SocketAddrV4])]) -> Vec<Object> {
         let keys = servers.iter().map(|server| format!("{} . {}", server.ip(), server.port()));
         objects.extend(keys.map(|key| Object::member("standby_servers", key)));
     }
+
     objects.sort();
     objects.dedup();
     objects
 }
 
-/// A new table begins with these elements, so that no connection ends when it replaces another.
+/// Returns the commands that mark the agent as alive in a new table, so that replacing the table ends no connection.
 pub(super) fn first_elements(layout: &Layout) -> String {
     let api = *layout.api_address().ip();
     let dns = *layout.dns_address().ip();

@@ -1,4 +1,5 @@
-//! [`Table`]: collects the objects that come and go, and writes their difference as one transaction of `nft`.
+//! [`Table`] counts the references to nftables objects (sets, chains and elements), and turns their changes into one
+//! transaction for `nft`.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -8,14 +9,14 @@ pub(crate) const TABLE_NAME: &str = "quilt";
 /// Succeeds whether the table exists or not.
 pub(crate) const DELETE_TABLE: &str = "add table ip quilt\ndelete table ip quilt\n";
 
-/// Sets and chains never change: another content has another name.
+/// An object of the table. Sets and chains are immutable: different content gets a different name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Object {
     /// A set, or a map.
     Set { name: String, declaration: String },
-    /// `hook` is empty unless it is a base chain.
+    /// A chain. `hook` is empty unless it is a base chain.
     Chain { name: String, hook: String, rules: Vec<String> },
-    /// It has a value in a map.
+    /// An element of a set or, with a value, of a map.
     Element { set: String, key: String, value: Option<String> },
 }
 
@@ -37,14 +38,15 @@ impl Object {
     }
 }
 
-/// Adds a chain that is named after its rules, so that all who have the same rules share it. Returns its name.
+/// Adds a chain that is named after the hash of its rules, so that all users of the same rules share it. Returns its
+/// name.
 pub(super) fn push_chain(objects: &mut Vec<Object>, purpose: &str, rules: Vec<String>) -> String {
     let name = format!("{purpose}_{:016x}", BuildHasherDefault::<DefaultHasher>::default().hash_one(&rules));
     objects.push(Object::chain(&name, rules));
     name
 }
 
-/// An anonymous set. It must not be empty.
+/// Formats an anonymous set. `values` must not be empty.
 pub(super) fn any_of(values: impl IntoIterator<Item: Display>) -> String {
     format!("{{ {} }}", values.into_iter().map(|value| value.to_string()).collect::<Vec<_>>().join(", "))
 }
@@ -53,7 +55,7 @@ pub(super) fn any_of(values: impl IntoIterator<Item: Display>) -> String {
 pub(super) struct Table {
     /// The number of users of each set and chain. An element has one user, and is not kept here.
     users: BTreeMap<Object, isize>,
-    /// By how much that number has changed since the last transaction.
+    /// The change in the number of each object's users since the last transaction.
     changes: BTreeMap<Object, isize>,
 }
 
@@ -66,7 +68,7 @@ impl Table {
         }
     }
 
-    /// Empty if nothing has changed.
+    /// Returns the input for `nft` that applies the changes since the last call. It is empty if nothing has changed.
     pub(super) fn take_transaction(&mut self) -> String {
         let mut deleted = Vec::new();
         let mut added = Vec::new();
@@ -75,7 +77,9 @@ impl Table {
                 (-change.min(0), change.max(0))
             } else {
                 let before = self.users.remove(&object).unwrap_or(0);
-                self.users.extend((before + change > 0).then(|| (object.clone(), before + change)));
+                if before + change > 0 {
+                    self.users.insert(object.clone(), before + change);
+                }
                 (before, before + change)
             };
             match (before > 0, after > 0) {
@@ -89,6 +93,7 @@ impl Table {
         let mut steps: [String; 6] = Default::default();
         let [flushes, deletions, declarations, new_rules, old_elements, new_elements] = &mut steps;
         let mut elements = BTreeMap::<_, Vec<_>>::new();
+
         for object in deleted {
             match object {
                 Object::Set { name, .. } => *deletions += &format!("delete set ip quilt {name}\n"),
@@ -102,6 +107,7 @@ impl Table {
         for (set, keys) in std::mem::take(&mut elements) {
             *old_elements += &format!("delete element ip quilt {set} {}\n", any_of(keys));
         }
+
         for object in added {
             match object {
                 Object::Set { name, declaration } => {
@@ -122,6 +128,7 @@ impl Table {
         for (set, entries) in elements {
             *new_elements += &format!("add element ip quilt {set} {}\n", any_of(entries));
         }
+
         [old_elements, flushes, deletions, declarations, new_rules, new_elements].map(|step| step.as_str()).concat()
     }
 }

@@ -1,4 +1,5 @@
-//! [`Kernel`]: a small interpreter of the input of `nft`. It refuses what the kernel refuses, and what it does not know.
+//! [`Kernel`] is a small interpreter of nftables for tests. It applies the input of `nft`, and sends packets through
+//! the rules. It panics on input that the real kernel refuses, and on syntax that it does not know.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -16,7 +17,7 @@ pub(super) struct Kernel {
 /// The first packet of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Packet {
-    /// Where it arrives. Empty if the host sends it.
+    /// The link on which the packet arrives. Empty if the host itself sends it.
     pub(super) link: &'static str,
     pub(super) from: Ipv4Addr,
     pub(super) protocol: &'static str,
@@ -66,9 +67,11 @@ impl Kernel {
         }
     }
 
-    /// What happens once the agent sends no sign of life.
+    /// Expires the sets that the agent refreshes, as happens once it sends no sign of life.
     pub(super) fn expire(&mut self) {
-        ["serving", "running"].iter().for_each(|name| self.sets.get_mut(*name).expect(name).clear());
+        for name in ["serving", "running"] {
+            self.sets.get_mut(name).expect(name).clear();
+        }
     }
 
     fn has(&self, reference: &str) -> bool {
@@ -83,11 +86,13 @@ impl Kernel {
         texts.any(|text| text.contains(reference) && references(text).any(|name| name == reference))
     }
 
-    /// `roll` stands for every random number.
+    /// Sends a packet through the rules. `roll` stands for every random number.
     pub(super) fn send(&mut self, layout: &Layout, packet: Packet, roll: usize) -> Outcome {
         let chains = &self.chains;
         let original = packet.to;
-        let mut path = Path { sets: &mut self.sets, chains, layout, packet, original, roll, is_masqueraded: false };
+        let mut path =
+            PacketPath { sets: &mut self.sets, chains, layout, packet, original, roll, is_masqueraded: false };
+
         let is_from_host = packet.link.is_empty();
         let result = path.pass(if is_from_host { "output" } else { "prerouting" }).and_then(|()| {
             let hooks: &[&str] = match (is_from_host, path.is_local(*path.packet.to.ip())) {
@@ -97,21 +102,24 @@ impl Kernel {
             };
             hooks.iter().try_for_each(|hook| path.pass(hook))
         });
+
         result.err().unwrap_or(Outcome::Delivered { to: path.packet.to, is_masqueraded: path.is_masqueraded })
     }
 
-    /// What can happen to the connection of a client that no set remembers.
+    /// Returns every possible outcome for a new client, which no affinity set remembers.
     pub(super) fn outcomes(&mut self, layout: &Layout, packet: Packet) -> BTreeSet<Outcome> {
         let send = |roll| {
             let outcome = self.send(layout, packet, roll);
-            self.sets.iter_mut().filter(|(name, _)| name.starts_with("clients_")).for_each(|(_, set)| set.clear());
+            for (_, set) in self.sets.iter_mut().filter(|(name, _)| name.starts_with("clients_")) {
+                set.clear();
+            }
             outcome
         };
         (0..4).map(send).collect()
     }
 }
 
-/// The sets, with their `@`, and the chains that a rule or a verdict names.
+/// Returns the sets, with their `@`, and the chains that a rule or a verdict names.
 fn references(text: &str) -> impl Iterator<Item = &str> {
     let pairs = text.split(' ').zip(text.split(' ').skip(1));
     let is_reference = |(before, word): &(&str, &str)| {
@@ -120,14 +128,15 @@ fn references(text: &str) -> impl Iterator<Item = &str> {
     pairs.filter(is_reference).map(|(_, word)| word)
 }
 
-/// What ends a chain, unless the packet itself ends.
+/// The verdict that ends a chain, unless the packet is dropped or refused.
 #[derive(PartialEq)]
 enum Verdict {
     Accept,
     Return,
 }
 
-struct Path<'a> {
+/// One packet on its way through the chains.
+struct PacketPath<'a> {
     sets: &'a mut BTreeMap<String, BTreeMap<String, String>>,
     chains: &'a BTreeMap<String, (String, Vec<String>)>,
     layout: &'a Layout,
@@ -137,7 +146,7 @@ struct Path<'a> {
     is_masqueraded: bool,
 }
 
-impl Path<'_> {
+impl PacketPath<'_> {
     fn is_local(&self, address: Ipv4Addr) -> bool {
         address.is_loopback() || [self.layout.node.address, self.layout.bridge_address()].contains(&address)
     }
@@ -168,7 +177,7 @@ impl Path<'_> {
         Ok(Verdict::Return)
     }
 
-    /// `None` if the next rule follows.
+    /// Runs a rule, and returns its verdict. `None` means that the next rule follows.
     fn run_rule(&mut self, words: &[&str]) -> Result<Option<Verdict>, Outcome> {
         let endpoint = match words {
             ["accept"] => return Ok(Some(Verdict::Accept)),
@@ -191,6 +200,7 @@ impl Path<'_> {
             }
             _ => return self.run_match(words),
         };
+
         self.packet.to = endpoint.parse().expect("an endpoint");
         Ok(Some(Verdict::Accept))
     }
@@ -198,6 +208,7 @@ impl Path<'_> {
     fn run_match(&mut self, words: &[&str]) -> Result<Option<Verdict>, Outcome> {
         let Some((value, words)) = self.read(words) else { return Ok(None) };
         let (is_negated, words) = words.strip_prefix(&["!="]).map_or((false, words), |words| (true, words));
+
         let (is_match, rest) = match words {
             ["vmap", map] => {
                 let Some(verdict) = self.sets[&map[1..]].get(&value).cloned() else { return Ok(None) };
@@ -211,13 +222,16 @@ impl Path<'_> {
             [pattern, rest @ ..] => (matches(pattern, &value), rest),
             [] => panic!("a rule without a verdict"),
         };
+
         if is_match == is_negated { Ok(None) } else { self.run_rule(rest) }
     }
 
-    /// The value of the expression that `words` begin with, and the rest. `None` if the packet has no such field.
+    /// Returns the value of the expression that `words` begin with, and the remaining words. `None` if the packet has
+    /// no such field.
     fn read<'w>(&self, words: &'w [&'w str]) -> Option<(String, &'w [&'w str])> {
         let Packet { link, from, protocol, to } = self.packet;
         let either = |is_first, first: &str, second: &str| if is_first { first } else { second }.to_owned();
+
         let (value, length) = match words {
             ["ip", "saddr", ..] => (from.to_string(), 2),
             ["ip", "daddr", ..] => (to.ip().to_string(), 2),
@@ -238,6 +252,7 @@ impl Path<'_> {
             ["numgen", "random", "mod", n, ..] => ((self.roll % n.parse::<usize>().expect(n)).to_string(), 4),
             _ => panic!("unknown: {words:?}"),
         };
+
         match &words[length..] {
             [".", more @ ..] => self.read(more).map(|(more, rest)| (format!("{value} . {more}"), rest)),
             rest => Some((value, rest)),

@@ -1,4 +1,5 @@
-//! The rules, run by an interpreter, against a model. Few addresses and ports are used, so that they often collide.
+//! Runs the generated nftables rules in an interpreter (`kernel.rs`), and compares the results with a model of Services
+//! and policies (`model.rs`). Few addresses and ports are used, so that they often collide.
 
 mod kernel;
 mod model;
@@ -22,7 +23,7 @@ const ENDPOINTS: [&str; 5] = ["10.42.0.2", "10.42.0.3", "10.42.1.2", "10.0.0.1",
 /// The names of Services, and their cluster IPs.
 const SERVICES: [(&str, &str); 3] = [("a/a", "10.96.0.50"), ("b/b", "10.96.0.10"), ("default/kubernetes", "10.96.0.1")];
 const EXTERNAL_IPS: [&str; 4] = ["10.0.0.1", "10.0.0.2", "192.0.2.1", "10.96.0.50"];
-/// The node has only the first.
+/// The addresses for host ports, of which the node has only the first.
 const HOST_IPS: [&str; 5] = ["10.0.0.1", "10.0.0.2", "10.42.0.3", "192.0.2.1", "10.96.0.50"];
 const PORTS: [u16; 4] = [53, 443, 6443, 30000];
 const PROTOCOLS: [Protocol; 3] = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
@@ -92,7 +93,7 @@ enum Change {
     Service(usize, Option<Service>),
     Policy(usize, Option<PodPolicy>),
     Pod(usize, Option<Vec<HostPort>>),
-    /// Two nodes have the same address.
+    /// Adds or removes one of two nodes that have the same address: which of them, and whether it exists.
     Node(bool, bool),
 }
 
@@ -107,7 +108,7 @@ fn change() -> impl Strategy<Value = Change> {
     ]
 }
 
-/// The rules of a node, and what its kernel has of them.
+/// The rules of a node, and the simulated kernel that they are applied to.
 struct TestNode {
     layout: Layout,
     stored: Stored,
@@ -117,7 +118,7 @@ struct TestNode {
 }
 
 impl TestNode {
-    /// With two Pods that no policy selects.
+    /// Creates a node with two Pods that no policy selects.
     fn new() -> Self {
         let layout = Layout::example();
         let directory = tempfile::tempdir().expect("a directory");
@@ -130,7 +131,7 @@ impl TestNode {
         node
     }
 
-    /// Returns the one transaction that makes them all.
+    /// Applies the changes, and returns the single transaction that makes them all.
     fn apply(&mut self, changes: impl IntoIterator<Item = Change>) -> String {
         for change in changes {
             let mut delta = ClusterNetwork { is_delta: true, ..ClusterNetwork::default() };
@@ -156,6 +157,7 @@ impl TestNode {
             let replaced = self.stored.update(delta);
             self.rules.update(&replaced, &self.stored.cluster.borrow(), &self.stored.pods);
         }
+
         let transaction = self.rules.take_transaction();
         self.kernel.apply(&transaction);
         transaction
@@ -166,7 +168,7 @@ impl TestNode {
     }
 }
 
-/// A packet from each kind of client to each address.
+/// Returns a packet from each kind of client to each address.
 fn packets(node: &TestNode, protocol: Protocol, port: u16) -> Vec<Packet> {
     let addresses =
         [&ENDPOINTS[..3], &SERVICES.map(|(_, address)| address), &EXTERNAL_IPS[..3], &["127.0.0.1"]].concat();
@@ -220,7 +222,7 @@ proptest! {
     }
 }
 
-/// Port 80 and node port 30000, with port 8080 of each endpoint.
+/// Returns a Service with port 80 and node port 30000, which lead to port 8080 of each endpoint.
 fn simple_service(protocol: Protocol, endpoints: &[&str]) -> Service {
     let endpoint = |address| Endpoint {
         address,
@@ -240,6 +242,7 @@ fn a_changed_endpoint_costs_its_elements() {
     let mut node = TestNode::new();
     let with = |last| Some(simple_service(Protocol::Tcp, &["10.42.1.2", last]));
     node.apply([Change::Service(0, with("10.42.1.3")), Change::Service(1, with("10.42.1.3"))]);
+
     let expected = "delete element ip quilt services_with_2 { 10.96.0.10 . tcp . 80 . 1 }\n\
                     add element ip quilt services_with_2 { 10.96.0.10 . tcp . 80 . 1 : 10.42.1.4 . 8080 }\n";
     assert_eq!(node.apply([Change::Service(1, with("10.42.1.4"))]), expected);
@@ -287,6 +290,7 @@ fn a_client_keeps_its_endpoint_until_that_is_gone() {
 fn udp_flows_are_stale_unless_they_lead_to_an_endpoint() {
     let mut node = TestNode::new();
     node.apply([Change::Service(0, Some(simple_service(Protocol::Udp, &["10.42.1.2"])))]);
+
     let is_own = |address: Ipv4Addr| address.octets()[3] == 1;
     for (frontend, endpoint, is_stale) in [
         ("10.96.0.50:80", "10.42.1.2:8080", false),
@@ -300,6 +304,7 @@ fn udp_flows_are_stale_unless_they_lead_to_an_endpoint() {
     ] {
         assert_eq!(node.rules.is_stale_flow(at(frontend), at(endpoint), is_own), is_stale, "{frontend} → {endpoint}");
     }
+
     node.rules.mark_flows_checked();
     node.apply([Change::Service(0, None)]);
     assert!(node.rules.is_stale_flow(at("10.96.0.50:80"), at("10.42.1.2:8080"), is_own));
@@ -309,6 +314,7 @@ fn udp_flows_are_stale_unless_they_lead_to_an_endpoint() {
 fn packets_that_claim_another_source_are_dropped() {
     let mut node = TestNode::new();
     node.apply([Change::Node(true, true)]);
+
     for (link, from, to, is_dropped) in [
         ("veth1", "10.42.1.2", "10.42.0.3:80", true),
         ("eth0", "10.42.0.2", "10.42.0.3:80", true),
@@ -328,6 +334,7 @@ fn no_service_takes_the_ports_of_a_replica() {
     let mut node = TestNode::new();
     let service = Service { external_ips: vec![ip("10.0.0.9")], ..simple_service(Protocol::Tcp, &["10.42.1.2"]) };
     node.apply([Change::Service(0, Some(service))]);
+
     for (replicas, expected) in [(&[at("10.0.0.9:80")][..], "10.0.0.9:80"), (&[], "10.42.1.2:8080")] {
         node.rules.set_replicas(replicas);
         node.apply([]);
@@ -346,10 +353,12 @@ fn others_serve_the_api_and_dns_while_the_agent_is_away() {
     node.rules.set_name_servers(vec![at("10.42.1.1:1053")], &node.stored.cluster.borrow());
     let api = Change::Service(2, Some(simple_service(Protocol::Tcp, &["10.0.0.9"])));
     node.apply([api, Change::Policy(0, only("10.96.0.1")), Change::Policy(1, only("10.96.0.10"))]);
+
     let to = |to, is_masqueraded| Outcome::Delivered { to: at(to), is_masqueraded };
     let api = "10.96.0.1:443";
     let dns = "10.96.0.10:53";
     assert_eq!(node.send("veth1", LOCAL_PODS[0], "tcp", api, 0), to("10.42.0.1:4430", false));
+
     node.kernel.expire();
     for (link, from, protocol, frontend, outcome) in [
         ("veth1", LOCAL_PODS[0], "tcp", api, to("10.0.0.9:8080", true)),
@@ -362,12 +371,13 @@ fn others_serve_the_api_and_dns_while_the_agent_is_away() {
         ("veth1", LOCAL_PODS[1], "tcp", api, Outcome::Dropped),
         ("veth1", LOCAL_PODS[0], "tcp", "10.0.0.9:8080", Outcome::Dropped),
         ("eth0", "10.0.0.254", "tcp", api, Outcome::Dropped),
-        // This node stands in for other nodes, and for nobody else.
+        // This node's DNS server stands in for other nodes, but serves no other host.
         ("eth0", "10.42.1.7", "udp", "10.42.0.1:1053", to("10.42.0.1:1053", false)),
         ("eth0", "10.0.0.254", "udp", "10.42.0.1:1053", Outcome::Dropped),
     ] {
         assert_eq!(node.send(link, from, protocol, frontend, 0), outcome, "{from} → {frontend}");
     }
+
     let mut name_server = simple_service(Protocol::Udp, &["10.42.1.2"]);
     name_server.ports[0].port = 53;
     node.apply([Change::Service(1, Some(name_server))]);

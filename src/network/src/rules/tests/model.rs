@@ -1,4 +1,5 @@
-//! What Services, host ports and policies mean for one connection, without tables.
+//! A reference model for tests: it computes the possible outcomes of a connection directly from Services, host ports
+//! and network policies, without nftables.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -16,7 +17,7 @@ pub(super) struct Model<'a> {
     pub(super) pods: &'a LocalPods,
 }
 
-/// The endpoints, and whether a client on another host keeps its address.
+/// The endpoints that a connection may reach, and whether a client on another host keeps its address.
 type Choice = Result<(Vec<SocketAddrV4>, bool), Outcome>;
 
 impl Model<'_> {
@@ -33,7 +34,7 @@ impl Model<'_> {
         address.is_loopback() || [self.layout.node.address, self.layout.bridge_address()].contains(&address)
     }
 
-    /// `None` if the destination is nobody's frontend.
+    /// Finds the endpoints for a packet. `None` if its destination belongs to no Service, host port or agent.
     fn choose(&self, packet: Packet) -> Option<Choice> {
         let layout = self.layout;
         let address = *packet.to.ip();
@@ -43,6 +44,7 @@ impl Model<'_> {
         if is_reserved || (is_peer && packet.link.is_empty()) {
             return None;
         }
+
         let agent =
             |is_it: bool, port| is_it.then(|| Ok((vec![SocketAddrV4::new(layout.bridge_address(), port)], true)));
         let service = |is_it: &dyn Fn(&Service, u16, Option<u16>) -> bool| {
@@ -63,10 +65,12 @@ impl Model<'_> {
                 Some(Ok((vec![SocketAddrV4::new(pod.address, found?.container_port)], true)))
             })
         };
+
         let is_outside = packet.link == "eth0";
         let external = |(service, index): (&Service, _)| {
             Ok((self.endpoints(service, index, service.external_local && is_outside)?, service.external_local))
         };
+
         let cluster_ip = service(&|service, at, _| service.cluster_ip == Some(address) && at == port)
             .map(|(service, index)| Ok((self.endpoints(service, index, service.internal_local)?, false)));
         let load_balancer =
@@ -76,6 +80,7 @@ impl Model<'_> {
                     ranges.iter().filter_map(|range| parse_cidr(range)).any(|range| range.contains(&packet.from));
                 if is_allowed || ranges.is_empty() { external(found) } else { Err(Outcome::Dropped) }
             });
+
         let by_precedence = [
             agent(packet.to == layout.api_address() && packet.protocol == "tcp", layout.gateway_port),
             cluster_ip,
@@ -94,10 +99,12 @@ impl Model<'_> {
         if endpoints.is_empty() {
             return Err(Outcome::Refused);
         }
+
         endpoints.retain(|it| !only_local || it.node.as_ref() == Some(&self.layout.node.name));
         if endpoints.iter().any(|it| it.ready) {
             endpoints.retain(|it| it.ready);
         }
+
         let addresses = endpoints.iter().filter_map(|it| Some(SocketAddrV4::new(it.address, it.ports[index]?)));
         if endpoints.is_empty() { Err(Outcome::Dropped) } else { Ok(addresses.collect()) }
     }
@@ -106,6 +113,7 @@ impl Model<'_> {
         let Some((uid, pod)) = self.pods.iter().find(|(_, pod)| pod.address == address) else {
             return PodPolicy::default();
         };
+
         let known = self.cluster.pods.get(uid).cloned().flatten().or_else(|| pod.last_policy.clone());
         known.unwrap_or(PodPolicy { ingress: Some(Vec::new()), egress: Some(Vec::new()) })
     }
@@ -121,6 +129,7 @@ impl Model<'_> {
             };
             rules.as_ref().is_none_or(|rules| rules.iter().any(allows))
         };
+
         let is_hairpin = from == *to.ip() && to != packet.to;
         let is_for_agent = *to.ip() == layout.bridge_address();
         let mut stands_for = vec![if is_for_agent { packet.to } else { to }];
@@ -130,8 +139,10 @@ impl Model<'_> {
                 stands_for.extend(replica.ports.iter().flatten().map(|port| SocketAddrV4::new(replica.address, *port)));
             }
         }
+
         let is_allowed = stands_for.iter().any(|to| allows(&self.policy(from).egress, *to.ip(), to.port()))
             && allows(&self.policy(*to.ip()).ingress, from, to.port());
+
         let is_pod = layout.pod_cidr.contains(to.ip());
         let is_masqueraded = match packet.link {
             "eth0" if is_for_agent || !is_allowed => return Outcome::Dropped,
@@ -142,6 +153,7 @@ impl Model<'_> {
             _ if from == layout.bridge_address() => !is_pod,
             _ => to != packet.to && (is_pod || from.is_loopback() || !keeps_address),
         };
+
         Outcome::Delivered { to, is_masqueraded }
     }
 }
