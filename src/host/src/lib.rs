@@ -3,10 +3,10 @@
 //! Read it in this order:
 //!
 //! 1. The basics of a process: [`output`], [`input`], [`exit`] (errors and exit codes), [`log`], [`signals`],
-//! [`machine`].
+//!    [`machine`].
 //! 2. Its settings: [`config`], and the [`options`] of a replica that result from them.
 //! 3. The certificates and keys of a data directory: [`tls`], then [`identity`], then [`join`], which fetches them for
-//! a new replica.
+//!    a new replica.
 //! 4. Independent topics: [`backup_files`], the [`audit`] log, the rules of a rolling [`restart`], and [`add_ons`].
 #![forbid(unsafe_code)]
 

@@ -6,7 +6,7 @@
 //! 2. `listener` accepts connections, within the limits of `connections` and `header_limit`.
 //! 3. `operator` has the routes below `/api/admin`, `console` serves browsers, and `kv` is the optional key-value API.
 //! 4. The background workers are independent of each other: `backup`, `floating` (the virtual IP), `root_rotation`,
-//! `add_ons` and `databases`.
+//!    `add_ons` and `databases`.
 #![forbid(unsafe_code)]
 
 mod add_ons;

@@ -81,10 +81,10 @@ pub(super) async fn list(netlink: &Netlink) -> Result<Vec<Link>, String> {
     let addresses: Vec<_> =
         netlink.address().get().execute().try_collect().await.map_err(cannot("list the addresses"))?;
     for message in addresses {
-        if let Some(link) = links.get_mut(&message.header.index) {
-            if let Some(address) = find_address(&message) {
-                link.addresses.push(address);
-            }
+        if let Some(link) = links.get_mut(&message.header.index)
+            && let Some(address) = find_address(&message)
+        {
+            link.addresses.push(address);
         }
     }
     Ok(links.into_values().collect())
