@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 
-use ipnet::Ipv4Net;
+use ipnet::{IpAdd, Ipv4Net};
 use quilt_api_types::network::{ClusterNetwork, Protocol};
 
 use crate::host::Missing;
@@ -115,7 +115,7 @@ pub(crate) fn parse_cidr(cidr: &str) -> Option<Ipv4Net> {
 }
 
 fn nth_address(range: Ipv4Net, n: u32) -> Ipv4Addr {
-    Ipv4Addr::from(u32::from(range.network()).saturating_add(n))
+    range.network().saturating_add(n)
 }
 
 #[cfg(test)]

@@ -5,13 +5,14 @@
 //! client address has a share of the pool.
 
 use std::io;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, MaybeDone, maybe_done};
+use ipnet::Ipv6Net;
 use quilt_shares::{Claim, Holder};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf, Take};
 
@@ -57,7 +58,7 @@ impl<S: AsyncRead> HeaderLimit<S> {
 fn choose_holder(peer: IpAddr) -> Holder {
     Holder::tenant(match peer.to_canonical() {
         IpAddr::V4(address) => format!("({address})"),
-        IpAddr::V6(address) => format!("({}/64)", Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64))),
+        IpAddr::V6(address) => format!("({})", Ipv6Net::new_assert(address, 64).trunc()),
     })
 }
 

@@ -155,8 +155,8 @@ pub fn offer_to_agent(options: &mut AgentOptions) {
 /// They would otherwise stay as zombies when they end.
 fn reap_inherited_children() {
     let is_running_child = |pid: &Pid| matches!(waitpid(Some(*pid), WaitOptions::NOHANG), Ok(None));
-    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = processes.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
+    let processes = procfs::process::all_processes().into_iter().flatten().flatten();
+    let pids = processes.filter_map(|process| Pid::from_raw(process.pid));
     let mut children: Vec<Pid> = pids.filter(is_running_child).collect();
 
     std::thread::spawn(move || {

@@ -1,35 +1,34 @@
-//! The ports of a replica on this host. Its API does not tell an agent at which one it listens for its peers.
+//! Finds the TCP ports of a replica that runs on this host, from `/proc`. The replica's API does not tell an agent at
+//! which port it listens for its peers.
 
 use std::collections::BTreeSet;
-use std::fs::{read, read_dir, read_link, read_to_string};
-use std::path::Path;
 
-/// The state of a socket in `/proc/net/tcp`.
-const LISTEN: &str = "0A";
+use procfs::net::{TcpState, tcp, tcp6};
+use procfs::process::{FDTarget, Process, all_processes};
 
-/// The TCP ports at which the other processes of this program listen.
+/// Returns the TCP ports at which the other processes of this program listen.
 pub(crate) fn ports_of_other_processes() -> BTreeSet<u16> {
-    let name = read("/proc/self/comm").ok();
-    let own = read_link("/proc/self").ok();
-    let is_other = |pid: &Path| pid.to_string_lossy().parse::<u32>().is_ok() && Some(pid) != own.as_deref();
-    let processes =
-        read_dir("/proc").into_iter().flatten().flatten().filter(|entry| is_other(entry.file_name().as_ref()));
-    let paths = processes.map(|entry| entry.path());
-    paths.filter(|path| read(path.join("comm")).ok() == name).flat_map(|path| ports_of(&path)).collect()
+    let Ok(own) = Process::myself().and_then(|own| own.stat()) else { return BTreeSet::new() };
+
+    // Processes that end during the search are skipped.
+    let others = all_processes().into_iter().flatten().flatten().filter(|process| process.pid != own.pid);
+    let same_program = others.filter(|process| process.stat().is_ok_and(|stat| stat.comm == own.comm));
+    same_program.flat_map(|process| list_listening_ports(&process)).collect()
 }
 
-/// `process` is a directory in `/proc`. Only sockets in this network namespace count.
-fn ports_of(process: &Path) -> Vec<u16> {
-    let files = read_dir(process.join("fd")).into_iter().flatten().flatten();
-    let files: BTreeSet<_> = files.filter_map(|file| read_link(file.path()).ok()).collect();
-    let parse = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
-        [_, local, _, LISTEN, _, _, _, _, _, inode, ..] if files.contains(Path::new(&format!("socket:[{inode}]"))) => {
-            u16::from_str_radix(local.split_once(':')?.1, 16).ok()
+/// Returns the TCP ports at which a process listens. Only sockets in our own network namespace count.
+fn list_listening_ports(process: &Process) -> Vec<u16> {
+    let mut inodes = BTreeSet::new();
+    for file in process.fd().into_iter().flatten().flatten() {
+        if let FDTarget::Socket(inode) = file.target {
+            inodes.insert(inode);
         }
-        _ => None,
-    };
-    let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|table| read_to_string(table).unwrap_or_default());
-    tables.iter().flat_map(|table| table.lines()).filter_map(parse).collect()
+    }
+
+    // A kernel without IPv6 lacks the second table.
+    let sockets = [tcp(), tcp6()].into_iter().flat_map(Result::unwrap_or_default);
+    let listening = sockets.filter(|socket| socket.state == TcpState::Listen && inodes.contains(&socket.inode));
+    listening.map(|socket| socket.local_address.port()).collect()
 }
 
 #[cfg(test)]
@@ -44,8 +43,12 @@ mod tests {
         let address = listener.local_addr().expect("an address");
         let _client = TcpStream::connect(address).expect("connects");
         let _accepted = listener.accept().expect("accepts");
-        let count = |process: &str| ports_of(Path::new(process)).iter().filter(|port| **port == address.port()).count();
-        assert_eq!(count("/proc/self"), 1);
-        assert_eq!(count(&format!("/proc/{}", std::os::unix::process::parent_id())), 0);
+        let count =
+            |process: &Process| list_listening_ports(process).iter().filter(|port| **port == address.port()).count();
+
+        assert_eq!(count(&Process::myself().expect("this process")), 1);
+
+        let parent = Process::new(std::os::unix::process::parent_id().cast_signed()).expect("its parent");
+        assert_eq!(count(&parent), 0);
     }
 }

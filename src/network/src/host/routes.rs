@@ -252,6 +252,8 @@ fn overlaps(one: Ipv4Net, other: Ipv4Net) -> bool {
     one.contains(&other) || other.contains(&one)
 }
 
+/// Returns the text of the kernel's routing table. `procfs` is not used: it refuses the whole table if one route has a
+/// field that it cannot parse, such as a large metric that the kernel prints as a negative number.
 fn read_table() -> String {
     std::fs::read_to_string("/proc/net/route").unwrap_or_default()
 }

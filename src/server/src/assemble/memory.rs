@@ -1,12 +1,14 @@
-//! How much memory this process may use, and how much it uses.
+//! Finds out how much memory this process may use, and how much it uses.
 
 use std::path::Path;
 
+use procfs::{FromRead, ProcessCGroups};
 use quilt_host::allocator::AllocatorControl;
 use quilt_host::options::Options;
 use quilt_kube_api::gate::Resources;
 
-/// The configured limit. Without one the host's memory, or less if the cgroup of this process or one above it has a limit.
+/// Returns the configured memory limit. Without one, it returns the host's memory, or less if the cgroup of this process
+/// or one of its ancestors has a limit.
 pub(super) fn limit_bytes(options: &Options) -> Option<u64> {
     options.memory_limit_bytes.or_else(|| limit_below(Path::new("/")))
 }
@@ -23,29 +25,41 @@ pub(super) fn describe_resources(options: &Options) -> Resources {
     }
 }
 
+/// Returns the lowest of the host's memory and the limits of this process's cgroups. `root` stands for `/`.
 fn limit_below(root: &Path) -> Option<u64> {
     let read = |path: &Path| std::fs::read_to_string(root.join(path)).unwrap_or_default();
-    let mut limits = Vec::from_iter(field_bytes(&read(Path::new("proc/meminfo")), "MemTotal:"));
-    for line in read(Path::new("proc/self/cgroup")).lines() {
-        let (mount, file, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
-            [_, "", group] => ("sys/fs/cgroup", "memory.max", group),
-            [_, "memory", group] => ("sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
+
+    let mut limits = Vec::new();
+    if let Some(host_bytes) = field_bytes(&read(Path::new("proc/meminfo")), "MemTotal:") {
+        limits.push(host_bytes);
+    }
+
+    let cgroups = ProcessCGroups::from_file(root.join("proc/self/cgroup"));
+    for cgroup in cgroups.into_iter().flatten() {
+        // Version 2 of cgroups names no controller.
+        let (mount, file) = match cgroup.controllers.as_slice() {
+            [] => ("sys/fs/cgroup", "memory.max"),
+            [controller] if controller == "memory" => ("sys/fs/cgroup/memory", "memory.limit_in_bytes"),
             _ => continue,
         };
-        let groups = Path::new(group.trim_start_matches('/')).ancestors();
-        limits.extend(
-            groups.filter_map(|group| read(&Path::new(mount).join(group).join(file)).trim().parse::<u64>().ok()),
-        );
+
+        for group in Path::new(cgroup.pathname.trim_start_matches('/')).ancestors() {
+            if let Ok(limit) = read(&Path::new(mount).join(group).join(file)).trim().parse::<u64>() {
+                limits.push(limit);
+            }
+        }
     }
+
     limits.into_iter().min()
 }
 
-/// Without the pages of files, which the kernel can take back.
+/// Returns the resident memory of this process without the pages of files, which the kernel can take back.
 pub(super) fn used_bytes() -> Option<u64> {
     field_bytes(&std::fs::read_to_string("/proc/self/status").ok()?, "RssAnon:")
 }
 
-/// Reads a line such as `MemTotal: 1024 kB`.
+/// Reads a line such as `MemTotal: 1024 kB`. The parsers of `procfs` are not used for these files: they fail if any of
+/// many other fields is missing, which would silently leave the process without a memory limit.
 fn field_bytes(text: &str, name: &str) -> Option<u64> {
     let value = text.lines().find_map(|line| line.strip_prefix(name))?;
     value.trim().strip_suffix(" kB")?.parse::<u64>().ok()?.checked_mul(1 << 10)
@@ -73,6 +87,7 @@ mod tests {
             assert_eq!(limit_below(&root), Some(expected), "{text}");
         }
         std::fs::remove_dir_all(root).expect("removed");
+
         assert!(used_bytes().is_some_and(|used| used > 0));
         assert!(used_bytes() < limit_below(Path::new("/")));
     }
