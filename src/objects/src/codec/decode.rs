@@ -10,7 +10,7 @@ mod protobuf;
 mod scalar;
 mod wire;
 
-use quilt_values::document::DecodeError;
+use quilt_values::document::{DecodeError, FieldWarning};
 use serde_json::Value;
 
 use crate::kinds::Target;
@@ -46,8 +46,8 @@ impl FieldValidation {
 pub struct Decoded {
     /// The object, `apiVersion` and `kind` filled in.
     pub object: Value,
-    /// Texts for `Warning: 299` headers.
-    pub warnings: Vec<String>,
+    /// The unknown and duplicate fields, which clients get in `Warning: 299` headers.
+    pub warnings: Vec<FieldWarning>,
 }
 
 /// Decodes protobuf if the body starts with its magic bytes, else JSON.

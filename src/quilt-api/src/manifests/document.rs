@@ -123,7 +123,7 @@ pub(super) fn decode(kind: &Kind, subject: &Subject, document: &Document) -> Res
     // Move a Secret's `stringData` into `data`, so that the manifest owns the keys where they are stored.
     hooks::merge_string_data(kind, &mut decoded.object);
 
-    let warnings = decoded.warnings.iter().map(|text| subject.field_warning(text)).collect();
+    let warnings = decoded.warnings.iter().map(|warning| subject.field_warning(warning)).collect();
     Ok((decoded.object, warnings))
 }
 

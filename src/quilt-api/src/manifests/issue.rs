@@ -7,7 +7,7 @@
 use quilt_api_types::manifests::{self, ManifestObject};
 use quilt_kube_api::http::problem::Problem;
 use quilt_shares::allowance;
-use quilt_values::document::DecodeError;
+use quilt_values::document::{DecodeError, FieldWarning};
 use quilt_values::status::Reason;
 
 use crate::response::refuse::clip;
@@ -97,15 +97,13 @@ impl Subject {
         }
     }
 
-    /// Converts a warning of the decoder, which is `unknown field "PATH"` or `duplicate field "PATH"`.
-    pub(super) fn field_warning(&self, text: &str) -> Issue {
-        let path = text.split_once('"').and_then(|(_, rest)| rest.strip_suffix('"')).unwrap_or_default();
-        let (code, effect) = if text.starts_with("duplicate") {
-            ("DUPLICATE_FIELD", "the last one counts")
-        } else {
-            ("UNKNOWN_FIELD", "it has no effect")
+    /// Returns the issue of an unknown or duplicate field.
+    pub(super) fn field_warning(&self, warning: &FieldWarning) -> Issue {
+        let (code, effect) = match warning {
+            FieldWarning::Unknown(_) => ("UNKNOWN_FIELD", "it has no effect"),
+            FieldWarning::Duplicate(_) => ("DUPLICATE_FIELD", "the last one counts"),
         };
-        self.issue(code, path, &format!("{text}: {effect}"))
+        self.issue(code, &warning.escaped_path(), &format!("{warning}: {effect}"))
     }
 
     /// Converts the refusal of a write into issues, one for each cause.

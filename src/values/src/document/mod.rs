@@ -68,13 +68,23 @@ pub enum DecodeError {
     #[error("{kind} in version {version:?} cannot be handled as a {kind}: {path}: {problem}")]
     Field { kind: String, version: String, path: String, problem: String },
     /// Unknown or duplicate fields under strict validation.
-    #[error("{kind} in version {version:?} cannot be handled as a {kind}: strict decoding error: {}", problems.join(", "))]
+    #[error(
+        "{kind} in version {version:?} cannot be handled as a {kind}: strict decoding error: {}",
+        list_problems(problems, lines)
+    )]
     Strict {
         kind: String,
         version: String,
-        /// One message for each field.
-        problems: Vec<String>,
+        problems: Vec<FieldWarning>,
+        /// For a YAML body, one message for each duplicate key, with the key's line.
+        lines: Vec<String>,
     },
+}
+
+fn list_problems(problems: &[FieldWarning], lines: &[String]) -> String {
+    let mut texts = FieldWarning::texts(problems);
+    texts.extend_from_slice(lines);
+    texts.join(", ")
 }
 
 impl DecodeError {
@@ -84,6 +94,34 @@ impl DecodeError {
             Self::Exceeded(exceeded) => (*exceeded).into(),
             _ => Status::bad_request(self.to_string()),
         }
+    }
+}
+
+/// A field of a document that decoding drops, with the field's path. Strict validation makes it an error.
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+pub enum FieldWarning {
+    /// The object's type does not declare the field.
+    #[error("unknown field {0:?}")]
+    Unknown(String),
+    /// The document has the field more than once. The last value counts.
+    #[error("duplicate field {0:?}")]
+    Duplicate(String),
+}
+
+impl FieldWarning {
+    /// Returns the message of each warning.
+    #[must_use]
+    pub fn texts(warnings: &[Self]) -> Vec<String> {
+        warnings.iter().map(ToString::to_string).collect()
+    }
+
+    /// Returns the field's path, with quotes, backslashes and unprintable characters escaped as in the message.
+    #[must_use]
+    pub fn escaped_path(&self) -> String {
+        let (Self::Unknown(path) | Self::Duplicate(path)) = self;
+        let quoted = format!("{path:?}");
+        let escaped = quoted.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+        escaped.unwrap_or_default().to_owned()
     }
 }
 

@@ -4,6 +4,7 @@
 use axum::body::Body;
 use bytes::Bytes;
 use http::{Response, StatusCode};
+use quilt_values::document::FieldWarning;
 use quilt_values::field;
 use serde_json::Value;
 
@@ -35,5 +36,5 @@ pub(crate) async fn update(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     let outcome = request
         .write(dry_run, |write, view| write::update::plan(write, view, Part::Subresource, &with_finalizers))
         .await?;
-    update::respond_with_object(request, form, StatusCode::OK, outcome, &decoded.warnings)
+    update::respond_with_object(request, form, StatusCode::OK, outcome, &FieldWarning::texts(&decoded.warnings))
 }

@@ -9,6 +9,7 @@ use quilt_objects::kinds::Target;
 use quilt_objects::kinds::registry::registry;
 use quilt_objects::rules::hooks::scale;
 use quilt_objects::views::table;
+use quilt_values::document::FieldWarning;
 use quilt_values::{document, field};
 use serde_json::{Value, json};
 
@@ -85,7 +86,7 @@ async fn apply(request: &KubeRequest, bytes: &Bytes) -> Result<Response<Body>, P
 
     let object = with_revision(outcome);
     let mut response = respond(request, form, &object)?;
-    warn(&mut response, &warnings);
+    warn(&mut response, &FieldWarning::texts(&warnings));
     Ok(response)
 }
 
@@ -106,7 +107,7 @@ fn respond(request: &KubeRequest, form: Form, object: &Value) -> Result<Response
 /// Writes the Scale that `make` derives from the stored object into that object.
 async fn change(
     request: &KubeRequest,
-    warnings: &[String],
+    warnings: &[FieldWarning],
     make: &(dyn Fn(&Value) -> Result<Value, Problem> + Sync),
 ) -> Result<Response<Body>, Problem> {
     let form = accept(&request.headers, Shapes::All)?;
@@ -127,6 +128,6 @@ async fn change(
 
     let object = with_revision(outcome);
     let mut response = respond(request, form, &object)?;
-    warn(&mut response, warnings);
+    warn(&mut response, &FieldWarning::texts(warnings));
     Ok(response)
 }

@@ -3,6 +3,7 @@
 use axum::body::Body;
 use bytes::Bytes;
 use http::{Response, StatusCode};
+use quilt_values::document::FieldWarning;
 use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};
 use serde_json::Value;
@@ -24,7 +25,9 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
 
     let (outcome, warnings) =
         update::write_object(request, dry_run, Part::Main, |write, view| plan(write, view, &object, None)).await?;
-    update::respond_with_object(request, form, StatusCode::CREATED, outcome, &[decoded.warnings, warnings].concat())
+
+    let warnings = [FieldWarning::texts(&decoded.warnings), warnings].concat();
+    update::respond_with_object(request, form, StatusCode::CREATED, outcome, &warnings)
 }
 
 /// Checks the namespace and the name in the body against the path, and sets the namespace from the path.

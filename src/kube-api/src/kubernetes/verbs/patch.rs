@@ -10,7 +10,7 @@ use quilt_objects::apply::{self, Force, patch};
 use quilt_objects::codec::decode::{self, Decoded, FieldValidation};
 use quilt_objects::kinds::{Origin, Target};
 use quilt_raft::Feature;
-use quilt_values::document::{self, DecodeError};
+use quilt_values::document::{self, DecodeError, FieldWarning};
 use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};
 use serde_json::Value;
@@ -86,19 +86,14 @@ pub(crate) async fn patch(request: &KubeRequest, bytes: Bytes, part: Part) -> Re
                 return Err(Problem::invalid(&request.kind, &request.name, &[error]));
             }
 
-            *decode_warnings.lock() = decoded.warnings;
+            *decode_warnings.lock() = FieldWarning::texts(&decoded.warnings);
             Ok(decoded.object)
         })
     })
     .await?;
 
-    update::respond_with_object(
-        request,
-        form,
-        StatusCode::OK,
-        outcome,
-        &[decode_warnings.into_inner(), warnings].concat(),
-    )
+    let warnings = [decode_warnings.into_inner(), warnings].concat();
+    update::respond_with_object(request, form, StatusCode::OK, outcome, &warnings)
 }
 
 /// Handles a server-side apply.
@@ -123,7 +118,8 @@ pub(crate) async fn apply(request: &KubeRequest, bytes: Bytes, part: Part) -> Re
     .await?;
 
     let code = if created.into_inner() { StatusCode::CREATED } else { StatusCode::OK };
-    update::respond_with_object(request, form, code, outcome, &[decoded.warnings, warnings].concat())
+    let warnings = [FieldWarning::texts(&decoded.warnings), warnings].concat();
+    update::respond_with_object(request, form, code, outcome, &warnings)
 }
 
 fn decode_applied(request: &KubeRequest, bytes: &[u8]) -> Result<Decoded, Problem> {
@@ -150,7 +146,10 @@ fn refuse_undeclared(request: &KubeRequest, document: &Value) -> Result<(), Prob
         return Ok(());
     };
 
-    let field = problems.first().and_then(|problem| problem.split('"').nth(1)).unwrap_or_default();
+    let path = problems.first().map(FieldWarning::escaped_path).unwrap_or_default();
+    // The message shows a path only up to its first quote.
+    let field = path.split('"').next().unwrap_or_default();
+
     let kind = &request.kind;
     let namespace = &request.namespace;
     let name = &request.name;

@@ -7,6 +7,7 @@ use http::{Response, StatusCode};
 use quilt_objects::apply;
 use quilt_objects::rules::unsupported;
 use quilt_raft::{Feature, View};
+use quilt_values::document::FieldWarning;
 use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};
 use quilt_values::status::{Resource, Status};
@@ -44,7 +45,8 @@ pub(crate) async fn update(request: &KubeRequest, bytes: Bytes, part: Part) -> R
     })
     .await?;
 
-    respond_with_object(request, form, code, outcome, &[decoded.warnings, warnings].concat())
+    let warnings = [FieldWarning::texts(&decoded.warnings), warnings].concat();
+    respond_with_object(request, form, code, outcome, &warnings)
 }
 
 fn require_version(request: &KubeRequest, object: &Value) -> Result<(), Problem> {

@@ -1,6 +1,6 @@
 //! Tests of JSON, merge and strategic merge patches on built-in kinds: known cases of each type, and errors.
 
-use quilt_values::document::MAX_VALUES;
+use quilt_values::document::{FieldWarning, MAX_VALUES};
 use serde_json::{Value, json};
 
 use super::{PatchError, PatchType, apply, strategic};
@@ -264,7 +264,7 @@ fn validation_reaches_patches() {
     let object = pod(json!({}));
     let body = br#"{"spec":{"x":1,"hostname":"a","hostname":"b"}}"#;
     let done = apply(kind("", "pods"), PatchType::Merge, &object, body, FieldValidation::Warn).expect("applies");
-    assert_eq!(done.warnings, ["unknown field \"spec.x\"", "duplicate field \"spec.hostname\""]);
+    assert_eq!(FieldWarning::texts(&done.warnings), ["unknown field \"spec.x\"", "duplicate field \"spec.hostname\""]);
     assert!(apply(kind("", "pods"), PatchType::Merge, &object, body, FieldValidation::Strict).is_err());
 }
 

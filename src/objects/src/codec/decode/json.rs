@@ -1,6 +1,6 @@
 //! Decodes JSON request bodies, and documents that are already parsed, against the type of their kind.
 
-use quilt_values::document::{DecodeError, Place, name_of};
+use quilt_values::document::{DecodeError, FieldWarning, Place, name_of};
 use quilt_values::document::{Parsed, parse};
 use serde_json::{Map, Value};
 
@@ -48,17 +48,16 @@ pub fn parsed<'a>(
     checked.map_err(|mismatch| field_error(target, mismatch))?;
     complete(target, &mut value);
 
-    let problems: Vec<String> = unknown
-        .iter()
-        .map(|path| format!("unknown field {path:?}"))
-        .chain(duplicates.iter().map(|path| format!("duplicate field {path:?}")))
-        .collect();
+    let mut problems: Vec<FieldWarning> = unknown.into_iter().map(FieldWarning::Unknown).collect();
+    problems.extend(duplicates.into_iter().map(FieldWarning::Duplicate));
+
     let warnings = match validation {
         FieldValidation::Strict if !problems.is_empty() => {
             return Err(DecodeError::Strict {
                 kind: target.kind.to_owned(),
                 version: target.version.to_owned(),
-                problems: [problems, lines].concat(),
+                problems,
+                lines,
             });
         }
         FieldValidation::Ignore => Vec::new(),

@@ -4,7 +4,7 @@
 mod generator;
 
 use proptest::prelude::{any, proptest};
-use quilt_values::document::{DecodeError, MAX_DEPTH, MAX_VALUES, parse, yaml};
+use quilt_values::document::{DecodeError, FieldWarning, MAX_DEPTH, MAX_VALUES, parse, yaml};
 use serde_json::{Value, json};
 
 use super::{FieldValidation, json, protobuf, value};
@@ -102,7 +102,7 @@ fn unknown_and_duplicate_fields_follow_the_validation() {
         "unknown field \"spec.x\"",
         "duplicate field \"metadata.name\"",
     ];
-    assert_eq!(warned.warnings, problems);
+    assert_eq!(FieldWarning::texts(&warned.warnings), problems);
 
     assert!(json(kind, body, FieldValidation::Ignore).expect("accepted").warnings.is_empty());
 
@@ -194,7 +194,7 @@ fn workload_keeps_unknown_spec_fields() {
     let body = json!({"spec": {"name": "w", "replicas": 1, "command": ["x"], "mine": {"a": null}, "strict": false}, "status": {"x": 1}});
     let decoded = decode("quilt.sh", "workloads", &body).expect("accepted");
     assert_eq!(decoded.object["spec"], body["spec"]);
-    assert_eq!(decoded.warnings, ["unknown field \"status.x\""]);
+    assert_eq!(FieldWarning::texts(&decoded.warnings), ["unknown field \"status.x\""]);
 }
 
 /// Nesting, number of values and size are limited.

@@ -101,7 +101,7 @@ impl Planner<'_> {
             convert::to_served(kind, &mut value)?;
         }
         let decoded = decode::parsed(kind.target(), Parsed { value, ..Parsed::default() }, FieldValidation::Warn)?;
-        self.notes.extend(decoded.warnings.into_iter().map(Note::Text));
+        self.notes.extend(decoded.warnings.iter().map(|warning| Note::Text(warning.to_string())));
         Ok(decoded.object)
     }
 

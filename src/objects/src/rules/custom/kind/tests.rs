@@ -1,7 +1,7 @@
 //! Tests that definitions become kinds, and that the code that all kinds share works with their objects.
 
 use proptest::prelude::*;
-use quilt_values::document::DecodeError;
+use quilt_values::document::{DecodeError, FieldWarning};
 use quilt_values::status::Status;
 use serde_json::{Value, json};
 
@@ -138,11 +138,10 @@ fn objects_are_decoded() {
         "spec.template.metadata.x",
     ];
     let warnings: Vec<String> = unknown.iter().map(|path| format!("unknown field \"{path}\"")).collect();
-    assert_eq!(decoded.warnings, warnings);
+    assert_eq!(FieldWarning::texts(&decoded.warnings), warnings);
 
-    assert!(
-        matches!(decode(sent, FieldValidation::Strict), Err(DecodeError::Strict { problems, .. }) if problems == warnings)
-    );
+    let strict = decode(sent, FieldValidation::Strict);
+    assert!(matches!(strict, Err(DecodeError::Strict { problems, .. }) if problems == decoded.warnings));
 
     let wrong = decode(json!({"metadata": {"labels": {"a": 1}}}), FieldValidation::Warn).expect_err("a label is text");
     assert!(matches!(wrong, DecodeError::Field { path, .. } if path == "metadata.labels.a"));
