@@ -43,6 +43,7 @@ pub struct Problem {
     /// Whether the field in the first cause of the Status is valid, but names an address or a port that is already
     /// taken.
     pub(crate) is_not_free: bool,
+    is_disk_full: bool,
 }
 
 /// Whether the client may get a response.
@@ -70,7 +71,13 @@ impl std::error::Error for Problem {}
 
 impl From<Status> for Problem {
     fn from(status: Status) -> Self {
-        Self { status: Box::new(status), answerable: Answerable::Yes, envelope: None, is_not_free: false }
+        Self {
+            status: Box::new(status),
+            answerable: Answerable::Yes,
+            envelope: None,
+            is_not_free: false,
+            is_disk_full: false,
+        }
     }
 }
 
@@ -103,6 +110,11 @@ impl Problem {
     /// Whether to start the request again instead of sending this error.
     pub fn is_retried(&self) -> bool {
         self.answerable == Answerable::AfterRetries
+    }
+
+    /// Whether a write was refused because the disk of a replica is nearly full.
+    pub fn is_disk_full(&self) -> bool {
+        self.is_disk_full
     }
 
     /// Returns the error body for the Quilt API.
@@ -228,7 +240,7 @@ impl Problem {
 
         let status = Status::new(Reason::TooManyRequests, message);
         let envelope = Envelope { retry_after: Some(30), ..Envelope::from_status(&status) };
-        Self::from(status).with_envelope(envelope)
+        Self { is_disk_full: true, ..status.into() }.with_envelope(envelope)
     }
 
     /// The error for a write that exceeds its tenant's budget: 429 if waiting helps, otherwise 403, as for a quota.
@@ -255,7 +267,13 @@ impl Problem {
     /// The error for a write that may or may not take effect. The client gets no response.
     pub fn unknown_outcome() -> Self {
         let status = Status::new(Reason::ServiceUnavailable, "the outcome of the write is unknown");
-        Self { status: Box::new(status), answerable: Answerable::No, envelope: None, is_not_free: false }
+        Self {
+            status: Box::new(status),
+            answerable: Answerable::No,
+            envelope: None,
+            is_not_free: false,
+            is_disk_full: false,
+        }
     }
 
     /// Returns the `metav1.Status` as JSON.
@@ -436,6 +454,7 @@ mod tests {
         assert_eq!(busy.headers()[RETRY_AFTER], HeaderValue::from(1));
 
         let full = Problem::from(ProposeError::Overloaded { limit: DISK_RESERVE });
+        assert!(full.is_disk_full());
         assert_eq!(full.code(), 429);
         assert_eq!(full.envelope().retry_after, Some(30));
         assert!(!full.response().headers().contains_key(RETRY_AFTER), "kubectl would wait in silence");

@@ -59,14 +59,10 @@ async fn keep_since(call: &Call<'_>, query: &str) -> Result<Option<u64>, Problem
     }
 }
 
-fn is_disk_full(problem: &Problem) -> bool {
-    problem.code() == 429 && problem.to_string().contains(DISK_RESERVE)
-}
-
 /// Explains a deletion that a full disk has refused. The advice is in the message, because clients that wait for room
 /// show no hint.
 fn explain_full_disk(problem: Problem) -> Problem {
-    if !is_disk_full(&problem) {
+    if !problem.is_disk_full() {
         return problem;
     }
 

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::clusters::plan_deletion;
 use super::kept::{self, KeptCluster};
-use super::{Deletion, MARKS, is_disk_full};
+use super::{Deletion, MARKS};
 use crate::request::lookup::list_clusters;
 use crate::response::refuse;
 
@@ -84,7 +84,7 @@ impl Expiring {
             if cluster.expiry.is_some_and(|expiry| expiry.cluster_ms <= now_ms) {
                 // On a full disk the cluster cannot be kept, so it is deleted for good.
                 match delete_expired(api, cluster, Some(api.replica.wall_ms() / 1000)).await {
-                    Err(problem) if is_disk_full(&problem) => delete_expired(api, cluster, None).await?,
+                    Err(problem) if problem.is_disk_full() => delete_expired(api, cluster, None).await?,
                     other => other?,
                 }
             }
