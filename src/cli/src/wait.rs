@@ -190,7 +190,6 @@ async fn follow_pods(cluster: &TenantCluster, node: &str, left: &mut Vec<String>
 
 /// The names of the Pods that have not ended and do not stay on a drained node.
 fn running(pods: &[Value]) -> Vec<String> {
-    let has_ended = |pod: &Value| phase::terminal(field::text_or_empty(pod, &["status", "phase"])).is_some();
     // A DaemonSet would create its Pod on the same node again.
     let stays = |pod: &Value| {
         let is_of_node = |owner: &Value| ["DaemonSet", "Node"].iter().any(|kind| owner["kind"] == *kind);
@@ -199,7 +198,7 @@ fn running(pods: &[Value]) -> Vec<String> {
     };
 
     let name = |pod: &Value| field::text_or_empty(pod, &["metadata", "name"]).to_owned();
-    pods.iter().filter(|pod| !has_ended(pod) && !stays(pod)).map(name).collect()
+    pods.iter().filter(|pod| !phase::has_ended(pod) && !stays(pod)).map(name).collect()
 }
 
 fn counted(pods: usize) -> String {

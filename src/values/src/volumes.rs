@@ -2,6 +2,7 @@
 //! scheduler and the controllers share these rules for binding a claim to a volume.
 
 use std::fmt::Write;
+use std::ops::Range;
 
 use ring::digest::{SHA256, digest};
 use serde::Deserialize;
@@ -309,6 +310,20 @@ pub fn default_class(classes: Vec<StoredObject>) -> Option<StoredObject> {
 pub fn newest_marked(objects: Vec<StoredObject>, marks: &[&str]) -> Option<StoredObject> {
     let is_marked = |object: &StoredObject| marks.iter().any(|mark| object.annotation(mark) == Some("true"));
     objects.into_iter().rev().filter(is_marked).max_by_key(StoredObject::created_at)
+}
+
+/// Returns the ordinals that a StatefulSet wants. Each has one Pod, and one claim for each of the set's claim templates.
+#[must_use]
+pub fn stateful_set_ordinals(set: &Value) -> Range<i64> {
+    let start = field::int(set, &["spec", "ordinals", "start"]).unwrap_or(0);
+    let replicas = field::int(set, &["spec", "replicas"]).unwrap_or(1);
+    start..start.saturating_add(replicas)
+}
+
+/// Whether a Pod is among the owners of an object, as it is for the claim of an `ephemeral` volume.
+#[must_use]
+pub fn belongs_to_pod(object: &Value) -> bool {
+    field::items(object, &["metadata", "ownerReferences"]).iter().any(|owner| owner["kind"] == "Pod")
 }
 
 /// The name of the claim of a Pod's `ephemeral` volume.

@@ -4,7 +4,7 @@
 use quilt_proto::Record;
 use quilt_values::field;
 use quilt_values::stored::StoredObject;
-use quilt_values::volumes::{REVIEWED_IN_EPOCH, awaits_review};
+use quilt_values::volumes::{REVIEWED_IN_EPOCH, awaits_review, stateful_set_ordinals};
 
 use super::build_claim_key;
 use crate::cache::object::Object;
@@ -95,9 +95,7 @@ fn is_scaled_away(view: &View<'_>, claim: &Object) -> Result<bool, LoadError> {
         };
         let Some(set) = view.load_as::<kind::StatefulSet>(&key)? else { continue };
 
-        let first = field::int(&set.value, &["spec", "ordinals", "start"]).unwrap_or(0);
-        let replicas = field::int(&set.value, &["spec", "replicas"]).unwrap_or(1);
-        let is_wanted = (first..first.saturating_add(replicas)).contains(&ordinal);
+        let is_wanted = stateful_set_ordinals(&set.value).contains(&ordinal);
         if !is_wanted && set.fields().when_scaled() == "Delete" {
             return Ok(true);
         }

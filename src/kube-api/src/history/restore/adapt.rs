@@ -198,7 +198,7 @@ pub(super) fn has_ended_since(view: &View, key: &Key, object: &Value) -> Result<
             }
             // A Pod that is being deleted ends because of that, which does not count. An earlier version decides.
             if !metadata::is_deleting(&version) {
-                return Ok(has_ended(&version));
+                return Ok(phase::has_ended(&version));
             }
         }
 
@@ -210,10 +210,6 @@ pub(super) fn has_ended_since(view: &View, key: &Key, object: &Value) -> Result<
 
 pub(super) fn is_finished(job: &Value) -> bool {
     condition::is_true(job, "Complete") || condition::is_true(job, "Failed")
-}
-
-pub(super) fn has_ended(pod: &Value) -> bool {
-    phase::terminal(field::text_or_empty(pod, &["status", "phase"])).is_some()
 }
 
 /// Copies from `current` what the scheduler, admission and debugging have added to a Pod.
@@ -233,7 +229,7 @@ fn keep_placement(pod: &mut Value, current: &Value) {
 /// Returns why an object that is gone must not be created again, if there is a reason.
 pub(super) fn reason_to_skip(key: &Key, object: &Value, is_absent: bool) -> Option<Note> {
     match resource_of(key) {
-        PODS if has_ended(object) => Some(Note::HasEnded),
+        PODS if phase::has_ended(object) => Some(Note::HasEnded),
         NODES => Some("a deleted Node comes back when its host joins again, with a new join token".into()),
         VOLUMES if is_absent && goes_with_claim(object) => Some("its storage is deleted with its claim".into()),
         _ => None,

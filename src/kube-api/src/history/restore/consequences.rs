@@ -17,6 +17,7 @@ use quilt_proto::{Key, Revision};
 use quilt_raft::View;
 use quilt_shares::allowance;
 use quilt_values::field;
+use quilt_values::volumes::{belongs_to_pod, stateful_set_ordinals};
 use serde_json::Value;
 
 use super::owners::RECORDS;
@@ -166,7 +167,7 @@ impl ConsequenceSearch<'_> {
             let after = find_previous(first);
             let before = self.source.at(after)?;
             let Some(((old, _), (new, _))) = before.get(key)?.zip(self.source.at(last)?.get(key)?) else { continue };
-            if sets::read_ordinals(&old) == sets::read_ordinals(&new) {
+            if stateful_set_ordinals(&old) == stateful_set_ordinals(&new) {
                 continue;
             }
 
@@ -390,7 +391,7 @@ impl ConsequenceSearch<'_> {
         }
 
         let object = self.source.restorable(key)?.map(|(object, _)| object);
-        Ok(object.filter(|object| !rules::is_derived(key, object) && !rules::belongs_to_pod(object)))
+        Ok(object.filter(|object| !rules::is_derived(key, object) && !belongs_to_pod(object)))
     }
 
     /// Whether a deleted object is still missed. A controller creates its objects again, but a new claim lacks the old

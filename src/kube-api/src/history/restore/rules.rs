@@ -101,10 +101,6 @@ pub(super) fn controller(object: &Value) -> Option<&Value> {
     field::items(object, &OWNERS).iter().find(|owner| field::flag(owner, &["controller"]))
 }
 
-pub(super) fn belongs_to_pod(object: &Value) -> bool {
-    field::items(object, &OWNERS).iter().any(|owner| owner["kind"] == "Pod")
-}
-
 /// Whether the object is never restored, because it is a credential or the cluster creates it by itself.
 pub(super) fn is_left_out(key: &Key, object: &Value) -> bool {
     let namespace = key.parts().namespace;

@@ -1,13 +1,13 @@
-//! What a restore has to know about StatefulSets, here called *sets*: their ordinals, and which PersistentVolumeClaims
-//! they delete. A set's claims are found by their names, `TEMPLATE-SET-ORDINAL`.
+//! What a restore has to know about StatefulSets, here called *sets*: which PersistentVolumeClaims they have and
+//! which they delete. A set's claims are found by their names, `TEMPLATE-SET-ORDINAL`.
 
 use std::collections::HashSet;
-use std::ops::Range;
 
 use quilt_proto::Key;
 use quilt_raft::View;
 use quilt_shares::allowance;
 use quilt_values::field;
+use quilt_values::volumes::{belongs_to_pod, stateful_set_ordinals};
 use serde_json::Value;
 
 use super::rules::{self, CLAIMS};
@@ -15,11 +15,6 @@ use super::source::ObjectSource;
 use crate::http::problem::Problem;
 use crate::store::record;
 use crate::write::metadata;
-
-pub(super) fn read_ordinals(set: &Value) -> Range<i64> {
-    let start = field::int(set, &["spec", "ordinals", "start"]).unwrap_or(0);
-    start..start.saturating_add(field::int(set, &["spec", "replicas"]).unwrap_or(1))
-}
 
 /// Whether the claims of a Pod are deleted when the set is scaled below its ordinal.
 pub(super) fn deletes_scaled_claims(set: &Value) -> bool {
@@ -34,7 +29,7 @@ pub(super) fn deletes_claims(set: &Value) -> bool {
 
 /// Whether a claim is gone, is being deleted, or goes as soon as its Pod has gone.
 pub(super) fn is_given_up(view: &View, claim: &Key) -> Result<bool, Problem> {
-    Ok(record(view, claim)?.is_none_or(|(claim, _)| metadata::is_deleting(&claim) || rules::belongs_to_pod(&claim)))
+    Ok(record(view, claim)?.is_none_or(|(claim, _)| metadata::is_deleting(&claim) || belongs_to_pod(&claim)))
 }
 
 /// Whether a claim lacks the volume that it has in `earlier`, or is about to lose it.
@@ -51,8 +46,8 @@ pub(super) fn find_scaled_claims(
     old: &Value,
     new: &Value,
 ) -> Result<Vec<Key>, Problem> {
-    let kept = read_ordinals(new);
-    if !deletes_scaled_claims(new) || read_ordinals(old) == kept {
+    let kept = stateful_set_ordinals(new);
+    if !deletes_scaled_claims(new) || stateful_set_ordinals(old) == kept {
         return Ok(Vec::new());
     }
 
@@ -66,7 +61,7 @@ pub(super) fn find_claims(source: &ObjectSource, key: &Key, set: &Value) -> Resu
     let name_claims = |template| format!("{}-{}", field::text_or_empty(template, &["metadata", "name"]), parts.name);
     let prefixes: HashSet<String> =
         field::items(set, &["spec", "volumeClaimTemplates"]).iter().map(name_claims).collect();
-    let ordinals = read_ordinals(set);
+    let ordinals = stateful_set_ordinals(set);
 
     let mut claims = Vec::new();
     for claim in source.keys(Some(parts.namespace), |resource| resource == CLAIMS)? {

@@ -15,7 +15,7 @@ pub(super) fn deletion(pod: &Value, requested: Option<u64>) -> Result<Deletion, 
     let grace_seconds = requested.or(from_spec).unwrap_or(DEFAULT_GRACE_SECONDS);
 
     let is_bound = !field::text_or_empty(pod, &["spec", "nodeName"]).is_empty();
-    let has_ended = phase::terminal(field::text_or_empty(pod, &["status", "phase"])).is_some();
+    let has_ended = phase::has_ended(pod);
     Ok(if is_bound && !has_ended && grace_seconds > 0 { Deletion::Graceful { grace_seconds } } else { Deletion::Now })
 }
 

@@ -10,7 +10,8 @@ use quilt_api_types::restore::{ClaimSwitch, Restore, RestoreRequest};
 use quilt_api_types::volume_backups::VolumeBackup;
 use quilt_host::exit::{self, Failure, Hinted};
 use quilt_host::{output, signals};
-use quilt_values::field;
+use quilt_values::phase::has_ended;
+use quilt_values::volumes::belongs_to_pod;
 use reqwest::Method;
 use serde_json::Value;
 
@@ -20,7 +21,7 @@ use super::order::cancel_order;
 use super::placement::{RequiredNodes, choose_nodes};
 use super::requests::{VOLUMES, is_terminating, name_of};
 use super::staging::{NewVolume, wait_until_filled};
-use super::state::{ClusterState, has_ended, has_owner, locate_directory, node_of, uses_claim};
+use super::state::{ClusterState, has_owner, locate_directory, node_of, uses_claim};
 use crate::client::session::RESTORE;
 use crate::scope::TenantCluster;
 
@@ -246,18 +247,13 @@ impl<'a> Exchange<'a> {
     }
 }
 
-/// Whether a claim belongs to a Pod, as the claim of an ephemeral volume does.
-pub(super) fn is_ephemeral(claim: &Value) -> bool {
-    field::items(claim, &["metadata", "ownerReferences"]).iter().any(|owner| owner["kind"] == "Pod")
-}
-
 fn check_claim(state: &ClusterState, claim: &Claim) -> anyhow::Result<()> {
     let namespace = state.namespaces.iter().find(|namespace| name_of(namespace) == claim.namespace);
     if namespace.is_none_or(is_terminating) {
         let error = format!("the namespace of {claim} does not exist, or is being deleted");
         return Err(Failure::NotFound(error)).hint("create it, or bring it back with quiltd undo");
     }
-    if state.claims.get(claim).is_some_and(is_ephemeral) {
+    if state.claims.get(claim).is_some_and(belongs_to_pod) {
         let error = format!("{claim} belongs to a Pod, and would be deleted with it");
         return Err(Failure::Refused(error)).hint("name another claim with --to");
     }

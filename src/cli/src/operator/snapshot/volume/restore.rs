@@ -8,12 +8,13 @@ use clap::builder::NonEmptyStringValueParser;
 use quilt_api_types::volume_backups::VolumeBackup;
 use quilt_host::exit::{self, Failure, Hinted};
 use quilt_host::output;
+use quilt_values::volumes::belongs_to_pod;
 use quilt_values::well_known::LOCAL_VOLUMES;
 use reqwest::Method;
 
 use super::catalog::{BackupChoice, KeptVolume, choose_backup, describe_backup, find_backup};
 use super::claim::{Claim, parse_name};
-use super::exchange::{Data, Exchange, is_ephemeral};
+use super::exchange::{Data, Exchange};
 use super::order::{build_claim, order_backup};
 use super::requests::is_terminating;
 use super::state::{ClusterState, list_claims};
@@ -193,7 +194,7 @@ impl Restore {
             (existing.filter(is_selected).collect(), format!("namespace '{namespace}'"))
         };
 
-        claims.retain(|claim| state.is_local(claim) && !state.claims.get(claim).is_some_and(is_ephemeral));
+        claims.retain(|claim| state.is_local(claim) && !state.claims.get(claim).is_some_and(belongs_to_pod));
         if claims.is_empty() {
             return Err(Failure::NotFound(format!("{holder} has no claims of {LOCAL_VOLUMES}")).into());
         }

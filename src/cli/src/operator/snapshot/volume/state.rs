@@ -32,7 +32,7 @@ impl ClusterState {
         let by_name = |all: Vec<Value>| all.into_iter().map(|object| (name_of(&object).to_owned(), object)).collect();
         let claims = cluster.list_objects("api/v1/persistentvolumeclaims").await?;
         let mut pods = cluster.list_objects("api/v1/pods").await?;
-        pods.retain(|pod| !has_ended(pod));
+        pods.retain(|pod| !phase::has_ended(pod));
 
         Ok(Self {
             namespaces: cluster.list_objects("api/v1/namespaces").await?,
@@ -126,9 +126,7 @@ impl ClusterState {
     pub(super) fn is_wanted_by_set(&self, claim: &Claim) -> bool {
         let Some((_, ordinal)) = claim.name.rsplit_once('-') else { return false };
         self.sets.iter().any(|set| {
-            let first = field::int(set, &["spec", "ordinals", "start"]).unwrap_or(0);
-            let replicas = field::int(set, &["spec", "replicas"]).unwrap_or(1);
-            ordinal.parse().is_ok_and(|ordinal: i64| (first..first.saturating_add(replicas)).contains(&ordinal))
+            ordinal.parse().is_ok_and(|ordinal: i64| volumes::stateful_set_ordinals(set).contains(&ordinal))
                 && build_pod(set, ordinal).is_some_and(|pod| uses_claim(&pod, claim))
         })
     }
@@ -140,10 +138,6 @@ pub(super) fn locate_directory(volume: &Value) -> Option<(String, String)> {
         Location::Directory { node, handle, .. } => Some((node, handle)),
         _ => None,
     }
-}
-
-pub(super) fn has_ended(pod: &Value) -> bool {
-    phase::terminal(field::text_or_empty(pod, &["status", "phase"])).is_some()
 }
 
 pub(super) fn node_of(pod: &Value) -> Option<&str> {

@@ -9,6 +9,7 @@
 use quilt_api_types::restore::Action;
 use quilt_proto::{Key, Revision};
 use quilt_shares::allowance;
+use quilt_values::volumes::stateful_set_ordinals;
 use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
@@ -16,7 +17,6 @@ use super::Planner;
 use super::switch::retarget_write;
 use crate::history::restore::note::Note;
 use crate::history::restore::rules::{self, PODS, UID};
-use crate::history::restore::sets;
 use crate::history::restore::staged::{Step, fingerprint};
 use crate::http::problem::Problem;
 use crate::store::record;
@@ -50,7 +50,7 @@ impl Planner<'_> {
 
         let is_parallel = field::text(new, &["spec", "podManagementPolicy"]) == Some("Parallel");
         let is_manual = field::text(new, &["spec", "updateStrategy", "type"]) == Some("OnDelete");
-        let mut ordinals = sets::read_ordinals(new);
+        let mut ordinals = stateful_set_ordinals(new);
         let first_rolled = ordinals.start.saturating_add(read_partition(new));
         ordinals.start = ordinals.start.saturating_add(versions.into_iter().map(read_partition).min().unwrap_or(0));
         if is_parallel && !is_manual {

@@ -11,9 +11,9 @@ use quilt_api_types::restore::Action;
 use quilt_api_types::volume_backups::REQUEST;
 use quilt_proto::{Key, KeyPrefix};
 use quilt_raft::View;
-use quilt_values::field;
 use quilt_values::volumes::{self, BIND_COMPLETED, CREATED, ClaimReference, SELECTED_NODE, SOURCE, Volume};
 use quilt_values::well_known::LOCAL_VOLUMES;
+use quilt_values::{field, phase};
 use serde_json::{Value, json};
 
 use super::Planner;
@@ -78,7 +78,7 @@ impl Planner<'_> {
         if field::text(&claim, &["spec", "volumeMode"]) == Some("Block") {
             return Err(conflict(&format!("it asks for a block device, and volume {name} is a directory")));
         }
-        if rules::belongs_to_pod(&claim) {
+        if volumes::belongs_to_pod(&claim) {
             return Err(conflict(
                 "it belongs to a Pod, as the claim of an ephemeral volume does, and would be deleted when that Pod is \
                  replaced: give the volume to a claim of another name",
@@ -438,7 +438,7 @@ fn map_claim_users(view: &View, claim: &Key) -> Result<ClaimUsers, Problem> {
         }
 
         let pod = store::parse(key, record)?.value;
-        if adapt::has_ended(&pod) {
+        if phase::has_ended(&pod) {
             return Ok(ControlFlow::Continue(()));
         }
 
